@@ -518,3 +518,16 @@ func (s *blobSwarm) claimedSize() int64 {
 	defer s.mu.Unlock()
 	return s.size
 }
+
+// isOpening reports whether the upstream is being asked for the first bytes of the blob.
+func (s *blobSwarm) isOpening() bool {
+	s.reading.mu.Lock()
+	defer s.reading.mu.Unlock()
+	return s.reading.active && !s.reading.queued && s.current() == nil
+}
+
+// comesFromPeers reports whether the blob comes from a swarm that another node leads.
+func (s *blobSwarm) comesFromPeers() bool {
+	at, serves := s.registeredWith()
+	return at != "" && !serves
+}

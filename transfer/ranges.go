@@ -464,19 +464,6 @@ func (e *Engine) checkSize(ctx context.Context, w Want, size int64) error {
 	return err
 }
 
-// isOpening reports whether the upstream is being asked for the first bytes of the blob.
-func (s *blobSwarm) isOpening() bool {
-	s.reading.mu.Lock()
-	defer s.reading.mu.Unlock()
-	return s.reading.active && !s.reading.queued && s.current() == nil
-}
-
-// comesFromPeers reports whether the blob comes from a swarm that another node leads.
-func (s *blobSwarm) comesFromPeers() bool {
-	at, serves := s.registeredWith()
-	return at != "" && !serves
-}
-
 // isComing reports whether the fetch of the whole blob brings the byte at off soon: it is here, other nodes send it, or it
 // has been or will soon be requested from the upstream. It is false while nothing of the blob is read from the upstream.
 func (s *blobSwarm) isComing(off int64) bool {
