@@ -97,7 +97,7 @@ func (n *NodeStatus) catalogProblem() string {
 	switch {
 	case n.Catalog == nil:
 		return ""
-	case n.Catalog.usable():
+	case n.Catalog.usable(), n.Catalog.State == CatalogNoQuorum && strings.HasPrefix(n.Catalog.Trouble, CatalogNoQuorum):
 		return n.Catalog.Trouble
 	case n.Catalog.searching() && time.Duration(n.UptimeSeconds)*time.Second < startDelay:
 		return ""

@@ -75,7 +75,10 @@ func (s CatalogStatus) failingVoters() []string {
 	return failing
 }
 
-const withoutCatalog = "Until then pulls continue, but pushes and hosted tags are answered with 503."
+const (
+	withoutCatalog = "Until then pulls continue, but pushes and hosted tags are answered with 503."
+	withoutQuorum  = "Until then pushes get 503. Pulls continue, those of hosted tags for the time of hosted.stale_tags."
+)
 
 // advice returns a text that tells the operator how to solve the catalog's problem, or "" when there is none. silent
 // has the node IDs of the voters that cannot be reached.
@@ -106,12 +109,12 @@ func (s CatalogStatus) advice(silent []string) string {
 func (s CatalogStatus) quorumAdvice(silent []string) string {
 	if len(silent) == 0 {
 		return "The voters elect a leader, or this node cannot reach them. If this lasts, p2pctl members shows which members " +
-			"it reaches. " + withoutCatalog
+			"it reaches. " + withoutQuorum
 	}
 	return fmt.Sprintf("The catalog needs %d of its %d voters, but only %d can be reached. Start p2pd on %s. If they never "+
 		"come back, run p2pctl catalog bootstrap --force on the voter that is least behind: the catalog then continues with "+
-		"what that voter has. %s",
-		len(s.Voters)/2+1, len(s.Voters), len(s.Voters)-len(silent), strings.Join(silent, ", "), withoutCatalog)
+		"what that voter has. Then run p2pctl node rm for each lost node. %s",
+		len(s.Voters)/2+1, len(s.Voters), len(s.Voters)-len(silent), strings.Join(silent, ", "), withoutQuorum)
 }
 
 // voterAdvice returns what to do when voters cannot be reached but the catalog still has a quorum.

@@ -172,7 +172,7 @@ func (c *Catalog) Grant(ctx context.Context, login access.Credential) (g access.
 		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, login)
 		return g, true, err
 	}
-	err = c.atAnyVoter(ctx, func(client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
+	err = c.atAnyVoter(ctx, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
 		reply, err := client.Grant(ctx, &catalogpb.GrantRequest{Catalog: catalog, Credential: string(login)})
 		if err == nil && reply.GetRedirect() == nil {
 			err = json.Unmarshal(reply.GetGrant(), &g)

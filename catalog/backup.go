@@ -48,7 +48,7 @@ func (c *Catalog) backupHere(ctx context.Context, catalog string, w io.Writer) e
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrNoQuorum, err)
 	}
-	reading, cancel := context.WithTimeout(ctx, c.cfg.Patience)
+	reading, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Patience)
 	defer cancel()
 	view, err := r.read(reading)
 	if err != nil {

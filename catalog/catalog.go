@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/catalog/state"
+	"github.com/pullonce/pullonce/internal/latency"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -28,6 +29,7 @@ type Catalog struct {
 	local   *localReplica // this node's own replica
 	voters  *voterManager // works while this node leads
 	outage  *outage       // whether a search for the leader is worthwhile
+	pollNow chan struct{} // has a value while a request needs to know which voters answer
 	limits  sync.Map      // node ID to a *rate.Limiter, see limitMember
 }
 
@@ -47,12 +49,15 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open catalog: %w", err)
 	}
+	if parts.Latency == nil {
+		parts.Latency = &latency.Meter{}
+	}
 	ms := &members{cfg: cfg, parts: parts, answers: map[string]answer{}}
 	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
 	c := &Catalog{
 		cfg: cfg, parts: parts, log: log, meters: newMeters(), members: ms, local: l,
 		voters: &voterManager{cfg: cfg, farm: parts.Farm, trusted: parts.Trusted, log: log, local: l, members: ms},
-		outage: &outage{patience: cfg.Patience},
+		outage: openOutage(cfg.Dir), pollNow: make(chan struct{}, 1),
 	}
 	c.Reader = c.ask
 	return c, nil
@@ -66,7 +71,6 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 // Run starts the replica that the directory has, if any, and serves until ctx ends. It returns when everything has
 // stopped, with an error when the replica cannot be started or closed. Call it once.
 func (c *Catalog) Run(ctx context.Context) error {
-	c.outage.begin()
 	if err := c.local.resume(); err != nil {
 		return errors.Join(fmt.Errorf("run catalog: %w", err), c.Close())
 	}
@@ -105,8 +109,6 @@ var (
 	ErrTwoFarms = errors.New("two farms have met: run `p2pctl leave` on the nodes of one of them")
 	// ErrQuorum means that the catalog works, so it is not replaced.
 	ErrQuorum = errors.New("the catalog has a quorum, so it is not replaced")
-	// errNoLeader means that a search for the leader has found none.
-	errNoLeader = fmt.Errorf("%w", ErrNoQuorum)
 	// errNotLeader means that a node has not carried out the request, for example because it does not lead. Another node may.
 	errNotLeader = errors.New("not the leader")
 )

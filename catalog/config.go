@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/pullonce/pullonce/internal/latency"
 	"github.com/pullonce/pullonce/member"
 )
 
@@ -22,15 +23,18 @@ type Config struct {
 	// Heartbeat is how long a voter waits for its leader before it stands for election. Default 2 s. The
 	// leader sends ten heartbeats in that time, which is most of what an idle farm does.
 	Heartbeat time.Duration
-	// Lease is how long a leader stays leader without hearing from a majority. Default 1.2 s, at most Heartbeat.
+	// Lease is how long a leader stays leader without hearing from a majority. Default 2 s, at most Heartbeat.
 	Lease time.Duration
 	// RPC bounds one exchange of raft. Default 2 s.
 	RPC time.Duration
-	// Ask bounds one call to another node. Default 700 ms.
+	// Ask bounds one call to another node. Default 700 ms. Ask, Patience and VoterGone grow on busy hosts, see Parts.Latency.
 	Ask time.Duration
-	// Patience bounds a read and a write, including the search for the leader. Default 1.8 s, so that a client without a
-	// quorum has its answer within 2 s.
+	// Patience is how long a read or a write waits while no majority of the voters answers. Default 1.8 s, so that a client
+	// without a quorum has its answer within 2 s.
 	Patience time.Duration
+	// Election is how much longer a read or a write waits while a majority answers: these voters can elect a leader. Default
+	// 6.5 s, so that a pull gets an answer within the registry's 10 s.
+	Election time.Duration
 	// Poll is how often nodes ask each other for their state. Default 1 s.
 	Poll time.Duration
 	// VoterGone is how long a voter may be silent before the leader replaces it. Default 5.5 s, so that the replacement
@@ -54,7 +58,7 @@ type Config struct {
 // Default returns a Config that lacks Dir and Node.
 func Default() Config {
 	return Config{
-		Heartbeat: 2 * time.Second, Lease: 1200 * time.Millisecond,
+		Heartbeat: 2 * time.Second, Lease: 2 * time.Second, Election: 6500 * time.Millisecond,
 		RPC: 2 * time.Second, Ask: 700 * time.Millisecond, Patience: 1800 * time.Millisecond, Poll: time.Second,
 		VoterGone: 5500 * time.Millisecond, Settled: time.Minute, Tombstones: 30 * 24 * time.Hour,
 		SnapshotEvery: 30 * time.Second, SnapshotAfter: 8192, Trailing: 10240,
@@ -71,7 +75,7 @@ func (c Config) Validate() error {
 	}
 	for name, d := range map[string]time.Duration{
 		"heartbeat": c.Heartbeat, "lease": c.Lease, "rpc": c.RPC, "ask": c.Ask, "patience": c.Patience, "poll": c.Poll,
-		"voter gone": c.VoterGone, "settled": c.Settled, "tombstones": c.Tombstones, "snapshot every": c.SnapshotEvery,
+		"election": c.Election, "voter gone": c.VoterGone, "settled": c.Settled, "tombstones": c.Tombstones, "snapshot every": c.SnapshotEvery,
 	} {
 		if d < 5*time.Millisecond {
 			errs = append(errs, fmt.Errorf("catalog %s %v: want 5ms or more", name, d))
@@ -83,7 +87,7 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Parts are what a Catalog needs of the node that it runs in. All are needed.
+// Parts are what a Catalog needs of the node that it runs in. All but Latency are needed.
 type Parts struct {
 	Farm Farm
 	// Trusted reports whether the node with that ID has the right to vote. In a farm without trust it returns true for every
@@ -97,6 +101,8 @@ type Parts struct {
 	// Drain takes this node out of service, or puts it back with cancel. It returns at once, with what has to happen before the
 	// host can be switched off. It may use the Catalog, because it is not called before Run.
 	Drain func(ctx context.Context, cancel bool) (waiting string, err error)
+	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast trusted nodes answer. Nil means a new Meter.
+	Latency *latency.Meter
 	// Streams accepts the raft streams that other nodes open to this one. Run closes it.
 	Streams net.Listener
 	// Dial opens a raft stream to the node with that peer address.

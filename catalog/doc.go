@@ -4,7 +4,7 @@
 //
 // A Catalog has four parts: localReplica (this node's replica and identity), members (calls to other nodes and their
 // latest answers), voterManager (chooses the voters while this node leads) and outage (lets requests fail fast while no
-// leader answers). None of them refers back to the Catalog.
+// majority answers). None of them refers back to the Catalog.
 //
 // Each call of another node is authorised by the node's certificate (authorize.go). Only trusted nodes may keep a replica, and
 // change or read settings. All members may read hosted names, and change them with the login of a user.

@@ -163,7 +163,7 @@ func (c *Catalog) SetMaxUnavailable(ctx context.Context, nodes int) error {
 // askForDrain sends a request for a slot to the voters in turn, until one answers. It fails as ReserveDrain does.
 func (c *Catalog) askForDrain(ctx context.Context, q *catalogpb.ReserveDrainRequest) error {
 	tooOld := false
-	err := c.atAnyVoter(ctx, func(client catalogpb.CatalogClient, _ string) (*catalogpb.Redirect, error) {
+	err := c.atAnyVoter(ctx, func(ctx context.Context, client catalogpb.CatalogClient, _ string) (*catalogpb.Redirect, error) {
 		reply, err := client.ReserveDrain(ctx, q)
 		tooOld = tooOld || status.Code(err) == codes.Unimplemented
 		if err != nil {

@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,7 +22,7 @@ const retryPause = 50 * time.Millisecond
 // Result.Err says why the catalog refused the action, if it did. The error is state.ErrCommandInvalid or one of package oci
 // for invalid content. It is oci.ErrUnauthorized, oci.ErrDenied or a *access.TooManyLoginsError when the leader refuses the
 // login, or when this node lacks the right. It is ErrTooManyWrites when this node is not trusted and has written too much today.
-// It is ErrNoQuorum when no leader answers within Config.Patience. If the error also is ErrUncertain, the action may have been
+// It is ErrNoQuorum when no leader answers in time. If the error also is ErrUncertain, the action may have been
 // applied, or may still be.
 func (c *Catalog) Apply(ctx context.Context, login access.Credential, action Action) (Result, error) {
 	command := state.Command{Do: action}
@@ -29,15 +30,13 @@ func (c *Catalog) Apply(ctx context.Context, login access.Credential, action Act
 		return Result{}, err
 	}
 	began := time.Now()
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Patience)
-	defer cancel()
 	var result Result
 	var raw []byte
-	err := c.atLeader(ctx, func(r *replica) error {
+	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
 		var err error
 		result, err = r.apply(ctx, command)
 		return err
-	}, func(client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
+	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
 		if raw == nil {
 			raw = command.Marshal()
 		}
@@ -54,33 +53,62 @@ func (c *Catalog) Apply(ctx context.Context, login access.Credential, action Act
 	return result, err
 }
 
+// A localCall does a request with this node's replica, which leads.
+type localCall func(ctx context.Context, r *replica) error
+
 // A remoteCall calls another node, which may lead the catalog with that ID. The result is a redirect when that node cannot do
 // the request.
-type remoteCall func(client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error)
+type remoteCall func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error)
 
 // atLeader does one request at the leader. It calls local when this node leads; otherwise it calls remote with a client
-// for the leader and the catalog's ID. The error is ErrNoQuorum when no leader answers before ctx ends, and at once
-// while an earlier request has found no leader. Other errors are those of local and remote.
-func (c *Catalog) atLeader(ctx context.Context, local func(*replica) error, remote remoteCall) error {
-	done, err := c.outage.startSearch(c.leaderKnown)
-	if err != nil {
-		return err
+// for the leader and the catalog's ID. It waits for an election while a majority of the voters answers. The error is
+// ErrNoQuorum when no majority has answered for Config.Patience, and from then on at once. It is also ErrNoQuorum after
+// Config.Patience and Config.Election together, and when ctx ends. Other errors are those of local and remote.
+func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCall) error {
+	if c.outage.ongoing() && c.updateOutage() {
+		c.pollVoters()
+		return fmt.Errorf("%w: no majority of the voters answers", ErrNoQuorum)
 	}
-	err = c.findLeader(ctx, local, remote)
-	done(err)
-	return err
+	ctx, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
+		if c.isSilent(ran, c.members.majorityAnswered(c.route())) {
+			c.outage.begin()
+			return true
+		}
+		return ran >= c.cfg.Patience+c.cfg.Election
+	})
+	defer cancel()
+	return c.findLeader(ctx, local, remote)
 }
+
+// isSilent reports whether a request that has waited for ran should give up on voters that answered last at that time. This is so
+// when both are Config.Patience ago. Before that, isSilent has the voters asked again.
+func (c *Catalog) isSilent(ran time.Duration, answered time.Time) bool {
+	if ran >= c.cfg.Poll/4 { // most requests end sooner
+		c.pollVoters()
+	}
+	return min(ran, time.Since(answered)) >= c.parts.Latency.Extend(c.cfg.Patience)
+}
+
+// updateOutage ends an outage when the voters answer again or have a new leader. It reports whether the outage goes on.
+func (c *Catalog) updateOutage() bool {
+	rt := c.route()
+	c.outage.update(rt, c.members.majorityAnswered(rt))
+	return c.outage.ongoing()
+}
+
+// LeaderSeen returns when this node last knew a leader of the catalog. After a restart, the result is up to a minute too early.
+func (c *Catalog) LeaderSeen() time.Time { return c.outage.leaderSeen() }
 
 // findLeader calls local when this node leads, or remote with a client for the node that leads. It follows redirects and
 // tries the voters in turn until one call succeeds or fails with another error than errNotLeader, and returns that
 // result. The error is ErrNoQuorum when ctx ends first.
-func (c *Catalog) findLeader(ctx context.Context, local func(*replica) error, remote remoteCall) error {
+func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	var last error
 	var hint string             // node that a redirect named as the leader
 	failed := map[string]bool{} // nodes that were asked in vain since all were tried
 	for {
 		if r := c.local.current(); r != nil && r.leads() {
-			if err := local(r); !errors.Is(err, errNotLeader) {
+			if err := local(ctx, r); !errors.Is(err, errNotLeader) {
 				return err
 			}
 		}
@@ -89,7 +117,9 @@ func (c *Catalog) findLeader(ctx context.Context, local func(*replica) error, re
 		if node == "" {
 			clear(failed)
 		} else {
-			redirect, err := c.askLeader(node, remote)
+			call, cancel := c.untilReplaced(ctx, node)
+			redirect, err := c.askLeader(call, node, remote)
+			cancel()
 			if !errors.Is(err, errNotLeader) {
 				return err
 			}
@@ -108,12 +138,19 @@ func (c *Catalog) findLeader(ctx context.Context, local func(*replica) error, re
 	}
 }
 
+// untilReplaced returns a context that ends when the voters have elected another leader than node. A leader whose host has lost
+// its power never answers a call.
+func (c *Catalog) untilReplaced(ctx context.Context, node string) (context.Context, context.CancelFunc) {
+	term := c.route().term
+	return c.parts.Latency.CancelWhen(ctx, func(time.Duration) bool {
+		rt := c.route()
+		return rt.term > term && rt.leader != "" && rt.leader != node
+	})
+}
+
 // noQuorum returns an error that matches ErrNoQuorum. last is the latest failure, or nil to use the reason why ctx ended.
 func noQuorum(ctx context.Context, last error) error {
-	if last == nil {
-		last = context.Cause(ctx)
-	}
-	return fmt.Errorf("%w: %w", errNoLeader, last)
+	return fmt.Errorf("%w: %w", ErrNoQuorum, cmp.Or(last, context.Cause(ctx)))
 }
 
 // nextToAsk returns the next node to ask for the leader: the hint, then the known leader, then the other voters. It
@@ -122,7 +159,7 @@ func noQuorum(ctx context.Context, last error) error {
 func (c *Catalog) nextToAsk(hint string, failed map[string]bool) string {
 	rt := c.route()
 	r := c.local.current()
-	for _, node := range slices.Concat([]string{hint, rt.leader}, rt.voters()) {
+	for _, node := range slices.Concat([]string{hint, rt.leader}, c.votersByProgress(rt)) {
 		if node != "" && node != c.cfg.Node && !failed[node] && (r == nil || node == hint || node == rt.leader) {
 			return node
 		}
@@ -133,12 +170,12 @@ func (c *Catalog) nextToAsk(hint string, failed map[string]bool) string {
 // askLeader calls remote with a client for node, which may be the leader, and returns nil when node has answered. The
 // error is errNotLeader when node did nothing; the returned redirect may then name the leader. The error is
 // ErrUncertain when node may have done the write, and ErrTwoFarms when it refused because two farms have met.
-func (c *Catalog) askLeader(node string, remote remoteCall) (*catalogpb.Redirect, error) {
+func (c *Catalog) askLeader(ctx context.Context, node string, remote remoteCall) (*catalogpb.Redirect, error) {
 	client, err := c.members.client(node)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", errNotLeader, err)
 	}
-	redirect, err := remote(client, c.local.identity().Catalog)
+	redirect, err := remote(ctx, client, c.local.identity().Catalog)
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("ask %s: %w", node, err)
@@ -200,7 +237,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	return &catalogpb.ApplyReply{Result: result.Marshal()}, nil
 }
 
-// errTrustLags means that this node accepts no writes of others yet. They try again until Config.Patience.
+// errTrustLags means that this node accepts no writes of others yet. They try again for some seconds.
 var errTrustLags = errors.New("the leader has just started and does not know yet which nodes were revoked")
 
 // readIndex returns the commit index of the leader, which may be another node, after a majority has confirmed the
@@ -208,12 +245,12 @@ var errTrustLags = errors.New("the leader has just started and does not know yet
 // clock. The error is ErrNoQuorum when no leader answers before ctx ends.
 func (c *Catalog) readIndex(ctx context.Context) (index uint64, now time.Time, err error) {
 	began := time.Now()
-	err = c.atLeader(ctx, func(r *replica) (err error) {
+	err = c.atLeader(ctx, func(ctx context.Context, r *replica) (err error) {
 		index, err = r.readIndex(ctx)
 		now = time.Now()
 		return err
-	}, func(client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		ctx, cancel := context.WithTimeout(ctx, c.cfg.Ask)
+	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
+		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Ask)
 		defer cancel()
 		reply, err := client.ReadIndex(ctx, &catalogpb.ReadIndexRequest{Catalog: catalog})
 		if err != nil {
@@ -229,8 +266,6 @@ func (c *Catalog) readIndex(ctx context.Context) (index uint64, now time.Time, e
 // Now returns the clock of the catalog's leader, for decisions that must not depend on the clock of this host. The error
 // is ErrNoQuorum when no leader answers in time.
 func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Patience)
-	defer cancel()
 	_, now, err := c.readIndex(ctx)
 	return now, err
 }

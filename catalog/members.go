@@ -128,7 +128,8 @@ func (ms *members) askAll(ctx context.Context, members []member.Member, use func
 // askOne sends Hello to a member, stores the answer for recentReplies, and returns it. When the call fails or takes longer than
 // Config.Ask, it deletes the member's stored answer and returns nil.
 func (ms *members) askOne(ctx context.Context, node string) *catalogpb.HelloReply {
-	ctx, cancel := context.WithTimeout(ctx, ms.cfg.Ask)
+	began := time.Now()
+	ctx, cancel := ms.parts.Latency.WithTimeout(ctx, ms.cfg.Ask)
 	defer cancel()
 	client, err := ms.client(node)
 	if err != nil {
@@ -141,6 +142,7 @@ func (ms *members) askOne(ctx context.Context, node string) *catalogpb.HelloRepl
 		delete(ms.answers, node) // its last answer may be wrong by now
 		return nil
 	}
+	ms.parts.Latency.Observe(time.Since(began))
 	ms.answers[node] = answer{reply, time.Now()}
 	return reply
 }
@@ -150,6 +152,30 @@ func (ms *members) answeredAt(node string) time.Time {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	return ms.answers[node].at
+}
+
+// majorityAnswered returns the latest time since which a majority of the voters in rt has answered, or zero when no majority
+// has. This node counts as answering now. Voters that have lost their replica or cannot write to it do not count.
+func (ms *members) majorityAnswered(rt route) time.Time {
+	ms.mu.Lock()
+	defer ms.mu.Unlock()
+	var times []time.Time
+	for _, s := range rt.servers {
+		switch a := ms.answers[s.GetNode()]; {
+		case !s.GetVoter():
+		case s.GetNode() == ms.cfg.Node:
+			times = append(times, time.Now())
+		case a.reply.GetReplica() && a.reply.GetRaft() == s.GetRaft() && a.reply.GetProblem() == "":
+			times = append(times, a.at)
+		default:
+			times = append(times, time.Time{})
+		}
+	}
+	if len(times) == 0 {
+		return time.Time{}
+	}
+	slices.SortFunc(times, time.Time.Compare)
+	return times[(len(times)-1)/2]
 }
 
 // recentReplies returns the stored answers of trusted nodes that are at most ten polls old, by node ID.

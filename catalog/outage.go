@@ -1,93 +1,82 @@
 package catalog
 
 import (
-	"errors"
-	"fmt"
+	"os"
+	"path/filepath"
 	"sync"
 	"time"
 )
 
-// An outage remembers that no leader answers, so that most requests can fail at once instead of searching too.
-type outage struct {
-	patience time.Duration // Config.Patience, the time that a full search takes
+const (
+	// leaderSeenFile is an empty file in Config.Dir. Its modification time says when this node last knew a leader.
+	leaderSeenFile  = "leader-seen"
+	leaderSeenEvery = time.Minute // time between two updates of the file
+)
 
-	mu      sync.Mutex
-	started time.Time // when the catalog was started; zero before
-	known   time.Time // when a leader was known last
-	ongoing bool      // the last full search found no leader
-	leader  string    // the node that seemed to lead in that search, or ""
-	probing bool      // a request is testing the leader again
+// An outage remembers that no majority of the voters answers, so that requests fail at once instead of waiting. It also
+// remembers when a leader was known last.
+type outage struct {
+	path  string    // of leaderSeenFile
+	saved time.Time // what save has written last
+
+	mu     sync.Mutex
+	since  time.Time // when a request found no majority; zero: there is no outage
+	leader string    // the node that seemed to lead at the last update, or ""
+	term   uint64    // of that leader
+	seen   time.Time // when a leader was known last
 }
 
-// begin records that the catalog starts now. Before begin, startSearch permits every search.
+// openOutage returns the state of a node that starts: no outage. It reads from dir when a leader was known last; without a
+// record, that is now.
+func openOutage(dir string) *outage {
+	o := &outage{path: filepath.Join(dir, leaderSeenFile), seen: time.Now()}
+	if info, err := os.Stat(o.path); err == nil && info.ModTime().Before(o.seen) {
+		o.seen = info.ModTime()
+	}
+	return o
+}
+
+// begin records that no majority of the voters answers now.
 func (o *outage) begin() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.started = time.Now()
-	o.known = o.started
+	o.since = time.Now()
 }
 
-// leaderSeen records that a leader is known now. It does nothing when leader is "".
-func (o *outage) leaderSeen(leader string) {
-	if leader == "" {
-		return
-	}
+// ongoing reports whether an outage has begun and update has not ended it.
+func (o *outage) ongoing() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.known = time.Now()
+	return !o.since.IsZero()
 }
 
-// startSearch permits a request to look for the leader. leaderKnown returns the node that seems to lead, or "". The error is
-// ErrNoQuorum while a search is pointless: no leader has been known for Config.Patience, or the known leader did not answer
-// the last request and another request is already testing it. The caller calls done with the request's result.
-func (o *outage) startSearch(leaderKnown func() string) (done func(error), err error) {
-	o.mu.Lock()
-	started, known, ongoing, last := o.started, o.known, o.ongoing, o.leader
-	o.mu.Unlock()
-	unknownFor, leader := time.Since(known), ""
-	if ongoing || unknownFor > o.patience {
-		leader = leaderKnown()
-	}
-	if unknownFor > o.patience && !started.IsZero() && leader == "" {
-		return nil, fmt.Errorf("%w: no leader has been known for %v", ErrNoQuorum, unknownFor.Round(time.Second))
-	}
-	probe := ongoing && (leader == "" || leader == last)
-	if probe && !o.tryProbe() {
-		return nil, fmt.Errorf("%w: no leader answered a moment ago", ErrNoQuorum)
-	}
-	began := time.Now()
-	return func(err error) {
-		leader := ""
-		if errors.Is(err, errNoLeader) {
-			leader = leaderKnown()
-		}
-		o.endSearch(began, probe, leader, err)
-	}, nil
-}
-
-// tryProbe reports whether this request becomes the one that tests whether the leader answers again. All others fail at
-// once meanwhile.
-func (o *outage) tryProbe() bool {
+// update records the leader of rt. It ends the outage when that leader is new, or when a majority of the voters has answered
+// during the outage. majority is the time of that majority's oldest answer.
+func (o *outage) update(rt route, majority time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	mine := !o.probing
-	o.probing = true
-	return mine
+	if majority.After(o.since) || rt.leader != "" && (rt.leader != o.leader || rt.term != o.term) {
+		o.since = time.Time{}
+	}
+	o.leader, o.term = rt.leader, rt.term
+	if rt.leader != "" {
+		o.seen = time.Now()
+	}
 }
 
-// endSearch records how a search for the leader ended. errNoLeader after almost all of Config.Patience begins an
-// outage, in which later requests fail at once; errNoLeader sooner than that changes nothing. Every other result ends
-// the outage. probe says that this request was the one that tests whether the outage is over.
-func (o *outage) endSearch(began time.Time, probe bool, leader string, err error) {
+// leaderSeen returns when a leader was known last.
+func (o *outage) leaderSeen() time.Time {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if probe {
-		o.probing = false
-	}
-	switch {
-	case !errors.Is(err, errNoLeader):
-		o.ongoing = false
-	case time.Since(began) >= o.patience*9/10:
-		o.ongoing, o.leader = true, leader
+	return o.seen
+}
+
+// save writes to the disk when a leader was known last, at most once a minute. Only one goroutine calls it. It ignores errors:
+// the node then only overestimates the age of its state after a restart.
+func (o *outage) save() {
+	if seen := o.leaderSeen(); seen.Sub(o.saved) >= leaderSeenEvery {
+		o.saved = seen
+		_ = os.WriteFile(o.path, nil, 0o600)
+		_ = os.Chtimes(o.path, seen, seen)
 	}
 }

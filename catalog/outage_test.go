@@ -2,10 +2,13 @@ package catalog
 
 import (
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/pullonce/pullonce/oci"
 )
 
 func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
@@ -64,5 +67,98 @@ func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
 			return true
 		})
 		t.Logf("an answer everywhere %v after the quorum came back", took)
+	})
+}
+
+// runningFarm starts a farm of seven nodes, waits until it has five voters, and pushes the tag r:t.
+func (n *fakeNetwork) runningFarm() []*fakeNode {
+	all := n.farmOf(7)
+	for _, f := range all {
+		f.start()
+	}
+	n.votersAre(40*time.Second, 5)
+	if err := all[6].push("r", "t", "x"); err != nil {
+		n.t.Fatal(err)
+	}
+	time.Sleep(5 * time.Second) // all nodes learn who votes
+	return all
+}
+
+// P7: a failed read would be answered from a replica that may lag, although a quorum can be reached.
+func TestRequestsWaitForTheElectionWhenTheLeaderIsLost(t *testing.T) {
+	seeds(t, 8, func(t *testing.T, n *fakeNetwork) {
+		all := n.runningFarm()
+		leader := n.nodes[n.leaderStatus().Leader]
+		leader.crash()
+		var wg sync.WaitGroup
+		for range 10 {
+			for _, f := range all {
+				if f == leader {
+					continue
+				}
+				wg.Go(func() {
+					began := time.Now()
+					_, ok, err := f.catalog.Tag(t.Context(), "r", "t", false)
+					if took := time.Since(began); !ok && took < Default().Election { // split votes can make an election longer
+						t.Errorf("Tag on %s during an election = %v after %v; want the tag", f.id, err, took)
+					}
+				})
+			}
+			time.Sleep(500 * time.Millisecond)
+		}
+		wg.Wait()
+	})
+}
+
+func TestWithoutAQuorumTheVoterThatKnowsMostAnswers(t *testing.T) {
+	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.runningFarm()
+		leader := n.nodes[n.leaderStatus().Leader]
+		followers := slices.DeleteFunc(leader.voterNodes(), func(id string) bool { return id == leader.id })
+		behind := n.nodes[followers[0]]
+		behind.crash()
+		if err := leader.push("r", "t", "new"); err != nil {
+			t.Fatal(err)
+		}
+		for _, id := range followers[1:] {
+			n.nodes[id].crash()
+		}
+		lost := time.Now()
+		time.Sleep(2 * time.Minute)
+		behind.start()
+		for _, f := range all {
+			if n.running(f.id) == nil {
+				continue
+			}
+			if _, _, err := f.catalog.Tag(t.Context(), "r", "t", false); !errors.Is(err, ErrNoQuorum) {
+				t.Errorf("Tag on %s = %v; want %v", f.id, err, ErrNoQuorum)
+			}
+			if tag, _, err := f.catalog.Tag(t.Context(), "r", "t", true); tag.Digest != oci.FromBytes(oci.SHA256, []byte("new")) {
+				t.Errorf("stale Tag on %s = %v, %v; want the last push", f.id, tag, err)
+			}
+			if state, seen := f.catalog.Status().State, f.catalog.LeaderSeen(); state != NoQuorum || seen.Sub(lost).Abs() > time.Minute {
+				t.Errorf("%s is in state %q, and saw a leader at %v; want %q and about %v", f.id, state, seen, NoQuorum, lost)
+			}
+		}
+	})
+}
+
+func TestASlowFarmAnswersAllRequests(t *testing.T) {
+	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		all := n.runningFarm()
+		for delay := 100 * time.Millisecond; delay <= 600*time.Millisecond; delay += 100 * time.Millisecond {
+			n.mu.Lock()
+			n.delay = delay
+			n.mu.Unlock()
+			for _, f := range all {
+				if _, ok, err := f.catalog.Tag(t.Context(), "r", "t", false); !ok {
+					t.Errorf("Tag on %s with delays up to %v = %v; want the tag", f.id, delay, err)
+				}
+			}
+		}
+		n.mu.Lock()
+		n.delay = time.Millisecond
+		n.mu.Unlock()
+		time.Sleep(5 * time.Second) // slow messages arrive before the test ends
 	})
 }

@@ -19,10 +19,11 @@ const (
 )
 
 // poll asks other members for their state in rounds until ctx ends, then returns nil. A leader, and a node that knows
-// no leader, start a round every Config.Poll; other nodes every fourth.
+// no leader, start a round every Config.Poll; other nodes every fourth. pollVoters starts one sooner.
 func (c *Catalog) poll(ctx context.Context) error {
-	for {
-		c.members.askAll(ctx, c.membersToAsk(), nil)
+	for allVoters := false; ; {
+		began := time.Now()
+		c.members.askAll(ctx, c.membersToAsk(allVoters), nil)
 		wait := c.cfg.Poll
 		if r := c.local.current(); (r == nil || !r.leads()) && c.route().leader != "" {
 			wait *= 4
@@ -31,14 +32,30 @@ func (c *Catalog) poll(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-time.After(wait):
+			allVoters = c.outage.ongoing()
+		case <-c.pollNow:
+			allVoters = true
+			select {
+			case <-ctx.Done():
+				return nil
+			case <-time.After(c.cfg.Poll/2 - time.Since(began)):
+			}
 		}
 	}
 }
 
-// membersToAsk returns the members for the next round of poll. The leader asks all nodes with a replica; other nodes
-// ask the leader. Each also asks two random members, or 64 while no leader is known, and the members of another farm that
-// it knows of: as long as one is there, garbage collection must not run.
-func (c *Catalog) membersToAsk() []member.Member {
+// pollVoters makes this node ask all voters for their state soon, at most twice in Config.Poll. It does not block.
+func (c *Catalog) pollVoters() {
+	select {
+	case c.pollNow <- struct{}{}:
+	default:
+	}
+}
+
+// membersToAsk returns the members for the next round of poll. The leader asks all nodes with a replica, as every node does
+// with allVoters; other nodes ask the leader. Each also asks two random members, or 64 while no leader is known, and the members
+// of another farm that it knows of: as long as one is there, garbage collection must not run.
+func (c *Catalog) membersToAsk(allVoters bool) []member.Member {
 	others := c.members.others()
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 	route, replies := c.route(), c.members.recentReplies()
@@ -50,7 +67,7 @@ func (c *Catalog) membersToAsk() []member.Member {
 	var ask []member.Member
 	for i, m := range others {
 		keeps := slices.ContainsFunc(route.servers, func(s *catalogpb.Server) bool {
-			return s.GetNode() == m.ID && (leads || route.leader == "" || m.ID == route.leader)
+			return s.GetNode() == m.ID && (allVoters || leads || route.leader == "" || m.ID == route.leader)
 		})
 		other := replies[m.ID].GetCatalog()
 		if keeps || i < random || other != "" && other != c.ID() {
@@ -81,7 +98,8 @@ func (c *Catalog) follow(ctx context.Context) error {
 		if r := c.local.current(); r != nil {
 			r.saveApplied()
 		}
-		c.outage.leaderSeen(c.leaderKnown())
+		c.updateOutage()
+		c.outage.save()
 		c.voters.rememberLeader()
 		c.members.forgetOld()
 		catalog, reason := c.nextCatalog()
@@ -209,16 +227,19 @@ func (r *replica) route() route {
 	return route{leader, r.wireServers(), r.raft.CurrentTerm()}
 }
 
-// voters returns the IDs of the nodes with a vote, the leader first.
-func (rt route) voters() []string {
+// votersByProgress returns the IDs of the voters in rt. Those with a recent answer come first: the leader, and then the others
+// by how much of the log they have applied.
+func (c *Catalog) votersByProgress(rt route) []string {
 	nodes := make([]string, 0, len(rt.servers))
 	for _, s := range rt.servers {
 		if s.GetVoter() {
 			nodes = append(nodes, s.GetNode())
 		}
 	}
+	replies := c.members.recentReplies()
+	leads := func(node string) int { return b2i(node == rt.leader && replies[node] != nil) }
 	slices.SortStableFunc(nodes, func(a, b string) int {
-		return cmp.Compare(b2i(b == rt.leader), b2i(a == rt.leader))
+		return cmp.Or(cmp.Compare(leads(b), leads(a)), cmp.Compare(replies[b].GetApplied(), replies[a].GetApplied()))
 	})
 	return nodes
 }

@@ -11,21 +11,20 @@ import (
 
 // ask returns the answer to a question. The leader answers, so that the answer has everything that was committed before.
 // With stale, this node's replica or any voter answers, and recent writes may be missing. The error is ErrNoQuorum when
-// nobody answers within Config.Patience, and oci.ErrDenied when only trusted nodes may ask and this node is none.
+// nobody answers in time, and oci.ErrDenied when only trusted nodes may ask and this node is none.
 func (c *Catalog) ask(ctx context.Context, q *catalogpb.Question, stale bool) (*catalogpb.Answer, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Patience)
-	defer cancel()
-	if r := c.local.current(); r != nil && stale {
-		return r.machine.View().Answer(q)
+	own := c.local.current()
+	if stale && own != nil && (isAboutSettings(q) || !c.isBehind(own)) {
+		return own.machine.View().Answer(q)
 	}
 	began := time.Now()
 	var answer *catalogpb.Answer
-	local := func(r *replica) (err error) {
+	local := func(ctx context.Context, r *replica) (err error) {
 		answer, err = c.answerAsLeader(ctx, r, q)
 		return err
 	}
-	remote := func(client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		ctx, cancel := context.WithTimeout(ctx, c.cfg.Ask)
+	remote := func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
+		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Ask)
 		defer cancel()
 		reply, err := client.Query(ctx, &catalogpb.QueryRequest{Catalog: catalog, Stale: stale, Question: q})
 		if err != nil {
@@ -40,20 +39,46 @@ func (c *Catalog) ask(ctx context.Context, q *catalogpb.Question, stale bool) (*
 	} else {
 		err = c.atLeader(ctx, local, remote)
 	}
+	if stale && own != nil && err != nil {
+		return own.machine.View().Answer(q)
+	}
 	c.meters.observe(kindRead, began, err)
 	return answer, err
 }
 
-// atAnyVoter calls remote with a client for one voter after the other until one answers, whether or not there is a
-// leader. The error is ErrNoQuorum when no voter answers or ctx ends.
-func (c *Catalog) atAnyVoter(ctx context.Context, remote remoteCall) error {
-	last, failed := errNoLeader, map[string]bool{}
-	for node := c.nextToAsk("", failed); node != "" && ctx.Err() == nil; node = c.nextToAsk("", failed) {
-		_, err := c.askLeader(node, remote)
-		if !errors.Is(err, errNotLeader) {
-			return err
+// isAboutSettings reports whether q asks for settings. Only trusted nodes may, and a node with a replica reads them without the
+// network.
+func isAboutSettings(q *catalogpb.Question) bool {
+	return q.GetKind() == catalogpb.Question_KIND_SETTING || q.GetKind() == catalogpb.Question_KIND_SETTINGS
+}
+
+// isBehind reports whether the catalog has no quorum and another node has applied more of the log than r.
+func (c *Catalog) isBehind(r *replica) bool {
+	if !c.outage.ongoing() {
+		return false
+	}
+	for _, reply := range c.members.recentReplies() {
+		if reply.GetCatalog() == r.catalog && reply.GetApplied() > max(r.raft.AppliedIndex(), r.machine.View().Index()) {
+			return true
 		}
-		failed[node], last = true, err
+	}
+	return false
+}
+
+// atAnyVoter calls remote with a client for one other voter after the other until one answers, whether or not there is a
+// leader. It starts with the voter that knows most. The error is ErrNoQuorum when ctx ends, or no voter answers.
+func (c *Catalog) atAnyVoter(ctx context.Context, remote remoteCall) error {
+	last := errors.New("no voter can be reached")
+	for _, node := range c.votersByProgress(c.route()) {
+		if node == c.cfg.Node || c.outage.ongoing() && c.members.answeredAt(node).IsZero() {
+			continue
+		}
+		call, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool { return c.isSilent(ran, c.members.answeredAt(node)) })
+		_, last = c.askLeader(call, node, remote)
+		cancel()
+		if !errors.Is(last, errNotLeader) {
+			return last
+		}
 	}
 	return noQuorum(ctx, last)
 }
@@ -89,8 +114,7 @@ func (r *replica) read(ctx context.Context) (state.View, error) {
 // the leader. When this node cannot answer, the reply has no answer but a redirect with the reason and the known
 // leader. It fails when a node that is not trusted asks for settings.
 func (s *server) Query(ctx context.Context, p *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
-	switch p.GetQuestion().GetKind() {
-	case catalogpb.Question_KIND_SETTING, catalogpb.Question_KIND_SETTINGS:
+	if isAboutSettings(p.GetQuestion()) {
 		if err := s.catalog.checkTrusted(ctx); err != nil {
 			return nil, err
 		}
@@ -114,8 +138,6 @@ func (s *server) Query(ctx context.Context, p *catalogpb.QueryRequest) (*catalog
 // Index returns the catalog's current log index, for NoteTag.Base and NoteEntry.Index in a note that is written before its
 // command. The error is ErrNoQuorum when no leader answers.
 func (c *Catalog) Index(ctx context.Context) (uint64, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Patience)
-	defer cancel()
 	index, _, err := c.readIndex(ctx)
 	return index, err
 }

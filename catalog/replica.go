@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/pullonce/pullonce/catalog/state"
+	"github.com/pullonce/pullonce/internal/latency"
 )
 
 const (
@@ -33,6 +34,7 @@ type replica struct {
 	store         *logStore
 	born          time.Time
 	confirm       confirmer
+	latency       *latency.Meter
 
 	ready   atomic.Uint64 // last term in which this replica, as leader, has committed an entry
 	applied atomic.Uint64 // a log index up to which the machine has applied all commands; it may have more
@@ -54,7 +56,7 @@ type confirmer func(ctx context.Context, r *replica, term uint64) bool
 func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
 		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(), born: time.Now(),
-		layer: newLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm,
+		layer: newLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm, latency: parts.Latency,
 	}
 	r.ctx, r.cancel = context.WithCancel(closing{r.layer.closed})
 	if err := r.start(); err != nil {
@@ -138,8 +140,11 @@ func (r *replica) electAtOnce() {
 		return
 	}
 	conf := r.raft.ReloadableConfig()
-	conf.HeartbeatTimeout--
-	_ = r.raft.ReloadConfig(conf) // where that is too short already, the timer runs
+	longer := conf
+	longer.HeartbeatTimeout++
+	longer.ElectionTimeout++
+	// Raft checks for a leader at once when the timeout becomes shorter. Both configurations are valid.
+	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
 }
 
 // config returns the settings for raft.
@@ -269,7 +274,7 @@ func (r *replica) readIndex(ctx context.Context) (uint64, error) {
 // askVoters returns the commit index of this leader after a majority of the voters has confirmed that it still leads.
 // The error is errNotLeader when this replica does not lead, or when no majority confirms it within Config.Ask.
 func (r *replica) askVoters() (uint64, error) {
-	ctx, cancel := context.WithTimeout(r.ctx, r.cfg.Ask)
+	ctx, cancel := r.latency.WithTimeout(r.ctx, r.cfg.Ask)
 	defer cancel()
 	if !r.leads() {
 		return 0, errNotLeader

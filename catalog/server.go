@@ -46,6 +46,7 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 		}
 	}
 	reply.Applied, reply.Commit, reply.Term = r.raft.AppliedIndex(), r.raft.CommitIndex(), r.raft.CurrentTerm()
+	reply.Applied = max(reply.Applied, r.machine.View().Index()) // after a start, raft applies nothing until there is a leader
 	return reply
 }
 

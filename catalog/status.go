@@ -55,6 +55,8 @@ func (c *Catalog) Status() Status {
 	}
 	if r == nil && rt.leader != "" {
 		s.State = NonVoter
+	} else if r == nil && rt.term > 0 { // only a node with a replica reports a term
+		s.State = NoQuorum
 	}
 	if s.Trouble == "" && c.otherFarm() != "" {
 		s.Trouble = ErrTwoFarms.Error()

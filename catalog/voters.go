@@ -166,7 +166,7 @@ func configurationOf(servers []*catalogpb.Server) string {
 func (vm *voterManager) replicaStatuses(s *replicaHistory) []replicaStatus {
 	now := time.Now()
 	replies := vm.members.recentReplies()
-	commit := s.replica.raft.CommitIndex()
+	commit, goneAfter := s.replica.raft.CommitIndex(), s.replica.latency.Extend(vm.cfg.VoterGone)
 	var all []replicaStatus
 	for _, server := range s.replica.servers() {
 		name, node := parseReplicaAddress(server.Address)
@@ -191,7 +191,7 @@ func (vm *voterManager) replicaStatuses(s *replicaHistory) []replicaStatus {
 			st.near = st.self || reply.GetApplied()+nearly >= commit && reply.GetApplied() > 0
 		}
 		st.silent = !answers
-		st.gone = now.Sub(s.lastAnswer[name]) >= vm.cfg.VoterGone || !known ||
+		st.gone = now.Sub(s.lastAnswer[name]) >= goneAfter || !known ||
 			!m.Alive() && now.Sub(m.GoneSince) >= vm.cfg.VoterGone
 		if reply != nil && reply.GetRaft() != "" && reply.GetRaft() != name {
 			st.gone, st.silent = true, true // the node has lost this replica and has a new one

@@ -62,7 +62,7 @@ func (w *witness) write(f *fakeNode) {
 		err := f.set(key, "x")
 		after := c.local.identity()
 		w.mu.Lock()
-		if took := time.Since(start); took > 2*time.Second {
+		if took := time.Since(start); took > c.cfg.Patience+c.cfg.Election+retryPause { // it may wait for an election
 			w.slow = fmt.Errorf("a write through %s took %v: %w", f.id, took, errors.Join(err, w.slow))
 		}
 		if err == nil && before.Catalog == after.Catalog {

@@ -199,6 +199,10 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Time between two comparisons of the hosted blobs of two nodes. Missing copies are then repaired.",
 		},
 		{
+			Path: "hosted.stale_tags", field: single(&n.Hosted.StaleTags, "duration, 0: never", zeroOrDurationFrom(time.Second)),
+			Help: "Time for which hosted tags resolve to their last known digest after the catalog has lost its quorum. Later they get status 503.",
+		},
+		{
 			Path: "hosted.gc_interval", field: single(&n.Hosted.CollectEvery, "duration, 0: never", zeroOrDurationFrom(time.Minute)),
 			Help: "Time between two garbage collections, which remove blobs that no manifest needs. `p2pctl gc` starts one at once.",
 		},

@@ -98,12 +98,13 @@ func (r *Registry) pushCompleted(repo oci.Repository, m PushedManifest, note cat
 // garbage collection.
 func (r *Registry) storeAndName(ctx context.Context, repo oci.Repository, m PushedManifest, put catalog.PutManifest, note catalog.NoteEntry) (uint64, error) {
 	encoded := state.EncodeNote([]catalog.NoteEntry{note})
+	isSafe := func() bool { return r.nobodyMovedTags(ctx, put, note.Index) }
 	_, err := r.catalog.Manifest(ctx, repo.Path, m.Digest, false)
 	if errors.Is(err, oci.ErrNotFound) {
 		if err := r.storeManifest(ctx, m, encoded); err != nil {
 			return 0, err
 		}
-		result, err := r.apply(ctx, put)
+		result, err := r.applyRepeating(ctx, put, isSafe)
 		if _, refused := errors.AsType[*catalog.MissingError](err); refused { // the note claims what did not happen
 			r.queueRemoval(repo, m.Digest, catalog.NoteEntry{Index: result.Index, Gone: true})
 		}
@@ -115,12 +116,24 @@ func (r *Registry) storeAndName(ctx context.Context, repo oci.Repository, m Push
 	var noteErr error
 	var sending sync.WaitGroup
 	sending.Go(func() { noteErr = r.copies.AddNote(ctx, m.Digest, encoded) })
-	result, err := r.apply(ctx, put)
+	result, err := r.applyRepeating(ctx, put, isSafe)
 	sending.Wait()
 	if err == nil && noteErr != nil { // the manifest was deleted and collected meanwhile
 		err = r.storeManifest(ctx, m, encoded)
 	}
 	return result.Index, err
+}
+
+// nobodyMovedTags reports whether no tag of put was moved to another manifest after the catalog's log index since. Otherwise a
+// repetition of put could undo a later push. It returns false when the catalog does not answer.
+func (r *Registry) nobodyMovedTags(ctx context.Context, put catalog.PutManifest, since uint64) bool {
+	for _, name := range put.Tags {
+		tag, _, err := r.catalog.Tag(ctx, put.Repository, name, false)
+		if err != nil || tag.Index > since && tag.Digest != put.Descriptor.Digest {
+			return false
+		}
+	}
+	return true
 }
 
 // storeManifest writes the bytes and the note to this node's disk and to the other nodes that must keep them.

@@ -2,6 +2,7 @@ package hosted
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"time"
 
@@ -26,11 +27,14 @@ type Config struct {
 	// Grace is how long a blob is kept that no manifest needs. A push must take less time from its first blob to its
 	// manifest. Default 1 h.
 	Grace time.Duration
+	// StaleTags is how long tags resolve to their last known digest after the catalog has lost its quorum; 0 means never.
+	// Default 1 h.
+	StaleTags time.Duration
 }
 
 // Default returns the default configuration. Node is missing.
 func Default() Config {
-	return Config{Prefix: "farm.internal", CollectEvery: 24 * time.Hour, Grace: time.Hour}
+	return Config{Prefix: "farm.internal", CollectEvery: 24 * time.Hour, Grace: time.Hour, StaleTags: time.Hour}
 }
 
 // Catalog is the replicated state of the farm. Its reads are linearizable unless stale is true. Reads and writes fail
@@ -48,6 +52,7 @@ type writer interface {
 }
 
 type resolver interface {
+	LeaderSeen() time.Time
 	Tag(ctx context.Context, repository, tag string, stale bool) (catalog.Tag, bool, error)
 	Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*catalog.Manifest, error)
 	Link(ctx context.Context, repository string, d oci.Digest, stale bool) (catalog.Link, bool, error)
@@ -132,6 +137,9 @@ func (r *Registry) Hosts(repo oci.Repository) bool {
 	return r.cfg.Prefix != "" && repo.Upstream == r.cfg.Prefix
 }
 
+// maxRepeats is how often a write is repeated whose answer was lost.
+const maxRepeats = 3
+
 // apply has the catalog execute one action for the client that ctx belongs to (access.CallerOf). The error is also non-nil
 // when the catalog refused the action; the result then still has the index at which it did.
 func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Result, error) {
@@ -140,6 +148,18 @@ func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Re
 		err = result.Err
 	}
 	return result, err
+}
+
+// applyRepeating has the catalog execute a step of a push, and fails when the catalog refuses it or has no quorum. When the leader
+// changes before it has answered, the step may have been done or not. applyRepeating then waits for the next leader, and repeats
+// the step if isSafe returns true.
+func (r *Registry) applyRepeating(ctx context.Context, action catalog.Action, isSafe func() bool) (catalog.Result, error) {
+	for repeats := 0; ; repeats++ {
+		result, err := r.apply(ctx, action)
+		if !errors.Is(err, catalog.ErrUncertain) || repeats == maxRepeats || r.writable(ctx) != nil || !isSafe() {
+			return result, err
+		}
+	}
 }
 
 // writable returns nil when this node knows the ring and the catalog has a quorum. Otherwise it returns the error of

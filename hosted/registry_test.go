@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/copies"
@@ -33,6 +34,17 @@ type farm struct {
 	otherDown        atomic.Bool // the ring has another node, which is down
 	store            *blobstore.Store
 	*catalog.Catalog
+	loseAnswer func(write func()) // if set, it decides about the next write, whose answer is lost
+}
+
+func (f *farm) Apply(ctx context.Context, login access.Credential, action catalog.Action) (catalog.Result, error) {
+	lose := f.loseAnswer
+	if lose == nil {
+		return f.Catalog.Apply(ctx, login, action)
+	}
+	f.loseAnswer = nil
+	lose(func() { _, _ = f.Catalog.Apply(ctx, login, action) })
+	return catalog.Result{}, catalog.ErrUncertain
 }
 
 func (f *farm) View() *ring.View {
@@ -96,7 +108,7 @@ func newRegistry(t *testing.T) (*hosted.Registry, *farm) {
 		t.Fatal(err)
 	}
 	r := hosted.New(hosted.Config{Node: self, Prefix: app.Upstream}, hosted.Parts{
-		Store: store, Catalog: f.Catalog, Copies: replicator, Links: noLinks{}, Ready: func(context.Context) error { return nil },
+		Store: store, Catalog: f, Copies: replicator, Links: noLinks{}, Ready: func(context.Context) error { return nil },
 	}, log)
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
 	ended := make(chan error)
@@ -156,10 +168,10 @@ func TestAPushedImageIsFoundUntilItIsDeleted(t *testing.T) {
 	if err := r.PutManifest(ctx, app, m); err != nil {
 		t.Fatalf("PutManifest = %v; want nil", err)
 	}
-	if d, _, err := r.ResolveManifest(ctx, app, oci.Reference{Tag: "b"}); err != nil || d != m.Digest {
-		t.Errorf("ResolveManifest of a tag = %s, %v; want %s", d, err, m.Digest)
+	if d, _, err := r.ResolveTag(ctx, app, "b"); err != nil || d != m.Digest {
+		t.Errorf("ResolveTag = %s, %v; want %s", d, err, m.Digest)
 	}
-	if _, mediaType, err := r.ResolveManifest(ctx, app, oci.Reference{Digest: m.Digest}); err != nil || mediaType != m.MediaType {
+	if mediaType, err := r.ResolveManifest(ctx, app, m.Digest); err != nil || mediaType != m.MediaType {
 		t.Errorf("ResolveManifest of a digest = %q, %v; want %q", mediaType, err, m.MediaType)
 	}
 	if size, err := r.ResolveBlob(ctx, app, config.Digest); err != nil || size != config.Size {
@@ -174,10 +186,49 @@ func TestAPushedImageIsFoundUntilItIsDeleted(t *testing.T) {
 	if err := r.DeleteManifest(ctx, app, m.Digest); err != nil {
 		t.Fatalf("DeleteManifest = %v; want nil", err)
 	}
-	for _, ref := range []oci.Reference{{Tag: "b"}, {Digest: m.Digest}} {
-		if _, _, err := r.ResolveManifest(ctx, app, ref); !errors.Is(err, oci.ErrNotFound) {
-			t.Errorf("ResolveManifest(%s) after the deletion = %v; want ErrNotFound", ref, err)
+	if _, _, err := r.ResolveTag(ctx, app, "b"); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("ResolveTag after the deletion = %v; want ErrNotFound", err)
+	}
+	if _, err := r.ResolveManifest(ctx, app, m.Digest); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("ResolveManifest after the deletion = %v; want ErrNotFound", err)
+	}
+}
+
+func TestStepsOfAPushAreRepeatedWhenTheLeaderIsLost(t *testing.T) {
+	for _, done := range []bool{false, true} {
+		r, f := newRegistry(t)
+		lose := func(write func()) {
+			if done {
+				write()
+			}
 		}
+		f.loseAnswer = lose
+		m := manifestOf(t, pushBlob(t, r, "config"), "1")
+		f.loseAnswer = lose
+		if err := r.PutManifest(t.Context(), app, m); err != nil {
+			t.Fatalf("PutManifest whose first write was done (%v) but not answered = %v; want nil", done, err)
+		}
+		if d, _, err := r.ResolveTag(t.Context(), app, "1"); d != m.Digest {
+			t.Errorf("ResolveTag = %s, %v; want %s", d, err, m.Digest)
+		}
+	}
+}
+
+// P7: a reader could otherwise see the first digest, the second, and the first again.
+func TestARepeatedPushDoesNotUndoALaterOne(t *testing.T) {
+	r, f := newRegistry(t)
+	first, second := manifestOf(t, pushBlob(t, r, "first"), "1"), manifestOf(t, pushBlob(t, r, "second"), "1")
+	f.loseAnswer = func(write func()) {
+		write()
+		if err := r.PutManifest(t.Context(), app, second); err != nil {
+			t.Error(err)
+		}
+	}
+	if err := r.PutManifest(t.Context(), app, first); !errors.Is(err, catalog.ErrUncertain) {
+		t.Errorf("PutManifest = %v; want %v", err, catalog.ErrUncertain)
+	}
+	if d, _, err := r.ResolveTag(t.Context(), app, "1"); d != second.Digest {
+		t.Errorf("ResolveTag = %s, %v; want %s of the later push", d, err, second.Digest)
 	}
 }
 
@@ -188,8 +239,8 @@ func TestAManifestNeedsItsBlobs(t *testing.T) {
 	if missing, ok := errors.AsType[*catalog.MissingError](err); !ok || len(missing.Blobs) != 1 {
 		t.Errorf("PutManifest = %v; want a MissingError with one blob", err)
 	}
-	if _, _, err := r.ResolveManifest(t.Context(), app, oci.Reference{Tag: "1"}); !errors.Is(err, oci.ErrNotFound) {
-		t.Errorf("ResolveManifest = %v; want ErrNotFound", err)
+	if _, _, err := r.ResolveTag(t.Context(), app, "1"); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("ResolveTag = %v; want ErrNotFound", err)
 	}
 }
 

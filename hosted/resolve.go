@@ -10,32 +10,32 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// ResolveManifest returns the digest and the media type of the manifest that ref names in repo. The media type is ""
-// for a tag, and whenever the catalog cannot be asked: the caller then reads it with the manifest's bytes. It fails
-// with oci.ErrNotFound when repo has no such manifest.
+// ResolveTag returns the digest of a tag in repo. It fails with oci.ErrNotFound when there is no such tag.
 //
-// A tag needs a quorum of the catalog: without one ResolveManifest fails with catalog.ErrNoQuorum. A digest always
-// means the same bytes, so without a quorum the last known state is enough. Only if that does not contain the manifest,
-// the error is catalog.ErrNoQuorum.
-func (r *Registry) ResolveManifest(ctx context.Context, repo oci.Repository, ref oci.Reference) (d oci.Digest, mediaType string, err error) {
-	if ref.Tag == "" {
-		mediaType, err = r.mediaType(ctx, repo, ref.Digest)
-		return ref.Digest, mediaType, err
+// While the catalog has no quorum, it returns the last digest that a reachable voter knows, and stale is true. It fails with
+// catalog.ErrNoQuorum when no such voter knows the tag, and when Config.StaleTags is over.
+func (r *Registry) ResolveTag(ctx context.Context, repo oci.Repository, name string) (d oci.Digest, stale bool, err error) {
+	tag, found, err := r.catalog.Tag(ctx, repo.Path, name, false)
+	if errors.Is(err, catalog.ErrNoQuorum) && r.StaleTagsLeft() > 0 {
+		if tag, found, _ := r.catalog.Tag(ctx, repo.Path, name, true); found {
+			return tag.Digest, true, nil
+		}
 	}
-	tag, found, err := r.catalog.Tag(ctx, repo.Path, ref.Tag, false)
-	if err != nil {
-		return oci.Digest{}, "", err
+	if err == nil && !found {
+		err = fmt.Errorf("tag %s of %s: %w", name, repo, oci.ErrNotFound)
 	}
-	if !found {
-		return oci.Digest{}, "", fmt.Errorf("tag %s of %s: %w", ref.Tag, repo, oci.ErrNotFound)
-	}
-	return tag.Digest, "", nil
+	return tag.Digest, false, err
 }
 
-// mediaType returns the media type of manifest d in repo. Without a quorum of the catalog it uses this node's replica
-// of the catalog. It returns "" when only another node remembers that repo has d. It fails with oci.ErrNotFound when
+// StaleTagsLeft returns for how much longer tags resolve without a quorum of the catalog. It is 0 when they no longer do.
+func (r *Registry) StaleTagsLeft() time.Duration {
+	return max(0, r.cfg.StaleTags-time.Since(r.catalog.LeaderSeen()))
+}
+
+// ResolveManifest returns the media type of manifest d in repo. Without a quorum of the catalog it uses the last known
+// state. It returns "" when only another node remembers that repo has d. It fails with oci.ErrNotFound when
 // repo does not have d, and with catalog.ErrNoQuorum when there is no quorum and no node knows d.
-func (r *Registry) mediaType(ctx context.Context, repo oci.Repository, d oci.Digest) (string, error) {
+func (r *Registry) ResolveManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, err error) {
 	m, err := r.catalog.Manifest(ctx, repo.Path, d, false)
 	if errors.Is(err, catalog.ErrNoQuorum) {
 		noQuorum := err
@@ -79,7 +79,7 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	if err := r.copies.Renew(ctx, d); err != nil {
 		return 0, fmt.Errorf("blob %s in %s has too few copies left: %w", d, repo, oci.ErrNotFound)
 	}
-	_, err = r.apply(ctx, catalog.LinkBlob{Repository: repo.Path, Digest: d, Size: link.Size})
+	err = r.link(ctx, repo, d, link.Size)
 	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) { // a client that may not push needs no new link
 		err = nil
 	}

@@ -161,9 +161,10 @@ func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob)
 	return nil
 }
 
-// link makes a blob visible in repo.
+// link makes a blob visible in repo. It fails with catalog.ErrNoQuorum.
 func (r *Registry) link(ctx context.Context, repo oci.Repository, d oci.Digest, size int64) error {
-	if _, err := r.apply(ctx, catalog.LinkBlob{Repository: repo.Path, Digest: d, Size: size}); err != nil {
+	link := catalog.LinkBlob{Repository: repo.Path, Digest: d, Size: size}
+	if _, err := r.applyRepeating(ctx, link, func() bool { return true }); err != nil {
 		return err
 	}
 	r.links.Add(repo, d, size)

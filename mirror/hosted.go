@@ -14,7 +14,8 @@ import (
 // Hosted knows what the farm's own repositories contain; *hosted.Registry implements it and documents its errors. The bytes
 // are served by this package, like those of an upstream.
 type Hosted interface {
-	ResolveManifest(ctx context.Context, repo oci.Repository, ref oci.Reference) (d oci.Digest, mediaType string, err error)
+	ResolveTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest, stale bool, err error)
+	ResolveManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, err error)
 	ResolveBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error)
 	StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error)
 }
@@ -28,7 +29,13 @@ func (m *Mirror) hosts(repo oci.Repository) bool {
 // so no blobs are prefetched later. It fails with the catalog's error, such as oci.ErrNotFound, and with
 // oci.ErrUnavailable when no reachable node has the content.
 func (m *Mirror) hostedManifest(ctx context.Context, repo oci.Repository, ref oci.Reference, headOnly bool) (Manifest, error) {
-	d, mediaType, err := m.hosted.ResolveManifest(ctx, repo, ref)
+	d, mediaType, stale := ref.Digest, "", false
+	var err error
+	if ref.Tag != "" {
+		d, stale, err = m.hosted.ResolveTag(ctx, repo, ref.Tag)
+	} else {
+		mediaType, err = m.hosted.ResolveManifest(ctx, repo, d)
+	}
 	if err != nil {
 		return Manifest{}, err
 	}
@@ -45,7 +52,7 @@ func (m *Mirror) hostedManifest(ctx context.Context, repo oci.Repository, ref oc
 	if !headOnly {
 		m.prefetch.remember(repo, d, mediaType, a.Body)
 	}
-	return Manifest{MediaType: mediaType, Digest: d, Size: int64(len(a.Body)), Raw: a.Body}, nil
+	return Manifest{MediaType: mediaType, Digest: d, Size: int64(len(a.Body)), Raw: a.Body, Stale: stale}, nil
 }
 
 // answerHosted returns a hosted manifest, or the size of a hosted blob, to another node, which has checked that its client may read

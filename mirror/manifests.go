@@ -17,7 +17,7 @@ type Manifest struct {
 	Digest    oci.Digest
 	Size      int64  // bytes
 	Raw       []byte // the unchanged bytes; may be nil when only the size was asked for
-	Stale     bool   // the last known digest of the tag, because the upstream gave no answer
+	Stale     bool   // the last known digest of the tag, because the upstream or the catalog gave no answer
 }
 
 // Manifest returns the manifest with the tag or digest ref in repo. accept lists the media types that the client

@@ -8,6 +8,7 @@ import (
 	"io"
 	"log/slog"
 	"slices"
+	"strings"
 
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/catalog"
@@ -35,9 +36,31 @@ func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 	if s.State == catalog.WaitingForCatalog && o.n.guard.Check("") != nil {
 		text = adminapi.CatalogLost
 	}
+	if s.State == catalog.NoQuorum && s.Trouble == "" {
+		s.Trouble = quorumTrouble(s.Voters, o.n.hosted.StaleTagsLeft() > 0)
+	}
 	return &adminapi.NodeCatalog{
 		State: text, ID: s.Catalog, Leader: s.Leader, Commit: s.Commit, Applied: s.Applied, Trouble: s.Trouble,
 	}
+}
+
+// quorumTrouble returns the warning of a node whose catalog has no quorum: what fails, which voters are missing, and what to do.
+// staleTags says that hosted tags still resolve.
+func quorumTrouble(voters []catalog.VoterStatus, staleTags bool) string {
+	effect, todo := "pushes fail, and so do pulls of hosted tags", "see"
+	if staleTags {
+		effect = "pushes fail, and hosted tags may be out of date"
+	}
+	var missing []string
+	for _, v := range voters {
+		if !v.Alive {
+			missing = append(missing, v.Node)
+		}
+	}
+	if len(missing) > 0 {
+		todo = "start p2pd on " + strings.Join(missing, ", ") + ", or see"
+	}
+	return fmt.Sprintf("%s: %s (hosted.stale_tags); %s p2pctl catalog", catalog.NoQuorum, effect, todo)
 }
 
 // hostedStatus returns counters of the hosted content on this node.

@@ -192,7 +192,8 @@ func (n *Node) openFarm(ctx context.Context) error {
 	cfg := n.cfg.Catalog
 	cfg.Dir, cfg.Node = filepath.Join(n.cfg.DataDir, catalogDir), n.id
 	if n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, Trusted: n.isTrusted, TrustIsCurrent: n.trustIsCurrent, Authorizer: n.authority, Drain: n.drainer.change, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
+		Farm: n.gossip, Trusted: n.isTrusted, TrustIsCurrent: n.trustIsCurrent, Authorizer: n.authority, Drain: n.drainer.change,
+		Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log); err != nil {
 		return err
 	}

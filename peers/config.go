@@ -16,7 +16,7 @@ type Config struct {
 
 	// Silence is how long a connection may bring no byte during a call before the peer is probed. Default: 600 ms.
 	Silence time.Duration
-	// ProbeTimeout is how long a probe waits for the peer's answer. Default: 1 s.
+	// ProbeTimeout is how long a probe waits for the peer's answer. Default: 1 s. It grows on busy hosts, by up to 4 s.
 	ProbeTimeout time.Duration
 	// LostFor is how long a node that did not answer a probe is listed by Lost. Default: 10 s.
 	LostFor time.Duration

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/pullonce/pullonce/internal/bulk"
+	"github.com/pullonce/pullonce/internal/latency"
 	"github.com/pullonce/pullonce/internal/recent"
 	"github.com/pullonce/pullonce/oci"
 )
@@ -31,6 +32,8 @@ type Network struct {
 
 	// Upload and Download limit the bytes of pieces and documents. Whoever sends or receives them asks the Limiter.
 	Upload, Download Limiter
+	// Latency extends the timeouts of probes on busy hosts. Other packages use it for their own short calls.
+	Latency latency.Meter
 
 	lost        *recent.Set[string] // ids of nodes that did not answer a probe
 	lostCount   atomic.Int64

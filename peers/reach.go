@@ -1,6 +1,7 @@
 package peers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -67,7 +68,7 @@ func (n *Network) ping(ctx context.Context, address string, announcement []byte)
 	if err != nil {
 		return "", nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, n.cfg.ProbeTimeout)
+	ctx, cancel := n.Latency.WithTimeout(ctx, n.cfg.ProbeTimeout)
 	defer cancel()
 	client, request, answering := peerspb.NewPeersClient(c), &peerspb.PingRequest{Announcement: announcement}, &grpcpeer.Peer{}
 	reply, err = client.Ping(ctx, request, grpc.Peer(answering))
@@ -76,7 +77,7 @@ func (n *Network) ping(ctx context.Context, address string, announcement []byte)
 		reply, err = client.Ping(ctx, request, grpc.Peer(answering), grpc.WaitForReady(true))
 	}
 	if err != nil {
-		return "", nil, err
+		return "", nil, cmp.Or(context.Cause(ctx), err)
 	}
 	if certified, ok := answering.AuthInfo.(peerid.Holder); ok && certified.PeerID() != "" {
 		return certified.PeerID(), reply, nil

@@ -141,7 +141,7 @@ func (t *Tracker) askHolder(ctx context.Context, id string, q Question) (Answer,
 // returns the answers that have come. Nodes without the document are left out.
 func (t *Tracker) AskMembers(ctx context.Context, q Question) []Answer {
 	q.CachedOnly = true
-	ctx, cancel := context.WithTimeout(ctx, t.cfg.AskTimeout)
+	ctx, cancel := t.parts.Peers.Latency.WithTimeout(ctx, t.cfg.AskTimeout)
 	defer cancel()
 	var mu sync.Mutex
 	var answers []Answer

@@ -71,7 +71,7 @@ func (t *Tracker) askWithin(ctx context.Context, id string, limit time.Duration,
 	if t.silent.Has(id) {
 		limit /= 10
 	}
-	own, cancel := context.WithTimeout(ctx, limit)
+	own, cancel := t.parts.Peers.Latency.WithTimeout(ctx, limit)
 	defer cancel()
 	err := ask(own)
 	switch {

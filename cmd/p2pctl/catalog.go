@@ -14,8 +14,8 @@ import (
 func newCatalog(a *app) *cobra.Command {
 	cmd := newGroup("catalog", "Show, back up and repair the catalog", `p2pctl catalog shows the state of the catalog. The catalog describes the hosted
 content: repositories, tags and manifests. It also stores pins and join tokens. When
-most of its voters are down, clients cannot push or read hosted tags, but all other
-pulls continue.
+most of its voters are down, clients cannot push, and hosted tags resolve to their
+last known digest. All other pulls continue.
 
 The commands restore, recover and bootstrap replace a catalog that is lost.`,
 		&cobra.Command{

@@ -11,7 +11,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -96,7 +95,6 @@ type attackedFarm struct {
 	*procfarm.Farm
 	hub    *hub.Hub
 	dir    string // for images
-	p2pctl string // path of the program
 	honest []*procfarm.Node
 	stolen []*stolenNode
 	forged attacker.Forgery
@@ -127,7 +125,7 @@ func newAttackedFarm(t *testing.T) *attackedFarm {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = h.Close() })
-	w := &attackedFarm{hub: h, dir: t.TempDir(), p2pctl: filepath.Join(t.TempDir(), "p2pctl")}
+	w := &attackedFarm{hub: h, dir: t.TempDir()}
 	w.Farm = startFarm(t, procfarm.Config{Nodes: trustedNodes + stolenNodes, Upstream: h.URL(), Network: 31})
 	var first adminapi.NodeStatus
 	err = w.Await(t.Context(), func(ctx context.Context) (err error) {
@@ -153,10 +151,6 @@ func newAttackedFarm(t *testing.T) *attackedFarm {
 	}
 	if len(ordinary) != stolenNodes {
 		t.Fatalf("%d nodes are not trusted; want %d", len(ordinary), stolenNodes)
-	}
-	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", w.p2pctl, "github.com/pullonce/pullonce/cmd/p2pctl").CombinedOutput()
-	if err != nil {
-		t.Fatalf("build p2pctl: %v\n%s", err, out)
 	}
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.MinCost)
 	if err != nil {
@@ -188,7 +182,7 @@ func newAttackedFarm(t *testing.T) *attackedFarm {
 func (w *attackedFarm) control(ctx context.Context, args ...string) (took time.Duration, err error) {
 	err = w.Await(ctx, func(ctx context.Context) error {
 		start := time.Now()
-		out, err := w.honest[1].Control(ctx, w.p2pctl, args...).CombinedOutput()
+		out, err := w.honest[1].Control(ctx, p2pctl, args...).CombinedOutput()
 		took = time.Since(start)
 		if err != nil {
 			return fmt.Errorf("p2pctl %v: %w: %s", args, err, out)
@@ -279,7 +273,7 @@ func (w *attackedFarm) pullAndPush(ctx context.Context, n *procfarm.Node, name s
 // fails when the answer is wrong, and when there is none within 3 minutes.
 func (w *attackedFarm) read(ctx context.Context, n *procfarm.Node, r expected) (wrong error) {
 	err := w.Await(ctx, func(ctx context.Context) error {
-		status, digest, err := w.send(ctx, http.MethodGet, n.Registry+"/v2/"+r.path, r.login, "", nil)
+		status, digest, err := send(ctx, http.MethodGet, n.Registry+"/v2/"+r.path, r.login, "", nil)
 		switch {
 		case err != nil:
 			return err
@@ -299,7 +293,7 @@ func (w *attackedFarm) push(ctx context.Context, n *procfarm.Node, name string, 
 	base := n.Registry + "/v2/farm.internal/" + name
 	put := func(method, url, mediaType string, body []byte) error {
 		return w.Await(ctx, func(ctx context.Context) error {
-			status, _, err := w.send(ctx, method, url, "alice", mediaType, body)
+			status, _, err := send(ctx, method, url, "alice", mediaType, body)
 			if err == nil && status != http.StatusCreated {
 				err = fmt.Errorf("%s %s: status %d; want 201", method, url, status)
 			}
@@ -320,7 +314,7 @@ func (w *attackedFarm) push(ctx context.Context, n *procfarm.Node, name string, 
 
 // send sends a request, with the password of the user login unless that is "". It returns the status and the digest of the body. It fails
 // when the response is incomplete.
-func (w *attackedFarm) send(ctx context.Context, method, url, login, mediaType string, body []byte) (status int, digest string, err error) {
+func send(ctx context.Context, method, url, login, mediaType string, body []byte) (status int, digest string, err error) {
 	q, err := http.NewRequestWithContext(ctx, method, url, bytes.NewReader(body))
 	if err != nil {
 		return 0, "", err

@@ -9,6 +9,8 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"syscall"
 	"testing"
 	"time"
@@ -20,12 +22,18 @@ import (
 
 const repo = "library/app"
 
-var program string // path of p2pd
+var program, p2pctl string // paths of p2pd and p2pctl
 
 func TestMain(m *testing.M) {
 	dir, err := os.MkdirTemp("", "procfarm")
 	if err == nil {
 		program, err = procfarm.Build(context.Background(), dir)
+	}
+	if err == nil {
+		p2pctl = filepath.Join(dir, "p2pctl")
+		build := exec.Command("go", "build", "-o", p2pctl, "github.com/pullonce/pullonce/cmd/p2pctl")
+		build.Stderr = os.Stderr
+		err = build.Run()
 	}
 	if err != nil {
 		_, _ = fmt.Fprintln(os.Stderr, err)

@@ -188,7 +188,7 @@ func (h hosted) resolved(tag string) string {
 	h.t.Helper()
 	path := "/manifests/" + tag
 	r := h.do(http.MethodHead, path, nil, acceptAll...)
-	for end := time.Now().Add(quorumTimeout); h.lacksQuorum(r, nil) && time.Now().Before(end); {
+	for end := time.Now().Add(quorumTimeout); (h.lacksQuorum(r, nil) || r.Header.Get("Warning") != "") && time.Now().Before(end); {
 		time.Sleep(50 * time.Millisecond)
 		r = h.do(http.MethodHead, path, nil, acceptAll...)
 	}

@@ -3,10 +3,13 @@ package testfarm_test
 import (
 	"bytes"
 	"net/http"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/images"
 	"github.com/pullonce/pullonce/internal/testfarm"
+	"github.com/pullonce/pullonce/node"
 )
 
 // The farm has three voters and one other node. It loses two voters for a while: first the leader and another one, then the two
@@ -89,17 +92,18 @@ func withoutQuorum(h hosted, m document, big, up *images.Image) {
 		h.unavailable(http.MethodPut, "/manifests/2", bytes.NewReader(m.raw), "Content-Type", m.mediaType)
 		h.unavailable(http.MethodDelete, "/manifests/1", nil)
 		h.unavailable(http.MethodDelete, "/manifests/"+m.digest.String(), nil)
-		h.unavailable(http.MethodGet, "/manifests/1", nil, acceptAll...)
+		h.unavailable(http.MethodGet, "/manifests/unknown", nil, acceptAll...)
 		h.unavailable(http.MethodGet, "/tags/list", nil)
 		h.unavailable(http.MethodGet, "/referrers/"+m.digest.String(), nil)
 		h.unavailable(http.MethodGet, "/v2/_catalog", nil)
-		if r := h.do(http.MethodHead, "/manifests/1", nil, acceptAll...); r.Status != http.StatusServiceUnavailable || r.Header.Get("Retry-After") == "" {
-			h.t.Errorf("HEAD of a tag at %s = %d; want 503 with Retry-After", h.node.ID(), r.Status)
+		r := h.want(http.StatusOK, http.MethodHead, "/manifests/1", nil, acceptAll...)
+		if r.Header.Get("Docker-Content-Digest") != m.digest.String() || r.Header.Get("Warning") == "" {
+			h.t.Errorf("HEAD of a tag at %s: %v; want the last known digest and a warning", h.node.ID(), r.Header)
 		}
 	}
-	for _, d := range []string{m.digest.String(), big.Digest.String()} {
+	for _, d := range []string{"1", "big", m.digest.String(), big.Digest.String()} {
 		if err := h.pull(d); err != nil {
-			h.t.Errorf("hosted pull by digest without a quorum: %v", err)
+			h.t.Errorf("hosted pull of %s without a quorum: %v", d, err)
 		}
 	}
 	for _, ref := range []string{"on", up.Digest.String()} {
@@ -107,4 +111,16 @@ func withoutQuorum(h hosted, m document, big, up *images.Image) {
 			h.t.Errorf("pull from the upstream without a quorum: %v", err)
 		}
 	}
+}
+
+func TestStaleTagsEnd(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 2, Change: func(_ int, c *node.Config) { c.Hosted.StaleTags = time.Second }})
+	h := hostedAt(t, f.Nodes[0], "quorum/app")
+	h.small(4004, "1")
+	f.Nodes[1].Stop()
+	f.Eventually("a warning that tags fail", func() bool {
+		return strings.Contains(h.node.MustStatus().Catalog.Trouble, "so do pulls of hosted tags")
+	})
+	h.unavailable(http.MethodGet, "/manifests/1", nil, acceptAll...)
 }
