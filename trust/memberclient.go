@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/latency"
 	"github.com/pullonce/pullonce/internal/peerid"
 	"github.com/pullonce/pullonce/member"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
@@ -30,8 +31,9 @@ const putStatesAtOnce = 64
 
 // A memberClient calls the trust service of other members.
 type memberClient struct {
-	self string // this node's id
-	deps Dependencies
+	self    string // this node's id
+	deps    Dependencies
+	latency latency.Meter // extends the timeouts while this host is busy
 }
 
 // others returns the members in list that can be called, without this node, in random order.
@@ -44,7 +46,7 @@ func (c *memberClient) others(list []member.Member) []member.Member {
 // call runs do with a client for one member and a context that ends after timeout. It fails when do fails. The calls of do
 // fail when another node answers at the member's address.
 func (c *memberClient) call(ctx context.Context, m member.Member, timeout time.Duration, do func(context.Context, trustpb.TrustClient) error) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := c.latency.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := c.deps.Conn(m.PeerAddr)
 	if err != nil {

@@ -120,6 +120,10 @@ func TestARevokedNodeIsShutOutByAll(t *testing.T) {
 			return members == 3
 		})
 	}
+	// The farm has forgotten what the revoked node has said about the image, so it needs the upstream once more.
+	if err := pullImage(t.Context(), others[0], "library/revoked", i.Digest.String()); err != nil {
+		t.Fatal(err)
+	}
 	// It has no upstream of its own, so what it can give to a client it has from the farm.
 	f.Hub.MustFault(hub.Fault{Do: hub.Down})
 	if got := status(t, stolen, http.MethodGet, "library/revoked/blobs/"+i.Layers[0].Digest.String()); got == http.StatusOK {
