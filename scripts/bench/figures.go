@@ -1,5 +1,11 @@
 package main
 
+import (
+	"context"
+
+	"github.com/pullonce/pullonce/internal/procfarm"
+)
+
 // figures returns all measurements in the order of docs/performance.md.
 func figures() []figure {
 	return []figure{
@@ -65,7 +71,17 @@ func figures() []figure {
 		},
 		{
 			name: "idle", about: "an idle node in a farm of 50",
-			seconds: func(runs, _ int) int { return 60 + 20*runs }, measure: measureIdle,
+			seconds: func(runs, _ int) int { return 60 + 20*runs },
+			measure: func(ctx context.Context, b *bench, s *sheet) error {
+				return measureIdle(ctx, b, s, procfarm.Config{Nodes: 50, NoTrust: true})
+			},
+		},
+		{
+			name: "idle-5", about: "an idle node in a farm of 5 voters, with trust",
+			seconds: func(runs, _ int) int { return 30 + 20*runs },
+			measure: func(ctx context.Context, b *bench, s *sheet) error {
+				return measureIdle(ctx, b, s, procfarm.Config{Nodes: 5})
+			},
 		},
 		{
 			name: "push", about: "pushing an image with a layer of 1 GiB to a farm of 3, against distribution v3",

@@ -5,35 +5,40 @@ import (
 	"errors"
 	"slices"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/procfarm"
 )
 
 const (
-	idleNodes = 50
 	// idleSettle is the time after the start in which announcements end and the runtime returns memory.
 	idleSettle = 20 * time.Second
 	idleTime   = 20 * time.Second
 )
 
-// measureIdle measures memory and processor time of the 50 nodes of an idle farm.
-func measureIdle(ctx context.Context, b *bench, s *sheet) (err error) {
-	memory := s.line("RssAnon, median of 50 nodes", "MiB", below(40), "")
-	largest := s.line("RssAnon, largest of 50 nodes", "MiB", nil, "")
+// measureIdle measures memory and processor time of the nodes of an idle farm. cfg has its size and its trust.
+func measureIdle(ctx context.Context, b *bench, s *sheet, cfg procfarm.Config) (err error) {
+	memory := s.line("RssAnon, median of the nodes", "MiB", below(40), "")
+	largest := s.line("RssAnon, largest of the nodes", "MiB", nil, "")
 	resident := s.line("VmRSS with the program's own pages, median", "MiB", nil, "")
-	cpu := s.line("processor, mean of 50 nodes", "% of a core", below(0.5), "")
-	busiest := s.line("processor, busiest of 50 nodes", "% of a core", nil, "")
+	cpu := s.line("processor, mean of the nodes", "% of a core", below(0.5), "")
+	busiest := s.line("processor, busiest of the nodes", "% of a core", nil, "")
 	h, err := b.hub(0)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, h.Close()) }()
-	f, err := b.farm(ctx, idleNodes, h.URL(), "")
+	cfg.Program, cfg.Upstream, cfg.Settings = b.p2pd, h.URL(), cacheConfig
+	if cfg.Dir, err = b.folder("farm"); err != nil {
+		return err
+	}
+	f, err := b.start(ctx, cfg)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.close()) }()
 	wait(ctx, idleSettle)
 	for i := range b.runs {
-		defer b.profiled(ctx, "idle", f.Nodes[i])()
+		defer b.profiled(ctx, "idle", f.Nodes[i%len(f.Nodes)])()
 		used, err := idleUse(ctx, f.pids())
 		if err != nil {
 			return err
@@ -44,7 +49,7 @@ func measureIdle(ctx context.Context, b *bench, s *sheet) (err error) {
 		cpu(mean(used.cpu))
 		busiest(slices.Max(used.cpu))
 	}
-	s.note("the peers are 49 p2pd processes on the same machine")
+	s.note("all nodes are p2pd processes on the same machine")
 	return nil
 }
 
