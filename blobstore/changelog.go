@@ -44,9 +44,12 @@ func (c notesChange) marshal() []byte {
 	return disk.AppendPart(nil, disk.AddChecksum(raw))
 }
 
-// logChange writes the difference between the metadata of e and m to the change log, synced. It returns false, and writes nothing,
-// when the whole metadata must be written instead: the file is short, the log would become longer than the file, or more than the
-// notes has changed. It fails when the disk does. The caller must hold the digest's lock.
+// logChange appends the difference between the metadata of e and m to the change log, and syncs the log. It fails when
+// the disk does. The caller must hold the digest's lock.
+//
+// logChange returns false, and writes nothing, when the caller must rewrite the metadata file instead. That happens
+// when the metadata file is smaller than minLogged, the log would outgrow it, or anything besides the notes has
+// changed.
 func (b *blobs) logChange(e *entry, m metadata) (logged bool, err error) {
 	e.mu.Lock()
 	before, size, end := e.metadata, e.stamp.Size, e.logged

@@ -80,7 +80,8 @@ func (c *Catalog) changeSlot(ctx context.Context, q *catalogpb.ReserveDrainReque
 	})
 }
 
-// reserveSlot adds a slot to d, unless its node has one already. It returns a *DrainLimitError when d has no room.
+// reserveSlot adds slot to d. If the node already has a slot, reserveSlot only updates that slot's boot ID. Otherwise
+// it fails with a *DrainLimitError when d has reached its limit, which is 1 by default.
 func reserveSlot(d *catalogpb.Drains, slot *catalogpb.DrainSlot) error {
 	full := &DrainLimitError{Limit: int(cmp.Or(d.GetLimit(), 1))}
 	for _, s := range d.GetSlots() {

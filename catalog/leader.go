@@ -167,9 +167,10 @@ func (c *Catalog) nextToAsk(hint string, failed map[string]bool) string {
 	return ""
 }
 
-// askLeader calls remote with a client for node, which may be the leader, and returns nil when node has answered. The
-// error is errNotLeader when node did nothing; the returned redirect may then name the leader. The error is
-// ErrUncertain when node may have done the write, and ErrTwoFarms when it refused because two farms have met.
+// askLeader calls remote with a client for node, which may be the leader. It returns nil when node has done the
+// request. The error is errNotLeader when node did nothing; the returned redirect may then name the leader. The error
+// is ErrUncertain when node may have done the write, and ErrTwoFarms when it refused because two farms have met.
+// askLeader also wraps and returns any error of remote.
 func (c *Catalog) askLeader(ctx context.Context, node string, remote remoteCall) (*catalogpb.Redirect, error) {
 	client, err := c.members.client(node)
 	if err != nil {

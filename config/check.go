@@ -114,7 +114,9 @@ func (l *loader) checkTrust() {
 	}
 }
 
-// checkTLS checks the registry's certificate, and that the mode is set if the registry can be reached from other hosts.
+// checkTLS records the problems of the registry.tls settings in l. Mode files needs a certificate file and a key file
+// that load as a pair; other modes allow neither. Mode farm needs trust.mode auto. registry.tls.mode must be set, if
+// only to off, when the registry listens on a non-loopback address.
 func (l *loader) checkTLS() {
 	n := l.settings.Node
 	t := n.RegistryTLS

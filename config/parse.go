@@ -285,7 +285,8 @@ func seedAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// upstreamURL parses the URL of a registry, without user, query and fragment. Errors do not show a password.
+// upstreamURL returns the URL of a registry without a trailing slash. It fails unless text is an http or https URL with
+// a host. It also fails when the URL has a user, a query or a fragment. Errors do not show a password.
 func upstreamURL(text string) (string, error) {
 	u, err := url.Parse(text)
 	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" ||

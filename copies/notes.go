@@ -49,8 +49,9 @@ func (r *Replicator) refreshNotes(ctx context.Context) error {
 	}
 }
 
-// checkClaims compares the recovery notes that ordinary members have sent with the catalog, soon after they arrived. It
-// blocks until ctx ends and returns the cause. While the catalog cannot be asked, the claims stay.
+// checkClaims replaces the recovery notes that ordinary members have sent with the catalog's notes, on disk. Every
+// checkClaimsEvery it handles the notes that are at least that old. It logs errors of the catalog or the disk, and
+// tries again in the next round. It blocks until ctx ends and returns the cause.
 func (r *Replicator) checkClaims(ctx context.Context) error {
 	for {
 		if err := sleep(ctx, checkClaimsEvery); err != nil {

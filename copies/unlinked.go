@@ -122,8 +122,9 @@ func (u *unlinkedCopies) from(selected func(id string) bool) (digests []oci.Dige
 	return digests, bytes
 }
 
-// forgetLinked asks the catalog which of the blobs a repository links by now, and removes these. It returns the others. It
-// fails, and removes nothing, when the catalog cannot be asked.
+// forgetLinked asks the catalog which of the blobs a repository links by now, and stops tracking those blobs in u. It
+// deletes nothing from disk. It returns the blobs that are still unlinked. It fails, and changes nothing, when the
+// catalog cannot be asked.
 func (u *unlinkedCopies) forgetLinked(ctx context.Context, digests []oci.Digest) (unlinked []oci.Digest, err error) {
 	linked, err := linkedBlobs(ctx, u.catalog, digests)
 	if err != nil {

@@ -43,9 +43,9 @@ const (
 	copyGone = 4
 )
 
-// awaitCopy blocks until this node has to start again because of another node with its identity, and returns a CopyError. In
-// a farm, that is when the other node has run for longer. While this node works alone, it is when the other one no longer
-// answers. It returns nil when ctx ends.
+// awaitCopy blocks until this node must restart because of another node with the same identity, and returns a
+// *CopyError. A member of a farm restarts to work alone when the other node has run for longer. A node that already
+// works alone restarts to rejoin its farm when the other node stops answering. awaitCopy returns nil when ctx ends.
 func (n *Node) awaitCopy(ctx context.Context) error {
 	if n.cfg.OlderCopy == "" {
 		select {

@@ -122,8 +122,8 @@ type query struct{ ns, n, last, artifactType string }
 const maxParameter = 512
 
 // parseQuery parses the query parameters that the API defines, and ignores all others. It fails with status 400 for a
-// parameter that is invalid, too long, or given twice: programs disagree on which of two values counts. A plus sign stays one:
-// clients write media types such as application/spdx+json without escapes, and no parameter has a space.
+// parameter that is invalid, too long, or given twice: programs disagree on which of two values counts. It does not
+// decode "+" as a space, because clients send media types such as application/spdx+json unescaped.
 func parseQuery(raw string) (query, error) {
 	var q query
 	for raw != "" {

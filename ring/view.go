@@ -52,9 +52,10 @@ func (v *View) OwnerOfWithout(key string, lost ...string) string {
 	return v.tableWithout("", false, lost).owner(v.PartitionOf(key))
 }
 
-// OwnerAmong returns the owner of key among the members with egress for which allowed returns true, without the lost
-// members. It is for names that only some members may resolve. Every node with the same members computes the same
-// owner, and losing a member moves only the keys that it owned. allowed must not block.
+// OwnerAmong returns the ID of the owner of key, or "" when no member qualifies. A member qualifies when it has egress,
+// is not in lost, and allowed returns true for it. OwnerAmong is for names that only some members may resolve. Every
+// node with the same members computes the same owner, and losing a member moves only the keys that it owned. allowed
+// must not block.
 func (v *View) OwnerAmong(allowed func(id string) bool, key string, lost ...string) string {
 	var owner string
 	var highest uint64

@@ -48,8 +48,8 @@ func (r *Register) retarget(name string) {
 	}
 }
 
-// pushTo makes the node importer the only member of another zone z to which the owner pushes pieces. The owner pushes
-// to no member of z if importer is nil, or while its own zone has members.
+// pushTo makes importer the only node in the remote zone z that the owner pushes pieces to, replacing the previous one.
+// The owner pushes to nobody in z when importer is nil, or when the owner's zone has members besides the owner.
 func (r *Register) pushTo(z *zone, importer *member) {
 	to := none
 	if r.home == 0 && importer != nil {

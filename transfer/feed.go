@@ -88,9 +88,12 @@ func (u *upstreamReader) setAsked(asked int) { u.state.change(func(s *readState)
 // waitingPieces returns how many pieces of one request may wait in memory while so many blobs are read at once.
 func waitingPieces(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
 
-// firstRequest returns the piece before which the feed ends, and how many bytes its first request is for; -1 means all.
-// connections is how many may be used. It looks at the gap again, because pieces may have arrived while the blob waited in
-// the queue: when end is from, nothing is left to read.
+// firstRequest plans the first upstream request for the pieces [from, to); a to of -1 means to the end. It records the
+// request's extent, so that clients that read a range wait for this request.
+//
+// The caller must read the pieces [from, end). end is less than to when pieces have arrived meanwhile, and equals from
+// when nothing is left to read. n is the request's length in bytes, or -1 for the rest of the blob. When connections is
+// above 1, a long read starts with only longRequest pieces, so that other connections can read the rest.
 func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int64) {
 	x := u.s.current()
 	if x == nil {

@@ -295,9 +295,9 @@ func (e *Engine) statBlob(ctx context.Context, r Reader, d oci.Digest) (tracker.
 	return e.tracker.Ask(ctx, d.String(), q, here)
 }
 
-// moved returns the error for a reply that redirects this node: a MovedError with the other node, or oci.ErrUnavailable
-// when that node has lied about this blob. It also adds the members that the reply names to this node's list of
-// members, and for a hosted blob the holders to those that the next owner call connects to.
+// moved converts a redirect to a *tracker.MovedError that names the target node. It returns oci.ErrUnavailable instead
+// when the target has lied about this blob. In both cases it adds the reply's members to this node's list of members.
+// For a hosted blob it also records the reply's holders, so that the next owner call connects to them.
 func (c *ownerCall) moved(r *transferpb.RegisterReply) error {
 	s := c.s
 	if len(r.GetMembers()) > 0 {

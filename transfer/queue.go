@@ -124,7 +124,9 @@ func (q *readQueue) giveWay(ctx context.Context, s *queueSlot) error {
 	return nil
 }
 
-// mustGiveWay reports whether giveWay blocks now.
+// mustGiveWay reports whether the read of s must pause to leave bandwidth for another blob of the same upstream. That
+// blob must have a waiting client, and no first piece after running for slowStart. The result is always false while a
+// client waits for the first piece of s.
 func (q *readQueue) mustGiveWay(s *queueSlot) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -184,9 +184,10 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 	}
 }
 
-// confirm asks the upstream whether the repository has the blob: a manifest can name any digest. It fails with the
-// upstream's answer, such as oci.ErrNotFound. It asks nothing when the fetch has shown it already, and for hosted
-// repositories.
+// confirm asks the upstream whether the repository has the blob: a manifest can name any digest. It asks nothing for a
+// hosted repository, or when the fetch has already confirmed the repository. While it waits, it sends heartbeats to the
+// registering node. It fails with the upstream's answer, such as oci.ErrNotFound. It also fails when the fetch or ctx
+// ends before the answer, or when a heartbeat cannot be sent.
 func (r *registration) confirm(ctx context.Context, repo oci.Repository) error {
 	if _, ok := r.swarm.confirmedFor(repo); ok || r.e.isHosted(repo) {
 		return nil

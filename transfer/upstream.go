@@ -139,9 +139,9 @@ func (u *upstreamReader) fill(ctx context.Context, from, to int) error {
 // maxReopen is how often in a row reading a gap starts again without a piece in between.
 const maxReopen = 2
 
-// readGap reads the pieces from up to, not including, to from the upstream; -1 means to the end. It starts again when the
-// upstream breaks off, and gives up after maxReopen attempts without a new piece. It then fails with the upstream's error.
-// It returns nil when other nodes have sent the rest meanwhile.
+// readGap reads the pieces [from, to) from the upstream; a to of -1 means to the end. After oci.ErrUnavailable it
+// retries, or returns nil when other nodes have sent the rest meanwhile. It returns that error after maxReopen retries
+// without a new piece. It fails at once on any other error, and when ctx ends.
 func (u *upstreamReader) readGap(ctx context.Context, from, to int) error {
 	fails := 0
 	for {

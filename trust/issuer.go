@@ -158,9 +158,10 @@ func (i *issuer) decide(ctx context.Context, s *signer, req *trustpb.Request, ca
 	return decision{certificate: certificate, state: state, to: r.PublicKey()}, err
 }
 
-// answerJoin decides whether a node with a valid token becomes a member, and counts one use of the token, which has the
-// id token. r is the node's certificate request. It fails with ErrBadToken, ErrTokenExpired, ErrTokenUsedUp, ErrRevoked or
-// ErrIDTaken when the node may not join, and when the catalog does not answer.
+// answerJoin admits the node with the certificate request r to the farm, and counts one use of its token. token is the
+// token's ID. answerJoin also makes the node trusted when the token grants trust or the farm has TrustedPlaces left;
+// trustJoined has the exceptions. It fails with ErrBadToken, ErrTokenExpired, ErrTokenUsedUp, ErrRevoked or ErrIDTaken
+// when the node may not join. It also fails when the catalog does not answer or ctx ends.
 func (i *issuer) answerJoin(ctx context.Context, token string, r pki.NodeRequest) error {
 	if err := i.slots.Acquire(ctx, 1); err != nil {
 		return err

@@ -203,9 +203,10 @@ func (o *operations) Readmit(ctx context.Context, node string) error {
 	return nil
 }
 
-// readmit writes the changes of Readmit to the catalog: it deletes the node from the tokens that it used, then its key,
-// and then its revocation and its trust. These go last, because until then nobody can take the node's ID. It fails when
-// the catalog does not answer; repeat it then.
+// readmit writes the changes of Readmit to the catalog. It deletes the node from the tokens that it used, and then
+// deletes the node's key. It ends the node's revocation and trust last, because until then nobody can take the node's
+// ID. It fails with ErrUnknownNode when the catalog has no key, revocation or trust for the node. It also fails when
+// the catalog does not answer; the caller may then retry.
 func (o *operations) readmit(ctx context.Context, node string) error {
 	if o.cfg.Mode != FromFiles {
 		if err := o.tokens.forgetNode(ctx, node); err != nil {

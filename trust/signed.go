@@ -94,8 +94,10 @@ type decision struct {
 	to    *ecdsa.PublicKey
 }
 
-// signReply returns the reply to req with the farm's decision. The signature also covers the hash of req, so members that
-// forward the reply can neither change it nor use it for another request. cas is the list that has the signer's CA.
+// signReply returns the signed reply to req with the farm's decision. It encrypts the farm's state, if d has one, for
+// the key d.to. The signature also covers the hash of req, so forwarding members can neither change the reply nor use
+// it for another request. cas is the list that has the signer's CA. signReply fails when encoding, encrypting or
+// signing fails; a refusal in d is no error.
 func (s *signer) signReply(req *trustpb.Request, d decision, cas pki.CAList) (*trustpb.Reply, error) {
 	hash, err := requestHash(req)
 	if err != nil {

@@ -178,8 +178,9 @@ func (s State) toProto() *trustpb.FarmState {
 	return f
 }
 
-// stateFromProto converts a State that another node has sent beside the list of CAs. It fails when the epoch is missing
-// or a node ID is invalid, and when the farm's root key has not signed the next list of CAs. It does not check CAs and keys.
+// stateFromProto converts the farm's state f, received from another node, to a State. cas becomes the current list of
+// CAs; stateFromProto verifies neither cas nor the gossip keys. It fails when f has no epoch or the ID of a revoked
+// node is invalid. It also fails when f announces a future list of CAs that the farm's root key has not signed.
 func stateFromProto(f *trustpb.FarmState, cas pki.CAList) (State, error) {
 	if f.GetEpoch() == 0 {
 		return State{}, errors.New("a state without an epoch")

@@ -60,7 +60,9 @@ type addressGuard struct {
 	own   scope // the lowest that it has had. So a public registry gains nothing when its name suddenly means an internal host
 }
 
-// newAddressGuard returns the guard for an upstream with a valid configuration that is reached through proxies.
+// newAddressGuard returns a dialer that keeps an upstream from directing this node to addresses more internal than the
+// registry's own. The proxies, if any, and cfg.AuthRealm may have any address. cfg.PrivateRedirects allows private
+// addresses for all hosts. cfg must be valid. proxies may be empty, but not nil.
 func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	g := &addressGuard{dialer: net.Dialer{Timeout: cfg.DialTimeout}}
 	if u, err := url.Parse(cfg.address()); err == nil {

@@ -145,9 +145,12 @@ func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err 
 	return n, err
 }
 
-// write appends the parts to the upload's file and advances Offset. It does not sync. It may block until there is
-// space for the upload of a client (see Config.MakeRoom). When there is no space or the disk fails, it returns
+// write appends the parts to the upload's file and advances Offset. It does not sync. It may block until there is space
+// for the upload of a client (see Config.MakeRoom). When there is no space or the append fails, it returns
 // disk.ErrNotStored, and Offset does not change.
+//
+// For the upload of a peer, write also waits until older bytes are written to disk. If that fails, write returns
+// disk.ErrNotStored with Offset already advanced, and the upload cannot continue.
 func (u *Upload) write(ctx context.Context, parts ...[]byte) error {
 	us, off, n := u.store, u.Offset(), disk.TotalSize(parts)
 	if n == 0 {

@@ -116,8 +116,9 @@ func (c NoteEntry) newer(b NoteEntry) bool {
 // described reports whether c has the manifest's media type or blobs, and not only its digest.
 func (c NoteEntry) described() bool { return c.Descriptor.MediaType != "" || len(c.Blobs) > 0 }
 
-// mergeTags returns the latest claim for each tag, sorted by name. It leaves out a tag that a note with the complete
-// state at index asOf does not have, unless the tag is newer than asOf, is a deletion, or was being written.
+// mergeTags returns the newest version of each tag in entries, sorted by name. asOf is the log index of the newest
+// complete list of tags. In entries with an older AsOf, mergeTags ignores tags that were set at or before asOf: the
+// complete list replaces them. Deletions (Gone) and tags noted before their command (Base) always count.
 func mergeTags(entries []NoteEntry, asOf uint64) []NoteTag {
 	latest := map[string]NoteTag{}
 	for _, c := range entries {

@@ -67,9 +67,10 @@ func (a *app) cancelDrain(ctx context.Context, id string) error {
 	return a.print(d, printable(fmt.Sprintf("node %s is in service", d.Node))+"\n")
 }
 
-// drainNode makes a node drain, blocks until its host can be switched off, and prints that. "" is the node at a.client. With
-// wait, it first waits until fewer other nodes are out of service. It fails when the node refuses, or does not answer for
-// drainSilence.
+// drainNode makes a node drain, blocks until its host can be switched off, and prints that. An id of "" means the node
+// at a.client. With wait, drainNode first waits until fewer other nodes are out of service. It fails when the node
+// refuses or does not answer for drainSilence, and when ctx ends. It also fails when the node returns to service
+// because the drain was cancelled or p2pd restarted.
 func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 	stop := a.progress("draining", nil)
 	defer stop()
