@@ -116,6 +116,10 @@ func figures() []figure {
 			seconds: func(_, pairs int) int { return 60 * pairs }, measure: measureShapedTrust,
 		},
 		{
+			name: "full-disks", about: "3 dockerds pull through nodes with full disks, against a pull without a node", shaped: true,
+			seconds: func(runs, _ int) int { return 10 + 75*runs }, measure: measureFullDisks,
+		},
+		{
 			name: "join", about: "a new node that joins with a token", shaped: true,
 			seconds: func(int, int) int { return 30 }, measure: measureJoin,
 		},

@@ -35,7 +35,8 @@ type shapedFarm struct {
 	hosts   []*netfarm.Host
 	nodes   []*netfarm.Node
 	admins  []*adminapi.Client
-	trust   bool // the nodes have certificates
+	trust   bool     // the nodes have certificates
+	env     []string // added to the environment of the nodes
 }
 
 // shapedFarm creates hosts without nodes, and a stand-in with the images under the tags 1, 2 and so on.
@@ -88,7 +89,7 @@ func (f *shapedFarm) addHost(ctx context.Context, name string, resolve map[strin
 func (f *shapedFarm) start(ctx context.Context) error {
 	f.nodes = nil
 	for _, h := range f.hosts {
-		n, err := h.StartNode(ctx, netfarm.NodeSpec{Program: f.bench.p2pd, Seeds: f.hosts[:3], Config: cacheConfig, NoTrust: !f.trust})
+		n, err := h.StartNode(ctx, netfarm.NodeSpec{Program: f.bench.p2pd, Seeds: f.hosts[:3], Config: cacheConfig, Env: f.env, NoTrust: !f.trust})
 		if err != nil {
 			return err
 		}
