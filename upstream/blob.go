@@ -9,6 +9,7 @@ import (
 	"io"
 	"math"
 	"net/http"
+	"strings"
 	"sync"
 	"time"
 
@@ -26,6 +27,8 @@ type Body struct {
 	Size   int64 // of the whole blob according to the upstream; -1: not known
 	Ranged bool  // the response is the requested range; otherwise it is the whole blob
 	length int64 // of the response; -1: not known
+
+	mayBePage bool // the response may be a range of a web page; only the whole content can show that
 }
 
 // Len returns the number of bytes in the response, or -1 when the upstream did not send it. It may be smaller than
@@ -60,7 +63,7 @@ func (c *Client) getBlob(ctx context.Context, kind requestKind, path string, d o
 		return nil, err
 	}
 	body, err := a.body(off, n)
-	if err == nil && a.isPage() {
+	if err == nil && a.isPage(d) {
 		err = errPage
 	}
 	if err != nil {
@@ -104,30 +107,45 @@ func (a *response) body(off, n int64) (*Body, error) {
 		return nil, fmt.Errorf("%w: response has %d bytes at %d, requested were %d at %d", oci.ErrUnavailable, r.length, r.first, n, off)
 	}
 	a.expected = r.length
-	return &Body{ReadCloser: a.bodyReader, Offset: off, Size: r.total, Ranged: true, length: r.length}, nil
+	return &Body{ReadCloser: a.bodyReader, Offset: off, Size: r.total, Ranged: true, length: r.length, mayBePage: a.mayBePage()}, nil
 }
 
 // mayBePage reports whether the headers of a response to a request for a blob look like those of a web page.
 func (a *response) mayBePage() bool {
-	return mediaType(a.header.Get("Content-Type")) == "text/html" && a.header.Get("Docker-Content-Digest") == ""
+	switch mediaType(a.header.Get("Content-Type")) {
+	case "text/html", "application/xhtml+xml", "text/plain", "application/json":
+		return a.header.Get("Docker-Content-Digest") == ""
+	}
+	return false
 }
 
-// isPage reports whether the response to a request for a blob is a web page. Some registries send blobs as text/html, so the
-// first bytes decide. It blocks until they have arrived, for at most Config.StallTimeout.
-func (a *response) isPage() bool {
+// maxPageBytes is how much text isPage reads to compare it with a digest.
+const maxPageBytes = 256 << 10
+
+// isPage reports whether the response to a request for the blob d is a web page. Some registries send blobs with the
+// headers of one, so the content decides. Short text is a page unless it matches d; longer text is one if it begins like HTML.
+// isPage blocks until these bytes have arrived, for at most Config.StallTimeout.
+func (a *response) isPage(d oci.Digest) bool {
 	if !a.mayBePage() || a.status != http.StatusOK {
 		return false
 	}
 	stalled := time.AfterFunc(a.client.cfg.StallTimeout, func() { a.cancel(errStalled) })
 	defer stalled.Stop()
 	const enough = 512 // for http.DetectContentType
-	buffered := bufio.NewReaderSize(a.src, enough)
+	buffered := bufio.NewReaderSize(a.src, maxPageBytes)
 	first, _ := buffered.Peek(enough) // Read returns the error again
 	a.src = struct {
 		io.Reader
 		io.Closer
 	}{buffered, a.src}
-	return mediaType(http.DetectContentType(first)) == "text/html"
+	detected := mediaType(http.DetectContentType(first))
+	if !strings.HasPrefix(detected, "text/") {
+		return false
+	}
+	if whole, err := buffered.Peek(maxPageBytes); errors.Is(err, io.EOF) {
+		return oci.FromBytes(d.Algorithm(), whole) != d
+	}
+	return detected == "text/html"
 }
 
 // StatBlob returns the size of a blob in bytes as the upstream announces it, or -1 when the upstream does not. It sends a
@@ -143,7 +161,7 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 		})
 		if err == nil {
 			_ = a.Close()
-			if a.status == http.StatusOK && a.length >= 0 && !a.mayBePage() {
+			if a.status == http.StatusOK && a.length > 0 && !a.mayBePage() { // some proxies say 0 for every HEAD
 				return a.length, nil
 			}
 		} else if refused = true; !mayAllowGet(err) {
@@ -152,6 +170,9 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 	}
 	body, err := c.getBlob(ctx, kindBlobHead, path, d, 0, 1)
 	if errors.Is(err, ErrNoRange) { // the blob is empty, or the upstream answers every range so
+		body, err = c.getBlob(ctx, kindBlobHead, path, d, 0, -1)
+	} else if err == nil && body.mayBePage {
+		_ = body.Close()
 		body, err = c.getBlob(ctx, kindBlobHead, path, d, 0, -1)
 	}
 	if err != nil {

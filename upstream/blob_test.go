@@ -19,6 +19,7 @@ func TestStatBlobWorksWithSignedURLsForGetOnly(t *testing.T) {
 			return
 		}
 		w.Header().Set("Content-Range", "bytes 0-0/12345")
+		w.Header().Set("Content-Type", "application/octet-stream")
 		w.WriteHeader(http.StatusPartialContent)
 		_, _ = w.Write([]byte("x"))
 	})
@@ -67,14 +68,14 @@ func TestRedirectsAreNotRememberedWhenToldSo(t *testing.T) {
 	})
 	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.RedirectTTL = 0 })
 	for range 2 {
-		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); err != nil {
+		if _, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if n := len(r.requests()); n != 2 {
 		t.Errorf("registry asked %d times; want 2", n)
 	}
-	body, err := c.Blob(t.Context(), "library/other", digestOf(nil), 0, -1)
+	body, err := c.Blob(t.Context(), "library/other", digestOf([]byte("data")), 0, -1)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -188,7 +189,7 @@ func TestTheScopeOfAChallengeIsUsed(t *testing.T) {
 	})
 	c := client(t, r.URL, nil)
 	for range 3 {
-		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); err != nil {
+		if _, err := fetch(t.Context(), c, digestOf([]byte("data")), 0, -1); err != nil {
 			t.Fatal(err)
 		}
 	}

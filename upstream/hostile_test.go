@@ -50,14 +50,14 @@ func TestCredentialsAreNotSentToAForeignTokenService(t *testing.T) {
 	if len(foreign.requests()) != 0 {
 		t.Errorf("the foreign token service was asked: %v", stolen)
 	}
-	if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf(nil), 0, -1); err != nil {
+	if _, err := fetch(t.Context(), client(t, r.URL, nil), digestOf([]byte("data")), 0, -1); err != nil {
 		t.Errorf("anonymous fetch = %v; want none: there is nothing to steal", err)
 	}
 	if strings.Contains(stolen, password) || strings.Contains(stolen, "Basic") {
 		t.Errorf("an anonymous token request carried %q", stolen)
 	}
 	allowed := client(t, r.URL, func(cfg *upstream.Config) { as(cfg); cfg.AuthRealm = "http://localhost/token" })
-	if _, err := fetch(t.Context(), allowed, digestOf(nil), 0, -1); err != nil {
+	if _, err := fetch(t.Context(), allowed, digestOf([]byte("data")), 0, -1); err != nil {
 		t.Errorf("fetch with the token service of AuthRealm = %v", err)
 	}
 	if want := base64.StdEncoding.EncodeToString([]byte("ann:" + password)); !strings.Contains(stolen, "Basic "+want) {

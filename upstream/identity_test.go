@@ -123,7 +123,7 @@ func TestAnonymousRequestsCarryNoCredentials(t *testing.T) {
 		cfg.Username, cfg.Password = "ann", password
 	})
 	for range 2 { // before and after the way is learned
-		if err := read(t.Context(), c.As(upstream.Anonymous()), repo, digestOf(nil)); err != nil {
+		if err := read(t.Context(), c.As(upstream.Anonymous()), repo, digestOf([]byte("data"))); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -174,7 +174,7 @@ func TestAClientsTokenIsSentUnchangedAndOnlyToTheRegistry(t *testing.T) {
 		http.Redirect(w, q, elsewhere, http.StatusTemporaryRedirect)
 	})
 	c := client(t, r.URL, nil)
-	if err := read(t.Context(), c.As(upstream.ClientIdentity("bearer  of-the-client")), repo, digestOf(nil)); err != nil {
+	if err := read(t.Context(), c.As(upstream.ClientIdentity("bearer  of-the-client")), repo, digestOf([]byte("data"))); err != nil {
 		t.Error(err)
 	}
 	if err := read(t.Context(), c.As(upstream.ClientIdentity("Bearer another")), repo, digestOf(nil)); !errors.Is(err, oci.ErrUnauthorized) {

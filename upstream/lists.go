@@ -1,7 +1,6 @@
 package upstream
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -16,6 +15,7 @@ import (
 const (
 	maxTagsBytes      = 16 << 20 // some registries send all tags in one page
 	minPageBytes      = 16 << 10 // smaller pages of tags count as this, so that Tags ends when the links form a cycle
+	minCursorPage     = 100      // tags that Tags requests at least for each page when it must read all pages
 	maxReferrersPages = 64
 )
 
@@ -47,6 +47,8 @@ func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw
 			return nil, "", c.wrapError(ctx, "list tags of "+path, fmt.Errorf("%w: response is no list of tags", oci.ErrUnavailable))
 		case size == 0 && (next == "" || isTagLink(next)):
 			return raw, linkHeader(next), nil
+		case n > 0 && n < minCursorPage:
+			return c.Tags(ctx, path, minCursorPage, last)
 		}
 		all.Name, all.Tags = page.Name, append(all.Tags, page.Tags...)
 		if next == "" || isTagLink(next) {
@@ -203,7 +205,7 @@ func newReferrersIndex() referrersIndex {
 // oci.ErrTooLarge when all pages exceed oci.MaxManifestBytes.
 func (i *referrersIndex) add(page []byte, last bool) (raw []byte, err error) {
 	var read referrersIndex
-	if err := json.Unmarshal(page, &read); err != nil || !bytes.HasPrefix(bytes.TrimSpace(page), []byte("{")) {
+	if err := json.Unmarshal(page, &read); err != nil || read.SchemaVersion == 0 && read.Manifests == nil {
 		return nil, fmt.Errorf("%w: referrers response is not an index", oci.ErrUnavailable)
 	}
 	if i.pages++; i.pages == 1 && last {

@@ -81,7 +81,8 @@ func (c *Client) sendToKnownRedirect(ctx context.Context, r request) (resp *http
 // closes it and returns an error. After a success it caches the URL of a blob's redirect target for Config.RedirectTTL.
 func (c *Client) checkRedirectAnswer(r request, resp *http.Response) (*http.Response, error) {
 	at := resp.Request.URL
-	if targetRefuses(resp) {
+	// Some registries redirect every request, so only the target knows that content is missing.
+	if targetRefuses(resp) && resp.StatusCode != http.StatusNotFound {
 		return discardOnError(resp, fmt.Errorf("%w: %w, %s answers status %d", oci.ErrUnavailable, ErrStorage, at.Host, resp.StatusCode))
 	}
 	if err := statusError(resp); err != nil {

@@ -162,7 +162,7 @@ func TestARegistryTokenIsSentUnchanged(t *testing.T) {
 		cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: upstream.Exec("", "echo", "abc")}}
 	})
 	for range 2 {
-		if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
+		if err := read(t.Context(), c, repo, digestOf([]byte("data"))); err != nil {
 			t.Fatal(err)
 		}
 	}

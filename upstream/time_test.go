@@ -457,7 +457,10 @@ func TestARequestGoesThroughTheProxy(t *testing.T) {
 			".test": "/v2/ ",
 		} {
 			asked = nil
-			c := p.in(t, func(cfg *upstream.Config) { cfg.Proxy, cfg.NoProxy = "http://pu:pp@proxy.test:3128", []string{noProxy} })
+			c := p.in(t, func(cfg *upstream.Config) {
+				cfg.Proxy, cfg.NoProxy = "http://pu:pp@proxy.test:3128", []string{noProxy}
+				cfg.EnvironmentProxy.HTTPProxy = "http://other.test:3128" // Proxy has priority
+			})
 			if err := c.Ping(t.Context()); err != nil || len(asked) != 1 || asked[0] != want {
 				t.Errorf("no_proxy %q: asked %q, %v; want %q", noProxy, asked, err, want)
 			}
