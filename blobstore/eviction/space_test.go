@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -154,8 +155,8 @@ func TestASmallCacheStaysOnAFullDisk(t *testing.T) {
 		t.Error("Reserve of more than the floor = nil; want an error")
 	}
 	free = 99
-	if _, err := s.Reserve(1, oci.Digest{}); err == nil {
-		t.Error("Reserve while less than MinFreeFloor is free = nil; want an error")
+	if _, err := s.Reserve(1, oci.Digest{}); err == nil || !strings.Contains(err.Error(), "cache.min_free") {
+		t.Errorf("Reserve while less than MinFreeFloor is free = %v; want an error that names cache.min_free", err)
 	}
 }
 

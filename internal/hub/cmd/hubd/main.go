@@ -80,6 +80,8 @@ func configure(args []string, stderr io.Writer) (hub.Config, error) {
 	set.DurationVar(&cfg.TokenTTL, "token-ttl", cfg.TokenTTL, "how long tokens are good")
 	set.BoolVar(&cfg.AuthOff, "no-auth", false, "a plain registry without tokens")
 	set.BoolVar(&cfg.NoRedirect, "no-redirect", false, "answer blobs without a redirect to the CDN")
+	set.BoolVar(&cfg.RedirectManifests, "redirect-manifests", false, "redirect manifests to URLs that are signed for GET only")
+	set.BoolVar(&cfg.TagCursors, "tag-cursors", false, "link pages of tags by a long parameter instead of n and last")
 	set.BoolVar(&cfg.NoReferrersAPI, "no-referrers", false, "answer 404 to the referrers API")
 	set.Func("user", "`name:password` of a user, who may push; repeatable", func(text string) error {
 		return addUser(&cfg, text)
