@@ -39,6 +39,14 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	if err == nil && !m.upstreams.isOpen(r.Repository, v) {
 		err = m.allowCredential(ctx, r, v)
 	}
+	if err != nil && !r.Subject.IsZero() {
+		// Some upstreams give the list of tags to nobody. For referrers, permission to read their subject is enough.
+		r.Target.Manifest.Digest, r.Subject = r.Subject, oci.Digest{}
+		if m.Allow(ctx, r) == nil {
+			return nil
+		}
+		return err
+	}
 	if hasDigest(r.Target) {
 		err = padRefusal(ctx, start, err)
 	}
@@ -381,10 +389,10 @@ func (m *Mirror) askPermission(ctx context.Context, key access.Key, r access.Req
 		return 0, err
 	}
 	cfg := m.cfg.Upstreams[r.Repository.Upstream]
-	switch permission {
-	case access.Granted:
+	switch {
+	case permission == access.Granted:
 		m.permissions.Grant(key, r.Repository, cfg.AuthTTL, cfg.AuthStale)
-	case access.NotFound: // perhaps only the target is missing
+	case permission == access.NotFound, isList(r.Target): // the answer may be about this target only
 		m.permissions.Forget(key, r.Repository)
 	default:
 		m.permissions.Refuse(key, r.Repository, permission, min(refusedFor, cfg.AuthTTL))

@@ -147,17 +147,27 @@ func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []ide
 // requests. If the anonymous request is refused, ask caches that repo is private. It deletes clients' credentials that
 // the upstream answers with 401.
 func (u *Upstreams) ask(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error {
-	return u.askFor(ctx, transfer.Reader{Repository: repo}, request)
+	shown, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, request)
+	u.cacheVisibility(repo, shown, err)
+	return err
 }
 
-// askFor calls request with the identities that r permits, one after another, until one succeeds. It returns the last error. It
-// caches that the repository is private or hidden when the answers show that.
-func (u *Upstreams) askFor(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
+// askForBlob calls request, which reads a blob, with the identities that r permits, one after another, until one succeeds. It
+// returns the last error. It caches that the repository is private or hidden when the answers show that. A final oci.ErrDenied
+// does not show it: upstreams forbid single layers of public repositories.
+func (u *Upstreams) askForBlob(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
 	shown, err := u.tryIdentities(ctx, r, request)
-	if shown.Kind == tracker.Private || shown.Kind == tracker.Hidden && err == nil {
-		u.visibilities.set(r.Repository, shown)
+	if !errors.Is(err, oci.ErrDenied) {
+		u.cacheVisibility(r.Repository, shown, err)
 	}
 	return err
+}
+
+// cacheVisibility caches that repo is private or hidden if shown and err, the results of tryIdentities, prove it.
+func (u *Upstreams) cacheVisibility(repo oci.Repository, shown visibility, err error) {
+	if shown.Kind == tracker.Private || shown.Kind == tracker.Hidden && err == nil {
+		u.visibilities.set(repo, shown)
+	}
 }
 
 // askForList calls request, which gets a list of tags or referrers, with one identity after another until one succeeds. It
@@ -202,7 +212,7 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 // repository has the blob, so that link is stored. It fails with oci.ErrDenied when the upstream's storage refuses the blob.
 func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, off, n int64) (transfer.Body, error) {
 	var s *upstream.Stream
-	err := u.askFor(ctx, r, func(_ identity, c *upstream.Client) (err error) {
+	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {
 		s, err = c.Stream(ctx, r.Repository.Path, d, off, n)
 		return err
 	})
@@ -223,7 +233,7 @@ func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, o
 // fails with the upstream's last error, such as oci.ErrNotFound.
 func (u *Upstreams) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
 	var size int64
-	err := u.ask(ctx, repo, func(_ identity, c *upstream.Client) (err error) {
+	err := u.askForBlob(ctx, transfer.Reader{Repository: repo}, func(_ identity, c *upstream.Client) (err error) {
 		size, err = c.StatBlob(ctx, repo.Path, d)
 		return err
 	})
@@ -237,7 +247,7 @@ func (u *Upstreams) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dig
 // MeasureBlob implements transfer.Upstream. It tries the identities that r permits one after another.
 func (u *Upstreams) MeasureBlob(ctx context.Context, r transfer.Reader, d oci.Digest, claimed int64) (int64, error) {
 	var size int64
-	err := u.askFor(ctx, r, func(_ identity, c *upstream.Client) (err error) {
+	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {
 		size, err = c.MeasureBlob(ctx, r.Repository.Path, d, claimed)
 		return err
 	})

@@ -46,10 +46,11 @@ func (h *Handler) authorize(w *response, r *http.Request, q request, action acce
 	if h.isHosted(q) {
 		return h.allow(ctx, q.repo.Path, action)
 	}
-	err := h.registry.Allow(ctx, access.Request{
-		Caller: access.CallerOf(ctx), Repository: q.repo, Action: action, Target: targetOf(q, r.Header),
-	})
-	if err != nil {
+	asked := access.Request{Caller: access.CallerOf(ctx), Repository: q.repo, Action: action, Target: targetOf(q, r.Header)}
+	if q.kind == kindReferrers {
+		asked.Subject = q.d
+	}
+	if err := h.registry.Allow(ctx, asked); err != nil {
 		return contextError(ctx, err)
 	}
 	return nil

@@ -68,6 +68,53 @@ func TestARefusedListMakesNoRepositoryPrivate(t *testing.T) {
 	}
 }
 
+func TestReferrersNeedNoListOfTags(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1})
+	for _, status := range []int{http.StatusUnauthorized, http.StatusNotFound, http.StatusMethodNotAllowed} {
+		repo := fmt.Sprint("library/nolist", status)
+		i := image(t, f, 7011, repo, "latest", 3000)
+		f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Repo: repo, Do: hub.Status, Status: status})
+		if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, repo+"/referrers/"+i.Digest.String()); r.Status != http.StatusOK {
+			t.Errorf("GET of referrers while lists of tags get %d = %d; want 200", status, r.Status)
+		}
+	}
+}
+
+func TestARefusedListEndsNoPermissionToPull(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Hub: hub.Config{
+		Basic: true, Users: map[string]string{"a": "b"}, Private: map[string][]string{"team/app": {"a"}},
+	}})
+	image(t, f, 7012, "team/app", "latest", 3000)
+	f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Do: hub.Status, Status: http.StatusForbidden})
+	header := append([]string{"Authorization", "Basic YTpi"}, acceptAll...) // a:b
+	list := f.Nodes[0].Ask(t.Context(), http.MethodGet, "team/app/tags/list", header...)
+	pull := f.Nodes[0].Ask(t.Context(), http.MethodGet, "team/app/manifests/latest", header...)
+	if list.Status != http.StatusForbidden || pull.Status != http.StatusOK {
+		t.Errorf("GET of the tags = %d, and then of a manifest = %d; want 403 and 200", list.Status, pull.Status)
+	}
+}
+
+func TestAForbiddenLayerMakesNoRepositoryPrivate(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Hub: hub.Config{NoRedirect: true}})
+	d := image(t, f, 7013, "library/app", "blocked", mib).Layers[0].Digest.String()
+	image(t, f, 7014, "library/app", "latest", 3000)
+	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: d, Do: hub.Status, Status: http.StatusForbidden})
+	for _, n := range f.Nodes {
+		manifest(t, n, "library/app/manifests/blocked")
+		for _, method := range []string{http.MethodGet, http.MethodHead} {
+			if r := n.Ask(t.Context(), method, "library/app/blobs/"+d); r.Status != http.StatusForbidden {
+				t.Errorf("%s of the layer = %d; want the upstream's 403", method, r.Status)
+			}
+		}
+		if err := pullImage(t.Context(), n, "library/app", "latest"); err != nil {
+			t.Errorf("pull of another image: %v", err)
+		}
+	}
+}
+
 func TestALoginPageIsNoContent(t *testing.T) {
 	t.Parallel()
 	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Change: ttl(1)})
