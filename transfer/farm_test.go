@@ -42,6 +42,7 @@ type testFarm struct {
 	t      *testing.T
 	up     *memoryUpstream
 	change func(id string, c *nodeConfig) // changes the configuration of a node; may be nil
+	window int64                          // if not 0, nodes can store nothing, and keep so many bytes of a blob in memory
 
 	hostile map[string]transferpb.TransferServer // what answers the calls of package transfer in place of a node, by its id
 
@@ -216,6 +217,9 @@ func (f *testFarm) open(id, dir string) *testNode {
 	n := &testNode{known: &testMembers{self: id}}
 	disk := blobstore.Default(dir)
 	disk.Issuer = id
+	if f.window > 0 {
+		disk.MinFreeBytes, disk.MemoryWindow = 1<<60, f.window
+	}
 	disk.OnEvict = func(d oci.Digest) { n.tracker.BlobChanged(d) }
 	store, err := blobstore.Open(disk, log)
 	if err != nil {

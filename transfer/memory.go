@@ -210,16 +210,17 @@ func (d *delay) isTooLong(now, most time.Duration, isWaiting bool) bool {
 }
 
 // readAlone reads bytes from the upstream for one client, from off on, because no node has the piece there any more. It stops
-// at end, and before the next piece that comes from the swarm. It returns the offset after the last byte that w has got. It fails
-// with the upstream's error, with an *oci.MismatchError when a piece is wrong, and when w does.
+// at end, and before the next piece that comes from the swarm. With an upstream that ignores ranges, it continues as far as the
+// piece list is known. It returns the offset after the last byte that w has got. It fails with the upstream's error, with an
+// *oci.MismatchError when a piece is wrong, and when w does.
 func (s *blobSwarm) readAlone(ctx context.Context, want Want, w io.Writer, off, end int64) (int64, error) {
 	if s.e.isHosted(want.Repository) {
 		return off, fmt.Errorf("byte %d of %s: %w", off, s.digest, errNobody)
 	}
 	x := s.current()
 	size := x.list.PieceSize()
-	from, to := int(off/size), int((end+size-1)/size)
-	to = x.goneUntil(from, to)
+	from, wanted := int(off/size), int((end+size-1)/size)
+	to := x.goneUntil(from, wanted)
 	start, _ := x.list.Bounds(from)
 	last, n := x.list.Bounds(to - 1)
 	body, err := s.e.upstream.Blob(ctx, want.reader(), s.digest, start, last+n-start)
@@ -227,8 +228,11 @@ func (s *blobSwarm) readAlone(ctx context.Context, want Want, w io.Writer, off, 
 		return off, err
 	}
 	defer func() { _ = body.Close() }()
+	if body.End != last+n {
+		to = wanted // the upstream ignores ranges: for the next missed piece it would send the blob from its start again
+	}
 	u := newUpstreamReader(s)
-	for i := from; i < to; i++ {
+	for i := from; i < to && (i == from || i < x.list.Known()); i++ {
 		buf, err := u.readOne(body, x.list, i)
 		if err != nil {
 			return off, err
