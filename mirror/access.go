@@ -42,10 +42,10 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	if err != nil && !r.Subject.IsZero() {
 		// Some upstreams give the list of tags to nobody. For referrers, permission to read their subject is enough.
 		r.Target.Manifest.Digest, r.Subject = r.Subject, oci.Digest{}
-		if m.Allow(ctx, r) == nil {
-			return nil
+		if m.Allow(ctx, r) != nil || m.upstreams.visibilities.isPublic(r.Repository) && !m.isKnown(r.Repository, access.Target{}) {
+			return err // an old answer covers the subject, but not the referrers that it has now
 		}
-		return err
+		return nil
 	}
 	if hasDigest(r.Target) {
 		err = padRefusal(ctx, start, err)
@@ -105,6 +105,13 @@ func isList(target access.Target) bool {
 	return target.Blob.IsZero() && target.Manifest == (oci.Reference{})
 }
 
+// listProves reports whether the visibility v of a list holds for its whole repository. It does not when the list was refused, or
+// when the repository is known to refuse pulls: upstreams may have other rules for lists than for pulls.
+func (m *Mirror) listProves(repo oci.Repository, v visibility) bool {
+	before, _, known := m.upstreams.visibilities.get(repo)
+	return v.public() && (!known || before.public())
+}
+
 // hasDigest reports whether the target is a blob, or a manifest by its digest.
 func hasDigest(target access.Target) bool { return !digestOf(target).IsZero() }
 
@@ -131,7 +138,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 		return visibility{}, err
 	}
 	v := visibilityIn(a)
-	if isList(target) && !v.public() {
+	if isList(target) && !m.listProves(repo, v) {
 		return v, nil
 	}
 	m.upstreams.visibilities.set(repo, v)
@@ -208,7 +215,7 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 	if now.Kind == tracker.Hidden && !now.FarmMayRead && (!known || before.public()) {
 		return visibility{}, err // there may be no such thing
 	}
-	if isList(target) && !now.public() {
+	if isList(target) && !m.listProves(repo, now) {
 		return now, nil
 	}
 	m.upstreams.visibilities.set(repo, now)

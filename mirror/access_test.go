@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
@@ -214,5 +215,37 @@ func TestTheReadAfterAnAccessCheckCostsNoRequestEvenWithoutATTL(t *testing.T) {
 		if s := f.registry.Stats(); s.ManifestHeads != 6 || s.ManifestGets != 3 {
 			t.Errorf("6 pulls without a tag_ttl sent %d HEAD and %d GET; want one HEAD for each, and 3 GET", s.ManifestHeads, s.ManifestGets)
 		}
+	})
+}
+
+func TestAnOpenListOpensNoPrivateContent(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		ref := oci.Reference{Digest: f.put(privateRepo, "latest", "")}
+		for node := range f.mirrors {
+			_, err := f.pull(node, "alice", privateRepo, ref)
+			f.check("alice", err, nil)
+		}
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 401})
+		time.Sleep(3 * time.Hour)
+		for node := range f.mirrors {
+			f.check("the list", f.allow(node, "", privateRepo, oci.Reference{}), nil)
+		}
+		for node := range f.mirrors {
+			f.check("the manifest", f.allow(node, "", privateRepo, ref), oci.ErrUnauthorized)
+		}
+	})
+}
+
+func TestReferrersOfARepositoryThatBecamePrivateAreRefused(t *testing.T) {
+	inFarm(t, 1, withFarmCredential, func(f *farm) {
+		d := f.put(publicRepo, "latest", "")
+		_, err := f.pull(0, "", publicRepo, latest)
+		f.check("pull of a public tag", err, nil)
+		f.registry.SetReaders(publicRepo.Path, "farm")
+		f.registry.RevokeTokens()
+		time.Sleep(10 * time.Minute)
+		err = f.mirrors[0].Allow(f.t.Context(), access.Request{Repository: publicRepo, Action: access.Read, Subject: d})
+		f.check("referrers", err, oci.ErrUnauthorized)
 	})
 }

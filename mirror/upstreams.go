@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/internal/lru"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
@@ -25,7 +26,11 @@ type Upstreams struct {
 	links        *links
 	visibilities *visibilities
 	credentials  *ClientCredentials
+	sizeless     *lru.Cache[string, struct{}] // "repository@digest" of blobs whose size the upstream has not said lately
 }
+
+// maxSizeless limits the blobs that are remembered as having no known size, and sizelessFor is how long they are.
+const maxSizeless, sizelessFor = 1024, time.Minute
 
 // OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If
 // configurations are invalid, it returns all their errors, joined.
@@ -35,6 +40,7 @@ type Upstreams struct {
 func OpenUpstreams(cfg Config, store *blobstore.Store, trusted func(id string) bool, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{cfg: cfg, trusted: trusted, clients: make(map[string]*upstream.Client), links: newLinks(store, trusted, log)}
 	u.visibilities = newVisibilities(store, trusted, u.tagTTL, log)
+	u.sizeless = lru.New[string, struct{}](maxSizeless, sizelessFor)
 	u.credentials = newClientCredentials(u.client)
 	limit := upstream.NewLimit(cfg.UpstreamRate)
 	var errs []error
@@ -232,9 +238,15 @@ func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, o
 // tries the identities that may read repo one after another. Success proves that repo has the blob, so that link is stored. It
 // fails with the upstream's last error, such as oci.ErrNotFound.
 func (u *Upstreams) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
+	key := repo.String() + "@" + d.String()
+	if _, ok := u.sizeless.Get(key); ok { // such an upstream starts to send the whole blob for each question
+		return -1, nil
+	}
 	var size int64
 	err := u.askForBlob(ctx, transfer.Reader{Repository: repo}, func(_ identity, c *upstream.Client) (err error) {
-		size, err = c.StatBlob(ctx, repo.Path, d)
+		if size, err = c.StatBlob(ctx, repo.Path, d); err == nil && size < 0 {
+			u.sizeless.Set(key, struct{}{})
+		}
 		return err
 	})
 	if err != nil {
