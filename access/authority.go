@@ -102,8 +102,9 @@ func NewAuthority(prefix string, settings Settings, log *slog.Logger) *Authority
 // unknownUserHash is the bcrypt hash of a random password, with the default cost.
 var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
 
-// Run asks the leader until it has said whether the farm has rights, and then returns nil. Without that answer, a node that has just
-// started could serve no hosted content while there is no quorum. Run returns the error of ctx when that ends first.
+// Run asks the leader until it has said whether the farm has rights, and then returns nil. Without that answer, a node that has
+// just started could serve no hosted content while there is no quorum. Run also returns nil when this node is not trusted, and so
+// may not ask. It returns the error of ctx when that ends first.
 func (a *Authority) Run(ctx context.Context) error {
 	for {
 		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) { // a node that is not trusted asks voters
@@ -127,9 +128,11 @@ func (a *Authority) Authorize(ctx context.Context, node string, login Credential
 	return g.check(path, action)
 }
 
-// Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that has received the
-// login from its client; the number of logins of each member is limited. A wrong login is no error, see Grant.Wrong. Grant fails when
-// the settings cannot be read or the document of rights is invalid, and with the error of ctx. It may block while a password is hashed.
+// Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that has
+// received the login from its client; the number of logins of each member is limited. Grant records a successful password login
+// in the catalog. A wrong login and an exceeded limit are no errors: see Grant.Wrong and Grant.RetryAfter. Grant fails when the
+// settings cannot be read or the document of rights is invalid, and with the error of ctx. It may block while a password is
+// hashed.
 func (a *Authority) Grant(ctx context.Context, node string, login Credential) (Grant, error) {
 	r, err := a.currentRights(ctx)
 	if err != nil {
@@ -247,7 +250,7 @@ func (a *Authority) hashFor(hash []byte) []byte {
 	return hash
 }
 
-// limitOf returns the limit of a member.
+// limitOf returns the limiter for the password checks of a member. It creates a missing one, and keeps it for another hour.
 func (a *Authority) limitOf(node string) *memberLimit {
 	var found *memberLimit
 	now := time.Now()

@@ -15,7 +15,8 @@ import (
 const maxCost = 16
 
 // ParseHtpasswd parses lines of user:hash, as `htpasswd -B` writes them, and returns the hashes by user. It skips empty lines and
-// comments. The error names the number of every invalid line and every user that occurs twice, but no hash.
+// comments. The error names the number of every invalid line and every user that occurs twice, but no hash. The valid lines are
+// returned even with an error.
 func ParseHtpasswd(raw []byte) (map[string]string, error) {
 	users := make(map[string]string)
 	var problems []error

@@ -45,9 +45,9 @@ func newLoginDelays(limit int) loginDelays {
 	return loginDelays{newCache[loginSource, failedLogins](limit)}
 }
 
-// wait blocks until the next login from source may be checked. It returns at once when there were no recent failures.
-// When the delay would be longer than maxLoginWait, it fails at once with a TooManyLoginsError, which says when to try
-// again. It fails with the error of ctx when that ends.
+// wait blocks until the next login from source may be checked. It reserves that turn, so later logins wait longer. It returns at
+// once when there were no recent failures. When the delay would be longer than maxLoginWait, it fails at once with a
+// TooManyLoginsError, which says when to try again. It fails with the error of ctx when that ends.
 func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	now := time.Now()
 	known, ok := l.failed.get(source, now)

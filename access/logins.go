@@ -119,7 +119,7 @@ func (l *logins) join(credential Key, from netip.Addr, isPassword bool) (check *
 	return check, true, nil
 }
 
-// finish wakes all requests that wait for the check.
+// finish ends a check that join created: it removes the check, frees its slot of maxPerAddress, and wakes all waiting requests.
 func (l *logins) finish(credential Key, check *loginCheck, from netip.Addr, isPassword bool) {
 	l.mu.Lock()
 	delete(l.inFlight, credential)
@@ -132,9 +132,11 @@ func (l *logins) finish(credential Key, check *loginCheck, from netip.Addr, isPa
 	close(check.done)
 }
 
-// check asks a voter about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after failed
-// logins from the same source, except for a login that was right before. If no voter can be reached, it returns the last answer. It fails
-// with a TooManyLoginsError, with the error of ctx, and when no voter can be reached and there is no last answer.
+// check asks a voter about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after
+// failed logins from the same source, except for a login that was right before. A wrong login is no error: check deletes its
+// remembered answer. A wrong password raises the delay, and a right one resets it. If no voter can be reached, check returns the
+// last answer. It fails with a TooManyLoginsError, with the error of ctx, and when no voter can be reached and there is no last
+// answer.
 func (l *logins) check(ctx context.Context, login Credential, credential Key, source loginSource, isPassword bool) (*Grant, error) {
 	known, isKnown := l.grants.get(credential, time.Now())
 	if isPassword && !isKnown {

@@ -204,8 +204,8 @@ func (t *token) allowed(path string) Action {
 	return actions
 }
 
-// tokenScope returns the words of the token specification that a client needs for an action. A push needs pull, too, because
-// clients first look for blobs that are there.
+// tokenScope returns the scope that a token needs for an action: "pull,push" for Write, "delete" for Delete, and otherwise
+// "pull". A push needs pull, too, because clients first look for blobs that are there.
 func tokenScope(action Action) string {
 	switch action {
 	case Write:

@@ -68,8 +68,9 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
-// compare reports whether token is the admin token, and counts wrong ones. After freeFailures wrong tokens it first
-// waits for checkDelay. It fails only when ctx ends during that wait. The caller must hold t.lock.
+// compare reports whether token is the admin token, and counts wrong ones. The right token resets the count, and so does
+// failureExpiry without a wrong one. After freeFailures wrong tokens it first waits for checkDelay. It fails only when ctx ends
+// during that wait. The caller must hold t.lock.
 func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	if time.Since(t.lastFailure) >= failureExpiry {
 		t.failures = 0

@@ -55,8 +55,8 @@ func (s *FarmStatus) notify(kind, memberID, text string) {
 	s.Warnings = append(s.Warnings, Warning{Kind: kind, Member: memberID, Text: truncate(text)})
 }
 
-// checkMember adds a warning to s when the member did not answer, reports alarms, or uses another ring than most
-// members. A member that has left the farm gives no warning.
+// checkMember adds warnings to s, and marks the farm as degraded, when the member did not answer, reports alarms or ring
+// disagreements, or uses another ring than most members. A member that has left the farm gives no warning.
 func (s *FarmStatus) checkMember(m MemberStatus) {
 	if m.Node == nil {
 		if m.State != member.Left {
@@ -157,7 +157,7 @@ func (s *FarmStatus) checkUpstreams() {
 }
 
 // checkCopies adds a warning to s when hosted blobs have too few replicas, and when members have different values for
-// hosted.copies or hosted.prefix.
+// hosted.copies or hosted.prefix. Each warning marks the farm as degraded.
 func (s *FarmStatus) checkCopies() {
 	copies, prefixes := map[int]bool{}, map[string]bool{}
 	for n := range s.answers() {

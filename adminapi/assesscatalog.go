@@ -68,8 +68,8 @@ func (c *FarmCatalog) add(n *NodeCatalog) {
 	}
 }
 
-// checkCatalog adds a warning to s when members know different catalogs, cannot use the catalog, or report a problem
-// with it. Members with the same problem share one warning.
+// checkCatalog adds a warning to s when members know different catalogs, cannot use the catalog, or report a problem with it.
+// Members with the same problem share one warning. Each warning marks the farm as degraded.
 func (s *FarmStatus) checkCatalog() {
 	if known := s.catalogIDs(); len(known) > 1 {
 		s.warn(WarnCatalog, "", fmt.Sprintf("members know %d catalogs, but a farm has only one: %s",

@@ -29,7 +29,8 @@ type FarmTrust struct {
 	epochSince time.Time // when the first member learned of Epoch
 }
 
-// trust returns the summary of the members' trust state, or nil when no member reports a trust mode.
+// trust returns the summary of the members' trust state, or nil when no member reports a trust mode. CA, Epoch, Revoked and
+// Trusted come only from this node and from the nodes that it trusts.
 func (s *FarmStatus) trust() *FarmTrust {
 	t := &FarmTrust{Modes: map[string]int{}}
 	trusted := s.trustedBySelf()
@@ -97,8 +98,9 @@ func (s *FarmStatus) checkTrust() {
 	}
 }
 
-// trustedProblem returns a text when the farm has too few trusted nodes, or when the configuration of a farm in mode
-// files does not say which nodes are trusted, and otherwise "".
+// trustedProblem returns a warning text when a farm in mode files lists no trusted nodes, so that all are trusted. It also
+// returns one when a farm in mode auto has fewer than fewTrusted trusted nodes although it has more members. Otherwise it
+// returns "".
 func (s *FarmStatus) trustedProblem() string {
 	trusted := len(s.Trust.Trusted)
 	switch {

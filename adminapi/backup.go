@@ -28,8 +28,9 @@ func formatDigest(sum hash.Hash) string {
 	return "sha-256=:" + base64.StdEncoding.EncodeToString(sum.Sum(nil)) + ":"
 }
 
-// backUpCatalog sends a backup of the catalog. It fails with status 503 when too many backups are running, and with the
-// error of the node when the backup fails before the first byte. For a HEAD request it sends only the headers.
+// backUpCatalog sends a backup of the catalog. It fails with status 503 when too many backups are running, and with the error
+// of the node when the backup fails before the first byte. After a later failure it panics with http.ErrAbortHandler, which
+// closes the connection. For a HEAD request it sends only the headers.
 func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 	select {
 	case h.backups <- struct{}{}:

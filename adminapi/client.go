@@ -103,9 +103,9 @@ type documentPointer[T any] interface {
 	document
 }
 
-// get requests a document of type T from path. It waits for the answer for timeout and a little longer; 0 means no
-// limit. It fails with an *UnreachableError when the node cannot be reached or does not answer in time, with an *Error
-// when the node refuses, and with the error of ctx.
+// get requests a document of type T from path. It waits for the answer for timeout and a little longer; 0 means no limit. It
+// fails with an *UnreachableError when the node cannot be reached or does not answer in time, with an *Error when the node
+// refuses, and with the error of ctx. It also fails when the answer is not a document of this API version.
 func get[T any, P documentPointer[T]](ctx context.Context, c *Client, path string, timeout time.Duration) (answer T, err error) {
 	limited := ctx
 	if timeout > 0 {

@@ -56,6 +56,7 @@ func (h *Handler) nodeOrSelf(r *http.Request) (string, error) {
 }
 
 // drainNode makes the node in the parameter id drain, this one by default. With the parameter cancel the node is active again.
+// It returns the progress without waiting for the end. It fails for invalid parameters and as Maintenance.DrainNode does.
 func (h *Handler) drainNode(ctx context.Context, r *http.Request) (document, error) {
 	id, err := h.nodeOrSelf(r)
 	if err != nil {
@@ -69,7 +70,8 @@ func (h *Handler) drainNode(ctx context.Context, r *http.Request) (document, err
 	return &NodeDrain{Node: id, Drain: d}, err
 }
 
-// drained returns the progress of the node in the parameter id, this one by default. It fails when the node does not answer.
+// drained returns the drain progress of the node in the parameter id, this one by default. The progress is empty for a node in
+// service. It fails with status 400 for an invalid id, and with 503 when the node does not answer.
 func (h *Handler) drained(ctx context.Context, r *http.Request) (document, error) {
 	id, err := h.nodeOrSelf(r)
 	if err != nil {
@@ -88,7 +90,8 @@ func (h *Handler) drained(ctx context.Context, r *http.Request) (document, error
 	return answer, nil
 }
 
-// removeNode removes the node in the parameter id from the farm, and returns the remaining members.
+// removeNode removes the node in the parameter id from the farm, and returns the remaining members. It fails when the id is
+// invalid or unknown, while that node still answers, and without a quorum.
 func (h *Handler) removeNode(ctx context.Context, r *http.Request) (document, error) {
 	id, err := nodeIDParam(r)
 	if err != nil {

@@ -74,8 +74,8 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// serve checks the host name, the origin and the permission of a request and passes it to its endpoint. When serve
-// returns an error, no response has been sent, and the caller must send one.
+// serve checks the host name, the origin and the permission of a request and passes it to its endpoint. It refuses a body
+// unless the endpoint takes one. When serve returns an error, no response has been sent, and the caller must send one.
 func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if !h.cfg.UnixSocket && !h.hosts.allow(r.Host) {
 		return &Error{http.StatusMisdirectedRequest, codeWrongHost, "this node does not have that host name"}

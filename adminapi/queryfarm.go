@@ -83,8 +83,9 @@ func queryMembers(ctx context.Context, farm Farm, self NodeStatus, timeout time.
 	return answers
 }
 
-// query asks the member for its status and stores the answer in m. Without an answer it stores the reason in m.Error.
-// It blocks until the member answers or ctx ends. timeout is only used for the text of the error.
+// query asks the member for its status and stores the answer in m. Without an answer, or when a node with another ID answers,
+// it stores the reason in m.Error. It blocks until the member answers or ctx ends. timeout is only used for the text of the
+// error.
 func (m *MemberStatus) query(ctx context.Context, farm Farm, timeout time.Duration) {
 	start := time.Now()
 	node, err := farm.StatusOf(ctx, m.ID)

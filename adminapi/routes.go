@@ -195,8 +195,8 @@ func (h *Handler) catalogStatus(context.Context, *http.Request) (document, error
 	return &s, nil
 }
 
-// restoreCatalog replaces the catalog by the backup in the request's body, and returns the new state of the catalog. It
-// fails when the backup is invalid, and when the node refuses because the parameter force is missing.
+// restoreCatalog replaces the catalog by the backup in the request's body, and returns the new state of the catalog. It fails
+// when the backup is invalid, and while the current catalog works, unless the parameter force is true.
 func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (document, error) {
 	force, err := boolParam(r, "force")
 	if err != nil {
@@ -321,7 +321,8 @@ func (h *Handler) createToken(ctx context.Context, r *http.Request) (document, e
 	return &token, err
 }
 
-// revokeToken makes a join token invalid and returns the remaining ones. It fails when the parameter id names no token.
+// revokeToken makes a join token invalid and returns the remaining ones. It fails when the parameter id names no token, in a
+// trust mode without tokens, and without a quorum.
 func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (document, error) {
 	id, err := tokenIDParam(r)
 	if err != nil {
@@ -346,7 +347,8 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, er
 	return &revocation, err
 }
 
-// readmitNode lets the revoked node in the parameter id join again, and returns the new trust state.
+// readmitNode lets the revoked node in the parameter id join again, and returns the new trust state. The node needs a new join
+// token. readmitNode fails for an invalid id and with the errors of Revocations.
 func (h *Handler) readmitNode(ctx context.Context, r *http.Request) (document, error) {
 	id, err := nodeIDParam(r)
 	if err != nil {

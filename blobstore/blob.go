@@ -49,9 +49,10 @@ func (b *Blob) EnsureList(ctx context.Context) (*piece.List, error) {
 	return b.List(), nil
 }
 
-// ReadPiece reads piece i of the blob's piece list into buf and returns its length. It first verifies the piece if that
-// was not done yet. When the piece is wrong on disk, it fails with an *oci.MismatchError, and the blob becomes a
-// partial one without this piece. It also fails when i is out of range, when buf is too short, and when ctx ends.
+// ReadPiece reads piece i of the blob's piece list into buf and returns its length. It first verifies the piece if that was
+// not done yet. When the piece is wrong on disk, it fails with an *oci.MismatchError, and the blob becomes a partial one
+// without this piece. It also fails when i is out of range, when buf is too short, when the file cannot be read, and when ctx
+// ends.
 func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 	l, err := b.EnsureList(ctx)
 	if err != nil {

@@ -352,10 +352,10 @@ func (b *blobs) forget(d oci.Digest) bool {
 	return e != nil
 }
 
-// changeMetadata replaces the metadata of whole blob d by the result of change. found is false, without an error, when
-// there is no such blob. When the disk fails, the error is ErrNotStored and nothing has changed. If only the repository
-// links differ, it succeeds nevertheless and keeps the change in memory, so that the pull can continue. The caller must
-// hold the digest's lock.
+// changeMetadata replaces the metadata of whole blob d by the result of change. found is false, without an error, when there
+// is no such blob. When the disk fails, the error is ErrNotStored and nothing has changed. If the hosted mark and the notes
+// stay the same, it succeeds nevertheless and keeps the change in memory, so that the pull can continue. The caller must hold
+// the digest's lock.
 func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (found bool, err error) {
 	e, err := b.find(d)
 	if err != nil {

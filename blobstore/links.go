@@ -39,8 +39,8 @@ func (s *Store) Links(d oci.Digest) []oci.Repository {
 	return slices.Clone(m.Links)
 }
 
-// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. The change is on disk when the result is
-// nil. The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
+// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. For a whole blob, the change is on disk when
+// the result is nil. The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
 func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
 	return s.changeMetadata(d, func(m metadata) metadata {
 		m.Hosted = hosted
@@ -48,9 +48,9 @@ func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
 	})
 }
 
-// SetNotes replaces the notes beside a blob. They are deleted with the blob. Only the caller knows what they mean: note
-// is what this node is sure of, and claims are notes of other nodes, by node ID. Empty ones are deleted. The notes are
-// on disk, synced, when the result is nil.
+// SetNotes replaces the notes beside a blob. They are deleted with the blob. Only the caller knows what they mean: note is
+// what this node is sure of, and claims are notes of other nodes, by node ID. Empty ones are deleted. The notes of a whole
+// blob are on disk, synced, when the result is nil. Those of a partial blob may be only in memory.
 //
 // SetNotes fails with oci.ErrNotFound when there is no such blob, with ErrNotStored when the disk does not store the
 // notes, and with oci.ErrTooLarge when note, or all claims together, have more than MaxNoteBytes. The old notes then stay.

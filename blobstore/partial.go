@@ -166,10 +166,10 @@ func (p *Partial) recordVerified(i int) {
 	p.notify()
 }
 
-// ReadPiece reads piece i into buf and returns its length. It first verifies a piece that an earlier process has
-// written. It fails with oci.ErrNotFound when the piece has not arrived yet. When the piece cannot be read or is wrong
-// on disk, it returns another error, and the piece is fetched again. Pieces stay readable after Commit, Fail and Drop,
-// until the Partial is closed.
+// ReadPiece reads piece i into buf and returns its length. It first verifies a piece that an earlier process has written. It
+// fails with oci.ErrNotFound when the piece has not arrived yet, or has left the memory window. It also fails when i is out
+// of range or buf is too short. When the piece cannot be read or is wrong on disk, it returns another error, and the piece is
+// fetched again. Pieces stay readable after Commit, Fail and Drop, until the Partial is closed.
 func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 	off, n := p.list.Bounds(i)
 	if i < 0 || i >= p.list.Count() || int64(len(buf)) < n {
@@ -208,8 +208,9 @@ func (p *Partial) readResumed(i int, buf []byte) error {
 	return p.list.Check(i, buf)
 }
 
-// recordResumed stores the result of verifying a piece that an earlier process has written. If err is nil, the piece
-// counts as verified. Otherwise it is marked as missing, so that it is fetched again.
+// recordResumed stores the result of verifying a piece that an earlier process has written. If err is nil, the piece counts
+// as verified. Otherwise it is marked as missing, so that it is fetched again, and Config.OnCorrupt is called. os.ErrClosed
+// changes nothing.
 func (p *Partial) recordResumed(i int, err error) {
 	if err == nil {
 		p.recordVerified(i)
@@ -314,8 +315,9 @@ func (p *Partial) waitReadable(ctx context.Context, off int64, unchecked bool) (
 // readableNow returns the offset end up to which the bytes from off can be read now. If unchecked is true, bytes that
 // are not verified yet count, too.
 //
-// If no byte can be read, end is -1. The caller must then verify the piece with the number verify, or, if verify is -1,
-// wait until changed is closed. readableNow fails with the error given to Fail, and with ErrDropped after Drop.
+// If no byte can be read, end is -1. The caller must then verify the piece with the number verify, or, if verify is -1, wait
+// until changed is closed. readableNow fails with the error given to Fail, with ErrDropped after Drop, and with a *GoneError
+// when GiveUp was called for the piece.
 func (p *Partial) readableNow(off int64, unchecked bool) (end int64, verify int, changed <-chan struct{}, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -349,8 +351,9 @@ func (p *Partial) readableNow(off int64, unchecked bool) (end int64, verify int,
 // midstates before them are not known. They are verified later and need not be fetched again. They never replace a verified
 // piece.
 //
-// It fails with ErrOutsideWindow when the blob is kept in memory, where such bytes are not stored. It also fails when
-// the range is not within the blob, with the error given to Fail, and with ErrDropped after Drop.
+// It fails with ErrOutsideWindow when the blob is kept in memory, where such bytes are not stored. A disk error has the same
+// result, and further pieces are then kept in memory. It also fails when the range is not within the blob, with the error
+// given to Fail, and with ErrDropped after Drop.
 func (p *Partial) WriteUnchecked(off int64, data []byte) error {
 	end := off + int64(len(data))
 	if off < 0 || end > p.list.Size() {
@@ -370,9 +373,9 @@ func (p *Partial) WriteUnchecked(off int64, data []byte) error {
 	return nil
 }
 
-// writeUnchecked writes data, which lies within piece i, at offset at, and marks it as not verified. It writes nothing
-// when the piece has arrived already. It fails with ErrOutsideWindow when the blob is kept in memory or the disk fails,
-// with the error given to Fail, and with ErrDropped after Drop.
+// writeUnchecked writes data, which lies within piece i, at offset at, and marks it as not verified. It writes nothing when
+// the piece has arrived already. It fails with ErrOutsideWindow when the blob is kept in memory or the disk fails, with the
+// error given to Fail, and with ErrDropped after Drop. After a disk error, all further pieces are kept in memory.
 func (p *Partial) writeUnchecked(i int, at int64, data []byte) error {
 	p.mu.Lock()
 	skip, inMemory, err := p.whole || p.set.verified.Has(i) || p.set.resumed.Has(i), p.window.active(), p.err

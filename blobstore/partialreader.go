@@ -98,9 +98,9 @@ func (r *PartialReader) writeRange(ctx context.Context, w io.Writer, off, n int6
 	}
 }
 
-// send writes some of the bytes from off up to end to w, and returns the offset after them. It returns off and no error
-// when the piece is no longer in memory; the caller then waits until it has arrived again. It fails when w does, when
-// the file cannot be read, and when ctx ends.
+// send writes some of the bytes from off up to end to w, and returns the offset after them. It returns off and no error when
+// the piece is no longer in memory; the caller then waits until it has arrived again. It fails when w does, when the file
+// cannot be read, and when ctx ends. After an error of the file, the pieces are verified again before their next use.
 func (r *PartialReader) send(ctx context.Context, w io.Writer, off, end int64) (int64, error) {
 	if off == end {
 		return off, nil
@@ -167,8 +167,9 @@ func (p *Partial) locate(off, end int64) (inMemory []byte, diskEnd int64) {
 	return nil, p.window.diskEnd(off, end)
 }
 
-// distrust marks the pieces that contain the bytes from off up to end as not verified, so that they are verified again
-// before their next use. It is called after sendfile has failed, which does not say which piece is bad.
+// distrust marks the pieces that contain the bytes from off up to end as not verified, so that they are verified again before
+// their next use. It is called after sendfile has failed, which does not say which piece is bad. If the blob is whole by now,
+// all of it is verified again.
 func (p *Partial) distrust(off, end int64) {
 	if e, err := p.store.blobs.find(p.list.Digest()); err == nil {
 		p.store.blobs.checker.distrust(e)

@@ -46,9 +46,9 @@ type closedPartial struct {
 	lastUse  time.Time
 }
 
-// OpenPartial opens the partial blob of l's digest, or creates it. All callers share one Partial, and each of them must
-// close it. Pieces that an earlier process has stored are kept as far as they fit l. If the blob is open with the same
-// list, the midstates of l are added to that list.
+// OpenPartial opens the partial blob of l's digest, or creates it. It may evict other blobs to get the space. All callers
+// share one Partial, and each of them must close it. Pieces that an earlier process has stored are kept as far as they fit l.
+// If the blob is open with the same list, the midstates of l are added to that list.
 //
 // It fails with ErrWhole when the blob is whole already, with ErrOtherList when it is open with another list, and with
 // ErrClosed after the store was closed. When the disk cannot store the blob, OpenPartial succeeds and the blob is kept
@@ -101,9 +101,10 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	return ps.space.Reserve(need, d)
 }
 
-// FindPartial opens a partial blob with the piece list that it was stored with. A node calls it before it creates a new
-// list, since pieces under the old list need not be fetched again. It fails with oci.ErrNotFound when there is no
-// usable partial blob, and with ErrClosed after the store was closed. The caller must close the Partial.
+// FindPartial opens a partial blob with the piece list that it was stored with. A node calls it before it creates a new list,
+// since pieces under the old list need not be fetched again. It fails with oci.ErrNotFound when there is no usable partial
+// blob, and with ErrClosed after the store was closed. It deletes the files of an unusable partial blob. The caller must
+// close the Partial.
 func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	defer ps.locks.lock(d)()
 	if p, err := ps.openAgain(d); err != nil || p != nil {

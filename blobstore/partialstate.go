@@ -188,9 +188,9 @@ func (p *Partial) createFile() {
 	p.useMemory(err)
 }
 
-// addList adds the midstates of l to the piece list of an open Partial. It fails with ErrOtherList when l has another
-// ID, and when the midstates contradict each other. After an error, the Partial has one user less: the caller must not
-// close it.
+// addList adds the midstates of l to the piece list of an open Partial. It fails with ErrOtherList when l has another ID, and
+// when the midstates contradict each other. After an error, the Partial has one user less: the caller must not close it. The
+// caller must hold the digest's lock.
 func (p *Partial) addList(l *piece.List) error {
 	var err error
 	if l.ID() != p.list.ID() {

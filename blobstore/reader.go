@@ -50,6 +50,9 @@ func (r *Reader) verification() *verification {
 // When a piece is wrong on disk, WriteRange sends none of it and fails with an *oci.MismatchError, and the blob becomes
 // a partial one without this piece. It also fails when the range is not within the blob, when w fails, and when ctx
 // ends.
+//
+// If the piece list was lost, damage shows only at the last piece. Wrong bytes may have been sent by then, and the blob is
+// deleted.
 func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	if off < 0 || n < 0 || off+n > r.blob.size {
 		return fmt.Errorf("read blob %s: %d bytes at %d of %d", r.blob.Digest(), n, off, r.blob.size)

@@ -62,10 +62,10 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 	}, raw[16:], true
 }
 
-// PutRecord stores a small value under a kind, such as "tag", and a key, and replaces an older value. The value expires
-// at the given time, or never if that is zero. It may be deleted earlier when there are too many records. PutRecord
-// fails with oci.ErrTooLarge when the value is larger than half of Config.MaxRecordBytes, and when the kind is invalid
-// or the key is too long.
+// PutRecord stores a small value under a kind, such as "tag", and a key, and replaces an older value. The value expires at
+// the given time, or never if that is zero. It may be deleted earlier when there are too many records. PutRecord fails with
+// oci.ErrTooLarge when the value is larger than half of Config.MaxRecordBytes. It fails with another error when the kind is
+// empty or contains NUL, or the key is too long.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
 		return fmt.Errorf("store record: kind %q with a key of %d bytes", kind, len(key))
@@ -90,8 +90,8 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	return nil
 }
 
-// Record returns the value under a kind and a key, and the time when it was stored. The caller must not change the
-// value. It fails with oci.ErrNotFound when there is none or it has expired.
+// Record returns the value under a kind and a key, and the time when it was stored. The caller must not change the value. It
+// fails with oci.ErrNotFound when there is none or it has expired. It deletes an expired or unreadable record.
 func (r *records) Record(kind, key string) (value []byte, stored time.Time, err error) {
 	name := kind + "\x00" + key
 	r.mu.Lock()

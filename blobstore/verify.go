@@ -144,9 +144,9 @@ func (v *verification) has(i int) bool {
 	return v.good.Has(i)
 }
 
-// check blocks until piece i of the blob in file f is verified, by this caller or another one. It fails when ctx ends,
-// and with an *oci.MismatchError when the piece is wrong; the blob then is a partial one without this piece, or was
-// deleted.
+// check blocks until piece i of the blob in file f is verified, by this caller or another one. It fails when ctx ends, and
+// with an *oci.MismatchError when the piece is wrong; the blob then is a partial one without this piece, or was deleted. If
+// the piece list was lost, check only hashes the pieces up to i, and wrong bytes show only at the last piece.
 func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	if v.hasher != nil {
 		return v.checkInOrder(ctx, f, i)
@@ -177,9 +177,9 @@ func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	return err
 }
 
-// checkInOrder verifies a blob whose piece list was lost. It hashes all pieces up to i that were not hashed yet. Only
-// the digest of the whole blob shows whether the bytes are right. So a wrong piece causes an *oci.MismatchError only
-// when the last piece is checked. checkInOrder also fails when ctx ends.
+// checkInOrder verifies a blob whose piece list was lost. It hashes all pieces up to i that were not hashed yet. Only the
+// digest of the whole blob shows whether the bytes are right. So a wrong piece causes an *oci.MismatchError only when the
+// last piece is checked. The blob is then deleted. checkInOrder also fails when ctx ends.
 func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) error {
 	for !v.has(i) {
 		select {
@@ -196,8 +196,9 @@ func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) erro
 	return nil
 }
 
-// hashNext reads and hashes the next piece of a blob whose piece list was lost. It fails with an *oci.MismatchError
-// when the blob turns out not to have its digest, which shows after the last piece, or when the file cannot be read.
+// hashNext reads and hashes the next piece of a blob whose piece list was lost. It fails with an *oci.MismatchError when the
+// blob turns out not to have its digest, which shows after the last piece, or when the file cannot be read. The blob is then
+// deleted.
 func (v *verification) hashNext(f *os.File) error {
 	next := v.hasher.Next()
 	if next == v.list.Count() {

@@ -71,8 +71,9 @@ const memberRate = rate.Limit(memberBytes) / (24 * 60 * 60)
 // ErrTooManyWrites means that this node is an ordinary member and has written as much as it may in a day.
 var ErrTooManyWrites = errors.New("this node has changed too many hosted names today: use a trusted node")
 
-// limitMember fails when the node that makes the call is not trusted and has written too much. Every voter keeps the whole catalog
-// in memory, which a member could otherwise fill. The error is a gRPC status, from which refusalOf makes ErrTooManyWrites.
+// limitMember charges commandBytes to the calling node's daily quota (memberBytes), and fails when too little is left. Trusted
+// nodes have no quota. Every voter keeps the whole catalog in memory, which a member could otherwise fill. The error is a gRPC
+// status, from which refusalOf makes ErrTooManyWrites.
 func (c *Catalog) limitMember(ctx context.Context, commandBytes int) error {
 	caller, _ := peerid.From(ctx)
 	if c.parts.Trusted(caller) {
@@ -117,8 +118,8 @@ func permissionFor(do state.Action) (repository string, needed access.Action) {
 	return "", 0
 }
 
-// refusalStatus converts an error of an Authorizer to a gRPC status, from which refusalOf makes an equal error on the node
-// that made the call.
+// refusalStatus converts an error of an Authorizer to a gRPC status, from which refusalOf makes an equal error on the node that
+// made the call. It returns nil for nil. An error that is no refusal gets code Internal, or the code of a context error.
 func refusalStatus(err error) error {
 	busy, tooMany := errors.AsType[*access.TooManyLoginsError](err)
 	switch {

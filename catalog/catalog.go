@@ -36,8 +36,9 @@ type Catalog struct {
 // errStopped means that the catalog has been closed.
 var errStopped = errors.New("the catalog is closed")
 
-// Open reads the node's identity from cfg.Dir and creates the directory when it is missing. It starts nothing and founds
-// nothing. The caller calls Run, or Close when it does not run the Catalog.
+// Open reads the node's identity from cfg.Dir and creates the directory and the identity when they are missing. It fails when cfg
+// is invalid, or the identity cannot be read, parsed or written. It starts nothing and founds nothing. The caller calls Run, or
+// Close when it does not run the Catalog.
 func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -68,8 +69,9 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 	catalogpb.RegisterCatalogServer(s, &server{catalog: c})
 }
 
-// Run starts the replica that the directory has, if any, and serves until ctx ends. It returns when everything has
-// stopped, with an error when the replica cannot be started or closed. Call it once.
+// Run starts the replica that the directory has, if any, and serves until ctx ends. It returns when everything has stopped, with
+// an error when the replica cannot be started or closed, or the listener for raft streams fails. Run closes the Catalog. Call it
+// once.
 func (c *Catalog) Run(ctx context.Context) error {
 	if err := c.local.resume(); err != nil {
 		return errors.Join(fmt.Errorf("run catalog: %w", err), c.Close())

@@ -57,7 +57,9 @@ func (c *Catalog) ReleaseDrain(ctx context.Context, node string) error {
 	return c.changeSlot(ctx, &catalogpb.ReserveDrainRequest{Node: node})
 }
 
-// changeSlot does what q asks for, in the catalog if this node is trusted, and otherwise by a call to a voter.
+// changeSlot reserves a drain slot for the node in q, or releases the slot when q has no boot ID. It also frees slots that are no
+// longer needed. A node that is not trusted asks a voter to do this. changeSlot fails with a *DrainLimitError when no slot is
+// free, and otherwise as ReserveDrain does.
 func (c *Catalog) changeSlot(ctx context.Context, q *catalogpb.ReserveDrainRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, drainPatience)
 	defer cancel()
@@ -132,7 +134,8 @@ func (c *Catalog) changeDrains(ctx context.Context, edit func(*catalogpb.Drains)
 	}
 }
 
-// drains returns the setting with the slots, and the index of its last change.
+// drains reads the drain slots and their limit from the leader, with the log index of their last change. Without that setting, d
+// is empty and index is 0. It fails without a quorum, on a node that is not trusted, and when the setting cannot be decoded.
 func (c *Catalog) drains(ctx context.Context) (d *catalogpb.Drains, index uint64, err error) {
 	raw, index, err := c.SettingAt(ctx, drainsKey, false)
 	if err != nil {
@@ -234,7 +237,7 @@ func (c *Catalog) DrainNode(ctx context.Context, node string, cancel bool) (wait
 }
 
 // Drain takes this node out of service for a trusted node, or puts it back. It fails with code PermissionDenied for any other
-// caller, and when Parts.Drain fails.
+// caller, and when Parts.Drain fails. Lack of a free drain slot is no error: the reply then names the nodes that have the slots.
 func (s *server) Drain(ctx context.Context, p *catalogpb.DrainRequest) (*catalogpb.DrainReply, error) {
 	if err := s.catalog.checkTrusted(ctx); err != nil {
 		return nil, err

@@ -40,8 +40,8 @@ func (c *Catalog) Found(ctx context.Context) error {
 	})
 }
 
-// memberWithCatalog asks all live members and returns the ID of one that belongs to a catalog, or "" when none does.
-// Members that do not answer within Config.Ask are ignored.
+// memberWithCatalog asks all other live trusted members and returns the ID of one that belongs to a catalog, or "" when none
+// does. Members that do not answer within Config.Ask are ignored.
 func (c *Catalog) memberWithCatalog(ctx context.Context) string {
 	var found string
 	var mu sync.Mutex
@@ -56,8 +56,9 @@ func (c *Catalog) memberWithCatalog(ctx context.Context) string {
 }
 
 // begin starts a new catalog with the given content on this node alone and returns when the node leads it. A replica that the
-// node keeps is written to a backup file and then deleted. begin changes nothing when check returns an error, which it
-// returns, or when the backup cannot be written. After ctx ends, the new catalog may exist.
+// node keeps is written to a backup file and then deleted. begin changes nothing when check returns an error, which it returns,
+// or when the backup cannot be written. It also fails when the new replica cannot be written or started; the old one is gone by
+// then. After ctx ends, the new catalog may exist.
 func (c *Catalog) begin(ctx context.Context, content state.View, check func() error) error {
 	catalog := newName()
 	err := c.local.change(ctx, func() error {
@@ -113,10 +114,10 @@ func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
 	return content.Persist(sink)
 }
 
-// replace founds a new catalog with the given content on this node and returns when the node leads it. Nodes of the old
-// catalog change to the new one when they learn of it. It changes nothing and returns ErrQuorum when the old catalog
-// has a leader and force is not set. The error is oci.ErrDenied when this node is not trusted, because no other node would
-// use its catalog.
+// replace founds a new catalog with the given content on this node and returns when the node leads it. This node's old replica is
+// written to a backup file and deleted. Nodes of the old catalog change to the new one when they learn of it. replace changes
+// nothing and returns ErrQuorum when the old catalog has a leader and force is not set. The error is oci.ErrDenied when this node
+// is not trusted, because no other node would use its catalog.
 func (c *Catalog) replace(ctx context.Context, content state.View, force bool) error {
 	if !c.parts.Trusted(c.cfg.Node) {
 		return fmt.Errorf("replace the catalog: %w: only trusted nodes may", oci.ErrDenied)

@@ -205,9 +205,9 @@ func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
 	return d
 }
 
-// Apply applies a command from another node when this node leads the catalog. Otherwise the reply has a redirect with
-// the reason and the known leader. It fails with a gRPC status when the other node, or the client that it acts for, lacks
-// the right, and when that node has written too much.
+// Apply applies a command from another node when this node leads the catalog. Otherwise the reply has a redirect with the reason
+// and the known leader. It fails with a gRPC status when the other node, or the client that it acts for, lacks the right, and
+// when that node has written too much. An invalid or refused command is no error: the reply's result has the reason.
 func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalogpb.ApplyReply, error) {
 	c := s.catalog
 	r, err := c.local.leading(p.GetCatalog())
@@ -271,8 +271,9 @@ func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
 	return now, err
 }
 
-// ReadIndex returns this leader's commit index after a majority of the voters has confirmed the leader. On another node
-// the reply names the leader.
+// ReadIndex returns this leader's commit index and clock after a majority of the voters has confirmed the leader. It never
+// returns an error. When this node does not lead or is not confirmed, the reply has a redirect with the reason and the known
+// leader.
 func (s *server) ReadIndex(ctx context.Context, p *catalogpb.ReadIndexRequest) (*catalogpb.ReadIndexReply, error) {
 	r, err := s.catalog.local.leading(p.GetCatalog())
 	var index uint64

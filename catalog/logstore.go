@@ -190,9 +190,9 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 	return nil
 }
 
-// deleteSome deletes up to 2,048 of the entries from low to high in one transaction, and reports whether more are left.
-// When the range reaches the end of the log it deletes the last entries first, otherwise the first ones, so that a crash
-// between two calls leaves no gap.
+// deleteSome deletes up to 2,048 of the entries from low to high in one transaction, and reports whether more are left. When the
+// range reaches the end of the log it deletes the last entries first, otherwise the first ones, so that a crash between two calls
+// leaves no gap. It fails when the disk does.
 func (s *logStore) deleteSome(low, high uint64) (more bool, err error) {
 	err = s.update(func(tx *bolt.Tx) error {
 		c := tx.Bucket(logBucket).Cursor()

@@ -31,9 +31,10 @@ type answer struct {
 	at    time.Time
 }
 
-// confirm reports whether a majority of the voters, r included, has seen no later term than the given one. Then r was still
-// the leader when confirm was called, because a newer leader needs a majority in a later term. It asks the voters over the
-// network, and returns false when ctx ends before a majority has answered.
+// confirm reports whether a majority of the voters, r included, has seen no later term than the given one. Then r was still the
+// leader when confirm was called, because a newer leader needs a majority in a later term. It asks the voters over the network,
+// and returns false when ctx ends before a majority has answered. A voter that is not trusted or cannot be reached counts as a
+// no.
 func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -126,7 +127,8 @@ func (ms *members) askAll(ctx context.Context, members []member.Member, use func
 }
 
 // askOne sends Hello to a member, stores the answer for recentReplies, and returns it. When the call fails or takes longer than
-// Config.Ask, it deletes the member's stored answer and returns nil.
+// Config.Ask, it deletes the member's stored answer and returns nil. It also returns nil for a member that is unknown or not
+// trusted.
 func (ms *members) askOne(ctx context.Context, node string) *catalogpb.HelloReply {
 	began := time.Now()
 	ctx, cancel := ms.parts.Latency.WithTimeout(ctx, ms.cfg.Ask)

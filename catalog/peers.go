@@ -112,9 +112,10 @@ func (c *Catalog) follow(ctx context.Context) error {
 	}
 }
 
-// nextCatalog decides whether this node has to change its catalog or give up its replica. It returns the ID of the
-// catalog to change to, and the reason. The reason is "" when nothing has to change. It uses the stored answers of
-// other members.
+// nextCatalog decides whether this node has to change its catalog or give up its replica. It returns the ID of the catalog to
+// change to, and the reason. The reason is "" when nothing has to change. It uses the stored answers of other members. A change
+// is due when the node has no catalog and a member has one, or when its catalog was replaced. When only its replica was removed,
+// catalog is the current ID.
 func (c *Catalog) nextCatalog() (catalog, reason string) {
 	id, r, replies := c.local.identity(), c.local.current(), c.members.recentReplies()
 	for _, reply := range replies {
@@ -164,9 +165,9 @@ func (c *Catalog) dropped(r *replica, replies map[string]*catalogpb.HelloReply) 
 	return false
 }
 
-// otherFarm returns the ID of a member that belongs to another farm's catalog, or "". Two farms meet when trust is off
-// and a node of one joins the other. Catalogs that replaced each other belong to one farm. It uses the stored answers
-// of other members.
+// otherFarm returns the ID of a member that belongs to another farm's catalog, or "". Only a catalog with a leader counts, and
+// only while this node has a catalog. Two farms meet when trust is off and a node of one joins the other. Catalogs that replaced
+// each other belong to one farm. It uses the stored answers of other members.
 func (c *Catalog) otherFarm() string {
 	id := c.ID()
 	if id == "" {

@@ -65,8 +65,9 @@ func (c *Catalog) isBehind(r *replica) bool {
 	return false
 }
 
-// atAnyVoter calls remote with a client for one other voter after the other until one answers, whether or not there is a
-// leader. It starts with the voter that knows most. The error is ErrNoQuorum when ctx ends, or no voter answers.
+// atAnyVoter calls remote with a client for one other voter after the other until one answers, whether or not there is a leader.
+// It starts with the leader, then the voter that has applied most of the log. Any error other than errNotLeader ends the search
+// and is returned. The error is ErrNoQuorum when ctx ends, or no voter answers.
 func (c *Catalog) atAnyVoter(ctx context.Context, remote remoteCall) error {
 	last := errors.New("no voter can be reached")
 	for _, node := range c.votersByProgress(c.route()) {

@@ -65,8 +65,8 @@ func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm
 	return r, nil
 }
 
-// start opens the log and the snapshots and starts raft. It fails when the files are damaged or in use; the caller then
-// calls close.
+// start opens the log and the snapshots or creates them, starts raft, and applies the entries known to be committed. A sole voter
+// stands for election at once. It fails when the files are damaged or in use; the caller then calls close.
 func (r *replica) start() error {
 	log := newRaftLog(r.log)
 	var err error

@@ -76,9 +76,9 @@ func (s *server) Join(ctx context.Context, p *catalogpb.JoinRequest) (*catalogpb
 	return reply, wireError(err)
 }
 
-// startReplica starts a replica of the catalog with that ID on this node, unless there is one, and returns its name.
-// When the node belongs to another catalog, nothing changes and refusal says so. err is set when the replica cannot be
-// started.
+// startReplica starts a replica of the catalog with that ID on this node, unless there is one, and returns its name. It first
+// records on disk that the node keeps this replica. When catalog is "" or the node belongs to another catalog, nothing changes
+// and refusal says so. err is set when the replica cannot be started.
 func (c *Catalog) startReplica(catalog string) (name, refusal string, err error) {
 	id := c.local.identity()
 	switch {

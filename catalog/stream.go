@@ -127,8 +127,9 @@ type netAddress raft.ServerAddress
 func (netAddress) Network() string  { return "catalog" }
 func (a netAddress) String() string { return string(a) }
 
-// Dial opens a raft stream to the replica with that address. It fails when the replica's node is not a known member or
-// does not answer within timeout, when the node no longer has that replica, and when the layer is closed.
+// Dial opens a raft stream to the replica with that address. It fails when the replica's node is not a known member or does not
+// answer within timeout, when another node answers, when the node does not trust this one or no longer has that replica, and when
+// the layer is closed.
 func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	name, node := parseReplicaAddress(address)
 	m, ok := l.farm.Member(node)
@@ -227,9 +228,10 @@ func (l *layer) refusal(p *catalogpb.Preface) string {
 	return ""
 }
 
-// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns. It fails
-// when the handshake takes longer than timeout, when the other node is not trusted, and when the stream is meant for
-// another replica. The caller closes c after an error.
+// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns. It fails when the
+// handshake takes longer than timeout, when the other node is not trusted or gives a false ID, and when the stream is meant for
+// another replica. It blocks until raft accepts the stream, and fails when ctx ends or the replica closes first. The caller
+// closes c after an error.
 func receive(ctx context.Context, c net.Conn, timeout time.Duration, trusted func(id string) bool, find func() *layer) error {
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
@@ -264,8 +266,9 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, trusted fun
 	}
 }
 
-// serveStreams accepts raft streams from other nodes and passes them to this node's replica. It closes the listener and
-// returns nil when ctx ends, and returns an error when the listener fails before.
+// serveStreams accepts raft streams from other nodes and passes them to this node's replica. It closes the listener and returns
+// nil when ctx ends, and returns an error when the listener fails before. If somebody else closes the listener, serveStreams
+// waits for ctx and returns nil.
 func (c *Catalog) serveStreams(ctx context.Context) error {
 	var handshakes sync.WaitGroup
 	defer handshakes.Wait()

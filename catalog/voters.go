@@ -53,7 +53,8 @@ const (
 	changePause = 100 * time.Millisecond // pause between the changes that replace one voter
 )
 
-// manageVoters calls improveVoters regularly while this node leads, and logs its errors. It returns nil when ctx ends.
+// manageVoters regularly adds, promotes and removes replicas while this node leads, and deletes expired pins and old tombstones.
+// It only logs errors. It returns nil when ctx ends.
 func (vm *voterManager) manageVoters(ctx context.Context) error {
 	next := time.NewTimer(vm.cfg.Poll / 2)
 	defer next.Stop()
@@ -118,8 +119,9 @@ func (vm *voterManager) improveVoters(ctx context.Context, s *replicaHistory) (m
 // repeatAfter is how long a replica may use another configuration than the leader before the leader repeats it.
 const repeatAfter = 10 * time.Second
 
-// repeatConfiguration appends raft's configuration to the log once more when a replica has used another configuration for
-// 10 s. Raft 1.8 can miss a configuration entry when it deletes the end of its log.
+// repeatConfiguration appends raft's configuration to the log once more when a replica has used another configuration for 10 s.
+// Raft 1.8 can miss a configuration entry when it deletes the end of its log. repeatConfiguration records in s when the
+// difference began. It waits for the commit, and fails when raft does or ctx ends.
 func (vm *voterManager) repeatConfiguration(ctx context.Context, s *replicaHistory) error {
 	r, replies := s.replica, vm.members.recentReplies()
 	mine := configurationOf(r.wireServers())
@@ -214,8 +216,9 @@ func (vm *voterManager) lastHeard(name string, now time.Time) time.Time {
 	return now.Add(-time.Nanosecond)
 }
 
-// candidates returns the live trusted members that could keep a replica and keep none. It leaves out members of other catalogs,
-// and members that failed to start a replica in the last seconds.
+// candidates returns the live trusted members that could keep a replica and keep none. A replica that is gone counts as none. It
+// leaves out this node, draining members, members of other catalogs, and members that failed to start a replica in the last
+// seconds.
 func (vm *voterManager) candidates(s *replicaHistory, servers []replicaStatus) []candidate {
 	taken := map[string]bool{}
 	for _, st := range servers {
@@ -236,9 +239,9 @@ func (vm *voterManager) candidates(s *replicaHistory, servers []replicaStatus) [
 	return all
 }
 
-// makeMove carries out the change m to the voters and waits until raft has committed it. To add a replica, it first asks the
-// node to start one; when the node refuses or does not answer, makeMove fails and the node is no candidate for 5 s. It also
-// fails when there is no quorum or ctx ends.
+// makeMove carries out the change m to the voters and waits until raft has committed it. To add a replica, it first asks the node
+// to start one; when the node refuses or does not answer, makeMove fails and the node is no candidate for 5 s. It also fails when
+// there is no quorum or ctx ends. After a removal it tells the node to delete its replica.
 func (vm *voterManager) makeMove(ctx context.Context, s *replicaHistory, m move) error {
 	if m.kind == stay {
 		return nil

@@ -42,7 +42,8 @@ func (l *loader) wrong(path, format string, args ...any) {
 // A setting is the path of a key and its value.
 type setting struct{ path, value string }
 
-// checkMode reports settings that are missing in the mode that needs them, and settings that are set in another mode.
+// checkMode records a problem in l for each setting that is empty although mode equals needed, or is set although mode differs.
+// key names the mode's key in the messages.
 func (l *loader) checkMode(key, mode, needed string, settings ...setting) {
 	for _, s := range settings {
 		switch {
@@ -63,7 +64,8 @@ func checkReadable(path string) error {
 	return err
 }
 
-// checkPaths reports an empty data directory, a socket path that is too long, and an admin token that cannot be read or is too short.
+// checkPaths records these problems in l: an empty data directory, a socket path that is too long, and an admin token that
+// cannot be read or is too short.
 func (l *loader) checkPaths() {
 	n := l.settings.Node
 	if strings.TrimSpace(n.DataDir) == "" {
@@ -82,7 +84,8 @@ func (l *loader) checkPaths() {
 	}
 }
 
-// checkTrust reports keys of trust that the mode does not use or lacks, and files that cannot be read.
+// checkTrust records the problems of the trust settings in l: keys that the mode does not use, and files of mode files that are
+// missing or unreadable. It also refuses trust.token together with trust.token_file, and either of them without join.
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
 	files := []setting{
@@ -141,7 +144,8 @@ func (l *loader) checkTLS() {
 	}
 }
 
-// checkListeners reports addresses that two listeners would use. Port 0 is never a conflict.
+// checkListeners records a problem in l when registry.listen is empty, and for each two listeners with the same port and
+// overlapping addresses. Port 0 is never a conflict.
 func (l *loader) checkListeners() {
 	n := l.settings.Node
 	if len(n.Registry.Listen) == 0 {
@@ -181,7 +185,8 @@ func overlap(a, b netip.Addr) bool {
 	return false
 }
 
-// checkUpstreams reports a default upstream that is not configured, incomplete credentials, and files that cannot be used.
+// checkUpstreams records a problem in l when the default upstream is not configured, or has no auth_realm although mirror_auth
+// is on. It also records a username without a password file or the reverse, and password or CA files that cannot be used.
 func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default
@@ -214,7 +219,8 @@ func (l *loader) checkUpstreams() {
 	}
 }
 
-// checkHosted checks the number of copies, and that hosted repositories do not hide those of an upstream.
+// checkHosted records a problem in l when hosted.prefix names Docker Hub or a configured upstream, and when hosted.min_copies
+// is above hosted.copies.
 func (l *loader) checkHosted() {
 	n := l.settings.Node
 	switch prefix := n.Hosted.Prefix; {

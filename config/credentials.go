@@ -45,7 +45,8 @@ func (c credential) source(host string) upstream.Source {
 	return upstream.PasswordFile(c.username, c.passwordFile)
 }
 
-// rules returns the rules that select the farm's credentials for the upstream. It reads no file and runs no program.
+// rules returns the rules that select the farm's credentials for the upstream. The upstream's own username and password file,
+// if set, form a last rule for all repositories. It reads no file and runs no program.
 func (u *upstreamSettings) rules() []upstream.Rule {
 	credentials := u.credentials
 	if u.username != "" {
@@ -128,7 +129,8 @@ func credentialSyntax() ruleSyntax {
 	}
 }
 
-// checkCredential returns an error unless c has exactly one source of credentials, and a username where the source needs one.
+// checkCredential returns an error unless c has exactly one source of credentials. A username is required with password_file,
+// optional with exec, and forbidden otherwise. key is ".username" for a forbidden username, else "".
 func checkCredential(c credential) (key string, err error) {
 	sources := 0
 	for _, isSet := range []bool{c.passwordFile != "", c.dockerConfig != "", c.helper != "", c.exec != nil} {

@@ -49,7 +49,8 @@ func (l *loader) isSet(path string) bool {
 	return ok
 }
 
-// derivePaths sets the default data directory and the default path of the admin socket.
+// derivePaths sets data_dir and admin.socket, unless a source has set them. The data directory is rootDataDir for root, else
+// userDataDir. The socket is in the data directory; for rootDataDir it is in runSocketDir, if that exists.
 func (l *loader) derivePaths(isRoot bool) {
 	n := &l.settings.Node
 	if !l.isSet("data_dir") {
@@ -67,7 +68,9 @@ func (l *loader) derivePaths(isRoot bool) {
 	}
 }
 
-// deriveAddresses restricts the default listeners to loopback on a host without a network, and finds the addresses to advertise.
+// deriveAddresses fills in missing peer and gossip addresses to advertise, from the listener or else from the host's own
+// address. It records a problem when it finds none. Without a network and seeds, it moves both default listeners to loopback.
+// If registry.listen is set, it clears OptionalListen.
 func (l *loader) deriveAddresses() {
 	n := &l.settings.Node
 	if l.isSet("registry.listen") {
@@ -145,7 +148,8 @@ func (l *loader) deriveSizes() {
 	store.MaxHosted, store.MinFreeHosted = s.hostedMax.of(disk), s.hostedFree.of(disk)
 }
 
-// diskSize returns the size in bytes of the file system with a directory, which need not exist yet.
+// diskSize returns the size in bytes of the file system with a directory, which need not exist yet. It then uses the nearest
+// parent that exists. It fails for other errors, such as missing permission.
 func diskSize(dir string) (int64, error) {
 	at, err := filepath.Abs(dir)
 	if err != nil {
@@ -165,8 +169,9 @@ func diskSize(dir string) (int64, error) {
 	}
 }
 
-// deriveUpstreams completes the upstreams and copies them into the configuration. docker.io is one of them if it is the default
-// upstream.
+// deriveUpstreams gives each upstream its credential rules and the environment's proxies, and stores all in
+// Node.Mirror.Upstreams. It adds docker.io if that is the default upstream. docker.io gets Docker Hub's token service, unless
+// auth_realm or another URL is set.
 func (l *loader) deriveUpstreams() {
 	n := &l.settings.Node
 	if n.Registry.Names.Default == dockerHub {
@@ -185,7 +190,8 @@ func (l *loader) deriveUpstreams() {
 	}
 }
 
-// secretFiles returns Config.SecretFiles.
+// secretFiles returns the paths of the registry's TLS certificate and key, and of the upstreams' password and Docker config
+// files. They are sorted and without duplicates.
 func (l *loader) secretFiles() []string {
 	n := l.settings.Node
 	files := []string{n.RegistryTLS.CertFile, n.RegistryTLS.KeyFile}

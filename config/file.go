@@ -15,7 +15,7 @@ import (
 const maxFileBytes = 1 << 20
 
 // readFile applies the configuration file: path, or else the one that the environment names, or else the default file if it
-// exists.
+// exists. It records a problem in l when the file is unreadable, too large or invalid.
 func (l *loader) readFile(path, fromEnvironment string) {
 	if path == "" {
 		path = fromEnvironment
@@ -34,7 +34,7 @@ func (l *loader) readFile(path, fromEnvironment string) {
 	}
 }
 
-// readLimited returns the content of a file. It fails when the file is larger than maxFileBytes.
+// readLimited returns the content of a file. It fails when the file cannot be read or is larger than maxFileBytes.
 func readLimited(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -48,7 +48,8 @@ func readLimited(path string) ([]byte, error) {
 	return raw, err
 }
 
-// parseFile applies the content of a configuration file to the settings. It reports a problem if raw is not one YAML document.
+// parseFile applies the content of a configuration file to the settings. It records a problem in l for invalid YAML, for
+// several documents, and for each wrong key or value. An empty file is valid.
 func (l *loader) parseFile(name string, raw []byte) {
 	at := origin{kind: fromFile, name: name}
 	dec, err := yaml.NewLoader(bytes.NewReader(raw))
@@ -88,8 +89,9 @@ func (l *loader) yamlError(at origin, err error) {
 	l.problems.add(at, "", "no YAML: "+strings.ReplaceAll(text, "\n", " "))
 }
 
-// section applies all keys in a YAML mapping to the settings, and reports each problem with its line. prefix is the common part of
-// the keys' paths: "" for the whole file, else it ends in a dot.
+// section applies all keys in a YAML mapping to the settings, and reports each problem with its line. prefix is the common part
+// of the keys' paths: "" for the whole file, else it ends in a dot. Repeated keys and aliases are problems; an empty section is
+// not.
 func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 	at.line = n.Line
 	name := strings.TrimSuffix(prefix, ".")
@@ -124,7 +126,8 @@ func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 	}
 }
 
-// entry applies one entry of a section: an upstream, a section, or a key with its value.
+// entry applies one entry of a YAML mapping: it adds an upstream, reads a nested section, or sets a key. It records a problem
+// in l for an unknown key, an invalid upstream name or an invalid value.
 func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	path := prefix + name
 	if prefix == "upstreams." {
@@ -145,7 +148,8 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	}
 }
 
-// setNode assigns a value of the file to a key.
+// setNode assigns a YAML value to k and remembers its origin. For a missing or invalid value, it records a problem in l and
+// leaves the setting unchanged.
 func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 	if k.field.rules != nil {
 		l.origins[k.Path] = at
@@ -167,7 +171,8 @@ func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 	l.set(at, k, texts)
 }
 
-// scalars returns the texts of a value or of a list of values. It fails for everything else.
+// scalars returns the texts of a value or of a list of values. It fails for null, for a mapping, and for a list that contains
+// anything but values.
 func scalars(n *yaml.Node) ([]string, error) {
 	switch {
 	case isNull(n):
@@ -220,7 +225,8 @@ func unknownKey(path string) string {
 	return "no such key" + suggestion(path)
 }
 
-// suggestion returns a question with the key that was probably meant by an unknown path, or "".
+// suggestion returns "; did you mean KEY?" for the first other key whose last element equals that of path, or "". The
+// comparison ignores case, "-", "_" and a final "s".
 func suggestion(path string) string {
 	plain := func(path string) string {
 		name := strings.ToLower(path[strings.LastIndex(path, ".")+1:])

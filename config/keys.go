@@ -356,7 +356,8 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 	return complete(keys)
 }
 
-// complete fills in those fields of the keys that follow from the others.
+// complete sets Env and Unit of each key in place, and returns keys. An empty Default becomes the field's present value, or
+// "none".
 func complete(keys []Key) []Key {
 	for i := range keys {
 		k := &keys[i]

@@ -121,7 +121,8 @@ func environmentProxies(environ []string) httpproxy.Config {
 	}
 }
 
-// readEnvironment applies the variables to the settings, and reports each one that is unknown or invalid.
+// readEnvironment applies the variables to the settings, and reports each one that is unknown or invalid. It adds the upstreams
+// that P2PD_UPSTREAMS lists or that a variable's name contains. It skips P2PD_CONFIG.
 func (l *loader) readEnvironment(vars map[string]string) {
 	for _, name := range slices.Sorted(maps.Keys(vars)) {
 		at := origin{kind: fromEnvironment, name: name}
@@ -206,8 +207,8 @@ func newUpstream(name string) *upstreamSettings {
 	return &upstreamSettings{Upstream: mirror.DefaultUpstream(name)}
 }
 
-// addUpstream adds an upstream with defaults, and its keys, unless it exists. It reports an invalid name as a problem and returns
-// false.
+// addUpstream adds an upstream with defaults, and its keys, unless it exists; in both cases it returns true. For an invalid
+// name it records a problem and returns false.
 func (l *loader) addUpstream(at origin, name string) bool {
 	if l.settings.upstreams[name] != nil {
 		return true

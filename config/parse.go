@@ -34,8 +34,8 @@ var units = map[string]int64{
 	"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
 }
 
-// parseBytes parses a number of bytes, with or without a unit, such as "1.5GiB". Upper and lower case are the same. It fails for
-// negative numbers and unknown units.
+// parseBytes parses a number of bytes, with or without a unit, such as "1.5GiB". Upper and lower case are the same. It fails
+// for negative numbers, unknown units and sizes above 4 EiB.
 func parseBytes(text string) (int64, error) {
 	match := sizePattern.FindStringSubmatch(text)
 	if match != nil {
@@ -151,8 +151,8 @@ func intFrom(least, most int) parser[int] {
 	}
 }
 
-// oneOf returns a parser that accepts only the given words. YAML 1.1 turns yes, no, on and off into other words, which are
-// accepted, too.
+// oneOf returns a parser that accepts only the given words. If the words include yes, it also reads true and on as yes.
+// Likewise it reads false as no or off, and off as no.
 func oneOf[T ~string](words ...T) parser[T] {
 	return func(text string) (T, error) {
 		if slices.Contains(words, T(text)) {
@@ -205,7 +205,8 @@ func parseLevel(text string) (slog.Level, error) {
 	return level, level.UnmarshalText([]byte(text))
 }
 
-// label returns a parser for printable text of at most 64 bytes, the limit of gossip.
+// label returns a parser for printable text of at most 64 bytes, the limit of gossip. With required, the parser refuses empty
+// text.
 func label(required bool) parser[string] {
 	return func(text string) (string, error) {
 		switch {
@@ -269,7 +270,7 @@ func advertiseAddress(text string) (string, error) {
 }
 
 // seedAddress parses "host:port", or a host without a port, which gets the default port of gossip. IPv6 addresses with a port
-// need brackets.
+// need brackets. It fails for port 0, an invalid port, and an empty or malformed host. It does not resolve names.
 func seedAddress(text string) (string, error) {
 	if ip, err := netip.ParseAddr(text); err == nil {
 		return net.JoinHostPort(ip.String(), strconv.Itoa(gossip.DefaultPort)), nil
@@ -331,7 +332,8 @@ func upstreamName(text string) (string, error) {
 // maxPrefix limits hosted.prefix in bytes. Names of repositories have at most 255.
 const maxPrefix = 64
 
-// hostedPrefix parses the first element of hosted names. It must have a dot: then clients do not look for it on Docker Hub.
+// hostedPrefix parses the first element of hosted names. It must have a dot: then clients do not look for it on Docker Hub. It
+// also fails for an IP address, for more than maxPrefix bytes, and for text that is no valid element of a repository name.
 func hostedPrefix(text string) (string, error) {
 	const want = "want lower case letters and digits with a dot among them, such as farm.internal"
 	switch {

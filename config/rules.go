@@ -32,7 +32,8 @@ type ruleError struct {
 	text string
 }
 
-// rules returns a field for a list of rules.
+// rules returns a field that parses a list of credential rules from YAML or JSON. The field replaces *target only when all
+// rules are valid, and otherwise returns all errors.
 func rules(target *[]credential, unit string, s ruleSyntax) field {
 	assign := func(n *yaml.Node) []ruleError {
 		all, errs := s.parse(n)

@@ -77,7 +77,8 @@ func (c *noteClaims) manifests(t time.Time) (digests []oci.Digest) {
 	return digests
 }
 
-// forget removes the claims about the given manifests that arrived before t.
+// forget stops tracking the unchecked recovery notes about the given manifests that arrived before t. They no longer count
+// against maxClaimBytes. Nothing changes on disk.
 func (c *noteClaims) forget(digests []oci.Digest, t time.Time) {
 	checked := make(map[oci.Digest]bool, len(digests))
 	for _, d := range digests {

@@ -66,9 +66,9 @@ func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked ...oci.D
 	return c, nil
 }
 
-// collectSome deletes the blobs in some that no repository links and that were not used after before, as
-// localCopies.remove does. With dryRun it changes nothing, and the digests in unlinked count as not linked. It adds the
-// results to c. It stops at the first error: when the catalog cannot be asked or a blob cannot be deleted.
+// collectSome deletes the blobs in some that no repository links and that were not used after before. An unlinked blob that was
+// only read since then becomes a cached one. With dryRun it changes nothing, and the digests in unlinked count as not linked. It
+// adds the results to c. It stops at the first error: when the catalog cannot be asked or a blob cannot be deleted.
 func (r *Replicator) collectSome(ctx context.Context, some []blob, before time.Time, dryRun bool, unlinked map[oci.Digest]bool, c *Collected) error {
 	digests := make([]oci.Digest, len(some))
 	for i, b := range some {

@@ -10,9 +10,10 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// demoteMisplaced turns up to maxBatch hosted blobs that belong on other nodes into cached ones, which may be evicted.
-// It first asks all replica nodes whether they have the blobs, and each of them then keeps its copy for at least
-// Config.CompareEvery. So two nodes never give up a blob because each relies on the other.
+// demoteMisplaced turns up to maxBatch hosted blobs that belong on other nodes into cached ones, which may be evicted. It first
+// asks all replica nodes whether they have the blobs, and each of them then keeps its copy for at least Config.CompareEvery. So
+// two nodes never give up a blob because each relies on the other. The replica nodes also get the recovery notes. A blob that one
+// of them lacks stays hosted and is recorded for repair.
 //
 // It reports whether the caller should call it again for more blobs. It reports false when it has demoted none, when a
 // replica node did not answer, and when it stopped early because the ring changed or the answers became too old.

@@ -37,7 +37,8 @@ func (r *Replicator) HandOver(ctx context.Context) (left int, err error) {
 	return left, err
 }
 
-// handOverSome does the work of HandOver for at most maxItems blobs. err is the reason for the first of the failed ones.
+// handOverSome copies at most maxItems blobs to the replica nodes that lack them, and waits for that. It skips blobs that are no
+// longer needed (see neededBlobs) or were deleted. failed counts the blobs that reached too few nodes; err is the first reason.
 func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (failed int, err error) {
 	needed := r.neededBlobs(ctx, digests)
 	lacking := r.lackingSomewhere(ctx, needed)
@@ -77,8 +78,8 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	return needed
 }
 
-// lackingSomewhere returns those of the digests that one of their replica nodes does not have, or does not confirm. The nodes
-// mark the others as hosted.
+// lackingSomewhere returns those of the digests that one of their replica nodes does not have, or does not confirm. It asks only
+// other nodes that are up. Each marks the blobs that it has as hosted, and gets their recovery notes.
 func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	up, byNode := membersUp(r.cfg.Node, r.farm), make(map[string][]oci.Digest)
 	for _, d := range digests {

@@ -23,9 +23,9 @@ type localCopies struct {
 	merge    func(old, note []byte) []byte
 }
 
-// keep marks blob d as hosted and as used now. It fails with oci.ErrNotFound when this node does not have the whole
-// blob, and with another error when the file cannot be opened or the mark cannot be written. After an error nothing has
-// changed.
+// keep marks blob d as hosted and as used now. A blob that was only cached then counts against the quota of the ordinary member
+// from, if any. It fails with oci.ErrNotFound when this node does not have the whole blob, and with another error when the file
+// cannot be opened or the mark cannot be written. After an error nothing has changed.
 func (l *localCopies) keep(d oci.Digest, from string) error {
 	return l.usage.use(d, from, func() error {
 		b, err := l.store.Open(d) // Stat would not notice that somebody has removed the file
@@ -64,8 +64,8 @@ func (l *localCopies) usedSince(d oci.Digest, t time.Time) bool {
 	return err == nil && info.LastUse.After(t)
 }
 
-// addNote adds a recovery note to those beside manifest d, and syncs them. The note of an ordinary member becomes a
-// claim of that member, which never changes what this node itself knows. An empty note changes nothing.
+// addNote adds a recovery note to those beside manifest d, and syncs them. The note of an ordinary member becomes a claim of that
+// member, which never changes what this node itself knows. The call counts as a use of d. An empty note changes nothing.
 //
 // addNote fails with oci.ErrNotFound when this node does not have d, with blobstore.ErrNotStored when the disk does not
 // store the note, and with errManyClaims when the member has too many claims here.
@@ -84,9 +84,9 @@ func (l *localCopies) addNote(d oci.Digest, from string, note []byte) error {
 	})
 }
 
-// addClaim merges a note into the claim of one ordinary member beside manifest d. It does nothing when this node knows
-// all that the note says. The largest claims of d are dropped when all of them together are too large. The caller must
-// hold the lock that guards d.
+// addClaim merges note into the unverified recovery note (claim) of the ordinary member from, on disk beside manifest d. It does
+// nothing when this node knows all that the claim says. The largest claims of d are dropped when all together are too large. It
+// fails with errManyClaims when the member exceeds maxClaimBytes, and when the disk fails. The caller must hold the lock of d.
 func (l *localCopies) addClaim(d oci.Digest, from string, note []byte) error {
 	known, claims := l.store.Note(d), maps.Clone(l.store.Claims(d))
 	claim := l.mergeNotes(claims[from], note)

@@ -35,8 +35,9 @@ func (c *peerClient) client(node member.Member) (copiespb.CopiesClient, error) {
 	return copiespb.NewCopiesClient(peerid.Bind(conn, node.ID)), nil
 }
 
-// offer asks a node which of the given blobs it has, at most 1,000. The node marks those as hosted and as used now.
-// offer fails when the node does not answer within Config.StallTimeout, or names a blob that it was not asked about.
+// offer asks a node which of the given blobs it has, at most 1,000. The node marks those as hosted and as used now. offer fails
+// when the node does not answer within Config.StallTimeout, or names a blob that it was not asked about. A timeout marks the node
+// as slow.
 func (c *peerClient) offer(ctx context.Context, to member.Member, digests []oci.Digest) (have map[oci.Digest]bool, err error) {
 	ctx, cancel := c.withStallTimeout(ctx)
 	defer cancel()
@@ -79,9 +80,9 @@ func (c *peerClient) addNote(ctx context.Context, to member.Member, d oci.Digest
 	return nil
 }
 
-// addNotes sends recovery notes for several manifests to a node in one message. It returns the digests of the manifests
-// that the node does not have. It fails when the node does not answer within Config.StallTimeout, or cannot write a
-// note.
+// addNotes sends recovery notes for several manifests to a node in one message. It returns the digests of the manifests that the
+// node does not have. It fails when the node does not answer within Config.StallTimeout, or cannot write a note. A timeout marks
+// the node as slow.
 func (c *peerClient) addNotes(ctx context.Context, to member.Member, items []*copiespb.AddNotesRequest_Item) (absent []string, err error) {
 	ctx, cancel := c.withStallTimeout(ctx)
 	defer cancel()
@@ -123,9 +124,9 @@ func (c *peerClient) copyNotes(ctx context.Context, to member.Member, digests ma
 // send streams blob d with its recovery note from this node's disk to another node. pace limits the rate of a repair;
 // nil means that a client waits for the copy.
 //
-// Without an error, the status says whether the receiver has stored the blob, had it already, or refused it. An error
-// means that this node does not have the blob or cannot read it, that the receiver cannot be reached or stopped
-// answering, or that ctx ended.
+// Without an error, the status says whether the receiver has stored the blob, had it already, or refused it. An error means that
+// this node does not have the blob or cannot read it, that the receiver cannot be reached or stopped answering, or that ctx
+// ended. A stall marks the receiver as slow; any status clears the mark.
 func (c *peerClient) send(ctx context.Context, to member.Member, d oci.Digest, pace *rate.Limiter) (copiespb.StoreReply_Status, error) {
 	info, err := c.store.Stat(d)
 	if err != nil {
@@ -151,9 +152,10 @@ func (c *peerClient) send(ctx context.Context, to member.Member, d oci.Digest, p
 	return status, nil
 }
 
-// forward sends an upload to another node while its client is still sending it. Without an error, the status says whether
-// the receiver has stored the blob, had it already, or refused it. It fails when the upload ends without a blob or cannot be
-// read, when the receiver cannot be reached or stops answering, and when ctx ends.
+// forward sends an upload to another node while its client is still sending it. Without an error, the status says whether the
+// receiver has stored the blob, had it already, or refused it. It fails when the upload ends without a blob or cannot be read,
+// when the receiver cannot be reached or stops answering, and when ctx ends. A stall marks the receiver as slow; any status
+// clears the mark.
 func (c *peerClient) forward(ctx context.Context, to member.Member, uploadID string) (copiespb.StoreReply_Status, error) {
 	f, err := c.store.FollowUpload(uploadID)
 	if err != nil {

@@ -105,8 +105,9 @@ func (s *server) Store(stream grpc.ClientStreamingServer[copiespb.StoreRequest, 
 // receive stores the blob that a peer sends, and returns the status for the reply. If this node has the blob already,
 // it only marks it as hosted and adds the recovery note. from is the sender if that is an ordinary member, or "".
 //
-// The error is the reason for a status other than STORED, PRESENT and BUSY. With STATUS_UNSPECIFIED the peer has not
-// sent the whole blob and gets no reply.
+// BUSY means that the sender's quota or the limit of incoming blobs is reached, or that disk space will be free soon. To free
+// space, receive may cancel the transfers of another ordinary member. The error is the reason for a status other than STORED,
+// PRESENT and BUSY. With STATUS_UNSPECIFIED the peer has not sent the whole blob and gets no reply.
 func (r *receiver) receive(ctx context.Context, messages *messageReader, head blobHead, from string) (copiespb.StoreReply_Status, error) {
 	if !r.local.hosted(head.digest) && !r.local.unlinked.allows(ctx, from) {
 		return copiespb.StoreReply_STATUS_BUSY, nil

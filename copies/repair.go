@@ -371,8 +371,8 @@ func (r *repairer) offerBatch(ctx context.Context, batch []*repair) (needed []*r
 	return needed
 }
 
-// sendBatch sends the blobs of the repairs to their nodes, several at once, and blocks until all were sent or failed.
-// It passes each result to record.
+// sendBatch sends the blobs of the repairs to their nodes, several at once, and blocks until all were sent or failed. It keeps to
+// Config.RepairRate. A delivered copy no longer counts as missing; a failed one is logged and tried again later.
 func (r *repairer) sendBatch(ctx context.Context, batch []*repair) {
 	senders := maxSenders
 	if r.cfg.RepairRate > 0 {

@@ -32,9 +32,9 @@ const (
 // further node can take a copy, Config.MinCopies are enough, or one on each node of a smaller farm. With fewer copies
 // than that, Replicate fails with ErrTooFew.
 //
-// It also fails with oci.ErrNotFound when this node does not have the whole blob, when its disk fails, and when ctx
-// ends. Copies that were made stay, and the call can be repeated. After success, the copy on this node becomes a cached
-// one if the blob belongs on other nodes.
+// It also fails with oci.ErrNotFound when this node does not have the whole blob, when its disk fails, and when ctx ends. Copies
+// that were made stay, and the call can be repeated. After success, the copy on this node becomes a cached one if the blob
+// belongs on other nodes and enough of them have it (see trustedNodes.suffice).
 //
 // The caller must link the blob soon, because other nodes keep it only for linkWithin without a link.
 func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, note []byte) error {
@@ -132,8 +132,9 @@ func enough(n, required int, errs []error) error {
 	return errors.Join(append([]error{fmt.Errorf("%w: %d of %d", ErrTooFew, n, required)}, errs...)...)
 }
 
-// nextNode returns the best node that was not tried yet, and false when there is none. running is the number of deliveries
-// that have no result yet. A slow node is returned only when there would be fewer copies than the push needs.
+// nextNode returns the next untried node on the ring that is up, and marks it as tried. It returns false when there is none.
+// running is the number of deliveries that have no result yet. A slow node is returned only when there would be fewer copies than
+// the push needs.
 func (p *replication) nextNode(running int) (member.Member, bool) {
 	slow := p.r.peers.slow
 	nodes := p.r.replicas(p.digest, p.r.cfg.Copies+len(p.tried)+slow.count())

@@ -20,7 +20,8 @@ type slowNodes struct {
 	until map[string]time.Time // by node ID
 }
 
-// record notes the result of a transfer to a node. Errors that come at once delay nobody and have no effect.
+// record marks a node as slow for avoidSlow when err is errStalled, and clears the mark when err is nil. Other errors change
+// nothing.
 func (s *slowNodes) record(node string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -32,7 +33,7 @@ func (s *slowNodes) record(node string, err error) {
 	}
 }
 
-// has reports whether a node is slow.
+// has reports whether a node is marked as slow, because a transfer stalled within avoidSlow. It deletes an expired mark.
 func (s *slowNodes) has(node member.Member) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -108,8 +108,8 @@ func (u *unlinkedCopies) unusedSince(t time.Time) (old []oci.Digest) {
 	return old
 }
 
-// from returns the blobs that ordinary members have brought, and their size in bytes. It selects the members for whose ID
-// selected returns true.
+// from returns the blobs that ordinary members have brought and that have no known link yet, and their size in bytes. Blobs that
+// were hosted here before do not count. It selects the members for whose ID selected returns true.
 func (u *unlinkedCopies) from(selected func(id string) bool) (digests []oci.Digest, bytes int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -140,9 +140,9 @@ func (u *unlinkedCopies) forgetLinked(ctx context.Context, digests []oci.Digest)
 	return unlinked, nil
 }
 
-// allows reports whether an ordinary member may bring another blob now. When the quota of the member is used up, allows
-// first asks the catalog which of its blobs are linked by now: these no longer count. It always returns true when from
-// is "".
+// allows reports whether the ordinary member from is below its quota of unlinked blobs, in bytes and in number. When the quota is
+// used up, allows asks the catalog and stops tracking the blobs that are linked by now. It returns false if the catalog does not
+// answer then. It always returns true when from is "".
 func (u *unlinkedCopies) allows(ctx context.Context, from string) bool {
 	if from == "" {
 		return true
@@ -211,8 +211,8 @@ func (u *unlinkedCopies) makeRoom(from string, need int64) (cancelled []*transfe
 	return cancelled
 }
 
-// soonFree returns how many bytes other ordinary members than from will soon lose, because no repository links their
-// blobs. It returns 0 when the catalog cannot be asked.
+// soonFree returns the size in bytes of the unlinked blobs of all ordinary members except from. These can soon be evicted. It
+// first asks the catalog and stops tracking the blobs that are linked by now. It returns 0 when the catalog cannot be asked.
 func (u *unlinkedCopies) soonFree(ctx context.Context, from string) int64 {
 	others := func(id string) bool { return id != from }
 	ctx, cancel := context.WithTimeout(ctx, u.timeout)

@@ -98,7 +98,8 @@ func decodeOwnMeta(id, gossipAddress string, meta []byte, farm string) (member.M
 }
 
 // Answer takes the announcement that another node has sent by Config.Ask, and returns this node's own one. caller is the
-// other node's ID, as its certificate proves it, or "" in a farm without trust. An invalid announcement is ignored.
+// other node's ID, as its certificate proves it, or "" in a farm without trust. Answer writes the announcement to the table,
+// and ignores an invalid one. If a live member announces a new peer address, Answer only queues a check of that member.
 func (g *Gossip) Answer(caller string, raw []byte) []byte {
 	a, err := decodeAnnouncement(raw, caller, g.cfg.Farm)
 	if err != nil {
@@ -116,8 +117,8 @@ func (g *Gossip) Answer(caller string, raw []byte) []byte {
 }
 
 // learn writes a member's announcement to the table, and the absent members that it reports if this node trusts it. It
-// returns true when the member itself has changed. The announcement of a blocked member is ignored, and one with this
-// node's own ID comes from a copy of this node.
+// returns true when the member itself has changed. It ignores a blocked member, and marks a stopping member as absent. It
+// records an announcement with this node's own ID as a copy of this node. In these three cases it returns false.
 func (g *Gossip) learn(a announcement) (news bool) {
 	id, now := a.member.ID, time.Now()
 	if id == g.cfg.ID {

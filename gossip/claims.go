@@ -84,8 +84,8 @@ func (c *claims) all() []member.Member {
 	return out
 }
 
-// add requests a question to a member, whose peer address is address according to gossip. It does nothing
-// when too many members are to be asked.
+// add queues a member, so that runChecks asks it for its announcement. address is its peer address according to gossip, and
+// replaces an address queued earlier. add ignores a new member when maxClaims members are queued.
 func (c *claims) add(id, address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -110,7 +110,8 @@ func (c *claims) full() bool {
 	return len(c.open) >= maxClaims
 }
 
-// take returns the IDs of the members that no goroutine checks yet. The caller checks them.
+// take returns the IDs of the members that no goroutine checks yet. It marks them as being checked, so the caller must check
+// them.
 func (c *claims) take() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -124,8 +125,8 @@ func (c *claims) take() []string {
 	return ids
 }
 
-// next returns the peer address for the next question to a member. It returns false, and forgets the claim, when gossip
-// has said nothing new since the last question.
+// next returns the peer address for the next question to a member, and marks its claim as handled. It returns false, and
+// forgets the claim, when gossip has said nothing new since the last question.
 func (c *claims) next(id string) (address string, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -138,7 +139,8 @@ func (c *claims) next(id string) (address string, ok bool) {
 	return one.address, true
 }
 
-// answered records that a member was asked. repeat requests another question.
+// answered records that a member was asked, even if it did not answer, so that wait no longer blocks for it. repeat requests
+// another question.
 func (c *claims) answered(id string, repeat bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -250,7 +252,8 @@ func (g *Gossip) check(ctx context.Context, id string) {
 	}
 }
 
-// markGone marks a member as absent in the table, if it is present there.
+// markGone marks a member as absent in the table, if it is present there, and signals Changed. It ignores this node's own
+// ID.
 func (g *Gossip) markGone(id string) {
 	if id == g.cfg.ID {
 		return // only a copy of this node does not answer
@@ -299,7 +302,7 @@ func (g *Gossip) introduce(ctx context.Context, id, address string) (news bool, 
 }
 
 // exchange sends this node's announcement to a peer address and returns the answer. It fails when another node than id
-// answers, or none.
+// answers, or none, and when the answer is invalid or from another farm. It does not change the table.
 func (g *Gossip) exchange(ctx context.Context, id, address string) (announcement, error) {
 	answering, answer, err := g.cfg.Ask(ctx, address, g.encodeAnnouncement())
 	if err != nil {

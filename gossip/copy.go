@@ -21,7 +21,8 @@ type nodeCopy struct {
 }
 
 // noteCopy handles an announcement with this node's own ID. If it comes from another node, it records that node for Copy,
-// and closes the channel of Older when that node has run for longer.
+// and closes the channel of Older when that node has run for longer. If the uptimes differ by less than sameStart, the lower
+// boot ID counts as older. noteCopy ignores a node that is stopping.
 func (g *Gossip) noteCopy(a announcement) {
 	if a.member.BootID == g.cfg.BootID || a.stopping {
 		return // this node has reached itself by another address

@@ -43,8 +43,9 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	}
 }
 
-// noteListed requests a question to a member that memberlist takes for alive, unless the table has the same already. It
-// ignores this node.
+// noteListed records that memberlist considers a member alive. If the table agrees (see isConfirmed), it stores the member's
+// other metadata. Otherwise it queues a direct check of the member. A blocked member is only recorded. noteListed ignores
+// this node and invalid metadata.
 func (d delegate) noteListed(n *memberlist.Node) {
 	if n.Name == d.cfg.ID {
 		return // this node's own entry is authoritative

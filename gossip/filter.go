@@ -184,9 +184,9 @@ var (
 	errEvicted = errors.New("evicted for another connection")
 )
 
-// readStart reads the first message of a connection and checks that a gossip key decrypts it. The bytes stay in
-// c.buffered for the next reader. It returns errTLS for a TLS connection, whose handshake it does not read. After any
-// other error the caller must close the connection; the reason then says why, for the metrics.
+// readStart reads the first message of a connection and checks that a gossip key decrypts it. Without gossip keys, it reads
+// only one byte. The bytes stay in c.buffered for the next reader. It returns errTLS for a TLS connection, whose handshake
+// it does not read. After any other error the caller must close the connection; the reason then says why, for the metrics.
 func (t *filterTransport) readStart(c *incoming) (reason, error) {
 	if err := c.SetReadDeadline(time.Now().Add(t.gossip.cfg.Timings.StreamTimeout)); err != nil {
 		return timedOut, err

@@ -88,8 +88,8 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 func (g *Gossip) setJoined() { g.joinedOnce.Do(func() { close(g.joined) }) }
 
 // contact exchanges the member lists with the nodes at these addresses (ip:port), several at a time. It blocks until each
-// has answered or timed out, and until the members in these lists were asked. Nodes that do not answer are only logged.
-// Addresses that are still host names are skipped.
+// has answered or timed out, and until the members in these lists were asked, for at most StreamTimeout more. Nodes that do
+// not answer are only logged. Addresses that are still host names are skipped.
 func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addresses []string) {
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentJoins)

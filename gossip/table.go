@@ -131,9 +131,10 @@ type absentMember struct {
 	left      bool
 }
 
-// mergeAbsent merges another node's report about an absent member into the table. An unknown member is added to the
-// ring as Gone, unless it has left. A known one that is present is not marked as absent. Reports older than the
-// hold-down are ignored. It returns true when the members or the ring have changed.
+// mergeAbsent merges another node's report about an absent member into the table. An unknown member is added to the ring as
+// Gone, unless it has left. A known one that is present is not marked as absent. A known one that is Gone may become Left,
+// or get an earlier end of its hold-down. A Joining member, also this node, regains its place in the ring unless it has
+// left. Reports older than the hold-down are ignored. It returns true when the members or the ring have changed.
 func (t *table) mergeAbsent(h absentMember, now time.Time) (changed bool) {
 	if h.absentFor < 0 || h.absentFor >= t.holdDown {
 		return false

@@ -79,9 +79,10 @@ type GuardedCatalog interface {
 	Replaces(ctx context.Context, id string) (bool, error)
 }
 
-// Run compares the guard's catalog with the current one every two seconds until ctx ends. It accepts another catalog if
-// that one links at least half of the hosted blobs on this node, or if an operator has replaced the old catalog by it.
-// Errors are only logged and the check is repeated. Run always returns nil.
+// Run compares the guard's catalog with the current one every two seconds until ctx ends. It accepts another catalog if that one
+// links at least half of the hosted blobs on this node, or if an operator has replaced the old catalog by it. After Release it
+// accepts any catalog. It writes the accepted ID to disk. Errors are only logged and the check is repeated. Run always returns
+// nil.
 func (g *CatalogGuard) Run(ctx context.Context, c GuardedCatalog) error {
 	tick := time.NewTicker(guardInterval)
 	defer tick.Stop()
@@ -121,8 +122,8 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 	return g.set(current)
 }
 
-// linksHalf reports whether the catalog links at least half of the hosted blobs on this node. It checks at most
-// guardSample of them. It fails when the catalog has no quorum.
+// linksHalf reports whether the catalog links at least half of the hosted blobs on this node. It checks at most guardSample of
+// them, and reports true when there are none. It fails when the catalog has no quorum.
 func (g *CatalogGuard) linksHalf(ctx context.Context, c GuardedCatalog) (bool, error) {
 	var sample []oci.Digest
 	g.store.EachHosted(func(d oci.Digest, _ int64) bool {

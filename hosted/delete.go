@@ -38,8 +38,8 @@ func (r *Registry) DeleteManifest(ctx context.Context, repo oci.Repository, d oc
 	return nil
 }
 
-// DeleteBlob removes blob d from repo. It fails with oci.ErrNotFound when repo does not have d, with catalog.ErrInUse
-// while a manifest of repo lists d, and with catalog.ErrNoQuorum.
+// DeleteBlob removes the link of blob d from repo, even while a manifest of repo lists d. The bytes stay until they are
+// collected. It fails with oci.ErrNotFound when repo does not have d, and with catalog.ErrNoQuorum.
 func (r *Registry) DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	if err := r.writable(ctx); err != nil { // else the leader may carry out the deletion after the client got an error
 		return err

@@ -46,10 +46,10 @@ func (m PushedManifest) Referrer() Referrer {
 	return r
 }
 
-// PutManifest stores a manifest in repo and sets its tags, all or nothing. It returns when enough nodes have the
-// manifest on disk and the catalog has it. It fails with a *catalog.MissingError when repo does not have the blobs or
-// manifests that the manifest lists; layers with URLs and the subject may be missing. It also fails with
-// copies.ErrTooFew when too few nodes can store it, and with catalog.ErrNoQuorum.
+// PutManifest stores a manifest in repo and sets its tags, all or nothing. It returns when enough nodes have the manifest on disk
+// and the catalog has it. It fails with a *catalog.MissingError when repo does not have the blobs or manifests that the manifest
+// lists; layers with URLs and the subject may be missing. It also fails with copies.ErrTooFew when too few nodes can store it,
+// and with catalog.ErrNoQuorum. After these two errors the tags may still have been set.
 //
 // A recovery note is written beside every copy of the manifest before the client gets its answer. At that time the
 // index of the catalog's write is not known yet, so the note has the index before it; pushCompleted corrects that.
@@ -89,9 +89,9 @@ func (r *Registry) pushCompleted(repo oci.Repository, m PushedManifest, note cat
 	r.queueNote(m.Digest, note)
 }
 
-// storeAndName stores the manifest on the nodes that must keep it, and then adds it to repo in the catalog. It returns
-// the index of the catalog's write. When repo has the manifest already, only the recovery note is sent to the nodes,
-// while the catalog writes.
+// storeAndName stores the manifest on the nodes that must keep it, and then adds it to repo in the catalog. It returns the index
+// of the catalog's write. When repo has the manifest already, only the recovery note is sent to the nodes, while the catalog
+// writes. If too few nodes take the note, the manifest is stored again; an error then leaves the tags set.
 //
 // It fails with a *catalog.MissingError when repo does not have the blobs that the manifest lists, with
 // copies.ErrTooFew, and with catalog.ErrNoQuorum. Copies of the manifest may then stay on the nodes until the next

@@ -32,9 +32,10 @@ func (r *Registry) StaleTagsLeft() time.Duration {
 	return max(0, r.cfg.StaleTags-time.Since(r.catalog.LeaderSeen()))
 }
 
-// ResolveManifest returns the media type of manifest d in repo. Without a quorum of the catalog it uses the last known
-// state. It returns "" when only another node remembers that repo has d. It fails with oci.ErrNotFound when
-// repo does not have d, and with catalog.ErrNoQuorum when there is no quorum and no node knows d.
+// ResolveManifest returns the media type of manifest d in repo. Without a quorum of the catalog it uses the last known state. It
+// returns "" when only another node remembers that repo has d. It fails with oci.ErrNotFound when repo does not have d, and with
+// catalog.ErrNoQuorum when there is no quorum and no node knows d. With oci.ErrNotFound it also removes d from this node's cache
+// of links.
 func (r *Registry) ResolveManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, err error) {
 	m, err := r.catalog.Manifest(ctx, repo.Path, d, false)
 	if errors.Is(err, catalog.ErrNoQuorum) {
@@ -86,9 +87,9 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	return link.Size, err
 }
 
-// findLink returns the link of blob d in repo. Without a quorum of the catalog it uses this node's replica of the
-// catalog, and then the links that other nodes remember. It fails with oci.ErrNotFound when repo does not link d, and
-// with catalog.ErrNoQuorum when there is no quorum and no node knows the link.
+// findLink returns the link of blob d in repo. Without a quorum of the catalog it uses any replica of the catalog, and then the
+// links that nodes have cached. When the catalog has no such link, findLink removes it from this node's cache. It fails with
+// oci.ErrNotFound when repo does not link d, and with catalog.ErrNoQuorum when there is no quorum and no node knows the link.
 func (r *Registry) findLink(ctx context.Context, repo oci.Repository, d oci.Digest) (catalog.Link, error) {
 	link, found, err := r.catalog.Link(ctx, repo.Path, d, false)
 	if errors.Is(err, catalog.ErrNoQuorum) {

@@ -171,9 +171,9 @@ func (r *Registry) link(ctx context.Context, repo oci.Repository, d oci.Digest, 
 	return nil
 }
 
-// Mount links blob d of repository from in repo as well, so that the client need not upload it. If from is zero, any
-// repository counts, but only for blobs on this node's disk. Mount reports false without an error when the client has
-// to upload the blob, because from does not have it or too few copies are left. It fails with catalog.ErrNoQuorum.
+// Mount links blob d of repository from in repo as well, so that the client need not upload it. If from is zero, any repository
+// counts, but only for blobs on this node's disk. Mount reports false without an error when the client has to upload the blob,
+// because from is not hosted or does not have it, or too few copies are left. It fails with catalog.ErrNoQuorum.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
 	if err := r.writable(ctx); err != nil {
 		return false, err

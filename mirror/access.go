@@ -26,7 +26,7 @@ const (
 //
 // Otherwise it returns the upstream's refusal: an *access.UnauthorizedError with the upstream's challenge, oci.ErrDenied or
 // oci.ErrNotFound. It blocks while it asks the upstream. It fails with oci.ErrUnavailable when the upstream does not answer
-// and no earlier answer is cached.
+// and no earlier answer is cached, and with oci.ErrNameUnknown when the upstream is not configured.
 //
 // The read that follows uses the data that the upstream has sent for this check, such as the digest of a tag. So the first
 // pull of a public repository costs the upstream no extra request.
@@ -123,8 +123,9 @@ func digestOf(target access.Target) oci.Digest {
 	return target.Manifest.Digest
 }
 
-// askVisibility asks the node that owns the target who may read repo, and caches the answer. It fails with oci.ErrUnavailable
-// when neither the owner nor the upstream answers.
+// askVisibility asks the node that owns the target who may read repo, and caches the answer. For a public repository it also
+// caches the digest of a tag, and that repo has the target. It does not cache the refusal of a list. It fails with
+// oci.ErrUnavailable when neither the owner nor the upstream answers.
 //
 // When the upstream does not have the target, askVisibility returns Hidden and caches nothing: many registries answer "not
 // found" instead of refusing.
@@ -186,9 +187,10 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 }
 
 // askAnonymously requests the target from the upstream without a credential, and derives from the answer whether repo is
-// public, private or hidden. It caches that visibility, and for a public repository also the data in the answer. While the
-// upstream does not answer, it returns the last visibility that any trusted node knows. It fails with oci.ErrNotFound when the
-// target may simply not exist, and with oci.ErrUnavailable when none of them knows the visibility.
+// public, private or hidden. It caches that visibility, and for a public repository also the data in the answer. It does not
+// cache the refusal of a list. For a shared repository that is not public, it also tests the farm's credential. While the
+// upstream does not answer, it returns the last visibility that any trusted node knows. It fails with oci.ErrNotFound when
+// the target may simply not exist, and with oci.ErrUnavailable when none of them knows the visibility.
 func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
 	client, err := m.upstreams.client(repo)
 	if err != nil {
@@ -293,6 +295,9 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 // error of the failed request. If this node knows no visibility, it asks all trusted nodes; an answer "private" has
 // priority over "public". lastVisibility fails with cause when none of them knows one, and when cause is an answer of the
 // upstream.
+//
+// The result is cached and counts as fresh for retryVisibilityAfter. For a public repository, lastVisibility also caches what
+// trusted nodes know about the target.
 func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target access.Target, cause error) (visibility, error) {
 	if !isUnreachable(cause) {
 		return visibility{}, cause
@@ -320,10 +325,11 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	return v, nil
 }
 
-// allowCredential returns nil when the upstream lets the client's own credential read a repository that is not public.
-// A client without a credential gets oci.ErrNotFound for a hidden repository, and otherwise an *access.UnauthorizedError. A
-// refusal of the upstream is an *access.UnauthorizedError, oci.ErrDenied or oci.ErrNotFound. allowCredential fails with
-// oci.ErrUnavailable when the upstream does not answer and its last answer is too old.
+// allowCredential returns nil when the upstream lets the client's own credential read a repository that is not public. It
+// then keeps the credential in memory, to fetch content with it. A client that uses the farm's own host name always gets an
+// *access.DeniedError. A client without a credential gets oci.ErrNotFound for a hidden repository, and otherwise an
+// *access.UnauthorizedError. A refusal of the upstream is an *access.UnauthorizedError, oci.ErrDenied or oci.ErrNotFound.
+// allowCredential fails with oci.ErrUnavailable when the upstream does not answer and its last answer is too old.
 func (m *Mirror) allowCredential(ctx context.Context, r access.Request, v visibility) error {
 	switch credential := r.Caller.Authorization; {
 	case r.Caller.OwnName:
@@ -379,8 +385,9 @@ type credentialUse struct {
 	repo       oci.Repository
 }
 
-// askPermission asks the upstream whether the client's credential may read the target, and caches the answer under key.
-// Concurrent requests with the same credential share one question. askPermission fails when the upstream gives no answer.
+// askPermission asks the upstream whether the client's credential may read the target, and caches the answer under key. The
+// answer NotFound only deletes the cached one. A refusal is a result, not an error. Concurrent requests with the same
+// credential and repository share one question. askPermission fails when the upstream gives no answer.
 func (m *Mirror) askPermission(ctx context.Context, key access.Key, r access.Request) (access.Permission, error) {
 	permission, err := share(ctx, &m.requests, "permission "+string(key[:])+r.Repository.String(), func(ctx context.Context) (access.Permission, error) {
 		via, err := m.checkCredential(ctx, r)

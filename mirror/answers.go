@@ -62,9 +62,10 @@ func ownerKey(q tracker.Question) string {
 // Document answers a question of another node about a tag, manifest, blob or list that this node owns or has cached. With
 // q.CachedOnly it does not ask the upstream.
 //
-// It fails with oci.ErrNotFound when the content does not exist or is not cached, with oci.ErrNameUnknown when the upstream is
-// not configured on this node, and with oci.ErrUnsupported for an unknown kind of question. Otherwise it fails with the
-// upstream's error.
+// It fails with oci.ErrNotFound when the content does not exist or is not cached, with oci.ErrNameUnknown when the upstream
+// is not configured on this node, and with oci.ErrUnsupported for an unknown kind of question. An ordinary member gets
+// oci.ErrUnauthorized for a private repository without a token, and oci.ErrUnavailable above its rate limit. Otherwise
+// Document fails with the upstream's error.
 func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	switch _, err := m.upstreams.client(q.Repository); {
 	case q.CachedOnly && (err == nil || m.hosts(q.Repository)):

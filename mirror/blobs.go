@@ -11,10 +11,10 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// Blob opens a blob of repo for one client. The bytes come from this node's disk, or from other nodes and the upstream
-// while they arrive. It blocks until the first piece is there. If ranged is true, the client wants only a part of the
-// blob: then nothing is fetched before a call of Ready or WriteRange. ctx bounds this call only. The caller closes the
-// Blob.
+// Blob opens a blob of repo for one client. The bytes come from this node's disk, or from other nodes and the upstream while
+// they arrive. It blocks until the first piece is there. If ranged is true, the client wants only a part of the blob: then
+// nothing is fetched before a call of Ready or WriteRange. Otherwise Blob also starts to prefetch the image's other layers.
+// ctx bounds this call only. The caller closes the Blob.
 //
 // It fails with oci.ErrNotFound when repo does not have the blob, and with oci.ErrUnavailable when neither the farm nor
 // the upstream can deliver it now.
@@ -95,9 +95,9 @@ func (m *Mirror) openArriving(ctx context.Context, repo oci.Repository, d oci.Di
 	return &arrivingBlob{m: m, handle: h, repo: repo, digest: d, size: size}, nil
 }
 
-// confirmArriving blocks until repo is confirmed to have a blob that is being fetched. If this node or a trusted one reads the
-// blob through repo, the success is the proof; otherwise the blob's owner is asked. It fails with oci.ErrNotFound when repo does
-// not have the blob, and when the fetch fails or ctx ends.
+// confirmArriving blocks until repo is confirmed to have a blob that is being fetched. If this node or a trusted one reads
+// the blob through repo, the success is the proof; otherwise the blob's owner is asked. The link between repo and the blob is
+// stored. It fails with oci.ErrNotFound when repo does not have the blob, and when the fetch fails or ctx ends.
 func (m *Mirror) confirmArriving(ctx context.Context, h *transfer.Handle, repo oci.Repository, d oci.Digest) error {
 	if _, linked := m.links.blob(repo, d); h.Repository() == repo && !linked {
 		ok, err := h.Confirmed(ctx)
@@ -121,9 +121,10 @@ func (m *Mirror) confirm(ctx context.Context, repo oci.Repository, d oci.Digest)
 	return err
 }
 
-// StatBlob returns the size of a blob in bytes without fetching the blob. It asks the blob's owner or the upstream if
-// this node does not know the size. It fails with oci.ErrNotFound when repo does not have the blob, and with
-// oci.ErrUnavailable when neither the farm nor the upstream answers.
+// StatBlob returns the size of a blob in bytes. It asks the blob's owner or the upstream if this node does not know the size.
+// It fetches the whole blob only when nobody gives a size, or a manifest and the upstream disagree. It fails with
+// oci.ErrNotFound when repo does not have the blob, and with oci.ErrUnavailable when neither the farm nor the upstream
+// answers.
 func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
 	if m.hosts(repo) {
 		return m.hosted.StatBlob(ctx, repo, d)

@@ -54,8 +54,9 @@ func (b *storedBlob) Size() int64 { return b.blob.Size() }
 // Ready implements Blob.
 func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 
-// WriteRange writes n bytes from offset off of the file on disk to w. When a piece on disk is damaged, it is fetched
-// again while the client waits. It fails when that is not possible, when w fails, or when ctx ends.
+// WriteRange writes n bytes from offset off of the file on disk to w. When a piece on disk is damaged, it is fetched again
+// while the client waits. That happens once: damage in a later call is an *oci.MismatchError. It fails when that is not
+// possible, when w fails, or when ctx ends.
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent

@@ -56,8 +56,9 @@ func newClientCredentials(client func(oci.Repository) (*upstream.Client, error))
 	}
 }
 
-// PullToken implements tracker.Credentials. The token belongs to the client that was accepted last, or to an earlier one
-// if the upstream gives none for that client.
+// PullToken implements tracker.Credentials: it gets a token for pulls from repo, for use by another node. The token belongs
+// to the client that was accepted last, or to an earlier one if the upstream gives none for that client. Without an accepted
+// client, PullToken returns "" and no error. When no client gets a token within pullTokenTimeout, it returns the last error.
 func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) (string, error) {
 	client, err := c.client(repo)
 	if err != nil {
@@ -74,7 +75,8 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 	return "", err
 }
 
-// Learn implements tracker.Credentials. It keeps the latest token of each node for a repository, and ignores very long ones.
+// Learn implements tracker.Credentials. It keeps the latest token of each node for a repository, in memory and for
+// credentialFor. It ignores very long tokens, unknown upstreams, and repositories for which the farm has its own credential.
 func (c *ClientCredentials) Learn(node string, repo oci.Repository, token string) {
 	if client, err := c.client(repo); err != nil || client.HasCredentials(repo.Path) || len(token) > maxToken {
 		return

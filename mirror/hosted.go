@@ -25,9 +25,9 @@ func (m *Mirror) hosts(repo oci.Repository) bool {
 	return m.cfg.HostedPrefix != "" && repo.Upstream == m.cfg.HostedPrefix
 }
 
-// hostedManifest returns a manifest of a hosted repository. headOnly means that the client does not want the content,
-// so no blobs are prefetched later. It fails with the catalog's error, such as oci.ErrNotFound, and with
-// oci.ErrUnavailable when no reachable node has the content.
+// hostedManifest returns a manifest of a hosted repository. It stores a manifest from another node on this node's disk.
+// headOnly means that the client does not want the content, so no blobs are prefetched later. It fails with the catalog's
+// error, such as oci.ErrNotFound, and with oci.ErrUnavailable when no reachable node has the content.
 func (m *Mirror) hostedManifest(ctx context.Context, repo oci.Repository, ref oci.Reference, headOnly bool) (Manifest, error) {
 	d, mediaType, stale := ref.Digest, "", false
 	var err error

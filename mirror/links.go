@@ -61,8 +61,8 @@ func (l *links) add(repo oci.Repository, d oci.Digest, size int64) {
 	l.keep(link{repo, d}, confirmation{Size: size})
 }
 
-// keep stores an answer that this node itself has got: on disk if the blob is there, and otherwise in memory. Disk errors are
-// logged.
+// keep stores that a repository has a blob, as the upstream or the catalog has told this node: on disk if the blob is there,
+// and otherwise in memory. Disk errors are logged.
 func (l *links) keep(key link, c confirmation) {
 	repo, d := key.repo, key.digest
 	err := l.store.Link(repo, d)
@@ -112,7 +112,8 @@ func (l *links) remove(repo oci.Repository, d oci.Digest) {
 }
 
 // find returns what this node knows about the link between repo and the blob d, from its disk or its memory. It returns false
-// when it knows of none. The size may be -1 although the blob is on disk.
+// when it knows of none. The size may be -1 although the blob is on disk. It moves a link that this node has confirmed itself
+// from memory to disk, if the blob has arrived since.
 func (l *links) find(repo oci.Repository, d oci.Digest) (confirmation, bool) {
 	if l.store.Linked(repo, d) {
 		info, err := l.store.Stat(d)

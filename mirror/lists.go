@@ -88,9 +88,9 @@ func tagsOf(repo oci.Repository) tracker.Question {
 	return tracker.Question{Kind: tracker.ListTags, Repository: repo}
 }
 
-// fetchPage requests a page of tags, or the referrers of a manifest, from the upstream and caches it on disk. ask
-// selects the identities for the request. It fails with the upstream's error, or with oci.ErrDigestInvalid when q does
-// not name a valid manifest.
+// fetchPage requests a page of tags, or the referrers of a manifest, from the upstream and caches it on disk. ask selects the
+// identities for the request. It fails with the upstream's error, or with oci.ErrNotFound when a question for referrers has
+// no digest.
 func (m *Mirror) fetchPage(ctx context.Context, q tracker.Question, ask asker) (p cachedPage, err error) {
 	var subject oci.Digest
 	if q.Kind == tracker.ListReferrers {

@@ -20,10 +20,10 @@ type Manifest struct {
 	Stale     bool   // the last known digest of the tag, because the upstream or the catalog gave no answer
 }
 
-// Manifest returns the manifest with the tag or digest ref in repo. accept lists the media types that the client
-// accepts; only a tag's answer depends on it. If headOnly is true, the client does not need the content, and Raw may be
-// nil. It fails with oci.ErrNotFound when repo has no such manifest, and with oci.ErrUnavailable when neither the farm
-// nor the upstream can deliver it now.
+// Manifest returns the manifest with the tag or digest ref in repo. accept lists the media types that the client accepts;
+// only a tag's answer depends on it. If headOnly is true, the client does not need the content, and Raw may be nil. Otherwise
+// Manifest remembers the image's layers for prefetching. It fails with oci.ErrNotFound when repo has no such manifest, and
+// with oci.ErrUnavailable when neither the farm nor the upstream can deliver it now.
 func (m *Mirror) Manifest(ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool) (Manifest, error) {
 	if m.hosts(repo) {
 		return m.hostedManifest(ctx, repo, ref, headOnly)
@@ -148,7 +148,7 @@ func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Di
 }
 
 // heldManifest returns a manifest from this node's disk, or from a node that has announced it, whichever repository it came
-// from. Linked says whether repo is known to have it.
+// from. Linked says whether repo is known to have it. It returns false when none of these nodes delivers the manifest.
 func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, bool) {
 	if a, ok := m.storedManifest(repo, d); ok {
 		return a, true

@@ -14,7 +14,8 @@ import (
 
 // allowMember returns nil when this node may answer the question of q.Node, an ordinary member, with what its own credentials
 // can read: the repository is public or shared with the farm, or the upstream accepts the token in q. Otherwise whoever
-// controls that member could read every private repository of the farm. It returns nil for all questions of trusted nodes.
+// controls that member could read every private repository of the farm. It returns nil for all questions of trusted nodes,
+// whose q.Node is "". For GetVisibility and CheckAccess it checks only the rate limit.
 //
 // It fails with oci.ErrUnauthorized when a token is needed, with oci.ErrUnavailable when the member asks too much, and otherwise
 // with the upstream's error.
@@ -60,9 +61,9 @@ type memberRate struct {
 	manifests bool // get manifests from an upstream; false for all other questions
 }
 
-// limitMember fails with oci.ErrUnavailable when q.Node, an ordinary member, has asked too much about upstreams. Otherwise one member
-// could use up the pull limit of all nodes. The member then asks another trusted node, or the upstream itself. Manifests on this node's
-// disk do not count. Trusted nodes have no limit.
+// limitMember counts q against the rate limit of q.Node, an ordinary member, and fails with oci.ErrUnavailable above it.
+// Otherwise one member could use up the pull limit of all nodes. The member then asks another trusted node, or the upstream
+// itself. Manifests on this node's disk do not count. Trusted nodes have no limit.
 func (m *Mirror) limitMember(q tracker.Question) error {
 	if q.Node == "" {
 		return nil

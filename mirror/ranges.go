@@ -86,8 +86,8 @@ func blocksOf(parts []Span, size int64) []Span {
 	return blocks
 }
 
-// readsRest reports whether a client will have the whole blob after it has read the given parts: it continues a pull that was
-// interrupted, or it has nearly nothing of the blob. Then the blob is fetched as a whole, with the help of other nodes.
+// readsRest reports whether the blob should be fetched as a whole, with the help of other nodes. The blocks must have at
+// least resumedRange bytes. They must also cover 7/8 of the blob, unless a single part reaches its end, as in a resumed pull.
 func readsRest(parts, blocks []Span, size int64) bool {
 	n := int64(0)
 	for _, b := range blocks {
@@ -100,8 +100,9 @@ func readsRest(parts, blocks []Span, size int64) bool {
 // Size implements Blob.
 func (b *rangeBlob) Size() int64 { return b.want.Size }
 
-// Ready blocks until the first byte of the first part can be sent. It fetches the block with that byte, unless the blob is being
-// fetched as a whole and is close to it. It fails when the fetch fails or ctx ends.
+// Ready blocks until the first byte of the first part can be sent. It fetches the block with that byte, unless the blob is
+// being fetched as a whole and is close to it. If single blocks cannot be read (transfer.ErrSwarm), it starts to fetch the
+// whole blob. It fails when the fetch fails or ctx ends.
 func (b *rangeBlob) Ready(ctx context.Context, parts []Span) error {
 	if err := b.m.awaitRing(ctx); err != nil {
 		return err
@@ -141,9 +142,10 @@ func (b *rangeBlob) joinSwarm() error {
 	return err
 }
 
-// WriteRange writes the n bytes from offset off to w. They must be in a part that Ready was called with. It reads single blocks
-// until the fetch of the whole blob has reached the offset, and the rest from there. It fails when a fetch or w fails, or ctx
-// ends; some bytes may be written then.
+// WriteRange writes the n bytes from offset off to w. They must be in a part that Ready was called with. It reads single
+// blocks until the fetch of the whole blob has reached the offset, and the rest from there. It starts that fetch itself when
+// the client resumes a pull or reads most of a large blob, or after transfer.ErrSwarm. It fails when a fetch or w fails, or
+// ctx ends; some bytes may be written then.
 func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	if b.rest {
 		if err := b.joinSwarm(); err != nil {
@@ -221,7 +223,7 @@ func (b *rangeBlob) read(ctx context.Context, block Span) *blockRead {
 	return r
 }
 
-// Close implements Blob.
+// Close cancels the reads of blocks and waits for them. It counts the sent bytes in the metrics and leaves the swarm, if any.
 func (b *rangeBlob) Close() error {
 	for _, r := range b.reads {
 		r.cancel()

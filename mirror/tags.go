@@ -154,9 +154,9 @@ func (c *tagCache) setMissing(key tagKey) {
 }
 
 // resolveTag returns the descriptor of the manifest that a tag names. It takes it from this node's cache if that is fresh
-// enough, and otherwise from the node that owns the tag. While nobody answers, it returns the last known descriptor, marked as
-// stale. It fails with oci.ErrNotFound when the tag does not exist, and with oci.ErrUnavailable when nobody answers and
-// nothing is cached.
+// enough, and otherwise from the node that owns the tag, and caches that answer. While nobody answers, it returns the last
+// known descriptor, marked as stale. It fails with oci.ErrNotFound when the tag does not exist, and with oci.ErrUnavailable
+// when nobody answers and nothing is cached.
 func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error) {
 	if t, ok := m.tags.get(key); ok && t.answers(ctx) {
 		return t, nil
@@ -224,8 +224,9 @@ func (m *Mirror) fetchTag(ctx context.Context, c *upstream.Client, key tagKey) (
 }
 
 // lastTag returns the latest digest that any trusted node knows for a tag, marked as stale, for use while the upstream does
-// not answer. It asks these nodes once, until the upstream answers again. cause is the error of the failed request. lastTag
-// returns cause when no node knows the tag, and when cause is an answer of the upstream, such as "not found".
+// not answer. It asks these nodes once, until the upstream answers again, and caches a newer digest. cause is the error of
+// the failed request. lastTag returns cause when no node knows the tag, and when cause is an answer of the upstream, such as
+// "not found".
 func (m *Mirror) lastTag(ctx context.Context, key tagKey, cause error) (resolvedTag, error) {
 	if last, known := m.tags.get(key); isUnreachable(cause) && (!known || !last.stale) {
 		asked := time.Now() // the answer's way here makes it look older, never newer than this node's own

@@ -187,6 +187,9 @@ func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request
 // tryIdentities calls request with the identities that r permits, one after another, until one succeeds. It returns the last
 // error, and what the answers show about the repository: Private or Hidden if the anonymous request has failed for that reason,
 // and otherwise UnknownVisibility. It caches neither.
+//
+// It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
+// 401.
 func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
 	repo := r.Repository
 	client, err := u.client(repo)
@@ -214,8 +217,10 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 	return shown, err
 }
 
-// Blob implements transfer.Upstream. It tries the identities that r permits one after another. Success proves that the
-// repository has the blob, so that link is stored. It fails with oci.ErrDenied when the upstream's storage refuses the blob.
+// Blob implements transfer.Upstream: it opens n bytes of a blob from off, or the rest with n < 0. The caller closes the Body.
+// It tries the identities that r permits one after another. Success proves that the repository has the blob, so that link is
+// stored. It fails with oci.ErrDenied when the upstream's storage refuses the blob, with an *oci.MismatchError when off > 0
+// and the blob has no such range, and otherwise with the upstream's last error.
 func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, off, n int64) (transfer.Body, error) {
 	var s *upstream.Stream
 	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {
@@ -256,7 +261,9 @@ func (u *Upstreams) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dig
 	return size, nil
 }
 
-// MeasureBlob implements transfer.Upstream. It tries the identities that r permits one after another.
+// MeasureBlob implements transfer.Upstream: it reads the whole blob and returns the number of bytes that match the digest.
+// claimed is the size in a manifest, or 0. MeasureBlob tries the identities that r permits one after another. After success
+// it stores that the repository has the blob. It fails with an *oci.MismatchError or the upstream's last error.
 func (u *Upstreams) MeasureBlob(ctx context.Context, r transfer.Reader, d oci.Digest, claimed int64) (int64, error) {
 	var size int64
 	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {

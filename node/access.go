@@ -61,8 +61,9 @@ func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, 
 	return users, adminError(err)
 }
 
-// SetUsers adds the users in lines of user:hash, or changes their passwords. The first users get the default rights. It fails with
-// adminapi.ErrInvalid when a line is wrong, and then changes nothing. It also fails when this node is not trusted, and without a quorum.
+// SetUsers adds the users in lines of user:hash, or changes their passwords. If the farm has no rights yet, SetUsers stores
+// the default ones, which turns access control on. It fails with adminapi.ErrInvalid when a line is wrong or there are no
+// users, and then changes nothing. It also fails when this node is not trusted, and without a quorum.
 func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	users, err := access.ParseHtpasswd(htpasswd)
 	if err == nil && len(users) == 0 {

@@ -104,8 +104,9 @@ func (o adminBackend) pauseCollection(ctx context.Context, err error) error {
 }
 
 // RecoverCatalog replaces the catalog by one that is rebuilt from the recovery notes beside hosted manifests on all members.
-// It skips damaged notes. Without how.Force, it fails while the current catalog works. Without how.WithoutUsers, it fails with
-// adminapi.ErrUsersUnknown when no replica of the old catalog can be reached.
+// It keeps the farm's users and rights, and pauses garbage collection. It skips damaged notes, and reports members that do
+// not answer. It fails when this node is not trusted. Without how.Force, it fails while the current catalog works. Without
+// how.WithoutUsers, it fails with adminapi.ErrUsersUnknown when no replica of the old catalog can be reached.
 func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery) (adminapi.RecoveryReport, error) {
 	// Without the farm's rights, every member could change hosted names as soon as the catalog has a leader.
 	saved, err := o.savedAccess(ctx)

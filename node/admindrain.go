@@ -14,8 +14,12 @@ import (
 // aliveTimeout is how long a member may take to show that it runs, before an operator can remove it.
 const aliveTimeout = 3 * time.Second
 
-// DrainNode makes a node drain, or makes it active again with cancel. Only a trusted node may do this with another node. The slot
-// of a node that does not run is released by cancel.
+// DrainNode makes a node drain, or makes it active again with cancel. Only a trusted node may do this with another node.
+// DrainNode does not wait for the drain to finish; the result says what remains. For a node that does not run, cancel only
+// frees its place in the farm's limit of draining nodes.
+//
+// A drain fails when the node is unknown or does not run, when that limit is reached, and when no other node can take over
+// the hosted content or the vote.
 func (o adminBackend) DrainNode(ctx context.Context, id string, cancel bool) (adminapi.Drain, error) {
 	n := o.n
 	m, known := n.gossip.Member(id)
@@ -50,8 +54,11 @@ func drainError(err error) error {
 	return adminError(err)
 }
 
-// RemoveNode removes a node from the farm whose host is gone for good. Its certificate becomes void first, because that needs a
-// quorum. Then the ring changes, so that other nodes copy what the node had, and another node gets its vote.
+// RemoveNode removes a node from the farm whose host is gone for good. Its certificate becomes void first, because that
+// needs a quorum. Then the ring changes, so that other nodes copy what the node had, and another node gets its vote.
+//
+// It fails with adminapi.ErrRefused for this node and for a node that still answers, and with adminapi.ErrUnknownID for an
+// unknown one. It also fails when this node is not trusted, and without a quorum.
 func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	n := o.n
 	m, known := n.gossip.Member(id)

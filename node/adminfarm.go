@@ -26,8 +26,8 @@ func (i Invitation) Document() adminapi.Invitation {
 	}}
 }
 
-// LeaveFarm removes this node from its farm and restarts it. Without force, it fails with adminapi.ErrLastCopy when hosted
-// content would be lost, and with adminapi.ErrRootKey when the farm's root key would be.
+// LeaveFarm asks this node to leave its farm and restart, and does not wait for that. Without force, it fails with
+// adminapi.ErrLastCopy when hosted content would be lost, and with adminapi.ErrRootKey when the farm's root key would be.
 func (o adminBackend) LeaveFarm(_ context.Context, force bool) error {
 	err := o.n.LeaveFarm(force)
 	switch {

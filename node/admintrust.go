@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
-// trustStatus returns the trust mode, the epoch, the revoked and the trusted nodes, the fingerprint of the CA, and the end of this node's
-// certificate.
+// trustStatus returns the trust mode, the epoch, the revoked and the trusted nodes, the fingerprint of the CA, and the end
+// of this node's certificate. In a farm without trust it returns only the mode.
 func (o adminBackend) trustStatus() adminapi.NodeTrust {
 	t := o.n.trust
 	if t == nil {
@@ -82,9 +82,9 @@ func (o adminBackend) RotateGossipKey(ctx context.Context) error {
 	return trustError(t.RotateGossipKey(ctx))
 }
 
-// CreateToken creates a join token that expires after ttl and that the given number of nodes can use. If trusted is
-// true, these nodes become trusted. It fails when the farm has no join tokens, when this node is not trusted, or without
-// a quorum.
+// CreateToken creates a join token that expires after ttl and that the given number of nodes can use. If trusted is true,
+// these nodes become trusted. It fails when trust.mode is not auto, when a limit on tokens is exceeded, while the CA is
+// being replaced, when this node is not trusted, or without a quorum.
 func (o adminBackend) CreateToken(ctx context.Context, ttl time.Duration, uses int, trusted bool) (adminapi.NewToken, error) {
 	t, err := o.withTokens()
 	if err != nil {
@@ -97,8 +97,8 @@ func (o adminBackend) CreateToken(ctx context.Context, ttl time.Duration, uses i
 	return adminapi.NewToken{Token: token.Text(), TokenInfo: tokenInfo(info)}, nil
 }
 
-// Tokens returns all valid join tokens, without their secrets. It fails when the farm has no join tokens, or without a
-// quorum.
+// Tokens returns all valid join tokens, without their secrets. It fails when trust.mode is not auto, when this node is not
+// trusted, or without a quorum.
 func (o adminBackend) Tokens(ctx context.Context) ([]adminapi.TokenInfo, error) {
 	t, err := o.withTokens()
 	if err != nil {
@@ -128,8 +128,9 @@ func (o adminBackend) RevokeToken(ctx context.Context, id string) error {
 	return trustError(t.DeleteToken(ctx, id))
 }
 
-// RevokeNode excludes a node from the farm: all members refuse its certificate. It returns what else it has undone. It
-// fails when this node is not trusted, and without a quorum.
+// RevokeNode excludes a node from the farm: all members refuse its certificate. It reports the join tokens that it has
+// deleted, the nodes that joined with the node's tokens, and how many members it could not reach. It fails for this node
+// itself, when trust.mode is none, when this node is not trusted, and without a quorum.
 func (o adminBackend) RevokeNode(ctx context.Context, id string) (adminapi.NodeRevocation, error) {
 	t, err := o.withCertificates()
 	if err != nil {

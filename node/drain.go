@@ -34,7 +34,8 @@ type drainer struct {
 
 func newDrainer(n *Node) *drainer { return &drainer{n: n, begin: make(chan struct{}, 1)} }
 
-// change calls start, or cancel, and returns what the drain waits for.
+// change starts a drain of this node or, with cancel, ends it. It does not wait for the drain to finish. waiting says what
+// must happen before the host can be switched off; "" means nothing. It fails as start and cancel do.
 func (d *drainer) change(ctx context.Context, cancel bool) (waiting string, err error) {
 	d.changing.Lock()
 	defer d.changing.Unlock()
@@ -53,9 +54,9 @@ func (d *drainer) status() (active bool, waiting string) {
 	return d.active, d.waiting
 }
 
-// start reserves a slot, announces that the node drains, and lets run do the rest. It does nothing when the node drains already.
-// It fails with ErrOnlyCopy or ErrOnlyTrusted when no other node can take over, and as catalog.ReserveDrain does. After an error
-// the node is as before.
+// start reserves one of the farm's drain slots in the catalog, announces that the node drains, and lets run do the rest. It
+// does nothing when the node drains already. It fails with ErrOnlyCopy or ErrOnlyTrusted when no other node can take over,
+// and as catalog.ReserveDrain does. After an error the node is as before.
 func (d *drainer) start(ctx context.Context) error {
 	if active, _ := d.status(); active {
 		return nil
@@ -83,7 +84,8 @@ func (d *drainer) start(ctx context.Context) error {
 	return nil
 }
 
-// cancel releases the slot and makes the node active again. It fails, and changes nothing, when the slot cannot be released.
+// cancel releases this node's drain slot in the catalog, stops the handover, and makes the node active again. It fails, and
+// changes nothing, when the slot cannot be released.
 func (d *drainer) cancel(ctx context.Context) error {
 	n := d.n
 	if err := n.catalog.ReleaseDrain(ctx, n.id); err != nil {
@@ -128,8 +130,9 @@ func (d *drainer) run(ctx context.Context) error {
 	}
 }
 
-// handOver blocks until another node has this node's vote, other nodes have copies of its hosted blobs, and transfers have ended.
-// It returns early when ctx ends. The vote goes first: a host that fails during the copying then does not cost the quorum.
+// handOver blocks until another node has this node's vote, other nodes have copies of its hosted blobs, and transfers have
+// ended. It waits for transfers for at most Config.StopGrace, and then marks the node as drained. It returns early when ctx
+// ends. The vote goes first: a host that fails during the copying then does not cost the quorum.
 func (d *drainer) handOver(ctx context.Context) {
 	n, began := d.n, time.Now()
 	d.await(ctx, func() string {

@@ -27,8 +27,9 @@ type egressCheck struct {
 	log    *slog.Logger
 }
 
-// run checks the egress again and again until ctx ends, and announces the result to the farm. It fails when the announcement does
-// not fit into gossip's metadata. If no node has egress, which happens when the upstream is down, the ring uses all nodes.
+// run checks regularly whether an upstream answers, until ctx ends. It announces a success to the farm at once, and a loss
+// of egress after egressFailures failures in a row. It fails when the announcement does not fit into gossip's metadata. If
+// no node has egress, which happens when the upstream is down, the ring uses all nodes.
 func (c egressCheck) run(ctx context.Context) error {
 	failed := 0
 	for {

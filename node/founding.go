@@ -33,8 +33,9 @@ type Invitation struct {
 	RootKey string    // path of the file with the farm's root key; "" when there is none
 }
 
-// foundCatalog founds the farm's catalog if this node may do so by itself. It returns when the node belongs to a catalog or ctx
-// ends. It fails when the catalog's files cannot be written.
+// foundCatalog founds the farm's catalog if this node may do so by itself. A member that may not do so raises an alarm after
+// noCatalogAlarm. foundCatalog returns nil when the node belongs to a catalog or ctx ends. It fails when the catalog's files
+// cannot be written.
 func (m *membership) foundCatalog(ctx context.Context) error {
 	began := time.Now()
 	tick := time.NewTicker(foundPoll)
@@ -58,8 +59,8 @@ func (m *membership) foundCatalog(ctx context.Context) error {
 	return nil
 }
 
-// mayFound reports whether this node may found the catalog without an operator. Two kinds of node may: one without `join` that has
-// never met another node; and, without trust, the first one in `join`, once the others are there or the node has been up for
+// mayFound reports whether this node may found the catalog without an operator. A node without `join` may, if it has never
+// met another node. With trust.mode none, the first node in `join` also may, once the others are there or it has been up for
 // foundDelay. A node that hosts content of a lost catalog never may: an operator recovers that catalog.
 func (m *membership) mayFound(ctx context.Context, uptime time.Duration) bool {
 	seeds := m.cfg.Gossip.Seeds
@@ -80,9 +81,10 @@ func (m *membership) mayFound(ctx context.Context, uptime time.Duration) bool {
 	return others > 0 && others >= len(seeds)-1 || uptime >= foundDelay
 }
 
-// initFarm founds a farm on this node: first the CA, then the catalog. It returns an invitation for other hosts when the catalog has a
-// leader. trusted is how many nodes of the farm become trusted, this one included, or 0 for the default. The error is ErrFarmExists when
-// this node belongs to a farm with other nodes, or a host in `join` belongs to a farm.
+// initFarm founds a farm on this node: first the CA, then the catalog. It keeps a CA or catalog that the node already has.
+// It returns an invitation for other hosts when the catalog has a leader. trusted is how many nodes of the farm become
+// trusted, this one included, or 0 for the default. The error is ErrFarmExists when this node belongs to a farm with other
+// nodes, or a host in `join` belongs to a farm.
 func (m *membership) initFarm(ctx context.Context, trusted int) (Invitation, error) {
 	m.changing.Lock()
 	defer m.changing.Unlock()

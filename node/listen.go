@@ -173,7 +173,8 @@ func listenUnix(path string) (net.Listener, error) {
 	return l, nil
 }
 
-// advertised returns the address that is told to other nodes. Port 0 is replaced by the port of the listener.
+// advertised returns the address that is told to other nodes. Port 0 is replaced by the port of the listener. It fails when
+// address is not host:port.
 func advertised(address string, l net.Listener) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {

@@ -89,9 +89,10 @@ func (m *membership) setWaiting(reason string) {
 	}
 }
 
-// chooseFarm compares the configuration with the farm that this node belongs to, before the node connects to others. A node without
-// `join` founds a farm at its first start. A node with `join` that founded a farm of one earlier leaves that farm when there is a
-// token for another one.
+// chooseFarm compares the configuration with the farm that this node belongs to, before the node connects to others. A node
+// without `join` founds a farm at its first start. A node with `join` that founded a farm of one earlier leaves that farm
+// when there is a token for another one, and deletes its certificate and catalog. If the node has met other nodes or hosts
+// content, it only logs a warning. chooseFarm fails when a file cannot be written or deleted.
 func chooseFarm(cfg Config, t *farmTrust, store *blobstore.Store, log *slog.Logger) error {
 	joins := len(cfg.Gossip.Seeds) > 0
 	if t.Certificate() == nil {
@@ -128,8 +129,9 @@ func forgetFarm(dir string, t *farmTrust) error {
 }
 
 // join makes this node a member of the farm in `join`, before the node gossips if possible. When that fails within a short
-// time, it reports the reason in the log and the status, and calls later with a function that continues to try. The node serves
-// pulls meanwhile, even when the farm refuses its token: an old token in the configuration must not stop the host's pulls.
+// time, it reports the reason in the log and the status, and calls later with a function that continues to try. The node
+// serves pulls meanwhile, even when the farm refuses its token: an old token in the configuration must not stop the host's
+// pulls. For a member, join only passes the trust state to gossip. With trust.mode none it does nothing.
 func (m *membership) join(ctx context.Context, later func(func() error)) {
 	if m.trust == nil {
 		return
@@ -201,8 +203,9 @@ func (m *membership) tryJoin(ctx context.Context, timeout time.Duration) error {
 	return nil
 }
 
-// watchOtherFarms asks the hosts in `join` that are no members whether they belong to another farm, until ctx ends. Nodes of
-// two farms with trust cannot read each other's gossip, so nothing else would tell the operator.
+// watchOtherFarms asks the hosts in `join` that are no members whether they belong to another farm, until ctx ends. It
+// raises an alarm while one does. With trust.mode none or without `join`, it returns at once. Nodes of two farms with trust
+// cannot read each other's gossip, so nothing else would tell the operator.
 func (m *membership) watchOtherFarms(ctx context.Context) error {
 	if m.trust == nil || len(m.cfg.Gossip.Seeds) == 0 {
 		return nil
@@ -242,8 +245,8 @@ func (m *membership) hostOfOtherFarm(ctx context.Context) string {
 	return ""
 }
 
-// leaveFarm makes awaitLeave return. Unless force is set, the error is ErrOnlyCopy when hosted content would be lost, and ErrRootKey
-// when other nodes may need the farm's root key.
+// leaveFarm asks the node to leave its farm and restart (see awaitLeave), and does not wait. Unless force is set, the error
+// is ErrOnlyCopy when hosted content would be lost, and ErrRootKey when other nodes may need the farm's root key.
 func (m *membership) leaveFarm(force bool) error {
 	others := len(m.directory.Others())
 	switch {

@@ -65,8 +65,9 @@ type Node struct {
 	ready    chan struct{} // closed when the servers run
 }
 
-// Open locks the data directory, opens the listeners and creates all packages. It starts nothing. It fails when another node uses the directory,
-// when an address is taken (*AddressError), or when cfg is wrong. The caller calls Run, or Close if it does not.
+// Open locks the data directory, opens the listeners and creates all packages. It may found or leave a farm on disk (see
+// chooseFarm), but starts nothing. It fails when another node uses the directory, when an address is taken (*AddressError),
+// or when cfg is wrong. The caller calls Run, or Close if it does not.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -81,8 +82,9 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	return n, nil
 }
 
-// openStore locks the data directory, reads the node's ID, and opens the blob store. In mode trust.FromFiles the ID is that of the
-// node's certificate. It fails when a file cannot be used, and when another node uses the directory.
+// openStore creates and locks the data directory, reads or creates the node's ID, and opens the blob store. In mode
+// trust.FromFiles the ID is that of the node's certificate. It fails when a file cannot be used, when the stored ID differs
+// from that certificate's, and when another node uses the directory.
 func (n *Node) openStore(context.Context) error {
 	if err := os.MkdirAll(n.cfg.DataDir, 0o750); err != nil {
 		return fmt.Errorf("make data directory: %w", err)
@@ -266,8 +268,9 @@ func (n *Node) openBlobs(context.Context) error {
 	return nil
 }
 
-// openServers creates the servers for other nodes, for container engines and for operators, and opens the listeners of the last two.
-// It fails with an *AddressError when an address is taken.
+// openServers creates the servers for other nodes, for container engines and for operators, and opens the listeners of the
+// last two. It fails with an *AddressError when an address is taken. It also fails when the registry's configuration or
+// certificate, or the admin token, cannot be used.
 func (n *Node) openServers(context.Context) error {
 	n.openPeerServer()
 	n.openAccess()

@@ -26,8 +26,8 @@ type registryServer struct {
 }
 
 // listen opens the listeners. It skips addresses of Config.OptionalListen that do not exist on this host, and fails with an
-// *AddressError for any other. It logs a warning when other hosts can reach the registry without TLS: every host should use its own
-// node.
+// *AddressError for any other. It also fails when it has skipped all addresses. It logs a warning when other hosts can reach
+// the registry without TLS: every host should use its own node.
 func (s *registryServer) listen(cfg Config, log *slog.Logger) error {
 	listen := cfg.ListenRegistry
 	if listen == nil {

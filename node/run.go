@@ -19,9 +19,10 @@ import (
 // peerGrace is how long pieces on their way to other nodes may take when the node stops. Those nodes have other sources.
 const peerGrace = time.Second
 
-// Run runs the node until ctx ends or a part of it fails, and returns when everything has stopped. It returns nil after ctx
-// has ended, ErrRestart after LeaveFarm, a *CopyError because of another node with this node's identity, and otherwise the
-// error of the part that failed. Run closes the node.
+// Run runs the node until ctx ends or gossip or a server fails, and returns when everything has stopped. It returns nil
+// after ctx has ended, ErrRestart after LeaveFarm, a *CopyError because of another node with this node's identity, and
+// otherwise the error of the part that failed. A failed background task does not stop the node; Run returns its error at the
+// end. Run closes the node.
 func (n *Node) Run(ctx context.Context) error {
 	runStore, stopStore := newStage(ctx)
 	runTransfer, stopTransfer := newStage(ctx)
@@ -73,8 +74,9 @@ func (n *Node) Run(ctx context.Context) error {
 	return errors.Join(err, n.Close()) // last the lock of the data directory, for the next process
 }
 
-// newStage returns functions that run tasks and that stop all of them. The tasks outlive ctx: only stop ends their context. It
-// blocks until all tasks have returned, and returns the first error that is not about the end of the context.
+// newStage returns functions that run tasks and that stop all of them. The tasks outlive ctx: only stop ends their context.
+// A failed task does not stop the others. stop blocks until all tasks have returned, and returns the first error that is not
+// about the end of the context.
 func newStage(ctx context.Context) (run func(task func(context.Context) error), stop func() error) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	var tasks errgroup.Group

@@ -102,8 +102,9 @@ func (n *Network) accepts(ctx context.Context, address string) bool {
 // MaxParallel is how many nodes are called at the same time when all members are asked.
 const MaxParallel = 64
 
-// Unreachable probes all given members at once and returns the ids of those that do not answer. It also adds them to the
-// list of lost nodes. It blocks for Config.ProbeTimeout at most, for each MaxParallel members.
+// Unreachable probes all given members at once and returns the ids of those that do not answer. It also adds them to the list
+// of lost nodes. It blocks for Config.ProbeTimeout at most, for each MaxParallel members. When ctx ends, all members that have
+// not answered yet count as lost.
 func (n *Network) Unreachable(ctx context.Context, members []member.Member) []string {
 	var mu sync.Mutex
 	var gone []string

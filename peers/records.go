@@ -188,7 +188,8 @@ func (c *recordConn) flush() error {
 	return c.send()
 }
 
-// send writes the batch to the socket. The caller holds writing.
+// send writes the batch of TLS records to the socket and empties it. After an error, this and all later writes fail. The
+// caller holds writing.
 func (c *recordConn) send() error {
 	if c.filled == 0 {
 		return c.broken

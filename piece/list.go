@@ -214,7 +214,8 @@ func (l *List) addComputed(n int, state []byte) error {
 	return err
 }
 
-// extend does the work of Extend. The caller holds mu.
+// extend appends the midstates after first, first+1, … pieces and wakes those who wait for more. It fails, and changes
+// nothing, on a gap, a conflict with a known midstate, or too many midstates. The caller holds mu.
 func (l *List) extend(first int, states []byte) error {
 	size := l.alg.stateSize
 	at := (first - 1) * size

@@ -34,9 +34,10 @@ type Access interface {
 	Forget(c access.Caller)
 }
 
-// authorize returns nil when the client that sent r may perform the action on the repository of q. Handlers must call
-// it before they read or change anything in the repository. It fails with the error for the client when access is
-// refused, or when the decision takes longer than Config.FirstByteTimeout.
+// authorize returns nil when the client that sent r may perform the action on the repository of q. Handlers must call it before
+// they read or change anything in the repository. It fails with the error for the client when access is refused, or when the
+// decision takes longer than Config.FirstByteTimeout. It checks nothing, and returns nil, when q names no repository, or an
+// upload in an upstream's repository.
 func (h *Handler) authorize(w *response, r *http.Request, q request, action access.Action) error {
 	if q.repo == (oci.Repository{}) || q.kind == kindUpload && !h.isHosted(q) {
 		return nil // /v2/ and _catalog name no repository and check credentials themselves; upstreams have no uploads
@@ -169,10 +170,10 @@ func (h *Handler) everywhere(ctx context.Context, action access.Action) bool {
 	return h.cfg.Access == nil || h.cfg.Access.Everywhere(ctx, access.CallerOf(ctx), action)
 }
 
-// login checks the credential of a request for /v2/, and returns an error when the client must log in. If the client
-// uses the farm's own name, it must have a valid login of the farm. If it uses another name, it may take this node for
-// a mirror of Docker Hub. login then never asks for a password, because dockerd would send the one for Docker Hub; it
-// only asks for a token if Config.BaseChallenge says so.
+// login checks the credential of a request for /v2/, and returns an error when the client must log in. If the client uses the
+// farm's own name, it must have a valid login, if the farm has users. If it uses another name, it may take this node for a
+// mirror of Docker Hub. login then never asks for a password, because dockerd would send the one for Docker Hub; it only asks
+// for a token if Config.BaseChallenge says so.
 func (h *Handler) login(r *http.Request) error {
 	c := access.CallerOf(r.Context())
 	if c.OwnName {

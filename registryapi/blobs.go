@@ -11,9 +11,10 @@ import (
 	"github.com/pullonce/pullonce/mirror"
 )
 
-// blob answers GET and HEAD of a blob, and GET of ranges of it. When it returns an error, nothing of the
-// response has been sent: the blob cannot be read, no byte was ready within Config.FirstByteTimeout, or all ranges lie
-// outside the blob (status 416). When it fails later, it panics with http.ErrAbortHandler, which closes the connection.
+// blob answers GET and HEAD of a blob, and GET of ranges of it. It sends status 304 when the client already has the blob. When
+// it returns an error, nothing of the response has been sent: the blob cannot be read, no byte was ready within
+// Config.FirstByteTimeout, or all ranges lie outside the blob (status 416). When it fails later, it panics with
+// http.ErrAbortHandler, which closes the connection.
 func (h *Handler) blob(w *response, r *http.Request, q request) error {
 	etag := etagOf(q.d)
 	cached := matchesETag(r.Header, etag)

@@ -78,8 +78,8 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// extendDeadline gives the client another b.timeout, starting at now, to send a byte. It fails with errUploadTaken when
-// another request has interrupted this one.
+// extendDeadline gives the client another b.timeout, starting at now, to send a byte. It records the start of the wait for
+// isSilent. It fails with errUploadTaken when another request has interrupted this one.
 func (b *requestBody) extendDeadline(now time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()

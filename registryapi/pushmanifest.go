@@ -21,9 +21,10 @@ const (
 	maxValues = 4*maxDescriptors + 10_000
 )
 
-// putManifest answers PUT of a manifest, by tag or by digest. With a digest, the query may name tags to set. It fails
-// when the manifest is too large, invalid or does not match the digest, when the repository does not have the blobs
-// that it lists, when it cannot be stored on enough nodes, and after Config.CommitTimeout.
+// putManifest answers PUT of a manifest: it stores the manifest and sets its tag, if any. With a digest, the query may name
+// tags to set; with a tag, that is an error. It fails when the manifest is too large, invalid or does not match the digest,
+// when the repository does not have the blobs that it lists, when it cannot be stored on enough nodes, and after
+// Config.CommitTimeout.
 func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 	if r.ContentLength > oci.MaxManifestBytes {
 		return fmt.Errorf("manifest of %d bytes: %w", r.ContentLength, oci.ErrTooLarge)
@@ -92,9 +93,9 @@ func parsePushed(contentType string, raw []byte, ref oci.Reference) (hosted.Push
 	return m, checkPushed(m, more.SchemaVersion)
 }
 
-// checkPushed returns an oci.ErrManifestInvalid when the media type, the schema version or the number of descriptors is
-// not acceptable, or when the fields do not fit the media type. An image must have a config, and an index must not have
-// a config or layers.
+// checkPushed returns an oci.ErrManifestInvalid when the media type, the schema version or the number of descriptors is not
+// acceptable, or when the fields do not fit the media type. An image must have a config and list no manifests, and an index
+// must not have a config or layers.
 func checkPushed(m hosted.PushedManifest, schemaVersion int) error {
 	bad := ""
 	switch {

@@ -74,9 +74,9 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	return mounted, nil
 }
 
-// mayMount reports whether the client may read repository from, and therefore may mount its blobs. If from is zero, the
-// client must be allowed to read all hosted repositories. Missing permission gives false and no error. It fails when
-// permission cannot be checked, for example after too many logins.
+// mayMount reports whether the client may read repository from, and therefore may mount its blobs. If from is zero, the client
+// must be allowed to read all hosted repositories. Missing permission, or a repository that is not hosted, gives false and no
+// error. It fails when permission cannot be checked, for example after too many logins.
 func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -141,10 +141,10 @@ func (h *Handler) appendUpload(w *response, r *http.Request, p push) error {
 	})
 }
 
-// finishUpload answers PUT of an upload: it appends the body, if any, and turns the upload into a blob. It fails when
-// the digest parameter is missing, when the upload does not exist or is in use, and when appendBody or commit fails.
-// When the digest does not match, the upload is deleted, because nobody knows which of its bytes are wrong. After other
-// errors it can be continued.
+// finishUpload answers PUT of an upload: it appends the body, if any, and turns the upload into a blob. It fails when the
+// digest parameter is missing, when the upload does not exist or an interrupted request does not release it in time, and when
+// appendBody or commit fails. When the digest does not match, the upload is deleted, because nobody knows which of its bytes
+// are wrong. After other errors it can be continued.
 func (h *Handler) finishUpload(w *response, r *http.Request, p push) error {
 	if p.digest.IsZero() {
 		return badRequest(codeDigestInvalid, "the digest is missing", "digest")
@@ -163,10 +163,10 @@ func (h *Handler) finishUpload(w *response, r *http.Request, p push) error {
 	})
 }
 
-// appendBody appends the body of a request to u. If there is a Content-Range header, it must begin where the upload
-// ends; otherwise appendBody fails with status 416 and reads nothing. It also fails when the header is invalid or
-// contradicts the length of the body, when the client is too slow or disconnects, and when the bytes cannot be stored.
-// Bytes that have arrived stay in the upload.
+// appendBody appends the body of a request to u. If there is a Content-Range header, it must begin where the upload ends;
+// otherwise appendBody fails with status 416 and reads nothing. It also fails when the header is invalid or contradicts the
+// length of the body, when the client is too slow or disconnects, and when the bytes cannot be stored. Bytes that have arrived
+// stay in the upload. A body of unknown length is read only up to the end of the range.
 func (h *Handler) appendBody(w *response, r *http.Request, p push, u hosted.Upload) error {
 	source := io.Reader(p.body)
 	length := int64(-1)

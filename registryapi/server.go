@@ -68,8 +68,9 @@ type connectionCounter struct {
 	byAddress map[netip.Addr]int // remote connections by client network
 }
 
-// open counts a new connection. It returns false when the connection exceeds the limit of all connections or of its
-// client. The connection is counted even then, so the caller must call close in both cases.
+// open counts a new connection. It returns false when the connection exceeds c.limit, which applies to loopback and remote
+// connections separately, or when a remote client exceeds maxPerAddress. The connection is counted even then, so the caller
+// must call close in both cases.
 func (c *connectionCounter) open(conn net.Conn) bool {
 	loopback, from := OnLoopback(conn.LocalAddr()), clientNetwork(conn)
 	c.mu.Lock()

@@ -116,8 +116,8 @@ func (b *Builder) dropUnusedZones(members []member.Member) {
 	}
 }
 
-// normalize returns the members sorted by ID, without duplicates. It keeps only the fields that the ring depends on,
-// so that a change of any other field does not change the View.
+// normalize returns the members sorted by ID, without duplicates and without members that have no ID. It keeps only the fields
+// that the ring depends on, so that a change of any other field does not change the View.
 func normalize(members []member.Member) []member.Member {
 	kept := make([]member.Member, 0, len(members))
 	for _, m := range members {

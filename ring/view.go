@@ -119,9 +119,9 @@ func (v *View) Member(id string) (member.Member, bool) {
 // Empty reports whether v has no members.
 func (v *View) Empty() bool { return len(v.members) == 0 }
 
-// tableWithout returns the partition table as it would be without the members in lost. If zonal is true, the table
-// contains only members of the given zone, and otherwise all members. It is empty when nobody is left. Tables are
-// cached.
+// tableWithout returns the partition table as it would be without the members in lost. If zonal is true, the table contains
+// only members of the given zone. Otherwise it contains the members with egress, or all members when none has egress. It is
+// empty when nobody is left. Tables are cached.
 func (v *View) tableWithout(zone string, zonal bool, lost []string) *table {
 	lost = v.relevantMembers(zone, zonal, lost)
 	if !zonal && len(lost) == 0 {

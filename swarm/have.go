@@ -32,8 +32,9 @@ func (f *Fetcher) announce(piece int32, now time.Duration) {
 	f.news.due = min(f.news.due, now+wait)
 }
 
-// Haves returns the announcements of new pieces to send now, one batch for each neighbour. It returns nil before they
-// are due. It leaves out pieces that the neighbour has. The result is valid until the next call of any method.
+// Haves returns the announcements of new pieces to send now, one batch for each neighbour. The pieces count as announced from
+// then on. It returns nil before they are due. It leaves out pieces that the neighbour has. The result is valid until the next
+// call of any method.
 func (f *Fetcher) Haves(now time.Duration) []Batch {
 	f.news.batches, f.news.buffer = f.news.batches[:0], f.news.buffer[:0]
 	if now < f.news.due {
@@ -49,8 +50,9 @@ func (f *Fetcher) Haves(now time.Duration) []Batch {
 	return f.news.batches
 }
 
-// TakeHaves returns the pieces that p was not told of yet. The driver adds them to a message that it sends to p anyway.
-// The result is valid until the next call of any method.
+// TakeHaves returns the pieces that p was not told of yet and does not have, and counts them as announced. It returns nil when
+// there are none or p is no neighbour. The driver adds them to a message that it sends to p anyway. The result is valid until
+// the next call of any method.
 func (f *Fetcher) TakeHaves(p Peer) []uint32 {
 	s, ok := f.slotOf[p]
 	f.news.buffer = f.news.buffer[:0]

@@ -13,8 +13,8 @@ func (r *Register) Importer(zone string) (Peer, bool) {
 }
 
 // importer returns the member that fetches pieces from other zones for the zone called name: the one that
-// RegisterConfig.Importer names or, if that is not a member of the zone, the last importer or the first member. It
-// returns nil for a zone without members.
+// RegisterConfig.Importer names or, if that is not a member of the zone, the last importer or the first member. It remembers
+// its choice. It returns nil for a zone without members.
 func (r *Register) importer(name string) *member {
 	z := r.zones[name]
 	if z == nil {
@@ -71,9 +71,9 @@ func (r *Register) crosses(m *member) bool {
 	return m.zone == r.cfg.Zone || m.stalled || r.importer(m.zone) == m
 }
 
-// introduce links m to up to about n new neighbours and returns them. It chooses members with the whole blob first,
-// then half of the rest from m's own zone, and the others from all zones that m may connect to. With level, it prefers
-// members with few neighbours. It returns nil when n is 0 or less.
+// introduce links m to up to about n new neighbours and returns them. It first chooses the importer of m's zone and up to two
+// members with the whole blob. It fills half of n from m's own zone, and the rest from all zones that m may connect to. With
+// level, it prefers members with few neighbours. It returns nil when n is 0 or less.
 func (r *Register) introduce(m *member, n int, level bool) []Peer {
 	r.result = r.result[:0]
 	clear(r.seen)

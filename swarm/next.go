@@ -211,8 +211,8 @@ func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 	return piece, peers, ok
 }
 
-// rarest returns a requestable piece that at least one of peers has and that the fewest neighbours have. It chooses at
-// random among equals. It returns false when peers have no such piece.
+// rarest returns a requestable piece that at least one of peers has and that the fewest neighbours have. It chooses at random
+// among equals. It returns false when peers have no such piece, and remembers that in f.useless to skip the next search.
 func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 	if peers&^f.useless == 0 || f.order.count == 0 {
 		return 0, false

@@ -82,9 +82,10 @@ func (f *Fetcher) removePending(i int) {
 	f.updateOrder(pd.piece)
 }
 
-// recordTime adds the duration of the request pd to the average times of its neighbour and of all neighbours. slot is
-// the neighbour from which the piece has arrived. If pd went to another one, its duration is a lower bound, because
-// that one has not answered yet.
+// recordTime adds the duration of the request pd to the average times of its neighbour and of all neighbours. slot is the
+// neighbour from which the piece has arrived. If pd went to another one, its duration is a lower bound, because that one has
+// not answered yet. If the neighbour of pd has sent the piece, its earlier refusals and stalls are forgotten. recordTime does
+// nothing for a piece that was not requested.
 func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	if pd.slot == notRequested {
 		return
@@ -108,8 +109,8 @@ func (f *Fetcher) overdueAt(pd *pendingPiece) time.Duration {
 }
 
 // expirePending marks requests as overdue that take longer than usual. It ends those for which no byte has arrived for
-// Config.StallAfter, and adds them to Cancels. It also stops waiting for pieces that were announced but not requested,
-// so that they can be requested.
+// Config.StallAfter, adds them to Cancels, and pauses requests to their neighbours. After the same time it stops waiting for a
+// piece that Expect has announced, so that the piece can be requested.
 func (f *Fetcher) expirePending(now time.Duration) {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := &f.pending.all[i]

@@ -98,8 +98,9 @@ func (r *Register) Join(p Peer, zone string, have *piece.Bitmap, want int) []Pee
 	return r.join(p, zone, have, min(want, r.cfg.Neighbours), false)
 }
 
-// join adds a node with the pieces that it has (nil means none), and returns up to want new neighbours that it should
-// contact. owner says that the node is the owner itself.
+// join adds a node with the pieces that it has (nil means none), and returns up to want new neighbours that it should contact.
+// owner says that the node is the owner itself. A known node keeps its pieces and neighbours, unless its zone or its role as
+// owner has changed. The pieces of a node other than the owner are no longer pushed.
 func (r *Register) join(p Peer, zoneName string, have *piece.Bitmap, want int, owner bool) []Peer {
 	if old, ok := r.members[p]; ok && (old.zone != zoneName || old.owner != owner) {
 		r.Leave(p)
@@ -155,7 +156,7 @@ func (r *Register) enter(p Peer, zoneName string, owner bool) *member {
 	return m
 }
 
-// note records that a member has piece i.
+// note records that a member has piece i. A member that has all pieces now is added to Holders.
 func (r *Register) note(m *member, i int) {
 	if m.have.Set(i) {
 		if !m.owner {

@@ -229,8 +229,8 @@ func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// expire gives up pushes that have made no progress for stallAfter. Overdue returns them, and the pieces are pushed
-// again.
+// expire gives up pushes that have made no progress for stallAfter. Overdue returns them, and the pieces are pushed again.
+// Their peers get no push for a while, as after Failed.
 func (s *Seeder) expire(now time.Duration) {
 	after := s.stallAfter()
 	for j := len(s.pushes) - 1; j >= 0; j-- {
@@ -269,9 +269,9 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 	return at, at != never
 }
 
-// Admit reports whether the seeder permits an answer to p's request for a piece; the caller must also ask Uploads. A
-// target may always have a piece that was never sent, which then counts as pushed to it. While pieces still wait for
-// their first push, all other requests are refused, unless lastResort is true: p then has no other source.
+// Admit reports whether the seeder permits an answer to p's request for a piece; the caller must also ask Uploads. A target
+// may always have a piece that was never sent, which then counts as pushed to it. While there are targets and a push runs or
+// waits, all other requests are refused, unless lastResort is true: p then has no other source.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 	if _, ok := s.indexOf[p]; ok && !s.out.Has(piece) {
 		s.out.Set(piece)

@@ -273,8 +273,8 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 	}
 }
 
-// sendChanges tells a member which of its blobs this node has stored or deleted, at most maxAnnounced in one message. It
-// stops and fails when a message fails. A member with another ring counts as informed.
+// sendChanges tells a member which blobs in m.changes are in this node's store now and which are not, at most maxAnnounced in
+// one message. It stops and fails when a message fails. A member with another ring counts as informed.
 func (a *announcer) sendChanges(ctx context.Context, m *message) error {
 	q, n := &trackerpb.AnnounceRequest{}, 0
 	for d := range m.changes {

@@ -62,7 +62,8 @@ const maxHolders = 3
 
 // AskHolders gets a manifest from a node that has it cached, trusted or not. An owner calls it before it reads the upstream.
 // It asks the known holders, then those that the digest's owner on the ring names. At last it asks all members, but only when
-// that owner may not know every holder, or when everywhere is true. ok is false when no node has sent the manifest.
+// that owner may not know every holder, or when everywhere is true. ok is false when no node has sent the manifest. A node
+// that answers "not found" is removed from the known holders.
 func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, q Question, everywhere bool) (a Answer, ok bool) {
 	q.CachedOnly = true
 	asked := t.liarsAbout(d)
@@ -223,8 +224,8 @@ func (t *Tracker) client(m member.Member) (trackerpb.TrackerClient, error) {
 }
 
 // decodeAnswer converts the reply of a node. It fails with the error in the reply, and with oci.ErrUnavailable when the digest
-// is malformed. It fails with a FalseError when the body is not the manifest that q names; the node is then not asked for that
-// manifest again for some time.
+// is malformed, or is missing for a tag (unless q.CachedOnly). It fails with a FalseError when the body is not the manifest
+// that q names; the node is then not asked for that manifest again for some time.
 //
 // From an ordinary member it accepts manifests only, and of these only what the digest proves. All else from such a member is
 // an oci.ErrUnavailable.

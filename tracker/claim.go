@@ -38,10 +38,10 @@ type Claim struct {
 // Release ends the claim. ok tells whether the read was successful: then other nodes are sent here for a while.
 func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.of, ok) }) }
 
-// Claim asks whether this node may read a blob from the upstream. It fails with a MovedError that names the node which has
-// the whole blob, reads it, or goes first, and when ctx ends. An owner that knows all holders gets the claim at once.
-// Otherwise Claim asks other nodes, which takes Config.AskTimeout at most. The caller releases the claim. The word of an
-// ordinary member that has not kept its last promise does not count.
+// Claim asks whether this node may read a blob from the upstream. It fails with a MovedError that names the node which has the
+// whole blob, reads it, or goes first, and when ctx ends. An owner that knows all holders gets the claim at once. Otherwise
+// Claim asks other nodes, which takes Config.AskTimeout at most. The caller releases the claim. Claim ignores ordinary members
+// that lately offered a blob and did not deliver it. With q.Final it asks nobody and always succeeds.
 //
 // Two nodes may both think that they own the blob, while their rings differ. Each learns the other from a member with the
 // other ring, and announces its claim to it before it decides. Of two nodes that are about to read, the one that has pieces
@@ -108,8 +108,9 @@ func (t *Tracker) knownPieces(d oci.Digest) int {
 	return 0
 }
 
-// askRivals announces this node's claim to the nodes that may know of the blob. It returns those that have a part. It fails
-// with a MovedError when a node has the whole blob, reads it, or has a claim that goes first, and when ctx ends.
+// askRivals announces this node's claim to the nodes that may know of the blob. It returns those that have a part, and records
+// those with the whole blob as holders. It ignores the nodes in q.Distrust. It fails with a MovedError when a node has the
+// whole blob, reads it, or has a claim that goes first, and when ctx ends.
 func (t *Tracker) askRivals(ctx context.Context, q ClaimRequest) ([]Holding, error) {
 	mine := &rivalClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
 	nodes := t.whoMayKnow(q.Digest, q.Everybody)

@@ -25,8 +25,8 @@ func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Diges
 	return may
 }
 
-// mayDropAt asks one owner which of its blobs this node may evict, and returns them. An empty owner stands for this node.
-// It returns all blobs when the owner cannot be asked.
+// mayDropAt asks one owner which of its blobs this node may evict, and returns them. The owner stops counting this node as
+// their holder. An empty owner stands for this node. It returns all blobs when the owner cannot be asked.
 func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Digest) []oci.Digest {
 	if owner == "" || owner == t.cfg.Self.ID {
 		return t.holders.release(t.cfg.Self.ID, digests)

@@ -143,8 +143,8 @@ func (h *holders) add(d oci.Digest, id string) {
 	h.put(d, id)
 }
 
-// put records that a member has the whole blob. It does nothing when maxBlobs of the member are recorded already. The
-// caller holds mu.
+// put records that a member has the whole blob, in place of any record of a part. It does nothing when maxBlobs of the member
+// are recorded already. The caller holds mu.
 func (h *holders) put(d oci.Digest, id string) {
 	i := h.inventory(id)
 	if _, ok := i.whole[d]; !ok && len(i.whole) >= maxBlobs {
@@ -167,8 +167,9 @@ func (h *holders) remove(d oci.Digest, ids ...string) {
 	}
 }
 
-// doubt notes that, according to the ordinary member by, another member does not have the whole blob. The second member
-// that says so removes the holder, and doubt returns true.
+// doubt notes that, according to the ordinary member by, another member does not have the whole blob. The second member that
+// says so removes the holder, and doubt returns true. For a member that is no recorded holder, doubt does nothing and returns
+// false.
 func (h *holders) doubt(d oci.Digest, id, by string) (removed bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -64,7 +64,8 @@ func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Membe
 }
 
 // locateAt asks one node what it has of d, and once more when the call fails although the node is alive. It fails when the
-// node does not answer, or another one answers at its address. A malformed piece list counts as none.
+// node does not answer, or another one answers at its address. A malformed piece list counts as none. A node that answers is
+// removed from the list of lost nodes.
 func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q *trackerpb.LocateRequest) (Holding, error) {
 	c, err := t.client(m)
 	if err != nil {

@@ -157,9 +157,10 @@ func (t *Tracker) AskOwner(ctx context.Context, s Search) error { //nolint:funle
 	return t.serveAtLast(ctx, s)
 }
 
-// ask asks the node id, or serves the name here, and returns the error of s.Ask or s.Here. It fails with a LostError when id
-// is no member. When no other node can be asked, this node needs permission to read the upstream: without it, ask fails with
-// errNoFallback. While too many such reads run, it waits.
+// ask asks the node id, or serves the name here, and returns the error of s.Ask or s.Here. An ordinary member's refusal, such
+// as "not found", becomes oci.ErrUnavailable. ask fails with a LostError when id is no member. When no other node can be
+// asked, this node needs permission to read the upstream: without it, ask fails with errNoFallback. While too many such reads
+// run, it waits.
 func (t *Tracker) ask(ctx context.Context, s Search, id string, here bool, lost, without []string) error {
 	if !here {
 		m, ok := t.parts.Members.Lookup(id)

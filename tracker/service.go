@@ -21,9 +21,9 @@ type service struct {
 	swarms    Swarms
 }
 
-// Document answers another node's question about a tag, manifest, blob or list. An error of the answer, such as "not
-// found", travels in the reply. The call itself only fails with Unimplemented, for an unknown kind of question, and with
-// InvalidArgument, for a malformed name.
+// Document answers another node's question about a tag, manifest, blob or list. It passes the question's token to
+// Credentials.Learn, except for CheckAccess. An error of the answer, such as "not found", travels in the reply. The call
+// itself only fails with Unimplemented, for an unknown kind of question, and with InvalidArgument, for a malformed name.
 func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
 	if q.GetKind() < trackerpb.DocumentRequest_KIND_RESOLVE_TAG || q.GetKind() > trackerpb.DocumentRequest_KIND_CHECK_ACCESS {
 		return nil, status.Error(codes.Unimplemented, "no such kind of document")

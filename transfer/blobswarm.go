@@ -244,9 +244,9 @@ func (s *blobSwarm) addUser(n int) {
 	s.lastUsed = time.Now()
 }
 
-// want makes the swarm fetch the blob for w, unless w is only for serving. When the upstream refuses those who came before,
-// the fetch goes on for w. want returns false, and changes nothing, when the upstream has refused all: the caller needs a
-// new swarm.
+// want makes the swarm fetch the blob for w, unless w is only for serving. It adds w's repository and token to those that the
+// fetch tries in turn. It records w.Size if no size is known, or if a local client names one. want returns false, and changes
+// nothing, when the upstream has refused all: the caller needs a new swarm.
 func (s *blobSwarm) want(w Want) bool {
 	if w.serveOnly {
 		return true
@@ -349,8 +349,8 @@ func (s *blobSwarm) endUnused(ctx context.Context, cancel context.CancelFunc) {
 	}
 }
 
-// unusedFor returns how long no client and no other node has used the fetch. It is 0 when the fetch is nearly done, and for
-// a swarm that only serves.
+// unusedFor returns how long no client and no other node has used the fetch. It is 0 when the fetch is nearly done, and for a
+// swarm that only serves. While the fetch is in use, each call resets that time.
 func (s *blobSwarm) unusedFor() time.Duration {
 	x := s.current()
 	used := x != nil && (x.isUsed() || float64(x.pieces().Count()) >= nearlyDone*float64(x.list.Count()))
@@ -365,8 +365,8 @@ func (s *blobSwarm) unusedFor() time.Duration {
 // serveFor is how long a node stays in a swarm after the last other node has left.
 const serveFor = 2 * time.Second
 
-// store moves a complete partial blob to its final place on disk and announces it. When that fails, the blob is served from
-// memory, as far as it is there.
+// store moves a complete partial blob to its final place on disk and announces it. It does nothing without a partial blob.
+// When the move fails, it logs that, and the blob is served from memory, as far as it is there.
 func (s *blobSwarm) store() {
 	_, data := s.content.get()
 	if data.partial == nil {
@@ -446,9 +446,9 @@ func (s *blobSwarm) failure() error {
 	return s.err
 }
 
-// end ends the swarm and its streams; it must be called only once. Everybody who waits for the blob gets the first
-// error of the swarm: an earlier one, else err, else errEnded. After an error the checked pieces stay on disk for a
-// later fetch, unless they do not lead to the digest.
+// end ends the swarm and its streams; it must be called only once. It removes the swarm from the engine. Everybody who waits
+// for the blob gets the swarm's first error: an earlier one, else err. context.Canceled becomes errEnded. After an error the
+// checked pieces stay on disk for a later fetch, unless they do not lead to the digest.
 func (s *blobSwarm) end(err error) {
 	s.e.retire(s, true)
 	if errors.Is(err, context.Canceled) {
@@ -471,9 +471,9 @@ func (s *blobSwarm) end(err error) {
 	close(s.ended)
 }
 
-// receivedWrongPiece implements observer. When the node that has sent the piece list has no last piece that matches it, the
-// list is false. Otherwise only the sender is to blame: when this node has registered with it, it leaves it and keeps the
-// pieces that match.
+// receivedWrongPiece handles a wrong piece i from node. If it is the last piece and node has also sent the piece list, the
+// list is false and the swarm ends. Otherwise, if this node has registered with node, it ends that registration and avoids
+// node for this blob for a while. In all other cases it does nothing.
 func (s *blobSwarm) receivedWrongPiece(list *piece.List, i int, node string) {
 	if i == list.Count()-1 && node == s.listSender() {
 		s.piecesDoNotLeadToDigest(list)

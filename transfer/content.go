@@ -117,8 +117,8 @@ func (c *content) readPiece(ctx context.Context, list *piece.List, i int) (*[]by
 }
 
 // writePiece stores piece i of list, which must have been checked. parts are its bytes in order. It fails with errOtherList
-// when the blob has another list now, and with blobstore.ErrOutsideWindow when the blob is kept in memory and has no space for the
-// piece yet.
+// when the blob has another list now or no open partial blob, with the store's error, and with blobstore.ErrOutsideWindow when
+// the blob is kept in memory and has no space for the piece yet.
 func (c *content) writePiece(list *piece.List, i int, parts ...[]byte) error {
 	c.files.RLock()
 	defer c.files.RUnlock()

@@ -70,8 +70,8 @@ var ErrStopped = fmt.Errorf("node does not run: %w", oci.ErrUnavailable)
 // closeUnusedEvery is how often connections to nodes that have left are closed.
 const closeUnusedEvery = 10 * time.Second
 
-// Run lets Get and the calls of other nodes work until ctx is done. It returns ctx's error when everything that the engine
-// has started has ended.
+// Run lets Get and the calls of other nodes work until ctx is done. Meanwhile it closes the connections to nodes that have
+// left. It returns ctx's error when everything that the engine has started has ended.
 func (e *Engine) Run(ctx context.Context) error {
 	e.mu.Lock()
 	e.ctx = ctx
@@ -164,9 +164,10 @@ const (
 // errTooMany is the answer to a node that asks for more.
 var errTooMany = fmt.Errorf("this node works on too many requests of yours: %w", oci.ErrUnavailable)
 
-// swarm returns the swarm of a blob, and starts it if there is none. The caller counts as a user until it calls
-// addUser(-1). It fails with ErrStopped when the engine does not run, and with errTooMany when the other node for which it
-// is called has started too many swarms.
+// swarm returns the swarm of a blob, and starts it if there is none. It also starts a new one when the upstream has refused
+// all clients of the old one. The swarm fetches the blob for w, unless w.serveOnly. The caller counts as a user until it calls
+// addUser(-1). It fails with ErrStopped when the engine does not run, and with errTooMany when the other node for which it is
+// called has started too many swarms.
 func (e *Engine) swarm(w Want) (*blobSwarm, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -277,8 +278,8 @@ func (e *Engine) pullToken(ctx context.Context, r Reader) (string, error) {
 }
 
 // Corrupted tells the engine that the store has found a wrong piece on disk and deleted it, or the whole blob if i is -1. A
-// swarm that serves the blob as a whole ends, and the next client gets a new one. Otherwise the swarm fetches piece i
-// again.
+// swarm that serves the blob as a whole ends, and the next client gets a new one. Otherwise the swarm fetches piece i again.
+// In every case the change is announced to the blob's owner.
 func (e *Engine) Corrupted(d oci.Digest, i int) {
 	e.tracker.BlobChanged(d)
 	s := e.find(d)
@@ -309,7 +310,7 @@ func (e *Engine) Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, ok 
 	return x.list, x.offered(), true
 }
 
-// Unfinished implements tracker.Swarms.
+// Unfinished returns the blobs that have a swarm on this node and are not whole here.
 func (e *Engine) Unfinished() []oci.Digest {
 	var out []oci.Digest
 	for _, s := range e.swarms() {

@@ -107,8 +107,9 @@ func (x *exchange) notify() {
 	}
 }
 
-// step starts the requests and pushes that package swarm has chosen, cancels those that it no longer needs, and announces
-// new pieces. It returns how long run may wait before the next step.
+// step starts the requests and pushes that package swarm has chosen, cancels those that it no longer needs, and announces new
+// pieces. When no piece arrives, it allows requests to other zones; after maxIdle it blocks neighbours that refuse requests.
+// It returns how long run may wait before the next step.
 func (x *exchange) step() time.Duration {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -221,7 +222,8 @@ func (x *exchange) isSeeding() bool {
 	return x.register != nil && x.role.hasOwnPieces() && !x.register.Seeder().Done() && x.neighbours.registered() > 0
 }
 
-// setRole changes what this node does in the swarm. A node with the whole blob stays a source.
+// setRole changes what this node does in the swarm. A node with the whole blob stays a source. A node that becomes a source or
+// an importer starts to push its pieces to the registered nodes.
 func (x *exchange) setRole(r role) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -287,6 +289,7 @@ func (x *exchange) setWanted(off int64) {
 
 // noteStored records that piece i is checked and stored, and tells the observer when the blob is complete. from is the node
 // that has sent the piece; selfHandle stands for the upstream and the disk. requested is false for a piece that was pushed.
+// When nodes have registered here, a piece from selfHandle, or any piece of an importer, is queued to be pushed to them.
 func (x *exchange) noteStored(i int, from swarm.Peer, requested bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -47,7 +47,8 @@ type upstreamRequest struct {
 
 // openFeed sends the first request for the pieces from up to, not including, to; -1 means to the end of a blob of unknown
 // size. The answer creates the piece list if there is none. It returns nil without an error when there is nothing left to
-// read. It fails with the upstream's error, and when the answer contradicts the piece list. The caller closes the feed.
+// read. It fails with the upstream's error, and when the answer contradicts the piece list. The caller closes the feed. The
+// feed reads ahead in the background.
 func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	most := max(1, u.s.e.connectionsTo(u.s.repository()))
 	to, n := u.firstRequest(from, to, most)

@@ -17,8 +17,9 @@ import (
 	"github.com/pullonce/pullonce/tracker"
 )
 
-// fetch gets the whole blob for one reader after the other, until one of them may read it. It blocks until every piece is
-// here and checked. It fails with the error of the last reader.
+// fetch gets the whole blob and blocks until every piece is here and checked. When the blob is not found or access is refused,
+// it tries the repository and credential of the next client. It fails with the last client's error, and at once with any other
+// error.
 func (s *blobSwarm) fetch(ctx context.Context) error {
 	for {
 		err := s.fetchForReader(ctx)
@@ -67,7 +68,8 @@ func (s *blobSwarm) owner(view *ring.View, without []string) string {
 }
 
 // fetchFrom registers with node m and gets the blob from its swarm. It blocks until the blob is whole and returns nil then.
-// Its errors tell tracker.AskOwner which node to ask next, such as a LostError or a MovedError.
+// Its errors tell tracker.AskOwner which node to ask next, such as a LostError or a MovedError. A node that redirects is
+// removed from the blob's known holders.
 func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []string) error {
 	token, tokenErr := s.e.pullToken(ctx, s.reader())
 	err := s.register(ctx, m, without, token)
@@ -157,8 +159,8 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 }
 
 // takeOver continues the swarm of the nodes in found, which have parts of the blob: it uses the piece list with the most
-// midstates, and connects to the nodes. It ignores nodes whose list is for too many bytes, and does nothing when no other is
-// left. It fails when the piece list cannot be used.
+// midstates, and connects to the nodes. A change of list deletes this node's pieces. takeOver ignores nodes whose list is for
+// too many bytes, and does nothing when no other is left. It fails when the piece list cannot be used.
 func (s *blobSwarm) takeOver(ctx context.Context, found []tracker.Holding) error {
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
 		err := s.checkListSize(ctx, h.List, h.Node.ID)
@@ -214,9 +216,10 @@ func (s *blobSwarm) openStored() error {
 	return s.replace(partial.List(), "", blobData{partial: partial})
 }
 
-// useList makes list the piece list of the blob and opens the partial blob for it. A blob that has another list starts
-// again with the new one, unless it is complete. from is the node that has sent the list; "" for one of this node. It fails
-// when the blob cannot be opened, when the midstates of list contradict known ones, or when the swarm is over.
+// useList makes list the piece list of the blob and opens the partial blob for it. It deletes the pieces of another list,
+// unless the blob is complete. If the store has the whole blob by now, useList uses that instead. from is the node that has
+// sent the list; "" for one of this node. It fails when the blob cannot be opened, when the midstates of list contradict known
+// ones, or when the swarm is over.
 func (s *blobSwarm) useList(list *piece.List, from string) error {
 	err := s.openPartial(list, from)
 	if !errors.Is(err, blobstore.ErrWhole) {
@@ -229,9 +232,9 @@ func (s *blobSwarm) useList(list *piece.List, from string) error {
 	return s.useWhole(blob)
 }
 
-// openPartial makes list the piece list of a blob that is not whole. With the same list as before it only adds the
-// midstates. With another one it deletes the pieces that belong to the old list. It fails with blobstore.ErrWhole when the
-// store has the whole blob, when the partial blob cannot be opened, and when the swarm is over.
+// openPartial makes list the piece list of a blob that is not whole. With the same list as before it only adds the midstates.
+// With another one it deletes the pieces that belong to the old list. It fails with blobstore.ErrWhole when the store has the
+// whole blob, when midstates contradict known ones, when the partial blob cannot be opened, and when the swarm is over.
 func (s *blobSwarm) openPartial(list *piece.List, from string) error {
 	s.content.files.Lock()
 	defer s.content.files.Unlock()
@@ -273,9 +276,10 @@ func (s *blobSwarm) useWhole(blob *blobstore.Blob) error {
 	return s.replace(list, "", blobData{blob: blob})
 }
 
-// replace sets a new piece list and its data, and starts a new exchange for it. from is the node that has sent the list; ""
-// for one of this node. replace closes data and changes nothing when the blob is whole already or the swarm is over; in the
-// latter case it fails with errEnded. The caller holds content.files alone.
+// replace sets a new piece list and its data, and starts a new exchange for it. It closes the old exchange and deletes the old
+// partial blob. from is the node that has sent the list; "" for one of this node. replace closes data and changes nothing when
+// the blob is whole already or the swarm is over; in the latter case it fails with errEnded. The caller holds content.files
+// alone.
 func (s *blobSwarm) replace(list *piece.List, from string, data blobData) error {
 	s.mu.Lock()
 	if _, have := s.content.get(); s.done || have.isWhole() {

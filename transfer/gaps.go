@@ -12,8 +12,9 @@ func (x *exchange) setElsewhere(pieces *piece.Bitmap) {
 	x.elsewhere = pieces
 }
 
-// missing returns a function that reports whether a piece must be read from the upstream: no live node has it, or nothing
-// has arrived from the nodes for long. The caller holds mu for as long as it uses the function.
+// missing returns a function that reports whether a piece must be read from the upstream. That is so when the piece is not
+// here, and either its midstate is unknown or no neighbour has it. Pieces given to setElsewhere count as available until no
+// piece has arrived for Config.PieceTimeout. The caller holds mu for as long as it uses the function.
 func (x *exchange) missing() func(i int) bool {
 	starving, known := x.fetcher.Starving(x.now()), x.list.Known()
 	return func(i int) bool {

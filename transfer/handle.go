@@ -150,8 +150,9 @@ func endsEarly(list *piece.List, off, n int64) bool {
 	return n <= last-off
 }
 
-// ready blocks until the byte at off can be read. It fails when the fetch fails, when the blob has another size than the
-// client was told, and when ctx ends. It starts no new fetch after an error.
+// ready blocks until the byte at off can be read. The pieces from off on are requested first. It also returns nil when off is
+// beyond the blob, or the byte has left the memory of all nodes. It fails when the fetch fails, when the blob has another size
+// than the client was told, and when ctx ends. It starts no new fetch after an error.
 func (h *Handle) ready(ctx context.Context, off int64) error {
 	s := h.swarm
 	if err := s.await(ctx, s.listed); err != nil {
@@ -203,8 +204,8 @@ func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 const maxRetries = 2
 
 // retry reports whether the operation that failed with err may succeed now, and prepares that. try is how often it was
-// repeated already, at most maxRetries. A new piece list only needs a new reader. After a false piece list the blob gets a
-// new swarm.
+// repeated already, at most maxRetries. After errOtherList it closes the reader. After a tracker.FalseError it also moves the
+// handle to a new swarm. For nil and all other errors it returns false.
 func (h *Handle) retry(err error, try int) bool {
 	if try >= maxRetries || err == nil {
 		return false
@@ -247,8 +248,9 @@ func isRepositoryError(err error) bool {
 // piecesPerStep is how many pieces are written before package swarm is told the client's new position.
 const piecesPerStep = 4
 
-// writeRange writes n bytes from off to w as they arrive. written is more than 0 as soon as w may have got a byte: the
-// caller must not start again then. It fails when the fetch or a write fails, or when ctx ends.
+// writeRange writes n bytes from off to w as they arrive. It reads bytes that no node has in memory any more from the
+// upstream. written is more than 0 as soon as w may have got a byte: the caller must not start again then. It fails when the
+// fetch or a write fails, or when ctx ends.
 func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) (written int64, err error) {
 	if err := h.readyPart(ctx, off, n); err != nil {
 		return 0, err

@@ -57,8 +57,9 @@ func (m *memoryState) offered() *piece.Bitmap {
 	return have
 }
 
-// isGone reports whether no node is known to have piece i any more. The piece has been in the farm's memory, so the owner does
-// not read it again.
+// isGone reports whether piece i can no longer come from the swarm. That is so when no neighbour has it, and either a
+// neighbour has dropped it or this node has already received it into memory. isGone does not check whether the piece is still
+// here; see canSend.
 func (m *memoryState) isGone(i int) bool {
 	if i >= m.list.Known() || m.fetcher.Held(i) {
 		return false
@@ -157,8 +158,9 @@ func (x *exchange) offered() *piece.Bitmap {
 	return x.memory.offered()
 }
 
-// followWindow moves the window of a blob in memory, limits the requests to it, and tells the neighbours which pieces have left
-// it. It also tells readers that wait for a piece when no node has the piece any more. The caller holds mu.
+// followWindow moves the window of a blob in memory, limits the requests to it, and tells the neighbours which pieces have
+// left it. It also tells readers that wait for a piece when no node has the piece any more. It stops keeping pieces for
+// neighbours that delay the others for too long. The caller holds mu.
 func (x *exchange) followWindow(now time.Duration) {
 	_, data := x.content.get()
 	if data.partial == nil {
@@ -210,9 +212,11 @@ func (d *delay) isTooLong(now, most time.Duration, isWaiting bool) bool {
 }
 
 // readAlone reads bytes from the upstream for one client, from off on, because no node has the piece there any more. It stops
-// at end, and before the next piece that comes from the swarm. With an upstream that ignores ranges, it continues as far as the
-// piece list is known. It returns the offset after the last byte that w has got. It fails with the upstream's error, with an
-// *oci.MismatchError when a piece is wrong, and when w does.
+// at end, and before the next piece that comes from the swarm. It returns the offset after the last byte that w has got. Each
+// piece is checked, and stored if there is space; a wrong one may end the swarm. It fails with errNobody for a hosted blob,
+// with the upstream's error, with an *oci.MismatchError when a piece is wrong, and when w does.
+//
+// With an upstream that ignores ranges, it continues as far as the piece list is known.
 func (s *blobSwarm) readAlone(ctx context.Context, want Want, w io.Writer, off, end int64) (int64, error) {
 	if s.e.isHosted(want.Repository) {
 		return off, fmt.Errorf("byte %d of %s: %w", off, s.digest, errNobody)

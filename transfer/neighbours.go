@@ -57,8 +57,8 @@ func newNeighbourTable(self member.Member, network *peers.Network) neighbourTabl
 	return neighbourTable{self, network, map[string]swarm.Peer{self.ID: selfHandle}, make(map[swarm.Peer]*neighbour)}
 }
 
-// add returns the record of a node, and creates it if necessary. It does not dial. It fails when the network is closed or
-// the address is invalid.
+// add returns the record of a node, and creates it if necessary. It updates the address and connection of a node without
+// Exchange streams. It does not dial. It fails when the network is closed or the address is invalid.
 func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 	h, ok := t.handles[m.ID]
 	if !ok {
@@ -220,9 +220,10 @@ func (x *exchange) talk(n *neighbour, stream haveStream, first, told *transferpb
 // a connection that has broken.
 const maxExchanges = 4
 
-// join makes a node a neighbour that has the pieces of its first message, and returns the outbox for messages to it. The outbox
-// has the pieces that have arrived since this node's own first message, told. join fails when this node's piece list cannot
-// check the pieces, when there are too many neighbours, and after close.
+// join makes a node a neighbour that has the pieces of its first message, and returns the outbox for messages to it. The
+// outbox has the pieces that have arrived since this node's own first message, told. join fails when this node's piece list
+// cannot check the pieces, when there are too many neighbours, when the node is blocked or has maxExchanges streams, and after
+// close.
 func (x *exchange) join(n *neighbour, first, told *transferpb.Haves) (*outbox[*transferpb.Haves], error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -332,7 +333,8 @@ func (x *exchange) leave(n *neighbour, out *outbox[*transferpb.Haves]) {
 	}
 }
 
-// noteHaves records the pieces that a neighbour has got, its load, and whether it still has pieces that no other node has.
+// noteHaves records the pieces that a neighbour has got or dropped, its load, and whether it still has pieces that no other
+// node has. This node no longer pushes the pieces that the neighbour has got.
 func (x *exchange) noteHaves(n *neighbour, h *transferpb.Haves) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

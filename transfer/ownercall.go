@@ -82,9 +82,10 @@ const ownerCheck = 100 * time.Millisecond
 const maxIdle = time.Minute
 
 // await blocks until the blob is whole, and returns nil, or until the call has ended, and returns the error from ended. It
-// also fails when ctx ends, and with oci.ErrUnavailable when no piece has come for maxIdle. Meanwhile it asks the owner
-// for more neighbours when they are needed, and tells it when a client wants a blob that was only fetched ahead. cancel ends
-// the call.
+// also fails when ctx ends, and with oci.ErrUnavailable when no piece has come for maxIdle; the owner is then avoided for a
+// while. That limit does not apply to a blob in memory, or while a trusted owner still reads the upstream. await tells the
+// owner when the blob is whole on disk. Meanwhile it asks the owner for more neighbours when they are needed, and tells it
+// when a client wants a blob that was only fetched ahead. cancel ends the call.
 func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()) error {
 	look := time.NewTicker(ownerCheck)
 	defer look.Stop()
@@ -129,8 +130,9 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 	}
 }
 
-// receive processes the owner's replies until the call ends, and pings an owner that is silent. It returns nil when the
-// blob is whole, and otherwise an error that tells tracker.AskOwner which node to ask next.
+// receive processes the owner's replies until the call ends, and pings an owner that is silent. An owner that does not answer
+// is marked as lost. receive returns nil when the stream ends after the blob is whole, and otherwise an error that tells
+// tracker.AskOwner which node to ask next.
 func (c *ownerCall) receive(ctx context.Context) error {
 	replies := make(chan *transferpb.RegisterReply)
 	broken := make(chan error, 1)
@@ -186,7 +188,7 @@ func (c *ownerCall) lost(err error) error {
 }
 
 // ended returns what the end of the stream means: nil when the blob is whole or ctx is done, a RetryError when the owner is
-// alive, and a LostError otherwise.
+// alive, and a LostError otherwise. It pings the owner to find out, and marks an owner that does not answer as lost.
 func (c *ownerCall) ended(ctx context.Context, err error) error {
 	switch {
 	case c.s.isWhole() || ctx.Err() != nil:
@@ -200,9 +202,10 @@ func (c *ownerCall) ended(ctx context.Context, err error) error {
 }
 
 // handle processes one reply of the owner: an error, a redirect, a whole small blob, or the piece list, hash states and
-// neighbours, to which it connects. It returns an error when the call must end: the owner's error, a LostError when the
-// piece list or a hash state is invalid, or a MovedError. A MovedError names the node of a redirect, or this node when
-// each of several nodes waits for the next one.
+// neighbours, to which it connects. It returns an error when the call must end: the owner's error, a LostError when the piece
+// list or a hash state is invalid, or a MovedError. A MovedError names the node of a redirect, or this node when each of
+// several nodes waits for the next one. When the owner reports a digest mismatch, handle also ends the swarm; see
+// ownerCallsListFalse.
 func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	s, at := c.s, c.owner.ID
 	s.e.peers.MarkAlive(at)
@@ -241,8 +244,9 @@ func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) err
 	return nil
 }
 
-// useList makes the owner's piece list that of the blob. It fails with a LostError when the list is not one of this blob, or
-// is for too many bytes (see checkListSize). It also fails when the partial blob cannot be opened or the swarm is over.
+// useList makes the owner's piece list that of the blob, and deletes the pieces of another list. A list from a trusted owner
+// also confirms that the repository has the blob. It fails with a LostError when the list is not one of this blob, or is for
+// too many bytes (see checkListSize). It also fails when the partial blob cannot be opened or the swarm is over.
 func (c *ownerCall) useList(ctx context.Context, h *transferpb.ListHeader) error {
 	s, at := c.s, c.owner.ID
 	list, err := decodeList(h, nil)
@@ -260,10 +264,10 @@ func (c *ownerCall) useList(ctx context.Context, h *transferpb.ListHeader) error
 // can also make this node fetch real blobs of this size.
 const maxUnprovenList = 1 << 30
 
-// checkListSize fails when the piece list that a node has sent is for more bytes than the blob has: making space for them would evict
-// other blobs. A client of this node, or a trusted one, knows the size from the manifest. If none has named it, checkListSize believes
-// trusted nodes, and smaller lists. Otherwise it asks the trusted owner of the digest, or the catalog for a hosted blob. This node may be
-// unable to reach the upstream itself.
+// checkListSize fails when the piece list that a node has sent is for more bytes than the blob has: making space for them
+// would evict other blobs. A client of this node, or a trusted one, knows the size from the manifest. If none has named it,
+// checkListSize believes trusted nodes, and smaller lists. Otherwise it asks the trusted owner of the digest, or the catalog
+// for a hosted blob. It fails when that question fails, and accepts the list when the answer has no size.
 func (s *blobSwarm) checkListSize(ctx context.Context, list *piece.List, from string) error {
 	size := s.provenSize()
 	if size == 0 && (list.Size() <= maxUnprovenList || s.e.tracker.IsTrusted(from)) {

@@ -92,8 +92,8 @@ func (r *pendingRanges) await(ctx context.Context, d oci.Digest, off, n int64) b
 	return waited
 }
 
-// nextRange returns the first piece from from up to, not including, to whose bytes were all read as ranges, or are being
-// read. It returns to when there is none.
+// nextRange returns the first piece in [from, to) that is not stored yet, but whose bytes clients' range requests have all
+// read or are reading. It returns to when there is none.
 func (u *upstreamReader) nextRange(x *exchange, from, to int) int {
 	_, data := x.content.get()
 	if data.partial == nil {
@@ -107,9 +107,9 @@ func (u *upstreamReader) nextRange(x *exchange, from, to int) int {
 	return to
 }
 
-// useRange checks and stores piece i, whose bytes were read as ranges or are being read. When they are wrong or incomplete,
-// it deletes them and returns nil: the caller then finds the gap again and reads the piece from the upstream. It fails when
-// the piece cannot be stored.
+// useRange checks and stores piece i from the bytes that clients' range requests have read. While such a read runs, it only
+// waits for it. It deletes bytes that are wrong or incomplete. In both cases it returns nil, and the caller must look for the
+// gap again. It fails when the piece cannot be stored.
 func (u *upstreamReader) useRange(ctx context.Context, x *exchange, i int) error {
 	_, data := x.content.get()
 	if data.partial == nil {

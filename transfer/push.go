@@ -33,7 +33,8 @@ func (x *exchange) pushPieces(now time.Duration) {
 }
 
 // push starts to send a piece to a registered node that has not requested it. It does not block. The result goes to the
-// seeder, which chooses the next pushes. The caller holds mu.
+// seeder, which chooses the next pushes. When the node is unknown or the piece is no longer here, the push is dropped and not
+// repeated. The caller holds mu.
 func (x *exchange) push(p swarm.Push) {
 	n, s := x.neighbours.byHandle[p.Peer], x.register.Seeder()
 	if n == nil || !x.memory.canSend(p.Piece) {
@@ -90,7 +91,7 @@ func (x *exchange) sendPush(ctx context.Context, n *neighbour, i int) (*transfer
 
 // receivePush checks and stores a piece that a node has pushed. wait is how long the download limit delays it. isOwner says
 // that this node has registered with the sender; other senders must be neighbours. The reply says whether the piece was
-// accepted, or need not be pushed again.
+// accepted, or need not be pushed again. The sender of a wrong piece is blamed, see blameForPiece.
 func (x *exchange) receivePush(ctx context.Context, b *bulk.Message, wait time.Duration, isOwner bool) *transferpb.PushReply {
 	q := b.Head.(*transferpb.PushRequest)
 	i, size := int(q.GetPiece()), int64(b.Data.Len())
@@ -115,9 +116,10 @@ func (x *exchange) receivePush(ctx context.Context, b *bulk.Message, wait time.D
 	return &transferpb.PushReply{Accepted: true}
 }
 
-// expectPush records that a pushed piece is arriving, so that it is not requested. It returns the sender, or nil when the
-// piece must be refused. had reports that it is refused because it is here or on its way already. isOwner says that this
-// node has registered with the sender; other senders must be neighbours.
+// expectPush records that a pushed piece is arriving, so that it is not requested. It returns the sender, or nil to refuse the
+// piece: after close, for a wrong list or piece number, and for an unknown or blocked sender. It also refuses a piece that is
+// here or on its way already; had is true then. isOwner says that this node has registered with the sender; other senders must
+// be neighbours.
 func (x *exchange) expectPush(q *transferpb.PushRequest, isOwner bool) (from *neighbour, had bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -112,8 +112,9 @@ func (q *readQueue) noteStarted(s *queueSlot) {
 	s.started = true
 }
 
-// giveWay blocks while a client waits for the first piece of another blob of the same upstream, but at most for maxGiveWay. It
-// returns at once for a blob that itself has not started and that a client waits for. It fails when ctx ends.
+// giveWay blocks while a client has waited over slowStart for the first piece of another blob of the same upstream, but at
+// most for maxGiveWay. It returns at once for a blob that itself has not started and that a client waits for. It fails when
+// ctx ends.
 func (q *readQueue) giveWay(ctx context.Context, s *queueSlot) error {
 	const look = 50 * time.Millisecond
 	for waited := time.Duration(0); waited < maxGiveWay && q.mustGiveWay(s); waited += look {
@@ -156,7 +157,8 @@ func (q *readQueue) admit() {
 	}
 }
 
-// hasSlotFor reports whether the blob of s may be read now. wanted says that a client waits for it; blobs that are only
+// hasSlotFor reports whether the blob of s may be read now, within the limits for all blobs, for its upstream and for the
+// requesting node. Small and large blobs are counted separately. wanted says that a client waits for it; blobs that are only
 // fetched ahead get fewer slots. The caller holds mu.
 func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 	all, same, ahead, ofNode, resting := 0, 0, 0, 0, 0

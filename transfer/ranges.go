@@ -47,8 +47,9 @@ var ErrSwarm = errors.New("the blob comes from its swarm")
 // keeps them until the fetch of the whole blob reaches them. They may not be checked against the digest: give them to this
 // client alone. Ordinary members could forge them and are not asked.
 //
-// Block fails with ErrSwarm when only ordinary members have the blob, with the upstream's error, such as oci.ErrNotFound, and
-// with oci.ErrUnavailable when no node can read it.
+// Block fails with ErrSwarm when the caller must use Get, for example when only ordinary members have the blob or the upstream
+// does not support ranges. It also fails for an invalid range, with the upstream's error, such as oci.ErrNotFound, and with
+// oci.ErrUnavailable when no node can read the blob.
 func (e *Engine) Block(ctx context.Context, w Want, size, off, n int64) (data []byte, from Source, err error) {
 	if !isBlock(size, off, n) {
 		return nil, FromPeer, fmt.Errorf("block of %d bytes at %d of %s: it has %d bytes", n, off, w.Digest, size)
@@ -182,9 +183,10 @@ func (e *Engine) requestBlock(ctx context.Context, owner member.Member, w Want, 
 	return reply.Data.Materialize(), nil
 }
 
-// answerRange reads a block for another node. An error of the read travels in the reply. The reply's status is "absent" when
-// the request is invalid, when it names another node that has the blob, and when the blob comes from its swarm. answerRange
-// fails with PermissionDenied when the caller is not the node that it names.
+// answerRange reads a block for another node. It keeps the node's token and waits for the upload limit. An error of the read,
+// or errTooMany, travels in the reply. The reply's status is "absent" when the request is invalid, when the reply redirects to
+// another node, and when the blob comes from its swarm. answerRange fails with PermissionDenied when the caller is not the
+// node that it names.
 func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*bulk.Message, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -222,9 +224,10 @@ func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*
 	return reply, nil
 }
 
-// readBlock reads a block as the blob's owner, from the disk or from the upstream. All clients that want the same block share one
-// read, which goes on when one of them leaves. It fails with a MovedError when a trusted node has the blob or reads it, with
-// ErrSwarm when only ordinary members do, with the upstream's error, and when ctx ends.
+// readBlock reads a block as the blob's owner, from the disk or from the upstream. All clients that want the same block share
+// one read, which goes on when one of them leaves. It fails with a MovedError when a trusted node has the blob or reads it,
+// with ErrSwarm when only ordinary members do, the blob is hosted or the upstream does not support ranges, with the upstream's
+// error, and when ctx ends.
 func (e *Engine) readBlock(ctx context.Context, w Want, without []string, size, off, n int64) ([]byte, error) {
 	if data := e.storedBlock(ctx, w.Digest, off, n); data != nil {
 		return data, nil
@@ -259,9 +262,9 @@ func (e *Engine) readBlock(ctx context.Context, w Want, without []string, size, 
 }
 
 // readBlockOnce takes a block from the partial blob, waits for it when the fetch of the whole blob is about to read it, or
-// else reads from the upstream what is missing. It fails with a MovedError when another node has the blob or reads it, with
-// ErrSwarm when another node has a part of it or the upstream does not support ranges, with the upstream's error, and when ctx
-// ends.
+// else reads from the upstream what is missing and stores it, unchecked. It creates the partial blob if necessary. It fails
+// with a MovedError when another node has the blob or reads it, with ErrSwarm when another node has a part of it or the
+// upstream does not support ranges, with the upstream's error, and when ctx ends.
 func (e *Engine) readBlockOnce(ctx context.Context, w Want, without []string, size, off, n int64) ([]byte, error) {
 	p, err := e.partialFor(ctx, w, size)
 	if err != nil {
@@ -279,7 +282,9 @@ func (e *Engine) readBlockOnce(ctx context.Context, w Want, without []string, si
 	return buf[off-start:][:n:n], nil
 }
 
-// fillBlock fills buf with the bytes from off, as readBlockOnce describes.
+// fillBlock fills buf with the bytes from off: from p, from the running fetch of the whole blob, or else from the upstream.
+// For the upstream it claims the blob at the tracker, and stores the bytes in p. It fails with a MovedError when another node
+// has the blob or reads it, with ErrSwarm when the client must use Get, with the upstream's error, and when ctx ends.
 func (e *Engine) fillBlock(ctx context.Context, w Want, without []string, p *blobstore.Partial, off int64, buf []byte) error {
 	if ok, err := e.awaitBlock(ctx, w.Digest, p, off, buf); ok || err != nil {
 		return err

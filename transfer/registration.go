@@ -31,9 +31,10 @@ const (
 	heartbeat = time.Second / 2
 )
 
-// Register lets another node join the swarm of a blob. It sends the piece list, midstates and neighbours until the node
-// ends the call, or a redirect to the node that leads the swarm. Errors of the fetch travel in the reply. The call itself
-// fails for an invalid request, when the caller is not the node that it names, and when the connection breaks.
+// Register lets another node join the swarm of a blob. It starts the fetch if necessary, and keeps the node's token. It sends
+// the piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm.
+// Errors of the fetch travel in the reply. The call itself fails for an invalid request, when the caller is not the node that
+// it names, when this node stops or leaves the swarm, and when the connection breaks.
 func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 	q, err := stream.Recv()
 	if err != nil {
@@ -76,9 +77,10 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 	return r.serve(stream.Context(), q, repo)
 }
 
-// swarmFor returns this node's swarm for a registering node, which counts as a user until the caller calls addUser(-1).
-// When another node leads the swarm, it returns nil and the id of that node as moved. It fails with ErrStopped when the
-// engine does not run.
+// swarmFor returns this node's swarm for a registering node, which counts as a user until the caller calls addUser(-1). It
+// starts the swarm if necessary. When another node leads the swarm, holds the blob or owns it, it returns nil and the id of
+// that node as moved. It fails with ErrStopped when the engine does not run, and with errTooMany when the node has started too
+// many swarms.
 func (e *Engine) swarmFor(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) (s *blobSwarm, moved string, err error) {
 	asker := q.GetNode()
 	without := slices.Concat(q.GetLost(), q.GetTried(), e.peers.Lost(), []string{asker.GetId()})
@@ -133,9 +135,9 @@ type registration struct {
 	midstates int // how many of the list have been sent
 }
 
-// serve sends a registering node the piece list, midstates and neighbours until it ends the call, or a small blob as a
-// whole. Errors of the fetch travel in the reply. serve fails when the connection breaks, and with Unavailable when this
-// node leaves the swarm.
+// serve sends a registering node the piece list, midstates and neighbours until it ends the call, or a small blob as a whole.
+// It first waits for the piece list and confirms that repo has the blob. Errors of that check and of the fetch travel in the
+// reply. serve fails when the connection breaks, and with Unavailable when this node leaves the swarm.
 func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest, repo oci.Repository) error {
 	if err := r.await(ctx, r.swarm.listed); err != nil {
 		return r.sendError(err)
@@ -218,8 +220,9 @@ func (r *registration) sendError(err error) error {
 	return r.stream.Send(&transferpb.RegisterReply{Error: peers.EncodeError(err)})
 }
 
-// sendInline waits until a small blob is whole here and sends it in one message. It also waits for the upload limit. When
-// the fetch fails, it sends the reason. It only fails when the message cannot be sent.
+// sendInline waits until a small blob is whole here and sends it in one message. It also waits for the upload limit. When the
+// fetch fails, it sends the reason. It fails when the message cannot be sent, and with Unavailable when ctx is cancelled or
+// this node leaves the swarm.
 func (r *registration) sendInline(ctx context.Context) error {
 	if err := r.await(ctx, r.swarm.whole); err != nil {
 		return r.sendError(err)
@@ -307,9 +310,9 @@ func (r *registration) talk(ctx context.Context) error {
 	}
 }
 
-// readReports processes the later requests of a registered node until the stream ends, and returns the stream's error. The
-// node sends them when a client wants the blob, which may be before it has got the piece list, when it needs more
-// neighbours, and when it has the whole blob.
+// readReports processes the later requests of a registered node until the stream ends, and returns the stream's error. It
+// raises the blob's priority when a client there waits for it, and sends more neighbours on request. It records a node that
+// has the whole blob as a holder in the tracker.
 func (r *registration) readReports() error {
 	for {
 		q, err := r.stream.Recv()

@@ -14,7 +14,8 @@ import (
 	"github.com/pullonce/pullonce/swarm"
 )
 
-// request starts to fetch a piece from a neighbour. It does not block. The caller holds mu.
+// request starts to fetch a piece from a neighbour. It does not block: a goroutine checks and stores the piece. Failures go to
+// the fetcher, which requests the piece again. The caller holds mu.
 func (x *exchange) request(r swarm.Request) {
 	n := x.neighbours.byHandle[r.Peer]
 	if n == nil {
@@ -123,7 +124,8 @@ func (x *exchange) savePiece(ctx context.Context, i int, data mem.BufferSlice, f
 	return nil
 }
 
-// logBadPiece logs and counts a piece that was wrong or could not be stored. Other errors are normal.
+// logBadPiece logs and counts a wrong piece. It logs a piece that could not be stored, unless the piece list has changed or
+// the memory has no room yet. It ignores all other errors.
 func (x *exchange) logBadPiece(node string, i int, err error) {
 	_, wrong := errors.AsType[*oci.MismatchError](err)
 	switch {
@@ -135,8 +137,8 @@ func (x *exchange) logBadPiece(node string, i int, err error) {
 	}
 }
 
-// requestFailed tells package swarm why a piece did not come, so that it is requested from another neighbour. The caller
-// holds mu.
+// requestFailed tells package swarm why a piece did not come, so that it is requested from another neighbour. The sender of a
+// wrong piece is blamed, see blameForPiece. The caller holds mu.
 func (x *exchange) requestFailed(n *neighbour, r swarm.Request, err error) {
 	now := x.now()
 	_, wrong := errors.AsType[*oci.MismatchError](err)
@@ -152,9 +154,9 @@ func (x *exchange) requestFailed(n *neighbour, r swarm.Request, err error) {
 	}
 }
 
-// blameForPiece records that the neighbour n has sent a wrong piece i, and requests no more pieces from it. The last
-// piece is an exception, because it also fails when the piece list is false: n is excluded only after it has sent a
-// wrong last piece twice. The caller holds mu.
+// blameForPiece records that the neighbour n has sent a wrong piece i, and requests no more pieces from it. The last piece is
+// an exception, because it also fails when the piece list is false: n is excluded only after it has sent a wrong last piece
+// twice. blameForPiece also tells the observer, which may end the swarm. The caller holds mu.
 func (x *exchange) blameForPiece(n *neighbour, i int) {
 	why := swarm.Mismatch
 	if i == x.list.Count()-1 && !x.suspects[n.node.ID] {

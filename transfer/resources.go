@@ -199,7 +199,8 @@ func (e *Engine) Stats() Stats {
 	return s
 }
 
-// hashPiece compares a piece with its piece list. It waits until a core is free for it.
+// hashPiece compares a piece with its piece list. It waits until a core is free for it. It fails with an *oci.MismatchError
+// when the piece is wrong, and with errNotSaved when ctx ends.
 func (r *resources) hashPiece(ctx context.Context, list *piece.List, i int, parts [][]byte) error {
 	select {
 	case r.hashing <- struct{}{}:

@@ -58,7 +58,8 @@ func handleRange(srv any, ctx context.Context, decode func(any) error, _ grpc.Un
 	return srv.(*Engine).answerRange(ctx, q)
 }
 
-// handlePush replaces the generated handler, which would copy the bytes of the request.
+// handlePush decodes a pushed piece and passes it to answerPush. It fails with ResourceExhausted when the sender has maxPushes
+// running already. It replaces the generated handler, which would copy the bytes of the request.
 //
 //nolint:revive // gRPC's order of parameters
 func handlePush(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
@@ -116,9 +117,10 @@ func (e *Engine) answerPush(ctx context.Context, b *bulk.Message) (*transferpb.P
 	return s.current().receivePush(ctx, b, wait, q.GetNode() == s.route.owner()), nil
 }
 
-// Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either side
-// ends the stream. It fails with NotFound when this node has nothing of the blob, and with PermissionDenied when the caller
-// is not the node that it names.
+// Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either side ends
+// the stream. It fails with NotFound when this node has nothing of the blob, and with PermissionDenied when the caller is not
+// the node that it names. It also fails when the engine does not run, when the piece lists are incompatible, and when there
+// are too many neighbours.
 func (e *Engine) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	first, err := stream.Recv()
 	if err != nil {

@@ -18,8 +18,9 @@ const (
 	maxMeasured, measuredFor = 4096, 10 * time.Minute
 )
 
-// isDoubtful reports whether the blob must be measured before it is read. list is its piece list, or nil if there is none yet.
-// announced is the size according to the upstream, or negative.
+// isDoubtful reports whether the blob's size must be measured before the blob is read. That is so when the sizes from the
+// upstream (announced; negative for none), the manifest and list disagree, or none is known. Without a list (nil), it is also
+// so when an earlier fetch has measured the blob. It is false once this reader has measured the blob.
 func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
 	claimed := u.s.claimedSize()
 	if u.measured.Load() {
@@ -34,9 +35,9 @@ func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
 	return announced < 0 && claimed == 0 || announced >= 0 && claimed > 0 && claimed != announced
 }
 
-// measure finds out the size of the blob by its digest. Without a piece list, it issues one with that size. If list has another
-// size, measure deletes the pieces and ends the swarm: clients start again. It fails when list is wrong, and when the upstream
-// gives no answer or sends another content.
+// measure finds out the size of the blob: it reads the whole blob from the upstream, unless the size is cached, and caches the
+// result. Without a piece list, it issues one with that size. If list has another size, measure deletes the pieces and ends
+// the swarm: clients start again. It fails when list is wrong, and when the upstream gives no answer or sends another content.
 func (u *upstreamReader) measure(ctx context.Context, r Reader, list *piece.List) error {
 	size, known := u.s.e.measured.Get(u.s.digest)
 	if !known {

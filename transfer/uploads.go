@@ -42,8 +42,9 @@ func (x *exchange) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	return reply, nil
 }
 
-// startUpload takes an upload slot for a requested piece. It returns nil when the piece is not here, when the asking node
-// is unknown, or when all slots are in use; in the last case it sets head's status to busy.
+// startUpload takes an upload slot for a requested piece. It returns nil when the piece is not here, when the asking node is
+// unknown or uses another piece list, after close, or when takeSlot refuses; in the last case it sets head's status to busy.
+// The caller must end the upload.
 func (x *exchange) startUpload(q *transferpb.PieceRequest, head *transferpb.PieceReply) *upload {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -65,8 +66,9 @@ func (x *exchange) startUpload(q *transferpb.PieceRequest, head *transferpb.Piec
 	return &upload{x: x, to: to, node: q.GetNode(), size: size}
 }
 
-// takeSlot reports whether piece i may be sent to a node now, and takes an upload slot if so. While this node seeds, it
-// refuses a piece that is on its way to another node. The caller holds mu.
+// takeSlot reports whether piece i may be sent to a node now, and takes an upload slot if so. It returns false when the node
+// gets no slot or too many bytes are in flight. While pushes run or wait, it also refuses a piece that was sent before, unless
+// the node has no other source. The caller holds mu.
 func (x *exchange) takeSlot(to swarm.Peer, i int, q *transferpb.PieceRequest) bool {
 	if x.sendableTo(q.GetNode(), x.list.PieceSize()) == 0 || !x.uploads.Admit(to, q.GetUrgent() || q.GetOnlySource(), x.now()) {
 		return false

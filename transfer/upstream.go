@@ -99,9 +99,9 @@ func (u *upstreamReader) run(ctx context.Context) error {
 	}
 }
 
-// hashBacklog hashes pieces that are here but lie beyond the known midstates, so that the chain reaches the pieces behind
-// them. A node that takes over from a lost owner may have such pieces. hashBacklog fails when a piece cannot be read, and with
-// an *oci.MismatchError when the last one does not lead to the digest.
+// hashBacklog hashes pieces that are here but lie beyond the known midstates, and adds their midstates to the piece list. A
+// node that takes over from a lost owner may have such pieces. hashBacklog fails when a piece cannot be read, or when the list
+// has got another midstate for it meanwhile.
 func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange) error {
 	for {
 		i := x.list.Known()

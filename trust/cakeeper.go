@@ -34,8 +34,9 @@ type caKeeper struct {
 	log      *slog.Logger
 }
 
-// run fetches the CA when this node becomes a voter, and deletes it keepCAFor after the node was last a voter, or when
-// it has lost the farm's trust. It checks this every few seconds, retries after failures, and returns when ctx ends.
+// run fetches the CA when this node becomes a voter, and deletes it keepCAFor after the node was last a voter, or when it
+// has lost the farm's trust. It also deletes a replaced CA that is no longer valid. It checks this every few seconds,
+// retries after failures, and returns when ctx ends.
 func (k *caKeeper) run(ctx context.Context) error {
 	began := time.Now()
 	keepUntil := began.Add(keepCAFor)

@@ -49,9 +49,9 @@ type identity struct {
 	ca        []byte          // the CA that has issued it, DER; empty when that is void, and nil in mode FromFiles
 }
 
-// openCredentials reads the farm's State and this node's certificate from disk or, in mode FromFiles, from the
-// configured files. On a node that is not yet a member both are missing, which is no error. It fails when a file is
-// damaged or when the certificate belongs to another node.
+// openCredentials reads the farm's State and this node's certificate from disk or, in mode FromFiles, from the configured
+// files. It sets the permissions of dir to 0700. On a node that is not yet a member both are missing, which is an error only
+// in mode FromFiles. It fails when a file is damaged or when the certificate belongs to another node.
 func openCredentials(cfg Config, dir directory, connections *connections, log *slog.Logger) (*credentials, error) {
 	c := &credentials{
 		cfg: cfg, log: log, dir: dir, connections: connections, id: cfg.Node,
@@ -82,8 +82,9 @@ func openCredentials(cfg Config, dir directory, connections *connections, log *s
 }
 
 // openCertificate reads this node's certificate and key from disk and uses them. It does nothing when there is no
-// certificate, because the node is then not yet a member. It fails when a file is damaged, when the key is missing or
-// does not fit, and when the certificate is for another node or farm.
+// certificate, because the node is then not yet a member. It accepts an expired certificate or one of a replaced CA, so that
+// the node can renew it. It fails when a file is damaged, when the key is missing or does not fit, and when the certificate
+// is for another node or farm.
 func (c *credentials) openCertificate() error {
 	raw, err := c.dir.read(certFile)
 	if err != nil || raw == nil {
@@ -162,7 +163,8 @@ func (c *credentials) replacedIdentity(chain [][]byte, key crypto.Signer) (*iden
 	return &identity{pair: tls.Certificate{Certificate: chain, PrivateKey: key, Leaf: own}, namesFarm: true, ca: []byte{}}, nil
 }
 
-// valid returns this node's identity, or nil when its certificate is not valid now.
+// valid returns this node's identity, or nil when its certificate is missing, expired, not yet valid, or from a CA that the
+// farm no longer accepts. It does not check revocations.
 func (c *credentials) valid() *identity {
 	own, now := c.own.Load(), time.Now()
 	if own == nil || now.Before(own.pair.Leaf.NotBefore) || now.After(own.pair.Leaf.NotAfter) {
@@ -258,10 +260,10 @@ func (c *credentials) newRoot(cas pki.CAList) (pki.CAList, error) {
 	return key.Sign(cas)
 }
 
-// enroll makes this node a member of a farm: it writes the farm's State s and a certificate in DER form to disk, and
-// then uses them. It fails, and the node's membership does not change, when they cannot be written, when the
-// certificate is not for this node and its key or not from a CA of s, and when the node is still a member of another
-// farm.
+// enroll makes this node a member of a farm: it writes the farm's State s and a certificate in DER form to disk, and then
+// uses them. A member that already has a newer State keeps that State. enroll fails, and the node's membership does not
+// change, when they cannot be written, when the certificate is not for this node and its key or not from a CA of s, and when
+// the node is still a member of another farm.
 func (c *credentials) enroll(s State, certificate []byte) error {
 	c.changing.Lock()
 	defer c.changing.Unlock()

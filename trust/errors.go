@@ -47,7 +47,8 @@ var statuses = []struct {
 	{errBusy, trustpb.Status_STATUS_BUSY, false, handshake.BadToken}, // only a flood of wrong tokens causes it
 }
 
-// isFinal reports whether err is a decision of the farm, so that neither another try nor another node helps.
+// isFinal reports whether err is a refusal by the farm, such as ErrBadToken or ErrRevoked. Then neither a retry nor another
+// node helps. It returns false for nil and unknown errors.
 func isFinal(err error) bool {
 	for _, s := range statuses {
 		if errors.Is(err, s.err) {

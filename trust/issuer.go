@@ -118,9 +118,10 @@ func (i *issuer) answer(ctx context.Context, s *signer, req *trustpb.Request, ca
 	return reply, refusal
 }
 
-// decide checks a request and issues the certificate with the CA in s. caller is the member that asks for itself, or "" when
-// the request may come from another node. It fails with the farm's refusal, such as ErrBadToken, and when the catalog does
-// not answer.
+// decide checks a request and issues the certificate with the CA in s. A join also uses the token and stores the node's key
+// in the catalog. For a join or renewal, the decision includes the farm's State. caller is the member that asks for itself,
+// or "" when the request may come from another node. It fails with the farm's refusal, such as ErrBadToken, and when the
+// catalog does not answer, although a renewal may succeed without the catalog.
 func (i *issuer) decide(ctx context.Context, s *signer, req *trustpb.Request, caller string) (decision, error) {
 	if kind, ok := req.GetKind().(*trustpb.Request_Registry_); ok {
 		certificate, err := i.answerRegistry(ctx, s, kind.Registry, caller)
@@ -190,9 +191,10 @@ func (i *issuer) answerJoin(ctx context.Context, token string, r pki.NodeRequest
 	return nil
 }
 
-// trustJoined makes a node that joins trusted in the catalog and on this node, if it may be. byToken says that its token
-// is for trusted nodes. It fails with ErrRevoked when the node has just been revoked, and when the catalog does not
-// answer.
+// trustJoined makes a node that joins trusted in the catalog and on this node. byToken says that its token grants trust;
+// otherwise the node uses up one of TrustedPlaces. It grants nothing, without an error, when the node needs a place and none
+// is left, when MaxTrusted is reached, or when an operator has withdrawn the node's trust. It fails with ErrRevoked when the
+// node has just been revoked, and when the catalog does not answer.
 func (i *issuer) trustJoined(ctx context.Context, node string, byToken bool) error {
 	f, err := i.records.changeFarm(ctx, func(f *trustpb.FarmRecord, _ bool) (edit, error) {
 		switch {
@@ -209,11 +211,13 @@ func (i *issuer) trustJoined(ctx context.Context, node string, byToken bool) err
 	return i.replica.applyRecord(ctx, f)
 }
 
-// answerRenew decides whether a node gets a new certificate for the same key. r is its certificate request. It fails with
+// answerRenew decides whether a node gets a new certificate for the same key. r is its certificate request. It records the
+// renewal in the catalog, but issues nothing. It fails with errBusy after too many certificates of unknown CAs, and with
 // ErrRevoked, ErrTooOld, ErrIDTaken or ErrBadRequest when the node may not renew.
 //
-// When the catalog does not answer within catalogTimeout, this node decides by its own State and its copy of the node
-// keys: after a farm was switched off for long, there is no quorum before nodes have certificates again.
+// When the catalog does not answer within catalogTimeout, this node decides by its own State and its copy of the node keys:
+// after a farm was switched off for long, there is no quorum before nodes have certificates again. If the catalog has not
+// confirmed that State since the start, other nodes get errStarting.
 func (i *issuer) answerRenew(ctx context.Context, req *trustpb.Request_Renew, r pki.NodeRequest) error {
 	if err := i.slots.Acquire(ctx, 1); err != nil {
 		return err

@@ -141,8 +141,9 @@ func retryEach(ctx context.Context, addresses []string, try func(ctx context.Con
 }
 
 // tryEach calls try for one address after another until one call succeeds. It stops at a refusal of the farm, such as
-// ErrRevoked, and returns it, because other nodes would answer the same. Otherwise it returns the errors of all
-// addresses, joined. It calls try no more after ctx has ended.
+// ErrRevoked, and returns it, because other nodes would answer the same. Otherwise it returns the errors of all addresses,
+// joined. It calls try no more after ctx has ended. It returns nil without any call when addresses is empty or ctx has
+// already ended.
 func tryEach(ctx context.Context, addresses []string, try func(ctx context.Context, address string) error) error {
 	var errs []error
 	for _, address := range addresses {

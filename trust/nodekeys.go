@@ -31,9 +31,9 @@ type nodeKeys struct {
 	log        *slog.Logger
 }
 
-// confirm checks that the catalog has the same key for the node's ID, and stores there that the node gets a new
-// certificate now. number is that of the list of CAs. It fails with ErrIDTaken when the ID belongs to another key, and
-// when the catalog does not answer.
+// confirm checks that the catalog has the same key for the node's ID, and stores there that the node gets a new certificate
+// now. It skips the write when the record is recent and has the same number, which is the version of the farm's list of CAs.
+// It fails with ErrIDTaken when the ID belongs to another key, and when the catalog does not answer.
 //
 // proven says that a certificate proves that the ID belongs to the key. confirm then stores a missing record, because the
 // catalog was lost. Otherwise it fails with ErrTooOld when there is no record, and when the last certificate in it expired
@@ -112,10 +112,10 @@ func (k *nodeKeys) updateCopy(ctx context.Context) error {
 	return k.dir.write(nodeKeysFile, raw)
 }
 
-// deleteOld deletes the catalog's key records of nodes that are gone for good, so that their IDs are free again.
-// entries are all records; left are those that remain. A node is gone for good when it is no member now, and its last
-// certificate expired more than RenewGrace and Lifetime ago. Lifetime is added because a voter may have renewed the
-// certificate without the catalog. deleteOld fails when the catalog does not answer.
+// deleteOld deletes the catalog's key records of nodes that are gone for good, so that their IDs are free again. One call
+// deletes at most maxDeletedAtOnce. entries are all records; left are those that remain. A node is gone for good when it is
+// no member now, and its last certificate expired more than RenewGrace and Lifetime ago. Lifetime is added because a voter
+// may have renewed the certificate without the catalog. deleteOld fails when the catalog does not answer.
 func (k *nodeKeys) deleteOld(ctx context.Context, entries []Entry) (left []Entry, err error) {
 	now, err := k.records.catalog.Now(ctx) // a wrong clock on this host must not delete keys
 	if err != nil {

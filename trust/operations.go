@@ -76,7 +76,9 @@ func (o *operations) Revoke(ctx context.Context, node string) (RevocationReport,
 	return report, nil
 }
 
-// revoke does the work of Revoke. The revocation is stored first, and sent to all members even when the rest fails.
+// revoke stores a node's revocation in the catalog, removes its trust, and sends the new State to all members. Except in
+// mode FromFiles, it also requests a new gossip key and deletes the node's tokens. It fails when the catalog does not answer
+// or belongs to another farm; the revocation may then be in effect already.
 func (o *operations) revoke(ctx context.Context, node string) (RevocationReport, error) {
 	report := RevocationReport{WasVoter: o.cfg.Mode != FromFiles && o.membership.IsVoter(node)}
 	if err := o.restoreCatalog(ctx); err != nil {
@@ -124,8 +126,8 @@ func (o *operations) deleteTokens(ctx context.Context, node string) (deleted []T
 	return deleted, own.GetTokens(), err
 }
 
-// undoInvitations deletes the tokens that a node knows, and puts them and the nodes that have joined with them into the
-// report. It fails when the catalog does not answer.
+// undoInvitations deletes the tokens that a node has created or joined with, and puts them and the nodes that have joined
+// with them into the report. Those nodes stay members. It fails when the catalog does not answer.
 func (o *operations) undoInvitations(ctx context.Context, node string, report *RevocationReport) error {
 	deleted, joined, err := o.deleteTokens(ctx, node)
 	report.Tokens = deleted
@@ -161,8 +163,8 @@ func (o *operations) checkOther(node string) error {
 }
 
 // restoreCatalog writes this node's State to the catalog if the catalog was lost or has an older one. Call it before a
-// change, which would give the catalog a newer epoch. It does nothing on a node without the farm's CA. It fails when
-// the catalog belongs to another farm or does not answer.
+// change, which would give the catalog a newer epoch. It does nothing on a node without the farm's CA, except in mode
+// FromFiles. It fails when the catalog belongs to another farm or does not answer.
 func (o *operations) restoreCatalog(ctx context.Context) error {
 	if alarm := o.replica.otherFarm(); alarm != "" {
 		return errors.New(alarm)

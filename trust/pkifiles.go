@@ -69,9 +69,9 @@ func (c *credentials) Reload() (changed bool, err error) {
 	return c.readFiles()
 }
 
-// readFiles reads the CAs, the certificate, its key and the gossip keys from the configured files, and uses them.
-// changed is true when the CAs or the gossip keys differ from those before. When a file is invalid or the files do not
-// belong together, it fails and changes nothing. The caller holds c.changing.
+// readFiles reads the CAs, the certificate, its key and the gossip keys from the configured files, and uses them. It closes
+// connections whose CA is no longer listed. changed is true when the CAs or the gossip keys differ from those before. When a
+// file is invalid or the files do not belong together, it fails and changes nothing. The caller holds c.changing.
 func (c *credentials) readFiles() (changed bool, err error) {
 	f := c.cfg.Files
 	versions := versionsOf(f) // before reading, so that a change in between is noticed the next time

@@ -252,9 +252,10 @@ func (r records) restore(ctx context.Context, s *signer, known State) (*trustpb.
 	})
 }
 
-// restoreSecrets writes the CAs and the gossip keys of known, this node's State, to the farm's record f. The gossip keys
-// that the record has already are kept, if this node can decrypt them. When there is then more than one key,
-// restoreSecrets requests a rotation, which replaces all by a single new one. It fails when the CA cannot be encrypted.
+// restoreSecrets writes the encrypted CA of s, and the list of CAs and the gossip keys of known, this node's State, to the
+// farm's record f. The gossip keys that the record has already are kept, if the record has the same CA. When there is then
+// more than one key, restoreSecrets requests a rotation, which replaces all by a single new one. It fails when the CA cannot
+// be encrypted or gossip keys are damaged. The caller stores f.
 func (s *signer) restoreSecrets(f *trustpb.FarmRecord, known State) error {
 	keys := slices.Clone(known.GossipKeys)
 	if s.opens(f) {

@@ -149,7 +149,8 @@ func (r *registryCertificate) logFailure(ctx context.Context, err error, pause t
 }
 
 // renew creates a new key, gets a certificate for it from a voter, uses both and writes them to disk. It fails with
-// ErrNotMember when this node is in no farm, and when no voter issues a certificate; the old one then stays in use.
+// ErrNotMember when this node has no valid node certificate, and when no voter issues a certificate; the old one then stays
+// in use. A failed write is retried later and is no error.
 func (r *registryCertificate) renew(ctx context.Context) error {
 	if !r.creds.IsMember() {
 		return ErrNotMember

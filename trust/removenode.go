@@ -34,8 +34,9 @@ func (o *operations) RemoveNode(ctx context.Context, node string) error {
 	return nil
 }
 
-// voidCertificates writes to the catalog that the certificates of a node that were issued until now are void. It changes nothing
-// for a node without a valid certificate. It fails when the farm has no record, and when the catalog does not answer.
+// voidCertificates writes to the catalog that the certificates of a node that were issued until now are void. It does not
+// bar the node from joining again. It changes nothing for a revoked or unknown node. It fails when the farm has no record,
+// and when the catalog does not answer.
 func (o *operations) voidCertificates(ctx context.Context, node string) error {
 	_, joined, err := load(ctx, o.records.catalog, nodeKeysKey+node, checkNodeRecord)
 	if err != nil {

@@ -32,7 +32,9 @@ func (o *operations) NewCA(ctx context.Context) ([]pki.CAList, error) {
 	return lists, nil
 }
 
-// newCA does the work of NewCA.
+// newCA creates a CA and keeps it in memory for replaceCA, in place of an earlier one. It returns two unsigned lists: the
+// new CA with the old ones, and the new CA alone. It fails in mode FromFiles, when this node is not a trusted voter, and
+// when the catalog does not answer.
 func (o *operations) newCA(ctx context.Context) ([]pki.CAList, error) {
 	if err := o.mayReplaceCA(); err != nil {
 		return nil, err
@@ -77,8 +79,9 @@ func (o *operations) ReplaceCA(ctx context.Context, lists []pki.CAList) error {
 	return nil
 }
 
-// replaceCA does the work of ReplaceCA. The new CA's key is written to disk before the catalog has the CA, so that a crash
-// cannot lose it.
+// replaceCA stores the CA from newCA and its two signed lists in the catalog, and deletes all join tokens. It fails as
+// ReplaceCA does; if only the deletion fails, the CA is already replaced. The new CA's key is written to disk before the
+// catalog has the CA, so that a crash cannot lose it.
 func (o *operations) replaceCA(ctx context.Context, lists []pki.CAList) error {
 	next, farm := o.next.Load(), o.creds.state.Load().Farm()
 	if err := o.mayReplaceCA(); err != nil {
@@ -120,9 +123,10 @@ func startsWith(l pki.CAList, s *signer) bool {
 }
 
 // finishReplacement does the second step of a replacement of the CA, if one is in progress: it makes the old CA void. It
-// waits until all members have a certificate of the new CA, or until replacementTimeout is over. It also deletes all join
-// tokens again, and requests a new gossip key: until now, whoever has stolen the old CA's key could get both. f is the
-// farm's record. It returns false when no replacement is in progress. Errors are logged, and the next call tries again.
+// returns without a change until all members have a certificate of the new CA, or until replacementTimeout is over. It also
+// deletes all join tokens again, and requests a new gossip key: until now, whoever has stolen the old CA's key could get
+// both. f is the farm's record. It returns false only when no replacement is in progress. Errors are logged, and the next
+// call tries again.
 func (s *syncer) finishReplacement(ctx context.Context, f *trustpb.FarmRecord) bool {
 	if f.GetNextCas() == nil {
 		return false

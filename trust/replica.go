@@ -116,7 +116,8 @@ func (r *replica) applySigned(ctx context.Context, m *trustpb.Signed, sender str
 	return r.apply(ctx, s, nil)
 }
 
-// signed returns this node's State for other members. It fails with errCannotSign on a node without the CA that has not
+// signed returns this node's State for other members. A node with the CA signs it; other nodes return the signed State that
+// they received. In mode FromFiles it has no signature. It fails with errCannotSign on a node without the CA that has not
 // received its State from another node since it started.
 func (r *replica) signed() (*trustpb.Signed, error) {
 	state := r.creds.state.Load()
@@ -246,9 +247,10 @@ func (r *replica) refresh(ctx context.Context, atLeast uint64) error {
 	return r.applyRecord(ctx, f)
 }
 
-// fetch gets the farm's State from the voters and puts it into effect. It stops at the first one whose epoch is at
-// least atLeast. When no voter can be reached, it asks join servers, which also accept an expired certificate. It fails
-// with ErrNotMember when this node has no certificate, and with the last error when nobody answers.
+// fetch gets the farm's State from the voters and puts it into effect. It stops at the first one whose epoch is at least
+// atLeast. A nil error does not guarantee that epoch. When there is no voter or the last one fails, fetch asks join servers,
+// except in mode FromFiles. They also accept an expired certificate. It fails with ErrNotMember when this node has no
+// certificate, and when nobody answers. With no join server to ask, it returns nil.
 func (r *replica) fetch(ctx context.Context, atLeast uint64) error {
 	if r.creds.Certificate() == nil {
 		return ErrNotMember
@@ -313,9 +315,9 @@ func (r *replica) follow(ctx context.Context, f *trustpb.FarmRecord) error {
 	return err
 }
 
-// sendToMembers sends this node's State to all members, and returns the number of those that could not be reached. It does
-// not skip members that seem to have the State: a member could spread false epochs of others by gossip, so that they miss
-// its revocation.
+// sendToMembers sends this node's State to all other members that are not revoked, and returns how many did not accept it.
+// When this node has no signed State, all members count as missed. It does not skip members that seem to have the State: a
+// member could spread false epochs of others by gossip, so that they miss its revocation.
 func (r *replica) sendToMembers(ctx context.Context) (missed int) {
 	state, err := r.signed()
 	if err != nil {

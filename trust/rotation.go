@@ -26,10 +26,10 @@ func requestRotation(f *trustpb.FarmRecord) {
 	f.Rotation.Requested++
 }
 
-// rotate does the next step of a gossip key rotation, if one is requested. It waits with a step until all members have
-// announced the epoch of the last one, or until stepTimeout is over. All voters call it; the catalog accepts the step
-// of the first one. f is the farm's record. rotate returns false when no rotation is in progress. Errors are logged,
-// and the next call tries the step again.
+// rotate does the next step of a gossip key rotation, if one is requested. It returns without a step until all members have
+// announced the epoch of the last one, or until stepTimeout is over. All voters call it; the catalog accepts the step of the
+// first one. f is the farm's record. rotate returns false only when no rotation is requested or in progress. Errors are
+// logged, and the next call tries the step again.
 func (s *syncer) rotate(ctx context.Context, signer *signer, f *trustpb.FarmRecord) bool {
 	rotation := f.GetRotation()
 	started := rotation.GetStep() != trustpb.Rotation_STEP_UNSPECIFIED

@@ -42,9 +42,9 @@ func (s *service) Certify(ctx context.Context, req *trustpb.Request) (*trustpb.R
 	return reply, nil
 }
 
-// GetState sends a member the farm's State. It first reads the catalog, unless this node's State has the requested
-// epoch. It fails with FailedPrecondition when this node does not read the farm's record in the catalog, and with
-// Unavailable when the catalog does not answer.
+// GetState sends a member the farm's State. It first reads the catalog, unless this node's State has the requested epoch. It
+// fails with FailedPrecondition when this node lacks the CA or, in mode FromFiles, is not trusted. It fails with Unavailable
+// when the catalog does not answer.
 func (s *service) GetState(ctx context.Context, q *trustpb.GetStateRequest) (*trustpb.GetStateReply, error) {
 	if !s.replica.readsRecord() {
 		return nil, status.Error(codes.FailedPrecondition, errCannotSign.Error())

@@ -103,9 +103,10 @@ func (s *syncer) logFailure(ctx context.Context, err error, pause time.Duration)
 	s.log.LogAttrs(ctx, level, "the farm's trust state cannot be read", slog.Any("error", err))
 }
 
-// sync updates this node's State once: from the catalog on nodes with the CA, and otherwise from a voter. announced is
-// the newest epoch that other nodes have announced. next is the time until the next synchronization. sync fails when
-// the catalog or, on nodes without the CA, every voter does not answer.
+// sync updates this node's State once: from the catalog on nodes with the CA, and otherwise from a voter. A node with the CA
+// also restores a lost catalog, and advances a gossip key rotation or a replacement of the CA. announced is the newest epoch
+// that other nodes have announced. next is the time until the next synchronization. sync fails when the catalog or, on nodes
+// without the CA, every voter does not answer.
 func (s *syncer) sync(ctx context.Context, announced uint64) (next time.Duration, err error) {
 	next = syncEvery*9/10 + rand.N(syncEvery/5)
 	signer := s.ca.get()

@@ -146,8 +146,8 @@ func (t *tokens) create(ctx context.Context, ttl time.Duration, uses int, truste
 	return token, tokenInfo(token.ID(), record), nil
 }
 
-// Tokens returns all tokens that have not expired, the oldest first. It fails with ErrNotTrusted when this node is not trusted,
-// in mode FromFiles, and when the catalog does not answer.
+// Tokens returns all tokens that have not expired, the oldest first. It deletes expired tokens from the catalog. It fails
+// with ErrNotTrusted when this node is not trusted, in mode FromFiles, and when the catalog does not answer.
 func (t *tokens) Tokens(ctx context.Context) ([]TokenInfo, error) {
 	records, err := t.valid(ctx)
 	if err != nil {
@@ -219,8 +219,8 @@ func (t *tokens) valid(ctx context.Context) (map[string]*trustpb.TokenRecord, er
 }
 
 // check checks that a joining node has a token of the farm: the request's MAC needs the token's secret. It does not check
-// whether the token has expired or is used up: use does. It fails with ErrBadToken when the farm does not have the token,
-// with errBusy after too many wrong tokens, and when the catalog does not answer.
+// whether the token has expired or is used up: use does. It fails with ErrBadToken when the farm does not have the token or
+// the MAC is wrong, with errBusy after too many wrong tokens, and when the catalog does not answer.
 func (t *tokens) check(ctx context.Context, req *trustpb.Request_Join) error {
 	if !isTokenID(req.GetToken()) {
 		return t.refuse()
@@ -252,9 +252,9 @@ func (t *tokens) refuse() error {
 	return ErrBadToken
 }
 
-// findProof returns the proof of a token's secret from the catalog, or nil when the farm has no such token. Concurrent
-// calls share one read of the catalog, which happens at most once in listTokensEvery, so findProof may block that long.
-// It fails when the catalog does not answer or ctx ends.
+// findProof returns the hash of a token's secret from the cache or else the catalog, or nil when the farm has no such token.
+// Concurrent calls share one read of the catalog, which happens at most once in listTokensEvery, so findProof may block that
+// long. It fails when the catalog does not answer or ctx ends.
 func (t *tokens) findProof(ctx context.Context, id string) ([]byte, error) {
 	called := time.Now()
 	if err := t.listing.Acquire(ctx, 1); err != nil {
@@ -343,9 +343,10 @@ func (t *tokens) nodeRecord(old *trustpb.NodeRecord, keyHash []byte, token strin
 }
 
 // count adds one use by the node in r to the token's record in the catalog, and returns the record. It adds none when
-// counted is true, or when the same node and key were the last to use the token, because the node then repeats its
-// request. now is the catalog's time. It fails with ErrBadToken, ErrTokenExpired or ErrTokenUsedUp when the token cannot
-// be used, and when the catalog does not answer.
+// counted is true, or when the same node and key were the last to use the token, because the node then repeats its request.
+// Before it adds a use, it stores the key record of the token's previous user, if that is missing. now is the catalog's
+// time. It fails with ErrBadToken, ErrTokenExpired or ErrTokenUsedUp when the token cannot be used, and when the catalog
+// does not answer.
 func (t *tokens) count(ctx context.Context, token string, r pki.NodeRequest, counted bool, now time.Time) (*trustpb.TokenRecord, error) {
 	key := r.KeyHash()
 	return change(ctx, t.records.catalog, tokenKeys+token, checkTokenRecord, func(rec *trustpb.TokenRecord, exists bool) (edit, error) {
@@ -371,8 +372,9 @@ func (t *tokens) count(ctx context.Context, token string, r pki.NodeRequest, cou
 	})
 }
 
-// forgetNode deletes a node from the records of the tokens that it was the last one to use. Otherwise the node could
-// join again with such a token, and that would not count as another use. It fails when the catalog does not answer.
+// forgetNode deletes a node from the records of the tokens that it was the last one to use. Otherwise the node could join
+// again with such a token, and that would not count as another use. It fails in mode FromFiles, when this node is not
+// trusted, and when the catalog does not answer.
 func (t *tokens) forgetNode(ctx context.Context, node string) error {
 	records, err := t.valid(ctx)
 	if err != nil {
@@ -397,7 +399,8 @@ func (t *tokens) forgetNode(ctx context.Context, node string) error {
 }
 
 // deleteOf deletes the tokens that a node has created and those that it has joined with, whose text it knows. joinedWith has
-// the ids of the latter. It returns the deleted tokens, and fails when the catalog does not answer.
+// the ids of the latter. It returns the deleted tokens, also after an error. It fails in mode FromFiles, when this node is
+// not trusted, and when the catalog does not answer.
 func (t *tokens) deleteOf(ctx context.Context, node string, joinedWith []string) ([]TokenInfo, error) {
 	records, err := t.valid(ctx)
 	if err != nil {
@@ -416,7 +419,8 @@ func (t *tokens) deleteOf(ctx context.Context, node string, joinedWith []string)
 	return deleted, nil
 }
 
-// deleteAll deletes all tokens. It fails when the catalog does not answer.
+// deleteAll deletes all join tokens. It fails in mode FromFiles, when this node is not trusted, and when the catalog does
+// not answer.
 func (t *tokens) deleteAll(ctx context.Context) error {
 	records, err := t.valid(ctx)
 	if err != nil {

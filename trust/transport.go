@@ -146,9 +146,10 @@ func (t *transport) register(conn *tls.Conn, raw net.Conn, id string, usage x509
 	return c, nil
 }
 
-// acceptJoin does the server's side of a TLS handshake with a node that joins or renews its certificate. This node's own
-// certificate may have expired: otherwise a farm that was switched off for long could not come back. It fails with a
-// handshake.RefusedError, and with ErrNotMember when this node has no certificate. After an error raw is closed.
+// acceptJoin does the server's side of a TLS handshake with a node that joins or renews its certificate. It does not
+// authenticate the client. This node's own certificate may have expired: otherwise a farm that was switched off for long
+// could not come back. It fails with a handshake.RefusedError, and with ErrNotMember when this node has no certificate or is
+// in mode FromFiles. After an error raw is closed.
 func (t *transport) acceptJoin(ctx context.Context, raw net.Conn, slot *handshake.Slot) (*tls.Conn, error) {
 	own := t.creds.own.Load()
 	if own == nil || t.creds.cfg.Mode == FromFiles {

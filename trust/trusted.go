@@ -102,8 +102,9 @@ func (o *operations) trustNode(ctx context.Context, node string) error {
 	return err
 }
 
-// distrustNode removes a node from the trusted ones in the catalog. It fails for this node itself, for an invalid ID, with
-// errNotFounded when the catalog does not have the farm's record, and when the catalog does not answer.
+// distrustNode removes a node from the trusted ones in the catalog, and records that joining again must not make it trusted.
+// It fails for this node itself, for an invalid ID, with errNotFounded when the catalog does not have the farm's record, and
+// when the catalog does not answer.
 func (o *operations) distrustNode(ctx context.Context, node string) error {
 	if err := o.checkOther(node); err != nil {
 		return err

@@ -25,9 +25,10 @@ type verifier struct {
 	grace      time.Duration    // accept certificates that have expired at most so long ago
 }
 
-// node verifies a certificate chain, with the node's own certificate first, as of the time now, and returns the node's
-// ID. It fails with a handshake.RefusedError when the certificate is not signed by a CA of the farm, does not name
-// exactly one node of the farm, is not yet valid, expired longer than v.grace ago, or belongs to a revoked node.
+// node verifies a certificate chain, with the node's own certificate first, as of the time now, and returns the node's ID.
+// It fails with a handshake.RefusedError when the certificate is not signed by a CA of the farm, does not name exactly one
+// node of the farm, is not yet valid, expired longer than v.grace ago, or belongs to a revoked node. A certificate from
+// before a revocation stays invalid after the node is readmitted.
 func (v verifier) node(chain []*x509.Certificate, now time.Time) (id string, err error) {
 	if len(chain) == 0 {
 		return "", handshake.Refuse(handshake.NoCertificate, errors.New("no certificate"))
@@ -61,8 +62,9 @@ func (v verifier) node(chain []*x509.Certificate, now time.Time) (id string, err
 	return id, nil
 }
 
-// signature checks that the certificate own was signed by a CA of the farm, directly or through intermediates. It fails
-// with a handshake.RefusedError. It ignores the dates of own: node checks them, and can say which one is wrong.
+// signature checks that the certificate own was signed by a CA of the farm, directly or through intermediates, and permits
+// v.usage. It fails with a handshake.RefusedError. It ignores the dates of own: node checks them, and can say which one is
+// wrong.
 func (v verifier) signature(own *x509.Certificate, intermediates []*x509.Certificate, now time.Time) error {
 	between := x509.NewCertPool()
 	for _, cert := range intermediates {

@@ -92,7 +92,7 @@ func hostPort(u *url.URL) string {
 }
 
 // dial opens a TCP connection to address, a host name or IP address and a port. It fails with errInternalAddress before it
-// connects when the upstream may not name that address.
+// connects when the resolved address is more internal than the registry's own, and the configuration does not allow it.
 func (g *addressGuard) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	d := g.dialer
 	d.Control = func(_, resolved string, _ syscall.RawConn) error {
@@ -105,8 +105,9 @@ func (g *addressGuard) dial(ctx context.Context, network, address string) (net.C
 	return d.DialContext(ctx, network, address)
 }
 
-// check returns errInternalAddress when the upstream may not send this node to the server "host:port", whose address is ip. It
-// remembers the scope of the registry's own address.
+// check returns errInternalAddress when ip, the address of the server "host:port", is more internal than both the registry's
+// own address and g.least. The registry's host and the configured servers always pass. check remembers the most public scope
+// of the registry's own address.
 func (g *addressGuard) check(server string, ip netip.Addr) error {
 	s := scopeOf(ip)
 	host, _, _ := net.SplitHostPort(server) // on an error host is "", which no configuration names

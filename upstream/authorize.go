@@ -80,10 +80,10 @@ func (l *challengeMemory) set(ch challenge) {
 	l.challenge = ch
 }
 
-// authorize returns the Authorization header for a request to repository. It returns "" when the registry has not asked
-// for authentication, or when this identity has nothing that the registry accepts: public content may still be
-// readable. It may read credentials and request a token, and fails when that fails. It fails with oci.ErrUnauthorized
-// when the header that the client sent is malformed.
+// authorize returns the Authorization header for a request to repository. It returns "" when the registry has not asked for
+// authentication, or when this identity has nothing that the registry accepts: public content may still be readable. It may
+// read credentials and request a token, and fails when that fails. After a failed token request it returns "" until the
+// registry sends a challenge again. It fails with oci.ErrUnauthorized when the header that the client sent is malformed.
 func (a *authorizer) authorize(ctx context.Context, repository string) (string, error) {
 	switch {
 	case a.malformed:
@@ -123,9 +123,9 @@ func (a *authorizer) setFailedChallenge(ch challenge) {
 }
 
 // answerChallenge returns the Authorization header for a second attempt after a 401. refused is the header of the first
-// attempt, and headers are the WWW-Authenticate headers of the response. It deletes the refused token from the cache.
-// It fails with oci.ErrUnauthorized when there is no other header to try, and when credentials cannot be read or the
-// token service fails.
+// attempt, and headers are the WWW-Authenticate headers of the response. It stores the challenge and its scope for later
+// requests, and deletes the refused token from the cache. It fails with oci.ErrUnauthorized when there is no other header to
+// try, and when credentials cannot be read or the token service fails.
 func (a *authorizer) answerChallenge(ctx context.Context, repository, refused string, headers []string) (string, error) {
 	ch, ok := a.learnChallenge(headers)
 	if !ok {

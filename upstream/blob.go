@@ -49,7 +49,7 @@ func (c *Client) Blob(ctx context.Context, path string, d oci.Digest, off, n int
 }
 
 // getBlob requests n bytes of a blob from off, or the rest with n < 0. kind selects the limit of concurrent requests that it
-// counts against. It returns the same Body and the same errors as Blob.
+// counts against. It returns the same Body and the same errors as Blob. It records whether the upstream supports ranges.
 func (c *Client) getBlob(ctx context.Context, kind requestKind, path string, d oci.Digest, off, n int64) (*Body, error) {
 	what := "get blob " + d.String() + " of " + path
 	if off < 0 || n == 0 || n > math.MaxInt64-off {
@@ -150,8 +150,8 @@ func (a *response) isPage(d oci.Digest) bool {
 
 // StatBlob returns the size of a blob in bytes as the upstream announces it, or -1 when the upstream does not. It sends a
 // HEAD request. When the upstream refuses HEAD, for whatever reason, or the response has no size, it requests the first byte
-// of the blob. It fails with oci.ErrNotFound, ErrNameUnknown, ErrUnauthorized, ErrDenied, ErrUnavailable or
-// *oci.TooManyRequestsError.
+// of the blob. If that works after a refused HEAD, it sends no HEAD for supportProbeInterval. It fails with oci.ErrNotFound,
+// ErrNameUnknown, ErrUnauthorized, ErrDenied, ErrUnavailable or *oci.TooManyRequestsError.
 func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64, error) {
 	refused := false
 	if c.blobHeadSupport.isSupported() {

@@ -59,9 +59,9 @@ const (
 // timeoutWeight is the number of failures that one timeout counts as.
 const timeoutWeight = 3
 
-// record counts the outcome of an allowed request. opened is true when this failure has opened the breaker, and closed
-// is true when this success has closed it. A request that the caller has cancelled counts neither as success nor as
-// failure.
+// record counts the outcome of an allowed request. opened is true when this failure has opened the breaker, and closed is
+// true when this success has closed it. A request that the caller has cancelled counts neither as success nor as failure. A
+// timeout counts as timeoutWeight failures, and a success resets the count.
 func (b *breaker) record(v outcome) (opened, closed bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -107,10 +107,10 @@ func (b *breaker) isOpen() bool {
 	return b.failures >= b.maxFailures
 }
 
-// roundTrip sends one HTTP request and returns the response with any status. It counts the result in the metrics and in
-// the host's circuit breaker. It fails with oci.ErrUnavailable when the breaker is open, when the connection fails, or
-// when ctx ends. A failed connection is a transient error, so the request may be repeated, unless the host's
-// certificate is invalid.
+// roundTrip sends one HTTP request and returns the response with any status. It counts the result in the metrics and in the
+// host's circuit breaker. It fails with oci.ErrUnavailable when the breaker is open, when the connection fails, or when ctx
+// ends. A failed connection is a transient error, so the request may be repeated, unless the host's certificate is invalid or
+// its address is refused as internal.
 func (g *registry) roundTrip(ctx context.Context, k requestKind, req *http.Request) (*http.Response, error) {
 	b := g.breakerOf(req.URL)
 	if !b.allow() {
@@ -155,7 +155,7 @@ func outcomeAttr(resp *http.Response, err error) slog.Attr {
 	return slog.Int("status", resp.StatusCode)
 }
 
-// recordOutcome passes the outcome o of a request to the host's breaker b, and logs when the breaker opens or closes.
+// recordOutcome passes the outcome v of a request to the host's breaker b, and logs when the breaker opens or closes.
 func (g *registry) recordOutcome(ctx context.Context, host string, b *breaker, v outcome, why slog.Attr) {
 	switch opened, closed := b.record(v); {
 	case opened:

@@ -40,8 +40,8 @@ const (
 )
 
 // statusError converts the status of a response to an error: nil for 200 and 206, and otherwise one such as
-// oci.ErrUnauthorized, ErrDenied, ErrNotFound or ErrUnavailable. It may read up to maxErrorBytes of the body, but does
-// not close it.
+// oci.ErrUnauthorized, ErrDenied, ErrNotFound or ErrUnavailable. Status 416 gives ErrNoRange, and 429 an
+// *oci.TooManyRequestsError. statusError may read up to maxErrorBytes of the body, but does not close it.
 func statusError(resp *http.Response) error {
 	switch status := resp.StatusCode; {
 	case status == http.StatusOK || status == http.StatusPartialContent:
@@ -66,8 +66,8 @@ func statusError(resp *http.Response) error {
 }
 
 // mayAllowGet reports whether a GET request may succeed although the upstream has answered HEAD with err. Some registries
-// refuse HEAD with any status, and some storage URLs are signed for GET only. It returns false when the upstream gave no answer,
-// wants fewer requests, or gives no token.
+// refuse HEAD with any status, and some storage URLs are signed for GET only. So it returns true even for 401, 403, 404 and
+// 5xx. It returns false when the upstream gave no answer, wants fewer requests, or gives no token.
 func mayAllowGet(err error) bool {
 	if errors.Is(err, errNoToken) {
 		return false

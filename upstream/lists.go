@@ -147,9 +147,9 @@ func (c *Client) wrapReferrersError(ctx context.Context, path string, d oci.Dige
 	return c.wrapError(ctx, "list referrers of "+d.String()+" in "+path, err)
 }
 
-// referrersPage requests one page of referrers and returns it with the response headers. When the upstream does not
-// have the referrers API, the page and the error are nil. It fails when the upstream refuses the request or does not
-// answer, and for a page above oci.MaxManifestBytes.
+// referrersPage requests one page of referrers and returns it with the response headers. When the upstream does not have the
+// referrers API, the page and the error are nil. Statuses such as 400, 404 and 405 count as that, and so does a wrong
+// Content-Type. It fails when the upstream refuses the request or does not answer, and for a page above oci.MaxManifestBytes.
 func (c *Client) referrersPage(ctx context.Context, path string, d oci.Digest, query url.Values) ([]byte, http.Header, error) {
 	a, err := c.open(ctx, request{
 		kind: kindReferrers, method: http.MethodGet, repository: path, path: "referrers/" + d.String(), query: query,

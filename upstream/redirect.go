@@ -77,8 +77,9 @@ func (c *Client) sendToKnownRedirect(ctx context.Context, r request) (resp *http
 	return nil, false, nil
 }
 
-// checkRedirectAnswer returns resp, the response of a redirect target, if its status is 200 or 206, and otherwise
-// closes it and returns an error. After a success it caches the URL of a blob's redirect target for Config.RedirectTTL.
+// checkRedirectAnswer returns resp, the response of a redirect target, if its status is 200 or 206, and otherwise closes it
+// and returns an error. Most 4xx statuses, also 403 and 404, give ErrStorage with oci.ErrUnavailable. After a success it
+// caches the URL of a blob's redirect target for Config.RedirectTTL.
 func (c *Client) checkRedirectAnswer(r request, resp *http.Response) (*http.Response, error) {
 	at := resp.Request.URL
 	// Some registries redirect every request, so only the target knows that content is missing.

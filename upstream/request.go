@@ -32,9 +32,10 @@ type response struct {
 	length int64 // Content-Length; -1: none
 }
 
-// open sends r and returns the response, which the caller must close. It first waits for a free request slot. It
-// repeats the request after temporary errors. It fails when an error is permanent, after Config.Retries repetitions,
-// when Config.FirstByteTimeout has passed, or when ctx ends. The error contains r.operation.
+// open sends r and returns a response with status 200 or 206, which the caller must close. Any other status is an error. It
+// first waits for a free request slot. It repeats the request after temporary errors. It fails when an error is permanent,
+// after Config.Retries repetitions, when Config.FirstByteTimeout has passed, or when ctx ends. The error contains
+// r.operation.
 func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	slots := c.slots(r.kind)
 	if err := slots.Acquire(ctx, 1); err != nil {

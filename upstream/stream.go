@@ -116,8 +116,8 @@ func (s *Stream) discardSkipped() error {
 }
 
 // Read reads the next bytes of the blob. When the connection breaks, it requests the rest of the blob and continues. It
-// returns io.EOF after the last requested byte. It fails when the upstream refuses the rest, when Config.Resumes attempts in a
-// row brought no byte, and when the stream's context has ended.
+// returns io.EOF after the last requested byte. It fails when the upstream refuses the rest, when Config.Resumes attempts in
+// a row brought fewer than minProgress bytes, and when the stream's context has ended.
 func (s *Stream) Read(p []byte) (int, error) {
 	for s.err == nil {
 		if s.end >= 0 && s.offset >= s.end {

@@ -26,9 +26,9 @@ const (
 	clientID        = "pullonce"
 )
 
-// token returns a valid token for the challenge ch, from the cache or from the token service. Concurrent calls for the
-// same token share one request, which continues when one of the callers gives up. It fails with oci.ErrUnavailable when
-// ctx ends, and otherwise with the error of the token service.
+// token returns a valid token for the challenge ch, from the cache or from the token service. It caches a new token.
+// Concurrent calls for the same token share one request, which continues when one of the callers gives up. It fails with
+// oci.ErrUnavailable when ctx ends, and otherwise with the error of the token service.
 func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 	key := tokenKey{ch.realm, ch.service, ch.scope}
 	if token, ok := a.tokens.get(key); ok {

@@ -93,7 +93,8 @@ func (s *Space) usage() (sum Usage) {
 func (s *Space) excess(share float64) int64 { return s.excessOver(s.cfg.MaxCached, share) }
 
 // excessOver returns how many bytes of cached blobs must go so that they take at most share of budget, and the file system
-// has the free space that is left to others. A budget of 0 means no limit.
+// has the free space that is left to others. A budget of 0 means no limit. Up to share of Config.Floor bytes may stay on a
+// nearly full disk, as long as Config.MinFreeFloor is kept.
 func (s *Space) excessOver(budget int64, share float64) int64 {
 	u := s.usage()
 	cached := u.Cached + s.cached.Load()
@@ -126,10 +127,10 @@ func (s *Space) shortage(u Usage, minFree int64) int64 {
 // Full reports whether the store is over its budget or leaves less free space than it should.
 func (s *Space) Full() bool { return s.excess(1) > 0 }
 
-// Reserve reserves need bytes for cached blobs and evicts others at once when there is no space left. It never deletes
-// the blob keep. A blob that is larger than the cache gets space up to Config.Floor; Evict deletes it after it has arrived.
-// The caller calls release once a source counts the bytes. The error says how much space is missing; release is then a
-// no-op. No lock of a blob may be held.
+// Reserve reserves need bytes for cached blobs and evicts others at once when there is no space left. It never deletes the
+// blob keep. A blob that is larger than the cache gets space up to Config.Floor; Evict deletes it after it has arrived. The
+// caller calls release once a source counts the bytes. Reserve fails when need exceeds both the cache's limit and
+// Config.Floor, or when eviction cannot free enough; release is then a no-op. No lock of a blob may be held.
 func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error) {
 	budget := s.cfg.MaxCached
 	if budget > 0 {
@@ -202,10 +203,10 @@ func (s *Space) Relieve(cause error, keep oci.Digest) (retry bool) {
 	return disk.Full(cause) && s.free(s.candidates(keep), reliefBytes) > 0
 }
 
-// Evict deletes cached blobs when they take more space than the high mark, until they are below the low mark. It first
-// asks Config.MayEvict, so that the farm keeps its last copy of a blob. Blobs that MayEvict refuses are deleted only if
-// the cache would otherwise exceed its limit. Evict stops early when ctx ends. Blobs that cannot be deleted are logged
-// and skipped.
+// Evict deletes cached blobs when they take more space than the high mark, until they are below the low mark. It also deletes
+// them when the disk has too little free space. It first asks Config.MayEvict, so that the farm keeps its last copy of a
+// blob. Blobs that MayEvict refuses are deleted only if the cache would otherwise exceed its limit. Evict stops early when
+// ctx ends. Blobs that cannot be deleted are logged and skipped.
 func (s *Space) Evict(ctx context.Context) {
 	if s.excess(s.cfg.HighMark) == 0 {
 		return
@@ -248,7 +249,8 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 }
 
 // evict deletes one candidate, counts it, and calls Config.OnEvict for a whole blob. It reports false when the blob has
-// changed meanwhile or cannot be deleted. Open readers continue: the kernel keeps the bytes until they close.
+// changed meanwhile. A disk error is only logged, and the blob still counts as deleted. Open readers continue: the kernel
+// keeps the bytes until they close.
 func (s *Space) evict(c Candidate) bool {
 	deleted, err := c.source.Evict(c)
 	if err != nil {

@@ -103,7 +103,8 @@ func (x *Index) Put(bucket, key string, value []byte) {
 // Delete removes a key; a missing one is no error.
 func (x *Index) Delete(bucket, key string) { x.change(bucket, key, nil) }
 
-// change queues a change for Flush. sealed is the new value with its checksum; nil deletes the key.
+// change queues a change for Flush. sealed is the new value with its checksum; nil deletes the key. When more than
+// maxQueuedBytes wait, change calls x.full to ask for an early Flush.
 func (x *Index) change(bucket, key string, sealed []byte) {
 	x.mu.Lock()
 	x.queue[entryKey{bucket, key}] = sealed

@@ -151,9 +151,9 @@ func (us *Store) add(se *session) error {
 	return nil
 }
 
-// Resume opens an upload that was started before, by this process or an earlier one. It continues at Offset. The caller
-// must close it. Resume fails with oci.ErrNotFound when there is no upload with this ID, with ErrBusy when somebody has
-// it open, and when its files cannot be read.
+// Resume opens an upload that was started before, by this process or an earlier one. It continues at Offset; bytes after the
+// last saved state are cut off. The caller must close it. Resume fails with oci.ErrNotFound when there is no upload with this
+// ID, with ErrBusy when somebody has it open, and when its files cannot be read.
 func (us *Store) Resume(id string) (*Upload, error) {
 	se, err := us.hold(id)
 	if err != nil {

@@ -76,9 +76,9 @@ func (u *Upload) wrap(action string, err error) error {
 // Append reads r to its end and appends the bytes to the upload. It returns the number of bytes that it has stored;
 // they are on disk, synced. After an error the upload can continue at Offset.
 //
-// It fails when r or ctx does, with oci.ErrTooLarge when the upload exceeds Config.MaxBytes, with disk.ErrNotStored
-// when the disk does not store the bytes, and with ErrTooMany when too many other uploads are appending for ten
-// seconds.
+// It fails when r or ctx does, with oci.ErrTooLarge when the upload exceeds Config.MaxBytes, with disk.ErrNotStored when the
+// disk does not store the bytes, and with ErrTooMany when too many other uploads are appending for ten seconds. After Commit,
+// Cancel or Close it fails with ErrClosed.
 func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	if err := u.usable(); err != nil {
 		return 0, u.wrap("append to", err)
@@ -185,8 +185,9 @@ func (u *Upload) write(ctx context.Context, parts ...[]byte) error {
 	return nil
 }
 
-// reserve reserves disk space for the upload up to the offset end, and some more if there is enough. It does nothing
-// when that much is reserved already. It fails when there is not enough space.
+// reserve reserves disk space for the upload up to the offset end, and some more if there is enough. It does nothing when
+// that much is reserved already. It may evict cached blobs. It fails when the disk or the quota for hosted blobs has too
+// little space.
 func (u *Upload) reserve(end int64) error {
 	us, have := u.store, u.session.reserved
 	if end <= have {
@@ -286,9 +287,9 @@ func (u *Upload) Close() error {
 // Commit turns the upload into blob d. It verifies the digest, syncs the file, and calls move with the blob's piece
 // list and the name of the file. move must rename the file to its final path, or leave it when the blob exists already.
 //
-// Commit fails with an *oci.MismatchError when the bytes do not have digest d, with oci.ErrTooLarge when the blob would
-// have too many pieces, with disk.ErrNotStored when the disk or move fails, and when ctx ends. After an error the
-// upload can continue. After success the caller only calls Close.
+// Commit fails with an *oci.MismatchError when the bytes do not have digest d, with oci.ErrTooLarge when the blob would have
+// too many pieces, with disk.ErrNotStored when the disk or move fails, and when ctx ends. After an error the upload can
+// continue, except that of a peer after a failed sync. After success the caller only calls Close.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.List, file string) error) error {
 	if err := u.usable(); err != nil {
 		return u.wrap("commit", err)

@@ -8,8 +8,8 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Answer returns the answer to a question of a Reader. The error is oci.ErrUnsupported for a kind of question that this
-// release does not know, or an invalid digest.
+// Answer returns the answer to a question of a Reader. The error is oci.ErrUnsupported for a kind of question that this release
+// does not know. An invalid digest gives its parse error. A missing item is no error: Found is then false.
 func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 	d, err := readDigest(q.GetDigest())
 	if err != nil {
@@ -124,7 +124,8 @@ func answerUnused(v View, q *catalogpb.Question, d oci.Digest, a *catalogpb.Answ
 	}
 }
 
-// answerSettings fills in the answer to a question for one setting, or for a page of settings whose keys have a prefix.
+// answerSettings fills in the answer to a question for one setting, or for a page of settings whose keys have a prefix. A page
+// starts after the key q.Name and ends at q.Count settings (at most 1,000) or after 1 MiB. a.More says that others follow.
 func answerSettings(v View, q *catalogpb.Question, a *catalogpb.Answer) {
 	if q.GetKind() == catalogpb.Question_KIND_SETTING {
 		s, ok := v.SettingAt(q.GetName())

@@ -9,8 +9,9 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// apply stores the manifest and makes its tags point to it. The error is a *MissingError when the repository lacks a blob
-// or manifest that this one lists.
+// apply stores the manifest and makes its tags point to it. It deletes their tombstones. A manifest that is stored again also
+// keeps the blobs that it listed before. The error is a *MissingError when the repository lacks a blob or manifest that this one
+// lists.
 func (p PutManifest) apply(s *state) error {
 	if missing := s.missing(p.Repository, p.Blobs); len(missing) > 0 {
 		return &MissingError{p.Repository, missing}
@@ -63,7 +64,8 @@ func (s *state) has(repository string, d oci.Digest) bool {
 	return ok
 }
 
-// putManifest adds m to its repository, or replaces the manifest with the same digest and keeps its tags.
+// putManifest adds m to its repository, or replaces the manifest with the same digest and keeps its tags. It updates the
+// referrers and the use counts of the blobs. It does not check that the blobs exist.
 func (s *state) putManifest(m *Manifest) {
 	old, had := s.manifests.get(manifestItem{Manifest: m})
 	if had {
@@ -85,8 +87,8 @@ func (s *state) putManifest(m *Manifest) {
 	}
 }
 
-// interned returns a copy of m whose names and digests share memory with equal ones in the state. The copy has no URLs, and
-// has annotations only when m has a subject.
+// interned returns a copy of m whose names and digests share memory with equal ones in the state. The copy has no URLs, and has
+// annotations only when m has a subject. Its blobs are sorted, without duplicates.
 func (s *state) interned(m *Manifest) *Manifest {
 	own := *m
 	own.Repository = s.repository(m.Repository)
@@ -249,8 +251,8 @@ func (l LinkBlob) apply(s *state) error {
 	return nil
 }
 
-// apply removes the link of the blob. The error is oci.ErrNotFound when there is none, and ErrInUse or ErrChanged when a
-// condition of the action does not hold.
+// apply removes the link of the blob. The error is oci.ErrNotFound when there is none. It is ErrInUse when u.IfUnused is set and
+// a manifest lists the blob, and ErrChanged when u.IfIndex is neither 0 nor the link's index.
 func (u UnlinkBlob) apply(s *state) error {
 	l, ok := s.links.get(linkItem{repository: u.Repository, digest: u.Digest})
 	switch {

@@ -72,7 +72,8 @@ func UnmarshalCommand(raw []byte) (Command, error) {
 	return c, c.Check()
 }
 
-// actionOf decodes the action of a command. The error is ErrCommandInvalid when there is none, or an invalid digest.
+// actionOf decodes the action of a command. The error is ErrCommandInvalid when there is none. An invalid digest gives its parse
+// error.
 func actionOf(p *catalogpb.Command) (Action, error) {
 	switch do := p.GetDo().(type) {
 	case *catalogpb.Command_PutManifest:
@@ -174,7 +175,8 @@ const (
 	maxSettingBytes = 64 << 10
 )
 
-// check returns an error when the names, sizes or digests cannot be stored, or the command is too large.
+// check fails for an invalid repository or tag, a zero digest, a negative size, and text that is not UTF-8. It fails with
+// oci.ErrTooLarge when the encoded command may exceed maxCommandBytes.
 func (p PutManifest) check() error {
 	if err := checkContent(p.Repository, p.Descriptor.Digest); err != nil {
 		return err
@@ -456,7 +458,8 @@ func marshal(m proto.Message) []byte {
 	return raw
 }
 
-// hasUnknownFields reports whether m or a message inside it has fields that this release does not know.
+// hasUnknownFields reports whether m or a message inside it has fields that this release does not know. It does not look into
+// lists and maps.
 func hasUnknownFields(m protoreflect.Message) bool {
 	if len(m.GetUnknown()) > 0 {
 		return true

@@ -30,8 +30,8 @@ const enoughOrdinary = 3
 // returns those that enoughOrdinary others agree on. Fewer may have forged their notes. unconfirmed has the manifests and tags
 // that were left out, but no deletions.
 //
-// A forged entry with a high log index would replace newer ones. So each returned entry has the highest index that these nodes
-// have for it.
+// A forged entry with a high log index would replace newer ones. So confirm lowers each index to the highest one that a trusted
+// node, or enoughOrdinary others, have reached.
 func confirm(nodes []NodeNotes) (confirmed []NoteEntry, unconfirmed []Unconfirmed) {
 	nodes = onePerNode(nodes)
 	votes := claimVotes{votes: map[string][]claimVote{}, known: map[string]bool{}}
@@ -116,7 +116,8 @@ type claimVote struct {
 	trusted  bool
 }
 
-// add adds a vote of the node n for each claim in its entry c.
+// add adds a vote of the node n for each claim in its entry c: the manifest, the completeness of its tags, and each tag. If n is
+// trusted, add marks these names as known, so that only trusted votes count for them.
 func (v claimVotes) add(n NodeNotes, c NoteEntry) {
 	vote := func(claim, name string, position uint64) {
 		v.votes[claim] = append(v.votes[claim], claimVote{position, n.Trusted})

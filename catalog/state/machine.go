@@ -76,8 +76,9 @@ func (m *Machine) ApplyBatch(entries []*raft.Log) []any {
 	return results
 }
 
-// step applies one log entry to s. A command of a later release stops the machine: that entry and all later ones get an
-// error and change nothing, so that this node never has a different state than the others.
+// step applies one log entry to s, unless s has it already. An entry that is no valid command only advances the index; an invalid
+// command also gets an error. A command of a later release stops the machine: that entry and all later ones get an error and
+// change nothing, so that this node never has a different state than the others.
 func (m *Machine) step(s *state, entry *raft.Log) Result {
 	if e := m.stuck.Load(); e != nil {
 		return Result{Index: entry.Index, Err: e}
@@ -111,8 +112,8 @@ func (m *Machine) Snapshot() (raft.FSMSnapshot, error) {
 	return m.View(), nil
 }
 
-// Restore implements raft.FSM: it replaces the state by a snapshot and closes r. It fails, and keeps the old state, when
-// the snapshot is damaged.
+// Restore implements raft.FSM: it replaces the state by a snapshot and closes r. A stopped machine (see Health) then works again.
+// Restore fails, and keeps the old state, when r fails or the snapshot is damaged or of a later release.
 func (m *Machine) Restore(r io.ReadCloser) error {
 	v, err := ReadSnapshot(r)
 	if err = errors.Join(err, r.Close()); err != nil {

@@ -87,8 +87,9 @@ func mergeAll(all []NoteEntry) []NoteEntry {
 	return merged
 }
 
-// mergeOne merges notes about one manifest in one repository. The result has the newest note's content and, for each
-// tag, the latest entry of all notes. entries must not be empty.
+// mergeOne merges notes about one manifest in one repository. The result has the newest note's content and, for each tag, the
+// latest entry of all notes. Tags that a newer complete list lacks are dropped. If the newest note has only the digest, the
+// description comes from an older one. entries must not be empty.
 func mergeOne(entries []NoteEntry) NoteEntry {
 	best := entries[0]
 	for _, c := range entries[1:] {
@@ -293,7 +294,8 @@ func DecodeNote(note []byte) ([]NoteEntry, error) {
 	return mergeAll(entries), nil
 }
 
-// decodeNote is DecodeNote without merging entries about the same manifest.
+// decodeNote returns the entries of a recovery note and of the notes appended to it, without merging them. The error is
+// oci.ErrTooLarge for a note longer than MaxNote, and ErrNoteInvalid for a damaged one.
 func decodeNote(note []byte) ([]NoteEntry, error) {
 	if len(note) > MaxNote {
 		return nil, fmt.Errorf("%w: note of %d bytes, the limit is %d", oci.ErrTooLarge, len(note), MaxNote)
@@ -314,8 +316,8 @@ func decodeNote(note []byte) ([]NoteEntry, error) {
 	return entries, err
 }
 
-// readNote decodes the manifests and places of a note, without merging them. It fails with ErrNoteInvalid when a part of them is
-// invalid.
+// readNote decodes one entry for each manifest and repository in p, without merging them. It ignores p.Added. It fails with
+// ErrNoteInvalid when an entry is invalid.
 func readNote(p *catalogpb.Note) ([]NoteEntry, error) {
 	manifests := make([]NoteEntry, len(p.GetManifests()))
 	for i, m := range p.GetManifests() {

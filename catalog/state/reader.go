@@ -259,8 +259,9 @@ func (ask Reader) SettingAt(ctx context.Context, key string, stale bool) (value 
 	return a.GetValue(), a.GetSettingIndex(), err
 }
 
-// Settings returns the settings whose keys begin with prefix, sorted by key. More than 1,000 settings or 1 MiB come in
-// several answers, between which settings may change. It fails with catalog.ErrNoQuorum, and with oci.ErrTooLarge beyond 64 MiB.
+// Settings returns the settings whose keys begin with prefix, sorted by key. More than 1,000 settings or 1 MiB come in several
+// answers, between which settings may change. It fails with catalog.ErrNoQuorum, with oci.ErrDenied on a node that is not
+// trusted, and with oci.ErrTooLarge beyond 64 MiB. It also fails when an answer has a key out of order or without the prefix.
 func (ask Reader) Settings(ctx context.Context, prefix string, stale bool) ([]Setting, error) {
 	var all []Setting
 	for after, size := "", 0; ; {

@@ -150,7 +150,8 @@ const replacedSetting = "replaced_catalogs"
 // for writes that only the notes beside manifests remember; new writes must have higher indexes than these.
 const skippedIndexes = 1 << 32
 
-// Replacing returns the content of v for a new catalog that replaces the catalogs with these IDs.
+// Replacing returns a copy of v for a new catalog that replaces the catalogs with these IDs. The copy's log index is higher by
+// skippedIndexes. The IDs, if there are any, overwrite the list that Replaced returns.
 func (v View) Replacing(catalogs []string) View {
 	next := *v.s
 	next.index += skippedIndexes

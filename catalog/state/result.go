@@ -52,8 +52,8 @@ func (r Result) Marshal() []byte {
 	return marshal(p)
 }
 
-// UnmarshalResult decodes what Result.Marshal encoded. Result.Err matches the same conditions with errors.Is and has the
-// same text.
+// UnmarshalResult decodes what Result.Marshal encoded. Result.Err matches the same conditions with errors.Is and has the same
+// text. UnmarshalResult itself fails only when raw cannot be decoded or has an invalid digest.
 func UnmarshalResult(raw []byte) (Result, error) {
 	p := &catalogpb.Result{}
 	if err := proto.Unmarshal(raw, p); err != nil {
@@ -76,7 +76,8 @@ func failures() map[catalogpb.Failure]error {
 	}
 }
 
-// failureOf returns the code by which another node recognizes the condition of err.
+// failureOf returns the code by which another node recognizes the condition of err. The code is UNSPECIFIED for nil, and OTHER
+// for an unknown error.
 func failureOf(err error) catalogpb.Failure {
 	if err == nil {
 		return catalogpb.Failure_FAILURE_UNSPECIFIED

@@ -225,7 +225,7 @@ func (v View) Note(d oci.Digest) []NoteEntry {
 	return entries
 }
 
-// noteEntry returns what a recovery note says about m.
+// noteEntry returns the recovery note entry for m, with all its current tags and those of its blobs that the repository has.
 func (v View) noteEntry(m *Manifest) NoteEntry {
 	item, _ := v.s.manifests.get(manifestItem{Manifest: m})
 	c := NoteEntry{

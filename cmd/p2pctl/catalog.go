@@ -106,8 +106,8 @@ func voterTable(s adminapi.CatalogStatus) *table {
 	return t
 }
 
-// catalogWarnings returns a text for each problem: this node cannot use the catalog, a voter does not answer, or the
-// node reports trouble. It returns nil when there is no problem.
+// catalogWarnings returns a text for each problem: this node cannot use the catalog, a voter does not answer or cannot write to
+// its disk, or the node reports trouble. It returns nil when there is no problem.
 func catalogWarnings(s adminapi.CatalogStatus) []string {
 	var out []string
 	if s.State != adminapi.CatalogVoter && s.State != adminapi.CatalogNonVoter {

@@ -46,8 +46,8 @@ The exit code is 1 when there is an error.`,
 	}
 }
 
-// checkConfig prints the problems of the configuration file in args, or of the default one. It fails, after printing, when
-// there is a problem, and when p2pd is not found.
+// checkConfig runs "p2pd check" on the configuration file in args, or on the default one, and prints the problems. It fails,
+// after printing, when there is a problem. It also fails when p2pd is not found or fails.
 func (a *app) checkConfig(ctx context.Context, args []string) error {
 	p2pd, err := findP2pd()
 	if err != nil {

@@ -26,9 +26,9 @@ const (
 // defaultSockets holds the sockets of an installed node, and of a node that was started in this directory.
 var defaultSockets = []string{"/run/p2pd/p2pd.sock", "/var/lib/p2pd/p2pd.sock", "./.p2pd/p2pd.sock"}
 
-// newClient returns a client for the node that the flags or the environment name, with the admin token if a token file
-// is given. It does not connect. It fails when the address or the token file is invalid, and when the token would be
-// sent to another host, because HTTP is not encrypted.
+// newClient returns a client for the node that the flags or the environment name, with the admin token if a token file is given
+// and the address is HTTP. It does not connect. It fails when the address or the token file is invalid, and when the token
+// would be sent to another host, because HTTP is not encrypted.
 func (a *app) newClient() (*adminapi.Client, error) {
 	address, err := a.nodeAddress()
 	if err != nil {

@@ -101,8 +101,8 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 	return a.print(d, printable(fmt.Sprintf("node %s is out of service: its host can be switched off", d.Node))+"\n")
 }
 
-// startDrain makes a node drain and returns its progress. While too many other nodes are out of service, it waits if wait is set,
-// and fails otherwise.
+// startDrain makes a node drain and returns its progress. While too many other nodes are out of service, it waits if wait is
+// set, and fails otherwise. It also fails when the node does not answer or refuses for another reason, and when ctx ends.
 func (a *app) startDrain(ctx context.Context, id string, wait bool) (adminapi.NodeDrain, error) {
 	told := ""
 	for {

@@ -101,8 +101,9 @@ func findP2pd() (string, error) {
 	return path, nil
 }
 
-// invitationText returns the text that tells the operator how to add nodes to a farm: the line first, then the command
-// to run on a new host, and, if the farm needs a join token, where else to put the token and how long it is valid.
+// invitationText returns the text that tells the operator how to add nodes to a farm: the line first, then the command to run
+// on a new host, and, if the farm needs a join token, where else to put the token and how long it is valid. With a token, it
+// also asks to move the file i.RootKey, if any, to a safe place.
 func invitationText(first string, i adminapi.Invitation) string {
 	host := i.Join
 	if host == "" {

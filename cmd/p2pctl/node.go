@@ -182,9 +182,9 @@ func parseSince(text string) (time.Time, error) {
 	return at, nil
 }
 
-// revokeNode excludes a node from the farm and prints what that has undone. Unless since is zero, it also revokes the
-// nodes that have joined with tokens of a revoked node since then. Unless force is set, it fails when no member has the
-// ID. It also fails when the node at a.client does not answer or refuses.
+// revokeNode excludes a node from the farm and prints what that has undone. Unless since is zero, it also revokes the nodes
+// that have joined with tokens of a revoked node since then. Unless force is set, it fails when no member has the ID. It also
+// fails when the node at a.client does not answer or refuses; the nodes revoked until then stay revoked.
 func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.Time) error {
 	if !force && !a.isKnown(ctx, id) {
 		return fmt.Errorf("no member has the id %s: p2pctl node list shows all ids; --force revokes it anyway", id)
@@ -230,7 +230,8 @@ func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.
 	return nil
 }
 
-// explainRevocation writes to stderr what the operator should know after a revocation.
+// explainRevocation writes notes about a revocation to stderr: the deleted tokens, the nodes that joined with them, the number
+// of members not reached, and whether the CA must be replaced. It writes nothing when none of these applies.
 func (a *app) explainRevocation(r adminapi.NodeRevocation) {
 	if len(r.Tokens) > 0 {
 		a.inform("deleted %s that it knew: %s", plural(len(r.Tokens), "join token"), strings.Join(r.Tokens, ", "))

@@ -148,8 +148,8 @@ func leaderText(id string) string {
 	return "leader " + id
 }
 
-// memberTable returns a table with the status, cache and traffic of each member. If there are several members, the last
-// row has the totals. The row of a member that did not answer has only its name and state.
+// memberTable returns a table with the status, cache and traffic of each member. If there are several members, the last row has
+// the totals. The row of a member that did not answer has only its name, zone, state and version.
 func memberTable(s adminapi.FarmStatus) *table {
 	t := newTable("HOST", "ZONE", "STATE", "VERSION", ">BLOBS", ">CACHED", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM",
 		">SENT", ">RECEIVED", ">SWARMS", "RING")

@@ -44,8 +44,9 @@ func newUserPasswd(a *app) *cobra.Command {
 	}
 }
 
-// setPassword asks for a password and stores it for a user, whom it creates if isNew is set. It fails when the user exists
-// already, or, without isNew, does not exist. It also fails when there is no password, and when the node does not answer or refuses.
+// setPassword asks for a password, stores its hash for a user, and prints all users. With isNew it creates the user, and fails
+// if the user exists. Without isNew it fails if the user does not exist. It also fails when there is no password, and when the
+// node does not answer or refuses.
 func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	list, err := a.client.Users(ctx, a.timeout)
 	if err != nil {
@@ -209,8 +210,9 @@ read all other repositories, and users may write and delete there.`,
 	return cmd
 }
 
-// userRights prints the document of rights. If args names a file, or remove is set, it replaces or removes the document before. It fails
-// when the file cannot be read or is empty, and when the node does not answer or refuses.
+// userRights prints the document of user rights. If args names a file, it first replaces the document by that file. With
+// remove, it first deletes the document, which ends access control. It fails when both are given, when the file cannot be read
+// or is empty, and when the node does not answer or refuses.
 func (a *app) userRights(ctx context.Context, args []string, remove bool) error {
 	var rights adminapi.Rights
 	var err error

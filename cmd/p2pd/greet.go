@@ -24,7 +24,8 @@ func greet(w io.Writer, n *node.Node, cfg node.Config) {
 // serviceVariable is a variable that systemd sets for services.
 const serviceVariable = "INVOCATION_ID"
 
-// greeting returns the text of greet. address is where clients on this host reach the registry.
+// greeting returns the message for the start of p2pd: what the node mirrors, and how to pull through it with Docker. address is
+// where clients on this host reach the registry.
 func greeting(id, address string, cfg node.Config) string {
 	defaultUpstream := cfg.Registry.Names.Default
 	text := fmt.Sprintf("Pullonce node %s mirrors %s on http://%s, data under %s.\n\n", id, defaultUpstream, address, cfg.DataDir)

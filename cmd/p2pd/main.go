@@ -40,7 +40,8 @@ func main() {
 	os.Exit(code)
 }
 
-// run runs the program until ctx ends, and returns its exit code.
+// run runs p2pd until it is done or ctx ends, and prints any error to stderr. It returns the exit code: 0 for success, 2 for a
+// wrong command line, configuration or trust setup, and 1 for other failures.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	cmd := newCommand(stdout, stderr)
 	cmd.SetArgs(args)
@@ -93,7 +94,8 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	return cmd
 }
 
-// runNode runs the node until ctx ends, and starts it again when it asks for that.
+// runNode runs the node until ctx ends, and then returns nil. After an error it restarts the node if node.Config.After says so.
+// Otherwise it closes the sockets that were kept for a restart, and returns the error.
 func runNode(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) error {
 	manager := newServiceManager(newLogger(cfg.Log, stderr))
 	defer context.AfterFunc(ctx, func() { manager.send(daemon.SdNotifyStopping) })()
@@ -115,7 +117,8 @@ func runNode(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) e
 // newIdentityFlag is the flag that calls renewIdentity.
 const newIdentityFlag = "new-identity"
 
-// renewIdentity gives the node a new ID and prints what to do next. It fails when the node runs.
+// renewIdentity gives the node a new ID and prints what to do next. The node then belongs to no farm. It fails when the node is
+// running or the data directory cannot be changed, and in trust mode files.
 func renewIdentity(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) error {
 	id, err := node.NewIdentity(ctx, cfg.Node, newLogger(cfg.Log, stderr))
 	if err != nil {
@@ -134,7 +137,9 @@ func load(cmd *cobra.Command) (config.Config, error) {
 	return cfg, err
 }
 
-// serve runs a node until ctx ends, and returns nil then. Pass any error to node.Config.After: it says whether to call serve again.
+// serve opens a node, prints the greeting, and runs the node until ctx ends; it then returns nil. Meanwhile it notifies
+// systemd, and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of the
+// process. It fails when the node cannot open or stops early; node.Config.After says whether to call serve again.
 func serve(ctx context.Context, cfg config.Config, manager *serviceManager, stdout, stderr io.Writer) error {
 	log := newLogger(cfg.Log, stderr)
 	if err := requestShortTimeSlices(); err != nil {

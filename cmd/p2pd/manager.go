@@ -41,8 +41,8 @@ type serviceManager struct {
 	timer   *time.Timer                 // closes the sockets of the previous process when this one starts too slowly
 }
 
-// newServiceManager takes over the sockets of the previous process. It returns nil when no service manager has started this process;
-// all methods may be called then, and do nothing.
+// newServiceManager takes the listening sockets of the previous process out of systemd's store. They are closed unless listen
+// is called within maxRestart. It returns nil when NOTIFY_SOCKET is not set. The methods work on nil, without systemd.
 func newServiceManager(log *slog.Logger) *serviceManager {
 	m := &serviceManager{socket: os.Getenv("NOTIFY_SOCKET"), log: log, sockets: make(map[string]*net.TCPListener)}
 	if m.socket == "" {
@@ -60,7 +60,8 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 	return m
 }
 
-// listen is net.Listen, but returns the socket of the previous node on the address if there is one.
+// listen is like net.Listen, but reuses the previous node's socket on the address, if there is one. It keeps the socket in m
+// and returns a duplicate, so closing the result does not free the port. It also stops the timer that closes inherited sockets.
 func (m *serviceManager) listen(network, address string) (net.Listener, error) {
 	if m == nil {
 		return net.Listen(network, address)
@@ -101,8 +102,8 @@ func (m *serviceManager) closeSockets() {
 	clear(m.sockets)
 }
 
-// follow tells systemd that a node serves, and then regularly that it still answers, until ctx ends. systemd kills and restarts a
-// process that no longer does.
+// follow waits until n is ready, tells systemd so, and hands it the registry's sockets. If systemd has a watchdog, follow then
+// sends heartbeats while the registry answers, until ctx ends. systemd restarts a process that sends none.
 func (m *serviceManager) follow(ctx context.Context, n *node.Node) {
 	if m == nil {
 		return
@@ -134,7 +135,8 @@ func (m *serviceManager) follow(ctx context.Context, n *node.Node) {
 	}
 }
 
-// ready tells systemd that the node serves, and stores the sockets of its addresses. It closes all others.
+// ready tells systemd that the node serves, and puts the sockets of addresses into systemd's file descriptor store. It closes
+// all other sockets of m.
 func (m *serviceManager) ready(addresses []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -173,6 +175,7 @@ func (m *serviceManager) send(state string, files ...int) {
 	}
 }
 
+// trySend sends state and the file descriptors to systemd in one datagram. It fails when systemd's socket does not take it.
 func (m *serviceManager) trySend(state string, files ...int) error {
 	c, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: m.socket, Net: "unixgram"})
 	if err != nil {
@@ -191,8 +194,8 @@ func (m *serviceManager) trySend(state string, files ...int) error {
 	return errors.Join(sent, err)
 }
 
-// answers reports whether the registry at address answers within a time. A node that closes the connection at once has too many
-// of them, and answers others.
+// answers reports whether the registry at address answers GET /v2/ in time, with any status. A connection that the registry
+// closes or resets counts as an answer: the node is alive, but at its connection limit.
 func answers(ctx context.Context, address string, within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()

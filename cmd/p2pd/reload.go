@@ -34,8 +34,8 @@ func (r *reloader) run(ctx context.Context) {
 	r.follow(ctx, changes)
 }
 
-// follow calls reload until ctx ends. changes are events in the directories of the files; an event makes follow check whether one
-// of the files has changed.
+// follow blocks until ctx ends. It calls r.reload after each SIGHUP, and when one of r.files has changed. It checks the files
+// when the directory events on changes have paused for settleTime, or maxSettleTime after the first one.
 func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 	quiet := time.NewTimer(settleTime)
 	quiet.Stop()
@@ -78,7 +78,7 @@ func (r *reloader) reloadFor(ctx context.Context, why string) {
 
 // watch returns the events in the directories of the files, and a function that ends the watch. It watches directories because
 // files are often replaced by renaming, and Kubernetes replaces links to them. It logs a warning for each directory that cannot
-// be watched.
+// be watched. changes is nil when there are no files or no watcher can be created.
 func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, stop func()) {
 	dirs := r.directories()
 	if len(dirs) == 0 {

@@ -42,9 +42,10 @@ type Slot struct {
 	active  bool // guarded by Limiter.mu: see SetActive
 }
 
-// Acquire reserves a slot for the handshake of a connection. The returned context ends when the slot is released or
-// given to another connection. Acquire does not block: when no slot is free and none can be taken over, it fails with a
-// RefusedError for NoRoom. The caller must release the slot.
+// Acquire reserves a slot for the handshake of a connection. At a limit, it cancels a silent or slow handshake and takes
+// over that slot. The returned context ends when the slot is released or given to another connection. Acquire does not
+// block: when no slot is free and none can be taken over, it fails with a RefusedError for NoRoom. The caller must release
+// the slot.
 func (l *Limiter) Acquire(ctx context.Context, c net.Conn) (context.Context, *Slot, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	s := &Slot{limiter: l, from: addressOf(c), began: time.Now(), cancel: cancel}

@@ -115,9 +115,9 @@ func (c *CA) IssueRegistry(r RegistryRequest, farm, node string, v Validity) ([]
 	})
 }
 
-// issue signs a certificate for a public key and returns it in DER form. template contains the subject and names. issue
-// sets the dates, which never exceed those of the CA, and the key usage. It fails only when the standard library cannot
-// sign.
+// issue signs a certificate for a public key and returns it in DER form. template contains the subject and names. issue sets
+// its dates, its key usage, and a serial number that contains v.Epoch. The certificate expires no later than the CA. It
+// fails only when the standard library cannot sign.
 func (c *CA) issue(key *ecdsa.PublicKey, v Validity, template *x509.Certificate) ([]byte, error) {
 	now := time.Now()
 	template.NotBefore, template.NotAfter = now.Add(-v.Backdate), now.Add(v.Lifetime)

@@ -141,8 +141,9 @@ func (s *sim) contactNeighbours(h *host, m message, now time.Duration) {
 	}
 }
 
-// addNeighbour adds the sender of a greeting to h's neighbours, and answers the greeting unless it was an answer
-// itself. It does nothing when the scheduler refuses another neighbour.
+// addNeighbour adds the sender of a greeting to h's neighbours, and answers the greeting unless it was an answer itself. If h
+// seeds the sender's zone and is not the owner, the sender also becomes a target for pushes. It does nothing when the scheduler
+// refuses another neighbour.
 func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 	p := swarm.Peer(m.from)
 	same := s.hosts[m.from].zone == h.zone
@@ -159,8 +160,8 @@ func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 	}
 }
 
-// answerRequest accepts a request for a piece and starts to send the piece. If h does not have the piece it answers
-// "missing", and if it has no free upload slot for the sender "busy".
+// answerRequest accepts a request for a piece and starts to send the piece. If h does not have the piece it answers "missing",
+// and "busy" if it has no free upload slot for the sender or its seeder refuses the request.
 func (s *sim) answerRequest(h *host, m message, now time.Duration) {
 	from := swarm.Peer(m.from)
 	if !h.fetcher.Has(int(m.piece)) {
@@ -182,9 +183,9 @@ func (s *sim) answerRequest(h *host, m message, now time.Duration) {
 	s.startFlow(h.id, m.from, m.piece, false, now)
 }
 
-// pieceArrived processes a piece that has arrived completely. The receiver stores a correct new piece; one that it
-// already has counts as wasted. A wrong piece is discarded, and its sender is reported as a liar. A dead receiver
-// ignores the piece.
+// pieceArrived processes a piece that has arrived completely. The receiver stores a correct new piece; one that it already has
+// counts as wasted. A wrong piece is discarded, and its sender is reported as a liar. The receiver acknowledges a correct
+// pushed piece, and sends its next requests. A dead receiver ignores the piece.
 func (s *sim) pieceArrived(id int32, now time.Duration) {
 	fl := s.flows[id]
 	s.freeFlows = append(s.freeFlows, id)

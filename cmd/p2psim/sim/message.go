@@ -78,8 +78,8 @@ func (s *sim) addHaves(m *message) {
 	}
 }
 
-// send schedules the arrival of a message. With Config.Loss, a random message is lost and arrives only after its
-// retransmission. All later messages on the same connection wait for it.
+// send counts a message in s.stats and schedules its arrival. With Config.Loss, a random message is lost and arrives only after
+// its retransmission. All later messages on the same connection wait for it.
 func (s *sim) send(id int32, now time.Duration) {
 	m := &s.messages[id]
 	s.stats.sent[m.kind]++
