@@ -55,15 +55,19 @@ func (b *storedBlob) Size() int64 { return b.blob.Size() }
 func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 
 // WriteRange writes n bytes from offset off of the file on disk to w. When a piece on disk is damaged, it is fetched again
-// while the client waits. That happens once: damage in a later call is an *oci.MismatchError. It fails when that is not
-// possible, when w fails, or when ctx ends.
+// while the client waits. That happens once: damage in a later call is an *oci.MismatchError. So is damage in a blob whose
+// piece list was lost, once the client has got a byte. WriteRange also fails when the fetch or w fails, or when ctx ends.
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
-	if _, damaged := errors.AsType[*oci.MismatchError](err); damaged && b.repair == nil {
-		return b.writeRepaired(ctx, w, off+sent, n-sent)
+	damage, damaged := errors.AsType[*oci.MismatchError](err)
+	if !damaged || b.repair != nil {
+		return err
 	}
-	return err
+	if damage.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
+		return err // the client may have the wrong bytes already, so the response must not become complete
+	}
+	return b.writeRepaired(ctx, w, off+sent, n-sent)
 }
 
 // writeRepaired writes n bytes from offset off of a blob that is damaged on disk. It joins the blob's swarm, which
