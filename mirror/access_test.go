@@ -249,3 +249,14 @@ func TestReferrersOfARepositoryThatBecamePrivateAreRefused(t *testing.T) {
 		f.check("referrers", err, oci.ErrUnauthorized)
 	})
 }
+
+func TestATagThatIsFoundMissingDuringARequestIsNotFound(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		f.put(publicRepo, "latest", "")
+		ctx := access.WithCaller(f.t.Context(), access.Caller{Arrived: time.Now()})
+		for _, what := range []string{"missing tag", "cached missing tag"} {
+			_, err := f.mirrors[0].Manifest(ctx, publicRepo, oci.Reference{Tag: "missing"}, nil, false)
+			f.check(what, err, oci.ErrNotFound)
+		}
+	})
+}

@@ -158,7 +158,7 @@ func (c *tagCache) setMissing(key tagKey) {
 // known descriptor, marked as stale. It fails with oci.ErrNotFound when the tag does not exist, and with oci.ErrUnavailable
 // when nobody answers and nothing is cached.
 func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error) {
-	if t, ok := m.tags.get(key); ok && t.answers(ctx) {
+	if t, ok := m.tags.get(key); ok && t.exists() && t.answers(ctx) {
 		return t, nil
 	}
 	return share(ctx, &m.requests, "resolve "+key.String(), func(ctx context.Context) (resolvedTag, error) {
