@@ -112,6 +112,9 @@ func (e *enrollment) keepRenewed(ctx context.Context) error {
 				pause = firstRenewPause
 				continue
 			}
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
 			e.logFailure(ctx, err)
 			if err := sleep(ctx, pause/2+rand.N(pause/2)); err != nil {
 				return err

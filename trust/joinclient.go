@@ -142,13 +142,12 @@ func retryEach(ctx context.Context, addresses []string, try func(ctx context.Con
 
 // tryEach calls try for one address after another until one call succeeds. It stops at a refusal of the farm, such as
 // ErrRevoked, and returns it, because other nodes would answer the same. Otherwise it returns the errors of all addresses,
-// joined. It calls try no more after ctx has ended. It returns nil without any call when addresses is empty or ctx has
-// already ended.
+// joined. After ctx has ended, it calls try no more and fails. It returns nil when addresses is empty.
 func tryEach(ctx context.Context, addresses []string, try func(ctx context.Context, address string) error) error {
 	var errs []error
 	for _, address := range addresses {
 		if ctx.Err() != nil {
-			break
+			return errors.Join(append(errs, context.Cause(ctx))...)
 		}
 		err := try(ctx, address)
 		if err == nil {

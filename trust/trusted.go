@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -84,7 +85,7 @@ func (o *operations) SetTrusted(ctx context.Context, node string, trusted bool) 
 func (o *operations) trustNode(ctx context.Context, node string) error {
 	// Otherwise the next node that takes this id would be trusted.
 	if _, index, err := load(ctx, o.records.catalog, nodeKeysKey+node, checkNodeRecord); err != nil || index == 0 {
-		return errors.Join(err, ErrUnknownNode)
+		return cmp.Or(err, ErrUnknownNode)
 	}
 	_, err := o.records.changeFarm(ctx, func(f *trustpb.FarmRecord, _ bool) (edit, error) {
 		switch {
