@@ -21,12 +21,12 @@ const peerGrace = time.Second
 
 // Run runs the node until ctx ends or gossip or a server fails, and returns when everything has stopped. It returns nil
 // after ctx has ended, ErrRestart after LeaveFarm, a *CopyError because of another node with this node's identity, and
-// otherwise the error of the part that failed. A failed background task does not stop the node; Run returns its error at the
-// end. Run closes the node.
+// otherwise the error of the part that failed. A failed background task does not stop the node; Run logs its error at once
+// and returns it at the end. Run closes the node.
 func (n *Node) Run(ctx context.Context) error {
-	runStore, stopStore := newStage(ctx)
-	runTransfer, stopTransfer := newStage(ctx)
-	runFarm, stopFarm := newStage(ctx)
+	runStore, stopStore := newStage(ctx, n.log)
+	runTransfer, stopTransfer := newStage(ctx, n.log)
+	runFarm, stopFarm := newStage(ctx, n.log)
 	servers, ctx := errgroup.WithContext(ctx)
 	inFarm := n.cfg.OlderCopy == "" // else the older node acts for both
 	if inFarm {
@@ -75,14 +75,15 @@ func (n *Node) Run(ctx context.Context) error {
 }
 
 // newStage returns functions that run tasks and that stop all of them. The tasks outlive ctx: only stop ends their context.
-// A failed task does not stop the others. stop blocks until all tasks have returned, and returns the first error that is not
-// about the end of the context.
-func newStage(ctx context.Context) (run func(task func(context.Context) error), stop func() error) {
+// A failed task is logged at once and does not stop the others. stop blocks until all tasks have returned, and returns the first
+// error that is not about the end of the context.
+func newStage(ctx context.Context, log *slog.Logger) (run func(task func(context.Context) error), stop func() error) {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	var tasks errgroup.Group
 	run = func(task func(context.Context) error) {
 		tasks.Go(func() error {
-			if err := task(ctx); !errors.Is(err, context.Canceled) {
+			if err := task(ctx); err != nil && !errors.Is(err, context.Canceled) {
+				log.LogAttrs(ctx, slog.LevelError, "background task failed", slog.Any("error", err))
 				return err
 			}
 			return nil

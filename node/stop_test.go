@@ -8,7 +8,9 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"runtime"
+	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
@@ -63,4 +65,22 @@ func TestAStoppedNodeSendsNoRequests(t *testing.T) {
 	if bytes.Contains(stacks, []byte("mirror.(*Mirror)")) || bytes.Contains(stacks, []byte("mirror.(*sharedRequests)")) {
 		t.Errorf("Run has returned and a request is still in flight:\n%s", stacks)
 	}
+}
+
+func TestAFailedTaskIsLoggedBeforeTheNodeStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log bytes.Buffer
+		damaged := errors.New("damaged")
+		run, stop := newStage(t.Context(), slog.New(slog.NewTextHandler(&log, nil)))
+		for _, err := range []error{nil, context.Canceled, damaged} {
+			run(func(context.Context) error { return err })
+		}
+		synctest.Wait()
+		if got := log.String(); strings.Count(got, "level=ERROR") != 1 || !strings.Contains(got, "damaged") {
+			t.Errorf("log = %q; want one error, that of the failed task", got)
+		}
+		if err := stop(); !errors.Is(err, damaged) {
+			t.Errorf("stop = %v; want %v", err, damaged)
+		}
+	})
 }
