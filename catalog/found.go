@@ -75,8 +75,11 @@ func (c *Catalog) begin(ctx context.Context, content state.View, check func() er
 			return err
 		}
 		id := identity{Raft: newName(), Catalog: catalog, Replica: true}
+		if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
+			return err
+		}
 		// The identity comes last: after a crash before that the node keeps no replica, and Run deletes the snapshot.
-		if err := errors.Join(writeFirstSnapshot(c.cfg, id, content), c.local.setIdentity(id)); err != nil {
+		if err := c.local.setIdentity(id); err != nil {
 			return err
 		}
 		return c.local.attach(id)

@@ -140,14 +140,17 @@ func (l *localReplica) detach() *replica {
 }
 
 // retire closes this node's replica, if any, and deletes its files. The node then belongs to the catalog with the given ID
-// and has a new replica name. "" means no catalog. When closing, writing or deleting fails, retire still does the other steps
-// and returns the errors.
+// and has a new replica name. "" means no catalog. It fails when closing, writing or deleting fails. When the new identity
+// cannot be written, the files stay: under its old name, a replica without its log could vote twice in one term.
 func (l *localReplica) retire(catalog string) error {
 	var err error
 	if r := l.detach(); r != nil {
 		err = r.close(false)
 	}
-	return errors.Join(err, l.setIdentity(identity{Raft: newName(), Catalog: catalog}), removeState(l.cfg.Dir))
+	if saveErr := l.setIdentity(identity{Raft: newName(), Catalog: catalog}); saveErr != nil {
+		return errors.Join(err, saveErr)
+	}
+	return errors.Join(err, removeState(l.cfg.Dir))
 }
 
 // writeReplacedBackup writes the content of r to the file replaced-<catalog ID>.backup in the catalog's directory and logs

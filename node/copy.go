@@ -114,7 +114,10 @@ func NewIdentity(ctx context.Context, cfg Config, log *slog.Logger) (id string, 
 	if err != nil {
 		return "", err
 	}
-	err = errors.Join(n.membership.forget(), os.Remove(filepath.Join(cfg.DataDir, idFile)))
+	err = n.membership.forget()
+	if err == nil { // the ID stays as long as a certificate may name it
+		err = os.Remove(filepath.Join(cfg.DataDir, idFile))
+	}
 	if err == nil {
 		id, err = nodeID(cfg.DataDir)
 	}
