@@ -55,6 +55,17 @@ func (c *noteClaims) add(d oci.Digest, from string, bytes int) error {
 	return nil
 }
 
+// requestCheck records an empty claim about manifest d, so that its note is read from the catalog soon. An unchecked claim of
+// the same member keeps its size and its time.
+func (c *noteClaims) requestCheck(d oci.Digest, from string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	key := claimKey{d, from}
+	if _, ok := c.known[key]; !ok {
+		c.known[key] = claim{at: time.Now()}
+	}
+}
+
 // after reports whether the claim of a member about manifest d arrived after t. Claims of an earlier process are old.
 func (c *noteClaims) after(d oci.Digest, from string, t time.Time) bool {
 	c.mu.Lock()

@@ -155,7 +155,8 @@ func (r *receiver) canWait(ctx context.Context, from string, size int64) bool {
 // errManyClaims when the member has too many claims here.
 func (r *receiver) addNote(d oci.Digest, head blobHead, from string) error {
 	if head.repair && from != "" && len(head.note) > 0 {
-		return r.local.claims.add(d, from, 0)
+		r.local.claims.requestCheck(d, from)
+		return nil
 	}
 	return r.local.addNote(d, from, head.note)
 }
