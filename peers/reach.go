@@ -17,8 +17,12 @@ import (
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
 
-// MarkLost puts a node on the list of lost nodes for Config.LostFor, counts it for Stats, and logs it.
-func (n *Network) MarkLost(id string) {
+// MarkLost puts a node on the list of lost nodes for Config.LostFor, counts it for Stats, and logs it. ctx is that of the
+// failed probe. MarkLost does nothing when ctx has ended, because probes of healthy nodes fail then too.
+func (n *Network) MarkLost(ctx context.Context, id string) {
+	if ctx.Err() != nil {
+		return
+	}
 	n.lostCount.Add(1)
 	n.log.Info("node lost", slog.String("peer", id), slog.Duration("for", n.cfg.LostFor))
 	n.lost.Add(id)
@@ -103,8 +107,8 @@ func (n *Network) accepts(ctx context.Context, address string) bool {
 const MaxParallel = 64
 
 // Unreachable probes all given members at once and returns the ids of those that do not answer. It also adds them to the list
-// of lost nodes. It blocks for Config.ProbeTimeout at most, for each MaxParallel members. When ctx ends, all members that have
-// not answered yet count as lost.
+// of lost nodes. It blocks for Config.ProbeTimeout at most, for each MaxParallel members. When ctx ends, members whose probe
+// has not failed yet do not count as lost.
 func (n *Network) Unreachable(ctx context.Context, members []member.Member) []string {
 	var mu sync.Mutex
 	var gone []string
@@ -112,7 +116,7 @@ func (n *Network) Unreachable(ctx context.Context, members []member.Member) []st
 	g.SetLimit(MaxParallel)
 	for _, m := range members {
 		g.Go(func() error {
-			if !n.Reachable(ctx, m) {
+			if !n.Reachable(ctx, m) && ctx.Err() == nil {
 				mu.Lock()
 				defer mu.Unlock()
 				gone = append(gone, m.ID)

@@ -192,7 +192,7 @@ func (t *Tracker) askNode(ctx context.Context, m member.Member, q Question) (Ans
 			return Answer{}, context.Cause(ctx)
 		}
 		if errors.Is(err, peers.ErrSilent) || !t.parts.Peers.Reachable(ctx, m) {
-			t.parts.Peers.MarkLost(m.ID)
+			t.parts.Peers.MarkLost(ctx, m.ID)
 			return Answer{}, &LostError{m.ID, err}
 		}
 	}

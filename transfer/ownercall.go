@@ -38,7 +38,7 @@ func (s *blobSwarm) register(ctx context.Context, owner member.Member, without [
 	}
 	c := &ownerCall{s: s, owner: owner, conn: conn, repo: s.repository()}
 	if !c.isAlive(ctx) {
-		return c.lost(errors.New("no answer to a probe"))
+		return c.lost(ctx, errors.New("no answer to a probe"))
 	}
 	streamCtx, cancel := context.WithCancel(ctx)
 	c.stream, err = transferpb.NewTransferClient(peerid.Bind(conn, owner.ID)).Register(streamCtx)
@@ -164,7 +164,7 @@ func (c *ownerCall) receive(ctx context.Context) error {
 			}
 		case <-silence.C:
 			if !c.isAlive(ctx) {
-				return c.lost(fmt.Errorf("silent for %v, and no answer to a probe", c.s.e.cfg.Silence))
+				return c.lost(ctx, fmt.Errorf("silent for %v, and no answer to a probe", c.s.e.cfg.Silence))
 			}
 		case r := <-replies:
 			if err := c.handle(ctx, r); err != nil {
@@ -181,9 +181,9 @@ func (c *ownerCall) isAlive(ctx context.Context) bool {
 	return c.conn.Silent() < c.s.e.cfg.Silence || c.s.e.peers.Reachable(ctx, c.owner)
 }
 
-// lost marks the owner as unreachable because of err, and returns the LostError that sends the search to another node.
-func (c *ownerCall) lost(err error) error {
-	c.s.e.peers.MarkLost(c.owner.ID)
+// lost marks the owner as unreachable, unless ctx has ended. It returns err as the LostError that sends the search to another node.
+func (c *ownerCall) lost(ctx context.Context, err error) error {
+	c.s.e.peers.MarkLost(ctx, c.owner.ID)
 	return &tracker.LostError{Node: c.owner.ID, Err: err}
 }
 
@@ -198,7 +198,7 @@ func (c *ownerCall) ended(ctx context.Context, err error) error {
 	case ctx.Err() != nil:
 		return nil
 	}
-	return c.lost(err)
+	return c.lost(ctx, err)
 }
 
 // handle processes one reply of the owner: an error, a redirect, a whole small blob, or the piece list, hash states and

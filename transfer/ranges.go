@@ -164,7 +164,7 @@ func (e *Engine) requestBlock(ctx context.Context, owner member.Member, w Want, 
 			return nil, context.Cause(ctx)
 		}
 		if errors.Is(err, peers.ErrSilent) || !e.peers.Reachable(ctx, owner) {
-			e.peers.MarkLost(owner.ID)
+			e.peers.MarkLost(ctx, owner.ID)
 		}
 		return nil, &tracker.LostError{Node: owner.ID, Err: err}
 	}

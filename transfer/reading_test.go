@@ -127,7 +127,7 @@ func TestARangeDoesNotWaitForWholeBlobsOfANodeThatIsAlone(t *testing.T) {
 		a := h[0]
 		data, d := w.ownedBy(a.known.View(), "a", size, "cut off")
 		w.cutOff("b", true)
-		a.network.MarkLost("b")
+		a.network.MarkLost(t.Context(), "b")
 		w.up.stuck = make(map[oci.Digest]int)
 		for i := range 4 { // more than may read the upstream at once for this reason
 			stuck, other := w.ownedBy(a.known.View(), "b", 2*mib, string(rune('p'+i)))
