@@ -84,7 +84,7 @@ type testNode struct {
 func (f *testFarm) add(id string) *testNode {
 	f.t.Helper()
 	log := slog.New(slog.DiscardHandler)
-	self := member.Member{ID: id, BootID: "boot of " + id, PeerAddr: id}
+	self := member.Member{ID: id, BootID: "boot of " + id, PeerAddr: id, State: member.Active}
 	n := &testNode{id: id, known: &testMembers{self: self}}
 	var err error
 	if n.store, err = blobstore.Open(blobstore.Default(f.t.TempDir()), log); err != nil {

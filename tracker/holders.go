@@ -71,7 +71,7 @@ func newHolders(self member.Member, members Members, store *blobstore.Store, tru
 	}
 }
 
-// find returns at most limit live members that have the whole blob, without this node and those in without.
+// find returns at most limit members, alive or not, that have the whole blob, without this node and those in without.
 func (h *holders) find(d oci.Digest, without []string, limit int) []string {
 	h.mu.Lock()
 	ids := slices.Clone(h.byDigest[d])
@@ -372,11 +372,11 @@ func (h *holders) release(id string, digests []oci.Digest) []oci.Digest {
 }
 
 // hasOther reports whether the farm keeps d without the member id. It does when this node has the blob in its store, when a
-// live trusted node has announced it, or when enoughHolders ordinary members have. The caller holds mu.
+// live trusted node has announced it, or when enoughHolders live ordinary members have. The caller holds mu.
 func (h *holders) hasOther(d oci.Digest, id string) bool {
 	ordinary := 0
 	for _, other := range h.byDigest[d] {
-		if _, ok := h.members.Lookup(other); !ok || other == id {
+		if m, ok := h.members.Lookup(other); !ok || !m.Alive() || other == id {
 			continue
 		}
 		if ordinary++; ordinary == enoughHolders || h.trusted(other) {

@@ -254,3 +254,15 @@ func TestTwoHoldersNeverDropTheLastCopiesTogether(t *testing.T) {
 		}
 	})
 }
+
+func TestADeadHolderDoesNotAllowAnEviction(t *testing.T) {
+	d := oci.FromBytes(oci.SHA256, nil)
+	for state, want := range map[member.State]int{member.Active: 1, member.Gone: 0, member.Left: 0} {
+		members := &testMembers{alive: []member.Member{{ID: "b", State: state}}}
+		h := newHolders(member.Member{ID: "a"}, members, nil, func(string) bool { return true })
+		h.add(d, "b")
+		if got := h.release("a", []oci.Digest{d}); len(got) != want {
+			t.Errorf("release while the other holder is %s = %v; want %d blobs", state, got, want)
+		}
+	}
+}
