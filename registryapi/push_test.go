@@ -208,6 +208,15 @@ func (p pusher) chunked(data []byte, d oci.Digest, lastByPut bool) answer {
 	return p.want(201, "PUT", with(location, d), nil)
 }
 
+func TestAChunkedPartMustFitItsContentRange(t *testing.T) {
+	p, _ := newPusher(t)
+	chunked := func() io.Reader { return io.MultiReader(bytes.NewReader(someBytes(100))) }
+	for text, code := range map[string]string{"0-98": "SIZE_INVALID", "0-100": "SIZE_INVALID", "0-9223372036854775807": "BLOB_UPLOAD_INVALID"} {
+		wantError(t, "Content-Range "+text, p.do("PATCH", p.start(), chunked(), "Content-Range", text), 400, code)
+	}
+	p.want(202, "PATCH", p.start(), chunked(), "Content-Range", "0-99")
+}
+
 func TestAPartOutOfOrderIsRefusedAndTheUploadGoesOn(t *testing.T) {
 	p, _ := newPusher(t)
 	data := someBytes(300)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"io"
+	"math"
 	"net/http"
 	"strings"
 
@@ -166,7 +167,7 @@ func (h *Handler) finishUpload(w *response, r *http.Request, p push) error {
 // appendBody appends the body of a request to u. If there is a Content-Range header, it must begin where the upload ends;
 // otherwise appendBody fails with status 416 and reads nothing. It also fails when the header is invalid or contradicts the
 // length of the body, when the client is too slow or disconnects, and when the bytes cannot be stored. Bytes that have arrived
-// stay in the upload. A body of unknown length is read only up to the end of the range.
+// stay in the upload, up to the end of the range.
 func (h *Handler) appendBody(w *response, r *http.Request, p push, u hosted.Upload) error {
 	source := io.Reader(p.body)
 	length := int64(-1)
@@ -187,23 +188,31 @@ func (h *Handler) appendBody(w *response, r *http.Request, p push, u hosted.Uplo
 		source, length = io.LimitReader(source, n), n
 	}
 	n, err := u.Append(r.Context(), source)
-	if err != nil {
+	if err != nil || length < 0 {
 		return err
 	}
-	if length >= 0 && n != length {
+	if n != length {
 		return badRequest(codeSizeInvalid, "the part is shorter than its Content-Range", "")
+	}
+	if r.ContentLength < 0 {
+		if _, err := io.CopyN(io.Discard, p.body, 1); err == nil {
+			return badRequest(codeSizeInvalid, "the part is longer than its Content-Range", "")
+		} else if !errors.Is(err, io.EOF) {
+			return err
+		}
 	}
 	return nil
 }
 
 // parseContentRange parses "first-last", the form of the OCI specification, or "bytes first-last/size", the form of RFC
-// 9110. It returns the position of the first byte and the number of bytes. ok is false for any other text.
+// 9110. It returns the position of the first byte and the number of bytes. ok is false for any other text, and when
+// the range ends beyond an int64.
 func parseContentRange(text string) (first, n int64, ok bool) {
 	text, _, _ = strings.Cut(strings.TrimPrefix(text, "bytes "), "/")
 	a, b, found := strings.Cut(text, "-")
 	first, ok1 := parseNumber(a)
 	last, ok2 := parseNumber(b)
-	if !found || !ok1 || !ok2 || last < first {
+	if !found || !ok1 || !ok2 || last < first || last == math.MaxInt64 {
 		return 0, 0, false
 	}
 	return first, last - first + 1, true
