@@ -255,7 +255,7 @@ func (a *app) isKnown(ctx context.Context, id string) bool {
 		return true
 	}
 	s, err := a.client.Trust(ctx, a.timeout)
-	return err == nil && slices.Contains(s.Revoked, id)
+	return err != nil || slices.Contains(s.Revoked, id)
 }
 
 // hasCAKey reports whether the node has the key of the farm's CA: it is a voter, and the farm created its own CA. It
