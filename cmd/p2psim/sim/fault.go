@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/swarm"
@@ -18,25 +19,27 @@ func (s *sim) applyFaults(now time.Duration) {
 
 // applyFault applies a fault to the owner or to a random other live host. With Lie the host sends wrong pieces from now
 // on. With Kill and Cut it is dead, and events are scheduled in which the other hosts detect the loss and, if it was
-// the owner, a successor takes over.
+// the owner, a successor takes over. It does nothing when no such host is alive.
 func (s *sim) applyFault(f Fault, now time.Duration) {
+	if !slices.ContainsFunc(s.hosts[:s.cfg.Hosts], func(h host) bool { return !h.dead && (h.id == s.owner) == f.Owner }) {
+		return
+	}
 	id := s.owner
 	for !f.Owner && (id == s.owner || s.hosts[id].dead) {
 		id = int32(s.rng.IntN(s.cfg.Hosts))
 	}
 	h := &s.hosts[id]
+	if h.done == never && !h.lies {
+		s.unfinished--
+	}
 	if f.Kind == Lie {
-		h.lies = true
-		s.stats.liars++
-		if h.done == never {
-			s.unfinished--
+		if !h.lies {
+			s.stats.liars++
 		}
+		h.lies = true
 		return
 	}
 	h.dead, h.resets = true, f.Kind == Kill
-	if h.done == never {
-		s.unfinished--
-	}
 	after := s.cfg.RTT
 	if f.Kind == Cut {
 		after = swarm.Default(1).StallAfter

@@ -177,7 +177,7 @@ func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Durati
 	}
 	if h.fetcher.Complete() && h.done == never {
 		h.done = now
-		if !h.lies {
+		if !h.lies && !h.dead { // applyFault has counted the others
 			s.unfinished--
 		}
 	}

@@ -171,3 +171,10 @@ func TestValidateNamesEveryProblem(t *testing.T) {
 		t.Error("Run takes a configuration that is not valid")
 	}
 }
+
+func TestTheOwnerFinishesAfterManyFaultsOfItsOnlyPeer(t *testing.T) {
+	fetchedOnce(t, runs(t, 1, func(c *sim.Config) {
+		c.Hosts = 2
+		c.Faults = []sim.Fault{{Kind: sim.Lie}, {Kind: sim.Lie}, {Kind: sim.Kill}, {Kind: sim.Kill}}
+	}))
+}
