@@ -64,14 +64,14 @@ func (h Header) Count() int {
 
 // Validate checks a header from another node. It returns an error when the digest is missing, when the piece size is
 // not a multiple of MinSize or is above MaxSize, and when the blob's size is negative or would need more than MaxCount
-// pieces.
+// pieces. Only the digest of the empty blob may have the size 0: a response without bytes cannot be aborted.
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
 		return fmt.Errorf("piece list without a digest")
 	case h.PieceSize < MinSize || h.PieceSize > MaxSize || h.PieceSize%MinSize != 0:
 		return fmt.Errorf("piece size %d of %s", h.PieceSize, h.Digest)
-	case h.Size < 0 || h.Size > MaxCount*h.PieceSize:
+	case h.Size < 0 || h.Size > MaxCount*h.PieceSize, h.Size == 0 && h.Digest != oci.FromBytes(h.Digest.Algorithm(), nil):
 		return fmt.Errorf("size %d of %s", h.Size, h.Digest)
 	}
 	return nil

@@ -541,3 +541,34 @@ func TestATrustedNodeDoesNotPassOnAMembersWordForAHostedRepository(t *testing.T)
 		}
 	})
 }
+
+// The next node believes a trusted node about the size, and would make space for it.
+func TestATrustedNodeDoesNotPassOnAMembersHugeSize(t *testing.T) {
+	n := openNode(t, func(c *nodeConfig) { c.trusted = func(id string) bool { return id != "mallory" } })
+	for from, want := range map[string]int64{"mallory": 0, "b": 300 << 30} {
+		s := n.idleSwarm(t, oci.FromBytes(oci.SHA256, []byte(from)))
+		s.want(Want{Repository: testRepo, Digest: s.digest, Size: 300 << 30, node: from})
+		if got := (&ownerCall{s: s}).firstRequest(nil, "").GetSize(); got != want {
+			t.Errorf("size that is passed on for %s = %d; want %d", from, got, want)
+		}
+	}
+}
+
+// Mallory's list is right, so the node keeps it with the blob.
+func TestASmallBlobInAMembersTinyPiecesIsPassedOnWhole(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newMalloryFarm(t)
+		all := f.nodes("a", "b")
+		data, d := f.ownedBy(all[0].known.View(), "a", 2*piece.MinSize, "tiny")
+		list := piece.Issue(d, 2*piece.MinSize, piece.MinSize, "mallory")
+		if err := piece.NewHasher(list).Piece(data[:piece.MinSize]); err != nil {
+			t.Fatal(err)
+		}
+		leavePieces(t, all[0].store, list, data, 0, 1)
+		all[0].mustGet(t, d, data)
+		all[1].mustGet(t, d, data)
+		if liars := all[1].distrust.about(d); len(liars) > 0 {
+			t.Errorf("b avoids %v; want nobody", liars)
+		}
+	})
+}

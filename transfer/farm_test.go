@@ -24,6 +24,7 @@ import (
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/piece"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/tracker"
@@ -45,6 +46,7 @@ type testFarm struct {
 	window int64                          // if not 0, nodes can store nothing, and keep so many bytes of a blob in memory
 
 	hostile map[string]transferpb.TransferServer // what answers the calls of package transfer in place of a node, by its id
+	liars   map[string]trackerpb.TrackerServer   // the same for the calls of package tracker
 
 	mu        sync.Mutex
 	listeners map[string]*bufconn.Listener // by address, which is the node's id
@@ -182,7 +184,11 @@ func (f *testFarm) add(id, dir string) *testNode {
 	var group sync.WaitGroup
 	s, l := grpc.NewServer(n.network.ServerOptions()...), bufconn.Listen(256<<10)
 	n.network.Register(s)
-	n.tracker.Register(s, f.up, n.Engine)
+	if h := f.liars[id]; h != nil {
+		trackerpb.RegisterTrackerServer(s, h)
+	} else {
+		n.tracker.Register(s, f.up, n.Engine)
+	}
 	if h := f.hostile[id]; h != nil {
 		transferpb.RegisterTransferServer(s, h)
 	} else {

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/piece"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/ring"
 )
@@ -133,6 +134,7 @@ func FuzzReplies(f *testing.F) {
 		{List: header, MidstatesFrom: 1, Midstates: make([]byte, len(midstates)), Neighbours: []string{"mallory", "a", "x", ""}},
 		{List: header, MidstatesFrom: -1, Midstates: midstates},
 		{List: large},
+		{List: encodeHeader(piece.Issue(d, 0, mib, "mallory").Header())},
 		{IsInline: true, Inline: []byte("other bytes")},
 		{Redirect: "mallory", Members: []byte{1, 2, 3}},
 		{Redirect: "a"},
@@ -172,19 +174,73 @@ func FuzzReplies(f *testing.F) {
 			farm.change = func(_ string, c *nodeConfig) { c.trusted = func(id string) bool { return id != "mallory" } }
 			a := farm.nodes("a", "mallory")[0]
 			farm.up.put(data)
-			var err error
-			for range 5 {
-				var got []byte
-				if got, err = a.get(t.Context(), d); err == nil && !bytes.Equal(got, data) {
-					t.Fatalf("get = %d wrong bytes", len(got))
-				}
-				if err == nil {
-					return
-				}
-			}
-			t.Errorf("get = %v, five times; want the blob from the upstream", err)
+			a.mustGetSoon(t, d, data)
 		})
 	})
+}
+
+// mustGetSoon fails the test when a node gets wrong bytes without an error, or fails five times.
+func (n *testNode) mustGetSoon(t *testing.T, d oci.Digest, data []byte) {
+	t.Helper()
+	var err error
+	for range 5 {
+		var got []byte
+		if got, err = n.get(t.Context(), d); err == nil && !bytes.Equal(got, data) {
+			t.Fatalf("get = %d wrong bytes", len(got))
+		}
+		if err == nil {
+			return
+		}
+	}
+	t.Errorf("get = %v, five times; want the blob from the upstream", err)
+}
+
+// FuzzTrackerReplies answers the questions of a blob's owner as its successor, while the owner reads the upstream. Whatever it
+// answers, clients get no wrong blob, and soon the right one.
+func FuzzTrackerReplies(f *testing.F) {
+	view := ring.NewBuilder(64).Update([]member.Member{{ID: "a", Egress: true}, {ID: "mallory", Egress: true}})
+	data, d := blobOwnedBy(f, view, "a", 2*mib, "overtaken")
+	forged := listOf(d, make([]byte, len(data)), "mallory")
+	f.Add(marshal(f, &trackerpb.LocateReply{Whole: true}))
+	f.Add(marshal(f, &trackerpb.LocateReply{Reading: true, Claim: true, HasPieces: true, Owner: "x", Claims: []string{"a", ""}}))
+	for _, list := range []*piece.List{forged, piece.Issue(d, 0, mib, "a"), piece.Issue(d, 1, mib, "a")} {
+		raw, err := list.MarshalBinary()
+		if err != nil {
+			f.Fatal(err)
+		}
+		f.Add(marshal(f, &trackerpb.LocateReply{List: raw, Have: []byte{1}}))
+	}
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		synctest.Test(t, func(t *testing.T) {
+			farm := newMalloryFarm(t)
+			farm.liars = map[string]trackerpb.TrackerServer{"mallory": hostileTracker{reply: raw, from: time.Now().Add(time.Second)}}
+			farm.hostile = map[string]transferpb.TransferServer{"mallory": hostileServer{register: &transferpb.RegisterReply{Redirect: "a"}}}
+			a := farm.nodes("a", "mallory")[0]
+			farm.up.put(data)
+			farm.up.pace = time.Second
+			a.mustGetSoon(t, d, data)
+		})
+	})
+}
+
+// A hostileTracker answers calls with the same bytes. Before the time from, it says that it has nothing of a blob.
+type hostileTracker struct {
+	trackerpb.UnimplementedTrackerServer
+	reply []byte
+	from  time.Time
+}
+
+func (h hostileTracker) Locate(context.Context, *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {
+	r := &trackerpb.LocateReply{}
+	if time.Now().Before(h.from) {
+		return r, nil
+	}
+	return r, proto.Unmarshal(h.reply, r)
+}
+
+func (h hostileTracker) Announce(context.Context, *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
+	r := &trackerpb.AnnounceReply{}
+	return r, proto.Unmarshal(h.reply, r)
 }
 
 // A hostileServer gives the same answer to every call of a kind, and never ends a stream.

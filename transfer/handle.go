@@ -123,7 +123,7 @@ func (h *Handle) Ready(ctx context.Context, off int64) error {
 // ReadyPart is Ready for a client that gets only the n bytes from off, see WriteRange.
 func (h *Handle) ReadyPart(ctx context.Context, off, n int64) error {
 	for try := 0; ; try++ {
-		err := h.readyPart(ctx, off, n)
+		_, err := h.readyPart(ctx, off, n)
 		if !h.retry(err, try) {
 			return err
 		}
@@ -132,14 +132,15 @@ func (h *Handle) ReadyPart(ctx context.Context, off, n int64) error {
 
 // readyPart blocks until the byte at off can be sent to a client that gets only the n bytes from there. If these end before the
 // last piece, the client would not notice a wrong digest. So it gets only bytes that no ordinary member can have forged:
-// trusted nodes have computed their midstates, or the whole digest is verified. readyPart fails like ready.
-func (h *Handle) readyPart(ctx context.Context, off, n int64) error {
-	if err := h.ready(ctx, off); err != nil {
-		return err
+// trusted nodes have computed their midstates, or the whole digest is verified. unproven is true when the digest cannot be verified,
+// because no node has the last piece any more: the caller must then read the byte from the upstream. readyPart fails like ready.
+func (h *Handle) readyPart(ctx context.Context, off, n int64) (unproven bool, err error) {
+	if _, err := h.ready(ctx, off); err != nil {
+		return false, err
 	}
 	x := h.swarm.current()
 	if !endsEarly(x.list, off, n) || h.swarm.isWhole() || off/x.list.PieceSize() < int64(x.trustedPieces()) {
-		return nil
+		return false, nil
 	}
 	return h.ready(ctx, x.list.Size()-1) // the last byte cannot be read before the digest is verified
 }
@@ -150,13 +151,12 @@ func endsEarly(list *piece.List, off, n int64) bool {
 	return n <= last-off
 }
 
-// ready blocks until the byte at off can be read. The pieces from off on are requested first. It also returns nil when off is
-// beyond the blob, or the byte has left the memory of all nodes. It fails when the fetch fails, when the blob has another size
-// than the client was told, and when ctx ends. It starts no new fetch after an error.
-func (h *Handle) ready(ctx context.Context, off int64) error {
+// ready blocks until the byte at off can be read, or until no node has its piece any more: then gone is true. It fails when the
+// fetch fails, when the blob has another size than the client was told, and when ctx ends. It starts no new fetch after an error.
+func (h *Handle) ready(ctx context.Context, off int64) (gone bool, err error) {
 	s := h.swarm
 	if err := s.await(ctx, s.listed); err != nil {
-		return err
+		return false, err
 	}
 	x, whole := s.current(), s.isWhole()
 	_, data := s.content.get()
@@ -164,19 +164,19 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 		x.setWanted(off)
 	}
 	if err := h.checkSize(x.list.Size()); err != nil {
-		return err
+		return false, err
 	}
 	switch {
-	case whole || off >= x.list.Size():
-		return nil
-	case data.partial == nil:
-		return s.await(ctx, s.whole)
+	case whole:
+		return false, nil
+	case data.partial == nil, off >= x.list.Size(): // only the digest proves that the blob ends before off
+		return false, s.await(ctx, s.whole)
 	}
-	_, err := data.partial.Readable(ctx, off)
+	_, err = data.partial.Readable(ctx, off)
 	if _, gone := errors.AsType[*blobstore.GoneError](err); gone {
-		return nil // writeRange reads it from the upstream
+		return true, nil
 	}
-	return s.explain(ctx, err)
+	return false, s.explain(ctx, err)
 }
 
 // checkSize fails when the client was told another size of the blob before.
@@ -252,7 +252,7 @@ const piecesPerStep = 4
 // upstream. written is more than 0 as soon as w may have got a byte: the caller must not start again then. It fails when the
 // fetch or a write fails, or when ctx ends.
 func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) (written int64, err error) {
-	if err := h.readyPart(ctx, off, n); err != nil {
+	if _, err := h.readyPart(ctx, off, n); err != nil {
 		return 0, err
 	}
 	if err := h.openReader(); err != nil {
@@ -267,8 +267,9 @@ func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) (wri
 	for n > written {
 		at := off + written
 		m := n - written
-		if early && written > 0 {
-			if err := h.readyPart(ctx, at, m); err != nil {
+		unproven := false
+		if early { // also for the first piece: the list may have changed before the reader was open
+			if unproven, err = h.readyPart(ctx, at, m); err != nil {
 				return written, err
 			}
 		}
@@ -276,7 +277,11 @@ func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) (wri
 			x.setWanted(at)
 			m = min(m, step-at%step)
 		}
-		err := h.write(ctx, w, at, m)
+		if unproven {
+			err = &blobstore.GoneError{Offset: at}
+		} else {
+			err = h.write(ctx, w, at, m)
+		}
 		if gone, ok := errors.AsType[*blobstore.GoneError](err); ok {
 			at, err = h.swarm.readAlone(ctx, h.want, w, gone.Offset, off+n)
 			m = at - off - written

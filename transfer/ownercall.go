@@ -67,6 +67,9 @@ func (c *ownerCall) firstRequest(without []string, token string) *transferpb.Reg
 		Node: encodeNode(s.e.cfg.Self), Lost: without, Tried: s.route.triedNodes(), RingHash: s.e.members.View().Hash(),
 		Token: token,
 	}
+	if q.GetSize() > maxUnprovenList { // the owner may trust this node, but not the member that has named the size
+		q.Size = s.provenSize()
+	}
 	if x := s.current(); x != nil {
 		q.Neighbours = int32(x.neighbourCount())
 		q.List, q.Midstates, q.Have = encodeHeader(x.list.Header()), x.list.Midstates(1), x.offered().Bytes()

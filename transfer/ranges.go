@@ -426,9 +426,9 @@ func (e *Engine) awaitBlock(ctx context.Context, d oci.Digest, p *blobstore.Part
 }
 
 // partialFor opens the partial blob that stores the blocks of a blob, and creates it if necessary. size is the blob's size
-// in bytes. The caller closes it. It fails with ErrSwarm when the whole blob is stored, with oci.ErrUnavailable when the blob
-// has another size, and with the store's error. Before it creates a partial blob for another node, it asks the upstream for
-// the size: a wrong one would evict other blobs.
+// in bytes. The caller closes it. It fails with ErrSwarm when the whole blob is stored, and when the partial blob has another
+// size: only a fetch replaces a false piece list. It also fails with the store's error. Before it creates a partial blob for another
+// node, it checks the size with checkSize: a wrong one would evict other blobs.
 func (e *Engine) partialFor(ctx context.Context, w Want, size int64) (*blobstore.Partial, error) {
 	p, err := e.store.FindPartial(w.Digest)
 	if errors.Is(err, oci.ErrNotFound) {
@@ -447,7 +447,7 @@ func (e *Engine) partialFor(ctx context.Context, w Want, size int64) (*blobstore
 		return nil, fmt.Errorf("open partial blob %s: %w", w.Digest, err)
 	case p.Size() != size:
 		p.Close()
-		return nil, fmt.Errorf("block of %s: it has %d bytes and not %d: %w", w.Digest, p.Size(), size, oci.ErrUnavailable)
+		return nil, fmt.Errorf("block of %s: it has %d bytes and not %d: %w", w.Digest, p.Size(), size, ErrSwarm)
 	}
 	return p, nil
 }

@@ -212,3 +212,50 @@ func TestPartsOfABlobThatATrustedNodeHasAreReadThere(t *testing.T) {
 		}
 	}
 }
+
+// Mallory sends a forged first piece that matches its forged list. It says that the last piece has left its memory, so the digest is
+// never verified.
+func TestAMemberThatDropsTheLastPieceForgesNoRange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newMalloryFarm(t)
+		mallory := &hostileServer{}
+		f.hostile = map[string]transferpb.TransferServer{"mallory": mallory}
+		a := f.nodes("a", "mallory")[0]
+		data, d := f.ownedBy(a.known.View(), "mallory", 2*mib, "dropped")
+		evil := bytes.Repeat([]byte("evil"), len(data)/4)
+		list := listOf(d, evil, "mallory")
+		id, header := list.ID(), encodeHeader(list.Header())
+		*mallory = hostileServer{
+			register: &transferpb.RegisterReply{List: header, MidstatesFrom: 1, Midstates: list.Midstates(1), Neighbours: []string{"mallory"}},
+			haves:    &transferpb.Haves{List: id[:], Header: header, Bitmap: []byte{1}, Dropped: []uint32{1}, Node: &transferpb.Node{Id: "mallory", Address: "mallory"}},
+			piece:    &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_OK, Data: evil[:mib]},
+		}
+		w := Want{Repository: testRepo, Digest: d, Size: 2 * mib}
+		got, err := a.getPart(t.Context(), w, 0, 1000)
+		if err != nil && len(got) == 0 { // the first request may fail, when it exposes the list
+			synctest.Wait() // for the end of that fetch
+			got, err = a.getPart(t.Context(), w, 0, 1000)
+		}
+		if err != nil || !bytes.Equal(got, data[:1000]) {
+			t.Errorf("a part of the blob = %.8q…, %v; want the bytes of the blob", got, err)
+		}
+	})
+}
+
+// The list stays on disk with its pieces, also after the member was revoked.
+func TestAMembersListWithAWrongSizeKeepsNobodyFromRanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newMalloryFarm(t)
+		a := f.nodes("a")[0]
+		data, d := f.ownedBy(a.known.View(), "a", 4*mib, "short")
+		leavePieces(t, a.store, listOf(d, data[:2*mib], "mallory"), data, 0)
+		w := Want{Repository: testRepo, Digest: d, Size: 4 * mib}
+		if _, _, err := a.Block(t.Context(), w, w.Size, 3*mib, BlockSize); !errors.Is(err, ErrSwarm) {
+			t.Errorf("Block = %v; want ErrSwarm, because only a fetch replaces the list", err)
+		}
+		f.up.delay = time.Second // the client sees the wrong list
+		if got, err := a.getPart(t.Context(), w, 3*mib, 1000); err != nil || !bytes.Equal(got, data[3*mib:][:1000]) {
+			t.Errorf("a part behind the end of the list = %d bytes, %v; want the bytes of the blob", len(got), err)
+		}
+	})
+}

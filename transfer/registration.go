@@ -146,7 +146,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest,
 		return r.sendError(err)
 	}
 	list, _ := r.swarm.content.get()
-	if list.Size() <= r.e.cfg.InlineMax {
+	if list.Size() <= r.e.cfg.InlineMax && list.Count() == 1 { // the list of another node may have smaller pieces
 		return r.sendInline(ctx)
 	}
 	if err := r.join(q); err != nil {
