@@ -424,3 +424,31 @@ func TestClaimsOfAMemberAreBounded(t *testing.T) {
 		t.Errorf("%d claims of 1 MiB were accepted; want %d, and one of another member", accepted, maxClaimBytes/blobstore.MaxNoteBytes)
 	}
 }
+
+// The node has kept its copy, because only ordinary members have confirmed theirs. After a drain its host may go for good.
+func TestADrainLeavesNoBlobToLyingMembersAlone(t *testing.T) {
+	for _, copies := range []int{1, 2} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFarm(t, 0, func(c *Config) { c.Copies, c.MinCopies = copies, copies }, nil)
+			honest := f.build("a", "b")
+			for _, id := range []string{"eve", "mallory"} {
+				f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) }, grpc.Creds(certificate(id)))
+			}
+			f.distrust("eve", "mallory")
+			f.setRing("b", "eve", "mallory")
+			var blobs []oci.Digest
+			for i := range uint64(12) {
+				blobs = append(blobs, f.put(data(i, 1000), honest["a"]))
+			}
+			if left, err := honest["a"].HandOver(t.Context()); left > 0 {
+				t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
+			}
+			time.Sleep(10 * time.Minute)
+			for _, d := range blobs {
+				if !honest["b"].has(d) {
+					t.Fatalf("with hosted.copies %d, no honest node that stays has %s", copies, d)
+				}
+			}
+		})
+	}
+}

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -48,7 +49,9 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 	for i, d := range lacking {
 		g.Go(func() error {
 			p := &replication{r: r, digest: d, note: r.local.store.Note(d), tried: make(map[string]bool), results: make(chan delivery)}
-			errs[i] = p.run(ctx)
+			if errs[i] = p.run(ctx); errs[i] == nil {
+				errs[i] = p.addBelievedCopy(ctx)
+			}
 			return nil
 		})
 	}
@@ -58,6 +61,21 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 		return 0, nil
 	}
 	return len(errs), errs[0]
+}
+
+// addBelievedCopy delivers the blob to further nodes while only a few ordinary members have confirmed it, which may lie. It returns
+// nil when the farm has no further node. It fails with the errors of the deliveries when these have left too few confirmations.
+func (p *replication) addBelievedCopy(ctx context.Context) error {
+	for !p.r.trusted.suffice(idsOf(p.holders), 1) {
+		nodes := p.r.replicas(p.digest, len(p.tried)+1)
+		i := slices.IndexFunc(nodes, func(node member.Member) bool { return !p.tried[node.ID] })
+		if i < 0 {
+			return errors.Join(p.errs...)
+		}
+		p.tried[nodes[i].ID] = true
+		p.record(ctx, delivery{nodes[i], p.r.deliver(ctx, nodes[i], p.digest, p.note)})
+	}
+	return nil
 }
 
 // neededBlobs returns the digests that a repository links, and those that were pushed within Config.Grace and may get a link. What
@@ -78,17 +96,19 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	return needed
 }
 
-// lackingSomewhere returns those of the digests that one of their replica nodes does not have, or does not confirm. It asks only
-// other nodes that are up. Each marks the blobs that it has as hosted, and gets their recovery notes.
+// lackingSomewhere returns those of the digests that one of their replica nodes does not have, or does not confirm. The nodes
+// mark the others as hosted. It also returns the digests whose replica nodes are only a few ordinary members.
 func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	up, byNode := membersUp(r.cfg.Node, r.farm), make(map[string][]oci.Digest)
+	lacking := make(map[oci.Digest]bool)
 	for _, d := range digests {
-		for _, node := range r.replicas(d, r.cfg.Copies) {
+		nodes := r.replicas(d, r.cfg.Copies)
+		lacking[d] = !r.trusted.suffice(idsOf(nodes), 1)
+		for _, node := range nodes {
 			byNode[node.ID] = append(byNode[node.ID], d)
 		}
 	}
 	delete(byNode, r.cfg.Node)
-	lacking := make(map[oci.Digest]bool)
 	for id, asked := range byNode {
 		have, _ := r.peers.offer(ctx, up[id], asked) // none after an error: then each blob is tried, which names the error
 		r.peers.copyNotes(ctx, up[id], have)

@@ -57,14 +57,20 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, note []byte) e
 		return fmt.Errorf("replicate %s: %w", d, err)
 	}
 	r.stored(d)
-	holders := make([]string, len(p.holders))
-	for i, node := range p.holders {
-		holders[i] = node.ID
-	}
+	holders := idsOf(p.holders)
 	if slices.Contains(holders, r.cfg.Node) || !r.trusted.suffice(holders, r.cfg.Copies) {
 		return nil
 	}
 	return r.local.demote(d, lastUse)
+}
+
+// idsOf returns the IDs of nodes, in the same order.
+func idsOf(nodes []member.Member) []string {
+	ids := make([]string, len(nodes))
+	for i, node := range nodes {
+		ids[i] = node.ID
+	}
+	return ids
 }
 
 // A replication is one blob on its way to the nodes that must keep it. One goroutine uses it.
