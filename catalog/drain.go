@@ -25,6 +25,8 @@ const (
 	drainPatience = 8 * time.Second
 	// forgetDrain is how long a drained host that nobody sees any more keeps its slot. An update of its firmware takes less.
 	forgetDrain = time.Hour
+	// maxBootBytes is the length of the longest boot ID that gossip accepts.
+	maxBootBytes = 64
 	// MaxUnavailable is the largest number of nodes that may drain at the same time.
 	MaxUnavailable = 1000
 )
@@ -191,12 +193,18 @@ func limitError(l *catalogpb.DrainLimit) error {
 
 // ReserveDrain changes the slot of a node for a member that cannot write to the catalog itself. The reply says which nodes have
 // all slots, if none is free. It fails with code PermissionDenied when the caller is not trusted and asks for another node, and
-// with code Unavailable when this node cannot change the catalog.
+// with code Unavailable when this node cannot change the catalog. It also fails for a boot ID that is too long, and as limitMember does.
 func (s *server) ReserveDrain(ctx context.Context, p *catalogpb.ReserveDrainRequest) (*catalogpb.ReserveDrainReply, error) {
 	if untrusted := s.catalog.checkTrusted(ctx); untrusted != nil {
 		if err := peerid.Check(ctx, p.GetNode()); err != nil {
 			return nil, err
 		}
+	}
+	if err := s.catalog.limitMember(ctx, proto.Size(p)); err != nil {
+		return nil, err
+	}
+	if len(p.GetBoot()) > maxBootBytes {
+		return nil, status.Error(codes.InvalidArgument, "the boot ID is too long")
 	}
 	if !s.catalog.parts.Trusted(s.catalog.cfg.Node) {
 		return nil, status.Error(codes.Unavailable, "this node is not trusted")

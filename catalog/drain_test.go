@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -121,6 +122,21 @@ func TestAMemberDrainsOnlyItself(t *testing.T) {
 		if waiting, err := trusted[1].catalog.DrainNode(t.Context(), "mallory", false); waiting != "drained by a test" || err != nil {
 			t.Errorf("DrainNode on a trusted node = %q, %v; want the answer of mallory's node", waiting, err)
 		}
+	})
+}
+
+// A voter writes the slot in its own name, so the leader's limits for members do not apply.
+func TestAMemberCannotFillTheCatalogWithItsDrains(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		_, mallory := underAttack(n)
+		voter := mallory.client(n.leaderStatus().Leader)
+		q := &catalogpb.ReserveDrainRequest{Node: "mallory", Boot: strings.Repeat("x", 60<<10)}
+		_, err := voter.ReserveDrain(t.Context(), q)
+		wantCode(t, "ReserveDrain with a long boot ID", err, codes.InvalidArgument)
+		for range memberBytes / len(q.GetBoot()) {
+			_, err = voter.ReserveDrain(t.Context(), q)
+		}
+		wantCode(t, "ReserveDrain after the bytes of a day", err, codes.Aborted)
 	})
 }
 

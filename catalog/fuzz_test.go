@@ -45,6 +45,7 @@ func FuzzCallsOfMembers(f *testing.F) {
 		&catalogpb.ApplyRequest{Catalog: id.Catalog, Command: Command{Do: PutTag{Repository: "app", Tag: "latest", Digest: digestOf("good")}}.Marshal(), Credential: "Bearer x"},
 		&catalogpb.QueryRequest{Catalog: id.Catalog, Question: &catalogpb.Question{Kind: catalogpb.Question_KIND_UNUSED, Count: 1 << 31, Before: 1 << 62}},
 		&catalogpb.GrantRequest{Catalog: id.Catalog, Credential: "Basic eDp5"},
+		&catalogpb.DrainRequest{}, &catalogpb.ReserveDrainRequest{Node: "a", Boot: "1"},
 	} {
 		raw, err := proto.Marshal(m)
 		if err != nil {

@@ -145,4 +145,21 @@ func TestClaimsOfARevokedNodeDoNotCountInARecovery(t *testing.T) {
 	}
 	check("with one of them revoked", 0)
 	check("with the revoked one accepted by the operator", 0, "m3")
+	if err := (adminBackend{n: n}).RemoveNode(t.Context(), "m3"); err != nil {
+		t.Fatal(err)
+	}
+	check("after the revoked one was removed", 0)
+}
+
+func TestARevokedNodeKeepsNobodyFromDraining(t *testing.T) {
+	n := runNodeWith(t, trust.Auto)
+	if err := n.catalog.ReserveDrain(t.Context(), "mallory", "1"); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := (adminBackend{n: n}).RevokeNode(t.Context(), "mallory"); err != nil {
+		t.Fatal(err)
+	}
+	if err := n.catalog.ReserveDrain(t.Context(), n.id, n.boot); err != nil {
+		t.Errorf("ReserveDrain after the revocation = %v; want the slot that mallory had", err)
+	}
 }

@@ -363,3 +363,24 @@ func TestNodesWithFilesAreRevokedByID(t *testing.T) {
 		mustConnect(t, stolen.Trust, a.Trust).close()
 	})
 }
+
+func TestRemovingANodeVoidsItsCertificateAndEndsNoRevocation(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "lost", "stolen")
+		a := all[0]
+		if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range all[1:] {
+			if err := a.RemoveNode(t.Context(), n.id); err != nil {
+				t.Fatal(err)
+			}
+			if c := connect(t, n.Trust, a.Trust, a.id); c.acceptedError == nil || a.IsTrusted(n.id) {
+				t.Errorf("after RemoveNode(%s), the node can connect or is trusted", n.id)
+			}
+			if got, want := a.IsRevoked(n.id), n.id == "stolen"; got != want {
+				t.Errorf("after RemoveNode(%s), IsRevoked = %t; want %t", n.id, got, want)
+			}
+		}
+	})
+}

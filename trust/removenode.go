@@ -11,7 +11,8 @@ import (
 )
 
 // RemoveNode makes the certificates of a node void whose host is gone for good. The node loses its trust; with a new token it
-// can join again. Unlike Revoke, it keeps the tokens and the gossip key that the node knows: nobody else has its disk.
+// can join again. Unlike Revoke, it keeps the tokens and the gossip key that the node knows: nobody else has its disk. A revoked
+// node stays revoked.
 //
 // It fails with ErrUnknownNode when the farm does not know the ID, for this node itself, for an invalid ID, when this node is not
 // trusted, in mode FromFiles, and when the catalog does not answer. After an error it can be called again.
@@ -20,10 +21,11 @@ func (o *operations) RemoveNode(ctx context.Context, node string) error {
 	if o.cfg.Mode == FromFiles {
 		err = errors.New("its certificate comes from a file")
 	}
+	revoked := false
 	if err == nil {
-		err = o.voidCertificates(ctx, node)
+		revoked, err = o.voidCertificates(ctx, node)
 	}
-	if err == nil {
+	if err == nil && !revoked {
 		err = o.readmit(ctx, node)
 	}
 	if err != nil {
@@ -34,23 +36,24 @@ func (o *operations) RemoveNode(ctx context.Context, node string) error {
 	return nil
 }
 
-// voidCertificates writes to the catalog that the certificates of a node that were issued until now are void. It does not
-// bar the node from joining again. It changes nothing for a revoked or unknown node. It fails when the farm has no record,
-// and when the catalog does not answer.
-func (o *operations) voidCertificates(ctx context.Context, node string) error {
+// voidCertificates writes to the catalog that the certificates of a node that were issued until now are void. It changes nothing
+// for a node without a valid certificate, and reports whether the node is revoked. It fails when the farm has no record, and when
+// the catalog does not answer.
+func (o *operations) voidCertificates(ctx context.Context, node string) (revoked bool, err error) {
 	_, joined, err := load(ctx, o.records.catalog, nodeKeysKey+node, checkNodeRecord)
 	if err != nil {
-		return err
+		return false, err
 	}
 	now, err := o.records.catalog.Now(ctx)
 	if err != nil {
-		return err
+		return false, err
 	}
 	_, err = o.records.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
+		revoked = revokes(f, node)
 		switch {
 		case !exists:
 			return keep, errNotFounded
-		case revokes(f, node), joined == 0 && !slices.Contains(f.GetTrusted(), node): // it has no valid certificate
+		case revoked, joined == 0 && !slices.Contains(f.GetTrusted(), node): // it has no valid certificate
 			return keep, nil
 		}
 		o.dropOldRevocations(f, now)
@@ -58,5 +61,5 @@ func (o *operations) voidCertificates(ctx context.Context, node string) error {
 		f.Revoked = append(f.Revoked, &trustpb.Revocation{Node: node, At: now.UnixNano(), Epoch: f.GetEpoch() + 1, Readmitted: true})
 		return put, nil
 	})
-	return err
+	return revoked, err
 }

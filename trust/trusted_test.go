@@ -116,7 +116,7 @@ func TestAnOrdinaryMemberChangesNothing(t *testing.T) {
 		for what, err := range map[string]error{
 			"CreateToken": tokenError, "Revoke": revokeError, "Readmit": f.Readmit(t.Context(), "a"),
 			"RotateGossipKey": f.RotateGossipKey(t.Context()), "SetTrusted": f.SetTrusted(t.Context(), "f", true),
-			"SetTrustedPlaces": f.SetTrustedPlaces(t.Context(), 5),
+			"SetTrustedPlaces": f.SetTrustedPlaces(t.Context(), 5), "RemoveNode": f.RemoveNode(t.Context(), "a"),
 		} {
 			if !errors.Is(err, ErrNotTrusted) {
 				t.Errorf("%s() on an ordinary member = %v; want %v", what, err, ErrNotTrusted)
