@@ -3,6 +3,7 @@ package adminapi_test
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -383,6 +384,30 @@ func TestAnOrdinaryMemberCannotHideWhoIsTrustedOrRevoked(t *testing.T) {
 	if got := s.Trust; got.Epoch != newer.Epoch || got.CA != "ab" || !slices.Equal(got.Revoked, newer.Revoked) || !slices.Equal(got.Trusted, newer.Trusted) {
 		t.Errorf("trust state of the farm: %+v; want the latest one of a trusted node, %+v", got, newer)
 	}
+}
+
+// FuzzStatusOfAMember has an ordinary member report any status. The operator still gets the farm's status, with the true trust state.
+func FuzzStatusOfAMember(f *testing.F) {
+	mine := adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 5, Revoked: []string{"stolen"}, Trusted: []string{"a"}}
+	seed, err := json.Marshal(adminapi.NodeStatus{Trust: adminapi.NodeTrust{Mode: "auto", Epoch: 1 << 60, Trusted: []string{"liar"}}})
+	if err != nil {
+		f.Fatal(err)
+	}
+	f.Add(seed)
+	f.Add([]byte(`{"trust":{"mode":"files","epoch":9},"catalog":{},"hosted":{},"drain":{}}`))
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		liar := testMember{id: "liar"}
+		if json.Unmarshal(raw, &liar.node) != nil {
+			return
+		}
+		s, err := adminapi.QueryFarm(t.Context(), newFarm(testMember{id: "a", node: adminapi.NodeStatus{Trust: mine}}, liar), time.Minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := json.Marshal(s); err != nil || !slices.Equal(s.Trust.Revoked, mine.Revoked) || !slices.Equal(s.Trust.Trusted, mine.Trusted) {
+			t.Errorf("trust state of the farm: %+v, %v; want %+v", s.Trust, err, mine)
+		}
+	})
 }
 
 // TestBackupNeedsOperatorRights: a backup contains all hosted names and the farm's sealed secrets.

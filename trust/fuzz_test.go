@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 
 	trustpb "github.com/pullonce/pullonce/proto/trust"
@@ -157,5 +158,40 @@ func FuzzPutState(f *testing.F) {
 		if !reflect.DeepEqual(first.State(), before) {
 			t.Errorf("a State that the farm has not signed is in effect: %+v", first.State())
 		}
+	})
+}
+
+// A callerID is the identity that the transport has proven for a call.
+type callerID string
+
+func (callerID) AuthType() string  { return "test" }
+func (id callerID) PeerID() string { return string(id) }
+
+// FuzzCallsOfAMember sends any message in every call from an ordinary member to a voter. The member gets no key of the CA, and the
+// trust state stays as it is.
+func FuzzCallsOfAMember(f *testing.F) {
+	for _, m := range []proto.Message{
+		joinRequest(newToken(anchor{}), []byte("request")), &trustpb.GetStateRequest{AtLeast: 1 << 62},
+		&trustpb.GetSealKeyRequest{Certificate: []byte("certificate")},
+	} {
+		raw, err := proto.Marshal(m)
+		if err != nil {
+			f.Fatal(err)
+		}
+		f.Add(raw)
+	}
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+			a := farm.start(1, "a")[0].Trust
+			time.Sleep(time.Minute) // the new farm has written its state by then
+			s := &service{creds: a.credentials, ca: a.ca, issuer: a.issuer, replica: a.replica, membership: a.replica.deps.Membership}
+			ctx, before := peer.NewContext(t.Context(), &peer.Peer{AuthInfo: callerID("mallory")}), a.State()
+			for _, m := range trustpb.Trust_ServiceDesc.Methods {
+				_, err := m.Handler(s, ctx, func(q any) error { return proto.Unmarshal(raw, q.(proto.Message)) }, nil)
+				if m.MethodName == "GetSealKey" && err == nil || !reflect.DeepEqual(a.State(), before) {
+					t.Errorf("%s with %x has given the key away, or changed the trust state", m.MethodName, raw)
+				}
+			}
+		})
 	})
 }
