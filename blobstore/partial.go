@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"sync"
 	"time"
 
@@ -37,6 +38,7 @@ type Partial struct {
 	detached bool          // the files do not belong to this Partial any more: it was committed, failed, dropped or closed
 	changed  chan struct{} // closed at the next change; nil while nobody waits
 	gone     *piece.Bitmap // pieces that will not arrive any more, see GiveUp; nil for none
+	ranges   extents       // all bytes that were ever stored unverified; the state file may still list them
 
 	users  int  // callers that have not closed it; the store's mu guards it
 	closed bool // the last user has closed it; the store's mu guards it
@@ -127,8 +129,11 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	p.mu.Lock()
 	p.lastUse = time.Now()
 	done, inMemory, err := p.whole || p.set.verified.Has(i), p.window.active(), p.err
+	replacesRange := false
 	if !done && !inMemory && i >= p.list.Computed() { // the file gets what another node has sent, which may be forged
 		p.set.unverified = p.set.unverified.remove(off, off+n)
+		replacesRange = !slices.Equal(p.ranges, p.ranges.remove(off, off+n))
+		p.dirty = p.dirty || replacesRange
 	}
 	p.mu.Unlock()
 	switch {
@@ -136,6 +141,8 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 		return fmt.Errorf("write piece %d of %s: %w", i, p.list.Digest(), err)
 	case done:
 		return nil
+	case replacesRange:
+		p.save() // first: after a crash, the old state file would say that the piece comes from the upstream
 	}
 	if !inMemory {
 		err := p.store.dir.WriteAt(p.file, off, parts...)
@@ -395,6 +402,7 @@ func (p *Partial) writeUnchecked(i int, at int64, data []byte) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.set.unverified = p.set.unverified.add(at, at+int64(len(data)))
+	p.ranges = p.ranges.add(at, at+int64(len(data)))
 	p.dirty = true
 	p.notify()
 	return nil

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 
 	"github.com/pullonce/pullonce/blobstore/disk"
 	"github.com/pullonce/pullonce/piece"
@@ -242,6 +243,6 @@ func (p *Partial) adoptState(st partialState) {
 		_ = p.list.Extend(1, theirs) // they begin alike, so this cannot fail
 		p.list.SetComputed(st.list.Computed())
 	}
-	p.set.resumed, p.set.unverified = has, st.unverified
+	p.set.resumed, p.set.unverified, p.ranges = has, st.unverified, slices.Clone(st.unverified)
 	p.metadata, p.dirty = p.metadata.merged(st.metadata), true
 }

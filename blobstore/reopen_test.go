@@ -347,3 +347,40 @@ func TestAnotherListKeepsThePiecesThatItConfirms(t *testing.T) {
 		t.Errorf("read: %d bytes, %v; want all", len(got), err)
 	}
 }
+
+// The state file says that a range comes from the upstream. A forged piece replaces it, and the process is killed.
+func TestAPieceOfAnotherNodeIsNoRangeOfTheUpstreamAfterACrash(t *testing.T) {
+	forged := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
+	theirs := blobstoretest.List(t, forged)
+	l, err := piece.FromHeader(theirs.Header())
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := t.TempDir()
+	s := openDir(t, dir, nil)
+	p, err := s.OpenPartial(l)
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = p.WriteUnchecked(0, []byte("upstream"))
+	p.Close()
+	if err := errors.Join(err, s.Close()); err != nil {
+		t.Fatal(err)
+	}
+	if p, err = openDir(t, dir, nil).FindPartial(l.Digest()); err != nil {
+		t.Fatal(err)
+	}
+	defer p.Close()
+	err = errors.Join(p.List().Extend(1, theirs.Midstates(1)), p.WritePiece(0, blobstoretest.Piece(l, forged, 0)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	after, err := crash(t, dir, nil).FindPartial(l.Digest())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer after.Close()
+	if after.HasBytes(0, 8) {
+		t.Error("after a crash, the bytes of another node count as those of the upstream")
+	}
+}
