@@ -298,3 +298,24 @@ func FuzzMessages(f *testing.F) {
 		}
 	})
 }
+
+// FuzzManifestOfAMember has an ordinary member answer the question for a manifest with any content. Only the right bytes are
+// accepted, and nothing else that the member says.
+func FuzzManifestOfAMember(f *testing.F) {
+	raw := []byte(`{"mediaType":"` + oci.MediaTypeOCIIndex + `"}`)
+	d := oci.FromBytes(oci.SHA256, raw)
+	f.Add(raw, "text/html", int64(-1))
+	f.Add([]byte("{}"), oci.MediaTypeOCIIndex, int64(len(raw)))
+	f.Fuzz(func(t *testing.T, body []byte, mediaType string, size int64) {
+		synctest.Test(t, func(t *testing.T) {
+			all := newTestFarm(t, "b").nodes("a", "b")
+			all[1].answer = &Answer{Digest: d, MediaType: mediaType, Size: size, Body: body, Linked: true, Visibility: Public}
+			all[0].AddHolder(d, "b")
+			a, ok := all[0].AskHolders(t.Context(), d, Question{Kind: GetManifest, Repository: testRepo, Reference: oci.Reference{Digest: d}}, false)
+			want := Answer{Digest: d, MediaType: oci.MediaTypeOCIIndex, Size: int64(len(raw)), Body: raw}
+			if ok && fmt.Sprint(a) != fmt.Sprint(want) {
+				t.Errorf("AskHolders = %v; want %v, or nothing", a, want)
+			}
+		})
+	})
+}
