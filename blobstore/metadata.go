@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -34,6 +35,8 @@ type metadata struct {
 	Note      []byte            `json:"note,omitempty"`
 	Claims    map[string][]byte `json:"claims,omitempty"`
 	Version   uint64            `json:"version,omitempty"` // random, new each time the file is written; see notesChange
+
+	unknown string // the fields that only a later release knows, as members of a JSON object
 }
 
 // marshal returns the content of the metadata file. parseMetadata decodes it.
@@ -42,7 +45,24 @@ func (m metadata) marshal() []byte {
 	if err != nil {
 		panic(fmt.Sprintf("blobstore: metadata not encoded: %v", err)) // strings and numbers always can be
 	}
+	if m.unknown != "" {
+		raw = fmt.Appendf(raw[:len(raw)-1], ",%s}", m.unknown)
+	}
 	return append(raw, '\n')
+}
+
+// unknownFields returns the members of the JSON object raw that are no fields of metadata, without the braces.
+func unknownFields(raw []byte) string {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(raw, &fields) != nil || fields == nil {
+		return ""
+	}
+	for field := range reflect.TypeFor[metadata]().Fields() {
+		known, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+		maps.DeleteFunc(fields, func(name string, _ json.RawMessage) bool { return strings.EqualFold(name, known) })
+	}
+	object, _ := json.Marshal(fields) // they were valid JSON
+	return string(object[1 : len(object)-1])
 }
 
 // parseMetadata decodes a metadata file. It sorts the links and removes incomplete and repeated ones. It fails when raw
@@ -57,6 +77,9 @@ func parseMetadata(raw []byte) (metadata, error) {
 	}
 	if m.Size < 0 {
 		return metadata{}, fmt.Errorf("metadata with size %d", m.Size)
+	}
+	if !bytes.Equal(raw, m.marshal()) { // cheaper than decoding every file twice
+		m.unknown = unknownFields(raw)
 	}
 	m.Links = slices.DeleteFunc(m.Links, func(r oci.Repository) bool { return r.Upstream == "" || r.Path == "" })
 	slices.SortFunc(m.Links, compareRepositories)
@@ -125,8 +148,8 @@ func (m metadata) withOrigin(o Origin) metadata {
 	return m.withLink(o.Repository)
 }
 
-// merged returns m with the links of both m and other. Type, origin, note and claims come from other if m has none. The
-// result is hosted if either is.
+// merged returns m with the links of both m and other. Type, origin, note, claims and unknown fields come from other if m
+// has none. The result is hosted if either is.
 func (m metadata) merged(other metadata) metadata {
 	if m.MediaType == "" {
 		m.MediaType = other.MediaType
@@ -140,6 +163,9 @@ func (m metadata) merged(other metadata) metadata {
 	}
 	if len(m.Claims) == 0 {
 		m.Claims = other.Claims
+	}
+	if m.unknown == "" {
+		m.unknown = other.unknown
 	}
 	for _, repo := range other.Links {
 		m = m.withLink(repo)

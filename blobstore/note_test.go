@@ -65,6 +65,35 @@ func TestANoteIsStoredWithItsBlob(t *testing.T) {
 	}
 }
 
+func TestMetadataKeepsTheFieldsOfALaterRelease(t *testing.T) {
+	const later = `"later":{"a":[1,18446744073709551615]}`
+	dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
+	d := blobstoretest.Digest(data)
+	file := filepath.Join(dir, "blobs", "sha256", d.Hex()[:2], d.Hex()+".meta")
+	change := func(do func(*blobstore.Store) error) []byte {
+		s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = errors.Join(do(s), s.Close())
+		raw, readErr := os.ReadFile(file)
+		if err := errors.Join(err, readErr); err != nil {
+			t.Fatal(err)
+		}
+		return raw
+	}
+	raw := change(func(s *blobstore.Store) error { return s.Put(t.Context(), d, data, pushed) })
+	if err := os.WriteFile(file, append([]byte("{"+later+","), raw[1:]...), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, hosted := range []bool{false, true} { // the store reads the file first, and then its index
+		got := string(change(func(s *blobstore.Store) error { return s.SetHosted(d, hosted) }))
+		if strings.Count(got, later) != 1 || strings.Contains(got, `"hosted"`) != hosted {
+			t.Errorf("metadata after SetHosted(%t) = %s; want that change, and %s once", hosted, got, later)
+		}
+	}
+}
+
 func TestSetNoteReportsAFullDisk(t *testing.T) {
 	bad := &fault{err: syscall.ENOSPC, ops: "create", only: ".meta"}
 	bad.off.Store(true)

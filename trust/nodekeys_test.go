@@ -114,6 +114,30 @@ func TestAFarmWhoseNodesComeAndGoKeepsFewKeys(t *testing.T) {
 	})
 }
 
+func TestRecordsKeepTheFieldsOfALaterRelease(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		const later = "\xfa\x07\x05later" // field 127
+		all := farm.start(1, "a", "b", "c")
+		ctx, catalog := t.Context(), all[0].nodeKeys.records.catalog
+		for key, change := range map[string]func() error{
+			nodeKeysKey + "b": func() error { return all[1].Join(ctx, farm.token(all[0], 1), []string{"a"}) },
+			farmKey:           func() error { _, err := all[0].Revoke(ctx, "c"); return err },
+		} {
+			time.Sleep(time.Minute) // the farm ends its own changes
+			raw, index, err := catalog.Get(ctx, key)
+			if err == nil {
+				index, err = catalog.Swap(ctx, key, append(slices.Clone(raw), later...), index)
+			}
+			if err := errors.Join(err, change()); err != nil {
+				t.Fatal(err)
+			}
+			if raw, changed, err := catalog.Get(ctx, key); changed == index || !strings.Contains(string(raw), later) {
+				t.Errorf("Get(%s) = %q, %d, %v; want an index after %d, and the unknown field", key, raw, changed, err, index)
+			}
+		}
+	})
+}
+
 func TestFrequentRenewalsWriteNothingToTheCatalog(t *testing.T) {
 	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
 		b := farm.start(1, "a", "b")[1]

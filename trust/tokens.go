@@ -336,10 +336,12 @@ func (t *tokens) use(ctx context.Context, token string, r pki.NodeRequest) (trus
 // the hash of the node's key, and record the token's record. The tokens of earlier joins stay in the record, because the
 // node still knows them.
 func (t *tokens) nodeRecord(old *trustpb.NodeRecord, keyHash []byte, token string, record *trustpb.TokenRecord, now time.Time) *trustpb.NodeRecord {
-	return &trustpb.NodeRecord{
+	r := &trustpb.NodeRecord{
 		KeySha256: keyHash, Joined: now.UnixNano(), Expires: now.Add(t.cfg.Lifetime).UnixNano(), CaNumber: t.replica.creds.state.Load().Number,
 		Tokens: append(old.GetTokens(), token), Inviters: append(old.GetInviters(), record.GetCreator()),
 	}
+	r.ProtoReflect().SetUnknown(old.ProtoReflect().GetUnknown()) // the fields of a later release
+	return r
 }
 
 // count adds one use by the node in r to the token's record in the catalog, and returns the record. It adds none when

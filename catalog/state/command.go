@@ -466,8 +466,14 @@ func hasUnknownFields(m protoreflect.Message) bool {
 	}
 	found := false
 	m.Range(func(fd protoreflect.FieldDescriptor, v protoreflect.Value) bool {
-		if fd.Message() != nil && !fd.IsMap() && !fd.IsList() {
-			found = found || hasUnknownFields(v.Message())
+		switch {
+		case fd.Message() == nil || fd.IsMap(): // all maps have strings as values
+		case fd.IsList():
+			for i := range v.List().Len() {
+				found = found || hasUnknownFields(v.List().Get(i).Message())
+			}
+		default:
+			found = hasUnknownFields(v.Message())
 		}
 		return !found
 	})

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/hex"
 	"errors"
@@ -154,20 +155,51 @@ const mergeAdded = 2
 
 // MergeNotes returns one encoded note with the contents of both. It ignores a note that cannot be decoded. What a short note
 // adds to a long one is merged later: otherwise each new tag of a manifest would cost as much as all that it has.
+//
+// Parts with fields of a later release also stay unchanged in the result, as far as MaxNote has room.
 func MergeNotes(old, later []byte) []byte {
 	entries, err := DecodeNote(later)
 	if err != nil || len(entries) == 0 {
 		return old
 	}
+	unknown := unknownParts(later)
 	later = EncodeNote(entries) // without added notes of its own
-	if len(old) <= MaxNote-2*len(later) && mergeAdded*(addedBytes(old)+len(later)) < len(old) {
+	if len(unknown) == 0 && len(old) <= MaxNote-2*len(later) && mergeAdded*(addedBytes(old)+len(later)) < len(old) {
 		return append(slices.Clone(old), marshal(&catalogpb.Note{Added: [][]byte{later}})...) // the encoding of a longer list
 	}
 	known, err := decodeNote(old)
 	if err != nil {
-		return later
+		return addParts(later, unknown)
 	}
-	return EncodeNote(append(known, entries...))
+	return addParts(EncodeNote(append(known, entries...)), append(unknown, unknownParts(old)...))
+}
+
+// unknownParts returns the parts of a valid note that have fields of a later release. The parts are the added notes and the
+// rest. Each is an encoded note.
+func unknownParts(note []byte) [][]byte {
+	p := &catalogpb.Note{}
+	if proto.Unmarshal(note, p) != nil {
+		return nil
+	}
+	parts := slices.DeleteFunc(p.GetAdded(), func(raw []byte) bool {
+		added := &catalogpb.Note{}
+		return proto.Unmarshal(raw, added) != nil || !hasUnknownFields(added.ProtoReflect())
+	})
+	if p.Added = nil; hasUnknownFields(p.ProtoReflect()) {
+		parts = append(parts, marshal(p))
+	}
+	return parts
+}
+
+// addParts appends each distinct part to note as an added note. It leaves out those that would make it longer than MaxNote.
+func addParts(note []byte, parts [][]byte) []byte {
+	slices.SortFunc(parts, bytes.Compare)
+	for _, part := range slices.CompactFunc(parts, bytes.Equal) {
+		if field := marshal(&catalogpb.Note{Added: [][]byte{part}}); len(note)+len(field) <= MaxNote {
+			note = append(note, field...)
+		}
+	}
+	return note
 }
 
 // addedBytes returns the size of the notes that MergeNotes has added to a note without merging them. For a damaged note it

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"fmt"
 	"math/rand/v2"
 	"reflect"
@@ -152,6 +153,28 @@ func TestALargeNoteLacksWhatIsOldest(t *testing.T) {
 		}
 		if last != uint64(max(len(copies), len(copies[0].Tags))) {
 			t.Errorf("the latest that a large note has is %d", last)
+		}
+	}
+}
+
+func TestMergedNotesKeepTheFieldsOfALaterRelease(t *testing.T) {
+	want := []NoteEntry{copyAt("m", 1, claim("t", 2))}
+	p := noteMessage(want)
+	p.GetPlaces()[0].GetTags()[0].ProtoReflect().SetUnknown([]byte("\x7a\x05later")) // field 15
+	newer := marshal(p)
+	for name, note := range map[string][]byte{
+		"stored": newer, "received": MergeNotes(EncodeNote(want), newer), "received twice": MergeNotes(newer, newer),
+	} {
+		want := want
+		for i := range uint64(20) { // each note drops the tag before it
+			next := []NoteEntry{asOf(copyAt("m", 1, claim(fmt.Sprint("t", i), 3+i)), 3+i)}
+			note, want = MergeNotes(note, EncodeNote(next)), MergeEntries(want, next)
+		}
+		if got, err := DecodeNote(note); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%s: DecodeNote = %v, %v; want %v", name, got, err, want)
+		}
+		if n := bytes.Count(note, newer); n != 1 {
+			t.Errorf("%s: the result has the note of the later release %d times; want once", name, n)
 		}
 	}
 }
