@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
@@ -21,8 +22,13 @@ const handOverAtOnce = 4
 // an operator waits for it. A blob that no repository links stays here, unless its push may still be going on.
 //
 // left is the number of blobs that are on too few other nodes afterwards, and err the reason for one of them, or the cause of
-// ctx. Call HandOver again then: what was copied is not sent twice.
+// ctx. Call HandOver again then: what was copied is not sent twice. Only one call may run at a time.
 func (r *Replicator) HandOver(ctx context.Context) (left int, err error) {
+	// A node receives a blob only once at a time, so HandOver has to wait for the repairs that have begun.
+	pace := r.repairer.pace
+	defer pace.SetLimit(pace.Limit())
+	pace.SetLimit(rate.Inf)
+
 	var all []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, _ int64) bool {
 		all = append(all, d)

@@ -180,6 +180,26 @@ func TestRepairRespectsItsRateLimit(t *testing.T) {
 	})
 }
 
+func TestASlowRepairDoesNotDelayAHandOver(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rate = 64 << 10
+		f := newFarm(t, 0, func(c *Config) { c.RepairRate = rate }, nil)
+		all := f.build("a", "b")
+		f.put(data(1, 60*rate), all["a"])
+		for all["a"].Stats().Repairing == 0 {
+			time.Sleep(time.Second)
+		}
+		synctest.Wait()
+		began := time.Now()
+		if left, err := all["a"].HandOver(t.Context()); left != 0 || time.Since(began) > 5*time.Second {
+			t.Errorf("HandOver() = %d, %v after %v; want 0 within 5 s", left, err, time.Since(began))
+		}
+		if got := all["a"].repairer.pace.Limit(); got != rate {
+			t.Errorf("rate of repairs afterwards = %v; want %d", got, rate)
+		}
+	})
+}
+
 func TestMissingCopiesAreCountedWithoutRepair(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, func(c *Config) { c.noRepair = true }, nil)
