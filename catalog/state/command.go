@@ -458,8 +458,7 @@ func marshal(m proto.Message) []byte {
 	return raw
 }
 
-// hasUnknownFields reports whether m or a message inside it has fields that this release does not know. It does not look into
-// lists and maps.
+// hasUnknownFields reports whether m or a message inside it has fields that this release does not know.
 func hasUnknownFields(m protoreflect.Message) bool {
 	if len(m.GetUnknown()) > 0 {
 		return true
