@@ -452,3 +452,76 @@ func TestADrainLeavesNoBlobToLyingMembersAlone(t *testing.T) {
 		})
 	}
 }
+
+// After a restore from an old backup, the catalog does not link the latest images, and no collection runs for a week.
+func TestAMemberDemotesNoBlobThatWasHostedBefore(t *testing.T) {
+	for _, how := range []string{"offer", "upload", "offers since the push"} {
+		t.Run(how, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newFarm(t, 0, nil, nil)
+				a, mallory := f.build("a")["a"], f.open("mallory", tempDir(t))
+				f.distrust("mallory")
+				raw := data(1, 1000)
+				d := oci.FromBytes(oci.SHA256, raw)
+				switch how {
+				case "offer":
+					f.offer(t, "a", f.put(raw, a))
+				case "upload": // names its digest only at the end
+					f.put(raw, a, mallory)
+					f.catalog.setLinked(d, false)
+					mallory.sendUnnamed(t, "a", d)
+				default:
+					f.send(t, "a", raw)
+					for range 4 {
+						time.Sleep(linkWithin / 2)
+						f.offer(t, "a", d)
+					}
+				}
+				f.catalog.setLinked(d, false)
+				time.Sleep(2 * linkWithin)
+				if n := a.Stats().Hosted; n != 1 {
+					t.Errorf("%d blobs are hosted; want 1", n)
+				}
+			})
+		})
+	}
+}
+
+func TestAMemberHidesNoBlobFromADrain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, func(c *Config) { c.noRepair = true }, nil)
+		all := f.build("a", "b")
+		f.open("mallory", tempDir(t))
+		f.distrust("mallory")
+		d := f.put(data(1, 1000), all["a"])
+		f.offer(t, "a", d)
+		f.catalog.setSilent(true)
+		f.setRing("b")
+		if left, err := all["a"].HandOver(t.Context()); left != 0 || err != nil || !all["b"].has(d) {
+			t.Errorf("HandOver() = %d, %v, and the other node has the blob: %t; want it there", left, err, all["b"].has(d))
+		}
+	})
+}
+
+// offer offers blob d to the target as the attacker. It fails the test unless the target has the blob.
+func (f *farm) offer(t *testing.T, target string, d oci.Digest) {
+	t.Helper()
+	if r, err := f.attacker(target).Offer(t.Context(), &copiespb.OfferRequest{Digests: []string{d.String()}}); len(r.GetHave()) != 1 {
+		t.Fatalf("Offer = %v, %v; want the blob there", r, err)
+	}
+}
+
+// sendUnnamed sends blob d to the target without a digest in the head. It fails the test unless the target stores it.
+func (n *node) sendUnnamed(t *testing.T, target string, d oci.Digest) {
+	t.Helper()
+	blob, err := openBlob(n.store, d)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = blob.close() }()
+	s := &sending{client: n.peers, messageBytes: 1 << 10, head: &copiespb.StoreRequest_Head{Algorithm: oci.SHA256}}
+	s.to.ID, s.to.PeerAddr = target, target
+	if got, err := s.run(t.Context(), blob); got != copiespb.StoreReply_STATUS_STORED {
+		t.Fatalf("Store = %v, %v; want STORED", got, err)
+	}
+}

@@ -157,14 +157,15 @@ func (l *localCopies) demote(d oci.Digest, t time.Time) error {
 
 // demoteUnlinked makes a hosted blob that no repository links a cached one, which no longer counts against a quota. It
 // does nothing when somebody has used the blob within linkWithin. The blob stays hosted when this node or a trusted one
-// has used it within grace. A blob that is not on this node is no error. demoteUnlinked fails when the disk does.
+// has used it within grace, or when no ordinary member has brought it. A blob that is not on this node is no error.
+// demoteUnlinked fails when the disk does.
 func (l *localCopies) demoteUnlinked(d oci.Digest, grace time.Duration) error {
 	return l.usage.locked(d, func(last uses) error {
 		if time.Since(last.byAnybody) < linkWithin { // since the catalog was asked
 			return nil
 		}
 		var err error
-		if time.Since(last.byTrusted) >= grace && l.hosted(d) {
+		if time.Since(last.byTrusted) >= grace && l.unlinked.brought(d) && l.hosted(d) {
 			err = l.store.SetHosted(d, false)
 		}
 		l.unlinked.forget(d) // last: MakeRoom then expects the space to be free

@@ -204,10 +204,13 @@ func (r *receiver) store(ctx context.Context, messages *messageReader, head blob
 	if from == "" { // an ordinary member could make clients refuse a manifest by a false media type
 		origin.MediaType, origin.Note = head.mediaType, head.note // the note here saves a second write
 	}
+	wasHosted := r.local.hosted(d)
 	if err := upload.Commit(ctx, d, origin); err != nil {
 		return d, 0, err
 	}
-	r.local.unlinked.add(d, from, upload.Offset())
+	if !wasHosted {
+		r.local.unlinked.add(d, from, upload.Offset())
+	}
 	if err := r.local.keep(d, from); err != nil {
 		return d, 0, err
 	}

@@ -334,7 +334,7 @@ func (r *repairer) dropUnlinked(ctx context.Context, batch []*repair) []*repair 
 	digests := slices.Collect(maps.Keys(doubtful))
 	linked, err := linkedBlobs(ctx, r.catalog, digests)
 	for i, d := range digests {
-		if err == nil && !linked[i] || err != nil && r.local.unlinked.has(d) {
+		if err == nil && !linked[i] || err != nil && r.local.unlinked.brought(d) {
 			r.unlinked[d] = doubtful[d]
 		}
 	}

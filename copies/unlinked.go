@@ -96,6 +96,13 @@ func (u *unlinkedCopies) has(d oci.Digest) bool {
 	return ok
 }
 
+// brought reports whether blob d is hosted here only because an ordinary member has sent or offered it.
+func (u *unlinkedCopies) brought(d oci.Digest) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.blobs[d].size > 0
+}
+
 // unusedSince returns the blobs that no ordinary member has used after t.
 func (u *unlinkedCopies) unusedSince(t time.Time) (old []oci.Digest) {
 	u.mu.Lock()
@@ -257,6 +264,9 @@ func (r *Replicator) demoteUnlinked(ctx context.Context) error {
 		if err := sleep(ctx, linkWithin/6); err != nil {
 			return err
 		}
+		// Linked blobs must not count as brought for as long as a member offers them again. After an error, the next round asks.
+		brought, _ := r.local.unlinked.from(func(string) bool { return true })
+		_, _ = r.local.unlinked.forgetLinked(ctx, brought)
 		unlinked, err := r.local.unlinked.forgetLinked(ctx, r.local.unlinked.unusedSince(time.Now().Add(-linkWithin)))
 		if err != nil {
 			r.log.Debug("blobs without a link not found", slog.Any("error", err))
