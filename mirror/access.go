@@ -61,7 +61,7 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 // A repository that was public an hour ago may be private now. So a cached "public" covers only content that this node
 // learned about while the repository was public.
 func (m *Mirror) visibilityFor(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
-	v, fresh, known := m.upstreams.visibilities.get(repo)
+	v, fresh, known := m.upstreams.visibilities.getFor(repo, target)
 	covered := known && (!v.public() || m.isKnown(repo, target))
 	if covered && fresh {
 		return v, nil
@@ -95,7 +95,7 @@ func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
 		d := digestOf(target)
 		return m.links.has(repo, d) || m.prefetch.isNamed(repo, d)
 	}
-	v, _, _ := m.upstreams.visibilities.get(repo)
+	v, _, _ := m.upstreams.visibilities.getFor(repo, target)
 	return age(v.At) < m.upstreams.tagTTL(repo)
 }
 
@@ -103,13 +103,6 @@ func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
 // that says nothing about the repository.
 func isList(target access.Target) bool {
 	return target.Blob.IsZero() && target.Manifest == (oci.Reference{})
-}
-
-// listProves reports whether the visibility v of a list holds for its whole repository. It does not when the list was refused, or
-// when the repository is known to refuse pulls: upstreams may have other rules for lists than for pulls.
-func (m *Mirror) listProves(repo oci.Repository, v visibility) bool {
-	before, _, known := m.upstreams.visibilities.get(repo)
-	return v.public() && (!known || before.public())
 }
 
 // hasDigest reports whether the target is a blob, or a manifest by its digest.
@@ -139,10 +132,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 		return visibility{}, err
 	}
 	v := visibilityIn(a)
-	if isList(target) && !m.listProves(repo, v) {
-		return v, nil
-	}
-	m.upstreams.visibilities.set(repo, v)
+	m.upstreams.visibilities.setFor(repo, target, v)
 	if !v.public() || a.Digest.IsZero() {
 		return v, nil
 	}
@@ -163,7 +153,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 // not show the target to anonymous clients: the target may be private or may not exist.
 func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	repo, target := q.Repository, targetOf(q)
-	v, fresh, known := m.upstreams.visibilities.get(repo)
+	v, fresh, known := m.upstreams.visibilities.getFor(repo, target)
 	if !known || !fresh || v.public() && !m.isKnown(repo, target) {
 		var err error
 		v, err = share(ctx, &m.requests, "upstream "+visibilityKey(repo, target), func(ctx context.Context) (visibility, error) {
@@ -217,10 +207,7 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 	if now.Kind == tracker.Hidden && !now.FarmMayRead && (!known || before.public()) {
 		return visibility{}, err // there may be no such thing
 	}
-	if isList(target) && !m.listProves(repo, now) {
-		return now, nil
-	}
-	m.upstreams.visibilities.set(repo, now)
+	m.upstreams.visibilities.setFor(repo, target, now)
 	return now, nil
 }
 
@@ -302,7 +289,7 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	if !isUnreachable(cause) {
 		return visibility{}, cause
 	}
-	v, _, known := m.upstreams.visibilities.get(repo)
+	v, _, known := m.upstreams.visibilities.getFor(repo, target)
 	if !known {
 		for _, a := range m.owners.AskMembers(ctx, questionAbout(tracker.GetVisibility, repo, access.Target{})) {
 			other := visibilityIn(a)
@@ -312,7 +299,7 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 			v, known = other, true
 		}
 		if !known {
-			return visibility{}, cause
+			return m.lastListVisibility(ctx, repo, target, cause)
 		}
 		m.upstreams.visibilities.set(repo, v)
 	}
@@ -323,6 +310,17 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 		_, _ = m.lastTag(ctx, newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
 	}
 	return v, nil
+}
+
+// lastListVisibility returns that the lists of repo are public, if the target is a list and another trusted node has seen that.
+// Otherwise it fails with cause.
+func (m *Mirror) lastListVisibility(ctx context.Context, repo oci.Repository, target access.Target, cause error) (visibility, error) {
+	if isList(target) {
+		if a, _ := newest(m.owners.AskMembers(ctx, tagsOf(repo))); a.Visibility == tracker.Public {
+			return visibilityIn(a), nil
+		}
+	}
+	return visibility{}, cause
 }
 
 // allowCredential returns nil when the upstream lets the client's own credential read a repository that is not public. It
@@ -388,7 +386,17 @@ type credentialUse struct {
 // askPermission asks the upstream whether the client's credential may read the target, and caches the answer under key. The
 // answer NotFound only deletes the cached one. A refusal is a result, not an error. Concurrent requests with the same
 // credential and repository share one question. askPermission fails when the upstream gives no answer.
+//
+// An answer about a list is neither cached nor shared. The refusal of a list deletes the cached answer.
 func (m *Mirror) askPermission(ctx context.Context, key access.Key, r access.Request) (access.Permission, error) {
+	if isList(r.Target) { // upstreams may let a user list who may not pull
+		_, err := m.checkCredential(ctx, r)
+		permission, err := permissionFrom(err)
+		if err == nil && permission != access.Granted {
+			m.permissions.Forget(key, r.Repository)
+		}
+		return permission, err
+	}
 	permission, err := share(ctx, &m.requests, "permission "+string(key[:])+r.Repository.String(), func(ctx context.Context) (access.Permission, error) {
 		via, err := m.checkCredential(ctx, r)
 		permission, err := permissionFrom(err)
@@ -403,10 +411,10 @@ func (m *Mirror) askPermission(ctx context.Context, key access.Key, r access.Req
 		return 0, err
 	}
 	cfg := m.cfg.Upstreams[r.Repository.Upstream]
-	switch {
-	case permission == access.Granted:
+	switch permission {
+	case access.Granted:
 		m.permissions.Grant(key, r.Repository, cfg.AuthTTL, cfg.AuthStale)
-	case permission == access.NotFound, isList(r.Target): // the answer may be about this target only
+	case access.NotFound: // the answer may be about this target only
 		m.permissions.Forget(key, r.Repository)
 	default:
 		m.permissions.Refuse(key, r.Repository, permission, min(refusedFor, cfg.AuthTTL))

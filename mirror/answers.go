@@ -28,7 +28,7 @@ func targetOf(q tracker.Question) access.Target {
 	switch {
 	case q.Reference == (oci.Reference{}), q.Kind == tracker.ListTags, q.Kind == tracker.ListReferrers:
 		return access.Target{}
-	case q.Blob, q.Kind == tracker.StatBlob:
+	case q.Blob && (q.Kind == tracker.GetVisibility || q.Kind == tracker.CheckAccess), q.Kind == tracker.StatBlob:
 		return access.Target{Blob: q.Reference.Digest}
 	}
 	return access.Target{Manifest: q.Reference, Accept: q.Accept}
@@ -118,6 +118,9 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 		return tracker.Answer{}, missing
 	case tracker.ListTags, tracker.ListReferrers:
 		if p, known := m.cachedPage(listKey(q)); known {
+			if v, _, known := m.upstreams.visibilities.getFor(q.Repository, access.Target{}); known {
+				return v.addTo(p.answer(true)), nil
+			}
 			return p.answer(true), nil
 		}
 		return tracker.Answer{}, missing

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 )
@@ -78,5 +79,38 @@ func TestAMemberCannotFloodAnUpstreamWithQuestions(t *testing.T) {
 		if refused < 3000 {
 			f.t.Errorf("%d of 5000 questions at once were refused; want most", refused)
 		}
+	})
+}
+
+func TestAMemberOpensNoRepositoryByItsList(t *testing.T) {
+	inFarm(t, 2, withFarmCredential, func(f *farm) {
+		ref := oci.Reference{Digest: f.put(privateRepo, "latest", "")}
+		f.mirrors[0].AddLink(privateRepo, ref.Digest, -1) // a restart keeps links, but not that a repository is private
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 401})
+		_, err := f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Node: "mallory"})
+		f.check("the question about the list", err, nil)
+		for node := range f.mirrors {
+			f.check("the manifest without a login", f.allow(node, "", privateRepo, ref), oci.ErrUnauthorized)
+		}
+	})
+}
+
+func TestAPermissionToListIsNoneToPull(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		f.put(privateRepo, "latest", "")
+		_, err := f.pull(0, "alice", privateRepo, latest)
+		f.check("alice", err, nil)
+		f.registry.SetReaders(privateRepo.Path, "alice", "bob")
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 401})
+		f.check("the list for bob", f.allow(0, "bob", privateRepo, oci.Reference{}), nil)
+		_, err = f.pull(0, "bob", privateRepo, latest)
+		f.check("the manifest for bob", err, oci.ErrUnauthorized)
+
+		token, err := f.clients[0].PullToken(f.t.Context(), privateRepo)
+		f.check("a token", err, nil)
+		q := tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: latest, Blob: true, Token: token, Node: "mallory"}
+		_, err = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("a tag that a member calls a blob", err, oci.ErrUnauthorized)
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
@@ -89,6 +90,32 @@ func (vs *visibilities) get(repo oci.Repository) (v visibility, fresh, known boo
 		lifetime = max(privateAtLeast, vs.tagTTL(repo))
 	}
 	return r.visibility, time.Since(r.At) <= lifetime || time.Now().Before(r.retryAt), true
+}
+
+// listsOf returns the key for the visibility of the lists of repo. No repository can have this name.
+func listsOf(repo oci.Repository) oci.Repository {
+	return oci.Repository{Upstream: repo.Upstream, Path: repo.Path + ":lists"}
+}
+
+// getFor is get for one target. For a list it returns what setFor has cached about lists, if that is newer.
+func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v visibility, fresh, known bool) {
+	v, fresh, known = vs.get(repo)
+	if isList(target) {
+		if lists, fresh, known := vs.get(listsOf(repo)); known && lists.At.After(v.At) {
+			return lists, fresh, true
+		}
+	}
+	return v, fresh, known
+}
+
+// setFor caches the visibility that the upstream has shown for a target. Upstreams may have other rules for lists than for pulls.
+// So a public list counts for lists only, and a refused one is not cached.
+func (vs *visibilities) setFor(repo oci.Repository, target access.Target, v visibility) {
+	if !isList(target) {
+		vs.set(repo, v)
+	} else if v.public() {
+		vs.set(listsOf(repo), v)
+	}
 }
 
 // isPublic reports whether repo was public when the upstream was asked last.
