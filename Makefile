@@ -1,4 +1,4 @@
-# `make` builds the programs, `make demo` shows a farm, `make test` runs everything that a change must pass.
+# `make` builds the programs, `make demo` shows a farm, `make test day` runs everything that a change must pass.
 
 GO      ?= go
 BIN     := bin
@@ -33,6 +33,10 @@ run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its d
 .PHONY: test
 test: tools lint ## install the test tools, run all linters and all tests
 	$(GO) test -count=1 -timeout 20m ./...
+
+.PHONY: day
+day: tools ## upgrade, kill, remove and reinstall hosts while their engines pull and push; needs root
+	$(GO) test -count=1 -timeout 40m -v -run '^TestADay$$' ./test/e2e -day
 
 .PHONY: tools
 tools: ## install the container engines and network tools that the tests use

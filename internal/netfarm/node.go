@@ -33,6 +33,8 @@ type NodeSpec struct {
 	Seeds  []*Host
 	Config string   // YAML that is added to the configuration file
 	Env    []string // added to the environment
+	// Token is the join token of a new node. With it, the node neither founds the farm nor asks the founder for a token.
+	Token string
 	// NoTrust runs the node without certificates. All nodes of a farm must agree in this.
 	NoTrust bool
 }
@@ -74,16 +76,20 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if _, err := os.Stat(filepath.Join(h.dataDir(), "trust", "node.crt")); err == nil {
 		return nil, nil // the node is a member already
 	}
+	if spec.Token != "" {
+		return []string{"P2PD_TRUST_TOKEN=" + spec.Token}, nil
+	}
 	founder := spec.Seeds[0]
 	if founder == h {
 		return []string{"P2PD_JOIN="}, nil
 	}
-	token, err := founder.joinToken(ctx)
+	token, err := founder.JoinToken(ctx, false)
 	return []string{"P2PD_TRUST_TOKEN=" + token}, err
 }
 
-// joinToken waits until the node on this host creates a token with which one node can join.
-func (h *Host) joinToken(ctx context.Context) (string, error) {
+// JoinToken waits until the node on this host creates a token with which one node can join, as a trusted node or an
+// ordinary one. It fails after 3 minutes.
+func (h *Host) JoinToken(ctx context.Context, trusted bool) (string, error) {
 	admin, err := h.Admin()
 	if err != nil {
 		return "", err
@@ -92,7 +98,7 @@ func (h *Host) joinToken(ctx context.Context) (string, error) {
 	defer cancel()
 	token := ""
 	err = process.Poll(ctx, func(ctx context.Context) error {
-		t, err := admin.CreateToken(ctx, time.Hour, 1, false)
+		t, err := admin.CreateToken(ctx, time.Hour, 1, trusted)
 		token = t.Token
 		return err
 	})

@@ -1,0 +1,269 @@
+package e2e
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/internal/process"
+)
+
+var runDay = flag.Bool("day", false, "run TestADay, as make day does")
+
+const (
+	// previousRelease is the commit of v0.1.0.
+	previousRelease = "ec112b7eb366d46b8a1748b4451147d585c52f45"
+
+	dayLimit       = 30 * time.Minute // a quiet machine needs a few minutes
+	dayDockerds    = 6
+	dayContainerds = 2
+	dayTrusted     = 4 // three voters, and a node that can replace one
+	// Only the nodes know the upstream's name. So an engine cannot hide a failure of its node by asking the upstream itself.
+	dayUpstream = "upstream.test"
+	dayConfig   = "log: {level: debug}\nupstreams: {docker.io: {url: 'https://" + dayUpstream + "'}}\n"
+)
+
+// TestADay upgrades, kills, removes and reinstalls hosts while all running hosts pull and push (P3, P5, P8). No pull may fail.
+// A push may fail only while a killed host is still a member. In the end, dockerd must be able to pull all acknowledged pushes.
+func TestADay(t *testing.T) {
+	if !*runDay {
+		t.Skip("make day runs this test")
+	}
+	d := newDay(t)
+	d.phase("all hosts run the previous release", noFailures, func() {
+		for _, h := range d.running {
+			d.load.start(h)
+		}
+	})
+	for pair := range slices.Chunk(slices.Clone(d.running), 2) {
+		d.phase("upgrade "+pair[0].Name()+" and "+pair[1].Name(), noFailures, func() { d.upgrade(pair) })
+	}
+	killed := d.leader()
+	d.phase("kill the leader "+killed.Name(), pushesMayFail, func() { d.kill(killed) })
+	removed := d.all[dayTrusted]
+	d.phase("remove "+removed.Name(), noFailures, func() {
+		d.switchOff(removed)
+		d.operate("node", "rm", removed.id)
+	})
+	reinstalled := d.leader()
+	d.phase("reinstall the leader "+reinstalled.Name(), noFailures, func() { d.reinstall(reinstalled) })
+
+	d.load.stop(d.running...)
+	d.pullAll(t, d.all[dayDockerds].Host, d.load.pushes) // this host has had no dockerd, so all layers are new to it
+	t.Logf("checked all %d acknowledged pushes with a new dockerd", len(d.load.pushes))
+}
+
+// A day is a farm with an operator. Its methods end the test when a step of the operator fails.
+type day struct {
+	*world
+	t       *testing.T
+	load    *load
+	all     []*dayHost
+	running []*dayHost
+}
+
+// A dayHost is a host with a node and an engine.
+type dayHost struct {
+	*netfarm.Host
+	spec   netfarm.NodeSpec
+	node   *netfarm.Node
+	id     string // of the node
+	engine engine
+}
+
+// newDay starts a farm of the previous release with idle engines. Two of its nodes may drain at the same time.
+func newDay(t *testing.T) *day {
+	t.Helper()
+	previous := buildPreviousRelease(t)
+	w := newWorldFor(t, dayLimit, "dockerd", "docker", "containerd", "ctr")
+	clear(w.names)
+	w.hub = w.upstream(t, "upstream", hub.Config{}, netfarm.OneName(dayUpstream))
+	hosts := w.hosts(t, "h", dayDockerds+dayContainerds)
+	d := &day{world: w, t: t, load: newLoad(t, w)}
+	for _, h := range hosts {
+		d.all = append(d.all, &dayHost{Host: h, spec: netfarm.NodeSpec{Program: previous, Seeds: hosts, Config: dayConfig}})
+	}
+	onAll(t, d.all, func(i int, h *dayHost) (err error) {
+		if i < dayDockerds {
+			h.engine, err = dockerEngine(w.ctx, h.Host)
+		} else {
+			h.engine, err = containerdEngine(w.ctx, h.Host)
+		}
+		return err
+	})
+	d.switchOn(d.all[0])
+	for i, h := range d.all[1:] {
+		h.spec.Token = d.token(1+i < dayTrusted)
+	}
+	d.switchOn(d.all[1:]...)
+	d.awaitHealthy()
+	d.operate("node", "max-unavailable", "2")
+	return d
+}
+
+// buildPreviousRelease builds p2pd of the previous release and returns its path. In a checkout without that commit, it logs a
+// warning and returns the present p2pd.
+func buildPreviousRelease(t *testing.T) string {
+	t.Helper()
+	if out, err := exec.CommandContext(interrupted, "git", "cat-file", "-e", previousRelease).CombinedOutput(); err != nil {
+		warn := func() {
+			t.Logf("WARNING: MIXED RELEASES ARE NOT TESTED. This checkout lacks commit %s, so the present build takes its place: %v %s", previousRelease, err, out)
+		}
+		warn()
+		t.Cleanup(warn)
+		return build(t).p2pd
+	}
+	const script = `git -C ../.. archive "$1" | tar -x -C "$2" &&
+		go build -C "$2" -buildvcs=false -ldflags '-X github.com/pullonce/pullonce/internal/version.release=v0.1.0' ./cmd/p2pd`
+	dir := t.TempDir()
+	if out, err := exec.CommandContext(interrupted, "sh", "-c", script, "sh", previousRelease, dir).CombinedOutput(); err != nil {
+		t.Fatalf("build the previous release: %v: %s", err, out)
+	}
+	return filepath.Join(dir, "p2pd")
+}
+
+func (d *day) must(err error) {
+	d.t.Helper()
+	if err != nil {
+		d.t.Fatal(err)
+	}
+}
+
+// phase calls work, waits until the farm is healthy and all hosts have used it, and logs the counts of pulls and pushes.
+func (d *day) phase(name string, allowed tolerance, work func()) {
+	began := time.Now()
+	d.load.beginPhase(allowed)
+	defer func() { d.t.Logf("%-36s %4.0f s  %v", name, time.Since(began).Seconds(), d.load.counts()) }()
+	work()
+	d.awaitHealthy()
+	d.must(d.load.awaitRound())
+}
+
+// upgrade reboots hosts at the same time. They come back with the present release.
+func (d *day) upgrade(hosts []*dayHost) {
+	d.switchOff(hosts...)
+	d.must(d.load.awaitRound())
+	for _, h := range hosts {
+		h.spec.Program = d.programs.p2pd
+	}
+	d.switchOn(hosts...)
+	for _, h := range hosts {
+		d.load.start(h)
+	}
+}
+
+// kill makes a host disappear in the middle of its work. When the others have a leader and have worked without the host, kill
+// removes its node from the farm.
+func (d *day) kill(h *dayHost) {
+	d.load.abandon(h)
+	d.must(h.CutOff(d.ctx))
+	h.node.Kill()
+	d.running = slices.DeleteFunc(d.running, func(other *dayHost) bool { return other == h })
+	d.leader()
+	d.must(d.load.awaitRound())
+	d.operate("node", "rm", h.id)
+}
+
+// reinstall replaces the node of a trusted host by one without data. It has the same address and configuration, and a new token.
+func (d *day) reinstall(h *dayHost) {
+	old := h.id
+	d.switchOff(h)
+	d.must(h.RemoveNodeData())
+	h.spec.Token = d.token(true)
+	d.switchOn(h)
+	d.load.start(h)
+	d.must(d.load.awaitRound())
+	d.operate("node", "rm", old)
+}
+
+// switchOff drains hosts at the same time, while their engines work. Then it stops their load, their nodes and their links.
+func (d *day) switchOff(hosts ...*dayHost) {
+	onAll(d.t, hosts, func(_ int, h *dayHost) error {
+		if err := d.p2pctl(h, "node", "drain", "--wait"); err != nil {
+			return err
+		}
+		d.load.stop(h)
+		return errors.Join(h.node.Stop(pullTime), h.CutOff(d.ctx))
+	})
+	d.running = slices.DeleteFunc(d.running, func(h *dayHost) bool { return slices.Contains(hosts, h) })
+}
+
+// switchOn connects hosts and starts their nodes. It does not wait until the nodes have found the farm.
+func (d *day) switchOn(hosts ...*dayHost) {
+	onAll(d.t, hosts, func(_ int, h *dayHost) (err error) {
+		if err := h.Reconnect(d.ctx); err != nil {
+			return err
+		}
+		if h.node, err = h.StartNode(d.ctx, h.spec); err != nil {
+			return err
+		}
+		status, err := h.node.Status(d.ctx)
+		h.id = status.Self
+		return err
+	})
+	d.running = append(d.running, hosts...)
+}
+
+// p2pctl runs p2pctl against the node of a host. It fails unless the exit code is 0.
+func (d *day) p2pctl(h *dayHost, args ...string) error {
+	admin, err := h.Admin()
+	if err == nil {
+		_, err = h.Run(d.ctx, netfarm.Spec{Args: append([]string{d.programs.p2pctl}, args...), Env: []string{"P2PCTL_ADDRESS=" + admin.Address()}})
+	}
+	return err
+}
+
+// operate runs p2pctl on a trusted host.
+func (d *day) operate(args ...string) { d.must(d.p2pctl(d.leader(), args...)) }
+
+// token returns a new join token for one node.
+func (d *day) token(trusted bool) string {
+	token, err := d.leader().JoinToken(d.ctx, trusted)
+	d.must(err)
+	return token
+}
+
+// leader waits until the node of a running host leads the catalog, and returns that host.
+func (d *day) leader() (leader *dayHost) {
+	d.must(process.Poll(d.ctx, func(ctx context.Context) error {
+		for _, h := range d.running {
+			admin, err := h.Admin()
+			if err != nil {
+				return err
+			}
+			if s, err := admin.Node(ctx, 0); err == nil && s.Catalog != nil && s.Catalog.Leader == h.id {
+				leader = h
+				return nil
+			}
+		}
+		return errors.New("no running host leads the catalog")
+	}))
+	return leader
+}
+
+// awaitHealthy waits until the node that started last sees all running hosts, and p2pctl status would end with code 0 there.
+func (d *day) awaitHealthy() {
+	ctx, cancel := context.WithTimeout(d.ctx, pullTime)
+	defer cancel()
+	n := d.running[len(d.running)-1].node
+	d.must(n.Poll(ctx, func(context.Context) error {
+		status, err := n.Status(d.ctx)
+		if err != nil {
+			return err
+		}
+		if status.Degraded {
+			return fmt.Errorf("the farm is degraded: %v", status.Warnings)
+		}
+		status.Members = slices.DeleteFunc(status.Members, func(m adminapi.MemberStatus) bool { return m.State == "left" })
+		return netfarm.CheckFarm(status, len(d.running))
+	}))
+}
