@@ -124,6 +124,10 @@ func figures() []figure {
 			seconds: func(int, int) int { return 30 }, measure: measureJoin,
 		},
 		{
+			name: "drain", about: "draining a voter with 1 GiB that no other node has, against its link", shaped: true,
+			seconds: func(runs, _ int) int { return 15 + 45*runs }, measure: measureDrain,
+		},
+		{
 			name: "owner-kill", about: "the owner's process is killed half-way", shaped: true,
 			seconds: faultSeconds, measure: measureFault(ownerKilled),
 		},
