@@ -395,7 +395,7 @@ func (r *repairer) sendBatch(ctx context.Context, batch []*repair) {
 
 // record handles the result of sending one blob. When the receiver now has the blob, the copy no longer counts as
 // missing. Otherwise the next attempt waits for Config.CompareEvery, and a failure is logged. When the receiver's disk
-// is full, it gets no repairs at all for a while.
+// is full, it gets no repairs at all for a while. A busy receiver is tried again sooner.
 func (r *repairer) record(ctx context.Context, j *repair, status copiespb.StoreReply_Status, err error) {
 	switch {
 	case err == nil && status == copiespb.StoreReply_STATUS_STORED:
@@ -409,7 +409,11 @@ func (r *repairer) record(ctx context.Context, j *repair, status copiespb.StoreR
 		r.pause(j.to.ID)
 	}
 	if m := r.missingAt(j.to.ID, j.blob.digest); m != nil {
-		m.retry = time.Now().Add(r.cfg.CompareEvery)
+		wait := r.cfg.CompareEvery
+		if status == copiespb.StoreReply_STATUS_BUSY { // often a node that drains sends the same blob
+			wait = min(wait, replanEvery)
+		}
+		m.retry = time.Now().Add(wait)
 	}
 	if ctx.Err() == nil && (err != nil || status != copiespb.StoreReply_STATUS_BUSY) {
 		r.log.Warn("missing copy not sent", slog.String("digest", j.blob.digest.String()), slog.String("peer", j.to.ID),

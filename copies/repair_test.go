@@ -200,6 +200,25 @@ func TestASlowRepairDoesNotDelayAHandOver(t *testing.T) {
 	})
 }
 
+func TestARepairThatFindsTheReceiverBusyIsRepeatedSoon(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		all := f.build("a", "b")
+		fromAnother := incomingBlob{digest: f.put(data(1, 100), all["a"])}
+		limit := all["b"].receiver.limit
+		limit.begin(fromAnother)
+		time.Sleep(firstCompare + replanEvery)
+		if s := all["a"].Stats(); s.BelowCopies != 1 {
+			t.Fatalf("Stats() = %+v while the receiver is busy; want a missing copy", s)
+		}
+		limit.end(fromAnother)
+		time.Sleep(3 * replanEvery)
+		if s := all["a"].Stats(); s.BelowCopies != 0 || s.Repaired != 1 {
+			t.Errorf("Stats() = %+v; want the copy repaired", s)
+		}
+	})
+}
+
 func TestMissingCopiesAreCountedWithoutRepair(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, func(c *Config) { c.noRepair = true }, nil)
