@@ -225,8 +225,8 @@ func (p *Partial) resume() {
 }
 
 // adoptState adds the pieces and the metadata in st, which an earlier process has saved, to p. The pieces are verified
-// again before their first use. From the first piece whose midstate differs between the two lists, it leaves out all
-// pieces.
+// again before their first use. adoptState compares the midstates (intermediate hash states) in st.list and p.list. It
+// leaves out the first piece whose midstate differs, and all later pieces.
 func (p *Partial) adoptState(st partialState) {
 	has := st.has
 	mine, theirs := p.list.Midstates(1), st.list.Midstates(1)

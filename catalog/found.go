@@ -23,8 +23,11 @@ import (
 var ErrExists = errors.New("the farm already has a catalog")
 
 // Found founds a new, empty catalog with this node as its only voter, and returns when the node leads it. The leader adds
-// the farm's other nodes by itself. The error is ErrExists when this node or a live member already belongs to a catalog; a
-// member that does not answer within Config.Ask does not count. Run must be running.
+// the farm's other nodes by itself. Run must be running.
+//
+// Found fails with ErrExists when this node or a live member already belongs to a catalog. A member that does not answer
+// within Config.Ask does not count. Found also fails when the replica cannot be written or started, and when ctx or Run
+// ends. After these errors the new catalog may exist.
 func (c *Catalog) Found(ctx context.Context) error {
 	if id := c.ID(); id != "" {
 		return fmt.Errorf("found catalog: %w: this node belongs to %.8s", ErrExists, id)

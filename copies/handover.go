@@ -84,9 +84,11 @@ func (p *replication) addBelievedCopy(ctx context.Context) error {
 	return nil
 }
 
-// neededBlobs returns the digests that a repository links, and those that were pushed within Config.Grace and may get a link. What
-// an ordinary member has brought needs a link, because other nodes would keep it as a blob of this node. When the catalog cannot
-// be asked, all other blobs count as needed.
+// neededBlobs returns the digests that a repository links or that were pushed or used within Config.Grace. When the catalog cannot
+// be asked, it returns the digests regardless of links and age.
+//
+// Blobs that count against an ordinary member's quota are an exception: neededBlobs returns them only when the catalog
+// confirms a link. Other nodes would otherwise accept them as this node's blobs, outside that quota.
 func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	linked, err := linkedBlobs(ctx, r.catalog, digests)
 	if err != nil {
@@ -102,8 +104,10 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	return needed
 }
 
-// lackingSomewhere returns those of the digests that one of their replica nodes does not have, or does not confirm. The nodes
-// mark the others as hosted. It also returns the digests whose replica nodes are only a few ordinary members.
+// lackingSomewhere returns the digests that at least one other replica node does not confirm having. It also returns a
+// digest whose replica nodes are all untrusted and fewer than enoughOrdinary, because they could lie. Each node marks the
+// blobs that it confirms as hosted and as used now, and receives their recovery notes. A node that does not answer confirms
+// nothing.
 func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	up, byNode := membersUp(r.cfg.Node, r.farm), make(map[string][]oci.Digest)
 	lacking := make(map[oci.Digest]bool)

@@ -251,8 +251,8 @@ func (r *Replicator) Renew(ctx context.Context, d oci.Digest) error {
 	return r.atReplicas(d, func(node member.Member) error { return r.renewOn(ctx, node, d) })
 }
 
-// renewOn has a node, which may be this one, count blob d as used now. It fails with oci.ErrNotFound when the node does
-// not have d, and with another error when it does not answer or its disk fails.
+// renewOn marks blob d as hosted and as used now on a node, which may be this one. It fails with oci.ErrNotFound when the
+// node does not have d. It also fails when the node does not answer or its disk fails.
 func (r *Replicator) renewOn(ctx context.Context, node member.Member, d oci.Digest) error {
 	if node.ID == r.cfg.Node {
 		return r.local.keep(d, "")

@@ -70,8 +70,10 @@ func (d delegate) noteListed(n *memberlist.Node) {
 
 var errTooManyClaims = errors.New("too many unknown members")
 
-// NotifyAlive returns an error, which makes memberlist ignore the node, when the node is blocked, belongs to another
-// farm, has invalid metadata, or is one of too many that are unknown. It also finds copies of this node.
+// NotifyAlive returns an error when node n is blocked, belongs to another farm, or has invalid metadata. It also rejects an
+// unknown node while maxClaims members are queued for runChecks. memberlist ignores a rejected node. When n has this node's
+// ID but another peer address, NotifyAlive returns nil and queues that address. runChecks then asks whether a duplicate of
+// this node runs there.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	m, farm, err := decodeMeta(n.Name, n.Address(), n.Meta)
 	if err != nil {

@@ -213,9 +213,10 @@ func (g *Gossip) broadcastSelf() {
 	}
 }
 
-// Leave announces this node as Draining, so that all members remove it from the ring. It blocks until each present member
-// has answered or failed to, for at most GoodbyeTimeout. It fails when ctx ends before that. The node continues to take part
-// in gossip. When Run is not active, nothing is sent and Leave returns nil.
+// Leave sets this node's state to Draining and announces it, so that all members remove the node from the ring. It blocks
+// until each present member has answered or failed to, for at most GoodbyeTimeout. It fails when ctx ends before that. The
+// node continues to take part in gossip. When Run is not active, Leave still sets the state, but sends nothing and returns
+// nil.
 func (g *Gossip) Leave(ctx context.Context) error {
 	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Draining }); err != nil {
 		return err

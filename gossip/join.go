@@ -87,9 +87,9 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 // setJoined closes the channel of Joined.
 func (g *Gossip) setJoined() { g.joinedOnce.Do(func() { close(g.joined) }) }
 
-// contact exchanges the member lists with the nodes at these addresses (ip:port), several at a time. It blocks until each
-// has answered or timed out, and until the members in these lists were asked, for at most StreamTimeout more. Nodes that do
-// not answer are only logged. Addresses that are still host names are skipped.
+// contact exchanges member lists with the nodes at these addresses (ip:port), several at a time. It blocks until each node
+// has answered or timed out. It then waits at most StreamTimeout until runChecks has asked each newly reported member for
+// its announcement. contact only logs nodes that do not answer, and skips addresses that are still host names.
 func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addresses []string) {
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentJoins)

@@ -176,11 +176,17 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 	return v.addTo(a), nil
 }
 
-// askAnonymously requests the target from the upstream without a credential, and derives from the answer whether repo is
-// public, private or hidden. It caches that visibility, and for a public repository also the data in the answer. It does not
-// cache the refusal of a list. For a shared repository that is not public, it also tests the farm's credential. While the
-// upstream does not answer, it returns the last visibility that any trusted node knows. It fails with oci.ErrNotFound when
-// the target may simply not exist, and with oci.ErrUnavailable when none of them knows the visibility.
+// askAnonymously returns whether repo is public, private or hidden, and caches this visibility. It requests the target from
+// the upstream without a credential, and caches the data of a successful answer. It skips the request when a node holds the
+// target manifest and recently found repo public. While the upstream does not answer, it returns the last visibility known
+// to this node or a trusted one.
+//
+// For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. For a list
+// of tags or referrers, it caches only the visibility public, and never replaces private or hidden.
+//
+// It fails with oci.ErrNotFound when it cannot tell a missing target from a hidden repository. It fails with
+// oci.ErrUnavailable when the upstream does not answer and no visibility is known. It returns other errors of the upstream
+// unchanged.
 func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
 	client, err := m.upstreams.client(repo)
 	if err != nil {

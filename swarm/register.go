@@ -129,8 +129,9 @@ func (r *Register) elsewhere(m *member, have *piece.Bitmap) *piece.Bitmap {
 	return have
 }
 
-// enter adds a node that is not a member yet, without pieces and neighbours. The seeder may push to it from then on when it
-// is in the owner's zone.
+// enter adds p, which must not be a member yet, and returns the new member without pieces and neighbours. If owner is true,
+// enter records p as the owner. Otherwise p becomes a target for pushes if it is in the owner's zone. The first such target
+// ends the pushes to other zones.
 func (r *Register) enter(p Peer, zoneName string, owner bool) *member {
 	z := r.zones[zoneName]
 	if z == nil {

@@ -199,9 +199,12 @@ func (t *Tracker) withoutRefusal(id string, err error) error {
 
 var errNoFallback = fmt.Errorf("no other node can be reached, and this one may not read the upstream: %w", oci.ErrUnavailable)
 
-// serveAtLast serves a name on this node after the owners could not. When Here names another node, that node is asked once
-// more, and after its failure Here must serve. It fails with the error of Here, with errNoFallback when this node may not
-// read the upstream, and when ctx ends.
+// serveAtLast serves a search on this node, by calling s.Here, after all owners have failed. When s.Here returns a
+// *MovedError, serveAtLast asks the node in that error once. If that fails, it calls s.Here again with final set. It fails
+// with the error of s.Here, and when ctx ends.
+//
+// Unless s.Hosted is set, serveAtLast first waits for s.Limit, or fails with errNoFallback when Config.UpstreamFallback is
+// off.
 func (t *Tracker) serveAtLast(ctx context.Context, s Search) error {
 	if !s.Hosted {
 		if !t.cfg.UpstreamFallback {

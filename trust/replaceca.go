@@ -32,9 +32,9 @@ func (o *operations) NewCA(ctx context.Context) ([]pki.CAList, error) {
 	return lists, nil
 }
 
-// newCA creates a CA and keeps it in memory for replaceCA, in place of an earlier one. It returns two unsigned lists: the
-// new CA with the old ones, and the new CA alone. It fails in mode FromFiles, when this node is not a trusted voter, and
-// when the catalog does not answer.
+// newCA creates a CA and keeps it in memory for replaceCA. It discards the pending CA of an earlier call. It returns two
+// unsigned lists: the new CA with the old ones, and the new CA alone. It fails in mode FromFiles, when this node is not a
+// trusted voter, and when the catalog does not answer.
 func (o *operations) newCA(ctx context.Context) ([]pki.CAList, error) {
 	if err := o.mayReplaceCA(); err != nil {
 		return nil, err

@@ -117,11 +117,12 @@ func (s *signer) signReply(req *trustpb.Request, d decision, cas pki.CAList) (*t
 	return &trustpb.Reply{Result: signed}, err
 }
 
-// openReply returns the certificate in the reply to req, in DER form. It fails with the farm's refusal, such as
-// ErrBadToken, when the farm has signed one, and with errBusy or errCannotSign when nobody has decided. It also fails when
-// the reply is not signed by the farm or belongs to another request.
+// openReply verifies the reply to req and returns its certificate in DER form. state is the farm's State, decrypted with
+// key, or nil when the reply has none.
 //
-// state is the farm's State if the reply has one for the private key, and otherwise nil.
+// openReply fails with the farm's signed refusal, such as ErrBadToken. It fails with errBusy, errStarting or errCannotSign
+// when the reply has neither a signed approval nor a signed refusal. It also fails when the signature is not the farm's,
+// the reply belongs to another request, or the State is unreadable.
 func openReply(reply *trustpb.Reply, req *trustpb.Request, a anchor, key *ecdsa.PrivateKey) (certificate []byte, state *trustpb.Signed, err error) {
 	if reply.GetResult() == nil {
 		return nil, nil, undecidedError(reply.GetStatus())

@@ -32,9 +32,10 @@ type dockerAuth struct {
 	RegistryToken string `json:"registrytoken"`
 }
 
-// Credentials looks up the host's credentials in the order that Docker uses: the credential helper for this host, the
-// helper for all hosts, the entries of the file. It fails with errNoCredentials when there are none for the host, and
-// with another error when the file is unreadable or invalid, or a helper fails.
+// Credentials returns the host's credentials from Docker's configuration. It runs at most one credential helper: the host's
+// own if one is configured, otherwise the helper for all hosts. Without a helper, or when the helper has no credentials, it
+// uses the host's entry in the file. It fails with errNoCredentials when that entry is missing too. It also fails when the
+// file is unreadable or invalid, or the helper fails.
 func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error) {
 	raw, err := readCredentialFile(d.path)
 	if err != nil {
