@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 
 	"github.com/pullonce/pullonce/registryapi"
 )
@@ -21,6 +22,7 @@ type registryServer struct {
 	listeners []net.Listener
 	http      *http.Server
 	requests  requestCounter
+	accepted  requestCounter // connections whose first request has not ended, and listeners that may accept more
 
 	certificate *registryapi.Certificate // nil unless RegistryTLS.Mode is TLSFiles
 }
@@ -60,6 +62,42 @@ func (s *registryServer) count(h http.Handler) http.Handler {
 		defer s.requests.add(-1)
 		h.ServeHTTP(w, r)
 	})
+}
+
+// serve starts one task for each listener by calling run. A task serves until its listener is closed.
+func (s *registryServer) serve(cfg registryapi.Config, run func(task func() error)) {
+	var fresh sync.Map // the connections that s.accepted counts
+	limit := s.http.ConnState
+	s.http.ConnState = func(c net.Conn, state http.ConnState) {
+		if state == http.StateNew {
+			fresh.Store(c, true)
+			s.accepted.add(1)
+		} else if state != http.StateActive && fresh.CompareAndDelete(c, true) {
+			s.accepted.add(-1)
+		}
+		limit(c, state)
+	}
+	for _, l := range s.listeners {
+		s.accepted.add(1)
+		run(func() error {
+			defer s.accepted.add(-1)
+			return ignoreClosed(s.http.Serve(registryapi.Listener(cfg, l)))
+		})
+	}
+}
+
+// firstRequestGrace is how long a node that stops waits for the first request of a new connection.
+const firstRequestGrace = 5 * time.Second
+
+// stopAccepting closes the listeners, and waits until each connection has had its first request, for at most firstRequestGrace or
+// until ctx ends. http.Server.Shutdown would close such connections without an answer.
+func (s *registryServer) stopAccepting(ctx context.Context) {
+	for _, l := range s.listeners {
+		_ = l.Close()
+	}
+	ctx, cancel := context.WithTimeout(ctx, firstRequestGrace)
+	defer cancel()
+	s.accepted.waitIdle(ctx)
 }
 
 // A requestCounter counts the requests in progress. The zero value has none.

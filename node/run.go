@@ -13,7 +13,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/registryapi"
 )
 
 // peerGrace is how long pieces on their way to other nodes may take when the node stops. Those nodes have other sources.
@@ -106,9 +105,7 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 			return
 		}
 	}
-	for _, l := range n.registry.listeners {
-		servers.Go(func() error { return ignoreClosed(n.registry.http.Serve(registryapi.Listener(n.cfg.Registry, l))) })
-	}
+	n.registry.serve(n.cfg.Registry, servers.Go)
 	for _, a := range n.admin {
 		servers.Go(func() error { return ignoreClosed(a.server.Serve(a.listener)) })
 	}
@@ -130,6 +127,7 @@ func (n *Node) stopServers(ctx context.Context) {
 	force := time.AfterFunc(peerGrace, n.peers.Stop)
 	defer force.Stop()
 	n.peers.GracefulStop()
+	n.registry.stopAccepting(grace)
 	all := []*http.Server{n.registry.http}
 	for _, a := range n.admin {
 		all = append(all, a.server)

@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"runtime"
@@ -12,8 +14,12 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/test/bufconn"
+
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/registryapi"
 	"github.com/pullonce/pullonce/trust"
 	"github.com/pullonce/pullonce/upstream"
 )
@@ -82,5 +88,28 @@ func TestAFailedTaskIsLoggedBeforeTheNodeStops(t *testing.T) {
 		if err := stop(); !errors.Is(err, damaged) {
 			t.Errorf("stop = %v; want %v", err, damaged)
 		}
+	})
+}
+
+func TestAClientThatHasConnectedIsAnsweredWhileTheNodeStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cfg, l := registryapi.Default(), bufconn.Listen(4096)
+		s := &registryServer{listeners: []net.Listener{l}, http: registryapi.NewServer(cfg, http.NotFoundHandler(), slog.New(slog.DiscardHandler))}
+		var tasks errgroup.Group
+		s.serve(cfg, tasks.Go)
+		c, err := l.Dial()
+		if err != nil {
+			t.Fatal(err)
+		}
+		tasks.Go(func() error {
+			s.stopAccepting(t.Context())
+			return s.http.Shutdown(t.Context())
+		})
+		synctest.Wait()
+		_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+		if got, _ := io.ReadAll(c); !bytes.HasPrefix(got, []byte("HTTP/1.1 404")) {
+			t.Errorf("response = %q; want that of the handler", got)
+		}
+		_ = tasks.Wait() // a closed bufconn.Listener has an error of its own
 	})
 }
