@@ -87,8 +87,8 @@ func (p *replication) addBelievedCopy(ctx context.Context) error {
 // neededBlobs returns the digests that a repository links or that were pushed or used within Config.Grace. When the catalog cannot
 // be asked, it returns the digests regardless of links and age.
 //
-// Blobs that count against an ordinary member's quota are an exception: neededBlobs returns them only when the catalog
-// confirms a link. Other nodes would otherwise accept them as this node's blobs, outside that quota.
+// Blobs that count against an ordinary member's quota are an exception if the member has brought them: they need a
+// link that the catalog confirms. Other nodes would otherwise accept them as this node's blobs, outside that quota.
 func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	linked, err := linkedBlobs(ctx, r.catalog, digests)
 	if err != nil {

@@ -182,7 +182,7 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 // to this node or a trusted one.
 //
 // For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. For a list
-// of tags or referrers, it caches only the visibility public, and never replaces private or hidden.
+// of tags or referrers, it caches only the visibility public, which then counts for lists only.
 //
 // It fails with oci.ErrNotFound when it cannot tell a missing target from a hidden repository. It fails with
 // oci.ErrUnavailable when the upstream does not answer and no visibility is known. It returns other errors of the upstream

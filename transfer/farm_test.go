@@ -400,6 +400,11 @@ func (b *upstreamBody) Read(p []byte) (int, error) {
 		time.Sleep(b.u.pace)
 		p = p[:min(len(p), 256<<10)]
 	}
+	select {
+	case <-b.closed: // as the body of an HTTP response
+		return 0, io.ErrClosedPipe
+	default:
+	}
 	n, err := b.Reader.Read(p)
 	b.u.sent.Add(int64(n))
 	if err == io.EOF && b.hangs {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/piece"
 )
 
 // leavePart stores pieces of a blob with the piece list of an earlier owner.
@@ -99,14 +100,25 @@ func TestWhenAnOwnerStopsTheOthersFinishTogether(t *testing.T) {
 		for _, n := range all[1:] {
 			group.Go(func() { n.mustGet(t, d, data) })
 		}
-		time.Sleep(500 * time.Millisecond)
+		time.Sleep(505 * time.Millisecond) // between two reads of the upstream
+		missing := piece.FullBitmap(24)
+		for _, n := range all[1:] {
+			has := n.find(d).current().offered()
+			for i := range has.Len() {
+				if has.Has(i) {
+					missing.Clear(i)
+				}
+			}
+		}
+		before := f.up.sent.Load()
 		all[0].stop()
 		group.Wait()
 		if took := time.Since(began); took > 3*time.Second {
 			t.Errorf("it took %v; want about the 1 s that the upstream needs", took)
 		}
-		if sent := f.up.sent.Load(); sent > int64(len(data))+(shortRequest+1)*mib { // pieces that waited in the owner's memory are lost
-			t.Errorf("the upstream sent %d bytes of %d", sent, len(data))
+		// The owner's last reads, of a quarter piece on each of its connections, end after the stop.
+		if sent := f.up.sent.Load() - before; sent > int64(missing.Count()+1)*mib || missing.Count() > 16 {
+			t.Errorf("the upstream sent %d bytes after the stop, %d before; the other nodes lacked %d pieces", sent, before, missing.Count())
 		}
 	})
 }
