@@ -488,19 +488,24 @@ func TestAMemberDemotesNoBlobThatWasHostedBefore(t *testing.T) {
 }
 
 func TestAMemberHidesNoBlobFromADrain(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, 0, func(c *Config) { c.noRepair = true }, nil)
-		all := f.build("a", "b")
-		f.open("mallory", tempDir(t))
-		f.distrust("mallory")
-		d := f.put(data(1, 1000), all["a"])
-		f.offer(t, "a", d)
-		f.catalog.setSilent(true)
-		f.setRing("b")
-		if left, err := all["a"].HandOver(t.Context()); left != 0 || err != nil || !all["b"].has(d) {
-			t.Errorf("HandOver() = %d, %v, and the other node has the blob: %t; want it there", left, err, all["b"].has(d))
-		}
-	})
+	for _, how := range []string{"the catalog is silent", "a recent push has no link"} {
+		t.Run(how, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newFarm(t, 0, func(c *Config) { c.noRepair = true }, nil)
+				all := f.build("a", "b")
+				f.open("mallory", tempDir(t))
+				f.distrust("mallory")
+				d := f.put(data(1, 1000), all["a"])
+				f.offer(t, "a", d)
+				f.catalog.setLinked(d, false)
+				f.catalog.setSilent(how == "the catalog is silent")
+				f.setRing("b")
+				if left, err := all["a"].HandOver(t.Context()); left != 0 || err != nil || !all["b"].has(d) {
+					t.Errorf("HandOver() = %d, %v, and the other node has the blob: %t; want it there", left, err, all["b"].has(d))
+				}
+			})
+		})
+	}
 }
 
 // offer offers blob d to the target as the attacker. It fails the test unless the target has the blob.

@@ -97,7 +97,7 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	since := time.Now().Add(-r.cfg.Grace)
 	var needed []oci.Digest
 	for i, d := range digests {
-		if linked[i] || err != nil && !r.local.unlinked.brought(d) || !r.local.unlinked.has(d) && r.local.usedSince(d, since) {
+		if linked[i] || !r.local.unlinked.brought(d) && (err != nil || r.local.usedSince(d, since)) {
 			needed = append(needed, d)
 		}
 	}
