@@ -129,6 +129,19 @@ func (c *content) writePiece(list *piece.List, i int, parts ...[]byte) error {
 	return data.partial.WritePiece(i, parts...)
 }
 
+// skipPiece records that piece i of list was checked and is not kept. It reports false, and does nothing, when the blob is not
+// kept in memory or has another list now.
+func (c *content) skipPiece(list *piece.List, i int) bool {
+	c.files.RLock()
+	defer c.files.RUnlock()
+	partial := c.inMemory()
+	if partial == nil || partial.List() != list {
+		return false
+	}
+	partial.Skip(i)
+	return true
+}
+
 // inMemory returns the partial blob when it does not fit on the disk and is kept in memory, and nil otherwise.
 func (c *content) inMemory() *blobstore.Partial {
 	_, data := c.get()

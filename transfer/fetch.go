@@ -246,7 +246,7 @@ func (s *blobSwarm) openPartial(list *piece.List, from string) error {
 		s.listFrom = cmp.Or(s.listFrom, from)
 		s.mu.Unlock()
 		return s.current().addMidstates(1, list.Midstates(1), false)
-	case s.isWhole():
+	case s.isWhole(), data.partial != nil && data.partial.Complete(): // the exchange reports the last piece after it is stored
 		return nil
 	}
 	if data.partial != nil {

@@ -283,7 +283,7 @@ func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) (wri
 			err = h.write(ctx, w, at, m)
 		}
 		if gone, ok := errors.AsType[*blobstore.GoneError](err); ok {
-			at, err = h.swarm.readAlone(ctx, h.want, w, gone.Offset, off+n)
+			at, err = h.swarm.readAlone(ctx, x, h.want, w, gone.Offset, off+n)
 			m = at - off - written
 		}
 		if err != nil {

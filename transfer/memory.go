@@ -216,12 +216,12 @@ func (d *delay) isTooLong(now, most time.Duration, isWaiting bool) bool {
 // piece is checked, and stored if there is space; a wrong one may end the swarm. It fails with errNobody for a hosted blob,
 // with the upstream's error, with an *oci.MismatchError when a piece is wrong, and when w does.
 //
-// With an upstream that ignores ranges, it continues as far as the piece list is known.
-func (s *blobSwarm) readAlone(ctx context.Context, want Want, w io.Writer, off, end int64) (int64, error) {
+// With an upstream that ignores ranges, it continues as far as the piece list is known. x must be the exchange from which the
+// client has got the earlier bytes: only its list proves them.
+func (s *blobSwarm) readAlone(ctx context.Context, x *exchange, want Want, w io.Writer, off, end int64) (int64, error) {
 	if s.e.isHosted(want.Repository) {
 		return off, fmt.Errorf("byte %d of %s: %w", off, s.digest, errNobody)
 	}
-	x := s.current()
 	size := x.list.PieceSize()
 	from, wanted := int(off/size), int((end+size-1)/size)
 	to := x.goneUntil(from, wanted)
@@ -278,8 +278,7 @@ func (s *blobSwarm) keepAlone(x *exchange, i int, data []byte) error {
 		}
 		return err
 	}
-	if partial := x.content.inMemory(); partial != nil {
-		partial.Skip(i)
+	if x.content.skipPiece(x.list, i) {
 		x.skip(i)
 		return nil
 	}

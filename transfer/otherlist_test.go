@@ -1,0 +1,94 @@
+package transfer
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"testing"
+	"testing/synctest"
+
+	"github.com/pullonce/pullonce/piece"
+)
+
+// A listChange is a swarm that fetches nothing by itself. So a test decides at which moment a member changes the piece list.
+type listChange struct {
+	*blobSwarm
+	data, evil     []byte // two pieces each
+	honest, forged *piece.List
+}
+
+func newListChange(t *testing.T, f *testFarm) listChange {
+	data, d, honest := randomBlob(2 * mib)
+	f.up.put(data)
+	evil := bytes.Repeat([]byte("evil"), len(data)/4)
+	s := f.nodes("a")[0].idleSwarm(t, d)
+	return listChange{s, data, evil, honest, listOf(d, evil, "mallory")}
+}
+
+// use passes a list of the member to the swarm, and returns the current exchange.
+func (c listChange) use(t *testing.T, list *piece.List) *exchange {
+	t.Helper()
+	if err := c.useList(list, "mallory"); err != nil {
+		t.Fatal(err)
+	}
+	return c.current()
+}
+
+// The old exchange is about to mark the swarm as whole. Ranges of a whole swarm wait for no digest.
+func TestAListThatArrivesWithTheLastPieceIsIgnored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newListChange(t, newMalloryFarm(t))
+		x := c.use(t, c.honest)
+		for i := range 2 {
+			if err := c.content.writePiece(x.list, i, c.data[i*mib:][:mib]); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if c.use(t, c.forged) != x {
+			t.Error("a forged list has replaced that of a complete blob")
+		}
+	})
+}
+
+func TestNoResponseIsCompletedByThePieceOfAnotherList(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newListChange(t, newMalloryFarm(t))
+		if err := c.content.writePiece(c.use(t, c.forged).list, 0, c.evil[:mib]); err != nil {
+			t.Fatal(err)
+		}
+		h := &Handle{swarm: c.blobSwarm, want: Want{Repository: testRepo, Digest: c.digest}}
+		if err := h.openReader(); err != nil {
+			t.Fatal(err)
+		}
+		defer h.closeReader()
+		_, data := c.content.get()
+		data.partial.GiveUp(1) // the member says that it has dropped the piece
+		write := h.write
+		h.write = func(ctx context.Context, w io.Writer, off, n int64) error {
+			defer c.use(t, c.honest)
+			return write(ctx, w, off, n)
+		}
+		var got bytes.Buffer
+		if err := h.WriteRange(t.Context(), &got, 0, 2*mib); err == nil || got.Len() != mib {
+			t.Errorf("WriteRange wrote %d bytes %.8q…, %v; want an error before the last piece", got.Len(), got.Bytes(), err)
+		}
+	})
+}
+
+func TestAPieceOfAnEarlierListProvesNothingInMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTestFarm(t)
+		f.window = 2 * mib
+		c := newListChange(t, f)
+		earlier := c.use(t, c.honest)
+		if err := c.content.writePiece(c.use(t, c.forged).list, 0, c.evil[:mib]); err != nil {
+			t.Fatal(err)
+		}
+		if err := c.keepAlone(earlier, 1, c.data[mib:]); err != nil {
+			t.Fatal(err)
+		}
+		if c.content.inMemory().Complete() {
+			t.Error("the forged list counts as proven")
+		}
+	})
+}
