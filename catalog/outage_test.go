@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/oci"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
 func TestWithoutAQuorumABurstOfRequestsIsAnsweredAtOnce(t *testing.T) {
@@ -161,4 +162,12 @@ func TestASlowFarmAnswersAllRequests(t *testing.T) {
 		n.mu.Unlock()
 		time.Sleep(5 * time.Second) // slow messages arrive before the test ends
 	})
+}
+
+func TestTheLeaderIsAskedAlthoughAnOldListOfVotersLacksIt(t *testing.T) {
+	c := &Catalog{members: &members{}}
+	old := route{leader: "b", servers: []*catalogpb.Server{{Node: "a", Voter: true}}}
+	if got := c.votersByProgress(old); !slices.Contains(got, "b") {
+		t.Errorf("votersByProgress = %v; want the leader b, too", got)
+	}
 }

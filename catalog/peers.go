@@ -237,6 +237,9 @@ func (c *Catalog) votersByProgress(rt route) []string {
 			nodes = append(nodes, s.GetNode())
 		}
 	}
+	if rt.leader != "" && !slices.Contains(nodes, rt.leader) { // a new replica lists the voters of the past until it has caught up
+		nodes = append(nodes, rt.leader)
+	}
 	replies := c.members.recentReplies()
 	leads := func(node string) int { return b2i(node == rt.leader && replies[node] != nil) }
 	slices.SortStableFunc(nodes, func(a, b string) int {

@@ -126,7 +126,7 @@ func TestAHostedCatalogIsRebuilt(t *testing.T) {
 	f.SettleCatalog(f.Nodes...) // so that the one that is left knows all
 	voters, _ = f.Nodes[0].Voters()
 	loseCatalogs(t, f, voters[0], voters[1])
-	h.at(voters[2]).unavailable(http.MethodGet, "/manifests/moved", nil, acceptAll...)
+	h.at(voters[2]).unavailable(http.MethodGet, "/tags/list", nil)
 	f.Eventually("a bootstrap once the old leader is not believed in any more", func() bool {
 		_, err := voters[2].Admin().BootstrapCatalog(t.Context())
 		return err == nil
