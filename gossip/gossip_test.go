@@ -123,26 +123,18 @@ func TestAKilledNodeStaysInTheRingForTheHoldDown(t *testing.T) {
 	})
 }
 
-// Gossip sends a node's goodbye to random members, so about one farm in thirty needs longer. The test takes the median of nine.
 func TestAStoppedNodeIsGoneAtOnceAndStaysInTheRing(t *testing.T) {
-	took := make([]time.Duration, 9)
-	for i := range took {
-		synctest.Test(t, func(t *testing.T) {
-			nodes := farm(t, newNetwork(t), 5)
-			nodes[4].stop()
-			stopped := time.Now()
-			eventually(t, time.Minute, "all know that it has gone", func() bool {
-				return !slices.ContainsFunc(nodes[:4], func(nd *node) bool { return aliveCount(nd.Gossip) != 4 })
-			})
-			took[i] = time.Since(stopped)
-			if got := ringOf(nodes[0]); len(got) != 5 {
-				t.Errorf("RingMembers() = %v; want all five during the hold-down", got)
-			}
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := farm(t, net, 5)
+		nodes[4].stop()
+		eventually(t, 2*time.Second, "all know that it has gone", func() bool {
+			return !slices.ContainsFunc(nodes[:4], func(nd *node) bool { return aliveCount(nd.Gossip) != 4 })
 		})
-	}
-	if slices.Sort(took); took[len(took)/2] > 2*time.Second {
-		t.Errorf("all members knew it after %v; want a median of at most 2s", took)
-	}
+		if got := ringOf(nodes[0]); len(got) != 5 {
+			t.Errorf("RingMembers() = %v; want all five during the hold-down", got)
+		}
+	})
 }
 
 func TestANodeThatLeavesIsRemovedFromTheRingAtOnce(t *testing.T) {
