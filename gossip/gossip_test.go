@@ -127,6 +127,7 @@ func TestAStoppedNodeIsGoneAtOnceAndStaysInTheRing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := farm(t, net, 5)
+		time.Sleep(time.Minute) // the announcements of the start are over
 		nodes[4].stop()
 		eventually(t, 2*time.Second, "all know that it has gone", func() bool {
 			return !slices.ContainsFunc(nodes[:4], func(nd *node) bool { return aliveCount(nd.Gossip) != 4 })
