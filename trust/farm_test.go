@@ -198,7 +198,7 @@ func (f *virtualFarm) logged() string {
 
 // start starts the node's servers and its background work.
 func (n *virtualNode) start() {
-	server := grpc.NewServer(grpc.Creds(nodeCreds{n: n}))
+	server := grpc.NewServer(grpc.Creds(nodeCreds{n: n}), grpc.WaitForHandlers(true)) // handlers write to n.dir
 	n.Register(server)
 	n.peerPort, n.gossipPort = bufconn.Listen(1<<16), bufconn.Listen(1<<16)
 	ctx, cancel := context.WithCancel(n.farm.t.Context())
