@@ -105,6 +105,7 @@ type ManifestNote struct {
 	// trusted nodes. An ordinary member vouches for the notes beside its own copies, and for those that it has sent to
 	// trusted nodes. Such a note may be forged.
 	Node      string
+	Claimed   bool // Node has sent the note to another node, at an unknown time
 	Digest    oci.Digest
 	MediaType string
 	Size      int64
@@ -116,25 +117,26 @@ type ManifestNote struct {
 // failed (see NodeErrors); the notes that were read are returned all the same.
 func (r *Replicator) ManifestNotes(ctx context.Context) ([]ManifestNote, error) {
 	type key struct {
-		node   string
-		digest oci.Digest
+		node    string
+		digest  oci.Digest
+		claimed bool
 	}
 	var mu sync.Mutex
 	all := make(map[key]ManifestNote)
-	add := func(node string, d oci.Digest, item *copiespb.ListNotesReply_Item, note []byte) {
+	add := func(k key, item *copiespb.ListNotesReply_Item, note []byte) {
 		mu.Lock()
 		defer mu.Unlock()
-		note = r.local.mergeNotes(all[key{node, d}].Note, note)
+		note = r.local.mergeNotes(all[k].Note, note)
 		if len(note) > 0 {
-			all[key{node, d}] = ManifestNote{Node: node, Digest: d, MediaType: item.GetMediaType(), Size: item.GetSize(), Note: note}
+			all[k] = ManifestNote{Node: k.node, Claimed: k.claimed, Digest: k.digest, MediaType: item.GetMediaType(), Size: item.GetSize(), Note: note}
 		}
 	}
 	err := r.onAllNodes(ctx, func(ctx context.Context, node member.Member) error {
 		return r.readNotes(ctx, node, func(item *copiespb.ListNotesReply_Item, d oci.Digest) {
-			add(node.ID, d, item, item.GetNote())
+			add(key{node.ID, d, false}, item, item.GetNote())
 			if node.ID == r.cfg.Node || r.trusted(node.ID) { // an ordinary member could invent claims of others
 				for from, claim := range item.GetClaims() {
-					add(from, d, item, claim)
+					add(key{from, d, true}, item, claim)
 				}
 			}
 		})

@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/catalog/state"
 	"github.com/pullonce/pullonce/copies"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/trust"
 )
 
 // CatalogStatus returns the state of the catalog and its voters as this node knows them, without asking other nodes.
@@ -137,11 +138,16 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 }
 
 // believedNotes decodes the recovery notes that nodes vouch for. It leaves out damaged notes, and those of revoked nodes. The members in
-// accept count as trusted.
+// accept count as trusted. Of a readmitted node, only the notes on its own disk count: its claims may be older than its revocation.
 func (n *Node) believedNotes(gathered []copies.ManifestNote, accept []string) []state.NodeNotes {
 	found := make([]state.NodeNotes, 0, len(gathered))
+	var farm trust.State
+	if n.trust != nil {
+		farm = n.trust.State()
+	}
 	for _, one := range gathered {
-		if n.trust != nil && n.trust.IsRevoked(one.Node) { // others still have what it claimed before
+		_, revoked := farm.Revoked[one.Node]
+		if _, readmitted := farm.Readmitted[one.Node]; revoked || readmitted && one.Claimed {
 			continue
 		}
 		entries, err := state.DecodeNote(one.Note)

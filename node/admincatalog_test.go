@@ -149,6 +149,12 @@ func TestClaimsOfARevokedNodeDoNotCountInARecovery(t *testing.T) {
 		t.Fatal(err)
 	}
 	check("after the revoked one was removed", 0)
+	if err := n.trust.Readmit(t.Context(), "m3"); err != nil {
+		t.Fatal(err)
+	}
+	check("with a note on the disk of the readmitted one", 1)
+	reports[2].Claimed = true
+	check("with a claim of the readmitted one", 0, "m3")
 }
 
 func TestARevokedNodeKeepsNobodyFromDraining(t *testing.T) {
