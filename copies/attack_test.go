@@ -399,6 +399,9 @@ func TestNotesOfAMemberAreOnlyItsClaims(t *testing.T) {
 		got := make(map[string]string)
 		for _, n := range notes {
 			got[n.Node] = string(n.Note)
+			if n.Claimed != (n.Node == "mallory") {
+				t.Errorf("the note of %s has Claimed = %t; want true for mallory alone", n.Node, n.Claimed)
+			}
 		}
 		if want := map[string]string{"a": "true", "b": "true", "c": "true", "mallory": "forged"}; err != nil || !maps.Equal(got, want) {
 			t.Errorf("ManifestNotes = %q, %v; want %q", got, err, want)
@@ -529,4 +532,59 @@ func (n *node) sendUnnamed(t *testing.T, target string, d oci.Digest) {
 	if got, err := s.run(t.Context(), blob); got != copiespb.StoreReply_STATUS_STORED {
 		t.Fatalf("Store = %v, %v; want STORED", got, err)
 	}
+}
+
+// With a join token, one attacker becomes all the nodes that the ring names for some blobs. The blobs are on an honest ordinary
+// member that has left the ring.
+func TestManyLyingMembersDestroyNoBlob(t *testing.T) {
+	for _, drain := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFarm(t, 0, nil, nil)
+			honest, liars := f.build("old", "trusted"), []string{"m1", "m2", "m3", "m4", "m5"}
+			for _, id := range liars {
+				f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) }, grpc.Creds(certificate(id)))
+			}
+			f.distrust(append(liars, "old")...)
+			f.setRing(append(liars, "trusted")...)
+			var blobs []oci.Digest
+			for i := range uint64(8) {
+				blobs = append(blobs, f.put(data(i, 1000), honest["old"]))
+			}
+			if drain {
+				if left, err := honest["old"].HandOver(t.Context()); left > 0 {
+					t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
+				}
+				honest["old"].stop()
+				delete(honest, "old")
+			}
+			time.Sleep(20 * time.Minute)
+			for _, d := range blobs {
+				if got := holders(values(honest), d); !slices.Equal(got, []string{"trusted"}) {
+					t.Errorf("drain %t: %s is on the honest nodes %v; want it moved to the trusted one", drain, d, got)
+				}
+			}
+		})
+	}
+}
+
+func TestADrainEndsWhenNoTrustedNodeTakesABlob(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		all := f.build("old", "trusted", "a", "b", "c")
+		f.distrust("old", "a", "b", "c")
+		f.setRing("trusted", "a", "b", "c")
+		all["trusted"].disconnect()
+		var seed uint64
+		for slices.Contains(all["old"].View().Replicas(oci.FromBytes(oci.SHA256, data(seed, 1000)), 3, nil), "trusted") {
+			seed++
+		}
+		d := f.put(data(seed, 1000), all["old"])
+		if left, err := all["old"].HandOver(t.Context()); left > 0 {
+			t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
+		}
+		time.Sleep(10 * time.Minute)
+		if got, want := holders(values(all), d), []string{"a", "b", "c", "old"}; !slices.Equal(got, want) {
+			t.Errorf("the blob is on %v; want %v", got, want)
+		}
+	})
 }

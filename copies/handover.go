@@ -10,12 +10,15 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
 
-	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 )
 
 // handOverAtOnce is the number of blobs that HandOver copies at the same time.
 const handOverAtOnce = 4
+
+// enoughOrdinary is how many ordinary members must confirm a blob in a drain when no trusted node takes it. Otherwise full
+// disks on the few trusted nodes would block all drains.
+const enoughOrdinary = 3
 
 // HandOver copies the hosted blobs on this node to the nodes that must keep them, so that its host can be switched off. Call it
 // when the node has left the ring. It checks all blobs and sends those that a node lacks, without the limit Config.RepairRate:
@@ -69,17 +72,23 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 	return len(errs), errs[0]
 }
 
-// addBelievedCopy delivers the blob to further nodes while only a few ordinary members have confirmed it, which may lie. It returns
-// nil when the farm has no further node. It fails with the errors of the deliveries when these have left too few confirmations.
+// addBelievedCopy delivers the blob to a trusted node if only ordinary members have confirmed it, which may lie. If no trusted
+// node takes it, it delivers it until enoughOrdinary members have it. It returns nil when the farm has no further node. It fails
+// with the errors of the deliveries when these have left too few confirmations.
 func (p *replication) addBelievedCopy(ctx context.Context) error {
 	for !p.r.trusted.suffice(idsOf(p.holders), 1) {
-		nodes := p.r.replicas(p.digest, len(p.tried)+1)
-		i := slices.IndexFunc(nodes, func(node member.Member) bool { return !p.tried[node.ID] })
-		if i < 0 {
+		next := p.r.replicasAmong(p.digest, 1, func(id string) bool { return !p.tried[id] && p.r.trusted(id) })
+		if len(next) == 0 {
+			if len(p.holders) >= enoughOrdinary {
+				return nil
+			}
+			next = p.r.replicasAmong(p.digest, 1, func(id string) bool { return !p.tried[id] })
+		}
+		if len(next) == 0 {
 			return errors.Join(p.errs...)
 		}
-		p.tried[nodes[i].ID] = true
-		p.record(ctx, delivery{nodes[i], p.r.deliver(ctx, nodes[i], p.digest, p.note)})
+		p.tried[next[0].ID] = true
+		p.record(ctx, delivery{next[0], p.r.deliver(ctx, next[0], p.digest, p.note)})
 	}
 	return nil
 }
@@ -104,16 +113,20 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	return needed
 }
 
-// lackingSomewhere returns the digests that at least one other replica node does not confirm having. It also returns a
-// digest whose replica nodes are all untrusted and fewer than enoughOrdinary, because they could lie. Each node marks the
-// blobs that it confirms as hosted and as used now, and receives their recovery notes. A node that does not answer confirms
-// nothing.
+// lackingSomewhere returns the digests that at least one other replica node does not confirm having. If these are all ordinary
+// members, the next trusted node must confirm too. Without such a node, fewer than enoughOrdinary are not believed. Each node
+// marks the blobs that it confirms as hosted and as used now, and receives their recovery notes. A node that does not answer
+// confirms nothing.
 func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	up, byNode := membersUp(r.cfg.Node, r.farm), make(map[string][]oci.Digest)
 	lacking := make(map[oci.Digest]bool)
 	for _, d := range digests {
 		nodes := r.replicas(d, r.cfg.Copies)
-		lacking[d] = !r.trusted.suffice(idsOf(nodes), 1)
+		if !r.trusted.suffice(idsOf(nodes), 1) {
+			trusted := r.replicasAmong(d, 1, r.trusted)
+			lacking[d] = len(trusted) == 0 && len(nodes) < enoughOrdinary
+			nodes = append(nodes, trusted...)
+		}
 		for _, node := range nodes {
 			byNode[node.ID] = append(byNode[node.ID], d)
 		}

@@ -51,12 +51,14 @@ type farmState struct {
 	catalog string // ID of the catalog
 	up      map[string]member.Member
 	lost    []string // members that have been down for longer than Config.CompareEvery, sorted
+	trusted []string // the trusted members of the ring
 }
 
 // equal reports whether both states lead to the same layout.
 func (s farmState) equal(o farmState) bool {
 	sameAddress := func(a, b member.Member) bool { return a.PeerAddr == b.PeerAddr }
-	return s.view == o.view && s.catalog == o.catalog && slices.Equal(s.lost, o.lost) && maps.EqualFunc(s.up, o.up, sameAddress)
+	return s.view == o.view && s.catalog == o.catalog && slices.Equal(s.lost, o.lost) && slices.Equal(s.trusted, o.trusted) &&
+		maps.EqualFunc(s.up, o.up, sameAddress)
 }
 
 // ringHash returns a number that two nodes have in common when they use the same ring and the same catalog. Without the
@@ -144,18 +146,24 @@ func newLayout(cfg Config, local *localCopies, state farmState, old *layout) *la
 // changes. When so many replica nodes are lost that fewer than Config.MinCopies are left, the next nodes on the ring
 // stand in for them. It does not replace nodes earlier, because most nodes that go down are back soon. Before this node
 // has joined a ring, it is the only replica node.
+//
+// When the ring names only ordinary members, the next trusted node on the ring is one more replica node.
 func place(cfg Config, state farmState, d oci.Digest) placement {
 	if state.view.Empty() {
 		return placement{replicas: []string{cfg.Node}, nodes: []member.Member{{ID: cfg.Node}}, isReplica: true}
 	}
 	p := placement{replicas: state.view.Replicas(d, cfg.Copies, nil)}
+	trusted := func(id string) bool { return slices.Contains(state.trusted, id) }
+	if !slices.ContainsFunc(p.replicas, trusted) {
+		p.replicas = slices.Concat(p.replicas, state.view.Replicas(d, 1, trusted))
+	}
 	p.isReplica = slices.Contains(p.replicas, cfg.Node)
 	left := 0
-	for _, id := range p.replicas {
+	for i, id := range p.replicas {
 		if node, up := state.up[id]; up {
 			p.nodes = append(p.nodes, node)
 		}
-		if !slices.Contains(state.lost, id) {
+		if i < cfg.Copies && !slices.Contains(state.lost, id) { // the additional node may have had no space
 			left++
 		}
 	}

@@ -126,6 +126,7 @@ func (r *repairer) run(ctx context.Context) error {
 func (r *repairer) updateLayout() (l *layout, changed bool) {
 	state := farmState{view: r.farm.View(), catalog: r.catalog.ID(), up: membersUp(r.cfg.Node, r.farm)}
 	state.lost = r.downtimes.update(state.view, state.up, r.cfg.CompareEvery)
+	state.trusted = r.trusted.inRing(state.view)
 	old := r.layout.Load()
 	if old != nil && old.equal(state) && old.changes == r.local.store.HostedChanges() {
 		return old, false

@@ -166,12 +166,18 @@ func (r *Replicator) Stats() Stats {
 // replicas returns the first n nodes for blob d on the ring, without those that are down. The result has fewer than n
 // nodes when fewer are up. Before this node has joined a ring, it returns only this node.
 func (r *Replicator) replicas(d oci.Digest, n int) []member.Member {
+	return r.replicasAmong(d, n, func(string) bool { return true })
+}
+
+// replicasAmong returns the first n nodes on the ring for blob d that are up and eligible. Before this node has joined a ring, it
+// is the only candidate.
+func (r *Replicator) replicasAmong(d oci.Digest, n int, eligible func(id string) bool) []member.Member {
 	view := r.farm.View()
-	if view.Empty() {
+	if view.Empty() && eligible(r.cfg.Node) {
 		return []member.Member{{ID: r.cfg.Node}}
 	}
 	up := membersUp(r.cfg.Node, r.farm)
-	ids := view.Replicas(d, n, func(id string) bool { _, ok := up[id]; return ok })
+	ids := view.Replicas(d, n, func(id string) bool { _, ok := up[id]; return ok && eligible(id) })
 	out := make([]member.Member, len(ids))
 	for i, id := range ids {
 		out[i] = up[id]

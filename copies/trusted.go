@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/peerid"
+	"github.com/pullonce/pullonce/ring"
 )
 
 // trustedNodes reports whether the node with this ID is trusted. The others are ordinary members: an attacker may have
@@ -31,12 +32,19 @@ func (trusted trustedNodes) check(ctx context.Context) error {
 	return nil
 }
 
-// enoughOrdinary is how many ordinary members together are believed to have a blob. Two may be in the hands of one attacker.
-const enoughOrdinary = 3
-
 // suffice reports whether this node may give up its copy of a blob, because the other nodes in holders have confirmed
-// theirs. One of them must be trusted, or there must be enoughOrdinary. Fewer than copies nodes are never enough: gossip
-// may have removed the others from the ring by mistake.
+// theirs. One of them must be trusted: with a join token, one attacker can be any number of ordinary members. Fewer than
+// copies nodes are never enough: gossip may have removed the others from the ring by mistake.
 func (trusted trustedNodes) suffice(holders []string, copies int) bool {
-	return len(holders) >= copies && (len(holders) >= enoughOrdinary || slices.ContainsFunc(holders, trusted))
+	return len(holders) >= copies && slices.ContainsFunc(holders, trusted)
+}
+
+// inRing returns the IDs of the trusted members of a ring.
+func (trusted trustedNodes) inRing(view *ring.View) (ids []string) {
+	for _, m := range view.Members() {
+		if trusted(m.ID) {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
 }
