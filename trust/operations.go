@@ -134,6 +134,9 @@ func (o *operations) undoInvitations(ctx context.Context, node string, report *R
 	if err != nil {
 		return err
 	}
+	for _, token := range deleted { // a node that was removed has no record that names them
+		joined = append(joined, token.ID)
+	}
 	entries, err := o.records.catalog.List(ctx, nodeKeysKey) // after the tokens are deleted, so that none is missing
 	if err != nil {
 		return fmt.Errorf("read the keys of nodes: %w", err)
@@ -211,7 +214,11 @@ func (o *operations) Readmit(ctx context.Context, node string) error {
 // the catalog does not answer; the caller may then retry.
 func (o *operations) readmit(ctx context.Context, node string) error {
 	if o.cfg.Mode != FromFiles {
-		if err := o.tokens.forgetNode(ctx, node); err != nil {
+		own, _, err := load(ctx, o.records.catalog, nodeKeysKey+node, anyRecord[*trustpb.NodeRecord])
+		if err != nil {
+			return err
+		}
+		if err := o.tokens.forgetNode(ctx, node, own.GetTokens()); err != nil {
 			return err
 		}
 	}

@@ -103,3 +103,20 @@ func TestAWrongClockOnOneHostHarmsNoToken(t *testing.T) {
 		}
 	})
 }
+
+func TestRevokingARemovedNodeDeletesItsToken(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		token := farm.token(a, 10)
+		join := func(id string) error { return farm.open(id).Join(t.Context(), token, []string{"a"}) }
+		if err := errors.Join(join("stolen"), join("before"), a.RemoveNode(t.Context(), "stolen"), join("after")); err != nil {
+			t.Fatal(err)
+		}
+		if report, err := a.Revoke(t.Context(), "stolen"); err != nil || len(report.Invited) != 2 {
+			t.Errorf("Revoke() = %+v, %v; want the two other nodes of the token", report, err)
+		}
+		if err := join("thief"); !errors.Is(err, ErrBadToken) {
+			t.Errorf("Join() with the token of the revoked node = %v; want %v", err, ErrBadToken)
+		}
+	})
+}

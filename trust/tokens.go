@@ -375,22 +375,28 @@ func (t *tokens) count(ctx context.Context, token string, r pki.NodeRequest, cou
 }
 
 // forgetNode deletes a node from the records of the tokens that it was the last one to use. Otherwise the node could join
-// again with such a token, and that would not count as another use. It fails in mode FromFiles, when this node is not
-// trusted, and when the catalog does not answer.
-func (t *tokens) forgetNode(ctx context.Context, node string) error {
+// again with such a token, and that would not count as another use. forgetNode lists the node as a former one in these tokens
+// and in those of joinedWith, so that a later revocation finds them. It fails in mode FromFiles, when this node is not trusted,
+// and when the catalog does not answer.
+func (t *tokens) forgetNode(ctx context.Context, node string, joinedWith []string) error {
 	records, err := t.valid(ctx)
 	if err != nil {
 		return err
 	}
 	for id, r := range records {
-		if r.GetLastNode() != node {
+		if r.GetLastNode() != node && !slices.Contains(joinedWith, id) {
 			continue
 		}
 		_, err := change(ctx, t.records.catalog, tokenKeys+id, checkTokenRecord, func(r *trustpb.TokenRecord, exists bool) (edit, error) {
-			if !exists || r.GetLastNode() != node {
+			if !exists {
 				return keep, nil
 			}
-			r.LastNode, r.LastKey = "", nil
+			if r.GetLastNode() == node {
+				r.LastNode, r.LastKey = "", nil
+			}
+			if !slices.Contains(r.GetFormerNodes(), node) {
+				r.FormerNodes = append(r.FormerNodes, node)
+			}
 			return put, nil
 		})
 		if err != nil {
@@ -410,7 +416,7 @@ func (t *tokens) deleteOf(ctx context.Context, node string, joinedWith []string)
 	}
 	var deleted []TokenInfo
 	for id, r := range records {
-		if r.GetCreator() != node && r.GetLastNode() != node && !slices.Contains(joinedWith, id) {
+		if r.GetCreator() != node && r.GetLastNode() != node && !slices.Contains(r.GetFormerNodes(), node) && !slices.Contains(joinedWith, id) {
 			continue
 		}
 		if err := t.DeleteToken(ctx, id); err != nil && !errors.Is(err, ErrNoToken) {

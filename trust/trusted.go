@@ -125,6 +125,7 @@ func (o *operations) distrustNode(ctx context.Context, node string) error {
 }
 
 // SetTrustedPlaces sets how many of the next nodes that join become trusted. A new farm has DefaultTrusted - 1 places.
+// Before it adds places, it deletes all join tokens: an ordinary member that knows one could take the places.
 // In a farm that was founded a moment ago, it waits up to 5 s for the catalog. It fails when places is out of range,
 // when this node is not trusted, in mode FromFiles, and when the catalog does not answer.
 func (o *operations) SetTrustedPlaces(ctx context.Context, places int) error {
@@ -134,6 +135,11 @@ func (o *operations) SetTrustedPlaces(ctx context.Context, places int) error {
 	err := o.mayChange()
 	if err == nil {
 		err = o.replica.whenFounded(ctx, func() error {
+			if places > o.creds.State().TrustedPlaces {
+				if err := o.tokens.deleteAll(ctx); err != nil {
+					return err
+				}
+			}
 			_, err := o.records.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
 				if !exists {
 					return keep, errNotFounded

@@ -145,3 +145,17 @@ func TestANodeThatLosesItsTrustDeletesTheCA(t *testing.T) {
 		farm.eventually(10*time.Minute, "c has deleted the CA", func() bool { return all[2].ca.get() == nil })
 	})
 }
+
+func TestTheTokenOfAnOrdinaryMemberMakesNoNodeTrusted(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		token := farm.token(a, 10)
+		err := errors.Join(a.SetTrustedPlaces(t.Context(), 0), farm.open("stolen").Join(t.Context(), token, []string{"a"}), a.SetTrustedPlaces(t.Context(), 2))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := farm.open("thief").Join(t.Context(), token, []string{"a"}); !errors.Is(err, ErrBadToken) {
+			t.Errorf("Join() with an old token while there are new places = %v; want %v", err, ErrBadToken)
+		}
+	})
+}

@@ -1157,8 +1157,9 @@ type TokenRecord struct {
 	Used          uint32                 `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
 	LastNode      string                 `protobuf:"bytes,6,opt,name=last_node,json=lastNode,proto3" json:"last_node,omitempty"` // the last node that joined with it: its NodeRecord may be missing yet
 	LastKey       []byte                 `protobuf:"bytes,7,opt,name=last_key,json=lastKey,proto3" json:"last_key,omitempty"`
-	Trusted       bool                   `protobuf:"varint,8,opt,name=trusted,proto3" json:"trusted,omitempty"` // nodes that join with it become trusted
-	Creator       string                 `protobuf:"bytes,9,opt,name=creator,proto3" json:"creator,omitempty"`  // the node that created it
+	Trusted       bool                   `protobuf:"varint,8,opt,name=trusted,proto3" json:"trusted,omitempty"`                            // nodes that join with it become trusted
+	Creator       string                 `protobuf:"bytes,9,opt,name=creator,proto3" json:"creator,omitempty"`                             // the node that created it
+	FormerNodes   []string               `protobuf:"bytes,10,rep,name=former_nodes,json=formerNodes,proto3" json:"former_nodes,omitempty"` // nodes that joined with it and whose NodeRecord an operator has deleted
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1254,6 +1255,13 @@ func (x *TokenRecord) GetCreator() string {
 		return x.Creator
 	}
 	return ""
+}
+
+func (x *TokenRecord) GetFormerNodes() []string {
+	if x != nil {
+		return x.FormerNodes
+	}
+	return nil
 }
 
 // NodeRecord is the catalog's record trust/node/ID. It binds a node's id to its key.
@@ -1692,7 +1700,7 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\n" +
 	"STEP_ADDED\x10\x01\x12\x0e\n" +
 	"\n" +
-	"STEP_FIRST\x10\x02\"\xeb\x01\n" +
+	"STEP_FIRST\x10\x02\"\x8e\x02\n" +
 	"\vTokenRecord\x12\x14\n" +
 	"\x05proof\x18\x01 \x01(\fR\x05proof\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\x03R\acreated\x12\x18\n" +
@@ -1702,7 +1710,9 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\tlast_node\x18\x06 \x01(\tR\blastNode\x12\x19\n" +
 	"\blast_key\x18\a \x01(\fR\alastKey\x12\x18\n" +
 	"\atrusted\x18\b \x01(\bR\atrusted\x12\x18\n" +
-	"\acreator\x18\t \x01(\tR\acreator\"\xae\x01\n" +
+	"\acreator\x18\t \x01(\tR\acreator\x12!\n" +
+	"\fformer_nodes\x18\n" +
+	" \x03(\tR\vformerNodes\"\xae\x01\n" +
 	"\n" +
 	"NodeRecord\x12\x1d\n" +
 	"\n" +
