@@ -72,6 +72,7 @@ func TestEachOfSeveralRangesIsAPart(t *testing.T) {
 					}
 				}
 			}
+			wantError(t, "the blob three times", ask(t, server, "GET", "/v2/library/app/blobs/"+d.String(), "Range", "bytes=0-,0-,0-"), 416, "RANGE_INVALID")
 			wantError(t, "no range within the blob", ask(t, server, "GET", "/v2/library/app/blobs/"+d.String(), "Range", "bytes=99999999-,-0"), 416, "RANGE_INVALID")
 		})
 	}

@@ -124,10 +124,15 @@ type selection struct {
 
 // selectSpans returns the bytes that spans select in a blob of the given size. Several ranges make a multipart response with one
 // part for each, except for those that select no byte. ok is false when no range selects one: the response must be 416.
+// ok is also false when the ranges overlap so much that they select more than twice the blob (RFC 9110, section 14.2).
 func selectSpans(spans []byteSpan, size int64) (s selection, ok bool) {
 	s.size = size
+	var total int64
 	for _, span := range spans {
 		if off, n, ok := span.within(size); ok {
+			if total += n; total-size > size {
+				return selection{}, false
+			}
 			s.parts = append(s.parts, mirror.Span{Off: off, N: n})
 		}
 	}
