@@ -56,7 +56,7 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 // visibilityFor returns who may read repo. It uses the cached answer if that covers the target. Otherwise it asks the
 // node that owns the target, which asks the upstream. When the cached answer is a little too old, it is returned at
 // once and renewed in the background. While the upstream does not answer, any cached answer is used; without one,
-// visibilityFor fails with oci.ErrUnavailable.
+// or when checkLastVisibility refuses it, visibilityFor fails with the upstream's error.
 //
 // A repository that was public an hour ago may be private now. So a cached "public" covers only content that this node
 // learned about while the repository was public.
@@ -72,7 +72,7 @@ func (m *Mirror) visibilityFor(ctx context.Context, repo oci.Repository, target 
 	}
 	now, err := share(ctx, &m.requests, visibilityKey(repo, target), ask)
 	if known && isUnreachable(err) && ctx.Err() == nil {
-		return v, nil
+		return v, m.checkLastVisibility(repo, target, v, err)
 	}
 	return now, err
 }
@@ -287,7 +287,7 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 // lastVisibility returns the last known visibility of repo, for use while the upstream does not answer. cause is the
 // error of the failed request. If this node knows no visibility, it asks all trusted nodes; an answer "private" has
 // priority over "public". lastVisibility fails with cause when none of them knows one, and when cause is an answer of the
-// upstream.
+// upstream. It also fails as checkLastVisibility does.
 //
 // The result is cached and counts as fresh for retryVisibilityAfter. For a public repository, lastVisibility also caches what
 // trusted nodes know about the target.
@@ -315,7 +315,7 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	} else if v.public() && target.Manifest.Tag != "" {
 		_, _ = m.lastTag(ctx, newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
 	}
-	return v, nil
+	return v, m.checkLastVisibility(repo, target, v, cause)
 }
 
 // lastListVisibility returns that the lists of repo are public, if the target is a list and another trusted node has seen that.
@@ -349,6 +349,9 @@ func (m *Mirror) allowCredential(ctx context.Context, r access.Request, v visibi
 	case err != nil:
 		return err
 	case permission == access.Granted:
+		if !isList(r.Target) {
+			m.upstreams.visibilities.addPrivateRead(r.Repository)
+		}
 		m.upstreams.credentials.add(r.Repository, upstream.Secret(r.Caller.Authorization))
 		return nil
 	case permission == access.Unauthorized:
@@ -391,9 +394,10 @@ type credentialUse struct {
 
 // askPermission asks the upstream whether the client's credential may read the target, and caches the answer under key. The
 // answer NotFound only deletes the cached one. A refusal is a result, not an error. Concurrent requests with the same
-// credential and repository share one question. askPermission fails when the upstream gives no answer.
+// credential and target share one question. askPermission fails when the upstream gives no answer.
 //
-// An answer about a list is neither cached nor shared. The refusal of a list deletes the cached answer.
+// An answer about a list is neither cached nor shared. The refusal of a list deletes the cached answer. The permission for a blob
+// that anonymous clients may get is not cached either.
 func (m *Mirror) askPermission(ctx context.Context, key access.Key, r access.Request) (access.Permission, error) {
 	if isList(r.Target) { // upstreams may let a user list who may not pull
 		_, err := m.checkCredential(ctx, r)
@@ -403,18 +407,17 @@ func (m *Mirror) askPermission(ctx context.Context, key access.Key, r access.Req
 		}
 		return permission, err
 	}
-	permission, err := share(ctx, &m.requests, "permission "+string(key[:])+r.Repository.String(), func(ctx context.Context) (access.Permission, error) {
-		via, err := m.checkCredential(ctx, r)
-		permission, err := permissionFrom(err)
-		if err == nil && len(via) > 0 {
-			m.vouchers.Set(credentialUse{key, r.Repository}, via)
-		} else if err == nil {
-			m.vouchers.Remove(credentialUse{key, r.Repository})
-		}
-		return permission, err
+	a, err := share(ctx, &m.requests, "permission "+string(key[:])+visibilityKey(r.Repository, r.Target), func(ctx context.Context) (tracker.Answer, error) {
+		return m.checkCredential(ctx, r)
 	})
-	if err != nil {
-		return 0, err
+	permission, err := permissionFrom(err)
+	if err != nil || a.Visibility == tracker.Public {
+		return permission, err
+	}
+	if len(a.Via) > 0 {
+		m.vouchers.Set(credentialUse{key, r.Repository}, a.Via)
+	} else {
+		m.vouchers.Remove(credentialUse{key, r.Repository})
 	}
 	cfg := m.cfg.Upstreams[r.Repository.Upstream]
 	switch permission {
@@ -429,25 +432,36 @@ func (m *Mirror) askPermission(ctx context.Context, key access.Key, r access.Req
 }
 
 // checkCredential returns no error when the upstream lets the client's credential read the target, and otherwise the
-// upstream's error. via are the nodes that have passed the answer on.
+// upstream's error. The answer is that of probeCredential, with the nodes that have passed it on.
 //
 // A node without internet access sends the question to the owner of the target, with a token for pulls from this repository.
 // If it cannot get such a token, it tries the upstream itself.
-func (m *Mirror) checkCredential(ctx context.Context, r access.Request) (via []string, err error) {
+func (m *Mirror) checkCredential(ctx context.Context, r access.Request) (tracker.Answer, error) {
 	client, err := m.upstreams.client(r.Repository)
 	if err != nil {
-		return nil, err
+		return tracker.Answer{}, err
 	}
 	client = client.As(upstream.ClientIdentity(upstream.Secret(r.Caller.Authorization)))
 	if !m.hasEgress() {
 		if token, _, err := client.PullToken(ctx, r.Repository.Path); err == nil {
 			q := questionAbout(tracker.CheckAccess, r.Repository, r.Target)
 			q.Token = string(token)
-			a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerAccess(ctx, q) })
-			return a.Via, err
+			return m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerAccess(ctx, q) })
 		}
 	}
-	return nil, probe(ctx, client, r.Repository, r.Target)
+	return probeCredential(ctx, client, r.Repository, r.Target)
+}
+
+// probeCredential returns the upstream's error unless the credential of c may read the target. For a blob it also asks without a
+// credential. Unless the upstream refuses that, the answer's Visibility is Public: the blob proves nothing about the credential.
+func probeCredential(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) (tracker.Answer, error) {
+	if err := probe(ctx, c, repo, target); err != nil || target.Blob.IsZero() {
+		return tracker.Answer{}, err
+	}
+	if err := probe(ctx, c.As(upstream.Anonymous()), repo, target); isRefused(err) || isMissing(err) {
+		return tracker.Answer{}, nil
+	}
+	return tracker.Answer{Visibility: tracker.Public}, nil
 }
 
 // answerAccess answers CheckAccess: it asks the upstream for the target with q.Token, and returns the upstream's error.
@@ -457,7 +471,7 @@ func (m *Mirror) answerAccess(ctx context.Context, q tracker.Question) (tracker.
 		return tracker.Answer{}, err
 	}
 	as := client.As(upstream.ClientIdentity(upstream.Secret("Bearer " + q.Token)))
-	return tracker.Answer{}, probe(ctx, as, q.Repository, targetOf(q))
+	return probeCredential(ctx, as, q.Repository, targetOf(q))
 }
 
 // permissionFrom converts the result of a request with a client's credential into a permission. nil means Granted. The errors

@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
 )
 
 var latest = oci.Reference{Tag: "latest"}
@@ -258,5 +259,88 @@ func TestATagThatIsFoundMissingDuringARequestIsNotFound(t *testing.T) {
 			_, err := f.mirrors[0].Manifest(ctx, publicRepo, oci.Reference{Tag: "missing"}, nil, false)
 			f.check(what, err, oci.ErrNotFound)
 		}
+	})
+}
+
+func TestOnePublicObjectOpensNoPrivateContent(t *testing.T) {
+	inFarm(t, 3, withFarmCredential, func(f *farm) {
+		secret, open := oci.Reference{Digest: f.put(privateRepo, "latest", "")}, oci.Reference{Digest: f.put(privateRepo, "open", "open")}
+		_, err := f.pull(1, "alice", privateRepo, secret)
+		f.check("alice", err, nil)
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
+		for node := range f.mirrors { // the owner, alice's node, and another one
+			time.Sleep(3 * time.Hour)
+			f.check("the public manifest", f.allow(node, "", privateRepo, open), nil)
+			f.check("the private manifest", f.allow(node, "", privateRepo, secret), oci.ErrUnauthorized)
+		}
+	})
+}
+
+func TestAPublicBlobGivesNoPermissionForItsRepository(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		f.put(privateRepo, "latest", "")
+		_, err := f.pull(0, "alice", privateRepo, latest)
+		f.check("alice", err, nil)
+		_, err = f.registry.PutBlob(privateRepo.Path, []byte("{}"))
+		f.check("the push of a blob", err, nil)
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 401})
+		blob := access.Target{Blob: oci.FromBytes(oci.SHA256, []byte("{}"))}
+		f.check("the blob for bob", f.mirrors[0].Allow(f.t.Context(), access.Request{Repository: privateRepo, Caller: caller("bob"), Target: blob}), nil)
+		f.check("the manifest for bob", f.allow(0, "bob", privateRepo, latest), oci.ErrUnauthorized)
+	})
+}
+
+func TestAListThatNeedsACredentialIsNotPublic(t *testing.T) {
+	inFarm(t, 2, withFarmCredential, func(f *farm) {
+		f.put(publicRepo, "latest", "")
+		f.check("a tag", f.allow(1, "", publicRepo, latest), nil)
+		f.registry.SetReaders(publicRepo.Path, "alice", "farm")
+		f.registry.RevokeTokens()
+		for node := range f.mirrors {
+			for user, want := range map[string]error{"": oci.ErrUnauthorized, "bob": oci.ErrUnauthorized, "alice": nil} {
+				f.check("the access check", f.allow(node, user, publicRepo, oci.Reference{}), nil)
+				_, err := f.mirrors[node].Tags(access.WithCaller(f.t.Context(), caller(user)), publicRepo, 0, "")
+				f.check("the list for the user "+strconv.Quote(user), err, want)
+			}
+		}
+	})
+}
+
+func TestARateLimitOpensNoNewPrivateContent(t *testing.T) {
+	inFarm(t, 2, withFarmCredential, func(f *farm) {
+		old := f.put(publicRepo, "latest", "")
+		_, err := f.pull(1, "", publicRepo, latest)
+		f.check("pull of a public tag", err, nil)
+		f.registry.SetReaders(publicRepo.Path, "farm")
+		f.registry.RevokeTokens()
+		added := f.put(publicRepo, "latest", "new")
+		limitNextRequest := func(ref string) {
+			time.Sleep(2 * tagTTL)
+			f.registry.MustFault(hub.Fault{Ref: ref, Count: 1, Do: hub.Status, Status: 429, Wait: tagTTL})
+		}
+		limitNextRequest("latest")
+		a, err := f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest})
+		if err != nil || a.Digest != old {
+			t.Errorf("the tag = %v, %v; want its last public digest %v", a.Digest, err, old)
+		}
+		limitNextRequest(added.String())
+		if _, err := f.pull(1, "", publicRepo, oci.Reference{Digest: added}); err == nil {
+			t.Error("an anonymous client has got the new manifest")
+		}
+	})
+}
+
+func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		f.put(privateRepo, "latest", "")
+		f.check("no credential", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
+		f.registry.MustFault(hub.Fault{Ref: "missing", Do: hub.Delay, Wait: time.Second})
+		missing := make(chan error)
+		go func() { missing <- f.allow(0, "alice", privateRepo, oci.Reference{Tag: "missing"}) }()
+		synctest.Wait()
+		f.check("the tag that exists", f.allow(0, "alice", privateRepo, latest), nil)
+		f.check("the missing tag", <-missing, oci.ErrNotFound)
 	})
 }

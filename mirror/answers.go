@@ -118,7 +118,7 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 		return tracker.Answer{}, missing
 	case tracker.ListTags, tracker.ListReferrers:
 		if p, known := m.cachedPage(listKey(q)); known {
-			if v, _, known := m.upstreams.visibilities.getFor(q.Repository, access.Target{}); known {
+			if v, _, known := m.upstreams.visibilities.getFor(q.Repository, access.Target{}); known && !p.Private {
 				return v.addTo(p.answer(true)), nil
 			}
 			return p.answer(true), nil
@@ -130,7 +130,7 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 		return tracker.Answer{}, err
 	}
 	if a, ok := m.storedManifest(q.Repository, d); ok && q.Kind == tracker.GetManifest {
-		if v, _, known := m.upstreams.visibilities.get(q.Repository); known {
+		if v, _, known := m.upstreams.visibilities.getFor(q.Repository, targetOf(q)); known {
 			a = v.addTo(a)
 		}
 		return a, nil

@@ -134,11 +134,15 @@ func (f *farm) allow(node int, user string, repo oci.Repository, ref oci.Referen
 }
 
 func (f *farm) allowIn(ctx context.Context, node int, user string, repo oci.Repository, ref oci.Reference) error {
-	r := access.Request{Repository: repo, Action: access.Read, Target: access.Target{Manifest: ref}}
+	return f.mirrors[node].Allow(ctx, access.Request{Repository: repo, Action: access.Read, Caller: caller(user), Target: access.Target{Manifest: ref}})
+}
+
+// caller returns a client with the login of a user. The user "" has none.
+func caller(user string) (c access.Caller) {
 	if user != "" {
-		r.Caller.Authorization = access.Credential("Basic " + base64.StdEncoding.EncodeToString([]byte(user+":"+user[:1])))
+		c.Authorization = access.Credential("Basic " + base64.StdEncoding.EncodeToString([]byte(user+":"+user[:1])))
 	}
-	return f.mirrors[node].Allow(ctx, r)
+	return c
 }
 
 // check reports an error unless err is want.

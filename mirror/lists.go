@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/upstream"
@@ -27,15 +28,20 @@ type cachedPage struct {
 	Body     []byte    `json:"body"`
 	Link     string    `json:"link,omitempty"`
 	Filtered bool      `json:"filtered,omitempty"`
-	At       time.Time `json:"at"`    // when the upstream gave it
-	Until    time.Time `json:"until"` // the upstream is not asked again before
+	Private  bool      `json:"private,omitempty"` // it was read with a credential, and is not shared
+	At       time.Time `json:"at"`                // when the upstream gave it
+	Until    time.Time `json:"until"`             // the upstream is not asked again before
 }
 
 // answer returns p for another node. stale says that the upstream has given no newer answer.
 func (p cachedPage) answer(stale bool) tracker.Answer {
-	return tracker.Answer{
+	a := tracker.Answer{
 		Body: p.Body, Link: p.Link, Filtered: p.Filtered, Stale: stale, Size: int64(len(p.Body)), Age: age(p.At),
 	}
+	if p.Private {
+		a.Visibility = tracker.Private
+	}
+	return a
 }
 
 // Tags returns a page of the tags of repo in the upstream's order: at most n after the tag last. With n = 0 the upstream
@@ -52,9 +58,13 @@ func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Diges
 	return m.list(ctx, tracker.Question{Kind: tracker.ListReferrers, Repository: repo, Reference: oci.Reference{Digest: d}, Last: artifactType})
 }
 
-// list returns a page from the node that owns it, which asks the upstream at most once within the tag_ttl.
+// list returns a page from the node that owns it, which asks the upstream at most once within the tag_ttl. If a credential has
+// read the page, the client of ctx needs one too, also in a public repository. list then fails as allowCredential does.
 func (m *Mirror) list(ctx context.Context, q tracker.Question) (Page, error) {
 	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerList(ctx, q) })
+	if err == nil && a.Visibility == tracker.Private {
+		err = m.allowCredential(ctx, access.Request{Repository: q.Repository, Action: access.Read, Caller: access.CallerOf(ctx)}, visibilityIn(a))
+	}
 	if err != nil {
 		return Page{}, err
 	}
@@ -98,7 +108,8 @@ func (m *Mirror) fetchPage(ctx context.Context, q tracker.Question, ask asker) (
 			return cachedPage{}, err
 		}
 	}
-	err = ask(ctx, q.Repository, func(_ identity, c *upstream.Client) (err error) {
+	err = ask(ctx, q.Repository, func(who identity, c *upstream.Client) (err error) {
+		p.Private = m.upstreams.isPrivateRead(q.Repository, who)
 		if q.Kind == tracker.ListTags {
 			p.Body, p.Link, err = c.Tags(ctx, q.Repository.Path, q.N, q.Last)
 		} else {

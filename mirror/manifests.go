@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/upstream"
@@ -126,6 +127,9 @@ func (m *Mirror) answerManifest(ctx context.Context, repo oci.Repository, d oci.
 func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
 	held, found := m.heldManifest(ctx, repo, d)
 	if found && held.Linked {
+		if v := visibilityIn(held); v.Kind != tracker.UnknownVisibility && !m.upstreams.isOpen(repo, v) {
+			m.upstreams.visibilities.addPrivateRead(repo)
+		}
 		return held, nil
 	}
 	a, err := m.getManifest(ctx, repo, d, held, found, m.upstreams.ask)
@@ -187,7 +191,7 @@ func (m *Mirror) getManifest(ctx context.Context, repo oci.Repository, d oci.Dig
 // with the upstream's error.
 func (m *Mirror) fetchManifest(ctx context.Context, who identity, c *upstream.Client, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
 	if farm := c.As(upstream.Farm()); who.anonymous && farm.HasCredentials(repo.Path) {
-		if v, fresh, _ := m.upstreams.visibilities.get(repo); !v.public() || !fresh || !m.links.has(repo, d) {
+		if v, fresh, _ := m.upstreams.visibilities.getFor(repo, access.Target{Manifest: oci.Reference{Digest: d}}); !v.public() || !fresh || !m.links.has(repo, d) {
 			if _, _, err := c.Resolve(ctx, repo.Path, d.String(), oci.ManifestTypes()); err != nil {
 				return tracker.Answer{}, err
 			}

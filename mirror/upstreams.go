@@ -153,7 +153,7 @@ func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []ide
 // requests. If the anonymous request is refused, ask caches that repo is private. It deletes clients' credentials that
 // the upstream answers with 401.
 func (u *Upstreams) ask(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error {
-	shown, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, request)
+	shown, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, u.recordingPrivateReads(repo, request))
 	u.cacheVisibility(repo, shown, err)
 	return err
 }
@@ -162,11 +162,27 @@ func (u *Upstreams) ask(ctx context.Context, repo oci.Repository, request func(w
 // returns the last error. It caches that the repository is private or hidden when the answers show that. A final oci.ErrDenied
 // does not show it: upstreams forbid single layers of public repositories.
 func (u *Upstreams) askForBlob(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
-	shown, err := u.tryIdentities(ctx, r, request)
+	shown, err := u.tryIdentities(ctx, r, u.recordingPrivateReads(r.Repository, request))
 	if !errors.Is(err, oci.ErrDenied) {
 		u.cacheVisibility(r.Repository, shown, err)
 	}
 	return err
+}
+
+// isPrivateRead reports whether some clients may have no right to what the identity who reads in repo.
+func (u *Upstreams) isPrivateRead(repo oci.Repository, who identity) bool {
+	return !who.anonymous && (who.client != "" || !u.isShared(repo))
+}
+
+// recordingPrivateReads returns a function that calls request, and records each private read in repo that succeeds.
+func (u *Upstreams) recordingPrivateReads(repo oci.Repository, request func(identity, *upstream.Client) error) func(identity, *upstream.Client) error {
+	return func(who identity, c *upstream.Client) error {
+		err := request(who, c)
+		if err == nil && u.isPrivateRead(repo, who) {
+			u.visibilities.addPrivateRead(repo)
+		}
+		return err
+	}
 }
 
 // cacheVisibility caches that repo is private or hidden if shown and err, the results of tryIdentities, prove it.
@@ -180,6 +196,13 @@ func (u *Upstreams) cacheVisibility(repo oci.Repository, shown visibility, err e
 // returns the last error. After a refusal it does not cache that repo is private: some upstreams refuse lists of repositories
 // that everybody may pull from.
 func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error {
+	if v, fresh, known := u.visibilities.get(repo); known && !v.public() && !fresh {
+		// The repository may be public by now, and anonymous clients get no list that a credential has read.
+		anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
+		if c, err := u.client(repo); err == nil && request(anonymous, c.As(anonymous.Identity)) == nil {
+			return nil
+		}
+	}
 	_, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, request)
 	return err
 }
@@ -189,7 +212,7 @@ func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request
 // and otherwise UnknownVisibility. It caches neither.
 //
 // It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
-// 401.
+// 401. After a rate limit it tries the farm's credential only for a shared repository: any other may have become private unnoticed.
 func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
 	repo := r.Repository
 	client, err := u.client(repo)
@@ -197,6 +220,9 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 		return visibility{}, err
 	}
 	for _, who := range u.identities(client, r) {
+		if isRateLimited(err) && who.client == "" && !u.isShared(repo) {
+			continue
+		}
 		err = request(who, client.As(who.Identity))
 		shown.At = time.Now()
 		switch {

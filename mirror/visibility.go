@@ -15,6 +15,8 @@ import (
 const (
 	// visibilityRecord is the kind of record under which the store keeps visibilities.
 	visibilityRecord = "visibility"
+	// privateReadRecord is the kind of record under which the store keeps privateReads.
+	privateReadRecord = "private-read"
 	// maxVisibilities bounds the repositories whose visibility is kept in memory.
 	maxVisibilities = 20_000
 	// publicFor is how long a repository counts as public before the upstream is asked again.
@@ -63,7 +65,16 @@ type visibilities struct {
 
 	mu    sync.Mutex // makes an update of an answer atomic
 	cache *answerCache[oci.Repository, recentVisibility]
+	reads *answerCache[oci.Repository, privateRead]
 }
+
+// A privateRead says when a credential was last needed for content of a repository. At is zero if that has never happened.
+type privateRead struct {
+	At time.Time `json:"at"`
+}
+
+// via implements answer.
+func (privateRead) via() []string { return nil }
 
 type recentVisibility struct {
 	visibility
@@ -75,6 +86,7 @@ func newVisibilities(store *blobstore.Store, trusted trustedNodes, tagTTL func(o
 	return &visibilities{
 		tagTTL: tagTTL,
 		cache:  newAnswerCache[oci.Repository, recentVisibility](visibilityRecord, maxVisibilities, store, trusted, log),
+		reads:  newAnswerCache[oci.Repository, privateRead](privateReadRecord, maxVisibilities, store, trusted, log),
 	}
 }
 
@@ -97,13 +109,43 @@ func listsOf(repo oci.Repository) oci.Repository {
 	return oci.Repository{Upstream: repo.Upstream, Path: repo.Path + ":lists"}
 }
 
-// getFor is get for one target. For a list it returns what setFor has cached about lists, if that is newer.
+// objectOf returns the key for the visibility of one tag, manifest or blob of repo. No repository can have this name.
+func objectOf(repo oci.Repository, target access.Target) oci.Repository {
+	return oci.Repository{Upstream: repo.Upstream, Path: visibilityKey(repo, target)}
+}
+
+// addPrivateRead records that this node may have content of repo that needs a credential. From then on, an anonymous answer
+// counts for its own target only. The record goes to disk at once, and then once in writeVisibilityEvery.
+func (vs *visibilities) addPrivateRead(repo oci.Repository) {
+	before, now := vs.lastPrivateRead(repo), privateRead{time.Now()}
+	if vs.reads.set(repo, now); before.Before(now.At.Truncate(writeVisibilityEvery)) {
+		vs.reads.write(repo, now)
+	}
+}
+
+// lastPrivateRead returns the time of the last addPrivateRead for repo, or zero.
+func (vs *visibilities) lastPrivateRead(repo oci.Repository) time.Time {
+	r, ok := vs.reads.get(repo)
+	if !ok {
+		vs.reads.recent.SetIfAbsent(repo, r) // public pulls then do not search the disk
+	}
+	return r.At
+}
+
+// getFor is get for one target. For a list it returns what setFor has cached about lists, if that is newer. After addPrivateRead,
+// any other target is public only if setFor has said so about this very target since.
 func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v visibility, fresh, known bool) {
 	v, fresh, known = vs.get(repo)
 	if isList(target) {
 		if lists, fresh, known := vs.get(listsOf(repo)); known && lists.At.After(v.At) {
 			return lists, fresh, true
 		}
+	} else if read := vs.lastPrivateRead(repo); !read.IsZero() && (v.public() || !known) {
+		if own, fresh, _ := vs.get(objectOf(repo, target)); own.At.After(read) {
+			return own, fresh, true
+		}
+		// At this age, callers wait for the upstream's answer.
+		return visibility{Kind: tracker.Private, At: read.Add(-maxVisibilityAge)}, false, true
 	}
 	return v, fresh, known
 }
@@ -113,6 +155,9 @@ func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v vis
 func (vs *visibilities) setFor(repo oci.Repository, target access.Target, v visibility) {
 	if !isList(target) {
 		vs.set(repo, v)
+		if v.public() && !vs.lastPrivateRead(repo).IsZero() {
+			vs.set(objectOf(repo, target), v)
+		}
 	} else if v.public() {
 		vs.set(listsOf(repo), v)
 	}
@@ -160,3 +205,18 @@ func (vs *visibilities) retryLater(repo oci.Repository) {
 
 // age returns how long ago t was. Nodes send each other ages, because their clocks may differ.
 func age(t time.Time) time.Duration { return max(0, time.Since(t)) }
+
+// checkLastVisibility returns nil when v, the last known visibility of repo, may decide about the target while the upstream does
+// not answer. It returns cause, the upstream's error, for a new target that the farm's credential could read: the repository may
+// have become private. For a tag, it makes the read that follows use the last known digest.
+func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) error {
+	client, err := m.upstreams.client(repo)
+	if err != nil || !v.public() || isList(target) || !client.HasCredentials(repo.Path) || m.upstreams.isShared(repo) || m.isKnown(repo, target) {
+		return err
+	}
+	if target.Manifest.Tag == "" {
+		return cause
+	}
+	_, err = m.staleTag(newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
+	return err
+}
