@@ -223,6 +223,68 @@ func FuzzTrackerReplies(f *testing.F) {
 	})
 }
 
+// FuzzMayDropReply answers as the owner of a blob that a node wants to evict. No answer makes the node evict another blob.
+func FuzzMayDropReply(f *testing.F) {
+	view := ring.NewBuilder(64).Update([]member.Member{{ID: "a", Egress: true}, {ID: "mallory", Egress: true}})
+	_, d := blobOwnedBy(f, view, "mallory", 100, "evicted")
+	f.Add(marshal(f, &trackerpb.MayDropReply{Digests: []string{d.String(), d.String(), "", oci.FromBytes(oci.SHA256, nil).String()}}))
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		synctest.Test(t, func(t *testing.T) {
+			farm := newMalloryFarm(t)
+			farm.liars = map[string]trackerpb.TrackerServer{"mallory": hostileTracker{reply: raw}}
+			a := farm.nodes("a", "mallory")[0]
+			if got := a.tracker.MayDrop(t.Context(), []oci.Digest{d}); len(got) > 1 || len(got) == 1 && got[0] != d {
+				t.Errorf("MayDrop(%s) = %v; want that blob or none", d, got)
+			}
+		})
+	})
+}
+
+// FuzzPushReply registers with the owner of a blob and answers its pushes. Whatever it answers, another node gets the blob.
+func FuzzPushReply(f *testing.F) {
+	view := ring.NewBuilder(64).Update([]member.Member{{ID: "a", Egress: true}, {ID: "b", Egress: true}, {ID: "mallory", Egress: true}})
+	data, d := blobOwnedBy(f, view, "a", 2*mib, "pushed")
+	f.Add(marshal(f, &transferpb.PushReply{}))
+	f.Add(marshal(f, &transferpb.PushReply{Accepted: true, Had: true}))
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		synctest.Test(t, func(t *testing.T) {
+			farm := newMalloryFarm(t)
+			pushed, onPush := context.WithTimeout(t.Context(), time.Minute)
+			defer onPush()
+			farm.hostile = map[string]transferpb.TransferServer{"mallory": hostileReceiver{reply: raw, onPush: onPush}}
+			all := farm.nodes("a", "b", "mallory")
+			farm.up.put(data)
+			conn, err := all[2].network.Conn("a")
+			if err != nil {
+				t.Fatal(err)
+			}
+			stream, err := transferpb.NewTransferClient(conn).Register(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			self := &transferpb.Node{Id: "mallory", Address: "mallory"}
+			err = stream.Send(&transferpb.RegisterRequest{Digest: d.String(), Upstream: testRepo.Upstream, Repository: testRepo.Path, Node: self})
+			if <-pushed.Done(); !errors.Is(pushed.Err(), context.Canceled) {
+				t.Fatalf("no push within a minute after Send = %v", err)
+			}
+			all[1].mustGetSoon(t, d, data)
+		})
+	})
+}
+
+// A hostileReceiver answers each push with the same bytes, and calls onPush.
+type hostileReceiver struct {
+	transferpb.UnimplementedTransferServer
+	reply  []byte
+	onPush func()
+}
+
+func (h hostileReceiver) Push(ctx context.Context, _ *transferpb.PushRequest) (*transferpb.PushReply, error) {
+	h.onPush()
+	r := &transferpb.PushReply{}
+	return r, errors.Join(proto.Unmarshal(h.reply, r), pause(ctx, time.Second/10)) // virtual time passes between pushes
+}
+
 // A hostileTracker answers calls with the same bytes. Before the time from, it says that it has nothing of a blob.
 type hostileTracker struct {
 	trackerpb.UnimplementedTrackerServer
@@ -240,6 +302,11 @@ func (h hostileTracker) Locate(context.Context, *trackerpb.LocateRequest) (*trac
 
 func (h hostileTracker) Announce(context.Context, *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
 	r := &trackerpb.AnnounceReply{}
+	return r, proto.Unmarshal(h.reply, r)
+}
+
+func (h hostileTracker) MayDrop(context.Context, *trackerpb.MayDropRequest) (*trackerpb.MayDropReply, error) {
+	r := &trackerpb.MayDropReply{}
 	return r, proto.Unmarshal(h.reply, r)
 }
 
