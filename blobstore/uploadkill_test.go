@@ -10,6 +10,8 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -51,6 +53,7 @@ func uploadOnce(s *blobstore.Store, seed uint64, r *rand.Rand) error {
 	if seed%3 == 2 {
 		return receiveOnce(s, seed, data)
 	}
+	fmt.Println("starting", seed)
 	u, err := s.StartUpload(team, oci.SHA256)
 	if err != nil {
 		return err
@@ -98,6 +101,8 @@ type promises struct {
 	offsets map[uint64]int64
 	whole   map[uint64]bool
 	noted   map[uint64]bool
+
+	starting bool // the child may have started an upload whose ID it has not printed
 }
 
 func TestUploadsContinueAfterAKill(t *testing.T) {
@@ -130,14 +135,16 @@ func killUploads(t *testing.T, dir string, round int) promises {
 	}
 	killer := time.AfterFunc(time.Duration(rand.Int64N(int64(500*time.Millisecond))), func() { _ = child.Process.Kill() })
 	defer killer.Stop()
-	said := promises{map[uint64]string{}, map[uint64]int64{}, map[uint64]bool{}, map[uint64]bool{}}
+	said := promises{map[uint64]string{}, map[uint64]int64{}, map[uint64]bool{}, map[uint64]bool{}, false}
 	for lines := bufio.NewScanner(out); lines.Scan(); {
 		var what, rest string
 		var seed uint64
 		_, _ = fmt.Sscan(lines.Text(), &what, &seed, &rest)
 		switch what {
+		case "starting":
+			said.starting = true
 		case "begun":
-			said.ids[seed] = rest
+			said.ids[seed], said.starting = rest, false
 		case "at":
 			var offset int64
 			_, _ = fmt.Sscan(rest, &offset)
@@ -194,6 +201,25 @@ func resumeUploads(t *testing.T, dir string, said promises) (resumed int) {
 			t.Errorf("note %q; its change was acknowledged: %v", note, said.noted[seed])
 		}
 	}
+	if said.starting {
+		cancelEmptyUpload(t, s, dir)
+	}
 	wantNoUploads(t, s, dir)
 	return resumed
+}
+
+// cancelEmptyUpload cancels the only upload of the store, if there is one. It fails the test unless that upload is empty.
+func cancelEmptyUpload(t *testing.T, s *blobstore.Store, dir string) {
+	t.Helper()
+	states, _ := filepath.Glob(filepath.Join(dir, "uploads", "*.state"))
+	if len(states) != 1 {
+		return
+	}
+	u, err := s.ResumeUpload(strings.TrimSuffix(filepath.Base(states[0]), ".state"))
+	if err != nil {
+		t.Fatalf("ResumeUpload of an unacknowledged upload = %v; want nil", err)
+	}
+	if offset, err := u.Offset(), u.Cancel(); offset != 0 || err != nil {
+		t.Errorf("an unacknowledged upload has %d bytes, Cancel = %v; want 0, nil", offset, err)
+	}
 }
