@@ -249,6 +249,13 @@ func TestAKilledFarmServesItsCacheAfterARestart(t *testing.T) {
 	h, f, d := start(t, 3, 24, size, 0)
 	pullEverywhere(t, f, d)
 	for _, n := range f.Nodes {
+		err := f.Await(t.Context(), func(context.Context) error { // a client gets its last byte before the blob is durable
+			_, err := os.Stat(filepath.Join(n.Dir, "blobs", d.Algorithm(), d.Hex()[:2], d.Hex()))
+			return err
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
 		n.Kill()
 	}
 	for _, n := range f.Nodes {

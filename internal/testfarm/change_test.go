@@ -98,9 +98,8 @@ func TestARestartedOwnerContinuesItsPartialBlob(t *testing.T) {
 	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { c.StopGrace = 1 }})
 	n := f.Nodes[0]
 	d := put(t, f, 602, size, "library/partial")
-	fault := slow(f, d, 4*mib)
-	go func() { _ = n.Pull(t.Context(), "library/partial", d) }() // is cut off
-	f.Eventually("half the blob", func() bool { return crossed(f, d) > size/2 })
+	fault := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size / 2})
+	open(t, n, "library/partial", d).read(t, size/2-mib) // is cut off
 	n.Restart()
 	if err := f.Hub.ClearFault(fault); err != nil {
 		t.Fatal(err)

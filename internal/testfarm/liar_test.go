@@ -126,8 +126,13 @@ func (p *fakeNode) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	return err
 }
 
-func (p *fakeNode) Piece(_ context.Context, q *transferpb.PieceRequest) (*transferpb.PieceReply, error) {
+func (p *fakeNode) Piece(ctx context.Context, q *transferpb.PieceRequest) (*transferpb.PieceReply, error) {
 	p.asked.Add(1)
+	for _, n := range p.neighbours { // otherwise the caller may have all pieces before it has connected to them
+		for n.asked.Load() == 0 && ctx.Err() == nil {
+			time.Sleep(time.Millisecond)
+		}
+	}
 	time.Sleep(p.delay)
 	off, n := p.list.Bounds(int(q.GetPiece()))
 	return &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_OK, Data: p.data[off : off+n]}, nil
@@ -281,6 +286,8 @@ func newRealNode(t *testing.T, self member.Member, store *blobstore.Store, up tr
 		peers: peers.Default(), tracker: tracker.Default(), engine: transfer.Default(),
 		parts: transfer.Parts{Store: store, Members: known, Upstream: up, Documents: up},
 	}
+	c.peers.ProbeTimeout, c.tracker.AskTimeout = 3*time.Second, 3*time.Second // as in a Farm, for a busy machine
+	c.peers.Silence, c.engine.Silence, c.engine.PieceTimeout = 3*time.Second, 3*time.Second, 5*time.Second
 	change(&c)
 	c.peers.Self, c.tracker.Self, c.engine.Self = self, self, self
 	network, err := peers.New(c.peers, peers.Options{}, log)
@@ -338,6 +345,18 @@ func (h *realNode) get(ctx context.Context, d oci.Digest) ([]byte, error) {
 	}
 }
 
+// awaitStored waits until the store has the whole blob. A client gets its last byte before that. It fails the test after 3 minutes.
+func (h *realNode) awaitStored(t *testing.T, d oci.Digest) {
+	t.Helper()
+	for deadline := time.Now().Add(3 * time.Minute); ; time.Sleep(time.Millisecond) {
+		if _, err := h.store.Stat(d); err == nil {
+			return
+		} else if time.Now().After(deadline) {
+			t.Fatalf("the blob is not in the store: %v", err)
+		}
+	}
+}
+
 // dataOwnedBy returns data whose digest belongs to owner in a ring of owner, other and more.
 func dataOwnedBy(t *testing.T, owner, other string, n int, more ...member.Member) ([]byte, oci.Digest) {
 	t.Helper()
@@ -382,13 +401,7 @@ func TestAnOwnersForgedListIsCondemnedAndTheBlobFetchedAnew(t *testing.T) {
 		t.Errorf("the upstream sent %d bytes; want the blob once", up.sent.Load())
 	}
 	registered := liar.registered.Load()
-	for deadline := time.Now().Add(3 * time.Minute); ; time.Sleep(time.Millisecond) {
-		if _, err := node.store.Stat(d); err == nil {
-			break
-		} else if time.Now().After(deadline) {
-			t.Fatalf("the blob is not in the store: %v", err)
-		}
-	}
+	node.awaitStored(t, d)
 	if _, err := node.get(t.Context(), d); err != nil {
 		t.Error(err)
 	}

@@ -245,14 +245,14 @@ func TestWithoutTheUpstreamARightLastsForItsTime(t *testing.T) {
 	hidden := image(t, f, 4700, secretRepo, "latest", 1<<20)
 	n := f.Nodes[0]
 	pulled(t, f, n, hidden)
+	seen := time.Now() // before the upstream gives the permission
 	alice, bob := bearer(t, f.Hub, "alice", secretRepo), bearer(t, f.Hub, "bob", secretRepo)
 	blob := secretRepo + "/blobs/" + hidden.Layers[0].Digest.String()
 	if got := status(t, n, http.MethodGet, blob, alice...); got != http.StatusOK {
 		t.Fatalf("GET as alice = %d", got)
 	}
-	seen := time.Now()
 	f.Hub.MustFault(hub.Fault{Do: hub.Down})
-	time.Sleep(time.Until(seen.Add(2 * rememberOf))) // until what is remembered is no longer fresh
+	time.Sleep(2 * rememberOf) // until what is remembered is no longer fresh
 	if got := status(t, n, http.MethodGet, blob, alice...); got != http.StatusOK && time.Since(seen) < stale {
 		t.Errorf("GET as alice with the upstream down = %d; want 200 for %v", got, stale)
 	}

@@ -28,6 +28,7 @@ func TestARangeOfABlobThatAnUnknownHolderHasCostsTheUpstreamNothing(t *testing.T
 	if _, err := holder.get(t.Context(), d); err != nil {
 		t.Fatal(err)
 	}
+	holder.awaitStored(t, d)
 	owner := startNode(t, "owner", up, holder.self)
 	before := up.sent.Load()
 	for off := int64(0); off < size; off += transfer.BlockSize {
@@ -54,6 +55,7 @@ func TestASuccessorThatIsAskedForARangeAsksWhoHasTheBlob(t *testing.T) {
 	if _, err := holder.get(t.Context(), d); err != nil {
 		t.Fatal(err)
 	}
+	holder.awaitStored(t, d)
 	// The successor itself does not find the owner lost: only the node that asks it does.
 	successor := startNode(t, "successor", up, owner, holder.self)
 	asker := startNode(t, "asker", up, owner, successor.self)

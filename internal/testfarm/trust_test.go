@@ -311,11 +311,9 @@ func TestNoCallIsAnsweredWithoutACertificate(t *testing.T) {
 		_ = conn.Close()
 	}
 	for _, n := range f.Nodes {
+		f.Eventually("a refusal of the stranger's gossip", func() bool { return n.Metric("p2pd_gossip_refused_total") > 0 })
 		if _, members := n.Ring(); members != 2 {
 			t.Errorf("%s has %d members with a stranger about; want 2", n.ID(), members)
-		}
-		if n.Metric("p2pd_gossip_refused_total") == 0 {
-			t.Errorf("%s has counted no refusal of a stranger's gossip", n.ID())
 		}
 	}
 	if _, members := stray.Ring(); members > 1 {

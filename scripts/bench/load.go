@@ -65,7 +65,7 @@ func loadOne(ctx context.Context, address string, request []byte, end time.Time)
 	var times []time.Duration
 	for {
 		start := time.Now()
-		if start.After(end) {
+		if start.After(end) && len(times) > 0 {
 			return times, nil
 		}
 		if _, err := conn.Write(request); err != nil {

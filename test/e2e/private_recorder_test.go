@@ -23,7 +23,7 @@ const (
 
 // A recorder is a proxy on the node's usual port. It records requests and responses, and changes nothing.
 type recorder struct {
-	open sync.WaitGroup // requests that have not ended
+	open sync.RWMutex // each request holds a read lock until it has ended
 	mu   sync.Mutex
 	said []exchange
 }
@@ -68,8 +68,8 @@ func (w *world) recorder(t *testing.T, h *netfarm.Host) *recorder {
 // record records each exchange when it has ended, also when it was aborted.
 func (w *recorder) record(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(to http.ResponseWriter, r *http.Request) {
-		w.open.Add(1)
-		defer w.open.Done()
+		w.open.RLock()
+		defer w.open.RUnlock()
 		counted := &countingWriter{ResponseWriter: to}
 		e := exchange{method: r.Method, uri: r.URL.RequestURI(), secret: strings.Join(r.Header.Values("Authorization"), ", ")}
 		defer func() {
@@ -106,7 +106,8 @@ func (c *countingWriter) Unwrap() http.ResponseWriter { return c.ResponseWriter 
 // take returns the exchanges since the last call. It waits for open requests, because a client has the whole response before
 // its exchange is recorded.
 func (w *recorder) take() traffic {
-	w.open.Wait()
+	w.open.Lock()
+	defer w.open.Unlock()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	said := w.said
