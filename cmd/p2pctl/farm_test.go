@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"net/http"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -14,6 +13,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/internal/loopback"
 )
 
 // TestFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets a loopback address of its
@@ -24,13 +24,11 @@ func TestFarmScripts(t *testing.T) {
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build p2pd: %v\n%s", err, out)
 	}
-	scripts, pid := 0, os.Getpid()
 	testscript.Run(t, testscript.Params{
 		Dir:                 "testdata/farm",
 		RequireExplicitExec: true,
 		Setup: func(env *testscript.Env) error {
-			scripts++
-			env.Setenv("HOST", fmt.Sprintf("127.%d.%d.%d", 100+scripts, pid>>8&255, 1+pid&127))
+			env.Setenv("HOST", loopback.Host())
 			env.Setenv("PATH", programs+string(filepath.ListSeparator)+env.Getenv("PATH"))
 			env.Setenv("HOME", env.WorkDir)
 			return nil

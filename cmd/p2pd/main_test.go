@@ -16,6 +16,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"github.com/pullonce/pullonce/internal/loopback"
 	"github.com/pullonce/pullonce/internal/version"
 )
 
@@ -35,6 +36,7 @@ func TestStories(t *testing.T) {
 		Dir:                 "testdata",
 		RequireExplicitExec: true,
 		Setup: func(env *testscript.Env) error {
+			env.Setenv("HOST", loopback.Host())
 			env.Setenv("RELEASE", version.String())
 			return nil
 		},
@@ -64,13 +66,13 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// ports VARIABLE... sets each variable to a port of 127.0.0.1 that nothing listens on.
+// ports VARIABLE... sets each variable to a port of $HOST that nothing listens on.
 func ports(ts *testscript.TestScript, neg bool, args []string) {
 	if neg {
 		ts.Fatalf("usage: ports VARIABLE...")
 	}
 	for _, name := range args {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		l, err := net.Listen("tcp", ts.Getenv("HOST")+":0")
 		ts.Check(err)
 		defer func() { _ = l.Close() }() // all are open at once, so that no two are the same
 		_, port, err := net.SplitHostPort(l.Addr().String())
@@ -79,12 +81,12 @@ func ports(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// takes PORT listens on that port of 127.0.0.1 until the story ends.
+// takes PORT listens on that port of $HOST until the story ends.
 func takes(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 1 {
 		ts.Fatalf("usage: takes PORT")
 	}
-	l, err := net.Listen("tcp", net.JoinHostPort("127.0.0.1", args[0]))
+	l, err := net.Listen("tcp", net.JoinHostPort(ts.Getenv("HOST"), args[0]))
 	ts.Check(err)
 	ts.Defer(func() { _ = l.Close() })
 }
@@ -155,8 +157,9 @@ func stops(ts *testscript.TestScript, neg bool, args []string) {
 func configFile(t *testing.T, upstream, extra string) (path, registry string) {
 	t.Helper()
 	var at [4]string
+	host := loopback.Host()
 	for i := range at {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		l, err := net.Listen("tcp", host+":0")
 		if err != nil {
 			t.Fatal(err)
 		}

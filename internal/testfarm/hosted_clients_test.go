@@ -15,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/images"
 	"github.com/pullonce/pullonce/internal/testfarm"
+	"github.com/pullonce/pullonce/node"
 )
 
 // orasRepository returns a hosted repository as a client of oras-go.
@@ -120,7 +121,10 @@ func TestHostedImagesByCrane(t *testing.T) {
 		}
 		return strings.TrimSpace(string(out))
 	}
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: testfarm.WaitForQuorum})
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: func(i int, c *node.Config) {
+		testfarm.WaitForQuorum(i, c)
+		c.Registry.Listen = []string{"127.0.0.1:0"} // crane wants TLS at other loopback addresses
+	}})
 	at := func(i int, name string) string {
 		return f.Nodes[i].RegistryAddresses()[0] + "/farm.internal/crane/" + name
 	}

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/loopback"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
@@ -30,7 +31,7 @@ func (h *realNode) block(ctx context.Context, d oci.Digest, size, off int64) ([]
 // unreachable returns a member that refuses connections.
 func unreachable(t *testing.T, id string) member.Member {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", loopback.Host()+":0")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/gossip"
 	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/internal/loopback"
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/oci"
@@ -107,9 +108,10 @@ func (w logWriter) Write(b []byte) (int, error) {
 // Config returns the configuration of a new node of this farm, with its data in dir.
 func (f *Farm) Config(dir string) node.Config {
 	c := node.Default(dir)
-	c.Registry.Listen, c.OptionalListen = []string{"127.0.0.1:0"}, nil
-	c.PeerListen, c.PeerAdvertise = "127.0.0.1:0", "127.0.0.1:0"
-	c.Gossip.Listen, c.Gossip.Timings = "127.0.0.1:0", gossip.Local()
+	address := loopback.Host() + ":0"
+	c.Registry.Listen, c.OptionalListen = []string{address}, nil
+	c.PeerListen, c.PeerAdvertise = address, address
+	c.Gossip.Listen, c.Gossip.Timings = address, gossip.Local()
 	c.AdminListen, c.AdminSocket = "", filepath.Join(dir, "s")
 	c.StopGrace = time.Second
 	patient(&c)
