@@ -52,7 +52,7 @@ func Open(path string, calls Syscalls) (*Dir, error) {
 func (d *Dir) Close() error {
 	var err error
 	if d.lock != nil {
-		err = d.lock.Close()
+		err = unlockFile(d.lock)
 	}
 	return errors.Join(err, d.root.Close())
 }

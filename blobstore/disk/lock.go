@@ -23,8 +23,8 @@ func (e *LockedError) Error() string {
 	return fmt.Sprintf("data directory %s is in use by process %d", e.Dir, e.PID)
 }
 
-// lockFile locks the data directory for this process, and writes the process ID into the lock file. The lock ends when
-// the returned file is closed. On a read-only file system the file is nil, since nobody can change anything there.
+// lockFile locks the data directory for this process, and writes the process ID into the lock file. The lock ends with
+// unlockFile or the process. On a read-only file system the file is nil, since nobody can change anything there.
 // lockFile fails with a *LockedError when another process has the lock, and when the lock file cannot be created.
 func lockFile(root *os.Root, dir string) (*os.File, error) {
 	f, err := root.OpenFile(lockName, os.O_RDWR|os.O_CREATE, 0o644)
@@ -45,6 +45,12 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 	_ = f.Truncate(0)
 	_, _ = f.WriteAt([]byte(strconv.Itoa(os.Getpid())+"\n"), 0)
 	return f, nil
+}
+
+// unlockFile releases the lock of f and closes f. Closing alone is not enough while this process starts a program: the child
+// holds the lock until its exec.
+func unlockFile(f *os.File) error {
+	return errors.Join(unix.Flock(int(f.Fd()), unix.LOCK_UN), f.Close())
 }
 
 // readPID returns the process ID in a lock file, or 0 when there is no valid one.
