@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/internal/images"
 	"github.com/pullonce/pullonce/internal/testfarm"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/oci"
@@ -122,6 +123,7 @@ func TestANodeWithoutItsIndexServesOn(t *testing.T) {
 	if err := pullImage(t.Context(), n, "library/index", "latest"); err != nil {
 		t.Fatal(err)
 	}
+	awaitBlobs(f, n, i)
 	path := filepath.Join(n.Config.DataDir, "index.db")
 	for name, damage := range map[string]func() error{
 		"deleted":   func() error { return os.Remove(path) },
@@ -148,6 +150,13 @@ func TestANodeWithoutItsIndexServesOn(t *testing.T) {
 // blobFile returns the path of a stored blob.
 func blobFile(n *testfarm.Node, d oci.Digest) string {
 	return filepath.Join(n.Config.DataDir, "blobs", d.Algorithm(), d.Hex()[:2], d.Hex())
+}
+
+// awaitBlobs waits until the node has stored the blobs of an image. A client gets its last byte before that.
+func awaitBlobs(f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
+	for _, b := range i.Blobs() {
+		f.Eventually("a blob on disk", func() bool { _, err := os.Stat(blobFile(n, oci.MustDigest(b.Digest.String()))); return err == nil })
+	}
 }
 
 // corruptByte changes one byte of a file.

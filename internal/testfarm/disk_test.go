@@ -1,9 +1,12 @@
 package testfarm_test
 
 import (
+	"io"
+	"net/http"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/internal/testfarm"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/oci"
@@ -20,6 +23,25 @@ func fullDisk(floor int64) func(int, *node.Config) {
 func patientFullDisk(i int, c *node.Config) {
 	fullDisk(0)(i, c)
 	c.Transfer.MaxDelay = time.Hour
+}
+
+// pullTogether pulls a blob of library/app through all nodes. The upstream pauses until each client has its first byte.
+func pullTogether(t *testing.T, f *testfarm.Farm, d oci.Digest) {
+	t.Helper()
+	halted := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: 4 * mib})
+	steps := []func() error{func() error { return f.Hub.ClearFault(halted) }}
+	for _, n := range f.Nodes {
+		r := open(t, n, "library/app", d)
+		r.read(t, 1)
+		steps = append(steps, func() error {
+			_, err := io.Copy(io.Discard, r.body)
+			if r.digest() != d.String() {
+				t.Errorf("a client of %s got %s; want %s", n.ID(), r.digest(), d)
+			}
+			return err
+		})
+	}
+	atOnce(t, steps...)
 }
 
 func TestHostsWithFullDisksShareWhatTheyPull(t *testing.T) {
@@ -43,8 +65,7 @@ func TestALayerLargerThanTheCacheCrossesOnceForHostsThatPullTogether(t *testing.
 	}})
 	const size = 40 * mib
 	d := put(t, f, 1, size, "library/app")
-	slow(f, d, 20*mib) // long enough for all to come while it is read
-	pullAt(t, "library/app", d, f.Nodes...)
+	pullTogether(t, f, d)
 	if got := crossed(f, d); got != size {
 		t.Errorf("upstream sent %d bytes; want %d", got, size)
 	}
@@ -61,7 +82,7 @@ func TestHostsThatCanStoreNothingShareWhatTheyPullTogether(t *testing.T) {
 	for seed := range uint64(3) { // each node may be the owner
 		d := put(t, f, seed, size, "library/app")
 		slow(f, d, 30*mib)
-		pullAt(t, "library/app", d, f.Nodes...)
+		pullTogether(t, f, d)
 		if got := crossed(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}

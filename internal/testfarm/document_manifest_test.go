@@ -117,6 +117,7 @@ func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T
 	if err := pullImage(t.Context(), holder, "library/left", "latest"); err != nil {
 		t.Fatal(err)
 	}
+	awaitBlobs(f, holder, i)
 	f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 	tagOwner.Stop()
 	owner.Stop()

@@ -275,6 +275,7 @@ func TestANodeStartsWithoutItsUpstreamAndServesWhatItHas(t *testing.T) {
 		if err := pullImage(t.Context(), n, "library/kept", "latest"); err != nil {
 			t.Fatal(err)
 		}
+		awaitBlobs(f, n, i)
 		n.Stop()
 	}
 	f.Hub.MustFault(hub.Fault{Do: hub.Refuse})

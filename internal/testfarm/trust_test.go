@@ -124,6 +124,7 @@ func TestARevokedNodeIsShutOutByAll(t *testing.T) {
 	if err := pullImage(t.Context(), others[0], "library/revoked", i.Digest.String()); err != nil {
 		t.Fatal(err)
 	}
+	awaitBlobs(f, others[0], i)
 	// It has no upstream of its own, so what it can give to a client it has from the farm.
 	f.Hub.MustFault(hub.Fault{Do: hub.Down})
 	if got := status(t, stolen, http.MethodGet, "library/revoked/blobs/"+i.Layers[0].Digest.String()); got == http.StatusOK {

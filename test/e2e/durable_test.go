@@ -63,7 +63,7 @@ func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
 		t.Fatal(err)
 	}
 	hasCatalog(t, k.nodes...)
-	k.awaitCopies(t)
+	k.awaitCopies(t, done.pushes)
 	for _, p := range done.pushes {
 		k.check(t, p)
 	}
@@ -211,23 +211,24 @@ func (k *killedFarm) kill(victims []int, down time.Duration) error {
 	return starts.Wait()
 }
 
-// awaitCopies waits until all nodes report in 20 consecutive answers that no copy is missing.
-func (k *killedFarm) awaitCopies(t *testing.T) {
+// awaitCopies waits until all nodes report that no copy is missing, and the disks have all copies of the pushes. A node that has
+// just started reports nothing missing before its first comparison.
+func (k *killedFarm) awaitCopies(t *testing.T, pushes []pushed) {
 	t.Helper()
-	complete := 0
-	err := process.Poll(k.ctx, func(ctx context.Context) error {
+	err := process.Poll(limitedContext(t, pullTime), func(ctx context.Context) error {
 		status, err := k.nodes[0].Status(ctx)
 		if err != nil {
 			return err
 		}
 		for _, m := range status.Members {
 			if m.Node == nil || m.Node.Hosted == nil || m.Node.Hosted.BelowCopies > 0 || m.Node.Hosted.Repairing > 0 {
-				complete = 0
 				return errors.New("copies are missing")
 			}
 		}
-		if complete++; complete < 20 {
-			return errors.New("copies are complete only since a moment ago")
+		for _, p := range pushes {
+			if err := k.checkCopies(t, p); err != nil {
+				return err
+			}
 		}
 		return nil
 	})
@@ -236,7 +237,7 @@ func (k *killedFarm) awaitCopies(t *testing.T) {
 	}
 }
 
-// check fails the test unless the image's tag resolves, and its blobs and manifests have enough copies on disk.
+// check fails the test unless the image's tag resolves.
 func (k *killedFarm) check(t *testing.T, p pushed) {
 	t.Helper()
 	repo, tag, _ := strings.Cut(p.name, ":")
@@ -247,15 +248,21 @@ func (k *killedFarm) check(t *testing.T, p pushed) {
 	} else if got := header.Get("Docker-Content-Digest"); got != p.image.Digest.String() {
 		t.Errorf("tag %s is %s; want %s", p.name, got, p.image.Digest)
 	}
+}
+
+// checkCopies returns an error when a blob or the manifest of the image has too few copies on disk.
+func (k *killedFarm) checkCopies(t *testing.T, p pushed) error {
+	t.Helper()
 	digests := []string{p.image.Digest.String()}
 	for _, b := range p.image.Blobs() {
 		digests = append(digests, b.Digest.String())
 	}
 	for _, d := range digests {
 		if n := k.copies(t, d); n < durableCopies {
-			t.Errorf("%s of %s has %d copies; want %d", d, p.name, n, durableCopies)
+			return fmt.Errorf("%s of %s has %d copies; want %d", d, p.name, n, durableCopies)
 		}
 	}
+	return nil
 }
 
 // copies returns how many nodes have the blob on disk. It fails the test when a copy has wrong bytes.
