@@ -29,14 +29,17 @@ package: ## build a Debian package of p2pd and p2pctl into bin/
 run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its data in ./.p2pd
 	exec $(BIN)/p2pd --data-dir ./.p2pd
 
-# Some tests build and start programs, which the test cache does not notice. So all tests run each time.
+# go test runs packages in the order of its arguments. The slow ones go first, so that none runs alone at the end.
+SLOW := ./test/e2e ./internal/procfarm ./test/deb ./test/compose ./scripts/demo ./internal/testfarm
+
+# Some tests build and start programs, which the test cache does not notice. So all tests run each time. lint has run vet.
 .PHONY: test
 test: tools lint ## install the test tools, run all linters and all tests
-	$(GO) test -count=1 -timeout 20m ./...
+	$(GO) test -count=1 -vet=off -timeout 20m $(SLOW) ./...
 
 .PHONY: day
 day: tools ## upgrade, kill, remove and reinstall hosts while their engines pull and push; needs root
-	$(GO) test -count=1 -timeout 40m -v -run '^TestADay$$' ./test/e2e -day
+	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
 
 .PHONY: tools
 tools: ## install the container engines and network tools that the tests use

@@ -116,6 +116,7 @@ func arrive(s *blobstore.Store, data []byte, r *rand.Rand) error {
 }
 
 func TestAKillLosesNoCommittedBlob(t *testing.T) {
+	t.Parallel()
 	budget, least := 15*time.Second, 3
 	if testing.Short() {
 		budget = 2 * time.Second

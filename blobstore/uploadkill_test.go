@@ -106,6 +106,7 @@ type promises struct {
 }
 
 func TestUploadsContinueAfterAKill(t *testing.T) {
+	t.Parallel()
 	budget, least := 10*time.Second, 5
 	if testing.Short() {
 		budget = 2 * time.Second

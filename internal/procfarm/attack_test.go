@@ -81,12 +81,15 @@ func TestStolenNodesChangeNothingForOthersAndAreGoneOnceRevoked(t *testing.T) {
 		t.Fatal(err)
 	}
 	t.Logf("%d and %d attacks, while clients read %d documents", w.stolen[0].rounds.Load(), w.stolen[1].rounds.Load(), len(w.reads))
+	var reads errgroup.Group
+	reads.SetLimit(4 * trustedNodes) // a node delays each refusal
 	for _, r := range w.reads {
 		for _, n := range w.honest {
-			if err := w.read(t.Context(), n, r); err != nil {
-				t.Errorf("after the revocation: %v", err)
-			}
+			reads.Go(func() error { return w.read(t.Context(), n, r) })
 		}
+	}
+	if err := reads.Wait(); err != nil {
+		t.Errorf("after the revocation: %v", err)
 	}
 }
 

@@ -17,7 +17,7 @@ import (
 // withoutUpstream gives the node a wrong upstream address, and makes it tell the others that it can reach the upstream.
 func withoutUpstream(c *node.Config) {
 	u := c.Mirror.Upstreams[oci.DockerHub]
-	u.Client.URL = "http://127.0.0.1:1"
+	u.Client.URL, u.Client.RetryWait = "http://127.0.0.1:1", time.Millisecond
 	c.Mirror.Upstreams[oci.DockerHub] = u
 	c.Egress = node.EgressYes
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/process"
 )
 
-var runDay = flag.Bool("day", false, "run TestADay, as make day does")
+var runDay = flag.Bool("day", false, "run TestADay and all rounds of kills, as make day does")
 
 const (
 	// previousRelease is the commit of v0.1.0.

@@ -28,10 +28,10 @@ const (
 	// durableCopies is how many copies the farm promises. It can lose one node less at the same time.
 	durableCopies = 3
 	// The nodes are killed in rounds of about 5 seconds, all of them in every sixth round. There are more rounds until enough pushes
-	// succeeded.
-	killRounds     = 36
+	// succeeded. These numbers are for one cycle; make day runs dayCycles of them.
+	dayCycles      = 6
 	blackoutEvery  = 6
-	durablePushes  = 60
+	durablePushes  = 10
 	durableTimeout = 15 * time.Minute
 )
 
@@ -175,7 +175,11 @@ func (k *killedFarm) do(ctx context.Context, h *netfarm.Host, method, url, media
 // kills.
 func (k *killedFarm) killNodes(done *acknowledged) (kills int, err error) {
 	random := rand.New(rand.NewPCG(99, 99))
-	for round := 1; round <= killRounds || done.count() < durablePushes; round++ {
+	cycles := 1
+	if *runDay {
+		cycles = dayCycles
+	}
+	for round := 1; round <= cycles*blackoutEvery || done.count() < cycles*durablePushes; round++ {
 		victims := random.Perm(len(k.nodes))
 		if round%blackoutEvery != 0 {
 			victims = victims[:1+random.IntN(durableCopies-1)]

@@ -9,11 +9,13 @@ package e2e
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"sync"
 	"syscall"
@@ -27,7 +29,11 @@ const testLimit = 10 * time.Minute
 // interrupted is done when the tests are interrupted. Then they fail and remove their farms.
 var interrupted, _ = signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 
+// TestMain runs at least four tests at the same time, because many of them wait for the timeouts of engines.
 func TestMain(m *testing.M) {
+	if err := flag.Set("test.parallel", fmt.Sprint(max(4, runtime.GOMAXPROCS(0)))); err != nil {
+		panic(err)
+	}
 	code := m.Run()
 	_ = os.RemoveAll(programsDir())
 	os.Exit(code)

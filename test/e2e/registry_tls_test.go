@@ -19,6 +19,7 @@ import (
 // A host without a node pulls from a node's registry over TLS, and pushes to it as a user. It trusts the CA that p2pctl prints.
 // Without this CA it gets nothing.
 func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
+	t.Parallel()
 	w := newWorld(t, "podman")
 	hosts, client := w.hosts(t, "n", 2), w.hosts(t, "c", 1)[0]
 	nodes := make([]*netfarm.Node, len(hosts))
