@@ -256,6 +256,8 @@ func TestAKilledFarmServesItsCacheAfterARestart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+	}
+	for _, n := range f.Nodes {
 		n.Kill()
 	}
 	for _, n := range f.Nodes {
