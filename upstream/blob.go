@@ -70,7 +70,7 @@ func (c *Client) getBlob(ctx context.Context, kind requestKind, path string, d o
 		_ = a.Close()
 		return nil, c.wrapError(ctx, what, err)
 	}
-	if body.Ranged || off > 0 || n >= 0 && body.Size > n {
+	if body.Ranged || off > 0 || n >= 0 && body.Size > n || n == 1 && body.Size < 0 { // the range was not the whole blob
 		c.rangeSupport.set(body.Ranged)
 	}
 	return body, nil
