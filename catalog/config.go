@@ -98,6 +98,8 @@ type Parts struct {
 	TrustIsCurrent func(setting func(key string) []byte) bool
 	// Authorizer decides about the clients of nodes. It may use the Catalog, because it is not called before Run.
 	Authorizer Authorizer
+	// Observer learns of pushes and pulls while this node leads. It may be nil.
+	Observer Observer
 	// Drain takes this node out of service, or puts it back with cancel. It returns at once, with what has to happen before the
 	// host can be switched off. It may use the Catalog, because it is not called before Run.
 	Drain func(ctx context.Context, cancel bool) (waiting string, err error)

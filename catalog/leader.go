@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/catalog/state"
+	"github.com/pullonce/pullonce/internal/peerid"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -34,7 +35,9 @@ func (c *Catalog) Apply(ctx context.Context, login access.Credential, action Act
 	var raw []byte
 	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
 		var err error
-		result, err = r.apply(ctx, command)
+		if result, err = r.applyChecked(ctx, command, c.check); err == nil {
+			c.observeWrite(ctx, c.cfg.Node, login, action, result)
+		}
 		return err
 	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
 		if raw == nil {
@@ -231,10 +234,13 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	if err := c.limitMember(ctx, len(p.GetCommand())); err != nil {
 		return nil, err
 	}
-	result, err := r.apply(ctx, command)
+	result, err := r.applyChecked(ctx, command, c.check)
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}
+	caller, _ := peerid.From(ctx)
+	login, _ := parseLogin(p.GetCredential())
+	c.observeWrite(ctx, caller, login, command.Do, result)
 	return &catalogpb.ApplyReply{Result: result.Marshal()}, nil
 }
 

@@ -15,9 +15,13 @@ type (
 	LinkBlob       = state.LinkBlob
 	UnlinkBlob     = state.UnlinkBlob
 	PutPin         = state.PutPin
+	Unpin          = state.Unpin
 	SetSetting     = state.SetSetting
 	SwapSetting    = state.SwapSetting
 
+	View       = state.View
+	Plan       = state.Plan
+	Pin        = state.Pin
 	Manifest   = state.Manifest
 	Tag        = state.Tag
 	Link       = state.Link

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/catalog/state"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
@@ -13,6 +14,7 @@ import (
 // With stale, this node's replica or any voter answers, and recent writes may be missing. The error is ErrNoQuorum when
 // nobody answers in time, and oci.ErrDenied when only trusted nodes may ask and this node is none.
 func (c *Catalog) ask(ctx context.Context, q *catalogpb.Question, stale bool) (*catalogpb.Answer, error) {
+	q.NoClient = access.CallerOf(ctx).Arrived.IsZero()
 	own := c.local.current()
 	if stale && own != nil && (isAboutSettings(q) || !c.isBehind(own)) {
 		return own.machine.View().Answer(q)
@@ -95,7 +97,9 @@ func (c *Catalog) answerAsLeader(ctx context.Context, r *replica, q *catalogpb.Q
 	if err != nil {
 		return nil, err
 	}
-	return view.Answer(q)
+	a, err := view.Answer(q)
+	c.observeRead(q, a)
+	return a, err
 }
 
 // read returns the leader's state with everything that was committed before the call. The error is errNotLeader on another

@@ -44,6 +44,8 @@ type replica struct {
 	cancel  context.CancelFunc
 	waiting sync.WaitGroup
 
+	appending sync.RWMutex // Transact holds it alone
+
 	mu     sync.Mutex
 	closed bool // spawn runs nothing any more
 }
@@ -227,11 +229,22 @@ func (r *replica) servers() []raft.Server { return r.raft.GetConfiguration().Con
 // refused it, if it did. The error is errNotLeader when the command was not appended, and ErrUncertain when it may have
 // been: ctx ended, or the leader changed.
 func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
+	return r.applyChecked(ctx, c, func(View, Action) error { return nil })
+}
+
+// applyChecked is apply, unless check refuses the command. No Transact comes between the check and the command.
+func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, Action) error) (Result, error) {
 	if !r.leads() {
 		return Result{}, errNotLeader
 	}
 	c.Time = time.Now()
+	r.appending.RLock()
+	if refusal := check(r.machine.View(), c.Do); refusal != nil {
+		r.appending.RUnlock()
+		return Result{Err: refusal}, nil
+	}
 	future := r.raft.Apply(c.Marshal(), r.cfg.Ask)
+	r.appending.RUnlock()
 	err, waited := r.await(ctx, future)
 	switch {
 	case !waited:

@@ -41,8 +41,7 @@ func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 			a.Manifests = append(a.Manifests, m.message())
 		}
 	case catalogpb.Question_KIND_PIN:
-		p, ok := v.Pin(name)
-		a.Found, a.Pin = ok, &catalogpb.Pin{Name: p.Name, Digest: p.Digest.String(), Until: toNanos(p.Until)}
+		answerPin(v, q, a)
 	case catalogpb.Question_KIND_DIGESTS:
 		for h := range v.s.holds.from(holdItem{digest: d}) {
 			if len(a.Names) >= n {

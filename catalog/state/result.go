@@ -73,6 +73,7 @@ func failures() map[catalogpb.Failure]error {
 		catalogpb.Failure_FAILURE_CHANGED:     ErrChanged,
 		catalogpb.Failure_FAILURE_UNSUPPORTED: oci.ErrUnsupported,
 		catalogpb.Failure_FAILURE_TOO_LARGE:   oci.ErrTooLarge,
+		catalogpb.Failure_FAILURE_DENIED:      oci.ErrDenied,
 	}
 }
 

@@ -113,6 +113,17 @@ func (v View) Manifest(repository string, d oci.Digest) (*Manifest, bool) {
 	return m.Manifest, ok
 }
 
+// Manifests yields the manifests of a repository, sorted by digest.
+func (v View) Manifests(repository string) iter.Seq[*Manifest] {
+	return func(yield func(*Manifest) bool) {
+		for m := range v.s.manifests.from(manifestKey(repository, oci.Digest{})) {
+			if m.Repository != repository || !yield(m.Manifest) {
+				return
+			}
+		}
+	}
+}
+
 // Link returns the link of a blob in a repository, and whether there is one.
 func (v View) Link(repository string, d oci.Digest) (Link, bool) {
 	l, ok := v.s.links.get(linkItem{repository: repository, digest: d})

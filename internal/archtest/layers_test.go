@@ -9,12 +9,13 @@ import (
 // layers lists the packages from the bottom up. A package may import only packages of lower layers.
 var layers = [][]string{
 	{"oci", "member"},                        // words
-	{"piece"},                                // words too, in terms of digests
+	{"piece", "imageapi"},                    // words too, in terms of digests
 	{"swarm", "ring", "blobstore", "access"}, // facts
 	{"peers"},                                // connections between nodes
 	{"tracker", "upstream", "catalog", "gossip", "trust"}, // knowledge: who has what, registries outside, the farm
 	{"transfer", "copies"},                                // bytes between nodes
 	{"mirror", "hosted"},                                  // pulls and pushes
+	{"rollout"},                                           // pins and warm images
 	{"registryapi", "adminapi", "dashboard"},              // servers
 	{"node"},
 	{"config"},
@@ -23,17 +24,17 @@ var layers = [][]string{
 
 // onlyBelow narrows what some packages may import of the layers below them.
 var onlyBelow = map[string][]string{
-	"swarm":      {"piece"},                                  // pure logic
-	"ring":       {"oci", "member"},                          // a function from digests to members
-	"cmd/p2pctl": {"adminapi", "oci", "member", "trust/pki"}, // it signs with the farm's root key
+	"swarm":      {"piece"},                                              // pure logic
+	"ring":       {"oci", "member"},                                      // a function from digests to members
+	"cmd/p2pctl": {"adminapi", "imageapi", "oci", "member", "trust/pki"}, // it signs with the farm's root key
 	"cmd/p2psim": {"swarm", "piece", "oci"},
 	// Benchmarks run the simulator, voters alone, and two nodes that are nothing but their transfer.
-	"scripts": {"adminapi", "oci", "cmd/p2psim/sim", "catalog", "transfer", "tracker", "peers", "blobstore", "ring", "piece", "member"},
-	"test":    {"adminapi", "oci"},
+	"scripts": {"adminapi", "imageapi", "oci", "cmd/p2psim/sim", "catalog", "transfer", "tracker", "peers", "blobstore", "ring", "piece", "member"},
+	"test":    {"adminapi", "imageapi", "oci"},
 }
 
 // protoUsers lists the only packages that may use generated types.
-var protoUsers = []string{"proto", "peers", "tracker", "transfer", "catalog", "copies", "gossip", "trust", "adminapi", "cmd/p2pctl", "scripts/bench", "internal/attacker"}
+var protoUsers = []string{"proto", "peers", "tracker", "transfer", "catalog", "copies", "rollout", "gossip", "trust", "adminapi", "cmd/p2pctl", "scripts/bench", "internal/attacker"}
 
 // supportImports lists what each test support package below internal may import. Packages that are not listed may import oci.
 var supportImports = map[string][]string{

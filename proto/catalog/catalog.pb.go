@@ -36,7 +36,7 @@ const (
 	Question_KIND_MANIFEST     Question_Kind = 4
 	Question_KIND_LINK         Question_Kind = 5
 	Question_KIND_REFERRERS    Question_Kind = 6
-	Question_KIND_PIN          Question_Kind = 7
+	Question_KIND_PIN          Question_Kind = 7 // without a name: all pins and warm images, with their hash as the value
 	Question_KIND_DIGESTS      Question_Kind = 8
 	Question_KIND_HOLDS        Question_Kind = 9
 	Question_KIND_SETTING      Question_Kind = 10
@@ -1241,10 +1241,12 @@ type Question struct {
 	Repository    string                 `protobuf:"bytes,2,opt,name=repository,proto3" json:"repository,omitempty"`
 	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"` // tag, pin, setting, artifact type, id of a replaced catalog, or what a page begins after
 	Digest        string                 `protobuf:"bytes,4,opt,name=digest,proto3" json:"digest,omitempty"`
-	Count         uint32                 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`    // of a page, at most
-	Digests       []string               `protobuf:"bytes,6,rep,name=digests,proto3" json:"digests,omitempty"` // for KIND_NOTES and KIND_HOLDS_ALL
-	Before        int64                  `protobuf:"varint,7,opt,name=before,proto3" json:"before,omitempty"`  // only links that are older, in nanoseconds since 1970
-	Prefix        string                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"`   // of the settings' keys
+	Count         uint32                 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`                         // of a page, at most
+	Digests       []string               `protobuf:"bytes,6,rep,name=digests,proto3" json:"digests,omitempty"`                      // for KIND_NOTES and KIND_HOLDS_ALL
+	Before        int64                  `protobuf:"varint,7,opt,name=before,proto3" json:"before,omitempty"`                       // only links that are older, in nanoseconds since 1970
+	Prefix        string                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"`                        // of the settings' keys
+	KnownHash     []byte                 `protobuf:"bytes,9,opt,name=known_hash,json=knownHash,proto3" json:"known_hash,omitempty"` // of the pins and warm images that the node has; the answer does not repeat them
+	NoClient      bool                   `protobuf:"varint,10,opt,name=no_client,json=noClient,proto3" json:"no_client,omitempty"`  // the node asks for itself, so this is no pull
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1335,6 +1337,20 @@ func (x *Question) GetPrefix() string {
 	return ""
 }
 
+func (x *Question) GetKnownHash() []byte {
+	if x != nil {
+		return x.KnownHash
+	}
+	return nil
+}
+
+func (x *Question) GetNoClient() bool {
+	if x != nil {
+		return x.NoClient
+	}
+	return false
+}
+
 type Answer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Found         bool                   `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"` // the tag, manifest, link, pin, setting or replaced catalog exists; for a list, the repository does
@@ -1353,6 +1369,7 @@ type Answer struct {
 	Settings      []*Setting             `protobuf:"bytes,14,rep,name=settings,proto3" json:"settings,omitempty"`
 	More          bool                   `protobuf:"varint,15,opt,name=more,proto3" json:"more,omitempty"`                                     // there are settings after the last one
 	SettingIndex  uint64                 `protobuf:"varint,16,opt,name=setting_index,json=settingIndex,proto3" json:"setting_index,omitempty"` // of the setting's last change
+	Pins          []*Pin                 `protobuf:"bytes,17,rep,name=pins,proto3" json:"pins,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1497,6 +1514,13 @@ func (x *Answer) GetSettingIndex() uint64 {
 		return x.SettingIndex
 	}
 	return 0
+}
+
+func (x *Answer) GetPins() []*Pin {
+	if x != nil {
+		return x.Pins
+	}
+	return nil
 }
 
 type QueryReply struct {
@@ -2083,7 +2107,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\fQueryRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
 	"\x05stale\x18\x02 \x01(\bR\x05stale\x126\n" +
-	"\bquestion\x18\x03 \x01(\v2\x1a.pullonce.catalog.QuestionR\bquestion\"\x91\x04\n" +
+	"\bquestion\x18\x03 \x01(\v2\x1a.pullonce.catalog.QuestionR\bquestion\"\xcd\x04\n" +
 	"\bQuestion\x123\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1f.pullonce.catalog.Question.KindR\x04kind\x12\x1e\n" +
 	"\n" +
@@ -2094,7 +2118,11 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x05count\x18\x05 \x01(\rR\x05count\x12\x18\n" +
 	"\adigests\x18\x06 \x03(\tR\adigests\x12\x16\n" +
 	"\x06before\x18\a \x01(\x03R\x06before\x12\x16\n" +
-	"\x06prefix\x18\b \x01(\tR\x06prefix\"\xa3\x02\n" +
+	"\x06prefix\x18\b \x01(\tR\x06prefix\x12\x1d\n" +
+	"\n" +
+	"known_hash\x18\t \x01(\fR\tknownHash\x12\x1b\n" +
+	"\tno_client\x18\n" +
+	" \x01(\bR\bnoClient\"\xa3\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TAG\x10\x01\x12\r\n" +
@@ -2114,7 +2142,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x0eKIND_HOLDS_ALL\x10\f\x12\x0f\n" +
 	"\vKIND_UNUSED\x10\r\x12\x11\n" +
 	"\rKIND_SETTINGS\x10\x0e\x12\x11\n" +
-	"\rKIND_REPLACED\x10\x0f\"\xa4\x04\n" +
+	"\rKIND_REPLACED\x10\x0f\"\xcf\x04\n" +
 	"\x06Answer\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12)\n" +
@@ -2132,7 +2160,8 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x04next\x18\r \x01(\v2\x16.pullonce.catalog.LinkR\x04next\x125\n" +
 	"\bsettings\x18\x0e \x03(\v2\x19.pullonce.catalog.SettingR\bsettings\x12\x12\n" +
 	"\x04more\x18\x0f \x01(\bR\x04more\x12#\n" +
-	"\rsetting_index\x18\x10 \x01(\x04R\fsettingIndex\"v\n" +
+	"\rsetting_index\x18\x10 \x01(\x04R\fsettingIndex\x12)\n" +
+	"\x04pins\x18\x11 \x03(\v2\x15.pullonce.catalog.PinR\x04pins\"v\n" +
 	"\n" +
 	"QueryReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x120\n" +
@@ -2243,38 +2272,39 @@ var file_proto_catalog_catalog_proto_depIdxs = []int32{
 	34, // 10: pullonce.catalog.Answer.links:type_name -> pullonce.catalog.Link
 	34, // 11: pullonce.catalog.Answer.next:type_name -> pullonce.catalog.Link
 	36, // 12: pullonce.catalog.Answer.settings:type_name -> pullonce.catalog.Setting
-	12, // 13: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
-	21, // 14: pullonce.catalog.QueryReply.answer:type_name -> pullonce.catalog.Answer
-	27, // 15: pullonce.catalog.DrainReply.limit:type_name -> pullonce.catalog.DrainLimit
-	27, // 16: pullonce.catalog.ReserveDrainReply.limit:type_name -> pullonce.catalog.DrainLimit
-	31, // 17: pullonce.catalog.Drains.slots:type_name -> pullonce.catalog.DrainSlot
-	4,  // 18: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
-	6,  // 19: pullonce.catalog.Catalog.Join:input_type -> pullonce.catalog.JoinRequest
-	8,  // 20: pullonce.catalog.Catalog.Retire:input_type -> pullonce.catalog.RetireRequest
-	10, // 21: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
-	13, // 22: pullonce.catalog.Catalog.ReadIndex:input_type -> pullonce.catalog.ReadIndexRequest
-	15, // 23: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
-	19, // 24: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
-	17, // 25: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
-	23, // 26: pullonce.catalog.Catalog.Backup:input_type -> pullonce.catalog.BackupRequest
-	25, // 27: pullonce.catalog.Catalog.Drain:input_type -> pullonce.catalog.DrainRequest
-	28, // 28: pullonce.catalog.Catalog.ReserveDrain:input_type -> pullonce.catalog.ReserveDrainRequest
-	5,  // 29: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
-	7,  // 30: pullonce.catalog.Catalog.Join:output_type -> pullonce.catalog.JoinReply
-	9,  // 31: pullonce.catalog.Catalog.Retire:output_type -> pullonce.catalog.RetireReply
-	11, // 32: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
-	14, // 33: pullonce.catalog.Catalog.ReadIndex:output_type -> pullonce.catalog.ReadIndexReply
-	16, // 34: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
-	22, // 35: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
-	18, // 36: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
-	24, // 37: pullonce.catalog.Catalog.Backup:output_type -> pullonce.catalog.BackupReply
-	26, // 38: pullonce.catalog.Catalog.Drain:output_type -> pullonce.catalog.DrainReply
-	29, // 39: pullonce.catalog.Catalog.ReserveDrain:output_type -> pullonce.catalog.ReserveDrainReply
-	29, // [29:40] is the sub-list for method output_type
-	18, // [18:29] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	35, // 13: pullonce.catalog.Answer.pins:type_name -> pullonce.catalog.Pin
+	12, // 14: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
+	21, // 15: pullonce.catalog.QueryReply.answer:type_name -> pullonce.catalog.Answer
+	27, // 16: pullonce.catalog.DrainReply.limit:type_name -> pullonce.catalog.DrainLimit
+	27, // 17: pullonce.catalog.ReserveDrainReply.limit:type_name -> pullonce.catalog.DrainLimit
+	31, // 18: pullonce.catalog.Drains.slots:type_name -> pullonce.catalog.DrainSlot
+	4,  // 19: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
+	6,  // 20: pullonce.catalog.Catalog.Join:input_type -> pullonce.catalog.JoinRequest
+	8,  // 21: pullonce.catalog.Catalog.Retire:input_type -> pullonce.catalog.RetireRequest
+	10, // 22: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
+	13, // 23: pullonce.catalog.Catalog.ReadIndex:input_type -> pullonce.catalog.ReadIndexRequest
+	15, // 24: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
+	19, // 25: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
+	17, // 26: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
+	23, // 27: pullonce.catalog.Catalog.Backup:input_type -> pullonce.catalog.BackupRequest
+	25, // 28: pullonce.catalog.Catalog.Drain:input_type -> pullonce.catalog.DrainRequest
+	28, // 29: pullonce.catalog.Catalog.ReserveDrain:input_type -> pullonce.catalog.ReserveDrainRequest
+	5,  // 30: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
+	7,  // 31: pullonce.catalog.Catalog.Join:output_type -> pullonce.catalog.JoinReply
+	9,  // 32: pullonce.catalog.Catalog.Retire:output_type -> pullonce.catalog.RetireReply
+	11, // 33: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
+	14, // 34: pullonce.catalog.Catalog.ReadIndex:output_type -> pullonce.catalog.ReadIndexReply
+	16, // 35: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
+	22, // 36: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
+	18, // 37: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
+	24, // 38: pullonce.catalog.Catalog.Backup:output_type -> pullonce.catalog.BackupReply
+	26, // 39: pullonce.catalog.Catalog.Drain:output_type -> pullonce.catalog.DrainReply
+	29, // 40: pullonce.catalog.Catalog.ReserveDrain:output_type -> pullonce.catalog.ReserveDrainReply
+	30, // [30:41] is the sub-list for method output_type
+	19, // [19:30] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_proto_catalog_catalog_proto_init() }

@@ -39,6 +39,7 @@ const (
 	Failure_FAILURE_CHANGED       Failure = 5
 	Failure_FAILURE_UNSUPPORTED   Failure = 6
 	Failure_FAILURE_TOO_LARGE     Failure = 7
+	Failure_FAILURE_DENIED        Failure = 8
 )
 
 // Enum value maps for Failure.
@@ -52,6 +53,7 @@ var (
 		5: "FAILURE_CHANGED",
 		6: "FAILURE_UNSUPPORTED",
 		7: "FAILURE_TOO_LARGE",
+		8: "FAILURE_DENIED",
 	}
 	Failure_value = map[string]int32{
 		"FAILURE_UNSPECIFIED":   0,
@@ -62,6 +64,7 @@ var (
 		"FAILURE_CHANGED":       5,
 		"FAILURE_UNSUPPORTED":   6,
 		"FAILURE_TOO_LARGE":     7,
+		"FAILURE_DENIED":        8,
 	}
 )
 
@@ -1843,7 +1846,7 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"\x04data\x18\x03 \x01(\fR\x04data\x12\x1e\n" +
 	"\n" +
 	"extensions\x18\x04 \x01(\fR\n" +
-	"extensions*\xc0\x01\n" +
+	"extensions*\xd4\x01\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rFAILURE_OTHER\x10\x01\x12\x15\n" +
@@ -1852,7 +1855,8 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"\x0eFAILURE_IN_USE\x10\x04\x12\x13\n" +
 	"\x0fFAILURE_CHANGED\x10\x05\x12\x17\n" +
 	"\x13FAILURE_UNSUPPORTED\x10\x06\x12\x15\n" +
-	"\x11FAILURE_TOO_LARGE\x10\aB6Z4github.com/pullonce/pullonce/proto/catalog;catalogpbb\x06proto3"
+	"\x11FAILURE_TOO_LARGE\x10\a\x12\x12\n" +
+	"\x0eFAILURE_DENIED\x10\bB6Z4github.com/pullonce/pullonce/proto/catalog;catalogpbb\x06proto3"
 
 var (
 	file_proto_catalog_command_proto_rawDescOnce sync.Once

@@ -1,0 +1,83 @@
+package oci
+
+import "strings"
+
+// Image names an image by a tag, a digest, or both. Images are comparable.
+type Image struct {
+	Repository Repository
+	Tag        string // "" for none
+	Digest     Digest // zero for none
+}
+
+// Image parses a name as people give it to container engines: "[HOST/]PATH[:TAG][@DIGEST]". A name with neither a tag nor a digest
+// has the tag "latest". It fails like Names.Repository, and with ErrTagInvalid or ErrDigestInvalid.
+func (n Names) Image(text string) (Image, error) {
+	name, i, err := splitImage(text)
+	if err != nil {
+		return Image{}, err
+	}
+	if i.Tag == "" && i.Digest.IsZero() {
+		i.Tag = "latest"
+	}
+	if i.Repository, err = n.Repository(name, ""); err != nil {
+		return Image{}, err
+	}
+	return i, CheckPath(i.Repository.String())
+}
+
+// splitImage returns the name of the repository in text, and an Image with the tag and the digest. It fails when one of these two
+// is invalid.
+func splitImage(text string) (name string, i Image, err error) {
+	name, digest, hasDigest := strings.Cut(text, "@")
+	if hasDigest {
+		if i.Digest, err = ParseDigest(digest); err != nil {
+			return "", Image{}, err
+		}
+	}
+	if colon := strings.LastIndex(name, ":"); colon > strings.LastIndex(name, "/") {
+		name, i.Tag = name[:colon], name[colon+1:]
+		err = CheckTag(i.Tag)
+	}
+	return name, i, err
+}
+
+// ParseImage parses the result of Image.String. It fails with ErrNameInvalid, ErrTagInvalid or ErrDigestInvalid.
+func ParseImage(text string) (Image, error) {
+	name, i, err := splitImage(text)
+	if err != nil {
+		return Image{}, err
+	}
+	upstream, path, _ := strings.Cut(name, "/")
+	i.Repository, err = ParseRepository(upstream, path)
+	return i, err
+}
+
+// String returns "upstream/path:tag@digest", without the parts that are missing.
+func (i Image) String() string {
+	text := i.Repository.String()
+	if i.Tag != "" {
+		text += ":" + i.Tag
+	}
+	if !i.Digest.IsZero() {
+		text += "@" + i.Digest.String()
+	}
+	return text
+}
+
+// ByTag returns i without its digest.
+func (i Image) ByTag() Image { return Image{Repository: i.Repository, Tag: i.Tag} }
+
+// ByDigest returns i without its tag.
+func (i Image) ByDigest() Image { return Image{Repository: i.Repository, Digest: i.Digest} }
+
+// At returns i with the digest d.
+func (i Image) At(d Digest) Image { return Image{i.Repository, i.Tag, d} }
+
+// MarshalText returns the same as String.
+func (i Image) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
+
+// UnmarshalText sets i to the result of ParseImage, and fails like it.
+func (i *Image) UnmarshalText(text []byte) (err error) {
+	*i, err = ParseImage(string(text))
+	return err
+}
