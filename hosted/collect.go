@@ -94,7 +94,7 @@ func withoutOtherLinks(unused []catalog.UnusedLink) []oci.Digest {
 	return out
 }
 
-// collectRegularly runs Collect every Config.CollectEvery and blocks until ctx ends. It skips a run while another node
+// collectRegularly runs Retain and Collect every Config.CollectEvery and blocks until ctx ends. It skips a run while another node
 // leads the catalog or collections are paused. Errors are logged. With a CollectEvery of 0 it returns at once.
 func (r *Registry) collectRegularly(ctx context.Context) {
 	if r.cfg.CollectEvery == 0 {
@@ -111,6 +111,7 @@ func (r *Registry) collectRegularly(ctx context.Context) {
 		if r.catalog.Status().Leader != r.cfg.Node || r.CollectionPaused(ctx) {
 			continue
 		}
+		r.retainOnSchedule(ctx)
 		c, err := r.Collect(ctx, false)
 		if err != nil {
 			r.log.Warn("garbage collection of hosted content ended early", slog.Any("error", err))

@@ -8,8 +8,8 @@ import (
 )
 
 // DeleteTag removes a tag from repo. Its manifest stays and can still be pulled by digest. The recovery notes on the
-// nodes are corrected later, in the background. DeleteTag fails with oci.ErrNotFound when repo has no such tag, and
-// with catalog.ErrNoQuorum.
+// nodes are corrected later, in the background. DeleteTag fails with oci.ErrNotFound when repo has no such tag,
+// with an *access.DeniedError when it is pinned, and with catalog.ErrNoQuorum.
 func (r *Registry) DeleteTag(ctx context.Context, repo oci.Repository, tag string) error {
 	old, found, err := r.catalog.Tag(ctx, repo.Path, tag, false)
 	if err != nil {
@@ -24,7 +24,8 @@ func (r *Registry) DeleteTag(ctx context.Context, repo oci.Repository, tag strin
 }
 
 // DeleteManifest removes manifest d and its tags from repo. The blobs that it lists stay until they are collected. It
-// fails with oci.ErrNotFound when repo does not have d, and with catalog.ErrNoQuorum.
+// fails with oci.ErrNotFound when repo does not have d, with an *access.DeniedError when a pinned
+// image needs d, and with catalog.ErrNoQuorum.
 func (r *Registry) DeleteManifest(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	if err := r.writable(ctx); err != nil { // else the leader may carry out the deletion after the client got an error
 		return err
@@ -39,7 +40,8 @@ func (r *Registry) DeleteManifest(ctx context.Context, repo oci.Repository, d oc
 }
 
 // DeleteBlob removes the link of blob d from repo, even while a manifest of repo lists d. The bytes stay until they are
-// collected. It fails with oci.ErrNotFound when repo does not have d, and with catalog.ErrNoQuorum.
+// collected. It fails with oci.ErrNotFound when repo does not have d, with an *access.DeniedError when a pinned
+// image needs d, and with catalog.ErrNoQuorum.
 func (r *Registry) DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	if err := r.writable(ctx); err != nil { // else the leader may carry out the deletion after the client got an error
 		return err

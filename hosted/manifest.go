@@ -49,7 +49,8 @@ func (m PushedManifest) Referrer() Referrer {
 // PutManifest stores a manifest in repo and sets its tags, all or nothing. It returns when enough nodes have the manifest on disk
 // and the catalog has it. It fails with a *catalog.MissingError when repo does not have the blobs or manifests that the manifest
 // lists; layers with URLs and the subject may be missing. It also fails with copies.ErrTooFew when too few nodes can store it,
-// and with catalog.ErrNoQuorum. After these two errors the tags may still have been set.
+// and with catalog.ErrNoQuorum. After these two errors the tags may still have been set. For a pinned tag it fails with an
+// *access.DeniedError.
 //
 // A recovery note is written beside every copy of the manifest before the client gets its answer. At that time the
 // index of the catalog's write is not known yet, so the note has the index before it; pushCompleted corrects that.
@@ -59,6 +60,9 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 	}
 	before, err := r.catalog.Index(ctx)
 	if err != nil {
+		return err
+	}
+	if err := r.checkTagsFree(ctx, repo, m.Digest, m.Tags...); err != nil {
 		return err
 	}
 	put := putCommand(repo, m)
@@ -79,7 +83,7 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 }
 
 // pushCompleted runs after every successful push of a manifest: all nodes can pull it now. index is that of the catalog's
-// write. Code that reacts to pushes, such as a webhook, belongs here; it must not block, because the client waits.
+// write. It must not block, because the client waits.
 func (r *Registry) pushCompleted(repo oci.Repository, m PushedManifest, note catalog.NoteEntry, index uint64) {
 	r.links.Add(repo, m.Digest, int64(len(m.Raw)))
 	note.Index = index

@@ -30,6 +30,8 @@ type Config struct {
 	// StaleTags is how long tags resolve to their last known digest after the catalog has lost its quorum; 0 means never.
 	// Default 1 h.
 	StaleTags time.Duration
+	// Retention says which tags and manifests are removed before each garbage collection. Default: none.
+	Retention []Rule
 }
 
 // Default returns the default configuration. Node is missing.
@@ -44,6 +46,8 @@ type Catalog interface {
 	resolver
 	lister
 	collector
+	pinReader
+	leader
 }
 
 type writer interface {
@@ -65,7 +69,17 @@ type lister interface {
 	Referrers(ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool) ([]*catalog.Manifest, error)
 }
 
+type pinReader interface {
+	Pin(ctx context.Context, name string, stale bool) (catalog.Pin, bool, error)
+}
+
+type leader interface {
+	Content(ctx context.Context) (catalog.View, error)
+	Transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) ([]catalog.Result, error)
+}
+
 type collector interface {
+	Settings(ctx context.Context, prefix string, stale bool) ([]catalog.Setting, error)
 	Status() catalog.Status
 	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
 	Unused(ctx context.Context, before time.Time, after catalog.LinkCursor, n int) ([]catalog.UnusedLink, *catalog.LinkCursor, error)
@@ -107,6 +121,8 @@ type Registry struct {
 
 	unpublished *lru.Cache[string, receivedBlob] // by upload ID
 	notes       chan noteUpdate
+	pulls       chan string                   // keys of the pulls to record
+	pulled      *lru.Cache[string, time.Time] // when each key was queued last
 }
 
 // New returns a Registry. It starts nothing.
@@ -115,14 +131,16 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
 		cfg: cfg, store: parts.Store, catalog: parts.Catalog, copies: parts.Copies, links: parts.Links, ready: parts.Ready, log: log,
 		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedFor),
 		notes:       make(chan noteUpdate, noteQueue),
+		pulls:       make(chan string, pullQueue), pulled: lru.New[string, time.Time](maxRecordedPulls, 0),
 	}
 }
 
-// Run collects garbage at the configured interval and updates recovery notes after pushes, until ctx ends. It returns
+// Run collects garbage at the configured interval, records pulls, and updates recovery notes after pushes, until ctx ends. It returns
 // nil when all of that has stopped.
 func (r *Registry) Run(ctx context.Context) error {
 	var g errgroup.Group
 	g.Go(func() error { r.collectRegularly(ctx); return nil })
+	g.Go(func() error { r.storePulls(ctx); return nil })
 	for range noteWorkers {
 		g.Go(func() error { r.sendNotes(ctx); return nil })
 	}
@@ -144,6 +162,9 @@ const maxRepeats = 3
 // when the catalog refused the action; the result then still has the index at which it did.
 func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Result, error) {
 	result, err := r.catalog.Apply(ctx, access.CallerOf(ctx).Authorization, action)
+	if errors.Is(result.Err, oci.ErrDenied) { // by CheckPins
+		return result, &access.DeniedError{Message: result.Err.Error()}
+	}
 	if err == nil {
 		err = result.Err
 	}

@@ -33,6 +33,7 @@ type farm struct {
 	alone, withOther *ring.View
 	otherDown        atomic.Bool // the ring has another node, which is down
 	store            *blobstore.Store
+	registry         *hosted.Registry // nil: pushes and pulls are not recorded
 	*catalog.Catalog
 	loseAnswer func(write func()) // if set, it decides about the next write, whose answer is lost
 }
@@ -80,7 +81,7 @@ func (noLinks) Find(context.Context, oci.Repository, oci.Digest) (int64, bool) {
 }
 
 // newRegistry returns the Registry of a farm of one, which ends with the test.
-func newRegistry(t *testing.T) (*hosted.Registry, *farm) {
+func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *farm) {
 	t.Helper()
 	log := slog.New(slog.DiscardHandler)
 	store, err := blobstore.Open(blobstore.Default(t.TempDir()), log)
@@ -97,7 +98,7 @@ func newRegistry(t *testing.T) (*hosted.Registry, *farm) {
 	cfg := catalog.Default()
 	cfg.Dir, cfg.Node, cfg.NoSync = t.TempDir(), self, true
 	f.Catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: f, Trusted: func(string) bool { return true }, Streams: bufconn.Listen(1), Conn: conn,
+		Farm: f, Trusted: func(string) bool { return true }, Streams: bufconn.Listen(1), Conn: conn, Observer: f,
 		Dial: func(context.Context, string) (net.Conn, error) { return nil, unreachable },
 	}, log)
 	if err != nil {
@@ -107,9 +108,12 @@ func newRegistry(t *testing.T) (*hosted.Registry, *farm) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := hosted.New(hosted.Config{Node: self, Prefix: app.Upstream}, hosted.Parts{
+	r := hosted.New(hosted.Config{Node: self, Prefix: app.Upstream, Retention: retention}, hosted.Parts{
 		Store: store, Catalog: f, Copies: replicator, Links: noLinks{}, Ready: func(context.Context) error { return nil },
 	}, log)
+	if len(retention) > 0 {
+		f.registry = r
+	}
 	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
 	ended := make(chan error)
 	go func() { ended <- f.Run(ctx) }()
