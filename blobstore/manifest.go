@@ -64,6 +64,16 @@ func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error)
 	return m.mediaType, raw, nil
 }
 
+// PeekManifest is Manifest for lists of all manifests. It does not count as a use, and does not check the digest.
+func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err error) {
+	m, ok := s.blobs.metadata(d)
+	if !ok || m.Size > oci.MaxManifestBytes {
+		return "", nil, fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound)
+	}
+	raw, err = s.dir.ReadFile(blobPath(d), oci.MaxManifestBytes)
+	return cmp.Or(m.MediaType, oci.DetectManifestType(raw)), raw, err
+}
+
 // cacheManifest keeps m in memory unless its blob e was deleted or replaced meanwhile.
 func (s *Store) cacheManifest(m *manifest, e *entry) {
 	defer s.locks.lock(m.digest)()

@@ -108,6 +108,19 @@ func (r *records) Record(kind, key string) (value []byte, stored time.Time, err 
 	return nil, time.Time{}, fmt.Errorf("record %s %q: %w", kind, key, oci.ErrNotFound)
 }
 
+// RecordKeys returns the keys of all records of a kind, in any order. Some of them may have expired.
+func (r *records) RecordKeys(kind string) []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var keys []string
+	for name := range r.known {
+		if key, ok := strings.CutPrefix(name, kind+"\x00"); ok {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
 // DropRecord deletes a record; a missing one is no error.
 func (r *records) DropRecord(kind, key string) { r.delete(kind+"\x00"+key, nil) }
 

@@ -139,6 +139,20 @@ func (s *Store) Close() error {
 // continue. A missing blob is no error. Delete fails when the disk does.
 func (s *Store) Delete(d oci.Digest) error {
 	defer s.locks.lock(d)()
+	return s.deleteLocked(d)
+}
+
+// DeleteCached is Delete, but does nothing for a hosted blob.
+func (s *Store) DeleteCached(d oci.Digest) error {
+	defer s.locks.lock(d)()
+	if m, _ := s.metadata(d); m.Hosted {
+		return nil
+	}
+	return s.deleteLocked(d)
+}
+
+// deleteLocked is Delete for a caller that holds the digest's lock.
+func (s *Store) deleteLocked(d oci.Digest) error {
 	if err := s.partials.removeClosed(d); err != nil {
 		return fmt.Errorf("delete partial blob %s: %w", d, err)
 	}

@@ -3,6 +3,8 @@ package blobstore
 import (
 	"log/slog"
 	"sync"
+
+	"github.com/pullonce/pullonce/oci"
 )
 
 // A Usage describes what the store holds at the moment.
@@ -56,6 +58,25 @@ func (s *Store) Usage() Usage {
 	}
 	u.FreeBytes = free
 	return u
+}
+
+// Keep protects the blobs with these digests from eviction, instead of those of the last call. They need not be stored yet. Keep
+// ignores the values. The caller must not change the map afterwards.
+func (s *Store) Keep(blobs map[oci.Digest]int64) { s.space.Keep(blobs) }
+
+// Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.
+func (s *Store) Capacity() int64 { return s.space.Capacity() }
+
+// ArrivedBytes returns how many bytes of a partial blob are on disk. It returns 0 unless the blob is being fetched.
+func (s *Store) ArrivedBytes(d oci.Digest) int64 {
+	s.partials.mu.RLock()
+	p := s.partials.open[d]
+	s.partials.mu.RUnlock()
+	if p == nil {
+		return 0
+	}
+	onDisk, _ := p.diskBytes()
+	return onDisk
 }
 
 // An alarm holds the reason why the store cannot use the disk as it should.

@@ -34,8 +34,10 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	if _, err := m.upstreams.client(r.Repository); err != nil {
 		return err
 	}
+	r.Target.Manifest = m.followPin(ctx, r.Repository, r.Target.Manifest)
 	start := time.Now()
 	v, err := m.visibilityFor(ctx, r.Repository, r.Target)
+	err = m.reportFailure(ctx, r.Repository, digestOf(r.Target), err)
 	if err == nil && !m.upstreams.isOpen(r.Repository, v) {
 		err = m.allowCredential(ctx, r, v)
 	}
@@ -137,7 +139,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 		return v, nil
 	}
 	if target.Manifest.Tag != "" {
-		m.tags.set(newTagKey(repo, target.Manifest.Tag, target.Accept), resolvedIn(a, time.Now(), m.upstreams.tagTTL(repo)))
+		m.tags.set(newTagKey(repo, target.Manifest.Tag, target.Accept), resolvedIn(a, time.Now()))
 	}
 	if target.Blob.IsZero() {
 		m.links.addManifest(repo, a.Digest, a.Size, a.Via)

@@ -20,7 +20,8 @@ import (
 // the upstream can deliver it now.
 func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (Blob, error) {
 	if m.hosts(repo) {
-		return m.hostedBlob(ctx, repo, d, ranged)
+		b, err := m.hostedBlob(ctx, repo, d, ranged)
+		return b, m.reportFailure(ctx, repo, d, err)
 	}
 	start := time.Now()
 	if !ranged {
@@ -33,7 +34,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		b, err = m.openArriving(ctx, repo, d)
 	}
 	if err != nil {
-		return nil, padRefusal(ctx, start, err)
+		return nil, padRefusal(ctx, start, m.reportFailure(ctx, repo, d, err))
 	}
 	return b, nil
 }

@@ -67,7 +67,7 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 	if damage.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
 		return err // the client may have the wrong bytes already, so the response must not become complete
 	}
-	return b.writeRepaired(ctx, w, off+sent, n-sent)
+	return b.m.reportFailure(ctx, b.repo, b.blob.Digest(), b.writeRepaired(ctx, w, off+sent, n-sent))
 }
 
 // writeRepaired writes n bytes from offset off of a blob that is damaged on disk. It joins the blob's swarm, which
@@ -120,7 +120,7 @@ func (b *arrivingBlob) Ready(ctx context.Context, parts []Span) error {
 
 // WriteRange implements Blob.
 func (b *arrivingBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
-	return b.sent.write(ctx, b.handle, w, off, n)
+	return b.m.reportFailure(ctx, b.repo, b.digest, b.sent.write(ctx, b.handle, w, off, n))
 }
 
 // Close implements Blob.

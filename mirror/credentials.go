@@ -32,6 +32,7 @@ const (
 // A client's login never leaves this node. Other nodes get a token for pulls from one repository.
 type ClientCredentials struct {
 	client func(oci.Repository) (*upstream.Client, error)
+	warmed *lru.Cache[oci.Repository, struct{}] // private repositories that this node fetches for an operator now
 
 	mu       sync.Mutex
 	accepted map[oci.Repository][]acceptedCredential                // of this node's clients, the latest first
@@ -52,6 +53,7 @@ func (c acceptedCredential) isToken() bool {
 func newClientCredentials(client func(oci.Repository) (*upstream.Client, error)) *ClientCredentials {
 	return &ClientCredentials{
 		client: client, accepted: make(map[oci.Repository][]acceptedCredential),
+		warmed: lru.New[oci.Repository, struct{}](maxCredentialRepositories, credentialFor),
 		tokens: make(map[string]*lru.Cache[oci.Repository, upstream.Secret]),
 	}
 }
@@ -59,6 +61,7 @@ func newClientCredentials(client func(oci.Repository) (*upstream.Client, error))
 // PullToken implements tracker.Credentials: it gets a token for pulls from repo, for use by another node. The token belongs
 // to the client that was accepted last, or to an earlier one if the upstream gives none for that client. Without an accepted
 // client, PullToken returns "" and no error. When no client gets a token within pullTokenTimeout, it returns the last error.
+// While an operator warms repo, the farm's own credential counts as the last client.
 func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) (string, error) {
 	client, err := c.client(repo)
 	if err != nil {
@@ -66,9 +69,16 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 	}
 	ctx, cancel := context.WithTimeout(ctx, pullTokenTimeout)
 	defer cancel()
+	var identities []upstream.Identity
 	for _, authorization := range c.list(repo, false) {
+		identities = append(identities, upstream.ClientIdentity(authorization))
+	}
+	if _, ok := c.warmed.Get(repo); ok {
+		identities = append(identities, upstream.Farm())
+	}
+	for _, who := range identities {
 		var token upstream.Secret
-		if token, _, err = client.As(upstream.ClientIdentity(authorization)).PullToken(ctx, repo.Path); err == nil {
+		if token, _, err = client.As(who).PullToken(ctx, repo.Path); err == nil {
 			return string(token), nil
 		}
 	}

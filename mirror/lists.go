@@ -30,7 +30,6 @@ type cachedPage struct {
 	Filtered bool      `json:"filtered,omitempty"`
 	Private  bool      `json:"private,omitempty"` // it was read with a credential, and is not shared
 	At       time.Time `json:"at"`                // when the upstream gave it
-	Until    time.Time `json:"until"`             // the upstream is not asked again before
 }
 
 // answer returns p for another node. stale says that the upstream has given no newer answer.
@@ -81,7 +80,7 @@ func listKey(q tracker.Question) string {
 // upstream's error, such as oci.ErrNotFound.
 func (m *Mirror) answerList(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	key := listKey(q)
-	if p, known := m.cachedPage(key); known && time.Now().Before(p.Until) {
+	if p, known := m.cachedPage(key); known && time.Since(p.At).Abs() < m.upstreams.tagTTL(q.Repository) {
 		return p.answer(false), nil
 	}
 	return share(ctx, &m.requests, key, func(ctx context.Context) (tracker.Answer, error) {
@@ -121,7 +120,6 @@ func (m *Mirror) fetchPage(ctx context.Context, q tracker.Question, ask asker) (
 		return cachedPage{}, err
 	}
 	p.At = time.Now()
-	p.Until = p.At.Add(m.upstreams.tagTTL(q.Repository))
 	if raw, err := json.Marshal(p); err == nil {
 		_ = m.store.PutRecord(listRecord, listKey(q), raw, time.Time{}) // some pages are too large for a record
 	}

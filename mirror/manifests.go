@@ -26,6 +26,13 @@ type Manifest struct {
 // Manifest remembers the image's layers for prefetching. It fails with oci.ErrNotFound when repo has no such manifest, and
 // with oci.ErrUnavailable when neither the farm nor the upstream can deliver it now.
 func (m *Mirror) Manifest(ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool) (Manifest, error) {
+	ref = m.followPin(ctx, repo, ref)
+	found, err := m.readManifest(ctx, repo, ref, accept, headOnly)
+	return found, m.reportFailure(ctx, repo, ref.Digest, err)
+}
+
+// readManifest is Manifest without regard to pins.
+func (m *Mirror) readManifest(ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool) (Manifest, error) {
 	if m.hosts(repo) {
 		return m.hostedManifest(ctx, repo, ref, headOnly)
 	}

@@ -34,6 +34,7 @@ type Owners interface {
 // Swarms fetches blobs from other nodes and from the upstream. *transfer.Engine implements and documents it.
 type Swarms interface {
 	Get(w transfer.Want) (*transfer.Handle, error)
+	Deleted(d oci.Digest)
 	Peek(w transfer.Want) *transfer.Handle
 	Block(ctx context.Context, w transfer.Want, size, off, n int64) ([]byte, transfer.Source, error)
 }
@@ -45,6 +46,7 @@ type Parts struct {
 	Owners    Owners
 	Swarms    Swarms
 	Hosted    Hosted
+	Pins      Pins // nil: nothing is pinned
 	// Joined is closed when this node knows the ring. Pulls of content that is not on this node wait for it.
 	Joined <-chan struct{}
 	// HasEgress reports whether this node can reach the upstreams.
@@ -60,6 +62,7 @@ type Mirror struct {
 	owners    Owners
 	swarms    Swarms
 	hosted    Hosted
+	pins      Pins
 	joined    <-chan struct{}
 	hasEgress func() bool
 	metrics   *metrics
@@ -81,7 +84,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m := &Mirror{
 		cfg: cfg, store: parts.Store, upstreams: parts.Upstreams, owners: parts.Owners, swarms: parts.Swarms, hosted: parts.Hosted,
 		joined: parts.Joined, hasEgress: parts.HasEgress, metrics: newMetrics(parts.Metrics), log: log,
-		links: parts.Upstreams.links, tags: newTagCache(parts.Store, parts.Upstreams.trusted, log),
+		links: parts.Upstreams.links, tags: newTagCache(parts.Store, parts.Upstreams.trusted, parts.Upstreams.tagTTL, log), pins: parts.Pins,
 		permissions: access.NewPermissions(maxPermissions), secret: access.NewSecret(),
 		vouchers: lru.New[credentialUse, []string](maxPermissions, 0),
 		requests: sharedRequests{timeout: questionTimeout},

@@ -78,10 +78,11 @@ func acceptTypes(class int) []string {
 
 // A resolvedTag is what an upstream has said about a tag.
 type resolvedTag struct {
-	Descriptor oci.Descriptor `json:"descriptor"`    // of its manifest; without a digest there is no such tag
-	At         time.Time      `json:"at"`            // when the upstream said so
-	Until      time.Time      `json:"until"`         // the upstream is not asked again before
-	Via        []string       `json:"via,omitempty"` // the nodes that have passed the answer on; none if this node asked the upstream
+	Descriptor oci.Descriptor `json:"descriptor"`        // of its manifest; without a digest there is no such tag
+	At         time.Time      `json:"at"`                // when the upstream said so
+	Expired    bool           `json:"expired,omitempty"` // the tag has moved since, so the answer is only for outages
+	Via        []string       `json:"via,omitempty"`     // the nodes that have passed the answer on; none if this node asked the upstream
+	until      time.Time      // the upstream is not asked again before; tagCache.get computes it, unless the answer is stale
 	stale      bool           // the upstream was asked again since, and gave no answer
 	received   time.Time      // when this node got the answer; zero if it is from disk
 }
@@ -93,7 +94,7 @@ func (t resolvedTag) via() []string { return t.Via }
 func (t resolvedTag) exists() bool { return !t.Descriptor.Digest.IsZero() }
 
 // fresh reports whether t may be used without asking the upstream again.
-func (t resolvedTag) fresh() bool { return time.Now().Before(t.Until) }
+func (t resolvedTag) fresh() bool { return time.Now().Before(t.until) }
 
 // answers reports whether t may be used for the client's request that ctx belongs to: t is fresh, or it arrived during the
 // request. So the read that follows Allow uses the answer that Allow has got, however short the tag_ttl is.
@@ -110,15 +111,15 @@ func (t resolvedTag) answer() tracker.Answer {
 	}
 }
 
-// resolvedIn returns what another node has answered about a tag. now is this node's time at which a counts as given. The
-// answer stays fresh for ttl after the upstream gave it. A stale one stays so for retryTagAfter.
-func resolvedIn(a tracker.Answer, now time.Time, ttl time.Duration) resolvedTag {
+// resolvedIn returns what another node has answered about a tag. now is this node's time at which a counts as given. A
+// stale answer stays fresh for retryTagAfter.
+func resolvedIn(a tracker.Answer, now time.Time) resolvedTag {
 	t := resolvedTag{
 		Descriptor: oci.Descriptor{MediaType: a.MediaType, Digest: a.Digest, Size: a.Size},
 		At:         now.Add(-a.Age), Via: a.Via, stale: a.Stale,
 	}
-	if t.Until = t.At.Add(ttl); a.Stale {
-		t.Until = now.Add(retryTagAfter)
+	if a.Stale {
+		t.until = now.Add(retryTagAfter)
 	}
 	return t
 }
@@ -126,21 +127,55 @@ func resolvedIn(a tracker.Answer, now time.Time, ttl time.Duration) resolvedTag 
 // tagCache remembers the digests of tags, in memory and on disk.
 type tagCache struct {
 	cache *answerCache[tagKey, resolvedTag]
+	ttl   func(oci.Repository) time.Duration
 }
 
-func newTagCache(store *blobstore.Store, trusted trustedNodes, log *slog.Logger) *tagCache {
-	return &tagCache{newAnswerCache[tagKey, resolvedTag](tagRecord, maxTags, store, trusted, log)}
+func newTagCache(store *blobstore.Store, trusted trustedNodes, ttl func(oci.Repository) time.Duration, log *slog.Logger) *tagCache {
+	return &tagCache{newAnswerCache[tagKey, resolvedTag](tagRecord, maxTags, store, trusted, log), ttl}
 }
 
-// get returns the cached answer for a tag, however old it is. It returns false when there is none.
-func (c *tagCache) get(key tagKey) (resolvedTag, bool) { return c.cache.get(key) }
+// get returns the cached answer for a tag, however old it is. It returns false when there is none. Whether the answer is fresh depends
+// on the tag_ttl of now, not on that at the time of the answer.
+func (c *tagCache) get(key tagKey) (resolvedTag, bool) {
+	t, ok := c.cache.get(key)
+	if t.exists() && !t.stale && !t.Expired && !t.At.After(time.Now()) { // the clock may have been set back
+		t.until = t.At.Add(c.ttl(key.repo))
+	}
+	return t, ok
+}
+
+// classes returns the cached answers for a tag, for all classes of clients.
+func (c *tagCache) classes(repo oci.Repository, tag string) map[tagKey]resolvedTag {
+	found := map[tagKey]resolvedTag{}
+	for key := newTagKey(repo, tag, nil); key.class > 0; key.class-- {
+		if t, ok := c.cache.get(key); ok {
+			found[key] = t
+		}
+	}
+	return found
+}
 
 // set caches an answer for a tag in memory and on disk. A stale answer stays in memory only, because it repeats the one
-// on disk.
+// on disk. When the tag has moved, older answers for other classes of clients expire. Else a host would pull two versions in turn.
 func (c *tagCache) set(key tagKey, t resolvedTag) {
-	t.received = time.Now()
-	if c.cache.set(key, t); !t.stale {
-		c.cache.write(key, t)
+	before, _ := c.cache.get(key)
+	if t.stale || !t.Expired {
+		t.received = time.Now()
+	}
+	if c.cache.set(key, t); t.stale {
+		return
+	}
+	if c.cache.write(key, t); before.Descriptor.Digest == t.Descriptor.Digest {
+		return
+	}
+	for other, old := range c.classes(key.repo, key.tag) {
+		// The first answer for a class may differ only because the upstream has another format for it.
+		moved := before.exists() || old.Descriptor.MediaType == t.Descriptor.MediaType
+		if moved && old.Descriptor.Digest != t.Descriptor.Digest && old.At.Before(t.At) {
+			old.Expired = true
+			c.cache.set(other, old)
+			c.cache.write(other, old)
+		}
 	}
 }
 
@@ -170,7 +205,7 @@ func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error
 		if err != nil {
 			return m.staleTag(key, err)
 		}
-		t := resolvedIn(a, time.Now(), m.upstreams.tagTTL(key.repo))
+		t := resolvedIn(a, time.Now())
 		if !own {
 			m.tags.set(key, t)
 		}
@@ -217,8 +252,7 @@ func (m *Mirror) fetchTag(ctx context.Context, c *upstream.Client, key tagKey) (
 		m.storeManifest(key.repo, tracker.Answer{Digest: d.Digest, MediaType: d.MediaType, Body: raw})
 	}
 	m.links.addManifest(key.repo, d.Digest, d.Size, nil)
-	now := time.Now()
-	t := resolvedTag{Descriptor: d, At: now, Until: now.Add(m.upstreams.tagTTL(key.repo))}
+	t := resolvedTag{Descriptor: d, At: time.Now()}
 	m.tags.set(key, t)
 	return t, nil
 }
@@ -231,8 +265,8 @@ func (m *Mirror) lastTag(ctx context.Context, key tagKey, cause error) (resolved
 	if last, known := m.tags.get(key); isUnreachable(cause) && (!known || !last.stale) {
 		asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
 		if a, ok := newest(m.owners.AskMembers(ctx, key.question())); ok {
-			if other := resolvedIn(a, asked, 0); !known || other.At.After(last.At) {
-				other.stale, other.Until = false, time.Time{}
+			if other := resolvedIn(a, asked); !known || other.At.After(last.At) {
+				other.stale, other.until, other.Expired = false, time.Time{}, true
 				m.tags.set(key, other)
 			}
 		}
@@ -255,7 +289,7 @@ func (m *Mirror) staleTag(key tagKey, cause error) (resolvedTag, error) {
 	m.metrics.staleAnswers.Inc()
 	m.log.Warn("serving the last known digest of a tag", slog.String("repository", key.repo.String()),
 		slog.String("tag", key.tag), slog.Any("error", cause))
-	t.stale, t.Until = true, time.Now().Add(retryTagAfter)
+	t.stale, t.until = true, time.Now().Add(retryTagAfter)
 	m.tags.set(key, t)
 	return t, nil
 }

@@ -29,7 +29,7 @@ func TestWhatARevokedNodeHasSaidIsDeleted(t *testing.T) {
 	var seen *visibilities
 	var linked *links
 	restart := func() {
-		tags, seen, linked = newTagCache(store, trusted, log), newVisibilities(store, trusted, ttl, log), newLinks(store, trusted, log)
+		tags, seen, linked = newTagCache(store, trusted, ttl, log), newVisibilities(store, trusted, ttl, log), newLinks(store, trusted, log)
 	}
 	known := func() [3]bool {
 		_, tag := tags.get(key)
@@ -44,7 +44,7 @@ func TestWhatARevokedNodeHasSaidIsDeleted(t *testing.T) {
 		for _, where := range []string{"in memory", "on disk"} {
 			restart()
 			revoked = false
-			tags.set(key, resolvedIn(tracker.Answer{Digest: d, Via: c.via}, time.Now(), time.Hour))
+			tags.set(key, resolvedIn(tracker.Answer{Digest: d, Via: c.via}, time.Now()))
 			seen.set(repo, visibility{Kind: tracker.Public, At: time.Now(), Via: c.via})
 			linked.addFrom(repo, d, 0, c.via)
 			if where == "on disk" {
@@ -59,5 +59,32 @@ func TestWhatARevokedNodeHasSaidIsDeleted(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+func TestTagTTLCountsWhenATagIsRead(t *testing.T) {
+	log := slog.New(slog.DiscardHandler)
+	store, err := blobstore.Open(blobstore.Default(t.TempDir()), log)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = store.Close() }()
+	restart := func(ttl time.Duration) *tagCache {
+		return newTagCache(store, nil, func(oci.Repository) time.Duration { return ttl }, log)
+	}
+	answer := func(version string, age time.Duration) resolvedTag {
+		return resolvedTag{Descriptor: oci.Descriptor{Digest: oci.FromBytes(oci.SHA256, []byte(version))}, At: time.Now().Add(-age)}
+	}
+	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}
+	all, some := newTagKey(repo, "latest", nil), newTagKey(repo, "latest", oci.ManifestTypes()[:2])
+	restart(24*time.Hour).set(all, answer("1", time.Hour))
+	for ttl, want := range map[time.Duration]bool{time.Minute: false, 24 * time.Hour: true} {
+		if got, known := restart(ttl).get(all); !known || got.fresh() != want {
+			t.Errorf("with tag_ttl %v, an answer of an hour ago is known: %v, fresh: %v; want true, %v", ttl, known, got.fresh(), want)
+		}
+	}
+	restart(24*time.Hour).set(some, answer("2", 0))
+	if got, known := restart(24 * time.Hour).get(all); !known || got.fresh() {
+		t.Errorf("after other clients got a new digest, the old one is known: %v, fresh: %v; want true, false", known, got.fresh())
 	}
 }

@@ -29,6 +29,7 @@ type blobSwarm struct {
 
 	listed   chan struct{} // closed when there is a piece list
 	whole    chan struct{} // closed when every piece is here and checked
+	stored   chan struct{} // closed when the whole blob is in the store, or the store has refused it
 	answered chan struct{} // closed when the upstream or another node has sent something of the blob
 	ended    chan struct{} // closed when the swarm is over; failure says why
 	closed   chan struct{} // closed when the blob's files are closed
@@ -67,7 +68,8 @@ func newBlobSwarm(ctx context.Context, e *Engine, d oci.Digest) *blobSwarm {
 		e: e, digest: d, role: role{passive: true}, lastUsed: time.Now(), leave: func() {}, confirmed: make(map[oci.Repository]string),
 		log:     e.log.With(slog.String("digest", d.String())),
 		content: &content{r: e.resources, digest: d}, route: route{self: e.cfg.Self.ID, leave: make(chan string, 1)},
-		listed: make(chan struct{}), whole: make(chan struct{}), answered: make(chan struct{}), ended: make(chan struct{}), closed: make(chan struct{}),
+		listed: make(chan struct{}), whole: make(chan struct{}), stored: make(chan struct{}),
+		answered: make(chan struct{}), ended: make(chan struct{}), closed: make(chan struct{}),
 	}
 	s.ctx, s.cancel = context.WithCancel(ctx)
 	return s
@@ -92,6 +94,7 @@ func (s *blobSwarm) run() {
 		}
 		if err == nil {
 			s.store()
+			close(s.stored)
 			s.serve(ctx)
 		}
 	}

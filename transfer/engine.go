@@ -296,6 +296,16 @@ func (e *Engine) Corrupted(d oci.Digest, i int) {
 	}
 }
 
+// Deleted tells the engine that an operator has deleted a blob. A swarm that still serves it from its open file ends. The change is
+// announced to the blob's owner.
+func (e *Engine) Deleted(d oci.Digest) {
+	if s := e.find(d); s != nil && s.isWhole() {
+		e.retire(s, true)
+		s.cancel()
+	}
+	e.tracker.BlobChanged(d)
+}
+
 // Pieces returns the piece list of a blob that this node fetches or serves now, and the pieces that it has. ok is false
 // when it does neither, or has no piece list yet.
 func (e *Engine) Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, ok bool) {

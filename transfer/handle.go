@@ -377,6 +377,9 @@ func (h *Handle) Close() error {
 // Done blocks until the blob is whole on this node. It fails when the fetch fails.
 func (h *Handle) Done(ctx context.Context) error { return h.swarm.await(ctx, h.swarm.whole) }
 
+// Stored blocks until the blob is whole, and the store has taken or refused it. It fails when the fetch fails.
+func (h *Handle) Stored(ctx context.Context) error { return h.swarm.await(ctx, h.swarm.stored) }
+
 // await blocks until step is closed. It fails when ctx ends. It also fails when the swarm ends before step: with the
 // reason, or with oci.ErrUnavailable if there is none.
 func (s *blobSwarm) await(ctx context.Context, step <-chan struct{}) error {

@@ -35,12 +35,12 @@ func compare(a, b Candidate) int {
 }
 
 // candidates returns all blobs that may be evicted, in the order in which they should be deleted. It leaves out the
-// blob keep, unless that is zero.
+// blob keep, unless that is zero, and those that Keep protects.
 func (s *Space) candidates(keep oci.Digest) []Candidate {
 	var all []Candidate
 	for _, source := range s.sources {
 		for _, c := range source.Candidates() {
-			if c.Digest != keep || keep.IsZero() {
+			if (c.Digest != keep || keep.IsZero()) && !s.isKept(c.Digest) {
 				c.source = source
 				all = append(all, c)
 			}

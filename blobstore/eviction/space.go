@@ -11,6 +11,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"sync/atomic"
 
@@ -62,6 +63,8 @@ type Space struct {
 	cfg     Config
 	log     *slog.Logger
 	sources []Source
+
+	kept atomic.Pointer[map[oci.Digest]int64] // see Keep
 
 	cached, hosted atomic.Int64 // bytes that are reserved and that no source counts yet
 	evicted        atomic.Int64 // blobs
@@ -122,6 +125,35 @@ func (s *Space) shortage(u Usage, minFree int64) int64 {
 		return 0
 	}
 	return max(0, minFree+u.Promised+s.cached.Load()+s.hosted.Load()-free)
+}
+
+// Keep protects the blobs with these digests from eviction, instead of those of the last call. It ignores the values. The caller must
+// not change the map afterwards.
+func (s *Space) Keep(blobs map[oci.Digest]int64) { s.kept.Store(&blobs) }
+
+// isKept reports whether Keep protects a blob.
+func (s *Space) isKept(d oci.Digest) (kept bool) {
+	if blobs := s.kept.Load(); blobs != nil {
+		_, kept = (*blobs)[d]
+	}
+	return kept
+}
+
+// Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.
+func (s *Space) Capacity() int64 {
+	capacity := int64(math.MaxInt64)
+	if free, err := s.cfg.Free(); err == nil {
+		u := s.usage()
+		all := u.Cached + free - u.Promised
+		capacity = all - s.cfg.MinFreeCached
+		if s.cfg.Floor > 0 {
+			capacity = min(max(capacity, s.cfg.Floor), all-s.cfg.MinFreeFloor)
+		}
+	}
+	if s.cfg.MaxCached > 0 {
+		capacity = min(capacity, s.cfg.MaxCached)
+	}
+	return max(0, capacity)
 }
 
 // Full reports whether the store is over its budget or leaves less free space than it should.
@@ -252,6 +284,9 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 // changed meanwhile. A disk error is only logged, and the blob still counts as deleted. Open readers continue: the kernel
 // keeps the bytes until they close.
 func (s *Space) evict(c Candidate) bool {
+	if s.isKept(c.Digest) {
+		return false
+	}
 	deleted, err := c.source.Evict(c)
 	if err != nil {
 		s.log.Error("blob not evicted", slog.String("digest", c.Digest.String()), slog.Any("error", err))

@@ -1,0 +1,235 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/upstream"
+)
+
+// Pins knows the pinned tags. *rollout.Agent implements it.
+type Pins interface {
+	// Pinned returns the digest at which a tag is pinned, and false when it is not. It may block for two seconds.
+	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
+	// PullFailed reports that a client did not get a manifest or a blob.
+	PullFailed(repo oci.Repository, d oci.Digest, err error)
+}
+
+// followPin returns the pinned digest when ref is a pinned tag, and ref otherwise.
+func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Reference) oci.Reference {
+	if ref.Tag != "" && m.pins != nil {
+		if d, ok := m.pins.Pinned(ctx, repo, ref.Tag); ok {
+			return oci.Reference{Digest: d}
+		}
+	}
+	return ref
+}
+
+// reportFailure returns err, and tells Pins about it unless it is nil or the client has given up.
+func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.Digest, err error) error {
+	if err == nil || m.pins == nil || errors.Is(context.Cause(ctx), context.Canceled) {
+		return err
+	}
+	if _, ofClient := errors.AsType[*net.OpError](err); !ofClient || isUnreachable(err) {
+		m.pins.PullFailed(repo, d, err)
+	}
+	return err
+}
+
+// Images reads and removes content for operators instead of clients. Nothing that it returns may reach a client.
+type Images struct{ m *Mirror }
+
+// Images returns the methods for operators.
+func (m *Mirror) Images() Images { return Images{m} }
+
+// Current asks the upstream or the catalog for the digest of a tag now. It ignores pins, and leaves the cache of tags unchanged. It
+// fails with oci.ErrDenied when the farm's own credential cannot read the tag, and otherwise with the upstream's error.
+func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
+	if c.m.hosts(repo) {
+		d, _, err := c.m.hosted.ResolveTag(ctx, repo, tag)
+		return d, err
+	}
+	client, err := c.m.upstreams.client(repo)
+	if err != nil {
+		return oci.Digest{}, err
+	}
+	d, _, err := client.As(upstream.Anonymous()).Resolve(ctx, repo.Path, tag, oci.ManifestTypes())
+	if err != nil && client.HasCredentials(repo.Path) {
+		d, _, err = client.As(upstream.Farm()).Resolve(ctx, repo.Path, tag, oci.ManifestTypes())
+	}
+	return d.Digest, explainRefusal(repo, err)
+}
+
+// explainRefusal returns err. For a refusal of the upstream, it returns an oci.ErrDenied that says what the operator can do.
+func explainRefusal(repo oci.Repository, err error) error {
+	if !isRefused(err) {
+		return err
+	}
+	return fmt.Errorf("%w: %s is private or does not exist, and upstreams.%s.credentials has no login that can read it", oci.ErrDenied, repo, repo.Upstream)
+}
+
+// LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there is none. With
+// forAll, it ignores images for clients that refuse a kind of index: upstreams give them one platform.
+func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
+	var answers []tracker.Answer
+	indexes := acceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
+	for key, t := range c.m.tags.classes(repo, tag) {
+		if !forAll || key.class&indexes == indexes || oci.IsIndexType(t.Descriptor.MediaType) {
+			answers = append(answers, t.answer())
+		}
+	}
+	a, _ := newest(answers)
+	return a.Digest, a.Age
+}
+
+// Allow returns nil when this node may fetch the image d: it is hosted or public, or the farm's own credential can read it. In the
+// last case, the owners of its blobs get a token for the repository during the next minutes. Allow fails with oci.ErrDenied, and with
+// the upstream's error. Call it before Manifest and Fetch.
+func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) error {
+	m, target := c.m, access.Target{Manifest: oci.Reference{Digest: d}}
+	if m.hosts(repo) {
+		return nil
+	}
+	client, err := m.upstreams.client(repo)
+	if err != nil {
+		return err
+	}
+	v, err := m.visibilityFor(ctx, repo, target)
+	switch {
+	case err != nil || m.upstreams.isOpen(repo, v):
+		return err
+	case client.HasCredentials(repo.Path):
+	case v.Kind == tracker.Hidden:
+		return fmt.Errorf("%s@%s: %w", repo, d, oci.ErrNotFound)
+	default:
+		return explainRefusal(repo, oci.ErrUnauthorized)
+	}
+	if err := probe(ctx, client.As(upstream.Farm()), repo, target); err != nil && !isUnreachable(err) {
+		return explainRefusal(repo, err)
+	}
+	m.upstreams.visibilities.set(repo, v) // an earlier "public" must not cover this image
+	m.upstreams.visibilities.addPrivateRead(repo)
+	m.upstreams.credentials.warmed.Set(repo, struct{}{})
+	return nil
+}
+
+// Manifest fetches the manifest d of repo to this node's disk, and returns it. It fails with oci.ErrNotFound when repo does not have
+// it, and with oci.ErrUnavailable when nobody can deliver it now.
+func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error) {
+	found, err := c.m.readManifest(ctx, repo, oci.Reference{Digest: d}, nil, true)
+	if err == nil && c.m.hosts(repo) {
+		c.m.links.addManifest(repo, d, found.Size, nil) // for pulls while the catalog cannot be reached
+	}
+	return found.MediaType, found.Raw, err
+}
+
+// HeldManifest returns the manifest d from any node that has it, and does not store it. It fails with oci.ErrUnavailable when no
+// reachable node has it.
+func (c Images) HeldManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error) {
+	a, err := c.m.findHostedManifest(ctx, repo, d)
+	return a.MediaType, a.Body, err
+}
+
+// Fetch gets a blob through its swarm, unless this node has it, and stores that repo has it. It blocks until the blob is whole. It fails
+// with oci.ErrNotFound when repo does not have the blob, and with the error of the fetch or of ctx.
+func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
+	m, d := c.m, blob.Digest
+	if m.hosts(repo) {
+		if _, err := m.hosted.ResolveBlob(ctx, repo, d); err != nil {
+			return err
+		}
+	}
+	if _, err := m.store.Stat(d); err != nil {
+		if err := m.awaitRing(ctx); err != nil {
+			return err
+		}
+		h, err := m.swarms.Get(transfer.Want{Repository: repo, Digest: d, Size: blob.Size, Ahead: true})
+		if err != nil {
+			return err
+		}
+		defer func() { _ = h.Close() }()
+		if err := m.confirmArriving(ctx, h, repo, d); err != nil {
+			return err
+		}
+		if err := h.Stored(ctx); err != nil {
+			return err
+		}
+	}
+	return m.confirm(ctx, repo, d)
+}
+
+// Known returns the tags of upstreams that this node has cached, and without a tag the manifests on its disk, once for each repository.
+// The result may have duplicates. This node may lack the manifest of a tag.
+func (c Images) Known() []oci.Image {
+	var names []oci.Image
+	for _, key := range c.m.store.RecordKeys(tagRecord) {
+		text, _, _ := strings.Cut(key, "\x00")
+		if name, err := oci.ParseImage(text); err == nil {
+			if d, _ := c.LastKnown(name.Repository, name.Tag, false); !d.IsZero() {
+				names = append(names, name.At(d))
+			}
+		}
+	}
+	for _, key := range c.m.store.RecordKeys(linkRecord) {
+		if name, err := oci.ParseImage(key); err == nil && c.isManifest(name.Digest) {
+			names = append(names, name)
+		}
+	}
+	c.m.store.Each(func(d oci.Digest, _ int64) bool {
+		if c.isManifest(d) {
+			for _, repo := range c.m.store.Links(d) {
+				names = append(names, oci.Image{Repository: repo, Digest: d})
+			}
+		}
+		return true
+	})
+	return names
+}
+
+// isManifest reports whether d is a manifest on this node's disk.
+func (c Images) isManifest(d oci.Digest) bool {
+	info, err := c.m.store.Stat(d)
+	return err == nil && isManifestType(info.MediaType)
+}
+
+// ForgetTag deletes what this node has cached about a tag. The next request for it goes to the upstream.
+func (c Images) ForgetTag(repo oci.Repository, tag string) {
+	for key := range c.m.tags.classes(repo, tag) {
+		c.m.tags.cache.remove(key)
+	}
+}
+
+// ExpireTag records that a tag had the digest of image at that time, unless this node has a later answer. The next request for the
+// tag goes to the upstream, and gets this digest only while the upstream does not answer.
+func (c Images) ExpireTag(image oci.Image, at time.Time) {
+	if d, age := c.LastKnown(image.Repository, image.Tag, false); c.m.hosts(image.Repository) || !d.IsZero() && age < time.Since(at) {
+		return
+	}
+	c.ForgetTag(image.Repository, image.Tag)
+	c.m.tags.set(newTagKey(image.Repository, image.Tag, nil), resolvedTag{Descriptor: oci.Descriptor{Digest: image.Digest}, At: at, Expired: true})
+}
+
+// Unlink forgets that repo has the blob or manifest d.
+func (c Images) Unlink(repo oci.Repository, d oci.Digest) {
+	c.m.links.remove(repo, d)
+	c.m.prefetch.recent.Remove(repo)
+}
+
+// Remove deletes a cached blob or manifest from this node, and its link to repo. It leaves replicas of hosted blobs. It fails when the disk
+// does.
+func (c Images) Remove(repo oci.Repository, d oci.Digest) error {
+	c.Unlink(repo, d)
+	err := c.m.store.DeleteCached(d)
+	if _, gone := c.m.store.Stat(d); gone != nil {
+		c.m.swarms.Deleted(d)
+	}
+	return err
+}
