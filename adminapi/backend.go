@@ -6,6 +6,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/pullonce/pullonce/imageapi"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/trust/pki"
 )
@@ -23,6 +24,7 @@ type Backend interface {
 	TrustedNodes
 	Users
 	Maintenance
+	Images
 
 	// Ready returns nil when the node can serve pulls, and otherwise an error that names the reason.
 	Ready() error
@@ -159,13 +161,13 @@ var (
 	// ErrRootKey means that the only copy of the farm's root key may be on this node.
 	ErrRootKey = errors.New("the farm's root key is on this host: move it to a safe place")
 	// ErrRefused means that the farm or this node is not in the state that a change of trust needs. The text says why.
-	ErrRefused = errors.New("refused")
+	ErrRefused = imageapi.ErrRefused
 	// ErrUsersUnknown means that a new catalog would lack the users and rights that the farm may have.
 	ErrUsersUnknown = errors.New("no reachable node knows the farm's users and rights")
 	// ErrNotTrusted means that only a trusted node may do this.
-	ErrNotTrusted = errors.New("only trusted nodes may do this")
+	ErrNotTrusted = imageapi.ErrNotTrusted
 	// ErrInvalid means that the data of a request has an error, which the text describes.
-	ErrInvalid = errors.New("invalid")
+	ErrInvalid = imageapi.ErrInvalid
 	// ErrDrainLimit means that so many nodes are out of service that no further one may drain. The text names them.
 	ErrDrainLimit = errors.New("no other node may be drained now")
 	// ErrUnknownID means that no token, node or user has the given id.

@@ -3,6 +3,8 @@ package adminapi
 import (
 	"fmt"
 	"strings"
+
+	"github.com/pullonce/pullonce/imageapi"
 )
 
 // The states of a node towards the catalog.
@@ -155,6 +157,8 @@ type UnconfirmedName struct {
 type GarbageReport struct {
 	Document
 	DryRun bool `json:"dry_run"`
+	// Retention says which tags and manifests hosted.retention has removed before.
+	Retention imageapi.Retention `json:"retention,omitzero"`
 	// Unused is the number of links from a repository to a blob that none of its manifests needs. Links lists the first
 	// 1000 of them.
 	Unused int               `json:"unused"`

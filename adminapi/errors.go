@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http"
+
+	"github.com/pullonce/pullonce/oci"
 )
 
 // Error codes of the API.
@@ -76,6 +78,7 @@ var backendErrors = []struct {
 	{ErrDrainLimit, http.StatusConflict, codeDrainLimit},
 	{ErrRefused, http.StatusConflict, codeRefused},
 	{ErrInvalid, http.StatusBadRequest, codeBadRequest},
+	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},
 }
 
 // toError converts err into the Error that the client receives, with status, code and message. An unknown error becomes

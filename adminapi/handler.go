@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/http"
 	"strings"
 	"time"
@@ -54,6 +55,7 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 		h.profiles = profiles()
 	}
 	h.endpoints = h.routes()
+	maps.Copy(h.endpoints, h.imageRoutes())
 	if metrics != nil {
 		h.endpoints["GET /metrics"] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
 			metrics.ServeHTTP(w, r)

@@ -85,13 +85,13 @@ func everyRepository() access.Pattern {
 var helperPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
 // credentialSyntax describes the rules in upstreams.<name>.credentials.
-func credentialSyntax() ruleSyntax {
-	return ruleSyntax{
+func credentialSyntax() ruleSyntax[credential] {
+	return ruleSyntax[credential]{
 		listExample: "{match: team/*, username: robot, password_file: /etc/p2pd/robot}",
 		ruleExample: "{match: team/*, helper: ecr-login}",
 		jsonExample: `[{"match":"team/*","username":"robot","password_file":"/etc/p2pd/robot"}]`,
 		check:       checkCredential,
-		keys: []ruleKey{
+		keys: []ruleKey[credential]{
 			{name: "match", set: func(c *credential, texts []string) (err error) {
 				c.match, err = access.ParsePattern(texts[0])
 				return err

@@ -203,8 +203,16 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Time for which hosted tags resolve to their last known digest after the catalog has lost its quorum. Later they get status 503.",
 		},
 		{
+			Path: "hosted.retention", field: rules(&n.Hosted.Retention, "list of rules; JSON in the environment", retentionSyntax()),
+			Help: "Rules for removing old hosted tags and digests, see [retention](hosted.md#retention). Without rules, all stay. It must be the same on all trusted nodes.",
+		},
+		{
+			Path: "hosted.on_push", field: rules(&n.Rollout.OnPush, "list of rules; JSON in the environment", onPushSyntax()),
+			Help: "Hosts to warm and webhooks to call [after a push](hosted.md#after-a-push). It must be the same on all trusted nodes.",
+		},
+		{
 			Path: "hosted.gc_interval", field: single(&n.Hosted.CollectEvery, "duration, 0: never", zeroOrDurationFrom(time.Minute)),
-			Help: "Time between two garbage collections, which remove blobs that no manifest needs. `p2pctl gc` starts one at once.",
+			Help: "Time between two garbage collections, which remove blobs that no manifest needs. `p2pctl image prune` starts one at once.",
 		},
 		{
 			Path: "hosted.gc_grace", field: durationField(&n.Hosted.Grace, 10*time.Minute),

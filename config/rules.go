@@ -9,20 +9,21 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// ruleSyntax describes a key whose value is a list of rules. Each rule is a mapping that becomes one credential. In the
+// ruleSyntax describes a key whose value is a list of rules. Each rule is a mapping that becomes one R. In the
 // environment the list is JSON.
-type ruleSyntax struct {
-	keys  []ruleKey
-	check func(rule credential) (key string, err error) // checks a whole rule; key is the key at fault, or ""
+type ruleSyntax[R any] struct {
+	defaults R
+	keys     []ruleKey[R]
+	check    func(rule R) (key string, err error) // checks a whole rule; key is the key at fault, or ""
 	// Examples for error messages: the list and one rule in YAML, and the list in JSON.
 	listExample, ruleExample, jsonExample string
 }
 
 // A ruleKey is one key of a rule.
-type ruleKey struct {
+type ruleKey[R any] struct {
 	name   string
 	isList bool
-	set    func(rule *credential, texts []string) error // gets exactly one text unless isList is true
+	set    func(rule *R, texts []string) error // gets exactly one text unless isList is true
 }
 
 // A ruleError is an error in a list of rules.
@@ -32,9 +33,9 @@ type ruleError struct {
 	text string
 }
 
-// rules returns a field that parses a list of credential rules from YAML or JSON. The field replaces *target only when all
+// rules returns a field that parses a list of rules from YAML or JSON. The field replaces *target only when all
 // rules are valid, and otherwise returns all errors.
-func rules(target *[]credential, unit string, s ruleSyntax) field {
+func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 	assign := func(n *yaml.Node) []ruleError {
 		all, errs := s.parse(n)
 		if len(errs) == 0 {
@@ -60,7 +61,7 @@ func rules(target *[]credential, unit string, s ruleSyntax) field {
 }
 
 // parse returns the rules of a YAML list, and all errors in it.
-func (s ruleSyntax) parse(n *yaml.Node) (all []credential, errs []ruleError) {
+func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 	switch {
 	case isNull(n):
 		return nil, []ruleError{{n.Line, "", "has no value"}}
@@ -79,10 +80,11 @@ func (s ruleSyntax) parse(n *yaml.Node) (all []credential, errs []ruleError) {
 }
 
 // parseRule returns one rule, and all errors in it. The rule as a whole is checked only when each of its keys is right.
-func (s ruleSyntax) parseRule(n *yaml.Node) (rule credential, errs []ruleError) {
+func (s ruleSyntax[R]) parseRule(n *yaml.Node) (rule R, errs []ruleError) {
 	if n.Kind != yaml.MappingNode {
 		return rule, []ruleError{{n.Line, "", "want keys and values, such as " + s.ruleExample}}
 	}
+	rule = s.defaults
 	var seen []string
 	for i := 0; i+1 < len(n.Content); i += 2 {
 		name, value := n.Content[i], n.Content[i+1]
@@ -107,7 +109,7 @@ func (s ruleSyntax) parseRule(n *yaml.Node) (rule credential, errs []ruleError) 
 }
 
 // setKey sets one key of a rule. It fails when the rule has no such key or the value is wrong.
-func (s ruleSyntax) setKey(rule *credential, name string, value *yaml.Node) error {
+func (s ruleSyntax[R]) setKey(rule *R, name string, value *yaml.Node) error {
 	var names []string
 	for _, k := range s.keys {
 		names = append(names, k.name)

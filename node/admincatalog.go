@@ -178,10 +178,14 @@ func adminError(err error) error {
 	return err
 }
 
-// CollectGarbage removes hosted blobs that no manifest needs, on all members, and reports what each member removed. With dryRun
+// CollectGarbage applies hosted.retention. It then removes hosted blobs that no manifest needs, on all members, and reports what each member removed. With dryRun
 // it removes nothing. It fails without a quorum; a member that fails is reported instead.
 func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
-	out := adminapi.GarbageReport{DryRun: dryRun}
+	retention, err := o.n.operator.Retain(ctx, dryRun)
+	if err != nil {
+		return adminapi.GarbageReport{}, adminError(err)
+	}
+	out := adminapi.GarbageReport{DryRun: dryRun, Retention: retention}
 	c, err := o.n.hosted.Collect(ctx, dryRun)
 	out.Unused = len(c.Links)
 	for _, l := range c.Links {

@@ -70,6 +70,7 @@ func (o adminBackend) NodeStatus() adminapi.NodeStatus {
 		s.Alarms = append(s.Alarms, n.trust.Alarms()...)
 	}
 	s.Alarms = append(s.Alarms, n.membership.alarms()...)
+	s.Alarms = append(s.Alarms, n.agent.Alarms()...)
 	if alarm := n.copyAlarm(); alarm != "" {
 		s.Alarms = append(s.Alarms, alarm)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/registryapi"
+	"github.com/pullonce/pullonce/rollout"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/trust"
@@ -56,6 +57,7 @@ type Config struct {
 	Hosted     hosted.Config
 	Copies     copies.Config // Grace is that of Hosted
 	Catalog    catalog.Config
+	Rollout    rollout.Config
 
 	// OlderCopy is the peer address of another node that has this node's identity and has run for longer. This node then
 	// serves its own host, but neither its farm nor hosted content. Default "": there is none. See After.
@@ -107,7 +109,7 @@ func Default(dir string) Config {
 		Partitions: 16384, Trust: Trust{Mode: trust.Auto}, Gossip: gossip.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
 		Mirror: mirror.Default(), Hosted: hosted.Default(), Copies: copies.Default(""), Catalog: catalog.Default(),
-		Egress: EgressAuto, StopGrace: 20 * time.Second,
+		Rollout: rollout.Default(), Egress: EgressAuto, StopGrace: 20 * time.Second,
 	}
 }
 

@@ -21,8 +21,8 @@ const joinTimeout = 3 * time.Second
 type directory struct {
 	gossip *gossip.Gossip
 	log    *slog.Logger
-	// onChange is called after each change of the members. It may be nil.
-	onChange func([]member.Member)
+	// onChange are called after each change of the members.
+	onChange []func([]member.Member)
 
 	view      atomic.Pointer[ring.View]
 	joined    chan struct{} // closed when the ring is known, or after joinTimeout
@@ -51,8 +51,8 @@ func (d *directory) run(ctx context.Context) error {
 			return nil
 		case <-d.gossip.Changed():
 			d.update()
-			if d.onChange != nil {
-				d.onChange(d.gossip.Members())
+			for _, f := range d.onChange {
+				f(d.gossip.Members())
 			}
 		}
 	}

@@ -24,6 +24,7 @@ import (
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/registryapi"
+	"github.com/pullonce/pullonce/rollout"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/trust"
@@ -56,6 +57,8 @@ type Node struct {
 	hosted     *hosted.Registry
 	authority  *access.Authority
 	mirror     *mirror.Mirror
+	agent      *rollout.Agent
+	operator   *rollout.Operator
 	drainer    *drainer
 
 	peer     net.Listener
@@ -74,7 +77,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	}
 	n := &Node{cfg: cfg.complete(), boot: randomID(8), started: time.Now(), log: log, metrics: newMetrics(), ready: make(chan struct{})}
 	n.drainer = newDrainer(n)
-	for _, open := range []func(context.Context) error{n.openStore, n.openTrust, n.openFarm, n.openBlobs, n.openServers} {
+	for _, open := range []func(context.Context) error{n.openStore, n.openTrust, n.openFarm, n.openBlobs, n.openRollout, n.openServers} {
 		if err := open(ctx); err != nil {
 			return nil, errors.Join(err, n.Close())
 		}
@@ -195,13 +198,13 @@ func (n *Node) openFarm(ctx context.Context) error {
 	cfg.Dir, cfg.Node = filepath.Join(n.cfg.DataDir, catalogDir), n.id
 	if n.catalog, err = catalog.Open(cfg, catalog.Parts{
 		Farm: n.gossip, Trusted: n.isTrusted, TrustIsCurrent: n.trustIsCurrent, Authorizer: n.authority, Drain: n.drainer.change,
-		Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
+		Observer: lateRollout{n}, Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log); err != nil {
 		return err
 	}
 	if n.trust != nil {
 		n.trust.gossip, n.trust.catalog, n.trust.network = n.gossip, n.catalog, n.network
-		n.directory.onChange = n.trust.noteEpochs
+		n.directory.onChange = append(n.directory.onChange, n.trust.noteEpochs)
 	}
 	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.store, n.log)
 	n.membership = &membership{
@@ -263,7 +266,7 @@ func (n *Node) openBlobs(context.Context) error {
 	}, n.log)
 	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
 		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.engine, Hosted: n.hosted, Joined: n.directory.joined,
-		HasEgress: func() bool { return n.gossip.Self().Egress }, Metrics: n.metrics,
+		Pins: lateRollout{n}, HasEgress: func() bool { return n.gossip.Self().Egress }, Metrics: n.metrics,
 	}, n.log)
 	return nil
 }
@@ -299,6 +302,7 @@ func (n *Node) openPeerServer() {
 	n.engine.RegisterService(n.peers)
 	n.catalog.Register(n.peers)
 	n.copies.Register(n.peers)
+	n.agent.Register(n.peers)
 	n.metrics.MustRegister(
 		transferCollector(n.engine), upstreamCollector{n.upstreams}, copiesCollector(n.copies), n.catalog.Collector(), n.gossip.Collector(),
 	)

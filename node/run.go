@@ -37,6 +37,7 @@ func (n *Node) Run(ctx context.Context) error {
 	runTransfer(n.tracker.Run)
 	runFarm(n.directory.run)
 	runFarm(func(ctx context.Context) error { return n.directory.activate(ctx, n.membership.founded) })
+	runFarm(n.agent.Run)
 	if n.cfg.Egress == EgressAuto {
 		runFarm(egressCheck{n.gossip, n.reachesUpstream, n.log}.run)
 	}
@@ -48,6 +49,7 @@ func (n *Node) Run(ctx context.Context) error {
 			runFarm(n.trust.Run)
 		}
 		runFarm(n.hosted.Run)
+		runFarm(n.operator.Run)
 		runFarm(n.authority.Run)
 		runFarm(func(ctx context.Context) error { return n.guard.Run(ctx, n.catalog) })
 		runFarm(n.membership.foundCatalog)

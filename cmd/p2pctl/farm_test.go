@@ -69,12 +69,12 @@ func capture(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv(args[0], match[1])
 }
 
-// push implements the script command "push URL REPOSITORY", which pushes a small image as latest.
+// push implements the script command "push URL REPOSITORY [VERSION]", which pushes a small image as latest. VERSION is one character.
 func push(ts *testscript.TestScript, neg bool, args []string) {
-	if neg || len(args) != 2 {
-		ts.Fatalf("usage: push URL REPOSITORY")
+	if neg || len(args) < 2 {
+		ts.Fatalf("usage: push URL REPOSITORY [VERSION]")
 	}
-	image, err := images.Random(ts.MkAbs("image"), 1, 4<<10)
+	image, err := images.Random(ts.MkAbs("image"), uint64(append(args, "1")[2][0]), 4<<10)
 	ts.Check(err)
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()

@@ -44,7 +44,7 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 		ts.Setenv(addressEnv, "http://"+listener.Addr().String())
 	}
 	log := slog.New(slog.DiscardHandler)
-	server := adminapi.NewServer(adminapi.New(cfg, fileNode{dir}, nil, log), log)
+	server := adminapi.NewServer(adminapi.New(cfg, fileNode{dir: dir}, nil, log), log)
 	served := make(chan struct{})
 	go func() {
 		defer close(served)
@@ -62,7 +62,10 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 // Some files make it fail: quorum when a command replaces the catalog without force, no-quorum when it needs a quorum,
 // unknown for every id, files for everything that needs a CA, farm when it founds a farm, and last-copy when it leaves one
 // without force. The file cut interrupts a backup.
-type fileNode struct{ dir string }
+type fileNode struct {
+	dir             string
+	adminapi.Images // nil: the scripts in testdata/farm test these commands with real nodes
+}
 
 func (n fileNode) has(name string) bool {
 	_, err := os.Stat(filepath.Join(n.dir, name))

@@ -11,20 +11,29 @@ import (
 	"github.com/pullonce/pullonce/adminapi"
 )
 
-func newGC(a *app) *cobra.Command {
+func newPrune(a *app) *cobra.Command {
 	dryRun := false
 	cmd := &cobra.Command{
-		Use:   "gc",
-		Short: "Remove hosted blobs that no manifest needs",
-		Long: `p2pctl gc removes hosted blobs that no manifest needs, on all members. It does
-not touch the cached content of upstreams.
+		Use:     "prune",
+		Short:   "Remove old hosted images, and hosted blobs that no manifest needs",
+		Example: "  p2pctl image prune --dry-run",
+		Long: `p2pctl image prune removes the hosted tags and digests that hosted.retention does not keep.
+Then it removes hosted blobs that no manifest needs, on all members. It does not touch the
+cached content of upstreams.
 
 Pushes can continue meanwhile: blobs that were pushed or used within the last
 hosted.gc_grace stay. The farm also does this by itself, every hosted.gc_interval.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.collectGarbage(ctx, dryRun) }),
 	}
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what would be removed")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what would be removed, and why the rest stays")
+	return cmd
+}
+
+// newGC returns p2pctl image prune under its name in v0.1.0.
+func newGC(a *app) *cobra.Command {
+	cmd := newPrune(a)
+	cmd.Use, cmd.Hidden = "gc", true
 	return cmd
 }
 
@@ -38,7 +47,7 @@ func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	if err != nil {
 		return err
 	}
-	if err := a.print(r, garbageText(r, useColour(a.stdout))); err != nil {
+	if err := a.print(r, retentionText(r.Retention, r.DryRun)+garbageText(r, useColour(a.stdout))); err != nil {
 		return err
 	}
 	for _, n := range r.Nodes {

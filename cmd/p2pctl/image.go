@@ -1,0 +1,186 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/oci"
+)
+
+func newImage(a *app) *cobra.Command {
+	return newGroup("image", "List, inspect and remove the images of the farm", `p2pctl image shows and changes what the farm has: hosted images, and cached images of upstreams.
+It does not change the storage of container engines.
+
+IMAGE is a name as for docker pull, such as team/web:stable, ghcr.io/org/app@sha256:4f2a…,
+farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2.`,
+		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a))
+}
+
+// runForImage returns the function of a command whose only argument is an image.
+func (a *app) runForImage(c imageapi.Command, text func(imageapi.Result) string) func(*cobra.Command, []string) error {
+	return a.command(func(ctx context.Context, args []string) error {
+		return a.showImageCommand(ctx, c, imageapi.Request{Images: args}, text)
+	})
+}
+
+func newImageList(a *app) *cobra.Command {
+	var hosted, cached bool
+	cmd := &cobra.Command{
+		Use: "ls", Short: "List images, with their pins", Example: "  p2pctl image ls --hosted", Args: cobra.NoArgs,
+		Long: `p2pctl image ls lists the images of the farm. HOSTS counts the hosts that have all layers of a
+platform. The exit code is 3 when a member does not answer.`,
+		RunE: a.command(func(ctx context.Context, _ []string) error {
+			var q imageapi.Request
+			if hosted {
+				q.Kind = imageapi.Hosted
+			} else if cached {
+				q.Kind = imageapi.Cached
+			}
+			return a.showImageCommand(ctx, imageapi.List, q, imagesText)
+		}),
+	}
+	cmd.Flags().BoolVar(&hosted, "hosted", false, "only images that were pushed to the farm")
+	cmd.Flags().BoolVar(&cached, "cached", false, "only images of upstreams")
+	cmd.MarkFlagsMutuallyExclusive("hosted", "cached")
+	return cmd
+}
+
+// imagesText returns a table of images. It has whole digests, because other commands need them.
+func imagesText(r imageapi.Result) string {
+	pins := map[oci.Image]string{}
+	for _, pin := range r.Pins {
+		pins[pin.Name] = "pinned " + untilText(pin)
+	}
+	t := newTable("IMAGE", "DIGEST", ">SIZE", ">HOSTS", "KEPT")
+	for _, i := range r.Images {
+		kept := pins[i.Name]
+		if kept == "" && !i.WarmUntil.IsZero() {
+			kept = "warm until " + formatTime(i.WarmUntil)
+		}
+		t.add(i.Name.ByTag().String(), i.Name.Digest.String(), formatSize(i.Bytes), strconv.Itoa(len(i.Hosts)), kept)
+	}
+	if r.Truncated {
+		return t.String() + fmt.Sprintf("and more: each node lists at most %d images\n", imageapi.MaxListed)
+	}
+	return t.String()
+}
+
+func newImageInspect(a *app) *cobra.Command {
+	return &cobra.Command{
+		Use: "inspect IMAGE", Short: "Show the size and the pins of an image, and which hosts have it", Args: cobra.ExactArgs(1),
+		Example: "  p2pctl image inspect team/web:stable",
+		RunE: a.runForImage(imageapi.Inspect, func(r imageapi.Result) string {
+			var tags []string
+			for _, i := range r.Images {
+				tags = append(tags, cmp.Or(i.Name.Tag, "-"))
+			}
+			i := r.Images[0]
+			text := fmt.Sprintf("image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s its own\nhosts  %s\n",
+				i.Name.ByDigest(), i.Kind, strings.Join(tags, ", "), formatSize(i.Bytes), formatSize(i.SharedBytes), formatSize(i.Bytes-i.SharedBytes),
+				cmp.Or(printable(strings.Join(i.Hosts, ", ")), "none has all layers"))
+			if !i.WarmUntil.IsZero() {
+				text += "warm   until " + formatTime(i.WarmUntil) + "\n"
+			}
+			for line := range strings.Lines(pinLines(r.Pins)) {
+				text = fmt.Sprint(text, "pin    ", line)
+			}
+			return text
+		}),
+	}
+}
+
+func newImageHistory(a *app) *cobra.Command {
+	return &cobra.Command{
+		Use: "history IMAGE", Short: "Show the digests that a hosted tag has had", Args: cobra.ExactArgs(1),
+		Example: "  p2pctl image history farm.internal/team/api:latest",
+		RunE: a.runForImage(imageapi.History, func(r imageapi.Result) string {
+			t := newTable("DIGEST", "TIME (UTC)", "USER", "NODE", "STATE")
+			for _, p := range r.History {
+				at, state := "", ""
+				if !p.Time.IsZero() {
+					at = p.Time.UTC().Format(time.DateTime)
+				}
+				if p.Retag {
+					p.User = "(retag)"
+				}
+				if p.Current {
+					state = "current"
+				} else if p.Removed {
+					state = "removed"
+				}
+				t.add(p.Digest.String(), at, p.User, p.Node, state)
+			}
+			return t.String() + pinLines(r.Pins)
+		}),
+	}
+}
+
+func newRetag(a *app) *cobra.Command {
+	return &cobra.Command{
+		Use: "retag IMAGE DIGEST", Short: "Move a hosted tag, and its pin, to another digest", Args: cobra.ExactArgs(2),
+		Example: "  p2pctl image retag farm.internal/team/api:latest sha256:4f2a…",
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			return a.showImageCommand(ctx, imageapi.Retag, imageapi.Request{Images: []string{withDigest(args[0], args[1])}}, func(r imageapi.Result) string {
+				name := r.Images[0].Name
+				return fmt.Sprintf("%s is now %s\n%s\nRunning containers do not change. Pull the image and restart them:\n%s",
+					name.ByTag(), name.Digest, pinLines(r.Pins), pullLines(r, "docker pull "))
+			})
+		}),
+	}
+}
+
+func newImageRemove(a *app) *cobra.Command {
+	return &cobra.Command{
+		Use: "rm IMAGE", Short: "Remove an image from all hosts", Args: cobra.ExactArgs(1), Example: "  p2pctl image rm team/web:stable",
+		Long: `p2pctl image rm removes an image, unless it is pinned. Layers that other images need stay.
+
+A cached image is deleted on all hosts, and the next pull asks the upstream.
+
+A hosted image is gone for good. With a tag, only that tag goes while another one names the
+same digest. With a digest, all its tags go.`,
+		RunE: a.runForImage(imageapi.Remove, func(r imageapi.Result) string {
+			var out strings.Builder
+			for _, i := range r.Images {
+				fmt.Fprintf(&out, "removed %s\n", i.Name)
+			}
+			switch last := r.Images[len(r.Images)-1]; {
+			case last.Kind == imageapi.Cached:
+				return out.String() + "The next pull asks the upstream.\n"
+			case last.Name.Tag != "":
+				return out.String() + "Only the tag is gone: another tag, index or pin needs the digest.\n"
+			}
+			return out.String() + "Garbage collection frees the space after hosted.gc_grace.\n"
+		}),
+	}
+}
+
+// retentionText returns what the rules of retention have removed, or "" when no rule matches. After a dry run it also says why the rest stays.
+func retentionText(r imageapi.Retention, dryRun bool) string {
+	if len(r.Decisions) == 0 {
+		return ""
+	}
+	action, t := "removed", newTable("IMAGE", "DIGEST", "ACTION", "REASON")
+	if dryRun {
+		action = "would remove"
+	}
+	for _, d := range r.Decisions {
+		if d.Remove || dryRun {
+			t.add(d.Name.ByTag().String(), d.Name.Digest.Hex()[:12], map[bool]string{true: "remove", false: "keep"}[d.Remove], d.Reason)
+		}
+	}
+	text := fmt.Sprintf("%s %s and %s (hosted.retention); their layers stay for hosted.gc_grace\n\n", action, plural(r.Tags, "tag"), plural(r.Manifests, "manifest"))
+	if len(t.rows) > 1 {
+		text += t.String() + "\n"
+	}
+	if len(t.rows) > imageapi.MaxListed {
+		text += "The list is not complete.\n\n"
+	}
+	return text
+}

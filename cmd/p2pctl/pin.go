@@ -1,0 +1,131 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/imageapi"
+)
+
+// defaultUntil is how long pins and warm images last.
+const defaultUntil = 2 * time.Hour
+
+func newPin(a *app) *cobra.Command {
+	var digest string
+	var until time.Duration
+	cmd := &cobra.Command{
+		Use:   "pin IMAGE",
+		Short: "Make all hosts resolve a tag to one digest",
+		Long: `p2pctl pin makes all hosts resolve a tag to one digest, also when the tag moves at its
+upstream. Without --digest, that is the digest which hosts have got last. A pinned
+hosted tag cannot be pushed. p2pctl image ls shows the pins.
+
+The command returns when all members have stored the pin and the manifests. The exit code
+is 3 when some could not be reached. They get the pin when they come back.`,
+		Example: "  p2pctl pin team/web:stable --until 8h\n  p2pctl pin team/web:stable --digest sha256:4f2a…",
+		Args:    cobra.ExactArgs(1),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			if digest != "" {
+				args[0] = withDigest(args[0], digest)
+			}
+			return a.showImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: args, Seconds: until.Seconds()}, pinnedText)
+		}),
+	}
+	cmd.Flags().StringVar(&digest, "digest", "", "digest for the tag")
+	cmd.Flags().DurationVar(&until, "until", defaultUntil, "time after which the pin ends; 0: when p2pctl unpin ends it")
+	return cmd
+}
+
+// withDigest returns "IMAGE:TAG@DIGEST". The tag is latest when image has none.
+func withDigest(image, digest string) string {
+	if strings.LastIndex(image, ":") <= strings.LastIndex(image, "/") {
+		image += ":latest"
+	}
+	return image + "@" + digest
+}
+
+// pinnedText returns the text for people after tags were pinned.
+func pinnedText(r imageapi.Result) string {
+	return pinLines(r.Pins) + "\nEngines that pull by digest, or fall back to the upstream, do not see a pin. To be sure, deploy:\n" + pullLines(r, "")
+}
+
+// pinLines returns a line for each pin.
+func pinLines(pins []imageapi.Pin) string {
+	var out strings.Builder
+	for _, pin := range pins {
+		fmt.Fprintf(&out, "%s is pinned at %s %s\n", pin.Name.ByTag(), pin.Name.Digest, untilText(pin))
+	}
+	return out.String()
+}
+
+// untilText says when a pin ends.
+func untilText(pin imageapi.Pin) string {
+	if pin.Until.IsZero() {
+		return "until p2pctl unpin"
+	}
+	return "until " + formatTime(pin.Until)
+}
+
+// pullLines returns an indented line for each image, with command and the name by digest.
+func pullLines(r imageapi.Result, command string) string {
+	var out strings.Builder
+	for _, i := range r.Images {
+		out.WriteString("    " + command + printable(i.Pull) + "\n")
+	}
+	return out.String()
+}
+
+func newUnpin(a *app) *cobra.Command {
+	return &cobra.Command{
+		Use: "unpin IMAGE", Short: "End the pin of a tag", Example: "  p2pctl unpin team/web:stable", Args: cobra.ExactArgs(1),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			return a.showImageCommand(ctx, imageapi.Unpin, imageapi.Request{Images: args}, func(r imageapi.Result) string {
+				return fmt.Sprintf("%s is no longer pinned\n", r.Images[0].Name.ByTag())
+			})
+		}),
+	}
+}
+
+// imageCommand has the node carry out a command. It fails with a usage error when the node finds a name or an option invalid.
+func (a *app) imageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request) (adminapi.ImageResult, error) {
+	r, err := a.client.RunImageCommand(ctx, c, q)
+	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusBadRequest {
+		return r, usageError("%s", refused.Message)
+	}
+	return r, err
+}
+
+// showImageCommand has the node carry out a command, and prints the result with text. It then returns errDegraded if a member has failed.
+func (a *app) showImageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request, text func(imageapi.Result) string) error {
+	stop := a.progress("asking the members", nil)
+	r, err := a.imageCommand(ctx, c, q)
+	stop()
+	if err != nil {
+		return err
+	}
+	if err := a.print(r, text(r.Result)+a.hostWarnings(r.Failed)); err != nil || len(r.Failed) == 0 {
+		return err
+	}
+	return errDegraded
+}
+
+// hostWarnings returns an empty line and a warning for each host that is not ready, or "" when all are.
+func (a *app) hostWarnings(hosts []imageapi.Host) string {
+	var out strings.Builder
+	for _, h := range hosts {
+		if !h.Ready {
+			out.WriteString(warningText(h.ID+": "+hostState(h), useColour(a.stdout)))
+		}
+	}
+	if out.Len() == 0 {
+		return ""
+	}
+	return "\n" + out.String()
+}

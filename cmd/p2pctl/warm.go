@@ -1,0 +1,233 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/imageapi"
+)
+
+// warmOptions are the flags of p2pctl warm.
+type warmOptions struct {
+	hosts, wait    string
+	platforms      []string
+	pin            bool
+	until, timeout time.Duration
+}
+
+func newWarm(a *app) *cobra.Command {
+	var o warmOptions
+	cmd := &cobra.Command{
+		Use:   "warm IMAGE...",
+		Short: "Fill the caches of hosts with images before a deployment",
+		Long: `p2pctl warm fills Pullonce's cache on the hosts, each for its own platform. It does not
+change the storage of container engines, and starts no container. It asks the upstream for
+the digest of a tag now, whatever tag_ttl says. Hosts that join before --until are warmed too.
+
+With --pin, the tag stays at its old digest meanwhile. When enough hosts have the new
+image, all hosts switch at the same moment. After a timeout or Ctrl-C, nothing has switched.
+
+Exit codes: 0 enough hosts have the images; 1 they do not; 3 they do, but the pin has not
+reached all members. Hosts that are gone do not count for --wait, unless --hosts names them.`,
+		Example: "  p2pctl warm team/web:stable --pin\n  p2pctl warm farm.internal/team/api:v2 --hosts zone=a --wait 100%",
+		Args:    cobra.MinimumNArgs(1),
+		RunE:    a.command(func(ctx context.Context, args []string) error { return a.warm(ctx, args, o) }),
+	}
+	flags := cmd.Flags()
+	flags.StringVar(&o.hosts, "hosts", "all", "all, a share such as 50%, zone=NAME, or names of hosts or nodes with commas")
+	flags.StringSliceVar(&o.platforms, "platform", nil, "platforms to fetch instead of each host's own, such as linux/arm64")
+	flags.BoolVar(&o.pin, "pin", false, "pin the tags when enough hosts have the images")
+	flags.DurationVar(&o.until, "until", defaultUntil, "time for which the layers stay in the caches, and the pins last")
+	flags.StringVar(&o.wait, "wait", "95%", "share of the hosts that must have the images; 0% does not wait")
+	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute, "how long to wait for the hosts")
+	return cmd
+}
+
+// request returns the request that starts to warm images. It fails with a usage error for a wrong flag.
+func (o warmOptions) request(images []string) (imageapi.Request, error) {
+	q := imageapi.Request{Images: images, Hosts: o.hosts, Platforms: o.platforms, Seconds: o.until.Seconds()}
+	number, isShare := strings.CutSuffix(o.wait, "%")
+	var err error
+	if q.Percent, err = strconv.ParseFloat(number, 64); err != nil || !isShare && q.Percent != 0 || !(q.Percent >= 0 && q.Percent <= 100) {
+		return q, usageError("--wait %s: want a share from 0%% to 100%%", o.wait)
+	}
+	if o.until <= 0 || o.timeout <= 0 {
+		return q, usageError("--until and --timeout must be above 0")
+	}
+	if o.pin {
+		q.HoldSeconds = max(o.until, o.timeout+time.Minute).Seconds()
+	}
+	return q, nil
+}
+
+// warm warms hosts, waits for them, pins the tags if o says so, and prints the result. It fails when too few hosts get the images in time.
+// It returns errDegraded when a pin has not reached all members.
+func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
+	q, err := o.request(images)
+	if err != nil {
+		return err
+	}
+	waiting, cancel := context.WithTimeout(ctx, o.timeout)
+	defer cancel()
+	started, err := a.imageCommand(waiting, imageapi.Warm, q)
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("the hosts have not begun within %v; no tag has switched", o.timeout)
+	} else if err != nil {
+		return err
+	}
+	if !started.Started {
+		unable := slices.DeleteFunc(slices.Concat(started.Hosts, started.Failed), func(h imageapi.Host) bool { return h.Error == "" })
+		return cmp.Or(a.print(started, strings.TrimPrefix(a.hostWarnings(unable), "\n")),
+			fmt.Errorf("fewer than %s of the hosts can take the images, so no layer was fetched; --hosts and --wait change that", o.wait))
+	}
+	q.Images = nil
+	for _, i := range started.Images {
+		q.Images = append(q.Images, i.Name.String())
+	}
+	r, err := a.awaitHosts(waiting, q, started)
+	if err != nil {
+		if waiting.Err() != nil {
+			err = fmt.Errorf("fewer than %s of the hosts have the images; the others continue, and no tag was pinned at its new digest", o.wait)
+		}
+		return cmp.Or(a.print(r, readyLine(r.Result)+"\n"+pinLines(r.Pins)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed))), err)
+	}
+	if !o.pin {
+		return a.print(r, warmedText(r.Result)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed)))
+	}
+	for _, pin := range started.Pins {
+		q.IfPinned = append(q.IfPinned, pin.Name)
+	}
+	return a.switchTags(ctx, q, r)
+}
+
+// switchTags pins the images of q, and prints that together with r, their progress. It returns errDegraded when a member has failed.
+func (a *app) switchTags(ctx context.Context, q imageapi.Request, r adminapi.ImageResult) error {
+	pinned, err := a.imageCommand(ctx, imageapi.SetPin, q)
+	if err != nil {
+		return err
+	}
+	r.Pins, r.Failed = pinned.Pins, pinned.Failed
+	late := slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return slices.Contains(r.Failed, h) })
+	if err := a.print(r, warmedText(r.Result)+a.hostWarnings(slices.Concat(late, r.Failed))); err != nil || len(r.Failed) == 0 {
+		return err
+	}
+	return errDegraded
+}
+
+// awaitHosts shows the progress on stderr until q.Percent of the hosts are ready. It returns the last progress, also with an error. It fails
+// when the node does, and when ctx ends.
+func (a *app) awaitHosts(ctx context.Context, q imageapi.Request, last adminapi.ImageResult) (adminapi.ImageResult, error) {
+	display := &warmDisplay{w: a.stderr, terminal: isTerminal(a.stderr), shown: map[string]string{}}
+	defer display.erase()
+	for _, i := range last.Images {
+		a.inform("warming %s on %s", i.Name, plural(len(last.Hosts), "host"))
+	}
+	for {
+		display.show(last.Result)
+		now, err := a.imageCommand(ctx, imageapi.Progress, q)
+		if err != nil {
+			return last, err
+		}
+		last, last.Started = now, true
+		if imageapi.Enough(last.Ready(), len(last.Hosts), q.Percent) {
+			return last, nil
+		}
+		if err := pause(ctx, 200*time.Millisecond+time.Duration(len(last.Hosts))*time.Millisecond); err != nil {
+			return last, err
+		}
+	}
+}
+
+// warmedText returns the text for people after enough hosts have got the images.
+func warmedText(r imageapi.Result) string {
+	var out strings.Builder
+	for _, i := range r.Images {
+		fmt.Fprintf(&out, "%s stays in the caches until %s\n", i.Name, formatTime(i.WarmUntil))
+	}
+	out.WriteString(readyLine(r) + "\n" + pinLines(r.Pins) + "\n")
+	if len(r.Pins) > 0 {
+		out.WriteString("Engines that pull by digest, or fall back to the upstream, do not see a pin.\n")
+	}
+	return out.String() + "This has filled Pullonce's cache, not the storage of the engines. On each host, run:\n" + pullLines(r, "docker pull ")
+}
+
+// readyLine says how many hosts are ready, and how many bytes all hosts have.
+func readyLine(r imageapi.Result) string {
+	var bytes, total int64
+	for _, h := range r.Hosts {
+		bytes, total = bytes+h.Bytes, total+h.Total
+	}
+	return fmt.Sprintf("%d of %s ready, %s of %s", r.Ready(), plural(len(r.Hosts), "host"), formatSize(bytes), formatSize(total))
+}
+
+// hostState returns "ready", the error of a host, or how much it has.
+func hostState(h imageapi.Host) string {
+	if h.Ready {
+		return "ready"
+	}
+	return cmp.Or(h.Error, formatSize(h.Bytes)+" of "+formatSize(h.Total))
+}
+
+const (
+	maxBars, barWidth = 16, 24
+	// progressEvery is the time between two lines of progress when stderr is no terminal.
+	progressEvery = 5 * time.Second
+)
+
+// A warmDisplay shows the progress of hosts: as bars on a terminal, and otherwise as lines.
+type warmDisplay struct {
+	w        io.Writer
+	terminal bool
+	lines    int               // on the terminal
+	shown    map[string]string // the last error of each host
+	printed  time.Time
+}
+
+// show prints new errors of hosts, and then the progress. Of many hosts, only the slowest get a bar.
+func (d *warmDisplay) show(r imageapi.Result) {
+	d.erase()
+	for _, h := range r.Hosts {
+		if h.Error != "" && d.shown[h.ID] != h.Error {
+			d.shown[h.ID] = h.Error
+			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(h.ID+": "+h.Error))
+		}
+	}
+	if !d.terminal {
+		if time.Since(d.printed) >= progressEvery && slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool { return h.Total > 0 }) {
+			d.printed = time.Now()
+			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", readyLine(r))
+		}
+		return
+	}
+	filled := func(h imageapi.Host) int {
+		return int(barWidth * min(1, max(0, float64(h.Bytes)/float64(max(h.Total, 1)))))
+	}
+	hosts := slices.Clone(r.Hosts)
+	if len(hosts) > maxBars {
+		slices.SortStableFunc(hosts, func(a, b imageapi.Host) int { return filled(a) - filled(b) })
+		hosts = hosts[:maxBars]
+	}
+	for _, h := range hosts { // at most 78 columns: erase cannot handle lines that wrap
+		_, _ = fmt.Fprintf(d.w, "%-28.28s %s%s %.24s\n", printable(h.ID), strings.Repeat("█", filled(h)), strings.Repeat("░", barWidth-filled(h)), printable(hostState(h)))
+	}
+	_, _ = fmt.Fprintln(d.w, readyLine(r))
+	d.lines = len(hosts) + 1
+}
+
+// erase removes the bars from the terminal.
+func (d *warmDisplay) erase() {
+	if d.lines > 0 {
+		_, _ = fmt.Fprintf(d.w, "\r\x1b[%dA\x1b[J", d.lines)
+		d.lines = 0
+	}
+}

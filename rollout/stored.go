@@ -1,0 +1,103 @@
+package rollout
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/oci"
+)
+
+// storedImages returns the images whose manifests are on this node's disk, and their content by digest. An image is there once for each
+// of its tags. Without a tag it is there once, unless an index of its repository lists it.
+func (a *Agent) storedImages() ([]oci.Image, map[oci.Digest]content) {
+	names, contents, covered := map[oci.Image]bool{}, map[oci.Digest]content{}, map[oci.Image]bool{}
+	for _, name := range a.parts.Images.Known() {
+		c, ok := contents[name.Digest]
+		if !ok {
+			c, _ = readContent(a.parts.Store.PeekManifest, name.Digest, nil) // most platforms are missing
+			contents[name.Digest] = c
+		}
+		for d := range c.sizes {
+			if names[name] = true; d != name.Digest || name.Tag != "" {
+				covered[name.ByDigest().At(d)] = true
+			}
+		}
+	}
+	maps.DeleteFunc(names, func(name oci.Image, _ bool) bool { return covered[name] })
+	return slices.Collect(maps.Keys(names)), contents
+}
+
+// listStored answers ListStored. The Hosts of an image are not empty when this node has all layers of a platform. It never fails.
+func (a *Agent) listStored(_ context.Context, q request) (reply, error) {
+	names, contents := a.storedImages()
+	for _, name := range q.Images { // it may be a part of an index
+		if c, _ := readContent(a.parts.Store.PeekManifest, name.Digest, nil); len(c.sizes) > 0 && len(q.Images) == 1 {
+			names, contents[name.Digest] = append(names, name), c
+		}
+	}
+	var images []imageapi.Image
+	sizes := imageapi.Contents{}
+	for _, name := range names {
+		c, image := contents[name.Digest], imageapi.Image{Name: name}
+		if sizes[name.Digest] = c.sizes; slices.ContainsFunc(c.images, a.hasAll) {
+			image.Hosts = []string{a.parts.Members.Self().ID}
+		}
+		images = append(images, image)
+	}
+	sizes.SetSizes(images)
+	return listReply(images, q), nil
+}
+
+// hasAll reports whether all these blobs are on this node's disk.
+func (a *Agent) hasAll(blobs []oci.Descriptor) bool {
+	return !slices.ContainsFunc(blobs, func(b oci.Descriptor) bool {
+		_, err := a.parts.Store.Stat(b.Digest)
+		return err != nil
+	})
+}
+
+// listReply returns a reply with up to imageapi.MaxListed images. If q names an image, only those with its repository and digest count.
+func listReply(images []imageapi.Image, q request) reply {
+	if len(q.Images) > 0 {
+		images = slices.DeleteFunc(images, func(i imageapi.Image) bool { return i.Name.ByDigest() != q.Images[0].ByDigest() })
+	}
+	return reply{Images: images[:min(len(images), imageapi.MaxListed)]}
+}
+
+// removeCached answers RemoveCached for the only one of q.Images. It forgets all tags of the digest. It deletes the blobs in q.Digests,
+// except those that other images on this node need. It fails when the plan cannot be read, and when the disk fails.
+func (a *Agent) removeCached(ctx context.Context, q request) (reply, error) {
+	if len(q.Images) != 1 {
+		return reply{}, imageapi.ErrInvalid
+	}
+	if _, err := a.sync(ctx, request{}); err != nil { // a warm would fetch the image again
+		return reply{}, err
+	}
+	image, needed := q.Images[0], map[oci.Digest]int64{}
+	names, contents := a.storedImages()
+	for _, name := range names {
+		isPart := name.Repository == image.Repository && name.Tag == "" && slices.Contains(q.Digests, name.Digest)
+		if !isPart && name.ByDigest() != image.ByDigest() {
+			maps.Copy(needed, contents[name.Digest].sizes)
+		}
+	}
+	for _, t := range a.currentTasks() {
+		maps.Copy(needed, t.state().content.sizes)
+	}
+	for _, name := range append(a.parts.Images.Known(), image) {
+		if name.Tag != "" && name.ByDigest() == image.ByDigest() {
+			a.parts.Images.ForgetTag(name.Repository, name.Tag)
+		}
+	}
+	a.parts.Images.Unlink(image.Repository, image.Digest)
+	var errs []error
+	for _, d := range q.Digests {
+		if _, stays := needed[d]; !stays {
+			errs = append(errs, a.parts.Images.Remove(image.Repository, d))
+		}
+	}
+	return reply{}, errors.Join(errs...)
+}
