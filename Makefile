@@ -38,8 +38,8 @@ test: tools lint ## install the test tools, run all linters and all tests
 	$(GO) test -count=1 -vet=off -timeout 20m $(SLOW) ./...
 
 .PHONY: day
-day: tools ## upgrade, kill, remove and reinstall hosts while their engines pull and push; needs root
-	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
+day: tools ## upgrade, kill, remove and reinstall hosts while their engines pull and push, then deploy an image; needs root
+	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
 
 .PHONY: tools
 tools: ## install the container engines and network tools that the tests use

@@ -189,3 +189,6 @@ func (n *Node) Joined(ctx context.Context) (adminapi.NodeStatus, error) {
 	}
 	return s, err
 }
+
+// Admin returns a client for the node's admin API, with an operator's rights.
+func (n *Node) Admin() *adminapi.Client { return n.admin }

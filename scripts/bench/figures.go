@@ -22,6 +22,14 @@ func figures() []figure {
 			seconds: func(_, pairs int) int { return 10 + 25*pairs }, measure: measureServeDisk,
 		},
 		{
+			name: "warm-pull", about: "the first pull on a warmed host, against http.ServeContent",
+			seconds: func(_, pairs int) int { return 10 + 5*pairs }, measure: measureWarmPull,
+		},
+		{
+			name: "pin-50", about: "hosts of 50 that resolve another digest after p2pctl pin",
+			seconds: func(runs, _ int) int { return 40 + 3*runs }, measure: measurePin,
+		},
+		{
 			name: "cold", about: "a cold blob through one node, against distribution v3 as pull-through cache",
 			seconds: func(_, pairs int) int { return 20 + 15*pairs }, measure: measureCold,
 		},
@@ -122,6 +130,10 @@ func figures() []figure {
 		{
 			name: "join", about: "a new node that joins with a token", shaped: true,
 			seconds: func(int, int) int { return 30 }, measure: measureJoin,
+		},
+		{
+			name: "shaped-warm", about: "p2pctl warm of 1 GiB on 8 hosts, against the bound", shaped: true,
+			seconds: func(runs, _ int) int { return 15 + 140*runs }, measure: measureShapedWarm,
 		},
 		{
 			name: "drain", about: "draining a voter with 1 GiB that no other node has, against its link", shaped: true,

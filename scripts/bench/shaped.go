@@ -117,6 +117,7 @@ type shapedPull struct {
 	upstream int64         // bits a second
 	apart    time.Duration // between the starts of two hosts
 	fault    *fault        // nil: none
+	warm     bool          // the hosts are warmed, and no client pulls
 }
 
 // A shapedRun is the result of a run.
@@ -195,7 +196,11 @@ func (f *shapedFarm) run(ctx context.Context, p shapedPull) (r shapedRun, err er
 	wait(ctx, announceTime)
 	f.hub.Reset()
 	idle := idleShare()
-	err = f.pull(ctx, p, &r)
+	if p.warm {
+		err = f.warm(ctx, p, &r)
+	} else {
+		err = f.pull(ctx, p, &r)
+	}
 	r.idle = idle()
 	r.upstream = float64(f.hub.Stats().SocketBytes) / r.bound.bytes
 	return r, err

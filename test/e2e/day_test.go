@@ -29,7 +29,7 @@ const (
 	dayTrusted     = 4 // three voters, and a node that can replace one
 	// Only the nodes know the upstream's name. So an engine cannot hide a failure of its node by asking the upstream itself.
 	dayUpstream = "upstream.test"
-	dayConfig   = "log: {level: debug}\nupstreams: {docker.io: {url: 'https://" + dayUpstream + "'}}\n"
+	dayConfig   = "log: {level: debug}\nupstreams: {docker.io: {url: 'https://" + dayUpstream + "', tag_ttl: 1s}}\n"
 )
 
 // TestADay upgrades, kills, removes and reinstalls hosts while all running hosts pull and push (P3, P5, P8). No pull may fail.
@@ -38,7 +38,7 @@ func TestADay(t *testing.T) {
 	if !*runDay {
 		t.Skip("make day runs this test")
 	}
-	d := newDay(t)
+	d := newDay(t, buildPreviousRelease(t), dayDockerds+dayContainerds)
 	d.phase("all hosts run the previous release", noFailures, func() {
 		for _, h := range d.running {
 			d.load.start(h)
@@ -80,17 +80,16 @@ type dayHost struct {
 	engine engine
 }
 
-// newDay starts a farm of the previous release with idle engines. Two of its nodes may drain at the same time.
-func newDay(t *testing.T) *day {
+// newDay starts hosts with idle engines, and on so many of them a node of that program. Two nodes may drain at the same time.
+func newDay(t *testing.T, program string, nodes int) *day {
 	t.Helper()
-	previous := buildPreviousRelease(t)
 	w := newWorldFor(t, dayLimit, "dockerd", "docker", "containerd", "ctr")
 	clear(w.names)
 	w.hub = w.upstream(t, "upstream", hub.Config{}, netfarm.OneName(dayUpstream))
 	hosts := w.hosts(t, "h", dayDockerds+dayContainerds)
 	d := &day{world: w, t: t, load: newLoad(t, w)}
 	for _, h := range hosts {
-		d.all = append(d.all, &dayHost{Host: h, spec: netfarm.NodeSpec{Program: previous, Seeds: hosts, Config: dayConfig}})
+		d.all = append(d.all, &dayHost{Host: h, spec: netfarm.NodeSpec{Program: program, Seeds: hosts, Config: dayConfig}})
 	}
 	onAll(t, d.all, func(i int, h *dayHost) (err error) {
 		if i < dayDockerds {
@@ -101,10 +100,10 @@ func newDay(t *testing.T) *day {
 		return err
 	})
 	d.switchOn(d.all[0])
-	for i, h := range d.all[1:] {
+	for i, h := range d.all[1:nodes] {
 		h.spec.Token = d.token(1+i < dayTrusted)
 	}
-	d.switchOn(d.all[1:]...)
+	d.switchOn(d.all[1:nodes]...)
 	d.awaitHealthy()
 	d.operate("node", "max-unavailable", "2")
 	return d

@@ -1,0 +1,168 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"path/filepath"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/internal/procfarm"
+)
+
+// warmHosts warms all hosts with an image, and waits for them as p2pctl warm --wait 100% does.
+func warmHosts(ctx context.Context, admin *adminapi.Client, image string) error {
+	q := imageapi.Request{Images: []string{image}, Seconds: time.Hour.Seconds(), Percent: 100}
+	r, err := admin.RunImageCommand(ctx, imageapi.Warm, q)
+	for err == nil && r.Ready() < len(r.Hosts) {
+		wait(ctx, 200*time.Millisecond)
+		q.Images[0] = r.Images[0].Name.String()
+		r, err = admin.RunImageCommand(ctx, imageapi.Progress, q)
+	}
+	return err
+}
+
+// measureShapedWarm compares the time of p2pctl warm with the bound, for an image of four layers.
+func measureShapedWarm(ctx context.Context, b *bench, s *sheet) (err error) {
+	layer := b.size(gib) / 4
+	image, err := b.image(1400, layer, layer, layer, layer)
+	if err != nil {
+		return err
+	}
+	f, err := b.shapedFarm(ctx, image)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, f.Close()) }()
+	for _, upstream := range []int64{hostRate, 5 * hostRate} {
+		ratio := s.line(fmt.Sprintf("warm ÷ bound, upstream %d Mbit/s", upstream/1e6), "", atMost(1.08), "")
+		for range b.runs {
+			r, err := f.counted(ctx, s, shapedPull{image: image, tag: "1", upstream: upstream, warm: true})
+			if err != nil {
+				return err
+			}
+			ratio(r.last())
+		}
+	}
+	return nil
+}
+
+// warm warms all hosts, and adds the time to r.
+func (f *shapedFarm) warm(ctx context.Context, p shapedPull, r *shapedRun) error {
+	began, sent := time.Now(), make(chan float64, 1)
+	watching, stop := context.WithCancel(ctx)
+	go func() { sent <- f.untilSent(watching, int64(r.bound.bytes)) }()
+	err := warmHosts(ctx, f.admins[0], repo+":"+p.tag)
+	stop()
+	r.starts, r.took, r.sent = []float64{0}, []float64{time.Since(began).Seconds()}, <-sent
+	return err
+}
+
+// measureWarmPull compares the first pull of an image on a warmed host with its layer from a plain file server.
+func measureWarmPull(ctx context.Context, b *bench, s *sheet) (err error) {
+	image, err := b.image(100, b.size(gib))
+	if err != nil {
+		return err
+	}
+	h, err := b.hub(0, image)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, h.Close()) }()
+	f, err := b.farm(ctx, 1, h.URL(), "")
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, f.close()) }()
+	plain, err := startPlain(ctx, filepath.Dir(image.Layers[0].Path))
+	if err != nil {
+		return err
+	}
+	defer plain.close()
+	ratio, node := s.line("first pull ÷ plain server", "", atMost(1.1), ""), f.Nodes[0]
+	c, name := newClient(node.Registry), repo+":1"
+	defer c.close()
+	for range b.pairs() {
+		if err := warmHosts(ctx, node.Admin(), name); err != nil {
+			return err
+		}
+		began := time.Now()
+		pullErr := c.image(ctx, repo, "1", true)
+		pulled := time.Now()
+		_, plainErr := fetch(ctx, c.http, plain.url+"/blob/"+image.Layers[0].Digest.Encoded())
+		ratio(pulled.Sub(began).Seconds() / time.Since(pulled).Seconds())
+		_, err := node.Admin().RunImageCommand(ctx, imageapi.Remove, imageapi.Request{Images: []string{name}})
+		if err = errors.Join(pullErr, plainErr, err); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// measurePin counts the hosts of a farm of 50 that resolve another digest when p2pctl pin has returned. The first pin is new, and the others move it.
+func measurePin(ctx context.Context, b *bench, s *sheet) (err error) {
+	versions := make([]*images.Image, 2)
+	for i := range versions {
+		if versions[i], err = b.image(uint64(1410+i), mib); err != nil {
+			return err
+		}
+	}
+	h, err := b.hub(0, versions...)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, h.Close()) }()
+	f, err := b.farm(ctx, 50, h.URL(), "")
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, f.close()) }()
+	if _, err := countOtherDigests(ctx, f.Nodes, versions[0]); err != nil { // fills the caches of tags
+		return err
+	}
+	others, took := s.line("hosts that resolve another digest", "", atMost(0), ""), s.line("time of p2pctl pin", "s", nil, "")
+	for i := range 4 * b.runs {
+		image, began := versions[(i+1)%2], time.Now()
+		if _, err := f.Nodes[0].Admin().RunImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: []string{repo + ":1@" + image.Digest.String()}}); err != nil {
+			return err
+		}
+		took(time.Since(began).Seconds())
+		n, err := countOtherDigests(ctx, f.Nodes, image)
+		if err != nil {
+			return err
+		}
+		others(float64(n))
+	}
+	return nil
+}
+
+// countOtherDigests asks all nodes at once for the tag 1, and returns how many do not answer with the digest of want.
+func countOtherDigests(ctx context.Context, nodes []*procfarm.Node, want *images.Image) (int64, error) {
+	var others atomic.Int64
+	var g errgroup.Group
+	for _, n := range nodes {
+		g.Go(func() error {
+			q, err := http.NewRequestWithContext(ctx, http.MethodHead, n.Registry+"/v2/"+repo+"/manifests/1", nil)
+			if err != nil {
+				return err
+			}
+			r, err := http.DefaultClient.Do(q)
+			if err != nil {
+				return err
+			}
+			if r.Header.Get("Docker-Content-Digest") != want.Digest.String() {
+				others.Add(1)
+			}
+			return r.Body.Close()
+		})
+	}
+	err := g.Wait()
+	return others.Load(), err
+}
