@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"io"
 	"log/slog"
 	"net"
 	"sync"
@@ -107,7 +108,7 @@ func (s *joinServer) serve(ctx context.Context, raw net.Conn) {
 
 // receive does the TLS handshake on raw and reads the client's request. It fails when there are too many connections,
 // the handshake fails, or no valid request arrives within joinTimeout. It has then counted the refusal and closed the
-// connection.
+// connection. A client that leaves without a request, as OtherFarmAt does, is not counted.
 func (s *joinServer) receive(ctx context.Context, raw net.Conn) (*tls.Conn, *trustpb.Request, error) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
@@ -132,7 +133,9 @@ func (s *joinServer) receive(ctx context.Context, raw net.Conn) (*tls.Conn, *tru
 		err = errors.New("members ask for a registry's certificate by Certify")
 	}
 	if err != nil {
-		s.transport.handshaker.Refusals.Add(raw.RemoteAddr(), handshake.Refuse(handshake.BadRequest, err))
+		if !errors.Is(err, io.EOF) {
+			s.transport.handshaker.Refusals.Add(raw.RemoteAddr(), handshake.Refuse(handshake.BadRequest, err))
+		}
 		_ = raw.Close()
 		return nil, nil, err
 	}

@@ -368,3 +368,17 @@ func TestStrangersCannotFillTheLog(t *testing.T) {
 		}
 	})
 }
+
+// Every node that starts calls OtherFarmAt.
+func TestALookAtTheCertificateIsNoRefusal(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "b")
+		all[1].OtherFarmAt(t.Context(), "a")
+		synctest.Wait()
+		for _, why := range handshake.Reasons() {
+			if n := all[0].handshaker.Refusals.Count(why); n != 0 {
+				t.Errorf("%d refusals with the reason %q; want none", n, why)
+			}
+		}
+	})
+}
