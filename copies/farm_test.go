@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -141,6 +142,15 @@ func (f *farm) trusted(id string) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return !f.ordinary[id]
+}
+
+// reachable implements Parts.Reachable. A probe of a mute node fails after a second.
+func (f *farm) reachable(ctx context.Context, m member.Member) bool {
+	if !f.node(m.ID).mute.Load() {
+		return true
+	}
+	_ = sleep(ctx, time.Second)
+	return false
 }
 
 // view returns the ring of some members.
@@ -316,6 +326,7 @@ type node struct {
 	id    string
 	dir   string
 	store *blobstore.Store
+	mute  atomic.Bool // it answers no probes
 
 	mu      sync.Mutex
 	server  *grpc.Server
@@ -346,7 +357,7 @@ func (f *farm) open(id, dir string) *node {
 	if f.tune != nil {
 		f.tune(&cfg)
 	}
-	n.Replicator, err = New(cfg, Parts{Store: n.store, Farm: n, Catalog: f.catalog, Conn: n.conn, Trusted: f.trusted}, log)
+	n.Replicator, err = New(cfg, Parts{Store: n.store, Farm: n, Catalog: f.catalog, Conn: n.conn, Reachable: f.reachable, Trusted: f.trusted}, log)
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -328,3 +328,38 @@ func TestASlowNodeDelaysOnePushAtMost(t *testing.T) {
 		}
 	}
 }
+
+func TestAPushGivesUpOnALostHostWithinSeconds(t *testing.T) {
+	for _, nodes := range []int{3, 4} { // a farm of three forwards uploads
+		synctest.Test(t, func(t *testing.T) {
+			r := newFarm(t, nodes, nil, nil)
+			data := blobstoretest.Data(1, offerFrom)
+			d := oci.FromBytes(oci.SHA256, data)
+			from, lost := r.order(d)[0], r.order(d)[1]
+			lost.hang()
+			lost.mute.Store(true)
+			begin := time.Now()
+			u := from.startUpload(oci.SHA256)
+			from.StreamUpload(t.Context(), u.ID())
+			send(t, u, data, 0)
+			err := errors.Join(from.commit(t, u, d), from.AddNote(t.Context(), d, []byte("note")))
+			if took, got := time.Since(begin), r.holders(d); err != nil || took > 3*time.Second || len(got) != nodes-1 {
+				t.Errorf("a push in a farm of %d = %v after %v, on %v; want it on all other nodes within 3 s", nodes, err, took, got)
+			}
+		})
+	}
+}
+
+func TestAPushWaitsForABusyHost(t *testing.T) {
+	for _, nodes := range []int{2, 3} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newFarm(t, nodes, nil, nil)
+			r.node("n2").failAt(0, func(ctx context.Context) error { return sleep(ctx, 8*time.Second) })
+			r.node("n2").mute.Store(nodes == 2) // a host that the push needs may even miss its probes
+			d := r.put([]byte("blob"), r.node("n1"))
+			if err := r.node("n1").Replicate(t.Context(), d, nil); err != nil || len(r.holders(d)) != nodes {
+				t.Errorf("Replicate = %v, on %v; want it on all %d nodes", err, r.holders(d), nodes)
+			}
+		})
+	}
+}

@@ -17,11 +17,12 @@ import (
 
 // A peerClient calls the Copies service of other nodes. It may be used by many goroutines at once.
 type peerClient struct {
-	cfg     Config
-	store   *blobstore.Store
-	conn    func(address string) (grpc.ClientConnInterface, error)
-	buffers *bufferPool
-	slow    *slowNodes
+	cfg       Config
+	store     *blobstore.Store
+	conn      func(address string) (grpc.ClientConnInterface, error)
+	reachable func(context.Context, member.Member) bool
+	buffers   *bufferPool
+	slow      *slowNodes
 }
 
 // client returns a client for the Copies service of a node. It does not connect yet. Its calls fail when another node is

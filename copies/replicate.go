@@ -81,6 +81,7 @@ type replication struct {
 	tried   map[string]bool // by node ID
 	results chan delivery
 	holders []member.Member // nodes that have the blob; this node is one of them only if it is a replica node
+	silent  []member.Member // nodes whose delivery has failed with errSilent
 	errs    []error
 }
 
@@ -91,9 +92,10 @@ type delivery struct {
 }
 
 // run delivers the blob to nodes until Config.Copies have it or no nodes are left to try. It contacts as many nodes at
-// the same time as copies are missing. It fails with ErrTooFew when too few nodes got the blob, and with the cause of
-// ctx.
+// the same time as copies are missing. It waits for nodes that answer no probes only when the others are not enough. It fails
+// with ErrTooFew when too few nodes got the blob, and with the cause of ctx.
 func (p *replication) run(ctx context.Context) error {
+	deliver := func(ctx context.Context, to member.Member) error { return p.r.deliver(ctx, to, p.digest, p.note) }
 	for running := 0; ; running-- {
 		for len(p.holders)+running < p.r.cfg.Copies && ctx.Err() == nil {
 			node, ok := p.nextNode(running)
@@ -101,12 +103,17 @@ func (p *replication) run(ctx context.Context) error {
 				break
 			}
 			running++
-			go func() { p.results <- delivery{node, p.r.deliver(ctx, node, p.digest, p.note)} }()
+			go func() { p.results <- delivery{node, p.r.peers.watch(ctx, node, deliver)} }()
 		}
 		if running == 0 {
 			break
 		}
 		p.record(ctx, <-p.results)
+	}
+	if len(p.holders) < p.r.required() { // the silent nodes may only be busy
+		for i, err := range onEach(p.silent, func(node member.Member) error { return deliver(ctx, node) }) {
+			p.record(ctx, delivery{p.silent[i], err})
+		}
 	}
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -164,6 +171,9 @@ func (p *replication) record(ctx context.Context, result delivery) {
 		return
 	}
 	p.errs = append(p.errs, result.err)
+	if errors.Is(result.err, errSilent) {
+		p.silent = append(p.silent, result.node)
+	}
 	if ctx.Err() != nil {
 		return
 	}
@@ -248,7 +258,7 @@ func (r *Replicator) MarkUsed(d oci.Digest) { r.local.markUsed(d) }
 func (r *Replicator) Renew(ctx context.Context, d oci.Digest) error {
 	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
 	defer cancel()
-	return r.atReplicas(d, func(node member.Member) error { return r.renewOn(ctx, node, d) })
+	return r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error { return r.renewOn(ctx, node, d) })
 }
 
 // renewOn marks blob d as hosted and as used now on a node, which may be this one. It fails with oci.ErrNotFound when the
@@ -268,7 +278,7 @@ func (r *Replicator) renewOn(ctx context.Context, node member.Member, d oci.Dige
 // returns when the notes are on disk, synced. It fails with ErrTooFew when too few nodes have written the note, for
 // example because they have no copy of d. The notes that were written stay.
 func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) error {
-	return r.atReplicas(d, func(node member.Member) error {
+	return r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error {
 		if node.ID != r.cfg.Node {
 			return r.peers.addNote(ctx, node, d, note)
 		}
@@ -279,13 +289,18 @@ func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) err
 	})
 }
 
-// atReplicas calls do for each replica node of d that is up, all at the same time, and waits for all calls. It calls slow
-// nodes only when the others are not enough. It fails with ErrTooFew when too few calls succeed; see required.
-func (r *Replicator) atReplicas(d oci.Digest, do func(node member.Member) error) error {
+// atReplicas calls do for each replica node of d that is up, all at the same time, and waits for all calls. It waits for slow
+// and silent nodes only when the others are not enough. It fails with ErrTooFew when too few calls succeed; see required.
+func (r *Replicator) atReplicas(ctx context.Context, d oci.Digest, do func(context.Context, member.Member) error) error {
 	fast, slow := r.peers.slow.split(r.replicas(d, r.cfg.Copies))
-	errs := onEach(fast, do)
+	errs := onEach(fast, func(node member.Member) error { return r.peers.watch(ctx, node, do) })
+	for i, err := range errs {
+		if errors.Is(err, errSilent) {
+			slow = append(slow, fast[i])
+		}
+	}
 	if succeeded(errs) < r.required() {
-		errs = append(errs, onEach(slow, do)...)
+		errs = append(errs, onEach(slow, func(node member.Member) error { return do(ctx, node) })...)
 	}
 	return enough(succeeded(errs), r.required(), errs)
 }

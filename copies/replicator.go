@@ -54,6 +54,8 @@ type Parts struct {
 	Catalog Catalog
 	// Conn returns a connection to the peer address of a node. Both ends must use the codec of package bulk.
 	Conn func(address string) (grpc.ClientConnInterface, error)
+	// Reachable probes a node and reports whether it answers. Its timeout should grow on busy hosts.
+	Reachable func(context.Context, member.Member) bool
 	// Trusted reports whether the node with this ID is a trusted node. It must not block.
 	Trusted func(id string) bool
 	// Stored is called after this node has stored a hosted blob, Removed after a collection has removed one. They must
@@ -88,7 +90,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	if parts.Store == nil || parts.Farm == nil || parts.Catalog == nil || parts.Conn == nil || parts.Trusted == nil {
+	if parts.Store == nil || parts.Farm == nil || parts.Catalog == nil || parts.Conn == nil || parts.Reachable == nil || parts.Trusted == nil {
 		return nil, errors.New("copies: a part is missing")
 	}
 	for _, f := range []*func(oci.Digest){&parts.Stored, &parts.Removed} {
@@ -100,7 +102,10 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		store: parts.Store, usage: newUsage(cfg.Grace), unlinked: newUnlinkedCopies(cfg, parts.Catalog), claims: newNoteClaims(),
 		merge: parts.Catalog.MergeNotes,
 	}
-	peers := &peerClient{cfg: cfg, store: parts.Store, conn: parts.Conn, buffers: &bufferPool{}, slow: &slowNodes{until: make(map[string]time.Time)}}
+	peers := &peerClient{
+		cfg: cfg, store: parts.Store, conn: parts.Conn, reachable: parts.Reachable,
+		buffers: &bufferPool{}, slow: &slowNodes{until: make(map[string]time.Time)},
+	}
 	return &Replicator{
 		cfg: cfg, farm: parts.Farm, catalog: parts.Catalog, trusted: parts.Trusted, local: local, peers: peers,
 		receiver: newReceiver(cfg, local, parts.Stored, log),

@@ -13,6 +13,16 @@ import (
 // avoidSlow is how long a node whose transfer has stalled is used only when there are too few others.
 const avoidSlow = 10 * time.Minute
 
+const (
+	// probeEvery is the time between two probes of a node for which a push waits.
+	probeEvery = time.Second
+	// avoidSilent is how long a node counts as slow after errSilent. Gossip usually reports a lost host within this time.
+	avoidSilent = 15 * time.Second
+)
+
+// errSilent means that a node has not answered two probes in a row.
+var errSilent = errors.New("the node answers no probes")
+
 // slowNodes holds the nodes whose last transfer has stalled, so that not every push waits for them. Repairs still send to
 // them, and show when they are fast again.
 type slowNodes struct {
@@ -20,8 +30,8 @@ type slowNodes struct {
 	until map[string]time.Time // by node ID
 }
 
-// record marks a node as slow for avoidSlow when err is errStalled, and clears the mark when err is nil. Other errors change
-// nothing.
+// record marks a node as slow for avoidSlow when err is errStalled, and for avoidSilent when it is errSilent. It clears the
+// mark when err is nil. Other errors change nothing.
 func (s *slowNodes) record(node string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -30,6 +40,8 @@ func (s *slowNodes) record(node string, err error) {
 		delete(s.until, node)
 	case errors.Is(err, errStalled):
 		s.until[node] = time.Now().Add(avoidSlow)
+	case errors.Is(err, errSilent):
+		s.until[node] = time.Now().Add(avoidSilent)
 	}
 }
 
@@ -70,5 +82,26 @@ func (c *peerClient) withStallTimeout(ctx context.Context) (context.Context, con
 func (c *peerClient) stalled(ctx context.Context, to member.Member, err error) error {
 	err = causeOr(ctx, err)
 	c.slow.record(to.ID, err)
+	return err
+}
+
+// watch runs call and returns its error. It probes the node meanwhile. When two probes in a row fail, watch cancels call,
+// marks the node as slow, and fails with errSilent. One failed probe is not enough, because it may have waited behind a blob.
+func (c *peerClient) watch(ctx context.Context, to member.Member, call func(context.Context, member.Member) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	var probes sync.WaitGroup
+	defer probes.Wait()
+	defer cancel(nil)
+	probes.Go(func() {
+		for to.ID != c.cfg.Node && sleep(ctx, probeEvery) == nil {
+			if answers := c.reachable(ctx, to); !answers && !c.reachable(ctx, to) {
+				cancel(errSilent)
+			}
+		}
+	})
+	err := call(ctx, to)
+	if errors.Is(err, errSilent) {
+		c.slow.record(to.ID, err)
+	}
 	return err
 }

@@ -256,7 +256,7 @@ func (n *Node) openBlobs(context.Context) error {
 		return err
 	}
 	if n.copies, err = copies.New(n.cfg.Copies, copies.Parts{
-		Store: n.store, Farm: n.directory, Catalog: copiesCatalog{n.catalog, n.guard}, Conn: n.conn,
+		Store: n.store, Farm: n.directory, Catalog: copiesCatalog{n.catalog, n.guard}, Conn: n.conn, Reachable: n.network.Reachable,
 		Trusted: n.isTrusted, Stored: n.tracker.BlobChanged, Removed: n.tracker.BlobChanged,
 	}, n.log); err != nil {
 		return err
