@@ -57,7 +57,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
 	c := &Catalog{
 		cfg: cfg, parts: parts, log: log, meters: newMeters(), members: ms, local: l,
-		voters: &voterManager{cfg: cfg, farm: parts.Farm, trusted: parts.Trusted, log: log, local: l, members: ms},
+		voters: &voterManager{cfg: cfg, farm: parts.Farm, trusted: parts.Trusted, log: log, local: l, members: ms, due: make(chan struct{}, 1)},
 		outage: openOutage(cfg.Dir), pollNow: make(chan struct{}, 1),
 	}
 	c.Reader = c.ask

@@ -101,6 +101,7 @@ func (c *Catalog) follow(ctx context.Context) error {
 		c.updateOutage()
 		c.outage.save()
 		c.voters.rememberLeader()
+		c.voters.wake()
 		c.members.forgetOld()
 		catalog, reason := c.nextCatalog()
 		if reason == "" {

@@ -24,6 +24,7 @@ type voterManager struct {
 	log     *slog.Logger
 	local   *localReplica
 	members *members
+	due     chan struct{} // see wake
 
 	mu     sync.Mutex
 	leader lastLeader
@@ -53,6 +54,14 @@ const (
 	changePause = 100 * time.Millisecond // pause between the changes that replace one voter
 )
 
+// wake makes manageVoters check the voters. It does not block. Catalog.follow calls it regularly, so that both share one timer.
+func (vm *voterManager) wake() {
+	select {
+	case vm.due <- struct{}{}:
+	default:
+	}
+}
+
 // manageVoters regularly adds, promotes and removes replicas while this node leads, and deletes expired pins and old tombstones.
 // It only logs errors. It returns nil when ctx ends.
 func (vm *voterManager) manageVoters(ctx context.Context) error {
@@ -64,8 +73,8 @@ func (vm *voterManager) manageVoters(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-next.C:
+		case <-vm.due:
 		}
-		next.Reset(vm.cfg.Poll / 2)
 		r := vm.local.current()
 		if r == nil || !r.leads() {
 			s = nil

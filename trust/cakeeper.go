@@ -15,7 +15,7 @@ import (
 
 const (
 	voterCheck      = 5 * time.Second
-	voterCheckEarly = 250 * time.Millisecond // in the first minutes: a farm must not lose its CA with its first node
+	voterCheckEarly = 250 * time.Millisecond // in the first minutes without the CA: a farm must not lose its CA with its first node
 	earlyFor        = 2 * time.Minute
 	keepCAFor       = time.Hour       // after the node was last a voter
 	dropCAAgain     = 5 * time.Minute // after other voters did not have the CA yet
@@ -68,7 +68,7 @@ func (k *caKeeper) run(ctx context.Context) error {
 			}
 		}
 		wait := voterCheck
-		if time.Since(began) < earlyFor {
+		if k.ca.get() == nil && time.Since(began) < earlyFor {
 			wait = voterCheckEarly
 		}
 		if err := sleep(ctx, wait); err != nil {
