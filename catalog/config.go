@@ -21,7 +21,7 @@ type Config struct {
 	Node string
 
 	// Heartbeat is how long a voter waits for its leader before it stands for election. Default 2 s. The
-	// leader sends ten heartbeats in that time, which is most of what an idle farm does.
+	// leader sends about seven heartbeats in that time, and half as many while all voters answer quickly.
 	Heartbeat time.Duration
 	// Lease is how long a leader stays leader without hearing from a majority. Default 2 s, at most Heartbeat.
 	Lease time.Duration

@@ -96,6 +96,7 @@ func (c *Catalog) follow(ctx context.Context) error {
 			l.closeFrom(func(node string) bool { return !c.parts.Trusted(node) })
 		}
 		if r := c.local.current(); r != nil {
+			r.setCalm(c.isCalm(r))
 			r.saveApplied()
 		}
 		c.updateOutage()
@@ -111,6 +112,17 @@ func (c *Catalog) follow(ctx context.Context) error {
 			c.log.LogAttrs(ctx, slog.LevelError, "catalog not changed", slog.Any("error", err))
 		}
 	}
+}
+
+// calmBelow is the extension of timeouts from which the farm's hosts count as busy. It stands for a recent delay of 50 ms.
+const calmBelow = 200 * time.Millisecond
+
+// isCalm reports whether r leads, all other replicas answer, and no answer was slow lately.
+func (c *Catalog) isCalm(r *replica) bool {
+	isSilent := func(s *catalogpb.Server) bool {
+		return s.GetNode() != c.cfg.Node && c.members.answeredAt(s.GetNode()).IsZero()
+	}
+	return r.leads() && c.parts.Latency.Extend(0) < calmBelow && !slices.ContainsFunc(r.wireServers(), isSilent)
 }
 
 // nextCatalog decides whether this node has to change its catalog or give up its replica. It returns the ID of the catalog to

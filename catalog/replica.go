@@ -149,6 +149,19 @@ func (r *replica) electAtOnce() {
 	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
 }
 
+// setCalm makes a leader send half as many heartbeats, or the usual number again. The other voters keep their timeouts, so they
+// replace a lost leader no later. Raft derives the interval from the leader's own timeout.
+func (r *replica) setCalm(calm bool) {
+	timeout := r.cfg.Heartbeat
+	if calm {
+		timeout *= 2
+	}
+	if conf := r.raft.ReloadableConfig(); conf.HeartbeatTimeout != timeout {
+		conf.HeartbeatTimeout, conf.ElectionTimeout = timeout, timeout
+		_ = r.raft.ReloadConfig(conf) // it is valid
+	}
+}
+
 // config returns the settings for raft.
 func (r *replica) config() *raft.Config {
 	conf := raft.DefaultConfig()
@@ -198,6 +211,7 @@ func (r *replica) close(handOver bool) error {
 // stepDown transfers the leadership to another voter if this replica leads. It blocks until the transfer has ended or failed.
 func (r *replica) stepDown() {
 	if r.leads() && len(r.servers()) > 1 {
+		r.setCalm(false) // raft waits for one election timeout
 		_ = r.raft.LeadershipTransfer().Error() // it fails when no other voter answers
 	}
 }

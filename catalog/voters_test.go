@@ -179,3 +179,21 @@ func TestWithoutAQuorumWritesAndReadsFailWithinTwoSeconds(t *testing.T) {
 		n.until(15*time.Second, "a write", func() bool { return all[0].set("k", "w") == nil })
 	})
 }
+
+func TestOnlyTheLeaderOfACalmFarmSavesHeartbeats(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		n.runningFarm()
+		leader := n.nodes[n.leaderStatus().Leader]
+		saves := func(f *fakeNode) bool {
+			return f.catalog.local.current().raft.ReloadableConfig().HeartbeatTimeout > Default().Heartbeat
+		}
+		n.until(time.Minute, "fewer heartbeats", func() bool { return saves(leader) })
+		for _, id := range leader.voterNodes() {
+			if id != leader.id && saves(n.nodes[id]) {
+				t.Errorf("the follower %s waits longer for its leader; want the usual timeout", id)
+			}
+		}
+		leader.catalog.parts.Latency.Observe(100 * time.Millisecond)
+		n.until(time.Second, "all heartbeats after a slow answer", func() bool { return !saves(leader) })
+	})
+}
