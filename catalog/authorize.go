@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -44,7 +45,7 @@ func (c *Catalog) checkTrusted(ctx context.Context) error {
 // authorizeCommand returns nil when the node that makes the call may have the leader apply the action. A trusted node may
 // do everything. Any other member may only change hosted names, and only what a client with that login may. The error is a
 // gRPC status, see refusalStatus.
-func (c *Catalog) authorizeCommand(ctx context.Context, login string, do state.Action) error {
+func (c *Catalog) authorizeCommand(ctx context.Context, v View, login string, do state.Action) error {
 	untrusted := c.checkTrusted(ctx)
 	if untrusted == nil {
 		return nil
@@ -52,6 +53,9 @@ func (c *Catalog) authorizeCommand(ctx context.Context, login string, do state.A
 	repository, action := permissionFor(do)
 	if action == 0 {
 		return untrusted
+	}
+	if redefines(v, do) {
+		action |= access.Delete
 	}
 	credential, err := parseLogin(login)
 	if err != nil {
@@ -116,6 +120,25 @@ func permissionFor(do state.Action) (repository string, needed access.Action) {
 		return do.Repository, access.Delete
 	}
 	return "", 0
+}
+
+// redefines reports whether an action changes facts that follow from the digest of a stored manifest, or of a blob in use. False ones
+// would make the image useless, like a deletion.
+func redefines(v View, do state.Action) bool {
+	switch do := do.(type) {
+	case LinkBlob:
+		old, ok := v.Link(do.Repository, do.Digest)
+		return ok && old.Used && old.Size != do.Size
+	case PutManifest:
+		old, ok := v.Manifest(do.Repository, do.Descriptor.Digest)
+		if !ok {
+			return false
+		}
+		was, now := old.Descriptor, do.Descriptor
+		return was.MediaType != now.MediaType || was.Size != now.Size || was.ArtifactType != now.ArtifactType ||
+			old.Subject != do.Subject || !old.Subject.IsZero() && !maps.Equal(old.Annotations, do.Annotations)
+	}
+	return false
 }
 
 // refusalStatus converts an error of an Authorizer to a gRPC status, from which refusalOf makes an equal error on the node that

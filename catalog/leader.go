@@ -228,7 +228,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	if err != nil {
 		return &catalogpb.ApplyReply{Result: Result{Err: err}.Marshal()}, nil
 	}
-	if err := c.authorizeCommand(ctx, p.GetCredential(), command.Do); err != nil {
+	if err := c.authorizeCommand(ctx, r.machine.View(), p.GetCredential(), command.Do); err != nil {
 		return nil, err
 	}
 	if err := c.limitMember(ctx, len(p.GetCommand())); err != nil {

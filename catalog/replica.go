@@ -211,7 +211,7 @@ func (r *replica) close(handOver bool) error {
 // stepDown transfers the leadership to another voter if this replica leads. It blocks until the transfer has ended or failed.
 func (r *replica) stepDown() {
 	if r.leads() && len(r.servers()) > 1 {
-		r.setCalm(false) // raft waits for one election timeout
+		r.setCalm(false)                        // raft waits for one election timeout
 		_ = r.raft.LeadershipTransfer().Error() // it fails when no other voter answers
 	}
 }

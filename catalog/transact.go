@@ -49,7 +49,7 @@ func (c *Catalog) observeRead(q *catalogpb.Question, a *catalogpb.Answer) {
 	if c.parts.Observer == nil || q.GetNoClient() || !a.GetFound() {
 		return
 	}
-	text := ""
+	var text string
 	switch q.GetKind() {
 	case catalogpb.Question_KIND_TAG:
 		text = a.GetTags()[0].GetDigest()

@@ -48,10 +48,10 @@ func (o *Operator) kindOf(image oci.Image) string {
 
 // list asks the leader for hosted images, and all members for what they have. kind and q select among the images; see listReply.
 func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (imageapi.Result, error) {
-	all := inventory{names: map[oci.Image]bool{}, facts: map[oci.Image]imageapi.Image{}}
+	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Image]imageapi.Image{}}
 	outcomes := o.agent.askAll(ctx, o.members(nil), callListStored, q)
 	for _, r := range outcomes {
-		all.add(r.id, r.Images)
+		all.add(r.id, r.Images, o.agent.parts.Trusted(r.id))
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted }) // only the catalog knows them
 	if kind != imageapi.Cached {
@@ -59,10 +59,11 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (i
 		if err != nil {
 			return imageapi.Result{}, err
 		}
-		all.add("", r.Images)
+		all.add("", r.Images, true)
 	}
 	for _, pin := range p.Pins {
-		all.add("", listReply([]imageapi.Image{{Name: pin.Name}}, q).Images)
+		all.pinned[pin.Name] = true
+		all.add("", listReply([]imageapi.Image{{Name: pin.Name}}, q).Images, true)
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return kind != "" && o.kindOf(name) != kind })
 	out := o.describe(all.images()...)
@@ -74,17 +75,21 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (i
 type inventory struct {
 	names     map[oci.Image]bool
 	facts     map[oci.Image]imageapi.Image // by name without a tag
+	pinned    map[oci.Image]bool
 	truncated bool
 }
 
-// add adds the list of a node. The largest size of an image counts.
-func (v *inventory) add(node string, images []imageapi.Image) {
+// add adds the list of a node. The largest size of an image counts. Only trusted nodes say what tags mean: an operator may pin that.
+func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 	v.truncated = v.truncated || len(images) >= imageapi.MaxListed
 	for _, i := range images[:min(len(images), imageapi.MaxListed)] {
 		if i.Name.Digest.IsZero() {
 			continue
 		}
 		f := v.facts[i.Name.ByDigest()]
+		if !trusted {
+			i.Name.Tag = ""
+		}
 		if cmp.Or(cmp.Compare(i.Bytes, f.Bytes), cmp.Compare(i.SharedBytes, f.SharedBytes)) > 0 || node == "" && i.Bytes > 0 {
 			f.Bytes, f.SharedBytes = i.Bytes, i.SharedBytes
 		}
@@ -105,8 +110,9 @@ func (v *inventory) images() []imageapi.Image {
 	var images []imageapi.Image
 	for name := range v.names {
 		i := v.facts[name.ByDigest()]
-		i.Name = name
-		images = append(images, i)
+		if i.Name = name; i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
+			images = append(images, i)
+		}
 	}
 	slices.SortFunc(images, func(a, b imageapi.Image) int { return cmp.Compare(a.Name.String(), b.Name.String()) })
 	return images

@@ -43,16 +43,16 @@ func TestAPlatformGetsTheVariantThatEnginesPull(t *testing.T) {
 
 // Whatever a member answers, it speaks only for itself, and p2pctl can read the result.
 func FuzzRepliesOfAMember(f *testing.F) {
-	f.Add(fmt.Appendf(nil, `{"images":[{"name":%q,"hosts":["other"],"bytes":-1},{}],"host":{"id":"other"}}`, stable.At(v1)))
+	f.Add(fmt.Appendf(nil, `{"images":[{"name":%q,"hosts":["other"],"bytes":1},{}],"host":{"id":"other"}}`, stable.At(v1)))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		var r reply
 		if json.Unmarshal(raw, &r) != nil {
 			return
 		}
 		all := inventory{names: map[oci.Image]bool{}, facts: map[oci.Image]imageapi.Image{}}
-		all.add("member", r.Images)
+		all.add("member", r.Images, false)
 		for _, i := range all.images() {
-			if _, err := oci.ParseImage(i.Name.String()); err != nil || len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"}) {
+			if _, err := oci.ParseImage(i.Name.String()); err != nil || i.Name.Tag != "" || len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"}) {
 				t.Errorf("the list has %+v: %v", i, err)
 			}
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// storedImages returns the images whose manifests are on this node's disk, and their content by digest. An image is there once for each
+// storedImages returns the images whose tags or manifests this node has, and their content by digest. An image is there once for each
 // of its tags. Without a tag it is there once, unless an index of its repository lists it.
 func (a *Agent) storedImages() ([]oci.Image, map[oci.Digest]content) {
 	names, contents, covered := map[oci.Image]bool{}, map[oci.Digest]content{}, map[oci.Image]bool{}
@@ -20,8 +20,9 @@ func (a *Agent) storedImages() ([]oci.Image, map[oci.Digest]content) {
 			c, _ = readContent(a.parts.Store.PeekManifest, name.Digest, nil) // most platforms are missing
 			contents[name.Digest] = c
 		}
+		names[name] = true
 		for d := range c.sizes {
-			if names[name] = true; d != name.Digest || name.Tag != "" {
+			if d != name.Digest || name.Tag != "" {
 				covered[name.ByDigest().At(d)] = true
 			}
 		}

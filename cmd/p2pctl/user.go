@@ -159,6 +159,9 @@ func (a *app) explainUsers(ctx context.Context, node string) {
 	if err != nil {
 		a.inform("cannot tell which users have logged in through node %s: %v; p2pctl user ls --node tries again", node, err)
 	}
+	if all, _ := a.client.Users(ctx, a.timeout); len(all.Users) > len(list.Users) {
+		defer a.inform("an attacker can hide logins: change the passwords of all users who have used that host")
+	}
 	if len(list.Users) > 0 {
 		a.inform("these users have logged in through node %s: %s; change their passwords with p2pctl user passwd", node, strings.Join(list.Users, ", "))
 	}

@@ -90,8 +90,14 @@ func TestAStolenMemberChangesHostedNamesOnlyWithTheLoginOfAUser(t *testing.T) {
 	if got := r.Header.Get("Docker-Content-Digest"); got != d.String() {
 		t.Errorf("after the attack latest is %s; want %s", got, d)
 	}
-	if got := apply(basic("alice:a"), state.DeleteTag{Repository: "team/app", Tag: "latest"}); got != codes.PermissionDenied {
-		t.Errorf("DeleteTag by alice, who may only write = %v; want PermissionDenied", got)
+	for _, do := range []state.Action{
+		state.DeleteTag{Repository: "team/app", Tag: "latest"},
+		state.PutManifest{Repository: "team/app", Descriptor: oci.Descriptor{Digest: d, MediaType: oci.MediaTypeDockerSchema1}},
+		state.LinkBlob{Repository: "team/app", Digest: sum256(randomBytes(5600, 700)), Size: 1},
+	} {
+		if got := apply(basic("alice:a"), do); got != codes.PermissionDenied {
+			t.Errorf("%+v by alice, who may only write = %v; want PermissionDenied", do, got)
+		}
 	}
 	f.Eventually("the record of who has logged in through the member", func() bool {
 		pushAs(t, member, "alice", "a", "team/app") // a record that failed is written with a later login
