@@ -3,6 +3,7 @@ package transfer
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"sync"
 	"time"
 
@@ -35,6 +36,8 @@ type feed struct {
 	width    int // connections in use
 	depth    int // pieces of one request that may wait in memory
 	pacer    pacer
+
+	firstStored chan struct{} // closed when piece 0 from this feed is stored
 }
 
 // An upstreamRequest reads a run of pieces from one answer of the upstream.
@@ -67,7 +70,7 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 	if to < 0 {
 		to = x.list.Count()
 	}
-	f := &feed{u: u, x: x, to: to, ctx: ctx, cancel: cancel, width: 1}
+	f := &feed{u: u, x: x, to: to, ctx: ctx, cancel: cancel, width: 1, firstStored: make(chan struct{})}
 	f.depth = waitingPieces(u.s.e.feeds.Add(1))
 	if f.depth < shortRequest || body.Skip > 0 {
 		most = 1 // many blobs fill the link together; without ranges, every request sends the blob from the start
@@ -172,6 +175,13 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			f.u.recycleUpstream(buf)
 			return f.ctx.Err()
 		}
+		if i == 0 && r.to > 1 { // clients wait for this piece, and reading ahead would compete with it for the processors
+			select {
+			case <-f.firstStored:
+			case <-f.ctx.Done():
+				return f.ctx.Err()
+			}
+		}
 	}
 	return nil
 }
@@ -187,6 +197,10 @@ func (f *feed) hasMore(at int) bool {
 func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	for len(f.requests) > 0 {
 		r := f.requests[0]
+		if r.from == 0 && r.taken == 1 {
+			runtime.Gosched() // the clients that piece 0 has woken run first
+			closeOnce(f.firstStored)
+		}
 		select {
 		case buf, ok := <-r.pieces:
 			if ok {

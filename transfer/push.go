@@ -22,7 +22,13 @@ func (x *exchange) pushPieces(now time.Duration) {
 		return
 	}
 	s := x.register.Seeder()
-	for _, p := range s.Next(now, min(x.uploads.Free(), x.sendable(x.list.PieceSize()))) {
+	slots := min(x.uploads.Free(), x.sendable(x.list.PieceSize()))
+	for p := range x.pushes {
+		if p.Piece == 0 && x.neighbours.registered() == 1 {
+			slots = 0 // a client waits for this piece, and further ones would share its connection
+		}
+	}
+	for _, p := range s.Next(now, slots) {
 		x.push(p)
 	}
 	for _, p := range s.Overdue() {
