@@ -113,6 +113,11 @@ func (p *fakeNode) pushTo(ctx context.Context, address string) {
 }
 
 func (p *fakeNode) Exchange(stream transferpb.Transfer_ExchangeServer) error {
+	for _, n := range p.neighbours { // otherwise the caller may have all pieces before it has connected to them
+		for n.asked.Load() == 0 && stream.Context().Err() == nil {
+			time.Sleep(time.Millisecond)
+		}
+	}
 	id := p.list.ID()
 	err := stream.Send(&transferpb.Haves{
 		Digest: p.digest.String(), List: id[:], Bitmap: piece.FullBitmap(p.list.Count()).Bytes(), Node: p.node(), Header: p.header(),
@@ -126,13 +131,8 @@ func (p *fakeNode) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	return err
 }
 
-func (p *fakeNode) Piece(ctx context.Context, q *transferpb.PieceRequest) (*transferpb.PieceReply, error) {
+func (p *fakeNode) Piece(_ context.Context, q *transferpb.PieceRequest) (*transferpb.PieceReply, error) {
 	p.asked.Add(1)
-	for _, n := range p.neighbours { // otherwise the caller may have all pieces before it has connected to them
-		for n.asked.Load() == 0 && ctx.Err() == nil {
-			time.Sleep(time.Millisecond)
-		}
-	}
 	time.Sleep(p.delay)
 	off, n := p.list.Bounds(int(q.GetPiece()))
 	return &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_OK, Data: p.data[off : off+n]}, nil
