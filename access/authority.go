@@ -42,10 +42,13 @@ const (
 // errWrongLogin says that a user or a password is wrong, and not which.
 var errWrongLogin = errors.New("wrong user or password")
 
+// ErrUnconfirmed means that no voter that answers knows a setting, and that there is no leader to confirm its absence.
+var ErrUnconfirmed = errors.New("no voter that answers has the setting")
+
 // Settings reads and writes the settings of the catalog. All methods fail when no voter can be reached.
 type Settings interface {
 	// Setting returns the value of a setting, or nil when there is none. With stale, the replica of this node answers, and may
-	// lack the latest writes.
+	// lack the latest writes. Without stale, it may fail with ErrUnconfirmed.
 	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
 	// Settings returns the values of all settings whose keys begin with prefix, by key.
 	Settings(ctx context.Context, prefix string, stale bool) (map[string][]byte, error)
@@ -103,7 +106,7 @@ func NewAuthority(prefix string, settings Settings, log *slog.Logger) *Authority
 var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
 
 // Run asks the leader until it has said whether the farm has rights, and then returns nil. Without that answer, a node that has
-// just started could serve no hosted content while there is no quorum. Run also returns nil when this node is not trusted, and so
+// just started may have to refuse hosted content without a quorum. Run also returns nil when this node is not trusted, and so
 // may not ask. It returns the error of ctx when that ends first.
 func (a *Authority) Run(ctx context.Context) error {
 	for {
@@ -135,7 +138,7 @@ func (a *Authority) Authorize(ctx context.Context, node string, login Credential
 // hashed.
 func (a *Authority) Grant(ctx context.Context, node string, login Credential) (Grant, error) {
 	r, err := a.currentRights(ctx)
-	if err != nil {
+	if err != nil && !errors.Is(err, ErrUnconfirmed) { // pulls go on without a quorum
 		return Grant{}, err
 	}
 	if r == nil {

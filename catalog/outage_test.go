@@ -171,3 +171,24 @@ func TestTheLeaderIsAskedAlthoughAnOldListOfVotersLacksIt(t *testing.T) {
 		t.Errorf("votersByProgress = %v; want the leader b, too", got)
 	}
 }
+
+func TestARestartedVoterKnowsASettingThatIsOnlyInItsLog(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.runningFarm()
+		leader := n.nodes[n.leaderStatus().Leader]
+		if _, err := leader.catalog.Apply(t.Context(), "", SetSetting{Key: "rights", Value: []byte("x")}); err != nil {
+			t.Fatal(err)
+		}
+		leader.crash() // before it stores how far it has applied the log
+		for _, f := range all {
+			if f != leader {
+				f.crash()
+			}
+		}
+		leader.start()
+		_, _ = leader.catalog.Setting(t.Context(), "rights", false) // finds no quorum
+		if set, other := leader.catalog.NobodyKnows("rights"), leader.catalog.NobodyKnows("other"); set || !other {
+			t.Errorf("NobodyKnows = %v for a setting, %v for a missing one; want false and true", set, other)
+		}
+	})
+}

@@ -1,9 +1,12 @@
 package catalog
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"time"
+
+	"github.com/hashicorp/raft"
 
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/catalog/state"
@@ -65,6 +68,23 @@ func (c *Catalog) isBehind(r *replica) bool {
 		}
 	}
 	return false
+}
+
+// NobodyKnows reports whether the catalog has no quorum, and neither this node's replica nor its log has the setting with that key.
+// It reports false when a node that answers knows a leader or has applied more, and when the log cannot be read.
+func (c *Catalog) NobodyKnows(key string) bool {
+	r := c.local.current()
+	if r == nil || !c.outage.ongoing() || c.route().leader != "" || c.isBehind(r) {
+		return false
+	}
+	view := r.machine.View()
+	for i := view.Index() + 1; i <= r.raft.LastIndex(); i++ { // these entries may have been committed
+		var entry raft.Log
+		if r.store.GetLog(i, &entry) != nil || bytes.Contains(entry.Data, []byte(key)) {
+			return false
+		}
+	}
+	return view.Index() > 0 && len(view.Setting(key)) == 0
 }
 
 // atAnyVoter calls remote with a client for one other voter after the other until one answers, whether or not there is a leader.

@@ -26,7 +26,11 @@ type accessSettings struct{ n *Node }
 
 // Setting returns the value of a setting, or nil when there is none. With stale, it may lack the latest writes.
 func (s accessSettings) Setting(ctx context.Context, key string, stale bool) ([]byte, error) {
-	return s.n.catalog.Setting(ctx, key, stale)
+	value, err := s.n.catalog.Setting(ctx, key, stale)
+	if errors.Is(err, catalog.ErrNoQuorum) && s.n.hosted.StaleTagsLeft() > 0 && s.n.catalog.NobodyKnows(key) {
+		err = fmt.Errorf("%w: %w", access.ErrUnconfirmed, err)
+	}
+	return value, err
 }
 
 // Settings returns the values of all settings whose keys begin with prefix, by key. With stale, it may lack the latest writes.

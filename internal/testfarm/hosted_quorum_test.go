@@ -124,3 +124,17 @@ func TestStaleTagsEnd(t *testing.T) {
 	})
 	h.unavailable(http.MethodGet, "/manifests/1", nil, acceptAll...)
 }
+
+func TestAVoterThatRestartsWithoutAQuorumServesPulls(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 2})
+	n := f.Nodes[0]
+	hostedAt(t, n, "quorum/app").small(4005, "1")
+	f.Nodes[1].Stop()
+	f.Eventually("the loss of the quorum", func() bool { return n.MustStatus().Catalog.Leader == "" })
+	n.Stop()
+	n.Start()
+	if err := hostedAt(t, n, "quorum/app").pull("1"); err != nil {
+		t.Errorf("pull after a restart without a quorum: %v", err)
+	}
+}
