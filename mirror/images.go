@@ -185,7 +185,11 @@ func (c Images) Known() []oci.Image {
 	}
 	c.m.store.Each(func(d oci.Digest, _ int64) bool {
 		if c.isManifest(d) {
-			for _, repo := range c.m.store.Links(d) {
+			repos := c.m.store.Links(d)
+			if info, _ := c.m.store.Stat(d); info.Hosted && len(repos) == 0 { // only the catalog knows the repositories of a replica
+				repos = []oci.Repository{{Upstream: c.m.cfg.HostedPrefix, Path: "replica"}}
+			}
+			for _, repo := range repos {
 				names = append(names, oci.Image{Repository: repo, Digest: d})
 			}
 		}

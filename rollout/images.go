@@ -48,7 +48,7 @@ func (o *Operator) kindOf(image oci.Image) string {
 
 // list asks the leader for hosted images, and all members for what they have. kind and q select among the images; see listReply.
 func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (imageapi.Result, error) {
-	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Image]imageapi.Image{}}
+	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
 	outcomes := o.agent.askAll(ctx, o.members(nil), callListStored, q)
 	for _, r := range outcomes {
 		all.add(r.id, r.Images, o.agent.parts.Trusted(r.id))
@@ -74,7 +74,7 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (i
 // An inventory combines the lists of several nodes.
 type inventory struct {
 	names     map[oci.Image]bool
-	facts     map[oci.Image]imageapi.Image // by name without a tag
+	facts     map[oci.Digest]imageapi.Image
 	pinned    map[oci.Image]bool
 	truncated bool
 }
@@ -86,7 +86,7 @@ func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 		if i.Name.Digest.IsZero() {
 			continue
 		}
-		f := v.facts[i.Name.ByDigest()]
+		f := v.facts[i.Name.Digest]
 		if !trusted {
 			i.Name.Tag = ""
 		}
@@ -96,7 +96,7 @@ func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 		if len(i.Hosts) > 0 && (len(f.Hosts) == 0 || f.Hosts[len(f.Hosts)-1] != node) { // a node speaks only for itself
 			f.Hosts = append(f.Hosts, node)
 		}
-		v.names[i.Name], v.facts[i.Name.ByDigest()] = true, f
+		v.names[i.Name], v.facts[i.Name.Digest] = true, f
 	}
 }
 
@@ -109,7 +109,7 @@ func (v *inventory) images() []imageapi.Image {
 	}
 	var images []imageapi.Image
 	for name := range v.names {
-		i := v.facts[name.ByDigest()]
+		i := v.facts[name.Digest]
 		if i.Name = name; i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
 			images = append(images, i)
 		}

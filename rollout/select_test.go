@@ -49,7 +49,7 @@ func FuzzRepliesOfAMember(f *testing.F) {
 		if json.Unmarshal(raw, &r) != nil {
 			return
 		}
-		all := inventory{names: map[oci.Image]bool{}, facts: map[oci.Image]imageapi.Image{}}
+		all := inventory{names: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
 		all.add("member", r.Images, false)
 		for _, i := range all.images() {
 			if _, err := oci.ParseImage(i.Name.String()); err != nil || i.Name.Tag != "" || len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"}) {

@@ -35,7 +35,8 @@ func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (out imageapi.R
 		}
 	}
 	checked := o.askHosts(ctx, hosts, callCheck, request{Images: images, Platforms: q.Platforms})
-	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool { return h.Error != "" }))
+	// A host that does not answer comes back soon, or gossip finds it gone.
+	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool { return h.Error != "" && h.Error != errNoAnswer.Error() }))
 	if !imageapi.Enough(able, len(checked.Hosts), q.Percent) {
 		return checked, nil
 	}

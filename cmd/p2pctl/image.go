@@ -127,6 +127,9 @@ func newRetag(a *app) *cobra.Command {
 		Use: "retag IMAGE DIGEST", Short: "Move a hosted tag, and its pin, to another digest", Args: cobra.ExactArgs(2),
 		Example: "  p2pctl image retag farm.internal/team/api:latest sha256:4f2a…",
 		RunE: a.command(func(ctx context.Context, args []string) error {
+			if _, err := oci.ParseDigest(args[1]); err != nil {
+				return usageError("%q is no digest: p2pctl image history and ls show the digests", args[1])
+			}
 			return a.showImageCommand(ctx, imageapi.Retag, imageapi.Request{Images: []string{withDigest(args[0], args[1])}}, func(r imageapi.Result) string {
 				name := r.Images[0].Name
 				return fmt.Sprintf("%s is now %s\n%s\nRunning containers do not change. Pull the image and restart them:\n%s",

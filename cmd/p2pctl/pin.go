@@ -53,7 +53,18 @@ func withDigest(image, digest string) string {
 
 // pinnedText returns the text for people after tags were pinned.
 func pinnedText(r imageapi.Result) string {
-	return pinLines(r.Pins) + "\nEngines that pull by digest, or fall back to the upstream, do not see a pin. To be sure, deploy:\n" + pullLines(r, "")
+	return pinLines(r.Pins) + missedPinLine(r) + "\n" + pinLimits + "This name is safe in all cases:\n" + pullLines(r, "")
+}
+
+// pinLimits says where a pin has no effect.
+const pinLimits = "A pin holds only for pulls of the tag through Pullonce. Engines that pull by digest, or fall back to the upstream, do not see it.\n"
+
+// missedPinLine returns a line about the members that have not stored a pin, or "" when all have.
+func missedPinLine(r imageapi.Result) string {
+	if len(r.Failed) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("The pin is not stored on %s, see the warnings. A member that is away gets it when it is back.\n", plural(len(r.Failed), "member"))
 }
 
 // pinLines returns a line for each pin.

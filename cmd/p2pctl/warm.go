@@ -118,7 +118,7 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r adminapi.Ima
 	}
 	r.Pins, r.Failed = pinned.Pins, pinned.Failed
 	late := slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return slices.Contains(r.Failed, h) })
-	if err := a.print(r, warmedText(r.Result)+a.hostWarnings(slices.Concat(late, r.Failed))); err != nil || len(r.Failed) == 0 {
+	if err := a.print(r, warmedText(r.Result)+missedPinLine(r.Result)+a.hostWarnings(slices.Concat(late, r.Failed))); err != nil || len(r.Failed) == 0 {
 		return err
 	}
 	return errDegraded
@@ -156,7 +156,7 @@ func warmedText(r imageapi.Result) string {
 	}
 	out.WriteString(readyLine(r) + "\n" + pinLines(r.Pins) + "\n")
 	if len(r.Pins) > 0 {
-		out.WriteString("Engines that pull by digest, or fall back to the upstream, do not see a pin.\n")
+		out.WriteString(pinLimits)
 	}
 	return out.String() + "This has filled Pullonce's cache, not the storage of the engines. On each host, run:\n" + pullLines(r, "docker pull ")
 }
@@ -174,6 +174,9 @@ func readyLine(r imageapi.Result) string {
 func hostState(h imageapi.Host) string {
 	if h.Ready {
 		return "ready"
+	}
+	if h.Total == 0 {
+		return cmp.Or(h.Error, "starting")
 	}
 	return cmp.Or(h.Error, formatSize(h.Bytes)+" of "+formatSize(h.Total))
 }

@@ -326,6 +326,9 @@ func TestAPushWarmsAllHostsAndThenCallsTheWebhook(t *testing.T) {
 	if h := operate(t, f, imageapi.History, name+":stable", imageapi.Request{}).History[0]; h.User != "alice" || h.Time.IsZero() || !h.Current {
 		t.Errorf("the history begins with %+v; want the push of alice", h)
 	}
+	if got := operate(t, f, imageapi.List, "", imageapi.Request{Kind: imageapi.Hosted}).Images; len(got) != 2 || len(got[1].Hosts) != 3 {
+		t.Errorf("list = %+v; want two images, the second one on all hosts", got)
+	}
 	operate(t, f, imageapi.SetPin, name+":stable", imageapi.Request{})
 	if r := repo.want(http.StatusForbidden, http.MethodDelete, "/manifests/stable", nil, alice...); !bytes.Contains(r.Body, []byte("is pinned at")) {
 		t.Errorf("DELETE of a pinned tag = %s; want an error that names the pin", r.Body)
