@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"time"
 
 	"golang.org/x/time/rate"
@@ -54,15 +55,16 @@ func (c *Catalog) authorizeCommand(ctx context.Context, v View, login string, do
 	if action == 0 {
 		return untrusted
 	}
-	if redefines(v, do) {
-		action |= access.Delete
-	}
 	credential, err := parseLogin(login)
 	if err != nil {
 		return err
 	}
 	caller, _ := peerid.From(ctx)
-	return refusalStatus(c.parts.Authorizer.Authorize(ctx, caller, credential, repository, action))
+	err = c.parts.Authorizer.Authorize(ctx, caller, credential, repository, action)
+	if err == nil && redefines(v, do) {
+		err = fmt.Errorf("%w: the repository has this digest with another description, which only a trusted node may change", oci.ErrDenied)
+	}
+	return refusalStatus(err)
 }
 
 // memberBytes is how many bytes of commands an ordinary member may write at once, and again each day. That is enough for about 2,000
@@ -135,7 +137,9 @@ func redefines(v View, do state.Action) bool {
 			return false
 		}
 		was, now := old.Descriptor, do.Descriptor
-		return was.MediaType != now.MediaType || was.Size != now.Size || was.ArtifactType != now.ArtifactType ||
+		isNew := func(d oci.Digest) bool { return !slices.Contains(old.Blobs, d) }
+		return slices.ContainsFunc(slices.Concat(do.Blobs, do.Optional), isNew) ||
+			was.MediaType != now.MediaType || was.Size != now.Size || was.ArtifactType != now.ArtifactType ||
 			old.Subject != do.Subject || !old.Subject.IsZero() && !maps.Equal(old.Annotations, do.Annotations)
 	}
 	return false

@@ -209,7 +209,7 @@ func (g *Gossip) checkDifferences() {
 // isConfirmed reports whether the table has the same as m says in all that decides how this node uses the member.
 func (g *Gossip) isConfirmed(m member.Member) bool {
 	known, ok := g.table.member(m.ID)
-	return ok && known.Alive() && known.BootID == m.BootID && known.State == m.State && known.Zone == m.Zone &&
+	return ok && known.Alive() && known.BootID == m.BootID && known.State == m.State && known.Zone == m.Zone && known.Version == m.Version &&
 		known.Egress == m.Egress && known.PeerAddr == m.PeerAddr && known.PeerAddr6 == m.PeerAddr6 && known.GossipAddr == m.GossipAddr
 }
 

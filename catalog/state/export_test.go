@@ -15,8 +15,8 @@ func (v View) TagsOf(repository string, d oci.Digest) []string {
 	return v.s.tagsOf(m)
 }
 
-// Manifests yields the manifests of all repositories, with the number of tags that name each.
-func (v View) Manifests() iter.Seq2[*Manifest, int] {
+// AllManifests yields the manifests of all repositories, with the number of tags that name each.
+func (v View) AllManifests() iter.Seq2[*Manifest, int] {
 	return func(yield func(*Manifest, int) bool) {
 		for m := range v.s.manifests.all() {
 			if !yield(m.Manifest, m.tagged) {

@@ -223,7 +223,7 @@ func addedBytes(note []byte) int {
 const addedField = 3
 
 // EncodeNote encodes entries as a recovery note of at most MaxNote bytes, or returns nil for no entries. It leaves out
-// the oldest entries and tags when the note would be too long. The order of the entries does not matter.
+// entries and tags (see shorten) when the note would be too long. The order of the entries does not matter.
 func EncodeNote(entries []NoteEntry) []byte {
 	entries = MergeEntries(entries, nil)
 	for len(entries) > 0 {
@@ -231,21 +231,27 @@ func EncodeNote(entries []NoteEntry) []byte {
 		if len(raw) <= MaxNote {
 			return raw
 		}
-		entries = dropOlderHalf(entries)
+		entries = shorten(entries)
 	}
 	return nil
 }
 
-// dropOlderHalf makes a note shorter: it returns about the newer half of its entries. If there is only one entry, a
-// call drops the older half of its tags; when it has none, its annotations; and when it has none, the entry. It changes
-// the slice and its elements.
-func dropOlderHalf(entries []NoteEntry) []NoteEntry {
-	if len(entries) > 1 {
-		slices.SortStableFunc(entries, func(a, b NoteEntry) int { return cmp.Compare(b.latest(), a.latest()) })
-		return mergeAll(entries[:len(entries)/2])
+// shorten makes a note shorter. A large entry loses the older half of its tags; when it has none, its annotations; and then it goes.
+// Without a large entry, half of the entries go: deleted ones first, and then the newest. So whoever may push to one repository cannot
+// push the entries of others out. shorten changes the slice and its elements.
+func shorten(entries []NoteEntry) []NoteEntry {
+	largest, size := 0, 0
+	for i := range entries {
+		if n := proto.Size(noteMessage(entries[i : i+1])); n > size {
+			largest, size = i, n
+		}
 	}
-	c := &entries[0]
-	switch {
+	switch c := &entries[largest]; {
+	case size < MaxNote/16:
+		slices.SortStableFunc(entries, func(a, b NoteEntry) int {
+			return cmp.Or(b2i(a.deleted())-b2i(b.deleted()), cmp.Compare(a.Index, b.Index))
+		})
+		return mergeAll(entries[:len(entries)/2])
 	case len(c.Tags) > 0:
 		slices.SortStableFunc(c.Tags, func(a, b NoteTag) int { return b.order(a) })
 		c.Tags, c.AsOf = c.Tags[:len(c.Tags)/2], 0
@@ -254,7 +260,7 @@ func dropOlderHalf(entries []NoteEntry) []NoteEntry {
 		c.Annotations = nil
 		return entries
 	}
-	return nil // no command carries that much
+	return slices.Delete(entries, largest, largest+1)
 }
 
 // latest returns the highest log index in c.

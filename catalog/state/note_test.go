@@ -130,7 +130,7 @@ func TestNotesSurviveARoundTrip(t *testing.T) {
 	}
 }
 
-func TestALargeNoteLacksWhatIsOldest(t *testing.T) {
+func TestALargeNoteKeepsItsFirstRepositoriesAndItsLatestTags(t *testing.T) {
 	var many []NoteEntry
 	for i := range 40_000 {
 		c := copyAt("m", uint64(i+1), claim("t", uint64(i+1)))
@@ -141,7 +141,7 @@ func TestALargeNoteLacksWhatIsOldest(t *testing.T) {
 	for i := range 30_000 {
 		one.Tags = append(one.Tags, claim(fmt.Sprintf("a-tag-with-a-name-that-is-not-short-%d", i), uint64(i+1)))
 	}
-	for _, copies := range [][]NoteEntry{many, {one}} {
+	for _, copies := range [][]NoteEntry{many, {many[0], one}} {
 		note := EncodeNote(copies)
 		got, err := DecodeNote(note)
 		if err != nil || len(note) > MaxNote || len(note) < MaxNote/4 {
@@ -151,7 +151,10 @@ func TestALargeNoteLacksWhatIsOldest(t *testing.T) {
 		for _, c := range got {
 			last = max(last, c.latest())
 		}
-		if last != uint64(max(len(copies), len(copies[0].Tags))) {
+		if !slices.ContainsFunc(got, func(c NoteEntry) bool { return c.Repository == many[0].Repository && len(c.Tags) == 1 }) {
+			t.Errorf("%d later entries have pushed the first one out", len(copies)-1)
+		}
+		if last != uint64(max(len(got), len(copies[1].Tags))) {
 			t.Errorf("the latest that a large note has is %d", last)
 		}
 	}

@@ -43,14 +43,16 @@ func Rebuild(nodes []NodeNotes, now time.Time, settings ...Setting) (View, Recov
 		known[c.Repository+" "+c.Descriptor.Digest.String()] = true
 		pending = append(pending, c)
 	}
-	for progress := true; progress; {
-		progress = false
-		pending = slices.DeleteFunc(pending, func(c NoteEntry) bool {
-			done := s.restoreManifest(c, known)
-			progress = progress || done
-			r.Manifests += b2i(done)
-			return done
-		})
+	for _, known := range []map[string]bool{known, nil} { // a false note that calls a layer a manifest must not hold up its images
+		for progress := true; progress; {
+			progress = false
+			pending = slices.DeleteFunc(pending, func(c NoteEntry) bool {
+				done := s.restoreManifest(c, known)
+				progress = progress || done
+				r.Manifests += b2i(done)
+				return done
+			})
+		}
 	}
 	r.Incomplete = pending
 	r.Tags = s.restoreTags(merged)

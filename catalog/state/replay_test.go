@@ -159,7 +159,7 @@ func checkState(t *testing.T, v View) {
 	for repository, l := range v.Links() {
 		held[l.Digest]++
 		used := false
-		for m := range v.Manifests() {
+		for m := range v.AllManifests() {
 			for _, d := range m.Blobs {
 				used = used || m.Repository == repository && d == l.Digest
 			}
@@ -168,7 +168,7 @@ func checkState(t *testing.T, v View) {
 			t.Fatalf("%s in %s is used: %v; want %v", l.Digest, repository, l.Used, used)
 		}
 	}
-	for m, tagged := range v.Manifests() {
+	for m, tagged := range v.AllManifests() {
 		held[m.Descriptor.Digest]++
 		tags := 0
 		for _, tag := range v.Tags(m.Repository, "", 100) {

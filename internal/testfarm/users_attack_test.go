@@ -37,7 +37,8 @@ func TestAStolenMemberChangesHostedNamesOnlyWithTheLoginOfAUser(t *testing.T) {
 	t.Parallel()
 	f, trusted, member := withMember(t)
 	app := hostedAt(t, trusted, "team/app")
-	d := app.small(5600, "latest").digest
+	m := app.small(5600, "latest")
+	d := m.digest
 	setUser(t, f, trusted, "alice", "a")
 	setUser(t, f, trusted, "bob", "b")
 	if _, err := trusted.Admin().SetRights(t.Context(), []byte("rules: [{match: team/*, who: alice, allow: [read, write]}]")); err != nil {
@@ -93,6 +94,9 @@ func TestAStolenMemberChangesHostedNamesOnlyWithTheLoginOfAUser(t *testing.T) {
 	for _, do := range []state.Action{
 		state.DeleteTag{Repository: "team/app", Tag: "latest"},
 		state.PutManifest{Repository: "team/app", Descriptor: oci.Descriptor{Digest: d, MediaType: oci.MediaTypeDockerSchema1}},
+		state.PutManifest{Repository: "team/app", Blobs: []oci.Digest{d}, Descriptor: oci.Descriptor{
+			Digest: d, MediaType: m.mediaType, Size: int64(len(m.raw)), ArtifactType: "application/vnd.oci.image.config.v1+json",
+		}},
 		state.LinkBlob{Repository: "team/app", Digest: sum256(randomBytes(5600, 700)), Size: 1},
 	} {
 		if got := apply(basic("alice:a"), do); got != codes.PermissionDenied {
