@@ -192,3 +192,19 @@ func TestARestartedVoterKnowsASettingThatIsOnlyInItsLog(t *testing.T) {
 		}
 	})
 }
+
+func TestANodeThatHasJustStartedWaitsUntilItKnowsTheVoters(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.farmOf(4)
+		for _, f := range all[:3] {
+			f.start()
+		}
+		n.votersAre(90*time.Second, 3)
+		late := all[3]
+		late.start()
+		n.until(time.Minute, "other members", func() bool { return len(late.catalog.members.others()) > 0 })
+		if _, err := late.catalog.Setting(t.Context(), "k", true); err != nil {
+			t.Errorf("Setting from any voter = %v; want an answer", err)
+		}
+	})
+}

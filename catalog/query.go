@@ -91,6 +91,7 @@ func (c *Catalog) NobodyKnows(key string) bool {
 // It starts with the leader, then the voter that has applied most of the log. Any error other than errNotLeader ends the search
 // and is returned. The error is ErrNoQuorum when ctx ends, or no voter answers.
 func (c *Catalog) atAnyVoter(ctx context.Context, remote remoteCall) error {
+	c.awaitVoters(ctx)
 	last := errors.New("no voter can be reached")
 	for _, node := range c.votersByProgress(c.route()) {
 		if node == c.cfg.Node || c.outage.ongoing() && c.members.answeredAt(node).IsZero() {
@@ -104,6 +105,21 @@ func (c *Catalog) atAnyVoter(ctx context.Context, remote remoteCall) error {
 		}
 	}
 	return noQuorum(ctx, last)
+}
+
+// awaitVoters blocks while this node knows other trusted members but no voter, as just after its start. After Config.Patience
+// it begins an outage, during which it returns at once. It also returns when ctx ends.
+func (c *Catalog) awaitVoters(ctx context.Context) {
+	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.others()) > 0; {
+		if c.isSilent(time.Since(began), time.Time{}) {
+			c.outage.begin()
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(retryPause):
+		}
+	}
 }
 
 // answerAsLeader answers a question from r with everything that was committed before the call. The error is
