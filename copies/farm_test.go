@@ -418,7 +418,7 @@ func (n *node) serve(register func(*grpc.Server), options ...grpc.ServerOption) 
 	s := grpc.NewServer(append([]grpc.ServerOption{
 		grpc.Creds(certificate(n.id)), grpc.ForceServerCodecV2(bulk.NewCodec()), grpc.MaxRecvMsgSize(5 << 20),
 		grpc.ReadBufferSize(n.farm.buffer), grpc.WriteBufferSize(n.farm.buffer), grpc.UnaryInterceptor(n.farm.count),
-		grpc.InitialWindowSize(16 << 20), grpc.InitialConnWindowSize(16 << 20),
+		grpc.InitialWindowSize(16 << 20), grpc.InitialConnWindowSize(16 << 20), grpc.WaitForHandlers(true),
 	}, options...)...)
 	if register == nil {
 		n.Register(s)

@@ -182,7 +182,7 @@ func (f *testFarm) add(id, dir string) *testNode {
 	n := f.open(id, dir)
 	ctx, cancel := context.WithCancel(context.WithoutCancel(f.t.Context()))
 	var group sync.WaitGroup
-	s, l := grpc.NewServer(n.network.ServerOptions()...), bufconn.Listen(256<<10)
+	s, l := grpc.NewServer(append(n.network.ServerOptions(), grpc.WaitForHandlers(true))...), bufconn.Listen(256<<10)
 	n.network.Register(s)
 	if h := f.liars[id]; h != nil {
 		trackerpb.RegisterTrackerServer(s, h)

@@ -257,7 +257,7 @@ func startNodeWith(t *testing.T, id string, up *memoryUpstream, change func(*nod
 		change(c)
 		documents = c.parts.Documents
 	}, members...)
-	s := grpc.NewServer(network.ServerOptions()...)
+	s := grpc.NewServer(append(network.ServerOptions(), grpc.WaitForHandlers(true))...)
 	network.Register(s)
 	h.tracker.Register(s, documents, h.Engine)
 	h.RegisterService(s)
