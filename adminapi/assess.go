@@ -4,15 +4,19 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/member"
 )
 
 // Warning describes a problem that the operator should look at.
 type Warning struct {
-	Kind   string `json:"kind"`   // one of the Warn constants
-	Member string `json:"member"` // id of the member; "" when the warning concerns the whole farm
-	Text   string `json:"text"`
+	Kind     string    `json:"kind"`   // one of the Warn constants, and a heading of docs/runbook.md
+	Member   string    `json:"member"` // id of the member; "" when the warning concerns the whole farm
+	Text     string    `json:"text"`
+	Since    time.Time `json:"since,omitzero"` // when the problem began; zero when nobody knows
+	Advice   string    `json:"advice"`         // what to do first
+	Degrades bool      `json:"degrades"`       // false for a mere notice
 }
 
 // The kinds of warnings.

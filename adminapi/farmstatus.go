@@ -4,6 +4,7 @@ import (
 	"iter"
 	"time"
 
+	"github.com/pullonce/pullonce/imageapi"
 	"github.com/pullonce/pullonce/member"
 )
 
@@ -15,6 +16,8 @@ type FarmStatus struct {
 	Farm    string    `json:"farm"`
 	AskedAt time.Time `json:"asked_at"`
 	Self    string    `json:"self"` // id of the node that asked
+	// Summary says in one sentence that all is well, or what is wrong and what to do.
+	Summary string `json:"summary"`
 	// Degraded reports whether the operator should act. Warnings says why.
 	Degraded bool               `json:"degraded"`
 	Ring     FarmRing           `json:"ring"`
@@ -23,16 +26,35 @@ type FarmStatus struct {
 	Catalog  *FarmCatalog       `json:"catalog,omitempty"`
 	Hosted   *Hosted            `json:"hosted,omitempty"` // a blob with three replicas counts three times
 	Members  List[MemberStatus] `json:"members"`          // ordered by id
-	Warnings List[Warning]      `json:"warnings"`
+	Warnings List[Warning]      `json:"warnings"`         // the most urgent first
+	Savings  Savings            `json:"savings"`
+	// Pins lacks the pins whose names the client may not know. HiddenPins is their number.
+	Pins       List[imageapi.Pin] `json:"pins"`
+	HiddenPins int                `json:"hidden_pins"`
 }
 
 // MemberStatus is a member with the status that it returned.
 type MemberStatus struct {
 	member.Member
 	Answered bool        `json:"answered"`
-	Millis   int64       `json:"millis"` // time until the member answered or the request was given up
-	Error    string      `json:"error"`  // the reason why there is no answer, or ""
-	Node     *NodeStatus `json:"node"`   // nil when the member did not answer
+	Millis   int64       `json:"millis"`             // time until the member answered or the request was given up
+	Error    string      `json:"error"`              // the reason why there is no answer, or ""
+	Node     *NodeStatus `json:"node"`               // nil when the member did not answer
+	LastSeen time.Time   `json:"last_seen,omitzero"` // when the member answered, or when gossip lost it
+}
+
+// Savings compares what engines have pulled with what nodes have fetched from upstreams. Restarts do not reset it.
+type Savings struct {
+	Since time.Time `json:"since,omitzero"` // when counting began
+	Total Traffic   `json:"total"`
+	Today Traffic   `json:"today"` // since 00:00 UTC
+}
+
+// Traffic counts the bytes of one period.
+type Traffic struct {
+	ServedBytes   int64 `json:"served_bytes"`   // sent to engines
+	UpstreamBytes int64 `json:"upstream_bytes"` // received from upstreams
+	SavedBytes    int64 `json:"saved_bytes"`    // the difference, which can be negative
 }
 
 // Totals holds sums over the members that answered.

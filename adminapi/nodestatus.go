@@ -24,6 +24,9 @@ type NodeStatus struct {
 	Upstream Upstream  `json:"upstream"`
 	Peers    Peers     `json:"peers"`
 	Swarms   Swarms    `json:"swarms"`
+	Savings  Savings   `json:"savings"`
+	// LastEngineRequest is when an engine last asked for a manifest or blob, also before a restart; zero when none ever has.
+	LastEngineRequest time.Time `json:"last_engine_request,omitzero"`
 
 	Catalog *NodeCatalog `json:"catalog,omitempty"` // nil when the node uses no catalog
 	Hosted  *Hosted      `json:"hosted,omitempty"`
