@@ -220,3 +220,8 @@ func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, 
 	_, err = m.staleTag(newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
 	return err
 }
+
+// KnownPublic reports whether repo was public when the upstream was asked last, and this node has read nothing private from it.
+func (u *Upstreams) KnownPublic(repo oci.Repository) bool {
+	return u.visibilities.isPublic(repo) && u.visibilities.lastPrivateRead(repo).IsZero()
+}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/pulls"
 )
 
 // Config holds the settings of a Network.
@@ -60,4 +61,6 @@ type Options struct {
 	Answer func(caller string, announcement []byte) []byte
 	// Status returns this node's status as JSON of the admin API, for Network.Status calls of other nodes. Nil means none.
 	Status func(context.Context) ([]byte, error)
+	// Pulls returns the last pulls of this host as JSON, for other nodes. It may be nil.
+	Pulls func(context.Context, pulls.Query) ([]byte, error)
 }

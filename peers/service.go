@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/peerid"
 	"github.com/pullonce/pullonce/member"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
+	"github.com/pullonce/pullonce/pulls"
 )
 
 // Register adds the Ping and Status calls to the gRPC server of the peer listener.
@@ -49,5 +50,24 @@ func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 		return nil, err
 	}
 	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).Status(ctx, &peerspb.StatusRequest{})
+	return reply.GetJson(), err
+}
+
+// Pulls implements peerspb.PeersServer.
+func (s service) Pulls(ctx context.Context, q *peerspb.PullsRequest) (*peerspb.PullsReply, error) {
+	if s.n.opts.Pulls == nil {
+		return nil, errors.New("this node records no pulls")
+	}
+	raw, err := s.n.opts.Pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage(), Private: q.GetPrivate()})
+	return &peerspb.PullsReply{Json: raw}, err
+}
+
+// Pulls asks another node for its last pulls and returns them as JSON. It fails as Status does, and when the node's release is too old.
+func (n *Network) Pulls(ctx context.Context, m member.Member, q pulls.Query) ([]byte, error) {
+	c, err := n.Conn(m.PeerAddr)
+	if err != nil {
+		return nil, err
+	}
+	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).Pulls(ctx, &peerspb.PullsRequest{Id: q.ID, Image: q.Image, Private: q.Private})
 	return reply.GetJson(), err
 }

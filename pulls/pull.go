@@ -1,7 +1,6 @@
-// Package pulls records where the pulls of this host came from, and what they waited for.
+// Package pulls defines the description of a pull: where its layers came from, and what they waited for.
 //
-// Engines do not say where a pull begins or ends. A pull is a GET of a manifest, and the requests of the same engine for its content
-// until 10 s after the last one. Package registryapi reports the requests. Goroutines may share a Recorder.
+// The types pass as JSON through the admin API and between nodes. Package pulls/recorder fills them in. All types are plain values.
 package pulls
 
 import (
@@ -9,6 +8,9 @@ import (
 
 	"github.com/pullonce/pullonce/oci"
 )
+
+// Kept is the number of pulls that a node remembers.
+const Kept = 100
 
 // The results of a pull.
 const (
@@ -21,6 +23,7 @@ const (
 
 // The sources of bytes.
 const (
+	None     = "none" // there are no bytes
 	Disk     = "disk"
 	Peer     = "peer"
 	Upstream = "upstream"
@@ -60,6 +63,44 @@ type Layer struct {
 	StartSeconds     float64 `json:"start_seconds"`
 	FirstByteSeconds float64 `json:"first_byte_seconds"`
 	Seconds          float64 `json:"seconds"`
-	// WaitedFor names what took most of the time, such as "upstream", "peers" or "engine".
+	// WaitedFor names what took most of the time: "upstream", "peers", "lookup", "next piece" or "engine"; "" while the layer runs.
 	WaitedFor string `json:"waited_for"`
+}
+
+// Total returns the sum of all sources.
+func (b Bytes) Total() int64 { return b.Disk + b.Peer + b.Upstream }
+
+// Source returns the source of most bytes, or None without any.
+func (b Bytes) Source() string {
+	switch max(b.Disk, b.Peer, b.Upstream) {
+	case 0:
+		return None
+	case b.Upstream:
+		return Upstream
+	case b.Peer:
+		return Peer
+	}
+	return Disk
+}
+
+// Rate returns the speed of the layer in MB/s, or 0 when no time has passed.
+func (l Layer) Rate() float64 {
+	if l.Seconds <= 0 {
+		return 0
+	}
+	return float64(l.Bytes) / 1e6 / l.Seconds
+}
+
+// A Query selects pulls. The zero Query selects all.
+type Query struct {
+	ID      string // selects one pull, with its layers
+	Image   string // a part of the image's name
+	Private bool   // the reader may know the names of private images
+}
+
+// An Origin says from where this node has fetched a blob. The zero Origin means that it has not done so lately.
+type Origin struct {
+	PeerBytes, UpstreamBytes int64
+	Peers                    []string  // the largest sender first
+	Last                     time.Time // when the last byte arrived
 }

@@ -82,7 +82,7 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 		return err
 	}
 	s.w.clientGone = s.clientGone || errors.Is(err, context.Canceled)
-	s.w.aborted = !s.w.clientGone
+	s.w.aborted, s.w.pull.err = !s.w.clientGone, err
 	level := slog.LevelWarn
 	if s.w.clientGone { // clients cancel often
 		level = slog.LevelDebug

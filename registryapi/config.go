@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/pulls/recorder"
 )
 
 // Config sets the names that a Handler serves and its limits.
@@ -43,6 +44,8 @@ type Config struct {
 	// once. One remote IPv4 address or IPv6 /64 network may have 256 of them. Default 4096.
 	MaxConnections int
 
+	// Pulls is told of the requests for manifests and blobs. Default nil: they are not recorded.
+	Pulls *recorder.Recorder
 	// Access decides what clients may do with hosted repositories. Default nil: every client may do everything.
 	Access Access
 	// BaseChallenge returns the Bearer challenge for a request to /v2/ without credentials, or "" for none. Clients then get a

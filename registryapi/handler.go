@@ -94,10 +94,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		h.limitBody(w, r)
 	}
 	if !h.hosts.allow(r.Host) {
-		return &errorResponse{
-			status: http.StatusMisdirectedRequest, code: codeDenied,
-			message: "this registry does not answer to that host name",
-		}
+		return &errorResponse{status: http.StatusMisdirectedRequest, code: codeDenied, message: "this registry does not answer to that host name"}
 	}
 	if browser.IsCrossOrigin(r) || browser.HidesOrigin(r) { // even a GET would fill the cache and use up the upstream's pull limit
 		h.limitBody(w, r)
@@ -126,6 +123,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if q.repo.Upstream != "" {
 		w.Header().Set("OCI-Namespace", q.repo.Upstream)
 	}
+	h.beginRecording(w, r, q)
 	if err := h.authorize(w, r, q, actionOf(r.Method, q)); err != nil {
 		return err
 	}
@@ -211,7 +209,7 @@ func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, contex
 // writeError sends the error response for err and logs err. Server errors and upstreams that are not configured are
 // logged as warnings.
 func (h *Handler) writeError(w *response, r *http.Request, err error) {
-	w.clientGone = r.Context().Err() != nil
+	w.clientGone, w.pull.err = r.Context().Err() != nil, err
 	f := responseFor(err, w.kind).withUpstream(w.Header().Get("OCI-Namespace")).forClient(r.UserAgent())
 	level := slog.LevelDebug
 	if f.status >= http.StatusInternalServerError && !w.clientGone {
@@ -233,6 +231,7 @@ func (h *Handler) writeError(w *response, r *http.Request, err error) {
 func (h *Handler) finish(w *response, r *http.Request) {
 	h.metrics.inFlight.Dec()
 	h.metrics.observe(w)
+	h.endRecording(w)
 	if h.log.Enabled(r.Context(), slog.LevelDebug) {
 		h.log.LogAttrs(r.Context(), slog.LevelDebug, "request served", slog.String("method", r.Method),
 			slog.String("path", r.URL.Path), slog.String("code", w.code()), slog.Int64("bytes", w.bytes),

@@ -8,6 +8,8 @@ import (
 
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/pulls"
+	"github.com/pullonce/pullonce/pulls/recorder"
 )
 
 // manifest answers GET and HEAD of a manifest by tag or digest. It sends the manifest even if the client's Accept header does
@@ -31,6 +33,7 @@ func (h *Handler) manifest(w *response, r *http.Request, q request) error {
 	if !head && int64(len(m.Raw)) != m.Size {
 		return fmt.Errorf("manifest %s has %d bytes of %d", m.Digest, len(m.Raw), m.Size)
 	}
+	h.recordManifest(w, recorder.Response{Result: pulls.OK, Digest: m.Digest, Manifest: m.Raw})
 	etag := etagOf(m.Digest)
 	manifestHeader(w.Header(), m, etag, q.ref.Tag != "")
 	if len(r.Header["If-None-Match"]) > 0 && matchesETag(r.Header, etag) {

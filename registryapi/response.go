@@ -13,6 +13,7 @@ import (
 type response struct {
 	http.ResponseWriter
 	start time.Time
+	pull  recording
 
 	kind           kind
 	status         int // 0 until the header is written

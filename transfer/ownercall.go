@@ -339,6 +339,7 @@ func (s *blobSwarm) ownerCallsListFalse(owner string) {
 // avoids the owner for this blob.
 func (s *blobSwarm) receiveInline(ctx context.Context, owner member.Member, data []byte) error {
 	n := int64(len(data))
+	s.e.origins.add(s.digest, owner.ID, n)
 	s.e.countReceived(n, owner.Zone)
 	if err := pause(ctx, s.e.peers.Download.Spend(n)); err != nil {
 		return err

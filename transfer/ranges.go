@@ -179,6 +179,7 @@ func (e *Engine) requestBlock(ctx context.Context, owner member.Member, w Want, 
 	case int64(reply.Data.Len()) != n:
 		return nil, fmt.Errorf("block of %s: %s sent %d of %d bytes: %w", w.Digest, owner.ID, reply.Data.Len(), n, oci.ErrUnavailable)
 	}
+	e.origins.add(w.Digest, owner.ID, n)
 	e.countReceived(n, owner.Zone)
 	return reply.Data.Materialize(), nil
 }
@@ -383,7 +384,7 @@ func (e *Engine) fetchBlock(ctx context.Context, w Want, off int64, buf []byte) 
 		return ErrSwarm
 	}
 	m, err := io.ReadFull(body, buf)
-	e.counters.upstreamBytes.Add(int64(m))
+	e.countUpstream(w.Digest, m)
 	if err != nil {
 		return fmt.Errorf("block at %d of %s: %w: %w", off, w.Digest, oci.ErrUnavailable, err)
 	}

@@ -117,6 +117,9 @@ func (x *exchange) savePiece(ctx context.Context, i int, data mem.BufferSlice, f
 	if err := x.hashPiece(ctx, x.list, i, parts); err != nil {
 		return err
 	}
+	if list, held := x.content.get(); list == x.list && !held.isWhole() && held.partial != nil && !held.partial.Has(i) { // no duplicate
+		x.origins.add(list.Digest(), from.node.ID, size)
+	}
 	if err := x.content.writePiece(x.list, i, parts...); err != nil {
 		return errors.Join(errNotSaved, err)
 	}

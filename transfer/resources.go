@@ -13,6 +13,8 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/internal/lru"
+	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/piece"
 )
@@ -25,6 +27,7 @@ type resources struct {
 	members  Members
 	log      *slog.Logger
 	counters counters
+	origins  origins
 	start    time.Time
 	group    sync.WaitGroup // all goroutines that Run waits for
 
@@ -39,6 +42,7 @@ type resources struct {
 func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	return &resources{
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log, start: time.Now(),
+		origins: origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
 		hashing: make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
 		writing: semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
 	}
@@ -123,6 +127,14 @@ func (b *sentBytes) load(node string) (all, toNode int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.all, b.to[node]
+}
+
+// countUpstream counts bytes of a blob that came from an upstream.
+func (r *resources) countUpstream(d oci.Digest, n int) {
+	if n > 0 {
+		r.origins.add(d, "", int64(n))
+		r.counters.upstreamBytes.Add(int64(n))
+	}
 }
 
 // countReceived counts bytes that came from a peer in a zone.

@@ -339,7 +339,7 @@ func (u *upstreamReader) readOne(body io.Reader, list *piece.List, i int) (*[]by
 	buf := u.buffer(n)
 	u.buffered.Add(n)
 	m, err := io.ReadFull(body, *buf)
-	u.counters.upstreamBytes.Add(int64(m))
+	u.countUpstream(list.Digest(), m)
 	if err == nil || n == 0 {
 		return buf, nil
 	}

@@ -341,6 +341,111 @@ func (x *Error) GetRetryAfterMs() int64 {
 	return 0
 }
 
+// PullsRequest is a Query of package pulls.
+type PullsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Image         string                 `protobuf:"bytes,2,opt,name=image,proto3" json:"image,omitempty"`
+	Private       bool                   `protobuf:"varint,3,opt,name=private,proto3" json:"private,omitempty"` // counts only when a trusted node asks
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PullsRequest) Reset() {
+	*x = PullsRequest{}
+	mi := &file_proto_peers_peers_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PullsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PullsRequest) ProtoMessage() {}
+
+func (x *PullsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_peers_peers_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PullsRequest.ProtoReflect.Descriptor instead.
+func (*PullsRequest) Descriptor() ([]byte, []int) {
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PullsRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *PullsRequest) GetImage() string {
+	if x != nil {
+		return x.Image
+	}
+	return ""
+}
+
+func (x *PullsRequest) GetPrivate() bool {
+	if x != nil {
+		return x.Private
+	}
+	return false
+}
+
+type PullsReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Json          []byte                 `protobuf:"bytes,1,opt,name=json,proto3" json:"json,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PullsReply) Reset() {
+	*x = PullsReply{}
+	mi := &file_proto_peers_peers_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PullsReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PullsReply) ProtoMessage() {}
+
+func (x *PullsReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_peers_peers_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PullsReply.ProtoReflect.Descriptor instead.
+func (*PullsReply) Descriptor() ([]byte, []int) {
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *PullsReply) GetJson() []byte {
+	if x != nil {
+		return x.Json
+	}
+	return nil
+}
+
 var File_proto_peers_peers_proto protoreflect.FileDescriptor
 
 const file_proto_peers_peers_proto_rawDesc = "" +
@@ -371,10 +476,18 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\x16CODE_TOO_MANY_REQUESTS\x10\b\x12\x11\n" +
 	"\rCODE_MISMATCH\x10\t\x12\x19\n" +
 	"\x15CODE_MANIFEST_INVALID\x10\n" +
-	"2\x8d\x01\n" +
+	"\"N\n" +
+	"\fPullsRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
+	"\x05image\x18\x02 \x01(\tR\x05image\x12\x18\n" +
+	"\aprivate\x18\x03 \x01(\bR\aprivate\" \n" +
+	"\n" +
+	"PullsReply\x12\x12\n" +
+	"\x04json\x18\x01 \x01(\fR\x04json2\xd0\x01\n" +
 	"\x05Peers\x12>\n" +
 	"\x04Ping\x12\x1b.pullonce.peers.PingRequest\x1a\x19.pullonce.peers.PingReply\x12D\n" +
-	"\x06Status\x12\x1d.pullonce.peers.StatusRequest\x1a\x1b.pullonce.peers.StatusReplyB2Z0github.com/pullonce/pullonce/proto/peers;peerspbb\x06proto3"
+	"\x06Status\x12\x1d.pullonce.peers.StatusRequest\x1a\x1b.pullonce.peers.StatusReply\x12A\n" +
+	"\x05Pulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReplyB2Z0github.com/pullonce/pullonce/proto/peers;peerspbb\x06proto3"
 
 var (
 	file_proto_peers_peers_proto_rawDescOnce sync.Once
@@ -389,7 +502,7 @@ func file_proto_peers_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_peers_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_peers_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_proto_peers_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_proto_peers_peers_proto_goTypes = []any{
 	(Error_Code)(0),       // 0: pullonce.peers.Error.Code
 	(*PingRequest)(nil),   // 1: pullonce.peers.PingRequest
@@ -397,15 +510,19 @@ var file_proto_peers_peers_proto_goTypes = []any{
 	(*StatusRequest)(nil), // 3: pullonce.peers.StatusRequest
 	(*StatusReply)(nil),   // 4: pullonce.peers.StatusReply
 	(*Error)(nil),         // 5: pullonce.peers.Error
+	(*PullsRequest)(nil),  // 6: pullonce.peers.PullsRequest
+	(*PullsReply)(nil),    // 7: pullonce.peers.PullsReply
 }
 var file_proto_peers_peers_proto_depIdxs = []int32{
 	0, // 0: pullonce.peers.Error.code:type_name -> pullonce.peers.Error.Code
 	1, // 1: pullonce.peers.Peers.Ping:input_type -> pullonce.peers.PingRequest
 	3, // 2: pullonce.peers.Peers.Status:input_type -> pullonce.peers.StatusRequest
-	2, // 3: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
-	4, // 4: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
-	3, // [3:5] is the sub-list for method output_type
-	1, // [1:3] is the sub-list for method input_type
+	6, // 3: pullonce.peers.Peers.Pulls:input_type -> pullonce.peers.PullsRequest
+	2, // 4: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
+	4, // 5: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
+	7, // 6: pullonce.peers.Peers.Pulls:output_type -> pullonce.peers.PullsReply
+	4, // [4:7] is the sub-list for method output_type
+	1, // [1:4] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name
 	1, // [1:1] is the sub-list for extension extendee
 	0, // [0:1] is the sub-list for field type_name
@@ -422,7 +539,7 @@ func file_proto_peers_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_peers_peers_proto_rawDesc), len(file_proto_peers_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

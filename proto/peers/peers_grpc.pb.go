@@ -23,6 +23,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Peers_Ping_FullMethodName   = "/pullonce.peers.Peers/Ping"
 	Peers_Status_FullMethodName = "/pullonce.peers.Peers/Status"
+	Peers_Pulls_FullMethodName  = "/pullonce.peers.Peers/Pulls"
 )
 
 // PeersClient is the client API for Peers service.
@@ -33,6 +34,8 @@ type PeersClient interface {
 	Ping(ctx context.Context, in *PingRequest, opts ...grpc.CallOption) (*PingReply, error)
 	// Status returns the node's own status as JSON of the admin API.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusReply, error)
+	// Pulls returns the last pulls of the node's host as JSON of the admin API.
+	Pulls(ctx context.Context, in *PullsRequest, opts ...grpc.CallOption) (*PullsReply, error)
 }
 
 type peersClient struct {
@@ -63,6 +66,16 @@ func (c *peersClient) Status(ctx context.Context, in *StatusRequest, opts ...grp
 	return out, nil
 }
 
+func (c *peersClient) Pulls(ctx context.Context, in *PullsRequest, opts ...grpc.CallOption) (*PullsReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PullsReply)
+	err := c.cc.Invoke(ctx, Peers_Pulls_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PeersServer is the server API for Peers service.
 // All implementations must embed UnimplementedPeersServer
 // for forward compatibility.
@@ -71,6 +84,8 @@ type PeersServer interface {
 	Ping(context.Context, *PingRequest) (*PingReply, error)
 	// Status returns the node's own status as JSON of the admin API.
 	Status(context.Context, *StatusRequest) (*StatusReply, error)
+	// Pulls returns the last pulls of the node's host as JSON of the admin API.
+	Pulls(context.Context, *PullsRequest) (*PullsReply, error)
 	mustEmbedUnimplementedPeersServer()
 }
 
@@ -86,6 +101,9 @@ func (UnimplementedPeersServer) Ping(context.Context, *PingRequest) (*PingReply,
 }
 func (UnimplementedPeersServer) Status(context.Context, *StatusRequest) (*StatusReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
+}
+func (UnimplementedPeersServer) Pulls(context.Context, *PullsRequest) (*PullsReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Pulls not implemented")
 }
 func (UnimplementedPeersServer) mustEmbedUnimplementedPeersServer() {}
 func (UnimplementedPeersServer) testEmbeddedByValue()               {}
@@ -144,6 +162,24 @@ func _Peers_Status_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peers_Pulls_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PullsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeersServer).Pulls(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peers_Pulls_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeersServer).Pulls(ctx, req.(*PullsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Peers_ServiceDesc is the grpc.ServiceDesc for Peers service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -158,6 +194,10 @@ var Peers_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Status",
 			Handler:    _Peers_Status_Handler,
+		},
+		{
+			MethodName: "Pulls",
+			Handler:    _Peers_Pulls_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

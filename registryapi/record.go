@@ -1,0 +1,66 @@
+package registryapi
+
+import (
+	"net/http"
+	"strings"
+
+	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/pulls"
+	"github.com/pullonce/pullonce/pulls/recorder"
+)
+
+// maxEngineName limits the bytes of a User-Agent that are recorded.
+const maxEngineName = 40
+
+// A recording is what a response needs to report its request to Config.Pulls.
+type recording struct {
+	request  recorder.Request
+	manifest bool                    // the request is for a manifest, and is not reported yet
+	blobDone func(recorder.Response) // nil unless the request is for a layer of a pull
+	err      error                   // why the request has failed
+}
+
+// beginRecording prepares the report of a request for a manifest or blob. It ignores other requests.
+func (h *Handler) beginRecording(w *response, r *http.Request, q request) {
+	if h.cfg.Pulls == nil || q.kind != kindManifest && q.kind != kindBlob {
+		return
+	}
+	name, _, _ := strings.Cut(r.UserAgent(), " ")
+	w.pull.request = recorder.Request{
+		Engine: recorder.Engine{Address: access.CallerOf(r.Context()).Address, Name: name[:min(len(name), maxEngineName)]},
+		Name:   oci.Image{Repository: q.repo, Tag: q.ref.Tag, Digest: q.ref.Digest}, Head: r.Method == http.MethodHead, Start: w.start,
+	}
+	if w.pull.manifest = q.kind == kindManifest; !w.pull.manifest {
+		w.pull.request.Name.Digest = q.d
+		w.pull.blobDone = h.cfg.Pulls.Blob(w.pull.request)
+	}
+}
+
+// recordManifest reports a request for a manifest, unless it is reported already.
+func (h *Handler) recordManifest(w *response, answer recorder.Response) {
+	if w.pull.manifest {
+		w.pull.manifest = false
+		h.cfg.Pulls.Manifest(w.pull.request, answer)
+	}
+}
+
+// endRecording reports the end of a request for a layer, or the failure of a request for a manifest.
+func (h *Handler) endRecording(w *response) {
+	answer := recorder.Response{Result: pulls.OK, Err: w.pull.err, FirstByte: w.firstByteAfter}
+	switch {
+	case w.clientGone:
+		answer.Result = pulls.Cancelled
+	case w.aborted, w.status >= http.StatusInternalServerError, w.status == http.StatusTooManyRequests:
+		answer.Result = pulls.Failed
+	case w.status >= http.StatusBadRequest:
+		answer.Result = pulls.Refused
+	}
+	if w.status < http.StatusBadRequest {
+		answer.Bytes = w.bytes
+	}
+	h.recordManifest(w, answer)
+	if w.pull.blobDone != nil {
+		w.pull.blobDone(answer)
+	}
+}

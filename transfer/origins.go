@@ -1,0 +1,63 @@
+package transfer
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/lru"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/pulls"
+)
+
+const (
+	maxOrigins     = 1024        // blobs whose origin is remembered
+	maxOriginPeers = 32          // senders that are remembered for one blob
+	originPause    = time.Minute // bytes after so long a pause belong to a new fetch
+)
+
+// origins remembers from where the last blobs have come. It outlives the swarms, because engines ask late for prefetched layers.
+type origins struct {
+	mu    sync.Mutex // guards the values
+	blobs *lru.Cache[oci.Digest, *blobOrigin]
+}
+
+type blobOrigin struct {
+	pulls.Origin
+	byPeer map[string]int64 // bytes
+}
+
+// add counts n bytes of a blob from a peer, or from the upstream when peer is "".
+func (o *origins) add(d oci.Digest, peer string, n int64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	b, ok := o.blobs.Get(d)
+	if !ok || time.Since(b.Last) > originPause {
+		b = &blobOrigin{byPeer: map[string]int64{}}
+		o.blobs.Set(d, b)
+	}
+	b.Last = time.Now()
+	if peer == "" {
+		b.UpstreamBytes += n
+		return
+	}
+	b.PeerBytes += n
+	if b.byPeer[peer] > 0 || len(b.byPeer) < maxOriginPeers {
+		b.byPeer[peer] += n
+	}
+}
+
+// Origin returns from where this node last fetched a blob. It returns the zero Origin when it does not remember a fetch.
+func (e *Engine) Origin(d oci.Digest) pulls.Origin {
+	e.origins.mu.Lock()
+	defer e.origins.mu.Unlock()
+	b, ok := e.origins.blobs.Get(d)
+	if !ok {
+		return pulls.Origin{}
+	}
+	origin := b.Origin
+	origin.Peers = slices.SortedFunc(maps.Keys(b.byPeer), func(x, y string) int { return cmp.Compare(b.byPeer[y], b.byPeer[x]) })
+	return origin
+}
