@@ -29,6 +29,10 @@ const (
 	WarnCopies      = "copies"      // hosted blobs have too few replicas
 	WarnTrust       = "trust"       // certificates or revocations are out of date, or members do not authenticate each other
 	WarnClock       = "clock"       // the clock of a member is wrong
+	WarnNetwork     = "network"     // this node reaches no other member
+	WarnDisk        = "disk"        // a member's cache is reduced, because its disk is too full
+	WarnQuota       = "quota"       // an upstream allows only few more pulls
+	WarnEngine      = "engine"      // a member's engine does not use it
 )
 
 // assess fills in the totals, the summaries, the warnings and Degraded from the answers in s.Members.
@@ -51,7 +55,7 @@ func (s *FarmStatus) assess() {
 // warn adds a warning that marks the farm as degraded. memberID is "" when it concerns the whole farm.
 func (s *FarmStatus) warn(kind, memberID, text string) {
 	s.notify(kind, memberID, text)
-	s.Degraded = true
+	s.Warnings[len(s.Warnings)-1].Degrades, s.Degraded = true, true
 }
 
 // notify adds a warning that does not mark the farm as degraded.
@@ -68,6 +72,7 @@ func (s *FarmStatus) checkMember(m MemberStatus) {
 		}
 		return
 	}
+	s.checkHost(m.Node)
 	if alarm := m.Node.Store.Alarm; alarm != "" {
 		s.warn(WarnAlarm, m.ID, alarm)
 	}
@@ -155,8 +160,11 @@ func (s *FarmStatus) checkUpstreams() {
 		if m.failed == 0 {
 			continue
 		}
-		s.notify(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, m.failed, m.all))
-		s.Degraded = s.Degraded || m.connected == 0
+		add := s.notify
+		if m.connected == 0 {
+			add = s.warn
+		}
+		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, m.failed, m.all))
 	}
 }
 

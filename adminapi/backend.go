@@ -25,6 +25,7 @@ type Backend interface {
 	Users
 	Maintenance
 	Images
+	Pulls
 
 	// Ready returns nil when the node can serve pulls, and otherwise an error that names the reason.
 	Ready() error
@@ -38,6 +39,10 @@ type Farm interface {
 	Members() []member.Member
 	// StatusOf asks another member for its status.
 	StatusOf(ctx context.Context, memberID string) (NodeStatus, error)
+	// FarmSavings returns the sum of the savings of the members in s, and of members that have answered earlier.
+	FarmSavings(s *FarmStatus) Savings
+	// Pins returns the farm's pins, sorted. Without private it leaves out those of private images, and counts them in hidden.
+	Pins(ctx context.Context, private bool) (pins []imageapi.Pin, hidden int)
 }
 
 // Membership lets the node found a farm or leave its farm.

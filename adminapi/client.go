@@ -193,7 +193,8 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 	if err != nil {
 		return nil, err
 	}
-	if c.token != "" && (method != http.MethodGet || path == backupPath || strings.HasPrefix(path, usersPath)) {
+	hasNames := strings.HasPrefix(path, pullsPath) || strings.HasPrefix(path, statusPath) // of private images
+	if c.token != "" && (method != http.MethodGet || hasNames || path == backupPath || strings.HasPrefix(path, usersPath)) {
 		req.Header.Set("Authorization", "Bearer "+c.token)
 	}
 	if data != nil {

@@ -2,7 +2,7 @@ package adminapi
 
 import "time"
 
-// NodeStatus describes one node, as the node itself sees it. Counters start at zero when the node starts.
+// NodeStatus describes one node, as the node itself sees it. Counters other than Savings start at zero when the node starts.
 type NodeStatus struct {
 	ID            string    `json:"id"`
 	BootID        string    `json:"boot_id"` // changes with every start
@@ -37,6 +37,16 @@ type NodeStatus struct {
 	RingDisagreements List[string] `json:"ring_disagreements"`
 	// Alarms describe problems that the operator should solve, beside Store.Alarm.
 	Alarms List[string] `json:"alarms"`
+	// WarningsSince says for each kind of warning that the node has about itself when it began, to a minute.
+	WarningsSince map[string]time.Time `json:"warnings_since,omitempty"`
+}
+
+// Traffic returns all that the node has served and fetched. A release without Savings counts since its start.
+func (n *NodeStatus) Traffic() Traffic {
+	if n.Savings.Since.IsZero() {
+		return Traffic{n.Served.Bytes(), n.Upstream.BytesReceived, n.Served.Bytes() - n.Upstream.BytesReceived}
+	}
+	return n.Savings.Total
 }
 
 // Addresses are the addresses that a node listens on, as host:port. An address is "" when the node has no such listener.
@@ -57,12 +67,15 @@ type Ring struct {
 
 // Store describes the cached content of a node's blob store. Hosted describes the rest of the store.
 type Store struct {
-	Blobs        int    `json:"blobs"`         // complete blobs
-	Bytes        int64  `json:"bytes"`         // size of the complete blobs
-	PartialBytes int64  `json:"partial_bytes"` // verified bytes of incomplete blobs
-	MaxBytes     int64  `json:"max_bytes"`     // size limit of the cache; 0 means no limit
-	FreeBytes    int64  `json:"free_bytes"`    // free space of the file system; -1 means unknown
-	Alarm        string `json:"alarm"`         // the reason why new blobs are not cached, or ""
+	Blobs        int    `json:"blobs"`          // complete blobs
+	Bytes        int64  `json:"bytes"`          // size of the complete blobs
+	PartialBytes int64  `json:"partial_bytes"`  // verified bytes of incomplete blobs
+	MaxBytes     int64  `json:"max_bytes"`      // size limit of the cache; 0 means no limit
+	FreeBytes    int64  `json:"free_bytes"`     // free space of the file system; -1 means unknown
+	Alarm        string `json:"alarm"`          // the reason why new blobs are not cached, or ""
+	DiskBytes    int64  `json:"disk_bytes"`     // size of the file system; 0 means unknown
+	MinFreeBytes int64  `json:"min_free_bytes"` // cache.min_free
+	BudgetBytes  int64  `json:"budget_bytes"`   // size that the cache may have with the present free space
 }
 
 // Served counts what clients received, by the source of the bytes.

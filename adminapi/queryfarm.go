@@ -20,7 +20,7 @@ const (
 
 // QueryFarm asks all members of the farm for their status and returns the answers with totals and warnings. It returns
 // after timeout at the latest. A member that has not answered by then is listed with an error. Members that have left
-// the farm are listed, but not asked. QueryFarm fails only when ctx ends.
+// or are gone are listed, but not asked. Pins of private images are hidden. QueryFarm fails only when ctx ends.
 func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*FarmStatus, error) {
 	self := farm.NodeStatus()
 	s := &FarmStatus{
@@ -31,6 +31,10 @@ func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*FarmStat
 		return nil, err
 	}
 	s.assess()
+	s.checkNetwork()
+	s.explain()
+	s.Savings = farm.FarmSavings(s)
+	s.Pins, s.HiddenPins = farm.Pins(ctx, false)
 	return s, nil
 }
 
@@ -40,7 +44,7 @@ func sortedMembers(farm Farm) []member.Member {
 }
 
 // queryMembers asks the other members for their status, at most maxQueries at the same time. It returns one entry for
-// each member, ordered by ID. The entry of this node has the status self. A member that has left is not asked; its
+// each member, ordered by ID. The entry of this node has the status self. A member that has left or is gone is not asked; its
 // entry has an error, and so has that of a member that does not answer. queryMembers returns when all have answered, or
 // after timeout.
 //
@@ -58,13 +62,16 @@ func queryMembers(ctx context.Context, farm Farm, self NodeStatus, timeout time.
 	defer queries.Wait()
 	for i, m := range members {
 		answer := &answers[i]
-		answer.Member = m
+		answer.Member, answer.LastSeen = m, m.GoneSince
 		switch {
 		case m.ID == self.ID:
 			answer.set(self)
 			continue
 		case m.State == member.Left:
 			answer.Error = "left the farm"
+			continue
+		case m.State == member.Gone:
+			answer.Error = "is gone"
 			continue
 		}
 		select {
@@ -105,7 +112,7 @@ func (m *MemberStatus) query(ctx context.Context, farm Farm, timeout time.Durati
 // set stores the status that the member returned.
 func (m *MemberStatus) set(node NodeStatus) {
 	node.Served = node.Served.withHitRatio()
-	m.Answered, m.Node = true, &node
+	m.Answered, m.Node, m.LastSeen = true, &node, time.Now().UTC()
 }
 
 // timeoutError returns the text for a member that has not answered within timeout.

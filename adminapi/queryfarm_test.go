@@ -66,7 +66,7 @@ func TestQueryFarmReturnsAtTheTimeoutWhenMembersHang(t *testing.T) {
 			{Kind: adminapi.WarnUnreachable, Member: "b", Text: "does not answer: no answer within 2s"},
 			{Kind: adminapi.WarnUnreachable, Member: "d", Text: "does not answer: no answer within 2s"},
 		}
-		if !s.Degraded || !slices.Equal(s.Warnings, want) {
+		if !s.Degraded || !sameWarnings(s.Warnings, want) {
 			t.Errorf("degraded %v, warnings %v; want true, %v", s.Degraded, s.Warnings, want)
 		}
 		if s.Totals.Members != 4 || s.Totals.Answered != 2 {
@@ -171,13 +171,13 @@ func TestAlarmsAndDifferentRingsDegradeTheFarm(t *testing.T) {
 		f.members[3].node.Trust.Mode = adminapi.TrustNone
 		s, _ := queryFarm(t, f)
 		want := []adminapi.Warning{
-			{Kind: adminapi.WarnRing, Member: "a", Text: "its ring is 00000000000000bb, but most members have 00000000000000aa; this is normal for some seconds after the farm has changed"},
 			{Kind: adminapi.WarnAlarm, Member: "b", Text: "disk full"},
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
+			{Kind: adminapi.WarnRing, Member: "a", Text: "its ring is 00000000000000bb, but most members have 00000000000000aa; this is normal for some seconds after the farm has changed"},
 			{Kind: adminapi.WarnRing, Member: "d", Text: "a for 3m"},
 			{Kind: adminapi.WarnTrust, Text: "trust mode is none on 1 of 4 members: anyone who can reach their ports can read and offer blobs"},
 		}
-		if !slices.Equal(s.Warnings, want) {
+		if !sameWarnings(s.Warnings, want) {
 			t.Errorf("warnings are\n%v\nwant\n%v", s.Warnings, want)
 		}
 		if !s.Degraded || s.Ring.Agree || s.Ring.Hash != "00000000000000aa" {
@@ -207,7 +207,7 @@ func TestWarningNamesTheAddressOfAnUnreachableMember(t *testing.T) {
 			{Kind: adminapi.WarnUnreachable, Member: "c", Text: "does not answer: 10.0.0.3:7947: connection refused"},
 			{Kind: adminapi.WarnUnreachable, Member: "d", Text: "is gone"},
 		}
-		if !s.Degraded || !slices.Equal(s.Warnings, want) {
+		if !s.Degraded || !sameWarnings(s.Warnings, want) {
 			t.Errorf("degraded %v, warnings\n%v\nwant true,\n%v", s.Degraded, s.Warnings, want)
 		}
 	})
@@ -238,7 +238,7 @@ func TestUnreachableUpstreamDegradesTheFarmWhenNoMemberReachesIt(t *testing.T) {
 				if test.text != "" {
 					want = []adminapi.Warning{{Kind: adminapi.WarnUpstream, Text: test.text}}
 				}
-				if s.Degraded != test.degraded || !slices.Equal(s.Warnings, want) {
+				if s.Degraded != test.degraded || !sameWarnings(s.Warnings, want) {
 					t.Errorf("degraded %v, warnings %v; want %v, %v", s.Degraded, s.Warnings, test.degraded, want)
 				}
 			})

@@ -56,6 +56,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"GET /readyz": h.read(h.ready),
 
 		"GET " + statusPath:  {serve: h.farmStatus},
+		"GET " + pullsPath:   {serve: h.listPulls},
 		"GET " + nodePath:    h.read(h.nodeStatus),
 		"GET " + membersPath: h.read(h.members),
 		"GET " + versionPath: h.read(h.version),
@@ -117,9 +118,13 @@ func (h *Handler) ready(context.Context, *http.Request) (document, error) {
 
 // farmStatus asks all members for their status and sends the result. At most maxFarmQueries such requests run at the
 // same time. Further ones wait, and fail with status 503 when they have waited for too long. farmStatus also fails for
-// an invalid timeout parameter and when the client disconnects.
+// an invalid timeout parameter, for a wrong admin token, and when the client disconnects.
 func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	timeout, err := durationParam(r, "timeout", h.cfg.AskTimeout, 10*time.Millisecond, h.cfg.MaxAskTimeout)
+	if err != nil {
+		return err
+	}
+	operator, err := h.mayKnowPrivateNames(w, r)
 	if err != nil {
 		return err
 	}
@@ -134,6 +139,9 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	s, err := QueryFarm(r.Context(), h.node, timeout)
 	if err != nil {
 		return err
+	}
+	if operator {
+		s.Pins, s.HiddenPins = h.node.Pins(r.Context(), true)
 	}
 	respond(w, s)
 	return nil

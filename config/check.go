@@ -151,7 +151,7 @@ func (l *loader) checkListeners() {
 	if len(n.Registry.Listen) == 0 {
 		l.wrong("registry.listen", "is empty: want at least one address")
 	}
-	listeners := []setting{{"peer.listen", n.PeerListen}, {"gossip.listen", n.Gossip.Listen}, {"admin.listen", n.AdminListen}}
+	listeners := []setting{{"peer.listen", n.PeerListen}, {"gossip.listen", n.Gossip.Listen}, {"admin.listen", n.AdminListen}, {"metrics.listen", n.MetricsListen}}
 	for _, address := range slices.Backward(n.Registry.Listen) {
 		listeners = slices.Insert(listeners, 0, setting{"registry.listen", address})
 	}

@@ -54,7 +54,7 @@ func TestWithoutAConfigurationTheNodeMirrorsDockerHub(t *testing.T) {
 	want.Mirror.Upstreams["docker.io"] = hub
 	// These values depend on the host.
 	want.PeerAdvertise, want.Gossip.Advertise = got.Node.PeerAdvertise, got.Node.Gossip.Advertise
-	want.Store = got.Node.Store
+	want.Store, want.DiskBytes = got.Node.Store, got.Node.DiskBytes
 	if strings.HasPrefix(got.Node.PeerAdvertise, "127.") { // a host without a network
 		want.PeerListen, want.Gossip.Listen = "127.0.0.1:7947", "127.0.0.1:7946"
 	}
@@ -174,7 +174,7 @@ func TestEveryFlagIsRead(t *testing.T) {
 	values := map[string]string{
 		"data-dir": "/srv/p2pd", "zone": "z", "registry-listen": "127.0.0.2:5000,[::1]:5000", "peer-listen": "127.0.0.2:1",
 		"peer-advertise": "127.0.0.2:2", "gossip-listen": "127.0.0.2:3", "gossip-advertise": "127.0.0.2:4",
-		"admin-listen": "127.0.0.2:5", "admin-socket": "/tmp/s", "join": "127.0.0.1,127.0.0.3:9", "trust": "auto", "token": "p2p1.x",
+		"admin-listen": "127.0.0.2:5", "metrics-listen": "127.0.0.2:6", "admin-socket": "/tmp/s", "join": "127.0.0.1,127.0.0.3:9", "trust": "auto", "token": "p2p1.x",
 		"cache-max-size": "10GiB", "log-level": "warn",
 	}
 	flags := pflag.NewFlagSet("p2pd", pflag.ContinueOnError)

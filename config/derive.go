@@ -142,6 +142,7 @@ func (l *loader) deriveSizes() {
 		l.wrong("data_dir", "%v", err)
 		return
 	}
+	s.Node.DiskBytes = disk
 	store := &s.Node.Store
 	store.MaxBytes, store.MinFreeBytes = s.cacheMax.of(disk), s.cacheFree.of(disk)
 	store.Floor, store.MinFreeFloor = s.cacheFloor.of(disk), min(disk/10, store.MinFreeBytes)

@@ -103,6 +103,11 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 
 		{
+			Path: "metrics.listen", Flag: "metrics-listen", field: single(&n.MetricsListen, `ip:port, "": none`, optional(listenAddress)),
+			Help: "Address of an HTTP server with /metrics and nothing else, for a Prometheus on another host.",
+		},
+
+		{
 			Path: "admin.listen", Flag: "admin-listen", field: single(&n.AdminListen, `ip:port, "": none`, optional(listenAddress)),
 			Help: "Address of the HTTP server with /livez, /readyz, /metrics and the admin API.",
 		},

@@ -21,9 +21,9 @@ import (
 // An adminBackend implements adminapi.Backend for a node. It reads the state of all packages; the node does not use it.
 type adminBackend struct{ n *Node }
 
-// NodeStatus returns the status of this node: addresses, ring, store, traffic since the start, catalog, certificates and alarms. It asks no
+// presentStatus returns the status of this node: addresses, ring, store, traffic since the start, catalog, certificates and alarms. It asks no
 // other node.
-func (o adminBackend) NodeStatus() adminapi.NodeStatus {
+func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	n := o.n
 	self, view := n.gossip.Self(), n.directory.View()
 	owned := 0
@@ -46,6 +46,7 @@ func (o adminBackend) NodeStatus() adminapi.NodeStatus {
 		Store: adminapi.Store{
 			Blobs: usage.Blobs - usage.Hosted, Bytes: usage.Bytes - usage.HostedBytes, PartialBytes: usage.PartialBytes, MaxBytes: usage.MaxBytes,
 			FreeBytes: usage.FreeBytes, Alarm: usage.Alarm,
+			DiskBytes: n.cfg.DiskBytes, MinFreeBytes: n.cfg.Store.MinFreeBytes, BudgetBytes: n.store.Capacity(),
 		},
 		Served: adminapi.Served{
 			Disk: o.served(transfer.FromDisk), Peer: o.served(transfer.FromPeer), Upstream: o.served(transfer.FromUpstream),
@@ -56,6 +57,7 @@ func (o adminBackend) NodeStatus() adminapi.NodeStatus {
 			PiecesReceived: moved.PiecesReceived, Duplicates: moved.Duplicates, Mismatches: moved.Mismatches,
 		},
 		Swarms:            adminapi.Swarms{Now: moved.Swarms, Fetching: moved.Fetching},
+		LastEngineRequest: n.pulls.LastRequest().UTC(),
 		RingDisagreements: n.gossip.Disagreements(),
 		Catalog:           o.nodeCatalog(n.catalog.Status()),
 		Hosted:            o.hostedStatus(),

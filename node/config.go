@@ -42,6 +42,8 @@ type Config struct {
 
 	PeerListen     string // "ip:port" for connections from other nodes. Default "0.0.0.0:7947"
 	PeerAdvertise  string // "ip:port" at which other nodes reach PeerListen. Required. Port 0 stands for the port of PeerListen
+	DiskBytes      int64  // size of the file system with DataDir, for the status; 0: unknown
+	MetricsListen  string // "ip:port" of a server that has only /metrics. Default "": none
 	AdminListen    string // "ip:port" of the admin API over HTTP; "": none. Default "127.0.0.1:5080"
 	AdminSocket    string // path of the admin API's unix socket. Default "": none
 	AdminTokenFile string // file with the token that changes over HTTP need. Default "": HTTP allows no changes

@@ -206,6 +206,7 @@ func offline(cfg Config) Config {
 	const anyPort = "127.0.0.1:0"
 	cfg.Registry.Listen, cfg.OptionalListen, cfg.RegistryTLS = []string{anyPort}, nil, RegistryTLS{}
 	cfg.PeerListen, cfg.PeerAdvertise, cfg.AdminListen, cfg.AdminSocket = anyPort, anyPort, "", ""
+	cfg.MetricsListen = ""
 	cfg.Gossip.Listen, cfg.Gossip.Advertise, cfg.Gossip.Seeds = anyPort, "", nil
 	return cfg
 }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -61,6 +62,7 @@ func (c Config) Busy() error {
 	try("peer.listen", c.PeerListen, tryTCP)
 	try("gossip.listen", c.Gossip.Listen, tryBoth)
 	try("admin.listen", c.AdminListen, tryTCP)
+	try("metrics.listen", c.MetricsListen, tryTCP)
 	return errors.Join(errs...)
 }
 
@@ -146,6 +148,24 @@ func (n *Node) openAdmin() error {
 		cfg.UnixSocket, cfg.Profiles = true, true
 		add(l, cfg)
 	}
+	return nil
+}
+
+// openMetrics opens the listener of metrics.listen, if that is set. Strangers can reach it, so it limits their time and number. It
+// fails with an *AddressError when the address is taken.
+func (n *Node) openMetrics(context.Context) error {
+	if n.cfg.MetricsListen == "" {
+		return nil
+	}
+	l, err := net.Listen(network("tcp", n.cfg.MetricsListen), n.cfg.MetricsListen)
+	if err != nil {
+		return addressError("metrics.listen", n.cfg.MetricsListen, err)
+	}
+	mux := http.NewServeMux()
+	mux.Handle("GET /metrics", promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{MaxRequestsInFlight: 4}))
+	server := adminapi.NewServer(mux, n.log)
+	server.ReadTimeout, server.WriteTimeout = 30*time.Second, 30*time.Second
+	n.admin = append(n.admin, adminServer{l, server})
 	return nil
 }
 

@@ -118,7 +118,8 @@ func chooseFarm(cfg Config, t *farmTrust, store *blobstore.Store, log *slog.Logg
 // forgetFarm deletes the farm's data from the data directory: replica of the catalog, addresses of members, certificate. Nothing that
 // uses them may run. t may be nil. It fails when a file cannot be deleted. The certificate stays until the rest is gone.
 func forgetFarm(dir string, t *farmTrust) error {
-	err := errors.Join(os.RemoveAll(filepath.Join(dir, catalogDir)), os.RemoveAll(filepath.Join(dir, addressesFile)), os.RemoveAll(filepath.Join(dir, planFile)))
+	err := errors.Join(os.RemoveAll(filepath.Join(dir, catalogDir)), os.RemoveAll(filepath.Join(dir, addressesFile)), os.RemoveAll(filepath.Join(dir, planFile)),
+		os.RemoveAll(filepath.Join(dir, savingsFile)))
 	if err == nil && t != nil && t.Mode() == trust.Auto { // last: without a certificate the node is no member any more
 		err = t.Leave()
 	}

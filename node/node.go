@@ -21,8 +21,10 @@ import (
 	"github.com/pullonce/pullonce/hosted"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/monitor"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/pulls/recorder"
 	"github.com/pullonce/pullonce/registryapi"
 	"github.com/pullonce/pullonce/rollout"
 	"github.com/pullonce/pullonce/tracker"
@@ -60,6 +62,8 @@ type Node struct {
 	agent      *rollout.Agent
 	operator   *rollout.Operator
 	drainer    *drainer
+	pulls      *recorder.Recorder
+	monitor    *monitor.Monitor
 
 	peer     net.Listener
 	peers    *grpc.Server
@@ -77,7 +81,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	}
 	n := &Node{cfg: cfg.complete(), boot: randomID(8), started: time.Now(), log: log, metrics: newMetrics(), ready: make(chan struct{})}
 	n.drainer = newDrainer(n)
-	for _, open := range []func(context.Context) error{n.openStore, n.openTrust, n.openFarm, n.openBlobs, n.openRollout, n.openServers} {
+	for _, open := range []func(context.Context) error{n.openStore, n.openTrust, n.openFarm, n.openBlobs, n.openRollout, n.openMonitor, n.openServers, n.openMetrics} {
 		if err := open(ctx); err != nil {
 			return nil, errors.Join(err, n.Close())
 		}
@@ -184,7 +188,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 
 	streams := peers.NewStreamListener(n.peer.Addr())
 	connections, options := n.cfg.Peers, peers.Options{
-		Streams: streams.Add, Answer: n.gossip.Answer, Status: adminBackend{n}.statusJSON,
+		Streams: streams.Add, Answer: n.gossip.Answer, Status: adminBackend{n}.statusJSON, Pulls: adminBackend{n}.pullsJSON,
 	}
 	connections.Self = self
 	if n.trust != nil {

@@ -38,6 +38,7 @@ func (n *Node) Run(ctx context.Context) error {
 	runFarm(n.directory.run)
 	runFarm(func(ctx context.Context) error { return n.directory.activate(ctx, n.membership.founded) })
 	runFarm(n.agent.Run)
+	runFarm(n.monitor.Run)
 	if n.cfg.Egress == EgressAuto {
 		runFarm(egressCheck{n.gossip, n.reachesUpstream, n.log}.run)
 	}
@@ -64,6 +65,7 @@ func (n *Node) Run(ctx context.Context) error {
 
 	// The order of shutdown: each part stops when nothing uses it any more.
 	err := servers.Wait()                  // first the servers, so that no new request arrives; gossip tells the farm at once
+	n.pulls.Close()                        // no pull continues
 	n.mirror.Stop()                        // no client waits for its questions any more
 	err = errors.Join(err, stopFarm())     // the catalog and the copies talk over the connections of transfer
 	err = errors.Join(err, stopTransfer()) // the last pieces go to the store

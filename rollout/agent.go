@@ -14,6 +14,7 @@ import (
 
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/imageapi"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 )
@@ -217,6 +218,13 @@ func (a *Agent) protect() {
 // Pinned implements mirror.Pins.
 func (a *Agent) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	return a.follower.pinned(ctx, oci.Image{Repository: repo, Tag: tag}, cmp.Or(access.CallerOf(ctx).Arrived, time.Now()))
+}
+
+// KnownPins returns the pins that this node knows, sorted by name. It asks no other node.
+func (a *Agent) KnownPins() []imageapi.Pin {
+	return slices.SortedFunc(maps.Values(a.follower.latest().plan.Pins), func(x, y imageapi.Pin) int {
+		return strings.Compare(x.Name.String(), y.Name.String())
+	})
 }
 
 // PullFailed implements mirror.Pins. It raises an alarm when d belongs to a pinned image.

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
 	"net/http"
 	"os/exec"
 	"path/filepath"
@@ -33,7 +34,7 @@ func TestFarmScripts(t *testing.T) {
 			env.Setenv("HOME", env.WorkDir)
 			return nil
 		},
-		Cmds: map[string]func(*testscript.TestScript, bool, []string){"exits": exits, "until": until, "capture": capture, "push": push, "get": get},
+		Cmds: map[string]func(*testscript.TestScript, bool, []string){"exits": exits, "until": until, "capture": capture, "push": push, "get": get, "pull": pullLatest},
 	})
 }
 
@@ -91,5 +92,20 @@ func get(ts *testscript.TestScript, neg bool, args []string) {
 	_ = response.Body.Close()
 	if got := fmt.Sprint(response.StatusCode); got != args[0] {
 		ts.Fatalf("GET %s = %s; want %s", args[1], got, args[0])
+	}
+}
+
+// pullLatest implements the script command "pull URL", which reads the manifest latest of the repository at URL, and its blobs.
+func pullLatest(ts *testscript.TestScript, _ bool, args []string) {
+	read := func(path string) string {
+		response, err := http.Get(args[0] + path)
+		ts.Check(err)
+		defer func() { _ = response.Body.Close() }()
+		body, err := io.ReadAll(response.Body)
+		ts.Check(err)
+		return string(body)
+	}
+	for _, d := range regexp.MustCompile(`sha256:\w+`).FindAllString(read("/manifests/latest"), -1) {
+		read("/blobs/" + d)
 	}
 }

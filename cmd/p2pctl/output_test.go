@@ -16,11 +16,11 @@ import (
 
 func TestWarningsAreRedOnlyInColour(t *testing.T) {
 	s := adminapi.FarmStatus{Farm: "f", Warnings: []adminapi.Warning{{Kind: adminapi.WarnTrust, Text: "none"}}}
-	if got := statusText(s, true); !strings.HasSuffix(got, "\n\x1b[31mwarning: none\x1b[0m\n") {
-		t.Errorf("statusText(colour) = %q; want a red warning at its end", got)
+	if got := (statusView{colour: true}).text(s); !strings.HasSuffix(got, "\n\x1b[31mwarning: none\x1b[0m\n") {
+		t.Errorf("text(colour) = %q; want a red warning at its end", got)
 	}
-	if got := statusText(s, false); strings.Contains(got, "\x1b") || !strings.HasSuffix(got, "\nwarning: none\n") {
-		t.Errorf("statusText(no colour) = %q; want a plain warning at its end", got)
+	if got := (statusView{}).text(s); strings.Contains(got, "\x1b") || !strings.HasSuffix(got, "\nwarning: none\n") {
+		t.Errorf("text(no colour) = %q; want a plain warning at its end", got)
 	}
 }
 
@@ -113,8 +113,8 @@ func TestMembersWithoutAnAnswerAreMarked(t *testing.T) {
 		}
 	}
 	w := adminapi.Warning{Kind: adminapi.WarnUnreachable, Member: "vm-1", Text: "does not answer: 10.0.0.3:7947: connection refused"}
-	if got, want := describeWarning(w), "vm-1 does not answer: 10.0.0.3:7947: connection refused"; got != want {
-		t.Errorf("describeWarning() = %q; want %q", got, want)
+	if got, want := w.String(), "vm-1 does not answer: 10.0.0.3:7947: connection refused"; got != want {
+		t.Errorf("String() = %q; want %q", got, want)
 	}
 }
 

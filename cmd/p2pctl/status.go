@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -14,33 +15,43 @@ import (
 	"github.com/pullonce/pullonce/member"
 )
 
+// watchEvery is the pause between two queries of status --watch.
+const watchEvery = 2 * time.Second
+
 func newStatus(a *app) *cobra.Command {
-	return &cobra.Command{
+	var wide, watch bool
+	cmd := &cobra.Command{
 		Use:   "status",
-		Short: "Show the health of the farm, and what each member caches and transfers",
-		Long: `p2pctl status shows the health of the farm, and what each member caches and transfers.
-All traffic is counted since the start of each node.
+		Short: "Show whether the farm is well, what each host does, and what the farm has saved",
+		Long: `p2pctl status says that all is well, or what is wrong and what to do. Then it shows each host,
+the pins, and what the farm has saved.
 
-The first line compares what engines have pulled with what the farm has downloaded from
-upstreams. The rest is saved.
+  SERVED   what the engines of the host have pulled
+  FETCHED  what the host has downloaded from upstreams, also for other hosts
 
-  CACHED         complete blobs in the node's cache
+Restarts do not reset these numbers. --wide adds counters since the start of each node:
+
   FROM DISK, FROM PEERS, FROM UPSTREAM
-                 what the engines of this host have pulled, by the place where the node
-                 got it while they waited
-  SENT, RECEIVED transfers with other nodes
-  SWARMS         blobs that the node is sharing with others now
-  RING           hash of the list that says which node owns which blob. It is the same
-                 on all nodes, except for some seconds after the farm has changed
+           what the engines have pulled, by the place where the node got it while they waited
+  SENT, RECEIVED
+           transfers with other nodes
+  SWARMS   blobs that the node is sharing with others now
+  RING     hash of the list that says which node owns which blob. It is the same
+           on all nodes, except for some seconds after the farm has changed
 
 The exit code is 3 when there is a problem that an operator should solve.`,
-		Args: cobra.NoArgs,
+		Example: "  p2pctl status\n  p2pctl status --wide\n  p2pctl status --watch",
+		Args:    cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
+			view := statusView{wide: wide, colour: useColour(a.stdout)}
 			s, err := a.client.Status(ctx, a.timeout)
 			if err != nil {
 				return err
 			}
-			if err := a.print(s, statusText(s, useColour(a.stdout))); err != nil {
+			if watch {
+				return a.watchStatus(ctx, s, view)
+			}
+			if err := a.print(s, view.text(s)); err != nil {
 				return err
 			}
 			if s.Degraded {
@@ -49,45 +60,107 @@ The exit code is 3 when there is a problem that an operator should solve.`,
 			return nil
 		}),
 	}
+	cmd.Flags().BoolVar(&wide, "wide", false, "show all counters, the ring, the trust state and the catalog")
+	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status every 2 s, with rates, until interrupted")
+	return cmd
 }
 
-// statusText returns the status of a farm as text for people: a summary, a table of the members, a line each for trust,
-// hosted content and catalog, and the warnings. colour highlights problems.
-func statusText(s adminapi.FarmStatus, colour bool) string {
+// watchStatus prints s, and then a new status with rates after each watchEvery, until ctx ends. It continues while the node does not
+// answer, and fails only when it cannot print.
+func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statusView) error {
+	clearScreen := "\n"
+	if isTerminal(a.stdout) {
+		clearScreen = "\x1b[H\x1b[2J"
+	}
+	view.before = map[string]adminapi.MemberStatus{}
+	var failure error
+	for ctx.Err() == nil {
+		if failure != nil {
+			a.inform("%v", failure)
+		} else if err := a.print(s, clearScreen+view.text(s)); err != nil {
+			return err
+		}
+		for _, m := range s.Members {
+			view.before[m.ID] = m
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(watchEvery):
+			s, failure = a.client.Status(ctx, a.timeout)
+		}
+	}
+	return nil
+}
+
+// A statusView formats the status of a farm for people.
+type statusView struct {
+	wide, colour bool
+	before       map[string]adminapi.MemberStatus // the previous answers, by ID; nil shows no rates
+}
+
+// text returns the summary, a table of the members, the pins, the savings, and the warnings with their advice. The lines for trust, hosted
+// content and catalog appear only in the wide view, or with a warning about them.
+func (v statusView) text(s adminapi.FarmStatus) string {
 	var out strings.Builder
-	out.WriteString(printable(summaryLine(s)) + "\n")
-	if s.Trust != nil {
-		out.WriteString(red(printable(trustLine(*s.Trust)), colour && s.Trust.Modes[adminapi.TrustNone] > 0) + "\n")
+	line := func(text string, alarm bool) { out.WriteString(red(printable(text), v.colour && alarm) + "\n") }
+	shows := func(kind string) bool {
+		return v.wide || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == kind })
 	}
-	out.WriteString("\n" + memberTable(s).String())
-	if s.Catalog != nil || s.Hosted != nil {
-		out.WriteByte('\n')
+	if s.Summary != "" { // older nodes send none
+		line(s.Summary, s.Degraded)
+		line("", false)
 	}
-	if s.Hosted != nil {
-		out.WriteString(printable(hostedLine(*s.Hosted)) + "\n")
+	out.WriteString(v.memberTable(s, shows(adminapi.WarnRing)).String() + "\n")
+	out.WriteString(pinLines(s.Pins))
+	if s.HiddenPins > 0 {
+		line(plural(s.HiddenPins, "pin")+" not shown: names that may be private need the unix socket or the admin token", false)
 	}
-	if s.Catalog != nil {
-		out.WriteString(printable(farmCatalogLine(*s.Catalog)) + "\n")
+	line(farmLine(s), false)
+	line(savingsLine(s), false)
+	if s.Trust != nil && shows(adminapi.WarnTrust) {
+		line(trustLine(*s.Trust), s.Trust.Modes[adminapi.TrustNone] > 0)
+	}
+	if s.Hosted != nil && shows(adminapi.WarnCopies) {
+		line(hostedLine(*s.Hosted), false)
+	}
+	if s.Catalog != nil && shows(adminapi.WarnCatalog) {
+		line(farmCatalogLine(*s.Catalog), false)
 	}
 	if len(s.Warnings) > 0 {
-		out.WriteByte('\n')
+		line("", false)
 	}
-	for _, w := range s.Warnings {
-		out.WriteString(warningText(describeWarning(w), colour))
+	for i, w := range s.Warnings {
+		text := w.String()
+		if !w.Since.IsZero() {
+			text += " (since " + formatTime(w.Since) + ")"
+		}
+		out.WriteString(warningText(text, v.colour))
+		if w.Advice != "" && (i+1 == len(s.Warnings) || s.Warnings[i+1].Advice != w.Advice) {
+			line("  to do: "+w.Advice+" (docs/runbook.md#"+w.Kind+")", false)
+		}
 	}
 	return out.String()
 }
 
-// summaryLine returns one line with the number of members, the size of the cache, how much clients have pulled, and how much of that
-// the farm has downloaded and saved.
-func summaryLine(s adminapi.FarmStatus) string {
+// farmLine returns one line with the number of members and the size of the cache.
+func farmLine(s adminapi.FarmStatus) string {
 	t := s.Totals
 	members := plural(t.Members, "member")
 	if t.Answered < t.Members {
 		members += fmt.Sprintf(" (%d answered)", t.Answered)
 	}
-	return fmt.Sprintf("farm %s: %s, %s cached in %s, %s pulled, %s downloaded from upstreams, %s saved", s.Farm, members, formatSize(t.Bytes),
-		plural(t.Blobs, "blob"), formatSize(t.Served.Bytes()), formatSize(t.UpstreamBytes), formatSize(max(t.SavedBytes, 0)))
+	return fmt.Sprintf("farm %s: %s, %s cached in %s", s.Farm, members, formatSize(t.Bytes), plural(t.Blobs, "blob"))
+}
+
+// savingsLine returns one line that compares what engines have pulled with what the farm has fetched.
+func savingsLine(s adminapi.FarmStatus) string {
+	t := s.Savings.Total
+	since := fmt.Sprintf("%s (%s today)", s.Savings.Since.UTC().Format(time.DateOnly), formatSize(max(s.Savings.Today.SavedBytes, 0)))
+	if s.Savings.Since.IsZero() { // an older node
+		t, since = adminapi.Traffic{ServedBytes: s.Totals.Served.Bytes(), UpstreamBytes: s.Totals.UpstreamBytes}, "the nodes started"
+	}
+	return fmt.Sprintf("saved %s since %s: %s served, %s fetched from upstreams",
+		formatSize(max(t.ServedBytes-t.UpstreamBytes, 0)), since, formatSize(t.ServedBytes), formatSize(t.UpstreamBytes))
 }
 
 // trustLine returns a line with the trust modes of the members, the farm's CA, and the number of revoked nodes.
@@ -148,32 +221,68 @@ func leaderText(id string) string {
 	return "leader " + id
 }
 
-// memberTable returns a table with the status, cache and traffic of each member. If there are several members, the last row has
-// the totals. The row of a member that did not answer has only its name, zone, state and version.
-func memberTable(s adminapi.FarmStatus) *table {
-	t := newTable("HOST", "ZONE", "STATE", "VERSION", ">BLOBS", ">CACHED", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM",
-		">SENT", ">RECEIVED", ">SWARMS", "RING")
+// memberTable returns a table with one row for each member. The row of a member that did not answer has only what gossip knows.
+func (v statusView) memberTable(s adminapi.FarmStatus, ring bool) *table {
+	t := newTable(slices.Concat(
+		[]string{"HOST", "ADDRESS", "STATE", "LAST SEEN"}, cellsIf(v.wide, "ZONE", "VERSION"),
+		[]string{">CACHED", ">DISK FREE", ">SERVED", ">FETCHED"}, cellsIf(v.before != nil, ">FETCHING", ">SENDING", ">RECEIVING"),
+		cellsIf(v.wide, ">BUDGET", ">BLOBS", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM", ">SENT", ">RECEIVED", ">SWARMS", ">EPOCH", "LAST REQUEST"),
+		cellsIf(ring, "RING"))...)
 	for _, m := range s.Members {
-		if m.Node == nil {
-			t.add(m.ID, m.Zone, stateWithoutAnswer(m.State), m.Version, "", "", "", "", "", "", "", "", "")
+		n, release := m.Node, cellsIf(v.wide, m.Zone, m.Version)
+		if n == nil {
+			row := append([]string{m.ID, m.PeerAddr, stateWithoutAnswer(m.State), timeAgo(m.LastSeen, s.AskedAt)}, release...)
+			t.add(append(row, make([]string, len(t.rows[0])-len(row))...)...)
 			continue
 		}
-		n := m.Node
-		ring := shortID(n.Ring.Hash)
+		hash, free := shortID(n.Ring.Hash), ""
 		if s.Ring.Differs(n.Ring.Hash) {
-			ring += " differs"
+			hash += " differs"
 		}
-		t.add(m.ID, n.Zone, n.State, n.Version, strconv.Itoa(n.Store.Blobs), formatSize(n.Store.Bytes),
-			formatSize(n.Served.Disk.Bytes), formatSize(n.Served.Peer.Bytes), formatSize(n.Served.Upstream.Bytes),
-			formatSize(n.Peers.BytesSent), formatSize(n.Peers.BytesReceived), strconv.Itoa(n.Swarms.Now), ring)
-	}
-	if len(s.Members) > 1 {
-		sum := s.Totals
-		t.add("total", " ", " ", " ", strconv.Itoa(sum.Blobs), formatSize(sum.Bytes),
-			formatSize(sum.Served.Disk.Bytes), formatSize(sum.Served.Peer.Bytes), formatSize(sum.Served.Upstream.Bytes),
-			formatSize(sum.Peers.BytesSent), formatSize(sum.Peers.BytesReceived), strconv.Itoa(sum.Swarms.Now), " ")
+		if n.Store.FreeBytes >= 0 {
+			free = formatSize(n.Store.FreeBytes)
+		}
+		t.add(slices.Concat(
+			[]string{m.ID, m.PeerAddr, n.State, "now"}, release,
+			[]string{formatSize(n.Store.Bytes), free, formatSize(n.Traffic().ServedBytes), formatSize(n.Traffic().UpstreamBytes)},
+			cellsIf(v.before != nil, memberRates(v.before[m.ID], m)...),
+			cellsIf(v.wide, formatSize(n.Store.BudgetBytes), strconv.Itoa(n.Store.Blobs),
+				formatSize(n.Served.Disk.Bytes), formatSize(n.Served.Peer.Bytes), formatSize(n.Served.Upstream.Bytes),
+				formatSize(n.Peers.BytesSent), formatSize(n.Peers.BytesReceived), strconv.Itoa(n.Swarms.Now),
+				strconv.FormatUint(n.Trust.Epoch, 10), timeAgo(n.LastEngineRequest, s.AskedAt)),
+			cellsIf(ring, hash))...)
 	}
 	return t
+}
+
+// cellsIf returns cells if show is true, and otherwise none.
+func cellsIf(show bool, cells ...string) []string {
+	if show {
+		return cells
+	}
+	return nil
+}
+
+// timeAgo returns a text such as "3m20s ago", or "" when t is zero.
+func timeAgo(t, now time.Time) string {
+	if t.IsZero() {
+		return ""
+	}
+	return max(now.Sub(t), 0).Round(time.Second).String() + " ago"
+}
+
+// memberRates returns how fast a member has fetched, sent and received between two answers. The cells are empty without an
+// earlier answer of the same process.
+func memberRates(before, now adminapi.MemberStatus) []string {
+	a, b, seconds := before.Node, now.Node, now.LastSeen.Sub(before.LastSeen).Seconds()
+	if a == nil || a.BootID != b.BootID || seconds <= 0 {
+		return make([]string, 3)
+	}
+	rate := func(from, to int64) string { return fmt.Sprintf("%.1f MB/s", float64(to-from)/1e6/seconds) }
+	return []string{
+		rate(a.Upstream.BytesReceived, b.Upstream.BytesReceived),
+		rate(a.Peers.BytesSent, b.Peers.BytesSent), rate(a.Peers.BytesReceived, b.Peers.BytesReceived),
+	}
 }
 
 // stateWithoutAnswer returns the state of a member that did not answer. It adds a note when the member should have.
@@ -182,15 +291,4 @@ func stateWithoutAnswer(state member.State) string {
 		return string(state)
 	}
 	return string(state) + ", no answer"
-}
-
-// describeWarning returns the text of a warning, with the member that it is about.
-func describeWarning(w adminapi.Warning) string {
-	switch {
-	case w.Member == "":
-		return w.Text
-	case w.Kind == adminapi.WarnUnreachable:
-		return w.Member + " " + w.Text
-	}
-	return fmt.Sprintf("%s: %s: %s", w.Member, w.Kind, w.Text)
 }

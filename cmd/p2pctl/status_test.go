@@ -1,10 +1,16 @@
 package main
 
 import (
+	"context"
+	"os"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/pulls"
 )
 
 func TestTrustModeNoneIsRed(t *testing.T) {
@@ -19,8 +25,39 @@ func TestTrustModeNoneIsRed(t *testing.T) {
 		{map[string]int{"auto": 2}, true, "\ntrust auto\n"},
 	} {
 		s := adminapi.FarmStatus{Farm: "lab", Trust: &adminapi.FarmTrust{Modes: row.modes}}
-		if got := statusText(s, row.colour); !strings.Contains(got, row.want) {
-			t.Errorf("statusText(%v, colour %v) = %q; want %q in it", row.modes, row.colour, got, row.want)
+		if got := (statusView{wide: true, colour: row.colour}).text(s); !strings.Contains(got, row.want) {
+			t.Errorf("text(%v, colour %v) = %q; want %q in it", row.modes, row.colour, got, row.want)
 		}
 	}
 }
+
+func TestRatesNeedTwoAnswersOfOneProcess(t *testing.T) {
+	answer := func(boot string, second, sent int64) adminapi.MemberStatus {
+		return adminapi.MemberStatus{LastSeen: time.Unix(second, 0), Node: &adminapi.NodeStatus{BootID: boot, Peers: adminapi.Peers{BytesSent: sent}}}
+	}
+	for boot, want := range map[string]string{"same": "0.0 MB/s,2.5 MB/s,0.0 MB/s", "restarted": ",,"} {
+		if got := strings.Join(memberRates(answer("same", 1, 1e6), answer(boot, 3, 6e6)), ","); got != want {
+			t.Errorf("rates of the %s process = %s; want %s", boot, got, want)
+		}
+	}
+}
+
+func TestAScriptRunsTheCommandsOfTheMonitoringDocument(t *testing.T) {
+	document, _ := os.ReadFile("../../docs/monitoring.md")
+	script, _ := os.ReadFile("testdata/farm/monitoring.txtar")
+	commands := regexp.MustCompile(`(?m)^p2pctl .*`).FindAllString(string(document), -1)
+	if len(commands) == 0 {
+		t.Fatal("the document has no commands")
+	}
+	for _, command := range commands {
+		if !strings.Contains(string(script), command) {
+			t.Errorf("monitoring.txtar does not run %q", command)
+		}
+	}
+}
+
+func (fileNode) FarmSavings(*adminapi.FarmStatus) adminapi.Savings { return adminapi.Savings{} }
+
+func (fileNode) Pins(context.Context, bool) ([]imageapi.Pin, int) { return nil, 0 }
+
+func (fileNode) Pulls(context.Context, string, pulls.Query) ([]pulls.Pull, error) { return nil, nil }

@@ -8,15 +8,16 @@ import (
 
 // layers lists the packages from the bottom up. A package may import only packages of lower layers.
 var layers = [][]string{
-	{"oci", "member"},                        // words
-	{"piece", "imageapi"},                    // words too, in terms of digests
-	{"swarm", "ring", "blobstore", "access"}, // facts
-	{"peers"},                                // connections between nodes
+	{"oci", "member"},                                     // words
+	{"piece", "imageapi", "pulls"},                        // words too, in terms of digests
+	{"swarm", "ring", "blobstore", "access"},              // facts
+	{"peers"},                                             // connections between nodes
 	{"tracker", "upstream", "catalog", "gossip", "trust"}, // knowledge: who has what, registries outside, the farm
 	{"transfer", "copies"},                                // bytes between nodes
 	{"mirror", "hosted"},                                  // pulls and pushes
 	{"rollout"},                                           // pins and warm images
 	{"registryapi", "adminapi", "dashboard"},              // servers
+	{"monitor"},
 	{"node"},
 	{"config"},
 	{"cmd"},
@@ -24,9 +25,9 @@ var layers = [][]string{
 
 // onlyBelow narrows what some packages may import of the layers below them.
 var onlyBelow = map[string][]string{
-	"swarm":      {"piece"},                                              // pure logic
-	"ring":       {"oci", "member"},                                      // a function from digests to members
-	"cmd/p2pctl": {"adminapi", "imageapi", "oci", "member", "trust/pki"}, // it signs with the farm's root key
+	"swarm":      {"piece"},                                                       // pure logic
+	"ring":       {"oci", "member"},                                               // a function from digests to members
+	"cmd/p2pctl": {"adminapi", "imageapi", "pulls", "oci", "member", "trust/pki"}, // it signs with the farm's root key
 	"cmd/p2psim": {"swarm", "piece", "oci"},
 	// Benchmarks run the simulator, voters alone, and two nodes that are nothing but their transfer.
 	"scripts": {"adminapi", "imageapi", "oci", "cmd/p2psim/sim", "catalog", "transfer", "tracker", "peers", "blobstore", "ring", "piece", "member"},

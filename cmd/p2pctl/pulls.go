@@ -1,0 +1,92 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/pulls"
+)
+
+var pullID = regexp.MustCompile(`^[0-9a-f]{8}$`)
+
+// privateName replaces the name of an image that the node does not tell.
+const privateName = "(private)"
+
+func newPulls(a *app) *cobra.Command {
+	var node string
+	cmd := &cobra.Command{
+		Use:   "pulls [IMAGE|ID]",
+		Short: "Show where the last pulls of a host came from, and what they waited for",
+		Long: `p2pctl pulls lists the last hundred pulls of this host since its node started. IMAGE selects
+those with this text in their names. With an ID it shows each layer, and what took most of its time:
+
+  upstream    this node was reading the layer from the upstream
+  peers       the layer was arriving from other nodes, which may have waited for the upstream
+  lookup      the node was checking the permission and looking for the layer
+  next piece  the layer stopped arriving
+  engine      the layer was here, and the engine or the disk set the speed
+
+Names of private images need the unix socket or the admin token.`,
+		Example: "  p2pctl pulls\n  p2pctl pulls nginx\n  p2pctl pulls 5f3a9c01",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			q := pulls.Query{Image: strings.Join(args, "")}
+			if pullID.MatchString(q.Image) {
+				q = pulls.Query{ID: q.Image}
+			}
+			list, err := a.client.Pulls(ctx, node, q, a.timeout)
+			switch {
+			case err != nil:
+				return err
+			case q.ID == "":
+				return a.print(list, pullsText(list.Pulls))
+			case len(list.Pulls) == 0:
+				return fmt.Errorf("%s is not among the last pulls of %s; its log has older ones", q.ID, list.Node)
+			}
+			return a.print(list, pullText(list.Pulls[0]))
+		}),
+	}
+	cmd.Flags().StringVar(&node, "node", "", "ID of another member whose pulls to show")
+	return cmd
+}
+
+// pullsText returns a table with one row for each pull.
+func pullsText(list []pulls.Pull) string {
+	if len(list) == 0 {
+		return "no pulls; if you expect some, run `p2pctl doctor` on the host\n"
+	}
+	t := newTable("ID", "STARTED (UTC)", "RESULT", ">SECONDS", ">DISK", ">PEERS", ">UPSTREAM", "IMAGE")
+	for _, p := range list {
+		t.add(p.ID, p.Started.UTC().Format(time.DateTime), p.Result, fmt.Sprintf("%.2f", p.Seconds),
+			formatSize(p.Bytes.Disk), formatSize(p.Bytes.Peer), formatSize(p.Bytes.Upstream), cmp.Or(p.Image, privateName))
+	}
+	return t.String()
+}
+
+// pullText returns a line about a pull, its error, and a table of its layers.
+func pullText(p pulls.Pull) string {
+	text := printable(fmt.Sprintf("%s by %s at %s: %s, %s in %.2f s (manifests %.2f s)", cmp.Or(p.Image, privateName),
+		cmp.Or(p.Engine, "a client"), formatTime(p.Started), p.Result, formatSize(p.Bytes.Total()), p.Seconds, p.ManifestSeconds)) + "\n"
+	if p.Error != "" {
+		text += "error: " + printable(p.Error) + "\n"
+	}
+	if len(p.Layers) == 0 {
+		return text + "The engine asked for no layer.\n"
+	}
+	t := newTable("LAYER", "RESULT", ">SIZE", ">START", ">SECONDS", ">MB/S", "WAITED FOR", "SOURCE")
+	for _, l := range p.Layers {
+		source := l.Source
+		if len(l.Peers) > 0 {
+			source += " (" + strings.Join(l.Peers, ", ") + ")"
+		}
+		t.add(fmt.Sprintf("%.19s", l.Digest), l.Result, formatSize(l.Bytes), fmt.Sprintf("%.2f", l.StartSeconds),
+			fmt.Sprintf("%.2f", l.Seconds), fmt.Sprintf("%.1f", l.Rate()), l.WaitedFor, source)
+	}
+	return text + "\n" + t.String()
+}
