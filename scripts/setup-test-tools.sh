@@ -25,6 +25,7 @@ shellcheck:shellcheck
 debootstrap:debootstrap
 systemd-nspawn:systemd-container
 nsenter:util-linux
+promtool:prometheus
 "
 
 # A user's PATH may lack the directories of daemons and network tools.
@@ -49,9 +50,13 @@ install_packages() {
 		chmod 755 "$policy"
 	fi
 	export DEBIAN_FRONTEND=noninteractive
-	# shellcheck disable=SC2046 # one word for each package
+	packages=$(missing packages)
+	# shellcheck disable=SC2086 # one word for each package
 	apt-get update -qq &&
-		apt-get install -y -qq --no-install-recommends $(missing packages)
+		apt-get install -y -qq --no-install-recommends $packages || return
+	case "$packages" in
+	*prometheus*) rm -f /etc/systemd/system/multi-user.target.wants/prometheus.service ;; # the server must not start at boot either
+	esac
 }
 
 # make_debian makes a Debian system of the release that this one has, from the same server.
