@@ -43,20 +43,14 @@ type Agent struct {
 
 	mu       sync.Mutex
 	tasks    map[goal]*task
-	failures map[oci.Image]pullFailure // by the name of the pin
-}
-
-// A pullFailure is the last error that a client got for a pinned image.
-type pullFailure struct {
-	at   time.Time
-	text string
+	failures map[oci.Image]time.Time // of the last failed pull, by the name of the pin
 }
 
 // NewAgent returns an Agent with the plan from the last run of this node. The images of that plan are safe from eviction at once.
 func NewAgent(cfg Config, parts Parts, log *slog.Logger) *Agent {
 	a := &Agent{
 		cfg: cfg, parts: parts, log: log, wake: make(chan struct{}, 1), fetches: make(chan struct{}, maxFetches),
-		tasks: map[goal]*task{}, failures: map[oci.Image]pullFailure{},
+		tasks: map[goal]*task{}, failures: map[oci.Image]time.Time{},
 	}
 	a.follower = newFollower(cfg, a.readPlan, a.planChanged)
 	a.update()
@@ -238,13 +232,14 @@ func (a *Agent) PullFailed(repo oci.Repository, d oci.Digest, err error) {
 		if belongs && pin.Name.Repository == repo {
 			a.log.Error("pull of a pinned image failed", slog.String("image", pin.Name.String()), slog.Any("error", err))
 			a.mu.Lock()
-			a.failures[pin.Name] = pullFailure{time.Now(), err.Error()}
+			a.failures[pin.Name] = time.Now()
 			a.mu.Unlock()
 		}
 	}
 }
 
-// Alarms returns the problems with pins that an operator should know of, sorted.
+// Alarms returns the problems with pins that an operator should know of, sorted. They name only the beginning of a digest, because
+// everybody on the host can read them. The log has the names and the errors.
 func (a *Agent) Alarms() []string {
 	var alarms []string
 	r := a.follower.latest()
@@ -253,18 +248,18 @@ func (a *Agent) Alarms() []string {
 	}
 	for g, t := range a.currentTasks() {
 		if err := t.state().err; g.pinned && err != nil {
-			alarms = append(alarms, fmt.Sprintf("pinned image %s is not stored: %v", g.image, err))
+			alarms = append(alarms, fmt.Sprintf("the pinned image %.19s cannot be fetched or stored", g.image.Digest))
 		}
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for name, f := range a.failures {
-		if time.Since(f.at) > alarmFor || r.plan.Pins[name.ByTag()].Name != name {
+	for name, at := range a.failures {
+		if time.Since(at) > alarmFor || r.plan.Pins[name.ByTag()].Name != name {
 			delete(a.failures, name)
 			continue
 		}
-		alarms = append(alarms, fmt.Sprintf("a pull of the pinned image %s failed at %s, so the engine may have got another digest from the upstream: %s",
-			name.ByTag(), f.at.UTC().Format("15:04 UTC"), f.text))
+		alarms = append(alarms, fmt.Sprintf("a pull of the pinned image %.19s failed at %s, so the engine may have got another digest from the upstream",
+			name.Digest, at.UTC().Format("15:04 UTC")))
 	}
 	slices.Sort(alarms)
 	return slices.Compact(alarms)

@@ -180,11 +180,12 @@ func TestAPinEndsByItselfAndNoOlderDigestComesBack(t *testing.T) {
 func TestAFailedPullOfAPinnedImageRaisesAnAlarm(t *testing.T) {
 	t.Parallel()
 	f := rolloutFarm(t, 1)
-	layer := image(t, f, 1430, web, "stable", mib).Layers[0].Digest
+	i := image(t, f, 1430, web, "stable", mib)
+	layer := i.Layers[0].Digest
 	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: layer.String(), Do: hub.Status, Status: http.StatusNotFound})
 	operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
 	err := pullImage(t.Context(), f.Nodes[0], web, "stable")
-	if alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms); !strings.Contains(alarms, "a pull of the pinned image docker.io/team/web:stable failed") {
+	if alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms); !strings.Contains(alarms, "a pull of the pinned image "+i.Digest.String()[:19]) {
 		t.Errorf("after a pull that ended with %v the alarms are %s; want one that names the pin", err, alarms)
 	}
 }
