@@ -124,13 +124,13 @@ func permissionFor(do state.Action) (repository string, needed access.Action) {
 	return "", 0
 }
 
-// redefines reports whether an action changes facts that follow from the digest of a stored manifest, or of a blob in use. False ones
+// redefines reports whether an action changes facts that follow from the digest of a stored manifest or blob. False ones
 // would make the image useless, like a deletion.
 func redefines(v View, do state.Action) bool {
 	switch do := do.(type) {
 	case LinkBlob:
 		old, ok := v.Link(do.Repository, do.Digest)
-		return ok && old.Used && old.Size != do.Size
+		return ok && old.Size != do.Size
 	case PutManifest:
 		old, ok := v.Manifest(do.Repository, do.Descriptor.Digest)
 		if !ok {

@@ -22,7 +22,11 @@ func (p PutManifest) apply(s *state) error {
 	}
 	if old, ok := s.manifests.get(manifestKey(p.Repository, p.Descriptor.Digest)); ok {
 		// The same digest has the same blobs. Whoever leaves some out wants them deleted, and may lack the right to do so.
-		m.Blobs = append(m.Blobs, old.Blobs...)
+		m.Blobs = slices.Compact(slices.SortedFunc(slices.Values(append(m.Blobs, old.Blobs...)), compare))
+		both := p
+		if both.Blobs, both.Optional = m.Blobs, nil; both.size() > maxCommandBytes { // no snapshot with it could be read
+			return fmt.Errorf("%w: manifest with %d blobs", oci.ErrTooLarge, len(m.Blobs))
+		}
 	}
 	s.putManifest(m)
 	s.removeTombstone(p.Repository, p.Descriptor.Digest.String())

@@ -164,7 +164,8 @@ func MergeNotes(old, later []byte) []byte {
 	}
 	unknown := unknownParts(later)
 	later = EncodeNote(entries) // without added notes of its own
-	if len(unknown) == 0 && len(old) <= MaxNote-2*len(later) && mergeAdded*(addedBytes(old)+len(later)) < len(old) {
+	if len(unknown) == 0 && fitsUnshared(entries, 8*len(later)) &&
+		len(old) <= MaxNote-2*len(later) && mergeAdded*(addedBytes(old)+len(later)) < len(old) {
 		return append(slices.Clone(old), marshal(&catalogpb.Note{Added: [][]byte{later}})...) // the encoding of a longer list
 	}
 	known, err := decodeNote(old)
@@ -227,40 +228,64 @@ const addedField = 3
 func EncodeNote(entries []NoteEntry) []byte {
 	entries = MergeEntries(entries, nil)
 	for len(entries) > 0 {
-		raw := marshal(noteMessage(entries))
-		if len(raw) <= MaxNote {
-			return raw
+		if fitsUnshared(entries, maxUnshared) {
+			if raw := marshal(noteMessage(entries)); len(raw) <= MaxNote {
+				return raw
+			}
 		}
 		entries = shorten(entries)
 	}
 	return nil
 }
 
-// shorten makes a note shorter. A large entry loses the older half of its tags; when it has none, its annotations; and then it goes.
-// Without a large entry, half of the entries go: deleted ones first, and then the newest. So whoever may push to one repository cannot
-// push the entries of others out. shorten changes the slice and its elements.
-func shorten(entries []NoteEntry) []NoteEntry {
-	largest, size := 0, 0
-	for i := range entries {
-		if n := proto.Size(noteMessage(entries[i : i+1])); n > size {
-			largest, size = i, n
+// maxUnshared limits the bytes of a note's entries if each had its own description of the manifest. The work to encode them grows
+// with this size. Added notes can double it at most.
+const maxUnshared = 16 * MaxNote
+
+// fitsUnshared reports whether entries would take at most about limit bytes if they shared nothing.
+func fitsUnshared(entries []NoteEntry, limit int) bool {
+	for _, c := range entries {
+		limit -= 64*len(c.Blobs) + len(c.Descriptor.MediaType) + len(c.Descriptor.ArtifactType)
+		for k, v := range c.Annotations {
+			limit -= len(k) + len(v) + 8
+		}
+		for _, t := range c.Tags {
+			limit -= len(t.Name) + 8
+		}
+		if limit < 0 {
+			return false
 		}
 	}
-	switch c := &entries[largest]; {
-	case size < MaxNote/16:
-		slices.SortStableFunc(entries, func(a, b NoteEntry) int {
+	return true
+}
+
+// shorten makes a note shorter. Each large entry loses the older half of its tags; when it has none, its annotations; and then it goes.
+// Without a large entry, half of the entries go: deleted ones first, and then the newest. So whoever may push to one repository cannot
+// push older entries of others out. shorten changes the slice and its elements.
+func shorten(entries []NoteEntry) []NoteEntry {
+	var rest []NoteEntry
+	small := 0
+	for _, c := range entries {
+		switch {
+		case fitsUnshared([]NoteEntry{c}, MaxNote/16):
+			small++
+		case len(c.Tags) > 0:
+			slices.SortStableFunc(c.Tags, func(a, b NoteTag) int { return b.order(a) })
+			c.Tags, c.AsOf = c.Tags[:len(c.Tags)/2], 0
+		case len(c.Annotations) > 0:
+			c.Annotations = nil
+		default:
+			continue
+		}
+		rest = append(rest, c)
+	}
+	if small == len(entries) {
+		slices.SortStableFunc(rest, func(a, b NoteEntry) int {
 			return cmp.Or(b2i(a.deleted())-b2i(b.deleted()), cmp.Compare(a.Index, b.Index))
 		})
-		return mergeAll(entries[:len(entries)/2])
-	case len(c.Tags) > 0:
-		slices.SortStableFunc(c.Tags, func(a, b NoteTag) int { return b.order(a) })
-		c.Tags, c.AsOf = c.Tags[:len(c.Tags)/2], 0
-		return mergeAll(entries)
-	case len(c.Annotations) > 0:
-		c.Annotations = nil
-		return entries
+		rest = rest[:len(rest)/2]
 	}
-	return slices.Delete(entries, largest, largest+1)
+	return mergeAll(rest)
 }
 
 // latest returns the highest log index in c.
@@ -350,6 +375,9 @@ func decodeNote(note []byte) ([]NoteEntry, error) {
 		}
 		more, laterErr := readNote(later)
 		entries, err = append(entries, more...), errors.Join(err, laterErr)
+	}
+	if !fitsUnshared(entries, 2*maxUnshared) {
+		return nil, fmt.Errorf("%w: note with too many repositories for its manifest", oci.ErrTooLarge)
 	}
 	return entries, err
 }

@@ -2,6 +2,7 @@ package state
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"reflect"
@@ -360,5 +361,40 @@ func TestATagCostsTheSameHoweverManyItsManifestHas(t *testing.T) {
 	a, err := m.View().Answer(&catalogpb.Question{Kind: catalogpb.Question_KIND_MANIFEST, Repository: "app", Digest: d.String()})
 	if err != nil || !a.GetFound() || len(a.GetTags()) > 0 {
 		t.Errorf("the answer about a manifest has %d tags, %v; want the manifest alone", len(a.GetTags()), err)
+	}
+}
+
+func TestANoteThatIsHugeWithoutSharingIsRefused(t *testing.T) {
+	c := copyAt("m", 1)
+	c.Blobs = slices.Repeat(c.Blobs, 10_000)
+	p := noteMessage([]NoteEntry{c})
+	p.Places = slices.Repeat(p.GetPlaces(), 40_000)
+	if raw := marshal(p); len(raw) > MaxNote || MergeNotes(nil, raw) != nil {
+		t.Errorf("a note of %d bytes with 400 million blobs was merged; want it ignored", len(raw))
+	}
+}
+
+func TestAFalseNoteThatCallsALayerAManifestLosesNoLayer(t *testing.T) {
+	image := copyAt("m", 1, claim("t", 1))
+	for _, listed := range [][]NoteBlob{nil, {{image.Descriptor.Digest, 1}}} {
+		layer := copyAt("layer of m", 2)
+		layer.Blobs = listed
+		v, r := Rebuild([]NodeNotes{{Trusted: true, Entries: []NoteEntry{image, layer}}}, time.Now())
+		if _, linked := v.Link("app", image.Blobs[0].Digest); !linked || r.Tags != 1 {
+			t.Errorf("the layer is linked: %v, and %d tags are recovered; want true and 1", linked, r.Tags)
+		}
+	}
+}
+
+func TestAManifestThatIsPutTwiceStillFitsIntoASnapshot(t *testing.T) {
+	s := newState()
+	for index, want := range []error{nil, oci.ErrTooLarge} {
+		put := PutManifest{Repository: "app", Descriptor: oci.Descriptor{Digest: blob("m")}}
+		for i := range 10_000 {
+			put.Optional = append(put.Optional, blob(fmt.Sprint(index, i)))
+		}
+		if err := s.apply(uint64(index+1), Command{Do: put}).Err; !errors.Is(err, want) {
+			t.Errorf("put number %d = %v; want %v", index+1, err, want)
+		}
 	}
 }

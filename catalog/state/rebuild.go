@@ -92,7 +92,7 @@ func (s *state) restoreManifest(c NoteEntry, known map[string]bool) bool {
 		return false
 	}
 	for _, b := range c.Blobs {
-		if !s.has(c.Repository, b.Digest) {
+		if _, linked := (View{s}).Link(c.Repository, b.Digest); !linked && !oci.IsIndexType(c.Descriptor.MediaType) {
 			_ = LinkBlob{Repository: c.Repository, Digest: b.Digest, Size: b.Size}.apply(s) // it never fails
 		}
 	}
