@@ -2,6 +2,7 @@ package hosted
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -47,6 +48,7 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 	for _, t := range g.tags {
 		g.addPart(subjectOfTag(t), t.Digest)
 	}
+	g.breakCycles()
 	for p := range v.Pins() {
 		if tag, ok := strings.CutPrefix(p.Name, repo.String()+":"); ok {
 			g.pins[tag] = p.Digest
@@ -66,6 +68,17 @@ func (g *graph) addPart(whole, part oci.Digest) {
 	if whole != part && g.byDigest[whole] != nil && g.byDigest[part] != nil {
 		g.parts[whole], g.isPart[part] = append(g.parts[whole], part), true
 	}
+}
+
+// breakCycles makes images of all parts that no image leads to. False descriptions of manifests can list each other.
+func (g *graph) breakCycles() {
+	reached := map[oci.Digest]bool{}
+	for d := range g.byDigest {
+		if !g.isPart[d] {
+			g.below(d, reached)
+		}
+	}
+	maps.DeleteFunc(g.isPart, func(d oci.Digest, _ bool) bool { return !reached[d] })
 }
 
 // subjectOfTag returns the digest in a tag such as "sha256-HEX.sig", and zero for other tags. Cosign stores signatures under such tags,

@@ -247,3 +247,29 @@ func TestATagWhoseRecordIsLostDoesNotInheritTheAgeOfItsDigest(t *testing.T) {
 		p.retains("a")
 	})
 }
+
+func TestManifestsThatListEachOtherTakeNoImageWithThem(t *testing.T) {
+	withRetention(t, keeping("pr-*", 1, 1), func(p *repository) {
+		p.push("image")
+		a, b := oci.FromBytes(oci.SHA256, []byte("a")), oci.FromBytes(oci.SHA256, []byte("b"))
+		for _, d := range []oci.Digest{a, b} {
+			_, err := p.f.Apply(p.t.Context(), "", catalog.PutManifest{
+				Repository: app.Path, Descriptor: oci.Descriptor{Digest: d}, Optional: []oci.Digest{a, b, p.named["image"].Digest},
+			})
+			p.must(err)
+		}
+		p.retains("image")
+	})
+}
+
+func TestAMountChangesNoSize(t *testing.T) {
+	r, f := newRegistry(t)
+	blob, other := pushBlob(t, r, "layer"), oci.Repository{Upstream: app.Upstream, Path: "other"}
+	if _, err := f.Apply(t.Context(), "", catalog.LinkBlob{Repository: other.Path, Digest: blob.Digest, Size: 1}); err != nil {
+		t.Fatal(err)
+	}
+	_, _ = r.Mount(t.Context(), app, other, blob.Digest)
+	if size, err := r.ResolveBlob(t.Context(), app, blob.Digest); size != blob.Size {
+		t.Errorf("ResolveBlob after a mount with a false size = %d, %v; want %d", size, err, blob.Size)
+	}
+}

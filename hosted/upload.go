@@ -185,6 +185,9 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if err != nil || !found {
 		return false, err
 	}
+	if known, linked, err := r.sizeIn(ctx, repo, d); err != nil || linked && known != size { // an upload shows the true size
+		return false, err
+	}
 	if err := r.copies.Renew(ctx, d); err != nil { // before the link, so that no collection removes the blob in between
 		return false, nil
 	}

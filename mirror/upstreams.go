@@ -123,13 +123,13 @@ type identity struct {
 
 // identities returns the identities to try for reading a repository, in this order: anonymous, the farm's credential,
 // credentials of clients. If the repository is known not to be public and there is any credential, anonymous is left
-// out. For another node, the farm's credential is only used for what is public or shared, and of the clients'
+// out. For another node, the farm's credential is only used for what is shared, and of the clients'
 // credentials only the node's token.
 func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []identity {
 	repo := r.Repository
 	v, _, known := u.visibilities.get(repo)
 	var withCredential []identity
-	if client.HasCredentials(repo.Path) && (r.Node == "" || known && v.public() || u.isShared(repo)) {
+	if client.HasCredentials(repo.Path) && (r.Node == "" || u.isShared(repo)) {
 		withCredential = append(withCredential, identity{Identity: upstream.Farm()})
 	}
 	var secrets []upstream.Secret

@@ -123,7 +123,7 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 		return adminapi.NodeStatus{}, shortError(ctx, m.PeerAddr, err)
 	}
 	var s adminapi.NodeStatus
-	if err := json.Unmarshal(raw, &s); err != nil {
+	if err := decodeReport(raw, &s); err != nil {
 		return adminapi.NodeStatus{}, fmt.Errorf("status of %s: %w", id, err)
 	}
 	offset, err := n.network.ClockOffset(ctx, m)
@@ -132,6 +132,16 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	}
 	s.ClockOffset = offset.Seconds()
 	return s, nil
+}
+
+// decodeReport decodes the JSON of another member into v. It also fails for values that cannot be encoded again, such as some times.
+// One of them would spoil the answer about all members.
+func decodeReport(raw []byte, v any) error {
+	if err := json.Unmarshal(raw, v); err != nil {
+		return err
+	}
+	_, err := json.Marshal(v)
+	return err
 }
 
 // shortError converts err, which a gRPC call to address returned, to an error with a short text for the operator. gRPC

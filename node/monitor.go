@@ -87,7 +87,7 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	var list []pulls.Pull
 	raw, err := o.n.network.Pulls(ctx, m, q)
 	if err == nil {
-		err = json.Unmarshal(raw, &list)
+		err = decodeReport(raw, &list)
 	}
 	if err != nil {
 		return nil, shortError(ctx, m.PeerAddr, err)
