@@ -104,7 +104,10 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	if err != nil {
 		t.Fatal(err)
 	}
-	replicator, err := copies.New(copies.Default(self), copies.Parts{Store: store, Farm: f, Catalog: f, Conn: conn, Trusted: func(string) bool { return true }}, log)
+	replicator, err := copies.New(copies.Default(self), copies.Parts{
+		Store: store, Farm: f, Catalog: f, Conn: conn, Trusted: func(string) bool { return true },
+		Reachable: func(context.Context, member.Member) bool { return true },
+	}, log)
 	if err != nil {
 		t.Fatal(err)
 	}
