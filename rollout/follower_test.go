@@ -127,7 +127,7 @@ func TestAnOutageDelaysOtherTagsOnlyAtItsStartAndItsEnd(t *testing.T) {
 		f := follow(t, l, t.TempDir())
 		wantPin(t, f, none, time.Millisecond)
 		time.Sleep(time.Minute)
-		l.set(v1, 8*time.Second)
+		l.set(v1, 8500*time.Millisecond) // ends between two requests: one just after it would wait for retryRead
 		wantPin(t, f, none, 2*time.Second)
 		l.set(v1, time.Millisecond)
 		for range 30 {
