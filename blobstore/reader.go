@@ -7,6 +7,8 @@ import (
 	"io"
 	"os"
 	"syscall"
+
+	"github.com/pullonce/pullonce/blobstore/disk"
 )
 
 // copyStep is how many bytes are passed to the kernel before the context is checked again.
@@ -145,6 +147,6 @@ func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error
 
 // fileFailed reports whether the error of a copy from a file to a client came from the file.
 func fileFailed(err error) bool {
-	return errors.Is(err, syscall.EIO) || errors.Is(err, syscall.ESTALE) || errors.Is(err, syscall.EUCLEAN) ||
+	return errors.Is(err, syscall.EIO) || errors.Is(err, syscall.ESTALE) || errors.Is(err, disk.ErrDamaged) ||
 		errors.Is(err, io.ErrUnexpectedEOF)
 }

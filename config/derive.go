@@ -160,7 +160,7 @@ func diskSize(dir string) (int64, error) {
 		var s syscall.Statfs_t
 		err := syscall.Statfs(at, &s)
 		if err == nil {
-			return int64(s.Blocks) * s.Bsize, nil
+			return int64(s.Blocks * uint64(s.Bsize)), nil
 		}
 		parent := filepath.Dir(at)
 		if parent == at || !errors.Is(err, syscall.ENOENT) {

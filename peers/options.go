@@ -36,10 +36,6 @@ const (
 	// maxUnsent is how many bytes may wait in the kernel unsent, so that a small message does not queue behind megabytes
 	// of pieces on a slow link.
 	maxUnsent = 256 << 10
-	// congestionControl is the TCP congestion control towards peers. Pieces leave over many connections at once. Cubic
-	// fills the link's queue until packets are lost, which delays the acknowledgements to the upstream. Kernels without
-	// BBR keep their default.
-	congestionControl = "bbr"
 )
 
 // ServerOptions returns the options for the gRPC server on the peer listener: the handshake, the codec, and limits for
@@ -71,6 +67,6 @@ func (n *Network) readBufferSize() int {
 func SocketOptions(_, _ string, raw syscall.RawConn) error {
 	return raw.Control(func(fd uintptr) {
 		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, maxUnsent)
-		_ = unix.SetsockoptString(int(fd), unix.IPPROTO_TCP, unix.TCP_CONGESTION, congestionControl)
+		useBBR(int(fd))
 	})
 }

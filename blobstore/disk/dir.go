@@ -189,9 +189,3 @@ func (d *Dir) write(name string, flag int, data []byte, sync bool) error {
 	}
 	return errors.Join(err, f.Close())
 }
-
-// Reopen opens the same file once more, with an offset of its own. Unlike a path this works for files that were renamed
-// or deleted since.
-func Reopen(f *os.File) (*os.File, error) {
-	return os.Open(fmt.Sprintf("/proc/self/fd/%d", f.Fd()))
-}

@@ -17,7 +17,7 @@ var ErrNotStored = errors.New("blob could not be stored")
 func Failed(err error) bool {
 	for _, target := range []error{
 		syscall.ENOSPC, syscall.EDQUOT, syscall.EIO, syscall.EROFS, syscall.EFBIG, syscall.ENODEV, syscall.ENXIO,
-		syscall.EUCLEAN, syscall.ESTALE, syscall.EMFILE, syscall.ENFILE, syscall.EACCES, syscall.EPERM, io.ErrShortWrite,
+		ErrDamaged, syscall.ESTALE, syscall.EMFILE, syscall.ENFILE, syscall.EACCES, syscall.EPERM, io.ErrShortWrite,
 	} {
 		if errors.Is(err, target) {
 			return true

@@ -1,6 +1,7 @@
 package disk
 
 import (
+	"errors"
 	"io"
 	"os"
 	"slices"
@@ -89,11 +90,11 @@ func (Kernel) Truncate(f *os.File, size int64) error { return f.Truncate(size) }
 // last Sync may be lost.
 func (Kernel) Sync(f *os.File) error {
 	for {
-		err := unix.Fdatasync(int(f.Fd()))
+		err := syncData(int(f.Fd()))
 		if err == nil {
 			return nil
 		}
-		if err != unix.EINTR {
+		if !errors.Is(err, unix.EINTR) {
 			return &os.PathError{Op: "fdatasync", Path: f.Name(), Err: err}
 		}
 	}
@@ -108,5 +109,5 @@ func (Kernel) Free(dir string) (int64, error) {
 	if err := unix.Statfs(dir, &st); err != nil {
 		return 0, &os.PathError{Op: "statfs", Path: dir, Err: err}
 	}
-	return int64(st.Bavail) * st.Bsize, nil
+	return int64(st.Bavail * uint64(st.Bsize)), nil
 }

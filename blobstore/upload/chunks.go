@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"io"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/pullonce/pullonce/blobstore/disk"
 )
 
@@ -82,13 +80,10 @@ func (u *Upload) freePageCache() error {
 	if n <= 0 {
 		return nil
 	}
-	fd := int(u.file.Fd())
-	const written = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
-	if err := unix.SyncFileRange(fd, u.uncached, n, written); disk.Failed(err) { // a later sync would not report it again
+	if err := disk.Uncache(u.file, u.uncached, n); disk.Failed(err) {
 		u.broken = fmt.Errorf("%w: %w", disk.ErrNotStored, err)
 		return u.broken
 	}
-	_ = unix.Fadvise(fd, u.uncached, n, unix.FADV_DONTNEED) // without it the bytes only stay longer
 	u.uncached += n
 	return nil
 }

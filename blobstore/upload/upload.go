@@ -9,8 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/pullonce/pullonce/blobstore/disk"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/piece"
@@ -176,8 +174,7 @@ func (u *Upload) write(ctx context.Context, parts ...[]byte) error {
 	if off-u.flushed < flushStep {
 		return nil
 	}
-	// An error here shows again in the sync at the end.
-	_ = unix.SyncFileRange(int(u.file.Fd()), u.flushed, off-u.flushed, unix.SYNC_FILE_RANGE_WRITE)
+	disk.StartWriting(u.file, u.flushed, off-u.flushed)
 	u.flushed = off
 	if u.session.fromPeer {
 		return u.freePageCache()

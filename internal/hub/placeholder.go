@@ -2,6 +2,7 @@ package hub
 
 import (
 	"net"
+	"syscall"
 
 	"golang.org/x/sys/unix"
 )
@@ -17,10 +18,13 @@ func reservePort(addr net.Addr) *placeholder {
 	if !ok || tcp.IP.To4() == nil {
 		return nil
 	}
-	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	syscall.ForkLock.RLock() // no child process may inherit the socket, and macOS has no SOCK_CLOEXEC
+	defer syscall.ForkLock.RUnlock()
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM, 0)
 	if err != nil {
 		return nil
 	}
+	unix.CloseOnExec(fd)
 	// SO_REUSEADDR permits binding in spite of old connections. Afterwards no other program may use the port.
 	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1)
 	if err := unix.Bind(fd, &unix.SockaddrInet4{Port: tcp.Port, Addr: [4]byte(tcp.IP.To4())}); err != nil {

@@ -31,6 +31,8 @@ type Config struct {
 	Nodes    int
 	Upstream string // URL of the registry that stands for docker.io; "" leaves Docker Hub
 	Settings string // YAML at the end of each node's configuration file
+	// OneAddress puts all nodes on free ports of 127.0.0.1. Only Linux has other loopback addresses.
+	OneAddress bool
 	// Network is the third byte of the nodes' addresses: 127.0.Network.1, 127.0.Network.2 and so on.
 	Network int
 	// FreePorts gives the nodes any free ports. By default they have the ports of p2pd, where these are free.

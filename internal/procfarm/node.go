@@ -49,12 +49,14 @@ func newNode(cfg Config, i int) (*Node, error) {
 	n := &Node{program: cfg.Program, Dir: filepath.Join(cfg.Dir, fmt.Sprintf("node-%d", i)), secret: rand.Text()}
 	n.Log = filepath.Join(n.Dir, "log")
 	n.Name = fmt.Sprintf("127.0.%d.%d", cfg.Network, i+1)
+	if cfg.OneAddress {
+		n.Name = "127.0.0.1"
+	}
 	var err error
-	if n.listen, err = freeAddresses(n.Name, cfg.FreePorts); err != nil {
-		// Linux has all of 127.0.0.0/8. Other systems have 127.0.0.1 only.
-		if n.listen, err = freeAddresses("127.0.0.1", true); err != nil {
-			return nil, fmt.Errorf("find addresses for node %d: %w", i, err)
-		}
+	if n.listen, err = freeAddresses(n.Name, cfg.FreePorts || cfg.OneAddress); err != nil {
+		return nil, fmt.Errorf("find addresses for node %d: %w", i, err)
+	}
+	if cfg.OneAddress {
 		n.Name = n.listen.registry
 	}
 	n.Registry, n.gossip = "http://"+n.listen.registry, n.listen.gossip

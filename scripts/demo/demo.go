@@ -39,7 +39,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 		}
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
-	cfg := procfarm.Config{Program: d.p2pd, Dir: dir, Nodes: d.nodes, FreePorts: d.anyPorts}
+	cfg := procfarm.Config{Program: d.p2pd, Dir: dir, Nodes: d.nodes, FreePorts: d.anyPorts, OneAddress: d.oneIP}
 	if d.hub {
 		cfg.Settings = "cache: {max_size: 64GiB}"
 		d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) { return d.pullTwice(ctx, f, nil) })

@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"runtime"
 	"strconv"
 	"strings"
 
@@ -25,6 +26,7 @@ type options struct {
 	image    image   // the image to pull
 	jsonFile string  // path for the report as JSON; "": none
 	anyPorts bool    // use free ports instead of the default ones
+	oneIP    bool    // all nodes use 127.0.0.1
 	keep     bool    // keep the temporary directory
 }
 
@@ -68,6 +70,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.StringVar(&name, "image", "", "`name` of the image at Docker Hub, with -hub (default "+hubImage+")")
 	set.StringVar(&o.jsonFile, "json", "", "`file` for the report as JSON")
 	set.BoolVar(&o.anyPorts, "any-ports", false, "free ports instead of 5000, 5080, 7946 and 7947")
+	set.BoolVar(&o.oneIP, "one-address", runtime.GOOS != "linux", "all nodes on free ports of 127.0.0.1; macOS has no other loopback address")
 	set.BoolVar(&o.keep, "keep", false, "keep the temporary directory with the nodes' data and logs")
 	if err := set.Parse(args); err != nil {
 		if errors.Is(err, flag.ErrHelp) {

@@ -1,0 +1,52 @@
+package disk
+
+import (
+	"errors"
+	"os"
+	"runtime"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+// ErrDamaged is the error of a file system whose own structures are damaged.
+const ErrDamaged = unix.EIO
+
+// syncData sends the file's data to the drive. The drive may keep the data in its cache, so a power loss can lose it.
+func syncData(fd int) error { return unix.Fsync(fd) }
+
+// StartWriting does nothing: macOS has no such call.
+func StartWriting(*os.File, int64, int64) {}
+
+// Uncache does nothing: macOS has no such call.
+func Uncache(*os.File, int64, int64) error { return nil }
+
+// Reopen opens the same file once more, with an offset of its own, also after a rename. It fails for a deleted file. It cannot
+// use /dev/fd, because macOS shares the offset there.
+func Reopen(f *os.File) (*os.File, error) {
+	again, err := openCurrentPath(f)
+	if errors.Is(err, os.ErrNotExist) { // a blob is renamed once, and that may just have happened
+		return openCurrentPath(f)
+	}
+	return again, err
+}
+
+// openCurrentPath opens the path that f has now. It fails with os.ErrNotExist when no file or another file is there.
+func openCurrentPath(f *os.File) (*os.File, error) {
+	path := new([unix.PathMax]byte)
+	var pinner runtime.Pinner
+	pinner.Pin(path)
+	defer pinner.Unpin()
+	if _, err := unix.FcntlInt(f.Fd(), unix.F_GETPATH, int(uintptr(unsafe.Pointer(path)))); err != nil {
+		return nil, &os.PathError{Op: "fcntl", Path: f.Name(), Err: err}
+	}
+	again, err := os.Open(unix.ByteSliceToString(path[:]))
+	if err != nil {
+		return nil, err
+	}
+	first, _ := f.Stat() // SameFile is false after an error
+	if second, _ := again.Stat(); !os.SameFile(first, second) {
+		return nil, errors.Join(os.ErrNotExist, again.Close())
+	}
+	return again, nil
+}

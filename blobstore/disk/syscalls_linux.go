@@ -1,0 +1,32 @@
+package disk
+
+import (
+	"fmt"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// ErrDamaged is the error of a file system whose own structures are damaged.
+const ErrDamaged = unix.EUCLEAN
+
+func syncData(fd int) error { return unix.Fdatasync(fd) }
+
+// StartWriting asks the kernel to start writing n bytes at offset off to disk. An error shows in the next sync.
+func StartWriting(f *os.File, off, n int64) {
+	_ = unix.SyncFileRange(int(f.Fd()), off, n, unix.SYNC_FILE_RANGE_WRITE)
+}
+
+// Uncache writes n bytes at offset off to disk and removes them from the page cache. A later sync does not repeat its error.
+func Uncache(f *os.File, off, n int64) error {
+	const written = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
+	err := unix.SyncFileRange(int(f.Fd()), off, n, written)
+	_ = unix.Fadvise(int(f.Fd()), off, n, unix.FADV_DONTNEED) // without it the bytes only stay longer
+	return err
+}
+
+// Reopen opens the same file once more, with an offset of its own. Unlike a path this works for files that were renamed
+// or deleted since.
+func Reopen(f *os.File) (*os.File, error) {
+	return os.Open(fmt.Sprintf("/proc/self/fd/%d", f.Fd()))
+}
