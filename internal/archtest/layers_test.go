@@ -8,7 +8,7 @@ import (
 
 // layers lists the packages from the bottom up. A package may import only packages of lower layers.
 var layers = [][]string{
-	{"oci", "member"},                                     // words
+	{"oci", "member", "setup"},                            // words, and the files of engines
 	{"piece", "imageapi", "pulls"},                        // words too, in terms of digests
 	{"swarm", "ring", "blobstore", "access"},              // facts
 	{"peers"},                                             // connections between nodes
@@ -18,16 +18,16 @@ var layers = [][]string{
 	{"rollout"},                                           // pins and warm images
 	{"registryapi", "adminapi", "dashboard"},              // servers
 	{"monitor"},
-	{"node"},
+	{"node", "doctor"},
 	{"config"},
 	{"cmd"},
 }
 
 // onlyBelow narrows what some packages may import of the layers below them.
 var onlyBelow = map[string][]string{
-	"swarm":      {"piece"},                                                       // pure logic
-	"ring":       {"oci", "member"},                                               // a function from digests to members
-	"cmd/p2pctl": {"adminapi", "imageapi", "pulls", "oci", "member", "trust/pki"}, // it signs with the farm's root key
+	"swarm":      {"piece"},                                                                          // pure logic
+	"ring":       {"oci", "member"},                                                                  // a function from digests to members
+	"cmd/p2pctl": {"adminapi", "imageapi", "pulls", "oci", "member", "setup", "doctor", "trust/pki"}, // it signs with the farm's root key
 	"cmd/p2psim": {"swarm", "piece", "oci"},
 	// Benchmarks run the simulator, voters alone, and two nodes that are nothing but their transfer.
 	"scripts": {"adminapi", "imageapi", "oci", "cmd/p2psim/sim", "catalog", "transfer", "tracker", "peers", "blobstore", "ring", "piece", "member"},
