@@ -26,6 +26,7 @@ type Backend interface {
 	Maintenance
 	Images
 	Pulls
+	Prober
 
 	// Ready returns nil when the node can serve pulls, and otherwise an error that names the reason.
 	Ready() error

@@ -60,6 +60,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"GET " + nodePath:    h.read(h.nodeStatus),
 		"GET " + membersPath: h.read(h.members),
 		"GET " + versionPath: h.read(h.version),
+		"GET " + doctorPath:  {serve: h.probe},
 
 		"POST " + initPath:  h.change(h.catalogChanges, h.initFarm),
 		"POST " + leavePath: h.change(h.catalogChanges, h.leaveFarm),

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"net"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -246,6 +248,22 @@ func (g *Gossip) Remove(ctx context.Context, id string) bool {
 	defer cancel()
 	g.tellAll(telling)
 	return true
+}
+
+// AnswersUDP reports whether a member answers one of five pings over UDP. Gossip itself falls back to TCP, which hides a closed
+// UDP port. It returns false unless Run is active.
+func (g *Gossip) AnswersUDP(ctx context.Context, m member.Member) bool {
+	list := g.list.Load()
+	address, err := netip.ParseAddrPort(m.GossipAddr)
+	if list == nil || err != nil {
+		return false
+	}
+	for try := 0; try < 5 && ctx.Err() == nil; try++ {
+		if _, err := list.Ping(m.ID, net.UDPAddrFromAddrPort(address)); err == nil {
+			return true
+		}
+	}
+	return false
 }
 
 // setSelf encodes this node's own entry and stores it in the table. news is true when the encoded entry differs from

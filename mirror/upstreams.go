@@ -82,6 +82,9 @@ func (u *Upstreams) Stats() map[string]upstream.Stats {
 	return all
 }
 
+// Ping fails unless the configured upstream with that name answers like a registry.
+func (u *Upstreams) Ping(ctx context.Context, name string) error { return u.clients[name].Ping(ctx) }
+
 // Reachable reports whether the upstream with that name answers at all. It blocks until then, or until ctx ends.
 func (u *Upstreams) Reachable(ctx context.Context, name string) bool {
 	err := u.clients[name].Ping(ctx)

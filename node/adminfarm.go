@@ -1,11 +1,17 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/member"
 )
 
 // InitFarm makes this node the first member of a farm, and returns what other nodes need to join it. trusted is how many
@@ -37,4 +43,57 @@ func (o adminBackend) LeaveFarm(_ context.Context, force bool) error {
 		return fmt.Errorf("%w: %w", adminapi.ErrRootKey, err)
 	}
 	return adminError(err)
+}
+
+// probeSpacing is the time between the probes of two members, so that a large farm causes no burst of handshakes.
+const probeSpacing = 2 * time.Millisecond
+
+// Probe tests the connections to all members and upstreams. A node with egress: no contacts no upstream.
+func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
+	n := o.n
+	var names []string
+	if n.cfg.Egress != EgressNo {
+		names = slices.Collect(maps.Keys(n.upstreams.Stats()))
+	}
+	members := slices.DeleteFunc(slices.Clone(o.Members()), func(m member.Member) bool { return m.ID == n.id || m.State == member.Left })
+	p := adminapi.Probes{Members: make([]adminapi.MemberProbe, len(members)), Upstreams: map[string]string{}, MinFreeBytes: n.cfg.Store.MinFreeBytes}
+	problems := make([]string, len(names))
+	var probes sync.WaitGroup
+	for i, name := range names {
+		probes.Go(func() {
+			if err := n.upstreams.Ping(ctx, name); err != nil {
+				problems[i] = err.Error()
+			}
+		})
+	}
+	for i, m := range members {
+		probes.Go(func() { p.Members[i] = o.probeMember(ctx, m) })
+		select {
+		case <-ctx.Done():
+		case <-time.After(probeSpacing):
+		}
+	}
+	probes.Wait()
+	for i, name := range names {
+		p.Upstreams[name] = problems[i]
+	}
+	return p
+}
+
+// probeMember tests gossip over UDP, the member's peer port and clock, and the way back to this node.
+func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi.MemberProbe {
+	p := adminapi.MemberProbe{Member: m, UDP: o.n.gossip.AnswersUDP(ctx, m)}
+	offset, err := o.n.network.ClockOffset(ctx, m)
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = errors.New("no answer in time")
+	}
+	if err != nil {
+		p.Error = cmp.Or(shortError(ctx, m.PeerAddr, err).Error(), "refused")
+		return p
+	}
+	p.ClockOffset = offset.Seconds()
+	if reached, err := o.n.network.PingBack(ctx, m); err == nil {
+		p.ReachesBack = &reached
+	}
+	return p
 }

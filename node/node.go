@@ -188,7 +188,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 
 	streams := peers.NewStreamListener(n.peer.Addr())
 	connections, options := n.cfg.Peers, peers.Options{
-		Streams: streams.Add, Answer: n.gossip.Answer, Status: adminBackend{n}.statusJSON, Pulls: adminBackend{n}.pullsJSON,
+		Streams: streams.Add, Answer: n.gossip.Answer, Member: n.gossip.Member, Status: adminBackend{n}.statusJSON, Pulls: adminBackend{n}.pullsJSON,
 	}
 	connections.Self = self
 	if n.trust != nil {

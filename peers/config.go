@@ -59,6 +59,8 @@ type Options struct {
 	// Answer gets the announcement that another node has sent by Introduce, and returns the answer. caller is that node's ID,
 	// or "" without Secure. Nil means that the answers are empty.
 	Answer func(caller string, announcement []byte) []byte
+	// Member returns the member with an ID, for Network.PingBack calls of other nodes. Nil means that none is known.
+	Member func(id string) (member.Member, bool)
 	// Status returns this node's status as JSON of the admin API, for Network.Status calls of other nodes. Nil means none.
 	Status func(context.Context) ([]byte, error)
 	// Pulls returns the last pulls of this host as JSON, for other nodes. It may be nil.

@@ -1,6 +1,7 @@
 package peers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -13,10 +14,10 @@ import (
 	"github.com/pullonce/pullonce/pulls"
 )
 
-// Register adds the Ping and Status calls to the gRPC server of the peer listener.
+// Register adds the Ping, PingBack and Status calls to the gRPC server of the peer listener.
 func (n *Network) Register(s *grpc.Server) { peerspb.RegisterPeersServer(s, service{n: n}) }
 
-// A service answers Ping and Status.
+// A service answers Ping, PingBack and Status.
 type service struct {
 	peerspb.UnimplementedPeersServer
 	n *Network
@@ -31,6 +32,28 @@ func (s service) Ping(ctx context.Context, r *peerspb.PingRequest) (*peerspb.Pin
 		reply.Announcement = s.n.opts.Answer(caller, r.GetAnnouncement())
 	}
 	return reply, nil
+}
+
+// PingBack pings the caller at the address that gossip has for it, and reports whether it answers. A caller with a certificate
+// cannot name another node.
+func (s service) PingBack(ctx context.Context, r *peerspb.PingBackRequest) (*peerspb.PingBackReply, error) {
+	if s.n.opts.Member == nil {
+		return &peerspb.PingBackReply{}, nil
+	}
+	caller, _ := peerid.From(ctx)
+	m, known := s.n.opts.Member(cmp.Or(caller, r.GetNode()))
+	return &peerspb.PingBackReply{Reached: known && s.n.Reachable(ctx, m)}, nil
+}
+
+// PingBack asks another node whether it reaches this one. It fails when the node cannot be reached or its release lacks the
+// call, and when ctx ends.
+func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, err error) {
+	c, err := n.Conn(m.PeerAddr)
+	if err != nil {
+		return false, err
+	}
+	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).PingBack(ctx, &peerspb.PingBackRequest{Node: n.cfg.Self.ID})
+	return reply.GetReached(), err
 }
 
 // Status returns this node's status as JSON of the admin API. It fails when Options.Status is nil, or with its error.

@@ -343,3 +343,21 @@ func TestIdleTLSConnectionsCostLittle(t *testing.T) {
 		t.Errorf("an idle connection takes %d bytes at both ends; want at most %d", each, most)
 	}
 }
+
+func TestPingBackGoesToTheCallerOnly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, l, asked := authority(t), bufconn.Listen(64<<10), make(chan string, 1)
+		serve(t, l, io.Discard, Options{Secure: memberOf(t, a, "server"), Member: func(id string) (member.Member, bool) {
+			asked <- id
+			return member.Member{}, false
+		}})
+		// The request names "client", the certificate "liar".
+		reached, err := tlsNetwork(t, a, "liar", l).PingBack(t.Context(), member.Member{ID: "server", PeerAddr: "server"})
+		if err != nil || reached {
+			t.Fatalf("PingBack of an unknown member = %t, %v; want false", reached, err)
+		}
+		if id := <-asked; id != "liar" {
+			t.Errorf("the node looked for %q; want liar", id)
+		}
+	})
+}

@@ -65,6 +65,7 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 type fileNode struct {
 	dir             string
 	adminapi.Images // nil: the scripts in testdata/farm test these commands with real nodes
+	adminapi.Prober // nil: test/e2e tests doctor
 }
 
 func (n fileNode) has(name string) bool {

@@ -93,7 +93,7 @@ func (x Error_Code) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Error_Code.Descriptor instead.
 func (Error_Code) EnumDescriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{4, 0}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{6, 0}
 }
 
 type PingRequest struct {
@@ -200,6 +200,94 @@ func (x *PingReply) GetAnnouncement() []byte {
 	return nil
 }
 
+type PingBackRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"` // id of the caller; ignored when the caller has a certificate
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PingBackRequest) Reset() {
+	*x = PingBackRequest{}
+	mi := &file_proto_peers_peers_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PingBackRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PingBackRequest) ProtoMessage() {}
+
+func (x *PingBackRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_peers_peers_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PingBackRequest.ProtoReflect.Descriptor instead.
+func (*PingBackRequest) Descriptor() ([]byte, []int) {
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *PingBackRequest) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+type PingBackReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reached       bool                   `protobuf:"varint,1,opt,name=reached,proto3" json:"reached,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PingBackReply) Reset() {
+	*x = PingBackReply{}
+	mi := &file_proto_peers_peers_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PingBackReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PingBackReply) ProtoMessage() {}
+
+func (x *PingBackReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_peers_peers_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PingBackReply.ProtoReflect.Descriptor instead.
+func (*PingBackReply) Descriptor() ([]byte, []int) {
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PingBackReply) GetReached() bool {
+	if x != nil {
+		return x.Reached
+	}
+	return false
+}
+
 type StatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -208,7 +296,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_proto_peers_peers_proto_msgTypes[2]
+	mi := &file_proto_peers_peers_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -220,7 +308,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[2]
+	mi := &file_proto_peers_peers_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -233,7 +321,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{2}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{4}
 }
 
 type StatusReply struct {
@@ -245,7 +333,7 @@ type StatusReply struct {
 
 func (x *StatusReply) Reset() {
 	*x = StatusReply{}
-	mi := &file_proto_peers_peers_proto_msgTypes[3]
+	mi := &file_proto_peers_peers_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -257,7 +345,7 @@ func (x *StatusReply) String() string {
 func (*StatusReply) ProtoMessage() {}
 
 func (x *StatusReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[3]
+	mi := &file_proto_peers_peers_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -270,7 +358,7 @@ func (x *StatusReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusReply.ProtoReflect.Descriptor instead.
 func (*StatusReply) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{3}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *StatusReply) GetJson() []byte {
@@ -292,7 +380,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_proto_peers_peers_proto_msgTypes[4]
+	mi := &file_proto_peers_peers_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -304,7 +392,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[4]
+	mi := &file_proto_peers_peers_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -317,7 +405,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{4}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Error) GetCode() Error_Code {
@@ -353,7 +441,7 @@ type PullsRequest struct {
 
 func (x *PullsRequest) Reset() {
 	*x = PullsRequest{}
-	mi := &file_proto_peers_peers_proto_msgTypes[5]
+	mi := &file_proto_peers_peers_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -365,7 +453,7 @@ func (x *PullsRequest) String() string {
 func (*PullsRequest) ProtoMessage() {}
 
 func (x *PullsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[5]
+	mi := &file_proto_peers_peers_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -378,7 +466,7 @@ func (x *PullsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullsRequest.ProtoReflect.Descriptor instead.
 func (*PullsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{5}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PullsRequest) GetId() string {
@@ -411,7 +499,7 @@ type PullsReply struct {
 
 func (x *PullsReply) Reset() {
 	*x = PullsReply{}
-	mi := &file_proto_peers_peers_proto_msgTypes[6]
+	mi := &file_proto_peers_peers_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -423,7 +511,7 @@ func (x *PullsReply) String() string {
 func (*PullsReply) ProtoMessage() {}
 
 func (x *PullsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[6]
+	mi := &file_proto_peers_peers_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -436,7 +524,7 @@ func (x *PullsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullsReply.ProtoReflect.Descriptor instead.
 func (*PullsReply) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{6}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PullsReply) GetJson() []byte {
@@ -456,7 +544,11 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\tPingReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
 	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\x12\"\n" +
-	"\fannouncement\x18\x03 \x01(\fR\fannouncement\"\x0f\n" +
+	"\fannouncement\x18\x03 \x01(\fR\fannouncement\"%\n" +
+	"\x0fPingBackRequest\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\")\n" +
+	"\rPingBackReply\x12\x18\n" +
+	"\areached\x18\x01 \x01(\bR\areached\"\x0f\n" +
 	"\rStatusRequest\"!\n" +
 	"\vStatusReply\x12\x12\n" +
 	"\x04json\x18\x01 \x01(\fR\x04json\"\xed\x02\n" +
@@ -483,9 +575,10 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\aprivate\x18\x03 \x01(\bR\aprivate\" \n" +
 	"\n" +
 	"PullsReply\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\fR\x04json2\xd0\x01\n" +
+	"\x04json\x18\x01 \x01(\fR\x04json2\x9c\x02\n" +
 	"\x05Peers\x12>\n" +
-	"\x04Ping\x12\x1b.pullonce.peers.PingRequest\x1a\x19.pullonce.peers.PingReply\x12D\n" +
+	"\x04Ping\x12\x1b.pullonce.peers.PingRequest\x1a\x19.pullonce.peers.PingReply\x12J\n" +
+	"\bPingBack\x12\x1f.pullonce.peers.PingBackRequest\x1a\x1d.pullonce.peers.PingBackReply\x12D\n" +
 	"\x06Status\x12\x1d.pullonce.peers.StatusRequest\x1a\x1b.pullonce.peers.StatusReply\x12A\n" +
 	"\x05Pulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReplyB2Z0github.com/pullonce/pullonce/proto/peers;peerspbb\x06proto3"
 
@@ -502,27 +595,31 @@ func file_proto_peers_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_peers_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_peers_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_proto_peers_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_proto_peers_peers_proto_goTypes = []any{
-	(Error_Code)(0),       // 0: pullonce.peers.Error.Code
-	(*PingRequest)(nil),   // 1: pullonce.peers.PingRequest
-	(*PingReply)(nil),     // 2: pullonce.peers.PingReply
-	(*StatusRequest)(nil), // 3: pullonce.peers.StatusRequest
-	(*StatusReply)(nil),   // 4: pullonce.peers.StatusReply
-	(*Error)(nil),         // 5: pullonce.peers.Error
-	(*PullsRequest)(nil),  // 6: pullonce.peers.PullsRequest
-	(*PullsReply)(nil),    // 7: pullonce.peers.PullsReply
+	(Error_Code)(0),         // 0: pullonce.peers.Error.Code
+	(*PingRequest)(nil),     // 1: pullonce.peers.PingRequest
+	(*PingReply)(nil),       // 2: pullonce.peers.PingReply
+	(*PingBackRequest)(nil), // 3: pullonce.peers.PingBackRequest
+	(*PingBackReply)(nil),   // 4: pullonce.peers.PingBackReply
+	(*StatusRequest)(nil),   // 5: pullonce.peers.StatusRequest
+	(*StatusReply)(nil),     // 6: pullonce.peers.StatusReply
+	(*Error)(nil),           // 7: pullonce.peers.Error
+	(*PullsRequest)(nil),    // 8: pullonce.peers.PullsRequest
+	(*PullsReply)(nil),      // 9: pullonce.peers.PullsReply
 }
 var file_proto_peers_peers_proto_depIdxs = []int32{
 	0, // 0: pullonce.peers.Error.code:type_name -> pullonce.peers.Error.Code
 	1, // 1: pullonce.peers.Peers.Ping:input_type -> pullonce.peers.PingRequest
-	3, // 2: pullonce.peers.Peers.Status:input_type -> pullonce.peers.StatusRequest
-	6, // 3: pullonce.peers.Peers.Pulls:input_type -> pullonce.peers.PullsRequest
-	2, // 4: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
-	4, // 5: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
-	7, // 6: pullonce.peers.Peers.Pulls:output_type -> pullonce.peers.PullsReply
-	4, // [4:7] is the sub-list for method output_type
-	1, // [1:4] is the sub-list for method input_type
+	3, // 2: pullonce.peers.Peers.PingBack:input_type -> pullonce.peers.PingBackRequest
+	5, // 3: pullonce.peers.Peers.Status:input_type -> pullonce.peers.StatusRequest
+	8, // 4: pullonce.peers.Peers.Pulls:input_type -> pullonce.peers.PullsRequest
+	2, // 5: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
+	4, // 6: pullonce.peers.Peers.PingBack:output_type -> pullonce.peers.PingBackReply
+	6, // 7: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
+	9, // 8: pullonce.peers.Peers.Pulls:output_type -> pullonce.peers.PullsReply
+	5, // [5:9] is the sub-list for method output_type
+	1, // [1:5] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name
 	1, // [1:1] is the sub-list for extension extendee
 	0, // [0:1] is the sub-list for field type_name
@@ -539,7 +636,7 @@ func file_proto_peers_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_peers_peers_proto_rawDesc), len(file_proto_peers_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   7,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

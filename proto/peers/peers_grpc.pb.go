@@ -21,9 +21,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Peers_Ping_FullMethodName   = "/pullonce.peers.Peers/Ping"
-	Peers_Status_FullMethodName = "/pullonce.peers.Peers/Status"
-	Peers_Pulls_FullMethodName  = "/pullonce.peers.Peers/Pulls"
+	Peers_Ping_FullMethodName     = "/pullonce.peers.Peers/Ping"
+	Peers_PingBack_FullMethodName = "/pullonce.peers.Peers/PingBack"
+	Peers_Status_FullMethodName   = "/pullonce.peers.Peers/Status"
+	Peers_Pulls_FullMethodName    = "/pullonce.peers.Peers/Pulls"
 )
 
 // PeersClient is the client API for Peers service.
@@ -32,6 +33,8 @@ const (
 type PeersClient interface {
 	// Ping answers at once. It also lets two nodes introduce themselves to each other.
 	Ping(ctx context.Context, in *PingRequest, opts ...grpc.CallOption) (*PingReply, error)
+	// PingBack makes the node ping the caller, which so learns whether the other direction works.
+	PingBack(ctx context.Context, in *PingBackRequest, opts ...grpc.CallOption) (*PingBackReply, error)
 	// Status returns the node's own status as JSON of the admin API.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusReply, error)
 	// Pulls returns the last pulls of the node's host as JSON of the admin API.
@@ -50,6 +53,16 @@ func (c *peersClient) Ping(ctx context.Context, in *PingRequest, opts ...grpc.Ca
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PingReply)
 	err := c.cc.Invoke(ctx, Peers_Ping_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *peersClient) PingBack(ctx context.Context, in *PingBackRequest, opts ...grpc.CallOption) (*PingBackReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PingBackReply)
+	err := c.cc.Invoke(ctx, Peers_PingBack_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -82,6 +95,8 @@ func (c *peersClient) Pulls(ctx context.Context, in *PullsRequest, opts ...grpc.
 type PeersServer interface {
 	// Ping answers at once. It also lets two nodes introduce themselves to each other.
 	Ping(context.Context, *PingRequest) (*PingReply, error)
+	// PingBack makes the node ping the caller, which so learns whether the other direction works.
+	PingBack(context.Context, *PingBackRequest) (*PingBackReply, error)
 	// Status returns the node's own status as JSON of the admin API.
 	Status(context.Context, *StatusRequest) (*StatusReply, error)
 	// Pulls returns the last pulls of the node's host as JSON of the admin API.
@@ -98,6 +113,9 @@ type UnimplementedPeersServer struct{}
 
 func (UnimplementedPeersServer) Ping(context.Context, *PingRequest) (*PingReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Ping not implemented")
+}
+func (UnimplementedPeersServer) PingBack(context.Context, *PingBackRequest) (*PingBackReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method PingBack not implemented")
 }
 func (UnimplementedPeersServer) Status(context.Context, *StatusRequest) (*StatusReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
@@ -140,6 +158,24 @@ func _Peers_Ping_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(PeersServer).Ping(ctx, req.(*PingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Peers_PingBack_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PingBackRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeersServer).PingBack(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peers_PingBack_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeersServer).PingBack(ctx, req.(*PingBackRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -190,6 +226,10 @@ var Peers_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Ping",
 			Handler:    _Peers_Ping_Handler,
+		},
+		{
+			MethodName: "PingBack",
+			Handler:    _Peers_PingBack_Handler,
 		},
 		{
 			MethodName: "Status",
