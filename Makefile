@@ -23,6 +23,7 @@ package: ## build a Debian package of p2pd and p2pctl into bin/
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl
 	@mkdir -p $(BIN)/completion
 	for shell in bash zsh fish; do $(BIN)/p2pctl completion $$shell >$(BIN)/completion/p2pctl.$$shell || exit 1; done
+	rm -rf $(BIN)/man && mkdir $(BIN)/man && $(BIN)/p2pctl man $(BIN)/man && cp packaging/p2pd.1 $(BIN)/man && gzip -9n $(BIN)/man/*
 	BIN=$(BIN) PACKAGE_VERSION='$(PACKAGE_VERSION)' PACKAGE_ARCH=$$($(GO) env GOARCH) $(NFPM) package --config packaging/nfpm.yaml --packager deb --target $(BIN)/
 
 .PHONY: run

@@ -29,7 +29,7 @@ var warningKinds = [...]warningKind{
 	{WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{WarnQuota, "give the farm a credential for the upstream, or wait"},
 	{WarnEngine, "run `p2pctl doctor` on that host"},
-	{WarnTrust, "see `p2pctl node list`"},
+	{WarnTrust, "see `p2pctl node ls`"},
 	{WarnRing, "if it lasts for minutes, check that gossip.listen is open for UDP and TCP"},
 }
 

@@ -76,7 +76,7 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 // checkTrusted returns imageapi.ErrNotTrusted on an ordinary member.
 func (o *Operator) checkTrusted() error {
 	if !o.agent.parts.Trusted(o.agent.parts.Members.Self().ID) {
-		return fmt.Errorf("%w: p2pctl node list shows them", imageapi.ErrNotTrusted)
+		return fmt.Errorf("%w: p2pctl node ls shows them", imageapi.ErrNotTrusted)
 	}
 	return nil
 }

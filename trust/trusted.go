@@ -22,7 +22,7 @@ var (
 	// ErrUnknownNode is returned when no node with the given id has ever joined the farm.
 	ErrUnknownNode = errors.New("no node with this id has joined the farm")
 	// ErrNotTrusted is returned when this node is not trusted, and so may not change the farm's trust.
-	ErrNotTrusted = errors.New("this node is not trusted by the farm: run the command on a trusted one; p2pctl node list shows them")
+	ErrNotTrusted = errors.New("this node is not trusted by the farm: run the command on a trusted one; p2pctl node ls shows them")
 )
 
 // trustJoined makes a node that joins trusted in the farm's record f, which the caller stores. byToken says that the

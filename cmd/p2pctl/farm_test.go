@@ -34,7 +34,9 @@ func TestFarmScripts(t *testing.T) {
 			env.Setenv("HOME", env.WorkDir)
 			return nil
 		},
-		Cmds: map[string]func(*testscript.TestScript, bool, []string){"exits": exits, "until": until, "capture": capture, "push": push, "get": get, "pull": pullLatest},
+		Cmds: map[string]func(*testscript.TestScript, bool, []string){
+			"exits": exits, "until": until, "capture": capture, "push": push, "get": get, "pull": pullLatest, "documented": documented,
+		},
 	})
 }
 

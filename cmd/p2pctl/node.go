@@ -19,7 +19,7 @@ func newNode(a *app) *cobra.Command {
 		newNodeList(a), newNodeDrain(a), newNodeUnavailable(a), newNodeRemove(a), newNodeTrust(a), newNodeRevoke(a), newNodeReadmit(a))
 }
 
-// nodeList is the result of node list.
+// nodeList is the result of node ls.
 type nodeList struct {
 	adminapi.Document
 	Nodes []nodeEntry `json:"nodes"` // ordered by id
@@ -39,7 +39,7 @@ type nodeEntry struct {
 
 func newNodeList(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use:   "list",
+		Use: "ls", Aliases: []string{"list"},
 		Short: "List all members with their certificates, and all revoked nodes",
 		Args:  cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
@@ -187,7 +187,7 @@ func parseSince(text string) (time.Time, error) {
 // fails when the node at a.client does not answer or refuses; the nodes revoked until then stay revoked.
 func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.Time) error {
 	if !force && !a.isKnown(ctx, id) {
-		return fmt.Errorf("no member has the id %s: p2pctl node list shows all ids; --force revokes it anyway", id)
+		return fmt.Errorf("no member has the id %s: p2pctl node ls shows all ids; --force revokes it anyway", id)
 	}
 	stop := a.progress("revoking", nil)
 	defer stop()

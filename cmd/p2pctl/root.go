@@ -25,7 +25,7 @@ Exit codes: 0 success, 1 failure, 2 wrong usage, 3 success but the farm has a
 problem that an operator should solve, 4 no node answers.`,
 		newStatus(a), newPulls(a), newMembers(a), newWarm(a), newPin(a), newUnpin(a), newImage(a),
 		newInit(a), newLeave(a), newCatalog(a), newGC(a), newToken(a), newUser(a), newNode(a), newKey(a),
-		newTrust(a), newConfig(a), newVersion(a))
+		newTrust(a), newConfig(a), newSetup(a), newDoctor(a), newVersion(a), newMan(a))
 	root.SilenceUsage, root.SilenceErrors = true, true
 	root.PersistentPreRunE = func(*cobra.Command, []string) error { return a.prepare() }
 	flags := root.PersistentFlags()
@@ -35,6 +35,10 @@ problem that an operator should solve, 4 no node answers.`,
 	flags.StringVarP(&a.output, "output", "o", "table", "output format: table or json")
 	flags.DurationVar(&a.timeout, "timeout", 2*time.Second, "how long nodes may take to report their status")
 	root.MarkFlagsMutuallyExclusive("socket", "address")
+	root.Example = "  p2pctl setup docker\n  p2pctl doctor\n  p2pctl status"
+	root.SetOut(stdout)
+	addCompletion(a, root)
+	addExamples(root)
 	return root
 }
 

@@ -13,7 +13,7 @@ import (
 )
 
 func newToken(a *app) *cobra.Command {
-	return newGroup("token", "Create, list and revoke join tokens", `A new node needs a join token to join the farm. The token contains the fingerprint
+	return newGroup("token", "Create, list and remove join tokens", `A new node needs a join token to join the farm. The token contains the fingerprint
 of the farm's root key, so that the node recognizes the farm, and a secret, so that the
 farm accepts the node. After it has joined, the node does not need the token any more.`,
 		newTokenCreate(a), newTokenList(a), newTokenRevoke(a))
@@ -66,7 +66,7 @@ func (a *app) createToken(ctx context.Context, ttl time.Duration, uses int, trus
 
 func newTokenList(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use:   "list",
+		Use: "ls", Aliases: []string{"list"},
 		Short: "List the valid join tokens, without their secrets",
 		Args:  cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
@@ -81,11 +81,11 @@ func newTokenList(a *app) *cobra.Command {
 
 func newTokenRevoke(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use:   "revoke ID",
+		Use: "rm ID", Aliases: []string{"revoke"},
 		Short: "Make a join token invalid; nodes that have joined with it remain members",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 1 && strings.HasPrefix(args[0], "p2p1.") { // a whole token, which must not appear in messages
-				return errors.New("that is a token, not its id: p2pctl token list shows the ids")
+				return errors.New("that is a token, not its id: p2pctl token ls shows the ids")
 			}
 			return cobra.ExactArgs(1)(cmd, args)
 		},

@@ -86,6 +86,6 @@ func (a *app) rotateCA(ctx context.Context, file string) error {
 		return err
 	}
 	a.inform("these nodes are trusted: %s", strings.Join(s.Trusted, ", "))
-	a.inform("whoever had the old CA may have added nodes: revoke those in p2pctl node list that you do not know")
+	a.inform("whoever had the old CA may have added nodes: revoke those in p2pctl node ls that you do not know")
 	return nil
 }

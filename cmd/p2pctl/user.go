@@ -148,7 +148,7 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 	}
 	list, err := a.client.UsersThrough(ctx, node, a.timeout)
 	if err == nil && len(list.Users) == 0 && !a.isKnown(ctx, node) {
-		return list, fmt.Errorf("no member has the id %s: p2pctl node list shows all ids", node)
+		return list, fmt.Errorf("no member has the id %s: p2pctl node ls shows all ids", node)
 	}
 	return list, err
 }

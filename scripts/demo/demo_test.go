@@ -135,7 +135,7 @@ func nothingLeft(t *testing.T) {
 
 func TestADemoThatIsStoppedLeavesNothingBehind(t *testing.T) {
 	// Ten seconds and more at that rate; it is stopped once the pull is on.
-	stoppedAt(t, "over the link", small(t, "-rate", "1MB"))
+	stoppedAt(t, "over the link", small(t, "-rate", "1MB", "-one-address"))
 }
 
 func TestADemoThatIsStoppedAfterTheLossOfANodeLeavesNothingBehind(t *testing.T) {

@@ -218,6 +218,7 @@ func TestThePackage(t *testing.T) {
 			for _, h := range hosts {
 				h.run("apt-get install -y /packages/pullonce_1_*.deb && p2pctl config check")
 			}
+			first.run("cd /usr/share/man/man1 && test -s p2pd.1.gz && test -s p2pctl-node-ls.1.gz")
 			first.run("systemd-analyze security --threshold=20 p2pd.service")
 		}},
 		{"hosts join a farm as the README says", func(*testing.T) {

@@ -1,0 +1,109 @@
+package main
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/cobra/doc"
+
+	"github.com/pullonce/pullonce/internal/version"
+)
+
+// examples has the examples of all commands that define none themselves.
+var examples = []string{
+	"setup docker --dry-run", "setup docker", "setup docker --undo",
+	"doctor", "doctor --engine docker --image alpine:3 -o json",
+	"members",
+	"version",
+	"config check p2pd.yaml",
+	"init",
+	"leave",
+	"token create --uses 100 --ttl 8h",
+	"token ls",
+	"token rm $TOKEN_ID",
+	"user add alice <password.txt",
+	"user passwd alice <password.txt",
+	"user import users.htpasswd",
+	"user ls",
+	"user rights rights.yaml", "user rights",
+	"user rm alice",
+	"node ls",
+	"node trust $NODE", "node trust $NODE --remove",
+	"node max-unavailable 2",
+	"node drain --wait", "node drain --cancel",
+	"node rm $NODE",
+	"node revoke $NODE",
+	"node readmit $NODE",
+	"key rotate",
+	"trust ca >farm-ca.crt",
+	"trust rotate-ca --root-key root.key",
+	"catalog status",
+	"catalog backup catalog.backup",
+	"catalog restore catalog.backup --force",
+	"catalog recover --force",
+	"catalog bootstrap --force",
+	"completion bash >p2pctl.bash",
+	"completion zsh >p2pctl.zsh",
+	"completion fish >p2pctl.fish",
+	"completion powershell >p2pctl.ps1",
+}
+
+// addExamples gives cmd and all commands below it their lines of examples. A group gets the first example of each subcommand.
+func addExamples(cmd *cobra.Command) {
+	var lines []string
+	for _, sub := range cmd.Commands() {
+		addExamples(sub)
+		if first, _, _ := strings.Cut(sub.Example, "\n"); !sub.Hidden {
+			lines = append(lines, first)
+		}
+	}
+	for _, example := range examples {
+		if line := "p2pctl " + example; !cmd.HasSubCommands() && strings.HasPrefix(line+" ", cmd.CommandPath()+" ") {
+			lines = append(lines, "  "+line)
+		}
+	}
+	if cmd.Example == "" {
+		cmd.Example = strings.Join(lines, "\n")
+	}
+}
+
+// addCompletion adds the command completion, and lets shells complete output formats and the ids of members.
+func addCompletion(a *app, root *cobra.Command) {
+	root.InitDefaultCompletionCmd()
+	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{"table", "json"}, cobra.ShellCompDirectiveNoFileComp))
+	for _, verb := range []string{"drain", "rm", "trust", "revoke"} {
+		cmd, _, _ := root.Find([]string{"node", verb})
+		cmd.ValidArgsFunction = a.completeMember
+	}
+}
+
+// completeMember returns the ids of all members for the first argument of a command. It returns none when no node answers.
+func (a *app) completeMember(cmd *cobra.Command, args []string, _ string) (ids []string, _ cobra.ShellCompDirective) {
+	if len(args) == 0 && a.prepare() == nil {
+		list, _ := a.client.Members(cmd.Context(), a.timeout)
+		for _, m := range list.Members {
+			ids = append(ids, printable(m.ID))
+		}
+	}
+	return ids, cobra.ShellCompDirectiveNoFileComp
+}
+
+// newMan returns the hidden command with which make package writes the man pages.
+func newMan(a *app) *cobra.Command {
+	cmd := &cobra.Command{Use: "man DIR", Short: "Write a man page for each command", Hidden: true, Args: cobra.ExactArgs(1)}
+	cmd.RunE = a.command(func(_ context.Context, args []string) error {
+		cmd.Root().DisableAutoGenTag = true
+		toMarkdown(cmd.Root())
+		return doc.GenManTree(cmd.Root(), &doc.GenManHeader{Source: "Pullonce " + version.String(), Manual: "Pullonce"}, args[0])
+	})
+	return cmd
+}
+
+// toMarkdown turns the indented lines in the help of cmd and its subcommands into code blocks, whose lines a man page keeps.
+func toMarkdown(cmd *cobra.Command) {
+	cmd.Long = strings.ReplaceAll(cmd.Long, "\n  ", "\n    ")
+	for _, sub := range cmd.Commands() {
+		toMarkdown(sub)
+	}
+}

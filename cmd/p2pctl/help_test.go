@@ -1,0 +1,74 @@
+package main
+
+import (
+	"cmp"
+	"io"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/rogpeppe/go-internal/testscript"
+	"github.com/spf13/cobra"
+)
+
+// documentedCommands returns the shell commands in a section of docs/commands.md, or "".
+func documentedCommands(section string) string {
+	text, _ := os.ReadFile("../../docs/commands.md")
+	_, rest, _ := strings.Cut(string(text), "\n## "+section+"\n")
+	rest, _, _ = strings.Cut(rest, "\n## ")
+	_, rest, _ = strings.Cut(rest, "```sh\n")
+	commands, _, _ := strings.Cut(rest, "```")
+	return commands
+}
+
+// documented implements the script command "documented SECTION...", which runs the commands in a section of docs/commands.md.
+// Exit code 3 is a success too: a busy machine can make a farm look degraded.
+func documented(ts *testscript.TestScript, _ bool, args []string) {
+	ts.Check(ts.Exec("sh", "-ec", `p2pctl() { command p2pctl "$@" || test $? = 3; }`+"\n"+cmp.Or(documentedCommands(strings.Join(args, " ")), "false")))
+}
+
+func TestEveryCommandHasAnExampleAManPageAndATestedSection(t *testing.T) {
+	man := t.TempDir()
+	script, err := os.ReadFile("testdata/farm/commands.txtar")
+	if code := run(t.Context(), []string{"man", man}, io.Discard, t.Output()); code != exitOK || err != nil {
+		t.Fatalf("p2pctl man: exit code %d; script: %v", code, err)
+	}
+	for queue := []*cobra.Command{newRoot(io.Discard, io.Discard)}; len(queue) > 0; queue = queue[1:] {
+		cmd, path := queue[0], queue[0].CommandPath()
+		if queue = append(queue, cmd.Commands()...); cmd.Hidden {
+			continue
+		}
+		for example := range strings.SplitSeq(cmd.Example, "\n") {
+			checkExample(t, path, example)
+		}
+		if page, err := os.ReadFile(filepath.Join(man, strings.ReplaceAll(path, " ", "-")+".1")); !strings.Contains(string(page), ".SH EXAMPLE") {
+			t.Errorf("%s has no man page with an example: %v", path, err)
+		}
+		section := strings.TrimPrefix(path, "p2pctl ")
+		if cmd.HasSubCommands() || cmd.Parent().Name() == "completion" {
+			continue
+		}
+		if !strings.Contains(documentedCommands(section), path) {
+			t.Errorf("docs/commands.md has no section %q that calls the command", section)
+		}
+		// test/e2e runs the sections that need an engine.
+		if section != "setup" && section != "doctor" && !strings.Contains(string(script), "\ndocumented "+section+"\n") {
+			t.Errorf("commands.txtar does not run the section %q", section)
+		}
+	}
+}
+
+// checkExample fails the test unless example is a valid call of the command at path, or of one below it.
+func checkExample(t *testing.T, path, example string) {
+	t.Helper()
+	if !strings.HasPrefix(example, "  "+path) {
+		t.Errorf("%s has the example %q; want a call of the command", path, example)
+		return
+	}
+	cmd, args, err := newRoot(io.Discard, io.Discard).Find(strings.Fields(regexp.MustCompile("[<>|#].*").ReplaceAllString(example, ""))[1:])
+	if err := cmp.Or(err, cmd.ParseFlags(args), cmd.ValidateArgs(cmd.Flags().Args()), cmd.ValidateRequiredFlags()); err != nil {
+		t.Errorf("example %q: %v", example, err)
+	}
+}

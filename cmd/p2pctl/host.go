@@ -1,0 +1,198 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os/exec"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/doctor"
+	"github.com/pullonce/pullonce/setup"
+)
+
+func engineNames() (names []string) {
+	for _, e := range setup.Engines() {
+		names = append(names, e.Name)
+	}
+	return names
+}
+
+func newSetup(a *app) *cobra.Command {
+	undo, dryRun, reload, wait := false, false, "", 30*time.Second
+	cmd := &cobra.Command{
+		Use:   "setup " + strings.Join(engineNames(), "|"),
+		Short: "Make a container engine pull through the node of this host",
+		Long: `p2pctl setup adds the node of this host to the configuration of an engine, as its first
+mirror. It shows the change, keeps all other settings, reloads the engine, and asks the
+engine whether the mirror is active. If not, it restores the files. A second run changes
+nothing. Run it as root, and again after you have added an upstream.
+
+containerd is restarted if its config_path was empty; containers keep running. CRI-O
+does not report its mirrors, so only its files are checked.`,
+		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			e := setup.Engines()[slices.Index(engineNames(), args[0])]
+			if e.Wait = wait; reload != "" {
+				e.Reload = reload
+			}
+			err := a.setUp(ctx, e, undo, dryRun)
+			if errors.Is(err, fs.ErrPermission) {
+				return fmt.Errorf("%w; run the command as root", err)
+			} else if errors.Is(err, setup.ErrInactive) {
+				return fmt.Errorf("%s: %w; see the engine's log, and docs/troubleshooting.md", e.Name, err)
+			}
+			return err
+		}),
+	}
+	cmd.Flags().BoolVar(&undo, "undo", false, "restore the original files; this needs no running node")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show the change")
+	cmd.Flags().StringVar(&reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
+	cmd.Flags().DurationVar(&wait, "wait", wait, "how long the engine may take to report the change")
+	return cmd
+}
+
+// setupResult is the result of setup.
+type setupResult struct {
+	adminapi.Document
+	Engine  string `json:"engine"`
+	Changed bool   `json:"changed"` // files were written
+	Diff    string `json:"diff"`
+}
+
+// setUp prints the changes that add the mirror to an engine, or remove it with undo. Without dryRun it then makes them. It fails
+// when the node does not answer, and with the errors of package setup.
+func (a *app) setUp(ctx context.Context, e setup.Engine, undo, dryRun bool) error {
+	plan, apply, done := e.PlanUndo, e.Undo, e.Name+" has its original configuration.\n"
+	if !undo {
+		n, err := a.client.Node(ctx, a.timeout)
+		if err != nil {
+			return err
+		}
+		m, err := doctor.MirrorOf(n)
+		if err != nil {
+			return err
+		}
+		plan = func() ([]setup.Change, error) { return e.Plan(m) }
+		apply = func(ctx context.Context, changes []setup.Change) error { return e.Apply(ctx, m, changes) }
+		done = e.Name + " uses the mirror at " + m.Address + ".\n"
+	}
+	changes, err := plan()
+	if err != nil {
+		return err
+	}
+	result := setupResult{Document: header, Engine: e.Name, Changed: len(changes) > 0 && !dryRun}
+	for _, c := range changes {
+		result.Diff += c.Diff()
+	}
+	if a.output != "json" {
+		_, _ = fmt.Fprint(a.stdout, result.Diff)
+	}
+	if dryRun {
+		return a.print(result, plural(len(changes), "file")+" would change.\n")
+	}
+	if err := apply(ctx, changes); err != nil {
+		return err
+	}
+	return a.print(result, plural(len(changes), "file")+" changed. "+done)
+}
+
+func newDoctor(a *app) *cobra.Command {
+	var names []string
+	image := "docker.io/library/hello-world:latest"
+	cmd := &cobra.Command{
+		Use:   "doctor",
+		Short: "Check this host and its connections, and say what to do",
+		Long: `p2pctl doctor checks the engine's active configuration, a test pull through the mirror,
+the node's ports, the connection to and from each member, gossip over UDP, clocks, the
+quorum, disk space, upstreams and their quotas, the node's certificate, and that a
+trusted node reaches the internet. Run it as root, on the host of the node.
+
+√ is good, ‼ is a warning, × is a failure. The exit code is 1 with a failure, and 3 with
+warnings only.`,
+		Args: cobra.NoArgs,
+		RunE: a.command(func(ctx context.Context, _ []string) error {
+			engines, err := selectEngines(names)
+			if err != nil {
+				return err
+			}
+			results, err := a.examine(ctx, engines, image)
+			if err != nil {
+				return err
+			}
+			return a.printResults(results)
+		}),
+	}
+	cmd.Flags().StringSliceVar(&names, "engine", nil, "engines to check (default: the installed ones, but not containerd beside docker)")
+	cmd.Flags().StringVar(&image, "image", image, `public image for the test pull; "" skips the pull`)
+	_ = cmd.RegisterFlagCompletionFunc("engine", cobra.FixedCompletions(engineNames(), cobra.ShellCompDirectiveNoFileComp))
+	return cmd
+}
+
+// selectEngines returns the named engines, and fails for an unknown name. Without names it returns the installed ones. containerd
+// does not count beside Docker, which installs it as a part of itself.
+func selectEngines(names []string) ([]setup.Engine, error) {
+	for _, name := range names {
+		if !slices.Contains(engineNames(), name) {
+			return nil, usageError("unknown engine %q: want %s", name, strings.Join(engineNames(), ", "))
+		}
+	}
+	if len(names) == 0 {
+		for _, name := range engineNames() {
+			if _, err := exec.LookPath(name); err == nil && (name != "containerd" || !slices.Contains(names, "docker")) {
+				names = append(names, name)
+			}
+		}
+	}
+	return slices.DeleteFunc(setup.Engines(), func(e setup.Engine) bool { return !slices.Contains(names, e.Name) }), nil
+}
+
+// examine runs all checks of doctor. It fails when the node does not answer.
+func (a *app) examine(ctx context.Context, engines []setup.Engine, image string) ([]doctor.Result, error) {
+	defer a.progress("checking", nil)()
+	n, err := a.client.Node(ctx, a.timeout)
+	if err != nil {
+		return nil, err
+	}
+	results := doctor.Host(ctx, n, engines, image)
+	probes, err := a.client.Probe(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if n, err = a.client.Node(ctx, a.timeout); err != nil { // the test pull may have brought a new quota
+		return nil, err
+	}
+	catalog, err := a.client.CatalogStatus(ctx, a.timeout)
+	return append(results, doctor.Farm(n, probes, catalog)...), err
+}
+
+// printResults prints the results of doctor. It then fails with exit code 1 if a check has failed, or else with 3 if one warns.
+func (a *app) printResults(results []doctor.Result) error {
+	marks := map[doctor.Level]string{doctor.OK: "√", doctor.Warning: "‼", doctor.Failed: red("×", useColour(a.stdout))}
+	var text strings.Builder
+	var exit error
+	for _, r := range results {
+		_, _ = fmt.Fprintf(&text, "%s %-12s  %s\n", marks[r.Level], printable(r.Check), printable(r.Text))
+		if r.Hint != "" {
+			_, _ = fmt.Fprintf(&text, "%16s→ %s\n", "", printable(r.Hint))
+		}
+		if r.Level == doctor.Failed {
+			exit = &exitError{code: exitFailed}
+		} else if r.Level == doctor.Warning && exit == nil {
+			exit = errDegraded
+		}
+	}
+	if err := a.print(struct {
+		adminapi.Document
+		Results []doctor.Result `json:"results"`
+	}{header, results}, text.String()); err != nil {
+		return err
+	}
+	return exit
+}

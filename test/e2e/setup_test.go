@@ -1,0 +1,217 @@
+package e2e
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/internal/process"
+)
+
+// A shell runs an operator's commands on a host. The engine's directory in /etc is a directory of the test, and systemctl is a
+// script, so no command reaches the files or the daemons of this machine.
+type shell struct {
+	t     *testing.T
+	w     *world
+	h     *netfarm.Host
+	binds map[string]string
+}
+
+// newShell returns a shell that sees the host's directory engine as /etc/engine. Its PATH has only the programs that the test
+// has defined, and some basic ones.
+func newShell(t *testing.T, w *world, h *netfarm.Host, engine string) *shell {
+	t.Helper()
+	s := &shell{t, w, h, nil}
+	s.run("PATH=/usr/bin:/bin; mkdir -p bin " + engine + "; for p in sh cat cp cmp chmod chown stat mkfifo; do ln -s $(command -v $p) bin; done")
+	s.binds = map[string]string{"/etc/" + engine: filepath.Join(h.Dir(), engine)}
+	s.program("p2pctl", `exec `+w.programs.p2pctl+` --address http://127.0.0.1:5080 --timeout 30s "$@"`)
+	s.program("sudo", `exec "$@"`)
+	return s
+}
+
+// program adds a script to the shell's PATH.
+func (s *shell) program(name, script string) {
+	s.t.Helper()
+	s.run(fmt.Sprintf("cat >bin/%s <<'END'\n#!/bin/sh\n%s\nEND\nchmod +x bin/%[1]s", name, script))
+}
+
+// try runs a script. It fails when a command fails, or the output does not match all patterns.
+func (s *shell) try(ctx context.Context, script string, patterns ...string) error {
+	out, err := s.h.Run(ctx, netfarm.Spec{Binds: s.binds, Args: []string{"sh", "-ec", "export REAL=$PATH PATH=$HOME/bin; exec 2>&1\n" + script}})
+	for _, pattern := range patterns {
+		if err == nil && !regexp.MustCompile("(?m)"+pattern).MatchString(out) {
+			err = fmt.Errorf("%s: no match for %q", script, pattern)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("%w\n%s", err, out)
+	}
+	return nil
+}
+
+// run is like try, but ends the test on a failure.
+func (s *shell) run(script string, patterns ...string) {
+	s.t.Helper()
+	if err := s.try(s.w.ctx, script, patterns...); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// until repeats try until it succeeds.
+func (s *shell) until(script string, patterns ...string) {
+	s.t.Helper()
+	if err := process.Poll(s.w.ctx, func(ctx context.Context) error { return s.try(ctx, script, patterns...) }); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// documented returns the lines of a file in docs that begin with a pattern.
+func documented(t *testing.T, file, pattern string) string {
+	t.Helper()
+	text, err := os.ReadFile("../../docs/" + file)
+	lines := regexp.MustCompile("(?m)^"+pattern+".*").FindAllString(string(text), -1)
+	if len(lines) == 0 {
+		t.Fatalf("%s has no line with %q: %v", file, pattern, err)
+	}
+	return strings.Join(lines, "\n")
+}
+
+// newSetupShell returns a shell on a host with a node. Docker Hub has a quota, and the images alpine:3 and hello-world.
+func newSetupShell(t *testing.T, engine string, needs ...string) *shell {
+	t.Helper()
+	w := newWorld(t, needs...)
+	w.hub = w.upstream(t, "quota", hub.Config{PullLimit: 1000}, netfarm.DockerHub())
+	w.image(t, w.hub, "library/alpine", "3", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 4096)})
+	w.image(t, w.hub, "library/hello-world", "latest", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(2, 4096)})
+	hosts := w.hosts(t, "h", 1)
+	w.nodes(t, hosts, "")
+	return newShell(t, w, hosts[0], engine)
+}
+
+// awaitServed waits until the node has counted a blob as served.
+func (s *shell) awaitServed() {
+	s.t.Helper()
+	admin, err := s.h.Admin()
+	if err == nil {
+		err = process.Poll(s.w.ctx, func(ctx context.Context) error {
+			n, err := admin.Node(ctx, 0)
+			if err == nil && n.Served.Bytes() == 0 {
+				err = errors.New("the node has served no blob")
+			}
+			return err
+		})
+	}
+	if err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+func TestSetupOfDocker(t *testing.T) {
+	t.Parallel()
+	s := newSetupShell(t, "docker", "dockerd", "docker")
+	d, err := s.h.StartDockerd(s.w.ctx, map[string]any{"max-concurrent-downloads": 4})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.program("docker", `PATH=/usr/bin:$REAL exec docker --host unix://`+d.Socket()+` "$@"`)
+	s.program("systemctl", fmt.Sprintf(`test "$*" = "reload docker" && kill -HUP %d`, d.PID()))
+	const file = " /etc/docker/daemon.json"
+	s.run("chmod 640" + file + "; chown 12:34" + file + "; cp" + file + " original")
+	s.run(`p2pctl doctor --image "" || echo exit $?`, `^× docker .*\n +→ run sudo p2pctl setup docker$`, "^exit 1$")
+	s.run("p2pctl setup docker --dry-run; cmp original"+file, `^\+.*"registry-mirrors"`)
+
+	s.run(documented(t, "quickstart.md", "sudo (p2pctl setup|docker pull)"), "^1 file changed")
+	s.awaitServed()
+	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
+	s.until(documented(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull", `^√ docker.io .* of 1000 pulls`, `"level": "ok"`)
+	s.run("p2pctl doctor --image missing || echo exit $?", "^× test pull", "^exit 1$")
+	s.run(documented(t, "commands.md", "p2pctl setup")+"\ncmp original"+file+"; docker info -f '{{.RegistryConfig.Mirrors}}'", `^\[\]$`)
+
+	// dockerd survives the reload of a file with an unknown key, but ignores the file.
+	s.run(`echo '{"colour": "red"}' >` + file + "; cp" + file + " original")
+	s.run("p2pctl setup docker --wait 1ms || echo exit $?; cmp original"+file, "not in its active configuration.*the files are restored", "^exit 1$")
+}
+
+func TestSetupOfPodman(t *testing.T) {
+	t.Parallel()
+	s := newSetupShell(t, "containers", "podman")
+	s.program("podman", `PATH=$REAL exec podman --root $HOME/root --runroot $HOME/run --tmpdir $HOME/tmp --network-config-dir $HOME/net `+
+		`--storage-driver overlay --cgroup-manager cgroupfs --events-backend none "$@"`)
+	s.run(`echo '{"default": [{"type": "insecureAcceptAnything"}]}' >/etc/containers/policy.json
+printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "old.test"\n' >/etc/containers/registries.conf`)
+	s.run("p2pctl setup podman; podman pull docker.io/library/alpine:3", `(?s)127.0.0.1:5000/docker.io.*old.test.*^1 file changed`)
+	s.awaitServed()
+	s.run("p2pctl setup podman; p2pctl setup crio --dry-run", "^0 files changed", "^0 files would change")
+	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`, "^× podman .*not in its active configuration")
+}
+
+func TestSetupOfContainerd(t *testing.T) {
+	t.Parallel()
+	s := newSetupShell(t, "containerd", "containerd", "ctr")
+	s.run(`PATH=$REAL; mkdir run; mkfifo restart stopped; cat >original <<END; cp original /etc/containerd/config.toml
+version = 2
+root = "$HOME/root"
+[plugins."io.containerd.grpc.v1.cri".cni]
+  conf_dir = "$HOME/cni"
+[plugins."io.containerd.internal.v1.opt"]
+  path = "$HOME/opt"
+END`)
+	s.binds["/run"] = filepath.Join(s.h.Dir(), "run")
+	if _, err := s.h.Start(s.w.ctx, netfarm.Spec{Name: "containerd", Binds: s.binds, OwnPIDs: true, Args: []string{
+		"sh", "-c", "while :; do containerd & cat restart; kill -KILL $!; wait; echo >stopped; done",
+	}}); err != nil {
+		t.Fatal(err)
+	}
+	s.program("systemctl", `test "$*" = "restart containerd" && echo >restart && cat stopped`)
+	const doctor, unchanged = `p2pctl doctor --engine containerd --image "" || true`, "; cmp original /etc/containerd/config.toml; test ! -e /etc/containerd/certs.d/docker.io"
+	s.until(doctor, "^× containerd .*config_path is empty")
+	s.run("p2pctl setup containerd --reload true --wait 1ms || true"+unchanged, "config_path is empty; the files are restored")
+	s.run("p2pctl setup containerd --wait 3m; p2pctl setup containerd --reload false", "^2 files changed", "^0 files changed")
+	s.pullByCRI("alpine:3")
+	s.awaitServed()
+	s.run("p2pctl setup containerd --undo" + unchanged)
+	s.until(doctor, "^× containerd .*config_path is empty")
+}
+
+// pullByCRI has containerd pull an image as it does for the kubelet. ctr would ignore config_path.
+func (s *shell) pullByCRI(image string) {
+	s.t.Helper()
+	transport := &http.Transport{Protocols: new(http.Protocols), DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(s.binds["/run"], "containerd/containerd.sock"))
+	}}
+	transport.Protocols.SetUnencryptedHTTP2(true)
+	defer transport.CloseIdleConnections()
+	frame := fmt.Sprintf("\x00\x00\x00\x00%c\x0a%c\x0a%c%s", len(image)+4, len(image)+2, len(image), image) // PullImageRequest
+	client := http.Client{Transport: transport, Timeout: pullTime}
+	r, err := client.Post("http://localhost/runtime.v1.ImageService/PullImage", "application/grpc", strings.NewReader(frame))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	_ = r.Body.Close()
+	if refusal := r.Header.Get("Grpc-Message"); refusal != "" {
+		s.t.Fatal(refusal)
+	}
+}
+
+func TestDoctorFindsClosedPorts(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "iptables", "podman")
+	hosts := w.hosts(t, "h", 2)
+	w.nodes(t, hosts, "")
+	s, other := newShell(t, w, hosts[0], "containers"), newShell(t, w, hosts[1], "containers")
+	const doctor = `p2pctl doctor --image "" || echo exit $?`
+	s.until(doctor, "^‼ engine", "^√ to members", "^√ from members", "^√ gossip", "^√ clocks", "^√ internet", "^exit 3$")
+	s.run("PATH=$REAL; iptables -A INPUT -p udp --dport 7946 -j DROP; iptables -A INPUT ! -i lo -p tcp --dport 7947 -j DROP")
+	s.until(doctor, "^√ to members", "^× from members", "^× gossip", "^exit 1$")
+	other.until(doctor, "^× to members")
+}
