@@ -93,6 +93,8 @@ type Image struct {
 	// Hosts are the IDs of the nodes that have all layers of at least one platform.
 	Hosts     []string  `json:"hosts,omitempty"`
 	WarmUntil time.Time `json:"warm_until,omitzero"`
+	// Receiving is the number of nodes that download one of the layers now.
+	Receiving int `json:"receiving,omitempty"`
 }
 
 // A Pin holds a tag at one digest.

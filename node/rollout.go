@@ -23,10 +23,10 @@ func (n *Node) openRollout(context.Context) error {
 	cfg := n.cfg.Rollout
 	cfg.File, cfg.Names, cfg.Copies = filepath.Join(n.cfg.DataDir, planFile), n.cfg.Registry.Names, n.cfg.Copies.Copies
 	_, port, _ := net.SplitHostPort(n.cfg.Registry.Listen[0])
-	cfg.Registry = "localhost:" + port
+	cfg.Registry, cfg.DownloadLimit = "localhost:"+port, n.cfg.Peers.Download
 	n.agent = rollout.NewAgent(cfg, rollout.Parts{
 		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network, Members: n.gossip,
-		Ring: n.directory.View, Trusted: n.isTrusted,
+		Ring: n.directory.View, Trusted: n.isTrusted, Transfers: n.engine,
 	}, n.log)
 	n.operator = rollout.NewOperator(n.agent)
 	n.directory.onChange = append(n.directory.onChange, func([]member.Member) { n.agent.MembersChanged() })

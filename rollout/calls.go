@@ -26,7 +26,7 @@ import (
 type request struct {
 	Images    []oci.Image   `json:"images,omitempty"`
 	Platforms []string      `json:"platforms,omitempty"`
-	Digests   []oci.Digest  `json:"digests,omitempty"` // RemoveCached: the manifests and blobs of the images
+	Digests   []oci.Digest  `json:"digests,omitempty"` // RemoveCached, Watch: the manifests and blobs of the images
 	ForAll    bool          `json:"for_all,omitempty"` // LastKnown: only digests that suit all platforms
 	Extend    bool          `json:"extend,omitempty"`  // Change: shorten no warm
 	DryRun    bool          `json:"dry_run,omitempty"` // Retain
@@ -45,6 +45,7 @@ type reply struct {
 	Digest    oci.Digest         `json:"digest,omitzero"` // Resolve, LastKnown
 	Age       time.Duration      `json:"age,omitempty"`   // LastKnown: time since the upstream gave Digest
 	Retention imageapi.Retention `json:"retention,omitzero"`
+	Swarm     imageapi.SwarmHost `json:"swarm,omitzero"` // Watch
 }
 
 // A call is a method of the service Rollout.
@@ -63,6 +64,7 @@ var (
 	callResolve      = call{name: "Resolve", answer: (*Agent).resolve, timeout: time.Minute}
 	callLastKnown    = call{name: "LastKnown", answer: (*Agent).lastKnown, timeout: 5 * time.Second, open: true}
 	callListStored   = call{name: "ListStored", answer: (*Agent).listStored, timeout: 30 * time.Second, open: true}
+	callWatch        = call{name: "Watch", answer: (*Agent).watch, timeout: 2 * time.Second, open: true}
 	callRemoveCached = call{name: "RemoveCached", answer: (*Agent).removeCached, timeout: time.Minute}
 	callChange       = call{name: "Change", answer: (*Agent).change, timeout: time.Minute}
 	callListHosted   = call{name: "ListHosted", answer: (*Agent).listHosted, timeout: time.Minute, open: true}

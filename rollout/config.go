@@ -13,10 +13,13 @@ import (
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer"
 )
 
 // A Config describes this node, and what happens after pushes.
 type Config struct {
+	// DownloadLimit is the limit of this node for bytes a second from peers, which reports name. 0 means none.
+	DownloadLimit int64
 	// File stores this node's copy of the plan.
 	File string
 	// Names parses the names that operators give. Registry is the "host:port" by which engines reach their node.
@@ -54,13 +57,14 @@ type Members interface {
 
 // Parts are what an Agent and an Operator work with. All are needed.
 type Parts struct {
-	Store   *blobstore.Store
-	Catalog *catalog.Catalog
-	Hosted  *hosted.Registry
-	Images  mirror.Images
-	Peers   *peers.Network
-	Members Members
-	Ring    func() *ring.View
+	Store     *blobstore.Store
+	Catalog   *catalog.Catalog
+	Hosted    *hosted.Registry
+	Images    mirror.Images
+	Peers     *peers.Network
+	Transfers *transfer.Engine
+	Members   Members
+	Ring      func() *ring.View
 	// Trusted reports whether a node has the right to vote.
 	Trusted func(id string) bool
 }

@@ -82,6 +82,7 @@ type inventory struct {
 // add adds the list of a node. The largest size of an image counts. Only trusted nodes say what tags mean: an operator may pin that.
 func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 	v.truncated = v.truncated || len(images) >= imageapi.MaxListed
+	receives := map[oci.Digest]bool{}
 	for _, i := range images[:min(len(images), imageapi.MaxListed)] {
 		if i.Name.Digest.IsZero() {
 			continue
@@ -95,6 +96,10 @@ func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 		}
 		if len(i.Hosts) > 0 && (len(f.Hosts) == 0 || f.Hosts[len(f.Hosts)-1] != node) { // a node speaks only for itself
 			f.Hosts = append(f.Hosts, node)
+		}
+		if i.Receiving > 0 && !receives[i.Name.Digest] {
+			receives[i.Name.Digest] = true
+			f.Receiving++
 		}
 		v.names[i.Name], v.facts[i.Name.Digest] = true, f
 	}

@@ -45,6 +45,10 @@ func (s *server) ListStored(ctx context.Context, d *document) (*document, error)
 	return s.serve(ctx, callListStored, d)
 }
 
+func (s *server) Watch(ctx context.Context, d *document) (*document, error) {
+	return s.serve(ctx, callWatch, d)
+}
+
 func (s *server) RemoveCached(ctx context.Context, d *document) (*document, error) {
 	return s.serve(ctx, callRemoveCached, d)
 }

@@ -46,6 +46,9 @@ func (a *Agent) listStored(_ context.Context, q request) (reply, error) {
 		if sizes[name.Digest] = c.sizes; slices.ContainsFunc(c.images, a.hasAll) {
 			image.Hosts = []string{a.parts.Members.Self().ID}
 		}
+		if slices.ContainsFunc(c.blobs, func(b oci.Descriptor) bool { return a.parts.Transfers.IsReceiving(b.Digest) }) {
+			image.Receiving = 1
+		}
 		images = append(images, image)
 	}
 	sizes.SetSizes(images)

@@ -320,6 +320,12 @@ func (e *Engine) Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, ok 
 	return x.list, x.offered(), true
 }
 
+// IsReceiving reports whether this node downloads the blob now.
+func (e *Engine) IsReceiving(d oci.Digest) bool {
+	s := e.find(d)
+	return s != nil && !s.isWhole() && !s.isServeOnly()
+}
+
 // Unfinished returns the blobs that have a swarm on this node and are not whole here.
 func (e *Engine) Unfinished() []oci.Digest {
 	var out []oci.Digest

@@ -61,3 +61,17 @@ func (e *Engine) Origin(d oci.Digest) pulls.Origin {
 	origin.Peers = slices.SortedFunc(maps.Keys(b.byPeer), func(x, y string) int { return cmp.Compare(b.byPeer[y], b.byPeer[x]) })
 	return origin
 }
+
+// BytesBySender returns the bytes of the last fetch of a blob by the ID of their sender. "" stands for the upstream. It returns nil when
+// this node does not remember a fetch.
+func (e *Engine) BytesBySender(d oci.Digest) map[string]int64 {
+	e.origins.mu.Lock()
+	defer e.origins.mu.Unlock()
+	b, ok := e.origins.blobs.Get(d)
+	if !ok {
+		return nil
+	}
+	bytes := maps.Clone(b.byPeer)
+	bytes[""] = b.UpstreamBytes
+	return bytes
+}
