@@ -65,6 +65,18 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 	return h
 }
 
+// Mount adds a GET endpoint for all clients. serve learns whether the client is an operator; a wrong admin token is refused before. When
+// serve returns an error, it must have sent nothing. Call Mount before the first request.
+func (h *Handler) Mount(path string, serve func(w http.ResponseWriter, r *http.Request, operator bool) error) {
+	h.endpoints["GET "+path] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
+		operator := h.cfg.UnixSocket || r.Header.Get("Authorization") != ""
+		if err := h.authorize(endpoint{operatorOnly: operator}, w, r); err != nil {
+			return err
+		}
+		return serve(w, r, operator)
+	}}
+}
+
 // ServeHTTP implements http.Handler.
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	setSecurityHeaders(w.Header())
@@ -82,7 +94,8 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if !h.cfg.UnixSocket && !h.hosts.allow(r.Host) {
 		return &Error{http.StatusMisdirectedRequest, codeWrongHost, "this node does not have that host name"}
 	}
-	if browser.IsCrossOrigin(r) {
+	// A link on another site may open the dashboard. That page has no data, and no other page can embed it.
+	if browser.IsCrossOrigin(r) && r.URL.Path != "/" {
 		return &Error{http.StatusForbidden, codeForbidden, "web pages of other origins may not use this API"}
 	}
 	if h.profiles != nil && strings.HasPrefix(r.URL.Path, profilesPath) {
@@ -189,6 +202,7 @@ func (h *Handler) change(slots chan struct{}, f call) endpoint {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), changeTimeout)
 		defer cancel()
 		answer, err := f(ctx, r)
+		h.audit(r, answer, err)
 		if err != nil {
 			return h.changeError(r, err)
 		}

@@ -22,6 +22,7 @@ type Images interface {
 type ImageResult struct {
 	Document
 	imageapi.Result
+	request *imageapi.Request // for the audit log
 }
 
 // imageRoutes returns the endpoints of the commands for images. All are for operators, because names of images can be private.
@@ -56,7 +57,7 @@ func (h *Handler) imageCommand(c imageapi.Command) call {
 			return nil, badRequest("the body is no request: %s", truncate(err.Error()))
 		}
 		result, err := h.node.RunImageCommand(ctx, c, q)
-		return &ImageResult{Result: result}, err
+		return &ImageResult{Result: result, request: &q}, err
 	}
 }
 
