@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/oci"
 )
 
 // openAccess makes the farm's users and rights decide who may use hosted repositories.
@@ -19,6 +20,18 @@ func (n *Node) openAccess() {
 		return
 	}
 	n.cfg.Registry.Access = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.catalog.IsVoter, n.log)
+}
+
+// isPublicImage reports whether an anonymous client on this host could pull the image. Like such a pull, it may ask a voter or the upstream.
+func (n *Node) isPublicImage(ctx context.Context, image oci.Image) bool {
+	r := access.Request{
+		Caller: access.Caller{Local: true}, Repository: image.Repository, Action: access.Read,
+		Target: access.Target{Manifest: oci.Reference{Digest: image.Digest}},
+	}
+	if n.hosted.Hosts(image.Repository) {
+		return n.cfg.Registry.Access.Allow(ctx, r) == nil
+	}
+	return n.mirror.Allow(ctx, r) == nil
 }
 
 // accessSettings implements access.Settings with the catalog, which may be opened later.

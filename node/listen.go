@@ -18,6 +18,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/dashboard"
 )
 
 // An AddressError says that the node cannot listen on an address, and which key of the configuration has the address.
@@ -123,9 +124,15 @@ func (n *Node) openAdmin() error {
 	if cfg.Token, err = n.adminToken(); err != nil {
 		return err
 	}
+	cfg.Audit = &adminapi.AuditLog{Path: filepath.Join(n.cfg.DataDir, "audit.log")}
+	pages := dashboard.New(dashboard.Parts{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
 	add := func(l net.Listener, cfg adminapi.Config) {
 		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})
-		n.admin = append(n.admin, adminServer{l, adminapi.NewServer(adminapi.New(cfg, adminBackend{n}, metrics, n.log), n.log)})
+		api := adminapi.New(cfg, adminBackend{n}, metrics, n.log)
+		pages.Mount(api)
+		server := adminapi.NewServer(api, n.log)
+		server.RegisterOnShutdown(pages.Close)
+		n.admin = append(n.admin, adminServer{l, server})
 	}
 	if n.cfg.AdminListen != "" {
 		l, err := net.Listen(network("tcp", n.cfg.AdminListen), n.cfg.AdminListen)

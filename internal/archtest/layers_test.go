@@ -16,8 +16,8 @@ var layers = [][]string{
 	{"transfer", "copies"},                                // bytes between nodes
 	{"mirror", "hosted"},                                  // pulls and pushes
 	{"rollout"},                                           // pins and warm images
-	{"registryapi", "adminapi", "dashboard"},              // servers
-	{"monitor"},
+	{"registryapi", "adminapi"},                           // servers
+	{"monitor", "dashboard"},
 	{"node", "doctor"},
 	{"config"},
 	{"cmd"},

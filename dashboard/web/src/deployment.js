@@ -1,0 +1,100 @@
+// The page that shows how one image spreads through the farm.
+import { html } from 'htm/preact';
+import { bytes, count, duration, percent, rate, shortDigest, shortName, sum } from './format.js';
+import { NoImages } from './lists.js';
+import { UPSTREAM, deployment, graph } from './model.js';
+import { Card, HostLink, Legend, Paged, Pending, Pin, Stat, Table, Bar } from './parts.js';
+import { images, status, swarms, watched } from './state.js';
+
+const toneOf = h => (h.slow || h.error ? 'bad' : h.state === 'ready' ? 'good' : 'peer');
+const nameOf = id => id.trim();
+const RADIUS = 25; // of a host in the picture
+
+// arrow returns a path between the edges of two circles. It bends to the centre, and to one side so that the way back has its own path.
+function arrow(a, b) {
+  const via = { x: 0.27 * (a.x + b.x) + 0.07 * (b.y - a.y), y: 0.27 * (a.y + b.y) - 0.07 * (b.x - a.x) };
+  const edge = (p, gap) => {
+    const share = (RADIUS + gap) / Math.hypot(via.x - p.x, via.y - p.y);
+    return `${p.x + share * (via.x - p.x)},${p.y + share * (via.y - p.y)}`;
+  };
+  return `M${edge(a, 3)} Q${via.x},${via.y} ${edge(b, 14)}`;
+}
+
+// Picture draws the upstream and the hosts on a circle, with an arrow for each pair that has exchanged bytes.
+function Picture({ hosts, upstream }) {
+  const { nodes, edges } = graph(hosts, 12), most = Math.max(...edges.map(e => e.bytes));
+  if (edges.some(e => e.from === UPSTREAM)) nodes.unshift({ id: UPSTREAM, label: upstream });
+  const at = new Map(nodes.map((n, i) => {
+    const angle = (2 * Math.PI * i) / nodes.length;
+    return [n.id, nodes.length > 1 ? { x: 222 * Math.sin(angle), y: -205 * Math.cos(angle) } : { x: 0, y: 0 }];
+  }));
+  const label = n => (n.label ?? n.id).replace(/^(.{7}).{2,}(.{6})$/, '$1…$2');
+  return html`<svg class="swarm" viewBox="-280 -262 560 524" role="img" aria-label="Who sends the image to whom. The list of hosts has the same facts.">
+    ${['peer', 'upstream'].map(tone => html`<marker id=${tone} class=${tone} markerUnits="userSpaceOnUse" overflow="visible" orient="auto"><path d="M0,-4.5 8,0 0,4.5" /></marker>`)}
+    ${edges.sort((a, b) => b.key.localeCompare(a.key)).map(e => {
+      const d = arrow(at.get(e.from), at.get(e.to)), tone = e.from === UPSTREAM ? 'upstream' : 'peer', weight = e.bytes / most;
+      return html`<g key=${e.key} class="edge ${tone}"><title>${nameOf(e.from)} to ${nameOf(e.to)}: ${bytes(e.bytes)}</title>
+        <path d=${d} stroke-width=${0.8 + 5 * weight} opacity=${e.from === UPSTREAM ? 0.8 : 0.14 + 0.45 * weight} marker-end="url(#${tone})" />
+        ${e.active && html`<path class="dots" d=${d} stroke-width=${2.5 + 5 * weight} />`}</g>`;
+    })}
+    ${nodes.map(n => html`<g key=${n.id} class="node ${n.id === UPSTREAM ? 'upstream' : toneOf(n)}" transform="translate(${at.get(n.id).x} ${at.get(n.id).y})">
+      <title>${nameOf(n.id)}</title><circle r=${RADIUS} />
+      <circle class="ring" r=${RADIUS} pathLength="1" stroke-dasharray=${n.share < 1 ? `${n.share} 1` : 'none'} transform="rotate(-90)" />
+      ${n.id === UPSTREAM ? html`<path d="M-7,8a6,6 0 0 1 -1,-12a8,8 0 0 1 15.5,1a5.5,5.5 0 0 1 0,11z" />`
+        : n.state === 'ready' ? html`<path d="M-9,0 -3,7 9,-7" />` : html`<text y="5">${n.state === 'silent' ? '?' : percent(n.share)}</text>`}
+      <text class="name" y=${at.get(n.id).y < -1 ? -36 : 46}>${label(n)}</text></g>`)}
+  </svg>`;
+}
+
+// Pieces draws one block for each layer of a host.
+const Pieces = ({ layers, total }) => html`<div class="pieces">${layers.filter(l => l.size > total / 1000).map(l => {
+  const digits = [...(l.bytes === l.size ? '9' : (l.pieces ?? '0'))];
+  return html`<svg style=${{ flexGrow: l.size }} viewBox="0 0 ${digits.length} 1" preserveAspectRatio="none" aria-hidden="true">
+    ${digits.map((d, x) => d > 0 && html`<rect x=${x} width="1" height="1" opacity=${d / 9} />`)}</svg>`;
+})}</div>`;
+
+function Host({ host: h }) {
+  const from = h.sources.slice(0, 3).map(s => nameOf(s.id)).join(', ') + (h.sources.length > 3 ? ` +${h.sources.length - 3}` : '');
+  const text = {
+    ready: 'ready', silent: 'unknown', idle: h.bytes ? `has ${percent(h.share)}, not pulling` : 'not pulling',
+    receiving: h.speed ? `${rate(h.speed)} · ${h.partly ? 'some layers only' : `${duration(h.left)} left`}` : 'receiving',
+  }[h.state];
+  return html`<li class="${toneOf(h)} ${h.state}">
+    <div class="line"><${HostLink} id=${h.id} /><small>${from && `from ${from}`}</small><span>${text}</span></div>
+    <${Pieces} ...${h} />${(h.error || h.slow) && html`<p class="cause">${h.error ?? `Slow: ${h.slow}`}</p>`}</li>`;
+}
+
+function Progress({ swarm }) {
+  const hosts = deployment(swarm, swarms.value[0], status.value), receiving = hosts.filter(h => h.state === 'receiving');
+  const whole = receiving.filter(h => !h.partly), [last] = [...(whole.length ? whole : receiving)].sort((a, b) => b.left - a.left);
+  const fetched = sum(hosts, h => h.from_upstream ?? 0), shared = sum(hosts, h => sum(h.sources, s => s.bytes)) - fetched;
+  const layers = swarm.layers.map((l, i) => ({
+    ...l, done: sum(swarm.hosts, h => h.layers?.[i].bytes === l.size), receiving: sum(swarm.hosts, h => !!h.layers?.[i].receiving),
+  }));
+  return html`
+    <div class="stats">
+      <${Stat} label="Hosts ready" value="${sum(hosts, h => h.state === 'ready')} of ${hosts.length}" note="${receiving.length} receiving" />
+      <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${last.id} has all layers` : 'no host is receiving'} />
+      <${Stat} label="From the upstream" value=${bytes(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
+      <${Stat} label="From host to host" value=${bytes(shared)} note="${percent(shared / (shared + fetched))} of all bytes" />
+    </div>
+    <div class="pair">
+      <${Card} title="Swarm" aside=${html`<${Legend} items=${{ upstream: 'from the upstream', peer: 'from a host' }} />`}>
+        <${Picture} hosts=${hosts} upstream=${swarm.image.split('/')[0]} /><//>
+      <${Card} title="Hosts" aside=${html`<small>one block for each layer</small>`}>
+        <${Paged} rows=${hosts} text=${h => `${h.id} ${h.state}`}>${shown => html`<ul class="hosts">${shown.map(h => html`<${Host} key=${h.id} host=${h} />`)}</ul>`}<//><//>
+    </div>
+    <${Card} title="Layers and config"><${Table} rows=${layers} text=${l => l.digest} columns=${{
+      Digest: l => html`<code>${shortDigest(l.digest)}</code>`, Size: l => bytes(l.size),
+      Hosts: l => html`${l.done} complete, ${l.receiving} receiving<${Bar} parts=${{ good: l.done, peer: l.receiving }} total=${hosts.length} />`,
+    }} /><//>`;
+}
+
+export function Deployment() {
+  const name = watched.value, swarm = swarms.value.at(-1), list = images.value;
+  if (!name) return html`<h1>Deployment</h1><${NoImages} />`;
+  return html`
+    <div class="row"><div class="row"><h1>${shortName(name)}</h1><code class="muted">${shortDigest(name)}</code>${list && html`<${Pin} name=${name} pins=${list.pins} />`}</div>
+      ${list?.images && html`<a href="#images">Choose from ${count(list.images.length, 'image')}</a>`}</div>
+    ${swarm?.hosts ? html`<${Progress} swarm=${swarm} />` : html`<${Pending} of=${swarm} />`}`;
+}

@@ -1,0 +1,76 @@
+// The pages for hosts, images and the catalog.
+import { html } from 'htm/preact';
+import { Reboot } from './alarms.js';
+import { ago, bytes, count, duration, percent, shortDigest, shortName } from './format.js';
+import { served } from './model.js';
+import { Badge, Bar, Card, Change, Empty, HostLink, Pending, Pin, Stat, Table, prose } from './parts.js';
+import { images, link, params, status, useDocument } from './state.js';
+
+const stateOf = m => (m.node?.drain?.drained ? 'drained' : (m.node?.state ?? (m.state === 'left' ? 'left' : 'no answer')));
+const State = ({ member }) => html`<${Badge} tone=${{ active: 'good', 'no answer': 'bad' }[stateOf(member)] ?? 'warn'}>${stateOf(member)}<//>`;
+
+function Host({ member: m }) {
+  const n = m.node, catalog = useDocument('catalog');
+  return html`
+    <div class="row"><div class="row"><h1>${m.id}</h1><${State} member=${m} />
+      ${n && html`<${Change} verb=${n.drain ? 'Resume' : 'Drain'} what=${m.id} path="nodes/drain?${new URLSearchParams({ id: m.id, cancel: !!n.drain })}" />`}</div>
+      <a href=${link('pulls', { node: m.id })}>Pulls of this host</a></div>
+    <p class="muted">${[m.peer_address, m.zone, m.version, n && `up for ${duration(n.uptime_seconds)}`, m.error, n?.drain?.waiting].filter(Boolean).join(' · ')}</p>
+    ${n && html`<div class="stats">
+      <${Stat} label="Cache" value=${bytes(n.store.bytes)} note=${n.store.free_bytes >= 0 && `${bytes(n.store.free_bytes)} free on the disk`} />
+      <${Stat} label="Served to the engine" value=${bytes(served(n))} note="hit ratio ${percent(n.served.hit_ratio)}" />
+      <${Stat} label="Sent to other hosts" value=${bytes(n.peers.bytes_sent)} note="${bytes(n.peers.bytes_received)} received" />
+      <${Stat} label="From upstreams" value=${bytes(n.upstream.bytes_received)} note=${count(n.upstream.requests, 'request')} /></div>`}
+    <${Card} title="If you reboot this host"><${Reboot} member=${m} catalog=${catalog} /><//>`;
+}
+
+export function Hosts() {
+  const s = status.value, chosen = s.members.find(m => m.id === params.value.id), answered = f => m => m.node && f(m.node);
+  if (chosen) return html`<${Host} member=${chosen} />`;
+  const rows = [...s.members].sort((a, b) => (stateOf(a) === 'active') - (stateOf(b) === 'active'));
+  return html`<h1>Hosts</h1><${Card}><${Table} rows=${rows} text=${m => `${m.id} ${m.zone} ${m.peer_address} ${stateOf(m)}`} columns=${{
+    Host: m => html`<${HostLink} id=${m.id} /> <small>${m.zone}</small>`, State: m => html`<${State} member=${m} />`, Address: m => m.peer_address,
+    Cache: answered(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.max_bytes)}</small>
+      <${Bar} parts=${{ disk: store.bytes }} total=${store.max_bytes} />`}`),
+    Served: answered(n => bytes(served(n))), 'From upstreams': answered(n => bytes(n.upstream.bytes_received)),
+    'Last request': answered(n => ago(n.last_engine_request, s.asked_at)),
+  }} /><//>`;
+}
+
+// gaps says what a list of images lacks.
+const gaps = list => [
+  list.hidden && `Unlock to see ${count(list.hidden, 'private image')}.`, list.without_hosted && 'Hosted images are missing: the catalog does not answer.',
+  list.failed && `${count(list.failed.length, 'host')} did not answer.`, list.truncated && 'The farm has more images than this list.',
+].filter(Boolean).join(' ');
+
+export const NoImages = () => (!images.value || images.value.error ? html`<${Pending} of=${images.value} />`
+  : html`<${Empty}>${gaps(images.value) || 'No images yet. Pull one on any host, and it appears here.'}<//>`);
+
+export function Images() {
+  const list = images.value, { members } = status.value.totals;
+  if (!list?.images) return html`<h1>Images</h1><${NoImages} />`;
+  return html`<h1>Images</h1><${Card}><${Table} rows=${list.images} text=${i => i.name} columns=${{
+    Image: i => html`<a href=${link('deployment', { image: i.name })}>${shortName(i.name)}</a>`,
+    Digest: i => html`<code>${shortDigest(i.name)}</code>`, Size: i => bytes(i.bytes),
+    Hosts: ({ hosts = [], receiving = 0 }) => html`${hosts.length} of ${members}${receiving > 0 && `, ${receiving} receiving`}
+      <${Bar} parts=${{ good: hosts.length, peer: receiving }} total=${members} />`,
+    State: i => html`<div class="tags"><${Badge}>${i.kind}<//>${i.warm_until && html`<${Badge} tone="warn">warm<//>`}<${Pin} name=${i.name} pins=${list.pins} /></div>`,
+  }} /><//><p class="muted">${gaps(list)}</p>`;
+}
+
+export function Catalog() {
+  const c = useDocument('catalog'), { hosted } = status.value;
+  if (!c?.voters) return html`<h1>Catalog</h1><${Pending} of=${c} />`;
+  return html`<div><h1>Catalog</h1><p class="muted">The voters keep hosted tags, pins, users and join tokens. This node: ${c.state}.</p></div>
+    ${c.degraded && html`<p class="card alarm bad">${prose(c.advice || c.trouble)}</p>`}
+    <div class="stats">
+      <${Stat} label="Leader" value=${c.leader || 'none'} note="term ${c.term}, log entry ${c.commit}" />
+      <${Stat} label="Voters that may fail" value=${Math.max(0, c.tolerance)} note="of ${count(c.voters.length, 'voter')}" />
+      <${Stat} label="Hosted content" value=${bytes(hosted?.bytes)} note=${count(hosted?.blobs ?? 0, 'replica')} />
+      <${Stat} label="Blobs that lack replicas" value=${hosted?.below_copies ?? 0} note="${hosted?.repairing ?? 0} being copied" /></div>
+    <${Card} title="Voters"><${Table} rows=${c.voters} text=${v => v.node + v.replica} columns=${{
+      Host: v => html`<${HostLink} id=${v.node} /> <small>${v.zone}</small>`, Role: v => (v.leader ? 'leader' : 'follower'),
+      State: v => html`<${Badge} tone=${v.alive && !v.problem ? 'good' : 'bad'}>${v.alive ? v.problem || 'alive' : 'no answer'}<//>`,
+      'Log entries behind': v => (v.trails < 0 ? 'unknown' : v.trails),
+    }} /><//>`;
+}

@@ -1,0 +1,64 @@
+// The page that answers "is it worth it?".
+import { html } from 'htm/preact';
+import { useEffect, useRef } from 'preact/hooks';
+import uPlot from 'uplot';
+import { bytes, clock, count, percent, rate } from './format.js';
+import { served } from './model.js';
+import { Bar, Card, Legend, Stat, prose } from './parts.js';
+import { rates, status } from './state.js';
+
+function Chart() {
+  const box = useRef();
+  useEffect(() => {
+    const colour = (name, alpha = '') => () => getComputedStyle(document.body).getPropertyValue(`--${name}`).trim() + alpha;
+    const axis = { stroke: colour('muted'), font: '12px Inter, system-ui, sans-serif', ticks: { show: false }, grid: { stroke: colour('line'), width: 1 } };
+    const plot = new uPlot({
+      width: 0, height: 240, legend: { show: false }, cursor: { show: false }, scales: { y: { range: (_, min, max) => [0, Math.max(1e6, 1.1 * max)] } },
+      series: [{}, ...['peer', 'upstream'].map(name => ({ stroke: colour(name), fill: colour(name, '26'), width: 2, points: { show: false } }))],
+      axes: [
+        { ...axis, grid: { show: false }, space: 110, size: 30, incrs: [1, 5, 15, 60, 300, 900, 3600, 21600], values: (_, ticks) => ticks.map(t => new Date(1000 * t).toLocaleTimeString()) },
+        { ...axis, size: 80, space: 50, values: (_, ticks) => ticks.map(rate) },
+      ],
+    }, [[], [], []], box.current);
+    const resizing = new ResizeObserver(([e]) => plot.setSize({ width: e.contentRect.width, height: 240 }));
+    resizing.observe(box.current);
+    const stop = rates.subscribe(rows => rows.length > 1 && plot.setData([0, 1, 2].map(i => rows.map(r => r[i]))));
+    const scheme = matchMedia('(prefers-color-scheme: dark)');
+    scheme.onchange = () => rates.peek().length > 1 && plot.redraw();
+    return () => { stop(); scheme.onchange = null; resizing.disconnect(); plot.destroy(); };
+  }, []);
+  return html`<div ref=${box} class="chart" role="img" aria-label="Load of the internet link over time" />`;
+}
+
+const Amount = ({ label, tone, value, total }) => html`<div class="amount">
+  <div class="row"><span>${label}</span><b>${bytes(value)}</b></div><${Bar} parts=${{ [tone]: value }} total=${total} /></div>`;
+
+export function Overview() {
+  const s = status.value, { total, today, since } = s.savings, [, pulled, fetched] = rates.value.at(-1) ?? [];
+  const [quota] = s.members.map(m => m.node?.upstream.upstreams?.['docker.io']).filter(u => u?.rate_limit > 0 && u.rate_remaining >= 0)
+    .sort((a, b) => a.rate_remaining - b.rate_remaining);
+  const most = Math.max(total.served_bytes, total.upstream_bytes);
+  return html`
+    <div><h1 class="health ${s.degraded ? 'bad' : 'good'}">${prose(s.summary)}</h1>
+      <p class="muted">${s.totals.answered} of ${count(s.totals.members, 'host')} answering · ${bytes(s.totals.bytes)} cached
+        ${s.warnings.length > 0 && html` · <a href="#alarms">${count(s.warnings.length, 'warning')}</a>`}</p></div>
+    <div class="stats">
+      <${Stat} label="Saved in total" value=${bytes(total.saved_bytes)} note=${since && `since ${clock(since)}`} />
+      <${Stat} label="Saved today" value=${bytes(today.saved_bytes)} note="since 00:00 UTC" />
+      <${Stat} label="Hit ratio" value=${served(s.totals) ? percent(s.totals.served.hit_ratio) : '–'} note="bytes from a disk or a peer" />
+      <${Stat} label="Docker Hub's quota" value=${quota?.rate_remaining ?? '–'} note=${quota ? `of ${quota.rate_limit} pulls left` : 'no limit reported'} />
+    </div>
+    <div class="pair">
+      <${Card} title="Bytes over the internet link">
+        <${Amount} label="Without Pullonce" tone="peer" value=${total.served_bytes} total=${most} />
+        <${Amount} label="With Pullonce" tone="upstream" value=${total.upstream_bytes} total=${most} />
+        <p class="muted">${!most ? html`Nothing was pulled yet. Run <code>p2pctl setup docker</code>, then pull an image.`
+          : total.saved_bytes > 0 ? `${percent(total.saved_bytes / most)} of the traffic stayed inside the farm.` : 'Savings begin when a second host pulls an image.'}</p>
+      <//>
+      <${Card} title="Where engines got their bytes" aside=${html`<small>since the nodes started</small>`}>
+        ${Object.entries({ disk: 'Own disk, with layers fetched ahead', peer: 'Other hosts', upstream: 'Upstream' }).map(([source, label]) => html`
+          <${Amount} label=${label} tone=${source} value=${s.totals.served[source].bytes} total=${served(s.totals)} />`)}
+      <//>
+    </div>
+    <${Card} title="Load of the internet link" aside=${html`<${Legend} items=${{ peer: `without Pullonce: ${rate(pulled)}`, upstream: `with Pullonce: ${rate(fetched)}` }} />`}><${Chart} /><//>`;
+}

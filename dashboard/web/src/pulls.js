@@ -1,0 +1,45 @@
+// The pages for the pulls of a host, and for one pull.
+import { html } from 'htm/preact';
+import { ago, bytes, clock, rate, shortDigest, shortName, sum } from './format.js';
+import { Badge, Bar, Card, Empty, Legend, Pending, Table } from './parts.js';
+import { link, params, status, useDocument } from './state.js';
+
+const sources = { disk: 'own disk', peer: 'other hosts', upstream: 'upstream' };
+const nameOf = pull => shortName(pull.image) || 'private image';
+const sizeOf = pull => sum(Object.values(pull.bytes));
+const seconds = s => (s < 1 ? `${Math.round(1000 * s)} ms` : `${s.toFixed(1)} s`);
+const Result = ({ of }) => html`<${Badge} tone=${{ ok: 'good', running: 'peer', cancelled: 'warn' }[of.result] ?? 'bad'}>${of.result}<//>`;
+
+function Waterfall({ pull: p, node }) {
+  const layers = p.layers ?? [], total = Math.max(p.seconds, ...layers.map(l => l.start_seconds + l.seconds));
+  const facts = l => [
+    l.result !== 'ok' && l.result, seconds(l.seconds), l.seconds > 0 && rate(l.bytes / l.seconds),
+    l.source && `from ${l.peers?.slice(0, 3).join(', ') ?? sources[l.source]}`, l.waited_for && `waited for ${l.waited_for}`,
+  ].filter(Boolean).join(' · ');
+  return html`
+    <div class="row"><div class="row"><h1>${nameOf(p)}</h1><${Result} of=${p} /></div><a href=${link('pulls', { node })}>All pulls of ${node}</a></div>
+    <p class="muted">${bytes(sizeOf(p))} in ${seconds(p.seconds)} · ${p.engine} · ${clock(p.started)}</p>
+    ${p.error && html`<p class="card alarm bad">${p.error}</p>`}
+    <${Card} title="Waterfall" aside=${html`<${Legend} items=${{ wait: 'before the first byte', ...sources }} />`}><ul class="waterfall">
+      <li><span /><div class="row">${[0, 1, 2, 3, 4].map(i => html`<small>${seconds((total * i) / 4)}</small>`)}</div></li>
+      <li><span>manifest</span><div><${Bar} parts=${{ wait: p.manifest_seconds }} total=${total} /><small>${seconds(p.manifest_seconds)}</small></div></li>
+      ${layers.map(l => html`<li><span><code>${shortDigest(l.digest) || 'layer'}</code> <small>${bytes(l.bytes)}</small></span><div>
+        <${Bar} total=${total} parts=${{ gap: l.start_seconds, ...(l.bytes ? { wait: l.first_byte_seconds, [l.source]: l.seconds - l.first_byte_seconds } : { wait: l.seconds }) }} />
+        <small>${facts(l)}</small></div></li>`)}
+    </ul><//>`;
+}
+
+export function Pulls() {
+  const s = status.value, { id, node = s.self } = params.value;
+  const answer = useDocument(`pulls?${new URLSearchParams({ ...(id && { id }), ...(node !== s.self && { node }) })}`);
+  if (id && answer?.pulls?.length) return html`<${Waterfall} pull=${answer.pulls[0]} node=${node} />`;
+  return html`
+    <div class="row"><h1>Pulls</h1><label>Host <select value=${node} onChange=${e => { location.hash = link('pulls', { node: e.target.value }); }}>
+      ${s.members.map(m => html`<option key=${m.id} value=${m.id}>${m.id}</option>`)}</select></label></div>
+    ${!answer?.pulls ? html`<${Pending} of=${answer} />` : !answer.pulls.length ? html`<${Empty}>No pulls since this node started.<//>` : html`
+      <${Card} title="Latest first" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${answer.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
+        Image: p => html`<a href=${link('pulls', { node, id: p.id })}>${nameOf(p)}</a>`, Result: p => html`<${Result} of=${p} />`,
+        Started: p => ago(p.started, s.asked_at), Took: p => seconds(p.seconds), Engine: p => p.engine,
+        Size: p => html`${bytes(sizeOf(p))}<${Bar} parts=${p.bytes} total=${sizeOf(p)} />`,
+      }} /><//>`}`;
+}
