@@ -84,6 +84,25 @@ bench-shaped: ## measure the figures with limited links; needs root and iproute2
 	@mkdir -p .cache
 	$(GO) run ./scripts/bench -shaped -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(or $(JSON),.cache/bench-shaped.json)
 
+WEB := dashboard/web
+$(WEB)/node_modules: $(WEB)/package-lock.json
+	cd $(WEB) && npm ci && touch node_modules
+
+.PHONY: dashboard dashboard-test dashboard-screenshots dashboard-figures
+dashboard: $(WEB)/node_modules ## build dashboard/dist; needs Node.js
+	cd $(WEB) && node build.js ../dist
+
+dashboard-test: tools $(WEB)/node_modules ## check that dashboard/dist matches its sources, and test the pages in Chromium
+	out=$$(mktemp -d) && trap 'rm -rf $$out' EXIT && cd $(WEB) && node build.js $$out && diff -rq ../dist $$out
+	node --test $(WEB)/test/model.js
+	$(GO) run ./scripts/browser $(WEB)/test/pages.js
+
+dashboard-screenshots: dashboard ## write docs/dashboard.png, and all pages to .cache/screenshots
+	$(GO) run ./scripts/browser -nodes 8 -mb 240 -limit 3MB $(WEB)/test/screenshots.js
+
+dashboard-figures: $(WEB)/node_modules ## measure the first paint, and the CPU time of nodes while a dashboard is open
+	$(GO) run ./scripts/browser -nodes 5 $(WEB)/test/figures.js
+
 .PHONY: proto
 proto: ## generate Go code from proto/
 	$(BUF) generate

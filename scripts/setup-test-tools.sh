@@ -15,6 +15,8 @@ runc:runc
 podman:podman
 skopeo:skopeo
 buildah:buildah
+chromium:chromium
+curl:curl
 ip:iproute2
 tc:iproute2
 bridge:iproute2

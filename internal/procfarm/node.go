@@ -192,5 +192,8 @@ func (n *Node) Joined(ctx context.Context) (adminapi.NodeStatus, error) {
 	return s, err
 }
 
+// AdminAccess returns the URL of the node's admin API, and its admin token.
+func (n *Node) AdminAccess() (url, token string) { return "http://" + n.listen.admin, n.secret }
+
 // Admin returns a client for the node's admin API, with an operator's rights.
 func (n *Node) Admin() *adminapi.Client { return n.admin }

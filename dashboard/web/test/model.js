@@ -1,0 +1,43 @@
+import assert from 'node:assert/strict';
+import test from 'node:test';
+import { sum } from '../src/format.js';
+import { OTHERS, deployment, graph, linkRates, rebootRisks } from '../src/model.js';
+
+const time = second => new Date(1000 * second).toISOString();
+const swarm = (second, slowBytes) => ({
+  at: time(second), layers: [{ size: 1000 }], platforms: [[0]],
+  hosts: [
+    { id: 'a', layers: [{ bytes: 1000 }], from_upstream: 1000 },
+    { id: 'b', layers: [{ bytes: 1000 }], from_peers: { a: 1000 } },
+    { id: 'c', layers: [{ bytes: slowBytes, receiving: true }], from_peers: { a: 100, b: slowBytes - 100 }, limit: 50 },
+    { id: 'd', error: 'is gone' },
+  ],
+});
+const hosts = deployment(swarm(2, 300), swarm(0, 200), { members: [] });
+
+test('the slow host comes first, with its rate, time, cause and senders', () => {
+  assert.deepEqual(hosts.map(h => `${h.id} ${h.state}`), ['c receiving', 'd silent', 'a ready', 'b ready']);
+  assert.deepEqual([hosts[0].speed, hosts[0].left, hosts[0].slow], [50, 14, 'limits.download allows only 50 B/s from other hosts']);
+  assert.deepEqual(hosts[0].sources, [{ id: 'b', bytes: 200, active: true }, { id: 'a', bytes: 100, active: false }]);
+});
+
+test('the picture adds up the bytes of hosts that it leaves out', () => {
+  assert.equal(sum(graph(hosts, 12).edges, e => e.bytes), 2300);
+  assert.equal(graph(hosts, 1).edges.find(e => e.from === OTHERS).bytes, 300);
+});
+
+test('a restart does not count as traffic', () => {
+  const status = (second, boot_id, bytes) => ({
+    asked_at: time(second),
+    members: [{ id: 'a', node: { id: 'a', boot_id, upstream: { bytes_received: bytes }, served: { disk: { bytes }, peer: { bytes }, upstream: { bytes } } } }],
+  });
+  assert.deepEqual(linkRates(status(0, 'x', 10), status(2, 'x', 30)), [30, 10]);
+  assert.deepEqual(linkRates(status(0, 'x', 10), status(2, 'y', 0)), [0, 0]);
+});
+
+test('a reboot breaks the quorum only when no voter may fail', () => {
+  const member = { id: 'a', node: { swarms: {} } };
+  const risks = tolerance => rebootRisks(member, { members: [member] }, { tolerance, voters: [{ node: 'a', alive: true }] });
+  assert.deepEqual(risks(1), []);
+  assert.match(risks(0)[0], /no quorum/);
+});

@@ -1,0 +1,130 @@
+// Uses every page with the keyboard alone, against a running farm. Each step waits for a state that lasts.
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import axe from 'axe-core';
+import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pull, setRate, tokenService } from './farm.js';
+
+const page = await newPage(), problems = [];
+page.on('pageerror', e => problems.push(e.stack));
+page.on('console', m => /Content.Security.Policy|attribute/.test(m.text()) && problems.push(m.text()));
+page.on('request', r => r.url().startsWith(nodes[0].admin) || problems.push(`request to ${r.url()}`));
+page.on('dialog', d => d.accept());
+
+const see = text => page.getByText(text).first().waitFor();
+const seeCount = (selector, n) => eventually(async () => assert.equal(await page.locator(selector).count(), n, selector));
+
+// activate presses Tab until an element has the focus, and then Enter.
+async function activate(role, name) {
+  const target = page.getByRole(role, { name }).first();
+  for (let presses = 0; !(await target.evaluate(e => e === document.activeElement)); presses++) {
+    assert(presses < 300, `Tab does not reach ${name}`);
+    await page.keyboard.press('Tab');
+  }
+  await page.keyboard.press('Enter');
+}
+
+const open = title => activate('link', new RegExp(`^${title}`)).then(() => loaded(page, title));
+const type = text => page.keyboard.insertText(text).then(() => page.keyboard.press('Enter'));
+
+// check wants no serious finding of axe-core, and no horizontal scrolling. An event can change the page during a run, so it repeats failed runs.
+const check = name => inEachLook(page, look => eventually(async () => {
+  const { violations } = await page.evaluate(() => window.axe.run({ preload: false, resultTypes: ['violations'] }));
+  assert.deepEqual(violations.filter(v => ['serious', 'critical'].includes(v.impact)).map(v => `${name} ${look}: ${v.id}: ${v.nodes[0].html}`), []);
+  assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} ${look} is too wide`);
+  assert.doesNotMatch(await page.locator('main').innerText(), /\bNaN\b|undefined|Infinity/);
+  console.log(`ok ${name} ${look}`);
+}), [[390, 'dark'], [1440, 'light']]);
+
+// change presses the button for a change. It repeats that after a failure: a busy farm can lose its leader for a moment.
+const change = (verb, opposite, what) => eventually(async () => {
+  if (await page.getByRole('button', { name: `${opposite} ${what}`, exact: true }).count()) return;
+  await activate('button', new RegExp(`^${verb} ${what}`));
+  assert.match(await page.getByRole('status').getByText(new RegExp(`^${verb} .*: (done|failed)`)).innerText(), /: done/);
+}).then(() => page.getByRole('button', { name: `${opposite} ${what}`, exact: true }).waitFor());
+
+async function everyPageWorksDuringAPull() {
+  const policy = (await page.goto('/')).headers()['content-security-policy'];
+  assert.match(policy, /script-src 'self';/);
+  assert.doesNotMatch(policy, /unsafe/);
+  await page.evaluate(axe.source);
+  await open('Deployment');
+  await see('No images yet');
+  await setRate(150e3); // the image needs 160 s
+  const pulling = eventually(() => pull(nodes, 'shop/api', '2.4')); // nodes abort responses while the link is so slow
+  await page.locator('.hosts .receiving').first().waitFor();
+  for (const title of ['Deployment', 'Alarms', 'Hosts', 'Images', 'Pulls', 'Catalog', 'Overview']) await open(title).then(() => check(title));
+  await setRate(0);
+  await pulling;
+  await open('Deployment');
+  await seeCount('.hosts .ready', nodes.length);
+  for (const source of ['upstream', 'peer']) await page.locator(`.edge.${source}`).first().waitFor({ state: 'attached' });
+  await check('finished deployment');
+  await pull([nodes[0]], 'library/redis', '8');
+  await open('Pulls');
+  await activate('link', 'redis:8');
+  await page.locator('.waterfall').waitFor();
+  await check('waterfall');
+}
+
+async function changesAndPrivateNamesNeedTheToken() {
+  const login = await get(`${tokenService}?service=registry.docker.io&scope=repository:shop/billing:pull`, { headers: { Authorization: `Basic ${btoa('ann:secret')}` } });
+  await pull([nodes[0]], 'shop/billing', '1', `Bearer ${JSON.parse(login).token}`);
+  await open('Images');
+  await see(/Unlock to see \d+ private/);
+  assert.doesNotMatch(await page.content(), /billing/);
+  await seeCount('main button', 0);
+  await activate('button', 'Unlock');
+  await type('wrong');
+  await see('Wrong admin token');
+  await check('dialog');
+  await type(nodes[0].token);
+  await see('shop/billing');
+  await change('Pin', 'Unpin', 'docker.io/shop/api:2.4');
+  await check('pinned image');
+  await change('Unpin', 'Pin', 'docker.io/shop/api:2.4');
+  await open('Hosts');
+  await activate('link', 'web-3');
+  await change('Drain', 'Resume', 'web-3');
+  await check('host');
+  await change('Resume', 'Drain', 'web-3');
+  assert.match(readFileSync(`${nodes[0].dir}/audit.log`, 'utf8'), /images\/pin.*shop\/api:2.4[^]*images\/unpin[^]*nodes\/drain.*web-3/);
+}
+
+async function aLostHostIsAnAlarm() {
+  process.kill(nodes[1].pid, 'SIGKILL');
+  await open('Alarms');
+  await see('If you reboot web-2');
+  await check('alarm');
+}
+
+// aLargeFarmStaysUsable replaces the events by those of 1,000 hosts. That stream ends at once, which the page must say.
+async function aLargeFarmStaysUsable() {
+  const status = JSON.parse(await get(`${nodes[0].admin}/v1/status`)), ids = Array.from({ length: 1000 }, (_, i) => `host-${i}`);
+  status.members = ids.map(id => ({ ...status.members[0], id }));
+  const hosts = ids.map((id, i) => ({ id, layers: [{ bytes: i, receiving: true, pieces: '950' }], from_peers: { [ids.at(i - 1)]: i } }));
+  const swarm = { image: 'docker.io/large:1', at: status.asked_at, layers: [{ digest: 'sha256:0', size: 1000 }], platforms: [[0]], hosts };
+  const body = Object.entries({ status, swarm }).map(([name, data]) => `event: ${name}\ndata: ${JSON.stringify(data)}\n\n`).join('');
+  await page.route(/v1\/events/, route => route.fulfill({ body }));
+  await page.goto(`/#deployment?image=${swarm.image}`);
+  await see('988 others');
+  await seeCount('.hosts li', 50);
+  await see('No connection to this node');
+  await page.goto('/#hosts');
+  await seeCount('tbody tr', 50);
+  await page.getByLabel('Filter').fill('host-999');
+  await seeCount('tbody tr', 1);
+  await page.unrouteAll({ behavior: 'ignoreErrors' });
+}
+
+try {
+  for (const step of [everyPageWorksDuringAPull, changesAndPrivateNamesNeedTheToken, aLostHostIsAnAlarm, aLargeFarmStaysUsable]) {
+    await step();
+    assert.deepEqual(problems, []);
+    console.log(`ok ${step.name}`);
+  }
+} catch (e) {
+  console.error(problems, await page.locator('body').innerText());
+  throw e;
+} finally {
+  await browser.close();
+}

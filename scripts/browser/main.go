@@ -1,0 +1,109 @@
+// Command browser starts a farm and a stand-in for Docker Hub, and runs a Node.js script from dashboard/web/test against them. The script finds
+// their addresses as JSON in the variable FARM.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"syscall"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/internal/procfarm"
+)
+
+func main() {
+	nodes, megabytes := flag.Int("nodes", 3, "number of nodes"), flag.Int64("mb", 24, "size of the image shop/api:2.4, in MB")
+	limit := flag.String("limit", "", "limits.download of the last node, so that there is a slow host to show")
+	flag.Parse()
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	err := run(ctx, flag.Arg(0), *limit, *nodes, *megabytes*1e6)
+	if stop(); err != nil {
+		fmt.Fprintln(os.Stderr, "browser:", err)
+		os.Exit(1)
+	}
+}
+
+// run runs the script against a new farm, and removes the farm. It fails when the script does, and after 20 minutes.
+func run(ctx context.Context, script, limit string, nodes int, imageBytes int64) error {
+	ctx, cancel := context.WithTimeout(ctx, 20*time.Minute)
+	defer cancel()
+	dir, err := os.MkdirTemp("", "pullonce-browser-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	upstream, err := hub.Start(hub.Config{
+		AdminListen: "127.0.0.1:0", PullLimit: 100,
+		Users: map[string]string{"ann": "secret"}, Private: map[string][]string{"shop/billing": {"ann"}},
+	})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = upstream.Close() }()
+	program, err := procfarm.Build(ctx, dir)
+	if err := errors.Join(err, addImages(upstream, dir, imageBytes/100), nameNodes(dir, nodes)); err != nil {
+		return err
+	}
+	farm, err := procfarm.Start(ctx, procfarm.Config{Program: program, Dir: dir, Nodes: nodes, Upstream: upstream.URL(), Network: 83})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = farm.Close() }()
+	if slow := farm.Nodes[nodes-1]; limit != "" {
+		if err := errors.Join(slow.Stop(), slow.Start("P2PD_LIMITS_DOWNLOAD="+limit), farm.Settle(ctx)); err != nil {
+			return err
+		}
+	}
+	var described []map[string]any
+	for _, n := range farm.Nodes {
+		admin, token := n.AdminAccess()
+		described = append(described, map[string]any{"admin": admin, "token": token, "registry": n.Registry, "pid": n.PID(), "dir": n.Dir})
+	}
+	raw, err := json.Marshal(map[string]any{"hub": upstream.AdminURL(), "tokenService": upstream.TokenURL(), "nodes": described})
+	if err != nil {
+		return err
+	}
+	cmd := exec.CommandContext(ctx, "node", script)
+	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), "FARM="+string(raw)), os.Stdout, os.Stderr
+	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, time.Minute // the script then ends its browser
+	return cmd.Run()
+}
+
+// addImages gives the upstream the images that the scripts pull. unit is 1% of the largest one, in bytes. It fails when the disk does.
+func addImages(upstream *hub.Hub, dir string, unit int64) error {
+	for seed, i := range []struct {
+		repo, tag string
+		sizes     []int64
+	}{
+		{"shop/api", "2.4", []int64{12 * unit, 34 * unit, 8 * unit, 26 * unit, 20 * unit}},
+		{"library/redis", "8", []int64{4 * unit, 2 * unit}},
+		{"shop/billing", "1", []int64{unit}},
+	} {
+		image, err := images.Random(dir, uint64(100*seed), i.sizes...)
+		if err == nil {
+			err = image.AddTo(upstream, i.repo, i.tag)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// nameNodes gives the nodes the IDs web-1, web-2 and so on. So each blob has the same owner in every run. It fails when the disk does.
+func nameNodes(dir string, nodes int) (err error) {
+	for i := range nodes {
+		data := filepath.Join(dir, fmt.Sprintf("node-%d", i))
+		err = errors.Join(err, os.Mkdir(data, 0o700), os.WriteFile(filepath.Join(data, "node-id"), fmt.Appendf(nil, "web-%d\n", i+1), 0o600))
+	}
+	return err
+}
