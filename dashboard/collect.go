@@ -14,7 +14,7 @@ import (
 
 // How long data is used in a small farm; see scaled.
 const (
-	statusLifetime = 3 * time.Second
+	statusLifetime = 5 * time.Second
 	listLifetime   = 10 * time.Second
 	swarmLifetime  = time.Second // while a host receives the image
 )
