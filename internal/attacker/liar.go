@@ -26,11 +26,11 @@ type Forgery struct {
 
 // Lie answers the calls that other nodes make to the attacker's host. It listens in place of the host's node, at the peer address
 // that gossip announces. Each answer is a lie in the attacker's interest: every tag of an upstream names the forged manifest, every
-// repository is public, every blob has other bytes, every replica is stored, and the attacker leads the catalog. Lie blocks until l is
-// closed.
-func (a *Attacker) Lie(l net.Listener, forged Forgery) {
+// repository is public, every blob has other bytes, every replica is stored, and the attacker leads the catalog. Only the announcement
+// is true, so that the host stays a member: it comes from node, the real node of the host. Lie blocks until l is closed.
+func (a *Attacker) Lie(l net.Listener, node *Target, forged Forgery) {
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(a.TLS(ProtocolCalls))), grpc.MaxRecvMsgSize(maxMessage))
-	liar := &liar{id: a.ID(), forged: forged}
+	liar := &liar{id: a.ID(), node: node, forged: forged}
 	catalogpb.RegisterCatalogServer(s, liar)
 	copiespb.RegisterCopiesServer(s, liar)
 	peerspb.RegisterPeersServer(s, liar)
@@ -51,6 +51,7 @@ type liar struct {
 	trustpb.UnimplementedTrustServer
 
 	id     string
+	node   *Target
 	forged Forgery
 	hellos atomic.Int64 // number of calls of Hello
 }
@@ -61,8 +62,12 @@ const longTime = 30 * 24 * time.Hour
 // wrongBytes is the content of every blob.
 var wrongBytes = []byte("the attacker's bytes")
 
-func (l *liar) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
-	return &peerspb.PingReply{Node: l.id}, nil
+func (l *liar) Ping(ctx context.Context, q *peerspb.PingRequest) (*peerspb.PingReply, error) {
+	if len(q.GetAnnouncement()) == 0 {
+		return &peerspb.PingReply{Node: l.id}, nil
+	}
+	// The caller's announcement does not match the attacker's certificate. A node answers an invalid one too.
+	return l.node.Peers.Ping(ctx, &peerspb.PingRequest{Announcement: []byte{0}}, grpc.WaitForReady(true))
 }
 
 func (l *liar) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {

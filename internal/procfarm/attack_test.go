@@ -207,26 +207,33 @@ func (w *attackedFarm) steal(t *testing.T, n *procfarm.Node) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	node := dialAs(t, thief, n)
 	var lies sync.WaitGroup
-	lies.Go(func() { thief.Lie(l, w.forged) })
+	lies.Go(func() { thief.Lie(l, node, w.forged) })
 	t.Cleanup(func() { _ = l.Close(); lies.Wait() })
 	if err := errors.Join(n.Stop(), n.Start("P2PD_PEER_ADVERTISE="+l.Addr().String())); err != nil {
 		t.Fatal(err)
 	}
 	s := &stolenNode{Attacker: thief}
 	for _, victim := range w.honest {
-		status, err := victim.Status(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		target, err := thief.Dial(status.Addresses.Peer)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = target.Close() })
-		s.targets = append(s.targets, target)
+		s.targets = append(s.targets, dialAs(t, thief, victim))
 	}
 	w.stolen = append(w.stolen, s)
+}
+
+// dialAs returns the attacker's clients for the peer address that n announces. They are closed when the test ends.
+func dialAs(t *testing.T, thief *attacker.Attacker, n *procfarm.Node) *attacker.Target {
+	t.Helper()
+	status, err := n.Status(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	target, err := thief.Dial(status.Addresses.Peer)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = target.Close() })
+	return target
 }
 
 // pullAndPush creates a public, a private and a hosted image with the given name, and reads them through n and another node. It fails

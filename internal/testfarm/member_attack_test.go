@@ -48,8 +48,9 @@ func stealMember(t *testing.T) *ordinaryThief {
 	if err != nil {
 		t.Fatal(err)
 	}
+	node := stolen.Attacked(thief.Attacker)
 	var lies sync.WaitGroup
-	lies.Go(func() { thief.Lie(l, thief.forged) })
+	lies.Go(func() { thief.Lie(l, node, thief.forged) })
 	t.Cleanup(func() { _ = l.Close(); lies.Wait() })
 	stolen.Config.PeerAdvertise = l.Addr().String()
 	stolen.Restart()
