@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"reflect"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -211,8 +212,8 @@ func (r *replica) close(handOver bool) error {
 // stepDown transfers the leadership to another voter if this replica leads. It blocks until the transfer has ended or failed.
 func (r *replica) stepDown() {
 	if r.leads() && len(r.servers()) > 1 {
-		r.setCalm(false)                        // raft waits for one election timeout
-		_ = r.raft.LeadershipTransfer().Error() // it fails when no other voter answers
+		r.setCalm(false)                                    // raft waits for one election timeout
+		_ = futureError(r.ctx, r.raft.LeadershipTransfer()) // it fails when no other voter answers
 	}
 }
 
@@ -281,7 +282,7 @@ func notAppended(err error) bool {
 // future's operation may still succeed then. When the replica is closed, err is raft.ErrRaftShutdown.
 func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited bool) { //nolint:revive // the error is the future's
 	done := make(chan error, 1)
-	if !r.spawn(func() { done <- f.Error() }) {
+	if !r.spawn(func() { done <- futureError(r.ctx, f) }) {
 		return raft.ErrRaftShutdown, true
 	}
 	select {
@@ -290,6 +291,17 @@ func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited b
 	case <-ctx.Done():
 		return nil, false
 	}
+}
+
+// futureError is f.Error, but fails with raft.ErrRaftShutdown when ctx ends. When raft shuts down, it never answers the futures that
+// are still in its queues. Their field ShutdownCh ends the wait, but raft does not set it, and does not export their types.
+func futureError(ctx context.Context, f raft.Future) error {
+	if field := reflect.Indirect(reflect.ValueOf(f)).FieldByName("ShutdownCh"); field.CanSet() {
+		shutdown := make(chan struct{})
+		defer context.AfterFunc(ctx, func() { close(shutdown) })()
+		field.Set(reflect.ValueOf(shutdown))
+	}
+	return f.Error()
 }
 
 // readIndex returns an index that a reader must have applied to see every write that was answered before the call.
