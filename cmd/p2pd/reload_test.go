@@ -20,7 +20,7 @@ import (
 func private(t *testing.T, tags int) *hub.Hub {
 	t.Helper()
 	h, err := hub.Start(hub.Config{
-		Users: map[string]string{"ann": "first"}, Private: map[string][]string{"team/app": {"ann"}}, TokenTTL: time.Hour,
+		Users: map[string]string{"ann": "first-pw"}, Private: map[string][]string{"team/app": {"ann"}}, TokenTTL: time.Hour,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -91,14 +91,14 @@ func TestSIGHUPHasTheNextRequestUseTheNewPassword(t *testing.T) {
 	t.Parallel()
 	h := private(t, 3)
 	secret := filepath.Join(t.TempDir(), "secret")
-	write(t, secret, "first")
+	write(t, secret, "first-pw")
 	// A program's answer is nothing that could be watched.
 	p, registry := withCredentials(t, h, `username: ann, exec: [cat, "`+secret+`"]`)
 	if got := tag(t, registry, 0); got != http.StatusOK {
 		t.Fatalf("GET with the first password = %d; want 200\n%s", got, p.output)
 	}
-	h.SetPassword("ann", "second")
-	write(t, secret, "second")
+	h.SetPassword("ann", "second-pw")
+	write(t, secret, "second-pw")
 	before := h.Stats().ByUser["ann"].Tokens
 	if got := tag(t, registry, 1); got != http.StatusOK || h.Stats().ByUser["ann"].Tokens != before {
 		t.Fatalf("GET before SIGHUP = %d with %d new tokens; want 200 with the old one", got, h.Stats().ByUser["ann"].Tokens-before)
@@ -107,7 +107,7 @@ func TestSIGHUPHasTheNextRequestUseTheNewPassword(t *testing.T) {
 		t.Fatal(err)
 	}
 	wait(t, p, func() bool { return tag(t, registry, 2) == http.StatusOK && h.Stats().ByUser["ann"].Tokens == before+1 })
-	p.ends(t, "first", "second")
+	p.ends(t, "first-pw", "second-pw")
 }
 
 func TestAChangedFileHasTheNextRequestUseTheNewPassword(t *testing.T) {
@@ -116,11 +116,11 @@ func TestAChangedFileHasTheNextRequestUseTheNewPassword(t *testing.T) {
 		return base64.StdEncoding.EncodeToString([]byte("ann:" + password))
 	}
 	for name, row := range map[string]struct{ rule, first, second string }{
-		"password file": {`username: ann, password_file: "%s"`, "first\n", "second\n"},
+		"password file": {`username: ann, password_file: "%s"`, "first-pw\n", "second-pw\n"},
 		"docker config": {
 			`docker_config: "%s"`,
-			`{"auths":{"https://index.docker.io/v1/":{"auth":"` + auth("first") + `"}}}`,
-			`{"auths":{"https://index.docker.io/v1/":{"auth":"` + auth("second") + `"}}}`,
+			`{"auths":{"https://index.docker.io/v1/":{"auth":"` + auth("first-pw") + `"}}}`,
+			`{"auths":{"https://index.docker.io/v1/":{"auth":"` + auth("second-pw") + `"}}}`,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -152,10 +152,10 @@ func TestAChangedFileHasTheNextRequestUseTheNewPassword(t *testing.T) {
 				t.Fatalf("GET with the first password = %d; want 200\n%s", got, p.output)
 			}
 			before := h.Stats().ByUser["ann"].Tokens
-			h.SetPassword("ann", "second") // the first one's token goes on
+			h.SetPassword("ann", "second-pw") // the first one's token goes on
 			point("2")
 			wait(t, p, func() bool { return tag(t, registry, 1) == http.StatusOK && h.Stats().ByUser["ann"].Tokens == before+1 })
-			p.ends(t, "first", "second", auth("first"), auth("second"))
+			p.ends(t, "first-pw", "second-pw", auth("first-pw"), auth("second-pw"))
 		})
 	}
 }
