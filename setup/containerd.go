@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -21,6 +22,7 @@ const hostsFile = "hosts.toml"
 // containerdConfig is the part of config.toml that decides where mirrors are configured.
 type containerdConfig struct {
 	Version  int
+	Imports  []string
 	Disabled []string `toml:"disabled_plugins"`
 	Plugins  map[string]struct {
 		Registry struct {
@@ -41,10 +43,28 @@ func (c containerdConfig) plugin() string {
 	return "io.containerd.cri.v1.images"
 }
 
-// hostsDir returns the first directory of config_path, or "".
-func (c containerdConfig) hostsDir() string {
-	dir, _, _ := strings.Cut(c.Plugins[c.plugin()].Registry.Path, ":")
-	return dir
+// hostsDir returns config_path: one directory, several ones with colons between them, or "".
+func (c containerdConfig) hostsDir() string { return c.Plugins[c.plugin()].Registry.Path }
+
+// checkImports fails when a file that config.toml in dir imports configures the CRI plugin. Such a file may replace all settings of the
+// plugin, or conflict with config_path.
+func (c containerdConfig) checkImports(dir string) error {
+	for _, pattern := range c.Imports {
+		if !filepath.IsAbs(pattern) {
+			pattern = filepath.Join(dir, pattern)
+		}
+		paths, _ := filepath.Glob(pattern)
+		for _, path := range paths {
+			var imported containerdConfig
+			if _, err := toml.DecodeFile(path, &imported); err != nil {
+				return err
+			}
+			if _, found := imported.Plugins[c.plugin()]; found && path != filepath.Join(dir, "config.toml") {
+				return fmt.Errorf("the imported file %s configures the CRI plugin: set config_path there and here by hand first", path)
+			}
+		}
+	}
+	return nil
 }
 
 // planContainerd sets config_path in config.toml if it is empty, and makes m the first host in the hosts.toml of each upstream.
@@ -60,8 +80,9 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	}
 	changes := []Change{c}
 	for _, name := range m.Upstreams {
-		c, err := edit(hostsPath(dir, name), func(text string) (string, error) {
-			if certificates, _ := filepath.Glob(filepath.Join(dir, name, "*.c*rt")); text == "" && len(certificates) > 0 {
+		path := hostsPath(dir, name)
+		c, err := edit(path, func(text string) (string, error) {
+			if certificates, _ := filepath.Glob(filepath.Join(filepath.Dir(path), "*.c*rt")); text == "" && len(certificates) > 0 {
 				return "", fmt.Errorf("with this file, containerd would ignore %s: create the file and name the certificate in it", certificates[0])
 			}
 			return withHost(text, m)
@@ -76,25 +97,29 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	return changes, nil
 }
 
-// hostsPath returns the path of the hosts.toml for a registry. That is the existing file in _default if the registry has no
-// directory, because a new directory would hide the settings there.
-func hostsPath(dir, registry string) string {
-	own, _ := filepath.Glob(filepath.Join(dir, registry))
-	if all, _ := filepath.Glob(filepath.Join(dir, "_default", hostsFile)); len(own) == 0 && len(all) > 0 {
-		return all[0]
+// hostsPath returns the path of the hosts.toml for a registry. It searches the directories of configPath like containerd, also for
+// _default, because a new directory would hide existing settings.
+func hostsPath(configPath, registry string) string {
+	dirs := strings.Split(configPath, ":")
+	for _, dir := range dirs {
+		for _, name := range []string{registry, "_default"} {
+			if _, err := os.Stat(filepath.Join(dir, name)); err == nil {
+				return filepath.Join(dir, name, hostsFile)
+			}
+		}
 	}
-	return filepath.Join(dir, registry, hostsFile)
+	return filepath.Join(dirs[0], registry, hostsFile)
 }
 
 var (
 	emptyConfigPath = regexp.MustCompile(`config_path\s*=\s*(""|'')`)
 	registryHeader  = regexp.MustCompile(`(?m)^([ \t]*)\[plugins\..*\.registry\].*\n`)
 	tableHeader     = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
-	criConfigPath   = regexp.MustCompile(`"registry":\{"configPath":"([^":]*)`)
+	criConfigPath   = regexp.MustCompile(`"registry":\{"configPath":"([^"]*)`)
 )
 
-// withConfigPath returns a config.toml that has a config_path, and that path's first directory. An empty path becomes dir. All other
-// lines stay. It fails for invalid TOML, inline tables, and mirrors of the old form.
+// withConfigPath returns a config.toml that has a config_path, and that path. An empty path becomes dir. All other
+// lines stay. It fails for invalid TOML, inline tables, mirrors of the old form, and imports that configure the plugin.
 func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	var c containerdConfig
 	if _, err := toml.Decode(text, &c); err != nil || c.hostsDir() != "" {
@@ -102,6 +127,9 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	}
 	if len(c.Plugins[c.plugin()].Registry.Mirrors) > 0 {
 		return "", "", errors.New("containerd refuses config_path beside registry.mirrors: move those mirrors to hosts.toml files first")
+	}
+	if err := c.checkImports(filepath.Dir(dir)); err != nil {
+		return "", "", err
 	}
 	// Other plugins have keys of the same name. The parser decides which place is the right one.
 	line := fmt.Sprintf("config_path = %q", dir)

@@ -156,15 +156,18 @@ func (e Engine) record() (Content, map[string]Change, error) {
 	return file, applied, err
 }
 
-// recorded returns the change that adds changes to the record. A file keeps its first original unless somebody else has edited it.
-// It fails when the record cannot be read.
+// recorded returns the change that adds changes to the record. A file keeps its first original. If somebody else has edited it, its
+// entry stays as it is, so that PlanUndo still refuses. It fails when the record cannot be read.
 func (e Engine) recorded(changes []Change) (Change, error) {
 	file, applied, err := e.record()
 	if err != nil || len(changes) == 0 {
 		return Change{}, err
 	}
 	for _, c := range changes {
-		if earlier := applied[c.Path]; earlier.After == c.Before {
+		if earlier, found := applied[c.Path]; found {
+			if c.Before != earlier.After && c.Before != earlier.Before {
+				continue
+			}
 			c.Before = earlier.Before
 		}
 		applied[c.Path] = c
@@ -212,6 +215,9 @@ func output(ctx context.Context, args ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Stderr, cmd.WaitDelay = &stderr, 10*time.Second
 	out, err := cmd.Output()
+	if err != nil && stderr.Len() == 0 {
+		return nil, fmt.Errorf("%s: %w", strings.Join(args, " "), err)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w: %s", strings.Join(args, " "), err, strings.Join(strings.Fields(stderr.String()), " "))
 	}

@@ -95,4 +95,21 @@ func TestALinkStaysAndUndoKeepsALaterEdit(t *testing.T) {
 	if changes, err := e.PlanUndo(); err == nil {
 		t.Errorf("PlanUndo = %v; want an error", changes)
 	}
+	apply(t, e, Mirror{"127.0.0.1:5001", mirror.Upstreams})
+	if changes, err := e.PlanUndo(); err == nil {
+		t.Errorf("PlanUndo after a second setup = %v; want an error", changes)
+	}
+}
+
+func TestPlanFindsContainerdsSettingsInOtherFiles(t *testing.T) {
+	for _, c := range []struct{ config, file, text, want string }{
+		{"imports = ['conf.d/*.toml']", "conf.d/a.toml", "[plugins.cri.registry.mirrors.a]", "imported file"},
+		{"[plugins.cri.registry]\nconfig_path = 'DIR/first:DIR/second'", "second/ghcr.io/ca.crt", "", "would ignore"},
+	} {
+		e, _ := engineWith(t, "containerd", c.file, c.text)
+		must(t, os.WriteFile(filepath.Join(e.Dir, "config.toml"), []byte(strings.ReplaceAll(c.config, "DIR", e.Dir)), 0o644))
+		if _, err := e.Plan(mirror); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("Plan with %q = %v; want %q", c.config, err, c.want)
+		}
+	}
 }
