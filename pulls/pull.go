@@ -45,6 +45,14 @@ type Pull struct {
 	Layers          []Layer `json:"layers,omitempty"` // in the order of their first requests; the config is one of them
 }
 
+// HideImage removes everything from which a reader could learn the image.
+func (p *Pull) HideImage() {
+	p.Image, p.Digest, p.Error = "", oci.Digest{}, ""
+	for i := range p.Layers {
+		p.Layers[i].Digest = oci.Digest{}
+	}
+}
+
 // Bytes counts what an engine has received, by source.
 type Bytes struct {
 	Disk     int64 `json:"disk"`

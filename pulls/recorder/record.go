@@ -82,7 +82,7 @@ func (p *record) addManifest(q Request, answer Response) {
 		return
 	}
 	p.manifests, p.manifestBytes = append(p.manifests, answer), p.manifestBytes+len(answer.Manifest)
-	if len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
+	if answer.unseen || len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
 		p.manifests, p.large = nil, true
 	}
 }

@@ -45,6 +45,8 @@ type Response struct {
 	Manifest  []byte        // its content, which must not change afterwards
 	Bytes     int64         // of a blob
 	FirstByte time.Duration // of a blob
+
+	unseen bool // the engine had the manifest already
 }
 
 // A Recorder records the pulls of one host. It is a prometheus.Collector.
@@ -94,6 +96,9 @@ func (r *Recorder) addManifest(q Request, answer Response) (dropped *record) {
 		}
 		return nil
 	}
+	if answer.unseen && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
+		return nil // the request for another layer has begun the pull
+	}
 	p := r.find(q, (*record).takesManifest)
 	if p == nil {
 		if len(r.records) == pulls.Kept {
@@ -142,6 +147,9 @@ func (r *Recorder) find(q Request, takes func(*record, Request) bool) *record {
 
 // Blob records the start of a request for a blob. The caller calls done at its end. done is nil when the request is part of no pull.
 func (r *Recorder) Blob(q Request) (done func(Response)) {
+	if head, ok := r.headWithoutPull(q); ok {
+		r.Manifest(head, Response{Result: pulls.OK, Digest: head.Name.Digest, unseen: true})
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.noteRequest(q)
@@ -156,6 +164,20 @@ func (r *Recorder) Blob(q Request) (done func(Response)) {
 		defer r.mu.Unlock()
 		p.endLayer(l, answer, origin)
 	}
+}
+
+// headWithoutPull returns a request for the digest of the latest HEAD that fits the blob request q, unless q is part of a pull. An engine
+// that still has a manifest does not GET it again.
+func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for i := range r.heads {
+		head := r.heads[(r.nextHead+i)%len(r.heads)]
+		if head.Engine == q.Engine && head.Name.Repository == q.Name.Repository && !head.Name.Digest.IsZero() && q.Start.Sub(head.Start) < idleTime {
+			manifest, ok = Request{Engine: q.Engine, Name: head.Name.ByDigest(), Start: q.Start}, true
+		}
+	}
+	return manifest, ok && !q.Head && r.find(q, (*record).names) == nil
 }
 
 // end logs and counts a pull, once. Without force, it only sets the timer again while the pull has not been idle for idleTime.
@@ -224,10 +246,7 @@ func (r *Recorder) List(q pulls.Query, public func(oci.Repository) bool) []pulls
 			pull.Layers = nil
 		}
 		if !q.Private && !public(p.first.Name.Repository) {
-			pull.Image, pull.Digest, pull.Error = "", oci.Digest{}, ""
-			for i := range pull.Layers {
-				pull.Layers[i].Digest = oci.Digest{}
-			}
+			pull.HideImage()
 		}
 		if strings.Contains(pull.Image, q.Image) {
 			list = append(list, pull)

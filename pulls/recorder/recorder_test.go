@@ -155,3 +155,16 @@ func BenchmarkRepeatedManifest(b *testing.B) {
 		r.Manifest(q, answer)
 	}
 }
+
+func TestAPullOfAnEngineThatHasTheManifestIsListed(t *testing.T) {
+	withHost(t, func(t *testing.T, h *host) {
+		head := request(":v1")
+		head.Head = true
+		h.Manifest(head, manifest("1"))
+		h.Blob(request("x"))(recorder.Response{Result: pulls.OK, Bytes: 1})
+		h.Blob(request("y"))(recorder.Response{Result: pulls.OK, Bytes: 2})
+		if got := h.list(); len(got) != 1 || got[0].Image != "docker.io/a/b:v1" || got[0].Bytes.Total() != 3 {
+			t.Errorf("pulls = %+v; want one of a/b:v1 with 3 bytes", got)
+		}
+	})
+}
