@@ -42,7 +42,7 @@ func newTokenCheck(token string) *tokenCheck {
 // takes longer, also of the right token. It fails with status 401 for a missing or wrong token, 403 for a request from
 // another host, 429 when too many requests wait, and with the error of the request's context.
 func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
-	if from, err := netip.ParseAddrPort(r.RemoteAddr); err != nil || !normalize(from.Addr()).IsLoopback() {
+	if !fromLoopback(r) {
 		return &Error{http.StatusForbidden, codeForbidden, "over HTTP this is allowed from the node's own host only, because the admin token is not encrypted"}
 	}
 	scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " ")
@@ -96,4 +96,10 @@ func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 func unauthorized(w http.ResponseWriter, message string) error {
 	w.Header().Set("WWW-Authenticate", "Bearer")
 	return &Error{http.StatusUnauthorized, codeUnauthorized, message}
+}
+
+// fromLoopback reports whether r has come from a loopback address.
+func fromLoopback(r *http.Request) bool {
+	from, err := netip.ParseAddrPort(r.RemoteAddr)
+	return err == nil && normalize(from.Addr()).IsLoopback()
 }

@@ -37,13 +37,13 @@ type MemberProbe struct {
 	ClockOffset float64 `json:"clock_offset_seconds"` // how far its clock is ahead of this node's
 }
 
-// probe has the node test its connections, and sends the result. It fails with status 503 while maxFarmQueries requests ask all members.
+// probe has the node test its connections, and sends the result. It fails with status 503 while maxFarmQueries such requests run.
 func (h *Handler) probe(w http.ResponseWriter, r *http.Request) error {
 	select {
-	case h.farmQueries <- struct{}{}:
-		defer func() { <-h.farmQueries }()
+	case h.probes <- struct{}{}:
+		defer func() { <-h.probes }()
 	default:
-		return &Error{http.StatusServiceUnavailable, codeBusy, "too many requests for the status of the farm"}
+		return &Error{http.StatusServiceUnavailable, codeBusy, "too many checks run on this node"}
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), probeTimeout)
 	defer cancel()

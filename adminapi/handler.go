@@ -38,13 +38,14 @@ type Handler struct {
 	profiles  http.Handler // nil when profiles are disabled
 
 	// Each channel limits how many requests of one kind run at the same time.
-	farmQueries, backups, catalogChanges, trustChanges chan struct{}
+	farmQueries, probes, pullQueries, backups, catalogChanges, trustChanges chan struct{}
 }
 
 // New returns a Handler for node. metrics serves /metrics; if it is nil, the path does not exist. cfg must be valid.
 func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Handler {
 	h := &Handler{
 		cfg: cfg, node: node, log: log, hosts: newAllowedHosts(cfg),
+		probes: make(chan struct{}, maxFarmQueries), pullQueries: make(chan struct{}, maxFarmQueries),
 		farmQueries: make(chan struct{}, maxFarmQueries), backups: make(chan struct{}, maxBackups),
 		catalogChanges: make(chan struct{}, 1), trustChanges: make(chan struct{}, maxTrustChanges),
 	}

@@ -27,18 +27,33 @@ type PullList struct {
 	Pulls List[pulls.Pull] `json:"pulls"` // the latest first
 }
 
-// listPulls sends a PullList. It fails for a wrong admin token, and with the errors of Pulls.
+// listPulls sends a PullList. Readers on other hosts get no names. It waits while maxFarmQueries such requests run.
+// It fails for a wrong admin token, and with the errors of Pulls.
 func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 	operator, err := h.mayKnowPrivateNames(w, r)
 	if err != nil {
 		return err
 	}
 	return h.read(func(ctx context.Context, r *http.Request) (document, error) {
+		select {
+		case h.pullQueries <- struct{}{}:
+			defer func() { <-h.pullQueries }()
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
 		params := r.URL.Query()
 		node := cmp.Or(params.Get("node"), h.node.NodeStatus().ID)
 		list, err := h.node.Pulls(ctx, node, pulls.Query{ID: params.Get("id"), Image: params.Get("image"), Private: operator})
 		if err != nil && !errors.Is(err, ErrUnknownID) {
 			return nil, &Error{http.StatusServiceUnavailable, codeUnreachable, "node " + node + " does not answer: " + truncate(err.Error())}
+		}
+		if !operator && !fromLoopback(r) {
+			if params.Get("image") != "" {
+				list = nil
+			}
+			for i := range list {
+				list[i].HideImage()
+			}
 		}
 		return &PullList{Node: node, Pulls: list}, err
 	}).serve(w, r)

@@ -143,6 +143,8 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	}
 	if operator {
 		s.Pins, s.HiddenPins = h.node.Pins(r.Context(), true)
+	} else if !fromLoopback(r) {
+		s.Pins, s.HiddenPins = nil, s.HiddenPins+len(s.Pins)
 	}
 	respond(w, s)
 	return nil

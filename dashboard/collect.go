@@ -33,16 +33,14 @@ type cached[T any] struct {
 	expires time.Time
 }
 
-// get returns the result with its remaining lifetime. It runs query first when the result has expired. It does not keep the result when
-// ctx has ended. Callers must not change the value.
-func (c *cached[T]) get(ctx context.Context, query func() (T, time.Duration, error)) (T, time.Duration, error) {
+// get returns the result with its remaining lifetime. It runs query first when the result has expired. Callers must not change the value.
+func (c *cached[T]) get(query func() (T, time.Duration, error)) (T, time.Duration, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !time.Now().Before(c.expires) {
 		var lifetime time.Duration
-		if c.value, lifetime, c.err = query(); ctx.Err() == nil {
-			c.expires = time.Now().Add(lifetime)
-		}
+		c.value, lifetime, c.err = query()
+		c.expires = time.Now().Add(lifetime)
 	}
 	return c.value, time.Until(c.expires), c.err
 }
@@ -57,7 +55,7 @@ func (d *Dashboard) scaled(lifetime time.Duration) time.Duration {
 
 // farmStatus returns the status of the farm and its lifetime. It fails when ctx ends.
 func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.Duration, error) {
-	return d.status.get(ctx, func() (*adminapi.FarmStatus, time.Duration, error) {
+	return d.status.get(func() (*adminapi.FarmStatus, time.Duration, error) {
 		s, err := adminapi.QueryFarm(ctx, d.parts.Farm, adminapi.Default().AskTimeout)
 		if err == nil {
 			s.SchemaVersion, s.Pins = adminapi.SchemaVersion, nil // the list of images has the pins that a reader may see
@@ -68,7 +66,7 @@ func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.
 
 // images returns the images that a reader may see, and their lifetime. It fails when not even the cached images can be listed.
 func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, time.Duration, error) {
-	all, lifetime, err := d.all.get(ctx, func() (l imageapi.Listing, _ time.Duration, err error) {
+	all, lifetime, err := d.all.get(func() (l imageapi.Listing, _ time.Duration, err error) {
 		if l.Result, err = d.parts.Images.List(ctx, imageapi.Request{}); err != nil {
 			l.WithoutHosted = true
 			l.Result, err = d.parts.Images.List(ctx, imageapi.Request{Kind: imageapi.Cached})
@@ -81,7 +79,7 @@ func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, t
 	case who == remoteReader:
 		return imageapi.Listing{Hidden: len(all.Images)}, lifetime, nil
 	}
-	return d.public.get(ctx, func() (imageapi.Listing, time.Duration, error) { return d.onlyPublic(ctx, all), lifetime, nil })
+	return d.public.get(func() (imageapi.Listing, time.Duration, error) { return d.onlyPublic(ctx, all), lifetime, nil })
 }
 
 // onlyPublic returns l without the images and pins that an anonymous client cannot pull. It also hides those that it cannot check within
@@ -117,7 +115,7 @@ func (d *Dashboard) swarm(ctx context.Context, who reader, image oci.Image) (ima
 		c = &cachedSwarm{}
 		d.swarms.Set(image, c)
 	}
-	layers, lifetime, err := c.layers.get(ctx, func() (imageapi.Swarm, time.Duration, error) {
+	layers, lifetime, err := c.layers.get(func() (imageapi.Swarm, time.Duration, error) {
 		ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 		defer cancel()
 		s, err := d.parts.Images.Layers(ctx, image)
@@ -126,7 +124,7 @@ func (d *Dashboard) swarm(ctx context.Context, who reader, image oci.Image) (ima
 	if err != nil {
 		return layers, lifetime, err
 	}
-	return c.hosts.get(ctx, func() (imageapi.Swarm, time.Duration, error) {
+	return c.hosts.get(func() (imageapi.Swarm, time.Duration, error) {
 		s := d.parts.Images.Watch(ctx, layers)
 		for _, h := range s.Hosts {
 			if slices.ContainsFunc(h.Layers, func(l imageapi.LayerProgress) bool { return l.Receiving }) {

@@ -111,3 +111,18 @@ func TestClientsAreLimitedAndShareTheirQueries(t *testing.T) {
 		}
 	})
 }
+
+func TestClientsThatDisconnectShareTheirQueriesToo(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &farm{}
+		api := serve(f, time.Second)
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		for range 5 {
+			api.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/v1/events?images=true", nil))
+		}
+		if got := f.lists.Load(); got != 1 {
+			t.Errorf("images were listed %d times; want once", got)
+		}
+	})
+}

@@ -71,13 +71,23 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 
 // stream writes the events of all topics to w. It returns when ctx ends, a write fails, or the Dashboard is closed.
 func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics map[string]topic) {
+	// Other clients use the results too, so a query goes on when its client disconnects.
+	queries, abort := context.WithCancel(context.WithoutCancel(ctx))
+	defer abort()
+	go func() {
+		select {
+		case <-d.closed:
+			abort()
+		case <-queries.Done():
+		}
+	}()
 	var group sync.WaitGroup
 	defer group.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	events, out := make(chan []byte), http.NewResponseController(w)
 	for name, t := range topics {
-		group.Go(func() { t.run(ctx, name, events) })
+		group.Go(func() { t.run(queries, ctx.Done(), name, events) })
 	}
 	for {
 		select {
@@ -94,8 +104,8 @@ func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics ma
 	}
 }
 
-// run sends the events of t until ctx ends. After a failure, the data has only the field "error".
-func (t topic) run(ctx context.Context, name string, events chan<- []byte) {
+// run sends the events of t until done is closed. After a failure, the data has only the field "error".
+func (t topic) run(ctx context.Context, done <-chan struct{}, name string, events chan<- []byte) {
 	for {
 		var raw []byte
 		data, next, err := t(ctx)
@@ -107,12 +117,12 @@ func (t topic) run(ctx context.Context, name string, events chan<- []byte) {
 		}
 		select {
 		case events <- fmt.Appendf(nil, "event: %s\ndata: %s\n\n", name, raw):
-		case <-ctx.Done():
+		case <-done:
 			return
 		}
 		select {
 		case <-time.After(next):
-		case <-ctx.Done():
+		case <-done:
 			return
 		}
 	}

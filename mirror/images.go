@@ -50,6 +50,16 @@ type Images struct{ m *Mirror }
 // Images returns the methods for operators.
 func (m *Mirror) Images() Images { return Images{m} }
 
+// IsPublic reports whether clients without a login may read a manifest of an upstream. It may ask the upstream, and reports false
+// when that fails. Unlike in Allow, such a failure does not count as a failed pull.
+func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
+	if _, err := c.m.upstreams.client(repo); err != nil {
+		return false
+	}
+	v, err := c.m.visibilityFor(ctx, repo, access.Target{Manifest: oci.Reference{Digest: d}})
+	return err == nil && c.m.upstreams.isOpen(repo, v)
+}
+
 // Current asks the upstream or the catalog for the digest of a tag now. It ignores pins, and leaves the cache of tags unchanged. It
 // fails with oci.ErrDenied when the farm's own credential cannot read the tag, and otherwise with the upstream's error.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {

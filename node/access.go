@@ -24,14 +24,10 @@ func (n *Node) openAccess() {
 
 // isPublicImage reports whether an anonymous client on this host could pull the image. Like such a pull, it may ask a voter or the upstream.
 func (n *Node) isPublicImage(ctx context.Context, image oci.Image) bool {
-	r := access.Request{
-		Caller: access.Caller{Local: true}, Repository: image.Repository, Action: access.Read,
-		Target: access.Target{Manifest: oci.Reference{Digest: image.Digest}},
-	}
 	if n.hosted.Hosts(image.Repository) {
-		return n.cfg.Registry.Access.Allow(ctx, r) == nil
+		return adminBackend{n}.knownPublic(ctx, image.Repository)
 	}
-	return n.mirror.Allow(ctx, r) == nil
+	return n.mirror.Images().IsPublic(ctx, image.Repository, image.Digest)
 }
 
 // accessSettings implements access.Settings with the catalog, which may be opened later.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/transfer"
 )
 
@@ -123,7 +124,7 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 		return adminapi.NodeStatus{}, shortError(ctx, m.PeerAddr, err)
 	}
 	var s adminapi.NodeStatus
-	if err := decodeReport(raw, &s); err != nil {
+	if err := peers.DecodeReport(raw, &s); err != nil {
 		return adminapi.NodeStatus{}, fmt.Errorf("status of %s: %w", id, err)
 	}
 	offset, err := n.network.ClockOffset(ctx, m)
@@ -131,18 +132,13 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 		return adminapi.NodeStatus{}, shortError(ctx, m.PeerAddr, err)
 	}
 	s.ClockOffset = offset.Seconds()
+	s.Alarms = s.Alarms[:min(len(s.Alarms), maxReportedProblems)]
+	s.RingDisagreements = s.RingDisagreements[:min(len(s.RingDisagreements), maxReportedProblems)]
 	return s, nil
 }
 
-// decodeReport decodes the JSON of another member into v. It also fails for values that cannot be encoded again, such as some times.
-// One of them would spoil the answer about all members.
-func decodeReport(raw []byte, v any) error {
-	if err := json.Unmarshal(raw, v); err != nil {
-		return err
-	}
-	_, err := json.Marshal(v)
-	return err
-}
+// maxReportedProblems limits the texts in each list of a member's status. Each text becomes a warning with advice.
+const maxReportedProblems = 50
 
 // shortError converts err, which a gRPC call to address returned, to an error with a short text for the operator. gRPC
 // describes a failed connection in a long text only, so shortError dials address again to get the cause.

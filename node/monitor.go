@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/peerid"
 	"github.com/pullonce/pullonce/monitor"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/pulls"
 	"github.com/pullonce/pullonce/pulls/recorder"
 )
@@ -87,7 +88,7 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	var list []pulls.Pull
 	raw, err := o.n.network.Pulls(ctx, m, q)
 	if err == nil {
-		err = decodeReport(raw, &list)
+		err = peers.DecodeReport(raw, &list)
 	}
 	if err != nil {
 		return nil, shortError(ctx, m.PeerAddr, err)

@@ -56,6 +56,9 @@ type call struct {
 	open    bool // ordinary members may make it
 }
 
+// quickCall is the longest timeout of a call that must not wait for a list of images.
+const quickCall = 5 * time.Second
+
 // The calls; rollout.proto describes them.
 var (
 	callCheck        = call{name: "Check", answer: (*Agent).check, timeout: time.Minute}
@@ -89,7 +92,7 @@ func (a *Agent) Register(s grpc.ServiceRegistrar) {
 }
 
 // serve answers a call of another node. It fails with a gRPC status when the caller lacks the right, the request is no JSON, or the
-// answer fails. It answers one call of ordinary members at a time, so that they cannot use up the processors.
+// answer fails. It answers one quick and one slow call of ordinary members at a time, so that they cannot use up the processors.
 func (s *server) serve(ctx context.Context, c call, d *document) (*document, error) {
 	var q request
 	q.caller, _ = peerid.From(ctx)
@@ -97,8 +100,12 @@ func (s *server) serve(ctx context.Context, c call, d *document) (*document, err
 		if !c.open {
 			return nil, status.Error(codes.PermissionDenied, imageapi.ErrNotTrusted.Error())
 		}
-		s.ordinary.Lock()
-		defer s.ordinary.Unlock()
+		turn := &s.ordinary
+		if c.timeout <= quickCall {
+			turn = &s.ordinaryQuick
+		}
+		turn.Lock()
+		defer turn.Unlock()
 	}
 	if err := errors.Join(ctx.Err(), json.Unmarshal(d.GetJson(), &q)); err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
@@ -155,7 +162,7 @@ func (a *Agent) ask(ctx context.Context, m member.Member, c call, q request) (r 
 	}); err != nil {
 		return r, callError(err)
 	}
-	err = json.Unmarshal(answer.GetJson(), &r)
+	err = peers.DecodeReport(answer.GetJson(), &r)
 	return r, err
 }
 

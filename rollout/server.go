@@ -17,8 +17,8 @@ type document = rolloutpb.Document
 // A server implements the service Rollout. serve does the work of all methods.
 type server struct {
 	rolloutpb.UnimplementedRolloutServer
-	agent    *Agent
-	ordinary sync.Mutex // held during a call of an ordinary member
+	agent                   *Agent
+	ordinary, ordinaryQuick sync.Mutex // held during a slow or a quick call of an ordinary member
 }
 
 func (s *server) Check(ctx context.Context, d *document) (*document, error) {

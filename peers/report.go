@@ -1,0 +1,29 @@
+package peers
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+)
+
+// maxReportValues limits the values in a report. A value of two bytes can take hundreds in memory.
+const maxReportValues = 1 << 18
+
+var errLargeReport = errors.New("the report is too large")
+
+// DecodeReport decodes the JSON of another member into v. It fails for invalid JSON, and for a report that would grow beyond
+// MaxMessage. It also fails for values that cannot be encoded again, such as some times. One of them would spoil an answer about
+// all members.
+func DecodeReport(raw []byte, v any) error {
+	if bytes.Count(raw, []byte{','}) > maxReportValues {
+		return errLargeReport
+	}
+	if err := json.Unmarshal(raw, v); err != nil {
+		return err
+	}
+	encoded, err := json.Marshal(v)
+	if len(encoded) > MaxMessage {
+		return errLargeReport
+	}
+	return err
+}
