@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/pulls/recorder"
 )
 
 // Config sets the names that a Handler serves and its limits.
@@ -45,7 +44,7 @@ type Config struct {
 	MaxConnections int
 
 	// Pulls is told of the requests for manifests and blobs. Default nil: they are not recorded.
-	Pulls *recorder.Recorder
+	Pulls Recorder
 	// Access decides what clients may do with hosted repositories. Default nil: every client may do everything.
 	Access Access
 	// BaseChallenge returns the Bearer challenge for a request to /v2/ without credentials, or "" for none. Clients then get a

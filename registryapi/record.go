@@ -64,3 +64,9 @@ func (h *Handler) endRecording(w *response) {
 		w.pull.blobDone(answer)
 	}
 }
+
+// A Recorder groups requests into pulls. recorder.Recorder describes the methods.
+type Recorder interface {
+	Manifest(recorder.Request, recorder.Response)
+	Blob(recorder.Request) (done func(recorder.Response))
+}

@@ -97,7 +97,8 @@ var calls = map[string]func(ctx context.Context, conn *peers.Conn, node string) 
 		_, err := transferpb.NewTransferClient(conn).Range(ctx, &transferpb.RangeRequest{Node: node})
 		return err
 	},
-	"Document": nil, "Ping": nil, "Status": nil,
+	"Document": nil, "Ping": nil, "Status": nil, "Pulls": nil,
+	"PingBack": nil, // takes the id from the certificate; peers.TestPingBackGoesToTheCallerOnly tests that
 }
 
 func TestANodeThatSpeaksInAnothersNameIsRefusedInEveryCall(t *testing.T) {
