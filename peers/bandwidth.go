@@ -28,3 +28,14 @@ func (l Limiter) Spend(n int64) time.Duration {
 	now := time.Now()
 	return l.limit.ReserveN(now, int(min(n, MaxMessage))).DelayFrom(now)
 }
+
+// Refund gives back n bytes that Spend has counted and that never used the link.
+func (l Limiter) Refund(n int64) { l.limit.ReserveN(time.Now(), -int(n)) }
+
+// Rate returns the limit in bytes a second, or 0 when there is none.
+func (l Limiter) Rate() int64 {
+	if limit := l.limit.Limit(); limit != rate.Inf {
+		return int64(limit)
+	}
+	return 0
+}

@@ -46,7 +46,8 @@ type Seeder struct {
 	head    int           // all pieces before this index of queue are in out
 	targets []target
 	indexOf map[Peer]int
-	turn    int // index in targets at which the search for the next target starts
+	paced   map[Peer]int // see Pace
+	turn    int          // index in targets at which the search for the next target starts
 	pushes  []push
 	result  []Push // of Next
 	lost    []Push // result of Overdue
@@ -61,7 +62,7 @@ type push struct {
 // NewSeeder returns a Seeder that has no pieces to push and no targets. Add and AddTarget add them.
 func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 	s := &Seeder{
-		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
+		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, paced: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
 		mine: piece.NewBitmap(cfg.Pieces), out: piece.NewBitmap(cfg.Pieces), heard: piece.NewBitmap(cfg.Pieces),
 		again: piece.NewBitmap(cfg.Pieces),
 	}
@@ -177,7 +178,7 @@ func (s *Seeder) waiting() (i int, again, ok bool) {
 // Acked says that p has received and verified a pushed piece.
 func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
-		s.usual.add(now - s.pushes[j].sent)
+		s.measure(s.pushes[j], now)
 		s.drop(j)
 	}
 	if i, ok := s.indexOf[p]; ok {
@@ -234,12 +235,27 @@ func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
 func (s *Seeder) expire(now time.Duration) {
 	after := s.stallAfter()
 	for j := len(s.pushes) - 1; j >= 0; j-- {
-		if p := s.pushes[j]; now-p.touched >= after {
+		if p := s.pushes[j]; now >= s.deadline(p, after) {
 			s.lost = append(s.lost, p.Push)
-			s.usual.add(now - p.sent)
+			s.measure(p, now)
 			s.Failed(p.Peer, p.Piece, now)
 		}
 	}
+}
+
+// measure adds the duration of a push to the usual time. It ignores pushes to paced peers.
+func (s *Seeder) measure(p push, now time.Duration) {
+	if s.paced[p.Peer] == 0 {
+		s.usual.add(now - p.sent)
+	}
+}
+
+// deadline returns the time at which a push has stalled. after is the result of stallAfter.
+func (s *Seeder) deadline(p push, after time.Duration) time.Duration {
+	if s.paced[p.Peer] > 0 {
+		after = max(after, s.cfg.StallAfter)
+	}
+	return p.touched + after
 }
 
 // stallAfter returns how long a push may make no progress. It grows with each push that is given up, since the time
@@ -257,7 +273,7 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 	at := never
 	after := s.stallAfter()
 	for _, p := range s.pushes {
-		at = min(at, p.touched+after)
+		at = min(at, s.deadline(p, after))
 	}
 	if _, _, ok := s.waiting(); ok && len(s.pushes) < s.cfg.Slots {
 		for i := range s.targets {
@@ -271,9 +287,14 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 
 // Admit reports whether the seeder permits an answer to p's request for a piece; the caller must also ask Uploads. A target
 // may always have a piece that was never sent, which then counts as pushed to it. While there are targets and a push runs or
-// waits, all other requests are refused, unless lastResort is true: p then has no other source.
+// waits, all other requests are refused, unless lastResort is true: p then has no other source. A paced target may also
+// have a piece that waits for a second push.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
-	if _, ok := s.indexOf[p]; ok && !s.out.Has(piece) {
+	again := s.paced[p] > 0 && s.again.Has(piece) // a later push of the same piece would waste p's download limit
+	if _, ok := s.indexOf[p]; ok && (again || !s.out.Has(piece)) {
+		if again {
+			s.again.Clear(piece)
+		}
 		s.out.Set(piece)
 		s.to[piece] = p
 		return true

@@ -28,6 +28,15 @@ func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.swap(last, other)
 }
 
+// Pace says that p delays its acknowledgements to keep a download limit. p gets at most n pushes at once, and each may take
+// SeederConfig.StallAfter. p need not be a target yet. An n of 0 ends the pacing.
+func (s *Seeder) Pace(p Peer, n int) {
+	delete(s.paced, p)
+	if n > 0 {
+		s.paced[p] = n
+	}
+}
+
 // Target reports whether p is a target.
 func (s *Seeder) Target(p Peer) bool { _, ok := s.indexOf[p]; return ok }
 
@@ -84,7 +93,7 @@ func (s *Seeder) target(now time.Duration) *target {
 	for k := range s.targets {
 		i := (s.turn + k) % len(s.targets)
 		t := &s.targets[i]
-		if t.blockedUntil > now || t.unacked >= s.perPeer() {
+		if n := s.paced[t.id]; t.blockedUntil > now || t.unacked >= s.perPeer() || n > 0 && t.unacked >= n {
 			continue
 		}
 		if found < 0 || t.unacked < s.targets[found].unacked {

@@ -34,6 +34,7 @@ type exchange struct {
 	register   *swarm.Register // the nodes that have registered here; nil before the first
 	neighbours neighbourTable
 	requests   openRequests
+	credit     credit
 	pushes     map[swarm.Push]context.CancelFunc
 	elsewhere  *piece.Bitmap   // pieces that live nodes had when this node took over from a lost owner; may be nil
 	suspects   map[string]bool // nodes that have sent a last piece that did not match
@@ -126,7 +127,14 @@ func (x *exchange) step() time.Duration {
 	if x.fetcher.Idle(now) > maxIdle && !x.role.passive && !x.content.isInMemory() {
 		x.fetcher.BlockRefusers()
 	}
-	for _, r := range x.fetcher.Next(now, x.requestLimit()) {
+	limit := x.requestLimit()
+	if limit > 0 && x.peers.Download.Rate() > 0 {
+		limit = 0
+		if x.reserveCredit(now) {
+			limit = 1
+		}
+	}
+	for _, r := range x.fetcher.Next(now, limit) {
 		x.request(r)
 	}
 	for _, r := range x.fetcher.Cancels() {
@@ -136,6 +144,9 @@ func (x *exchange) step() time.Duration {
 	x.announcePieces(now)
 
 	wait := maxSleep
+	if x.credit.from > now {
+		wait = min(wait, x.credit.from-now)
+	}
 	if at, ok := x.fetcher.NextWake(now); ok {
 		wait = min(wait, at-now)
 	}
@@ -312,6 +323,7 @@ func (x *exchange) noteStored(i int, from swarm.Peer, requested bool) {
 func (x *exchange) noteComplete() {
 	if x.fetcher.Complete() && !x.closed {
 		x.role.source = true
+		x.refundCredit()
 		x.observer.blobComplete()
 	}
 	x.notify()
@@ -377,6 +389,7 @@ func (x *exchange) close() {
 		return
 	}
 	x.closed = true
+	x.refundCredit()
 	x.cancel()
 	for _, n := range x.neighbours.byHandle {
 		for _, o := range n.exchanges {

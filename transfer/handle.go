@@ -261,7 +261,7 @@ func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) (wri
 	x := h.swarm.current()
 	step := piecesPerStep * x.list.PieceSize()
 	early := endsEarly(x.list, off, n)
-	if early {
+	if early || x.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
 		step = x.list.PieceSize()
 	}
 	for n > written {

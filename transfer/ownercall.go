@@ -65,7 +65,7 @@ func (c *ownerCall) firstRequest(without []string, token string) *transferpb.Reg
 	q := &transferpb.RegisterRequest{
 		Ahead: !s.wanted.Load(), Digest: s.digest.String(), Upstream: c.repo.Upstream, Repository: c.repo.Path, Size: s.claimedSize(),
 		Node: encodeNode(s.e.cfg.Self), Lost: without, Tried: s.route.triedNodes(), RingHash: s.e.members.View().Hash(),
-		Token: token,
+		Token: token, DownloadLimit: s.e.peers.Download.Rate(),
 	}
 	if q.GetSize() > maxUnprovenList { // the owner may trust this node, but not the member that has named the size
 		q.Size = s.provenSize()

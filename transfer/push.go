@@ -95,10 +95,12 @@ func (x *exchange) sendPush(ctx context.Context, n *neighbour, i int) (*transfer
 	return reply, n.call().Invoke(ctx, transferpb.Transfer_Push_FullMethodName, msg, reply)
 }
 
-// receivePush checks and stores a piece that a node has pushed. wait is how long the download limit delays it. isOwner says
-// that this node has registered with the sender; other senders must be neighbours. The reply says whether the piece was
-// accepted, or need not be pushed again. The sender of a wrong piece is blamed, see blameForPiece.
+// receivePush checks and stores a piece that a node has pushed. wait is how long the download limit delays the reply.
+// isOwner says that this node has registered with the sender; other senders must be neighbours. The reply says whether
+// the piece was accepted, or need not be pushed again. The sender of a wrong piece is blamed, see blameForPiece.
 func (x *exchange) receivePush(ctx context.Context, b *bulk.Message, wait time.Duration, isOwner bool) *transferpb.PushReply {
+	// Only the reply waits, which delays the next push. The piece has used the link already, and other nodes may need it.
+	defer func() { _ = pause(ctx, wait) }()
 	q := b.Head.(*transferpb.PushRequest)
 	i, size := int(q.GetPiece()), int64(b.Data.Len())
 	from, had := x.expectPush(q, isOwner)
@@ -107,10 +109,7 @@ func (x *exchange) receivePush(ctx context.Context, b *bulk.Message, wait time.D
 	}
 	x.receiving.Add(size)
 	defer x.receiving.Add(-size)
-	err := pause(ctx, wait)
-	if err == nil {
-		err = x.awaitMidstate(ctx, i)
-	}
+	err := x.awaitMidstate(ctx, i)
 	if err == nil {
 		err = x.savePiece(ctx, i, b.Data, from, false)
 	}

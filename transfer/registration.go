@@ -350,7 +350,17 @@ func (x *exchange) addRegistration(q *transferpb.RegisterRequest, out *outbox[*t
 	n.registrations = append(n.registrations, out)
 	x.openRegister()
 	want := max(minNeighbours, maxNeighbours-int(q.GetNeighbours()))
+	x.register.Seeder().Pace(n.handle, pacedPushes(q.GetDownloadLimit(), x.list.PieceSize()))
 	return n, x.neighbours.ids(x.register.Join(n.handle, n.node.Zone, piecesOf(q, x.list), want)), nil
+}
+
+// pacedPushes returns how many pushes of one blob a node with a download limit gets at once. The result covers an eighth of a
+// second and is at least 1. It is 0 when the node has no limit.
+func pacedPushes(bytesPerSecond, pieceSize int64) int {
+	if bytesPerSecond <= 0 {
+		return 0
+	}
+	return int(min(max(1, bytesPerSecond/8/pieceSize), pushSlots))
 }
 
 // removeRegistration removes a stream of a registered node, and the node from the register with its last stream.

@@ -25,6 +25,7 @@ func (x *exchange) request(r swarm.Request) {
 	ctx, cancel := context.WithCancel(x.ctx)
 	x.requests[r] = cancel
 	_, size := x.list.Bounds(r.Piece)
+	x.useCredit(size)
 	x.receiving.Add(size)
 	x.group.Go(func() {
 		err := x.fetchPiece(ctx, n, r)
@@ -36,6 +37,9 @@ func (x *exchange) request(r swarm.Request) {
 		x.mu.Lock()
 		defer x.mu.Unlock()
 		cancel()
+		if errors.Is(err, errBusy) || errors.Is(err, errNoPiece) {
+			x.useCredit(-size)
+		}
 		if !cancelled {
 			delete(x.requests, r)
 			if err != nil {
@@ -69,10 +73,6 @@ var (
 // neighbour does not send the piece, with an *oci.MismatchError when the piece is wrong, with errNotSaved when it cannot be
 // stored, and with the error of the connection.
 func (x *exchange) fetchPiece(ctx context.Context, n *neighbour, r swarm.Request) error {
-	_, size := x.list.Bounds(r.Piece)
-	if err := x.peers.Download.Wait(ctx, size); err != nil {
-		return err
-	}
 	id := x.list.ID()
 	head := &transferpb.PieceReply{}
 	reply := &bulk.Message{Head: head}

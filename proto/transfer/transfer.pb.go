@@ -228,14 +228,15 @@ type RegisterRequest struct {
 	Midstates     []byte                 `protobuf:"bytes,8,opt,name=midstates,proto3" json:"midstates,omitempty"` // of that list, from the first on
 	Have          []byte                 `protobuf:"bytes,9,opt,name=have,proto3" json:"have,omitempty"`           // bitmap of checked pieces
 	RingHash      uint64                 `protobuf:"fixed64,10,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"`
-	More          bool                   `protobuf:"varint,11,opt,name=more,proto3" json:"more,omitempty"`             // later requests: the sender needs more neighbours
-	Stalled       bool                   `protobuf:"varint,12,opt,name=stalled,proto3" json:"stalled,omitempty"`       // later requests: no neighbour has what is missing
-	Complete      bool                   `protobuf:"varint,13,opt,name=complete,proto3" json:"complete,omitempty"`     // later requests: the node has the whole blob
-	Neighbours    int32                  `protobuf:"varint,14,opt,name=neighbours,proto3" json:"neighbours,omitempty"` // how many neighbours the sender has already
-	Tried         []string               `protobuf:"bytes,15,rep,name=tried,proto3" json:"tried,omitempty"`            // nodes that were found to be without the blob
-	Ahead         bool                   `protobuf:"varint,16,opt,name=ahead,proto3" json:"ahead,omitempty"`           // no client waits for the blob yet
-	Wanted        bool                   `protobuf:"varint,17,opt,name=wanted,proto3" json:"wanted,omitempty"`         // later requests: one does now
-	Token         string                 `protobuf:"bytes,18,opt,name=token,proto3" json:"token,omitempty"`            // allows pulls from the repository at its upstream; "" when none is needed
+	More          bool                   `protobuf:"varint,11,opt,name=more,proto3" json:"more,omitempty"`                                        // later requests: the sender needs more neighbours
+	Stalled       bool                   `protobuf:"varint,12,opt,name=stalled,proto3" json:"stalled,omitempty"`                                  // later requests: no neighbour has what is missing
+	Complete      bool                   `protobuf:"varint,13,opt,name=complete,proto3" json:"complete,omitempty"`                                // later requests: the node has the whole blob
+	Neighbours    int32                  `protobuf:"varint,14,opt,name=neighbours,proto3" json:"neighbours,omitempty"`                            // how many neighbours the sender has already
+	Tried         []string               `protobuf:"bytes,15,rep,name=tried,proto3" json:"tried,omitempty"`                                       // nodes that were found to be without the blob
+	Ahead         bool                   `protobuf:"varint,16,opt,name=ahead,proto3" json:"ahead,omitempty"`                                      // no client waits for the blob yet
+	Wanted        bool                   `protobuf:"varint,17,opt,name=wanted,proto3" json:"wanted,omitempty"`                                    // later requests: one does now
+	Token         string                 `protobuf:"bytes,18,opt,name=token,proto3" json:"token,omitempty"`                                       // allows pulls from the repository at its upstream; "" when none is needed
+	DownloadLimit int64                  `protobuf:"varint,19,opt,name=download_limit,json=downloadLimit,proto3" json:"download_limit,omitempty"` // bytes a second that the sender accepts from all peers; 0 means no limit
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -394,6 +395,13 @@ func (x *RegisterRequest) GetToken() string {
 		return x.Token
 	}
 	return ""
+}
+
+func (x *RegisterRequest) GetDownloadLimit() int64 {
+	if x != nil {
+		return x.DownloadLimit
+	}
+	return 0
 }
 
 type RegisterReply struct {
@@ -1048,7 +1056,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\"\x80\x04\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xa7\x04\n" +
 	"\x0fRegisterRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1072,7 +1080,8 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x05tried\x18\x0f \x03(\tR\x05tried\x12\x14\n" +
 	"\x05ahead\x18\x10 \x01(\bR\x05ahead\x12\x16\n" +
 	"\x06wanted\x18\x11 \x01(\bR\x06wanted\x12\x14\n" +
-	"\x05token\x18\x12 \x01(\tR\x05token\"\xf6\x02\n" +
+	"\x05token\x18\x12 \x01(\tR\x05token\x12%\n" +
+	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\"\xf6\x02\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +

@@ -1,0 +1,38 @@
+package transfer
+
+import "time"
+
+// A credit holds bytes that an exchange has taken from the download limit and has not yet used for a request. An exchange waits
+// for the limit before it chooses a piece. Otherwise the wait would count against the request's timeout, and the client's next
+// piece would queue behind earlier requests. Each exchange reserves one piece at a time, so the blobs take turns.
+type credit struct {
+	bytes int64
+	from  time.Duration // when the limit allows the bytes
+}
+
+// reserveCredit reports whether the download limit allows one more request now. It reserves the bytes of one piece, unless all
+// missing pieces are on their way. The caller holds mu.
+func (x *exchange) reserveCredit(now time.Duration) bool {
+	if x.fetcher.Count()+x.fetcher.Outstanding() >= x.list.Count() {
+		return false
+	}
+	if _, size := x.list.Bounds(0); x.credit.bytes < size {
+		x.credit = credit{bytes: size, from: now + x.peers.Download.Spend(size-x.credit.bytes)}
+	}
+	return now >= x.credit.from
+}
+
+// useCredit takes n bytes for a request from the credit. A negative n puts bytes back. It does nothing without a download
+// limit. The caller holds mu.
+func (x *exchange) useCredit(n int64) {
+	if x.peers.Download.Rate() > 0 {
+		x.credit.bytes -= n
+		x.notify() // the next step reserves the next piece
+	}
+}
+
+// refundCredit gives the unused credit back to the download limit. The caller holds mu.
+func (x *exchange) refundCredit() {
+	x.peers.Download.Refund(x.credit.bytes)
+	x.credit = credit{}
+}
