@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"runtime"
 	"runtime/debug"
 	"sync"
 	"syscall"
@@ -32,6 +33,10 @@ const (
 // gcPercent is the value for debug.SetGCPercent. Most of the heap is buffers that are reused. With Go's default of 100, garbage
 // could use as much memory again, which the host's workload needs.
 const gcPercent = 30
+
+// ballastBytes is the size of an allocation that nothing touches, so it needs no physical memory. It allows about 5 MiB more garbage.
+// Without it, a node with a small heap collects after each MiB, which delays its answers.
+const ballastBytes = 16 << 20
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -142,6 +147,7 @@ func load(cmd *cobra.Command) (config.Config, error) {
 // systemd, and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of the
 // process. It fails when the node cannot open or stops early; node.Config.After says whether to call serve again.
 func serve(ctx context.Context, cfg config.Config, manager *serviceManager, stdout, stderr io.Writer) error {
+	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	log := newLogger(cfg.Log, stderr)
 	if err := requestShortTimeSlices(); err != nil {
 		log.LogAttrs(ctx, slog.LevelWarn, "node may answer late while this host is busy", slog.Any("error", err))
