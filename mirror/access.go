@@ -155,10 +155,17 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 // not show the target to anonymous clients: the target may be private or may not exist.
 func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	repo, target := q.Repository, targetOf(q)
-	v, fresh, known := m.upstreams.visibilities.getFor(repo, target)
-	if !known || !fresh || v.public() && !m.isKnown(repo, target) {
+	cached := func() (visibility, bool) {
+		v, fresh, known := m.upstreams.visibilities.getFor(repo, target)
+		return v, known && fresh && (!v.public() || m.isKnown(repo, target))
+	}
+	v, ok := cached()
+	if !ok {
 		var err error
 		v, err = share(ctx, &m.requests, "upstream "+visibilityKey(repo, target), func(ctx context.Context) (visibility, error) {
+			if v, ok := cached(); ok { // another request has ended since the first look
+				return v, nil
+			}
 			return m.askAnonymously(ctx, repo, target)
 		})
 		if err != nil {

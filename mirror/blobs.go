@@ -196,6 +196,9 @@ func (m *Mirror) answerStat(ctx context.Context, repo oci.Repository, d oci.Dige
 		return a, nil
 	}
 	return share(ctx, &m.requests, "upstream stat "+repo.String()+"@"+d.String(), func(ctx context.Context) (tracker.Answer, error) {
+		if a, ok := m.links.blob(repo, d); ok { // another request has ended since the first look
+			return a, nil
+		}
 		size, err := m.upstreams.StatBlob(ctx, repo, d)
 		if isUnreachable(err) {
 			if a, ok := m.findLinkElsewhere(ctx, repo, d); ok {

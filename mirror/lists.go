@@ -80,10 +80,10 @@ func listKey(q tracker.Question) string {
 // upstream's error, such as oci.ErrNotFound.
 func (m *Mirror) answerList(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	key := listKey(q)
-	if p, known := m.cachedPage(key); known && time.Since(p.At).Abs() < m.upstreams.tagTTL(q.Repository) {
-		return p.answer(false), nil
-	}
 	return share(ctx, &m.requests, key, func(ctx context.Context) (tracker.Answer, error) {
+		if p, known := m.cachedPage(key); known && time.Since(p.At).Abs() < m.upstreams.tagTTL(q.Repository) {
+			return p.answer(false), nil
+		}
 		p, err := m.fetchPage(ctx, q, m.upstreams.askForList)
 		if err != nil {
 			return m.lastPage(ctx, q, err)
