@@ -55,6 +55,7 @@ func TestOfTwoClaimsOneIsGranted(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newTestFarm(t)
+				f.locateTime = time.Millisecond // else one claim can end before the other one begins
 				all := f.nodes("a", "b")
 				time.Sleep(time.Minute)
 				for i, n := range all { // each owns every blob by its own ring

@@ -39,6 +39,8 @@ type testFarm struct {
 	listeners map[string]*bufconn.Listener
 	cut       map[string]bool
 	ordinary  []string // nodes that are not trusted
+	// locateTime is how long the answer to Locate takes. A test sets it before it starts nodes.
+	locateTime time.Duration
 }
 
 func newTestFarm(t *testing.T, ordinary ...string) *testFarm {
@@ -70,14 +72,15 @@ func (f *testFarm) cutOff(address string, cut bool) {
 // A testNode is one node of a testFarm. It answers documents with its id, or with answer if that is set.
 type testNode struct {
 	*Tracker
-	id      string
-	network *peers.Network
-	known   *testMembers
-	store   *blobstore.Store
-	asked   atomic.Int64 // for documents
-	refuse  atomic.Bool  // answers documents with oci.ErrUnavailable
-	answer  *Answer
-	stop    func()
+	locateTime time.Duration
+	id         string
+	network    *peers.Network
+	known      *testMembers
+	store      *blobstore.Store
+	asked      atomic.Int64 // for documents
+	refuse     atomic.Bool  // answers documents with oci.ErrUnavailable
+	answer     *Answer
+	stop       func()
 }
 
 // add starts a node that only knows itself.
@@ -85,7 +88,7 @@ func (f *testFarm) add(id string) *testNode {
 	f.t.Helper()
 	log := slog.New(slog.DiscardHandler)
 	self := member.Member{ID: id, BootID: "boot of " + id, PeerAddr: id, State: member.Active}
-	n := &testNode{id: id, known: &testMembers{self: self}}
+	n := &testNode{locateTime: f.locateTime, id: id, known: &testMembers{self: self}}
 	var err error
 	if n.store, err = blobstore.Open(blobstore.Default(f.t.TempDir()), log); err != nil {
 		f.t.Fatal(err)
@@ -151,7 +154,10 @@ func (n *testNode) Document(_ context.Context, q Question) (Answer, error) {
 }
 
 // Pieces implements Swarms.
-func (n *testNode) Pieces(oci.Digest) (*piece.List, *piece.Bitmap, bool) { return nil, nil, false }
+func (n *testNode) Pieces(oci.Digest) (*piece.List, *piece.Bitmap, bool) {
+	time.Sleep(n.locateTime)
+	return nil, nil, false
+}
 
 // Unfinished implements Swarms.
 func (n *testNode) Unfinished() []oci.Digest { return nil }
