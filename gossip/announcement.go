@@ -135,7 +135,7 @@ func (g *Gossip) learn(a announcement) (news bool) {
 	news = g.table.update(a.member, a.meta, now)
 	g.ObserveRingHash(id, a.ringHash)
 	changed, blocked := news, g.isBlocked(id)
-	if g.cfg.Trusted == nil || g.cfg.Trusted(id) {
+	if g.trusts(id) {
 		for _, m := range a.absent {
 			if !g.isBlocked(m.member.ID) && g.table.mergeAbsent(m, now) {
 				changed, blocked = true, blocked || g.isBlocked(m.member.ID)

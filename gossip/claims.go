@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -183,6 +184,7 @@ func (g *Gossip) runChecks(ctx context.Context) {
 			return
 		case <-compare.C:
 			g.checkDifferences()
+			checks.Go(func() { g.compareHoldDowns(ctx) })
 		case <-g.claims.news:
 			for _, id := range g.claims.take() {
 				checks.Go(func() { g.check(ctx, id) })
@@ -205,6 +207,23 @@ func (g *Gossip) checkDifferences() {
 		}
 	}
 }
+
+// compareHoldDowns exchanges announcements with one random trusted member, if any member is gone. Nodes notice a death at
+// different times. They take the earliest time from these exchanges, so that their rings change at the same moment.
+func (g *Gossip) compareHoldDowns(ctx context.Context) {
+	members := g.table.members()
+	if !slices.ContainsFunc(members, func(m member.Member) bool { return m.State == member.Gone }) {
+		return
+	}
+	members = slices.DeleteFunc(members, func(m member.Member) bool { return m.ID == g.cfg.ID || !m.Alive() || !g.trusts(m.ID) })
+	if len(members) > 0 {
+		m := members[rand.IntN(len(members))]
+		_, _ = g.introduce(ctx, m.ID, m.PeerAddr) // the next interval tries again
+	}
+}
+
+// trusts reports whether this node believes what a member says about absent members.
+func (g *Gossip) trusts(id string) bool { return g.cfg.Trusted == nil || g.cfg.Trusted(id) }
 
 // isConfirmed reports whether the table has the same as m says in all that decides how this node uses the member.
 func (g *Gossip) isConfirmed(m member.Member) bool {
