@@ -8,6 +8,8 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -19,21 +21,37 @@ import (
 	"github.com/pullonce/pullonce/internal/process"
 )
 
-// maxRoundPause bounds the random pause of a host between two rounds. It limits the number of images on a fast machine.
-const maxRoundPause = 2 * time.Second
+// roundPause returns the random pause of a host between two rounds. It limits the number of images on a fast machine.
+func roundPause() time.Duration {
+	if *strictDay {
+		return rand.N(200 * time.Millisecond)
+	}
+	return rand.N(2 * time.Second)
+}
 
 // An engine is a publisher that can import images.
 type engine struct {
 	publisher
-	// importArchive imports a file in the format of docker save.
-	importArchive func(ctx context.Context, path string) error
+	// importImage gives the engine an image with one layer.
+	importImage func(ctx context.Context, name string, image *images.Image) error
+}
+
+// importWith returns an importImage that runs an engine's command with the path of an archive as its last argument.
+func importWith(h *netfarm.Host, cli func(context.Context, ...string) (string, error), args ...string) func(context.Context, string, *images.Image) error {
+	return func(ctx context.Context, name string, image *images.Image) error {
+		path := filepath.Join(h.Dir(), "image.tar")
+		if err := writeArchive(path, name, image); err != nil {
+			return err
+		}
+		return errorOf(cli(ctx, append(args, path)...))
+	}
 }
 
 // dockerEngine starts dockerd on a host.
 func dockerEngine(ctx context.Context, h *netfarm.Host) (e engine, err error) {
 	d, err := h.StartDockerd(ctx, dockerMirror)
 	e.by = atNode
-	e.importArchive = func(ctx context.Context, path string) error { return errorOf(d.CLI(ctx, "load", "--input", path)) }
+	e.importImage = importWith(h, d.CLI, "load", "--input")
 	e.push = func(ctx context.Context, image string) error { return errorOf(d.CLI(ctx, "push", image)) }
 	e.pull = func(ctx context.Context, image, configuration string) error {
 		if err := d.Pull(ctx, image); err != nil {
@@ -49,7 +67,7 @@ func containerdEngine(ctx context.Context, h *netfarm.Host) (e engine, err error
 	c, err := h.StartContainerd(ctx)
 	registries := map[string]string{"docker.io": hubToml, "farm.internal": farmToml}
 	e.by = "farm.internal"
-	e.importArchive = func(ctx context.Context, path string) error { return errorOf(c.CLI(ctx, "images", "import", path)) }
+	e.importImage = importWith(h, c.CLI, "images", "import")
 	e.push = func(ctx context.Context, image string) error { return c.Push(ctx, "default", registries, image) }
 	e.pull = func(ctx context.Context, image, configuration string) error {
 		if err := c.Pull(ctx, "default", registries, image); err != nil {
@@ -89,6 +107,7 @@ type load struct {
 	seeds atomic.Uint64
 
 	mu                                      sync.Mutex
+	phase                                   string
 	workers                                 map[*dayHost]*worker
 	upstreamImage                           *images.Image // the newest
 	pushes                                  []pushed      // acknowledged
@@ -127,12 +146,12 @@ func (l *load) start(h *dayHost) {
 		for working.Err() == nil {
 			w.begun.Add(1)
 			if err := l.round(ctx, w); err != nil && ctx.Err() == nil {
-				l.t.Error(err)
+				l.t.Error(l.remember(err))
 			}
 			w.ended.Add(1)
 			select {
 			case <-working.Done():
-			case <-time.After(rand.N(maxRoundPause)):
+			case <-time.After(roundPause()):
 			}
 		}
 	}()
@@ -179,9 +198,10 @@ func (l *load) awaitRound() error {
 }
 
 // beginPhase resets the counts.
-func (l *load) beginPhase(allowed tolerance) {
+func (l *load) beginPhase(name string, allowed tolerance) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	l.phase = name
 	l.upstreamPulls, l.hostedPulls, l.triedPushes = tally{}, tally{}, tally{mayFail: allowed == pushesMayFail}
 }
 
@@ -237,12 +257,22 @@ func (l *load) try(ctx context.Context, w *worker, c *tally, do func(context.Con
 	c.slowest = max(c.slowest, time.Since(began))
 	if err != nil {
 		c.failed++
-		l.t.Logf("from %s to %s: %v", began.Format(time.StampMilli), time.Now().Format(time.StampMilli), err)
-		if !c.mayFail {
-			l.t.Errorf("the node on %s has logged:\n%s", w.Name(), w.node.Log())
+		err = fmt.Errorf("%s, in phase %q from %s to %s: %w", w.Name(), l.phase, began.Format(time.StampMilli), time.Now().Format(time.StampMilli), err)
+		if c.mayFail {
+			l.t.Log("allowed:", err)
+		} else {
+			l.t.Error(l.remember(fmt.Errorf("%w\n%s", err, lastWarnings(w.node.Log()))))
 		}
 	}
 	return err == nil
+}
+
+// lastWarnings returns the last three warnings and errors of a node's log.
+func lastWarnings(log string) string {
+	lines := slices.DeleteFunc(slices.Collect(strings.Lines(log)), func(line string) bool {
+		return !strings.Contains(line, "WARN") && !strings.Contains(line, "ERROR")
+	})
+	return strings.Join(lines[max(0, len(lines)-3):], "")
 }
 
 // upstreamImageAfter returns the upstream's newest image. If that is last, it first adds a new one. So hosts pull the same images
@@ -268,11 +298,7 @@ func (l *load) importImage(ctx context.Context, h *dayHost) (pushed, error) {
 		return pushed{}, err
 	}
 	p := pushed{h.Name() + "/app:" + tagOf(image), image}
-	path := filepath.Join(h.Dir(), "image.tar")
-	if err := writeArchive(path, h.engine.by+"/"+p.name, image); err != nil {
-		return p, err
-	}
-	return p, h.engine.importArchive(ctx, path)
+	return p, h.engine.importImage(ctx, h.engine.by+"/"+p.name, image)
 }
 
 // newImage makes an image with one layer that no other image has.

@@ -17,7 +17,10 @@ import (
 	"github.com/pullonce/pullonce/internal/process"
 )
 
-var runDay = flag.Bool("day", false, "run TestADay and all rounds of kills, as make day does")
+var (
+	runDay    = flag.Bool("day", false, "run TestADay and all rounds of kills, as make day does")
+	strictDay = flag.Bool("strict", false, "in TestADay, replace the engines by fast clients that repeat no request")
+)
 
 const (
 	// previousRelease is the commit of v0.1.0.
@@ -58,6 +61,12 @@ func TestADay(t *testing.T) {
 	d.phase("reinstall the leader "+reinstalled.Name(), noFailures, func() { d.reinstall(reinstalled) })
 
 	d.load.stop(d.running...)
+	if *strictDay { // too many images for dockerd
+		for _, p := range d.load.pushes {
+			d.must(reinstalled.engine.pull(d.ctx, "farm.internal/"+p.name, p.image.Config.Digest.Hex()))
+		}
+		return
+	}
 	d.pullAll(t, d.all[dayDockerds].Host, d.load.pushes) // this host has had no dockerd, so all layers are new to it
 	t.Logf("checked all %d acknowledged pushes with a new dockerd", len(d.load.pushes))
 }
@@ -92,9 +101,12 @@ func newDay(t *testing.T, program string, nodes int) *day {
 		d.all = append(d.all, &dayHost{Host: h, spec: netfarm.NodeSpec{Program: program, Seeds: hosts, Config: dayConfig}})
 	}
 	onAll(t, d.all, func(i int, h *dayHost) (err error) {
-		if i < dayDockerds {
+		switch {
+		case *strictDay:
+			h.engine = strictEngine(h.Host)
+		case i < dayDockerds:
 			h.engine, err = dockerEngine(w.ctx, h.Host)
-		} else {
+		default:
 			h.engine, err = containerdEngine(w.ctx, h.Host)
 		}
 		return err
@@ -133,14 +145,14 @@ func buildPreviousRelease(t *testing.T) string {
 func (d *day) must(err error) {
 	d.t.Helper()
 	if err != nil {
-		d.t.Fatal(err)
+		d.t.Fatal(d.remember(err))
 	}
 }
 
 // phase calls work, waits until the farm is healthy and all hosts have used it, and logs the counts of pulls and pushes.
 func (d *day) phase(name string, allowed tolerance, work func()) {
 	began := time.Now()
-	d.load.beginPhase(allowed)
+	d.load.beginPhase(name, allowed)
 	defer func() { d.t.Logf("%-36s %4.0f s  %v", name, time.Since(began).Seconds(), d.load.counts()) }()
 	work()
 	d.awaitHealthy()

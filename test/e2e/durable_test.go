@@ -303,7 +303,7 @@ func (w *world) pullAll(t *testing.T, h *netfarm.Host, pushes []pushed) {
 			ctx, cancel := context.WithTimeout(w.ctx, pullTime)
 			defer cancel()
 			if err := docker.Pull(ctx, name); err != nil {
-				t.Errorf("dockerd pulls %s: %v", p.name, err)
+				t.Error(w.remember(fmt.Errorf("dockerd pulls %s: %w", p.name, err)))
 				return nil
 			}
 			if err := wants(p.image.Config.Digest.Hex())(docker.ImageID(ctx, name)); err != nil {

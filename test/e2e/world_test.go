@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -31,6 +32,14 @@ type world struct {
 	farm     *netfarm.Farm
 	hub      *hub.Hub
 	names    map[string]netip.Addr // that the hosts can resolve
+
+	firstFailure atomic.Pointer[error]
+}
+
+// remember returns err. The first such error is logged again after all logs of the hosts, where a reader of CI's output finds it.
+func (w *world) remember(err error) error {
+	w.firstFailure.CompareAndSwap(nil, &err)
+	return err
 }
 
 // newWorld returns a world without hosts. It skips the test when one of the programs is not installed.
@@ -58,6 +67,9 @@ func newWorldFor(t *testing.T, limit time.Duration, needs ...string) *world {
 		if t.Failed() {
 			counters(t, w.farm)
 			logTails(t, w.farm)
+		}
+		if first := w.firstFailure.Load(); first != nil {
+			t.Logf("the first failure: %v", *first)
 		}
 		if err := w.farm.Close(); err != nil {
 			t.Error(err)

@@ -1,0 +1,109 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"strings"
+
+	"github.com/opencontainers/go-digest"
+	v1 "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/internal/netfarm"
+)
+
+// A strictClient sends the requests of containerd, but repeats none and stores nothing. It needs little CPU, so it meets faults
+// that last only for milliseconds.
+type strictClient struct {
+	client   *http.Client
+	imported *images.Image
+}
+
+// strictEngine returns a strictClient for the node of a host.
+func strictEngine(h *netfarm.Host) (e engine) {
+	c := &strictClient{client: h.Client()}
+	e.by, e.pull, e.push = "farm.internal", c.pull, c.push
+	e.importImage = func(_ context.Context, _ string, image *images.Image) error {
+		c.imported = image
+		return nil
+	}
+	return e
+}
+
+// pull resolves a tag, and reads and verifies the image.
+func (c *strictClient) pull(ctx context.Context, name, configuration string) error {
+	repo, tag, _ := strings.Cut("/v2/"+name, ":")
+	header, _, err := c.do(ctx, http.MethodHead, repo+"/manifests/"+tag, nil, http.StatusOK)
+	if err != nil {
+		return err
+	}
+	_, raw, err := c.do(ctx, http.MethodGet, repo+"/manifests/"+header.Get("Docker-Content-Digest"), nil, http.StatusOK)
+	if err != nil {
+		return err
+	}
+	var manifest v1.Manifest
+	if err := json.Unmarshal(raw, &manifest); err != nil {
+		return err
+	}
+	for _, blob := range append(manifest.Layers, manifest.Config) {
+		_, raw, err := c.do(ctx, http.MethodGet, repo+"/blobs/"+blob.Digest.String(), nil, http.StatusOK)
+		if err != nil {
+			return err
+		}
+		if digest.FromBytes(raw) != blob.Digest {
+			return fmt.Errorf("%s has wrong bytes", blob.Digest)
+		}
+	}
+	return wants(configuration)(manifest.Config.Digest.String(), nil)
+}
+
+// push uploads the image that was imported last.
+func (c *strictClient) push(ctx context.Context, name string) error {
+	repo, tag, _ := strings.Cut("/v2/"+name, ":")
+	for _, blob := range c.imported.Blobs() {
+		raw, err := os.ReadFile(blob.Path)
+		if err != nil {
+			return err
+		}
+		if _, _, err := c.do(ctx, http.MethodHead, repo+"/blobs/"+blob.Digest.String(), nil, http.StatusNotFound); err != nil {
+			return err
+		}
+		header, _, err := c.do(ctx, http.MethodPost, repo+"/blobs/uploads/", nil, http.StatusAccepted)
+		if err != nil {
+			return err
+		}
+		if _, _, err := c.do(ctx, http.MethodPut, header.Get("Location")+"?digest="+blob.Digest.String(), raw, http.StatusCreated); err != nil {
+			return err
+		}
+	}
+	_, _, err := c.do(ctx, http.MethodPut, repo+"/manifests/"+tag, c.imported.Raw, http.StatusCreated)
+	return err
+}
+
+// do sends one request to the node, and returns the header and the body of the answer. It fails for another status than want.
+func (c *strictClient) do(ctx context.Context, method, path string, body []byte, want int) (http.Header, []byte, error) {
+	req, err := http.NewRequestWithContext(ctx, method, "http://127.0.0.1:5000"+path, bytes.NewReader(body))
+	if err != nil {
+		return nil, nil, err
+	}
+	req.Header.Set("Accept", images.DockerManifest)
+	req.Header.Set("Content-Type", images.DockerManifest) // the node ignores it for blobs
+	resp, err := c.client.Do(req)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer resp.Body.Close()
+	raw, err := io.ReadAll(resp.Body)
+	if err != nil {
+		return nil, nil, fmt.Errorf("%s %s: %w", method, path, err)
+	}
+	if resp.StatusCode != want {
+		return nil, nil, fmt.Errorf("%s %s: %s: %s", method, path, resp.Status, bytes.TrimSpace(raw))
+	}
+	return resp.Header, raw, nil
+}
