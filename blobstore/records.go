@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"maps"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -14,7 +16,7 @@ import (
 )
 
 // records keeps small values for other packages in the index: the digest of a tag, tag lists, referrers. They are a
-// cache: they survive a restart but not the loss of the index, and the oldest are deleted when there are too many.
+// cache: they survive a restart but not the loss of the index, and old ones are deleted when there are too many.
 type records struct {
 	index    *index.Index
 	max      int
@@ -147,22 +149,31 @@ func (r *records) uncount(name string) bool {
 	return ok
 }
 
-// shrink deletes expired records and then the oldest ones, until the number and the size of the records are a tenth
-// below their limits. This margin avoids sorting at every PutRecord. The caller must hold r.mu.
-func (r *records) shrink() {
-	names := make([]string, 0, len(r.known))
-	for name := range r.known {
-		names = append(names, name)
-	}
+// evictionOrder returns the names of all records: first the expired ones, then the oldest of the kind that uses the largest share
+// of the limits. So a flood of one kind, which clients and members can cause, deletes no records of a rare kind. The caller holds mu.
+func (r *records) evictionOrder() []string {
+	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int { return cmp.Compare(r.known[b].stored, r.known[a].stored) })
 	now := time.Now().UnixNano()
-	age := func(name string) int64 {
-		if info := r.known[name]; info.expires == 0 || info.expires > now {
-			return info.stored
-		}
-		return 0
-	}
-	slices.SortFunc(names, func(a, b string) int { return cmp.Compare(age(a), age(b)) })
+	byKind := map[string]float64{}
+	share := make(map[string]float64, len(names)) // of a record and all newer ones of its kind
 	for _, name := range names {
+		info := r.known[name]
+		if info.expires != 0 && info.expires <= now {
+			share[name] = math.Inf(1)
+			continue
+		}
+		kind, _, _ := strings.Cut(name, "\x00")
+		byKind[kind] += max(1/float64(r.max), float64(info.size+len(name))/float64(r.maxBytes))
+		share[name] = byKind[kind]
+	}
+	slices.SortFunc(names, func(a, b string) int { return cmp.Compare(share[b], share[a]) })
+	return names
+}
+
+// shrink deletes records in evictionOrder, until their number and size are a tenth below the limits. This margin avoids
+// sorting at every PutRecord. The caller must hold r.mu.
+func (r *records) shrink() {
+	for _, name := range r.evictionOrder() {
 		if len(r.known) <= r.max*9/10 && r.bytes <= r.maxBytes*9/10 {
 			return
 		}

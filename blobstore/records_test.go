@@ -64,3 +64,21 @@ func TestRecordsAreBounded(t *testing.T) {
 		t.Errorf("PutRecord of a large value = %v; want oci.ErrTooLarge", err)
 	}
 }
+
+func TestAFloodOfOneKindOfRecordsDeletesNoOthers(t *testing.T) {
+	for _, size := range []int{1, 3000} { // too many records, and too many bytes
+		s := openStore(t, func(c *blobstore.Config) { c.MaxRecords, c.MaxRecordBytes = 100, 10_000 })
+		put := func(kind string, n, size int) {
+			for k := range n {
+				if err := s.PutRecord(kind, fmt.Sprint(k), make([]byte, size), time.Time{}); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		put("tag", 20, 50)
+		put("list", 300, size)
+		if left := len(s.RecordKeys("tag")); left != 20 {
+			t.Errorf("%d tags are left after many lists of %d bytes; want 20", left, size)
+		}
+	}
+}

@@ -38,6 +38,9 @@ const (
 	manifest  = `{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":{"mediaType":"a/b","digest":"sha256:0000000000000000000000000000000000000000000000000000000000000000","size":1},"layers":[]}`
 )
 
+// maxRecords is how many records a node keeps on disk. A test can exceed it quickly.
+const maxRecords = 500
+
 // A farm is an upstream registry and some Mirrors in one synctest bubble. Mirrors reach the registry by pipes and each other
 // by calls. The first Mirror owns all names.
 type farm struct {
@@ -83,7 +86,9 @@ func inFarm(t *testing.T, nodes int, change func(*hub.Config, *mirror.Upstream),
 func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
 	f.t.Helper()
 	log := slog.New(slog.DiscardHandler)
-	store, err := blobstore.Open(blobstore.Default(f.t.TempDir()), log)
+	disk := blobstore.Default(f.t.TempDir())
+	disk.MaxRecords = maxRecords
+	store, err := blobstore.Open(disk, log)
 	if err != nil {
 		f.t.Fatal(err)
 	}

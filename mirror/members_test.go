@@ -114,3 +114,34 @@ func TestAPermissionToListIsNoneToPull(t *testing.T) {
 		f.check("a tag that a member calls a blob", err, oci.ErrUnauthorized)
 	})
 }
+
+// The upstream shows one manifest of a private repository to everybody. Mallory fills the node's records on disk with pages of tags,
+// and those in memory with invented repositories.
+func TestAMemberCannotMakeANodeForgetAPrivateRead(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		secret, open := oci.Reference{Digest: f.put(privateRepo, "latest", "")}, oci.Reference{Digest: f.put(privateRepo, "open", "open")}
+		_, err := f.pull(0, "alice", privateRepo, secret)
+		f.check("alice", err, nil)
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
+		time.Sleep(3 * time.Hour)
+
+		ask := func(q tracker.Question) {
+			q.Node = "mallory"
+			if _, err := f.mirrors[0].Document(f.t.Context(), q); err != nil {
+				f.t.Fatalf("Document(%+v): %v", q, err)
+			}
+		}
+		f.put(publicRepo, "latest", "public")
+		for i := range maxRecords {
+			ask(tracker.Question{Kind: tracker.ListTags, Repository: publicRepo, N: i})
+		}
+		for i := range 20_001 { // more than maxVisibilities
+			invented := oci.Repository{Upstream: publicRepo.Upstream, Path: fmt.Sprint("invented/r", i)}
+			ask(tracker.Question{Kind: tracker.GetManifest, Repository: invented, Reference: secret, CachedOnly: true})
+		}
+		ask(tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: open})
+		_, err = f.pull(0, "", privateRepo, secret)
+		f.check("the private manifest without a login", err, oci.ErrUnauthorized)
+	})
+}
