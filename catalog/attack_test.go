@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -395,5 +396,43 @@ func TestStreamsEndWhenTheirNodeLosesItsTrust(t *testing.T) {
 				t.Errorf("stream of %q: %v; want it closed: %t", node, err, closed)
 			}
 		}
+	})
+}
+
+// slowUsers is teamUsers with a queue of passwords: Authorize sends to waiting, and then blocks until resume is closed.
+type slowUsers struct {
+	teamUsers
+	waiting, resume chan struct{}
+}
+
+func (u slowUsers) Authorize(ctx context.Context, node string, login access.Credential, repository string, action access.Action) error {
+	u.waiting <- struct{}{}
+	<-u.resume
+	return u.teamUsers.Authorize(ctx, node, login, repository, action)
+}
+
+// A member can delay the check of its login, by sending other passwords first. Meanwhile somebody else completes a push.
+func TestAMemberRedefinesNothingThatWasPushedDuringItsLogin(t *testing.T) {
+	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		users := slowUsers{waiting: make(chan struct{}), resume: make(chan struct{})}
+		n.users = users
+		trusted, mallory := underAttack(n)
+		var attacks sync.WaitGroup
+		for _, do := range []Action{
+			LinkBlob{Repository: "team/app", Digest: digestOf("layer of good"), Size: 1},
+			PutManifest{Repository: "team/app", Descriptor: oci.Descriptor{Digest: digestOf("good"), MediaType: "text/plain"}},
+		} {
+			attacks.Go(func() {
+				if _, err := mallory.catalog.Apply(t.Context(), alice, do); !errors.Is(err, oci.ErrDenied) {
+					t.Errorf("%T with a false description = %v; want ErrDenied", do, err)
+				}
+			})
+			<-users.waiting
+		}
+		if err := trusted[0].push("team/app", "latest", "good"); err != nil {
+			t.Error(err)
+		}
+		close(users.resume)
+		attacks.Wait()
 	})
 }

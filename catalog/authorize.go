@@ -46,7 +46,7 @@ func (c *Catalog) checkTrusted(ctx context.Context) error {
 // authorizeCommand returns nil when the node that makes the call may have the leader apply the action. A trusted node may
 // do everything. Any other member may only change hosted names, and only what a client with that login may. The error is a
 // gRPC status, see refusalStatus.
-func (c *Catalog) authorizeCommand(ctx context.Context, v View, login string, do state.Action) error {
+func (c *Catalog) authorizeCommand(ctx context.Context, login string, do state.Action) error {
 	untrusted := c.checkTrusted(ctx)
 	if untrusted == nil {
 		return nil
@@ -60,11 +60,19 @@ func (c *Catalog) authorizeCommand(ctx context.Context, v View, login string, do
 		return err
 	}
 	caller, _ := peerid.From(ctx)
-	err = c.parts.Authorizer.Authorize(ctx, caller, credential, repository, action)
-	if err == nil && redefines(v, do) {
-		err = fmt.Errorf("%w: the repository has this digest with another description, which only a trusted node may change", oci.ErrDenied)
+	return refusalStatus(c.parts.Authorizer.Authorize(ctx, caller, credential, repository, action))
+}
+
+// errRedefines means that an ordinary member has tried to change the description of a stored manifest or blob.
+var errRedefines = fmt.Errorf("%w: the repository has this digest with another description, which only a trusted node may change", oci.ErrDenied)
+
+// checkOrdinary returns errRedefines or the Observer's refusal for an action of an ordinary member, or nil. v must be from after
+// the check of the login: the member can delay that check until somebody else has pushed the digest.
+func (c *Catalog) checkOrdinary(v View, do Action) error {
+	if redefines(v, do) {
+		return errRedefines
 	}
-	return refusalStatus(err)
+	return c.check(v, do)
 }
 
 // memberBytes is how many bytes of commands an ordinary member may write at once, and again each day. That is enough for about 2,000

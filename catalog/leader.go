@@ -228,17 +228,24 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	if err != nil {
 		return &catalogpb.ApplyReply{Result: Result{Err: err}.Marshal()}, nil
 	}
-	if err := c.authorizeCommand(ctx, r.machine.View(), p.GetCredential(), command.Do); err != nil {
+	if err := c.authorizeCommand(ctx, p.GetCredential(), command.Do); err != nil {
 		return nil, err
 	}
 	if err := c.limitMember(ctx, len(p.GetCommand())); err != nil {
 		return nil, err
 	}
-	result, err := r.applyChecked(ctx, command, c.check)
+	caller, _ := peerid.From(ctx)
+	check := c.checkOrdinary
+	if c.parts.Trusted(caller) {
+		check = c.check
+	}
+	result, err := r.applyChecked(ctx, command, check)
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}
-	caller, _ := peerid.From(ctx)
+	if errors.Is(result.Err, errRedefines) {
+		return nil, refusalStatus(result.Err)
+	}
 	login, _ := parseLogin(p.GetCredential())
 	c.observeWrite(ctx, caller, login, command.Do, result)
 	return &catalogpb.ApplyReply{Result: result.Marshal()}, nil
