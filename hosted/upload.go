@@ -185,6 +185,9 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if err != nil || !found {
 		return false, err
 	}
+	if info, err := r.store.Stat(d); err == nil { // an ordinary member may have linked d in from with a false size
+		size = info.Size
+	}
 	if known, linked, err := r.sizeIn(ctx, repo, d); err != nil || linked && known != size { // an upload shows the true size
 		return false, err
 	}

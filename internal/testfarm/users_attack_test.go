@@ -155,3 +155,25 @@ func TestAStolenMemberFindsNoLeaderWithoutRights(t *testing.T) {
 		t.Errorf("after the attack latest is %q; want %s", tag, d)
 	}
 }
+
+func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeHas(t *testing.T) {
+	t.Parallel()
+	f, trusted, member := withMember(t)
+	layer := hostedAt(t, trusted, "base").blob(randomBytes(5602, 700))
+	seen, err := trusted.Catalog()
+	if err != nil {
+		t.Fatal(err)
+	}
+	lie := state.Command{Do: state.LinkBlob{Repository: "stolen", Digest: layer.Digest, Size: 1}}
+	reply, err := trusted.Attacked(member.Steal()).Catalog.Apply(t.Context(), &catalogpb.ApplyRequest{Catalog: seen.ID, Command: lie.Marshal()})
+	if err != nil || reply.GetRedirect() != nil {
+		t.Fatalf("a link with a false size = %v, %v; want it applied", reply, err)
+	}
+	app, d := hostedAt(t, trusted, "app"), layer.Digest.String()
+	f.Eventually("the mount", func() bool { // a node asks for an upload when a replica answers late
+		return app.do(http.MethodPost, "/blobs/uploads/?mount="+d+"&from=farm.internal/stolen", nil).Status == http.StatusCreated
+	})
+	if got := app.want(http.StatusOK, http.MethodHead, "/blobs/"+d, nil).Header.Get("Content-Length"); got != "700" {
+		t.Errorf("the mounted blob has %s bytes; want 700", got)
+	}
+}
