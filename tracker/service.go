@@ -2,6 +2,7 @@ package tracker
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -51,12 +52,18 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 	}, nil
 }
 
-// parseQuestion returns the question in a message. It fails when the repository, the tag or the digest is malformed: these
-// become part of a URL at the upstream.
+// maxLast limits Question.Last, in bytes. The registry API accepts no longer parameter from clients.
+const maxLast = 512
+
+// parseQuestion returns the question in a message. It fails when the repository, the tag or the digest is malformed, and
+// when Last is too long: these become part of a URL at the upstream.
 func parseQuestion(q *trackerpb.DocumentRequest) (Question, error) {
 	repo, err := oci.ParseRepository(q.GetUpstream(), q.GetRepository())
 	if err != nil {
 		return Question{}, err
+	}
+	if len(q.GetLast()) > maxLast {
+		return Question{}, fmt.Errorf("%w: parameter of %d bytes", oci.ErrTooLarge, len(q.GetLast()))
 	}
 	var ref oci.Reference
 	if q.GetReference() != "" {
