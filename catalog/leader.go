@@ -123,6 +123,9 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 			call, cancel := c.untilReplaced(ctx, node)
 			redirect, err := c.askLeader(call, node, remote)
 			cancel()
+			if err == nil && c.route().leader != node {
+				c.members.askOne(ctx, node) // or the next write would go to the former leader, which may have stopped
+			}
 			if !errors.Is(err, errNotLeader) {
 				return err
 			}

@@ -208,3 +208,22 @@ func TestANodeThatHasJustStartedWaitsUntilItKnowsTheVoters(t *testing.T) {
 		}
 	})
 }
+
+// A node without a replica hears of a new leader only every few seconds. A push repeats a write after a call of Index.
+func TestAfterOneReadWritesGoToTheNewLeader(t *testing.T) {
+	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.runningFarm()
+		n.running(all[0].catalog.Status().Leader).end()
+		for _, f := range all {
+			if n.running(f.id) == nil {
+				continue
+			}
+			if _, err := f.catalog.Index(t.Context()); err != nil {
+				t.Fatalf("Index on %s = %v", f.id, err)
+			}
+			if err := f.push("r", f.id, "x"); err != nil {
+				t.Errorf("push on %s = %v; want nil", f.id, err)
+			}
+		}
+	})
+}

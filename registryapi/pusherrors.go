@@ -57,7 +57,7 @@ var noQuorum = &errorResponse{
 	message: "the farm's catalog has no quorum now, hosted names cannot be changed or resolved", retryAfter: retryQuorum,
 }
 
-// pushFailure converts an error of a push into the *errorResponse for the client. It returns err unchanged when pulls
+// pushFailure adds the *errorResponse for the client to an error of a push. It returns err unchanged when pulls
 // have the same response; responseFor then converts it.
 func pushFailure(err error) error {
 	if _, ok := errors.AsType[*errorResponse](err); ok {
@@ -77,7 +77,7 @@ func pushFailure(err error) error {
 	}
 	for _, row := range pushFailures {
 		if errors.Is(err, row.is) {
-			return row.answer
+			return fmt.Errorf("%w: %w", row.answer, err) // the log needs the cause
 		}
 	}
 	return err

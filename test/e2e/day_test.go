@@ -202,10 +202,43 @@ func (d *day) switchOff(hosts ...*dayHost) {
 		if err := d.p2pctl(h, "node", "drain", "--wait"); err != nil {
 			return err
 		}
+		if err := d.awaitOldNodes(hosts); err != nil {
+			return err
+		}
 		d.load.stop(h)
 		return errors.Join(h.node.Stop(pullTime), h.CutOff(d.ctx))
 	})
 	d.running = slices.DeleteFunc(d.running, func(h *dayHost) bool { return slices.Contains(hosts, h) })
+}
+
+// awaitOldNodes waits until the nodes of the previous release know a leader that stays, as docs/upgrade.md demands. v0.1.0 sends
+// writes to a former leader for some seconds, and fails them when that leader has stopped. Nodes of this release get no such time.
+func (d *day) awaitOldNodes(leaving []*dayHost) error {
+	return process.Poll(d.ctx, func(ctx context.Context) error {
+		for _, h := range d.running {
+			if h.spec.Program == d.programs.p2pd {
+				continue
+			}
+			leader := h.knownLeader(ctx)
+			if leader == "" || slices.ContainsFunc(leaving, func(l *dayHost) bool { return l.id == leader }) {
+				return fmt.Errorf("%s knows the leader %q", h.Name(), leader)
+			}
+		}
+		return nil
+	})
+}
+
+// knownLeader returns the ID of the catalog's leader as the host's node knows it, or "".
+func (h *dayHost) knownLeader(ctx context.Context) string {
+	admin, err := h.Admin()
+	if err != nil {
+		return ""
+	}
+	s, err := admin.Node(ctx, 0)
+	if err != nil || s.Catalog == nil {
+		return ""
+	}
+	return s.Catalog.Leader
 }
 
 // switchOn connects hosts and starts their nodes. It does not wait until the nodes have found the farm.
@@ -247,11 +280,7 @@ func (d *day) token(trusted bool) string {
 func (d *day) leader() (leader *dayHost) {
 	d.must(process.Poll(d.ctx, func(ctx context.Context) error {
 		for _, h := range d.running {
-			admin, err := h.Admin()
-			if err != nil {
-				return err
-			}
-			if s, err := admin.Node(ctx, 0); err == nil && s.Catalog != nil && s.Catalog.Leader == h.id {
+			if h.knownLeader(ctx) == h.id {
 				leader = h
 				return nil
 			}
