@@ -138,9 +138,14 @@ func (s *FarmStatus) startOf(w Warning) (first time.Time) {
 	return first
 }
 
-// summary returns one sentence about the first warning, or that all is well.
+// summary returns one sentence about the first warning, or else about a node that is still joining, or that all is well.
 func (s *FarmStatus) summary() string {
 	if len(s.Warnings) == 0 {
+		for n := range s.answers() {
+			if n.State == string(member.Joining) || n.Catalog != nil && n.Catalog.searching() {
+				return fmt.Sprintf("Node %s is still joining the farm; if that lasts, read `journalctl -u p2pd` on its host.", n.ID)
+			}
+		}
 		return "All is well."
 	}
 	w, opening, more := s.Warnings[0], "The farm works, but", ""

@@ -56,6 +56,19 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 	})
 }
 
+func TestTheSummaryNamesANodeThatIsStillJoining(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		joining := testMember{id: "b", state: member.Joining}
+		searching := testMember{id: "b", node: adminapi.NodeStatus{Catalog: &adminapi.NodeCatalog{State: adminapi.CatalogWaiting}}}
+		for _, members := range [][]testMember{{joining}, {{id: "a"}, joining}, {searching}} {
+			s, _ := queryFarm(t, newFarm(members...))
+			if want := "Node b is still joining"; !strings.HasPrefix(s.Summary, want) || s.Degraded {
+				t.Errorf("summary %q, degraded %v; want %q, false", s.Summary, s.Degraded, want)
+			}
+		}
+	})
+}
+
 // Time is simulated: each member answers after 20 ms. A dead one never does.
 func TestThirtyDeadOfAThousandMembersDoNotSlowTheStatus(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
