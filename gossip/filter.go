@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/pullonce/pullonce/internal/peerid"
 )
 
 // First bytes of a connection.
@@ -155,7 +157,7 @@ func (t *filterTransport) handleStream(conn net.Conn) {
 
 // classify reads the first bytes of a connection. It passes a TLS connection to Config.TLSHandler, and one that starts
 // with a valid gossip message to memberlist. It closes and counts all others, and those that were evicted to make room
-// for another connection.
+// for another connection. A port check from this host is not counted.
 func (t *filterTransport) classify(c *incoming) {
 	why, err := t.readStart(c)
 	if !t.limiter.accept(c.slot) {
@@ -165,6 +167,8 @@ func (t *filterTransport) classify(c *incoming) {
 	case errors.Is(err, errTLS) && t.gossip.cfg.TLSHandler != nil:
 		c.release()
 		t.gossip.cfg.TLSHandler(c)
+	case len(c.buffered) == 0 && peerid.IsLocalPortCheck(c, err):
+		abort(c)
 	case err != nil:
 		t.gossip.rejections.count(why, c.RemoteAddr().String())
 		abort(c)

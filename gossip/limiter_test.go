@@ -187,3 +187,16 @@ func TestAClosedLimiterHasNoSlots(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyAPortCheckFromAnotherHostIsARejection(t *testing.T) {
+	for from, want := range map[string]int64{"127.0.0.1": 0, "10.0.0.2": 1} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCrowd(t)
+			_ = c.dial(from, nil).Close()
+			synctest.Wait()
+			if got := c.g.Rejected(); got != want {
+				t.Errorf("Rejected() = %d after a port check from %s; want %d", got, from, want)
+			}
+		})
+	}
+}

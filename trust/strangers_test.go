@@ -382,3 +382,27 @@ func TestALookAtTheCertificateIsNoRefusal(t *testing.T) {
 		}
 	})
 }
+
+// An addressedConn is a connection from an address to 10.0.0.1.
+type addressedConn struct {
+	net.Conn
+	from string
+}
+
+func (c addressedConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(c.from)} }
+func (addressedConn) LocalAddr() net.Addr    { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1)} }
+
+// Package peers logs all errors but io.EOF.
+func TestOnlyAPortCheckFromAnotherHostIsARefusal(t *testing.T) {
+	for from, local := range map[string]bool{"127.0.0.1": true, "10.0.0.1": true, "10.0.0.2": false} {
+		synctest.Test(t, func(t *testing.T) {
+			first := newFounder(t, Config{Node: "one"})
+			near, far := net.Pipe()
+			_ = near.Close()
+			_, _, _, err := first.Server(t.Context(), addressedConn{far, from})
+			if errors.Is(err, io.EOF) != local || (allRefusals(first) == 0) != local {
+				t.Errorf("Server() from %s = %v with %d refusals; want io.EOF and none only from this host", from, err, allRefusals(first))
+			}
+		})
+	}
+}

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"syscall"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/peerid"
 )
 
 // ErrTimeout is the cause of a handshake that took longer than Handshaker.Timeout.
@@ -35,7 +37,8 @@ type Side struct {
 // of raw passes, or Handshaker.Timeout is over. slot is the connection's slot in the Limiter.
 //
 // It fails with a RefusedError, and counts it, when the client does not speak TLS 1.3, asks for none of the protocols
-// in s, does not pass s.Verify, or does not finish the handshake. Server closes raw when it fails.
+// in s, does not pass s.Verify, or does not finish the handshake. Server closes raw when it fails. A port check from this
+// host gives io.EOF and is not counted.
 func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Side) (*tls.Conn, error) {
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
@@ -44,7 +47,9 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 		refusal = s.Verify(state)
 		return refusal
 	})
+	gotHello := false
 	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		gotHello = true
 		slot.SetActive(true)
 		if !slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
 			refusal = Refuse(OldVersion, errors.New("does not speak TLS 1.3"))
@@ -59,6 +64,9 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	conn := tls.Server(raw, config)
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
+		if !gotHello && peerid.IsLocalPortCheck(raw, err) {
+			return nil, io.EOF
+		}
 		err = explain(ctx, err, refusal)
 		h.Refusals.Add(raw.RemoteAddr(), err)
 		return nil, err
