@@ -1,13 +1,25 @@
 package transfer
 
-import "time"
+import (
+	"time"
 
-// A credit holds bytes that an exchange has taken from the download limit and has not yet used for a request. An exchange waits
+	"github.com/pullonce/pullonce/peers"
+)
+
+// A credit holds bytes that an exchange has taken from a bandwidth limit and has not yet used for a piece. An exchange waits
 // for the limit before it chooses a piece. Otherwise the wait would count against the request's timeout, and the client's next
 // piece would queue behind earlier requests. Each exchange reserves one piece at a time, so the blobs take turns.
 type credit struct {
 	bytes int64
 	from  time.Duration // when the limit allows the bytes
+}
+
+// reserve fills the credit up to size bytes, and reports whether limit allows them now.
+func (c *credit) reserve(limit peers.Limiter, size int64, now time.Duration) bool {
+	if c.bytes < size {
+		*c = credit{bytes: size, from: now + limit.Spend(size-c.bytes)}
+	}
+	return now >= c.from
 }
 
 // reserveCredit reports whether the download limit allows one more request now. It reserves the bytes of one piece, unless all
@@ -16,10 +28,8 @@ func (x *exchange) reserveCredit(now time.Duration) bool {
 	if x.fetcher.Count()+x.fetcher.Outstanding() >= x.list.Count() {
 		return false
 	}
-	if _, size := x.list.Bounds(0); x.credit.bytes < size {
-		x.credit = credit{bytes: size, from: now + x.peers.Download.Spend(size-x.credit.bytes)}
-	}
-	return now >= x.credit.from
+	_, size := x.list.Bounds(0)
+	return x.credit.reserve(x.peers.Download, size, now)
 }
 
 // useCredit takes n bytes for a request from the credit. A negative n puts bytes back. It does nothing without a download

@@ -34,7 +34,8 @@ type exchange struct {
 	register   *swarm.Register // the nodes that have registered here; nil before the first
 	neighbours neighbourTable
 	requests   openRequests
-	credit     credit
+	credit     credit // of the download limit
+	queue      uploadQueue
 	pushes     map[swarm.Push]context.CancelFunc
 	elsewhere  *piece.Bitmap   // pieces that live nodes had when this node took over from a lost owner; may be nil
 	suspects   map[string]bool // nodes that have sent a last piece that did not match
@@ -72,6 +73,7 @@ func newExchange(ctx context.Context, c *content, list *piece.List, have *piece.
 		fetcher: swarm.NewFetcher(cfg, have, newRand()), uploads: swarm.NewUploads(c.r.cfg.UploadSlots),
 		neighbours: newNeighbourTable(c.r.cfg.Self, c.r.peers),
 		requests:   make(openRequests), pushes: make(map[swarm.Push]context.CancelFunc),
+		queue: uploadQueue{declined: make(map[int]bool)},
 	}
 	x.memory = newMemoryState(list, c, x.fetcher, x.neighbours.byHandle)
 	x.ctx, x.cancel = context.WithCancel(ctx)
@@ -140,12 +142,15 @@ func (x *exchange) step() time.Duration {
 	for _, r := range x.fetcher.Cancels() {
 		x.requests.cancel(r.Peer, r.Piece)
 	}
+	x.allowUploads(now)
 	x.pushPieces(now)
 	x.announcePieces(now)
 
 	wait := maxSleep
-	if x.credit.from > now {
-		wait = min(wait, x.credit.from-now)
+	for _, at := range [...]time.Duration{x.credit.from, x.queue.credit.from} {
+		if at > now {
+			wait = min(wait, at-now)
+		}
 	}
 	if at, ok := x.fetcher.NextWake(now); ok {
 		wait = min(wait, at-now)
@@ -356,12 +361,12 @@ func (x *exchange) pieces() *piece.Bitmap {
 	return x.fetcher.Bitmap()
 }
 
-// isUsed reports whether another node takes part in the swarm with this one: it has registered here, or gets a piece.
+// isUsed reports whether another node takes part in the swarm with this one: it has registered here, or gets or awaits a piece.
 func (x *exchange) isUsed() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.returned.release(x.uploads)
-	return x.neighbours.registered() > 0 || len(x.pushes) > 0 || x.uploads.Load() > 0
+	return x.neighbours.registered() > 0 || len(x.pushes) > 0 || x.uploads.Load() > 0 || x.now() < x.queue.usedUntil
 }
 
 // needsNeighbours reports whether this node must ask its owner for more neighbours now. It is true at growing intervals, for
@@ -390,6 +395,7 @@ func (x *exchange) close() {
 	}
 	x.closed = true
 	x.refundCredit()
+	x.peers.Upload.Refund(x.queue.credit.bytes)
 	x.cancel()
 	for _, n := range x.neighbours.byHandle {
 		for _, o := range n.exchanges {

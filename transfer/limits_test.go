@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/peers"
 )
 
 // A gapWriter drops all bytes and measures the longest time without a write.
@@ -96,4 +97,72 @@ func TestSeveralBlobsFlowSteadilyAtALowDownloadLimit(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestALowUploadLimitIsKeptAndNotWasted(t *testing.T) {
+	const size = 12 * mib
+	for name, c := range map[string]struct {
+		nodes        int
+		blobs, limit int64
+		everywhere   bool // all nodes have the limit, not only the owner
+	}{
+		"to several nodes": {nodes: 4, blobs: 6, limit: 3 * mib},
+		"on all nodes":     {nodes: 4, blobs: 6, limit: 3 * mib, everywhere: true},
+		"very low":         {nodes: 2, blobs: 1, limit: mib / 4},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newTestFarm(t)
+				f.change = func(id string, n *nodeConfig) {
+					if id == "a" || c.everywhere {
+						n.peers.Upload = c.limit
+					}
+				}
+				all := f.nodes([]string{"a", "b", "c", "d"}[:c.nodes]...)
+				for _, n := range all {
+					n.known.set(all[:1], all...)
+				}
+				time.Sleep(time.Minute) // the owner knows all holders
+				var blobs []oci.Digest
+				for i := range c.blobs {
+					_, d := f.ownedBy(all[0].known.View(), "a", size, fmt.Sprint("limit", i))
+					blobs = append(blobs, d)
+				}
+				took, _ := pullAll(t, all, blobs, size)
+				least := time.Duration(c.blobs*size-peers.MaxMessage) * time.Second / time.Duration(c.limit)
+				if most := time.Duration(c.blobs*size/c.limit) * time.Second * 3 / 2; took < least-time.Second || took > most {
+					t.Errorf("the pull took %v; want %v to %v", took, least, most)
+				}
+			})
+		})
+	}
+}
+
+func TestUnderAnUploadLimitTheLowestPieceLeavesAndNoRequestStalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		data, _, list := randomBlob(6 * mib)
+		n := openNode(t, func(c *nodeConfig) { c.peers.Upload = mib })
+		n.network.Upload.Spend(peers.MaxMessage)
+		x := n.idleExchange(t, list, blobData{small: data})
+		x.registerAll(t, "a")
+		x.register.Seeder().MarkOut(x.pieces()) // no pushes
+		go x.run()
+		began := time.Now()
+		var group sync.WaitGroup
+		for _, i := range []int{5, 3, 1, 4} {
+			group.Go(func() {
+				reply, err := x.sendPiece(t.Context(), requestOf(list, "a", i))
+				if err != nil {
+					t.Error(err)
+					return
+				}
+				defer reply.Free()
+				if sent, took := reply.Data.Len() > 0, time.Since(began); sent != (i == 1) || took >= n.cfg.PieceTimeout {
+					t.Errorf("piece %d: sent = %v after %v; want only piece 1, and all answers within %v", i, sent, took, n.cfg.PieceTimeout)
+				}
+			})
+			synctest.Wait()
+		}
+		group.Wait()
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -34,6 +35,8 @@ type neighbour struct {
 	inMemory  bool // it drops pieces that its neighbours do not need
 	next      int  // the first piece that it lacks
 	late      bool // it is so slow that this node does not keep pieces for it
+
+	lastUpload time.Duration // when the upload limit last allowed one of its requests
 }
 
 // call returns the connection for calls to the node. They fail when another node answers at its address: an address comes

@@ -22,10 +22,16 @@ func (x *exchange) pushPieces(now time.Duration) {
 		return
 	}
 	s := x.register.Seeder()
-	slots := min(x.uploads.Free(), x.sendable(x.list.PieceSize()))
+	slots := min(x.uploads.Free(), x.sendable(x.list.PieceSize())) + len(x.queue.waiting) // waiting requests do not use their slots yet
 	for p := range x.pushes {
 		if p.Piece == 0 && x.neighbours.registered() == 1 {
 			slots = 0 // a client waits for this piece, and further ones would share its connection
+		}
+	}
+	if slots > 0 && x.peers.Upload.Rate() > 0 {
+		slots = 0
+		if x.isSeeding() && x.reserveUpload(now) {
+			slots = 1
 		}
 	}
 	for _, p := range s.Next(now, slots) {
@@ -40,15 +46,16 @@ func (x *exchange) pushPieces(now time.Duration) {
 
 // push starts to send a piece to a registered node that has not requested it. It does not block. The result goes to the
 // seeder, which chooses the next pushes. When the node is unknown or the piece is no longer here, the push is dropped and not
-// repeated. The caller holds mu.
+// repeated. When the node's request for the piece waits for the upload limit, its answer replaces the push. The caller holds mu.
 func (x *exchange) push(p swarm.Push) {
 	n, s := x.neighbours.byHandle[p.Peer], x.register.Seeder()
-	if n == nil || !x.memory.canSend(p.Piece) {
+	if n == nil || !x.memory.canSend(p.Piece) || x.allowRequest(n, p.Piece) {
 		s.Refused(p.Peer, p.Piece, true, x.now())
 		return
 	}
 	ctx, cancel := context.WithCancel(x.ctx)
 	x.pushes[p] = cancel
+	x.useUpload(p.Piece)
 	x.uploads.Force(p.Peer)
 	x.group.Go(func() {
 		reply, err := x.sendPush(ctx, n, p.Piece)
@@ -64,19 +71,17 @@ func (x *exchange) push(p swarm.Push) {
 			s.Acked(p.Peer, p.Piece, now)
 			x.register.Have(p.Peer, []uint32{uint32(p.Piece)})
 		default:
-			s.Refused(p.Peer, p.Piece, reply.GetHad(), now)
+			s.Refused(p.Peer, p.Piece, reply.GetHad() && !x.needsSecondPush(p.Piece), now)
+			x.queue.pushNext = true // clients may wait for this piece
 		}
 		x.notify()
 	})
 }
 
-// sendPush sends piece i to a registered node and returns its reply. It waits for the upload limit. It fails when the piece
-// cannot be read, when the call fails, and when ctx ends.
+// sendPush sends piece i to a registered node and returns its reply. It fails when the piece cannot be read,
+// when the call fails, and when ctx ends.
 func (x *exchange) sendPush(ctx context.Context, n *neighbour, i int) (*transferpb.PushReply, error) {
 	_, size := x.list.Bounds(i)
-	if err := x.peers.Upload.Wait(ctx, size); err != nil {
-		return nil, err
-	}
 	buf, err := x.readPiece(ctx, i)
 	if err != nil {
 		return nil, err

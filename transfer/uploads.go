@@ -16,7 +16,7 @@ import (
 )
 
 // sendPiece answers a neighbour's request for a piece. The status of the reply says whether it has the piece, this node is
-// busy, or the piece is not here. It blocks while the upload limit is reached, and fails when ctx ends.
+// busy, or the piece is not here. It waits a short time for the upload limit, and fails when ctx ends.
 func (x *exchange) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
 	head := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}
 	reply := &bulk.Message{Head: head}
@@ -25,9 +25,10 @@ func (x *exchange) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 		return reply, nil
 	}
 	u.endWithConnection(ctx)
-	if err := x.peers.Upload.Wait(ctx, u.size); err != nil {
+	if ctx.Err() != nil || !x.awaitUploadLimit(ctx, q) {
 		u.end()
-		return nil, err
+		head.Status = transferpb.PieceReply_STATUS_BUSY
+		return reply, ctx.Err()
 	}
 	buf, err := x.readPiece(ctx, int(q.GetPiece()))
 	if err != nil {
@@ -73,11 +74,17 @@ func (x *exchange) takeSlot(to swarm.Peer, i int, q *transferpb.PieceRequest) bo
 	if x.sendableTo(q.GetNode(), x.list.PieceSize()) == 0 || !x.uploads.Admit(to, q.GetUrgent() || q.GetOnlySource(), x.now()) {
 		return false
 	}
-	if x.isSeeding() && !x.register.Seeder().Admit(to, i, q.GetOnlySource()) {
+	// With an upload limit, allowUploads asks the seeder. A piece that the limit refuses must not count as sent.
+	if x.peers.Upload.Rate() == 0 && !x.seederAdmits(to, i, q.GetOnlySource()) {
 		x.uploads.Done(to)
 		return false
 	}
 	return true
+}
+
+// seederAdmits reports whether the pushes permit an answer to a request for piece i, which then counts as sent. The caller holds mu.
+func (x *exchange) seederAdmits(to swarm.Peer, i int, onlySource bool) bool {
+	return !x.isSeeding() || x.register.Seeder().Admit(to, i, onlySource)
 }
 
 // An upload is a requested piece on its way to a neighbour. It is the pool of the piece's buffer: gRPC puts the buffer back
