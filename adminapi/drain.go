@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"time"
 )
@@ -17,6 +18,9 @@ type Maintenance interface {
 	// RemoveNode removes a node from the farm whose host is gone for good. It fails with ErrRefused while the node answers, and
 	// with ErrUnknownID.
 	RemoveNode(ctx context.Context, id string) error
+	// JoinedNodes returns the IDs of the nodes that have a certificate of the farm's own CA, even if gossip has forgotten them. It
+	// fails with ErrNotTrusted on ordinary members.
+	JoinedNodes(ctx context.Context) ([]string, error)
 	// MaxUnavailable returns how many nodes may drain at the same time. It fails with ErrNotTrusted on ordinary members.
 	MaxUnavailable(ctx context.Context) (int, error)
 	// SetMaxUnavailable sets that number.
@@ -36,6 +40,12 @@ type NodeDrain struct {
 	Document
 	Node string `json:"node"`
 	Drain
+}
+
+// NodeIDs lists the members, the revoked nodes, and lost nodes that nobody has removed.
+type NodeIDs struct {
+	Document
+	IDs List[string] `json:"ids"` // sorted
 }
 
 // Unavailable says how many nodes may drain at the same time.
@@ -103,6 +113,20 @@ func (h *Handler) removeNode(ctx context.Context, r *http.Request) (document, er
 	return h.members(ctx, r)
 }
 
+// nodeIDs returns the IDs of all nodes that the farm knows. It fails as Maintenance.JoinedNodes does.
+func (h *Handler) nodeIDs(ctx context.Context, _ *http.Request) (document, error) {
+	ids, err := h.node.JoinedNodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+	ids = append(ids, h.node.NodeStatus().Trust.Revoked...)
+	for _, m := range h.node.Members() {
+		ids = append(ids, m.ID)
+	}
+	slices.Sort(ids)
+	return &NodeIDs{IDs: slices.Compact(ids)}, nil
+}
+
 // unavailable returns how many nodes may drain at the same time.
 func (h *Handler) unavailable(ctx context.Context, _ *http.Request) (document, error) {
 	n, err := h.node.MaxUnavailable(ctx)
@@ -142,6 +166,11 @@ func drainQuery(id string) url.Values {
 // RemoveNode removes a node from the farm whose host is gone for good, and returns the remaining members.
 func (c *Client) RemoveNode(ctx context.Context, id string) (MemberList, error) {
 	return post[MemberList](ctx, c, removeNodePath+idQuery(id), nil, 0)
+}
+
+// NodeIDs returns the IDs of all nodes that the farm knows.
+func (c *Client) NodeIDs(ctx context.Context, timeout time.Duration) (NodeIDs, error) {
+	return get[NodeIDs](ctx, c, nodeIDsPath, timeout)
 }
 
 // MaxUnavailable returns how many nodes of the farm may drain at the same time.

@@ -56,6 +56,7 @@ var operations = []struct {
 	{"POST /v1/trust/nodes/revoke?id!=ID", "Exclude a node from the farm", nil, NodeRevocation{}},
 	{"POST /v1/trust/nodes/readmit?id!=ID", "Let a revoked node join again", nil, TrustStatus{}},
 	{"POST /v1/trust/nodes/trust?id!=ID&remove=false", "Give or take the right to vote", nil, TrustStatus{}},
+	{"GET /v1/nodes/ids", "The ids of all nodes, including lost and revoked ones", nil, NodeIDs{}},
 	{"GET /v1/nodes/drain?id=ID", "The progress of a drain", nil, NodeDrain{}},
 	{"POST /v1/nodes/drain?id=ID&cancel=false", "Take a node out of service, or put it back", nil, NodeDrain{}},
 	{"POST /v1/nodes/remove?id!=ID", "Remove a node whose host is gone", nil, MemberList{}},

@@ -35,6 +35,7 @@ const (
 	revokeNodePath  = "/v1/trust/nodes/revoke"
 	readmitNodePath = "/v1/trust/nodes/readmit"
 	trustNodePath   = "/v1/trust/nodes/trust"
+	nodeIDsPath     = "/v1/nodes/ids"
 	drainPath       = "/v1/nodes/drain"
 	removeNodePath  = "/v1/nodes/remove"
 	unavailablePath = "/v1/nodes/max-unavailable"
@@ -51,6 +52,8 @@ func (h *Handler) routes() map[string]endpoint {
 	restore.hasBody, setUsers.hasBody, setRights.hasBody, replaceCA.hasBody = true, true, true, true
 	users, rights := h.read(h.users), h.read(h.rights)
 	users.operatorOnly, rights.operatorOnly = true, true // whoever guesses passwords needs names
+	nodeIDs := h.read(h.nodeIDs)
+	nodeIDs.operatorOnly = true // each request reads all records of nodes
 	return map[string]endpoint{
 		"GET /livez":  h.read(h.live),
 		"GET /readyz": h.read(h.ready),
@@ -84,6 +87,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST " + readmitNodePath: h.change(h.trustChanges, h.readmitNode),
 		"POST " + trustNodePath:   h.change(h.trustChanges, h.trustNode),
 
+		"GET " + nodeIDsPath:      nodeIDs,
 		"GET " + drainPath:        h.read(h.drained),
 		"POST " + drainPath:       h.change(h.trustChanges, h.drainNode),
 		"POST " + removeNodePath:  h.change(h.trustChanges, h.removeNode),

@@ -600,6 +600,18 @@ components:
       - kept
       - error
       type: object
+    NodeIDs:
+      properties:
+        ids:
+          items:
+            type: string
+          type: array
+        schema_version:
+          type: integer
+      required:
+      - schema_version
+      - ids
+      type: object
     NodeRevocation:
       properties:
         ca:
@@ -2163,6 +2175,20 @@ paths:
       security:
       - adminToken: []
       summary: Take a node out of service, or put it back
+  /v1/nodes/ids:
+    get:
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/NodeIDs'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: The ids of all nodes, including lost and revoked ones
   /v1/nodes/max-unavailable:
     get:
       responses:

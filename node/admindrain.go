@@ -84,6 +84,18 @@ func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	return nil
 }
 
+// JoinedNodes implements adminapi.Maintenance.
+func (o adminBackend) JoinedNodes(ctx context.Context) ([]string, error) {
+	switch n := o.n; {
+	case n.trust == nil || n.trust.Mode() != trust.Auto:
+		return nil, nil
+	case !n.isTrusted(n.id):
+		return nil, adminapi.ErrNotTrusted
+	}
+	ids, err := o.n.trust.JoinedNodes(ctx)
+	return ids, trustError(err)
+}
+
 // answers reports whether a member runs and can be reached.
 func (o adminBackend) answers(ctx context.Context, id string) bool {
 	ctx, cancel := context.WithTimeout(ctx, aliveTimeout)

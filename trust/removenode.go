@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"strings"
 
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
@@ -34,6 +35,19 @@ func (o *operations) RemoveNode(ctx context.Context, node string) error {
 	o.log.LogAttrs(ctx, slog.LevelWarn, "node removed", slog.String("peer", node))
 	o.replica.publish(ctx)
 	return nil
+}
+
+// JoinedNodes returns the IDs of all nodes whose keys are in the catalog. It fails when the catalog refuses or does not answer.
+func (o *operations) JoinedNodes(ctx context.Context) ([]string, error) {
+	entries, err := o.records.catalog.List(ctx, nodeKeysKey)
+	if err != nil {
+		return nil, fmt.Errorf("list the nodes: %w", err)
+	}
+	ids := make([]string, len(entries))
+	for i, e := range entries {
+		ids[i] = strings.TrimPrefix(e.Key, nodeKeysKey)
+	}
+	return ids, nil
 }
 
 // voidCertificates writes to the catalog that the certificates of a node that were issued until now are void. It changes nothing

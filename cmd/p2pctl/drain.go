@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -42,9 +43,9 @@ If the command is interrupted, the node continues to drain. Run it again to wait
 end.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			id := ""
-			if len(args) > 0 {
-				id = args[0]
+			id, err := a.resolveNode(ctx, strings.Join(args, ""))
+			if err != nil {
+				return err
 			}
 			if cancel {
 				return a.cancelDrain(ctx, id)
@@ -139,7 +140,8 @@ func newNodeRemove(a *app) *cobra.Command {
 		Use:   "rm ID",
 		Short: "Remove a node whose host is gone for good",
 		Long: `p2pctl node rm removes a node whose host does not come back. Other nodes copy the hosted
-content that it had, and another node takes over its vote, both at once.
+content that it had, and another node takes over its vote, both at once. ID may be the
+name of the host, if only one node has that name.
 
 The certificate of the node becomes void. If the host comes back after all, run p2pctl
 leave --force on it, and start p2pd with a new join token.
@@ -148,13 +150,17 @@ Use p2pctl node revoke for a host that was stolen or broken into: it also replac
 the node knows, such as join tokens and the gossip key.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
+			id, err := a.resolveNode(ctx, args[0])
+			if err != nil {
+				return err
+			}
 			stop := a.progress("removing", nil)
-			list, err := a.client.RemoveNode(ctx, args[0])
+			list, err := a.client.RemoveNode(ctx, id)
 			stop()
 			if err != nil {
 				return err
 			}
-			return a.print(list, printable("removed node "+args[0])+"\n")
+			return a.print(list, printable("removed node "+id)+"\n")
 		}),
 	}
 }

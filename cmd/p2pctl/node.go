@@ -124,6 +124,9 @@ content.`,
 // a node that loses the right has the key of the farm's CA. It fails when the node at a.client does not answer or
 // refuses.
 func (a *app) trustNode(ctx context.Context, id string, trusted bool) error {
+	if err := a.requireID(ctx, id); err != nil {
+		return err
+	}
 	done := fmt.Sprintf("node %s is trusted now", id)
 	if !trusted {
 		done = fmt.Sprintf("node %s is an ordinary member now", id)
@@ -161,7 +164,7 @@ run p2pctl trust rotate-ca.`,
 			return a.revokeNode(ctx, args[0], force, from)
 		}),
 	}
-	cmd.Flags().BoolVar(&force, "force", false, "revoke an id that no member has")
+	cmd.Flags().BoolVar(&force, "force", false, "revoke an id that no member has, or that is also the name of a host")
 	cmd.Flags().StringVar(&since, "joined-since", "", "also revoke nodes that have joined with its tokens since this time (2026-01-31T09:00:00Z) or for so long (24h)")
 	return cmd
 }
@@ -186,6 +189,11 @@ func parseSince(text string) (time.Time, error) {
 // that have joined with tokens of a revoked node since then. Unless force is set, it fails when no member has the ID. It also
 // fails when the node at a.client does not answer or refuses; the nodes revoked until then stay revoked.
 func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.Time) error {
+	if !force {
+		if err := a.requireID(ctx, id); err != nil {
+			return err
+		}
+	}
 	if !force && !a.isKnown(ctx, id) {
 		return fmt.Errorf("no member has the id %s: p2pctl node ls shows all ids; --force revokes it anyway", id)
 	}
@@ -276,6 +284,9 @@ func newNodeReadmit(a *app) *cobra.Command {
 		Args:  cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			id := args[0]
+			if err := a.requireID(ctx, id); err != nil {
+				return err
+			}
 			err := a.changeTrust(ctx, "readmitting", fmt.Sprintf("node %s may join again", id),
 				func(ctx context.Context) (adminapi.TrustStatus, error) { return a.client.ReadmitNode(ctx, id) })
 			if err == nil {

@@ -262,6 +262,11 @@ func (n fileNode) DrainNode(_ context.Context, id string, cancel bool) (d admina
 
 func (n fileNode) RemoveNode(_ context.Context, id string) error { return n.change("remove %s", id) }
 
+func (n fileNode) JoinedNodes(context.Context) (ids []string, err error) {
+	err = n.read("joined.json", &ids)
+	return ids, err
+}
+
 func (n fileNode) MaxUnavailable(context.Context) (int, error) {
 	return 1, n.change("ask for the limit")
 }
