@@ -42,11 +42,11 @@ test: tools lint ## install the test tools, run all linters and all tests
 day: tools ## upgrade, kill, remove and reinstall hosts while their engines pull and push, then deploy an image; needs root
 	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
 
-# Network namespaces and the benchmarks need Linux.
+# Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
-cross: ## compile everything for linux/arm64, and the programs and the demo for darwin/arm64
+cross: ## compile everything for linux/arm64 and darwin/arm64
 	GOOS=linux GOARCH=arm64 CGO_ENABLED=0 $(GO) build -trimpath ./...
-	GOOS=darwin GOARCH=arm64 CGO_ENABLED=0 $(GO) build -trimpath ./cmd/... ./scripts/demo
+	GOOS=darwin GOARCH=arm64 CGO_ENABLED=0 $(GO) build -trimpath ./...
 
 .PHONY: tools
 tools: ## install the container engines and network tools that the tests use

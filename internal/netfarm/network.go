@@ -8,8 +8,6 @@ import (
 	"net/http"
 	"os"
 	"runtime"
-
-	"golang.org/x/sys/unix"
 )
 
 // inside calls do on a thread that is in the host's network namespace. Sockets and processes that do creates stay in the
@@ -26,13 +24,13 @@ func (h *Host) inside(do func() error) error {
 			return
 		}
 		defer func() { _ = own.Close() }()
-		if err := unix.Setns(int(h.file.Fd()), unix.CLONE_NEWNET); err != nil {
+		if err := enterNetwork(h.file); err != nil {
 			runtime.UnlockOSThread()
 			done <- fmt.Errorf("enter the network of %s: %w", h.name, err)
 			return
 		}
 		result := do()
-		back := unix.Setns(int(own.Fd()), unix.CLONE_NEWNET)
+		back := enterNetwork(own)
 		if back == nil {
 			runtime.UnlockOSThread()
 		}

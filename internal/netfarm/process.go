@@ -102,10 +102,8 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	}, spec.Env...)
 	// An interrupt at the terminal must only reach this process, which then closes the farm. So the program gets a process
 	// group of its own.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Cloneflags: syscall.CLONE_NEWNS}
-	if spec.OwnPIDs {
-		cmd.SysProcAttr.Cloneflags |= syscall.CLONE_NEWPID
-	}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	isolate(cmd.SysProcAttr, spec.OwnPIDs)
 	// Programs that the program leaves running may keep its stdout open.
 	cmd.WaitDelay = time.Second
 

@@ -1,3 +1,5 @@
+//go:build linux
+
 // Command bench takes the measurements of docs/performance.md: how often a farm downloads a byte, how close pulls are to the
 // speed of the links, and what a node costs in processor time, memory and delay.
 //
