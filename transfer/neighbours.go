@@ -21,7 +21,7 @@ import (
 	"github.com/pullonce/pullonce/swarm"
 )
 
-// A neighbour is another node in the swarm. The exchange's lock guards all fields but conn.
+// A neighbour is another node in the swarm. The exchange's lock guards all fields but conn, and node.ID, which never changes.
 type neighbour struct {
 	node          member.Member
 	handle        swarm.Peer
@@ -77,10 +77,10 @@ func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 		return nil, err
 	}
 	if n == nil {
-		n = &neighbour{handle: h}
+		n = &neighbour{node: m, handle: h}
 		t.byHandle[h] = n
 	}
-	n.node = m
+	n.node.PeerAddr, n.node.Zone = m.PeerAddr, m.Zone
 	n.conn.Store(c)
 	return n, nil
 }

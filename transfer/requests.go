@@ -108,7 +108,10 @@ func (x *exchange) savePiece(ctx context.Context, i int, data mem.BufferSlice, f
 		return errors.Join(errNotSaved, err)
 	}
 	defer x.writing.Release(size)
-	x.countReceived(size, from.node.Zone)
+	x.mu.Lock()
+	zone := from.node.Zone
+	x.mu.Unlock()
+	x.countReceived(size, zone)
 	x.counters.piecesReceived.Add(1)
 	parts := make([][]byte, len(data)) // as they have arrived: joining them would be a copy
 	for k, part := range data {
