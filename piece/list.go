@@ -8,6 +8,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"sync"
+	"unicode/utf8"
 
 	"github.com/pullonce/pullonce/oci"
 )
@@ -17,6 +18,9 @@ const (
 	MinSize  = 1 << 10 // bytes of the smallest piece
 	MaxSize  = 4 << 20 // bytes of the largest piece
 	MaxCount = 1 << 18 // pieces of one blob: 1 TiB at the largest piece
+
+	maxIssuer      = 255     // bytes
+	maxSmallPieces = 1 << 15 // pieces of one blob, if they are smaller than SizeFor says
 )
 
 // SizeFor returns the piece size in bytes for a blob of blobSize bytes: enough pieces to spread over a swarm, and few
@@ -65,6 +69,9 @@ func (h Header) Count() int {
 // Validate checks a header from another node. It returns an error when the digest is missing, when the piece size is
 // not a multiple of MinSize or is above MaxSize, and when the blob's size is negative or would need more than MaxCount
 // pieces. Only the digest of the empty blob may have the size 0: a response without bytes cannot be aborted.
+//
+// A list stays with its blob, so Validate also refuses what a node could not store or send again: an issuer that is too long or
+// not UTF-8, and too many small pieces.
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
@@ -73,6 +80,10 @@ func (h Header) Validate() error {
 		return fmt.Errorf("piece size %d of %s", h.PieceSize, h.Digest)
 	case h.Size < 0 || h.Size > MaxCount*h.PieceSize, h.Size == 0 && h.Digest != oci.FromBytes(h.Digest.Algorithm(), nil):
 		return fmt.Errorf("size %d of %s", h.Size, h.Digest)
+	case h.Count() > maxSmallPieces && h.PieceSize < SizeFor(h.Size):
+		return fmt.Errorf("%d pieces of only %d bytes of %s", h.Count(), h.PieceSize, h.Digest)
+	case len(h.Issuer) > maxIssuer || !utf8.ValidString(h.Issuer):
+		return fmt.Errorf("issuer %.64q of %s", h.Issuer, h.Digest)
 	}
 	return nil
 }
