@@ -588,3 +588,19 @@ func TestADrainEndsWhenNoTrustedNodeTakesABlob(t *testing.T) {
 		}
 	})
 }
+
+func TestOneHonestReplicaRefutesAFalseSize(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, raw := newFarm(t, 4, nil, nil), data(1, 700)
+		order := f.order(oci.FromBytes(oci.SHA256, raw))
+		d := f.put(raw, order[0])
+		for _, n := range order[1:3] { // these send no sizes, like an older release
+			n.serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+		}
+		for size, want := range map[int64]bool{0: false, 1: false, 700: true} {
+			if err := order[3].RenewWithSize(t.Context(), d, size); (err == nil) != want {
+				t.Errorf("RenewWithSize(%d) of 700 bytes = %v; want success: %v", size, err, want)
+			}
+		}
+	})
+}

@@ -40,16 +40,22 @@ func (c *peerClient) client(node member.Member) (copiespb.CopiesClient, error) {
 // when the node does not answer within Config.StallTimeout, or names a blob that it was not asked about. A timeout marks the node
 // as slow.
 func (c *peerClient) offer(ctx context.Context, to member.Member, digests []oci.Digest) (have map[oci.Digest]bool, err error) {
+	have, _, err = c.offerWithSizes(ctx, to, digests)
+	return have, err
+}
+
+// offerWithSizes is like offer, and also returns the sizes in the node's reply. A node of an older release sends none.
+func (c *peerClient) offerWithSizes(ctx context.Context, to member.Member, digests []oci.Digest) (have map[oci.Digest]bool, sizes []int64, err error) {
 	ctx, cancel := c.withStallTimeout(ctx)
 	defer cancel()
 	client, err := c.client(to)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	reply, err := client.Offer(ctx, &copiespb.OfferRequest{Digests: texts(digests)})
 	if err != nil {
 		err = c.stalled(ctx, to, err)
-		return nil, fmt.Errorf("offer %d blobs to %s: %w", len(digests), to.ID, err)
+		return nil, nil, fmt.Errorf("offer %d blobs to %s: %w", len(digests), to.ID, err)
 	}
 	have = digestSet(reply.GetHave())
 	asked := make(map[oci.Digest]bool, len(digests))
@@ -58,10 +64,10 @@ func (c *peerClient) offer(ctx context.Context, to member.Member, digests []oci.
 	}
 	for d := range have {
 		if !asked[d] {
-			return nil, fmt.Errorf("offer %d blobs to %s: it answers with %s", len(digests), to.ID, d)
+			return nil, nil, fmt.Errorf("offer %d blobs to %s: it answers with %s", len(digests), to.ID, d)
 		}
 	}
-	return have, nil
+	return have, reply.GetSizes(), nil
 }
 
 // addNote asks a node to merge a recovery note into the one beside its copy of manifest d. It fails with

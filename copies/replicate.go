@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/pullonce/pullonce/member"
@@ -259,6 +260,31 @@ func (r *Replicator) Renew(ctx context.Context, d oci.Digest) error {
 	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
 	defer cancel()
 	return r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error { return r.renewOn(ctx, node, d) })
+}
+
+// RenewWithSize is like Renew, for a blob that this node lacks. It also fails when any replica node reports another size in bytes.
+// So a member that lies can make the call fail, but cannot outvote an honest node.
+func (r *Replicator) RenewWithSize(ctx context.Context, d oci.Digest, size int64) error {
+	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
+	defer cancel()
+	var differs atomic.Bool
+	err := r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error {
+		if node.ID == r.cfg.Node {
+			return oci.ErrNotFound
+		}
+		have, sizes, err := r.peers.offerWithSizes(ctx, node, []oci.Digest{d})
+		if err == nil && !have[d] {
+			return fmt.Errorf("%s does not have %s: %w", node.ID, d, oci.ErrNotFound)
+		}
+		if len(sizes) > 0 && sizes[0] != size {
+			differs.Store(true)
+		}
+		return err
+	})
+	if differs.Load() {
+		return fmt.Errorf("a replica of %s does not have %d bytes", d, size)
+	}
+	return err
 }
 
 // renewOn marks blob d as hosted and as used now on a node, which may be this one. It fails with oci.ErrNotFound when the

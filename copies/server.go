@@ -24,7 +24,7 @@ type server struct {
 	r *Replicator
 }
 
-// Offer tells a peer which of the given blobs this node has. It marks those as hosted and as used now. It leaves out
+// Offer tells a peer which of the given blobs this node has, and their sizes. It marks them as hosted and as used now. It leaves out
 // blobs that it cannot mark, because the disk fails or because the quota of the peer is used up. It fails when a digest
 // is invalid or there are more than maxItems.
 func (s *server) Offer(ctx context.Context, q *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
@@ -40,8 +40,12 @@ func (s *server) Offer(ctx context.Context, q *copiespb.OfferRequest) (*copiespb
 			}
 		}
 		err := s.r.local.keep(d, from)
+		var info blobstore.Info
 		if err == nil {
-			reply.Have = append(reply.Have, d.String())
+			info, err = s.r.local.store.Stat(d)
+		}
+		if err == nil {
+			reply.Have, reply.Sizes = append(reply.Have, d.String()), append(reply.Sizes, info.Size)
 		} else if !errors.Is(err, oci.ErrNotFound) {
 			s.r.log.LogAttrs(ctx, slog.LevelWarn, "blob not marked as hosted", slog.String("digest", d.String()), slog.Any("error", err))
 		}

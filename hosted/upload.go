@@ -173,7 +173,8 @@ func (r *Registry) link(ctx context.Context, repo oci.Repository, d oci.Digest, 
 
 // Mount links blob d of repository from in repo as well, so that the client need not upload it. If from is zero, any repository
 // counts, but only for blobs on this node's disk. Mount reports false without an error when the client has to upload the blob,
-// because from is not hosted or does not have it, or too few copies are left. It fails with catalog.ErrNoQuorum.
+// because from is not hosted or does not have it, too few copies are left, or a copy has another size.
+// It fails with catalog.ErrNoQuorum.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
 	if err := r.writable(ctx); err != nil {
 		return false, err
@@ -185,13 +186,15 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if err != nil || !found {
 		return false, err
 	}
-	if info, err := r.store.Stat(d); err == nil { // an ordinary member may have linked d in from with a false size
-		size = info.Size
+	// An ordinary member may have linked d in from with a false size.
+	renew := func(ctx context.Context, d oci.Digest) error { return r.copies.RenewWithSize(ctx, d, size) }
+	if info, err := r.store.Stat(d); err == nil {
+		size, renew = info.Size, r.copies.Renew
 	}
 	if known, linked, err := r.sizeIn(ctx, repo, d); err != nil || linked && known != size { // an upload shows the true size
 		return false, err
 	}
-	if err := r.copies.Renew(ctx, d); err != nil { // before the link, so that no collection removes the blob in between
+	if err := renew(ctx, d); err != nil { // before the link, so that no collection removes the blob in between
 		return false, nil
 	}
 	if err := r.link(ctx, repo, d, size); err != nil {

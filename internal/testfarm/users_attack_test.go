@@ -177,3 +177,36 @@ func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeHas(t *testing.T) {
 		t.Errorf("the mounted blob has %s bytes; want 700", got)
 	}
 }
+
+func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeLacks(t *testing.T) {
+	t.Parallel()
+	oneCopy := func(c *node.Config) { c.Trust.Mode, c.Copies.Copies, c.Copies.MinCopies = trust.Auto, 1, 1 }
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { oneCopy(c) }})
+	trusted := f.Nodes[0]
+	f.SettleCatalog(trusted)
+	if _, err := trusted.InitFarm(t.Context(), 1); err != nil {
+		t.Fatal(err)
+	}
+	f.SettleCatalog(trusted)
+	token := newToken(t, f, 1)
+	member := f.Add(func(c *node.Config) { oneCopy(c); c.Trust.Token = token })
+	f.Settle()
+	seen, err := trusted.Catalog()
+	if err != nil {
+		t.Fatal(err)
+	}
+	attacked, app := trusted.Attacked(member.Steal()), hostedAt(t, member, "app")
+	for i := range 10 { // the member lacks about half of them
+		layer := hostedAt(t, trusted, "base").blob(randomBytes(5603, 700+i))
+		lie := state.Command{Do: state.LinkBlob{Repository: "stolen", Digest: layer.Digest, Size: 1}}
+		reply, err := attacked.Catalog.Apply(t.Context(), &catalogpb.ApplyRequest{Catalog: seen.ID, Command: lie.Marshal()})
+		if err != nil || reply.GetRedirect() != nil {
+			t.Fatalf("a link with a false size = %v, %v; want it applied", reply, err)
+		}
+		mount := "/blobs/uploads/?mount=" + layer.Digest.String() + "&from=farm.internal/"
+		app.do(http.MethodPost, mount+"stolen", nil)
+		f.Eventually("the honest mount, which a false size in app prevents", func() bool {
+			return app.do(http.MethodPost, mount+"base", nil).Status == http.StatusCreated
+		})
+	}
+}

@@ -135,6 +135,7 @@ func (x *OfferRequest) GetDigests() []string {
 type OfferReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Have          []string               `protobuf:"bytes,1,rep,name=have,proto3" json:"have,omitempty"`
+	Sizes         []int64                `protobuf:"varint,2,rep,packed,name=sizes,proto3" json:"sizes,omitempty"` // in bytes, in the order of have; v0.1.0 sends none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -172,6 +173,13 @@ func (*OfferReply) Descriptor() ([]byte, []int) {
 func (x *OfferReply) GetHave() []string {
 	if x != nil {
 		return x.Have
+	}
+	return nil
+}
+
+func (x *OfferReply) GetSizes() []int64 {
+	if x != nil {
+		return x.Sizes
 	}
 	return nil
 }
@@ -1029,10 +1037,11 @@ const file_proto_copies_copies_proto_rawDesc = "" +
 	"\n" +
 	"\x19proto/copies/copies.proto\x12\x0fpullonce.copies\"(\n" +
 	"\fOfferRequest\x12\x18\n" +
-	"\adigests\x18\x01 \x03(\tR\adigests\" \n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\"6\n" +
 	"\n" +
 	"OfferReply\x12\x12\n" +
-	"\x04have\x18\x01 \x03(\tR\x04have\"\xe0\x02\n" +
+	"\x04have\x18\x01 \x03(\tR\x04have\x12\x14\n" +
+	"\x05sizes\x18\x02 \x03(\x03R\x05sizes\"\xe0\x02\n" +
 	"\fStoreRequest\x126\n" +
 	"\x04head\x18\x01 \x01(\v2\".pullonce.copies.StoreRequest.HeadR\x04head\x123\n" +
 	"\x03end\x18\x02 \x01(\v2!.pullonce.copies.StoreRequest.EndR\x03end\x12\x12\n" +
