@@ -245,23 +245,27 @@ const maxUnshared = 16 * MaxNote
 // fitsUnshared reports whether entries would take at most about limit bytes if they shared nothing.
 func fitsUnshared(entries []NoteEntry, limit int) bool {
 	for _, c := range entries {
-		limit -= 64*len(c.Blobs) + len(c.Descriptor.MediaType) + len(c.Descriptor.ArtifactType)
-		for k, v := range c.Annotations {
-			limit -= len(k) + len(v) + 8
-		}
-		for _, t := range c.Tags {
-			limit -= len(t.Name) + 8
-		}
-		if limit < 0 {
+		if limit -= c.unsharedBytes(); limit < 0 {
 			return false
 		}
 	}
 	return true
 }
 
+// unsharedBytes estimates the size of c's tags and of its description of the manifest.
+func (c NoteEntry) unsharedBytes() int {
+	n := 64*len(c.Blobs) + len(c.Descriptor.MediaType) + len(c.Descriptor.ArtifactType)
+	for k, v := range c.Annotations {
+		n += len(k) + len(v) + 8
+	}
+	for _, t := range c.Tags {
+		n += len(t.Name) + 8
+	}
+	return n
+}
+
 // shorten makes a note shorter. Each large entry loses the older half of its tags; when it has none, its annotations; and then it goes.
-// Without a large entry, half of the entries go: deleted ones first, and then the newest. So whoever may push to one repository cannot
-// push older entries of others out. shorten changes the slice and its elements.
+// Without a large entry, dropQuarter chooses entries that go. shorten changes the slice and its elements.
 func shorten(entries []NoteEntry) []NoteEntry {
 	var rest []NoteEntry
 	small := 0
@@ -280,12 +284,57 @@ func shorten(entries []NoteEntry) []NoteEntry {
 		rest = append(rest, c)
 	}
 	if small == len(entries) {
-		slices.SortStableFunc(rest, func(a, b NoteEntry) int {
-			return cmp.Or(b2i(a.deleted())-b2i(b.deleted()), cmp.Compare(a.Index, b.Index))
-		})
-		rest = rest[:len(rest)/2]
+		rest = dropQuarter(rest)
 	}
 	return mergeAll(rest)
+}
+
+// dropQuarter removes entries with at least a quarter of all bytes, and reuses the slice. Deleted entries go first, and then the
+// newest under the path with the most bytes. The oldest half of the bytes stays. So a user with the right for "team/*" pushes
+// out entries of that team.
+func dropQuarter(entries []NoteEntry) []NoteEntry {
+	size := func(c NoteEntry) int { return c.unsharedBytes() + len(c.Repository) + 16 }
+	total, under := 0, map[string]int{} // bytes by path
+	for _, c := range entries {
+		total += size(c)
+		for _, path := range pathsOf(c.Repository) {
+			under[path] += size(c)
+		}
+	}
+	usage := make(map[string][pathDepth]int, len(entries)) // by repository
+	for _, c := range entries {
+		var sums [pathDepth]int
+		for i, path := range pathsOf(c.Repository) {
+			sums[i] = under[path]
+		}
+		usage[c.Repository] = sums
+	}
+	kept, keptBytes := 0, 0
+	keep := func(limit int, order func(a, b NoteEntry) int) {
+		slices.SortStableFunc(entries[kept:], func(a, b NoteEntry) int { return cmp.Or(b2i(a.deleted())-b2i(b.deleted()), order(a, b)) })
+		for ; kept < len(entries) && keptBytes+size(entries[kept]) <= limit; kept++ {
+			keptBytes += size(entries[kept])
+		}
+	}
+	keep(total/2, func(a, b NoteEntry) int { return cmp.Compare(a.Index, b.Index) })
+	keep(total/4*3, func(a, b NoteEntry) int {
+		x, y := usage[a.Repository], usage[b.Repository]
+		return slices.Compare(x[:], y[:])
+	})
+	return entries[:kept]
+}
+
+// pathDepth is how many elements of a repository's name dropQuarter compares. It bounds the work for very deep names.
+const pathDepth = 4
+
+// pathsOf returns the first pathDepth paths that lead to a repository, such as "a" and "a/b" for "a/b".
+func pathsOf(repository string) (paths []string) {
+	for i := 1; i <= len(repository) && len(paths) < pathDepth; i++ {
+		if i == len(repository) || repository[i] == '/' {
+			paths = append(paths, repository[:i])
+		}
+	}
+	return paths
 }
 
 // latest returns the highest log index in c.

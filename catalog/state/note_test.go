@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -395,6 +396,37 @@ func TestAManifestThatIsPutTwiceStillFitsIntoASnapshot(t *testing.T) {
 		}
 		if err := s.apply(uint64(index+1), Command{Do: put}).Err; !errors.Is(err, want) {
 			t.Errorf("put number %d = %v; want %v", index+1, err, want)
+		}
+	}
+}
+
+func TestRepositoriesUnderOnePathPushNoOthersOutOfANote(t *testing.T) {
+	for name, flood := range map[string]struct{ repositories, tags int }{"small entries": {6000, 1}, "large entries": {25, 450}} {
+		var all []NoteEntry
+		add := func(prefix string, repositories, tags int) {
+			for i := range repositories {
+				c := copyAt("m", uint64(len(all)+1))
+				c.Repository = fmt.Sprint(prefix, i)
+				for k := range tags {
+					c.Tags = append(c.Tags, claim(fmt.Sprintf("%0120d", k), c.Index))
+				}
+				all = append(all, c)
+			}
+		}
+		add("team/earlier-", 100, 1)
+		add("team/stolen/"+strings.Repeat("x", 100), flood.repositories, flood.tags)
+		full := len(all)
+		add("team/later-", 100, 1)
+		add("other/later-", 100, 1)
+		for how, note := range map[string][]byte{"encoded": EncodeNote(all), "merged": MergeNotes(EncodeNote(all[:full]), EncodeNote(all[full:]))} {
+			got, err := DecodeNote(note)
+			if err != nil || len(got) == len(all) {
+				t.Fatalf("%s, %s: DecodeNote = %d entries, %v; want a shortened note", name, how, len(got), err)
+			}
+			got = slices.DeleteFunc(got, func(c NoteEntry) bool { return strings.HasPrefix(c.Repository, "team/stolen/") })
+			if len(got) != 300 {
+				t.Errorf("%s, %s: the note has %d other repositories; want 300", name, how, len(got))
+			}
 		}
 	}
 }
