@@ -409,7 +409,7 @@ func TestHalfOpenTCPConnectionsKeepNoMemberOut(t *testing.T) {
 			}
 			serving.Go(func() {
 				arrived <- struct{}{}
-				_, _, _, _ = first.Server(t.Context(), raw)
+				_, _, _, _ = first.Server(t.Context(), addressedConn{raw, "10.0.0.2"}) // port checks from this host do not count
 			})
 		}
 	})
