@@ -476,9 +476,9 @@ func (s *blobSwarm) end(err error) {
 
 // receivedWrongPiece handles a wrong piece i from node. If it is the last piece and node has also sent the piece list, the
 // list is false and the swarm ends. Otherwise, if this node has registered with node, it ends that registration and avoids
-// node for this blob for a while. In all other cases it does nothing.
+// node for this blob for a while; with a restored list it ends the swarm instead. In all other cases it does nothing.
 func (s *blobSwarm) receivedWrongPiece(list *piece.List, i int, node string) {
-	if i == list.Count()-1 && node == s.listSender() {
+	if i == list.Count()-1 && node == s.listSender() || s.content.isRestored(list) && node == s.route.owner() {
 		s.piecesDoNotLeadToDigest(list)
 		return
 	}
@@ -488,12 +488,16 @@ func (s *blobSwarm) receivedWrongPiece(list *piece.List, i int, node string) {
 }
 
 // piecesDoNotLeadToDigest ends the swarm and avoids the node that has sent the list. Clients start again and get the blob by
-// another list. It does nothing when the blob has another list by now, is whole, or has failed.
+// another list. Nobody is avoided for a restored list. It does nothing when the blob has another list by now, is whole, or has failed.
 func (s *blobSwarm) piecesDoNotLeadToDigest(list *piece.List) {
 	if current, _ := s.content.get(); current != list || s.isWhole() || s.failure() != nil {
 		return
 	}
-	s.fail(s.e.distrustSender(s.digest, s.listSender()))
+	sender := s.listSender()
+	if s.content.isRestored(list) {
+		sender = "" // it has sent the same header, but maybe not the false midstates
+	}
+	s.fail(s.e.distrustSender(s.digest, sender))
 	s.cancel()
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
@@ -15,6 +16,8 @@ import (
 type content struct {
 	r      *resources
 	digest oci.Digest
+
+	restored atomic.Pointer[piece.List] // see isRestored
 
 	// files is held alone by a goroutine that replaces or closes the files, and shared by those that read, write or open them.
 	// It is held during I/O. Lock it before all other locks.
@@ -63,6 +66,10 @@ func (c *content) get() (*piece.List, blobData) {
 	defer c.mu.Unlock()
 	return c.list, c.data
 }
+
+// isRestored reports whether list comes from a partial blob on disk, with midstates that this node has not computed. Their sender
+// is not known any more, so such a list proves nothing against another node.
+func (c *content) isRestored(list *piece.List) bool { return c.restored.Load() == list }
 
 // set replaces the piece list and the data, and returns the old data. The caller holds files alone and closes the old data.
 func (c *content) set(list *piece.List, data blobData) blobData {

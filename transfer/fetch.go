@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -160,10 +161,13 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 
 // takeOver continues the swarm of the nodes in found, which have parts of the blob: it uses the piece list with the most
 // midstates, and connects to the nodes. A change of list deletes this node's pieces. takeOver ignores nodes whose list is for
-// too many bytes, and does nothing when no other is left. It fails when the piece list cannot be used.
+// too many bytes or contradicts this node's list, and does nothing when no other is left. It fails when the piece list cannot be used.
 func (s *blobSwarm) takeOver(ctx context.Context, found []tracker.Holding) error {
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
 		err := s.checkListSize(ctx, h.List, h.Node.ID)
+		if mine, _ := s.content.get(); mine != nil && contradicts(h.List, mine) {
+			err = errIncompatibleList // if this node's list is the false one, the upstream's bytes show that
+		}
 		if err != nil {
 			s.log.Warn("part of a blob ignored", slog.String("peer", h.Node.ID), slog.Any("error", err))
 		}
@@ -197,6 +201,12 @@ func (s *blobSwarm) takeOver(ctx context.Context, found []tracker.Holding) error
 	return nil
 }
 
+// contradicts reports whether two lists have the same header, but different midstates for one piece.
+func contradicts(a, b *piece.List) bool {
+	ofA, ofB := a.Midstates(1), b.Midstates(1)
+	return a.ID() == b.ID() && !bytes.HasPrefix(ofA, ofB) && !bytes.HasPrefix(ofB, ofA)
+}
+
 // openStored opens the whole or partial blob on disk, and starts the exchange of its pieces. It does nothing when the disk
 // has none that can be read. It fails when the whole blob has no valid piece list or the swarm is over.
 func (s *blobSwarm) openStored() error {
@@ -213,7 +223,11 @@ func (s *blobSwarm) openStored() error {
 	}
 	s.content.files.Lock()
 	defer s.content.files.Unlock()
-	return s.replace(partial.List(), "", blobData{partial: partial})
+	list := partial.List()
+	if list.Computed() < list.Known() {
+		s.content.restored.Store(list)
+	}
+	return s.replace(list, "", blobData{partial: partial})
 }
 
 // useList makes list the piece list of the blob and opens the partial blob for it. It deletes the pieces of another list,

@@ -273,7 +273,7 @@ func (x *exchange) goneUntil(from, to int) int {
 // node's own.
 func (s *blobSwarm) keepAlone(x *exchange, i int, data []byte) error {
 	if err := x.list.Check(i, data); err != nil {
-		if s.listSender() != "" {
+		if s.listSender() != "" || s.content.isRestored(x.list) {
 			s.piecesDoNotLeadToDigest(x.list)
 		}
 		return err

@@ -208,7 +208,7 @@ func (c *ownerCall) ended(ctx context.Context, err error) error {
 // neighbours, to which it connects. It returns an error when the call must end: the owner's error, a LostError when the piece
 // list or a hash state is invalid, or a MovedError. A MovedError names the node of a redirect, or this node when each of
 // several nodes waits for the next one. When the owner reports a digest mismatch, handle also ends the swarm; see
-// ownerCallsListFalse.
+// ownerCallsListFalse. It does the same when the owner's midstates do not fit a restored list.
 func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	s, at := c.s, c.owner.ID
 	s.e.peers.MarkAlive(at)
@@ -239,6 +239,9 @@ func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) err
 		return nil // a heartbeat before there is a list
 	}
 	if err := x.addMidstates(int(r.GetMidstatesFrom()), r.GetMidstates(), r.GetTrusted() && s.e.tracker.IsTrusted(at)); err != nil {
+		if s.content.isRestored(x.list) {
+			s.piecesDoNotLeadToDigest(x.list) // otherwise a false list would stay on disk and fail every pull
+		}
 		return &tracker.LostError{Node: at, Err: err}
 	}
 	if nodes := append(r.GetNeighbours(), s.route.takeHolders()...); len(nodes) > 0 {

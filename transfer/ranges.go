@@ -428,9 +428,12 @@ func (e *Engine) awaitBlock(ctx context.Context, d oci.Digest, p *blobstore.Part
 
 // partialFor opens the partial blob that stores the blocks of a blob, and creates it if necessary. size is the blob's size
 // in bytes. The caller closes it. It fails with ErrSwarm when the whole blob is stored, and when the partial blob has another
-// size: only a fetch replaces a false piece list. It also fails with the store's error. Before it creates a partial blob for another
-// node, it checks the size with checkSize: a wrong one would evict other blobs.
+// size: only a fetch replaces a false piece list. It also fails with the store's error, and when size is too large. Before it creates
+// a partial blob for another node, it checks the size with checkSize: a wrong one would evict other blobs.
 func (e *Engine) partialFor(ctx context.Context, w Want, size int64) (*blobstore.Partial, error) {
+	if err := checkMaxSize(w.Digest, size); err != nil {
+		return nil, err
+	}
 	p, err := e.store.FindPartial(w.Digest)
 	if errors.Is(err, oci.ErrNotFound) {
 		if err := e.checkSize(ctx, w, size); err != nil {

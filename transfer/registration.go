@@ -347,6 +347,9 @@ func (x *exchange) addRegistration(q *transferpb.RegisterRequest, out *outbox[*t
 	if err != nil {
 		return nil, nil, status.Error(codes.InvalidArgument, "no address")
 	}
+	if len(n.registrations) > 0 && q.GetNeighbours() == 0 {
+		x.register.Leave(n.handle) // it has started again, and needs its earlier neighbours and pieces once more
+	}
 	n.registrations = append(n.registrations, out)
 	x.openRegister()
 	want := max(minNeighbours, maxNeighbours-int(q.GetNeighbours()))

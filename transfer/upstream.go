@@ -293,7 +293,7 @@ func (u *upstreamReader) usePiece(ctx context.Context, x *exchange, h *piece.Has
 	default:
 		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, u.s.digest, known, oci.ErrUnavailable)
 	}
-	if err != nil && i < known && (u.s.listSender() != "" || x.list.Issuer() != u.cfg.Self.ID) {
+	if err != nil && i < known && (u.s.listSender() != "" || x.content.isRestored(x.list) || x.list.Issuer() != u.cfg.Self.ID) {
 		u.s.piecesDoNotLeadToDigest(x.list)
 		return err
 	}
