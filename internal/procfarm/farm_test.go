@@ -135,12 +135,29 @@ func half(t *testing.T, f *procfarm.Farm, size int64) (owner *procfarm.Node) {
 	return owner
 }
 
+// checkOthersReadHalf fails the test when all nodes but a paused one have read more than 55% of a blob from the upstream. The upstream's
+// own count cannot show that: the kernel goes on receiving for the paused node, up to 32 MiB with the defaults of recent Linux.
+func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, size int64) {
+	t.Helper()
+	var read int64
+	for _, n := range f.Nodes {
+		if n != paused {
+			s, err := n.Status(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			read += s.Upstream.BytesReceived
+		}
+	}
+	if most := size/2 + size/20; read > most {
+		t.Errorf("the other nodes read %d bytes of a blob of %d from the upstream; want at most %d", read, size, most)
+	}
+}
+
 // TestASuccessorFetchesOnlyWhatNoLiveNodeHas has five nodes pull a blob at once, and loses one of them when half of the blob has come from
 // the upstream. All other pulls must succeed, and no byte that a live node has may come from the upstream again (P1, P3).
 func TestASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 	const size, rate = 48 << 20, 8 << 20
-	// A paused node still has open connections. The upstream counts what the kernels buffer for it as sent.
-	const buffered = 12 << 20
 	for name, c := range map[string]struct {
 		network   int
 		signal    syscall.Signal
@@ -148,7 +165,7 @@ func TestASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 		mostBytes int64
 	}{
 		"owner killed": {11, syscall.SIGKILL, true, size + size/20},
-		"owner paused": {12, syscall.SIGSTOP, true, size + size/20 + buffered},
+		"owner paused": {12, syscall.SIGSTOP, true, 0}, // see checkOthersReadHalf
 		"peer killed":  {21, syscall.SIGKILL, false, size},
 		"peer paused":  {22, syscall.SIGSTOP, false, size},
 	} {
@@ -180,7 +197,9 @@ func TestASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 			}
 			victim.Kill()
 			<-pulls[victim]
-			if got := h.Stats().BlobBytes; got < size || got > c.mostBytes {
+			if c.owner && c.signal == syscall.SIGSTOP {
+				checkOthersReadHalf(t, f, owner, size)
+			} else if got := h.Stats().BlobBytes; got < size || got > c.mostBytes {
 				t.Errorf("the upstream sent %d bytes of a blob of %d; want at most %d", got, size, c.mostBytes)
 			}
 		})
@@ -192,7 +211,7 @@ func TestASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 func TestAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
 	t.Parallel()
 	const size, rate = 64 << 20, 8 << 20
-	const buffered = 12 << 20 // the upstream counts what the kernels buffer for the paused node as sent
+	const buffered = 12 << 20 // what the upstream may still send on the old connection
 	h, f, d := start(t, 3, 25, size, rate)
 	pulls := map[*procfarm.Node]chan error{}
 	for _, n := range f.Nodes {
@@ -209,12 +228,14 @@ func TestAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
 			}
 		}
 	}
+	checkOthersReadHalf(t, f, owner, size)
+	before := h.Stats().BlobBytes
 	owner.Signal(syscall.SIGCONT)
 	if err := <-pulls[owner]; err != nil {
 		t.Error(err)
 	}
-	if got := h.Stats().BlobBytes; got < size || got > size+size/20+buffered {
-		t.Errorf("the upstream sent %d bytes of a blob of %d; want the rest read once", got, size)
+	if got := h.Stats().BlobBytes - before; got > size/20+buffered {
+		t.Errorf("the upstream sent %d more bytes after the pause; want the rest from other nodes", got)
 	}
 }
 
