@@ -256,7 +256,8 @@ func (v *verification) finish(i int, good bool) {
 }
 
 // checkRange verifies the pieces from first to last, using all cores. It returns the first error: an *oci.MismatchError
-// when a piece is wrong, or the error of ctx.
+// when a piece is wrong, or the error of ctx. A wrong piece makes the blob partial, or deletes it. If the piece list was lost,
+// checkRange hashes in order, and notices wrong bytes only at the blob's last piece.
 func (v *verification) checkRange(ctx context.Context, f *os.File, first, last int) error {
 	if first == last || v.hasher != nil {
 		return v.check(ctx, f, last)

@@ -51,7 +51,7 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 }
 
 // serveEvents sends server-sent events until the client disconnects or the Dashboard is closed. It fails, before it sends anything, for an
-// invalid request and with status 503 when there are too many streams.
+// invalid request and with status 503 when there are too many streams. Only with operator do the events name private images.
 func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator bool) error {
 	topics, err := d.topics(r, operator)
 	if err != nil {

@@ -102,7 +102,8 @@ func (a *Agent) report(ctx context.Context, q request) (reply, error) {
 	return reply{Host: a.progress(tasks...)}, nil
 }
 
-// sync answers Sync. It fails when the plan cannot be read or stored, or the manifests of a pinned one of q.Images.
+// sync reads the latest plan, stores it, and fetches the manifests of the pinned images in q.Images. The reply is empty. It fails when
+// one of these steps fails, and when ctx ends.
 func (a *Agent) sync(ctx context.Context, q request) (reply, error) {
 	if err := a.follower.since(ctx, time.Now()).err; err != nil {
 		return reply{}, err

@@ -82,7 +82,8 @@ func (o *Operator) hold(ctx context.Context, p *plan, images []oci.Image, q imag
 }
 
 // Progress returns how far the hosts are. q.Images are the names in the result of Warm; q.Hosts and q.Platforms are the same as there.
-// It fails with oci.ErrNotFound when the images are no longer kept warm. It needs no quorum.
+// It fails with oci.ErrNotFound when the images are no longer kept warm. It also fails when q is invalid, and when this node
+// is not trusted. It needs no quorum.
 func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, err := o.parse(q)
 	if err = errors.Join(err, o.checkTrusted()); err != nil {
