@@ -163,6 +163,9 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 	if !ok {
 		var err error
 		v, err = share(ctx, &m.requests, "upstream "+visibilityKey(repo, target), func(ctx context.Context) (visibility, error) {
+			if d := target.Manifest.Digest; !d.IsZero() {
+				defer m.awaitManifestRead(ctx, repo, d)()
+			}
 			if v, ok := cached(); ok { // another request has ended since the first look
 				return v, nil
 			}

@@ -119,12 +119,54 @@ func (m *Mirror) storeManifest(repo oci.Repository, a tracker.Answer) {
 // oci.ErrUnavailable when nobody can deliver it now.
 func (m *Mirror) answerManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
 	return share(ctx, &m.requests, "upstream manifest "+repo.String()+"@"+d.String(), func(ctx context.Context) (tracker.Answer, error) {
+		if a, ok := m.storedManifest(repo, d); ok && a.Linked {
+			return a, nil
+		}
+		defer m.awaitManifestRead(ctx, repo, d)()
 		a, err := m.findManifest(ctx, repo, d)
 		if err == nil {
 			m.storeManifest(repo, a)
 		}
 		return a, err
 	})
+}
+
+// maxManifestWait bounds awaitManifestRead. The upstream may hang while another node has the manifest.
+const maxManifestWait = 2 * time.Second
+
+// awaitManifestRead blocks while this node reads manifest d of repo for another question, for at most maxManifestWait. A check of
+// the visibility also reads the manifest, and one request to the upstream must serve both. The caller calls done after its own read.
+func (m *Mirror) awaitManifestRead(ctx context.Context, repo oci.Repository, d oci.Digest) (done func()) {
+	key, own := repo.String()+"@"+d.String(), make(chan struct{})
+	other, busy := m.manifestReads.LoadOrStore(key, own)
+	if !busy {
+		return func() {
+			m.manifestReads.Delete(key)
+			close(own)
+		}
+	}
+	select {
+	case <-other.(chan struct{}):
+	case <-time.After(maxManifestWait):
+	case <-ctx.Done():
+	}
+	return func() {}
+}
+
+// askAndLearnPublic returns Upstreams.ask for manifest d. When an anonymous request succeeds in a repository of unknown visibility,
+// it also caches that the repository is public.
+func (m *Mirror) askAndLearnPublic(d oci.Digest) asker {
+	return func(ctx context.Context, repo oci.Repository, request func(identity, *upstream.Client) error) error {
+		target := access.Target{Manifest: oci.Reference{Digest: d}}
+		return m.upstreams.ask(ctx, repo, func(who identity, c *upstream.Client) error {
+			asked := time.Now()
+			err := request(who, c)
+			if _, _, known := m.upstreams.visibilities.getFor(repo, target); err == nil && who.anonymous && !known {
+				m.upstreams.visibilities.setFor(repo, target, visibility{Kind: tracker.Public, At: asked})
+			}
+			return err
+		})
+	}
 }
 
 // findManifest returns a manifest that this node owns, from the farm's caches or from the upstream. If the manifest is cached
@@ -139,7 +181,7 @@ func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Di
 		}
 		return held, nil
 	}
-	a, err := m.getManifest(ctx, repo, d, held, found, m.upstreams.ask)
+	a, err := m.getManifest(ctx, repo, d, held, found, m.askAndLearnPublic(d))
 	if !isUnreachable(err) {
 		return a, err
 	}

@@ -3,6 +3,7 @@ package mirror_test
 import (
 	"errors"
 	"fmt"
+	"sync"
 	"testing"
 	"time"
 
@@ -144,4 +145,28 @@ func TestAMemberCannotMakeANodeForgetAPrivateRead(t *testing.T) {
 		_, err = f.pull(0, "", privateRepo, secret)
 		f.check("the private manifest without a login", err, oci.ErrUnauthorized)
 	})
+}
+
+// P1: the owner checks the visibility for an ordinary member, but not for a trusted node.
+func TestATrustedNodeAndAMemberCostOneRequestForAManifest(t *testing.T) {
+	for _, nodes := range [][]string{{"", "member"}, {"member", ""}} {
+		for _, gap := range []time.Duration{time.Millisecond, time.Minute} {
+			inFarm(t, 1, nil, func(f *farm) {
+				ref := oci.Reference{Digest: f.put(publicRepo, "latest", "")}
+				f.registry.MustFault(hub.Fault{Ref: ref.String(), Do: hub.Delay, Wait: 100 * time.Millisecond})
+				var asking sync.WaitGroup
+				for _, node := range nodes {
+					asking.Go(func() {
+						_, err := f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: ref, Node: node})
+						f.check("Document", err, nil)
+					})
+					time.Sleep(gap)
+				}
+				asking.Wait()
+				if s := f.registry.Stats(); s.ManifestGets != 1 || s.ManifestHeads != 0 {
+					f.t.Errorf("%q, %v apart, cost %d GETs and %d HEADs; want one GET", nodes, gap, s.ManifestGets, s.ManifestHeads)
+				}
+			})
+		}
+	}
 }

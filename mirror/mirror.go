@@ -76,6 +76,8 @@ type Mirror struct {
 	secret      *access.Secret
 	requests    sharedRequests
 	memberRates sync.Map // memberRate to its *rate.Limiter, see limitMember
+
+	manifestReads sync.Map // "repository@digest" to a channel, see awaitManifestRead
 }
 
 // New returns a Mirror and registers its metrics with parts.Metrics. It starts no goroutine. It panics when another
