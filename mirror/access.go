@@ -229,24 +229,6 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 	return now, nil
 }
 
-// visibilityAtHolder gets the manifest d from this node's disk or from another node, with the repository's visibility
-// as that node knows it. If that proves that repo was public recently and has the manifest, it stores both and returns
-// the visibility and true. A new owner of the manifest then need not ask the upstream again. In all other cases it
-// returns false.
-func (m *Mirror) visibilityAtHolder(ctx context.Context, repo oci.Repository, d oci.Digest) (visibility, bool) {
-	if d.IsZero() {
-		return visibility{}, false
-	}
-	a, ok := m.heldManifest(ctx, repo, d)
-	v := visibilityIn(a)
-	if !ok || !a.Linked || !v.public() || age(v.At) >= publicFor {
-		return visibility{}, false
-	}
-	m.storeManifest(repo, a)
-	m.upstreams.visibilities.set(repo, v)
-	return v, true
-}
-
 // fetchTarget requests the target from the upstream through c, an anonymous client, and returns the upstream's error if it
 // refuses. It requests the digest of a tag, a manifest, the size of a blob, or the first page of the repository's tags. It
 // caches that for the read that follows.

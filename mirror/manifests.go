@@ -250,3 +250,21 @@ func (m *Mirror) fetchManifest(ctx context.Context, who identity, c *upstream.Cl
 	mediaType, raw, _, err := c.Manifest(ctx, repo.Path, d.String(), oci.ManifestTypes())
 	return tracker.Answer{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, err
 }
+
+// visibilityAtHolder gets the manifest d from this node's disk or from another node, with the repository's visibility
+// as that node knows it. If that proves that repo was public recently and has the manifest, it stores both and returns
+// the visibility and true. A new owner of the manifest then need not ask the upstream again. In all other cases it
+// returns false.
+func (m *Mirror) visibilityAtHolder(ctx context.Context, repo oci.Repository, d oci.Digest) (visibility, bool) {
+	if d.IsZero() {
+		return visibility{}, false
+	}
+	a, ok := m.heldManifest(ctx, repo, d)
+	v := visibilityIn(a)
+	if !ok || !a.Linked || !v.public() || age(v.At) >= publicFor {
+		return visibility{}, false
+	}
+	m.storeManifest(repo, a)
+	m.upstreams.visibilities.set(repo, v)
+	return v, true
+}
