@@ -74,6 +74,9 @@ func removeNamespace(ctx context.Context, name string) error {
 	// Processes may start others before they are killed, so look again until there are none.
 	err := process.Poll(ctx, func(context.Context) error {
 		pids, err := processesIn(path)
+		if errors.Is(err, os.ErrNotExist) {
+			return nil // another test has removed the same abandoned namespace
+		}
 		if err != nil || len(pids) == 0 {
 			return err
 		}
