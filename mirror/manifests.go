@@ -31,7 +31,8 @@ func (m *Mirror) Manifest(ctx context.Context, repo oci.Repository, ref oci.Refe
 	return found, m.reportFailure(ctx, repo, ref.Digest, err)
 }
 
-// readManifest is Manifest without regard to pins.
+// readManifest returns the manifest with the tag or digest ref in repo, and ignores pins. It fails with oci.ErrNotFound when there is
+// none, and with oci.ErrUnavailable when nobody can deliver it now. Manifest explains the parameters.
 func (m *Mirror) readManifest(ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool) (Manifest, error) {
 	if m.hosts(repo) {
 		return m.hostedManifest(ctx, repo, ref, headOnly)

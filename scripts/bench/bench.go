@@ -166,7 +166,8 @@ func (b *bench) image(seed uint64, sizes ...int64) (*images.Image, error) {
 	return made, err
 }
 
-// forget deletes an image that image has returned.
+// forget deletes the blob files of the test image with this seed and these layer sizes. It does nothing when there is no such image,
+// and fails when a file cannot be deleted.
 func (b *bench) forget(seed uint64, sizes ...int64) error {
 	key := fmt.Sprint(seed, sizes)
 	made := b.made[key]

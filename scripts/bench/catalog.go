@@ -98,7 +98,8 @@ func (b *bench) catalogPut(ctx context.Context, delay time.Duration) (t putTimes
 	return t, nil
 }
 
-// syncTimes overwrites a block of a file and syncs it, n times. It returns the time of each sync, plus delay.
+// syncTimes creates a file at path and measures n synced writes of 4 KiB. Each includes a pause of delay, which simulates a slow disk.
+// It fails when the file cannot be written.
 func syncTimes(path string, n int, delay time.Duration) (times []time.Duration, err error) {
 	const block, size = 4096, 4 * mib
 	file, err := os.Create(path)

@@ -23,7 +23,8 @@ const socketScript = `#!/bin/sh
 P2PD_ADMIN_SOCKET="$(dirname "$2")/p2pd.sock" exec %q "$@"
 `
 
-// withSocket writes socketScript to dir and returns its path.
+// withSocket writes a script to dir that starts the program p2pd with an admin socket. It returns the script's path, and fails when
+// it cannot write the file.
 func withSocket(dir, p2pd string) (string, error) {
 	path := filepath.Join(dir, "p2pd-with-socket")
 	return path, os.WriteFile(path, fmt.Appendf(nil, socketScript, p2pd), 0o755)

@@ -29,7 +29,8 @@ type reserve struct {
 	group  sync.WaitGroup
 }
 
-// hold reserves nearly all free memory. Until rest is called, it releases memory when little is free.
+// hold allocates nearly all free memory. It then starts a goroutine that gives memory back when little is free, until r.rest is called
+// or ctx ends. It fails when it cannot read how much memory is free.
 func (r *reserve) hold(ctx context.Context) error {
 	r.rest()
 	for ctx.Err() == nil {

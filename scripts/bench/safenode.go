@@ -350,7 +350,7 @@ func (safeRing) OtherRings() []string           { return nil }
 func (safeRing) Snapshot() []byte               { return nil }
 func (safeRing) Merge([]byte)                   {}
 
-// MeasureBlob implements transfer.Upstream.
+// MeasureBlob returns the configured size of the benchmark's blob. It never fails.
 func (u safeUpstream) MeasureBlob(context.Context, transfer.Reader, oci.Digest, int64) (int64, error) {
 	return u.n.cfg.Size, nil
 }
