@@ -209,11 +209,12 @@ func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 		if pd.piece != piece {
 			continue
 		}
-		f.removePending(i)
-		f.recordTime(pd, slot, now)
 		if pd.slot != slot && pd.slot != notRequested {
-			f.cancel = append(f.cancel, Request{Peer: f.slots[pd.slot].id, Piece: int(piece), Duplicate: pd.duplicate})
+			f.cancelPending(i)
+		} else {
+			f.removePending(i)
 		}
+		f.recordTime(pd, slot, now)
 	}
 	if !f.has.Set(int(piece)) {
 		return false

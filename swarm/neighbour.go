@@ -48,8 +48,8 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 	return true
 }
 
-// RemovePeer removes a neighbour and ends all requests to it, so that the pieces can be requested from others. It does
-// nothing when p is not a neighbour.
+// RemovePeer removes a neighbour and adds all requests to it to Cancels, so that the pieces can be requested from others.
+// It does nothing when p is not a neighbour.
 func (f *Fetcher) RemovePeer(p Peer) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -57,7 +57,7 @@ func (f *Fetcher) RemovePeer(p Peer) {
 	}
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		if f.pending.all[i].slot == s {
-			f.removePending(i)
+			f.cancelPending(i)
 		}
 	}
 	delete(f.slotOf, p)
@@ -94,6 +94,20 @@ func (f *Fetcher) Have(p Peer, pieces []uint32) {
 			f.addHolder(s, int32(i))
 		}
 	}
+}
+
+// Dropped stores that neighbour p does not have a piece any more. A request to p for the piece is added to Cancels and counts
+// as refused. It ignores unknown neighbours.
+func (f *Fetcher) Dropped(p Peer, piece int) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	if i := f.pending.find(piece, s); i >= 0 {
+		f.cancelPending(i)
+		f.slots[s].refusals++
+	}
+	f.removeHolder(s, int32(piece))
 }
 
 // Held reports whether a neighbour has announced a piece.

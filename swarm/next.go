@@ -35,8 +35,8 @@ func (f *Fetcher) Next(now time.Duration, budget int) []Request {
 	return f.requests
 }
 
-// Cancels returns the requests that are not needed any more, because another source was faster or the peer has stalled.
-// The driver ignores answers to them. The slice is valid until the next call of any method.
+// Cancels returns the requests that are not needed any more: another source was faster, or the peer has stalled, has left
+// or has dropped the piece. The driver ignores answers to them. The slice is valid until the next call of any method.
 func (f *Fetcher) Cancels() []Request {
 	c := f.cancel
 	f.cancel = f.cancel[:0]

@@ -82,6 +82,13 @@ func (f *Fetcher) removePending(i int) {
 	f.updateOrder(pd.piece)
 }
 
+// cancelPending ends the pending request at index i, which has no answer yet, and adds it to Cancels.
+func (f *Fetcher) cancelPending(i int) {
+	pd := f.pending.all[i]
+	f.cancel = append(f.cancel, Request{Peer: f.slots[pd.slot].id, Piece: int(pd.piece), Duplicate: pd.duplicate})
+	f.removePending(i)
+}
+
 // recordTime adds the duration of the request pd to the average times of its neighbour and of all neighbours. slot is the
 // neighbour from which the piece has arrived. If pd went to another one, its duration is a lower bound, because that one has
 // not answered yet. If the neighbour of pd has sent the piece, its earlier refusals and stalls are forgotten. recordTime does
@@ -129,7 +136,7 @@ func (f *Fetcher) expirePending(now time.Duration) {
 			f.removePending(i)
 		} else {
 			p, piece := f.slots[pd.slot].id, int(pd.piece)
-			f.cancel = append(f.cancel, Request{Peer: p, Piece: piece, Duplicate: pd.duplicate})
+			f.cancelPending(i)
 			f.Failed(p, piece, Stalled, now)
 		}
 	}

@@ -136,12 +136,11 @@ func (x *exchange) step() time.Duration {
 			limit = 1
 		}
 	}
+	x.requests.cancel(x.fetcher.Cancels()) // first, because Next may repeat one of these requests
 	for _, r := range x.fetcher.Next(now, limit) {
 		x.request(r)
 	}
-	for _, r := range x.fetcher.Cancels() {
-		x.requests.cancel(r.Peer, r.Piece)
-	}
+	x.requests.cancel(x.fetcher.Cancels())
 	x.allowUploads(now)
 	x.pushPieces(now)
 	x.announcePieces(now)

@@ -365,3 +365,38 @@ func eventually(t *testing.T, what string, ok func() bool) {
 		}
 	}
 }
+
+// Each request takes a part of the memory budget that all blobs of the node share.
+func TestANeighbourThatTakesBackItsPiecesTiesUpNoMemory(t *testing.T) {
+	for name, takeBack := range map[string]func(*exchange, *neighbour, *outbox[*transferpb.Haves]){
+		"it drops them": func(x *exchange, n *neighbour, _ *outbox[*transferpb.Haves]) {
+			x.noteHaves(n, &transferpb.Haves{Dropped: []uint32{0, 1, 2}})
+		},
+		"it leaves": func(x *exchange, n *neighbour, out *outbox[*transferpb.Haves]) { x.leave(n, out) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				_, _, list := randomBlob(3 * mib)
+				n := openNode(t, func(c *nodeConfig) {
+					c.peers.Dial = func(ctx context.Context, _ string) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() }
+				})
+				x := n.idleExchange(t, list, n.partialOf(t, list))
+				x.registerAll(t, "mallory")
+				mallory, all := x.neighbours.find("mallory"), x.firstHaves()
+				all.Bitmap = piece.FullBitmap(list.Count()).Bytes()
+				for round := range 3 {
+					out, err := x.join(mallory, all, x.firstHaves())
+					if err != nil {
+						t.Fatal(err)
+					}
+					x.step()
+					synctest.Wait()
+					if got := x.receiving.Load(); got != firstRequests*mib {
+						t.Fatalf("round %d: requests for %d bytes are open; want %d", round, got, firstRequests*mib)
+					}
+					takeBack(x, mallory, out)
+				}
+			})
+		})
+	}
+}

@@ -136,14 +136,14 @@ func (m *memoryState) noteKept(have *piece.Bitmap, from, to int) (dropped []uint
 	return dropped
 }
 
-// noteHaves records what the neighbour n says at the time now about pieces that it has dropped, and about the first one that it
+// noteHaves records what the neighbour n says about pieces that it has dropped, and about the first one that it
 // lacks.
-func (m *memoryState) noteHaves(n *neighbour, h *transferpb.Haves, now time.Duration) {
+func (m *memoryState) noteHaves(n *neighbour, h *transferpb.Haves) {
 	n.inMemory, n.next = h.GetInMemory(), max(0, int(h.GetNext()))
 	for _, p := range h.GetDropped() {
 		if i := int64(p); i < int64(m.list.Count()) {
 			m.missed.Set(int(i))
-			m.fetcher.Failed(n.handle, int(i), swarm.Gone, now)
+			m.fetcher.Dropped(n.handle, int(i))
 			if n.otherZone != nil {
 				n.otherZone.Clear(int(i))
 			}
@@ -214,7 +214,8 @@ func (d *delay) isTooLong(now, most time.Duration, isWaiting bool) bool {
 // readAlone reads bytes from the upstream for one client, from off on, because no node has the piece there any more. It stops
 // at end, and before the next piece that comes from the swarm. It returns the offset after the last byte that w has got. Each
 // piece is checked, and stored if there is space; a wrong one may end the swarm. It fails with errNobody for a hosted blob,
-// with the upstream's error, with an *oci.MismatchError when a piece is wrong, and when w does.
+// with the upstream's error, with an *oci.MismatchError when a piece is wrong, with errOtherList when the list of x cannot check
+// the first piece, and when w does.
 //
 // With an upstream that ignores ranges, it continues as far as the piece list is known. x must be the exchange from which the
 // client has got the earlier bytes: only its list proves them.
@@ -224,6 +225,9 @@ func (s *blobSwarm) readAlone(ctx context.Context, x *exchange, want Want, w io.
 	}
 	size := x.list.PieceSize()
 	from, wanted := int(off/size), int((end+size-1)/size)
+	if from >= x.list.Known() { // only a later list can have reported this piece as gone
+		return off, fmt.Errorf("byte %d of %s: %w", off, s.digest, errOtherList)
+	}
 	to := x.goneUntil(from, wanted)
 	start, _ := x.list.Bounds(from)
 	last, n := x.list.Bounds(to - 1)
@@ -236,7 +240,7 @@ func (s *blobSwarm) readAlone(ctx context.Context, x *exchange, want Want, w io.
 		to = wanted // the upstream ignores ranges: for the next missed piece it would send the blob from its start again
 	}
 	u := newUpstreamReader(s)
-	for i := from; i < to && (i == from || i < x.list.Known()); i++ {
+	for i := from; i < min(to, x.list.Known()); i++ {
 		buf, err := u.readOne(body, x.list, i)
 		if err != nil {
 			return off, err

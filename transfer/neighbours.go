@@ -250,7 +250,7 @@ func (x *exchange) join(n *neighbour, first, told *transferpb.Haves) (*outbox[*t
 	}
 	x.fetcher.Load(n.handle, int(first.GetLoad()))
 	n.late = false
-	x.memory.noteHaves(n, first, x.now())
+	x.memory.noteHaves(n, first)
 	if x.register != nil && have.Full() {
 		x.register.Join(n.handle, n.node.Zone, have, 0)
 	}
@@ -351,7 +351,7 @@ func (x *exchange) noteHaves(n *neighbour, h *transferpb.Haves) {
 			}
 		}
 	}
-	x.memory.noteHaves(n, h, x.now())
+	x.memory.noteHaves(n, h)
 	x.fetcher.Load(n.handle, int(h.GetLoad()))
 	x.fetcher.SetSeeding(n.handle, h.GetSeeding())
 	if x.register != nil {

@@ -3,6 +3,7 @@ package transfer
 import (
 	"bytes"
 	"context"
+	"errors"
 	"io"
 	"testing"
 	"testing/synctest"
@@ -89,6 +90,18 @@ func TestAPieceOfAnEarlierListProvesNothingInMemory(t *testing.T) {
 		}
 		if c.content.inMemory().Complete() {
 			t.Error("the forged list counts as proven")
+		}
+	})
+}
+
+// The client's response began with a list without midstates. The next list says that no node has the piece any more.
+func TestAListWithoutMidstatesChecksNoPieceOfTheUpstream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newListChange(t, newMalloryFarm(t))
+		earlier := c.use(t, listWithoutMidstates(t, c.forged))
+		c.use(t, c.honest)
+		if _, err := c.readAlone(t.Context(), earlier, Want{Repository: testRepo, Digest: c.digest}, io.Discard, 0, mib); !errors.Is(err, errOtherList) {
+			t.Errorf("readAlone = %v; want errOtherList", err)
 		}
 	})
 }

@@ -30,12 +30,12 @@ func (x *exchange) request(r swarm.Request) {
 	x.group.Go(func() {
 		err := x.fetchPiece(ctx, n, r)
 		x.receiving.Add(-size)
-		cancelled := ctx.Err() != nil // the piece is no longer needed from there
-		if err != nil && !cancelled {
+		if err != nil && ctx.Err() == nil {
 			x.logBadPiece(n.node.ID, r.Piece, err)
 		}
 		x.mu.Lock()
 		defer x.mu.Unlock()
+		cancelled := ctx.Err() != nil // x.requests may then have a later request for the same piece
 		cancel()
 		if errors.Is(err, errBusy) || errors.Is(err, errNoPiece) {
 			x.useCredit(-size)
@@ -53,12 +53,14 @@ func (x *exchange) request(r swarm.Request) {
 // openRequests are the requests for pieces that have no answer yet, with the functions that cancel them.
 type openRequests map[swarm.Request]context.CancelFunc
 
-// cancel cancels all requests for a piece to one neighbour.
-func (o openRequests) cancel(p swarm.Peer, piece int) {
-	for r, cancel := range o {
-		if r.Peer == p && r.Piece == piece {
-			cancel()
-			delete(o, r)
+// cancel cancels each open request that has the neighbour and the piece of a request in unneeded.
+func (o openRequests) cancel(unneeded []swarm.Request) {
+	for _, u := range unneeded {
+		for r, cancel := range o {
+			if r.Peer == u.Peer && r.Piece == u.Piece {
+				cancel()
+				delete(o, r)
+			}
 		}
 	}
 }
