@@ -270,11 +270,20 @@ func (c *ownerCall) useList(ctx context.Context, h *transferpb.ListHeader) error
 // can also make this node fetch real blobs of this size.
 const maxUnprovenList = 1 << 30
 
-// checkListSize fails when the piece list that a node has sent is for more bytes than the blob has: making space for them
-// would evict other blobs. A client of this node, or a trusted one, knows the size from the manifest. If none has named it,
+// minMemberPiece is the size of the smallest pieces, in bytes, that an ordinary member may cut a blob into. The list stays with the blob,
+// so tiny pieces would slow down its transfers for ever.
+const minMemberPiece = 256 << 10
+
+// checkListSize fails when the pieces of an ordinary member's list are smaller than minMemberPiece. It also fails when the piece
+// list that a node has sent is for more bytes than the blob has: making space for them would evict other blobs.
+//
+// A client of this node, or a trusted one, knows the size from the manifest. If none has named it,
 // checkListSize believes trusted nodes, and smaller lists. Otherwise it asks the trusted owner of the digest, or the catalog
 // for a hosted blob. It fails when that question fails, and accepts the list when the answer has no size.
 func (s *blobSwarm) checkListSize(ctx context.Context, list *piece.List, from string) error {
+	if list.PieceSize() < minMemberPiece && !s.e.tracker.IsTrusted(from) {
+		return fmt.Errorf("%s cuts %s into pieces of only %d bytes", from, s.digest, list.PieceSize())
+	}
 	size := s.provenSize()
 	if size == 0 && (list.Size() <= maxUnprovenList || s.e.tracker.IsTrusted(from)) {
 		return nil
