@@ -36,6 +36,7 @@ type Partial struct {
 	err      error         // why the blob ended; nil while it grows and when it is whole
 	whole    bool          // committed
 	detached bool          // the files do not belong to this Partial any more: it was committed, failed, dropped or closed
+	doubted  bool          // the pieces are deleted unless the blob is committed, see DiscardPartials
 	changed  chan struct{} // closed at the next change; nil while nobody waits
 	gone     *piece.Bitmap // pieces that will not arrive any more, see GiveUp; nil for none
 	ranges   extents       // all bytes that were ever stored unverified; the state file may still list them

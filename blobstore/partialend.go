@@ -1,9 +1,14 @@
 package blobstore
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
+	"slices"
 	"time"
+
+	"github.com/pullonce/pullonce/oci"
 )
 
 // Commit turns the partial blob into a whole one: it syncs the file, moves it to its final path, and adds o to the
@@ -90,8 +95,57 @@ func (p *Partial) Fail(err error) {
 	defer p.store.locks.lock(p.list.Digest())()
 	p.save()
 	if st, ended := p.end(err); ended && p.file != nil {
-		p.store.addClosed(st, time.Now())
+		p.keepForLater(st)
 	}
+}
+
+// keepForLater keeps the pieces in last for the next OpenPartial or FindPartial. After DiscardPartials it deletes the
+// files instead. The caller must hold the digest's lock.
+func (p *Partial) keepForLater(last partialState) {
+	p.mu.Lock()
+	doubted := p.doubted
+	p.mu.Unlock()
+	if doubted {
+		p.logNotRemoved(p.store.removeFiles(p.list.Digest()))
+		return
+	}
+	p.store.addClosed(last, time.Now())
+}
+
+// DiscardPartials deletes all partial blobs except damaged replicas of hosted blobs. No digest has proven their piece lists, so
+// a node calls it after a revocation. An open partial blob can still be read and committed, but is deleted if it ends in
+// another way. DiscardPartials fails when a file cannot be deleted; it still tries all others.
+func (ps *partials) DiscardPartials() error {
+	ps.mu.RLock()
+	digests := slices.AppendSeq(slices.Collect(maps.Keys(ps.open)), maps.Keys(ps.closed))
+	ps.mu.RUnlock()
+	var errs []error
+	for _, d := range digests {
+		if err := ps.discard(d); err != nil {
+			errs = append(errs, fmt.Errorf("discard partial blob %s: %w", d, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// discard does the work of DiscardPartials for one blob. It fails when the disk does.
+func (ps *partials) discard(d oci.Digest) error {
+	defer ps.locks.lock(d)()
+	if m, ok := ps.metadata(d); !ok || m.Hosted {
+		return nil
+	}
+	ps.mu.RLock()
+	p := ps.open[d]
+	ps.mu.RUnlock()
+	if p == nil {
+		return ps.removeClosed(d)
+	}
+	p.saving.Lock()
+	defer p.saving.Unlock()
+	p.mu.Lock()
+	p.doubted = true
+	p.mu.Unlock()
+	return ps.dir.Remove(partialPath(d, stateSuffix)) // after a crash, the next start deletes data without a state
 }
 
 // Drop ends the partial blob and deletes its files, also after Fail. Callers use it when the piece list is wrong, or
@@ -185,7 +239,7 @@ func (p *Partial) release() {
 	case last.has.Count() == 0 && len(last.unverified) == 0 && len(last.metadata.Links) == 0:
 		p.logNotRemoved(ps.removeFiles(p.list.Digest()))
 	default:
-		ps.addClosed(last, time.Now())
+		p.keepForLater(last)
 	}
 }
 

@@ -140,7 +140,7 @@ func (p *Partial) save() {
 	p.saving.Lock()
 	defer p.saving.Unlock()
 	p.mu.Lock()
-	if !p.dirty || p.detached || p.file == nil {
+	if !p.dirty || p.detached || p.doubted || p.file == nil {
 		p.mu.Unlock()
 		return
 	}

@@ -16,6 +16,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/gossip"
 	"github.com/pullonce/pullonce/member"
@@ -69,6 +70,7 @@ type farmTrust struct {
 	gossip  *gossip.Gossip
 	catalog *catalog.Catalog
 	network *peers.Network
+	store   *blobstore.Store
 
 	changedAt atomic.Int64 // time of the last change of the trust state, in nanoseconds since 1970; 0 means none
 }
@@ -107,7 +109,8 @@ func randomKey() []byte {
 	return key
 }
 
-// apply makes gossip use the keys, the blocklist and the epoch of the trust state s. It logs errors.
+// apply makes gossip use the keys, the blocklist and the epoch of the trust state s. After a revocation it discards the partial blobs. It
+// logs errors.
 func (t *farmTrust) apply(s trust.State) {
 	if keys := t.GossipKeys(); len(keys) > 0 {
 		if err := t.gossip.SetKeys(keys); err != nil {
@@ -116,6 +119,7 @@ func (t *farmTrust) apply(s trust.State) {
 	}
 	t.changedAt.Store(time.Now().UnixNano())
 	t.gossip.ApplyBlocklist()
+	t.discardPartials(s)
 	if err := t.gossip.UpdateSelf(func(m *member.Member) { m.Epoch = s.Epoch }); err != nil {
 		t.log.Warn("epoch of the trust state not announced", slog.Any("error", err))
 	}

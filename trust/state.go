@@ -97,6 +97,15 @@ func contains(list [][]byte, b []byte) bool {
 	return slices.ContainsFunc(list, func(other []byte) bool { return bytes.Equal(other, b) })
 }
 
+// LastRevocation returns the epoch in which a node was last revoked or removed, also if it was readmitted since. It returns 0 when the State
+// has no such node.
+func (s State) LastRevocation() (epoch uint64) {
+	for _, r := range s.revocations() {
+		epoch = max(epoch, r.GetEpoch())
+	}
+	return epoch
+}
+
 // voids reports whether a node's certificate is older than its revocation, after which the node was readmitted.
 func (s State) voids(node string, c *x509.Certificate) bool {
 	r, ok := s.Readmitted[node]

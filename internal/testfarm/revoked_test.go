@@ -1,0 +1,84 @@
+package testfarm_test
+
+import (
+	"context"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/internal/testfarm"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/piece"
+)
+
+// leaveForgedPiece stops a node, and puts a partial blob on its disk whose first piece and piece list are false.
+func leaveForgedPiece(t *testing.T, n *testfarm.Node, d oci.Digest, size int64) {
+	t.Helper()
+	n.Stop()
+	cfg := blobstore.Default(n.Config.DataDir)
+	cfg.Issuer = n.ID()
+	store, err := blobstore.Open(cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = store.Close() }()
+	list, forged := piece.Issue(d, size, piece.SizeFor(size), n.ID()), make([]byte, piece.SizeFor(size))
+	p, err := store.OpenPartial(list)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer p.Close()
+	if err := piece.NewHasher(list).Piece(forged); err != nil {
+		t.Fatal(err)
+	}
+	if err := p.WritePiece(0, forged); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// partialFiles returns how many files of partial blobs a node has.
+func partialFiles(t *testing.T, n *testfarm.Node) int {
+	t.Helper()
+	files, err := os.ReadDir(filepath.Join(n.Config.DataDir, "partial"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return len(files)
+}
+
+// One node runs during the revocation, and one is off.
+func TestNoFalsePieceListOutlastsARevocation(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 5)
+	layer := image(t, f, 5150, "library/forged", "latest", 4<<20).Layers[0]
+	running, off, stolen := f.Nodes[2], f.Nodes[3], f.Nodes[4]
+	leaveForgedPiece(t, running, oci.MustDigest(layer.Digest.String()), layer.Size)
+	running.Start()
+	f.Settle()
+	leaveForgedPiece(t, off, oci.MustDigest(layer.Digest.String()), layer.Size)
+	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
+		return f.Nodes[0].Admin().RevokeNode(ctx, stolen.ID())
+	})
+	off.Start()
+	for _, n := range []*testfarm.Node{running, off} {
+		f.Eventually("a disk without partial blobs at "+n.ID(), func() bool {
+			return slices.Contains(n.MustStatus().Trust.Revoked, stolen.ID()) && partialFiles(t, n) == 0
+		})
+	}
+	for _, n := range []*testfarm.Node{running, off} {
+		if err := n.Pull(t.Context(), "library/forged", layer.Digest); err != nil {
+			t.Errorf("first pull at %s after the revocation = %v; want the layer", n.ID(), err)
+		}
+	}
+
+	// The revocation stays in the trust state, but must not cost the pieces of later downloads.
+	leaveForgedPiece(t, running, oci.FromBytes(oci.SHA256, []byte("later")), layer.Size)
+	running.Start()
+	if partialFiles(t, running) == 0 {
+		t.Error("a restart has deleted a partial blob from after the revocation")
+	}
+}

@@ -1,0 +1,36 @@
+package node
+
+import (
+	"bytes"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/pullonce/pullonce/trust"
+)
+
+// lastRevocationFile in the data directory has the epoch of the last revocation after which the node has discarded its partial blobs.
+const lastRevocationFile = "last-revocation"
+
+// discardPartials deletes the partial blobs once after each revocation in s. The revoked node may have left false piece lists in them,
+// also by way of honest nodes. It logs errors; the next call then tries again.
+func (t *farmTrust) discardPartials(s trust.State) {
+	epoch := s.LastRevocation()
+	if epoch == 0 {
+		return
+	}
+	name, text := filepath.Join(t.dir, lastRevocationFile), fmt.Appendf(nil, "%d\n", epoch)
+	if done, err := os.ReadFile(name); err == nil && bytes.Equal(done, text) {
+		return
+	}
+	err := t.store.DiscardPartials()
+	if err == nil {
+		err = renameio.WriteFile(name, text, 0o644)
+	}
+	if err != nil {
+		t.log.Error("partial blobs not discarded after a revocation", slog.Any("error", err))
+	}
+}
