@@ -28,7 +28,7 @@ const (
 	storeTime = time.Minute
 )
 
-// A bench is one run of the program. It belongs to one goroutine.
+// A bench holds the options, built programs and test images of one run of this command. It is not safe for concurrent use.
 type bench struct {
 	options
 	log     io.Writer
@@ -41,7 +41,7 @@ type bench struct {
 	memory  reserve
 }
 
-// A figure is one measurement with one or more lines.
+// A figure is one named benchmark. Its measure function records one or more metrics (see line) in a sheet.
 type figure struct {
 	name   string
 	about  string
@@ -127,7 +127,7 @@ func (b *bench) close() error {
 	return os.RemoveAll(b.dir)
 }
 
-// take takes one measurement. The result has the error when it failed.
+// take runs one benchmark, logs its medians and returns its results. If the benchmark fails, the sheet's Error field says why.
 func (b *bench) take(ctx context.Context, f figure) *sheet {
 	s := &sheet{Name: f.name, About: f.about, Lines: []*line{}}
 	_, _ = fmt.Fprintf(b.log, "%s %s …\n", time.Now().Format("15:04:05"), f.name)
@@ -152,7 +152,7 @@ func (b *bench) folder(name string) (string, error) {
 	return dir, os.Mkdir(dir, 0o755)
 }
 
-// image returns an image with layers of these sizes. It makes each image once.
+// image returns a test image with random layers of the given sizes in bytes. It caches the image by seed and sizes.
 func (b *bench) image(seed uint64, sizes ...int64) (*images.Image, error) {
 	key := fmt.Sprint(seed, sizes)
 	if made := b.made[key]; made != nil {
@@ -188,8 +188,8 @@ const (
 	tag  = "1"
 )
 
-// hub starts a stand-in with the images under the tags 1, 2 and so on. rate is in bytes a second; 0: no limit. The token
-// service has the registry's address, as distribution requires.
+// hub starts a stand-in for Docker Hub that serves the images under the tags 1, 2 and so on. The caller closes it.
+// rate is its limit in bytes a second; 0 means no limit. The token service has the registry's address, as distribution requires.
 func (b *bench) hub(rate int64, have ...*images.Image) (*hub.Hub, error) {
 	h, err := hub.Start(hub.Config{AuthListen: hub.Same, TokenTTL: time.Hour, Rate: rate})
 	if err != nil {
@@ -203,14 +203,14 @@ func (b *bench) hub(rate int64, have ...*images.Image) (*hub.Hub, error) {
 	return h, nil
 }
 
-// A farm is p2pd processes with a directory.
+// A farm is a group of running p2pd processes and the directory that holds their data.
 type farm struct {
 	*procfarm.Farm
 	bench *bench
 	cfg   procfarm.Config
 }
 
-// farm starts nodes without data. extra is added to their configuration.
+// farm starts a farm in a new, empty directory, without certificates. extra is YAML that is appended to each node's configuration.
 func (b *bench) farm(ctx context.Context, nodes int, upstream, extra string) (*farm, error) {
 	dir, err := b.folder("farm")
 	if err != nil {
@@ -226,7 +226,7 @@ func (b *bench) farmIn(ctx context.Context, dir string, nodes int, upstream, ext
 	})
 }
 
-// start starts a farm on a network of its own. After an error it deletes cfg.Dir.
+// start starts a farm on the next address range. If that fails, it deletes cfg.Dir, unless -keep is set.
 func (b *bench) start(ctx context.Context, cfg procfarm.Config) (*farm, error) {
 	b.network++
 	if b.network > lastNetwork {
@@ -240,7 +240,7 @@ func (b *bench) start(ctx context.Context, cfg procfarm.Config) (*farm, error) {
 	return &farm{f, b, cfg}, nil
 }
 
-// close stops the nodes and deletes their data.
+// close stops the nodes and, unless -keep is set, deletes their data.
 func (f *farm) close() error { return errors.Join(f.Farm.Close(), f.bench.drop(f.cfg.Dir)) }
 
 func (b *bench) drop(dir string) error {
@@ -258,7 +258,7 @@ func (f *farm) pids() []int {
 	return pids
 }
 
-// stored waits until a node has written so many bytes of blobs to its disk. It fails after a minute.
+// stored waits until node n reports at least the given number of bytes in its blob store. It fails after storeTime.
 func stored(ctx context.Context, n *procfarm.Node, bytes int64) error {
 	ctx, cancel := context.WithTimeout(ctx, storeTime)
 	defer cancel()
@@ -271,7 +271,7 @@ func stored(ctx context.Context, n *procfarm.Node, bytes int64) error {
 	})
 }
 
-// allStored waits until all nodes have stored so many bytes of blobs.
+// allStored waits until each node has stored at least the given number of bytes. It waits up to storeTime for each node, then fails.
 func (f *farm) allStored(ctx context.Context, bytes int64) error {
 	for _, n := range f.Nodes {
 		if err := stored(ctx, n, bytes); err != nil {

@@ -56,7 +56,7 @@ func measureCatalogPut(ctx context.Context, b *bench, s *sheet) error {
 	return nil
 }
 
-// putTimes are sorted durations.
+// putTimes holds sorted latencies: of tag writes at all voters, of tag writes at the leader, and of synced writes to a plain file.
 type putTimes struct{ any, leader, syncs []time.Duration }
 
 func (b *bench) catalogPut(ctx context.Context, delay time.Duration) (t putTimes, err error) {
@@ -129,7 +129,7 @@ func syncTimes(path string, n int, delay time.Duration) (times []time.Duration, 
 	return times, nil
 }
 
-// measureCatalogGet reads a tag at a steady rate from all nodes of a farm: three voters and one node without a replica.
+// measureCatalogGet measures the latency of tag reads at a steady rate on four nodes: three voters and one node that does not vote.
 func measureCatalogGet(ctx context.Context, b *bench, s *sheet) error {
 	slow := s.line("p99 of a linearizable tag GET, 1,000 a second at 4 nodes", "ms", below(10), "")
 	leader := s.line("p99 at the leader", "ms", nil, "")
@@ -273,7 +273,8 @@ func (b *bench) catalogSize(ctx context.Context) (z catalogSizes, err error) {
 	return z, nil
 }
 
-// newSnapshot waits until the catalog has written a snapshot that started after the call, or until it needs none.
+// newSnapshot waits until dir has a finished snapshot that was modified after the call began. If none appears within snapshotTime, it
+// assumes that the catalog needs none and returns nil. It fails when dir cannot be read or ctx ends.
 func newSnapshot(ctx context.Context, dir string) error {
 	began := time.Now()
 	for time.Since(began) < snapshotTime && ctx.Err() == nil {

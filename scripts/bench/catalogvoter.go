@@ -204,7 +204,8 @@ func apply(ctx context.Context, c *catalog.Catalog, do catalog.Action) error {
 	return errors.Join(err, r.Err)
 }
 
-// putTags sets a tag n times in turn, and returns how long each took.
+// putTags writes n tags one after the other, and returns the latency of each write. It also puts their manifest before, and the tag
+// catalogTag afterwards for getTags. It stops at the first error.
 func putTags(ctx context.Context, c *catalog.Catalog, node string, n int) ([]time.Duration, error) {
 	d := someDigest("manifest")
 	put := catalog.PutManifest{Repository: catalogRepository, Descriptor: oci.Descriptor{MediaType: oci.MediaTypeOCIManifest, Digest: d, Size: 400}}

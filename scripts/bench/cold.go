@@ -15,7 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/images"
 )
 
-// quiet waits until the processes are nearly idle, and returns their total processor time since their start.
+// quiet waits until the processes are nearly idle, and returns their total CPU time since their start.
+// It fails when they are still busy after storeTime, when ctx ends, or when their CPU time cannot be read.
 func quiet(ctx context.Context, pids ...int) (time.Duration, error) {
 	const pause = 300 * time.Millisecond
 	ctx, cancel := context.WithTimeout(ctx, storeTime)
@@ -37,7 +38,7 @@ func quiet(ctx context.Context, pids ...int) (time.Duration, error) {
 	return 0, err
 }
 
-// A cache is a registry with an empty cache that mirrors the stand-in.
+// A cache is a running pull-through cache under test: a node or distribution v3. It starts empty.
 type cache struct {
 	url   string
 	pid   int

@@ -28,7 +28,8 @@ const (
 	drainLimit = 10 * time.Minute
 )
 
-// measureDrain compares the drain of a voter that has the only copy of an image with sending the image over the voter's link.
+// measureDrain measures how long it takes to drain a voter that has the only copy of an image. The baseline is the image's size
+// divided by the goodput of the voter's link.
 func measureDrain(ctx context.Context, b *bench, s *sheet) error {
 	crane, err := buildCrane(ctx, b.dir)
 	if err != nil {
@@ -63,8 +64,8 @@ func measureDrain(ctx context.Context, b *bench, s *sheet) error {
 	return nil
 }
 
-// drainOnce drains the founder of a new farm. It returns the time of the drain and the link's goodput in bytes a second. It fails
-// unless the other nodes have the pushed bytes afterwards.
+// drainOnce starts a farm, runs the command push on its first node and drains that node. It returns the duration of the drain and the
+// link's goodput in bytes a second. It fails if the other nodes together then host fewer than pushed bytes.
 func (b *bench) drainOnce(ctx context.Context, p2pctl string, push []string, pushed int64) (took time.Duration, rate float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, drainLimit)
 	defer cancel()

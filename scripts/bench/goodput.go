@@ -58,7 +58,8 @@ func goodput(ctx context.Context, from, to *netfarm.Host) (_ float64, err error)
 	return speed, err
 }
 
-// receive reads for a while, and returns the bytes a second.
+// receive discards at least goodputSkip bytes, then reads for goodputTime and returns the rate in bytes a second.
+// It fails on a read error or when all this takes more than four times goodputTime.
 func receive(in net.Conn) (float64, error) {
 	if err := in.SetReadDeadline(time.Now().Add(4 * goodputTime)); err != nil {
 		return 0, err

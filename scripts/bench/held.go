@@ -68,7 +68,7 @@ func blobBytes(image *images.Image) int64 {
 	return n
 }
 
-// notAgain returns an error when the stand-in has sent blobs again.
+// notAgain returns an error if the upstream h has sent any blob bytes since its counters were last reset.
 func notAgain(h *hub.Hub) error {
 	if n := h.Stats().BlobBytes; n > 0 {
 		return fmt.Errorf("the farm fetched %d bytes again from the upstream, that one of its nodes holds", n)
@@ -163,7 +163,8 @@ func cpuEach(ctx context.Context, f *farm) ([]time.Duration, error) {
 	return used, nil
 }
 
-// measureFarm returns a measurement in which so many nodes pull a blob at the same time that one other node has.
+// measureFarm returns a measurement in which the given number of nodes pull one blob at the same time. One additional node already
+// holds the blob. The measurement fails if the farm fetches the blob from the upstream again.
 func measureFarm(nodes int) func(context.Context, *bench, *sheet) error {
 	return func(ctx context.Context, b *bench, s *sheet) error {
 		cost := s.line("all nodes, per GiB delivered", "CPU-s/GiB", atMostAim(2.2, 1.8), "Kraken 2.3 to 3.4")

@@ -64,7 +64,7 @@ func (m machine) String() string {
 		m.Cores, m.Processor, kind, runtime.GOARCH, float64(m.Memory)/(1<<30), m.Kernel, m.Go, m.Load)
 }
 
-// version returns the version of the source as git describes it, or "" without git.
+// version returns the output of git describe for the working directory, or "unknown" when git fails.
 func version(ctx context.Context) string {
 	out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always", "--dirty").Output()
 	if err != nil {

@@ -26,7 +26,7 @@ const (
 	stallTime  = 10 * time.Second
 )
 
-// measureMemory measures RssAnon of a node through which many clients pull different uncached blobs.
+// measureMemory measures the peak RssAnon of a node while 8 clients pull different uncached blobs through it.
 func measureMemory(ctx context.Context, b *bench, s *sheet) error {
 	large := s.line("8 clients, 8 cold blobs of 1 GiB", "MiB", atMost(memoryGoal), "")
 	small := s.line("8 clients, 8 cold blobs of 128 MiB", "MiB", atMost(memoryGoal), "")

@@ -16,7 +16,7 @@ import (
 
 const onceNodes = 8
 
-// measureOnce counts the bytes that the stand-in sends while 8 nodes without a cache pull at the same time.
+// measureOnce counts the bytes that the upstream sends while 8 nodes with empty caches pull one image at the same time.
 func measureOnce(ctx context.Context, b *bench, s *sheet) error {
 	for _, part := range []struct {
 		name  string
@@ -57,8 +57,9 @@ func layers(n int, size int64) []int64 {
 	return sizes
 }
 
-// pullAll pulls the stand-in's image through all nodes of a new farm at the same time. Half of the clients send the requests of
-// docker, the others those of podman.
+// pullAll starts a farm and pulls h's image through all nodes at the same time. It returns the time until the last pull ends, and
+// fails if any pull does. Half of the clients send the requests of docker, the others those of podman.
+// unique is the image's size in bytes; it only names the CPU profiles.
 func (b *bench) pullAll(ctx context.Context, h *hub.Hub, nodes int, unique int64) (_ time.Duration, err error) {
 	f, err := b.farm(ctx, nodes, h.URL(), "")
 	if err != nil {

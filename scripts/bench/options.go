@@ -16,7 +16,7 @@ import (
 // quickDivisor is the factor by which -quick reduces sizes.
 const quickDivisor = 8
 
-// options are the command line.
+// options holds the parsed command-line flags.
 type options struct {
 	only    []string
 	shaped  bool
@@ -72,7 +72,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	return o, o.choose(only)
 }
 
-// choose sets the measurements of -only. It fails for an unknown name.
+// choose parses the comma-separated figure names of the -only flag into o.only. It fails for an unknown name.
 func (o *options) choose(only string) error {
 	for name := range strings.SplitSeq(only, ",") {
 		if name = strings.TrimSpace(name); name == "" {
@@ -106,7 +106,7 @@ func (o options) pairs() int {
 	return max(o.runs, least)
 }
 
-// size returns the size to use in place of bytes: with -quick an eighth.
+// size returns bytes unchanged, or divided by quickDivisor when -quick is set.
 func (o options) size(bytes int64) int64 {
 	if o.quick {
 		return bytes / quickDivisor

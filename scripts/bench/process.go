@@ -15,7 +15,8 @@ import (
 // clockTick is the unit of processor times in /proc on Linux.
 const clockTick = 10 * time.Millisecond
 
-// cpuOf returns the total processor time of processes, with their ended children. It fails when one of them does not run.
+// cpuOf returns the sum of the user and system CPU time of the processes. The time of their child processes is not included.
+// It fails when it cannot read /proc/PID/stat, for example because a process no longer exists.
 func cpuOf(pids ...int) (time.Duration, error) {
 	var sum time.Duration
 	for _, pid := range pids {
@@ -100,7 +101,7 @@ func parseCPUTimes(text string) (idle, total int64) {
 	return idle, total
 }
 
-// A peak measures the highest RssAnon of some processes.
+// A peak samples the RssAnon of some processes and keeps the highest value of any single process.
 type peak struct {
 	stop context.CancelFunc
 	done sync.WaitGroup

@@ -151,8 +151,8 @@ func (c *client) authorize(ctx context.Context, tokenURL, repo string) error {
 	return nil
 }
 
-// image pulls an image: the manifest for this machine's platform and then the blobs, three at a time. With headFirst it first
-// requests the tag's digest, as docker and containerd do.
+// image pulls an image: first the manifest, then the blobs, three at a time. From an index it takes the first manifest.
+// With headFirst it first requests the tag's digest, as docker and containerd do. It fails when any request does.
 func (c *client) image(ctx context.Context, repo, tag string, headFirst bool) error {
 	reference := tag
 	if headFirst {

@@ -20,9 +20,9 @@ const (
 	reserveLook = 2 * time.Millisecond
 )
 
-// A reserve keeps the memory of a virtual machine available. Some hypervisors take back free memory (free page reporting,
-// ballooning). Then the first use of a page takes 10 to 30 times as long as later ones, which would falsify measurements. A
-// reserve uses nearly all free memory once, and releases it when it is needed. The zero value reserves nothing.
+// A reserve allocates and writes nearly all free memory before a measurement, and releases it in chunks when free memory runs low.
+// Some hypervisors reclaim a virtual machine's free memory (free page reporting, ballooning). The first use of such a page takes 10 to
+// 30 times as long as later ones, which would distort measurements. The zero value reserves nothing.
 type reserve struct {
 	chunks [][]byte
 	stop   context.CancelFunc // of the feeding; nil when it rests
@@ -81,7 +81,7 @@ func (r *reserve) letGo() {
 	r.chunks = r.chunks[:last]
 }
 
-// rest stops releasing memory. The next call of hold uses what is left.
+// rest stops the goroutine that releases memory, and waits for it. The remaining chunks stay allocated.
 func (r *reserve) rest() {
 	if r.stop != nil {
 		r.stop()

@@ -52,7 +52,7 @@ func (g *goal) String() string {
 	return text
 }
 
-// A line is one value of a figure, measured several times.
+// A line is one metric of a figure and one row of the result table. It holds all samples and their median, minimum and maximum.
 type line struct {
 	What   string    `json:"what"`
 	Unit   string    `json:"unit"`
@@ -81,7 +81,7 @@ func (l *line) finish() {
 	}
 }
 
-// A sheet is the result of one figure. It belongs to one goroutine.
+// A sheet holds the results of one figure. It is not safe for concurrent use.
 type sheet struct {
 	Name    string   `json:"name"`
 	About   string   `json:"about"`
@@ -92,7 +92,8 @@ type sheet struct {
 	Seconds float64  `json:"seconds"`
 }
 
-// line adds a line, and returns a function that adds a value to it.
+// line adds a metric to the sheet and returns a function that records one sample. That function ignores NaN and infinite values.
+// g is the target, or nil. known is optional text with the results of other programs, for comparison.
 func (s *sheet) line(what, unit string, g *goal, known string) func(float64) {
 	l := &line{What: what, Unit: unit, Goal: g, Known: known, Values: []float64{}}
 	s.Lines = append(s.Lines, l)

@@ -67,7 +67,7 @@ func (f *shapedFarm) warm(ctx context.Context, p shapedPull, r *shapedRun) error
 	return err
 }
 
-// measureWarmPull compares the first pull of an image on a warmed host with its layer from a plain file server.
+// measureWarmPull compares the first pull of an image on a warmed host with a download of the image's layer from a plain file server.
 func measureWarmPull(ctx context.Context, b *bench, s *sheet) (err error) {
 	image, err := b.image(100, b.size(gib))
 	if err != nil {
@@ -108,7 +108,8 @@ func measureWarmPull(ctx context.Context, b *bench, s *sheet) (err error) {
 	return nil
 }
 
-// measurePin counts the hosts of a farm of 50 that resolve another digest when p2pctl pin has returned. The first pin is new, and the others move it.
+// measurePin pins a tag in a farm of 50 nodes, and counts the nodes that still resolve it to another digest after the command returns.
+// The first command creates the pin; later ones switch it between two images.
 func measurePin(ctx context.Context, b *bench, s *sheet) (err error) {
 	versions := make([]*images.Image, 2)
 	for i := range versions {

@@ -38,7 +38,7 @@ const safeCommand = "serve-safe"
 // The ids of the two nodes: the holder has the blob, and the taker fetches it.
 const holderID, takerID = "holder", "taker"
 
-// A safeConfig is the first message to such a node.
+// A safeConfig configures a safeNode. It is the first JSON message on the process's standard input.
 type safeConfig struct {
 	Node, Dir string
 	Key       []byte // of the authority
@@ -51,9 +51,12 @@ type safeConfig struct {
 // A safeAddress has the peer address and the HTTPS URL of a node.
 type safeAddress struct{ Peer, URL string }
 
-// A safeOrder is a command. "engine" fetches the blob as nodes do. "pieces" requests its pieces as nodes do, and discards them.
-// "https" downloads the blob and discards it. "https, kept" checks it and writes it to a file. "hash" and "write" hash and
-// write as many bytes.
+// A safeOrder is a command to a safeNode. Do is one of:
+//   - "engine": fetch and store the blob with the transfer engine.
+//   - "pieces": request the blob's pieces from the holder and discard them.
+//   - "https": download the blob over HTTPS and discard it.
+//   - "https, kept": download the blob over HTTPS, verify it and write it to a file.
+//   - "hash", "write": hash, or write to a file, as many zero bytes as the blob has.
 type safeOrder struct{ Do string }
 
 // A safeReply is the result of an order.
@@ -63,7 +66,8 @@ type safeReply struct {
 	Place safeAddress
 }
 
-// A safeNode is one of the two nodes.
+// A safeNode is a minimal node for the figure transfer-tls. It runs a blob store, a tracker, the transfer engine over TLS and an HTTPS
+// file server.
 type safeNode struct {
 	cfg       safeConfig
 	digest    oci.Digest
@@ -319,7 +323,7 @@ func (u safeUpstream) Blob(_ context.Context, _ transfer.Reader, _ oci.Digest, o
 	return transfer.Body{ReadCloser: part, End: off + n, Size: u.n.cfg.Size}, nil
 }
 
-// Document answers whether the repository has the blob.
+// Document returns the blob's digest and size on the holder, and oci.ErrNotFound on the other node. It ignores the question.
 func (u safeUpstream) Document(context.Context, tracker.Question) (tracker.Answer, error) {
 	if u.n.cfg.Blob == "" {
 		return tracker.Answer{}, oci.ErrNotFound

@@ -64,7 +64,8 @@ func (n *safeNode) neighbour(ctx context.Context, c transferpb.TransferClient) (
 // requests.
 const maxRejoins = 5
 
-// piece requests a piece until the holder has a free upload slot.
+// piece downloads piece i from the holder and discards it. It retries while the holder is busy, and rejoins the swarm up to maxRejoins
+// times when the holder has left it. It fails on an RPC error, any other refusal, or a piece of the wrong size.
 func (n *safeNode) piece(ctx context.Context, conn grpc.ClientConnInterface, list *piece.List, i int) error {
 	id := list.ID()
 	q := &transferpb.PieceRequest{Digest: n.cfg.Digest, List: id[:], Piece: int32(i), Node: n.cfg.Node, OnlySource: true}

@@ -14,13 +14,14 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// served is the result of a server.
+// served holds a server's measured throughput and CPU cost.
 type served struct {
 	speed float64 // GB/s
 	cost  float64 // CPU-s per GiB
 }
 
-// serveLoad starts clients that each download a URL several times, and measures the server with process id pid.
+// serveLoad runs concurrent clients that each download url the given number of times. It returns their total throughput and the CPU
+// cost of the server process pid. It fails when a download fails or the CPU time cannot be read.
 func serveLoad(ctx context.Context, url string, pid, clients, times int) (served, error) {
 	before, err := cpuOf(pid)
 	if err != nil {

@@ -27,8 +27,8 @@ const (
 	repeats = 3
 )
 
-// A shapedFarm is a farm of hosts with shaped links, and one more host with the stand-in. Its nodes have no certificates unless
-// trust is set: measureShapedTrust measures what certificates cost.
+// A shapedFarm is a farm of hosts with rate-limited links, and one more host that runs the stand-in for Docker Hub.
+// Its nodes have no certificates unless trust is set: measureShapedTrust measures what certificates cost.
 type shapedFarm struct {
 	*netfarm.Farm
 	bench   *bench
@@ -112,7 +112,7 @@ func (f *shapedFarm) clear() error {
 	return errors.Join(errs...)
 }
 
-// A shapedPull describes a run.
+// A shapedPull holds the parameters of one run on a shapedFarm.
 type shapedPull struct {
 	image    *images.Image
 	tag      string
@@ -155,7 +155,8 @@ func (r shapedRun) mean() float64 {
 // errBusyMachine says that the machine was too busy in all runs.
 var errBusyMachine = errors.New("the machine was less idle than a run needs to count")
 
-// counted repeats a run until the machine was idle enough. It returns errBusyMachine when it never was.
+// counted runs p and returns the first result during which the idle share of the CPUs was at least minIdle. With -quick it accepts any
+// result. It returns errBusyMachine when all retries were too busy, and does not retry a run that fails.
 func (f *shapedFarm) counted(ctx context.Context, s *sheet, p shapedPull) (shapedRun, error) {
 	for i := 0; ; i++ {
 		r, err := f.run(ctx, p)
@@ -214,7 +215,8 @@ type hostPull struct {
 	err         error
 }
 
-// pull pulls the image on all hosts and adds their times to r. The host with the fault does not count.
+// pull pulls the image on all hosts, injects p.fault if it is set, and adds the hosts' times to r. It ignores the time and the pull
+// error of the fault's victim. It fails when another pull fails or the fault cannot be injected or undone.
 func (f *shapedFarm) pull(ctx context.Context, p shapedPull, r *shapedRun) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Duration(20*r.bound.together())*time.Second+time.Minute)
 	defer cancel()
@@ -249,7 +251,8 @@ func (f *shapedFarm) pull(ctx context.Context, p shapedPull, r *shapedRun) error
 	return errors.Join(h.err, err, h.undo())
 }
 
-// untilSent waits until the stand-in has sent so many bytes, and returns the seconds. It returns 0 when ctx is done first.
+// untilSent waits until the upstream has sent at least the given number of bytes, and returns the seconds that it waited.
+// It returns 0 when ctx is done first.
 func (f *shapedFarm) untilSent(ctx context.Context, bytes int64) float64 {
 	start := time.Now()
 	for f.hub.Stats().SocketBytes < bytes {
@@ -260,7 +263,7 @@ func (f *shapedFarm) untilSent(ctx context.Context, bytes int64) float64 {
 	return time.Since(start).Seconds()
 }
 
-// sum adds the times of the hosts that count to r.
+// sum appends the start time and duration of each pull to r, except for the host with index victim. It returns these pulls' errors.
 func (f *shapedFarm) sum(pulls []hostPull, victim int, r *shapedRun) error {
 	var errs []error
 	for i, pull := range pulls {

@@ -32,8 +32,8 @@ func (b *bench) simulate(ctx context.Context, args ...string) (sim.Result, error
 	return r, nil
 }
 
-// simulateAll runs a simulation for each run, with the seeds 1, 2 and so on. It uses all processors, because the results do not
-// depend on the real time.
+// simulateAll runs p2psim b.runs times, with the seeds 1, 2 and so on. It returns the results, and the first error if a run fails.
+// The simulations run in parallel, because their results do not depend on real time.
 func (b *bench) simulateAll(ctx context.Context, args ...string) ([]sim.Result, error) {
 	all := make([]sim.Result, b.runs)
 	group, ctx := errgroup.WithContext(ctx)

@@ -21,8 +21,7 @@ func median(values []float64) float64 {
 	return (sorted[middle-1] + sorted[middle]) / 2
 }
 
-// percentile returns the smallest of the sorted values that at least the share q (0 to 1) of them do not exceed. It returns 0
-// when there are none.
+// percentile returns the q-quantile (q from 0 to 1) of the sorted values by the nearest-rank method, or 0 when there are none.
 func percentile(sorted []time.Duration, q float64) time.Duration {
 	if len(sorted) == 0 {
 		return 0
@@ -39,8 +38,8 @@ func mean(values []float64) float64 {
 	return sum / float64(len(values))
 }
 
-// A pullBound is the theoretical minimum for the time in which hosts with equal full-duplex links can all get the same bytes
-// from one upstream (Kumar and Ross, 2006).
+// A pullBound computes a lower bound for the time that hosts need to download the same image from one upstream (Kumar and Ross, 2006).
+// All hosts have equal full-duplex links.
 type pullBound struct {
 	bytes    float64 // of the image
 	upstream float64 // bytes a second that the upstream sends
@@ -54,7 +53,8 @@ func (p pullBound) together() float64 {
 	return max(p.bytes/p.upstream, p.bytes/p.link, n*p.bytes/(p.upstream+n*p.link))
 }
 
-// after returns the bound in seconds for a host that starts that many seconds after the first one, counted from its own start.
+// after returns the lower bound, in seconds, for the pull of a host that starts the given number of seconds after the first host.
+// The bound counts from that host's own start.
 func (p pullBound) after(seconds float64) float64 {
 	return max(p.bytes/p.link, p.bytes/p.upstream-seconds)
 }

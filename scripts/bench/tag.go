@@ -24,8 +24,8 @@ const (
 	tagTTL, tagPause = time.Second, 1200 * time.Millisecond
 )
 
-// measureTag measures HEAD requests for tags whose tag_ttl is over, so that the farm asks the upstream each time. With -before it
-// takes turns with a farm of the other program.
+// measureTag measures the latency of HEAD requests for tags whose tag_ttl has expired, so the farm asks the upstream each time.
+// With -before it alternates the requests between this farm and a farm that runs the earlier p2pd.
 func measureTag(ctx context.Context, b *bench, s *sheet) (err error) {
 	p50, p99 := s.line("median", "ms", nil, ""), s.line("p99", "ms", nil, "")
 	var ratio50, ratio99 func(float64)
@@ -83,8 +83,8 @@ func measureTag(ctx context.Context, b *bench, s *sheet) (err error) {
 	return nil
 }
 
-// headTags requests each tag so many times from each client, in turn, and returns the sorted times by client. It waits for tagPause
-// before each round.
+// headTags sends one HEAD request per tag and client in each round, and returns the sorted latencies of each client.
+// It waits for tagPause before each round, so that the cached tags expire. It stops at the first error.
 func headTags(ctx context.Context, clients []*client, rounds int) ([][]time.Duration, error) {
 	times := make([][]time.Duration, len(clients))
 	for range rounds {

@@ -68,7 +68,8 @@ func (p *safeProcess) do(what string) (time.Duration, error) {
 	return reply.Took, nil
 }
 
-// cost executes an order, and returns the processor time of the given processes and the duration.
+// cost sends the command what (see safeOrder) to p, after the processes pids have become idle. It returns the CPU seconds that these
+// processes used meanwhile, and the command's duration. It fails when they stay busy or the command fails.
 func (p *safeProcess) cost(ctx context.Context, what string, pids ...int) (seconds float64, took time.Duration, err error) {
 	before, err := quiet(ctx, pids...)
 	if err != nil {
@@ -81,8 +82,8 @@ func (p *safeProcess) cost(ctx context.Context, what string, pids ...int) (secon
 	return (after - before).Seconds(), took, err
 }
 
-// measureTransferTLS compares the transfer of a blob between two nodes with HTTPS: the pieces alone with a client that discards
-// the bytes, and a whole fetch with a client that checks and stores them. The measurements alternate.
+// measureTransferTLS compares the CPU time of a blob transfer between two nodes over TLS with that of an HTTPS download.
+// It compares two cases: the receiver discards the bytes, or the receiver verifies and stores them. The measurements alternate.
 func measureTransferTLS(ctx context.Context, b *bench, s *sheet) (err error) {
 	image, err := b.image(120, b.size(gib))
 	if err != nil {
@@ -121,7 +122,7 @@ func measureTransferTLS(ctx context.Context, b *bench, s *sheet) (err error) {
 	return nil
 }
 
-// safeLines are the lines of the figure.
+// safeLines holds one function for each metric of the figure transfer-tls. Each function records a sample.
 type safeLines struct {
 	ratio, kept, pieces, https, node, httpsKept, hash, write, speed func(float64)
 }
@@ -140,7 +141,7 @@ func newSafeLines(s *sheet) safeLines {
 	}
 }
 
-// pair takes each measurement once, with a new taker.
+// pair starts a new receiving node, runs each safeOrder command on it once, and records the results. It stops at the first error.
 func (l safeLines) pair(ctx context.Context, b *bench, holder *safeProcess, cfg safeConfig, blob images.Blob) (err error) {
 	if cfg.Dir, err = b.folder("taker"); err != nil {
 		return err

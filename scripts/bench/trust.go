@@ -84,8 +84,8 @@ func measureJoin(ctx context.Context, b *bench, s *sheet) (err error) {
 	return nil
 }
 
-// join starts a node with a join token. It returns the times until its registry answers, and until the founder sees so many
-// members in the ring.
+// join starts a node on h with a join token from seed. It returns two durations, both counted from the start of the process: until the
+// node's registry answers, and until founder sees the given number of members. The second wait fails after a minute.
 func (b *bench) join(ctx context.Context, h, seed *netfarm.Host, founder *netfarm.Node, members int) (answered, seen time.Duration, err error) {
 	admin, err := seed.Admin()
 	if err != nil {
