@@ -170,3 +170,48 @@ func TestATrustedNodeAndAMemberCostOneRequestForAManifest(t *testing.T) {
 		}
 	}
 }
+
+// askAboutBroken sends the first node n questions of a member about different tags of repo. The channel is closed after the last answer.
+func (f *farm) askAboutBroken(repo oci.Repository, n int) <-chan struct{} {
+	var asking sync.WaitGroup
+	for i := range n {
+		asking.Go(func() {
+			q := tracker.Question{Kind: tracker.ResolveTag, Repository: repo, Reference: oci.Reference{Tag: fmt.Sprint("t", i)}, Node: "mallory"}
+			_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		})
+	}
+	done := make(chan struct{})
+	go func() {
+		asking.Wait()
+		close(done)
+	}()
+	return done
+}
+
+// brokenRepo is a public repository for which the upstream fails.
+var brokenRepo = oci.Repository{Upstream: publicRepo.Upstream, Path: "mallory/broken"}
+
+func TestErrorsThatAMemberProvokesKeepNoOldTagAndNoOldPermission(t *testing.T) {
+	for _, fault := range []hub.Fault{{Do: hub.Status, Status: 500}, {Do: hub.Hang}} {
+		inFarm(t, 1, nil, func(f *farm) {
+			f.put(brokenRepo, "latest", "")
+			f.put(publicRepo, "latest", "old")
+			secret := oci.Reference{Digest: f.put(privateRepo, "latest", "")}
+			_, err := f.pull(0, "", publicRepo, latest)
+			f.check("the first pull", err, nil)
+			f.check("alice", f.allow(0, "alice", privateRepo, secret), nil)
+			want := f.put(publicRepo, "latest", "new")
+			f.registry.SetReaders(privateRepo.Path, "farm")
+			time.Sleep(authTTL + time.Second)
+
+			fault.Repo = brokenRepo.Path
+			f.registry.MustFault(fault)
+			<-f.askAboutBroken(brokenRepo, 10)
+			if got, err := f.pull(0, "", publicRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("%s: pull = %s, %v; want %s", fault.Do, got.Digest, err, want)
+			}
+			<-f.askAboutBroken(brokenRepo, 10)
+			f.check("alice without her right", f.allow(0, "alice", privateRepo, secret), oci.ErrUnauthorized)
+		})
+	}
+}

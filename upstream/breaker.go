@@ -16,7 +16,7 @@ import (
 
 // breaker is the circuit breaker of one host. After maxFailures failures in a row it opens: requests fail at once
 // instead of after a timeout. While it is open, single requests go through as probes, and the wait between them
-// doubles each time.
+// doubles each time. registry.allow decides which requests it applies to.
 type breaker struct {
 	maxFailures int           // in a row, that open the breaker
 	firstWait   time.Duration // before the first probe
@@ -108,17 +108,20 @@ func (b *breaker) isOpen() bool {
 }
 
 // roundTrip sends one HTTP request and returns the response with any status. It counts the result in the metrics and in the
-// host's circuit breaker. It fails with oci.ErrUnavailable when the breaker is open, when the connection fails, or when ctx
+// host's circuit breaker. It fails with oci.ErrUnavailable when the breaker refuses it, when the connection fails, or when ctx
 // ends. A failed connection is a transient error, so the request may be repeated, unless the host's certificate is invalid or
 // its address is refused as internal.
 func (g *registry) roundTrip(ctx context.Context, k requestKind, req *http.Request) (*http.Response, error) {
 	b := g.breakerOf(req.URL)
-	if !b.allow() {
+	if !g.allow(ctx, b, req) {
 		return nil, fmt.Errorf("%w: %w for %s", oci.ErrUnavailable, errBreaker, req.URL.Host)
 	}
 	g.counters.requests[k].Add(1)
 	resp, err := g.transport.RoundTrip(req)
 	v := outcomeOf(ctx, resp, err)
+	if v == outcomeFailure || v == outcomeTimeout {
+		g.outages.failed.put(keyOf(req), struct{}{}, g.outageTTL())
+	}
 	g.recordOutcome(ctx, req.URL.Host, b, v, outcomeAttr(resp, err))
 	if err != nil {
 		return nil, connectionError(ctx, err)

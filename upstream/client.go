@@ -41,6 +41,7 @@ type registry struct {
 	clientAuthorizers *clientAuthorizers
 	breakers          *cache[string, *breaker]
 	registryBreaker   *breaker // for the host of base
+	outages           outages
 	blobSlots         *semaphore.Weighted
 	requestSlots      *semaphore.Weighted
 	limits            []*rate.Limiter
@@ -73,6 +74,7 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 		clientAuthorizers: newClientAuthorizers(),
 		breakers:          newCache[string, *breaker](maxBreakers),
 		registryBreaker:   &breaker{maxFailures: cfg.BreakerFailures, firstWait: cfg.BreakerWait},
+		outages:           outages{failed: newCache[requestKey, struct{}](maxFailedRequests), down: newCache[string, bool](maxBreakers)},
 		blobSlots:         semaphore.NewWeighted(int64(cfg.MaxConcurrent)),
 		requestSlots:      semaphore.NewWeighted(int64(cfg.MaxConcurrent)),
 	}

@@ -13,7 +13,7 @@
 //
 // Where to change things: credentials.go and the files helper.go and dockerconfig.go (where credentials come from),
 // token.go (token service), retry.go (retries), redirect.go (redirects to CDNs), limits.go (rate and concurrency),
-// breaker.go (hosts that are down).
+// breaker.go and outages.go (hosts that are down).
 //
 // A Client is safe for concurrent use. A Body or Stream belongs to one goroutine, but Close may be called from
 // another.

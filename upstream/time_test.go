@@ -467,3 +467,29 @@ func TestARequestGoesThroughTheProxy(t *testing.T) {
 		}
 	})
 }
+
+func TestAnOpenBreakerRefusesOtherRequestsOnlyIfTheHostFailsAPing(t *testing.T) {
+	for pingStatus, want := range map[int]int{
+		500: 8 + 1,      // the breaker's limit, and the ping
+		401: 8 + 1 + 18, // and one try for each of the other tags
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			tries := 0
+			p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+				if tries++; q.URL.Path == "/v2/" {
+					return reply(conn, pingStatus, "", "")
+				}
+				return reply(conn, 500, "", "")
+			}}
+			c := p.in(t, func(cfg *upstream.Config) { cfg.RetryWait = time.Millisecond })
+			for i := range 100 {
+				if _, _, _, err := c.Manifest(t.Context(), repo, fmt.Sprint(i%20), nil); !errors.Is(err, oci.ErrUnavailable) {
+					t.Fatalf("Manifest = %v; want ErrUnavailable", err)
+				}
+			}
+			if tries != want {
+				t.Errorf("ping with status %d: 100 calls for 20 tags made %d requests; want %d", pingStatus, tries, want)
+			}
+		})
+	}
+}
