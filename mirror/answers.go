@@ -75,6 +75,15 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answ
 	case err != nil:
 		return tracker.Answer{}, err
 	}
+	if q.Node != "" {
+		return m.answerMember(ctx, q)
+	}
+	return m.answerFromUpstream(ctx, q)
+}
+
+// answerFromUpstream answers a question about a repository of an upstream, which it asks unless the answer is cached. It fails
+// as Document does.
+func (m *Mirror) answerFromUpstream(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	if err := m.allowMember(ctx, q); err != nil {
 		return tracker.Answer{}, err
 	}

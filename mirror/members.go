@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/access"
@@ -12,17 +13,31 @@ import (
 	"github.com/pullonce/pullonce/tracker"
 )
 
+// answerMember answers a question of q.Node, an ordinary member. It waits while that member's other questions take their share of
+// the requests to the upstream. It fails with oci.ErrUnavailable above the member's rate limit, and otherwise as Document does.
+func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
+	if err := m.limitMember(q); err != nil {
+		return tracker.Answer{}, err
+	}
+	key := m.secret.KeyOf(access.Credential(fmt.Sprintf("%#v", q))) // q may contain a token
+	// The requests to the upstream go on when the member ends its call, so the slot must outlast the call too.
+	return share(ctx, &m.requests, "member "+string(key[:]), func(ctx context.Context) (tracker.Answer, error) {
+		leave, err := m.upstreams.enterShare(ctx, q.Repository, q.Node)
+		if err != nil {
+			return tracker.Answer{}, err
+		}
+		defer leave()
+		return m.answerFromUpstream(context.WithoutCancel(ctx), q)
+	})
+}
+
 // allowMember returns nil when this node may answer the question of q.Node, an ordinary member, with what its own credentials
 // can read: the repository is public or shared with the farm, or the upstream accepts the token in q. Otherwise whoever
 // controls that member could read every private repository of the farm. It returns nil for all questions of trusted nodes,
-// whose q.Node is "". For GetVisibility and CheckAccess it checks only the rate limit.
+// whose q.Node is "". It also returns nil for GetVisibility and CheckAccess.
 //
-// It fails with oci.ErrUnauthorized when a token is needed, with oci.ErrUnavailable when the member asks too much, and otherwise
-// with the upstream's error.
+// It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error.
 func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
-	if err := m.limitMember(q); err != nil {
-		return err
-	}
 	if q.Node == "" || q.Kind == tracker.GetVisibility || q.Kind == tracker.CheckAccess { // the last two use no credential of this node
 		return nil
 	}
@@ -63,11 +78,8 @@ type memberRate struct {
 
 // limitMember counts q against the rate limit of q.Node, an ordinary member, and fails with oci.ErrUnavailable above it.
 // Otherwise one member could use up the pull limit of all nodes. The member then asks another trusted node, or the upstream
-// itself. Manifests on this node's disk do not count. Trusted nodes have no limit.
+// itself. Manifests on this node's disk do not count.
 func (m *Mirror) limitMember(q tracker.Question) error {
-	if q.Node == "" {
-		return nil
-	}
 	key, limit := memberRate{node: q.Node}, rate.NewLimiter(memberQuestionRate, memberQuestions)
 	if q.Kind == tracker.GetManifest {
 		if _, stored := m.storedManifest(q.Repository, q.Reference.Digest); stored {
@@ -79,4 +91,25 @@ func (m *Mirror) limitMember(q tracker.Question) error {
 		return fmt.Errorf("node %.64q asks too much about upstreams: %w", q.Node, oci.ErrUnavailable)
 	}
 	return nil
+}
+
+// sharesOfRequests is the number of shares into which the concurrent requests to an upstream are divided.
+const sharesOfRequests = 4
+
+// A requestShare names a share of the concurrent requests to an upstream.
+type requestShare struct {
+	upstream string
+	node     string // an ordinary member; "" for the sizes of blobs, which package transfer requests for any member
+}
+
+// enterShare blocks until the share of node has a free slot for a request to the upstream of repo. The caller calls leave after the
+// request. enterShare fails when ctx ends. Without shares, slow requests of one member would make all others time out, and nodes would serve old tags.
+func (u *Upstreams) enterShare(ctx context.Context, repo oci.Repository, node string) (leave func(), err error) {
+	size := max(1, u.cfg.Upstreams[repo.Upstream].Client.MaxConcurrent/sharesOfRequests)
+	known, _ := u.shares.LoadOrStore(requestShare{repo.Upstream, node}, semaphore.NewWeighted(int64(size)))
+	slots := known.(*semaphore.Weighted)
+	if err := slots.Acquire(ctx, 1); err != nil {
+		return nil, fmt.Errorf("wait for other requests to %s: %w", repo.Upstream, err)
+	}
+	return func() { slots.Release(1) }, nil
 }

@@ -1,6 +1,7 @@
 package mirror_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"sync"
@@ -212,6 +213,43 @@ func TestErrorsThatAMemberProvokesKeepNoOldTagAndNoOldPermission(t *testing.T) {
 			}
 			<-f.askAboutBroken(brokenRepo, 10)
 			f.check("alice without her right", f.allow(0, "alice", privateRepo, secret), oci.ErrUnauthorized)
+		})
+	}
+}
+
+func TestQuestionsOfAMemberThatHangKeepNoOldTag(t *testing.T) {
+	for name, flood := range map[string]func(i int) tracker.Question{
+		"its own questions": func(i int) tracker.Question {
+			return tracker.Question{Kind: tracker.ResolveTag, Reference: oci.Reference{Tag: fmt.Sprint("t", i)}, Node: "mallory"}
+		},
+		"those of package transfer for it": func(i int) tracker.Question {
+			return tracker.Question{Kind: tracker.StatBlob, Reference: oci.Reference{Digest: oci.FromBytes(oci.SHA256, fmt.Append(nil, i))}}
+		},
+	} {
+		inFarm(t, 1, nil, func(f *farm) {
+			f.put(brokenRepo, "latest", "")
+			f.put(publicRepo, "latest", "old")
+			_, err := f.pull(0, "", publicRepo, latest)
+			f.check("the first pull", err, nil)
+			want := f.put(publicRepo, "latest", "new")
+			time.Sleep(tagTTL + time.Second)
+
+			f.registry.MustFault(hub.Fault{Repo: brokenRepo.Path, Do: hub.Hang})
+			var asking sync.WaitGroup
+			for i := range 1000 {
+				q := flood(i)
+				q.Repository = brokenRepo
+				asking.Go(func() {
+					ctx, cancel := context.WithTimeout(f.t.Context(), time.Millisecond) // the request to the upstream goes on
+					defer cancel()
+					_, _ = f.mirrors[0].Document(ctx, q)
+				})
+			}
+			asking.Wait()
+			f.registry.MustFault(hub.Fault{Repo: publicRepo.Path, Do: hub.Delay, Wait: 100 * time.Millisecond})
+			if got, err := f.pull(0, "", publicRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("%s: pull = %s, %v; want %s", name, got.Digest, err, want)
+			}
 		})
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/access"
@@ -27,6 +28,7 @@ type Upstreams struct {
 	visibilities *visibilities
 	credentials  *ClientCredentials
 	sizeless     *lru.Cache[string, struct{}] // "repository@digest" of blobs whose size the upstream has not said lately
+	shares       sync.Map                     // requestShare to its *semaphore.Weighted, see enterShare
 }
 
 // maxSizeless limits the blobs that are remembered as having no known size, and sizelessFor is how long they are.
@@ -276,8 +278,13 @@ func (u *Upstreams) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dig
 	if _, ok := u.sizeless.Get(key); ok { // such an upstream starts to send the whole blob for each question
 		return -1, nil
 	}
+	leave, err := u.enterShare(ctx, repo, "")
+	if err != nil {
+		return 0, err
+	}
+	defer leave()
 	var size int64
-	err := u.askForBlob(ctx, transfer.Reader{Repository: repo}, func(_ identity, c *upstream.Client) (err error) {
+	err = u.askForBlob(ctx, transfer.Reader{Repository: repo}, func(_ identity, c *upstream.Client) (err error) {
 		if size, err = c.StatBlob(ctx, repo.Path, d); err == nil && size < 0 {
 			u.sizeless.Set(key, struct{}{})
 		}
