@@ -169,7 +169,7 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 			if v, ok := cached(); ok { // another request has ended since the first look
 				return v, nil
 			}
-			return m.askAnonymously(ctx, repo, target)
+			return m.askAnonymously(ctx, repo, target, q.Node != "")
 		})
 		if err != nil {
 			return tracker.Answer{}, err
@@ -191,7 +191,8 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 // askAnonymously returns whether repo is public, private or hidden, and caches this visibility. It requests the target from
 // the upstream without a credential, and caches the data of a successful answer. It skips the request when a node holds the
 // target manifest and recently found repo public. While the upstream does not answer, it returns the last visibility known
-// to this node or a trusted one.
+// to this node or a trusted one. That then counts as fresh for retryVisibilityAfter. If an ordinary member has chosen the
+// target (forMember), it does so only after a rate limit: any other error may be about this target alone.
 //
 // For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. For a list
 // of tags or referrers, it caches only the visibility public, which then counts for lists only.
@@ -199,7 +200,7 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 // It fails with oci.ErrNotFound when it cannot tell a missing target from a hidden repository. It fails with
 // oci.ErrUnavailable when the upstream does not answer and no visibility is known. It returns other errors of the upstream
 // unchanged.
-func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
+func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target access.Target, forMember bool) (visibility, error) {
 	client, err := m.upstreams.client(repo)
 	if err != nil {
 		return visibility{}, err
@@ -217,7 +218,7 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 	case isRefused(err):
 		now.Kind = tracker.Private
 	default:
-		return m.lastVisibility(ctx, repo, target, err)
+		return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
 	}
 	if !now.public() && m.upstreams.isShared(repo) && client.HasCredentials(repo.Path) {
 		now.FarmMayRead = probe(ctx, client.As(upstream.Farm()), repo, target) == nil
@@ -283,9 +284,9 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 // priority over "public". lastVisibility fails with cause when none of them knows one, and when cause is an answer of the
 // upstream. It also fails as checkLastVisibility does.
 //
-// The result is cached and counts as fresh for retryVisibilityAfter. For a public repository, lastVisibility also caches what
-// trusted nodes know about the target.
-func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target access.Target, cause error) (visibility, error) {
+// The result is cached. With extend, it counts as fresh for retryVisibilityAfter. For a public repository, lastVisibility also
+// caches what trusted nodes know about the target.
+func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target access.Target, cause error, extend bool) (visibility, error) {
 	if !isUnreachable(cause) {
 		return visibility{}, cause
 	}
@@ -303,7 +304,9 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 		}
 		m.upstreams.visibilities.set(repo, v)
 	}
-	m.upstreams.visibilities.retryLater(repo)
+	if extend {
+		m.upstreams.visibilities.retryLater(repo)
+	}
 	if d := digestOf(target); v.public() && !d.IsZero() {
 		m.findLinkElsewhere(ctx, repo, d)
 	} else if v.public() && target.Manifest.Tag != "" {

@@ -42,7 +42,9 @@ func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
 		return nil
 	}
 	r := access.Request{Repository: q.Repository, Target: targetOf(q)}
-	a, err := m.answerVisibility(ctx, questionAbout(tracker.GetVisibility, r.Repository, r.Target))
+	about := questionAbout(tracker.GetVisibility, r.Repository, r.Target)
+	about.Node = q.Node
+	a, err := m.answerVisibility(ctx, about)
 	if err != nil && !isMissing(err) {
 		return err
 	}

@@ -253,3 +253,20 @@ func TestQuestionsOfAMemberThatHangKeepNoOldTag(t *testing.T) {
 		})
 	}
 }
+
+func TestAnErrorThatAMemberProvokesKeepsNoRepositoryPublic(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		ref := oci.Reference{Digest: f.put(publicRepo, "latest", "")}
+		_, err := f.pull(0, "", publicRepo, ref)
+		f.check("a pull while the repository is public", err, nil)
+		f.registry.SetReaders(publicRepo.Path, "alice")
+		time.Sleep(24 * time.Hour)
+
+		f.registry.MustFault(hub.Fault{Ref: "odd", Do: hub.Status, Status: 400})
+		for _, kind := range []tracker.Kind{tracker.GetVisibility, tracker.ResolveTag} {
+			_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: kind, Repository: publicRepo, Reference: oci.Reference{Tag: "odd"}, Node: "mallory"})
+		}
+		_, err = f.pull(0, "", publicRepo, ref)
+		f.check("a pull without a login", err, oci.ErrUnauthorized)
+	})
+}
