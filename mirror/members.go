@@ -27,6 +27,11 @@ func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.
 			return tracker.Answer{}, err
 		}
 		defer leave()
+		count, err := m.limitVisibility(q)
+		if err != nil {
+			return tracker.Answer{}, err
+		}
+		defer count()
 		return m.answerFromUpstream(context.WithoutCancel(ctx), q)
 	})
 }
@@ -78,21 +83,60 @@ type memberRate struct {
 	manifests bool // get manifests from an upstream; false for all other questions
 }
 
+// limiter returns the rate limiter with that name, and creates it if needed.
+func (m *Mirror) limiter(key memberRate) *rate.Limiter {
+	limit := rate.NewLimiter(memberQuestionRate, memberQuestions)
+	if key.manifests {
+		limit = rate.NewLimiter(rate.Every(memberManifestEvery), memberManifests)
+	}
+	known, _ := m.memberRates.LoadOrStore(key, limit)
+	return known.(*rate.Limiter)
+}
+
 // limitMember counts q against the rate limit of q.Node, an ordinary member, and fails with oci.ErrUnavailable above it.
 // Otherwise one member could use up the pull limit of all nodes. The member then asks another trusted node, or the upstream
-// itself. Manifests on this node's disk do not count.
+// itself. A manifest on this node's disk does not count if the repository is known to have it.
 func (m *Mirror) limitMember(q tracker.Question) error {
-	key, limit := memberRate{node: q.Node}, rate.NewLimiter(memberQuestionRate, memberQuestions)
+	key := memberRate{node: q.Node}
 	if q.Kind == tracker.GetManifest {
-		if _, stored := m.storedManifest(q.Repository, q.Reference.Digest); stored {
+		a, stored := m.storedManifest(q.Repository, q.Reference.Digest)
+		if a.Linked {
 			return nil
 		}
-		key.manifests, limit = true, rate.NewLimiter(rate.Every(memberManifestEvery), memberManifests)
+		key.manifests = !stored
 	}
-	if known, _ := m.memberRates.LoadOrStore(key, limit); !known.(*rate.Limiter).Allow() {
-		return fmt.Errorf("node %.64q asks too much about upstreams: %w", q.Node, oci.ErrUnavailable)
+	if !m.limiter(key).Allow() {
+		return asksTooMuch(q.Node)
 	}
 	return nil
+}
+
+// limitVisibility applies the manifest limit of q.Node, an ordinary member, to a question about the visibility of a manifest:
+// its answer also gets the manifest. It fails with oci.ErrUnavailable when the limit is used up. The caller calls count after
+// the answer, which counts the manifest if it has arrived. Other questions, and manifests on this node's disk, always pass.
+func (m *Mirror) limitVisibility(q tracker.Question) (count func(), err error) {
+	d := targetOf(q).Manifest.Digest
+	stored := func() bool {
+		_, ok := m.storedManifest(q.Repository, d)
+		return ok
+	}
+	if q.Kind == tracker.GetManifest || q.Kind == tracker.CheckAccess || d.IsZero() || stored() {
+		return func() {}, nil
+	}
+	limit := m.limiter(memberRate{node: q.Node, manifests: true})
+	if limit.Tokens() < 1 {
+		return nil, asksTooMuch(q.Node)
+	}
+	return func() {
+		if stored() {
+			limit.Reserve()
+		}
+	}, nil
+}
+
+// asksTooMuch returns the oci.ErrUnavailable for a member that is above a rate limit.
+func asksTooMuch(node string) error {
+	return fmt.Errorf("node %.64q asks too much about upstreams: %w", node, oci.ErrUnavailable)
 }
 
 // sharesOfRequests is the number of shares into which the concurrent requests to an upstream are divided.

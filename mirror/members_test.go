@@ -270,3 +270,30 @@ func TestAnErrorThatAMemberProvokesKeepsNoRepositoryPublic(t *testing.T) {
 		f.check("a pull without a login", err, oci.ErrUnauthorized)
 	})
 }
+
+func TestQuestionsAboutVisibilityCountAgainstAMembersManifests(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		const allowed = 100                                                // of Docker Hub in six hours
+		kinds := []tracker.Kind{tracker.GetVisibility, tracker.ResolveTag} // the second one checks the visibility first
+		for i := range 2 * allowed {
+			ref := oci.Reference{Digest: f.put(publicRepo, "latest", fmt.Sprint(i))}
+			_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: kinds[i%2], Repository: publicRepo, Reference: ref, Node: "mallory"})
+		}
+		if got := f.registry.Stats().ManifestGets; got >= allowed {
+			f.t.Errorf("one member made the node get %d manifests; want fewer than %d", got, allowed)
+		}
+	})
+}
+
+func TestAMemberCannotFloodAnUpstreamWithACachedManifest(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		ref := oci.Reference{Digest: f.put(publicRepo, "latest", "")}
+		_, err := f.pull(0, "", publicRepo, ref)
+		f.check("a pull", err, nil)
+		for i := range 2000 {
+			invented := oci.Repository{Upstream: publicRepo.Upstream, Path: fmt.Sprint("invented/r", i)}
+			_, err = f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.GetManifest, Repository: invented, Reference: ref, Node: "mallory"})
+		}
+		f.check("the last of 2000 questions at once", err, oci.ErrUnavailable)
+	})
+}
