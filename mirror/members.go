@@ -19,20 +19,19 @@ func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.
 	if err := m.limitMember(q); err != nil {
 		return tracker.Answer{}, err
 	}
-	key := m.secret.KeyOf(access.Credential(fmt.Sprintf("%#v", q))) // q may contain a token
-	// The requests to the upstream go on when the member ends its call, so the slot must outlast the call too.
-	return share(ctx, &m.requests, "member "+string(key[:]), func(ctx context.Context) (tracker.Answer, error) {
-		leave, err := m.upstreams.enterShare(ctx, q.Repository, q.Node)
-		if err != nil {
-			return tracker.Answer{}, err
-		}
+	leave, err := m.upstreams.enterShare(ctx, q.Repository, q.Node)
+	if err != nil {
+		return tracker.Answer{}, err
+	}
+	// Requests to the upstream go on when the member ends its call, so the slot must outlast the call too. The key is unique.
+	return share(ctx, &m.requests, fmt.Sprintf("member %p", &q), func(ctx context.Context) (tracker.Answer, error) {
 		defer leave()
 		count, err := m.limitVisibility(q)
 		if err != nil {
 			return tracker.Answer{}, err
 		}
 		defer count()
-		return m.answerFromUpstream(context.WithoutCancel(ctx), q)
+		return m.answerFromUpstream(ctx, q)
 	})
 }
 
@@ -149,7 +148,8 @@ type requestShare struct {
 }
 
 // enterShare blocks until the share of node has a free slot for a request to the upstream of repo. The caller calls leave after the
-// request. enterShare fails when ctx ends. Without shares, slow requests of one member would make all others time out, and nodes would serve old tags.
+// request. enterShare fails when ctx ends. Without shares, slow requests of one member would make all others time out, and nodes
+// would serve old tags.
 func (u *Upstreams) enterShare(ctx context.Context, repo oci.Repository, node string) (leave func(), err error) {
 	size := max(1, u.cfg.Upstreams[repo.Upstream].Client.MaxConcurrent/sharesOfRequests)
 	known, _ := u.shares.LoadOrStore(requestShare{repo.Upstream, node}, semaphore.NewWeighted(int64(size)))
