@@ -35,8 +35,15 @@ type ClientCredentials struct {
 	warmed *lru.Cache[oci.Repository, struct{}] // private repositories that this node fetches for an operator now
 
 	mu       sync.Mutex
-	accepted map[oci.Repository][]acceptedCredential                // of this node's clients, the latest first
-	tokens   map[string]*lru.Cache[oci.Repository, upstream.Secret] // by the node that has sent them, so that none can replace those of others
+	accepted map[oci.Repository][]acceptedCredential                     // of this node's clients, the latest first
+	tokens   map[tokenSource]*lru.Cache[oci.Repository, upstream.Secret] // by the node that has sent them, so that none can replace those of others
+}
+
+// A tokenSource names the tokens of one other node. A member can send any text as a token, also by way of a trusted node. A
+// token is proven if the upstream has accepted it, from this node or from a trusted one.
+type tokenSource struct {
+	node   string
+	proven bool
 }
 
 type acceptedCredential struct {
@@ -54,7 +61,7 @@ func newClientCredentials(client func(oci.Repository) (*upstream.Client, error))
 	return &ClientCredentials{
 		client: client, accepted: make(map[oci.Repository][]acceptedCredential),
 		warmed: lru.New[oci.Repository, struct{}](maxCredentialRepositories, credentialFor),
-		tokens: make(map[string]*lru.Cache[oci.Repository, upstream.Secret]),
+		tokens: make(map[tokenSource]*lru.Cache[oci.Repository, upstream.Secret]),
 	}
 }
 
@@ -88,19 +95,24 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 // Learn implements tracker.Credentials. It keeps the latest token of each node for a repository, in memory and for
 // credentialFor. It ignores very long tokens, unknown upstreams, and repositories for which the farm has its own credential.
 func (c *ClientCredentials) Learn(node string, repo oci.Repository, token string) {
+	c.keep(tokenSource{node: node}, repo, token)
+}
+
+// keep stores a token for repo under from, with the limits that Learn describes.
+func (c *ClientCredentials) keep(from tokenSource, repo oci.Repository, token string) {
 	if client, err := c.client(repo); err != nil || client.HasCredentials(repo.Path) || len(token) > maxToken {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.tokens[node] == nil {
-		c.tokens[node] = lru.New[oci.Repository, upstream.Secret](tokensOfNode, credentialFor)
+	if c.tokens[from] == nil {
+		c.tokens[from] = lru.New[oci.Repository, upstream.Secret](tokensOfNode, credentialFor)
 	}
-	c.tokens[node].Set(repo, upstream.Secret("Bearer "+token))
+	c.tokens[from].Set(repo, upstream.Secret("Bearer "+token))
 }
 
 // list returns the credentials of this node's clients that the upstream has accepted for repo and that have not expired here,
-// the latest first. With ofOthers, the tokens of credentialsEach other nodes follow.
+// the latest first. With ofOthers, the tokens of credentialsEach other nodes follow, the proven ones first.
 func (c *ClientCredentials) list(repo oci.Repository, ofOthers bool) []upstream.Secret {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -115,12 +127,26 @@ func (c *ClientCredentials) list(repo oci.Repository, ofOthers bool) []upstream.
 		return out
 	}
 	most := len(out) + credentialsEach
-	for _, tokens := range c.tokens { // in random order
-		if token, ok := tokens.Get(repo); ok && len(out) < most {
-			out = append(out, token)
+	for _, proven := range []bool{true, false} {
+		for from, tokens := range c.tokens { // in random order
+			if token, ok := tokens.Get(repo); ok && from.proven == proven && len(out) < most && !slices.Contains(out, token) {
+				out = append(out, token)
+			}
 		}
 	}
 	return out
+}
+
+// isProven reports whether authorization is a credential of this node's clients for repo, or a proven token of another node.
+func (c *ClientCredentials) isProven(repo oci.Repository, authorization upstream.Secret) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for from, tokens := range c.tokens {
+		if token, _ := tokens.Get(repo); from.proven && token == authorization {
+			return true
+		}
+	}
+	return slices.ContainsFunc(c.accepted[repo], func(one acceptedCredential) bool { return one.authorization == authorization })
 }
 
 // add stores a credential of one of this node's clients for repo, in memory and for credentialFor. When there are too many, add drops

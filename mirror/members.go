@@ -38,11 +38,18 @@ func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.
 // allowMember returns nil when this node may answer the question of q.Node, an ordinary member, with what its own credentials
 // can read: the repository is public or shared with the farm, or the upstream accepts the token in q. Otherwise whoever
 // controls that member could read every private repository of the farm. It returns nil for all questions of trusted nodes,
-// whose q.Node is "". It also returns nil for GetVisibility and CheckAccess.
+// whose q.Node is "". It also returns nil for GetVisibility and CheckAccess. It keeps the token in q as proven
+// if the upstream accepts it, or if it is from the client of a trusted node.
 //
 // It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error.
 func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
-	if q.Node == "" || q.Kind == tracker.GetVisibility || q.Kind == tracker.CheckAccess { // the last two use no credential of this node
+	if q.Kind == tracker.GetVisibility || q.Kind == tracker.CheckAccess { // they use no credential of this node
+		return nil
+	}
+	if q.Node == "" {
+		if q.Token != "" && q.Kind != tracker.StatBlob { // for a blob, a trusted node may pass on a member's token
+			m.upstreams.credentials.keep(tokenSource{q.Sender, true}, q.Repository, q.Token)
+		}
 		return nil
 	}
 	r := access.Request{Repository: q.Repository, Target: targetOf(q)}
@@ -63,6 +70,9 @@ func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
 	permission, err := m.permissionOf(ctx, r, v)
 	if err != nil {
 		return err
+	}
+	if permission == access.Granted {
+		m.upstreams.credentials.keep(tokenSource{q.Node, true}, q.Repository, q.Token)
 	}
 	return permission.Err()
 }

@@ -1,14 +1,17 @@
 package mirror_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 )
@@ -296,4 +299,54 @@ func TestAMemberCannotFloodAnUpstreamWithACachedManifest(t *testing.T) {
 		}
 		f.check("the last of 2000 questions at once", err, oci.ErrUnavailable)
 	})
+}
+
+// badToken is a token for which the upstream answers 400, as many do for a very long one.
+const badToken = "much-too-long"
+
+// A badTokenConn makes requests with badToken malformed.
+type badTokenConn struct{ net.Conn }
+
+func (c badTokenConn) Write(p []byte) (int, error) {
+	return c.Conn.Write(bytes.ReplaceAll(p, []byte(badToken), make([]byte, len(badToken))))
+}
+
+// withBadToken makes the upstream answer 400 for badToken.
+func withBadToken(_ *hub.Config, up *mirror.Upstream) {
+	dial := up.Client.Dial
+	up.Client.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := dial(ctx, network, address)
+		return badTokenConn{conn}, err
+	}
+}
+
+func TestATokenOfAMemberKeepsNoOldTag(t *testing.T) {
+	for _, node := range []string{"", "bob"} { // bob is trusted, or an ordinary member
+		inFarm(t, 2, withBadToken, func(f *farm) {
+			resolve := func() (oci.Digest, error) {
+				time.Sleep(tagTTL + time.Second)
+				f.check("alice", f.allow(1, "alice", privateRepo, oci.Reference{Tag: "other"}), nil)
+				token, err := f.clients[1].PullToken(f.t.Context(), privateRepo)
+				f.check("a token", err, nil)
+				f.clients[0].Learn("bob", privateRepo, token)
+				q := tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: latest, Token: token, Node: node, Sender: "bob"}
+				a, err := f.mirrors[0].Document(f.t.Context(), q)
+				f.clients[0].Learn("mallory", privateRepo, badToken)
+				return a.Digest, err
+			}
+			f.put(privateRepo, "other", "")
+			for i := range 20 { // the order of tokens is random
+				want := f.put(privateRepo, "latest", fmt.Sprint(i))
+				if got, err := resolve(); err != nil || got != want {
+					f.t.Fatalf("the tag is %s, %v; want %s", got, err, want)
+				}
+			}
+			f.registry.MustFault(hub.Fault{Ref: "latest", Do: hub.Status, Status: 404})
+			if got, err := resolve(); err == nil {
+				f.t.Errorf("the deleted tag is %s; want an error", got)
+			}
+			_, err := f.pull(0, "alice", privateRepo, latest)
+			f.check("a pull of the deleted tag", err, oci.ErrNotFound)
+		})
+	}
 }

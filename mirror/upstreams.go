@@ -124,6 +124,7 @@ type identity struct {
 	upstream.Identity
 	anonymous bool
 	client    upstream.Secret // the client's credential; "" for the other two
+	unproven  bool            // client is a token of another node that may be any text, see tokenSource
 }
 
 // identities returns the identities to try for reading a repository, in this order: anonymous, the farm's credential,
@@ -144,7 +145,8 @@ func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []ide
 		secrets = []upstream.Secret{upstream.Secret("Bearer " + r.Token)}
 	}
 	for _, secret := range secrets {
-		withCredential = append(withCredential, identity{Identity: upstream.ClientIdentity(secret), client: secret})
+		unproven := r.Node == "" && !u.credentials.isProven(repo, secret)
+		withCredential = append(withCredential, identity{Identity: upstream.ClientIdentity(secret), client: secret, unproven: unproven})
 	}
 	anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
 	if known && !v.public() && len(withCredential) > 0 {
@@ -158,7 +160,7 @@ func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []ide
 // requests. If the anonymous request is refused, ask caches that repo is private. It deletes clients' credentials that
 // the upstream answers with 401.
 func (u *Upstreams) ask(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error {
-	shown, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, u.recordingPrivateReads(repo, request))
+	shown, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, blamingUnprovenTokens(u.recordingPrivateReads(repo, request)))
 	u.cacheVisibility(repo, shown, err)
 	return err
 }
@@ -190,6 +192,18 @@ func (u *Upstreams) recordingPrivateReads(repo oci.Repository, request func(iden
 	}
 }
 
+// blamingUnprovenTokens returns a function that calls request. It returns oci.ErrUnauthorized when the upstream gives no answer
+// for an unproven token. A member can choose a token for which the upstream fails, and that must not look like an outage.
+func blamingUnprovenTokens(request func(identity, *upstream.Client) error) func(identity, *upstream.Client) error {
+	return func(who identity, c *upstream.Client) error {
+		err := request(who, c)
+		if who.unproven && isUnreachable(err) {
+			return fmt.Errorf("%w: token of another node: %v", oci.ErrUnauthorized, err) //nolint:errorlint // it must not be ErrUnavailable
+		}
+		return err
+	}
+}
+
 // cacheVisibility caches that repo is private or hidden if shown and err, the results of tryIdentities, prove it.
 func (u *Upstreams) cacheVisibility(repo oci.Repository, shown visibility, err error) {
 	if shown.Kind == tracker.Private || shown.Kind == tracker.Hidden && err == nil {
@@ -208,7 +222,7 @@ func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request
 			return nil
 		}
 	}
-	_, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, request)
+	_, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, blamingUnprovenTokens(request))
 	return err
 }
 
@@ -217,7 +231,8 @@ func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request
 // and otherwise UnknownVisibility. It caches neither.
 //
 // It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
-// 401. After a rate limit it tries the farm's credential only for a shared repository: any other may have become private unnoticed.
+// 401, and an unproven token that gets no answer. After a rate limit it tries the farm's credential only for a shared repository:
+// any other may have become private unnoticed.
 func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
 	repo := r.Repository
 	client, err := u.client(repo)
@@ -238,7 +253,7 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 			shown.Kind = tracker.Private
 		case who.anonymous && isMissing(err): // it is hidden if another identity succeeds
 			shown.Kind = tracker.Hidden
-		case who.client != "" && errors.Is(err, oci.ErrUnauthorized):
+		case who.client != "" && errors.Is(err, oci.ErrUnauthorized), who.unproven && errors.Is(err, oci.ErrUnavailable):
 			u.credentials.remove(repo, who.client)
 		}
 		if ctx.Err() != nil || !isMissing(err) && !isRefused(err) && !isRateLimited(err) {

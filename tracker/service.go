@@ -34,7 +34,7 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
 	from, _ := peerid.From(ctx)
-	if !s.t.IsTrusted(from) {
+	if question.Sender = from; !s.t.IsTrusted(from) {
 		question.Node = from
 	}
 	if c := s.t.parts.Credentials; c != nil && question.Token != "" && question.Kind != CheckAccess {
