@@ -250,8 +250,12 @@ func TestQuestionsOfAMemberThatHangKeepNoOldTag(t *testing.T) {
 			}
 			asking.Wait()
 			f.registry.MustFault(hub.Fault{Repo: publicRepo.Path, Do: hub.Delay, Wait: 100 * time.Millisecond})
+			began := time.Now()
 			if got, err := f.pull(0, "", publicRepo, latest); err != nil || got.Digest != want {
 				f.t.Errorf("%s: pull = %s, %v; want %s", name, got.Digest, err, want)
+			}
+			if took := time.Since(began); took > time.Second { // on the bubble's clock
+				f.t.Errorf("%s: the pull took %v; want no wait for the member's requests", name, took)
 			}
 		})
 	}
