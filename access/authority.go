@@ -68,9 +68,10 @@ type Authority struct {
 	rights  atomic.Pointer[rights] // the document that was parsed last
 	secret  *Secret
 	logins  *cache[Key, successfulLogin]
-	members *cache[string, *memberLimit] // by node ID
-	checks  chan struct{}                // one element for each password that is being hashed
-	sample  atomic.Pointer[[]byte]       // a user's hash, see hashFor
+	shown   *cache[memberLogin, successfulLogin] // logins that do not count against their member's limit again
+	members *cache[string, *memberLimit]         // by node ID
+	checks  chan struct{}                        // one element for each password that is being hashed
+	sample  atomic.Pointer[[]byte]               // a user's hash, see hashFor
 
 	recorded *cache[string, struct{}] // keys of logins that need no new record now, see recordLogin
 
@@ -81,6 +82,12 @@ type Authority struct {
 
 // A successfulLogin is a credential that was right. It is right as long as its user has this password hash.
 type successfulLogin struct{ hash []byte }
+
+// A memberLogin is a credential that a member has sent.
+type memberLogin struct {
+	node       string
+	credential Key
+}
 
 // A memberLimit limits the passwords that one member has checked.
 type memberLimit struct {
@@ -96,7 +103,7 @@ func NewAuthority(prefix string, settings Settings, log *slog.Logger) *Authority
 		secret: NewSecret(), logins: newCache[Key, successfulLogin](maxLogins), members: newCache[string, *memberLimit](maxMembers),
 		// Pulls need the rest of the CPU, however many clients try to log in.
 		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
-		recorded: newCache[string, struct{}](maxLogins),
+		recorded: newCache[string, struct{}](maxLogins), shown: newCache[memberLogin, successfulLogin](maxLogins),
 	}
 	a.sample.Store(&unknownUserHash)
 	return a
@@ -205,8 +212,9 @@ func (a *Authority) login(ctx context.Context, node string, c Credential) (user 
 	if err != nil {
 		return "", err
 	}
-	credential := a.secret.KeyOf(c)
-	if known, ok := a.logins.get(credential, time.Now()); ok && bytes.Equal(known.hash, hash) {
+	// A login that only other members have sent counts against the limit. Else a member could guess it as fast as it can call.
+	own := memberLogin{node, a.secret.KeyOf(c)}
+	if known, ok := a.shown.get(own, time.Now()); ok && bytes.Equal(known.hash, hash) {
 		a.recordLogin(ctx, node, user)
 		return user, nil
 	}
@@ -217,14 +225,17 @@ func (a *Authority) login(ctx context.Context, node string, c Credential) (user 
 		}
 		return "", &TooManyLoginsError{RetryAfter: time.Second}
 	}
-	matches, err := a.compare(ctx, limit, a.hashFor(hash), password)
-	if err != nil {
-		return "", err
+	if known, ok := a.logins.get(own.credential, time.Now()); !ok || !bytes.Equal(known.hash, hash) {
+		matches, err := a.compare(ctx, limit, a.hashFor(hash), password)
+		if err != nil {
+			return "", err
+		}
+		if !matches || len(hash) == 0 {
+			return "", errWrongLogin
+		}
+		a.logins.put(own.credential, successfulLogin{hash}, time.Now().Add(loginMemory))
 	}
-	if !matches || len(hash) == 0 {
-		return "", errWrongLogin
-	}
-	a.logins.put(credential, successfulLogin{hash}, time.Now().Add(loginMemory))
+	a.shown.put(own, successfulLogin{hash}, time.Now().Add(loginMemory))
 	a.recordLogin(ctx, node, user)
 	return user, nil
 }

@@ -235,6 +235,20 @@ func TestAMemberCannotTryOutPasswordsQuickly(t *testing.T) {
 	})
 }
 
+func TestAMemberCannotTryOutPasswordsAgainstRememberedLogins(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newFarm(t, access.DefaultRights, line(t, "alice", "999")).authority()
+		if err := a.Authorize(t.Context(), "honest", basic("alice", "999"), "app", access.Write); err != nil {
+			t.Fatal(err)
+		}
+		for i := range 1000 {
+			if a.Authorize(t.Context(), "thief", basic("alice", fmt.Sprint(i)), "app", access.Write) == nil {
+				t.Errorf("guess %d within one second has found the password; want at most 60 checked", i+1)
+			}
+		}
+	})
+}
+
 func TestAMemberThatGuessesDoesNotKeepOthersWaiting(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 9) // slow enough that all guesses wait in a queue
 	if err != nil {
