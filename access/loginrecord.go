@@ -50,7 +50,7 @@ func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	if _, isRecorded := a.recorded.get(key, now); isRecorded || node == "" { // nodes have no ID in a farm without trust
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, recordTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), recordTimeout) // else a member could cancel its record
 	defer cancel()
 	next := now.UTC().Truncate(24 * time.Hour).Add(24 * time.Hour)
 	if err := a.writeRecord(ctx, key, now); err != nil {

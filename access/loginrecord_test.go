@@ -1,6 +1,7 @@
 package access_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -101,6 +102,22 @@ func TestTheFirstLoginsOfADayReadAllRecordsOnce(t *testing.T) {
 		}
 		if got := len(f.keys("access/login/")); got != 20 {
 			t.Errorf("after 40 days and 20 logins there are %d records; want 20", got)
+		}
+	})
+}
+
+func TestAMemberThatCancelsItsCallHidesNoLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newFarm(t, access.DefaultRights, line(t, "alice", "a")).authority()
+		cancelled, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, _ = a.Grant(t.Context(), "honest", basic("alice", "a"))
+		_, _ = a.Grant(cancelled, "thief", basic("alice", "a"))
+		if err := a.Authorize(t.Context(), "thief", basic("alice", "a"), "app", access.Write); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := a.UsersThrough(t.Context(), "thief"); err != nil || !slices.Equal(got, []string{"alice"}) {
+			t.Errorf("UsersThrough(thief) = %v, %v; want alice", got, err)
 		}
 	})
 }

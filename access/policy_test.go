@@ -84,11 +84,11 @@ func (f *farm) Settings(_ context.Context, prefix string, _ bool) (map[string][]
 }
 
 // SetSetting implements access.Settings.
-func (f *farm) SetSetting(_ context.Context, key string, value []byte) error {
+func (f *farm) SetSetting(ctx context.Context, key string, value []byte) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.refusal != nil {
-		return f.refusal
+	if err := errors.Join(f.refusal, ctx.Err()); err != nil {
+		return err
 	}
 	f.written++
 	if value == nil {
