@@ -604,3 +604,23 @@ func TestOneHonestReplicaRefutesAFalseSize(t *testing.T) {
 		}
 	})
 }
+
+// Mallory is faster than the repair, and sends a trusted node its replica of a manifest without the recovery note.
+func TestAMemberCannotKeepANoteFromATrustedNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		all := f.build("a", "b", "c", "mallory")
+		f.setRing("a", "b", "c")
+		f.distrust("b", "c", "mallory")
+		raw := data(1, 100)
+		if got := f.send(t, "a", raw); got != copiespb.StoreReply_STATUS_STORED {
+			t.Fatalf("Store = %v; want STORED", got)
+		}
+		d := f.put(raw, all["b"], all["c"])
+		f.catalog.setNote(d, "true")
+		time.Sleep(2 * all["a"].cfg.NotesEvery)
+		if got := all["a"].store.Note(d); string(got) != "true" {
+			t.Errorf("the trusted node has the note %q; want that of the catalog", got)
+		}
+	})
+}

@@ -83,10 +83,11 @@ func (r *Replicator) refreshNotesOf(ctx context.Context, manifests []oci.Digest)
 	return nil
 }
 
-// manifests returns the hosted blobs on this node that are manifests or have recovery notes.
+// manifests returns the hosted blobs on this node that may be manifests or have recovery notes. Only the catalog can tell: an
+// ordinary member may send a manifest without its note.
 func (l *localCopies) manifests() (digests []oci.Digest) {
-	l.store.EachHosted(func(d oci.Digest, _ int64) bool {
-		if info, err := l.store.Stat(d); err == nil && (info.MediaType != "" || l.hasNotes(d)) {
+	l.store.EachHosted(func(d oci.Digest, size int64) bool {
+		if size <= oci.MaxManifestBytes || l.hasNotes(d) {
 			digests = append(digests, d)
 		}
 		return true
