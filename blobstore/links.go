@@ -39,11 +39,14 @@ func (s *Store) Links(d oci.Digest) []oci.Repository {
 	return slices.Clone(m.Links)
 }
 
-// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. For a whole blob, the change is on disk when
-// the result is nil. The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
+// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. A cached blob loses its notes, because nobody
+// updates them. For a whole blob, the change is on disk when the result is nil.
+// The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
 func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
 	return s.changeMetadata(d, func(m metadata) metadata {
-		m.Hosted = hosted
+		if m.Hosted = hosted; !hosted {
+			m.Note, m.Claims = nil, nil
+		}
 		return m
 	})
 }

@@ -624,3 +624,35 @@ func TestAMemberCannotKeepANoteFromATrustedNode(t *testing.T) {
 		}
 	})
 }
+
+// Nobody updates the note beside a cached copy. Mallory makes that copy a hosted one when the catalog is lost.
+func TestAMemberBringsNoOldNoteOfACachedCopyIntoARecovery(t *testing.T) {
+	for name, wasReplica := range map[string]bool{"a former replica": true, "a copy that a client has pulled": false} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFarm(t, 0, nil, nil)
+			all := f.build("a", "b", "c", "d", "mallory")
+			f.setRing("b", "c", "d")
+			f.distrust("mallory")
+			raw := data(1, 100)
+			d := f.put(raw, all["b"], all["c"], all["d"])
+			f.catalog.setNote(d, "pushed")
+			if err := all["a"].store.Put(t.Context(), d, raw, blobstore.Origin{Hosted: wasReplica, MediaType: "m"}); err != nil {
+				t.Fatal(err)
+			}
+			q := &copiespb.AddNotesRequest{Items: []*copiespb.AddNotesRequest_Item{{Digest: d.String(), Note: []byte("any")}}}
+			if _, err := f.attacker("a").AddNotes(t.Context(), q); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(2 * time.Hour)
+			f.catalog.setNote(d, "deleted")
+			f.catalog.setLinked(d, false)
+			if _, err := all["a"].CollectFarm(t.Context(), false); err != nil || len(f.holders(d)) > 0 {
+				t.Fatalf("%s: CollectFarm = %v, and the manifest is on %v; want it on no node", name, err, f.holders(d))
+			}
+			f.offer(t, "a", d)
+			if notes, err := all["a"].ManifestNotes(t.Context()); err != nil || len(notes) > 0 {
+				t.Errorf("%s: ManifestNotes = %+v, %v; want no note of the deleted manifest", name, notes, err)
+			}
+		})
+	}
+}

@@ -67,15 +67,15 @@ func (l *localCopies) usedSince(d oci.Digest, t time.Time) bool {
 // addNote adds a recovery note to those beside manifest d, and syncs them. The note of an ordinary member becomes a claim of that
 // member, which never changes what this node itself knows. The call counts as a use of d. An empty note changes nothing.
 //
-// addNote fails with oci.ErrNotFound when this node does not have d, with blobstore.ErrNotStored when the disk does not
+// addNote fails with oci.ErrNotFound when d is not hosted on this node, with blobstore.ErrNotStored when the disk does not
 // store the note, and with errManyClaims when the member has too many claims here.
 func (l *localCopies) addNote(d oci.Digest, from string, note []byte) error {
 	if len(note) == 0 {
 		return nil
 	}
 	return l.usage.use(d, from, func() error {
-		if _, err := l.store.Stat(d); err != nil {
-			return err
+		if !l.hosted(d) {
+			return oci.ErrNotFound
 		}
 		if from != "" {
 			return l.addClaim(d, from, note)
@@ -126,12 +126,12 @@ func largest(claims map[string][]byte) (id string) {
 
 // refreshNote merges note, which the catalog has for manifest d, into what this node knows. It deletes the claims of
 // ordinary members that arrived before the given time: the catalog knows better by now. It does not count as a use of
-// the manifest. It fails with oci.ErrNotFound when this node does not have d, and with blobstore.ErrNotStored when the disk
+// the manifest. It fails with oci.ErrNotFound when d is not hosted on this node, and with blobstore.ErrNotStored when the disk
 // does not store the notes.
 func (l *localCopies) refreshNote(d oci.Digest, note []byte, before time.Time) error {
 	return l.usage.locked(d, func(uses) error {
-		if _, err := l.store.Stat(d); err != nil {
-			return err
+		if !l.hosted(d) {
+			return oci.ErrNotFound
 		}
 		claims := maps.Clone(l.store.Claims(d))
 		maps.DeleteFunc(claims, func(from string, _ []byte) bool { return !l.claims.after(d, from, before) })

@@ -308,9 +308,6 @@ func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) err
 		if node.ID != r.cfg.Node {
 			return r.peers.addNote(ctx, node, d, note)
 		}
-		if !r.local.hosted(d) {
-			return oci.ErrNotFound
-		}
 		return r.local.addNote(d, "", note)
 	})
 }

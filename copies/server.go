@@ -54,7 +54,7 @@ func (s *server) Offer(ctx context.Context, q *copiespb.OfferRequest) (*copiespb
 }
 
 // AddNotes adds recovery notes from a peer to those beside the manifests on this node. Those of an ordinary member only
-// count as its claims. The reply lists the manifests that this node does not have. AddNotes fails at the first invalid
+// count as its claims. The reply lists the manifests that this node does not host. AddNotes fails at the first invalid
 // digest or note that cannot be written, and when there are too many notes; notes written before stay.
 func (s *server) AddNotes(ctx context.Context, q *copiespb.AddNotesRequest) (*copiespb.AddNotesReply, error) {
 	if len(q.GetItems()) > maxItems {
