@@ -61,6 +61,9 @@ func confirm(nodes []NodeNotes) (confirmed []NoteEntry, unconfirmed []Unconfirme
 					}
 					continue
 				}
+				if !n.Trusted && votes.known[tagName(c, t)] { // another AsOf or Base would revive a tag from an old note
+					continue
+				}
 				t.Index, t.Base = at/2, at%2 == 1
 				kept.Tags = append(kept.Tags, t)
 			}

@@ -62,6 +62,23 @@ func TestMembersCannotForgeWhatATrustedNodeKnows(t *testing.T) {
 	}
 }
 
+// The trusted node a has missed the deletion of the tag.
+func TestAMemberRevivesNoDeletedTagFromAnOldNote(t *testing.T) {
+	for name, forged := range map[string]NoteEntry{
+		"in a complete list": asOf(copyAt("m", 3, claim("old", 4)), 8),
+		"before its command": copyAt("m", 3, baseTag("old", 3)),
+	} {
+		v, _ := Rebuild([]NodeNotes{
+			{Node: "a", Trusted: true, Entries: []NoteEntry{asOf(copyAt("m", 3, claim("old", 4)), 4)}},
+			{Node: "b", Trusted: true, Entries: []NoteEntry{asOf(copyAt("m", 3), 8)}},
+			{Node: "mallory", Entries: []NoteEntry{forged}},
+		}, start)
+		if got, ok := v.Tag("app", "old"); ok {
+			t.Errorf("%s: the deleted tag = %v; want none", name, got)
+		}
+	}
+}
+
 func TestWhatOnlyOneMemberHasIsListed(t *testing.T) {
 	only := copyAt("m", 3, claim("latest", 4))
 	v, r := Rebuild([]NodeNotes{{Node: "b", Entries: []NoteEntry{only}}, {Node: "c", Entries: []NoteEntry{copyAt("n", 5, claim("v1", 6))}}}, start)
