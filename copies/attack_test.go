@@ -656,3 +656,28 @@ func TestAMemberBringsNoOldNoteOfACachedCopyIntoARecovery(t *testing.T) {
 		})
 	}
 }
+
+// A forgetter confirms every blob, and then says that it lacks the manifests whose notes it gets.
+type forgetter struct{ impostor }
+
+func (forgetter) AddNotes(_ context.Context, q *copiespb.AddNotesRequest) (*copiespb.AddNotesReply, error) {
+	return &copiespb.AddNotesReply{Absent: []string{q.GetItems()[0].GetDigest()}}, nil
+}
+
+func TestAMemberCannotMakeADrainSkipAManifest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		a := f.build("a", "b")["a"]
+		f.node("b").disconnect()
+		f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, forgetter{}) })
+		f.distrust("mallory")
+		f.setRing("b", "mallory")
+		raw := data(1, offerFrom)
+		if err := a.store.Put(t.Context(), oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{Hosted: true, Note: []byte("true")}); err != nil {
+			t.Fatal(err)
+		}
+		if left, err := a.HandOver(t.Context()); left != 1 {
+			t.Errorf("HandOver = %d, %v; want 1 left, because no other node has the manifest", left, err)
+		}
+	})
+}

@@ -61,11 +61,14 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 			if errs[i] = p.run(ctx); errs[i] == nil {
 				errs[i] = p.addBelievedCopy(ctx)
 			}
+			if _, err := r.local.store.Stat(d); errors.Is(err, oci.ErrNotFound) { // deleted meanwhile; the error of a peer proves nothing
+				errs[i] = nil
+			}
 			return nil
 		})
 	}
 	_ = g.Wait()
-	errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil || errors.Is(err, oci.ErrNotFound) }) // deleted meanwhile
+	errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil })
 	if len(errs) == 0 {
 		return 0, nil
 	}
