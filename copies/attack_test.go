@@ -681,3 +681,29 @@ func TestAMemberCannotMakeADrainSkipAManifest(t *testing.T) {
 		}
 	})
 }
+
+func TestASizeThatOnlyOrdinaryMembersConfirmIsNotBelieved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, raw := newFarm(t, 4, nil, nil), data(1, 700)
+		order := f.order(oci.FromBytes(oci.SHA256, raw))
+		d := f.put(raw, order[:3]...)
+		f.distrust(sortedIDs(order[:3])...)
+		if err := order[3].RenewWithSize(t.Context(), d, 700); err != nil {
+			t.Errorf("RenewWithSize with three ordinary replicas = %v; want nil", err)
+		}
+		order[0].disconnect()
+		for _, n := range order[1:3] {
+			n.serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, sizeLiar{}) })
+		}
+		if err := order[3].RenewWithSize(t.Context(), d, 1); err == nil {
+			t.Error("RenewWithSize(1) of 700 bytes = nil while no honest replica answers; want an error")
+		}
+	})
+}
+
+// A sizeLiar says that it has every blob, with one byte.
+type sizeLiar struct{ impostor }
+
+func (sizeLiar) Offer(_ context.Context, q *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
+	return &copiespb.OfferReply{Have: q.GetDigests(), Sizes: slices.Repeat([]int64{1}, len(q.GetDigests()))}, nil
+}

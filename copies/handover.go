@@ -17,7 +17,7 @@ import (
 const handOverAtOnce = 4
 
 // enoughOrdinary is how many ordinary members must confirm a blob in a drain when no trusted node takes it. Otherwise full
-// disks on the few trusted nodes would block all drains.
+// disks on the few trusted nodes would block all drains. As many must confirm a size for RenewWithSize.
 const enoughOrdinary = 3
 
 // HandOver copies the hosted blobs on this node to the nodes that must keep them, so that its host can be switched off. Call it

@@ -262,12 +262,13 @@ func (r *Replicator) Renew(ctx context.Context, d oci.Digest) error {
 	return r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error { return r.renewOn(ctx, node, d) })
 }
 
-// RenewWithSize is like Renew, for a blob that this node lacks. It also fails when any replica node reports another size in bytes.
-// So a member that lies can make the call fail, but cannot outvote an honest node.
+// RenewWithSize is like Renew, for a blob that this node lacks. It also fails when any replica node reports another size in bytes,
+// and unless a trusted node or enoughOrdinary others report this one. So a member that lies can only make the call fail.
 func (r *Replicator) RenewWithSize(ctx context.Context, d oci.Digest, size int64) error {
 	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
 	defer cancel()
-	var differs atomic.Bool
+	var differs, trusted atomic.Bool
+	var agree atomic.Int32
 	err := r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error {
 		if node.ID == r.cfg.Node {
 			return oci.ErrNotFound
@@ -276,13 +277,19 @@ func (r *Replicator) RenewWithSize(ctx context.Context, d oci.Digest, size int64
 		if err == nil && !have[d] {
 			return fmt.Errorf("%s does not have %s: %w", node.ID, d, oci.ErrNotFound)
 		}
-		if len(sizes) > 0 && sizes[0] != size {
+		switch {
+		case len(sizes) == 0:
+		case sizes[0] != size:
 			differs.Store(true)
+		case r.trusted(node.ID):
+			trusted.Store(true)
+		default:
+			agree.Add(1)
 		}
 		return err
 	})
-	if differs.Load() {
-		return fmt.Errorf("a replica of %s does not have %d bytes", d, size)
+	if differs.Load() || err == nil && !trusted.Load() && agree.Load() < enoughOrdinary {
+		return fmt.Errorf("the replicas of %s do not confirm %d bytes", d, size)
 	}
 	return err
 }

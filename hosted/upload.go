@@ -173,7 +173,7 @@ func (r *Registry) link(ctx context.Context, repo oci.Repository, d oci.Digest, 
 
 // Mount links blob d of repository from in repo as well, so that the client need not upload it. If from is zero, any repository
 // counts, but only for blobs on this node's disk. Mount reports false without an error when the client has to upload the blob,
-// because from is not hosted or does not have it, too few copies are left, or a copy has another size.
+// because from is not hosted or does not have it, too few copies are left, or the copies do not confirm its size.
 // It fails with catalog.ErrNoQuorum.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
 	if err := r.writable(ctx); err != nil {
