@@ -169,8 +169,10 @@ func (a *Agent) checkSpace(wanted map[oci.Digest]int64) error {
 		info, err := a.parts.Store.Stat(d)
 		if _, isWanted := wanted[d]; isWanted && err != nil {
 			missing += size
-		} else if !info.Hosted {
+		} else if err != nil {
 			free -= size
+		} else if !info.Hosted {
+			free -= info.Size // the size in a manifest may be false
 		}
 	}
 	if free = max(0, free); missing > free {

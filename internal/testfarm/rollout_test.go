@@ -242,6 +242,23 @@ func TestWarmLayersStayAndAHostWithoutSpaceSaysSoFirst(t *testing.T) {
 	f.Eventually("space after the end of the first warm", func() bool { return warmOther().Started })
 }
 
+// With hosted.on_push, the right to push to one repository is enough to warm such an image.
+func TestAFalseSizeInAWarmImageTakesNoSpaceFromOthers(t *testing.T) {
+	t.Parallel()
+	f := rolloutFarm(t, 2, func(_ int, c *node.Config) { c.Copies.Copies, c.Copies.MinCopies = 1, 1 })
+	stolen := hostedAt(t, f.Nodes[0], "stolen")
+	config := stolen.blob([]byte("{}"))
+	pullAt(t, stolen.name, config.Digest, f.Nodes...) // one host has it in its cache now
+	config.Size = 1 << 50
+	stolen.put(manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": config, "layers": []any{}}), "false")
+	f.Eventually("the start of the warm", func() bool {
+		return operate(t, f, imageapi.Warm, stolen.name+":false", imageapi.Request{Seconds: hour, Percent: 100}).Started
+	})
+	warmAll(t, f, stolen.name+":false", hour)
+	image(t, f, 1460, web, "stable", 5000)
+	warmAll(t, f, webStable, hour)
+}
+
 func TestPrivateImagesAreWarmedWithTheFarmsCredentialAndStayPrivate(t *testing.T) {
 	t.Parallel()
 	f := privateFarm(t, 3, true, forRollouts)
