@@ -265,13 +265,17 @@ func (c NoteEntry) unsharedBytes() int {
 }
 
 // shorten makes a note shorter. Each large entry loses the older half of its tags; when it has none, its annotations; and then it goes.
+// An entry is large with more than 64 KiB and more than half of the largest one.
 // Without a large entry, dropQuarter chooses entries that go. shorten changes the slice and its elements.
 func shorten(entries []NoteEntry) []NoteEntry {
 	var rest []NoteEntry
-	small := 0
+	small, limit := 0, MaxNote/16
+	for _, c := range entries {
+		limit = max(limit, c.unsharedBytes()/2)
+	}
 	for _, c := range entries {
 		switch {
-		case fitsUnshared([]NoteEntry{c}, MaxNote/16):
+		case c.unsharedBytes() <= limit:
 			small++
 		case len(c.Tags) > 0:
 			slices.SortStableFunc(c.Tags, func(a, b NoteTag) int { return b.order(a) })

@@ -430,3 +430,21 @@ func TestRepositoriesUnderOnePathPushNoOthersOutOfANote(t *testing.T) {
 		}
 	}
 }
+
+func TestAHugeEntryTakesNoTagsFromALargeOne(t *testing.T) {
+	withTags := func(repository string, tags int) NoteEntry {
+		c := copyAt("m", 1)
+		c.Repository = repository
+		for k := range tags {
+			c.Tags = append(c.Tags, claim(fmt.Sprintf("%0120d", k), 1))
+		}
+		return c
+	}
+	got, err := DecodeNote(EncodeNote([]NoteEntry{withTags("app", 1000), withTags("stolen", 20_000)}))
+	if err != nil || len(got) != 2 {
+		t.Fatalf("DecodeNote = %d entries, %v; want 2", len(got), err)
+	}
+	if len(got[0].Tags) != 1000 {
+		t.Errorf("the note has %d tags of app; want 1000", len(got[0].Tags))
+	}
+}
