@@ -137,14 +137,19 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	return out, nil
 }
 
+// maxRebuildBytes is the memory that the notes of one ordinary member may take in a recovery: about 70,000 images.
+const maxRebuildBytes = 256 << 20
+
 // believedNotes decodes the recovery notes that nodes vouch for. It leaves out damaged notes, and those of revoked nodes. The members in
 // accept count as trusted. Of a readmitted node, only the notes on its own disk count: its claims may be older than its revocation.
+// It also leaves out the notes of an ordinary member beyond maxRebuildBytes, and logs that.
 func (n *Node) believedNotes(gathered []copies.ManifestNote, accept []string) []state.NodeNotes {
 	found := make([]state.NodeNotes, 0, len(gathered))
 	var farm trust.State
 	if n.trust != nil {
 		farm = n.trust.State()
 	}
+	used, tooMany := map[string]int{}, map[string]bool{} // by node ID
 	for _, one := range gathered {
 		_, revoked := farm.Revoked[one.Node]
 		if _, readmitted := farm.Readmitted[one.Node]; revoked || readmitted && one.Claimed {
@@ -156,7 +161,15 @@ func (n *Node) believedNotes(gathered []copies.ManifestNote, accept []string) []
 			continue
 		}
 		trusted := n.isTrusted(one.Node) || slices.Contains(accept, one.Node)
-		found = append(found, state.NodeNotes{Node: one.Node, Trusted: trusted, Entries: entries})
+		bytes := used[one.Node] + state.RebuildBytes(entries)
+		if !trusted && bytes > maxRebuildBytes {
+			tooMany[one.Node] = true
+			continue
+		}
+		used[one.Node], found = bytes, append(found, state.NodeNotes{Node: one.Node, Trusted: trusted, Entries: entries})
+	}
+	for id := range tooMany {
+		n.log.Warn("recovery notes left out, the member has too many", slog.String("peer", id))
 	}
 	return found
 }

@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -155,6 +157,27 @@ func TestClaimsOfARevokedNodeDoNotCountInARecovery(t *testing.T) {
 	check("with a note on the disk of the readmitted one", 1)
 	reports[2].Claimed = true
 	check("with a claim of the readmitted one", 0, "m3")
+}
+
+// Repositories share one description in a note, so 70 KiB on the wire take 15 MiB in a recovery.
+func TestNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
+	n := runNodeWith(t, trust.Auto)
+	small := state.NoteEntry{Repository: "app", Descriptor: oci.Descriptor{Digest: oci.FromBytes(oci.SHA256, nil)}}
+	large, entries := small, []state.NoteEntry{}
+	large.Descriptor.ArtifactType = strings.Repeat("x", 60<<10)
+	for i := range 256 {
+		large.Repository = fmt.Sprint("app", i)
+		entries = append(entries, large)
+	}
+	reports := slices.Repeat([]copies.ManifestNote{{Node: "mallory", Note: state.EncodeNote(entries)}}, 100)
+	reports = append(reports, copies.ManifestNote{Node: "honest", Note: state.EncodeNote([]state.NoteEntry{small})})
+	found := n.believedNotes(reports, nil)
+	if len(found) > 20 || found[len(found)-1].Node != "honest" {
+		t.Errorf("the recovery reads %d notes; want at most 20, with that of the honest member", len(found))
+	}
+	if found := n.believedNotes(reports, []string{"mallory"}); len(found) != len(reports) {
+		t.Errorf("with --accept, the recovery reads %d notes; want all %d", len(found), len(reports))
+	}
 }
 
 func TestARevokedNodeKeepsNobodyFromDraining(t *testing.T) {

@@ -170,3 +170,12 @@ func asOfClaim(c NoteEntry) string {
 func tagClaim(c NoteEntry, t NoteTag) string {
 	return fmt.Sprintf("tag %t %s %s %s", t.Gone, c.Repository, c.Descriptor.Digest, t.Name)
 }
+
+// RebuildBytes estimates the memory that Rebuild needs for entries. That can be hundreds of times the size of their note.
+func RebuildBytes(entries []NoteEntry) (bytes int) {
+	const claimBytes = 1 << 10 // the keys and votes of one manifest or tag, without its repository
+	for _, c := range entries {
+		bytes += c.unsharedBytes() + (1+len(c.Tags))*(claimBytes+3*len(c.Repository))
+	}
+	return bytes
+}
