@@ -32,11 +32,18 @@ type logins struct {
 	isVoter func() bool
 	secret  *Secret
 	grants  *cache[Key, rememberedGrant]
+	shown   *cache[clientLogin, struct{}] // right passwords, which are not delayed for the same address
 	delays  loginDelays
 
 	mu         sync.Mutex
 	inFlight   map[Key]*loginCheck // by credential
 	perAddress map[netip.Addr]int  // number of passwords in inFlight
+}
+
+// A clientLogin is a credential that a client has sent.
+type clientLogin struct {
+	from       netip.Addr
+	credential Key
 }
 
 // A rememberedGrant is the last answer about a login. It is used until freshUntil, and until the time until while no voter can be
@@ -58,7 +65,7 @@ type loginCheck struct {
 func newLogins(ask AskFunc, isVoter func() bool) *logins {
 	return &logins{
 		ask: ask, isVoter: isVoter, secret: NewSecret(), grants: newCache[Key, rememberedGrant](maxGrants), delays: newLoginDelays(maxFailures),
-		inFlight: make(map[Key]*loginCheck), perAddress: make(map[netip.Addr]int),
+		inFlight: make(map[Key]*loginCheck), perAddress: make(map[netip.Addr]int), shown: newCache[clientLogin, struct{}](maxGrants),
 	}
 }
 
@@ -75,7 +82,7 @@ func (l *logins) grantOf(ctx context.Context, c Caller) (*Grant, error) {
 	}
 	for {
 		known, ok := l.grants.get(credential, time.Now())
-		if ok && time.Now().Before(known.freshUntil) && (l.isVoter == nil || !l.isVoter()) {
+		if ok && time.Now().Before(known.freshUntil) && (l.isVoter == nil || !l.isVoter()) && (!isPassword || l.wasShown(source, credential)) {
 			return known.grant, nil
 		}
 		check, first, err := l.join(credential, source.from, isPassword)
@@ -97,6 +104,13 @@ func (l *logins) grantOf(ctx context.Context, c Caller) (*Grant, error) {
 			return check.grant, check.err
 		}
 	}
+}
+
+// wasShown reports whether a right credential has come from the address of source before. Other addresses must wait for their delay,
+// or they could guess a remembered password as fast as they can send requests.
+func (l *logins) wasShown(source loginSource, credential Key) bool {
+	_, ok := l.shown.get(clientLogin{source.from, credential}, time.Now())
+	return ok
 }
 
 // join returns the check in progress for the same credential, so that its result can be shared. If there is none, it creates one and
@@ -133,13 +147,13 @@ func (l *logins) finish(credential Key, check *loginCheck, from netip.Addr, isPa
 }
 
 // check asks a voter about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after
-// failed logins from the same source, except for a login that was right before. A wrong login is no error: check deletes its
+// failed logins from the same source, except for a login that was right there before. A wrong login is no error: check deletes its
 // remembered answer. A wrong password raises the delay, and a right one resets it. If no voter can be reached, check returns the
 // last answer. It fails with a TooManyLoginsError, with the error of ctx, and when no voter can be reached and there is no last
 // answer.
 func (l *logins) check(ctx context.Context, login Credential, credential Key, source loginSource, isPassword bool) (*Grant, error) {
 	known, isKnown := l.grants.get(credential, time.Now())
-	if isPassword && !isKnown {
+	if isPassword && !(isKnown && l.wasShown(source, credential)) {
 		if err := l.delays.wait(ctx, source); err != nil {
 			return nil, err
 		}
@@ -149,6 +163,7 @@ func (l *logins) check(ctx context.Context, login Credential, credential Key, so
 	switch {
 	case err != nil && isKnown && ctx.Err() == nil:
 		l.remember(credential, rememberedGrant{known.grant, now.Add(grantRetry), known.until})
+		l.shown.put(clientLogin{source.from, credential}, struct{}{}, known.until)
 		return known.grant, nil
 	case err != nil:
 		return nil, err
@@ -163,6 +178,7 @@ func (l *logins) check(ctx context.Context, login Credential, credential Key, so
 	}
 	if isPassword {
 		l.delays.failed.remove(source)
+		l.shown.put(clientLogin{source.from, credential}, struct{}{}, now.Add(grantStale))
 	}
 	answer := rememberedGrant{&g, now.Add(grantFresh), now.Add(grantStale)}
 	if isLocal {

@@ -156,6 +156,23 @@ func TestFailedLoginsDelayTheNextOnesOfTheSameUserAndAddress(t *testing.T) {
 	})
 }
 
+func TestAnotherHostCannotTryOutPasswordsAgainstRememberedLogins(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newFarm(t, access.DefaultRights, line(t, "alice", "99")).voter()
+		if err := p.Login(t.Context(), access.Caller{Authorization: basic("alice", "99"), Local: true}); err != nil {
+			t.Fatal(err)
+		}
+		begin := time.Now()
+		for i := range 100 {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond) // the attacker waits for no delay
+			if p.Login(ctx, from("alice", fmt.Sprint(i))) == nil {
+				t.Errorf("guess %d has found the password after %v; want it delayed", i+1, time.Since(begin))
+			}
+			cancel()
+		}
+	})
+}
+
 func TestUnknownUsersAreDelayedAsKnownOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
