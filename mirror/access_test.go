@@ -1,6 +1,7 @@
 package mirror_test
 
 import (
+	"errors"
 	"fmt"
 	"strconv"
 	"testing"
@@ -343,4 +344,36 @@ func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
 		f.check("the tag that exists", f.allow(0, "alice", privateRepo, latest), nil)
 		f.check("the missing tag", <-missing, oci.ErrNotFound)
 	})
+}
+
+// The owner of the tag is cut off while the tag changes. When it is back, the upstream is down.
+func TestAnOutageTakesNoHostBackToAnOlderTag(t *testing.T) {
+	for _, deleted := range []bool{false, true} {
+		inFarm(t, 2, nil, func(f *farm) {
+			f.put(publicRepo, "latest", "old")
+			_, err := f.pull(1, "", publicRepo, latest)
+			f.check("the first pull", err, nil)
+			outage := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+			time.Sleep(tagTTL + time.Second)
+			_, err = f.pull(1, "", publicRepo, latest) // the owner asks the others only once in an outage
+			f.check("a pull in the first outage", err, nil)
+
+			f.check("ClearFault", f.registry.ClearFault(outage), nil)
+			time.Sleep(tagTTL + time.Second)
+			want, wantErr := f.put(publicRepo, "latest", "new"), error(nil)
+			if deleted {
+				f.check("DeleteTag", f.registry.DeleteTag(publicRepo.Path, "latest"), nil)
+				want, wantErr = oci.Digest{}, oci.ErrUnavailable
+			}
+			f.lost.Store(true)
+			_, _ = f.pull(1, "", publicRepo, latest)
+			f.lost.Store(false)
+
+			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+			time.Sleep(tagTTL + time.Second)
+			if got, err := f.pull(1, "", publicRepo, latest); got.Digest != want || !errors.Is(err, wantErr) {
+				f.t.Errorf("deleted %v: pull in the second outage = %q, %v; want %q, %v", deleted, got.Digest, err, want, wantErr)
+			}
+		})
+	}
 }

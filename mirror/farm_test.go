@@ -49,6 +49,7 @@ type farm struct {
 	mirrors  []*mirror.Mirror
 	clients  []*mirror.ClientCredentials // of each Mirror
 	revoked  atomic.Bool                 // the first node is no longer trusted
+	lost     atomic.Bool                 // the first node does not answer questions that it owns
 	inside   atomic.Bool                 // the nodes have no internet access, as far as they know
 }
 
@@ -165,7 +166,7 @@ type firstOwnsAll struct {
 }
 
 func (o firstOwnsAll) Ask(ctx context.Context, _ string, q tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error) {
-	if o.self == 0 || o.f.revoked.Load() {
+	if o.self == 0 || o.f.revoked.Load() || o.f.lost.Load() {
 		return own(ctx)
 	}
 	a, err := o.f.mirrors[0].Document(ctx, q)

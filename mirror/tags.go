@@ -155,9 +155,20 @@ func (c *tagCache) classes(repo oci.Repository, tag string) map[tagKey]resolvedT
 	return found
 }
 
+// isOutdated reports whether t is a stale answer, and this node has a later one in which the tag has moved or is gone. The tag's
+// owner misses such a change when this node cannot reach it and asks another one.
+func (c *tagCache) isOutdated(key tagKey, t resolvedTag) bool {
+	own, _ := c.cache.get(key)
+	return t.stale && own.At.After(t.At) && own.Descriptor.Digest != t.Descriptor.Digest
+}
+
 // set caches an answer for a tag in memory and on disk. A stale answer stays in memory only, because it repeats the one
-// on disk. When the tag has moved, older answers for other classes of clients expire. Else a host would pull two versions in turn.
+// on disk. It is ignored if this node knows better, see isOutdated. When the tag has moved, older answers for other classes of
+// clients expire. Else a host would pull two versions in turn.
 func (c *tagCache) set(key tagKey, t resolvedTag) {
+	if c.isOutdated(key, t) {
+		return
+	}
 	before, _ := c.cache.get(key)
 	if t.stale || !t.Expired {
 		t.received = time.Now()
@@ -206,6 +217,9 @@ func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error
 			return m.staleTag(key, err)
 		}
 		t := resolvedIn(a, time.Now())
+		if m.tags.isOutdated(key, t) {
+			return m.staleTag(key, fmt.Errorf("the upstream of %s gives the tag's owner no answer: %w", key.repo, oci.ErrUnavailable))
+		}
 		if !own {
 			m.tags.set(key, t)
 		}
