@@ -153,7 +153,8 @@ func (c Images) HeldManifest(ctx context.Context, repo oci.Repository, d oci.Dig
 func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
 	m, d := c.m, blob.Digest
 	if m.hosts(repo) {
-		if _, err := m.hosted.ResolveBlob(ctx, repo, d); err != nil {
+		var err error // the size in a manifest may be false, and the swarm also serves other repositories
+		if blob.Size, err = m.hosted.ResolveBlob(ctx, repo, d); err != nil {
 			return err
 		}
 	}

@@ -259,6 +259,17 @@ func TestAFalseSizeInAWarmImageTakesNoSpaceFromOthers(t *testing.T) {
 	warmAll(t, f, webStable, hour)
 }
 
+// Clients of other repositories share the swarm of the layer, and would fail with it.
+func TestAFalseSizeInAWarmImageFailsNoFetch(t *testing.T) {
+	t.Parallel()
+	f := rolloutFarm(t, 3, func(_ int, c *node.Config) { c.Copies.Copies, c.Copies.MinCopies = 1, 1 })
+	stolen := hostedAt(t, f.Nodes[0], "stolen")
+	config, layer := stolen.blob([]byte("{}")), stolen.blob(make([]byte, 2<<20))
+	layer.Size = 1
+	stolen.put(manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": config, "layers": []any{layer}}), "false")
+	warmAll(t, f, stolen.name+":false", hour)
+}
+
 func TestPrivateImagesAreWarmedWithTheFarmsCredentialAndStayPrivate(t *testing.T) {
 	t.Parallel()
 	f := privateFarm(t, 3, true, forRollouts)
