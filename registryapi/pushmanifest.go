@@ -84,12 +84,17 @@ func parsePushed(contentType string, raw []byte, ref oci.Reference) (hosted.Push
 	}
 	var more struct {
 		SchemaVersion int               `json:"schemaVersion"`
+		MediaType     string            `json:"mediaType"`
 		Annotations   map[string]string `json:"annotations"`
 	}
 	if err := json.Unmarshal(raw, &more); err != nil {
 		return hosted.PushedManifest{}, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
 	}
 	m.MediaType, m.Annotations = m.Manifest.MediaType, more.Annotations
+	// Nodes store one type for each digest. If the bytes allowed two types, a push could change the manifests of other repositories.
+	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
+		return hosted.PushedManifest{}, fmt.Errorf("%w: a Docker manifest without the field mediaType", oci.ErrManifestInvalid)
+	}
 	return m, checkPushed(m, more.SchemaVersion)
 }
 

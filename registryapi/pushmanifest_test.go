@@ -178,3 +178,18 @@ func TestBadManifestsAreRefused(t *testing.T) {
 	p.manifest(201, "foreign", oci.MediaTypeOCIManifest, imageOf(oci.MediaTypeOCIManifest, config, gone))
 	wantError(t, "what was refused", p.do("GET", "/manifests/x", nil), 404, "MANIFEST_UNKNOWN")
 }
+
+// OCI manifests may leave out the field mediaType, Docker's may not.
+func TestTheSameManifestCannotBePushedWithAnotherType(t *testing.T) {
+	p, _ := newPusher(t)
+	config, _ := json.Marshal(p.blob([]byte("{}")))
+	for _, c := range []struct{ raw, own, other string }{
+		{`{"schemaVersion":2,"config":` + string(config) + `}`, oci.MediaTypeOCIManifest, oci.MediaTypeDockerManifest},
+		{`{"schemaVersion":2,"manifests":[]}`, oci.MediaTypeOCIIndex, oci.MediaTypeDockerList},
+	} {
+		if got := p.do("PUT", "/manifests/x", strings.NewReader(c.raw), "Content-Type", c.own); got.status != 201 {
+			t.Errorf("PUT as %s = %d; want 201", c.own, got.status)
+		}
+		wantError(t, c.other, p.do("PUT", "/manifests/x", strings.NewReader(c.raw), "Content-Type", c.other), 400, "MANIFEST_INVALID")
+	}
+}
