@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -63,12 +64,16 @@ func (t *filterTransport) WriteToAddress(b []byte, a memberlist.Address) (time.T
 }
 
 // DialAddressTimeout opens a connection to the node a. It fails when the node is blocked or does not answer within the
-// timeout.
+// timeout. Reading from the connection fails unless the node sends a valid message.
 func (t *filterTransport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	if t.gossip.isBlocked(a.Name) {
 		return nil, fmt.Errorf("dial %s: member is blocked", a.Name)
 	}
-	return t.DialTimeout(a.Addr, timeout)
+	conn, err := t.DialTimeout(a.Addr, timeout)
+	if err != nil || !t.gossip.keys.enabled() {
+		return conn, err
+	}
+	return &outgoing{Conn: conn, keys: t.gossip.keys}, nil
 }
 
 // Shutdown closes all pending connections and the inner transport, and blocks until the filter's goroutines have ended.
@@ -305,6 +310,43 @@ func (c *incoming) Read(b []byte) (int, error) {
 func (c *incoming) Close() error {
 	c.release()
 	return c.Conn.Close()
+}
+
+// outgoing is a connection to another host, which answers with one encrypted message.
+type outgoing struct {
+	net.Conn
+	keys  *keys
+	reply *bytes.Buffer // nil until the reply is checked
+}
+
+// Read returns the bytes of the reply. The first call reads the whole reply, and fails as readReply does.
+func (c *outgoing) Read(b []byte) (n int, err error) {
+	if c.reply == nil {
+		if c.reply, err = c.readReply(); err != nil {
+			return 0, err
+		}
+	}
+	return c.reply.Read(b)
+}
+
+// readReply returns the next message of the connection, still encrypted. It fails when the message is incomplete or too
+// long, and when no gossip key decrypts it.
+func (c *outgoing) readReply() (*bytes.Buffer, error) {
+	reply := new(bytes.Buffer)
+	if _, err := io.CopyN(reply, c.Conn, 5); err != nil {
+		return nil, err
+	}
+	size := int64(binary.BigEndian.Uint32(reply.Bytes()[1:]))
+	if reply.Bytes()[0] != encryptedMessage || size > maxFrameBytes {
+		return nil, errors.New("the reply is not encrypted, or too long")
+	}
+	if _, err := io.CopyN(reply, c.Conn, size); err != nil {
+		return nil, err
+	}
+	if !c.keys.canDecrypt(reply.Bytes()[5:], reply.Bytes()[:5], nil) {
+		return nil, errors.New("the reply is invalid, or encrypted with an unknown key")
+	}
+	return reply, nil
 }
 
 // isBlocked reports whether Config.Blocked excludes a member. This node itself is never blocked.

@@ -1,6 +1,7 @@
 package gossip_test
 
 import (
+	"bytes"
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/rand"
@@ -53,6 +54,12 @@ func forge(t *testing.T, kind byte, fields ...field) []byte {
 			t.Fatalf("field %s has the type %T", f.name, v)
 		}
 	}
+	return encrypt(t, 1, plain, nil)
+}
+
+// encrypt encrypts plain with key(1) in a version of memberlist's format. before is the authenticated data.
+func encrypt(t *testing.T, version byte, plain, before []byte) []byte {
+	t.Helper()
 	block, err := aes.NewCipher(key(1))
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +70,15 @@ func forge(t *testing.T, kind byte, fields ...field) []byte {
 	}
 	nonce := make([]byte, sealer.NonceSize())
 	_, _ = rand.Read(nonce)
-	return sealer.Seal(append([]byte{1}, nonce...), nonce, plain, nil)
+	return sealer.Seal(append([]byte{version}, nonce...), nonce, plain, before)
+}
+
+// frame returns plain as an encrypted message for a connection.
+func frame(t *testing.T, version byte, plain []byte) []byte {
+	t.Helper()
+	const encryptedMessage, overhead = 10, 1 + 12 + 16
+	head := binary.BigEndian.AppendUint32([]byte{encryptedMessage}, uint32(overhead+len(plain)))
+	return append(head, encrypt(t, version, plain, head)...)
 }
 
 // forgedAlive returns a message that a member is alive at a gossip address with this metadata.
@@ -309,4 +324,44 @@ func TestTheNewerOfTwoNodesWithOneIdentityIsToldToGo(t *testing.T) {
 			t.Errorf("three minutes after the copy has stopped, Copy() = %q; want none", got)
 		}
 	})
+}
+
+func TestAMalformedMessageOfAMemberCrashesNoNode(t *testing.T) {
+	const pingMessage = 0
+	for name, message := range map[string][]byte{
+		"empty":         frame(t, 1, nil),
+		"false padding": frame(t, 0, bytes.Repeat([]byte{0xff}, 32)),
+		"deeply nested": frame(t, 1, append([]byte{pingMessage, 0x81, 0xa1, 'x'}, bytes.Repeat([]byte{0x91}, 8<<20-100)...)),
+	} {
+		send := func(conn io.ReadWriteCloser) {
+			defer conn.Close()
+			go func() { _, _ = conn.Write(message) }()
+			_, _ = io.Copy(io.Discard, conn) // until the node closes the connection
+		}
+		t.Run(name+" request", func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				net := newNetwork(t)
+				nodes := sealedFarm(t, net, 2, nil)
+				conn, err := net.attach(net.address(9)).DialTimeout(net.address(0), time.Second)
+				if err != nil {
+					t.Fatal(err)
+				}
+				send(conn)
+				always(t, time.Minute, "both are there", func() bool { return allKnow(nodes, 2) })
+			})
+		})
+		t.Run(name+" reply", func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				net := newNetwork(t)
+				attacker := net.attach(net.address(9))
+				nodes := sealedFarm(t, net, 2, nil)
+				cfg := net.config(2, net.address(0), net.address(9))
+				cfg.Keys = [][]byte{key(1)}
+				nodes = append(nodes, net.start(t, 2, cfg))
+				send(<-attacker.streams)
+				_ = attacker.Shutdown()
+				eventually(t, time.Minute, "all three are there", func() bool { return allKnow(nodes, 3) })
+			})
+		})
+	}
 }

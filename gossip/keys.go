@@ -132,9 +132,10 @@ func (k *keys) enabled() bool {
 }
 
 // canDecrypt reports whether one of the keys decrypts and authenticates message. before is the authenticated data that
-// precedes the message. scratch is memory for the decrypted bytes, which are discarded.
+// precedes the message. scratch is memory for the decrypted bytes, which are discarded. It returns false for a message
+// without content and for another version of the format: both can make memberlist v0.7.0 panic.
 func (k *keys) canDecrypt(message, before, scratch []byte) bool {
-	if len(message) < 1+nonceBytes+tagBytes || message[0] != encryptionVersion {
+	if len(message) <= 1+nonceBytes+tagBytes || message[0] != encryptionVersion {
 		return false
 	}
 	openers := k.ciphers.Load()
