@@ -70,10 +70,10 @@ func (d delegate) noteListed(n *memberlist.Node) {
 
 var errTooManyClaims = errors.New("too many unknown members")
 
-// NotifyAlive returns an error when node n is blocked, belongs to another farm, or has invalid metadata. It also rejects an
-// unknown node while maxClaims members are queued for runChecks. memberlist ignores a rejected node. When n has this node's
-// ID but another peer address, NotifyAlive returns nil and queues that address. runChecks then asks whether a duplicate of
-// this node runs there.
+// NotifyAlive returns an error when node n is blocked, belongs to another farm, or has invalid metadata or protocol versions.
+// It also rejects an unknown node while maxClaims members are queued for runChecks. memberlist ignores a rejected node. When
+// n has this node's ID but another peer address, NotifyAlive returns nil and queues that address. runChecks then asks whether
+// a duplicate of this node runs there.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	m, farm, err := decodeMeta(n.Name, n.Address(), n.Meta)
 	if err != nil {
@@ -81,6 +81,9 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	}
 	if farm != d.cfg.Farm {
 		return fmt.Errorf("node of farm %q; this is %q", farm, d.cfg.Farm)
+	}
+	if !hasOwnVersions(n) {
+		return errors.New("node with another version of the gossip protocol")
 	}
 	if d.isBlocked(m.ID) {
 		d.rejections.count(blockedMember, n.Address())
@@ -94,6 +97,13 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		return errTooManyClaims
 	}
 	return nil
+}
+
+// hasOwnVersions reports whether n uses and accepts the same versions of memberlist's protocols as this node. One entry with
+// other versions makes memberlist refuse every exchange of member lists, and with it every join.
+func hasOwnVersions(n *memberlist.Node) bool {
+	const version = memberlist.ProtocolVersion2Compatible
+	return n.PCur == version && n.PMin <= version && version <= n.PMax && n.DCur == 0 && n.DMin == 0
 }
 
 // NotifyMerge returns an error when one of the nodes belongs to another farm. memberlist then does not join them.

@@ -365,3 +365,31 @@ func TestAMalformedMessageOfAMemberCrashesNoNode(t *testing.T) {
 		})
 	}
 }
+
+// memberlist exchanges no member lists while it knows two members without a common version. The victim cannot refute the
+// highest incarnation number, so the lie would outlast the liar.
+func TestForgedProtocolVersionsKeepNobodyFromJoining(t *testing.T) {
+	for _, versions := range [][]byte{{3, 5, 2, 0, 0, 0}, {1, 1, 2, 0, 0, 0}, {1, 5, 9, 0, 0, 0}, {1, 5, 2, 9, 9, 0}, {1, 5, 2, 0, 9, 9}} {
+		t.Run(fmt.Sprint(versions), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				net := newNetwork(t)
+				nodes := sealedFarm(t, net, 3, nil)
+				for victim := range nodes {
+					a := netip.MustParseAddrPort(net.address(victim))
+					raw, err := proto.Marshal(meta(a.String(), gossippb.State_STATE_ACTIVE))
+					if err != nil {
+						t.Fatal(err)
+					}
+					net.inject(net.address((victim+1)%3), forge(t, aliveMessage, field{"Incarnation", uint32(math.MaxUint32)},
+						field{"Node", nodes[victim].Self().ID}, field{"Addr", a.Addr().AsSlice()}, field{"Port", a.Port()},
+						field{"Meta", raw}, field{"Vsn", versions}))
+				}
+				time.Sleep(10 * time.Minute)
+				cfg := net.config(3, net.address(0))
+				cfg.Keys = [][]byte{key(1)}
+				nodes = append(nodes, net.start(t, 3, cfg))
+				eventually(t, 5*time.Minute, "a new node is a member", func() bool { return allKnow(nodes, 4) })
+			})
+		})
+	}
+}

@@ -127,7 +127,7 @@ func (g *Gossip) memberlistConfig(stopping <-chan struct{}) (*memberlist.Config,
 	t := g.cfg.Timings
 	d := delegate{g}
 	conf := memberlist.DefaultLANConfig()
-	conf.Name = g.cfg.ID
+	conf.Name, conf.ProtocolVersion = g.cfg.ID, memberlist.ProtocolVersion2Compatible // see hasOwnVersions
 	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
 	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
 	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
