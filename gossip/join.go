@@ -268,10 +268,11 @@ func decodeSnapshot(raw []byte, farm string) (map[string]string, error) {
 	return contacts, nil
 }
 
-// parseAddress parses the gossip address of a member that another node sent. It fails when nobody can connect to it.
+// parseAddress parses the gossip address of a member that another node sent. It fails when nobody can connect to it, and
+// when it has an IPv6 zone. A zone can be any text of any length, which this node would store and pass on.
 func parseAddress(text string) (string, error) {
 	a, err := netip.ParseAddrPort(text)
-	if err != nil || a.Addr().IsUnspecified() || a.Addr().IsMulticast() || a.Port() == 0 {
+	if err != nil || a.Addr().IsUnspecified() || a.Addr().IsMulticast() || a.Addr().Zone() != "" || a.Port() == 0 {
 		return "", fmt.Errorf("gossip address %.80q", text)
 	}
 	return a.String(), nil

@@ -1,0 +1,45 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"testing"
+
+	"github.com/pullonce/pullonce/gossip"
+	"github.com/pullonce/pullonce/member"
+)
+
+func TestTheAddressOfAMemberKeepsNoNodeFromStarting(t *testing.T) {
+	t.Parallel()
+	log := slog.New(slog.DiscardHandler)
+	cfg := gossip.Default()
+	cfg.ID, cfg.BootID, cfg.PeerAddr, cfg.Listen = "self", "boot", "10.0.0.1:7947", "127.0.0.1:0"
+	cfg.Ask = func(context.Context, string, []byte) (string, []byte, error) {
+		return "", nil, errors.New("nobody answers")
+	}
+	open := func(id string) *gossip.Gossip {
+		own := cfg
+		own.ID = id
+		g, err := gossip.New(own, log)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return g
+	}
+	for _, address := range []string{"[fe80::1%a 10.0.0.2:0 b]:7946", "[fe80::1%a]b]:7946"} { // the zone of an address can be any text
+		g, attacker := open("self"), open("attacker")
+		if err := attacker.UpdateSelf(func(m *member.Member) { m.GossipAddr = address }); err != nil {
+			t.Fatal(err)
+		}
+		g.Answer("attacker", attacker.Answer("", nil))
+		dir := t.TempDir()
+		newDirectory(g, 16, dir, log) // stores the addresses
+
+		next := cfg
+		next.KnownPeers = readKnownAddresses(dir)
+		if _, err := gossip.New(next, log); err != nil {
+			t.Errorf("gossip.New() at the start after a member has announced %q = %v; want no error", address, err)
+		}
+	}
+}
