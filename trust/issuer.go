@@ -138,6 +138,7 @@ func (i *issuer) decide(ctx context.Context, s *signer, req *trustpb.Request, ca
 	if err != nil {
 		return decision{}, fmt.Errorf("%w: %w", ErrBadRequest, err)
 	}
+	before := i.creds.state.Load()
 	if req.GetJoin() != nil {
 		err = i.answerJoin(ctx, req.GetJoin().GetToken(), r)
 	} else {
@@ -154,6 +155,9 @@ func (i *issuer) decide(ctx context.Context, s *signer, req *trustpb.Request, ca
 	known := i.creds.state.Load()
 	if _, revoked := known.Revoked[r.Node()]; revoked {
 		return decision{}, ErrRevoked
+	}
+	if known.Readmitted[r.Node()].Epoch != before.Readmitted[r.Node()].Epoch { // the check may be older than that; the node asks again
+		return decision{}, errBusy
 	}
 	certificate, err := s.IssueNode(r, i.cfg.Farm, i.cfg.validity(known.Epoch))
 	return decision{certificate: certificate, state: state, to: r.PublicKey()}, err

@@ -81,12 +81,26 @@ func (o *operations) Revoke(ctx context.Context, node string) (RevocationReport,
 // or belongs to another farm; the revocation may then be in effect already.
 func (o *operations) revoke(ctx context.Context, node string) (RevocationReport, error) {
 	report := RevocationReport{WasVoter: o.cfg.Mode != FromFiles && o.membership.IsVoter(node)}
-	if err := o.restoreCatalog(ctx); err != nil {
+	var err error
+	if report.WasTrusted, err = o.storeRevocation(ctx, node); err != nil {
 		return report, err
+	}
+	report.Missed = o.replica.publish(ctx) // first: until then the node can create other tokens
+	if o.cfg.Mode != FromFiles {
+		err = o.undoInvitations(ctx, node, &report)
+	}
+	return report, err
+}
+
+// storeRevocation revokes a node in the catalog and removes its trust, unless it is revoked already. Except in mode FromFiles,
+// it also requests a new gossip key. It fails when the catalog does not answer or belongs to another farm.
+func (o *operations) storeRevocation(ctx context.Context, node string) (wasTrusted bool, err error) {
+	if err := o.restoreCatalog(ctx); err != nil {
+		return false, err
 	}
 	now, err := o.records.catalog.Now(ctx)
 	if err != nil {
-		return report, err
+		return false, err
 	}
 	_, err = o.records.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
 		switch {
@@ -95,7 +109,7 @@ func (o *operations) revoke(ctx context.Context, node string) (RevocationReport,
 		case revokes(f, node):
 			return keep, nil
 		}
-		report.WasTrusted = slices.Contains(f.GetTrusted(), node)
+		wasTrusted = slices.Contains(f.GetTrusted(), node)
 		o.dropOldRevocations(f, now)
 		f.Revoked = slices.DeleteFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node })
 		f.Revoked = append(f.Revoked, &trustpb.Revocation{Node: node, At: now.UnixNano(), Epoch: f.GetEpoch() + 1})
@@ -105,14 +119,7 @@ func (o *operations) revoke(ctx context.Context, node string) (RevocationReport,
 		}
 		return put, nil
 	})
-	if err != nil {
-		return report, err
-	}
-	report.Missed = o.replica.publish(ctx) // first: until then the node can create other tokens
-	if o.cfg.Mode != FromFiles {
-		err = o.undoInvitations(ctx, node, &report)
-	}
-	return report, err
+	return wasTrusted, err
 }
 
 // deleteTokens deletes the tokens that a node has created and those that it has joined with, and returns them. joined has
@@ -190,13 +197,16 @@ func (o *operations) dropOldRevocations(f *trustpb.FarmRecord, now time.Time) {
 	})
 }
 
-// Readmit lets a revoked node join again, with a new token and with any key. Its old certificates stay invalid, except
-// in mode FromFiles, where the node may not get another one. For a node that is not revoked, it only deletes the key
-// that belongs to its ID. The node loses its trust, because another one may take the ID. It fails with ErrUnknownNode when the
-// farm does not know the ID, for this node itself, for an invalid ID, when this node is not trusted, and when the catalog does
-// not answer.
+// Readmit lets a node join again, with a new token and with any key. Its old certificates are invalid from then on, except
+// in mode FromFiles, where the node may not get another one. This also holds for a node that is not revoked, because another
+// one may take the ID. The node loses its trust. Readmit fails with ErrUnknownNode when the farm does not know the ID, for
+// this node itself, for an invalid ID, when this node is not trusted, and when the catalog does not answer. After an error
+// the node may be revoked; then Readmit can be called again.
 func (o *operations) Readmit(ctx context.Context, node string) error {
 	err := errors.Join(o.mayChange(), o.checkOther(node))
+	if err == nil && o.cfg.Mode != FromFiles {
+		err = o.revokeIfJoined(ctx, node)
+	}
 	if err == nil {
 		err = o.readmit(ctx, node)
 	}
@@ -206,6 +216,16 @@ func (o *operations) Readmit(ctx context.Context, node string) error {
 	o.log.LogAttrs(ctx, slog.LevelWarn, "node readmitted", slog.String("peer", node))
 	o.replica.publish(ctx)
 	return nil
+}
+
+// revokeIfJoined revokes a node in the catalog if it has a key there or is trusted. The node's tokens stay. A revoked node
+// gets no certificate while readmit frees its ID. revokeIfJoined fails when the catalog does not answer.
+func (o *operations) revokeIfJoined(ctx context.Context, node string) error {
+	_, index, err := load(ctx, o.records.catalog, nodeKeysKey+node, anyRecord[*trustpb.NodeRecord])
+	if err == nil && (index != 0 || o.creds.IsTrusted(node)) {
+		_, err = o.storeRevocation(ctx, node)
+	}
+	return err
 }
 
 // readmit writes the changes of Readmit to the catalog. It deletes the node from the tokens that it used, and then

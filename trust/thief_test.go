@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -141,4 +142,78 @@ func TestAFloodOfRequestsOfAMemberKeepsNobodyFromRenewing(t *testing.T) {
 		close(slow)
 		calls.Wait()
 	})
+}
+
+// joinAs lets a new host with its own key join under an ID, and returns it with the result.
+func (f *virtualFarm) joinAs(id string, token Token) (*Trust, error) {
+	n := open(f.t, Config{Node: id})
+	n.enrollment.client.dial = f.dial
+	return n, n.Join(f.t.Context(), token, []string{"a"})
+}
+
+// A member learns the ID of a new node from its request. With its own token, it can take the ID first.
+func TestWhoeverHadAnIDBeforeReadmitIsNotTheNextNodeWithIt(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		if err := a.SetTrustedPlaces(t.Context(), 0); err != nil {
+			t.Fatal(err)
+		}
+		thief, err := farm.joinAs("new", farm.token(a, 1))
+		if err != nil {
+			t.Fatal(err)
+		}
+		token, _, err := a.CreateToken(t.Context(), time.Hour, 1, true)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := farm.joinAs("new", token); !errors.Is(err, ErrIDTaken) {
+			t.Fatalf("Join() = %v; want %v", err, ErrIDTaken)
+		}
+		if err := a.Readmit(t.Context(), "new"); err != nil { // as the error advises
+			t.Fatal(err)
+		}
+		honest, err := farm.joinAs("new", token)
+		if err != nil || !a.IsTrusted("new") {
+			t.Fatalf("Join() after Readmit() = %v; want a trusted node", err)
+		}
+		mustConnect(t, honest, a.Trust).close()
+		if c := connect(t, thief, a.Trust, "a"); c.acceptedError == nil {
+			t.Error("the former owner of the ID is accepted as the trusted node")
+		}
+	})
+}
+
+func TestANodeGetsNoCertificateWhileItIsReadmitted(t *testing.T) {
+	for _, outer := range []string{"Readmit", "renew"} { // the other one happens before its write of the node's key
+		withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+			all := farm.start(1, "a", "stolen")
+			a, stolen := all[0], all[1]
+			time.Sleep(5 * 24 * time.Hour) // so that a renewal writes to the catalog
+			first := func() {
+				if err := a.Readmit(t.Context(), "stolen"); err != nil {
+					t.Error(err)
+				}
+			}
+			second := func() {
+				if _, _, err := stolen.enrollment.client.renew(t.Context(), "a"); err == nil {
+					t.Errorf("%s first: the node gets a certificate", outer)
+				}
+			}
+			if outer == "renew" {
+				first, second = second, first
+			}
+			var raced atomic.Bool
+			farm.mu.Lock()
+			farm.swapFault = func(_, key string) error {
+				if key == nodeKeysKey+"stolen" && !raced.Swap(true) {
+					second()
+				}
+				return nil
+			}
+			farm.mu.Unlock()
+			if first(); !raced.Load() {
+				t.Errorf("%s has not written the node's key", outer)
+			}
+		})
+	}
 }
