@@ -172,14 +172,8 @@ func (i *issuer) answerJoin(ctx context.Context, token string, r pki.NodeRequest
 		return err
 	}
 	defer i.slots.Release(1)
-	f, err := i.records.farm(ctx)
+	f, err := i.farmFor(ctx, r.Node())
 	if err != nil {
-		return err
-	}
-	if revokes(f, r.Node()) {
-		return ErrRevoked
-	}
-	if err := i.replica.applyRecord(ctx, f); err != nil {
 		return err
 	}
 	trusted, err := i.tokens.use(ctx, token, r)
@@ -193,6 +187,28 @@ func (i *issuer) answerJoin(ctx context.Context, token string, r pki.NodeRequest
 	}
 	i.log.LogAttrs(ctx, slog.LevelInfo, "node joins", slog.String("peer", r.Node()), slog.String("token", token))
 	return nil
+}
+
+// farmFor returns the farm's record for a decision about a node, and puts it into effect. It fails with ErrRevoked when the
+// node is revoked, and when the catalog does not answer. It fails with errBusy while the catalog is older than this node's
+// State: it then comes from a backup, and has tokens and keys that records.restore deletes soon.
+func (i *issuer) farmFor(ctx context.Context, node string) (*trustpb.FarmRecord, error) {
+	known := i.creds.state.Load().Epoch // read first: the catalog must be at least as new
+	f, err := i.records.farm(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if revokes(f, node) {
+		return nil, ErrRevoked
+	}
+	if err := i.replica.applyRecord(ctx, f); err != nil {
+		return nil, err
+	}
+	if f.GetEpoch() < known {
+		i.replica.syncSoon()
+		return nil, errBusy
+	}
+	return f, nil
 }
 
 // trustJoined makes a node that joins trusted in the catalog and on this node. byToken says that its token grants trust;
@@ -257,14 +273,7 @@ func (i *issuer) answerRenew(ctx context.Context, req *trustpb.Request_Renew, r 
 // new one is valid. It fails with ErrRevoked, ErrTooOld, ErrIDTaken or ErrBadRequest when the node may not, and with
 // another error when the catalog does not answer.
 func (i *issuer) confirmByCatalog(ctx context.Context, r pki.NodeRequest, shown *x509.Certificate) error {
-	f, err := i.records.farm(ctx)
-	if err != nil {
-		return err
-	}
-	if revokes(f, r.Node()) {
-		return ErrRevoked
-	}
-	if err := i.replica.applyRecord(ctx, f); err != nil {
+	if _, err := i.farmFor(ctx, r.Node()); err != nil {
 		return err
 	}
 	state := i.creds.state.Load()

@@ -226,6 +226,7 @@ func revokes(f *trustpb.FarmRecord, node string) bool {
 // restore writes known, this node's State, to a catalog that has an older one or none: the catalog is new, was lost, or
 // comes from a backup. The revocations of both are kept. s contains the farm's CA; it is nil in mode FromFiles, where
 // the catalog has only revocations. When the catalog is as new as known or belongs to another farm, nothing changes.
+// Before it changes an older record, it deletes the tokens and keys that revoked nodes may know; see deleteOutdated.
 // restore returns the catalog's record. It fails when the catalog does not answer.
 func (r records) restore(ctx context.Context, s *signer, known State) (*trustpb.FarmRecord, error) {
 	return r.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
@@ -244,12 +245,42 @@ func (r records) restore(ctx context.Context, s *signer, known State) (*trustpb.
 		if s == nil {
 			return put, nil
 		}
+		if exists {
+			if err := r.deleteOutdated(ctx, known); err != nil {
+				return keep, err
+			}
+		}
 		f.Trusted, f.TrustedPlaces, f.Distrusted, f.NextCas = known.Trusted, uint32(known.TrustedPlaces), known.Distrusted, nil
 		if known.NextCAs.Number > 0 {
 			f.NextCas = caListToProto(known.NextCAs)
 		}
 		return put, s.restoreSecrets(f, known)
 	})
+}
+
+// deleteOutdated deletes all join tokens from a catalog that is older than known, and the keys that readmitted nodes had
+// before their revocation. A backup brings back both, although the farm has deleted them since. It fails when the catalog
+// does not answer, and with ErrChanged when another node changes one of the records.
+func (r records) deleteOutdated(ctx context.Context, known State) error {
+	outdated, err := r.catalog.List(ctx, tokenKeys)
+	if err != nil {
+		return fmt.Errorf("read tokens: %w", err)
+	}
+	for node, revocation := range known.Readmitted {
+		n, index, err := load(ctx, r.catalog, nodeKeysKey+node, anyRecord[*trustpb.NodeRecord])
+		if err != nil {
+			return err
+		}
+		if index != 0 && n.GetJoined() <= revocation.At.UnixNano() {
+			outdated = append(outdated, Entry{Key: nodeKeysKey + node, Index: index})
+		}
+	}
+	for _, e := range outdated {
+		if _, err := r.catalog.Swap(ctx, e.Key, nil, e.Index); err != nil {
+			return fmt.Errorf("delete %s: %w", e.Key, err)
+		}
+	}
+	return nil
 }
 
 // restoreSecrets writes the encrypted CA of s, and the list of CAs and the gossip keys of known, this node's State, to the

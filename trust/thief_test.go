@@ -2,6 +2,7 @@ package trust
 
 import (
 	"errors"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -216,4 +217,52 @@ func TestANodeGetsNoCertificateWhileItIsReadmitted(t *testing.T) {
 			}
 		})
 	}
+}
+
+// renewWithoutCertificate asks the node "a" for a renewal, and shows a certificate that no CA of the farm has issued.
+func (n *virtualNode) renewWithoutCertificate() error {
+	req, err := n.renewRequest()
+	if err != nil {
+		return err
+	}
+	req.GetRenew().Certificate = n.State().Root
+	_, _, err = n.enrollment.client.ask(n.farm.t.Context(), "a", n.State().anchor(), req)
+	return err
+}
+
+func TestABackupOfTheCatalogLetsNoRevokedNodeBackIn(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		stolen, token := farm.open("stolen"), farm.token(a, 10)
+		if err := stolen.Join(t.Context(), token, []string{"a"}); err != nil {
+			t.Fatal(err)
+		}
+		farm.mu.Lock()
+		backup := maps.Clone(farm.catalog)
+		farm.mu.Unlock()
+		if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		if err := a.Readmit(t.Context(), "stolen"); err != nil { // for the host, which is installed again
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		synctest.Wait()
+		farm.mu.Lock()
+		farm.catalog = backup
+		farm.mu.Unlock()
+
+		for _, when := range []string{"at once", "later"} {
+			if _, _, err := farm.open("thief "+when).enrollment.client.join(t.Context(), "a", token); err == nil {
+				t.Errorf("%s, the token of the revoked node is accepted", when)
+			}
+			if err := stolen.renewWithoutCertificate(); err == nil {
+				t.Errorf("%s, the key of the revoked node gets a certificate", when)
+			}
+			time.Sleep(5 * time.Minute)
+		}
+		if _, err := farm.joinAs("stolen", farm.token(a, 1)); err != nil {
+			t.Errorf("Join() with a new token and a new key = %v", err)
+		}
+	})
 }
