@@ -86,15 +86,12 @@ func (c *claims) all() []member.Member {
 }
 
 // add queues a member, so that runChecks asks it for its announcement. address is its peer address according to gossip, and
-// replaces an address queued earlier. add ignores a new member when maxClaims members are queued.
+// replaces an address queued earlier.
 func (c *claims) add(id, address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	one := c.open[id]
 	if one == nil {
-		if len(c.open) >= maxClaims {
-			return
-		}
 		one = &claim{asked: make(chan struct{})}
 		c.open[id] = one
 	}
@@ -104,7 +101,7 @@ func (c *claims) add(id, address string) {
 	}
 }
 
-// full reports whether so many members are to be asked that add refuses more.
+// full reports whether so many members are to be asked that NotifyAlive refuses unknown ones.
 func (c *claims) full() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -194,15 +191,17 @@ func (g *Gossip) runChecks(ctx context.Context) {
 }
 
 // checkDifferences requests a question to each member that only gossip or only the table takes for alive, or that they
-// describe differently.
+// describe differently. While most members in gossip are unknown, it requests a question to every live member.
 func (g *Gossip) checkDifferences() {
-	for _, m := range g.claims.all() {
+	listed, known := g.claims.all(), g.table.members()
+	crowded := len(listed) > 2*len(known) // gossip then probes invented members, and misses what happens to real ones
+	for _, m := range listed {
 		if !g.isConfirmed(m) && !g.isBlocked(m.ID) {
 			g.claims.add(m.ID, m.PeerAddr)
 		}
 	}
-	for _, m := range g.table.members() {
-		if !g.claims.lists(m.ID) && m.Alive() && m.ID != g.cfg.ID {
+	for _, m := range known {
+		if (crowded || !g.claims.lists(m.ID)) && m.Alive() && m.ID != g.cfg.ID {
 			g.claims.add(m.ID, m.PeerAddr)
 		}
 	}

@@ -393,3 +393,24 @@ func TestForgedProtocolVersionsKeepNobodyFromJoining(t *testing.T) {
 		})
 	}
 }
+
+// memberlist needs hours to find out that thousands of members do not exist, and hardly probes the real ones meanwhile.
+func TestInventedMembersHideNoDeath(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := sealedFarm(t, net, 3, nil)
+		for i := range 4200 {
+			address := net.address(100 + i)
+			packet := forgedAlive(t, fmt.Sprint("invented-", i), address, 1, meta(address, gossippb.State_STATE_ACTIVE))
+			for _, nd := range nodes {
+				net.inject(nd.address, packet)
+			}
+			synctest.Wait()
+		}
+		time.Sleep(time.Minute)
+		nodes[2].kill()
+		eventually(t, 2*time.Minute, "its end is noticed", func() bool {
+			return aliveCount(nodes[0].Gossip) == 2 && aliveCount(nodes[1].Gossip) == 2
+		})
+	})
+}
