@@ -402,7 +402,7 @@ var errNoQuorum = errors.New("no quorum")
 func (c nodeCatalog) quorum() error {
 	f := c.n.farm
 	f.mu.Lock()
-	down := f.catalogDown
+	down := f.catalogDown || f.isolated[c.n.id] // only gossip has the addresses of the voters
 	f.mu.Unlock()
 	good := 0
 	voters := f.voterIDs()

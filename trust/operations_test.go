@@ -194,6 +194,26 @@ func TestANodeThatMissedARotationGetsTheNewKey(t *testing.T) {
 	})
 }
 
+func TestAVoterThatWasOffDuringARevocationLearnsOfIt(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "b", "off", "stolen")
+		farm.eventually(time.Minute, "the voter has the CA", func() bool { return all[2].ca.get() != nil })
+		all[2].stop()
+		if _, err := all[0].Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		farm.eventually(time.Minute, "the gossip key is replaced", func() bool { return farm.converged("stolen") })
+		farm.mu.Lock()
+		farm.isolated["off"] = true // it cannot decrypt gossip any more
+		farm.mu.Unlock()
+		off := farm.open("off")
+		off.start()
+		farm.eventually(time.Hour, "the voter has the revocation and the new key", func() bool {
+			return off.IsRevoked("stolen") && farm.converged("stolen")
+		})
+	})
+}
+
 func TestRevocationsSurviveTheLossOfTheCatalog(t *testing.T) {
 	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
 		all := farm.start(1, "a", "b", "revoked")

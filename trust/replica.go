@@ -268,6 +268,12 @@ func (r *replica) fetch(ctx context.Context, atLeast uint64) error {
 	if err == nil || ctx.Err() != nil || r.creds.Mode() == FromFiles {
 		return err
 	}
+	return r.fetchFromJoinServers(ctx)
+}
+
+// fetchFromJoinServers gets the farm's State from the first join server that answers, and puts it into effect. It needs no
+// gossip. It fails when none answers, and with the farm's refusal, such as ErrRevoked. With no server to ask, it returns nil.
+func (r *replica) fetchFromJoinServers(ctx context.Context) error {
 	return tryEach(ctx, r.joinServers(), func(ctx context.Context, address string) error {
 		_, state, err := r.join.renew(ctx, address) // the certificate is not needed yet
 		if err != nil {

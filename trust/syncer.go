@@ -59,6 +59,10 @@ func (s *syncer) run(ctx context.Context) error {
 			return ctx.Err()
 		case err != nil:
 			s.logFailure(ctx, err, pause)
+			if pause > 2*firstSyncPause && s.ca.get() != nil {
+				// A voter that has missed a new gossip key finds no other voter, and so fails again and again.
+				_ = s.replica.fetchFromJoinServers(ctx) // repeated after the next failure
+			}
 			next, pause = pause/2+rand.N(pause/2), min(2*pause, lastSyncPause)
 		case announced > s.creds.state.Load().Epoch: // nobody has it: a node lies or is mistaken
 			s.replica.announced.CompareAndSwap(announced, 0)
