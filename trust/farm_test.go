@@ -40,7 +40,7 @@ type virtualFarm struct {
 	catalogDown bool
 	files       func(id string) Files      // for mode FromFiles
 	swapFault   func(id, key string) error // may make a write to the catalog fail
-	silent      map[string]bool            // nodes that gossip no epoch
+	silent      map[string]bool            // nodes that gossip lists without an epoch, also while they are stopped
 	isolated    map[string]bool            // nodes that know nobody by gossip
 	catalog     map[string]Entry
 	index       uint64
@@ -351,13 +351,13 @@ func (f *virtualFarm) voterIDs() []string {
 func (f *virtualFarm) members(ids []string, running bool) (list []member.Member) {
 	for _, id := range ids {
 		n := f.node(id)
-		if n == nil && running {
-			continue
-		}
-		m := member.Member{ID: id, PeerAddr: id}
 		f.mu.Lock()
 		silent := f.silent[id]
 		f.mu.Unlock()
+		if n == nil && running && !silent {
+			continue
+		}
+		m := member.Member{ID: id, PeerAddr: id}
 		if n != nil && !silent {
 			m.Epoch = n.State().Epoch
 		}

@@ -117,21 +117,37 @@ func TestRotationLocksNoMemberOut(t *testing.T) {
 	})
 }
 
-func TestRotationWaitsForMembersThatGossipNoEpoch(t *testing.T) {
+// rotateWithoutEpochOf replaces the gossip key while gossip has no epoch of a member, and returns how long that takes.
+func (f *virtualFarm) rotateWithoutEpochOf(id string) time.Duration {
+	f.t.Helper()
+	f.mu.Lock()
+	f.silent[id] = true
+	f.mu.Unlock()
+	a := f.node("a")
+	before := string(a.GossipKeys()[0])
+	if err := a.RotateGossipKey(f.t.Context()); err != nil {
+		f.t.Fatal(err)
+	}
+	return f.eventually(3*time.Minute, "the gossip key is replaced", func() bool {
+		return f.converged() && string(a.GossipKeys()[0]) != before
+	})
+}
+
+func TestRotationWaitsForMembersThatDoNotAnswer(t *testing.T) {
 	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
-		all := farm.start(1, "a", "b")
-		farm.mu.Lock()
-		farm.silent["b"] = true
-		farm.mu.Unlock()
-		before := string(all[0].GossipKeys()[0])
-		if err := all[0].RotateGossipKey(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-		took := farm.eventually(3*time.Minute, "the gossip key is replaced", func() bool {
-			return farm.converged() && string(all[0].GossipKeys()[0]) != before
-		})
-		if took < 2*stepTimeout || took > 2*stepTimeout+10*time.Second {
+		farm.start(1, "a", "b")[1].stop()
+		if took := farm.rotateWithoutEpochOf("b"); took < 2*stepTimeout || took > 2*stepTimeout+10*time.Second {
 			t.Errorf("the rotation took %v; want two times %v", took, stepTimeout)
+		}
+	})
+}
+
+// A member cannot refute a forged entry with the highest incarnation number, so its epoch in gossip stays the same.
+func TestForgedGossipDelaysNoRotation(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		farm.start(1, "a", "b")
+		if took := farm.rotateWithoutEpochOf("b"); took > 10*time.Second {
+			t.Errorf("the rotation took %v although the member answers; want a few seconds", took)
 		}
 	})
 }

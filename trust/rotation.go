@@ -14,6 +14,7 @@ import (
 // is dropped. So no member ever gets gossip that it cannot decrypt.
 const (
 	rotationCheck = 500 * time.Millisecond // how often a voter checks whether the next step is due
+	askAfter      = 3 * time.Second        // after which a voter asks the members whose gossip lacks the last step
 	stepTimeout   = 30 * time.Second       // after which the next step does not wait for the remaining members
 )
 
@@ -27,7 +28,7 @@ func requestRotation(f *trustpb.FarmRecord) {
 }
 
 // rotate does the next step of a gossip key rotation, if one is requested. It returns without a step until all members have
-// announced the epoch of the last one, or until stepTimeout is over. All voters call it; the catalog accepts the step of the
+// the last one, or until stepTimeout is over. All voters call it; the catalog accepts the step of the
 // first one. f is the farm's record. rotate returns false only when no rotation is requested or in progress. Errors are
 // logged, and the next call tries the step again.
 func (s *syncer) rotate(ctx context.Context, signer *signer, f *trustpb.FarmRecord) bool {
@@ -39,7 +40,7 @@ func (s *syncer) rotate(ctx context.Context, signer *signer, f *trustpb.FarmReco
 	if s.stepEpoch != f.GetEpoch() {
 		s.stepEpoch, s.stepSeen = f.GetEpoch(), time.Now() // voters' clocks differ, so each of them measures by itself
 	}
-	if started && time.Since(s.stepSeen) < stepTimeout && !s.allHave(f) {
+	if started && time.Since(s.stepSeen) < stepTimeout && !s.allHave(ctx, f) {
 		return true
 	}
 	taken := false
@@ -64,11 +65,18 @@ func (s *syncer) rotate(ctx context.Context, signer *signer, f *trustpb.FarmReco
 	return true
 }
 
-// allHave reports whether all members that are not revoked have gossiped the record's epoch.
-func (s *syncer) allHave(f *trustpb.FarmRecord) bool {
-	return !slices.ContainsFunc(s.membership.Members(), func(m member.Member) bool {
-		return m.ID != s.creds.id && m.Epoch < f.GetEpoch() && !revokes(f, m.ID)
-	})
+// allHave reports whether all members that are not revoked have the epoch of the record f. After askAfter, it sends the State
+// to those that have not gossiped the epoch, and waits for their answers. Forged gossip can hide a member's epoch for good.
+func (s *syncer) allHave(ctx context.Context, f *trustpb.FarmRecord) bool {
+	lacks := func(m member.Member) bool { return m.ID != s.creds.id && m.Epoch < f.GetEpoch() && !revokes(f, m.ID) }
+	if !slices.ContainsFunc(s.membership.Members(), lacks) {
+		return true
+	}
+	if time.Since(s.stepSeen) < askAfter {
+		return false
+	}
+	state, err := s.replica.signed()
+	return err == nil && s.replica.members.putState(ctx, state, func(m member.Member) bool { return !lacks(m) }) == 0
 }
 
 // rotationStep changes the farm's record f to the next of the three steps that replace the gossip key: add a new key,
