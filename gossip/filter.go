@@ -12,7 +12,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/pullonce/pullonce/internal/peerid"
+	"github.com/pullonce/pullonce/internal/portcheck"
 )
 
 // First bytes of a connection.
@@ -172,7 +172,7 @@ func (t *filterTransport) classify(c *incoming) {
 	case errors.Is(err, errTLS) && t.gossip.cfg.TLSHandler != nil:
 		c.release()
 		t.gossip.cfg.TLSHandler(c)
-	case len(c.buffered) == 0 && peerid.IsLocalPortCheck(c, err):
+	case len(c.buffered) == 0 && portcheck.IsLocal(c, err):
 		abort(c)
 	case err != nil:
 		t.gossip.rejections.count(why, c.RemoteAddr().String())

@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/peerid"
+	"github.com/pullonce/pullonce/internal/portcheck"
 )
 
 // ErrTimeout is the cause of a handshake that took longer than Handshaker.Timeout.
@@ -64,7 +64,7 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	conn := tls.Server(raw, config)
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
-		if !gotHello && peerid.IsLocalPortCheck(raw, err) {
+		if !gotHello && portcheck.IsLocal(raw, err) {
 			return nil, io.EOF
 		}
 		err = explain(ctx, err, refusal)
