@@ -48,9 +48,13 @@ type farm struct {
 	registry *hub.Hub
 	mirrors  []*mirror.Mirror
 	clients  []*mirror.ClientCredentials // of each Mirror
+	stores   []*blobstore.Store          // of each Mirror
+	asked    atomic.Int64                // questions that the first node has got as the owner
 	revoked  atomic.Bool                 // the first node is no longer trusted
 	lost     atomic.Bool                 // the first node does not answer questions that it owns
 	inside   atomic.Bool                 // the nodes have no internet access, as far as they know
+
+	unannounced atomic.Bool // only a search of all nodes finds the holder of a manifest
 }
 
 // isTrusted reports whether the node with that id is trusted. The id of a Mirror is its index.
@@ -99,6 +103,7 @@ func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
 		f.t.Fatal(err)
 	}
 	f.clients = append(f.clients, upstreams.Credentials())
+	f.stores = append(f.stores, store)
 	joined := make(chan struct{})
 	close(joined)
 	m := mirror.New(cfg, mirror.Parts{
@@ -169,6 +174,7 @@ func (o firstOwnsAll) Ask(ctx context.Context, _ string, q tracker.Question, own
 	if o.self == 0 || o.f.revoked.Load() || o.f.lost.Load() {
 		return own(ctx)
 	}
+	o.f.asked.Add(1)
 	a, err := o.f.mirrors[0].Document(ctx, q)
 	a.Via = append(a.Via, "0")
 	return a, err
@@ -185,7 +191,10 @@ func (o firstOwnsAll) AskMembers(ctx context.Context, q tracker.Question) (answe
 	return answers
 }
 
-func (o firstOwnsAll) AskHolders(ctx context.Context, _ oci.Digest, q tracker.Question, _ bool) (tracker.Answer, bool) {
+func (o firstOwnsAll) AskHolders(ctx context.Context, _ oci.Digest, q tracker.Question, everywhere bool) (tracker.Answer, bool) {
+	if o.f.unannounced.Load() && !everywhere {
+		return tracker.Answer{}, false
+	}
 	for _, a := range o.AskMembers(ctx, q) {
 		return a, true
 	}

@@ -41,7 +41,8 @@ func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.
 // whose q.Node is "". It also returns nil for GetVisibility and CheckAccess. It keeps the token in q as proven
 // if the upstream accepts it, or if it is from the client of a trusted node.
 //
-// It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error.
+// It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error. A node without internet access
+// checks no token, and fails with oci.ErrUnavailable.
 func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
 	if q.Kind == tracker.GetVisibility || q.Kind == tracker.CheckAccess { // they use no credential of this node
 		return nil
@@ -65,6 +66,9 @@ func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
 	}
 	if q.Token == "" {
 		return oci.ErrUnauthorized
+	}
+	if !m.hasEgress() { // the owner would count the check against the limits of this node
+		return fmt.Errorf("check a token without internet access: %w", oci.ErrUnavailable)
 	}
 	r.Caller.Authorization = access.Credential("Bearer " + q.Token)
 	permission, err := m.permissionOf(ctx, r, v)

@@ -354,3 +354,19 @@ func TestATokenOfAMemberKeepsNoOldTag(t *testing.T) {
 		})
 	}
 }
+
+// The owner would count these questions against the limits of the node that has passed them on.
+func TestANodeWithoutInternetAccessPassesOnNoQuestionOfAMember(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.put(privateRepo, "latest", "")
+		f.check("alice", f.allow(1, "alice", privateRepo, latest), nil)
+		token, err := f.clients[1].PullToken(f.t.Context(), privateRepo)
+		f.check("a token", err, nil)
+		f.inside.Store(true)
+		before := f.asked.Load()
+		_, _ = f.mirrors[1].Document(f.t.Context(), tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: latest, Token: token, Node: "mallory"})
+		if got := f.asked.Load() - before; got != 0 {
+			f.t.Errorf("the owner got %d questions; want none", got)
+		}
+	})
+}

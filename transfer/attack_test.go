@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/piece"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/tracker"
 )
@@ -571,4 +573,35 @@ func TestASmallBlobInAMembersTinyPiecesIsPassedOnWhole(t *testing.T) {
 			t.Errorf("b avoids %v; want nobody", liars)
 		}
 	})
+}
+
+// Trusted nodes limit the questions of each ordinary member. A node that has used up its limit for mallory would serve old tags.
+func TestAMemberCannotMakeANodeAskTrustedNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, trusted := newTestFarm(t), &countingTracker{}
+		f.change = func(_ string, c *nodeConfig) { c.trusted = func(id string) bool { return id == "trusted" } }
+		f.liars = map[string]trackerpb.TrackerServer{"trusted": trusted}
+		n := f.nodes("a", "trusted", "mallory")[0]
+		_, d := f.ownedBy(n.known.View(), "mallory", mib, "huge")
+		s := newBlobSwarm(t.Context(), n.Engine, d)
+		defer s.cancel()
+		s.want(Want{Repository: testRepo, Digest: d, node: "mallory"})
+		if err := s.checkListSize(t.Context(), piece.Issue(d, 300<<30, piece.MaxSize, "mallory"), "mallory"); err == nil {
+			t.Error("checkListSize accepts 300 GiB for a blob of 1 MiB")
+		}
+		if got := trusted.questions.Load(); got != 0 {
+			t.Errorf("the trusted node got %d questions; want none", got)
+		}
+	})
+}
+
+// A countingTracker counts the calls of Document, and answers that each blob is empty.
+type countingTracker struct {
+	trackerpb.UnimplementedTrackerServer
+	questions atomic.Int64
+}
+
+func (c *countingTracker) Document(context.Context, *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
+	c.questions.Add(1)
+	return &trackerpb.DocumentReply{}, nil
 }

@@ -278,8 +278,8 @@ const minMemberPiece = 256 << 10
 // list that a node has sent is for more bytes than the blob has: making space for them would evict other blobs.
 //
 // A client of this node, or a trusted one, knows the size from the manifest. If none has named it,
-// checkListSize believes trusted nodes, and smaller lists. Otherwise it asks the trusted owner of the digest, or the catalog
-// for a hosted blob. It fails when that question fails, and accepts the list when the answer has no size.
+// checkListSize believes trusted nodes, and smaller lists. Otherwise it calls statBlob.
+// It fails when that question fails, and accepts the list when the answer has no size.
 func (s *blobSwarm) checkListSize(ctx context.Context, list *piece.List, from string) error {
 	if list.PieceSize() < minMemberPiece && !s.e.tracker.IsTrusted(from) {
 		return fmt.Errorf("%s cuts %s into pieces of only %d bytes", from, s.digest, list.PieceSize())
@@ -305,10 +305,12 @@ func (s *blobSwarm) checkListSize(ctx context.Context, list *piece.List, from st
 
 // statBlob asks for the size of a blob: the catalog if the blob is hosted, and otherwise a trusted node, which asks the upstream. It fails
 // with the error of the answer, such as oci.ErrNotFound.
+//
+// For another node, this node asks the upstream itself. Trusted nodes limit its questions, and a member must not use up that limit.
 func (e *Engine) statBlob(ctx context.Context, r Reader, d oci.Digest) (tracker.Answer, error) {
 	q := tracker.Question{Kind: tracker.StatBlob, Repository: r.Repository, Reference: oci.Reference{Digest: d}, Token: r.Token}
 	here := func(ctx context.Context) (tracker.Answer, error) { return e.documents.Document(ctx, q) }
-	if e.isHosted(r.Repository) {
+	if e.isHosted(r.Repository) || r.Node != "" {
 		return here(ctx)
 	}
 	return e.tracker.Ask(ctx, d.String(), q, here)
