@@ -308,7 +308,7 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 		m.upstreams.visibilities.retryLater(repo)
 	}
 	if d := digestOf(target); v.public() && !d.IsZero() {
-		m.findLinkElsewhere(ctx, repo, d)
+		m.findLinkElsewhere(ctx, repo, d, cause)
 	} else if v.public() && target.Manifest.Tag != "" {
 		_, _ = m.lastTag(ctx, newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
 	}

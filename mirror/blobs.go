@@ -201,7 +201,7 @@ func (m *Mirror) answerStat(ctx context.Context, repo oci.Repository, d oci.Dige
 		}
 		size, err := m.upstreams.StatBlob(ctx, repo, d)
 		if isUnreachable(err) {
-			if a, ok := m.findLinkElsewhere(ctx, repo, d); ok {
+			if a, ok := m.findLinkElsewhere(ctx, repo, d, err); ok {
 				return a, nil
 			}
 		}
@@ -211,7 +211,8 @@ func (m *Mirror) answerStat(ctx context.Context, repo oci.Repository, d oci.Dige
 
 // findLinkElsewhere asks all other trusted nodes whether repo has the blob. If one says so, it stores that link between
 // repository and blob on this node, and returns the answer and true. The Size in it is -1 if no node knows it.
-func (m *Mirror) findLinkElsewhere(ctx context.Context, repo oci.Repository, d oci.Digest) (found tracker.Answer, ok bool) {
+// cause is the error of the request to the upstream, or nil; see notePrivateRead.
+func (m *Mirror) findLinkElsewhere(ctx context.Context, repo oci.Repository, d oci.Digest, cause error) (found tracker.Answer, ok bool) {
 	q := tracker.Question{Kind: tracker.StatBlob, Repository: repo, Reference: oci.Reference{Digest: d}}
 	for _, a := range m.owners.AskMembers(ctx, q) {
 		if a.Linked && a.Digest == d && (!ok || a.Size > found.Size) {
@@ -219,7 +220,16 @@ func (m *Mirror) findLinkElsewhere(ctx context.Context, repo oci.Repository, d o
 		}
 	}
 	if ok {
+		m.notePrivateRead(repo, cause)
 		m.links.addFrom(repo, d, found.Size, found.Via)
 	}
 	return found, ok
+}
+
+// notePrivateRead records a private read in repo if cause is an errWithCredential. Call it before storing a link that another node
+// has given in place of the upstream. A member can send a token that fails, and an old "public" must not cover that link.
+func (m *Mirror) notePrivateRead(repo oci.Repository, cause error) {
+	if errors.Is(cause, errWithCredential) {
+		m.upstreams.visibilities.addPrivateRead(repo)
+	}
 }

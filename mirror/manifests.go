@@ -192,10 +192,11 @@ func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Di
 	}
 	if found && !held.Linked {
 		var link tracker.Answer
-		link, held.Linked = m.findLinkElsewhere(ctx, repo, d)
+		link, held.Linked = m.findLinkElsewhere(ctx, repo, d, err)
 		held.Via = slices.Concat(held.Via, link.Via) // caches may share the slices
 	}
 	if found && held.Linked {
+		m.notePrivateRead(repo, err)
 		return held, nil
 	}
 	return tracker.Answer{}, err

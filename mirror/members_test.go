@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
@@ -368,5 +369,56 @@ func TestANodeWithoutInternetAccessPassesOnNoQuestionOfAMember(t *testing.T) {
 		if got := f.asked.Load() - before; got != 0 {
 			f.t.Errorf("the owner got %d questions; want none", got)
 		}
+	})
+}
+
+// The repository has become private, and the second node does not know that. Mallory makes it ask for the size of a private blob.
+func TestATokenOfAMemberOpensNoPrivateBlob(t *testing.T) {
+	for _, hide := range []bool{true, false} {
+		inFarm(t, 2, func(c *hub.Config, up *mirror.Upstream) { withBadToken(c, up); c.Hide = hide }, func(f *farm) {
+			f.put(publicRepo, "latest", "")
+			_, err := f.pull(1, "", publicRepo, latest)
+			f.check("a pull while the repository is public", err, nil)
+			f.registry.SetReaders(publicRepo.Path, "alice")
+			f.registry.RevokeTokens()
+			secret := []byte("secret")
+			_, err = f.registry.PutBlob(publicRepo.Path, secret)
+			f.check("PutBlob", err, nil)
+			d := oci.FromBytes(oci.SHA256, secret)
+			r := access.Request{Repository: publicRepo, Action: access.Read, Caller: caller("alice"), Target: access.Target{Blob: d}}
+			f.check("alice", f.mirrors[0].Allow(f.t.Context(), r), nil)
+			_, err = f.mirrors[0].StatBlob(f.t.Context(), publicRepo, d)
+			f.check("the size for alice", err, nil)
+
+			f.clients[1].Learn("mallory", publicRepo, badToken) // package transfer does both for a Range call
+			_, _ = f.mirrors[1].Document(f.t.Context(), tracker.Question{Kind: tracker.StatBlob, Repository: publicRepo, Reference: oci.Reference{Digest: d}})
+			r.Caller = caller("")
+			if f.mirrors[1].Allow(f.t.Context(), r) == nil {
+				f.t.Errorf("hide %v: a client without a login may read the private blob", hide)
+			}
+		})
+	}
+}
+
+// The repository has become private, and the second node does not know that. Mallory has a token of alice, and uses up her pull limit.
+func TestARateLimitForTheTokenOfAMemberOpensNoPrivateManifest(t *testing.T) {
+	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.Hide = true }, func(f *farm) {
+		f.put(publicRepo, "latest", "")
+		_, err := f.pull(1, "", publicRepo, latest)
+		f.check("a pull while the repository is public", err, nil)
+		f.registry.SetReaders(publicRepo.Path, "alice")
+		f.registry.RevokeTokens()
+		secret := oci.Reference{Digest: f.put(publicRepo, "next", "secret")}
+		_, err = f.pull(0, "alice", publicRepo, secret)
+		f.check("alice", err, nil)
+		token, err := f.clients[0].PullToken(f.t.Context(), publicRepo)
+		f.check("a token", err, nil)
+
+		f.unannounced.Store(true)
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Method: "GET", Do: hub.Status, Status: 429})
+		_, err = f.mirrors[1].Document(f.t.Context(), tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: secret, Token: token, Node: "mallory"})
+		f.check("the question of mallory", err, nil)
+		_, err = f.pull(1, "", publicRepo, secret)
+		f.check("a pull without a login", err, oci.ErrNotFound)
 	})
 }

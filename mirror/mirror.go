@@ -119,7 +119,7 @@ func (m *Mirror) RemoveLink(repo oci.Repository, d oci.Digest) { m.links.remove(
 func (m *Mirror) FindLink(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, found bool) {
 	a, found := m.links.answer(repo, d)
 	if !found {
-		a, found = m.findLinkElsewhere(ctx, repo, d)
+		a, found = m.findLinkElsewhere(ctx, repo, d, nil)
 	}
 	return a.Size, found
 }

@@ -226,13 +226,16 @@ func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request
 	return err
 }
 
+// errWithCredential marks the error of a request that was a private read, and got no answer.
+var errWithCredential = errors.New("request with a credential")
+
 // tryIdentities calls request with the identities that r permits, one after another, until one succeeds. It returns the last
 // error, and what the answers show about the repository: Private or Hidden if the anonymous request has failed for that reason,
 // and otherwise UnknownVisibility. It caches neither.
 //
 // It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
 // 401, and an unproven token that gets no answer. After a rate limit it tries the farm's credential only for a shared repository:
-// any other may have become private unnoticed.
+// any other may have become private unnoticed. The error may also be an errWithCredential.
 func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
 	repo := r.Repository
 	client, err := u.client(repo)
@@ -244,6 +247,9 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 			continue
 		}
 		err = request(who, client.As(who.Identity))
+		if isUnreachable(err) && u.isPrivateRead(repo, who) {
+			err = fmt.Errorf("%w: %w", errWithCredential, err)
+		}
 		shown.At = time.Now()
 		switch {
 		case err == nil:
