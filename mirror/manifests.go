@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"context"
+	"encoding/json"
 	"log/slog"
 	"slices"
 	"time"
@@ -86,6 +87,9 @@ func (m *Mirror) manifestFromOwner(ctx context.Context, repo oci.Repository, d o
 
 // storedManifest returns a manifest that is on this node's disk, whichever repository it came from. Linked says whether repo
 // has it. It returns false for a blob that is not known to be a manifest.
+//
+// Linked is also false when the media type is only derived from the other fields. Any member can store such bytes here, so the
+// upstream must name their type.
 func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answer, bool) {
 	mediaType, raw, err := m.store.Manifest(d)
 	if err != nil || !isManifestType(mediaType) {
@@ -93,14 +97,23 @@ func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answ
 	}
 	a, _ := m.links.answer(repo, d)
 	a.Digest, a.MediaType, a.Size, a.Body = d, mediaType, int64(len(raw)), raw
+	if info, err := m.store.Stat(d); err == nil && !isManifestType(info.MediaType) && !namesMediaType(raw) {
+		a.Linked = false
+	}
 	return a, true
+}
+
+// namesMediaType reports whether the manifest raw has the field mediaType.
+func namesMediaType(raw []byte) bool {
+	var fields struct{ MediaType string }
+	return json.Unmarshal(raw, &fields) == nil && fields.MediaType != ""
 }
 
 // storeManifest stores the manifest in a on disk, links it to repo, and announces it to the owner of its digest. The caller
 // has checked the digest and that repo has the manifest, at least according to the nodes in a.Via. Disk errors are only logged,
 // because the manifest can still be served.
 func (m *Mirror) storeManifest(repo oci.Repository, a tracker.Answer) {
-	if _, err := m.store.Stat(a.Digest); err == nil && m.links.has(repo, a.Digest) {
+	if info, err := m.store.Stat(a.Digest); err == nil && isManifestType(info.MediaType) && m.links.has(repo, a.Digest) {
 		return
 	}
 	var origin oci.Repository
@@ -191,9 +204,11 @@ func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Di
 		held, found = m.owners.AskHolders(ctx, d, q, true)
 	}
 	if found && !held.Linked {
-		var link tracker.Answer
-		link, held.Linked = m.findLinkElsewhere(ctx, repo, d, err)
-		held.Via = slices.Concat(held.Via, link.Via) // caches may share the slices
+		link, linked := m.links.answer(repo, d)
+		if !linked {
+			link, linked = m.findLinkElsewhere(ctx, repo, d, err)
+		}
+		held.Linked, held.Via = linked, slices.Concat(held.Via, link.Via) // caches may share the slices
 	}
 	if found && held.Linked {
 		m.notePrivateRead(repo, err)
@@ -203,13 +218,13 @@ func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Di
 }
 
 // heldManifest returns a manifest from this node's disk, or from a node that has announced it, whichever repository it came
-// from. Linked says whether repo is known to have it. It returns false when none of these nodes delivers the manifest.
+// from. Linked says whether repo is known to have it, with this media type. It returns false when none of these nodes delivers the manifest.
 func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, bool) {
 	if a, ok := m.storedManifest(repo, d); ok {
 		return a, true
 	}
 	a, ok := m.owners.AskHolders(ctx, d, tracker.Question{Kind: tracker.GetManifest, Repository: repo, Reference: oci.Reference{Digest: d}}, false)
-	if known, linked := m.links.answer(repo, d); linked && !a.Linked {
+	if known, linked := m.links.answer(repo, d); linked && !a.Linked && namesMediaType(a.Body) {
 		a.Linked, a.Via = true, known.Via
 	}
 	return a, ok
@@ -220,14 +235,15 @@ func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Di
 type asker func(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error
 
 // getManifest gets a manifest from the upstream. If found is true, the farm already has its content in held. Then a HEAD
-// request is enough to confirm that repo has it, and upstreams do not count those against a limit. ask selects the identities
-// for the request. getManifest fails with the upstream's error.
+// request confirms that repo has it, and gives its media type. Upstreams do not count those against a limit. ask selects the
+// identities for the request. getManifest fails with the upstream's error.
 func (m *Mirror) getManifest(ctx context.Context, repo oci.Repository, d oci.Digest, held tracker.Answer, found bool, ask asker) (tracker.Answer, error) {
 	a := held
 	a.Via = nil // the upstream itself confirms the link
 	err := ask(ctx, repo, func(who identity, c *upstream.Client) (err error) {
 		if found {
-			_, _, err = c.Resolve(ctx, repo.Path, d.String(), oci.ManifestTypes())
+			head, _, err := c.Resolve(ctx, repo.Path, d.String(), oci.ManifestTypes())
+			a.MediaType = head.MediaType
 			return err
 		}
 		a, err = m.fetchManifest(ctx, who, c, repo, d)

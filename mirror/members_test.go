@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
@@ -421,4 +422,25 @@ func TestARateLimitForTheTokenOfAMemberOpensNoPrivateManifest(t *testing.T) {
 		_, err = f.pull(1, "", publicRepo, secret)
 		f.check("a pull without a login", err, oci.ErrNotFound)
 	})
+}
+
+// Mallory stores the bytes of a manifest as a blob. They do not show the type that the upstream gives them.
+func TestAManifestFromAMemberHasTheMediaTypeOfTheUpstream(t *testing.T) {
+	for _, raw := range []string{`{"schemaVersion":2,"layers":[]}`, `{"schemaVersion":2,"layers":[],"manifests":[]}`} {
+		d := oci.FromBytes(oci.SHA256, []byte(raw))
+		for _, ref := range []oci.Reference{latest, {Digest: d}} {
+			inFarm(t, 2, nil, func(f *farm) {
+				_, err := f.registry.PutManifest(publicRepo.Path, "latest", oci.MediaTypeDockerManifest, []byte(raw))
+				f.check("PutManifest", err, nil)
+				for _, store := range f.stores {
+					f.check("Put", store.Put(f.t.Context(), d, []byte(raw), blobstore.Origin{}), nil)
+				}
+				for _, node := range []int{1, 0, 1} {
+					if got, err := f.pull(node, "", publicRepo, ref); err != nil || got.MediaType != oci.MediaTypeDockerManifest {
+						f.t.Errorf("pull of %s at node %d = %q, %v; want %s", ref, node, got.MediaType, err, oci.MediaTypeDockerManifest)
+					}
+				}
+			})
+		}
+	}
 }
