@@ -95,7 +95,13 @@ func (m *Mirror) answerFromUpstream(ctx context.Context, q tracker.Question) (tr
 	case tracker.ResolveTag:
 		return m.answerTag(ctx, newTagKey(q.Repository, q.Reference.Tag, q.Accept))
 	case tracker.ListTags, tracker.ListReferrers:
-		return m.answerList(ctx, q)
+		a, err := m.answerList(ctx, q)
+		if err == nil && a.Visibility == tracker.Private && q.Node != "" { // the repository itself may be public
+			if err := m.allowToken(ctx, q, visibilityIn(a)); err != nil {
+				return tracker.Answer{}, err
+			}
+		}
+		return a, err
 	}
 	d, err := digestIn(q)
 	if err != nil {
@@ -111,7 +117,8 @@ func (m *Mirror) answerFromUpstream(ctx context.Context, q tracker.Question) (tr
 }
 
 // answerFromCache answers a question from this node's cache and disk, however old the data is. It sends no request. It
-// fails with oci.ErrNotFound when the data is not cached.
+// fails with oci.ErrNotFound when the data is not cached. An ordinary member gets oci.ErrUnauthorized for a list that
+// needed a credential.
 func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 	missing := fmt.Errorf("%q of %s: %w", q.Reference, q.Repository, oci.ErrNotFound)
 	switch q.Kind {
@@ -127,6 +134,9 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 		return tracker.Answer{}, missing
 	case tracker.ListTags, tracker.ListReferrers:
 		if p, known := m.cachedPage(listKey(q)); known {
+			if p.Private && q.Node != "" { // the member's own question may have put it there
+				return tracker.Answer{}, oci.ErrUnauthorized
+			}
 			if v, _, known := m.upstreams.visibilities.getFor(q.Repository, access.Target{}); known && !p.Private {
 				return v.addTo(p.answer(true)), nil
 			}

@@ -53,23 +53,29 @@ func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
 		}
 		return nil
 	}
-	r := access.Request{Repository: q.Repository, Target: targetOf(q)}
-	about := questionAbout(tracker.GetVisibility, r.Repository, r.Target)
+	about := questionAbout(tracker.GetVisibility, q.Repository, targetOf(q))
 	about.Node = q.Node
 	a, err := m.answerVisibility(ctx, about)
 	if err != nil && !isMissing(err) {
 		return err
 	}
 	v := visibilityIn(a)
-	if err == nil && m.upstreams.isOpen(r.Repository, v) {
+	if err == nil && m.upstreams.isOpen(q.Repository, v) {
 		return nil
 	}
+	return m.allowToken(ctx, q, v)
+}
+
+// allowToken returns nil when the upstream accepts the token of an ordinary member for the target of q, and then keeps the token as
+// proven. v is the visibility of the repository. It fails as allowMember does.
+func (m *Mirror) allowToken(ctx context.Context, q tracker.Question, v visibility) error {
 	if q.Token == "" {
 		return oci.ErrUnauthorized
 	}
 	if !m.hasEgress() { // the owner would count the check against the limits of this node
 		return fmt.Errorf("check a token without internet access: %w", oci.ErrUnavailable)
 	}
+	r := access.Request{Repository: q.Repository, Target: targetOf(q)}
 	r.Caller.Authorization = access.Credential("Bearer " + q.Token)
 	permission, err := m.permissionOf(ctx, r, v)
 	if err != nil {

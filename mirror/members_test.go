@@ -444,3 +444,25 @@ func TestAManifestFromAMemberHasTheMediaTypeOfTheUpstream(t *testing.T) {
 		}
 	}
 }
+
+func TestAMemberGetsNoListThatNeedsACredential(t *testing.T) {
+	inFarm(t, 1, withFarmCredential, func(f *farm) {
+		f.put(publicRepo, "latest", "")
+		_, err := f.pull(0, "", publicRepo, latest)
+		f.check("a pull", err, nil)
+		f.registry.MustFault(hub.Fault{Kind: hub.Tags, Do: hub.Status, Status: 403, Count: 1}) // for the anonymous request
+		q := tracker.Question{Kind: tracker.ListTags, Repository: publicRepo, Node: "mallory"}
+		for _, q.CachedOnly = range []bool{false, true} {
+			_, err = f.mirrors[0].Document(f.t.Context(), q)
+			f.check(fmt.Sprint("the list, cached only: ", q.CachedOnly), err, oci.ErrUnauthorized)
+		}
+
+		f.put(privateRepo, "latest", "")
+		f.check("alice", f.allow(0, "alice", privateRepo, latest), nil)
+		q.CachedOnly = false
+		q.Token, err = f.clients[0].PullToken(f.t.Context(), privateRepo)
+		f.check("a token", err, nil)
+		_, err = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("the list with a token for another repository", err, oci.ErrUnauthorized)
+	})
+}
