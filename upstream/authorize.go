@@ -47,6 +47,7 @@ func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 type challengeMemory struct {
 	mu        sync.Mutex
 	challenge challenge // zero before the first 401
+	varies    bool      // the registry has sent different challenges
 	nextProbe time.Time // for a registry that has not sent a challenge
 }
 
@@ -77,13 +78,22 @@ func (l *challengeMemory) set(ch challenge) {
 	ch.scope = "" // belongs to one request
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	l.varies = l.varies || l.challenge != (challenge{}) && l.challenge != ch
 	l.challenge = ch
+}
+
+// hasVaried reports whether the registry has sent different challenges. The last one may then be that of another repository.
+func (l *challengeMemory) hasVaried() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.varies
 }
 
 // authorize returns the Authorization header for a request to repository. It returns "" when the registry has not asked for
 // authentication, or when this identity has nothing that the registry accepts: public content may still be readable. It may
 // read credentials and request a token, and fails when that fails. After a failed token request it returns "" until the
 // registry sends a challenge again. It fails with oci.ErrUnauthorized when the header that the client sent is malformed.
+// If the registry's challenges vary, the failed token request itself gives "" too.
 func (a *authorizer) authorize(ctx context.Context, repository string) (string, error) {
 	switch {
 	case a.malformed:
@@ -102,6 +112,9 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
 	if err != nil && ctx.Err() == nil {
 		a.setFailedChallenge(ch)
+		if a.registry.lastChallenge.hasVaried() {
+			return "", nil // a member can choose the repository of the last challenge, and that must not look like an outage
+		}
 	}
 	return authorization, err
 }
