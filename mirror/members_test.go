@@ -366,7 +366,8 @@ func TestANodeWithoutInternetAccessPassesOnNoQuestionOfAMember(t *testing.T) {
 		f.check("a token", err, nil)
 		f.inside.Store(true)
 		before := f.asked.Load()
-		_, _ = f.mirrors[1].Document(f.t.Context(), tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: latest, Token: token, Node: "mallory"})
+		q := tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: latest, Token: token, Node: "mallory"}
+		_, _ = f.mirrors[1].Document(f.t.Context(), q)
 		if got := f.asked.Load() - before; got != 0 {
 			f.t.Errorf("the owner got %d questions; want none", got)
 		}
@@ -417,7 +418,8 @@ func TestARateLimitForTheTokenOfAMemberOpensNoPrivateManifest(t *testing.T) {
 
 		f.unannounced.Store(true)
 		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Method: "GET", Do: hub.Status, Status: 429})
-		_, err = f.mirrors[1].Document(f.t.Context(), tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: secret, Token: token, Node: "mallory"})
+		q := tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: secret, Token: token, Node: "mallory"}
+		_, err = f.mirrors[1].Document(f.t.Context(), q)
 		f.check("the question of mallory", err, nil)
 		_, err = f.pull(1, "", publicRepo, secret)
 		f.check("a pull without a login", err, oci.ErrNotFound)
