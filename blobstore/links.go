@@ -39,16 +39,11 @@ func (s *Store) Links(d oci.Digest) []oci.Repository {
 	return slices.Clone(m.Links)
 }
 
-// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. A cached blob loses its notes, because nobody
-// updates them. For a whole blob, the change is on disk when the result is nil.
+// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. A change of the mark deletes the notes.
+// For a whole blob, the change is on disk when the result is nil.
 // The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
 func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
-	return s.changeMetadata(d, func(m metadata) metadata {
-		if m.Hosted = hosted; !hosted {
-			m.Note, m.Claims = nil, nil
-		}
-		return m
-	})
+	return s.changeMetadata(d, func(m metadata) metadata { return m.withHosted(hosted) })
 }
 
 // SetNotes replaces the notes beside a blob. They are deleted with the blob. Only the caller knows what they mean: note is

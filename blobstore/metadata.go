@@ -132,8 +132,17 @@ func (m metadata) equalHosting(other metadata) bool {
 	return m.Hosted == other.Hosted && bytes.Equal(m.Note, other.Note) && maps.EqualFunc(m.Claims, other.Claims, bytes.Equal)
 }
 
+// withHosted returns m with this hosted mark. A change of the mark deletes the notes, because nobody updates those of a cached
+// blob. Release v0.1.0 leaves them there.
+func (m metadata) withHosted(hosted bool) metadata {
+	if m.Hosted != hosted {
+		m.Hosted, m.Note, m.Claims = hosted, nil, nil
+	}
+	return m
+}
+
 // withOrigin returns m with the information in o about a new source of the blob: it adds a link to the repository and
-// sets the media type. It keeps the origin and the notes that m has already, and a hosted blob stays hosted.
+// sets the media type. It keeps the origin that m has already. A hosted blob stays hosted and keeps its notes.
 func (m metadata) withOrigin(o Origin) metadata {
 	if o.MediaType != "" {
 		m.MediaType = o.MediaType
@@ -141,7 +150,7 @@ func (m metadata) withOrigin(o Origin) metadata {
 	if m.Origin == (oci.Repository{}) {
 		m.Origin = o.Repository
 	}
-	m.Hosted = m.Hosted || o.Hosted
+	m = m.withHosted(m.Hosted || o.Hosted)
 	if len(m.Note) == 0 {
 		m.Note = bytes.Clone(o.Note)
 	}
@@ -157,7 +166,8 @@ func (m metadata) merged(other metadata) metadata {
 	if m.Origin == (oci.Repository{}) {
 		m.Origin = other.Origin
 	}
-	m.Hosted = m.Hosted || other.Hosted
+	hosted := m.Hosted || other.Hosted
+	m, other = m.withHosted(hosted), other.withHosted(hosted)
 	if len(m.Note) == 0 {
 		m.Note = other.Note
 	}

@@ -707,3 +707,38 @@ type sizeLiar struct{ impostor }
 func (sizeLiar) Offer(_ context.Context, q *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
 	return &copiespb.OfferReply{Have: q.GetDigests(), Sizes: slices.Repeat([]int64{1}, len(q.GetDigests()))}, nil
 }
+
+// Release v0.1.0 leaves the note beside a demoted copy. Mallory makes that copy a hosted one when the catalog is lost.
+func TestAMemberRevivesNoNoteThatAnOlderReleaseLeftInTheCache(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 1, nil, nil)
+		a, mallory := f.nodes[0], f.open("mallory", tempDir(t))
+		f.distrust("mallory")
+		var digests []oci.Digest
+		for seed := range uint64(2) {
+			raw := data(seed, 100)
+			digests = append(digests, f.put(raw, mallory))
+			if err := a.store.Put(t.Context(), digests[seed], raw, blobstore.Origin{Note: []byte("old")}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		f.offer(t, a.id, digests[0])
+		source, err := openBlob(mallory.store, digests[1])
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = source.close() }()
+		withoutDigest := &sending{
+			client: mallory.peers, to: member.Member{ID: a.id, PeerAddr: a.id}, messageBytes: mebi,
+			head: &copiespb.StoreRequest_Head{Size: -1, Algorithm: oci.SHA256},
+		}
+		if _, err := withoutDigest.run(t.Context(), source); err != nil {
+			t.Fatal(err)
+		}
+		for i, d := range digests {
+			if note := a.store.Note(d); !a.has(d) || len(note) > 0 {
+				t.Errorf("blob %d: hosted = %t with the note %q; want it hosted without a note", i, a.has(d), note)
+			}
+		}
+	})
+}
