@@ -52,24 +52,24 @@ func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked ...oci.D
 		all = append(all, blob{d, size})
 		return true
 	})
-	before := time.Now().Add(-r.cfg.Grace)
+	began := time.Now()
 	assumed := make(map[oci.Digest]bool, len(unlinked))
 	for _, d := range unlinked {
 		assumed[d] = dryRun
 	}
 	var c Collected
 	for some := range slices.Chunk(all, linkedBatch) {
-		if err := r.collectSome(ctx, some, before, dryRun, assumed, &c); err != nil {
+		if err := r.collectSome(ctx, some, began, dryRun, assumed, &c); err != nil {
 			return c, fmt.Errorf("collect: %w", err)
 		}
 	}
 	return c, nil
 }
 
-// collectSome deletes the blobs in some that no repository links and that were not used after before. An unlinked blob that was
-// only read since then becomes a cached one. With dryRun it changes nothing, and the digests in unlinked count as not linked. It
-// adds the results to c. It stops at the first error: when the catalog cannot be asked or a blob cannot be deleted.
-func (r *Replicator) collectSome(ctx context.Context, some []blob, before time.Time, dryRun bool, unlinked map[oci.Digest]bool, c *Collected) error {
+// collectSome deletes the blobs in some that no repository links and that were not used within Config.Grace before began, or since.
+// An unlinked blob that was only read becomes a cached one. With dryRun it changes nothing, and the digests in unlinked count as not
+// linked. It adds the results to c. It stops at the first error: when the catalog cannot be asked or a blob cannot be deleted.
+func (r *Replicator) collectSome(ctx context.Context, some []blob, began time.Time, dryRun bool, unlinked map[oci.Digest]bool, c *Collected) error {
 	digests := make([]oci.Digest, len(some))
 	for i, b := range some {
 		digests[i] = b.digest
@@ -83,7 +83,7 @@ func (r *Replicator) collectSome(ctx context.Context, some []blob, before time.T
 			c.Kept++
 			continue
 		}
-		removed, err := r.local.remove(b.digest, before, dryRun)
+		removed, err := r.local.remove(b.digest, began, r.cfg.Grace, dryRun)
 		switch {
 		case err != nil:
 			return err

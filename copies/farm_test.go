@@ -307,6 +307,12 @@ func (c *testCatalog) setLinked(d oci.Digest, linked bool) {
 	c.unlinked[d] = !linked
 }
 
+func (c *testCatalog) setOnLinked(f func([]oci.Digest)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.onLinked = f
+}
+
 func (c *testCatalog) setSilent(silent bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -156,12 +156,12 @@ func (l *localCopies) demote(d oci.Digest, t time.Time) error {
 }
 
 // demoteUnlinked makes a hosted blob that no repository links a cached one, which no longer counts against a quota. It
-// does nothing when somebody has used the blob within linkWithin. The blob stays hosted when this node or a trusted one
+// does nothing when somebody has used the blob after t. The blob stays hosted when this node or a trusted one
 // has used it within grace, or when no ordinary member has brought it. A blob that is not on this node is no error.
 // demoteUnlinked fails when the disk does.
-func (l *localCopies) demoteUnlinked(d oci.Digest, grace time.Duration) error {
+func (l *localCopies) demoteUnlinked(d oci.Digest, t time.Time, grace time.Duration) error {
 	return l.usage.locked(d, func(last uses) error {
-		if time.Since(last.byAnybody) < linkWithin { // since the catalog was asked
+		if last.byAnybody.After(t) { // that push may have linked it since the catalog was asked
 			return nil
 		}
 		var err error
@@ -173,14 +173,17 @@ func (l *localCopies) demoteUnlinked(d oci.Digest, grace time.Duration) error {
 	})
 }
 
-// remove deletes a hosted blob that no repository links, unless this node or a trusted one has used it after t, or an
-// ordinary member is pushing it now. If the blob was only read after t, it stays as a cached one.
+// remove deletes a hosted blob that no repository links, for a collection that began at that time. The blob stays if this node
+// or a trusted one has used it within grace before that, or an ordinary member may have pushed it since. If the blob was only
+// read, it stays as a cached one.
 //
 // remove reports whether it deleted the blob; with dryRun, whether it would have. A blob that is not on this node gives
 // false and no error. It fails when the disk does.
-func (l *localCopies) remove(d oci.Digest, t time.Time, dryRun bool) (removed bool, err error) {
+func (l *localCopies) remove(d oci.Digest, began time.Time, grace time.Duration, dryRun bool) (removed bool, err error) {
+	t := began.Add(-grace)
 	err = l.usage.locked(d, func(last uses) error {
-		if l.usage.orStart(last.byTrusted).After(t) || l.unlinked.has(d) {
+		mayBeLinked := last.byAnybody.After(began.Add(-min(grace, linkWithin))) // after the catalog's answer
+		if l.usage.orStart(last.byTrusted).After(t) || l.unlinked.has(d) || mayBeLinked {
 			return nil
 		}
 		info, err := l.store.Stat(d)

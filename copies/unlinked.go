@@ -267,13 +267,14 @@ func (r *Replicator) demoteUnlinked(ctx context.Context) error {
 		// Linked blobs must not count as brought for as long as a member offers them again. After an error, the next round asks.
 		brought, _ := r.local.unlinked.from(func(string) bool { return true })
 		_, _ = r.local.unlinked.forgetLinked(ctx, brought)
-		unlinked, err := r.local.unlinked.forgetLinked(ctx, r.local.unlinked.unusedSince(time.Now().Add(-linkWithin)))
+		since := time.Now().Add(-linkWithin)
+		unlinked, err := r.local.unlinked.forgetLinked(ctx, r.local.unlinked.unusedSince(since))
 		if err != nil {
 			r.log.Debug("blobs without a link not found", slog.Any("error", err))
 			continue
 		}
 		for _, d := range unlinked {
-			err = errors.Join(err, r.local.demoteUnlinked(d, r.cfg.Grace))
+			err = errors.Join(err, r.local.demoteUnlinked(d, since, r.cfg.Grace))
 		}
 		if err != nil {
 			r.log.Warn("blobs without a link not demoted to the cache", slog.Any("error", err))
