@@ -798,3 +798,56 @@ func TestAnOldAnswerOfTheCatalogCostsNoBlobThatWasPushedSince(t *testing.T) {
 		})
 	}
 }
+
+// A ringChanger is an impostor that calls a function while it answers each comparison and each offer.
+type ringChanger struct {
+	impostor
+	lacks     oci.Digest
+	onCompare func()
+	onOffer   func()
+}
+
+func (c ringChanger) Compare(_ context.Context, q *copiespb.CompareRequest) (*copiespb.CompareReply, error) {
+	c.onCompare()
+	have := slices.DeleteFunc(q.GetDigests(), func(text string) bool { return text == c.lacks.String() })
+	return &copiespb.CompareReply{RingHash: q.GetRingHash(), Have: have}, nil
+}
+
+func (c ringChanger) Offer(ctx context.Context, q *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
+	c.onOffer()
+	return c.impostor.Offer(ctx, q)
+}
+
+// Mallory leaves the ring so that a repair stays in the queue. During a demotion it comes back, and gossips that it is down.
+func TestAMemberThatLeavesDuringADemotionCrashesNoNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, func(c *Config) { c.Copies = 2 }, nil)
+		a, b, mallory := f.open("a", tempDir(t)), f.open("b", tempDir(t)), f.open("mallory", tempDir(t))
+		f.distrust("mallory")
+		f.setRing("a", "b", "mallory")
+		blobOf := func(first, second *node) []byte {
+			for seed := uint64(0); ; seed++ {
+				if raw := data(seed, 100); slices.Equal(f.order(oci.FromBytes(oci.SHA256, raw))[:2], []*node{first, second}) {
+					return raw
+				}
+			}
+		}
+		lacking, surplus := f.put(blobOf(a, mallory), a), f.put(blobOf(b, mallory), a, b)
+		changer := ringChanger{lacks: lacking, onCompare: func() { f.setRing("a", "b") }, onOffer: func() {
+			f.setRing("a", "b", "mallory")
+			f.setUp("mallory", false)
+		}}
+		mallory.serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, changer) })
+		b.see("a", "b", "mallory")
+		b.repairer.updateLayout()
+		time.Sleep(time.Hour)
+		l, _ := a.repairer.updateLayout()
+		a.repairer.duePeers(l)
+		time.Sleep(firstCompare) // both comparisons are due
+		a.repair()
+		time.Sleep(time.Minute)
+		if a.has(surplus) || !a.has(lacking) {
+			t.Errorf("a has the surplus copy: %t, and its own: %t; want only its own", a.has(surplus), a.has(lacking))
+		}
+	})
+}

@@ -122,7 +122,7 @@ func (r *repairer) run(ctx context.Context) error {
 }
 
 // updateLayout returns the layout for the current members of the farm and the hosted blobs on this node. It computes
-// and stores a new one if either has changed since the last call; changed reports that.
+// and stores a new one if either has changed since the last call; changed reports that. A new layout empties the queue of repairs.
 func (r *repairer) updateLayout() (l *layout, changed bool) {
 	state := farmState{view: r.farm.View(), catalog: r.catalog.ID(), up: membersUp(r.cfg.Node, r.farm)}
 	state.lost = r.downtimes.update(state.view, state.up, r.cfg.CompareEvery)
@@ -133,6 +133,7 @@ func (r *repairer) updateLayout() (l *layout, changed bool) {
 	}
 	l = newLayout(r.cfg, r.local, state, old)
 	r.layout.Store(l)
+	r.queue = nil // it may name nodes that duePeers deletes from r.peers
 	return l, true
 }
 
