@@ -851,3 +851,24 @@ func TestAMemberThatLeavesDuringADemotionCrashesNoNode(t *testing.T) {
 		}
 	})
 }
+
+// Mallory can send a manifest without its note, and fill the disk of the receiver.
+func TestACopyIsDemotedOnlyAfterTheReplicaNodesHaveItsNote(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 4, nil, nil)
+		d := f.put(data(1, 1000), f.nodes...)
+		order := f.order(d)
+		last := order[3]
+		if err := last.local.addNote(d, "", []byte("pushed")); err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range order[:3] {
+			n.serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) }) // it stores no notes
+		}
+		last.repair()
+		time.Sleep(time.Hour)
+		if note := last.store.Note(d); string(note) != "pushed" {
+			t.Errorf("the only note is %q now; want it kept", note)
+		}
+	})
+}

@@ -16,7 +16,7 @@ import (
 // of them lacks stays hosted and is recorded for repair.
 //
 // It reports whether the caller should call it again for more blobs. It reports false when it has demoted none, when a
-// replica node did not answer, and when it stopped early because the ring changed or the answers became too old.
+// replica node did not answer or take the notes, and when it stopped early because the ring changed or the answers became too old.
 func (r *repairer) demoteMisplaced(ctx context.Context, l *layout) bool {
 	began := time.Now()
 	unusedSince := began.Add(-r.cfg.CompareEvery)
@@ -30,11 +30,13 @@ func (r *repairer) demoteMisplaced(ctx context.Context, l *layout) bool {
 	}
 	for id, digests := range byNode {
 		have, err := r.client.offer(ctx, l.up[id], digests)
+		if err == nil {
+			err = r.client.copyNotes(ctx, l.up[id], have) // a demoted copy loses its note, and the catalog may be lost
+		}
 		if err != nil {
 			r.peers[id].compared = false // until the next comparison
 			return false
 		}
-		r.client.copyNotes(ctx, l.up[id], have)
 		for _, d := range digests {
 			if !have[d] {
 				unconfirmed[d] = true

@@ -108,8 +108,8 @@ func (c *peerClient) addNotes(ctx context.Context, to member.Member, items []*co
 const maxNotesBytes = 1 << 20
 
 // copyNotes sends this node's recovery notes of the given manifests to another node that has the same manifests.
-// Digests without a note are skipped. Errors are ignored, because the other node also reads the notes from the catalog.
-func (c *peerClient) copyNotes(ctx context.Context, to member.Member, digests map[oci.Digest]bool) {
+// Digests without a note are skipped. It stops and fails when the node does not answer or cannot write a note.
+func (c *peerClient) copyNotes(ctx context.Context, to member.Member, digests map[oci.Digest]bool) (err error) {
 	var items []*copiespb.AddNotesRequest_Item
 	size := 0
 	for d := range digests {
@@ -119,13 +119,16 @@ func (c *peerClient) copyNotes(ctx context.Context, to member.Member, digests ma
 		}
 		items = append(items, &copiespb.AddNotesRequest_Item{Digest: d.String(), Note: note})
 		if size += len(note); size >= maxNotesBytes || len(items) == maxItems {
-			_, _ = c.addNotes(ctx, to, items)
+			if _, err := c.addNotes(ctx, to, items); err != nil {
+				return err
+			}
 			items, size = nil, 0
 		}
 	}
 	if len(items) > 0 {
-		_, _ = c.addNotes(ctx, to, items)
+		_, err = c.addNotes(ctx, to, items)
 	}
+	return err
 }
 
 // send streams blob d with its recovery note from this node's disk to another node. pace limits the rate of a repair;

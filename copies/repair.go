@@ -361,7 +361,7 @@ func (r *repairer) offerBatch(ctx context.Context, batch []*repair) (needed []*r
 			r.pause(jobs[0].to.ID)
 			continue
 		}
-		r.client.copyNotes(ctx, jobs[0].to, have)
+		_ = r.client.copyNotes(ctx, jobs[0].to, have) // the node also reads them from the catalog
 		for _, j := range jobs {
 			if have[j.blob.digest] {
 				r.done(j)
