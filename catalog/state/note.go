@@ -427,7 +427,7 @@ func decodeNote(note []byte) ([]NoteEntry, error) {
 			return nil, fmt.Errorf("%w: %w", ErrNoteInvalid, err)
 		}
 		more, laterErr := readNote(later)
-		entries, err = append(entries, more...), errors.Join(err, laterErr)
+		entries, err = append(entries, more...), cmp.Or(err, laterErr)
 	}
 	if !fitsUnshared(entries, 2*maxUnshared) {
 		return nil, fmt.Errorf("%w: note with too many repositories for its manifest", oci.ErrTooLarge)

@@ -448,3 +448,13 @@ func TestAHugeEntryTakesNoTagsFromALargeOne(t *testing.T) {
 		t.Errorf("the note has %d tags of app; want 1000", len(got[0].Tags))
 	}
 }
+
+// The text of an error for each damaged part would take minutes to build, while an operator recovers the catalog.
+func TestANoteWithManyDamagedPartsHasAShortError(t *testing.T) {
+	part := marshal(&catalogpb.Note{Places: []*catalogpb.NotePlace{{}}})
+	_, one := DecodeNote(marshal(&catalogpb.Note{Added: [][]byte{part}}))
+	_, many := DecodeNote(marshal(&catalogpb.Note{Added: slices.Repeat([][]byte{part}, 1000)}))
+	if !errors.Is(many, ErrNoteInvalid) || many.Error() != one.Error() {
+		t.Errorf("DecodeNote = %.200v; want %v", many, one)
+	}
+}
