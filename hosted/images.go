@@ -118,20 +118,33 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	return tags
 }
 
-// Images returns each hosted tag, and each manifest that has no tag and is no part of another one, with their sizes. It
-// fails with catalog.ErrNoQuorum unless this node leads the catalog.
+// maxRecounted is how many blobs Images counts again for further indexes that list the same manifests. A member can add many
+// indexes of one huge manifest with few bytes.
+const maxRecounted = 1 << 19
+
+// Images returns each hosted tag, and each manifest that has no tag and is no part of another one, with their sizes. Beyond
+// maxRecounted, a size lacks the blobs of manifests that earlier images list too. Images fails with catalog.ErrNoQuorum unless this
+// node leads the catalog.
 func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
 		return nil, err
 	}
 	var images []imageapi.Image
-	contents := imageapi.Contents{}
+	contents, counted, recounted := imageapi.Contents{}, map[*catalog.Manifest]bool{}, 0
+	follow := func(m *catalog.Manifest) bool {
+		if !counted[m] {
+			counted[m] = true
+			return true
+		}
+		recounted += len(m.Blobs)
+		return recounted <= maxRecounted
+	}
 	for _, path := range v.Repositories("", math.MaxInt) {
 		for _, name := range newGraph(v, r.repository(path)).names() {
 			if contents[name.Digest] == nil {
 				contents[name.Digest] = map[oci.Digest]int64{}
-				addContent(v, path, name.Digest, contents[name.Digest])
+				addContent(v, path, name.Digest, contents[name.Digest], follow)
 			}
 			images = append(images, imageapi.Image{Name: name, Kind: imageapi.Hosted})
 		}
@@ -155,17 +168,21 @@ func (g *graph) names() []oci.Image {
 	return names
 }
 
-// addContent adds the size of the blob or manifest d to sizes, and the sizes of everything that it lists.
-func addContent(v catalog.View, repository string, d oci.Digest, sizes map[oci.Digest]int64) {
+// addContent adds the size of the blob or manifest d to sizes, and the sizes of everything that it lists. It skips the list of a
+// manifest for which follow returns false.
+func addContent(v catalog.View, repository string, d oci.Digest, sizes map[oci.Digest]int64, follow func(*catalog.Manifest) bool) {
 	if _, seen := sizes[d]; seen {
 		return
 	}
 	link, _ := v.Link(repository, d)
 	sizes[d] = link.Size
-	if m, ok := v.Manifest(repository, d); ok {
-		sizes[d] = m.Descriptor.Size
+	m, ok := v.Manifest(repository, d)
+	if !ok {
+		return
+	}
+	if sizes[d] = m.Descriptor.Size; follow(m) {
 		for _, listed := range m.Blobs {
-			addContent(v, repository, listed, sizes)
+			addContent(v, repository, listed, sizes, follow)
 		}
 	}
 }

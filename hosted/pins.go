@@ -61,7 +61,7 @@ func (r *Registry) checkContent(v catalog.View, path string, d oci.Digest) error
 	prefix := r.repository(path).String() + ":"
 	for pin := range v.Pins() {
 		if content := (map[oci.Digest]int64{}); strings.HasPrefix(pin.Name, prefix) {
-			addContent(v, path, pin.Digest, content)
+			addContent(v, path, pin.Digest, content, func(*catalog.Manifest) bool { return true })
 			if _, needed := content[d]; needed {
 				return pinnedError(pin)
 			}

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -271,5 +272,36 @@ func TestAMountChangesNoSize(t *testing.T) {
 	_, _ = r.Mount(t.Context(), app, other, blob.Digest)
 	if size, err := r.ResolveBlob(t.Context(), app, blob.Digest); size != blob.Size {
 		t.Errorf("ResolveBlob after a mount with a false size = %d, %v; want %d", size, err, blob.Size)
+	}
+}
+
+// A member needs only a small command for each index, and may ask the leader for the list itself.
+func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
+	r, f := newRegistry(t)
+	put := func(name string, blobs, optional []oci.Digest) oci.Digest {
+		d := oci.FromBytes(oci.SHA256, []byte(name))
+		result, err := f.Apply(t.Context(), "", catalog.PutManifest{
+			Repository: "stolen", Descriptor: oci.Descriptor{Digest: d, Size: 1}, Blobs: blobs, Optional: optional,
+		})
+		if err = errors.Join(err, result.Err); err != nil {
+			t.Fatal(err)
+		}
+		return d
+	}
+	const indexes = 1000
+	layers := make([]oci.Digest, 10_000)
+	for i := range layers {
+		layers[i] = oci.FromBytes(oci.SHA256, fmt.Append(nil, i))
+	}
+	huge := put("huge", nil, layers)
+	for i := range indexes {
+		put(fmt.Sprint("index ", i), []oci.Digest{huge}, nil)
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	images, err := r.Images(t.Context())
+	runtime.ReadMemStats(&after)
+	if mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20; err != nil || len(images) != indexes || mebibytes > 256 {
+		t.Errorf("Images = %d images, %v, and allocates %d MiB; want %d and at most 256 MiB", len(images), err, mebibytes, indexes)
 	}
 }

@@ -169,12 +169,16 @@ func (c Contents) SetSizes(images []Image) {
 			users[d]++
 		}
 	}
-	for i := range images {
-		for d, size := range c[images[i].Name.Digest] {
-			images[i].Bytes += size
+	bytes, shared := map[oci.Digest]int64{}, map[oci.Digest]int64{} // one digest may have very many tags
+	for image, content := range c {
+		for d, size := range content {
+			bytes[image] += size
 			if users[d] > 1 {
-				images[i].SharedBytes += size
+				shared[image] += size
 			}
 		}
+	}
+	for i, image := range images {
+		images[i].Bytes, images[i].SharedBytes = bytes[image.Name.Digest], shared[image.Name.Digest]
 	}
 }
