@@ -746,55 +746,57 @@ func TestAMemberRevivesNoNoteThatAnOlderReleaseLeftInTheCache(t *testing.T) {
 // Mallory can delay the work on a list of unlinked blobs, because the merge of its notes holds their locks.
 func TestAnOldAnswerOfTheCatalogCostsNoBlobThatWasPushedSince(t *testing.T) {
 	for name, collect := range map[string]bool{"a collection": true, "the demotion of unlinked blobs": false} {
-		synctest.Test(t, func(t *testing.T) {
-			f := newFarm(t, 0, nil, nil)
-			all := make(map[string]*node)
-			for _, id := range []string{"a", "honest", "mallory"} {
-				all[id] = f.open(id, tempDir(t))
-			}
-			f.setRing("a", "honest", "mallory")
-			f.distrust("honest", "mallory")
-			time.Sleep(2 * time.Hour)
-			raw := data(1, 1000)
-			d := f.put(raw, all["mallory"])
-			f.catalog.setLinked(d, false)
-			if _, err := all["mallory"].peers.send(t.Context(), member.Member{ID: "a", PeerAddr: "a"}, d, nil); err != nil {
-				t.Fatal(err)
-			}
-			all["mallory"].stop()
-			pushed := false
-			push := func([]oci.Digest) {
-				f.catalog.setOnLinked(nil)
-				pushed = true
-				if err := all["honest"].Replicate(t.Context(), f.put(raw, all["honest"]), nil); err != nil {
-					t.Error(err)
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newFarm(t, 0, nil, nil)
+				all := make(map[string]*node)
+				for _, id := range []string{"a", "honest", "mallory"} {
+					all[id] = f.open(id, tempDir(t))
 				}
-				f.catalog.setLinked(d, true)
-				if collect {
-					all["a"].local.unlinked.soonFree(t.Context(), "") // finds the link, as the background work would
-				}
-				time.Sleep(2 * linkWithin)
-			}
-			if collect {
-				f.catalog.setOnLinked(push)
-				if _, err := all["a"].Collect(t.Context(), false); err != nil {
+				f.setRing("a", "honest", "mallory")
+				f.distrust("honest", "mallory")
+				time.Sleep(2 * time.Hour)
+				raw := data(1, 1000)
+				d := f.put(raw, all["mallory"])
+				f.catalog.setLinked(d, false)
+				if _, err := all["mallory"].peers.send(t.Context(), member.Member{ID: "a", PeerAddr: "a"}, d, nil); err != nil {
 					t.Fatal(err)
 				}
-			} else {
-				time.Sleep(linkWithin + time.Second)
-				questions := 0 // each round first asks about all blobs that members have brought
-				f.catalog.setOnLinked(func(asked []oci.Digest) {
-					if questions++; questions == 2 {
-						push(asked)
+				all["mallory"].stop()
+				pushed := false
+				push := func([]oci.Digest) {
+					f.catalog.setOnLinked(nil)
+					pushed = true
+					if err := all["honest"].Replicate(t.Context(), f.put(raw, all["honest"]), nil); err != nil {
+						t.Error(err)
 					}
-				})
-				ctx, cancel := context.WithTimeout(t.Context(), 5*linkWithin)
-				defer cancel()
-				_ = all["a"].demoteUnlinked(ctx)
-			}
-			if !pushed || !all["a"].has(d) {
-				t.Errorf("%s: pushed = %t, and the blob is on %v; want it on a", name, pushed, f.holders(d))
-			}
+					f.catalog.setLinked(d, true)
+					if collect {
+						all["a"].local.unlinked.soonFree(t.Context(), "") // finds the link, as the background work would
+					}
+					time.Sleep(2 * linkWithin)
+				}
+				if collect {
+					f.catalog.setOnLinked(push)
+					if _, err := all["a"].Collect(t.Context(), false); err != nil {
+						t.Fatal(err)
+					}
+				} else {
+					time.Sleep(linkWithin + time.Second)
+					questions := 0 // each round first asks about all blobs that members have brought
+					f.catalog.setOnLinked(func(asked []oci.Digest) {
+						if questions++; questions == 2 {
+							push(asked)
+						}
+					})
+					ctx, cancel := context.WithTimeout(t.Context(), 5*linkWithin)
+					defer cancel()
+					_ = all["a"].demoteUnlinked(ctx)
+				}
+				if !pushed || !all["a"].has(d) {
+					t.Errorf("pushed = %t, and the blob is on %v; want it on a", pushed, f.holders(d))
+				}
+			})
 		})
 	}
 }
