@@ -137,7 +137,7 @@ func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest)
 	delete(byNode, r.cfg.Node)
 	for id, asked := range byNode {
 		have, _ := r.peers.offer(ctx, up[id], asked) // none after an error: then each blob is tried, which names the error
-		_ = r.peers.copyNotes(ctx, up[id], have) // the node also reads them from the catalog
+		_ = r.peers.copyNotes(ctx, up[id], have)     // the node also reads them from the catalog
 		for _, d := range asked {
 			lacking[d] = lacking[d] || !have[d]
 		}
