@@ -10,14 +10,38 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
+// maxRereadBytes is how many bytes of manifests one list reads again for further indexes. A member can make this node cache many indexes
+// of the same huge manifests.
+const maxRereadBytes = 8 << 20
+
+// limitRereads returns a reader that reads each manifest twice for free: as an image, and as a part of one index. After maxRereadBytes,
+// further reads of such a manifest fail with oci.ErrTooLarge.
+func limitRereads(read manifestReader) manifestReader {
+	reads, left := map[oci.Digest]int{}, maxRereadBytes
+	return func(d oci.Digest) (string, []byte, error) {
+		reads[d]++
+		again := reads[d] > 2
+		if again && left <= 0 {
+			return "", nil, oci.ErrTooLarge
+		}
+		mediaType, raw, err := read(d)
+		if again {
+			left -= len(raw)
+		}
+		return mediaType, raw, err
+	}
+}
+
 // storedImages returns the images whose tags or manifests this node has, and their content by digest. An image is there once for each
-// of its tags. Without a tag it is there once, unless an index of its repository lists it.
+// of its tags. Without a tag it is there once, unless an index of its repository lists it. See limitRereads for content that may be
+// incomplete.
 func (a *Agent) storedImages() ([]oci.Image, map[oci.Digest]content) {
 	names, contents, covered := map[oci.Image]bool{}, map[oci.Digest]content{}, map[oci.Image]bool{}
+	read := limitRereads(a.parts.Store.PeekManifest)
 	for _, name := range a.parts.Images.Known() {
 		c, ok := contents[name.Digest]
 		if !ok {
-			c, _ = readContent(a.parts.Store.PeekManifest, name.Digest, nil) // most platforms are missing
+			c, _ = readContent(read, name.Digest, nil) // most platforms are missing
 			contents[name.Digest] = c
 		}
 		names[name] = true
@@ -34,8 +58,9 @@ func (a *Agent) storedImages() ([]oci.Image, map[oci.Digest]content) {
 // listStored answers ListStored. The Hosts of an image are not empty when this node has all layers of a platform. It never fails.
 func (a *Agent) listStored(_ context.Context, q request) (reply, error) {
 	names, contents := a.storedImages()
-	for _, name := range q.Images { // it may be a part of an index
-		if c, _ := readContent(a.parts.Store.PeekManifest, name.Digest, nil); len(c.sizes) > 0 && len(q.Images) == 1 {
+	if len(q.Images) == 1 { // it may be a part of an index
+		name := q.Images[0]
+		if c, _ := readContent(a.parts.Store.PeekManifest, name.Digest, nil); len(c.sizes) > 0 {
 			names, contents[name.Digest] = append(names, name), c
 		}
 	}

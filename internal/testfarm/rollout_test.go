@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -26,7 +27,9 @@ import (
 	"github.com/pullonce/pullonce/internal/images"
 	"github.com/pullonce/pullonce/internal/testfarm"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/oci"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	"github.com/pullonce/pullonce/rollout"
 )
 
@@ -393,5 +396,48 @@ func TestAMemberNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 		if want := callers[nameInTable(call)]; (code == codes.PermissionDenied) != (want == "trusted nodes") {
 			t.Errorf("%s by an ordinary member ends with %v; it is for %s", call, code, want)
 		}
+	}
+}
+
+// A member makes a node cache the manifests of its own public repository, and then asks for the list of images.
+func TestManyIndexesOfTheSameManifestsDoNotFillTheMemoryOfAList(t *testing.T) { //nolint:paralleltest // it counts the allocations of the process
+	f := trusted(t, 2)
+	victim, stolen := f.Nodes[0], f.Nodes[1]
+	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
+		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
+	})
+	attacked := victim.Attacked(stolen.Steal())
+	cache := func(m document) oci.Descriptor {
+		if _, err := f.Hub.PutManifest(web, m.digest.String(), m.mediaType, m.raw); err != nil {
+			t.Fatal(err)
+		}
+		f.Eventually("the manifest", func() bool {
+			_, err := attacked.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
+				Kind: trackerpb.DocumentRequest_KIND_GET_MANIFEST, Upstream: "docker.io", Repository: web, Reference: m.digest.String(),
+			})
+			return err == nil
+		})
+		return oci.Descriptor{MediaType: m.mediaType, Digest: m.digest, Size: int64(len(m.raw))}
+	}
+	const manifests, indexes = 2, 40
+	var children []oci.Descriptor
+	for i := range manifests {
+		layers := make([]oci.Descriptor, 9000)
+		for j := range layers {
+			layers[j] = oci.Descriptor{MediaType: "a/b", Digest: sum256(fmt.Append(nil, i, j)), Size: 1}
+		}
+		children = append(children, cache(manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": layers[0], "layers": layers})))
+	}
+	for i := range indexes {
+		cache(manifestOf(t, v1.MediaTypeImageIndex, map[string]any{"manifests": children, "annotations": map[string]string{"i": fmt.Sprint(i)}}))
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	list := &rolloutpb.Document{}
+	err := attacked.Invoke(t.Context(), rolloutpb.Rollout_ListStored_FullMethodName, &rolloutpb.Document{Json: []byte("{}")}, list)
+	runtime.ReadMemStats(&after)
+	listed := bytes.Count(list.GetJson(), []byte(web))
+	if mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20; err != nil || listed < indexes || mebibytes > 512 {
+		t.Errorf("ListStored = %d images, %v, and allocates %d MiB; want %d and at most 512 MiB", listed, err, mebibytes, indexes)
 	}
 }
