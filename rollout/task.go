@@ -41,7 +41,7 @@ type task struct {
 // A taskState says how far a task is.
 type taskState struct {
 	content  content // as far as the manifests are known
-	reserved bool    // the cache has space for all of it
+	reserved bool    // the cache has space for all of it; false after a failed attempt
 	done     bool
 	err      error // of the last attempt
 }
@@ -109,7 +109,7 @@ func (a *Agent) attempt(ctx context.Context, t *task) bool {
 	if err != nil && t.state().err == nil {
 		a.log.Warn("image not fetched, trying again", slog.String("image", t.goal.image.String()), slog.Any("error", err))
 	}
-	t.change(func(s *taskState) { s.done, s.err = err == nil, err })
+	t.change(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err }) // a layer may not exist
 	return err == nil
 }
 

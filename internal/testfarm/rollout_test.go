@@ -441,3 +441,22 @@ func TestManyIndexesOfTheSameManifestsDoNotFillTheMemoryOfAList(t *testing.T) { 
 		t.Errorf("ListStored = %d images, %v, and allocates %d MiB; want %d and at most 512 MiB", listed, err, mebibytes, indexes)
 	}
 }
+
+// With hosted.on_push, the right to push to one repository is enough to warm such an image.
+func TestAWarmImageWhoseLayerDoesNotExistTakesNoSpaceFromOthers(t *testing.T) {
+	t.Parallel()
+	f := rolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes, c.Store.Floor = 5*mib, 0 })
+	missing := oci.Descriptor{MediaType: "a/b", Digest: sum256([]byte("missing")), Size: 4 * mib}
+	m := manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": missing, "layers": []any{}})
+	if _, err := f.Hub.PutManifest(web, "false", m.mediaType, m.raw); err != nil {
+		t.Fatal(err)
+	}
+	r := operate(t, f, imageapi.Warm, web+":false", imageapi.Request{Seconds: hour, Percent: 100})
+	f.Eventually("the failure of the fetch", func() bool {
+		return operate(t, f, imageapi.Progress, r.Images[0].Name.String(), imageapi.Request{}).Hosts[0].Error != ""
+	})
+	image(t, f, 1461, web, "stable", 3*mib)
+	f.Eventually("space for another image", func() bool {
+		return operate(t, f, imageapi.Warm, webStable, imageapi.Request{Seconds: hour, Percent: 100}).Started
+	})
+}
