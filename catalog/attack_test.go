@@ -436,3 +436,16 @@ func TestAMemberRedefinesNothingThatWasPushedDuringItsLogin(t *testing.T) {
 		attacks.Wait()
 	})
 }
+
+// A member with a login can give one manifest a million tags. A voter then needs seconds for its note.
+func TestANoteThatTakesSecondsKeepsNoNodeFromReadingNotes(t *testing.T) {
+	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+		trusted, _ := underAttack(n)
+		n.notesTake.Store(int64(10 * time.Second))
+		for _, f := range trusted { // one of them has no replica
+			if _, err := f.catalog.Notes(t.Context(), []oci.Digest{digestOf("slow")}, true); err != nil {
+				t.Errorf("Notes on %s = %v; want an answer", f.id, err)
+			}
+		}
+	})
+}

@@ -29,6 +29,7 @@ import (
 
 	"github.com/pullonce/pullonce/catalog/state"
 	"github.com/pullonce/pullonce/member"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
 // fakeNetwork is a farm's network in memory: it delays, and cuts pairs of nodes apart. A cut link swallows what is sent.
@@ -38,6 +39,8 @@ type fakeNetwork struct {
 	witness *witness   // or nil
 	real    bool       // calls go through gRPC itself
 	rand    *rand.Rand // under mu
+
+	notesTake atomic.Int64 // nanoseconds that a node needs to answer a question for notes
 
 	mu    sync.Mutex
 	nodes map[string]*fakeNode
@@ -515,6 +518,9 @@ func (c fakeConn) Invoke(ctx context.Context, method string, args, reply any, _ 
 	to := c.net.running(c.to)
 	if to == nil {
 		return status.Error(codes.Unavailable, "connection refused")
+	}
+	if q, ok := args.(*catalogpb.QueryRequest); ok && q.GetQuestion().GetKind() == catalogpb.Question_KIND_NOTES {
+		time.Sleep(time.Duration(c.net.notesTake.Load()))
 	}
 	request := proto.Clone(args.(proto.Message))
 	i := slices.IndexFunc(to.desc.Methods, func(m grpc.MethodDesc) bool { return "/"+to.desc.ServiceName+"/"+m.MethodName == method })

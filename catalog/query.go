@@ -13,6 +13,10 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
+// notesPatience replaces Config.Ask in a question for recovery notes. One note with very many tags takes seconds, and must not keep a
+// node from reading the others.
+const notesPatience = time.Minute
+
 // ask returns the answer to a question. The leader answers, so that the answer has everything that was committed before.
 // With stale, this node's replica or any voter answers, and recent writes may be missing. The error is ErrNoQuorum when
 // nobody answers in time, and oci.ErrDenied when only trusted nodes may ask and this node is none.
@@ -24,12 +28,16 @@ func (c *Catalog) ask(ctx context.Context, q *catalogpb.Question, stale bool) (*
 	}
 	began := time.Now()
 	var answer *catalogpb.Answer
+	timeout := c.cfg.Ask
+	if q.GetKind() == catalogpb.Question_KIND_NOTES {
+		timeout = notesPatience
+	}
 	local := func(ctx context.Context, r *replica) (err error) {
 		answer, err = c.answerAsLeader(ctx, r, q)
 		return err
 	}
 	remote := func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Ask)
+		ctx, cancel := c.parts.Latency.WithTimeout(ctx, timeout)
 		defer cancel()
 		reply, err := client.Query(ctx, &catalogpb.QueryRequest{Catalog: catalog, Stale: stale, Question: q})
 		if err != nil {

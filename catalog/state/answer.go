@@ -69,12 +69,12 @@ func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 	return a, nil
 }
 
-// answerNotes appends the recovery note of each digest in q to a, in the order of q. It stops after 1 MiB or 1,000
-// notes; the caller asks again for the rest. It fails when a digest is invalid.
+// answerNotes appends the recovery note of each digest in q to a, in the order of q. It stops after 1 MiB, 1,000 notes
+// or maxScannedTags; the caller asks again for the rest. It fails when a digest is invalid.
 func answerNotes(v View, q *catalogpb.Question, a *catalogpb.Answer) error {
 	size := 0
 	for _, text := range q.GetDigests() {
-		if size > maxNotesBytes || len(a.Notes) >= maxPage {
+		if size > maxNotesBytes || len(a.Notes) >= maxPage || len(a.Notes)*v.s.tags.len() > maxScannedTags {
 			break
 		}
 		d, err := oci.ParseDigest(text)

@@ -458,3 +458,16 @@ func TestANoteWithManyDamagedPartsHasAShortError(t *testing.T) {
 		t.Errorf("DecodeNote = %.200v; want %v", many, one)
 	}
 }
+
+// The note of a manifest may take a scan of all tags.
+func TestAnAnswerHasFewerNotesWhenThereAreVeryManyTags(t *testing.T) {
+	s, put := newState(), PutManifest{Repository: "stolen", Descriptor: oci.Descriptor{Digest: blob("tagged")}}
+	for i := range 50_000 {
+		put.Tags = append(put.Tags, fmt.Sprint(i))
+	}
+	s.apply(1, Command{Do: put})
+	q := &catalogpb.Question{Kind: catalogpb.Question_KIND_NOTES, Digests: slices.Repeat([]string{blob("other").String()}, maxPage)}
+	if a, err := (View{s}).Answer(q); err != nil || len(a.GetNotes()) == 0 || len(a.GetNotes()) > maxPage/2 {
+		t.Errorf("Answer = %d notes, %v; want 1 to %d", len(a.GetNotes()), err, maxPage/2)
+	}
+}

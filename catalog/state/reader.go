@@ -129,6 +129,9 @@ func page(n int) uint32 { return uint32(max(0, min(n, maxPage))) }
 // maxNotesBytes is the size of an answer, in bytes, after which no further notes are added.
 const maxNotesBytes = 1 << 20
 
+// maxScannedTags is how many tags one answer with notes may scan. Each note counts with all tags of the catalog.
+const maxScannedTags = 20_000_000
+
 // maxScan is how many links are checked for one page of unused links.
 const maxScan = 50_000
 
