@@ -22,6 +22,9 @@ import (
 const (
 	maxPushes   = 1024 // that wait for a worker
 	pushWorkers = 16
+	// maxPushParts limits the manifests, configs and layers of an image that is warmed after its push, for all platforms together.
+	// Each host keeps their list in memory, and a member with a login can push thousands of such images.
+	maxPushParts = 512
 
 	pushWarmFor    = 2 * time.Hour    // how long a pushed image stays warm
 	pushWait       = 10 * time.Minute // how long a webhook waits for the hosts
@@ -40,6 +43,7 @@ type push struct {
 	Hosts      int        `json:"hosts"` // that the rule selects
 	Ready      int        `json:"ready"` // hosts that have the image
 
+	repo oci.Repository
 	rule PushRule
 }
 
@@ -50,7 +54,7 @@ func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user
 			continue
 		}
 		select {
-		case o.pushes <- push{Repository: repo.String(), Tags: tags, Digest: d, User: user, Time: time.Now().UTC(), rule: rule}:
+		case o.pushes <- push{Repository: repo.String(), Tags: tags, Digest: d, User: user, Time: time.Now().UTC(), repo: repo, rule: rule}:
 		default:
 			o.agent.log.Warn("hosted.on_push skipped, too many pushes are waiting", slog.String("repository", repo.String()))
 		}
@@ -80,10 +84,13 @@ func (o *Operator) Run(ctx context.Context) error {
 }
 
 // warmPushed warms the hosts of the rule, if it has any. If the rule has a webhook, it waits until each host is ready or has failed, for
-// pushWait at most, and counts them in p. It fails like Warm.
+// pushWait at most, and counts them in p. It fails like Warm and checkParts.
 func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	if p.rule.Warm == "" {
 		return nil
+	}
+	if err := o.checkParts(ctx, p.repo, p.Digest); err != nil {
+		return err
 	}
 	q := imageapi.Request{Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, Seconds: pushWarmFor.Seconds(), Extend: true}
 	r, err := o.Warm(ctx, q)
@@ -99,6 +106,29 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	}
 	p.Hosts, p.Ready = len(r.Hosts), r.Ready()
 	return err
+}
+
+// checkParts fails with oci.ErrTooLarge when the image d has more than maxPushParts. It also fails when one of its manifests is
+// invalid or cannot be fetched.
+func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Digest) error {
+	parts := 1
+	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {
+		mediaType, raw, err := o.agent.parts.Images.Manifest(ctx, repo, queue[0])
+		if err != nil {
+			return err
+		}
+		m, err := oci.ParseManifest(mediaType, raw)
+		if err != nil {
+			return err
+		}
+		if parts += len(m.Manifests) + len(m.Layers) + 1; parts > maxPushParts {
+			return fmt.Errorf("%w: image with more than %d manifests and layers", oci.ErrTooLarge, maxPushParts)
+		}
+		for _, child := range m.Manifests {
+			queue = append(queue, child.Digest)
+		}
+	}
+	return nil
 }
 
 // callWebhook posts p to the webhook of its rule, if that has one. It fails when webhookTries attempts get no status from 200 to 299. The

@@ -460,3 +460,22 @@ func TestAWarmImageWhoseLayerDoesNotExistTakesNoSpaceFromOthers(t *testing.T) {
 		return operate(t, f, imageapi.Warm, webStable, imageapi.Request{Seconds: hour, Percent: 100}).Started
 	})
 }
+
+// Each host keeps the list of layers of each warm image in memory, and a member needs few bytes for another index of them.
+func TestAPushedImageWithVeryManyLayersIsNotWarmed(t *testing.T) {
+	t.Parallel()
+	called := make(chan struct{}, 10)
+	hook := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { called <- struct{}{} }))
+	defer hook.Close()
+	all, _ := access.ParsePattern("*")
+	f := rolloutFarm(t, 1, func(_ int, c *node.Config) {
+		c.Rollout.OnPush = []rollout.PushRule{{Match: all, Warm: "all", Webhook: hook.URL}}
+	})
+	stolen := hostedAt(t, f.Nodes[0], "stolen")
+	layer := stolen.blob([]byte("{}"))
+	stolen.put(manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": layer, "layers": slices.Repeat([]any{layer}, 1000)}), "huge")
+	f.Eventually("the webhook", func() bool { return len(called) > 0 })
+	if got := operate(t, f, imageapi.Inspect, stolen.name+":huge", imageapi.Request{}).Images[0]; !got.WarmUntil.IsZero() {
+		t.Errorf("the image is warm until %v; want it not warmed", got.WarmUntil)
+	}
+}
