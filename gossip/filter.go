@@ -113,8 +113,8 @@ func (t *filterTransport) filterPackets() {
 	}
 }
 
-// acceptsPacket reports whether one of the gossip keys decrypts a packet. It counts a packet that is too long or cannot
-// be decrypted. When gossip is not encrypted, it accepts every packet. scratch is memory for the decrypted packet.
+// acceptsPacket reports whether a packet is valid and one of the gossip keys decrypts it. It counts all
+// other packets. When gossip is not encrypted, it accepts every packet. scratch is memory for the decrypted packet.
 func (t *filterTransport) acceptsPacket(p *memberlist.Packet, scratch []byte) bool {
 	switch {
 	case !t.gossip.keys.enabled():
@@ -122,7 +122,7 @@ func (t *filterTransport) acceptsPacket(p *memberlist.Packet, scratch []byte) bo
 	case len(p.Buf) > maxPacketBytes:
 		t.gossip.rejections.count(oversized, p.From.String())
 		return false
-	case !t.gossip.keys.canDecrypt(p.Buf, nil, scratch):
+	case !t.gossip.keys.accepts(p.Buf, nil, scratch):
 		t.gossip.rejections.count(undecryptablePacket, p.From.String())
 		return false
 	}
@@ -238,8 +238,8 @@ func (t *filterTransport) readFrame(c *incoming) (reason, error) {
 	if err := c.readAhead(int(size)); err != nil {
 		return timedOut, err
 	}
-	if !t.gossip.keys.canDecrypt(c.buffered[5:], c.buffered[:5], nil) {
-		return undecryptableStream, errors.New("encrypted with an unknown key")
+	if !t.gossip.keys.accepts(c.buffered[5:], c.buffered[:5], nil) {
+		return undecryptableStream, errors.New("invalid, or encrypted with an unknown key")
 	}
 	return 0, nil
 }
@@ -343,7 +343,7 @@ func (c *outgoing) readReply() (*bytes.Buffer, error) {
 	if _, err := io.CopyN(reply, c.Conn, size); err != nil {
 		return nil, err
 	}
-	if !c.keys.canDecrypt(reply.Bytes()[5:], reply.Bytes()[:5], nil) {
+	if !c.keys.accepts(reply.Bytes()[5:], reply.Bytes()[:5], nil) {
 		return nil, errors.New("the reply is invalid, or encrypted with an unknown key")
 	}
 	return reply, nil

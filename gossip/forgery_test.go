@@ -2,14 +2,17 @@ package gossip_test
 
 import (
 	"bytes"
+	"compress/lzw"
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/rand"
 	"encoding/binary"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"math"
 	"net/netip"
+	"runtime"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -192,7 +195,7 @@ func TestAForgedStateExchangeChangesNothing(t *testing.T) {
 		}
 		conf := memberlist.DefaultLANConfig()
 		conf.Name, conf.Transport, conf.Delegate, conf.LogOutput = "liar", net.attach(address), liar{raw}, io.Discard
-		conf.SecretKey = key(1)
+		conf.SecretKey, conf.EnableCompression = key(1), false
 		list, err := memberlist.Create(conf)
 		if err != nil {
 			t.Fatal(err)
@@ -413,4 +416,71 @@ func TestInventedMembersHideNoDeath(t *testing.T) {
 			return aliveCount(nodes[0].Gossip) == 2 && aliveCount(nodes[1].Gossip) == 2
 		})
 	})
+}
+
+// compressed returns a message of memberlist that contains plain in compressed form.
+func compressed(t *testing.T, plain []byte) []byte {
+	t.Helper()
+	var packed bytes.Buffer
+	w := lzw.NewWriter(&packed, lzw.LSB, 8)
+	if _, err := w.Write(plain); err != nil {
+		t.Fatal(err)
+	}
+	if err := w.Close(); err != nil {
+		t.Fatal(err)
+	}
+	const compressedMessage = 9
+	head := binary.BigEndian.AppendUint32([]byte{compressedMessage, 0x81, 0xa3, 'B', 'u', 'f', 0xdb}, uint32(packed.Len()))
+	return append(head, packed.Bytes()...)
+}
+
+func TestASmallMessageOfAMemberTakesLittleMemory(t *testing.T) {
+	const exchangeMessage, compoundMessage, userMessage, checksumMessage = 6, 7, 8, 12
+	const announced = 16 << 20
+	header := func(kind byte, name string, n uint32) []byte {
+		return binary.BigEndian.AppendUint32(append(append([]byte{kind, 0x81, 0xa0 + byte(len(name))}, name...), 0xce), n)
+	}
+	bomb := compressed(t, make([]byte, 9<<20)) // fits into one packet
+	compound := append(binary.BigEndian.AppendUint16([]byte{compoundMessage, 1}, uint16(len(bomb))), bomb...)
+	checked := append(binary.BigEndian.AppendUint32([]byte{checksumMessage}, crc32.ChecksumIEEE(compound)), compound...)
+	for name, c := range map[string]struct{ packet, stream []byte }{
+		"compressed packet":       {packet: bomb},
+		"compressed part":         {packet: compound},
+		"part with a checksum":    {packet: checked},
+		"compressed stream":       {stream: compressed(t, make([]byte, announced))},
+		"a million members":       {stream: header(exchangeMessage, "Nodes", 1<<20)},
+		"a million empty members": {stream: append(header(exchangeMessage, "Nodes", 1<<20), bytes.Repeat([]byte{0x80}, 1<<20)...)},
+		"long state":              {stream: header(exchangeMessage, "UserStateLen", announced)},
+		"long user message":       {stream: header(userMessage, "UserMsgLen", announced)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				net := newNetwork(t)
+				sealedFarm(t, net, 1, nil)
+				attacker := net.attach(net.address(9))
+				packet, stream := encrypt(t, 1, c.packet, nil), frame(t, 1, c.stream)
+				var before, after runtime.MemStats
+				runtime.ReadMemStats(&before)
+				if c.packet != nil {
+					if _, err := attacker.WriteTo(packet, net.address(0)); err != nil {
+						t.Fatal(err)
+					}
+				} else {
+					conn, err := attacker.DialTimeout(net.address(0), time.Second)
+					if err != nil {
+						t.Fatal(err)
+					}
+					defer conn.Close()
+					go func() { _, _ = conn.Write(stream) }()
+					_, _ = io.Copy(io.Discard, conn) // until the node closes the connection
+				}
+				time.Sleep(time.Second)
+				synctest.Wait()
+				runtime.ReadMemStats(&after)
+				if got := after.TotalAlloc - before.TotalAlloc; got >= announced {
+					t.Errorf("a message of %d bytes allocates %d MiB; want less than %d", len(c.packet)+len(c.stream), got>>20, announced>>20)
+				}
+			})
+		})
+	}
 }

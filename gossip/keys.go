@@ -131,10 +131,10 @@ func (k *keys) enabled() bool {
 	return openers != nil && len(*openers) > 0
 }
 
-// canDecrypt reports whether one of the keys decrypts and authenticates message. before is the authenticated data that
-// precedes the message. scratch is memory for the decrypted bytes, which are discarded. It returns false for a message
-// without content and for another version of the format: both can make memberlist v0.7.0 panic.
-func (k *keys) canDecrypt(message, before, scratch []byte) bool {
+// accepts reports whether one of the keys decrypts and authenticates message, and isBounded accepts the content. before is the
+// authenticated data that precedes the message. scratch is memory for the decrypted bytes, which are discarded. It returns
+// false for a message without content and for another version of the format: both can make memberlist v0.7.0 panic.
+func (k *keys) accepts(message, before, scratch []byte) bool {
 	if len(message) <= 1+nonceBytes+tagBytes || message[0] != encryptionVersion {
 		return false
 	}
@@ -144,8 +144,8 @@ func (k *keys) canDecrypt(message, before, scratch []byte) bool {
 	}
 	nonce, sealed := message[1:1+nonceBytes], message[1+nonceBytes:]
 	for _, opener := range *openers {
-		if _, err := opener.Open(scratch[:0], nonce, sealed, before); err == nil {
-			return true
+		if plain, err := opener.Open(scratch[:0], nonce, sealed, before); err == nil {
+			return isBounded(plain)
 		}
 	}
 	return false

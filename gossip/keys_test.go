@@ -30,7 +30,7 @@ func seal(t testing.TB, key, text, before []byte) []byte {
 func TestMessagesAreDecryptedWithTheCurrentKeys(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	k, err := newKeys(nil)
-	if err != nil || k.enabled() || k.canDecrypt(seal(t, key(1), []byte("x"), nil), nil, nil) {
+	if err != nil || k.enabled() || k.accepts(seal(t, key(1), []byte("x"), nil), nil, nil) {
 		t.Fatalf("newKeys without keys: %v, in use %v; want neither, and that nothing opens", err, k.enabled())
 	}
 	for range 500 {
@@ -48,7 +48,7 @@ func TestMessagesAreDecryptedWithTheCurrentKeys(t *testing.T) {
 		for n := range byte(6) {
 			set := slices.ContainsFunc(list, func(l []byte) bool { return l[0] == n })
 			has := slices.ContainsFunc(ring, func(l []byte) bool { return l[0] == n })
-			opens := k.canDecrypt(seal(t, key(n), []byte("text"), []byte("head")), []byte("head"), nil)
+			opens := k.accepts(seal(t, key(n), []byte("text"), []byte("head")), []byte("head"), nil)
 			if has != set || opens != set {
 				t.Fatalf("key %d of %x: the library has it: %v, it opens: %v; want %v", n, list, has, opens, set)
 			}
@@ -77,7 +77,7 @@ func TestKeysMayChangeDuringUse(t *testing.T) {
 						return
 					}
 				}
-				k.canDecrypt(sealed, nil, nil)
+				k.accepts(sealed, nil, nil)
 			}
 		})
 	}
@@ -120,13 +120,13 @@ func FuzzOpens(f *testing.F) {
 	f.Add([]byte{encryptionVersion}, []byte{})
 	f.Fuzz(func(t *testing.T, message, before []byte) {
 		text := bytes.Clone(message)
-		if !k.canDecrypt(message, before, make([]byte, 64)) {
+		if !k.accepts(message, before, make([]byte, 64)) {
 			return
 		}
 		if !bytes.Equal(text, message) {
 			t.Fatal("opening a message has changed it")
 		}
-		if !k.canDecrypt(message, before, nil) || k.canDecrypt(message, append(bytes.Clone(before), 0), nil) {
+		if !k.accepts(message, before, nil) || k.accepts(message, append(bytes.Clone(before), 0), nil) {
 			t.Fatalf("%x opens whatever stands before it", message)
 		}
 	})
