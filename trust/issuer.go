@@ -285,7 +285,7 @@ func (i *issuer) confirmByCatalog(ctx context.Context, r pki.NodeRequest, shown 
 			return err
 		}
 	}
-	return i.nodeKeys.confirm(ctx, r.Node(), r.KeyHash(), state.Number, proven)
+	return i.nodeKeys.confirm(ctx, r.Node(), r.KeyHash(), state, proven)
 }
 
 // confirmWithoutCatalog checks whether a node may renew the certificate shown, while the catalog does not answer. It

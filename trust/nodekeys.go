@@ -32,13 +32,13 @@ type nodeKeys struct {
 }
 
 // confirm checks that the catalog has the same key for the node's ID, and stores there that the node gets a new certificate
-// now. It skips the write when the record is recent and has the same number, which is the version of the farm's list of CAs.
+// now. It skips the write when the record is recent and has the same list of CAs as known, this node's State.
 // It fails with ErrIDTaken when the ID belongs to another key, and when the catalog does not answer.
 //
 // proven says that a certificate proves that the ID belongs to the key. confirm then stores a missing record, because the
 // catalog was lost. Otherwise it fails with ErrTooOld when there is no record, and when the last certificate in it expired
-// more than RenewGrace ago.
-func (k *nodeKeys) confirm(ctx context.Context, node string, keyHash [32]byte, number uint64, proven bool) error {
+// more than RenewGrace ago. It fails with ErrRevoked when there is no record because the node was readmitted after known.
+func (k *nodeKeys) confirm(ctx context.Context, node string, keyHash [32]byte, known *checkedState, proven bool) error {
 	now, err := k.records.catalog.Now(ctx)
 	if err != nil {
 		return err
@@ -54,16 +54,29 @@ func (k *nodeKeys) confirm(ctx context.Context, node string, keyHash [32]byte, n
 			return ErrIDTaken
 		case !proven && (index == 0 || now.Sub(last) > k.cfg.RenewGrace):
 			return ErrTooOld
-		case index != 0 && r.GetCaNumber() == number && expires.Sub(last) < k.cfg.Lifetime/10: // frequent renewals write nothing
+		case index != 0 && r.GetCaNumber() == known.Number && expires.Sub(last) < k.cfg.Lifetime/10: // frequent renewals write nothing
 			return nil
 		case index == 0:
+			if err := k.checkNotRevokedSince(ctx, node, known.Epoch); err != nil {
+				return err
+			}
 			r.KeySha256, r.Joined = keyHash[:], now.UnixNano()
 		}
-		r.Expires, r.CaNumber = expires.UnixNano(), number
+		r.Expires, r.CaNumber = expires.UnixNano(), known.Number
 		if err := k.records.putNode(ctx, node, r, index); !errors.Is(err, ErrChanged) {
 			return err
 		}
 	}
+}
+
+// checkNotRevokedSince fails with ErrRevoked when the node was revoked or removed after an epoch, also if it was readmitted
+// since. It also fails when the catalog does not answer.
+func (k *nodeKeys) checkNotRevokedSince(ctx context.Context, node string, epoch uint64) error {
+	f, err := k.records.farm(ctx)
+	if slices.ContainsFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node && r.GetEpoch() > epoch }) {
+		return ErrRevoked
+	}
+	return err
 }
 
 // confirmFromCopy checks a node's key against the copy of the node keys on disk, for use while the catalog does not

@@ -143,6 +143,23 @@ func (r records) putNode(ctx context.Context, node string, n *trustpb.NodeRecord
 	return nil
 }
 
+// voidKey replaces the hash of a node's key in the catalog by one that no key has. The node can then neither renew nor repeat
+// its join, and its ID stays taken. A missing record is created and lasts until expires, unless expires is zero. voidKey fails
+// when the catalog does not answer.
+func (r records) voidKey(ctx context.Context, node string, expires time.Time) error {
+	_, err := change(ctx, r.catalog, nodeKeysKey+node, checkNodeRecord, func(n *trustpb.NodeRecord, exists bool) (edit, error) {
+		if !exists && expires.IsZero() {
+			return keep, nil
+		}
+		if !exists {
+			n.Expires = expires.UnixNano()
+		}
+		n.KeySha256 = make([]byte, sha256.Size)
+		return put, nil
+	})
+	return err
+}
+
 // Limits in bytes. The State that a farm record stands for must fit into one message and into one entry of the catalog.
 const (
 	maxFarmRecord  = 56 << 10

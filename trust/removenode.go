@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"time"
 
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
@@ -16,13 +17,17 @@ import (
 // node stays revoked.
 //
 // It fails with ErrUnknownNode when the farm does not know the ID, for this node itself, for an invalid ID, when this node is not
-// trusted, in mode FromFiles, and when the catalog does not answer. After an error it can be called again.
+// trusted, in mode FromFiles, and when the catalog does not answer. After an error the node may be unable to renew, and
+// RemoveNode can be called again.
 func (o *operations) RemoveNode(ctx context.Context, node string) error {
 	err := errors.Join(o.mayChange(), o.checkOther(node))
 	if o.cfg.Mode == FromFiles {
 		err = errors.New("its certificate comes from a file")
 	}
 	revoked := false
+	if err == nil { // first: otherwise the node could get a certificate that is newer than the removal
+		err = o.records.voidKey(ctx, node, time.Time{})
+	}
 	if err == nil {
 		revoked, err = o.voidCertificates(ctx, node)
 	}

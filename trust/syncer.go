@@ -181,7 +181,7 @@ func (s *syncer) syncNodeKeys(ctx context.Context, restored bool) error {
 	}
 	state := s.creds.state.Load()
 	if own := s.creds.Certificate(); own != nil && !s.keyStored && state.issues(own) { // otherwise the renewal stores it
-		switch err := s.nodeKeys.confirm(ctx, s.creds.id, pki.KeyHash(own), state.Number, true); {
+		switch err := s.nodeKeys.confirm(ctx, s.creds.id, pki.KeyHash(own), state, true); {
 		case errors.Is(err, ErrIDTaken):
 			s.log.LogAttrs(ctx, slog.LevelError, "another node has the id of this one", slog.String("peer", s.creds.id))
 		case err != nil:

@@ -266,3 +266,58 @@ func TestABackupOfTheCatalogLetsNoRevokedNodeBackIn(t *testing.T) {
 		}
 	})
 }
+
+// beforeWrite calls do once, before the next write of a key to the catalog for which when is true.
+func (f *virtualFarm) beforeWrite(key string, when func() bool, do func()) *atomic.Bool {
+	called := new(atomic.Bool)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.swapFault = func(_, written string) error {
+		if written == key && when() && !called.Swap(true) {
+			do()
+		}
+		return nil
+	}
+	return called
+}
+
+func TestANodeGetsNoCertificateWhileItIsRemoved(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		gone, token := farm.open("gone"), farm.token(a, 1)
+		if err := gone.Join(t.Context(), token, []string{"a"}); err != nil {
+			t.Fatal(err)
+		}
+		void := func() bool { return len(farm.record().GetRevoked()) > 0 }
+		raced := farm.beforeWrite(tokenKeys+token.ID(), void, func() {
+			if gone.renewWithoutCertificate() == nil {
+				t.Error("the node renews its certificate")
+			}
+			if _, _, err := gone.enrollment.client.join(t.Context(), "a", token); err == nil {
+				t.Error("the node repeats its join")
+			}
+		})
+		if err := a.RemoveNode(t.Context(), "gone"); err != nil || !raced.Load() {
+			t.Errorf("RemoveNode() = %v, and has changed the token: %t; want nil and true", err, raced.Load())
+		}
+	})
+}
+
+func TestARenewalThatIsUnderWayBringsNoDeletedKeyBack(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "stolen")
+		a, stolen := all[0], all[1]
+		time.Sleep(5 * 24 * time.Hour) // so that a renewal writes to the catalog
+		raced := farm.beforeWrite(nodeKeysKey+"stolen", func() bool { return true }, func() {
+			if err := a.Readmit(t.Context(), "stolen"); err != nil {
+				t.Error(err)
+			}
+		})
+		if _, _, err := stolen.enrollment.client.renew(t.Context(), "a"); err == nil || !raced.Load() {
+			t.Fatalf("renew() = %v, and has written the key: %t; want an error and true", err, raced.Load())
+		}
+		if stolen.renewWithoutCertificate() == nil {
+			t.Error("after Readmit(), the old key gets a certificate without a token")
+		}
+	})
+}
