@@ -110,7 +110,10 @@ func (k *nodeKeys) updateCopy(ctx context.Context) error {
 	var c trustpb.NodeKeys
 	for _, e := range entries {
 		if r, err := parseRecord(e.Value, checkNodeRecord); err == nil {
-			c.Nodes = append(c.Nodes, &trustpb.NodeKeys_Node{Id: strings.TrimPrefix(e.Key, nodeKeysKey), KeySha256: r.GetKeySha256()})
+			c.Nodes = append(c.Nodes, &trustpb.NodeKeys_Node{
+				Id: strings.TrimPrefix(e.Key, nodeKeysKey), KeySha256: r.GetKeySha256(),
+				Joined: r.GetJoined(), Tokens: r.GetTokens(), Inviters: r.GetInviters(),
+			})
 		}
 	}
 	slices.SortFunc(c.GetNodes(), func(x, y *trustpb.NodeKeys_Node) int { return cmp.Compare(x.GetId(), y.GetId()) })
@@ -196,7 +199,10 @@ func (k *nodeKeys) restoreFromCopy(ctx context.Context) error {
 		return err
 	}
 	for _, n := range nodes {
-		r := &trustpb.NodeRecord{KeySha256: n.GetKeySha256(), Joined: now.UnixNano(), Expires: now.Add(k.cfg.Lifetime).UnixNano()}
+		r := &trustpb.NodeRecord{
+			KeySha256: n.GetKeySha256(), Expires: now.Add(k.cfg.Lifetime).UnixNano(),
+			Joined: cmp.Or(n.GetJoined(), now.UnixNano()), Tokens: n.GetTokens(), Inviters: n.GetInviters(), // a copy of v0.1.0 has none of these
+		}
 		err := k.records.putNode(ctx, n.GetId(), r, 0)
 		if err != nil && !errors.Is(err, ErrChanged) {
 			return err

@@ -321,3 +321,25 @@ func TestARenewalThatIsUnderWayBringsNoDeletedKeyBack(t *testing.T) {
 		}
 	})
 }
+
+func TestARevocationFindsInvitedNodesAfterTheLossOfTheCatalog(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		token, joined := farm.token(a, 2), time.Now()
+		for _, id := range []string{"stolen", "invited"} {
+			if _, err := farm.joinAs(id, token); err != nil {
+				t.Fatal(err)
+			}
+		}
+		time.Sleep(time.Hour)
+		synctest.Wait()
+		farm.mu.Lock()
+		farm.catalog = map[string]Entry{}
+		farm.mu.Unlock()
+		time.Sleep(5 * time.Minute)
+		report, err := a.Revoke(t.Context(), "stolen")
+		if err != nil || len(report.Invited) != 1 || report.Invited[0].ID != "invited" || report.Invited[0].Joined.Sub(joined) > time.Minute {
+			t.Errorf("Revoke() = %+v, %v; want the node that has joined at %v", report.Invited, err, joined)
+		}
+	})
+}

@@ -1555,9 +1555,13 @@ func (x *Request_Registry) GetCsr() []byte {
 }
 
 type NodeKeys_Node struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	KeySha256     []byte                 `protobuf:"bytes,2,opt,name=key_sha256,json=keySha256,proto3" json:"key_sha256,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Id        string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	KeySha256 []byte                 `protobuf:"bytes,2,opt,name=key_sha256,json=keySha256,proto3" json:"key_sha256,omitempty"`
+	// As in NodeRecord. After a loss of the catalog, a revocation needs them to find the nodes that it has to report.
+	Joined        int64    `protobuf:"varint,3,opt,name=joined,proto3" json:"joined,omitempty"`
+	Tokens        []string `protobuf:"bytes,4,rep,name=tokens,proto3" json:"tokens,omitempty"`
+	Inviters      []string `protobuf:"bytes,5,rep,name=inviters,proto3" json:"inviters,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1602,6 +1606,27 @@ func (x *NodeKeys_Node) GetId() string {
 func (x *NodeKeys_Node) GetKeySha256() []byte {
 	if x != nil {
 		return x.KeySha256
+	}
+	return nil
+}
+
+func (x *NodeKeys_Node) GetJoined() int64 {
+	if x != nil {
+		return x.Joined
+	}
+	return 0
+}
+
+func (x *NodeKeys_Node) GetTokens() []string {
+	if x != nil {
+		return x.Tokens
+	}
+	return nil
+}
+
+func (x *NodeKeys_Node) GetInviters() []string {
+	if x != nil {
+		return x.Inviters
 	}
 	return nil
 }
@@ -1721,13 +1746,16 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\x06tokens\x18\x03 \x03(\tR\x06tokens\x12\x18\n" +
 	"\aexpires\x18\x04 \x01(\x03R\aexpires\x12\x1a\n" +
 	"\binviters\x18\x05 \x03(\tR\binviters\x12\x1b\n" +
-	"\tca_number\x18\x06 \x01(\x04R\bcaNumber\"v\n" +
+	"\tca_number\x18\x06 \x01(\x04R\bcaNumber\"\xc3\x01\n" +
 	"\bNodeKeys\x123\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x1d.pullonce.trust.NodeKeys.NodeR\x05nodes\x1a5\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x1d.pullonce.trust.NodeKeys.NodeR\x05nodes\x1a\x81\x01\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
-	"key_sha256\x18\x02 \x01(\fR\tkeySha256*\xa4\x02\n" +
+	"key_sha256\x18\x02 \x01(\fR\tkeySha256\x12\x16\n" +
+	"\x06joined\x18\x03 \x01(\x03R\x06joined\x12\x16\n" +
+	"\x06tokens\x18\x04 \x03(\tR\x06tokens\x12\x1a\n" +
+	"\binviters\x18\x05 \x03(\tR\binviters*\xa4\x02\n" +
 	"\x06Status\x12\x16\n" +
 	"\x12STATUS_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tSTATUS_OK\x10\x01\x12\x14\n" +
