@@ -22,6 +22,7 @@ type NodeRevocation struct {
 	Invited    List[InvitedNode] `json:"invited"`     // other nodes that have joined with these tokens, the earliest first
 	WasTrusted bool              `json:"was_trusted"` // the node had the right to vote
 	WasVoter   bool              `json:"was_voter"`   // the node's disk has the key of the farm's CA
+	Unlisted   bool              `json:"unlisted"`    // the list of revocations is full: the node is a member until the CA is replaced
 	Missed     int               `json:"missed"`      // members that could not be reached; they learn of it by gossip
 }
 

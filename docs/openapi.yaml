@@ -648,6 +648,8 @@ components:
           items:
             type: string
           type: array
+        unlisted:
+          type: boolean
         was_trusted:
           type: boolean
         was_voter:
@@ -664,6 +666,7 @@ components:
       - invited
       - was_trusted
       - was_voter
+      - unlisted
       - missed
       type: object
     NodeStatus:

@@ -137,7 +137,7 @@ func (o adminBackend) RevokeNode(ctx context.Context, id string) (adminapi.NodeR
 		return adminapi.NodeRevocation{}, err
 	}
 	report, err := t.Revoke(ctx, id)
-	r := adminapi.NodeRevocation{WasTrusted: report.WasTrusted, WasVoter: report.WasVoter, Missed: report.Missed}
+	r := adminapi.NodeRevocation{WasTrusted: report.WasTrusted, WasVoter: report.WasVoter, Unlisted: report.Unlisted, Missed: report.Missed}
 	for _, token := range report.Tokens {
 		r.Tokens = append(r.Tokens, token.ID)
 	}

@@ -42,6 +42,8 @@ type RevocationReport struct {
 	// WasTrusted says that the node had the right to vote. WasVoter says that it was a voter: whoever has its disk has the key
 	// of the farm's CA, until ReplaceCA.
 	WasTrusted, WasVoter bool
+	// Unlisted says that the list of revocations was full. The node cannot renew, but members accept it until ReplaceCA.
+	Unlisted bool
 	// Missed is the number of members that could not be reached. They learn of the revocation by gossip.
 	Missed int
 }
@@ -55,7 +57,7 @@ type InvitedNode struct {
 // Revoke excludes a node from the farm: members close their connections with it, its certificate becomes invalid, and
 // it can neither renew nor join before Readmit. It loses its trust, its tokens are deleted, and the gossip key is
 // replaced, because the node knows it. When Revoke returns, the revocation is in effect on all members that can be
-// reached. The node need not be a member.
+// reached. The node need not be a member. If the report says Unlisted, the node stays a member until ReplaceCA.
 //
 // Revoke fails for this node itself and for an invalid ID, when this node is not trusted, when the catalog does not
 // answer, and when it belongs to another farm. After an error the node may be revoked, but not everything undone; then
@@ -70,6 +72,9 @@ func (o *operations) Revoke(ctx context.Context, node string) (RevocationReport,
 	}
 	o.log.LogAttrs(ctx, slog.LevelWarn, "node revoked", slog.String("peer", node),
 		slog.Int("tokens_deleted", len(report.Tokens)), slog.Int("nodes_invited", len(report.Invited)), slog.Int("members_missed", report.Missed))
+	if report.Unlisted {
+		o.log.LogAttrs(ctx, slog.LevelError, "the list of revocations is full: the node is a member until the CA is replaced", slog.String("peer", node))
+	}
 	if report.WasVoter {
 		o.log.LogAttrs(ctx, slog.LevelError, "the revoked node was a voter: whoever has its disk can issue certificates of this farm", slog.String("peer", node))
 	}
@@ -82,7 +87,11 @@ func (o *operations) Revoke(ctx context.Context, node string) (RevocationReport,
 func (o *operations) revoke(ctx context.Context, node string) (RevocationReport, error) {
 	report := RevocationReport{WasVoter: o.cfg.Mode != FromFiles && o.membership.IsVoter(node)}
 	var err error
-	if report.WasTrusted, err = o.storeRevocation(ctx, node); err != nil {
+	report.WasTrusted, err = o.storeRevocation(ctx, node)
+	if errors.Is(err, errListFull) && o.cfg.Mode != FromFiles {
+		report.Unlisted, err = true, o.storeUnlisted(ctx, node)
+	}
+	if err != nil {
 		return report, err
 	}
 	report.Missed = o.replica.publish(ctx) // first: until then the node can create other tokens
@@ -93,7 +102,7 @@ func (o *operations) revoke(ctx context.Context, node string) (RevocationReport,
 }
 
 // storeRevocation revokes a node in the catalog and removes its trust, unless it is revoked already. Except in mode FromFiles,
-// it also requests a new gossip key. It fails when the catalog does not answer or belongs to another farm.
+// it also requests a new gossip key. It fails with errListFull, and when the catalog does not answer or belongs to another farm.
 func (o *operations) storeRevocation(ctx context.Context, node string) (wasTrusted bool, err error) {
 	if err := o.restoreCatalog(ctx); err != nil {
 		return false, err
@@ -111,15 +120,33 @@ func (o *operations) storeRevocation(ctx context.Context, node string) (wasTrust
 		}
 		wasTrusted = slices.Contains(f.GetTrusted(), node)
 		o.dropOldRevocations(f, now)
-		f.Revoked = slices.DeleteFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node })
-		f.Revoked = append(f.Revoked, &trustpb.Revocation{Node: node, At: now.UnixNano(), Epoch: f.GetEpoch() + 1})
 		distrust(f, node)
 		if o.cfg.Mode != FromFiles {
 			requestRotation(f)
 		}
-		return put, nil
+		return put, addRevocation(f, &trustpb.Revocation{Node: node, At: now.UnixNano(), Epoch: f.GetEpoch() + 1}, fullForRevocations)
 	})
 	return wasTrusted, err
+}
+
+// storeUnlisted voids a node's key in the catalog and removes its trust. That needs no room in the list of revocations. The
+// node's last certificate stays valid until it expires or the CA is replaced. storeUnlisted fails when the catalog does not answer.
+func (o *operations) storeUnlisted(ctx context.Context, node string) error {
+	now, err := o.records.catalog.Now(ctx)
+	if err != nil {
+		return err
+	}
+	if err := o.records.voidKey(ctx, node, now.Add(o.cfg.Lifetime)); err != nil {
+		return err
+	}
+	_, err = o.records.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
+		if !exists {
+			return keep, errNotFounded
+		}
+		distrust(f, node)
+		return put, nil // also without a change: voters copy the keys to disk in each new epoch
+	})
+	return err
 }
 
 // deleteTokens deletes the tokens that a node has created and those that it has joined with, and returns them. joined has

@@ -164,6 +164,9 @@ func (r records) voidKey(ctx context.Context, node string, expires time.Time) er
 const (
 	maxFarmRecord  = 56 << 10
 	maxCertificate = 4 << 10
+
+	fullForRevocations = maxFarmRecord - 4<<10      // leaves room for replacing the CA and the gossip key
+	fullForRemovals    = fullForRevocations - 8<<10 // leaves room for about 100 revocations
 )
 
 // gossipKeysPurpose is the purpose with which gossip keys are encrypted by a pki.SealKey.
@@ -172,6 +175,7 @@ const gossipKeysPurpose = "gossip keys"
 var (
 	errNotFounded = errors.New("the farm's first node has not stored the trust state in the catalog yet")
 	errOtherFarm  = errors.New("the catalog belongs to a farm with another CA")
+	errListFull   = errors.New("too many nodes were revoked or removed in the last months")
 )
 
 // checkFarmRecord returns errBadRecord when a field of the farm's record is missing, too long or invalid.
@@ -238,6 +242,18 @@ func (r records) changeFarm(ctx context.Context, apply func(f *trustpb.FarmRecor
 // revokes reports whether a node is revoked in the farm's record.
 func revokes(f *trustpb.FarmRecord, node string) bool {
 	return slices.ContainsFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node && !r.GetReadmitted() })
+}
+
+// addRevocation adds r to the farm's record f, which the caller stores. It replaces an earlier revocation of the same node.
+// Without such a one, it fails with errListFull when f gets longer than limit bytes; the caller must then discard f.
+func addRevocation(f *trustpb.FarmRecord, r *trustpb.Revocation, limit int) error {
+	before := len(f.GetRevoked())
+	f.Revoked = slices.DeleteFunc(f.GetRevoked(), func(old *trustpb.Revocation) bool { return old.GetNode() == r.GetNode() })
+	f.Revoked = append(f.Revoked, r)
+	if len(f.GetRevoked()) > before && proto.Size(f) > limit {
+		return errListFull
+	}
+	return nil
 }
 
 // restore writes known, this node's State, to a catalog that has an older one or none: the catalog is new, was lost, or

@@ -56,8 +56,8 @@ func (o *operations) JoinedNodes(ctx context.Context) ([]string, error) {
 }
 
 // voidCertificates writes to the catalog that the certificates of a node that were issued until now are void. It changes nothing
-// for a node without a valid certificate, and reports whether the node is revoked. It fails when the farm has no record, and when
-// the catalog does not answer.
+// for a node without a valid certificate, and reports whether the node is revoked. It fails with errListFull, when the farm has no record,
+// and when the catalog does not answer.
 func (o *operations) voidCertificates(ctx context.Context, node string) (revoked bool, err error) {
 	_, joined, err := load(ctx, o.records.catalog, nodeKeysKey+node, checkNodeRecord)
 	if err != nil {
@@ -76,9 +76,7 @@ func (o *operations) voidCertificates(ctx context.Context, node string) (revoked
 			return keep, nil
 		}
 		o.dropOldRevocations(f, now)
-		f.Revoked = slices.DeleteFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node })
-		f.Revoked = append(f.Revoked, &trustpb.Revocation{Node: node, At: now.UnixNano(), Epoch: f.GetEpoch() + 1, Readmitted: true})
-		return put, nil
+		return put, addRevocation(f, &trustpb.Revocation{Node: node, At: now.UnixNano(), Epoch: f.GetEpoch() + 1, Readmitted: true}, fullForRemovals)
 	})
 	return revoked, err
 }

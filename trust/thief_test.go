@@ -2,15 +2,20 @@ package trust
 
 import (
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	trustpb "github.com/pullonce/pullonce/proto/trust"
+	"github.com/pullonce/pullonce/trust/pki"
 )
 
 // A thief has broken into an ordinary member. It knows the tokens that this node has joined with.
@@ -340,6 +345,77 @@ func TestARevocationFindsInvitedNodesAfterTheLossOfTheCatalog(t *testing.T) {
 		report, err := a.Revoke(t.Context(), "stolen")
 		if err != nil || len(report.Invited) != 1 || report.Invited[0].ID != "invited" || report.Invited[0].Joined.Sub(joined) > time.Minute {
 			t.Errorf("Revoke() = %+v, %v; want the node that has joined at %v", report.Invited, err, joined)
+		}
+	})
+}
+
+// fillList adds revocations to the catalog until one more with a long ID does not fit into limit bytes.
+func (f *virtualFarm) fillList(at *virtualNode, limit int, readmitted bool) {
+	f.t.Helper()
+	_, err := at.operations.records.changeFarm(f.t.Context(), func(r *trustpb.FarmRecord, _ bool) (edit, error) {
+		for i := 0; proto.Size(r) <= limit; i++ {
+			r.Revoked = append(r.Revoked, &trustpb.Revocation{Node: fmt.Sprintf("%064d", i), At: time.Now().UnixNano(), Epoch: 1, Readmitted: readmitted})
+		}
+		r.Revoked = r.GetRevoked()[:len(r.GetRevoked())-1]
+		return put, nil
+	})
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+// A token for many nodes lets a thief add more nodes than the list of revocations holds.
+func TestANodeIsShutOutAlthoughTheListOfRevocationsIsFull(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		id := strings.Repeat("x", pki.MaxName)
+		a := farm.start(1, "a")[0]
+		stolen, token := farm.open(id), farm.token(a, 1000)
+		if err := stolen.Join(t.Context(), token, []string{"a"}); err != nil {
+			t.Fatal(err)
+		}
+		farm.fillList(a, fullForRevocations+200, false)
+		report, err := a.Revoke(t.Context(), id)
+		if err != nil || !report.Unlisted || len(report.Tokens) != 1 || a.IsTrusted(id) {
+			t.Fatalf("Revoke() = %+v, %v; want an unlisted node without token and trust", report, err)
+		}
+		if err := a.Readmit(t.Context(), id); err == nil {
+			t.Error("Readmit() frees the ID of a node whose certificate is valid")
+		}
+		lists, err := a.NewCA(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := a.ReplaceCA(t.Context(), signLists(t, a.Trust, lists)); err != nil {
+			t.Fatal(err)
+		}
+		for range 2 { // while the CA is being replaced, and afterwards
+			if _, _, err := stolen.enrollment.client.renew(t.Context(), "a"); !errors.Is(err, ErrIDTaken) {
+				t.Errorf("renew() = %v; want %v", err, ErrIDTaken)
+			}
+			time.Sleep(2 * replacementTimeout)
+		}
+		if c := connect(t, stolen.Trust, a.Trust, "a"); c.acceptedError == nil {
+			t.Error("the node is accepted")
+		}
+		if contains(a.GossipKeys(), stolen.GossipKeys()[0]) {
+			t.Error("the node knows a gossip key")
+		}
+		if _, err := farm.joinAs("new", farm.token(a, 1)); err != nil {
+			t.Errorf("Join() of another node = %v", err)
+		}
+	})
+}
+
+func TestRemovedNodesLeaveRoomForRevocations(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		id := strings.Repeat("x", pki.MaxName)
+		a := farm.start(1, "a", id, "stolen")[0]
+		farm.fillList(a, fullForRemovals, true)
+		if err := a.RemoveNode(t.Context(), id); !errors.Is(err, errListFull) {
+			t.Errorf("RemoveNode() = %v; want %v", err, errListFull)
+		}
+		if _, err := a.Revoke(t.Context(), "stolen"); err != nil || !a.IsRevoked("stolen") {
+			t.Errorf("Revoke() = %v; want a revoked node", err)
 		}
 	})
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strconv"
@@ -185,9 +186,13 @@ func parseSince(text string) (time.Time, error) {
 	return at, nil
 }
 
+// errUnlisted is returned when members still accept a revoked node.
+var errUnlisted = errors.New("the list of revocations is full, so members still accept the nodes that it lacks: run p2pctl trust rotate-ca to shut them out")
+
 // revokeNode excludes a node from the farm and prints what that has undone. Unless since is zero, it also revokes the nodes
 // that have joined with tokens of a revoked node since then. Unless force is set, it fails when no member has the ID. It also
-// fails when the node at a.client does not answer or refuses; the nodes revoked until then stay revoked.
+// fails when the node at a.client does not answer or refuses; the nodes revoked until then stay revoked. It fails with
+// errUnlisted after all nodes are done.
 func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.Time) error {
 	if !force {
 		if err := a.requireID(ctx, id); err != nil {
@@ -224,7 +229,7 @@ func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.
 		last.TrustStatus = r.TrustStatus
 		last.Tokens = append(last.Tokens, r.Tokens...)
 		last.WasTrusted, last.WasVoter = last.WasTrusted || r.WasTrusted, last.WasVoter || r.WasVoter
-		last.Missed = max(last.Missed, r.Missed)
+		last.Unlisted, last.Missed = last.Unlisted || r.Unlisted, max(last.Missed, r.Missed)
 	}
 	stop()
 	text := fmt.Sprintf("revoked node %s; p2pctl node readmit lets it join again", strings.Join(done, ", "))
@@ -234,6 +239,9 @@ func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.
 	a.explainRevocation(last)
 	for _, id := range done {
 		a.explainUsers(ctx, id)
+	}
+	if last.Unlisted {
+		return errUnlisted
 	}
 	return nil
 }
