@@ -16,6 +16,9 @@ import (
 const (
 	// maxClaims limits the members that are checked at the same time, so that invented ones cost little.
 	maxClaims = 4096
+	// admitPeriod is the time in which memberlist gets at most maxClaims unknown members. memberlist deletes dead members only
+	// after it has probed all live ones, which takes up to nine hours with so many.
+	admitPeriod = 12 * time.Hour
 	// maxQuestions limits the unknown members that are asked at the same time.
 	maxQuestions = 64
 	// shortPause is the time until the same member is asked again when it had news. Otherwise the pause grows from longPause
@@ -35,6 +38,9 @@ type claims struct {
 	open   map[string]*claim        // about members that are to be asked, by ID
 	news   chan struct{}            // receives a value when open has a claim that no goroutine checks
 	slots  chan struct{}            // limits the questions to unknown members at the same time
+
+	admitted      map[string]bool // IDs of the unknown members that memberlist has got since admittedSince
+	admittedSince time.Time
 }
 
 // A claim is what gossip says about one member, until that member has answered for itself.
@@ -106,6 +112,24 @@ func (c *claims) full() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.open) >= maxClaims
+}
+
+// admit reports whether memberlist may list a member. known says that the table has the member. admit counts unknown members,
+// and refuses more than maxClaims in one admitPeriod. Otherwise dead ones make the list too long for any exchange.
+func (c *claims) admit(id string, known bool) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if known {
+		delete(c.admitted, id)
+		return true
+	}
+	if time.Since(c.admittedSince) >= admitPeriod {
+		c.admitted, c.admittedSince = make(map[string]bool), time.Now()
+	}
+	if len(c.admitted) < maxClaims {
+		c.admitted[id] = true
+	}
+	return c.admitted[id]
 }
 
 // take returns the IDs of the members that no goroutine checks yet. It marks them as being checked, so the caller must check

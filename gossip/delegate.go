@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"time"
 
 	"github.com/hashicorp/memberlist"
@@ -70,8 +71,8 @@ func (d delegate) noteListed(n *memberlist.Node) {
 
 var errTooManyClaims = errors.New("too many unknown members")
 
-// NotifyAlive returns an error when node n is blocked, belongs to another farm, or has invalid metadata or protocol versions.
-// It also rejects an unknown node while maxClaims members are queued for runChecks. memberlist ignores a rejected node. When
+// NotifyAlive returns an error when node n is blocked, belongs to another farm, or has an invalid address, metadata or protocol
+// version. It also rejects unknown nodes beyond the limits of claims. memberlist ignores a rejected node. When
 // n has this node's ID but another peer address, NotifyAlive returns nil and queues that address. runChecks then asks whether
 // a duplicate of this node runs there.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
@@ -85,6 +86,9 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	if !hasOwnVersions(n) {
 		return errors.New("node with another version of the gossip protocol")
 	}
+	if len(n.Addr) != net.IPv4len && len(n.Addr) != net.IPv6len {
+		return fmt.Errorf("gossip address of %d bytes", len(n.Addr))
+	}
 	if d.isBlocked(m.ID) {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.ID)
@@ -94,6 +98,9 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	case m.ID == d.cfg.ID && m.PeerAddr != known.PeerAddr:
 		d.claims.add(m.ID, m.PeerAddr)
 	case !ok && d.claims.full():
+		return errTooManyClaims
+	case !d.claims.admit(m.ID, ok):
+		d.claims.add(m.ID, m.PeerAddr) // a real member is known once it answers
 		return errTooManyClaims
 	}
 	return nil

@@ -484,3 +484,43 @@ func TestASmallMessageOfAMemberTakesLittleMemory(t *testing.T) {
 		})
 	}
 }
+
+// Nodes refuse a list of members that is longer than 8 MiB, also that of an honest node.
+func TestInventedMembersDoNotMakeTheListTooLongForJoining(t *testing.T) {
+	for name, c := range map[string]struct {
+		count, addressBytes int
+		incarnation         uint32 // memberlist lists a member with 0 as dead, and reports nothing
+	}{
+		"long addresses": {count: 1500, addressBytes: 7000, incarnation: 1},
+		"dead members":   {count: 20_000, addressBytes: 4},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				net := newNetwork(t)
+				nodes := sealedFarm(t, net, 2, nil)
+				m := meta(net.address(9), gossippb.State_STATE_ACTIVE)
+				m.Padding = make([]byte, 450)
+				raw, err := proto.Marshal(m)
+				if err != nil {
+					t.Fatal(err)
+				}
+				invent := func(id string, incarnation uint32, addressBytes int) {
+					net.inject(net.address(0), forge(t, aliveMessage, field{"Incarnation", incarnation}, field{"Node", id},
+						field{"Addr", bytes.Repeat([]byte{11}, addressBytes)}, field{"Port", uint16(7946)}, field{"Meta", raw},
+						field{"Vsn", []byte{1, 5, 2, 0, 0, 0}}))
+					synctest.Wait()
+				}
+				for i := range 500 { // memberlist deletes dead members only after it has probed all live ones
+					invent(fmt.Sprint("live-", i), 1, 4)
+				}
+				for i := range c.count {
+					invent(fmt.Sprint("invented-", i), c.incarnation, c.addressBytes)
+				}
+				cfg := net.config(2, net.address(0))
+				cfg.Keys = [][]byte{key(1)}
+				nodes = append(nodes, net.start(t, 2, cfg))
+				eventually(t, 2*time.Minute, "a new node is a member", func() bool { return allKnow(nodes, 3) })
+			})
+		})
+	}
+}
