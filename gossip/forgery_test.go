@@ -18,6 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/go-msgpack/v2/codec"
 	"github.com/hashicorp/memberlist"
 	"google.golang.org/protobuf/proto"
 
@@ -523,4 +524,45 @@ func TestInventedMembersDoNotMakeTheListTooLongForJoining(t *testing.T) {
 			})
 		})
 	}
+}
+
+// memberlist queues each new entry for a packet, and keeps those that fit into none.
+func TestANodeKeepsNoHugeEntryOfAnExchange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const exchangeMessage, entries, entryBytes = 6, 8, 4 << 20
+		net := newNetwork(t)
+		sealedFarm(t, net, 1, nil)
+		attacker := net.attach(net.address(9))
+		raw, err := proto.Marshal(meta(net.address(9), gossippb.State_STATE_ACTIVE))
+		if err != nil {
+			t.Fatal(err)
+		}
+		heap := func() int64 {
+			var m runtime.MemStats
+			runtime.GC()
+			runtime.ReadMemStats(&m)
+			return int64(m.HeapAlloc)
+		}
+		before := heap()
+		for i := range entries {
+			plain := bytes.NewBuffer([]byte{exchangeMessage})
+			encoder := codec.NewEncoder(plain, new(codec.MsgpackHandle))
+			encoder.MustEncode(map[string]any{"Nodes": 1})
+			encoder.MustEncode(map[string]any{
+				"Name": fmt.Sprint("invented-", i), "Addr": []byte{11, 0, 0, 1}, "Meta": raw, "Incarnation": 1,
+				"Vsn": append([]byte{1, 5, 2}, make([]byte, entryBytes)...),
+			})
+			conn, err := attacker.DialTimeout(net.address(0), time.Second)
+			if err != nil {
+				t.Fatal(err)
+			}
+			go func() { _, _ = conn.Write(frame(t, 1, plain.Bytes())) }()
+			_, _ = io.Copy(io.Discard, conn) // until the node closes the connection
+			_ = conn.Close()
+		}
+		synctest.Wait()
+		if got := heap() - before; got > entries*entryBytes/2 {
+			t.Errorf("the node keeps %d MiB of %d; want none", got>>20, entries*entryBytes>>20)
+		}
+	})
 }

@@ -15,8 +15,11 @@ const (
 	checksumMessage   = 12 // a checksum of four bytes, and another message
 )
 
-// minMemberBytes is less than the size of any member in an exchange: the names of its fields alone have 42 bytes.
-const minMemberBytes = 40
+// Limits of one member in an exchange.
+const (
+	minMemberBytes = 40 // the names of its fields alone have 42
+	maxVersions    = 16 // memberlist v0.7.0 sends 6
+)
 
 // isBounded reports whether memberlist needs memory only in proportion to the length of a decrypted message. Without this
 // check, 13 bytes can make memberlist v0.7.0 allocate 112 MiB.
@@ -30,8 +33,8 @@ func isBounded(message []byte) bool {
 	return isBoundedPart(message)
 }
 
-// isBoundedPart is isBounded for a message that contains no others. It returns false for an exchange that announces more
-// than it contains. It also returns false for compressed, nested and user messages, which nodes never send.
+// isBoundedPart is isBounded for a message that contains no others. It returns false for compressed, nested and user
+// messages, which nodes never send.
 func isBoundedPart(message []byte) bool {
 	if len(message) == 0 {
 		return false
@@ -41,9 +44,24 @@ func isBoundedPart(message []byte) bool {
 	case compressedMessage, userMessage, compoundMessage, checksumMessage:
 		return false
 	case exchangeMessage:
-		var header struct{ Nodes, UserStateLen int }
-		err := codec.NewDecoderBytes(body, new(codec.MsgpackHandle)).Decode(&header)
-		return err == nil && header.Nodes <= len(body)/minMemberBytes && header.UserStateLen <= len(body)
+		return isBoundedExchange(body)
+	}
+	return true
+}
+
+// isBoundedExchange reports whether the body of an exchange contains as much as it announces, and no member with too many
+// protocol versions. memberlist would keep such an entry in its queue, because it fits into no packet.
+func isBoundedExchange(body []byte) bool {
+	decoder := codec.NewDecoderBytes(body, new(codec.MsgpackHandle))
+	var header struct{ Nodes, UserStateLen int }
+	if decoder.Decode(&header) != nil || header.Nodes > len(body)/minMemberBytes || header.UserStateLen > len(body) {
+		return false
+	}
+	for range header.Nodes {
+		var entry struct{ Vsn []byte }
+		if decoder.Decode(&entry) != nil || len(entry.Vsn) > maxVersions {
+			return false
+		}
 	}
 	return true
 }
