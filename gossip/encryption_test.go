@@ -222,3 +222,12 @@ func TestMembersAnnounceTheirEpoch(t *testing.T) {
 		})
 	})
 }
+
+func TestNodesWithTheLongestTextsFormAFarm(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sealedFarm(t, newNetwork(t), 4, func(cfg *gossip.Config) {
+			long := func(text string) string { return fmt.Sprintf("%64s", text) }
+			cfg.ID, cfg.Farm, cfg.BootID, cfg.Zone, cfg.Version = long(cfg.ID), long("farm"), long("boot"), long("zone"), long("v1")
+		})
+	})
+}

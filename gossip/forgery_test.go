@@ -526,43 +526,85 @@ func TestInventedMembersDoNotMakeTheListTooLongForJoining(t *testing.T) {
 	}
 }
 
-// memberlist queues each new entry for a packet, and keeps those that fit into none.
+// heapBytes returns the size of all live objects.
+func heapBytes() int64 {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&m)
+	return int64(m.HeapAlloc)
+}
+
+// pairs is encoded as a map. Its elements are keys and values in turn, so a key can occur twice.
+type pairs []any
+
+func (pairs) MapBySlice() {}
+
+// memberlist queues each new entry for a packet, and keeps those that fit into none. Its decoder also accepts a list of fields,
+// and keeps the memory of a repeated field.
 func TestANodeKeepsNoHugeEntryOfAnExchange(t *testing.T) {
+	const exchangeMessage, entries, entryBytes = 6, 8, 4 << 20
+	address, versions := []byte{11, 0, 0, 1}, []byte{1, 5, 2, 0, 0, 0}
+	huge := slices.Concat(versions, make([]byte, entryBytes))
+	for name, entry := range map[string]func(id string, meta []byte) any{
+		"many versions": func(id string, meta []byte) any {
+			return pairs{"Name", id, "Addr", address, "Meta", meta, "Incarnation", 1, "Vsn", huge}
+		},
+		"fields without names": func(id string, meta []byte) any { return []any{id, address, 7946, meta, 1, 0, huge} },
+		"repeated field": func(id string, meta []byte) any {
+			return pairs{"Name", id, "Addr", address, "Meta", huge, "Meta", meta, "Incarnation", 1, "Vsn", versions}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				net := newNetwork(t)
+				sealedFarm(t, net, 1, nil)
+				attacker := net.attach(net.address(9))
+				raw, err := proto.Marshal(meta(net.address(9), gossippb.State_STATE_ACTIVE))
+				if err != nil {
+					t.Fatal(err)
+				}
+				before := heapBytes()
+				for i := range entries {
+					plain := bytes.NewBuffer([]byte{exchangeMessage})
+					encoder := codec.NewEncoder(plain, new(codec.MsgpackHandle))
+					encoder.MustEncode(map[string]any{"Nodes": 1})
+					encoder.MustEncode(entry(fmt.Sprint("invented-", i), raw))
+					conn, err := attacker.DialTimeout(net.address(0), time.Second)
+					if err != nil {
+						t.Fatal(err)
+					}
+					go func() { _, _ = conn.Write(frame(t, 1, plain.Bytes())) }()
+					_, _ = io.Copy(io.Discard, conn) // until the node closes the connection
+					_ = conn.Close()
+				}
+				synctest.Wait()
+				if got := heapBytes() - before; got > entries*entryBytes/2 {
+					t.Errorf("the node keeps %d MiB of %d; want none", got>>20, entries*entryBytes>>20)
+				}
+			})
+		})
+	}
+}
+
+// memberlist passes a message on, and keeps it for good if it fits into no packet.
+func TestANodeKeepsNoHugeMessageOfAPacket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const exchangeMessage, entries, entryBytes = 6, 8, 4 << 20
+		const members, senderBytes = 1000, 8000
 		net := newNetwork(t)
 		sealedFarm(t, net, 1, nil)
-		attacker := net.attach(net.address(9))
-		raw, err := proto.Marshal(meta(net.address(9), gossippb.State_STATE_ACTIVE))
-		if err != nil {
-			t.Fatal(err)
+		for i := range members {
+			net.inject(net.address(0), forgedAlive(t, fmt.Sprint("invented-", i), net.address(9), 1, meta(net.address(9), gossippb.State_STATE_ACTIVE)))
+			synctest.Wait()
 		}
-		heap := func() int64 {
-			var m runtime.MemStats
-			runtime.GC()
-			runtime.ReadMemStats(&m)
-			return int64(m.HeapAlloc)
+		before := heapBytes()
+		for i := range members {
+			net.inject(net.address(0), forge(t, deadMessage, field{"Incarnation", uint32(1)}, field{"Node", fmt.Sprint("invented-", i)},
+				field{"From", make([]byte, senderBytes)}))
+			synctest.Wait()
 		}
-		before := heap()
-		for i := range entries {
-			plain := bytes.NewBuffer([]byte{exchangeMessage})
-			encoder := codec.NewEncoder(plain, new(codec.MsgpackHandle))
-			encoder.MustEncode(map[string]any{"Nodes": 1})
-			encoder.MustEncode(map[string]any{
-				"Name": fmt.Sprint("invented-", i), "Addr": []byte{11, 0, 0, 1}, "Meta": raw, "Incarnation": 1,
-				"Vsn": append([]byte{1, 5, 2}, make([]byte, entryBytes)...),
-			})
-			conn, err := attacker.DialTimeout(net.address(0), time.Second)
-			if err != nil {
-				t.Fatal(err)
-			}
-			go func() { _, _ = conn.Write(frame(t, 1, plain.Bytes())) }()
-			_, _ = io.Copy(io.Discard, conn) // until the node closes the connection
-			_ = conn.Close()
-		}
-		synctest.Wait()
-		if got := heap() - before; got > entries*entryBytes/2 {
-			t.Errorf("the node keeps %d MiB of %d; want none", got>>20, entries*entryBytes>>20)
+		time.Sleep(time.Minute)
+		if got := heapBytes() - before; got > members*senderBytes/2 {
+			t.Errorf("the node keeps %d KiB of %d; want none", got>>10, members*senderBytes>>10)
 		}
 	})
 }

@@ -8,6 +8,9 @@ import (
 
 // Types of memberlist's messages: the first byte after decryption.
 const (
+	suspectMessage    = 3
+	aliveMessage      = 4
+	deadMessage       = 5
 	exchangeMessage   = 6 // a header, the sender's list of members, and its LocalState
 	compoundMessage   = 7 // a count, a length of two bytes for each part, and the parts
 	userMessage       = 8
@@ -15,11 +18,24 @@ const (
 	checksumMessage   = 12 // a checksum of four bytes, and another message
 )
 
-// Limits of one member in an exchange.
+// Limits of an encoded entry or message about one member.
 const (
-	minMemberBytes = 40 // the names of its fields alone have 42
-	maxVersions    = 16 // memberlist v0.7.0 sends 6
+	minMemberBytes = 40 // in an exchange; the names of its fields alone have 42
+	// maxMemberBytes leaves room for the longest ID and metadata. memberlist passes each message on, and keeps one for good
+	// that fits into no packet.
+	maxMemberBytes = 1024
 )
+
+// exchangeEntry is one member in an exchange. It has memberlist's fields in the same order, so both decode the same bytes.
+type exchangeEntry struct {
+	Name        string
+	Addr        []byte
+	Port        uint16
+	Meta        []byte
+	Incarnation uint32
+	State       int
+	Vsn         []byte
+}
 
 // isBounded reports whether memberlist needs memory only in proportion to the length of a decrypted message. Without this
 // check, 13 bytes can make memberlist v0.7.0 allocate 112 MiB.
@@ -43,14 +59,16 @@ func isBoundedPart(message []byte) bool {
 	switch message[0] {
 	case compressedMessage, userMessage, compoundMessage, checksumMessage:
 		return false
+	case suspectMessage, aliveMessage, deadMessage:
+		return len(body) <= maxMemberBytes
 	case exchangeMessage:
 		return isBoundedExchange(body)
 	}
 	return true
 }
 
-// isBoundedExchange reports whether the body of an exchange contains as much as it announces, and no member with too many
-// protocol versions. memberlist would keep such an entry in its queue, because it fits into no packet.
+// isBoundedExchange reports whether the body of an exchange contains as much as it announces, and no entry longer than
+// maxMemberBytes.
 func isBoundedExchange(body []byte) bool {
 	decoder := codec.NewDecoderBytes(body, new(codec.MsgpackHandle))
 	var header struct{ Nodes, UserStateLen int }
@@ -58,8 +76,8 @@ func isBoundedExchange(body []byte) bool {
 		return false
 	}
 	for range header.Nodes {
-		var entry struct{ Vsn []byte }
-		if decoder.Decode(&entry) != nil || len(entry.Vsn) > maxVersions {
+		start := decoder.NumBytesRead()
+		if decoder.Decode(new(exchangeEntry)) != nil || decoder.NumBytesRead()-start > maxMemberBytes {
 			return false
 		}
 	}
