@@ -37,15 +37,22 @@ type filterTransport struct {
 }
 
 // newFilterTransport returns a transport that passes on only the valid packets and connections of inner. It starts the
-// goroutines that filter; Shutdown ends them.
+// goroutines that filter; they wait for the start of g, and Shutdown ends them.
 func newFilterTransport(g *Gossip, inner memberlist.Transport) *filterTransport {
 	t := &filterTransport{
 		Transport: inner, gossip: g, limiter: newConnLimiter(),
 		packets: make(chan *memberlist.Packet), streams: make(chan net.Conn),
 		closing: make(chan struct{}), closed: make(chan struct{}),
 	}
-	t.workers.Go(t.filterPackets)
-	t.workers.Go(t.acceptStreams)
+	t.workers.Go(func() {
+		// memberlist listens before it has an entry for this node. A forged one would take its place, and cause a panic later.
+		select {
+		case <-g.started:
+		case <-t.closing:
+		}
+		t.workers.Go(t.filterPackets)
+		t.acceptStreams()
+	})
 	return t
 }
 

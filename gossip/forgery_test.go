@@ -608,3 +608,23 @@ func TestANodeKeepsNoHugeMessageOfAPacket(t *testing.T) {
 		}
 	})
 }
+
+// memberlist would take the forged entry for its own, delete it as a dead one, and panic at the next announcement.
+func TestGossipAboutANodeThatStartsDoesNotCrashIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := sealedFarm(t, net, 1, nil)
+		cfg := net.config(1, net.address(0))
+		forged := forgedAlive(t, cfg.ID, net.address(9), math.MaxUint32-1, meta(net.address(9), gossippb.State_STATE_ACTIVE))
+		cfg.Keys = [][]byte{key(1)}
+		net.starting = func() {
+			net.inject(net.address(1), forged)
+			time.Sleep(time.Millisecond)
+		}
+		nodes = append(nodes, net.start(t, 1, cfg))
+		time.Sleep(time.Minute)
+		if got, want := nodes[1].Self().GossipAddr, net.address(1); got != want || !allKnow(nodes, 2) {
+			t.Errorf("the node announces the address %s; want %s, and two members", got, want)
+		}
+	})
+}

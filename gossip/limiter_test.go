@@ -47,8 +47,9 @@ func newCrowd(t *testing.T) *crowd {
 	if err != nil {
 		t.Fatal(err)
 	}
-	g := &Gossip{cfg: Config{Timings: LAN()}, keys: k, rejections: newRejections(slog.New(slog.DiscardHandler))}
+	g := &Gossip{cfg: Config{Timings: LAN()}, keys: k, rejections: newRejections(slog.New(slog.DiscardHandler)), started: make(chan struct{})}
 	c := &crowd{t: t, g: g, in: make(chan net.Conn)}
+	close(g.started)
 	c.gate = newFilterTransport(g, wire{in: c.in})
 	t.Cleanup(func() { _ = c.gate.Shutdown() })
 	return c

@@ -25,6 +25,9 @@ type network struct {
 	mu    sync.Mutex
 	nodes map[string]*transport
 	cut   func(from, to string) bool
+
+	// starting is called when the memberlist of a node listens, but has no entry for that node yet. It may be nil.
+	starting func()
 }
 
 func newNetwork(t *testing.T) *network {
@@ -72,9 +75,13 @@ type transport struct {
 	address string
 	packets chan *memberlist.Packet
 	streams chan net.Conn
+	asked   int // calls of FinalAdvertiseAddr
 }
 
 func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
+	if t.asked++; t.asked == 2 && t.net.starting != nil {
+		t.net.starting()
+	}
 	a := netip.MustParseAddrPort(t.address)
 	return a.Addr().AsSlice(), int(a.Port()), nil
 }
