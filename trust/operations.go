@@ -235,7 +235,7 @@ func (o *operations) Readmit(ctx context.Context, node string) error {
 		err = o.revokeIfJoined(ctx, node)
 	}
 	if err == nil {
-		err = o.readmit(ctx, node)
+		err = o.freeID(ctx, node, true)
 	}
 	if err != nil {
 		return fmt.Errorf("readmit node %.64q: %w", node, err)
@@ -246,7 +246,7 @@ func (o *operations) Readmit(ctx context.Context, node string) error {
 }
 
 // revokeIfJoined revokes a node in the catalog if it has a key there or is trusted. The node's tokens stay. A revoked node
-// gets no certificate while readmit frees its ID. revokeIfJoined fails when the catalog does not answer.
+// gets no certificate while freeID runs. revokeIfJoined fails when the catalog does not answer.
 func (o *operations) revokeIfJoined(ctx context.Context, node string) error {
 	_, index, err := load(ctx, o.records.catalog, nodeKeysKey+node, anyRecord[*trustpb.NodeRecord])
 	if err == nil && (index != 0 || o.creds.IsTrusted(node)) {
@@ -255,11 +255,11 @@ func (o *operations) revokeIfJoined(ctx context.Context, node string) error {
 	return err
 }
 
-// readmit writes the changes of Readmit to the catalog. It deletes the node from the tokens that it used, and then
-// deletes the node's key. It ends the node's revocation and trust last, because until then nobody can take the node's
-// ID. It fails with ErrUnknownNode when the catalog has no key, revocation or trust for the node. It also fails when
-// the catalog does not answer; the caller may then retry.
-func (o *operations) readmit(ctx context.Context, node string) error {
+// freeID deletes a node from the tokens that it used, and then deletes its key in the catalog. It ends the node's trust last,
+// because until then nobody can take the ID. With readmit, it then also ends the node's revocation. It fails with
+// ErrUnknownNode when the catalog has no key, revocation or trust for the node. It also fails when the catalog does not
+// answer; the caller may then retry.
+func (o *operations) freeID(ctx context.Context, node string, readmit bool) error {
 	if o.cfg.Mode != FromFiles {
 		own, _, err := load(ctx, o.records.catalog, nodeKeysKey+node, anyRecord[*trustpb.NodeRecord])
 		if err != nil {
@@ -285,7 +285,7 @@ func (o *operations) readmit(ctx context.Context, node string) error {
 		if !known && !trusted && !slices.ContainsFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node }) {
 			return keep, ErrUnknownNode
 		}
-		if !revokes(f, node) && !trusted {
+		if revoked := revokes(f, node); revoked && !readmit || !revoked && !trusted { // a revoked node has no trust
 			return keep, nil
 		}
 		distrust(f, node)

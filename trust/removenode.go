@@ -32,7 +32,7 @@ func (o *operations) RemoveNode(ctx context.Context, node string) error {
 		revoked, err = o.voidCertificates(ctx, node)
 	}
 	if err == nil && !revoked {
-		err = o.readmit(ctx, node)
+		err = o.freeID(ctx, node, false)
 	}
 	if err != nil {
 		return fmt.Errorf("remove node %.64q: %w", node, err)

@@ -419,3 +419,21 @@ func TestRemovedNodesLeaveRoomForRevocations(t *testing.T) {
 		}
 	})
 }
+
+func TestARemovalEndsNoRevocationThatHappensMeanwhile(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a", "stolen")[0]
+		void := func() bool { return len(farm.record().GetRevoked()) > 0 }
+		raced := farm.beforeWrite(nodeKeysKey+"stolen", void, func() {
+			if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+				t.Error(err)
+			}
+		})
+		if err := a.RemoveNode(t.Context(), "stolen"); err != nil || !raced.Load() {
+			t.Fatalf("RemoveNode() = %v, and has deleted the key: %t; want nil and true", err, raced.Load())
+		}
+		if !a.IsRevoked("stolen") {
+			t.Error("the node is not revoked")
+		}
+	})
+}
