@@ -132,6 +132,16 @@ func (c *claims) admit(id string, known bool) bool {
 	return c.admitted[id]
 }
 
+// release frees the slot of a question that began at start and ended with err. After an error it does so no earlier than
+// longPause after start: each tried address costs a connection for some seconds, and a refusal takes no time.
+func (c *claims) release(start time.Time, err error) {
+	if err == nil {
+		<-c.slots
+		return
+	}
+	time.AfterFunc(longPause-time.Since(start), func() { <-c.slots })
+}
+
 // take returns the IDs of the members that no goroutine checks yet. It marks them as being checked, so the caller must check
 // them.
 func (c *claims) take() []string {
@@ -316,7 +326,7 @@ func (g *Gossip) ask(ctx context.Context, id, claimed string) (news bool, err er
 	if !known.Alive() { // invented members must not delay the questions to real ones
 		select {
 		case g.claims.slots <- struct{}{}:
-			defer func() { <-g.claims.slots }()
+			defer func(start time.Time) { g.claims.release(start, err) }(time.Now())
 		case <-ctx.Done():
 			return false, context.Cause(ctx)
 		}

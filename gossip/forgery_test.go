@@ -628,3 +628,20 @@ func TestGossipAboutANodeThatStartsDoesNotCrashIt(t *testing.T) {
 		}
 	})
 }
+
+// A node keeps a connection to each address that it has tried for some seconds, and dials it again and again.
+func TestInventedMembersCauseFewConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		sealedFarm(t, net, 1, nil)
+		for i := range 4000 {
+			address := net.address(100 + i)
+			net.inject(net.address(0), forgedAlive(t, fmt.Sprint("invented-", i), address, 1, meta(address, gossippb.State_STATE_ACTIVE)))
+			synctest.Wait()
+		}
+		time.Sleep(10 * time.Second)
+		if got := net.questions.Load(); got > 1000 {
+			t.Errorf("the node asks invented members %d times in 10 s; want at most 1000", got)
+		}
+	})
+}

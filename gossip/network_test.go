@@ -26,6 +26,7 @@ type network struct {
 	nodes map[string]*transport
 	cut   func(from, to string) bool
 
+	questions atomic.Int64 // calls of Config.Ask by all nodes
 	// starting is called when the memberlist of a node listens, but has no entry for that node yet. It may be nil.
 	starting func()
 }
@@ -135,6 +136,7 @@ func (t *transport) Shutdown() error {
 // ask returns what Config.Ask is for the node id at the gossip address from: it reaches another node's peer port when gossip does.
 func (n *network) ask(from, id string) func(context.Context, string, []byte) (string, []byte, error) {
 	return func(ctx context.Context, address string, announcement []byte) (string, []byte, error) {
+		n.questions.Add(1)
 		dest, cut := n.reach(from, strings.TrimSuffix(address, "7")+"6")
 		if cut {
 			select {
