@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/catalog"
@@ -66,7 +67,7 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 }
 
 // Remove deletes a tag, or without a tag all tags of the digest. It also deletes the manifest and its parts, unless other images need
-// them. It returns the deleted tags and manifests. Their blobs stay until Collect.
+// them. A part that was pushed with a tag of its own stays. Remove returns the deleted tags and manifests. Their blobs stay until Collect.
 //
 // It fails with oci.ErrNotFound, with imageapi.ErrRefused when the image is pinned or an index lists the digest, and with
 // catalog.ErrNoQuorum unless this node leads the catalog.
@@ -76,6 +77,7 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 		if t, _ := v.Tag(image.Repository.Path, image.Tag); image.Tag != "" && image.Digest.IsZero() {
 			image.Digest = t.Digest
 		}
+		g.keepFormerImages(image.Digest, readPushes(slices.Collect(v.Settings(pushesOf(image.Repository.Path), ""))))
 		tags := g.keepAllBut(image)
 		if g.byDigest[image.Digest] == nil || image.Tag != "" && len(tags) == 0 {
 			return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
@@ -95,6 +97,18 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 		return g.removals(tags), nil
 	})
 	return removed, err
+}
+
+// keepFormerImages keeps the manifests that were pushed with a tag, except signatures and the manifest removed. The right to push is
+// enough to take their tags and to list them in an index. The removal of that index must not delete them.
+func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
+	for _, p := range pushes {
+		for _, tag := range p.Tags {
+			if p.Digest != removed && subjectOfTag(catalog.Tag{Name: tag, Digest: p.Digest}).IsZero() {
+				g.keep(p.Digest, "had the tag "+tag)
+			}
+		}
+	}
 }
 
 // keepAllBut keeps everything except image and the parts that only it needs. It returns the tags that go: the tag of image, or all tags

@@ -305,3 +305,18 @@ func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
 		t.Errorf("Images = %d images, %v, and allocates %d MiB; want %d and at most 256 MiB", len(images), err, mebibytes, indexes)
 	}
 }
+
+// The right to push is enough to move the tags of images to an index that lists them. An operator then removes that index.
+func TestRemovingAnIndexRemovesNoEarlierImageThatItLists(t *testing.T) {
+	withRetention(t, keeping("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
+		p.pushSigned("1", "v1")
+		p.push("2", "latest")
+		p.push("evil.arm")
+		listed := []oci.Descriptor{p.named["1"], p.named["2"], p.named["evil.arm"]}
+		p.must(p.tryPut("evil", oci.Manifest{Manifests: listed}, "v1", "latest"))
+		p.push("evil.sig", "sha256-"+p.named["evil"].Digest.Hex()+".sig")
+		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
+		p.must(err)
+		p.has("1 1.arm 1.sbom 1.sig 2 base")
+	})
+}
