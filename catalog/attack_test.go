@@ -449,3 +449,64 @@ func TestANoteThatTakesSecondsKeepsNoNodeFromReadingNotes(t *testing.T) {
 		}
 	})
 }
+
+// A recorder is an Observer that stores the pushed tags like the real one: with the context of the call, and in one setting.
+type recorder struct {
+	onCheck func()
+
+	mu   sync.Mutex
+	tags []string
+}
+
+func (h *recorder) Check(View, Action) error { h.onCheck(); return nil }
+
+func (h *recorder) Pulled(string, oci.Digest) {}
+
+func (h *recorder) Pushed(ctx context.Context, put PutManifest, _ uint64, _, _ string) {
+	record := Command{Do: SetSetting{Key: "push", Value: []byte(strings.Join(put.Tags, " "))}}
+	if ctx.Err() == nil && record.Check() == nil {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		h.tags = append(h.tags, put.Tags...)
+	}
+}
+
+func TestAMemberMovesNoTagWithoutARecord(t *testing.T) {
+	put := func(tags ...string) Action {
+		return PutManifest{Repository: "team/app", Descriptor: oci.Descriptor{Digest: digestOf("evil")}, Tags: tags}
+	}
+	for name, c := range map[string]struct {
+		do      Action
+		cancels bool
+	}{
+		"PutTag":         {do: PutTag{Repository: "team/app", Tag: "latest", Digest: digestOf("evil")}},
+		"cancelled call": {do: put("latest"), cancels: true},
+		"very many tags": {do: put(append(slices.Repeat([]string{strings.Repeat("x", 128)}, 600), "latest")...)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+				h := &recorder{onCheck: func() {}}
+				n.users, n.observer = teamUsers{}, h
+				trusted, mallory := underAttack(n)
+				if _, err := mallory.catalog.Apply(t.Context(), alice, put()); err != nil {
+					t.Fatal(err)
+				}
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				if c.cancels {
+					h.onCheck = cancel
+				}
+				_, _ = mallory.client(n.leaderStatus().Leader).Apply(ctx, &catalogpb.ApplyRequest{
+					Catalog: mallory.catalog.ID(), Command: Command{Do: c.do}.Marshal(), Credential: string(alice),
+				})
+				time.Sleep(time.Minute)
+				_, moved, err := trusted[0].catalog.Tag(t.Context(), "team/app", "latest", false)
+				h.mu.Lock()
+				defer h.mu.Unlock()
+				if recorded := slices.Contains(h.tags, "latest"); err != nil || moved != recorded {
+					t.Errorf("the tag has moved: %t, %v; the history has it: %t; want both or neither", moved, err, recorded)
+				}
+			})
+		})
+	}
+}

@@ -66,9 +66,15 @@ func (c *Catalog) authorizeCommand(ctx context.Context, login string, do state.A
 // errRedefines means that an ordinary member has tried to change the description of a stored manifest or blob.
 var errRedefines = fmt.Errorf("%w: the repository has this digest with another description, which only a trusted node may change", oci.ErrDenied)
 
-// checkOrdinary returns errRedefines or the Observer's refusal for an action of an ordinary member, or nil. v must be from after
-// the check of the login: the member can delay that check until somebody else has pushed the digest.
+// maxMemberTags is how many tags an ordinary member may set in one command. The record of the push must fit into one setting.
+const maxMemberTags = 400
+
+// checkOrdinary returns errRedefines, oci.ErrTooLarge or the Observer's refusal for an action of an ordinary member, or nil. v must be
+// from after the check of the login: the member can delay that check until somebody else has pushed the digest.
 func (c *Catalog) checkOrdinary(v View, do Action) error {
+	if put, ok := do.(PutManifest); ok && len(put.Tags) > maxMemberTags {
+		return fmt.Errorf("%w: %d tags, the limit is %d", oci.ErrTooLarge, len(put.Tags), maxMemberTags)
+	}
 	if redefines(v, do) {
 		return errRedefines
 	}

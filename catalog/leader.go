@@ -237,6 +237,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	if err := c.limitMember(ctx, len(p.GetCommand())); err != nil {
 		return nil, err
 	}
+	ctx = context.WithoutCancel(ctx) // or a member could keep its write out of the history
 	caller, _ := peerid.From(ctx)
 	check := c.checkOrdinary
 	if c.parts.Trusted(caller) {

@@ -48,13 +48,14 @@ type fakeNetwork struct {
 	dead  map[string]bool // the power is off
 	none  map[string]bool // nodes that are not trusted
 	// revoked is the value of the setting "revoked" that all nodes know, see knowsRevoked.
-	revoked string
-	users   Authorizer // of the farm, or nil
-	seen    map[[2]string]*sighting
-	delay   time.Duration // at most, one way
-	slow    map[string]time.Duration
-	stop    chan struct{}
-	done    sync.WaitGroup
+	revoked  string
+	users    Authorizer // of the farm, or nil
+	observer Observer   // of all nodes, or nil
+	seen     map[[2]string]*sighting
+	delay    time.Duration // at most, one way
+	slow     map[string]time.Duration
+	stop     chan struct{}
+	done     sync.WaitGroup
 }
 
 // sighting is what one node's gossip knows of another.
@@ -256,6 +257,7 @@ func (f *fakeNode) start() {
 	listener := &fakeListener{id: f.id, arrived: make(chan net.Conn), closed: make(chan struct{})}
 	c, err := Open(cfg, Parts{
 		Farm: f, Trusted: f.net.trusts, TrustIsCurrent: f.net.knowsRevoked, Authorizer: f.net.users, Drain: drainForTest, Streams: listener, Dial: f.dialStream, Conn: f.conn,
+		Observer: f.net.observer,
 	}, log)
 	if err != nil {
 		f.net.t.Fatalf("Open(%s) = %v", f.id, err)

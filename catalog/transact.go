@@ -17,7 +17,8 @@ type Observer interface {
 	// Check is called before each action of Apply. An error refuses the action, and becomes its Result.Err. It must not block.
 	Check(v View, action Action) error
 	// Pushed is called after a manifest was put, and before the client gets its answer. index is that of the command. node
-	// received the push, and user is "" for a client without a login. Pushed may use the Catalog.
+	// received the push, and user is "" for a client without a login. Pushed may use the Catalog. After a PutTag, put has only the
+	// repository, the digest and the tag.
 	Pushed(ctx context.Context, put PutManifest, index uint64, node, user string)
 	// Pulled is called when a client asks for a manifest that exists, by tag or digest. It must not block.
 	Pulled(repository string, d oci.Digest)
@@ -31,8 +32,12 @@ func (c *Catalog) check(v View, action Action) error {
 	return c.parts.Observer.Check(v, action)
 }
 
-// observeWrite tells the Observer about an action that this leader has applied for a client of node, if it has put a manifest.
+// observeWrite tells the Observer about an action that this leader has applied for a client of node, if it has put a manifest
+// or a tag.
 func (c *Catalog) observeWrite(ctx context.Context, node string, login access.Credential, action Action, result Result) {
+	if tag, ok := action.(PutTag); ok {
+		action = PutManifest{Repository: tag.Repository, Descriptor: oci.Descriptor{Digest: tag.Digest}, Tags: []string{tag.Tag}}
+	}
 	put, ok := action.(PutManifest)
 	if !ok || result.Err != nil || c.parts.Observer == nil {
 		return
