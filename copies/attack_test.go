@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -873,4 +874,34 @@ func TestACopyIsDemotedOnlyAfterTheReplicaNodesHaveItsNote(t *testing.T) {
 			t.Errorf("the only note is %q now; want it kept", note)
 		}
 	})
+}
+
+func TestASizeThatAMemberAnnouncesTakesNoSpace(t *testing.T) {
+	for _, size := range []int64{8 * mebi, math.MaxInt64} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFarm(t, 1, nil, func(_ string, c *blobstore.Config) { c.MaxHosted = 8 * mebi })
+			f.open("mallory", tempDir(t))
+			f.distrust("mallory")
+			if size > 8*mebi {
+				f.put(data(1, 1), f.node("n1")) // the sum of both sizes overflows
+			}
+			stream, err := f.attacker("n1").Store(t.Context())
+			if err == nil {
+				err = stream.SendMsg(head(&copiespb.StoreRequest_Head{Digest: oci.FromBytes(oci.SHA256, nil).String(), Size: size}))
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+			if u, err := f.node("n1").store.StartPeerUpload(oci.SHA256, 4*mebi); err != nil {
+				t.Errorf("StartPeerUpload after a member has announced %d bytes = %v; want nil", size, err)
+			} else {
+				_ = u.Close()
+			}
+			if u, err := f.node("n1").store.StartPeerUpload(oci.SHA256, 9*mebi); err == nil {
+				t.Errorf("StartPeerUpload beyond the limit after a member has announced %d bytes = nil; want an error", size)
+				_ = u.Close()
+			}
+		})
+	}
 }

@@ -185,13 +185,17 @@ func statusOf(err error) copiespb.StoreReply_Status {
 // the disk does, and with errMadeRoom when somebody else needs the space. The received bytes are then deleted, unless
 // only the note could not be merged: the blob stays in that case.
 func (r *receiver) store(ctx context.Context, messages *messageReader, head blobHead, from string) (d oci.Digest, size int64, err error) {
-	upload, err := r.local.store.StartPeerUpload(head.algorithm, head.size)
+	reserve := head.size
+	if from != "" { // a false size would evict the cache, so an ordinary member gets space as its bytes arrive
+		reserve = -1
+	}
+	upload, err := r.local.store.StartPeerUpload(head.algorithm, reserve)
 	if err != nil {
 		return head.digest, 0, err
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer r.local.unlinked.begin(from, func() int64 { return max(head.size, upload.Offset()) }, cancel)()
+	defer r.local.unlinked.begin(from, func() int64 { return max(min(head.size, r.cfg.MaxUnlinked), upload.Offset()) }, cancel)()
 	defer func() { _ = upload.Close() }() // removes the bytes unless they were committed
 	end, err := readBytes(ctx, messages, head, upload)
 	if err != nil {
