@@ -905,3 +905,24 @@ func TestASizeThatAMemberAnnouncesTakesNoSpace(t *testing.T) {
 		})
 	}
 }
+
+// A member can delay the repairs of a node, so that its blob is demoted between their plan and their batch.
+func TestAPlannedRepairPassesOnNoDemotedBlobOfAMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 2, nil, nil)
+		f.open("mallory", tempDir(t))
+		f.distrust("mallory")
+		n, raw := f.node("n1"), data(1, 1000)
+		d := oci.FromBytes(oci.SHA256, raw)
+		f.catalog.setLinked(d, false)
+		f.send(t, n.id, raw)
+		planned := []*repair{{to: n.Others()[1], blob: blob{d, 1000}}}
+		time.Sleep(linkWithin)
+		if err := n.local.demoteUnlinked(d, time.Now(), n.cfg.Grace); err != nil || n.local.hosted(d) {
+			t.Fatalf("demoteUnlinked = %v; want the blob demoted", err)
+		}
+		if left := n.repairer.dropUnlinked(t.Context(), planned); len(left) > 0 {
+			t.Errorf("dropUnlinked keeps the repair of a demoted blob; want none")
+		}
+	})
+}

@@ -327,9 +327,12 @@ func (r *repairer) dropUnlinked(ctx context.Context, batch []*repair) []*repair 
 	doubtful := make(map[oci.Digest]time.Time) // when the blob may be repaired if it is not linked now
 	for _, j := range batch {
 		d := j.blob.digest
-		if r.local.unlinked.has(d) {
+		switch {
+		case r.local.unlinked.has(d):
 			doubtful[d] = now.Add(linkWithin / 2)
-		} else if !r.local.usedSince(d, now.Add(-r.cfg.Grace)) {
+		case !r.local.hosted(d): // demoted since the plan
+			r.unlinked[d] = now
+		case !r.local.usedSince(d, now.Add(-r.cfg.Grace)):
 			doubtful[d] = now.Add(relistAfter * r.cfg.CompareEvery)
 		}
 	}
