@@ -134,6 +134,9 @@ func (a *app) trustNode(ctx context.Context, id string, trusted bool) error {
 	}
 	hasCAKey := !trusted && a.hasCAKey(ctx, id) // afterwards the node is soon no voter any more
 	err := a.changeTrust(ctx, "changing trust", done, func(ctx context.Context) (adminapi.TrustStatus, error) { return a.client.SetTrusted(ctx, id, trusted) })
+	if err == nil && !trusted {
+		a.inform("the join tokens that the node knew are deleted")
+	}
 	if err == nil && hasCAKey {
 		a.inform("the node was a catalog voter, so its disk has the key of the farm's CA until the node has deleted it")
 	}
@@ -152,7 +155,8 @@ tokens that it knew are deleted, and the farm replaces the gossip key. The blobs
 node stay there.
 
 The command lists the nodes that have joined with these tokens: somebody else may have
-added them. --joined-since also revokes those that have joined since then.
+added them. --joined-since also revokes the ordinary members among them that have joined
+since then. It only lists trusted nodes, because the farm could lose its quorum.
 
 The disk of a catalog voter also holds the key of the farm's CA. After one was stolen,
 run p2pctl trust rotate-ca.`,
@@ -166,7 +170,7 @@ run p2pctl trust rotate-ca.`,
 		}),
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "revoke an id that no member has, or that is also the name of a host")
-	cmd.Flags().StringVar(&since, "joined-since", "", "also revoke nodes that have joined with its tokens since this time (2026-01-31T09:00:00Z) or for so long (24h)")
+	cmd.Flags().StringVar(&since, "joined-since", "", "also revoke ordinary members that have joined with its tokens since this time (2026-01-31T09:00:00Z) or for so long (24h)")
 	return cmd
 }
 
@@ -189,8 +193,8 @@ func parseSince(text string) (time.Time, error) {
 // errUnlisted is returned when members still accept a revoked node.
 var errUnlisted = errors.New("the list of revocations is full, so members still accept the nodes that it lacks: run p2pctl trust rotate-ca to shut them out")
 
-// revokeNode excludes a node from the farm and prints what that has undone. Unless since is zero, it also revokes the nodes
-// that have joined with tokens of a revoked node since then. Unless force is set, it fails when no member has the ID. It also
+// revokeNode excludes a node from the farm and prints what that has undone. Unless since is zero, it also revokes the ordinary
+// members that have joined with tokens of a revoked node since then. Unless force is set, it fails when no member has the ID. It also
 // fails when the node at a.client does not answer or refuses; the nodes revoked until then stay revoked. It fails with
 // errUnlisted after all nodes are done.
 func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.Time) error {
@@ -209,7 +213,9 @@ func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.
 	for len(todo) > 0 {
 		r, err := a.client.RevokeNode(ctx, todo[0])
 		if err != nil && len(done) > 0 {
-			return fmt.Errorf("revoked %s, but not %s: %w", strings.Join(done, ", "), strings.Join(todo, ", "), err)
+			stop()
+			a.explainRevocation(last)
+			return fmt.Errorf("revoked %s; run the command again for %s: %w", strings.Join(done, ", "), strings.Join(todo, ", "), err)
 		}
 		if err != nil {
 			return err
@@ -220,7 +226,7 @@ func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.
 			listed := slices.ContainsFunc(last.Invited, func(other adminapi.InvitedNode) bool { return other.ID == n.ID })
 			switch {
 			case listed || slices.Contains(done, n.ID) || slices.Contains(todo, n.ID) || slices.Contains(r.Revoked, n.ID):
-			case !since.IsZero() && !n.Joined.Before(since) && n.ID != r.Self:
+			case !since.IsZero() && !n.Joined.Before(since) && n.ID != r.Self && !slices.Contains(r.Trusted, n.ID):
 				todo = append(todo, n.ID)
 			default:
 				last.Invited = append(last.Invited, n)
@@ -237,9 +243,7 @@ func (a *app) revokeNode(ctx context.Context, id string, force bool, since time.
 		return err
 	}
 	a.explainRevocation(last)
-	for _, id := range done {
-		a.explainUsers(ctx, id)
-	}
+	a.explainUsers(ctx, done)
 	if last.Unlisted {
 		return errUnlisted
 	}
@@ -253,7 +257,11 @@ func (a *app) explainRevocation(r adminapi.NodeRevocation) {
 		a.inform("deleted %s that it knew: %s", plural(len(r.Tokens), "join token"), strings.Join(r.Tokens, ", "))
 	}
 	for _, n := range r.Invited {
-		a.inform("node %s has joined with one of its tokens at %s: revoke it if you do not know it", n.ID, formatTime(n.Joined))
+		kind := "node"
+		if slices.Contains(r.Trusted, n.ID) {
+			kind = "trusted node"
+		}
+		a.inform("%s %s has joined at %s, with a token that the revoked node knew: revoke it if you do not know it", kind, n.ID, formatTime(n.Joined))
 	}
 	if r.Missed > 0 {
 		a.inform("%s could not be reached, and will learn of the revocation by gossip", plural(r.Missed, "member"))
@@ -289,7 +297,14 @@ func newNodeReadmit(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:   "readmit ID",
 		Short: "Let a revoked node join again, with a new token",
-		Args:  cobra.ExactArgs(1),
+		Long: `p2pctl node readmit frees the id of a node, so that it can join again with a new token.
+
+All earlier certificates of the id become void. A node that runs and was not revoked is
+therefore cut off from the farm, until it has joined again.
+
+Do not readmit a host that was broken into: the attacker has its key. Run
+p2pd --new-identity there.`,
+		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			id := args[0]
 			if err := a.requireID(ctx, id); err != nil {
@@ -298,7 +313,7 @@ func newNodeReadmit(a *app) *cobra.Command {
 			err := a.changeTrust(ctx, "readmitting", fmt.Sprintf("node %s may join again", id),
 				func(ctx context.Context) (adminapi.TrustStatus, error) { return a.client.ReadmitNode(ctx, id) })
 			if err == nil {
-				a.inform("its old certificate stays invalid: run p2pctl leave on its host, and start p2pd there with --join and a new token")
+				a.inform("its earlier certificates are void: on its host, write a new token to trust.token_file and run p2pctl leave --force")
 			}
 			return err
 		}),

@@ -153,17 +153,23 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 	return list, err
 }
 
-// explainUsers tells the operator whose passwords to change after somebody has broken into the host of a node.
-func (a *app) explainUsers(ctx context.Context, node string) {
-	list, err := a.client.UsersThrough(ctx, node, a.timeout)
-	if err != nil {
-		a.inform("cannot tell which users have logged in through node %s: %v; p2pctl user ls --node tries again", node, err)
+// explainUsers writes to stderr which users have logged in through revoked nodes, and so need new passwords. It also writes
+// when the farm cannot tell.
+func (a *app) explainUsers(ctx context.Context, nodes []string) {
+	all, _ := a.client.Users(ctx, a.timeout) // after an error, the next question fails too
+	mayHide := false
+	for _, node := range nodes {
+		list, err := a.client.UsersThrough(ctx, node, a.timeout)
+		if err != nil {
+			a.inform("cannot tell which users have logged in through node %s: %v; p2pctl user ls --node tries again", node, err)
+		}
+		if len(list.Users) > 0 {
+			a.inform("these users have logged in through node %s: %s; change their passwords with p2pctl user passwd", node, strings.Join(list.Users, ", "))
+		}
+		mayHide = mayHide || len(all.Users) > len(list.Users)
 	}
-	if all, _ := a.client.Users(ctx, a.timeout); len(all.Users) > len(list.Users) {
-		defer a.inform("an attacker can hide logins: change the passwords of all users who have used that host")
-	}
-	if len(list.Users) > 0 {
-		a.inform("these users have logged in through node %s: %s; change their passwords with p2pctl user passwd", node, strings.Join(list.Users, ", "))
+	if mayHide {
+		a.inform("an attacker can hide logins: change the passwords of all users who have used that host")
 	}
 }
 
