@@ -80,10 +80,19 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return adminError(o.n.catalog.Backup(ctx, w))
 }
 
-// RestoreCatalog founds a new catalog on this node from a backup, and pauses garbage collection. It fails when the backup is
-// damaged, and without force also while the farm's catalog has a leader.
+// RestoreCatalog founds a new catalog on this node from a backup, and pauses garbage collection. It waits for some seconds
+// until the catalog has the present trust state. It fails when the backup is damaged, and without force also while the
+// farm's catalog has a leader.
 func (o adminBackend) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error {
-	return adminError(o.pauseCollection(ctx, o.n.catalog.Restore(ctx, backup, force)))
+	if err := o.pauseCollection(ctx, o.n.catalog.Restore(ctx, backup, force)); err != nil {
+		return adminError(err)
+	}
+	if t := o.n.trust; t != nil && t.Mode() == trust.Auto {
+		if err := t.AwaitCatalog(ctx); err != nil {
+			o.n.log.Warn("the restored catalog does not have the farm's trust state yet", slog.Any("error", err))
+		}
+	}
+	return nil
 }
 
 // BootstrapCatalog founds a new catalog on this node with the content of its replica, for a farm whose other voters do not come

@@ -173,7 +173,7 @@ const (
 const gossipKeysPurpose = "gossip keys"
 
 var (
-	errNotFounded = errors.New("the farm's first node has not stored the trust state in the catalog yet")
+	errNotFounded = errors.New("no voter has stored the farm's trust state in the catalog yet")
 	errOtherFarm  = errors.New("the catalog belongs to a farm with another CA")
 	errListFull   = errors.New("too many nodes were revoked or removed in the last months")
 )

@@ -152,6 +152,26 @@ func (r *replica) whenFounded(ctx context.Context, try func() error) error {
 	return err
 }
 
+// currentRecord returns the farm's record. It fails when the catalog does not answer, and with errNotFounded when the record is
+// missing or older than this node's State. The catalog is then from a backup, and records.restore will delete its tokens.
+func (r *replica) currentRecord(ctx context.Context) (*trustpb.FarmRecord, error) {
+	known := r.creds.state.Load().Epoch // read first: the catalog must be at least as new
+	f, err := r.records.farm(ctx)
+	if err == nil && f.GetEpoch() < known {
+		return nil, errNotFounded
+	}
+	return f, err
+}
+
+// AwaitCatalog blocks until a catalog from a backup has this node's State, and has lost its outdated tokens. It fails after
+// foundingTimeout, and when the catalog does not answer. A voter then does this work within a minute.
+func (r *replica) AwaitCatalog(ctx context.Context) error {
+	return r.whenFounded(ctx, func() error {
+		_, err := r.currentRecord(ctx)
+		return err
+	})
+}
+
 // notify calls Dependencies.Changed with this node's State, after calls in progress. It does nothing when ctx ends before.
 func (r *replica) notify(ctx context.Context) {
 	if r.applying.Acquire(ctx, 1) == nil {

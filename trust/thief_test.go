@@ -437,3 +437,36 @@ func TestARemovalEndsNoRevocationThatHappensMeanwhile(t *testing.T) {
 		}
 	})
 }
+
+func TestATokenFromAfterARestoreStaysValid(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a", "stolen")[0]
+		farm.token(a, 1)
+		farm.mu.Lock()
+		backup := maps.Clone(farm.catalog)
+		farm.mu.Unlock()
+		if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		restore := func() {
+			synctest.Wait()
+			farm.mu.Lock()
+			defer farm.mu.Unlock()
+			farm.catalog = maps.Clone(backup)
+		}
+		restore()
+		if err := a.AwaitCatalog(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		if tokens, err := a.Tokens(t.Context()); err != nil || len(tokens) > 0 {
+			t.Errorf("Tokens() after AwaitCatalog = %v, %v; want none", tokens, err)
+		}
+		restore()
+		token := farm.token(a, 1)
+		time.Sleep(5 * time.Minute)
+		if _, err := farm.joinAs("new", token); err != nil {
+			t.Errorf("Join() with a token from after the restore = %v; want nil", err)
+		}
+	})
+}

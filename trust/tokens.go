@@ -109,7 +109,7 @@ func (t *tokens) CreateToken(ctx context.Context, ttl time.Duration, uses int, t
 }
 
 // create stores a new token in the catalog, with which uses nodes can join within ttl. It fails with errNotFounded when
-// the catalog does not have the farm's CA yet. It also fails when there are already maxTokens tokens, when this node is
+// the catalog does not have the farm's State yet. It also fails when there are already maxTokens tokens, when this node is
 // not trusted, while the CA is being replaced, in mode FromFiles, and when the catalog does not answer.
 func (t *tokens) create(ctx context.Context, ttl time.Duration, uses int, trusted bool) (Token, TokenInfo, error) {
 	existing, err := t.valid(ctx)
@@ -119,7 +119,7 @@ func (t *tokens) create(ctx context.Context, ttl time.Duration, uses int, truste
 	if len(existing) >= maxTokens {
 		return Token{}, TokenInfo{}, fmt.Errorf("there are %d tokens: revoke some", len(existing))
 	}
-	f, err := t.records.farm(ctx)
+	f, err := t.replica.currentRecord(ctx)
 	if err != nil {
 		return Token{}, TokenInfo{}, err
 	}

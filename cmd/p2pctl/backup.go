@@ -116,6 +116,7 @@ func (a *app) restore(ctx context.Context, file string, force bool) error {
 	if err != nil {
 		return suggestForce(err, "it is replaced anyway, but changes after the backup are lost")
 	}
+	a.inform("users and passwords are those of the backup: change stolen passwords again. Earlier join tokens may be deleted")
 	return a.printCatalog(s)
 }
 
