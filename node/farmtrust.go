@@ -54,6 +54,21 @@ func (t Trust) joinToken() (trust.Token, error) {
 	return token, nil
 }
 
+// awaitOtherToken blocks until the configured join token is another one than tried, for limit at most, or until ctx ends. It reads
+// the token every joinRetry.
+func (t Trust) awaitOtherToken(ctx context.Context, tried trust.Token, limit time.Duration) {
+	for end := time.Now().Add(limit); time.Now().Before(end); {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(joinRetry):
+		}
+		if token, err := t.joinToken(); err == nil && token != tried {
+			return
+		}
+	}
+}
+
 // ErrTrustSetup means that the configuration of trust does not fit this node. Starting the node again does not help.
 var ErrTrustSetup = errors.New("trust is not set up")
 

@@ -151,6 +151,7 @@ func (m *membership) join(ctx context.Context, later func(func() error)) {
 // farm refused, at any time.
 func (m *membership) retryJoin(ctx context.Context) {
 	for {
+		tried, _ := m.cfg.Trust.joinToken() // tryJoin reports the error
 		err := m.tryJoin(ctx, joinTryTimeout)
 		if err == nil || ctx.Err() != nil {
 			return
@@ -160,10 +161,8 @@ func (m *membership) retryJoin(ctx context.Context) {
 		if !errors.Is(err, errCannotJoinYet) {
 			pause = refusedRetry
 		}
-		select {
-		case <-ctx.Done():
+		if m.cfg.Trust.awaitOtherToken(ctx, tried, pause); ctx.Err() != nil {
 			return
-		case <-time.After(pause):
 		}
 	}
 }
