@@ -87,8 +87,10 @@ const (
 func (s CatalogStatus) advice(silent []string) string {
 	switch {
 	case s.State == CatalogLost:
-		return "This node has hosted content, but no member has the catalog that describes it. Start the nodes that had the " +
-			"catalog. If they never come back, start all other nodes and run one command on one of them: p2pctl catalog " +
+		return "This node has hosted content, but reaches no member with the catalog that describes it. If p2pctl node ls on " +
+			"another host shows a working farm, this node was revoked, removed or cloned: let it join again, and leave the catalog " +
+			"alone. Otherwise start the nodes that had the catalog. " +
+			"If they never come back, start all other nodes and run one command on one of them: p2pctl catalog " +
 			"restore FILE --force restores a backup; p2pctl catalog recover --force rebuilds the tags from the hosted " +
 			"manifests. " + withoutCatalog
 	case s.State == CatalogWaiting:
