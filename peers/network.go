@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/bulk"
 	"github.com/pullonce/pullonce/internal/latency"
@@ -68,7 +70,27 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 // Network closes it.
 type Conn struct {
 	*grpc.ClientConn
-	lastByte atomic.Int64 // when it last brought a byte, in nanoseconds of Unix time
+	lastByte     atomic.Int64  // when it last brought a byte, in nanoseconds of Unix time
+	swarmStreams chan struct{} // one element for each open bidirectional stream
+}
+
+// NewStream opens a stream, or returns gRPC's error. A bidirectional stream first waits while maxSwarmStreams others are open, and
+// fails when ctx ends. Swarms use such streams, and any member can keep a swarm alive. Questions about tags must not wait for them.
+func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	if !desc.ClientStreams || !desc.ServerStreams {
+		return c.ClientConn.NewStream(ctx, desc, method, opts...)
+	}
+	select {
+	case c.swarmStreams <- struct{}{}:
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+	leave := sync.OnceFunc(func() { <-c.swarmStreams })
+	stream, err := c.ClientConn.NewStream(ctx, desc, method, append(slices.Clip(opts), grpc.OnFinish(func(error) { leave() }))...)
+	if err != nil {
+		leave()
+	}
+	return stream, err
 }
 
 // Silent returns how long the connection has brought no byte. It is very long before the first byte.
@@ -85,7 +107,7 @@ func (n *Network) Conn(address string) (*Conn, error) {
 	if n.closed {
 		return nil, ErrClosed
 	}
-	c := &Conn{}
+	c := &Conn{swarmStreams: make(chan struct{}, maxSwarmStreams)}
 	var err error
 	c.ClientConn, err = grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(n.credentials(address, c)),

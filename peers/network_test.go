@@ -252,7 +252,7 @@ func TestTheCallsOfOnePeerAreLimited(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
 	for range maxStreams {
-		if _, err := c.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, "/test/Wait"); err != nil {
+		if _, err := c.ClientConn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, "/test/Wait"); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -264,4 +264,22 @@ func TestTheCallsOfOnePeerAreLimited(t *testing.T) {
 	other := dialer(t, nil)
 	t.Cleanup(other.Close)
 	ping(t, other, l.Addr().String())
+}
+
+func TestAStreamThatHasEndedLeavesRoomForAnother(t *testing.T) {
+	l := listenTCP(t)
+	open(t, l, io.Discard)
+	p := dialer(t, nil)
+	t.Cleanup(p.Close)
+	c, err := p.Conn(l.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range maxSwarmStreams + 1 {
+		ctx, cancel := context.WithCancel(t.Context())
+		_, err := c.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, "/test/Wait")
+		if cancel(); err != nil {
+			t.Fatal(err)
+		}
+	}
 }

@@ -27,6 +27,8 @@ const (
 	handshakeTimeout = 5 * time.Second
 	// maxStreams limits the calls that one peer may have open at once: a few for each swarm, and its piece requests.
 	maxStreams = 1024
+	// maxSwarmStreams is how many of these calls this node uses for the streams of swarms, see Conn.NewStream.
+	maxSwarmStreams = maxStreams * 3 / 4
 	// maxHeader is the largest header of a call in bytes. Headers of this protocol have some hundred bytes.
 	maxHeader = 16 << 10
 	// serverIdleTimeout is longer than idleTimeout, so that the side that opened a connection closes it.

@@ -605,3 +605,43 @@ func (c *countingTracker) Document(context.Context, *trackerpb.DocumentRequest) 
 	c.questions.Add(1)
 	return &trackerpb.DocumentReply{}, nil
 }
+
+// Mallory makes a node join very many swarms of the trusted node, and stays in them. Without an answer the node would serve old tags.
+func TestSwarmsOfAMemberKeepNoNodeFromAskingForTags(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTestFarm(t)
+		f.change = func(_ string, c *nodeConfig) {
+			c.trusted, c.engine.InlineMax = func(id string) bool { return id == "trusted" }, 1
+		}
+		f.liars = map[string]trackerpb.TrackerServer{"trusted": &countingTracker{}}
+		all := f.nodes("a", "trusted", "mallory")
+		a, mallory := all[0], all[2]
+		conn, err := mallory.network.Conn("a")
+		if err != nil {
+			t.Fatal(err)
+		}
+		for i := range 600 {
+			_, d := f.ownedBy(a.known.View(), "trusted", 100, fmt.Sprint(i, " "))
+			stream, err := transferpb.NewTransferClient(conn).Register(t.Context())
+			if err == nil {
+				err = stream.Send(&transferpb.RegisterRequest{
+					Digest: d.String(), Upstream: testRepo.Upstream, Repository: testRepo.Path,
+					Node: encodeNode(mallory.cfg.Self), Lost: []string{"trusted", "mallory"},
+				})
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			synctest.Wait()
+		}
+		time.Sleep(time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+		_, err = a.tracker.Ask(ctx, "tags", tracker.Question{Kind: tracker.ListTags, Repository: testRepo}, func(context.Context) (tracker.Answer, error) {
+			return tracker.Answer{}, oci.ErrUnavailable // it has no internet access
+		})
+		if err != nil {
+			t.Errorf("Ask = %v; want the answer of the trusted node", err)
+		}
+	})
+}
