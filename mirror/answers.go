@@ -78,6 +78,9 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answ
 	if q.Node != "" {
 		return m.answerMember(ctx, q)
 	}
+	if q.Kind == tracker.StatBlob {
+		return m.answerStatInShare(ctx, q)
+	}
 	return m.answerFromUpstream(ctx, q)
 }
 

@@ -19,6 +19,21 @@ func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.
 	if err := m.limitMember(q); err != nil {
 		return tracker.Answer{}, err
 	}
+	return m.answerInShare(ctx, q)
+}
+
+// answerStatInShare answers a StatBlob question of package transfer or of a trusted node, which both ask for any member. Unless the
+// answer is cached, it waits for a slot of their share. It fails as Document does.
+func (m *Mirror) answerStatInShare(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
+	if a, ok := m.links.blob(q.Repository, q.Reference.Digest); ok {
+		return a, nil
+	}
+	return m.answerInShare(ctx, q)
+}
+
+// answerInShare waits for a slot in the share of q.Node, and answers q. A question holds only this slot, so a full share delays no
+// other one. It fails as Document does.
+func (m *Mirror) answerInShare(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	leave, err := m.upstreams.enterShare(ctx, q.Repository, q.Node)
 	if err != nil {
 		return tracker.Answer{}, err

@@ -8,6 +8,7 @@ import (
 	"net"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/pullonce/pullonce/access"
@@ -466,5 +467,41 @@ func TestAMemberGetsNoListThatNeedsACredential(t *testing.T) {
 		f.check("a token", err, nil)
 		_, err = f.mirrors[0].Document(f.t.Context(), q)
 		f.check("the list with a token for another repository", err, oci.ErrUnauthorized)
+	})
+}
+
+// Package transfer asks for the sizes of blobs that mallory names. Bob is an honest member whose clients pull many private layers.
+func TestSizesThatAMemberAsksForHoldUpNoTagOfAnotherMember(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.put(brokenRepo, "latest", "")
+		f.put(privateRepo, "latest", "")
+		want := f.put(publicRepo, "latest", "")
+		f.check("alice", f.allow(1, "alice", privateRepo, latest), nil)
+		token, err := f.clients[1].PullToken(f.t.Context(), privateRepo)
+		f.check("a token", err, nil)
+		f.registry.MustFault(hub.Fault{Repo: brokenRepo.Path, Do: hub.Hang})
+
+		var asking sync.WaitGroup
+		defer asking.Wait()
+		askSize := func(q tracker.Question, blob []byte) {
+			q.Kind, q.Reference.Digest = tracker.StatBlob, oci.FromBytes(oci.SHA256, blob)
+			asking.Go(func() { _, _ = f.mirrors[0].Document(f.t.Context(), q) })
+			synctest.Wait()
+		}
+		for i := range 200 {
+			askSize(tracker.Question{Repository: brokenRepo}, fmt.Append(nil, i))
+		}
+		for i := range 80 {
+			layer := fmt.Append(nil, "layer", i)
+			_, err := f.registry.PutBlob(privateRepo.Path, layer)
+			f.check("PutBlob", err, nil)
+			askSize(tracker.Question{Repository: privateRepo, Token: token, Node: "bob", Sender: "bob"}, layer)
+		}
+		ctx, cancel := context.WithTimeout(f.t.Context(), time.Second) // on the bubble's clock
+		defer cancel()
+		a, err := f.mirrors[0].Document(ctx, tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest, Node: "bob"})
+		if err != nil || a.Digest != want {
+			f.t.Errorf("the tag for bob is %s, %v; want %s without a wait", a.Digest, err, want)
+		}
 	})
 }

@@ -299,13 +299,8 @@ func (u *Upstreams) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dig
 	if _, ok := u.sizeless.Get(key); ok { // such an upstream starts to send the whole blob for each question
 		return -1, nil
 	}
-	leave, err := u.enterShare(ctx, repo, "")
-	if err != nil {
-		return 0, err
-	}
-	defer leave()
 	var size int64
-	err = u.askForBlob(ctx, transfer.Reader{Repository: repo}, func(_ identity, c *upstream.Client) (err error) {
+	err := u.askForBlob(ctx, transfer.Reader{Repository: repo}, func(_ identity, c *upstream.Client) (err error) {
 		if size, err = c.StatBlob(ctx, repo.Path, d); err == nil && size < 0 {
 			u.sizeless.Set(key, struct{}{})
 		}
