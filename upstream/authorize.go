@@ -3,6 +3,7 @@ package upstream
 import (
 	"context"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"net/url"
 	"slices"
@@ -43,8 +44,10 @@ func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 	}
 }
 
-// challengeMemory holds the last authentication challenge of a registry.
+// challengeMemory holds the last authentication challenges of a registry.
 type challengeMemory struct {
+	byRepository *cache[string, challenge] // "" stands for /v2/
+
 	mu        sync.Mutex
 	challenge challenge // zero before the first 401
 	varies    bool      // the registry has sent different challenges
@@ -66,23 +69,32 @@ func (l *challengeMemory) startProbe(now time.Time) bool {
 	return true
 }
 
-// get returns the last challenge, or the zero challenge when the registry has sent none.
-func (l *challengeMemory) get() challenge {
+// get returns the last challenge, or the zero challenge when the registry has sent none. If the challenges vary, only that of the
+// repository counts, or else that of /v2/. A member can choose the repository of the last one.
+func (l *challengeMemory) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.challenge
+	if !l.varies {
+		return l.challenge
+	}
+	ch, ok := l.byRepository.get(repository)
+	if !ok {
+		ch, _ = l.byRepository.get("")
+	}
+	return ch
 }
 
-// set stores a challenge without its scope.
-func (l *challengeMemory) set(ch challenge) {
+// set stores the challenge for a repository, without its scope.
+func (l *challengeMemory) set(repository string, ch challenge) {
 	ch.scope = "" // belongs to one request
+	l.byRepository.put(repository, ch, maxTokenTTL)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.varies = l.varies || l.challenge != (challenge{}) && l.challenge != ch
 	l.challenge = ch
 }
 
-// hasVaried reports whether the registry has sent different challenges. The last one may then be that of another repository.
+// hasVaried reports whether the registry has sent different challenges.
 func (l *challengeMemory) hasVaried() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -101,7 +113,7 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	case a.clientToken != "":
 		return "Bearer " + a.clientToken, nil
 	}
-	ch := a.registry.lastChallenge.get()
+	ch := a.registry.lastChallenge.get(repository)
 	if ch.scheme == "" || ch == a.currentFailedChallenge() || ch.scheme == schemeBasic && a.source == nil {
 		return "", nil
 	}
@@ -110,10 +122,10 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 		return "", err // not the registry's fault: its challenge stays valid
 	}
 	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
-	if err != nil && ctx.Err() == nil {
+	if err != nil && (ctx.Err() == nil || errors.Is(context.Cause(ctx), errNoFirstByte)) {
 		a.setFailedChallenge(ch)
-		if a.registry.lastChallenge.hasVaried() {
-			return "", nil // a member can choose the repository of the last challenge, and that must not look like an outage
+		if ctx.Err() == nil && a.registry.lastChallenge.hasVaried() {
+			return "", nil // the repository may have another token service
 		}
 	}
 	return authorization, err
@@ -140,7 +152,7 @@ func (a *authorizer) setFailedChallenge(ch challenge) {
 // requests, and deletes the refused token from the cache. It fails with oci.ErrUnauthorized when there is no other header to
 // try, and when credentials cannot be read or the token service fails.
 func (a *authorizer) answerChallenge(ctx context.Context, repository, refused string, headers []string) (string, error) {
-	ch, ok := a.learnChallenge(headers)
+	ch, ok := a.learnChallenge(repository, headers)
 	if !ok {
 		return "", fmt.Errorf("%w: registry names no supported authentication scheme", oci.ErrUnauthorized)
 	}
@@ -178,12 +190,12 @@ func (a *authorizer) tryNewCredentials(ctx context.Context, ch challenge, refuse
 	return "", fmt.Errorf("%w: registry refuses the credentials", oci.ErrUnauthorized)
 }
 
-// learnChallenge stores the best challenge from WWW-Authenticate headers. It returns false when the headers contain
-// no supported one.
-func (a *authorizer) learnChallenge(headers []string) (challenge, bool) {
+// learnChallenge stores the best challenge from the WWW-Authenticate headers for a repository, or for /v2/ with "". It
+// returns false when the headers contain no supported one.
+func (a *authorizer) learnChallenge(repository string, headers []string) (challenge, bool) {
 	ch, ok := chooseChallenge(parseChallenges(headers))
 	if ok {
-		a.registry.lastChallenge.set(ch)
+		a.registry.lastChallenge.set(repository, ch)
 		a.setFailedChallenge(challenge{})
 	}
 	return ch, ok
@@ -263,7 +275,7 @@ func basicAuthorization(creds Credentials) string {
 // It returns "" when the upstream has not asked for a token yet, uses Basic authentication, or names a token service
 // that must not receive credentials.
 func (c *Client) Challenge(path string) string {
-	ch := c.lastChallenge.get()
+	ch := c.lastChallenge.get(path)
 	if c.cfg.AuthRealm != "" {
 		ch = challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService}
 	}

@@ -71,6 +71,7 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 		base:              base,
 		prefix:            prefix,
 		transport:         transport,
+		lastChallenge:     challengeMemory{byRepository: newCache[string, challenge](maxTokens)},
 		clientAuthorizers: newClientAuthorizers(),
 		breakers:          newCache[string, *breaker](maxBreakers),
 		registryBreaker:   &breaker{maxFailures: cfg.BreakerFailures, firstWait: cfg.BreakerWait},

@@ -27,7 +27,7 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 	limited, cancel := context.WithTimeoutCause(ctx, c.cfg.FirstByteTimeout, errNoFirstByte)
 	defer cancel()
 	a := c.authorizer(path)
-	if a.clientToken == "" && c.lastChallenge.get().scheme == "" {
+	if a.clientToken == "" && c.lastChallenge.get(path).scheme == "" {
 		if err := c.Ping(limited); err != nil { // tells where the token service is
 			return "", time.Time{}, err
 		}

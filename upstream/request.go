@@ -134,7 +134,7 @@ func mayHideContent(resp *http.Response) bool {
 // authentication. It requests /v2/ to learn how the registry authenticates, unless that is known. It returns "" when
 // the registry never asks for authentication. It fails when the request, the credentials or the token service fail.
 func (c *Client) authorizeUnasked(ctx context.Context, a *authorizer, repository string) (string, error) {
-	if c.lastChallenge.get().scheme == "" && c.lastChallenge.startProbe(time.Now()) {
+	if c.lastChallenge.get(repository).scheme == "" && c.lastChallenge.startProbe(time.Now()) {
 		resp, err := c.ping(ctx, request{kind: kindPing, method: http.MethodGet, authorizer: a})
 		if err != nil {
 			return "", err
@@ -155,7 +155,7 @@ func (c *Client) ping(ctx context.Context, r request) (*http.Response, error) {
 	}
 	headers := resp.Header.Values("WWW-Authenticate")
 	discard(resp)
-	r.authorizer.learnChallenge(headers)
+	r.authorizer.learnChallenge("", headers)
 	resp.StatusCode, resp.Body, resp.ContentLength = http.StatusOK, http.NoBody, 0
 	return resp, nil
 }
