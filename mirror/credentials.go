@@ -98,6 +98,13 @@ func (c *ClientCredentials) Learn(node string, repo oci.Repository, token string
 	c.keep(tokenSource{node: node}, repo, token)
 }
 
+// ForgetTokens deletes the tokens of all other nodes. These send a token again with their next question.
+func (c *ClientCredentials) ForgetTokens() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	clear(c.tokens)
+}
+
 // keep stores a token for repo under from, with the limits that Learn describes.
 func (c *ClientCredentials) keep(from tokenSource, repo oci.Repository, token string) {
 	if client, err := c.client(repo); err != nil || client.HasCredentials(repo.Path) || len(token) > maxToken {

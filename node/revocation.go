@@ -15,8 +15,8 @@ import (
 // lastRevocationFile in the data directory has the epoch of the last revocation after which the node has discarded its partial blobs.
 const lastRevocationFile = "last-revocation"
 
-// discardPartials deletes the partial blobs once after each revocation in s. The revoked node may have left false piece lists in them,
-// also by way of honest nodes. It logs errors; the next call then tries again.
+// discardPartials deletes the partial blobs and the upstream tokens of other nodes, once after each revocation in s. The revoked node
+// may have left false piece lists and tokens, also by way of honest nodes. It logs errors; the next call then tries again.
 func (t *farmTrust) discardPartials(s trust.State) {
 	epoch := s.LastRevocation()
 	if epoch == 0 {
@@ -25,6 +25,9 @@ func (t *farmTrust) discardPartials(s trust.State) {
 	name, text := filepath.Join(t.dir, lastRevocationFile), fmt.Appendf(nil, "%d\n", epoch)
 	if done, err := os.ReadFile(name); err == nil && bytes.Equal(done, text) {
 		return
+	}
+	if t.tokens != nil { // nil while the node starts
+		t.tokens.ForgetTokens()
 	}
 	err := t.store.DiscardPartials()
 	if err == nil {
