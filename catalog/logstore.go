@@ -29,6 +29,7 @@ var appliedKey = []byte("applied")
 // returns nil, the data is on disk. Goroutines may share a logStore.
 type logStore struct {
 	db          *bolt.DB
+	dir         string                // of the file; db.Path is not safe beside Close
 	beforeWrite func() error          // called before entries are written; nil outside of tests
 	rpc         time.Duration         // how long a leader waits for an answer
 	failed      atomic.Pointer[error] // of the last write; nil after a success
@@ -56,7 +57,7 @@ func openLogStore(path string, cfg Config) (s *logStore, err error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open raft log: %w", err), db.Close())
 	}
-	return &logStore{db: db, beforeWrite: cfg.BeforeSync, rpc: cfg.RPC}, nil
+	return &logStore{db: db, dir: filepath.Dir(path), beforeWrite: cfg.BeforeSync, rpc: cfg.RPC}, nil
 }
 
 // update carries out one transaction, and stores its error for problem.
@@ -81,7 +82,7 @@ func (s *logStore) problem() string {
 	if failed := s.failed.Load(); failed != nil {
 		return (*failed).Error()
 	}
-	if err := unix.Access(filepath.Dir(s.db.Path()), unix.W_OK); errors.Is(err, unix.EROFS) {
+	if err := unix.Access(s.dir, unix.W_OK); errors.Is(err, unix.EROFS) {
 		return err.Error()
 	}
 	return ""
