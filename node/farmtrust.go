@@ -126,7 +126,7 @@ func randomKey() []byte {
 	return key
 }
 
-// apply makes gossip use the keys, the blocklist and the epoch of the trust state s. After a revocation it discards the partial blobs. It
+// apply makes gossip use the keys, the blocklist and the epoch of the trust state s. It also calls cleanUpAfterRevocation. It
 // logs errors.
 func (t *farmTrust) apply(s trust.State) {
 	if keys := t.GossipKeys(); len(keys) > 0 {
@@ -136,7 +136,7 @@ func (t *farmTrust) apply(s trust.State) {
 	}
 	t.changedAt.Store(time.Now().UnixNano())
 	t.gossip.ApplyBlocklist()
-	t.discardPartials(s)
+	t.cleanUpAfterRevocation(s)
 	if err := t.gossip.UpdateSelf(func(m *member.Member) { m.Epoch = s.Epoch }); err != nil {
 		t.log.Warn("epoch of the trust state not announced", slog.Any("error", err))
 	}

@@ -208,7 +208,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 	}
 	if n.trust != nil {
 		n.trust.gossip, n.trust.catalog, n.trust.network, n.trust.store = n.gossip, n.catalog, n.network, n.store
-		n.trust.discardPartials(n.trust.State()) // the last process may have ended before it did
+		n.trust.cleanUpAfterRevocation(n.trust.State()) // the last process may have ended before it did
 		n.directory.onChange = append(n.directory.onChange, n.trust.noteEpochs)
 	}
 	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.store, n.log)

@@ -15,9 +15,9 @@ import (
 // lastRevocationFile in the data directory has the epoch of the last revocation after which the node has discarded its partial blobs.
 const lastRevocationFile = "last-revocation"
 
-// discardPartials deletes the partial blobs and the upstream tokens of other nodes, once after each revocation in s. The revoked node
-// may have left false piece lists and tokens, also by way of honest nodes. It logs errors; the next call then tries again.
-func (t *farmTrust) discardPartials(s trust.State) {
+// cleanUpAfterRevocation deletes the partial blobs and the upstream tokens of other nodes, once after each revocation in s. The
+// revoked node may have left false piece lists and tokens, also by way of honest nodes. It logs errors; the next call then tries again.
+func (t *farmTrust) cleanUpAfterRevocation(s trust.State) {
 	epoch := s.LastRevocation()
 	if epoch == 0 {
 		return
