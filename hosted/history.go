@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// pullQueue is how many pulls may wait for their record. maxRecordedPulls is how many records the leader remembers.
-	pullQueue, maxRecordedPulls = 1024, 65_536
+	// maxRecordedPulls is how many records of pulls the leader remembers.
+	maxRecordedPulls = 65_536
 	// maxPullPrecision is the longest time between two records of pulls of one manifest.
 	maxPullPrecision = time.Hour
 
@@ -74,10 +74,10 @@ func (r *Registry) RecordPull(repository string, d oci.Digest) {
 		return
 	}
 	r.pulled.Set(key, time.Now())
+	r.pendingPulls.Store(key, time.Now())
 	select {
-	case r.pulls <- key:
+	case r.newPulls <- struct{}{}:
 	default:
-		r.pulled.Remove(key) // the next pull tries again
 	}
 }
 
@@ -87,11 +87,15 @@ func (r *Registry) storePulls(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case key := <-r.pulls:
-			if _, err := r.apply(ctx, pulledNow(key)); err != nil {
-				r.pulled.Remove(key)
-			}
+		case <-r.newPulls:
 		}
+		r.pendingPulls.Range(func(key, _ any) bool {
+			if _, err := r.apply(ctx, pulledNow(key.(string))); err != nil {
+				r.pulled.Remove(key.(string)) // the next pull tries again
+			}
+			r.pendingPulls.Delete(key)
+			return ctx.Err() == nil
+		})
 	}
 }
 
@@ -103,6 +107,9 @@ func pulledNow(key string) catalog.SetSetting {
 // lastPull returns when a manifest was pulled last, up to Config.pullPrecision too early. It is zero when there is no record.
 func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) time.Time {
 	key := pullKey(repository, d)
+	if at, pending := r.pendingPulls.Load(key); pending { // r.pulled may have evicted it
+		return at.(time.Time)
+	}
 	stored, _ := time.Parse(time.RFC3339Nano, string(v.Setting(key)))
 	if queued, _ := r.pulled.Get(key); queued.After(stored) {
 		return queued

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -121,8 +122,11 @@ type Registry struct {
 
 	unpublished *lru.Cache[string, receivedBlob] // by upload ID
 	notes       chan noteUpdate
-	pulls       chan string                   // keys of the pulls to record
-	pulled      *lru.Cache[string, time.Time] // when each key was queued last
+	pulled      *lru.Cache[string, time.Time] // when each pullKey was queued last
+	// pendingPulls has the times of the pulls that wait for their record, by pullKey. It drops none: a member could
+	// fill a bounded queue, and retention would then remove images that are in use.
+	pendingPulls sync.Map
+	newPulls     chan struct{} // wakes storePulls
 }
 
 // New returns a Registry. It starts nothing.
@@ -131,7 +135,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
 		cfg: cfg, store: parts.Store, catalog: parts.Catalog, copies: parts.Copies, links: parts.Links, ready: parts.Ready, log: log,
 		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedFor),
 		notes:       make(chan noteUpdate, noteQueue),
-		pulls:       make(chan string, pullQueue), pulled: lru.New[string, time.Time](maxRecordedPulls, 0),
+		newPulls:    make(chan struct{}, 1), pulled: lru.New[string, time.Time](maxRecordedPulls, 0),
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
@@ -36,9 +37,11 @@ type farm struct {
 	registry         *hosted.Registry // nil: pushes and pulls are not recorded
 	*catalog.Catalog
 	loseAnswer func(write func()) // if set, it decides about the next write, whose answer is lost
+	writeTime  time.Duration      // of each write
 }
 
 func (f *farm) Apply(ctx context.Context, login access.Credential, action catalog.Action) (catalog.Result, error) {
+	time.Sleep(f.writeTime)
 	lose := f.loseAnswer
 	if lose == nil {
 		return f.Catalog.Apply(ctx, login, action)

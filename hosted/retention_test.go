@@ -320,3 +320,38 @@ func TestRemovingAnIndexRemovesNoEarlierImageThatItLists(t *testing.T) {
 		p.has("1 1.arm 1.sbom 1.sig 2 base")
 	})
 }
+
+// Every member may ask the leader for manifests, also without a login.
+func TestAFloodOfPullsHidesNoPullFromRetention(t *testing.T) {
+	rule := keeping("*", 1, 1)
+	rule.KeepPulled = time.Hour
+	withRetention(t, rule, func(p *repository) {
+		p.push("deployed", "v1")
+		p.push("new", "v2")
+		var others []oci.Digest
+		for i := range 1100 {
+			others = append(others, oci.FromBytes(oci.SHA256, fmt.Append(nil, i)))
+			_, err := p.f.Catalog.Apply(p.t.Context(), "", catalog.PutManifest{Repository: "other", Descriptor: oci.Descriptor{Digest: others[i]}})
+			p.must(err)
+		}
+		p.f.writeTime = 10 * time.Millisecond
+		ctx, cancel := context.WithCancel(access.WithCaller(p.t.Context(), access.Caller{Arrived: time.Now()}))
+		var running sync.WaitGroup
+		defer running.Wait()
+		defer cancel()
+		running.Go(func() { _ = p.r.Run(ctx) })
+		for _, d := range others {
+			_, err := p.f.Manifest(ctx, "other", d, false)
+			p.must(err)
+		}
+		p.pull("deployed")
+		_, err := p.r.Retain(p.t.Context(), false)
+		p.must(err)
+		p.has("deployed new")
+
+		time.Sleep(time.Minute)
+		if stored, err := p.f.Settings(p.t.Context(), "pull/", false); len(stored) != len(others)+1 {
+			p.t.Errorf("the catalog has %d records of pulls, %v; want %d", len(stored), err, len(others)+1)
+		}
+	})
+}
