@@ -77,8 +77,8 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 		if t, _ := v.Tag(image.Repository.Path, image.Tag); image.Tag != "" && image.Digest.IsZero() {
 			image.Digest = t.Digest
 		}
-		g.keepFormerImages(image.Digest, readPushes(slices.Collect(v.Settings(pushesOf(image.Repository.Path), ""))))
 		tags := g.keepAllBut(image)
+		g.keepFormerImages(image.Digest, readPushes(slices.Collect(v.Settings(pushesOf(image.Repository.Path), ""))))
 		if g.byDigest[image.Digest] == nil || image.Tag != "" && len(tags) == 0 {
 			return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
 		}
@@ -100,11 +100,15 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 }
 
 // keepFormerImages keeps the manifests that were pushed with a tag, except signatures and the manifest removed. The right to push is
-// enough to take their tags and to list them in an index. The removal of that index must not delete them.
+// enough to take their tags and to list them in an index. The removal of that index must not delete them. Call it after keepAllBut.
 func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
+	if g.kept[removed] == "" { // it can be a part of its own parts, which must not keep it
+		g.kept[removed] = "is being removed"
+		defer delete(g.kept, removed)
+	}
 	for _, p := range pushes {
 		for _, tag := range p.Tags {
-			if p.Digest != removed && subjectOfTag(catalog.Tag{Name: tag, Digest: p.Digest}).IsZero() {
+			if subjectOfTag(catalog.Tag{Name: tag, Digest: p.Digest}).IsZero() {
 				g.keep(p.Digest, "had the tag "+tag)
 			}
 		}

@@ -355,3 +355,14 @@ func TestAFloodOfPullsHidesNoPullFromRetention(t *testing.T) {
 		}
 	})
 }
+
+// An index can list an earlier image and be its referrer too. Each of the two is then a part of the other.
+func TestAnEarlierImageDoesNotKeepAnIndexThatListsIt(t *testing.T) {
+	withRetention(t, keeping("*", hosted.KeepAll, hosted.KeepAll), func(p *repository) {
+		p.push("1", "latest")
+		p.must(p.tryPut("evil", oci.Manifest{Manifests: []oci.Descriptor{p.named["1"]}, Subject: new(p.named["1"])}, "latest"))
+		_, err := p.r.Remove(p.t.Context(), oci.Image{Repository: app, Digest: p.named["evil"].Digest})
+		p.must(err)
+		p.has("1")
+	})
+}
