@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -503,5 +504,111 @@ func TestSizesThatAMemberAsksForHoldUpNoTagOfAnotherMember(t *testing.T) {
 		if err != nil || a.Digest != want {
 			f.t.Errorf("the tag for bob is %s, %v; want %s without a wait", a.Digest, err, want)
 		}
+	})
+}
+
+// maxRequestHead is how many bytes of request line and headers some servers accept.
+const maxRequestHead = 8 << 10
+
+// A limitedHeadConn makes requests malformed whose head is longer than maxRequestHead. It also removes the padding of tokens.
+type limitedHeadConn struct {
+	net.Conn
+	head []byte
+}
+
+// tokenPadding stands for additional scopes, with which a user can give a token any length.
+const tokenPadding = "~"
+
+func (c *limitedHeadConn) Write(p []byte) (int, error) {
+	if c.head = append(c.head, p...); !bytes.HasSuffix(c.head, []byte("\r\n\r\n")) {
+		return len(p), nil
+	}
+	head := bytes.ReplaceAll(c.head, []byte(tokenPadding), nil)
+	if len(c.head) > maxRequestHead {
+		head = []byte("malformed\r\n\r\n")
+	}
+	c.head = nil
+	_, err := c.Conn.Write(head)
+	return len(p), err
+}
+
+// withLimitedHead makes the upstream answer 400 for a request whose head is longer than maxRequestHead.
+func withLimitedHead(_ *hub.Config, up *mirror.Upstream) {
+	dial := up.Client.Dial
+	up.Client.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := dial(ctx, network, address)
+		return &limitedHeadConn{Conn: conn}, err
+	}
+}
+
+// longTag makes a request 100 bytes longer than one for a short tag.
+var longTag = oci.Reference{Tag: strings.Repeat("x", 101)}
+
+// tokenOf returns a token of user for privateRepo, which the second node gets. It pushes the tag "t" for that.
+func (f *farm) tokenOf(user string) string {
+	f.t.Helper()
+	f.put(privateRepo, "t", "")
+	f.check(user, f.allow(1, user, privateRepo, oci.Reference{Tag: "t"}), nil)
+	token, err := f.clients[1].PullToken(f.t.Context(), privateRepo)
+	f.check("a token", err, nil)
+	return token
+}
+
+// askForTag sends the first node the question of an ordinary member about a tag of privateRepo.
+func (f *farm) askForTag(node, token string, ref oci.Reference) (oci.Digest, error) {
+	f.clients[0].Learn(node, privateRepo, token)
+	q := tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: ref, Token: token, Node: node, Sender: node}
+	a, err := f.mirrors[0].Document(f.t.Context(), q)
+	return a.Digest, err
+}
+
+// padToLimit returns a padded token that the upstream accepts for the tag "t", but not for longTag.
+func (f *farm) padToLimit(token string) string {
+	f.t.Helper()
+	for n := maxRequestHead - len(token); n > 0; n -= 50 {
+		padded := token + strings.Repeat(tokenPadding, n)
+		q := tracker.Question{Kind: tracker.CheckAccess, Repository: privateRepo, Reference: oci.Reference{Tag: "t"}, Token: padded}
+		if _, err := f.mirrors[0].Document(f.t.Context(), q); err == nil {
+			return padded
+		}
+	}
+	f.t.Fatal("the upstream accepts no padded token")
+	return ""
+}
+
+func TestATokenAtTheSizeLimitOfAnUpstreamKeepsNoOldTag(t *testing.T) {
+	inFarm(t, 2, withLimitedHead, func(f *farm) {
+		f.put(privateRepo, longTag.Tag, "old")
+		token := f.tokenOf("alice")
+		_, err := f.askForTag("bob", token, longTag)
+		f.check("the first question of bob", err, nil)
+		for i := range 20 { // the order of tokens is random
+			want := f.put(privateRepo, longTag.Tag, fmt.Sprint(i))
+			time.Sleep(tagTTL + time.Second)
+			token = f.tokenOf("alice")
+			_, err = f.askForTag("mallory", f.padToLimit(token), oci.Reference{Tag: "t"})
+			f.check("the question of mallory", err, nil)
+			if got, err := f.askForTag("bob", token, longTag); err != nil || got != want {
+				f.t.Fatalf("the tag for bob is %s, %v; want %s", got, err, want)
+			}
+		}
+	})
+}
+
+func TestATokenAtTheSizeLimitOfAnUpstreamKeepsNoOldPermission(t *testing.T) {
+	inFarm(t, 2, func(c *hub.Config, up *mirror.Upstream) { withLimitedHead(c, up); withFarmCredential(c, up) }, func(f *farm) {
+		padded := f.padToLimit(f.tokenOf("alice"))
+		_, err := f.askForTag("mallory", padded, oci.Reference{Tag: "t"})
+		f.check("a question while the token is valid", err, nil)
+		f.registry.SetReaders(privateRepo.Path, "farm")
+		f.registry.RevokeTokens()
+		time.Sleep(authTTL + time.Second)
+
+		f.put(privateRepo, longTag.Tag, "secret")
+		r := access.Request{Repository: privateRepo, Action: access.Read, Target: access.Target{Manifest: longTag}}
+		r.Caller.Authorization = access.Credential("Bearer " + padded)
+		f.check("a client with that token", f.mirrors[0].Allow(f.t.Context(), r), oci.ErrUnauthorized)
+		_, err = f.askForTag("mallory", padded, longTag)
+		f.check("a member with that token", err, oci.ErrUnauthorized)
 	})
 }

@@ -2,6 +2,7 @@ package upstream
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -52,13 +53,25 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if err != nil {
 		cancel(errClosed)
 		slots.Release(1)
-		return nil, c.wrapError(ctx, r.operation, err)
+		return nil, c.wrapError(ctx, r.operation, c.blameLongToken(err))
 	}
 	body := &bodyReader{
 		client: c, ctx: own, cancel: cancel, src: resp.Body, expected: resp.ContentLength, operation: r.operation,
 		firstByteBy: began.Add(c.cfg.FirstByteTimeout), release: func() { slots.Release(1) },
 	}
 	return &response{body, resp.Header, resp.StatusCode, resp.ContentLength}, nil
+}
+
+// longToken is the size in bytes above which a token can make a request too large. Many servers accept 8 KiB for URL and headers.
+const longToken = 4 << 10
+
+// blameLongToken returns oci.ErrUnauthorized if err is a status such as 400 or 431, and c sends a client's long token. Otherwise it
+// returns err. A user can get a token that fits only into short requests, and the failure of others must not look like an outage.
+func (c *Client) blameLongToken(err error) error {
+	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && errors.Is(err, errRequest) {
+		return fmt.Errorf("%w: token of %d bytes: %v", oci.ErrUnauthorized, len(a.clientToken), err) //nolint:errorlint // it must not be ErrUnavailable
+	}
+	return err
 }
 
 // registryURL returns the URL of r at the registry.
