@@ -612,3 +612,26 @@ func TestATokenAtTheSizeLimitOfAnUpstreamKeepsNoOldPermission(t *testing.T) {
 		f.check("a member with that token", err, oci.ErrUnauthorized)
 	})
 }
+
+// Mallory has the login of bob, and uses up his pull limit. That of alice is not used up.
+func TestARateLimitForTheTokenOfAMemberKeepsNoDeletedTag(t *testing.T) {
+	const limit = 10
+	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.PullLimit = limit }, func(f *farm) {
+		f.registry.SetReaders(privateRepo.Path, "alice", "bob")
+		token := f.tokenOf("bob")
+		for i := range limit { // a missing tag costs a GET
+			_, _ = f.askForTag("mallory", token, oci.Reference{Tag: fmt.Sprint("missing", i)})
+		}
+		f.put(privateRepo, "latest", "withdrawn")
+		_, err := f.pull(0, "alice", privateRepo, latest)
+		f.check("the first pull", err, nil)
+		_, err = f.askForTag("mallory", token, oci.Reference{Tag: "t"})
+		f.check("the question of mallory", err, nil)
+
+		f.check("DeleteTag", f.registry.DeleteTag(privateRepo.Path, "latest"), nil)
+		time.Sleep(tagTTL + time.Second)
+		if got, err := f.pull(0, "alice", privateRepo, latest); !errors.Is(err, oci.ErrNotFound) {
+			f.t.Errorf("a pull of the deleted tag = %s, %v; want %v", got.Digest, err, oci.ErrNotFound)
+		}
+	})
+}

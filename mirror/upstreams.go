@@ -235,13 +235,15 @@ var errWithCredential = errors.New("request with a credential")
 //
 // It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
 // 401, and an unproven token that gets no answer. After a rate limit it tries the farm's credential only for a shared repository:
-// any other may have become private unnoticed. The error may also be an errWithCredential.
+// any other may have become private unnoticed. The error may also be an errWithCredential. A rate limit does not replace the
+// "not found" that an accepted credential has got.
 func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
 	repo := r.Repository
 	client, err := u.client(repo)
 	if err != nil {
 		return visibility{}, err
 	}
+	var missing error // the upstream's "not found" for a client's credential
 	for _, who := range u.identities(client, r) {
 		if isRateLimited(err) && who.client == "" && !u.isShared(repo) {
 			continue
@@ -259,12 +261,17 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 			shown.Kind = tracker.Private
 		case who.anonymous && isMissing(err): // it is hidden if another identity succeeds
 			shown.Kind = tracker.Hidden
+		case who.client != "" && !who.unproven && isMissing(err):
+			missing = err
 		case who.client != "" && errors.Is(err, oci.ErrUnauthorized), who.unproven && errors.Is(err, oci.ErrUnavailable):
 			u.credentials.remove(repo, who.client)
 		}
 		if ctx.Err() != nil || !isMissing(err) && !isRefused(err) && !isRateLimited(err) {
 			break
 		}
+	}
+	if missing != nil && isRateLimited(err) { // a member can use up the limit of its own token, and nodes would keep deleted tags
+		return shown, missing
 	}
 	return shown, err
 }
