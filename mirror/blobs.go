@@ -226,8 +226,8 @@ func (m *Mirror) findLinkElsewhere(ctx context.Context, repo oci.Repository, d o
 	return found, ok
 }
 
-// notePrivateRead records a private read in repo if cause is an errWithCredential. Call it before storing a link that another node
-// has given in place of the upstream. A member can send a token that fails, and an old "public" must not cover that link.
+// notePrivateRead records a private read in repo if cause is an errWithCredential. Call it before storing a link or a tag that another
+// node has given in place of the upstream. A member can send a token that fails, and an old "public" must not cover that answer.
 func (m *Mirror) notePrivateRead(repo oci.Repository, cause error) {
 	if errors.Is(cause, errWithCredential) {
 		m.upstreams.visibilities.addPrivateRead(repo)

@@ -635,3 +635,70 @@ func TestARateLimitForTheTokenOfAMemberKeepsNoDeletedTag(t *testing.T) {
 		}
 	})
 }
+
+// The repository has become private, and the second node does not know that. The first one resolves a new tag while the second one
+// waits for the upstream's answer to the token of mallory.
+func TestARateLimitForTheTokenOfAMemberOpensNoPrivateTag(t *testing.T) {
+	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.Hide = true }, func(f *farm) {
+		f.put(publicRepo, "latest", "")
+		_, err := f.pull(1, "", publicRepo, latest)
+		f.check("a pull while the repository is public", err, nil)
+		f.registry.SetReaders(publicRepo.Path, "alice")
+		f.registry.RevokeTokens()
+		time.Sleep(tagTTL + time.Second)
+		secret := oci.Reference{Tag: "next"}
+		f.put(publicRepo, secret.Tag, "secret")
+		f.check("alice", f.allow(0, "alice", publicRepo, secret), nil)
+		token, err := f.clients[0].PullToken(f.t.Context(), publicRepo)
+		f.check("a token", err, nil)
+
+		ask := func(ref oci.Reference) {
+			q := tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: ref, Token: token, Node: "mallory"}
+			_, _ = f.mirrors[1].Document(f.t.Context(), q)
+		}
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Delay, Wait: time.Millisecond, Count: 1})
+		var asking sync.WaitGroup
+		asking.Go(func() { ask(secret) })
+		synctest.Wait() // the token's check passes, and the next request is above the limit
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Delay, Wait: 100 * time.Millisecond, Count: 1})
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 429, Count: 1})
+		time.Sleep(50 * time.Millisecond)
+		_, err = f.pull(0, "alice", publicRepo, secret)
+		f.check("a pull of alice", err, nil)
+		asking.Wait()
+		if got, err := f.pull(1, "", publicRepo, secret); !errors.Is(err, oci.ErrNotFound) {
+			f.t.Errorf("a pull without a login = %q, %v; want %v", got.Raw, err, oci.ErrNotFound)
+		}
+	})
+}
+
+// The repository has become public, and the first node knows nothing about it. Mallory has the login of bob, and uses up his pull limit.
+// Her token counts as proven, because the upstream has a tag only in a format that her question does not accept.
+func TestARateLimitForTheTokenOfAMemberBringsNoDeletedPublicTagBack(t *testing.T) {
+	const limit = 10
+	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.PullLimit = limit }, func(f *farm) {
+		f.lost.Store(true)
+		f.registry.SetReaders(privateRepo.Path, "bob")
+		token := f.tokenOf("bob")
+		f.put(privateRepo, "latest", "withdrawn")
+		_, err := f.pull(1, "bob", privateRepo, latest)
+		f.check("a pull at the second node", err, nil)
+		f.registry.SetPublic(privateRepo.Path)
+		f.check("DeleteTag", f.registry.DeleteTag(privateRepo.Path, "latest"), nil)
+		time.Sleep(tagTTL + time.Second)
+
+		q := tracker.Question{Kind: tracker.CheckAccess, Repository: privateRepo, Reference: latest, Token: token, Node: "mallory"}
+		for range limit { // a missing tag costs a GET
+			_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		}
+		q.Kind, q.Reference, q.Accept = tracker.GetVisibility, oci.Reference{Tag: "t"}, []string{oci.MediaTypeOCIManifest}
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Ref: "t", Do: hub.Status, Status: 404, Count: 2}) // the anonymous HEAD and GET
+		_, _ = f.askForTag("mallory", token, q.Reference)
+		_, _ = f.askForTag("mallory", token, latest)
+		_, err = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("the question about the visibility", err, nil)
+		if got, err := f.pull(0, "", privateRepo, latest); !errors.Is(err, oci.ErrNotFound) {
+			f.t.Errorf("a pull of the deleted tag = %s, %v; want %v", got.Digest, err, oci.ErrNotFound)
+		}
+	})
+}

@@ -281,6 +281,7 @@ func (m *Mirror) lastTag(ctx context.Context, key tagKey, cause error) (resolved
 		if a, ok := newest(m.owners.AskMembers(ctx, key.question())); ok {
 			if other := resolvedIn(a, asked); !known || other.At.After(last.At) {
 				other.stale, other.until, other.Expired = false, time.Time{}, true
+				m.notePrivateRead(key.repo, cause)
 				m.tags.set(key, other)
 			}
 		}
