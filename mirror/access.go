@@ -234,13 +234,14 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 // refuses. It requests the digest of a tag, a manifest, the size of a blob, or the first page of the repository's tags. It
 // caches that for the read that follows.
 func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) error {
+	anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
 	anonymously := func(_ context.Context, _ oci.Repository, request func(identity, *upstream.Client) error) error {
-		return request(identity{Identity: upstream.Anonymous(), anonymous: true}, c)
+		return request(anonymous, c)
 	}
 	switch {
 	case target.Manifest.Tag != "":
 		key := newTagKey(repo, target.Manifest.Tag, target.Accept)
-		_, err := m.fetchTag(ctx, c, key)
+		_, err := m.fetchTag(ctx, anonymous, c, key)
 		if isMissing(err) && m.upstreams.visibilities.isPublic(repo) {
 			m.tags.setMissing(key)
 		}

@@ -55,6 +55,7 @@ type farm struct {
 	inside   atomic.Bool                 // the nodes have no internet access, as far as they know
 
 	unannounced atomic.Bool // only a search of all nodes finds the holder of a manifest
+	announce    func()      // called when a node has stored a manifest; may be nil
 }
 
 // isTrusted reports whether the node with that id is trusted. The id of a Mirror is its index.
@@ -204,7 +205,11 @@ func (o firstOwnsAll) AskHolders(ctx context.Context, _ oci.Digest, q tracker.Qu
 // noSwarms is for tests that pull no blobs.
 type noSwarms struct{ mirror.Swarms }
 
-func (firstOwnsAll) BlobChanged(oci.Digest) {}
+func (o firstOwnsAll) BlobChanged(oci.Digest) {
+	if o.f.announce != nil {
+		o.f.announce()
+	}
+}
 
 // A pipeListener accepts the connections that its dial makes.
 type pipeListener struct {

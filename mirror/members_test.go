@@ -702,3 +702,30 @@ func TestARateLimitForTheTokenOfAMemberBringsNoDeletedPublicTagBack(t *testing.T
 		}
 	})
 }
+
+// The repository has become private, and the node does not know that. A client asks while the node caches the answer for mallory.
+func TestAPrivateTagIsNotPublicWhileANodeCachesIt(t *testing.T) {
+	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.Hide = true }, func(f *farm) {
+		f.registry.SetPublic(privateRepo.Path)
+		f.put(privateRepo, "latest", "public")
+		_, err := f.pull(0, "", privateRepo, latest)
+		f.check("a pull while the repository is public", err, nil)
+		f.registry.SetReaders(privateRepo.Path, "alice")
+		f.registry.RevokeTokens()
+		token := f.tokenOf("alice")
+		secret := oci.Reference{Digest: f.put(privateRepo, "next", " ")} // valid JSON, with its own digest
+
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Method: "HEAD", Do: hub.Status, Status: 405}) // the tag then comes with its manifest
+		var got mirror.Manifest
+		var pullErr error
+		f.announce = func() {
+			f.announce = nil
+			got, pullErr = f.pull(0, "", privateRepo, secret)
+		}
+		_, err = f.askForTag("mallory", token, oci.Reference{Tag: "next"})
+		f.check("the question of mallory", err, nil)
+		if !errors.Is(pullErr, oci.ErrNotFound) {
+			f.t.Errorf("a pull without a login = %q, %v; want %v", got.Raw, pullErr, oci.ErrNotFound)
+		}
+	})
+}

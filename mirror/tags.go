@@ -239,8 +239,8 @@ func (m *Mirror) answerTag(ctx context.Context, key tagKey) (tracker.Answer, err
 			return t, nil
 		}
 		var t resolvedTag
-		err := m.upstreams.ask(ctx, key.repo, func(_ identity, c *upstream.Client) (err error) {
-			t, err = m.fetchTag(ctx, c, key)
+		err := m.upstreams.ask(ctx, key.repo, func(who identity, c *upstream.Client) (err error) {
+			t, err = m.fetchTag(ctx, who, c, key)
 			return err
 		})
 		if err != nil {
@@ -254,13 +254,16 @@ func (m *Mirror) answerTag(ctx context.Context, key tagKey) (tracker.Answer, err
 	return t.answer(), nil
 }
 
-// fetchTag requests the digest of a tag from the upstream through c, and caches it. It also stores that the repository
-// has this manifest, and the manifest itself if the upstream has sent it. It fails with the upstream's error, such as
-// oci.ErrNotFound.
-func (m *Mirror) fetchTag(ctx context.Context, c *upstream.Client, key tagKey) (resolvedTag, error) {
+// fetchTag requests the digest of a tag from the upstream through c, which has the identity who, and caches it. It also
+// stores that the repository has this manifest, and the manifest itself if the upstream has sent it. It fails with the
+// upstream's error, such as oci.ErrNotFound.
+func (m *Mirror) fetchTag(ctx context.Context, who identity, c *upstream.Client, key tagKey) (resolvedTag, error) {
 	d, raw, err := c.Resolve(ctx, key.repo.Path, key.tag, acceptTypes(key.class))
 	if err != nil {
 		return resolvedTag{}, err
+	}
+	if m.upstreams.isPrivateRead(key.repo, who) { // before anything is cached: an old "public" would cover it
+		m.upstreams.visibilities.addPrivateRead(key.repo)
 	}
 	if raw != nil {
 		m.storeManifest(key.repo, tracker.Answer{Digest: d.Digest, MediaType: d.MediaType, Body: raw})
