@@ -29,6 +29,7 @@ import (
 var (
 	publicRepo  = oci.Repository{Upstream: "registry.test", Path: "library/app"}
 	privateRepo = oci.Repository{Upstream: "registry.test", Path: "team/app"}
+	hostedRepo  = oci.Repository{Upstream: "farm.test", Path: "app"}
 )
 
 const (
@@ -56,6 +57,7 @@ type farm struct {
 
 	unannounced atomic.Bool // only a search of all nodes finds the holder of a manifest
 	announce    func()      // called when a node has stored a manifest; may be nil
+	catalog     silentCatalog
 }
 
 // isTrusted reports whether the node with that id is trusted. The id of a Mirror is its index.
@@ -98,7 +100,7 @@ func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
 	if err != nil {
 		f.t.Fatal(err)
 	}
-	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{publicRepo.Upstream: up}}
+	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{publicRepo.Upstream: up}, HostedPrefix: hostedRepo.Upstream}
 	upstreams, err := mirror.OpenUpstreams(cfg, store, f.isTrusted, log)
 	if err != nil {
 		f.t.Fatal(err)
@@ -109,7 +111,7 @@ func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
 	close(joined)
 	m := mirror.New(cfg, mirror.Parts{
 		Store: store, Upstreams: upstreams, Owners: firstOwnsAll{f, len(f.mirrors)}, Swarms: noSwarms{}, Joined: joined,
-		HasEgress: func() bool { return !f.inside.Load() }, Metrics: prometheus.NewRegistry(),
+		HasEgress: func() bool { return !f.inside.Load() }, Metrics: prometheus.NewRegistry(), Hosted: &f.catalog,
 	}, log)
 	f.t.Cleanup(func() {
 		m.Stop()
@@ -200,6 +202,18 @@ func (o firstOwnsAll) AskHolders(ctx context.Context, _ oci.Digest, q tracker.Qu
 		return a, true
 	}
 	return tracker.Answer{}, false
+}
+
+// A silentCatalog counts the questions about hosted blobs, and answers none.
+type silentCatalog struct {
+	mirror.Hosted
+	questions atomic.Int64
+}
+
+func (c *silentCatalog) ResolveBlob(ctx context.Context, _ oci.Repository, _ oci.Digest) (int64, error) {
+	c.questions.Add(1)
+	<-ctx.Done()
+	return 0, ctx.Err()
 }
 
 // noSwarms is for tests that pull no blobs.

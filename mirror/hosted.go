@@ -57,11 +57,18 @@ func (m *Mirror) hostedManifest(ctx context.Context, repo oci.Repository, ref oc
 
 // answerHosted returns a hosted manifest, or the size of a hosted blob, to another node, which has checked that its client may read
 // it. It fails with oci.ErrUnsupported for any other question, with oci.ErrUnavailable when no reachable node has the manifest, and
-// with the catalog's error when the repository does not have the blob.
+// with the catalog's error when the repository does not have the blob. An ordinary member first waits for a slot in its share.
 func (m *Mirror) answerHosted(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	d, err := digestIn(q)
 	if err != nil {
 		return tracker.Answer{}, err
+	}
+	if q.Node != "" { // the answer needs calls to other nodes, and these must leave room for this node's own questions
+		leave, err := m.upstreams.enterShare(ctx, q.Repository, q.Node)
+		if err != nil {
+			return tracker.Answer{}, err
+		}
+		defer leave()
 	}
 	switch q.Kind {
 	case tracker.GetManifest:

@@ -176,6 +176,9 @@ func asksTooMuch(node string) error {
 // sharesOfRequests is the number of shares into which the concurrent requests to an upstream are divided.
 const sharesOfRequests = 4
 
+// hostedShare is how many questions of one ordinary member about hosted content a node answers at once.
+const hostedShare = 32
+
 // A requestShare names a share of the concurrent requests to an upstream.
 type requestShare struct {
 	upstream string
@@ -186,7 +189,10 @@ type requestShare struct {
 // request. enterShare fails when ctx ends. Without shares, slow requests of one member would make all others time out, and nodes
 // would serve old tags.
 func (u *Upstreams) enterShare(ctx context.Context, repo oci.Repository, node string) (leave func(), err error) {
-	size := max(1, u.cfg.Upstreams[repo.Upstream].Client.MaxConcurrent/sharesOfRequests)
+	size := hostedShare
+	if up, ok := u.cfg.Upstreams[repo.Upstream]; ok {
+		size = max(1, up.Client.MaxConcurrent/sharesOfRequests)
+	}
 	known, _ := u.shares.LoadOrStore(requestShare{repo.Upstream, node}, semaphore.NewWeighted(int64(size)))
 	slots := known.(*semaphore.Weighted)
 	if err := slots.Acquire(ctx, 1); err != nil {

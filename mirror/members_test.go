@@ -729,3 +729,28 @@ func TestAPrivateTagIsNotPublicWhileANodeCachesIt(t *testing.T) {
 		}
 	})
 }
+
+// The calls for these questions share a connection with the node's own questions about tags.
+func TestAMemberMakesANodeAskFewQuestionsAboutHostedContentAtOnce(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		ctx, cancel := context.WithCancel(f.t.Context())
+		var asking sync.WaitGroup
+		defer asking.Wait()
+		defer cancel()
+		ask := func(node string, n int) int64 {
+			q := tracker.Question{Kind: tracker.StatBlob, Repository: hostedRepo, Node: node}
+			q.Reference.Digest = oci.FromBytes(oci.SHA256, nil)
+			for range n {
+				asking.Go(func() { _, _ = f.mirrors[0].Document(ctx, q) })
+			}
+			synctest.Wait()
+			return f.catalog.questions.Swap(0)
+		}
+		if got := ask("mallory", 2000); got > 100 {
+			f.t.Errorf("2000 questions of a member made %d at the catalog; want at most 100", got)
+		}
+		if got := ask("bob", 10); got != 10 {
+			f.t.Errorf("10 questions of another member made %d at the catalog; want 10", got)
+		}
+	})
+}
