@@ -3,6 +3,7 @@ package gossip_test
 import (
 	"bytes"
 	"compress/lzw"
+	"context"
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/rand"
@@ -10,6 +11,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"log/slog"
 	"math"
 	"net/netip"
 	"runtime"
@@ -331,11 +333,13 @@ func TestTheNewerOfTwoNodesWithOneIdentityIsToldToGo(t *testing.T) {
 }
 
 func TestAMalformedMessageOfAMemberCrashesNoNode(t *testing.T) {
-	const pingMessage = 0
+	const pingMessage, exchangeMessage = 0, 6
 	for name, message := range map[string][]byte{
 		"empty":         frame(t, 1, nil),
 		"false padding": frame(t, 0, bytes.Repeat([]byte{0xff}, 32)),
 		"deeply nested": frame(t, 1, append([]byte{pingMessage, 0x81, 0xa1, 'x'}, bytes.Repeat([]byte{0x91}, 8<<20-100)...)),
+		// The decoder can take the value after an empty extension for its content, at any depth.
+		"nested extensions": frame(t, 1, append([]byte{exchangeMessage, 0x81, 0xa1, 'x'}, bytes.Repeat([]byte{0xc7, 0, 1}, 8<<20/3-100)...)),
 	} {
 		send := func(conn io.ReadWriteCloser) {
 			defer conn.Close()
@@ -443,11 +447,14 @@ func TestASmallMessageOfAMemberTakesLittleMemory(t *testing.T) {
 	}
 	bomb := compressed(t, make([]byte, 9<<20)) // fits into one packet
 	compound := append(binary.BigEndian.AppendUint16([]byte{compoundMessage, 1}, uint16(len(bomb))), bomb...)
+	const parts, part = 255, "\x00\x81\xa1x\xdb\xff\xff\xff\xff" // a ping with a text of 4 GiB
+	texts := slices.Concat([]byte{compoundMessage, parts}, bytes.Repeat([]byte{0, byte(len(part))}, parts), bytes.Repeat([]byte(part), parts))
 	checked := append(binary.BigEndian.AppendUint32([]byte{checksumMessage}, crc32.ChecksumIEEE(compound)), compound...)
 	for name, c := range map[string]struct{ packet, stream []byte }{
 		"compressed packet":       {packet: bomb},
 		"compressed part":         {packet: compound},
 		"part with a checksum":    {packet: checked},
+		"long texts":              {packet: texts},
 		"compressed stream":       {stream: compressed(t, make([]byte, announced))},
 		"a million members":       {stream: header(exchangeMessage, "Nodes", 1<<20)},
 		"a million empty members": {stream: append(header(exchangeMessage, "Nodes", 1<<20), bytes.Repeat([]byte{0x80}, 1<<20)...)},
@@ -605,6 +612,61 @@ func TestANodeKeepsNoHugeMessageOfAPacket(t *testing.T) {
 		time.Sleep(time.Minute)
 		if got := heapBytes() - before; got > members*senderBytes/2 {
 			t.Errorf("the node keeps %d KiB of %d; want none", got>>10, members*senderBytes>>10)
+		}
+	})
+}
+
+// memberlist encodes a message again before it passes it on, and then adds the names of the fields.
+func TestAMemberCannotMakeNodesRefuseEachOthersGossip(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := sealedFarm(t, net, 2, nil)
+		raw, err := proto.Marshal(meta(net.address(9), gossippb.State_STATE_ACTIVE))
+		if err != nil {
+			t.Fatal(err)
+		}
+		for extra := 0; extra < 1200; extra += 20 {
+			versions := append([]byte{1, 5, 2, 0, 0, 0}, make([]byte, extra)...)
+			plain := bytes.NewBuffer([]byte{aliveMessage})
+			codec.NewEncoder(plain, new(codec.MsgpackHandle)).MustEncode([]any{1, fmt.Sprint("invented-", extra), []byte{11, 0, 0, 1}, 7946, raw, versions})
+			net.inject(net.address(0), encrypt(t, 1, plain.Bytes(), nil))
+			synctest.Wait()
+		}
+		time.Sleep(time.Minute)
+		if got := nodes[1].Rejected(); got != 0 {
+			t.Errorf("a node has refused %d messages of an honest one; want none", got)
+		}
+	})
+}
+
+func TestAnErrorReplyOfAMemberDoesNotFillTheLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const errorMessage, errorBytes = 13, 1 << 20
+		net := newNetwork(t)
+		attacker := net.attach(net.address(9))
+		cfg := net.config(0, net.address(9))
+		cfg.Keys, cfg.Transport, cfg.Ask = [][]byte{key(1)}, net.attach(net.address(0)), net.ask(net.address(0), cfg.ID)
+		var log bytes.Buffer
+		g, err := gossip.New(cfg, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
+		if err != nil {
+			t.Fatal(err)
+		}
+		ctx, stop := context.WithCancel(t.Context())
+		done := make(chan error)
+		go func() { done <- g.Run(ctx) }()
+		plain := bytes.NewBuffer([]byte{errorMessage})
+		codec.NewEncoder(plain, new(codec.MsgpackHandle)).MustEncode(pairs{"Error", bytes.Repeat([]byte{'x'}, errorBytes)})
+		reply, conn := frame(t, 1, plain.Bytes()), <-attacker.streams
+		go func() { _, _ = conn.Write(reply) }()
+		_, _ = io.Copy(io.Discard, conn) // until the node closes the connection
+		_ = attacker.Shutdown()
+		stop()
+		if err := <-done; err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		if log.Len() >= errorBytes {
+			t.Errorf("the log has %d bytes; want fewer than the reply", log.Len())
 		}
 	})
 }

@@ -12,6 +12,9 @@ import (
 
 func key(n byte) []byte { return bytes.Repeat([]byte{n}, keyBytes) }
 
+// emptyPing is the shortest valid message.
+const emptyPing = "\x00\x80"
+
 // seal seals as the library does.
 func seal(t testing.TB, key, text, before []byte) []byte {
 	t.Helper()
@@ -48,7 +51,7 @@ func TestMessagesAreDecryptedWithTheCurrentKeys(t *testing.T) {
 		for n := range byte(6) {
 			set := slices.ContainsFunc(list, func(l []byte) bool { return l[0] == n })
 			has := slices.ContainsFunc(ring, func(l []byte) bool { return l[0] == n })
-			opens := k.accepts(seal(t, key(n), []byte("text"), []byte("head")), []byte("head"), nil)
+			opens := k.accepts(seal(t, key(n), []byte(emptyPing), []byte("head")), []byte("head"), nil)
 			if has != set || opens != set {
 				t.Fatalf("key %d of %x: the library has it: %v, it opens: %v; want %v", n, list, has, opens, set)
 			}
@@ -115,8 +118,8 @@ func FuzzOpens(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	f.Add(seal(f, key(2), []byte("text"), nil), []byte(nil))
-	f.Add(seal(f, key(3), []byte("text"), nil), []byte("head"))
+	f.Add(seal(f, key(2), []byte(emptyPing), nil), []byte(nil))
+	f.Add(seal(f, key(3), []byte(emptyPing), nil), []byte("head"))
 	f.Add([]byte{encryptionVersion}, []byte{})
 	f.Fuzz(func(t *testing.T, message, before []byte) {
 		text := bytes.Clone(message)

@@ -72,7 +72,7 @@ func (c *crowd) dial(from string, says []byte) net.Conn {
 // admits dials as a member does, and fails when the library does not get the connection at once.
 func (c *crowd) admits(from string, meanwhile func()) {
 	c.t.Helper()
-	begin, text := []byte{encryptedMessage}, []byte("members")
+	begin, text := []byte{encryptedMessage}, []byte(emptyPing)
 	begin = binary.BigEndian.AppendUint32(begin, uint32(1+nonceBytes+len(text)+16))
 	conn := c.dial(from, nil)
 	meanwhile()

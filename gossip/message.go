@@ -1,16 +1,12 @@
 package gossip
 
 import (
+	"bytes"
 	"encoding/binary"
-
-	"github.com/hashicorp/go-msgpack/v2/codec"
 )
 
 // Types of memberlist's messages: the first byte after decryption.
 const (
-	suspectMessage    = 3
-	aliveMessage      = 4
-	deadMessage       = 5
 	exchangeMessage   = 6 // a header, the sender's list of members, and its LocalState
 	compoundMessage   = 7 // a count, a length of two bytes for each part, and the parts
 	userMessage       = 8
@@ -18,24 +14,8 @@ const (
 	checksumMessage   = 12 // a checksum of four bytes, and another message
 )
 
-// Limits of an encoded entry or message about one member.
-const (
-	minMemberBytes = 40 // in an exchange; the names of its fields alone have 42
-	// maxMemberBytes leaves room for the longest ID and metadata. memberlist passes each message on, and keeps one for good
-	// that fits into no packet.
-	maxMemberBytes = 1024
-)
-
-// exchangeEntry is one member in an exchange. It has memberlist's fields in the same order, so both decode the same bytes.
-type exchangeEntry struct {
-	Name        string
-	Addr        []byte
-	Port        uint16
-	Meta        []byte
-	Incarnation uint32
-	State       int
-	Vsn         []byte
-}
+// minMemberBytes is the least length of one member in an exchange; the names of its fields alone have 42.
+const minMemberBytes = 40
 
 // isBounded reports whether memberlist needs memory only in proportion to the length of a decrypted message. Without this
 // check, 13 bytes can make memberlist v0.7.0 allocate 112 MiB.
@@ -59,25 +39,23 @@ func isBoundedPart(message []byte) bool {
 	switch message[0] {
 	case compressedMessage, userMessage, compoundMessage, checksumMessage:
 		return false
-	case suspectMessage, aliveMessage, deadMessage:
-		return len(body) <= maxMemberBytes
 	case exchangeMessage:
 		return isBoundedExchange(body)
 	}
-	return true
+	_, ok := cutRecord(body, nil)
+	return ok
 }
 
-// isBoundedExchange reports whether the body of an exchange contains as much as it announces, and no entry longer than
-// maxMemberBytes.
+// isBoundedExchange reports whether the body of an exchange contains as much as it announces, and cutRecord accepts its header
+// and all of its members.
 func isBoundedExchange(body []byte) bool {
-	decoder := codec.NewDecoderBytes(body, new(codec.MsgpackHandle))
-	var header struct{ Nodes, UserStateLen int }
-	if decoder.Decode(&header) != nil || header.Nodes > len(body)/minMemberBytes || header.UserStateLen > len(body) {
+	header := make(map[string]uint64)
+	rest, ok := cutRecord(body, header)
+	if !ok || header["Nodes"] > uint64(len(body)/minMemberBytes) || header["UserStateLen"] > uint64(len(body)) {
 		return false
 	}
-	for range header.Nodes {
-		start := decoder.NumBytesRead()
-		if decoder.Decode(new(exchangeEntry)) != nil || decoder.NumBytesRead()-start > maxMemberBytes {
+	for range header["Nodes"] {
+		if rest, ok = cutRecord(rest, nil); !ok {
 			return false
 		}
 	}
@@ -98,4 +76,83 @@ func hasBoundedParts(body []byte) bool {
 		parts = parts[n:]
 	}
 	return true
+}
+
+// cutRecord returns the bytes after the MessagePack map at the start of b. It stores the map's numbers in numbers, unless that is
+// nil. It returns false unless the map is like those of memberlist: up to 15 fields, each a number, a boolean, nil or a short text.
+//
+// The limits are for each field, so a message still passes after a node has encoded it again. The library's decoder cannot do
+// this check: nested extensions overflow its stack.
+func cutRecord(b []byte, numbers map[string]uint64) (rest []byte, ok bool) {
+	if len(b) == 0 || b[0]&0xf0 != 0x80 {
+		return nil, false
+	}
+	rest = b[1:]
+	for range b[0] & 0x0f {
+		var name []byte
+		// The decoder can take a name with other bytes than letters for that of another field.
+		if name, rest, ok = cutText(rest, maxTextBytes); !ok || bytes.ContainsFunc(name, isNoLetter) {
+			return nil, false
+		}
+		if n, after, ok := cutNumber(rest); ok {
+			if rest = after; numbers != nil {
+				numbers[string(name)] = n
+			}
+			continue
+		}
+		limit := maxIDBytes
+		if string(name) == "Meta" {
+			limit = maxMetaBytes
+		}
+		if _, rest, ok = cutText(rest, limit); !ok {
+			return nil, false
+		}
+	}
+	return rest, true
+}
+
+func isNoLetter(r rune) bool { return (r < 'a' || r > 'z') && (r < 'A' || r > 'Z') }
+
+// cutNumber returns the MessagePack integer at the start of b, without a sign, and the bytes after it. Nil and booleans count
+// as 0. It returns false for any other value.
+func cutNumber(b []byte) (n uint64, rest []byte, ok bool) {
+	switch {
+	case len(b) == 0:
+		return 0, nil, false
+	case b[0] < 0x80: // positive fixint
+		return uint64(b[0]), b[1:], true
+	case b[0] == 0xc0, b[0] == 0xc2, b[0] == 0xc3: // nil, false, true
+		return 0, b[1:], true
+	case b[0] >= 0xcc && b[0] <= 0xd3: // uint 8 to uint 64, int 8 to int 64
+		return cutBigEndian(b[1:], 1<<(b[0]&3))
+	}
+	return 0, nil, false
+}
+
+// cutText returns the MessagePack string at the start of b, and the bytes after it. memberlist also encodes byte slices as
+// strings. It returns false for any other value, and for a string that is incomplete or longer than maxBytes.
+func cutText(b []byte, maxBytes int) (text, rest []byte, ok bool) {
+	var n uint64
+	switch {
+	case len(b) == 0:
+	case b[0]&0xe0 == 0xa0: // fixstr
+		n, rest, ok = uint64(b[0]&0x1f), b[1:], true
+	case b[0] >= 0xd9 && b[0] <= 0xdb: // str 8 to str 32
+		n, rest, ok = cutBigEndian(b[1:], 1<<(b[0]-0xd9))
+	}
+	if !ok || n > uint64(min(maxBytes, len(rest))) {
+		return nil, nil, false
+	}
+	return rest[:n], rest[n:], true
+}
+
+// cutBigEndian returns the number in the first size bytes of b, and the bytes after it. It returns false when b is too short.
+func cutBigEndian(b []byte, size int) (n uint64, rest []byte, ok bool) {
+	if len(b) < size {
+		return 0, nil, false
+	}
+	for _, digit := range b[:size] {
+		n = n<<8 | uint64(digit)
+	}
+	return n, b[size:], true
 }
