@@ -40,6 +40,8 @@ type credentials struct {
 	// pointers and so never wait for the disk.
 	changing sync.Mutex
 	files    fileVersions // of the files that were read last, in mode FromFiles
+
+	closing sync.RWMutex // held from a change of state until the connections that it forbids are closed
 }
 
 // An identity is a certificate of this node with its key. It never changes; a renewed certificate is another identity.
@@ -359,8 +361,18 @@ func (c *credentials) update(s State, signed *trustpb.Signed) (changed bool, err
 
 // use puts a State into effect and closes the connections that it does not allow.
 func (c *credentials) use(state *checkedState) {
+	c.closing.Lock()
+	defer c.closing.Unlock()
 	c.state.Store(state)
 	c.connections.closeWhere(func(conn *connection) bool { return c.recheck(state, conn) != nil })
+}
+
+// enforcedState returns the present State. It blocks until the connections that this State forbids are closed, so no revoked
+// node can receive the result.
+func (c *credentials) enforcedState() *checkedState {
+	c.closing.RLock()
+	defer c.closing.RUnlock()
+	return c.state.Load()
 }
 
 // recheck checks the certificate of an open connection under another State than in its handshake. It fails with a

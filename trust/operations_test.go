@@ -1,10 +1,13 @@
 package trust
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"net"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -227,6 +230,61 @@ func TestAVoterThatWasOffDuringARevocationLearnsOfIt(t *testing.T) {
 		farm.eventually(time.Hour, "the voter has the revocation and the new key", func() bool {
 			return off.IsRevoked("stolen") && farm.converged("stolen")
 		})
+	})
+}
+
+// The voter gets the revocation and the new key in one State. Many connections make it take longer to close the last one.
+func TestAVoterThatWasOffGivesARevokedNodeNoNewGossipKey(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		const connections, callers = 200, 8
+		all := farm.start(3, "a", "b", "off", "stolen")
+		farm.eventually(time.Minute, "the voter has the CA", func() bool { return all[2].ca.get() != nil })
+		all[2].stop()
+		if _, err := all[0].Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		farm.eventually(time.Minute, "the gossip key is replaced", func() bool { return farm.converged("stolen") })
+		thief, newKey := all[3], all[0].GossipKeys()[0]
+		thief.stop()
+		farm.setCatalogDown(true)
+		off := farm.open("off")
+		off.start()
+
+		var clients []trustpb.TrustClient
+		for range connections {
+			conn, err := thief.conn("off")
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer thief.conns["off"].Close()
+			delete(thief.conns, "off") // so that the next connection is a new one
+			client := trustpb.NewTrustClient(conn)
+			if _, err := client.GetState(t.Context(), &trustpb.GetStateRequest{AtLeast: 1}); err != nil {
+				t.Fatal(err)
+			}
+			clients = append(clients, client)
+		}
+		var calls sync.WaitGroup
+		var leaked atomic.Bool
+		for _, client := range clients[:callers] {
+			calls.Go(func() {
+				for !leaked.Load() {
+					reply, err := client.GetState(t.Context(), &trustpb.GetStateRequest{AtLeast: 1})
+					if err != nil {
+						return
+					}
+					if bytes.Contains(reply.GetState().GetContent(), newKey) {
+						leaked.Store(true)
+					}
+				}
+			})
+		}
+		farm.setCatalogDown(false)
+		off.replica.syncSoon()
+		calls.Wait()
+		if leaked.Load() {
+			t.Error("GetState() gave the revoked node the new gossip key; want an error")
+		}
 	})
 }
 

@@ -120,7 +120,7 @@ func (r *replica) applySigned(ctx context.Context, m *trustpb.Signed, sender str
 // they received. In mode FromFiles it has no signature. It fails with errCannotSign on a node without the CA that has not
 // received its State from another node since it started.
 func (r *replica) signed() (*trustpb.Signed, error) {
-	state := r.creds.state.Load()
+	state := r.creds.enforcedState() // it may have both a revocation and the next gossip key
 	if s := r.ca.get(); s != nil {
 		return s.sign(statePurpose, state.toProto(), state.CAList)
 	}
