@@ -33,11 +33,12 @@ type directory struct {
 	addresses knownAddresses
 }
 
-// newDirectory returns a directory with the ring of the members that g knows now. dir is the data directory.
-func newDirectory(g *gossip.Gossip, partitions int, dir string, log *slog.Logger) *directory {
+// newDirectory returns a directory with the ring of the members that g knows now. dir is the data directory. isFarm is for
+// knownAddresses.
+func newDirectory(g *gossip.Gossip, partitions int, dir string, isFarm func(id string) bool, log *slog.Logger) *directory {
 	d := &directory{
 		gossip: g, log: log, joined: make(chan struct{}),
-		builder: ring.NewBuilder(partitions), addresses: knownAddresses{dir: dir, log: log},
+		builder: ring.NewBuilder(partitions), addresses: knownAddresses{dir: dir, stored: readKnownAddresses(dir), isFarm: isFarm, log: log},
 	}
 	d.update()
 	return d

@@ -37,20 +37,25 @@ func readKnownAddresses(dir string) []string {
 type knownAddresses struct {
 	dir    string
 	stored []string
+	// isFarm reports whether a live member shows that this node has reached its farm.
+	isFarm func(id string) bool
 	log    *slog.Logger
 }
 
-// store writes the addresses of the live members other than self to disk if they have changed. Without other live members it keeps
-// the old addresses, because the node needs them to find its farm. It logs an error.
+// store writes the addresses of the live members other than self to disk if they have changed. Unless isFarm accepts one of these
+// members, it keeps the old addresses. The node needs them to find its farm: after it has missed a revocation, its old gossip key
+// reaches only the revoked node. store logs an error.
 func (k *knownAddresses) store(members []member.Member, self string) {
 	var addresses []string
+	replace := len(k.stored) == 0
 	for _, m := range members {
 		if m.ID != self && m.Alive() && m.GossipAddr != "" {
 			addresses = append(addresses, m.GossipAddr)
+			replace = replace || k.isFarm(m.ID)
 		}
 	}
 	addresses = addresses[:min(len(addresses), maxKnownAddresses)]
-	if len(addresses) == 0 || slices.Equal(addresses, k.stored) {
+	if !replace || slices.Equal(addresses, k.stored) {
 		return
 	}
 	text := strings.Join(addresses, "\n") + "\n"

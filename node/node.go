@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -184,7 +185,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 	if n.gossip, err = gossip.New(g, n.log); err != nil {
 		return err
 	}
-	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.cfg.DataDir, n.log)
+	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.cfg.DataDir, n.isFarm, n.log)
 
 	streams := peers.NewStreamListener(n.peer.Addr())
 	connections, options := n.cfg.Peers, peers.Options{
@@ -232,6 +233,12 @@ func (n *Node) trustIsCurrent(setting func(key string) []byte) bool {
 
 // isTrusted reports whether a node has the right to vote. With trust.None every node has it.
 func (n *Node) isTrusted(id string) bool { return n.trust == nil || n.trust.IsTrusted(id) }
+
+// isFarm reports whether contact with a member shows that this node has reached its farm. That holds for trusted members. It
+// holds for all when only this node is trusted, because it then misses no revocation.
+func (n *Node) isFarm(id string) bool {
+	return n.isTrusted(id) || slices.Equal(n.trust.Trusted(), []string{n.id})
+}
 
 // conn returns the gRPC connection to the peer listener at address, without dialling. It fails when the address is invalid or the
 // node has stopped.

@@ -7,12 +7,15 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/internal/testfarm"
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/trust"
 )
 
 // leaveForgedPiece stops a node, and puts a partial blob on its disk whose first piece and piece list are false.
@@ -81,4 +84,34 @@ func TestNoFalsePieceListOutlastsARevocation(t *testing.T) {
 	if partialFiles(t, running) == 0 {
 		t.Error("a restart has deleted a partial blob from after the revocation")
 	}
+}
+
+// The first node has no `join`, and the old gossip key lets it meet only the revoked node.
+func TestARevokedNodeCannotKeepANodeThatWasOffFromItsFarm(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 1)
+	token := newToken(t, f, 3)
+	for range 3 {
+		f.Add(func(c *node.Config) { c.Trust.Mode, c.Trust.Token, c.Gossip.HoldDown = trust.Auto, token, time.Second })
+	}
+	f.Settle()
+	f.SettleCatalog(f.Nodes...)
+	first, operator, stolen := f.Nodes[0], f.Nodes[1], f.Nodes[3]
+	withQuorum(t, f, func(ctx context.Context) (any, error) {
+		return operator.Admin().SetTrusted(ctx, stolen.ID(), false)
+	})
+	f.SettleCatalog(f.Nodes[:3]...)
+	first.Stop()
+	epoch := operator.MustStatus().Trust.Epoch
+	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
+		return operator.Admin().RevokeNode(ctx, stolen.ID())
+	})
+	f.Eventually("the revocation and the three steps of the rotation", func() bool { return operator.MustStatus().Trust.Epoch >= epoch+4 })
+	for _, n := range f.Nodes[1:3] {
+		f.Eventually("a ring without the first node", func() bool { _, members := n.Ring(); return members == 2 })
+	}
+	stolen.Stop() // after this start its gossip names no other member
+	stolen.StartWithSeeds(first.Config.Gossip.Listen)
+	first.StartWithSeeds()
+	f.Eventually("the revocation at the first node", func() bool { return slices.Contains(first.MustStatus().Trust.Revoked, stolen.ID()) })
 }
