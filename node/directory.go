@@ -35,7 +35,7 @@ type directory struct {
 
 // newDirectory returns a directory with the ring of the members that g knows now. dir is the data directory. isFarm is for
 // knownAddresses.
-func newDirectory(g *gossip.Gossip, partitions int, dir string, isFarm func(id string) bool, log *slog.Logger) *directory {
+func newDirectory(g *gossip.Gossip, partitions int, dir string, isFarm func(live []string) bool, log *slog.Logger) *directory {
 	d := &directory{
 		gossip: g, log: log, joined: make(chan struct{}),
 		builder: ring.NewBuilder(partitions), addresses: knownAddresses{dir: dir, stored: readKnownAddresses(dir), isFarm: isFarm, log: log},

@@ -37,25 +37,25 @@ func readKnownAddresses(dir string) []string {
 type knownAddresses struct {
 	dir    string
 	stored []string
-	// isFarm reports whether a live member shows that this node has reached its farm.
-	isFarm func(id string) bool
+	// isFarm reports whether the ids of the live members show that this node has reached its farm.
+	isFarm func(live []string) bool
 	log    *slog.Logger
 }
 
-// store writes the addresses of the live members other than self to disk if they have changed. Unless isFarm accepts one of these
+// store writes the addresses of the live members other than self to disk if they have changed. Unless isFarm accepts the live
 // members, it keeps the old addresses. The node needs them to find its farm: after it has missed a revocation, its old gossip key
-// reaches only the revoked node. store logs an error.
+// reaches only the revoked node, and others that have missed it too. store logs an error.
 func (k *knownAddresses) store(members []member.Member, self string) {
 	var addresses []string
-	replace := len(k.stored) == 0
+	live := []string{self}
 	for _, m := range members {
 		if m.ID != self && m.Alive() && m.GossipAddr != "" {
 			addresses = append(addresses, m.GossipAddr)
-			replace = replace || k.isFarm(m.ID)
+			live = append(live, m.ID)
 		}
 	}
 	addresses = addresses[:min(len(addresses), maxKnownAddresses)]
-	if !replace || slices.Equal(addresses, k.stored) {
+	if len(addresses) == 0 || slices.Equal(addresses, k.stored) || len(k.stored) > 0 && !k.isFarm(live) {
 		return
 	}
 	text := strings.Join(addresses, "\n") + "\n"

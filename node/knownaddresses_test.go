@@ -34,7 +34,7 @@ func TestTheAddressOfAMemberKeepsNoNodeFromStarting(t *testing.T) {
 		}
 		g.Answer("attacker", attacker.Answer("", nil))
 		dir := t.TempDir()
-		newDirectory(g, 16, dir, func(string) bool { return true }, log) // stores the addresses
+		newDirectory(g, 16, dir, func([]string) bool { return true }, log) // stores the addresses
 
 		next := cfg
 		next.KnownPeers = readKnownAddresses(dir)

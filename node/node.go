@@ -234,10 +234,19 @@ func (n *Node) trustIsCurrent(setting func(key string) []byte) bool {
 // isTrusted reports whether a node has the right to vote. With trust.None every node has it.
 func (n *Node) isTrusted(id string) bool { return n.trust == nil || n.trust.IsTrusted(id) }
 
-// isFarm reports whether contact with a member shows that this node has reached its farm. That holds for trusted members. It
-// holds for all when only this node is trusted, because it then misses no revocation.
-func (n *Node) isFarm(id string) bool {
-	return n.isTrusted(id) || slices.Equal(n.trust.Trusted(), []string{n.id})
+// isFarm reports whether the live members, which include this node, contain a majority of the trusted nodes. A minority may have
+// missed a revocation together. isFarm returns true when all nodes are trusted.
+func (n *Node) isFarm(live []string) bool {
+	if n.trust == nil {
+		return true
+	}
+	trusted, present := n.trust.Trusted(), 0
+	for _, id := range trusted {
+		if slices.Contains(live, id) {
+			present++
+		}
+	}
+	return len(trusted) == 0 || present > len(trusted)/2
 }
 
 // conn returns the gRPC connection to the peer listener at address, without dialling. It fails when the address is invalid or the

@@ -115,3 +115,34 @@ func TestARevokedNodeCannotKeepANodeThatWasOffFromItsFarm(t *testing.T) {
 	first.StartWithSeeds()
 	f.Eventually("the revocation at the first node", func() bool { return slices.Contains(first.MustStatus().Trust.Revoked, stolen.ID()) })
 }
+
+// Both have the old gossip key, so they meet each other and the revoked node.
+func TestARevokedNodeCannotKeepTwoTrustedNodesThatWereOffFromTheirFarm(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 1)
+	token := newToken(t, f, 5)
+	for range 5 {
+		f.Add(func(c *node.Config) { c.Trust.Mode, c.Trust.Token, c.Gossip.HoldDown = trust.Auto, token, time.Second })
+		f.Settle() // the last node finds no trusted place
+	}
+	f.SettleCatalog(f.Nodes[:5]...)
+	off, operator, stolen := f.Nodes[:2], f.Nodes[2], f.Nodes[5]
+	for _, n := range off {
+		n.Stop()
+	}
+	epoch := operator.MustStatus().Trust.Epoch
+	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
+		return operator.Admin().RevokeNode(ctx, stolen.ID())
+	})
+	f.Eventually("the revocation and the three steps of the rotation", func() bool { return operator.MustStatus().Trust.Epoch >= epoch+4 })
+	for _, n := range f.Nodes[2:5] {
+		f.Eventually("a ring without the nodes that are off", func() bool { _, members := n.Ring(); return members == 3 })
+	}
+	stolen.Stop() // after this start its gossip names no other member
+	stolen.StartWithSeeds(off[0].Config.Gossip.Listen, off[1].Config.Gossip.Listen)
+	off[0].StartWithSeeds()
+	off[1].StartWithSeeds(off[0].Config.Gossip.Listen)
+	for _, n := range off {
+		f.Eventually("the revocation at a node that was off", func() bool { return slices.Contains(n.MustStatus().Trust.Revoked, stolen.ID()) })
+	}
+}
