@@ -318,8 +318,9 @@ func (r records) deleteOutdated(ctx context.Context, known State) error {
 
 // restoreSecrets writes the encrypted CA of s, and the list of CAs and the gossip keys of known, this node's State, to the
 // farm's record f. The gossip keys that the record has already are kept, if the record has the same CA. When there is then
-// more than one key, restoreSecrets requests a rotation, which replaces all by a single new one. It fails when the CA cannot
-// be encrypted or gossip keys are damaged. The caller stores f.
+// more than one key, restoreSecrets requests a rotation, which replaces all by a single new one. It also requests one when the
+// rotation after the last revocation cannot have ended. It fails when the CA cannot be encrypted or gossip keys are damaged. The
+// caller stores f.
 func (s *signer) restoreSecrets(f *trustpb.FarmRecord, known State) error {
 	keys := slices.Clone(known.GossipKeys)
 	if s.opens(f) {
@@ -338,7 +339,7 @@ func (s *signer) restoreSecrets(f *trustpb.FarmRecord, known State) error {
 		return err
 	}
 	f.Cas, f.SealedCa = caListToProto(known.CAList), sealed
-	if len(keys) > 1 {
+	if revoked := known.LastRevocation(); len(keys) > 1 || revoked > 0 && known.Epoch < revoked+rotationSteps {
 		f.Rotation = &trustpb.Rotation{Requested: f.GetRotation().GetRequested() + 1, Started: f.GetRotation().GetStarted()}
 	}
 	return s.setGossipKeys(f, keys)

@@ -120,3 +120,32 @@ func TestRevokingARemovedNodeDeletesItsToken(t *testing.T) {
 		}
 	})
 }
+
+func TestARevokedNodeLosesTheGossipKeyAlthoughTheCatalogIsLostAtOnce(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "b", "stolen")
+		a, stolenKey := all[0], all[2].GossipKeys()[0]
+		farm.mu.Lock()
+		farm.swapFault = func(_, key string) error { // the rotation does not begin
+			if key == farmKey && a.IsRevoked("stolen") {
+				return errNoQuorum
+			}
+			return nil
+		}
+		farm.mu.Unlock()
+		if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		a.stop()
+		farm.mu.Lock()
+		farm.catalog, farm.swapFault = map[string]Entry{}, nil
+		farm.mu.Unlock()
+		a.restart()
+		time.Sleep(2 * time.Hour)
+		for _, id := range []string{"a", "b"} {
+			if contains(farm.node(id).GossipKeys(), stolenKey) {
+				t.Errorf("%s still accepts the gossip key of the revoked node", id)
+			}
+		}
+	})
+}
