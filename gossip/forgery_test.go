@@ -16,6 +16,7 @@ import (
 	"net/netip"
 	"runtime"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -704,6 +705,26 @@ func TestInventedMembersCauseFewConnections(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		if got := net.questions.Load(); got > 1000 {
 			t.Errorf("the node asks invented members %d times in 10 s; want at most 1000", got)
+		}
+	})
+}
+
+// A cut between two nodes causes indirect pings, nacks and pings over TCP. A death causes suspicions.
+func TestNodesRefuseNoGossipOfHonestNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := sealedFarm(t, net, 5, func(c *gossip.Config) {
+			c.ID += strings.Repeat("x", 64-len(c.ID))
+			c.BootID, c.Zone, c.Version, c.Farm = c.ID, c.ID, c.ID, strings.Repeat("f", 64)
+		})
+		net.setCut(func(from, to string) bool { return from == net.address(0) && to == net.address(1) })
+		time.Sleep(time.Minute)
+		nodes[4].kill()
+		time.Sleep(time.Minute)
+		for i, nd := range nodes {
+			if got := nd.Rejected(); got != 0 {
+				t.Errorf("node %d has refused %d messages; want none", i, got)
+			}
 		}
 	})
 }
