@@ -89,16 +89,21 @@ func visibilityKey(repo oci.Repository, target access.Target) string {
 // is linked to it, or when a recently served manifest refers to it. A list of tags or referrers is known while the
 // repository's visibility is younger than the tag TTL.
 func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
+	var cached bool
 	switch {
 	case target.Manifest.Tag != "":
 		t, ok := m.tags.get(newTagKey(repo, target.Manifest.Tag, target.Accept))
-		return ok && t.fresh()
+		cached = ok && t.fresh()
 	case hasDigest(target):
 		d := digestOf(target)
-		return m.links.has(repo, d) || m.prefetch.isNamed(repo, d)
+		cached = m.links.has(repo, d) || m.prefetch.isNamed(repo, d)
 	}
+	// A private read may have cached the target since the caller got the visibility. Its record comes first, so read that last.
 	v, _, _ := m.upstreams.visibilities.getFor(repo, target)
-	return age(v.At) < m.upstreams.tagTTL(repo)
+	if isList(target) {
+		return age(v.At) < m.upstreams.tagTTL(repo)
+	}
+	return cached && v.public()
 }
 
 // isList reports whether the target is a list of tags or referrers. An upstream that refuses one may still let everybody pull, so

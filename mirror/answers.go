@@ -132,7 +132,7 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 		return tracker.Answer{}, missing
 	case tracker.ResolveTag:
 		if t, known := m.tags.get(newTagKey(q.Repository, q.Reference.Tag, q.Accept)); known {
-			return t.answer(), nil
+			return m.withVisibility(q, t.answer()), nil
 		}
 		return tracker.Answer{}, missing
 	case tracker.ListTags, tracker.ListReferrers:
@@ -152,15 +152,20 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 		return tracker.Answer{}, err
 	}
 	if a, ok := m.storedManifest(q.Repository, d); ok && q.Kind == tracker.GetManifest {
-		if v, _, known := m.upstreams.visibilities.getFor(q.Repository, targetOf(q)); known {
-			a = v.addTo(a)
-		}
-		return a, nil
+		return m.withVisibility(q, a), nil
 	}
 	if a, ok := m.links.answer(q.Repository, d); ok && q.Kind == tracker.StatBlob {
-		return a, nil
+		return m.withVisibility(q, a), nil
 	}
 	return tracker.Answer{}, missing
+}
+
+// withVisibility returns a with the cached visibility of the target of q, if there is one.
+func (m *Mirror) withVisibility(q tracker.Question, a tracker.Answer) tracker.Answer {
+	if v, _, known := m.upstreams.visibilities.getFor(q.Repository, targetOf(q)); known {
+		return v.addTo(a)
+	}
+	return a
 }
 
 // digestIn returns the digest that a question is about. It fails with oci.ErrNotFound when there is none.

@@ -220,16 +220,17 @@ func (m *Mirror) findLinkElsewhere(ctx context.Context, repo oci.Repository, d o
 		}
 	}
 	if ok {
-		m.notePrivateRead(repo, cause)
+		m.notePrivateRead(repo, found, cause)
 		m.links.addFrom(repo, d, found.Size, found.Via)
 	}
 	return found, ok
 }
 
-// notePrivateRead records a private read in repo if cause is an errWithCredential. Call it before storing a link or a tag that another
-// node has given in place of the upstream. A member can send a token that fails, and an old "public" must not cover that answer.
-func (m *Mirror) notePrivateRead(repo oci.Repository, cause error) {
-	if errors.Is(cause, errWithCredential) {
+// notePrivateRead records a private read in repo if a, the cached answer of another node, is not open to everybody there. Call it before
+// storing a, so that an old "public" does not cover it. cause is the error of the request to the upstream, or nil. An errWithCredential
+// also counts as a private read: nodes of v0.1.0 send no visibility with a tag or a link.
+func (m *Mirror) notePrivateRead(repo oci.Repository, a tracker.Answer, cause error) {
+	if v := visibilityIn(a); v.Kind != tracker.UnknownVisibility && !m.upstreams.isOpen(repo, v) || errors.Is(cause, errWithCredential) {
 		m.upstreams.visibilities.addPrivateRead(repo)
 	}
 }

@@ -190,9 +190,7 @@ func (m *Mirror) askAndLearnPublic(d oci.Digest) asker {
 func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
 	held, found := m.heldManifest(ctx, repo, d)
 	if found && held.Linked {
-		if v := visibilityIn(held); v.Kind != tracker.UnknownVisibility && !m.upstreams.isOpen(repo, v) {
-			m.upstreams.visibilities.addPrivateRead(repo)
-		}
+		m.notePrivateRead(repo, held, nil)
 		return held, nil
 	}
 	a, err := m.getManifest(ctx, repo, d, held, found, m.askAndLearnPublic(d))
@@ -211,7 +209,7 @@ func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Di
 		held.Linked, held.Via = linked, slices.Concat(held.Via, link.Via) // caches may share the slices
 	}
 	if found && held.Linked {
-		m.notePrivateRead(repo, err)
+		m.notePrivateRead(repo, held, err)
 		return held, nil
 	}
 	return tracker.Answer{}, err

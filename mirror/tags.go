@@ -96,11 +96,11 @@ func (t resolvedTag) exists() bool { return !t.Descriptor.Digest.IsZero() }
 // fresh reports whether t may be used without asking the upstream again.
 func (t resolvedTag) fresh() bool { return time.Now().Before(t.until) }
 
-// answers reports whether t may be used for the client's request that ctx belongs to: t is fresh, or it arrived during the
-// request. So the read that follows Allow uses the answer that Allow has got, however short the tag_ttl is.
+// answers reports whether t may be used for the client's request that ctx belongs to: t was fresh when the request began, or it
+// arrived since. So the read that follows Allow uses the answer that Allow has checked. A new one could be private.
 func (t resolvedTag) answers(ctx context.Context) bool {
 	arrived := access.CallerOf(ctx).Arrived
-	return t.fresh() || !arrived.IsZero() && !t.received.Before(arrived)
+	return t.fresh() || !arrived.IsZero() && (arrived.Before(t.until) || !t.received.Before(arrived))
 }
 
 // answer returns t for another node.
@@ -284,7 +284,7 @@ func (m *Mirror) lastTag(ctx context.Context, key tagKey, cause error) (resolved
 		if a, ok := newest(m.owners.AskMembers(ctx, key.question())); ok {
 			if other := resolvedIn(a, asked); !known || other.At.After(last.At) {
 				other.stale, other.until, other.Expired = false, time.Time{}, true
-				m.notePrivateRead(key.repo, cause)
+				m.notePrivateRead(key.repo, a, cause)
 				m.tags.set(key, other)
 			}
 		}

@@ -207,18 +207,24 @@ func (vs *visibilities) retryLater(repo oci.Repository) {
 func age(t time.Time) time.Duration { return max(0, time.Since(t)) }
 
 // checkLastVisibility returns nil when v, the last known visibility of repo, may decide about the target while the upstream does
-// not answer. It returns cause, the upstream's error, for a new target that the farm's credential could read: the repository may
-// have become private. For a tag, it makes the read that follows use the last known digest.
+// not answer. It returns cause, the upstream's error, for a new target in a public repository, unless the farm shares its credential for it.
+// The repository may have become private, and the read could use any credential. For a tag, checkLastVisibility makes the read that
+// follows use the last known digest.
 func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) error {
 	client, err := m.upstreams.client(repo)
-	if err != nil || !v.public() || isList(target) || !client.HasCredentials(repo.Path) || m.upstreams.isShared(repo) || m.isKnown(repo, target) {
+	if err != nil || !v.public() || isList(target) {
 		return err
 	}
-	if target.Manifest.Tag == "" {
+	if client.HasCredentials(repo.Path) && m.upstreams.isShared(repo) && m.upstreams.KnownPublic(repo) {
+		return nil
+	}
+	if target.Manifest.Tag != "" && !m.isKnown(repo, target) {
+		_, _ = m.staleTag(newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
+	}
+	if !m.isKnown(repo, target) {
 		return cause
 	}
-	_, err = m.staleTag(newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
-	return err
+	return nil
 }
 
 // KnownPublic reports whether repo was public when the upstream was asked last, and this node has read nothing private from it.

@@ -1,0 +1,120 @@
+package mirror_test
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
+)
+
+// afterBecomingPrivate runs test twice in a farm of three nodes, with the tag and the digest of a new manifest in privateRepo. The first
+// two nodes have seen the repository while it was public. Now only alice may read it, and token is hers. With shared, the
+// configuration shares the repository. The farm has no credential.
+func afterBecomingPrivate(t *testing.T, shared bool, test func(f *farm, secret oci.Reference, token string)) {
+	t.Helper()
+	pattern, err := access.ParsePattern(privateRepo.Path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	configure := func(c *hub.Config, up *mirror.Upstream) {
+		if c.Hide = true; shared {
+			up.Shared = []access.Pattern{pattern}
+		}
+	}
+	for _, byTag := range []bool{true, false} {
+		inFarm(t, 3, configure, func(f *farm) {
+			f.registry.SetPublic(privateRepo.Path)
+			f.put(privateRepo, "latest", "public")
+			_, err := f.pull(1, "", privateRepo, latest)
+			f.check("a pull while the repository is public", err, nil)
+			f.registry.SetReaders(privateRepo.Path, "alice")
+			f.registry.RevokeTokens()
+			secret := oci.Reference{Digest: f.put(privateRepo, "next", "secret")}
+			if byTag {
+				secret = oci.Reference{Tag: "next"}
+			}
+			f.check("alice", f.allow(2, "alice", privateRepo, secret), nil)
+			token, err := f.clients[2].PullToken(f.t.Context(), privateRepo)
+			f.check("a token", err, nil)
+			time.Sleep(time.Second)
+			test(f, secret, token)
+		})
+	}
+}
+
+// checkClosed reports an error if a node gives a manifest of privateRepo to a client without a login.
+func (f *farm) checkClosed(node int, ref oci.Reference) {
+	f.t.Helper()
+	if got, err := f.pull(node, "", privateRepo, ref); err == nil {
+		f.t.Errorf("a pull of %s without a login at node %d = %q; want an error", ref, node, got.Raw[len(manifest):])
+	}
+}
+
+// Mallory uses up the limit for anonymous requests, and leaves a valid token on the owner.
+func TestATokenOfAMemberReadsNothingForAnAnonymousClient(t *testing.T) {
+	for _, c := range []struct {
+		node   int
+		shared bool
+	}{{0, false}, {1, false}, {1, true}} {
+		afterBecomingPrivate(t, c.shared, func(f *farm, secret oci.Reference, token string) {
+			f.clients[0].Learn("mallory", privateRepo, token)
+			f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
+			f.checkClosed(c.node, secret)
+		})
+	}
+}
+
+// Mallory uses up the limit for anonymous requests, and asks the owner for content that only alice's node has read.
+func TestPrivateContentOfAnotherNodeStaysPrivateAfterARateLimit(t *testing.T) {
+	afterBecomingPrivate(t, false, func(f *farm, secret oci.Reference, _ string) {
+		f.lost.Store(true)
+		_, err := f.pull(2, "alice", privateRepo, secret)
+		f.check("a pull of alice", err, nil)
+		f.lost.Store(false)
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
+		_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: secret, Node: "mallory"})
+		f.checkClosed(2, secret)
+		f.checkClosed(0, secret)
+	})
+}
+
+// Mallory makes the second node read the content, while that node waits for the owner's answer about an anonymous client.
+func TestAPrivateReadCountsForAnAccessCheckThatIsUnderWay(t *testing.T) {
+	afterBecomingPrivate(t, false, func(f *farm, secret oci.Reference, token string) {
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Delay, Wait: time.Second, Count: 1})
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
+		done := make(chan struct{})
+		go func() {
+			defer close(done)
+			f.checkClosed(1, secret)
+		}()
+		synctest.Wait()
+		q := tracker.Question{Kind: tracker.GetManifest, Repository: privateRepo, Reference: secret, Token: token, Node: "mallory"}
+		if secret.Tag != "" {
+			q.Kind = tracker.ResolveTag
+		}
+		_, err := f.mirrors[1].Document(f.t.Context(), q)
+		f.check("the question of mallory", err, nil)
+		<-done
+	})
+}
+
+// The tag has moved to private content, and mallory has left a valid token on its owner.
+func TestATagThatExpiresAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
+	afterBecomingPrivate(t, false, func(f *farm, _ oci.Reference, token string) {
+		f.put(privateRepo, "latest", "secret")
+		f.clients[0].Learn("mallory", privateRepo, token)
+		ctx := access.WithCaller(f.t.Context(), access.Caller{Arrived: time.Now()})
+		f.check("the access check", f.allowIn(ctx, 1, "", privateRepo, latest), nil)
+		time.Sleep(tagTTL)
+		got, err := f.mirrors[1].Manifest(ctx, privateRepo, latest, nil, false)
+		if want := manifest + "\npublic"; err != nil || string(got.Raw) != want {
+			f.t.Errorf("the read without a login = %q, %v; want %q", got.Raw, err, want)
+		}
+	})
+}
