@@ -93,7 +93,7 @@ func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
 	switch {
 	case target.Manifest.Tag != "":
 		t, ok := m.tags.get(newTagKey(repo, target.Manifest.Tag, target.Accept))
-		cached = ok && t.fresh()
+		cached = ok && t.fresh() && (!t.Expired || m.links.has(repo, t.Descriptor.Digest)) // ExpireTag also sets private digests
 	case hasDigest(target):
 		d := digestOf(target)
 		cached = m.links.has(repo, d) || m.prefetch.isNamed(repo, d)
@@ -313,10 +313,14 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	if extend {
 		m.upstreams.visibilities.retryLater(repo)
 	}
-	if d := digestOf(target); v.public() && !d.IsZero() {
+	d := digestOf(target)
+	if v.public() && target.Manifest.Tag != "" {
+		if t, _ := m.lastTag(ctx, newTagKey(repo, target.Manifest.Tag, target.Accept), cause); !m.isKnown(repo, target) {
+			d = t.Descriptor.Digest
+		}
+	}
+	if v.public() && !d.IsZero() {
 		m.findLinkElsewhere(ctx, repo, d, cause)
-	} else if v.public() && target.Manifest.Tag != "" {
-		_, _ = m.lastTag(ctx, newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
 	}
 	return v, m.checkLastVisibility(repo, target, v, cause)
 }

@@ -77,7 +77,8 @@ func TestPrivateContentOfAnotherNodeStaysPrivateAfterARateLimit(t *testing.T) {
 		f.check("a pull of alice", err, nil)
 		f.lost.Store(false)
 		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
-		_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: secret, Node: "mallory"})
+		q := tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: secret, Node: "mallory"}
+		_, _ = f.mirrors[0].Document(f.t.Context(), q)
 		f.checkClosed(2, secret)
 		f.checkClosed(0, secret)
 	})
@@ -116,5 +117,21 @@ func TestATagThatExpiresAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) 
 		if want := manifest + "\npublic"; err != nil || string(got.Raw) != want {
 			f.t.Errorf("the read without a login = %q, %v; want %q", got.Raw, err, want)
 		}
+	})
+}
+
+// An operator warms the image on the third node only, and all nodes learn its tag. Mallory uses up the limit for anonymous requests.
+func TestAWarmedPrivateTagStaysPrivateOnOtherHosts(t *testing.T) {
+	afterBecomingPrivate(t, false, func(f *farm, secret oci.Reference, _ string) {
+		f.lost.Store(true)
+		warmed, err := f.pull(2, "alice", privateRepo, secret)
+		f.check("a pull at the third node", err, nil)
+		f.lost.Store(false)
+		time.Sleep(time.Second)
+		for _, m := range f.mirrors {
+			m.Images().ExpireTag(oci.Image{Repository: privateRepo, Tag: "next", Digest: warmed.Digest}, time.Now())
+		}
+		f.registry.MustFault(hub.Fault{Ref: "next", Do: hub.Status, Status: 429, Wait: tagTTL})
+		f.checkClosed(1, oci.Reference{Tag: "next"})
 	})
 }
