@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -87,6 +88,7 @@ type dayHost struct {
 	node   *netfarm.Node
 	id     string // of the node
 	engine engine
+	off    atomic.Bool // the load has stopped, and the node may have stopped too
 }
 
 // newDay starts hosts with idle engines, and on so many of them a node of that program. Two nodes may drain at the same time.
@@ -206,6 +208,7 @@ func (d *day) switchOff(hosts ...*dayHost) {
 			return err
 		}
 		d.load.stop(h)
+		h.off.Store(true)
 		return errors.Join(h.node.Stop(pullTime), h.CutOff(d.ctx))
 	})
 	d.running = slices.DeleteFunc(d.running, func(h *dayHost) bool { return slices.Contains(hosts, h) })
@@ -216,7 +219,7 @@ func (d *day) switchOff(hosts ...*dayHost) {
 func (d *day) awaitOldNodes(leaving []*dayHost) error {
 	return process.Poll(d.ctx, func(ctx context.Context) error {
 		for _, h := range d.running {
-			if h.spec.Program == d.programs.p2pd {
+			if h.spec.Program == d.programs.p2pd || h.off.Load() {
 				continue
 			}
 			leader := h.knownLeader(ctx)
@@ -244,6 +247,7 @@ func (h *dayHost) knownLeader(ctx context.Context) string {
 // switchOn connects hosts and starts their nodes. It does not wait until the nodes have found the farm.
 func (d *day) switchOn(hosts ...*dayHost) {
 	onAll(d.t, hosts, func(_ int, h *dayHost) (err error) {
+		h.off.Store(false)
 		if err := h.Reconnect(d.ctx); err != nil {
 			return err
 		}
