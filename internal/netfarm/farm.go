@@ -120,6 +120,7 @@ func (f *Farm) newHost(name string) (*Host, error) {
 		farm: f, name: name, addr: addr, namespace: f.name + "-" + name,
 		port: fmt.Sprintf("port%d", len(f.hosts)+1), dir: filepath.Join(f.dir, name),
 	}
+	h.admin = sync.OnceValues(h.newAdmin)
 	f.hosts = append(f.hosts, h)
 	return h, nil
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/internal/process"
 )
 
@@ -23,6 +24,7 @@ type Host struct {
 	port      string // the bridge's end of the link
 	dir       string
 	file      *os.File // of the namespace
+	admin     func() (*adminapi.Client, error)
 
 	mu        sync.Mutex
 	closed    bool

@@ -134,8 +134,11 @@ func (h *Host) dataDir() string { return filepath.Join(h.dir, "p2pd") }
 
 func (h *Host) adminSocket() string { return filepath.Join(h.dir, "p2pd.sock") }
 
-// Admin returns a client for the admin API of the host's node, which does not have to run yet.
-func (h *Host) Admin() (*adminapi.Client, error) {
+// Admin returns the client for the admin API of the host's node, which does not have to run yet. All callers share one client,
+// so that a test that polls stays below the node's limit of connections.
+func (h *Host) Admin() (*adminapi.Client, error) { return h.admin() }
+
+func (h *Host) newAdmin() (*adminapi.Client, error) {
 	return adminapi.NewClient("unix://" + h.adminSocket())
 }
 
