@@ -261,13 +261,17 @@ func (d *day) switchOn(hosts ...*dayHost) {
 	d.running = append(d.running, hosts...)
 }
 
-// p2pctl runs p2pctl against the node of a host. It fails unless the exit code is 0.
+// p2pctl runs p2pctl against the node of a host. It fails unless the exit code is 0. The error has the output, with its warnings.
 func (d *day) p2pctl(h *dayHost, args ...string) error {
 	admin, err := h.Admin()
-	if err == nil {
-		_, err = h.Run(d.ctx, netfarm.Spec{Args: append([]string{d.programs.p2pctl}, args...), Env: []string{"P2PCTL_ADDRESS=" + admin.Address()}})
+	if err != nil {
+		return err
 	}
-	return err
+	out, err := h.Run(d.ctx, netfarm.Spec{Args: append([]string{d.programs.p2pctl}, args...), Env: []string{"P2PCTL_ADDRESS=" + admin.Address()}})
+	if err != nil {
+		return fmt.Errorf("%w\n%s", err, out)
+	}
+	return nil
 }
 
 // operate runs p2pctl on a trusted host.
