@@ -50,6 +50,7 @@ type farm struct {
 	mirrors  []*mirror.Mirror
 	clients  []*mirror.ClientCredentials // of each Mirror
 	stores   []*blobstore.Store          // of each Mirror
+	dirs     []string                    // of each store
 	asked    atomic.Int64                // questions that the first node has got as the owner
 	revoked  atomic.Bool                 // the first node is no longer trusted
 	lost     atomic.Bool                 // the first node does not answer questions that it owns
@@ -94,7 +95,8 @@ func inFarm(t *testing.T, nodes int, change func(*hub.Config, *mirror.Upstream),
 func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
 	f.t.Helper()
 	log := slog.New(slog.DiscardHandler)
-	disk := blobstore.Default(f.t.TempDir())
+	f.dirs = append(f.dirs, f.t.TempDir())
+	disk := blobstore.Default(f.dirs[len(f.dirs)-1])
 	disk.MaxRecords = maxRecords
 	store, err := blobstore.Open(disk, log)
 	if err != nil {

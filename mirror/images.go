@@ -135,10 +135,17 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 // it, and with oci.ErrUnavailable when nobody can deliver it now.
 func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error) {
 	found, err := c.m.readManifest(ctx, repo, oci.Reference{Digest: d}, nil, true)
-	if err == nil && c.m.hosts(repo) {
+	if err != nil {
+		return "", nil, err
+	}
+	if _, err := c.m.store.Stat(d); err != nil {
+		// The store has the manifest in memory only: another goroutine is still writing it, or an earlier write has failed.
+		_ = c.m.store.PutManifest(d, found.MediaType, found.Raw, oci.Repository{}) // the store raises an alarm
+	}
+	if c.m.hosts(repo) {
 		c.m.links.addManifest(repo, d, found.Size, nil) // for pulls while the catalog cannot be reached
 	}
-	return found.MediaType, found.Raw, err
+	return found.MediaType, found.Raw, nil
 }
 
 // HeldManifest returns the manifest d from any node that has it, and does not store it. It fails with oci.ErrUnavailable when no
