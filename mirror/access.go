@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/upstream"
 )
 
@@ -169,7 +170,7 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 		var err error
 		v, err = share(ctx, &m.requests, "upstream "+visibilityKey(repo, target), func(ctx context.Context) (visibility, error) {
 			if d := target.Manifest.Digest; !d.IsZero() {
-				defer m.awaitManifestRead(ctx, repo, d)()
+				defer m.awaitTurn(ctx, manifestKey(repo, d))() // the check also reads the manifest
 			}
 			if v, ok := cached(); ok { // another request has ended since the first look
 				return v, nil
@@ -240,7 +241,7 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 // caches that for the read that follows.
 func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) error {
 	anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
-	anonymously := func(_ context.Context, _ oci.Repository, request func(identity, *upstream.Client) error) error {
+	anonymously := func(_ context.Context, _ transfer.Reader, request func(identity, *upstream.Client) error) error {
 		return request(anonymous, c)
 	}
 	switch {
@@ -253,7 +254,7 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 		return err
 	case !target.Manifest.Digest.IsZero():
 		held, found := m.heldManifest(ctx, repo, target.Manifest.Digest)
-		a, err := m.getManifest(ctx, repo, target.Manifest.Digest, held, found, anonymously)
+		a, err := m.getManifest(ctx, localReader(repo), target.Manifest.Digest, held, found, anonymously)
 		if err == nil {
 			m.storeManifest(repo, a)
 		}
@@ -265,7 +266,7 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 		}
 		return err
 	}
-	_, err := m.fetchPage(ctx, tagsOf(repo), anonymously)
+	_, err := m.fetchPage(ctx, localReader(repo), tagsOf(repo), anonymously)
 	return err
 }
 
@@ -315,7 +316,9 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	}
 	d := digestOf(target)
 	if v.public() && target.Manifest.Tag != "" {
-		if t, _ := m.lastTag(ctx, newTagKey(repo, target.Manifest.Tag, target.Accept), cause); !m.isKnown(repo, target) {
+		key := newTagKey(repo, target.Manifest.Tag, target.Accept)
+		m.learnLastTag(ctx, key, cause)
+		if t, _ := m.staleTag(key, cause); !m.isKnown(repo, target) {
 			d = t.Descriptor.Digest
 		}
 	}

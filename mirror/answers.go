@@ -87,18 +87,21 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answ
 // answerFromUpstream answers a question about a repository of an upstream, which it asks unless the answer is cached. It fails
 // as Document does.
 func (m *Mirror) answerFromUpstream(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
-	if err := m.allowMember(ctx, q); err != nil {
-		return tracker.Answer{}, err
-	}
-	switch q.Kind {
+	switch q.Kind { // these two use no credential of this node
 	case tracker.GetVisibility:
 		return m.answerVisibility(ctx, q)
 	case tracker.CheckAccess:
 		return m.answerAccess(ctx, q)
+	}
+	r, err := m.readerFor(ctx, q)
+	if err != nil {
+		return tracker.Answer{}, err
+	}
+	switch q.Kind {
 	case tracker.ResolveTag:
-		return m.answerTag(ctx, newTagKey(q.Repository, q.Reference.Tag, q.Accept))
+		return m.answerTag(ctx, r, newTagKey(q.Repository, q.Reference.Tag, q.Accept))
 	case tracker.ListTags, tracker.ListReferrers:
-		a, err := m.answerList(ctx, q)
+		a, err := m.answerList(ctx, r, q)
 		if err == nil && a.Visibility == tracker.Private && q.Node != "" { // the repository itself may be public
 			if err := m.allowToken(ctx, q, visibilityIn(a)); err != nil {
 				return tracker.Answer{}, err
@@ -112,9 +115,9 @@ func (m *Mirror) answerFromUpstream(ctx context.Context, q tracker.Question) (tr
 	}
 	switch q.Kind {
 	case tracker.GetManifest:
-		return m.answerManifest(ctx, q.Repository, d)
+		return m.answerManifest(ctx, r, d)
 	case tracker.StatBlob:
-		return m.answerStat(ctx, q.Repository, d)
+		return m.answerStat(ctx, r, d)
 	}
 	return tracker.Answer{}, fmt.Errorf("%w: question of kind %d", oci.ErrUnsupported, q.Kind)
 }

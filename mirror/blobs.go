@@ -136,7 +136,7 @@ func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest
 	var err error
 	if !linked || size < 0 {
 		if size, err = m.statFromOwner(ctx, repo, d); err == nil && size < 0 {
-			size, err = m.upstreams.StatBlob(ctx, repo, d)
+			size, err = m.upstreams.StatBlob(ctx, localReader(repo), d)
 		}
 	}
 	if err != nil {
@@ -179,7 +179,7 @@ func (m *Mirror) checkSize(ctx context.Context, repo oci.Repository, d oci.Diges
 func (m *Mirror) statFromOwner(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
 	return share(ctx, &m.requests, "stat "+repo.String()+"@"+d.String(), func(ctx context.Context) (int64, error) {
 		q := tracker.Question{Kind: tracker.StatBlob, Repository: repo, Reference: oci.Reference{Digest: d}}
-		a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerStat(ctx, repo, d) })
+		a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerStat(ctx, localReader(repo), d) })
 		if err != nil {
 			return 0, err
 		}
@@ -191,15 +191,16 @@ func (m *Mirror) statFromOwner(ctx context.Context, repo oci.Repository, d oci.D
 // answerStat answers a StatBlob question about a blob that this node owns: it returns the digest and the size (-1 if
 // unknown). It sends the upstream a HEAD request unless this node knows that repo has the blob. While the upstream does
 // not answer, it accepts the word of another trusted node. It fails with oci.ErrNotFound when repo does not have the blob.
-func (m *Mirror) answerStat(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
+func (m *Mirror) answerStat(ctx context.Context, r transfer.Reader, d oci.Digest) (tracker.Answer, error) {
+	repo := r.Repository
 	if a, ok := m.links.blob(repo, d); ok {
 		return a, nil
 	}
-	return share(ctx, &m.requests, "upstream stat "+repo.String()+"@"+d.String(), func(ctx context.Context) (tracker.Answer, error) {
+	return readUpstream(ctx, m, r, "stat "+link{repo, d}.String(), func(ctx context.Context) (tracker.Answer, error) {
 		if a, ok := m.links.blob(repo, d); ok { // another request has ended since the first look
 			return a, nil
 		}
-		size, err := m.upstreams.StatBlob(ctx, repo, d)
+		size, err := m.upstreams.StatBlob(ctx, r, d)
 		if isUnreachable(err) {
 			if a, ok := m.findLinkElsewhere(ctx, repo, d, err); ok {
 				return a, nil
@@ -227,10 +228,10 @@ func (m *Mirror) findLinkElsewhere(ctx context.Context, repo oci.Repository, d o
 }
 
 // notePrivateRead records a private read in repo if a, the cached answer of another node, is not open to everybody there. Call it before
-// storing a, so that an old "public" does not cover it. cause is the error of the request to the upstream, or nil. An errWithCredential
-// also counts as a private read: nodes of v0.1.0 send no visibility with a tag or a link.
+// storing a, so that an old "public" does not cover it. cause is the error of the request to the upstream, or nil. After an errWithCredential,
+// an answer without a visibility also counts as private: nodes of v0.1.0 send none with a tag or a link.
 func (m *Mirror) notePrivateRead(repo oci.Repository, a tracker.Answer, cause error) {
-	if v := visibilityIn(a); v.Kind != tracker.UnknownVisibility && !m.upstreams.isOpen(repo, v) || errors.Is(cause, errWithCredential) {
+	if v := visibilityIn(a); !m.upstreams.isOpen(repo, v) && (v.Kind != tracker.UnknownVisibility || errors.Is(cause, errWithCredential)) {
 		m.upstreams.visibilities.addPrivateRead(repo)
 	}
 }

@@ -16,8 +16,6 @@ const (
 	// maxCredentialRepositories bounds the repositories for which clients' credentials are kept. For each of them, credentialsEach logins and
 	// as many tokens are kept.
 	maxCredentialRepositories, credentialsEach = 4096, 4
-	// tokensOfNode is how many tokens of another node are kept, and maxToken the largest one in bytes. Few registries accept longer headers.
-	tokensOfNode, maxToken = 64, 16 << 10
 	// credentialFor is how long a client's credential is used to fetch content for it. Tokens rarely last longer.
 	credentialFor = 5 * time.Minute
 	// pullTokenTimeout is how long a question to another node waits for its token. Then this node asks the upstream itself,
@@ -25,25 +23,17 @@ const (
 	pullTokenTimeout = 2 * time.Second
 )
 
-// ClientCredentials keeps credentials of clients that an upstream has accepted for a repository a moment ago, and tokens
-// that other nodes have sent for their clients. With them this node, or the owner of a blob, fetches content that the
-// farm's own credential cannot read. They are kept in memory only. It implements tracker.Credentials.
+// ClientCredentials keeps credentials of clients that an upstream has accepted for a repository a moment ago. With them this
+// node fetches content that the farm's own credential cannot read. They are kept in memory only. It implements tracker.Credentials.
 //
-// A client's login never leaves this node. Other nodes get a token for pulls from one repository.
+// A client's login never leaves this node. Other nodes get a token for pulls from one repository. They use it for that one request
+// and do not keep it (ADR 19).
 type ClientCredentials struct {
 	client func(oci.Repository) (*upstream.Client, error)
 	warmed *lru.Cache[oci.Repository, struct{}] // private repositories that this node fetches for an operator now
 
 	mu       sync.Mutex
-	accepted map[oci.Repository][]acceptedCredential                     // of this node's clients, the latest first
-	tokens   map[tokenSource]*lru.Cache[oci.Repository, upstream.Secret] // by the node that has sent them, so that none can replace those of others
-}
-
-// A tokenSource names the tokens of one other node. A member can send any text as a token, also by way of a trusted node. A
-// token is proven if the upstream has accepted it, from this node or from a trusted one.
-type tokenSource struct {
-	node   string
-	proven bool
+	accepted map[oci.Repository][]acceptedCredential // of this node's clients, the latest first
 }
 
 type acceptedCredential struct {
@@ -61,7 +51,6 @@ func newClientCredentials(client func(oci.Repository) (*upstream.Client, error))
 	return &ClientCredentials{
 		client: client, accepted: make(map[oci.Repository][]acceptedCredential),
 		warmed: lru.New[oci.Repository, struct{}](maxCredentialRepositories, credentialFor),
-		tokens: make(map[tokenSource]*lru.Cache[oci.Repository, upstream.Secret]),
 	}
 }
 
@@ -77,7 +66,7 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 	ctx, cancel := context.WithTimeout(ctx, pullTokenTimeout)
 	defer cancel()
 	var identities []upstream.Identity
-	for _, authorization := range c.list(repo, false) {
+	for _, authorization := range c.list(repo) {
 		identities = append(identities, upstream.ClientIdentity(authorization))
 	}
 	if _, ok := c.warmed.Get(repo); ok {
@@ -92,35 +81,9 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 	return "", err
 }
 
-// Learn implements tracker.Credentials. It keeps the latest token of each node for a repository, in memory and for
-// credentialFor. It ignores very long tokens, unknown upstreams, and repositories for which the farm has its own credential.
-func (c *ClientCredentials) Learn(node string, repo oci.Repository, token string) {
-	c.keep(tokenSource{node: node}, repo, token)
-}
-
-// ForgetTokens deletes the tokens of all other nodes. These send a token again with their next question.
-func (c *ClientCredentials) ForgetTokens() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	clear(c.tokens)
-}
-
-// keep stores a token for repo under from, with the limits that Learn describes.
-func (c *ClientCredentials) keep(from tokenSource, repo oci.Repository, token string) {
-	if client, err := c.client(repo); err != nil || client.HasCredentials(repo.Path) || len(token) > maxToken {
-		return
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.tokens[from] == nil {
-		c.tokens[from] = lru.New[oci.Repository, upstream.Secret](tokensOfNode, credentialFor)
-	}
-	c.tokens[from].Set(repo, upstream.Secret("Bearer "+token))
-}
-
 // list returns the credentials of this node's clients that the upstream has accepted for repo and that have not expired here,
-// the latest first. With ofOthers, the tokens of credentialsEach other nodes follow, the proven ones first.
-func (c *ClientCredentials) list(repo oci.Repository, ofOthers bool) []upstream.Secret {
+// the latest first.
+func (c *ClientCredentials) list(repo oci.Repository) []upstream.Secret {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var out []upstream.Secret
@@ -130,30 +93,7 @@ func (c *ClientCredentials) list(repo oci.Repository, ofOthers bool) []upstream.
 			out = append(out, one.authorization)
 		}
 	}
-	if !ofOthers {
-		return out
-	}
-	most := len(out) + credentialsEach
-	for _, proven := range []bool{true, false} {
-		for from, tokens := range c.tokens { // in random order
-			if token, ok := tokens.Get(repo); ok && from.proven == proven && len(out) < most && !slices.Contains(out, token) {
-				out = append(out, token)
-			}
-		}
-	}
 	return out
-}
-
-// isProven reports whether authorization is a credential of this node's clients for repo, or a proven token of another node.
-func (c *ClientCredentials) isProven(repo oci.Repository, authorization upstream.Secret) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for from, tokens := range c.tokens {
-		if token, _ := tokens.Get(repo); from.proven && token == authorization {
-			return true
-		}
-	}
-	return slices.ContainsFunc(c.accepted[repo], func(one acceptedCredential) bool { return one.authorization == authorization })
 }
 
 // add stores a credential of one of this node's clients for repo, in memory and for credentialFor. When there are too many, add drops
@@ -185,11 +125,6 @@ func (c *ClientCredentials) remove(repo oci.Repository, authorization upstream.S
 	list := slices.DeleteFunc(c.accepted[repo], func(one acceptedCredential) bool { return one.authorization == authorization })
 	if c.accepted[repo] = list; len(list) == 0 {
 		delete(c.accepted, repo)
-	}
-	for _, tokens := range c.tokens {
-		if token, ok := tokens.Get(repo); ok && token == authorization {
-			tokens.Remove(repo)
-		}
 	}
 }
 

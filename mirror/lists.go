@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/upstream"
 )
 
@@ -60,7 +61,9 @@ func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Diges
 // list returns a page from the node that owns it, which asks the upstream at most once within the tag_ttl. If a credential has
 // read the page, the client of ctx needs one too, also in a public repository. list then fails as allowCredential does.
 func (m *Mirror) list(ctx context.Context, q tracker.Question) (Page, error) {
-	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerList(ctx, q) })
+	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) {
+		return m.answerList(ctx, localReader(q.Repository), q)
+	})
 	if err == nil && a.Visibility == tracker.Private {
 		err = m.allowCredential(ctx, access.Request{Repository: q.Repository, Action: access.Read, Caller: access.CallerOf(ctx)}, visibilityIn(a))
 	}
@@ -78,13 +81,13 @@ func listKey(q tracker.Question) string {
 // answerList answers a question for tags or referrers that this node owns, from the cache or from the upstream. While the
 // upstream does not answer, it returns the last page that any trusted node has cached, marked as stale. It fails with the
 // upstream's error, such as oci.ErrNotFound.
-func (m *Mirror) answerList(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
+func (m *Mirror) answerList(ctx context.Context, r transfer.Reader, q tracker.Question) (tracker.Answer, error) {
 	key := listKey(q)
-	return share(ctx, &m.requests, key, func(ctx context.Context) (tracker.Answer, error) {
+	return readUpstream(ctx, m, r, key, func(ctx context.Context) (tracker.Answer, error) {
 		if p, known := m.cachedPage(key); known && time.Since(p.At).Abs() < m.upstreams.tagTTL(q.Repository) {
 			return p.answer(false), nil
 		}
-		p, err := m.fetchPage(ctx, q, m.upstreams.askForList)
+		p, err := m.fetchPage(ctx, r, q, m.upstreams.askForList)
 		if err != nil {
 			return m.lastPage(ctx, q, err)
 		}
@@ -100,14 +103,14 @@ func tagsOf(repo oci.Repository) tracker.Question {
 // fetchPage requests a page of tags, or the referrers of a manifest, from the upstream and caches it on disk. ask selects the
 // identities for the request. It fails with the upstream's error, or with oci.ErrNotFound when a question for referrers has
 // no digest.
-func (m *Mirror) fetchPage(ctx context.Context, q tracker.Question, ask asker) (p cachedPage, err error) {
+func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Question, ask asker) (p cachedPage, err error) {
 	var subject oci.Digest
 	if q.Kind == tracker.ListReferrers {
 		if subject, err = digestIn(q); err != nil {
 			return cachedPage{}, err
 		}
 	}
-	err = ask(ctx, q.Repository, func(who identity, c *upstream.Client) (err error) {
+	err = ask(ctx, r, func(who identity, c *upstream.Client) (err error) {
 		p.Private = m.upstreams.isPrivateRead(q.Repository, who)
 		if q.Kind == tracker.ListTags {
 			p.Body, p.Link, err = c.Tags(ctx, q.Repository.Path, q.N, q.Last)

@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/upstream"
 )
 
@@ -67,7 +68,7 @@ func (m *Mirror) manifest(ctx context.Context, repo oci.Repository, d oci.Digest
 		return a.MediaType, a.Body, nil
 	}
 	return m.manifestFromOwner(ctx, repo, d, func(ctx context.Context) (tracker.Answer, error) {
-		return m.answerManifest(ctx, repo, d)
+		return m.answerManifest(ctx, localReader(repo), d)
 	})
 }
 
@@ -75,7 +76,7 @@ func (m *Mirror) manifest(ctx context.Context, repo oci.Repository, d oci.Digest
 // is the owner, or no other can answer, it calls own instead. It fails with the owner's error, such as oci.ErrNotFound,
 // or with that of ctx.
 func (m *Mirror) manifestFromOwner(ctx context.Context, repo oci.Repository, d oci.Digest, own func(context.Context) (tracker.Answer, error)) (mediaType string, raw []byte, err error) {
-	a, err := share(ctx, &m.requests, "manifest "+repo.String()+"@"+d.String(), func(ctx context.Context) (tracker.Answer, error) {
+	a, err := share(ctx, &m.requests, manifestKey(repo, d), func(ctx context.Context) (tracker.Answer, error) {
 		a, err := m.askOwner(ctx, tracker.Question{Kind: tracker.GetManifest, Repository: repo, Reference: oci.Reference{Digest: d}}, own)
 		if err == nil {
 			m.storeManifest(repo, a)
@@ -131,13 +132,13 @@ func (m *Mirror) storeManifest(repo oci.Repository, a tracker.Answer) {
 // answerManifest answers GetManifest for a digest that this node owns: from its disk, from another node that has the
 // manifest, or from the upstream. It fails with oci.ErrNotFound when repo does not have the manifest, and with
 // oci.ErrUnavailable when nobody can deliver it now.
-func (m *Mirror) answerManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
-	return share(ctx, &m.requests, "upstream manifest "+repo.String()+"@"+d.String(), func(ctx context.Context) (tracker.Answer, error) {
-		if a, ok := m.storedManifest(repo, d); ok && a.Linked {
-			return a, nil
-		}
-		defer m.awaitManifestRead(ctx, repo, d)()
-		a, err := m.findManifest(ctx, repo, d)
+func (m *Mirror) answerManifest(ctx context.Context, r transfer.Reader, d oci.Digest) (tracker.Answer, error) {
+	repo := r.Repository
+	if a, ok := m.storedManifest(repo, d); ok && a.Linked {
+		return a, nil
+	}
+	return readUpstream(ctx, m, r, manifestKey(repo, d), func(ctx context.Context) (tracker.Answer, error) {
+		a, err := m.findManifest(ctx, r, d)
 		if err == nil {
 			m.storeManifest(repo, a)
 		}
@@ -145,34 +146,17 @@ func (m *Mirror) answerManifest(ctx context.Context, repo oci.Repository, d oci.
 	})
 }
 
-// maxManifestWait bounds awaitManifestRead. The upstream may hang while another node has the manifest.
-const maxManifestWait = 2 * time.Second
-
-// awaitManifestRead blocks while this node reads manifest d of repo for another question, for at most maxManifestWait. A check of
-// the visibility also reads the manifest, and one request to the upstream must serve both. The caller calls done after its own read.
-func (m *Mirror) awaitManifestRead(ctx context.Context, repo oci.Repository, d oci.Digest) (done func()) {
-	key, own := repo.String()+"@"+d.String(), make(chan struct{})
-	other, busy := m.manifestReads.LoadOrStore(key, own)
-	if !busy {
-		return func() {
-			m.manifestReads.Delete(key)
-			close(own)
-		}
-	}
-	select {
-	case <-other.(chan struct{}):
-	case <-time.After(maxManifestWait):
-	case <-ctx.Done():
-	}
-	return func() {}
+// manifestKey returns the key for shared requests about manifest d of repo.
+func manifestKey(repo oci.Repository, d oci.Digest) string {
+	return "manifest " + link{repo, d}.String()
 }
 
 // askAndLearnPublic returns Upstreams.ask for manifest d. When an anonymous request succeeds in a repository of unknown visibility,
 // it also caches that the repository is public.
 func (m *Mirror) askAndLearnPublic(d oci.Digest) asker {
-	return func(ctx context.Context, repo oci.Repository, request func(identity, *upstream.Client) error) error {
-		target := access.Target{Manifest: oci.Reference{Digest: d}}
-		return m.upstreams.ask(ctx, repo, func(who identity, c *upstream.Client) error {
+	return func(ctx context.Context, r transfer.Reader, request func(identity, *upstream.Client) error) error {
+		repo, target := r.Repository, access.Target{Manifest: oci.Reference{Digest: d}}
+		return m.upstreams.ask(ctx, r, func(who identity, c *upstream.Client) error {
 			asked := time.Now()
 			err := request(who, c)
 			if _, _, known := m.upstreams.visibilities.getFor(repo, target); err == nil && who.anonymous && !known {
@@ -187,13 +171,14 @@ func (m *Mirror) askAndLearnPublic(d oci.Digest) asker {
 // but repo is not known to have it, the upstream must confirm that. While the upstream does not answer, all nodes are asked
 // for the manifest, and the trusted ones for that confirmation. It fails with oci.ErrNotFound when repo does not have the
 // manifest, and with oci.ErrUnavailable when nobody can tell.
-func (m *Mirror) findManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
+func (m *Mirror) findManifest(ctx context.Context, r transfer.Reader, d oci.Digest) (tracker.Answer, error) {
+	repo := r.Repository
 	held, found := m.heldManifest(ctx, repo, d)
 	if found && held.Linked {
 		m.notePrivateRead(repo, held, nil)
 		return held, nil
 	}
-	a, err := m.getManifest(ctx, repo, d, held, found, m.askAndLearnPublic(d))
+	a, err := m.getManifest(ctx, r, d, held, found, m.askAndLearnPublic(d))
 	if !isUnreachable(err) {
 		return a, err
 	}
@@ -230,15 +215,15 @@ func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Di
 
 // An asker calls request with one identity after another until one succeeds, and returns the last error. Upstreams.ask and
 // Upstreams.askForList are askers.
-type asker func(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error
+type asker func(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error
 
 // getManifest gets a manifest from the upstream. If found is true, the farm already has its content in held. Then a HEAD
 // request confirms that repo has it, and gives its media type. Upstreams do not count those against a limit. ask selects the
 // identities for the request. getManifest fails with the upstream's error.
-func (m *Mirror) getManifest(ctx context.Context, repo oci.Repository, d oci.Digest, held tracker.Answer, found bool, ask asker) (tracker.Answer, error) {
-	a := held
+func (m *Mirror) getManifest(ctx context.Context, r transfer.Reader, d oci.Digest, held tracker.Answer, found bool, ask asker) (tracker.Answer, error) {
+	repo, a := r.Repository, held
 	a.Via = nil // the upstream itself confirms the link
-	err := ask(ctx, repo, func(who identity, c *upstream.Client) (err error) {
+	err := ask(ctx, r, func(who identity, c *upstream.Client) (err error) {
 		if found {
 			head, _, err := c.Resolve(ctx, repo.Path, d.String(), oci.ManifestTypes())
 			a.MediaType = head.MediaType

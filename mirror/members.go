@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer"
 )
 
 // answerMember answers a question of q.Node, an ordinary member. It waits while that member's other questions take their share of
@@ -50,39 +51,32 @@ func (m *Mirror) answerInShare(ctx context.Context, q tracker.Question) (tracker
 	})
 }
 
-// allowMember returns nil when this node may answer the question of q.Node, an ordinary member, with what its own credentials
-// can read: the repository is public or shared with the farm, or the upstream accepts the token in q. Otherwise whoever
-// controls that member could read every private repository of the farm. It returns nil for all questions of trusted nodes,
-// whose q.Node is "". It also returns nil for GetVisibility and CheckAccess. It keeps the token in q as proven
-// if the upstream accepts it, or if it is from the client of a trusted node.
+// readerFor returns the reader with whose credentials this node asks the upstream for q. The question of a trusted node may use all
+// credentials of this node, and its own token. That of an ordinary member may use this node's credentials only if the repository is
+// public or shared. Otherwise the upstream must accept the member's token, and the reader has only that.
 //
 // It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error. A node without internet access
 // checks no token, and fails with oci.ErrUnavailable.
-func (m *Mirror) allowMember(ctx context.Context, q tracker.Question) error {
-	if q.Kind == tracker.GetVisibility || q.Kind == tracker.CheckAccess { // they use no credential of this node
-		return nil
-	}
+func (m *Mirror) readerFor(ctx context.Context, q tracker.Question) (transfer.Reader, error) {
+	r := transfer.Reader{Repository: q.Repository, Node: q.Node, Token: q.Token}
 	if q.Node == "" {
-		if q.Token != "" && q.Kind != tracker.StatBlob { // for a blob, a trusted node may pass on a member's token
-			m.upstreams.credentials.keep(tokenSource{q.Sender, true}, q.Repository, q.Token)
-		}
-		return nil
+		return r, nil
 	}
 	about := questionAbout(tracker.GetVisibility, q.Repository, targetOf(q))
 	about.Node = q.Node
 	a, err := m.answerVisibility(ctx, about)
 	if err != nil && !isMissing(err) {
-		return err
+		return r, err
 	}
 	v := visibilityIn(a)
 	if err == nil && m.upstreams.isOpen(q.Repository, v) {
-		return nil
+		return localReader(q.Repository), nil
 	}
-	return m.allowToken(ctx, q, v)
+	return r, m.allowToken(ctx, q, v)
 }
 
-// allowToken returns nil when the upstream accepts the token of an ordinary member for the target of q, and then keeps the token as
-// proven. v is the visibility of the repository. It fails as allowMember does.
+// allowToken returns nil when the upstream accepts the token of an ordinary member for the target of q. v is the
+// visibility of the repository. It fails as readerFor does.
 func (m *Mirror) allowToken(ctx context.Context, q tracker.Question, v visibility) error {
 	if q.Token == "" {
 		return oci.ErrUnauthorized
@@ -95,9 +89,6 @@ func (m *Mirror) allowToken(ctx context.Context, q tracker.Question, v visibilit
 	permission, err := m.permissionOf(ctx, r, v)
 	if err != nil {
 		return err
-	}
-	if permission == access.Granted {
-		m.upstreams.credentials.keep(tokenSource{q.Node, true}, q.Repository, q.Token)
 	}
 	return permission.Err()
 }

@@ -336,14 +336,11 @@ func TestATokenOfAMemberKeepsNoOldTag(t *testing.T) {
 				f.check("alice", f.allow(1, "alice", privateRepo, oci.Reference{Tag: "other"}), nil)
 				token, err := f.clients[1].PullToken(f.t.Context(), privateRepo)
 				f.check("a token", err, nil)
-				f.clients[0].Learn("bob", privateRepo, token)
-				q := tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: latest, Token: token, Node: node, Sender: "bob"}
-				a, err := f.mirrors[0].Document(f.t.Context(), q)
-				f.clients[0].Learn("mallory", privateRepo, badToken)
-				return a.Digest, err
+				_, _ = f.askForTag("mallory", badToken, latest)
+				return f.askForTag(node, token, latest)
 			}
 			f.put(privateRepo, "other", "")
-			for i := range 20 { // the order of tokens is random
+			for i := range 3 {
 				want := f.put(privateRepo, "latest", fmt.Sprint(i))
 				if got, err := resolve(); err != nil || got != want {
 					f.t.Fatalf("the tag is %s, %v; want %s", got, err, want)
@@ -394,8 +391,8 @@ func TestATokenOfAMemberOpensNoPrivateBlob(t *testing.T) {
 			_, err = f.mirrors[0].StatBlob(f.t.Context(), publicRepo, d)
 			f.check("the size for alice", err, nil)
 
-			f.clients[1].Learn("mallory", publicRepo, badToken) // package transfer does both for a Range call
-			_, _ = f.mirrors[1].Document(f.t.Context(), tracker.Question{Kind: tracker.StatBlob, Repository: publicRepo, Reference: oci.Reference{Digest: d}})
+			q := tracker.Question{Kind: tracker.StatBlob, Repository: publicRepo, Reference: oci.Reference{Digest: d}, Token: badToken}
+			_, _ = f.mirrors[1].Document(f.t.Context(), q) // package transfer asks this for a Range call
 			r.Caller = caller("")
 			if f.mirrors[1].Allow(f.t.Context(), r) == nil {
 				f.t.Errorf("hide %v: a client without a login may read the private blob", hide)
@@ -496,7 +493,7 @@ func TestSizesThatAMemberAsksForHoldUpNoTagOfAnotherMember(t *testing.T) {
 			layer := fmt.Append(nil, "layer", i)
 			_, err := f.registry.PutBlob(privateRepo.Path, layer)
 			f.check("PutBlob", err, nil)
-			askSize(tracker.Question{Repository: privateRepo, Token: token, Node: "bob", Sender: "bob"}, layer)
+			askSize(tracker.Question{Repository: privateRepo, Token: token, Node: "bob"}, layer)
 		}
 		ctx, cancel := context.WithTimeout(f.t.Context(), time.Second) // on the bubble's clock
 		defer cancel()
@@ -554,10 +551,9 @@ func (f *farm) tokenOf(user string) string {
 	return token
 }
 
-// askForTag sends the first node the question of an ordinary member about a tag of privateRepo.
+// askForTag sends the first node a question about a tag of privateRepo. node is an ordinary member, or "" for a trusted one.
 func (f *farm) askForTag(node, token string, ref oci.Reference) (oci.Digest, error) {
-	f.clients[0].Learn(node, privateRepo, token)
-	q := tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: ref, Token: token, Node: node, Sender: node}
+	q := tracker.Question{Kind: tracker.ResolveTag, Repository: privateRepo, Reference: ref, Token: token, Node: node}
 	a, err := f.mirrors[0].Document(f.t.Context(), q)
 	return a.Digest, err
 }
@@ -582,7 +578,7 @@ func TestATokenAtTheSizeLimitOfAnUpstreamKeepsNoOldTag(t *testing.T) {
 		token := f.tokenOf("alice")
 		_, err := f.askForTag("bob", token, longTag)
 		f.check("the first question of bob", err, nil)
-		for i := range 20 { // the order of tokens is random
+		for i := range 3 {
 			want := f.put(privateRepo, longTag.Tag, fmt.Sprint(i))
 			time.Sleep(tagTTL + time.Second)
 			token = f.tokenOf("alice")
@@ -673,7 +669,7 @@ func TestARateLimitForTheTokenOfAMemberOpensNoPrivateTag(t *testing.T) {
 }
 
 // The repository has become public, and the first node knows nothing about it. Mallory has the login of bob, and uses up his pull limit.
-// Her token counts as proven, because the upstream has a tag only in a format that her question does not accept.
+// The node checks her token, because the upstream has a tag only in a format that her question does not accept.
 func TestARateLimitForTheTokenOfAMemberBringsNoDeletedPublicTagBack(t *testing.T) {
 	const limit = 10
 	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.PullLimit = limit }, func(f *farm) {

@@ -76,8 +76,7 @@ type Mirror struct {
 	secret      *access.Secret
 	requests    sharedRequests
 	memberRates sync.Map // memberRate to its *rate.Limiter, see limitMember
-
-	manifestReads sync.Map // "repository@digest" to a channel, see awaitManifestRead
+	turns       sync.Map // the key of a read from an upstream to a channel, see awaitTurn
 }
 
 // New returns a Mirror and registers its metrics with parts.Metrics. It starts no goroutine. It panics when another

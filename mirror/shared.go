@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"time"
 
@@ -90,4 +91,36 @@ func (s *sharedRequests) stop() {
 	}
 	s.mu.Unlock()
 	s.running.Wait()
+}
+
+// readUpstream calls request, which gets what key names from the cache or else from the upstream, and returns its result. Only callers
+// with the same reader r share a call, so the failure of one node's token reaches no other node. A call first waits for its turn. It
+// then usually finds the answer in the cache. readUpstream fails as share does.
+func readUpstream[T any](ctx context.Context, m *Mirror, r transfer.Reader, key string, request func(context.Context) (T, error)) (T, error) {
+	return share(ctx, &m.requests, fmt.Sprintf("upstream %s %q %q", key, r.Node, r.Token), func(ctx context.Context) (T, error) {
+		defer m.awaitTurn(ctx, key)()
+		return request(ctx)
+	})
+}
+
+// maxTurnWait bounds awaitTurn. The upstream may hang for one credential, or while another node has the content.
+const maxTurnWait = 2 * time.Second
+
+// awaitTurn blocks while this node reads what key names for another question, for at most maxTurnWait. So one request to the
+// upstream serves both. The caller calls done after its own read.
+func (m *Mirror) awaitTurn(ctx context.Context, key string) (done func()) {
+	own := make(chan struct{})
+	other, busy := m.turns.LoadOrStore(key, own)
+	if !busy {
+		return func() {
+			m.turns.Delete(key)
+			close(own)
+		}
+	}
+	select {
+	case <-other.(chan struct{}):
+	case <-time.After(maxTurnWait):
+	case <-ctx.Done():
+	}
+	return func() {}
 }

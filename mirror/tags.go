@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/upstream"
 )
 
@@ -211,7 +212,7 @@ func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error
 		own := false
 		a, err := m.askOwner(ctx, key.question(), func(ctx context.Context) (tracker.Answer, error) {
 			own = true
-			return m.answerTag(ctx, key)
+			return m.answerTag(ctx, localReader(key.repo), key)
 		})
 		if err != nil {
 			return m.staleTag(key, err)
@@ -230,23 +231,27 @@ func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error
 // answerTag answers a question for a tag that this node owns. It asks the upstream only when the cached digest is older than
 // the tag TTL. While the upstream does not answer, it returns the last digest that any trusted node knows, marked as stale. It
 // fails with oci.ErrNotFound when the tag does not exist or is invalid, and with oci.ErrUnavailable when no digest is known.
-func (m *Mirror) answerTag(ctx context.Context, key tagKey) (tracker.Answer, error) {
+func (m *Mirror) answerTag(ctx context.Context, r transfer.Reader, key tagKey) (tracker.Answer, error) {
 	if err := oci.CheckTag(key.tag); err != nil {
 		return tracker.Answer{}, fmt.Errorf("%w: %w", oci.ErrNotFound, err)
 	}
-	t, err := share(ctx, &m.requests, "upstream "+key.String(), func(ctx context.Context) (resolvedTag, error) {
+	t, err := readUpstream(ctx, m, r, key.String(), func(ctx context.Context) (resolvedTag, error) {
 		if t, ok := m.tags.get(key); ok && t.fresh() {
 			return t, nil
 		}
 		var t resolvedTag
-		err := m.upstreams.ask(ctx, key.repo, func(who identity, c *upstream.Client) (err error) {
+		err := m.upstreams.ask(ctx, r, func(who identity, c *upstream.Client) (err error) {
 			t, err = m.fetchTag(ctx, who, c, key)
 			return err
 		})
-		if err != nil {
-			return m.lastTag(ctx, key, err)
+		if err == nil {
+			return t, nil
 		}
-		return t, nil
+		m.learnLastTag(ctx, key, err)
+		if r.Token != "" { // the upstream may fail for this token only, so other questions must ask again
+			return m.lastTag(key, err)
+		}
+		return m.staleTag(key, err)
 	})
 	if err != nil {
 		return tracker.Answer{}, err
@@ -274,11 +279,10 @@ func (m *Mirror) fetchTag(ctx context.Context, who identity, c *upstream.Client,
 	return t, nil
 }
 
-// lastTag returns the latest digest that any trusted node knows for a tag, marked as stale, for use while the upstream does
-// not answer. It asks these nodes once, until the upstream answers again, and caches a newer digest. cause is the error of
-// the failed request. lastTag returns cause when no node knows the tag, and when cause is an answer of the upstream, such as
-// "not found".
-func (m *Mirror) lastTag(ctx context.Context, key tagKey, cause error) (resolvedTag, error) {
+// learnLastTag caches the latest digest that any trusted node knows for a tag, if it is newer than this node's own. cause is the error of
+// the failed request to the upstream. learnLastTag does nothing when cause is an answer, such as "not found", or when staleTag has cached
+// the tag since the last answer.
+func (m *Mirror) learnLastTag(ctx context.Context, key tagKey, cause error) {
 	if last, known := m.tags.get(key); isUnreachable(cause) && (!known || !last.stale) {
 		asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
 		if a, ok := newest(m.owners.AskMembers(ctx, key.question())); ok {
@@ -289,14 +293,21 @@ func (m *Mirror) lastTag(ctx context.Context, key tagKey, cause error) (resolved
 			}
 		}
 	}
-	return m.staleTag(key, cause)
 }
 
-// staleTag returns the digest that this node knows for a tag, marked as stale, for use while the upstream does not answer. It
-// stays valid for retryTagAfter; then the upstream is asked again. cause is the error of the failed request. staleTag returns
-// cause when the tag is not cached, and when cause is an answer of the upstream. If the upstream says that the tag does not
-// exist, staleTag caches that.
+// staleTag returns the result of lastTag, and caches it. The digest stays valid for retryTagAfter; then the upstream is asked again.
 func (m *Mirror) staleTag(key tagKey, cause error) (resolvedTag, error) {
+	t, err := m.lastTag(key, cause)
+	if err == nil {
+		m.tags.set(key, t)
+	}
+	return t, err
+}
+
+// lastTag returns the digest that this node knows for a tag, marked as stale, for use while the upstream does not answer. cause is the
+// error of the failed request. lastTag returns cause when the tag is not cached, and when cause is an answer of the upstream. If the
+// upstream says that the tag does not exist, lastTag caches that.
+func (m *Mirror) lastTag(key tagKey, cause error) (resolvedTag, error) {
 	if errors.Is(cause, oci.ErrNotFound) {
 		m.tags.setMissing(key)
 	}
@@ -308,6 +319,5 @@ func (m *Mirror) staleTag(key tagKey, cause error) (resolvedTag, error) {
 	m.log.Warn("serving the last known digest of a tag", slog.String("repository", key.repo.String()),
 		slog.String("tag", key.tag), slog.Any("error", cause))
 	t.stale, t.until = true, time.Now().Add(retryTagAfter)
-	m.tags.set(key, t)
 	return t, nil
 }

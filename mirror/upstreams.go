@@ -124,13 +124,14 @@ type identity struct {
 	upstream.Identity
 	anonymous bool
 	client    upstream.Secret // the client's credential; "" for the other two
-	unproven  bool            // client is a token of another node that may be any text, see tokenSource
 }
 
+// localReader returns the reader for clients of this node.
+func localReader(repo oci.Repository) transfer.Reader { return transfer.Reader{Repository: repo} }
+
 // identities returns the identities to try for reading a repository, in this order: anonymous, the farm's credential,
-// credentials of clients. If the repository is known not to be public and there is any credential, anonymous is left
-// out. For another node, the farm's credential is only used for what is shared, and of the clients'
-// credentials only the node's token.
+// credentials of this node's clients, r.Token. If the repository is known not to be public and there is any credential, anonymous
+// is left out. For another node, it leaves out this node's clients, and the farm's credential unless the repository is shared.
 func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []identity {
 	repo := r.Repository
 	v, _, known := u.visibilities.get(repo)
@@ -140,13 +141,13 @@ func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []ide
 	}
 	var secrets []upstream.Secret
 	if r.Node == "" {
-		secrets = u.credentials.list(repo, true)
-	} else if r.Token != "" {
-		secrets = []upstream.Secret{upstream.Secret("Bearer " + r.Token)}
+		secrets = u.credentials.list(repo)
+	}
+	if r.Token != "" {
+		secrets = append(secrets, upstream.Secret("Bearer "+r.Token))
 	}
 	for _, secret := range secrets {
-		unproven := r.Node == "" && !u.credentials.isProven(repo, secret)
-		withCredential = append(withCredential, identity{Identity: upstream.ClientIdentity(secret), client: secret, unproven: unproven})
+		withCredential = append(withCredential, identity{Identity: upstream.ClientIdentity(secret), client: secret})
 	}
 	anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
 	if known && !v.public() && len(withCredential) > 0 {
@@ -155,13 +156,11 @@ func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []ide
 	return slices.Insert(withCredential, 0, anonymous)
 }
 
-// ask calls request with one identity after another until one succeeds, and otherwise returns the last error. It tries
-// the next identity only when the upstream has refused the last one, did not show it the content, or limits its
-// requests. If the anonymous request is refused, ask caches that repo is private. It deletes clients' credentials that
-// the upstream answers with 401.
-func (u *Upstreams) ask(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error {
-	shown, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, blamingUnprovenTokens(u.recordingPrivateReads(repo, request)))
-	u.cacheVisibility(repo, shown, err)
+// ask calls request with the identities that r permits until one succeeds, and otherwise returns the last error. If the anonymous
+// request is refused, ask caches that the repository is private. It deletes clients' credentials that the upstream answers with 401.
+func (u *Upstreams) ask(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
+	shown, err := u.tryIdentities(ctx, r, u.recordingPrivateReads(r.Repository, request))
+	u.cacheVisibility(r.Repository, shown, err)
 	return err
 }
 
@@ -192,18 +191,6 @@ func (u *Upstreams) recordingPrivateReads(repo oci.Repository, request func(iden
 	}
 }
 
-// blamingUnprovenTokens returns a function that calls request. It returns oci.ErrUnauthorized when the upstream gives no answer
-// for an unproven token. A member can choose a token for which the upstream fails, and that must not look like an outage.
-func blamingUnprovenTokens(request func(identity, *upstream.Client) error) func(identity, *upstream.Client) error {
-	return func(who identity, c *upstream.Client) error {
-		err := request(who, c)
-		if who.unproven && isUnreachable(err) {
-			return fmt.Errorf("%w: token of another node: %v", oci.ErrUnauthorized, err) //nolint:errorlint // it must not be ErrUnavailable
-		}
-		return err
-	}
-}
-
 // cacheVisibility caches that repo is private or hidden if shown and err, the results of tryIdentities, prove it.
 func (u *Upstreams) cacheVisibility(repo oci.Repository, shown visibility, err error) {
 	if shown.Kind == tracker.Private || shown.Kind == tracker.Hidden && err == nil {
@@ -214,7 +201,8 @@ func (u *Upstreams) cacheVisibility(repo oci.Repository, shown visibility, err e
 // askForList calls request, which gets a list of tags or referrers, with one identity after another until one succeeds. It
 // returns the last error. After a refusal it does not cache that repo is private: some upstreams refuse lists of repositories
 // that everybody may pull from.
-func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request func(who identity, c *upstream.Client) error) error {
+func (u *Upstreams) askForList(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
+	repo := r.Repository
 	if v, fresh, known := u.visibilities.get(repo); known && !v.public() && !fresh {
 		// The repository may be public by now, and anonymous clients get no list that a credential has read.
 		anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
@@ -222,7 +210,7 @@ func (u *Upstreams) askForList(ctx context.Context, repo oci.Repository, request
 			return nil
 		}
 	}
-	_, err := u.tryIdentities(ctx, transfer.Reader{Repository: repo}, blamingUnprovenTokens(request))
+	_, err := u.tryIdentities(ctx, r, request)
 	return err
 }
 
@@ -234,9 +222,8 @@ var errWithCredential = errors.New("request with a credential")
 // and otherwise UnknownVisibility. It caches neither.
 //
 // It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
-// 401, and an unproven token that gets no answer. After a rate limit it tries the farm's credential only for a shared repository:
-// any other may have become private unnoticed. The error may also be an errWithCredential. A rate limit does not replace the
-// "not found" that an accepted credential has got.
+// 401. After a rate limit for the anonymous request it tries no credential for a private read: that would prove nothing about the
+// repository. The error may also be an errWithCredential. A rate limit does not replace the "not found" that a client's credential has got.
 func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
 	repo := r.Repository
 	client, err := u.client(repo)
@@ -244,11 +231,13 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 		return visibility{}, err
 	}
 	var missing error // the upstream's "not found" for a client's credential
+	limited := false  // the anonymous request has hit a rate limit
 	for _, who := range u.identities(client, r) {
-		if isRateLimited(err) && who.client == "" && !u.isShared(repo) {
-			continue
+		if limited && u.isPrivateRead(repo, who) {
+			break
 		}
 		err = request(who, client.As(who.Identity))
+		limited = limited || who.anonymous && isRateLimited(err)
 		if isUnreachable(err) && u.isPrivateRead(repo, who) {
 			err = fmt.Errorf("%w: %w", errWithCredential, err)
 		}
@@ -261,16 +250,16 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 			shown.Kind = tracker.Private
 		case who.anonymous && isMissing(err): // it is hidden if another identity succeeds
 			shown.Kind = tracker.Hidden
-		case who.client != "" && !who.unproven && isMissing(err):
+		case who.client != "" && isMissing(err):
 			missing = err
-		case who.client != "" && errors.Is(err, oci.ErrUnauthorized), who.unproven && errors.Is(err, oci.ErrUnavailable):
+		case who.client != "" && errors.Is(err, oci.ErrUnauthorized):
 			u.credentials.remove(repo, who.client)
 		}
 		if ctx.Err() != nil || !isMissing(err) && !isRefused(err) && !isRateLimited(err) {
 			break
 		}
 	}
-	if missing != nil && isRateLimited(err) { // a member can use up the limit of its own token, and nodes would keep deleted tags
+	if missing != nil && isRateLimited(err) { // otherwise a client that has used up its limit would keep deleted tags alive
 		return shown, missing
 	}
 	return shown, err
@@ -299,15 +288,16 @@ func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, o
 }
 
 // StatBlob requests the size of a blob in bytes from its upstream, which may be wrong, or -1 if the upstream announces none. It
-// tries the identities that may read repo one after another. Success proves that repo has the blob, so that link is stored. It
+// tries the identities that r permits one after another. Success proves that the repository has the blob, so that link is stored. It
 // fails with the upstream's last error, such as oci.ErrNotFound.
-func (u *Upstreams) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
+func (u *Upstreams) StatBlob(ctx context.Context, r transfer.Reader, d oci.Digest) (int64, error) {
+	repo := r.Repository
 	key := repo.String() + "@" + d.String()
 	if _, ok := u.sizeless.Get(key); ok { // such an upstream starts to send the whole blob for each question
 		return -1, nil
 	}
 	var size int64
-	err := u.askForBlob(ctx, transfer.Reader{Repository: repo}, func(_ identity, c *upstream.Client) (err error) {
+	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {
 		if size, err = c.StatBlob(ctx, repo.Path, d); err == nil && size < 0 {
 			u.sizeless.Set(key, struct{}{})
 		}
@@ -340,7 +330,7 @@ func (u *Upstreams) MeasureBlob(ctx context.Context, r transfer.Reader, d oci.Di
 // until then, and errors are left to that request.
 func (u *Upstreams) Prepare(ctx context.Context, repo oci.Repository) {
 	if c, err := u.client(repo); err == nil {
-		c.As(u.identities(c, transfer.Reader{Repository: repo})[0].Identity).Prepare(ctx, repo.Path)
+		c.As(u.identities(c, localReader(repo))[0].Identity).Prepare(ctx, repo.Path)
 	}
 }
 

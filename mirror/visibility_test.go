@@ -55,14 +55,19 @@ func (f *farm) checkClosed(node int, ref oci.Reference) {
 	}
 }
 
-// Mallory uses up the limit for anonymous requests, and leaves a valid token on the owner.
+// sendToken gives the first node a token of mallory, with a question for a tag of privateRepo that does not exist.
+func (f *farm) sendToken(token string) {
+	_, _ = f.askForTag("mallory", token, oci.Reference{Tag: "missing"})
+}
+
+// Mallory uses up the limit for anonymous requests, and sends the owner a valid token.
 func TestATokenOfAMemberReadsNothingForAnAnonymousClient(t *testing.T) {
 	for _, c := range []struct {
 		node   int
 		shared bool
 	}{{0, false}, {1, false}, {1, true}} {
 		afterBecomingPrivate(t, c.shared, func(f *farm, secret oci.Reference, token string) {
-			f.clients[0].Learn("mallory", privateRepo, token)
+			f.sendToken(token)
 			f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
 			f.checkClosed(c.node, secret)
 		})
@@ -105,11 +110,11 @@ func TestAPrivateReadCountsForAnAccessCheckThatIsUnderWay(t *testing.T) {
 	})
 }
 
-// The tag has moved to private content, and mallory has left a valid token on its owner.
+// The tag has moved to private content, and mallory has sent its owner a valid token.
 func TestATagThatExpiresAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
 	afterBecomingPrivate(t, false, func(f *farm, _ oci.Reference, token string) {
 		f.put(privateRepo, "latest", "secret")
-		f.clients[0].Learn("mallory", privateRepo, token)
+		f.sendToken(token)
 		ctx := access.WithCaller(f.t.Context(), access.Caller{Arrived: time.Now()})
 		f.check("the access check", f.allowIn(ctx, 1, "", privateRepo, latest), nil)
 		time.Sleep(tagTTL)

@@ -20,7 +20,6 @@ import (
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/gossip"
 	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/trust"
 )
@@ -87,7 +86,6 @@ type farmTrust struct {
 	catalog *catalog.Catalog
 	network *peers.Network
 	store   *blobstore.Store
-	tokens  *mirror.ClientCredentials
 
 	changedAt atomic.Int64 // time of the last change of the trust state, in nanoseconds since 1970; 0 means none
 }

@@ -262,9 +262,6 @@ func (n *Node) openBlobs(context.Context) error {
 	if n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.isTrusted, n.log); err != nil {
 		return err
 	}
-	if n.trust != nil {
-		n.trust.tokens = n.upstreams.Credentials()
-	}
 	search, engine := n.cfg.Tracker, n.cfg.Transfer
 	search.Self, engine.Self = self, self
 	if n.tracker, err = tracker.New(search, tracker.Parts{

@@ -15,8 +15,8 @@ import (
 // lastRevocationFile in the data directory has the epoch of the last revocation after which the node has discarded its partial blobs.
 const lastRevocationFile = "last-revocation"
 
-// cleanUpAfterRevocation deletes the partial blobs and the upstream tokens of other nodes, once after each revocation in s. The
-// revoked node may have left false piece lists and tokens, also by way of honest nodes. It logs errors; the next call then tries again.
+// cleanUpAfterRevocation deletes the partial blobs, once after each revocation in s. The revoked node may have left false
+// piece lists, also by way of honest nodes. It logs errors; the next call then tries again.
 func (t *farmTrust) cleanUpAfterRevocation(s trust.State) {
 	epoch := s.LastRevocation()
 	if epoch == 0 {
@@ -25,9 +25,6 @@ func (t *farmTrust) cleanUpAfterRevocation(s trust.State) {
 	name, text := filepath.Join(t.dir, lastRevocationFile), fmt.Appendf(nil, "%d\n", epoch)
 	if done, err := os.ReadFile(name); err == nil && bytes.Equal(done, text) {
 		return
-	}
-	if t.tokens != nil { // nil while the node starts
-		t.tokens.ForgetTokens()
 	}
 	err := t.store.DiscardPartials()
 	if err == nil {

@@ -17,7 +17,6 @@ type Question struct {
 	CachedOnly bool          // the node answers from its own cache and asks no other node and no upstream
 	Token      string        // allows pulls from Repository at the upstream; a secret. "" means the farm's own credential
 	Node       string        // the ordinary member that asks; "" for this node and for trusted ones
-	Sender     string        // the other node that asks, trusted or not; "" for this node
 	Blob       bool          // GetVisibility and CheckAccess: Reference is the digest of a blob, not of a manifest
 }
 

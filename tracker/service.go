@@ -22,9 +22,9 @@ type service struct {
 	swarms    Swarms
 }
 
-// Document answers another node's question about a tag, manifest, blob or list. It passes the question's token to
-// Credentials.Learn, except for CheckAccess. An error of the answer, such as "not found", travels in the reply. The call
-// itself only fails with Unimplemented, for an unknown kind of question, and with InvalidArgument, for a malformed name.
+// Document answers another node's question about a tag, manifest, blob or list. An error of the answer, such as "not found",
+// travels in the reply. The call itself only fails with Unimplemented, for an unknown kind of question, and with
+// InvalidArgument, for a malformed name.
 func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
 	if q.GetKind() < trackerpb.DocumentRequest_KIND_RESOLVE_TAG || q.GetKind() > trackerpb.DocumentRequest_KIND_CHECK_ACCESS {
 		return nil, status.Error(codes.Unimplemented, "no such kind of document")
@@ -33,12 +33,8 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	from, _ := peerid.From(ctx)
-	if question.Sender = from; !s.t.IsTrusted(from) {
+	if from, _ := peerid.From(ctx); !s.t.IsTrusted(from) {
 		question.Node = from
-	}
-	if c := s.t.parts.Credentials; c != nil && question.Token != "" && question.Kind != CheckAccess {
-		c.Learn(from, question.Repository, question.Token) // CheckAccess finds out whether it is worth learning
 	}
 	a, err := s.documents.Document(ctx, question)
 	if err != nil {

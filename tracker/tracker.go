@@ -77,9 +77,6 @@ type Credentials interface {
 	// returns "" when none is needed. It fails when a client's login is needed and the upstream gives no token for it: then
 	// only this node can read the repository from the upstream. It may block until the upstream's token service answers.
 	PullToken(ctx context.Context, repo oci.Repository) (string, error)
-	// Learn takes the token that a node has sent with a request for a repository. node is "" in a farm without trust. It
-	// must not block.
-	Learn(node string, repo oci.Repository, token string)
 }
 
 // Parts are the packages that a Tracker works with.

@@ -38,8 +38,6 @@ func (p pullTokens) PullToken(_ context.Context, repo oci.Repository) (string, e
 	return "", errors.New("no token service")
 }
 
-func (pullTokens) Learn(string, oci.Repository, string) {}
-
 // newSecretFarm returns a farm whose upstream gives secretRepo to clients of node b, and to others with the token "good".
 func newSecretFarm(t *testing.T, credentials map[string]pullTokens) *testFarm {
 	f := newTestFarm(t)

@@ -205,7 +205,6 @@ func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*
 		return reply, nil
 	}
 	defer leave()
-	e.learnToken(q.GetNode(), repo, q.GetToken())
 	data, err := e.readBlock(ctx, Want{Repository: repo, Digest: d, node: q.GetNode(), token: q.GetToken()}, e.peers.Lost(), q.GetSize(), off, n)
 	if err == nil {
 		err = e.peers.Upload.Wait(ctx, n)

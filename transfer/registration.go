@@ -59,7 +59,6 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 	if q.GetList() != nil && e.find(d) == nil {
 		e.tracker.AddPart(d, q.GetNode().GetId())
 	}
-	e.learnToken(q.GetNode().GetId(), repo, q.GetToken())
 	// A heartbeat at once: what follows may have to wait for the upstream.
 	if err := stream.Send(&transferpb.RegisterReply{}); err != nil {
 		return err

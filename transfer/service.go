@@ -187,13 +187,6 @@ func (e *Engine) parseTarget(digest, upstream, path string) (oci.Digest, oci.Rep
 	return d, repo, nil
 }
 
-// learnToken keeps the token that another node has sent for a repository, for questions about the repository.
-func (e *Engine) learnToken(node string, repo oci.Repository, token string) {
-	if e.credentials != nil && token != "" && !e.isHosted(repo) {
-		e.credentials.Learn(node, repo, token)
-	}
-}
-
 func encodeNode(m member.Member) *transferpb.Node {
 	return &transferpb.Node{Id: m.ID, Address: m.PeerAddr, Zone: m.Zone}
 }

@@ -1,0 +1,102 @@
+package mirror_test
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
+)
+
+// Tests of the upstream tokens that come with the questions of other nodes.
+
+func TestATokenOfANodeServesOnlyItsOwnQuestion(t *testing.T) {
+	for _, node := range []string{"", "bob"} { // bob is trusted, or an ordinary member
+		inFarm(t, 2, nil, func(f *farm) {
+			f.put(privateRepo, "latest", "")
+			_, err := f.askForTag(node, f.tokenOf("alice"), oci.Reference{Tag: "t"})
+			f.check("a question with a token", err, nil)
+			_, err = f.askForTag("", "", latest)
+			f.check("the next question of a trusted node, without a token", err, oci.ErrUnauthorized)
+		})
+	}
+}
+
+func TestQuestionsWithDifferentTokensCostOneRequestForAManifest(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		d := f.put(privateRepo, "latest", "wanted")
+		f.registry.SetReaders(privateRepo.Path, "alice", "bob", "farm")
+		tokens := []string{f.tokenOf("alice"), f.tokenOf("bob"), f.tokenOf("farm")}
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Method: "GET", Do: hub.Delay, Wait: 500 * time.Millisecond})
+		before := f.registry.Stats().ManifestGets
+		var asking sync.WaitGroup
+		for i, token := range tokens {
+			asking.Go(func() {
+				q := tracker.Question{Kind: tracker.GetManifest, Repository: privateRepo, Reference: oci.Reference{Digest: d}, Token: token, Node: fmt.Sprint(i)}
+				_, err := f.mirrors[0].Document(f.t.Context(), q)
+				f.check("a question", err, nil)
+			})
+		}
+		asking.Wait()
+		if got := f.registry.Stats().ManifestGets - before; got != 1 {
+			f.t.Errorf("three members cost %d pulls; want 1", got)
+		}
+	})
+}
+
+func TestAFailureForTheTokenOfAMemberKeepsNoOldTagForOthers(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		old, token := f.put(privateRepo, "latest", "old"), f.tokenOf("alice")
+		_, err := f.askForTag("mallory", token, latest)
+		f.check("the first question", err, nil)
+		want := f.put(privateRepo, "latest", "new")
+		time.Sleep(tagTTL + time.Second)
+		_, err = f.askForTag("mallory", token, oci.Reference{Tag: "t"}) // the owner learns again that the repository is private
+		f.check("a question for another tag", err, nil)
+
+		fault := f.registry.MustFault(hub.Fault{Ref: "latest", Do: hub.Status, Status: 429})
+		if got, err := f.askForTag("mallory", token, latest); err != nil || got != old {
+			f.t.Errorf("the tag during the failure is %s, %v; want the last known digest %s", got, err, old)
+		}
+		f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		f.registry.SetReaders(privateRepo.Path, "alice", "bob")
+		if got, err := f.askForTag("bob", f.tokenOf("bob"), latest); err != nil || got != want {
+			f.t.Errorf("the tag for another member is %s, %v; want %s", got, err, want)
+		}
+	})
+}
+
+// checkNoPrivateRead makes the first node ask for the size of a blob with a token, as package transfer does for any member. It reports an
+// error if the node records a private read. The record would outlast the member's revocation, and fail pulls during an outage.
+func (f *farm) checkNoPrivateRead(repo oci.Repository, d oci.Digest, token string) {
+	f.t.Helper()
+	_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.StatBlob, Repository: repo, Reference: oci.Reference{Digest: d}, Token: token})
+	if keys := f.stores[0].RecordKeys("private-read"); len(keys) > 0 {
+		f.t.Errorf("the node has recorded private reads in %v; want none", keys)
+	}
+}
+
+func TestAFailingTokenRecordsNoPrivateReadInAPublicRepository(t *testing.T) {
+	inFarm(t, 2, withBadToken, func(f *farm) {
+		f.lost.Store(true)
+		d := f.put(publicRepo, "latest", "") // the upstream has no blob with this digest
+		_, err := f.pull(1, "", publicRepo, latest)
+		f.check("a pull at the second node", err, nil)
+		f.checkNoPrivateRead(publicRepo, d, badToken)
+	})
+}
+
+func TestARateLimitRecordsNoPrivateReadInAPublicRepository(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.lost.Store(true)
+		token, layer := f.tokenOf("alice"), []byte("layer")
+		f.registry.SetPublic(privateRepo.Path)
+		_, err := f.registry.PutBlob(privateRepo.Path, layer)
+		f.check("PutBlob", err, nil)
+		f.registry.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1}) // for the anonymous request
+		f.checkNoPrivateRead(privateRepo, oci.FromBytes(oci.SHA256, layer), token)
+	})
+}
