@@ -926,3 +926,42 @@ func TestAPlannedRepairPassesOnNoDemotedBlobOfAMember(t *testing.T) {
 		}
 	})
 }
+
+// A slowReceiver lacks every blob, and confirms each one just before the sender would give up.
+type slowReceiver struct{ impostor }
+
+func (slowReceiver) Compare(_ context.Context, q *copiespb.CompareRequest) (*copiespb.CompareReply, error) {
+	return &copiespb.CompareReply{RingHash: q.GetRingHash()}, nil
+}
+
+func (slowReceiver) Offer(context.Context, *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
+	return &copiespb.OfferReply{}, nil
+}
+
+func (r slowReceiver) Store(s grpc.ClientStreamingServer[copiespb.StoreRequest, copiespb.StoreReply]) error {
+	if err := sleep(s.Context(), Default("").CommitTimeout-time.Second); err != nil {
+		return err
+	}
+	return r.impostor.Store(s)
+}
+
+func TestASlowMemberDelaysNoRepairsOfOtherNodes(t *testing.T) {
+	for _, rate := range []int64{0, mebi} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFarm(t, 0, func(c *Config) { c.RepairRate = rate }, nil)
+			all := f.build("a", "b")
+			f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, slowReceiver{}) })
+			f.distrust("mallory")
+			f.setRing("a", "b", "mallory")
+			for round := range uint64(2) { // the second blobs arrive while a batch for mallory runs
+				for i := range uint64(40) {
+					f.put(data(100*round+i, 1000), all["a"])
+				}
+				time.Sleep(2 * all["a"].cfg.CompareEvery)
+				if got, want := all["b"].Stats().Hosted, 40*int(round+1); got != want {
+					t.Fatalf("at rate %d, the honest node has %d blobs; want %d", rate, got, want)
+				}
+			}
+		})
+	}
+}

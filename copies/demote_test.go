@@ -84,7 +84,7 @@ func TestACopyIsDemotedOnlyWhenReplicaNodesConfirmTheirs(t *testing.T) {
 		}
 		time.Sleep(6 * r.cfg.CompareEvery) // the replica nodes that have it come first
 		r.plan(l)
-		r.repairBatch(t.Context(), l)
+		r.repairUntil(t.Context(), l, time.Now().Add(replanEvery))
 		if !order[1].has(d) {
 			t.Error("the replica node did not get the blob back")
 		}

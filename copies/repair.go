@@ -39,12 +39,17 @@ const (
 	maxBatch     = 256
 	batchSeconds = 2
 
-	maxSenders    = 4
+	// maxBatches is the number of nodes that get a batch at the same time. All share the rate, so with many more a
+	// receiver would see a stall.
+	maxBatches = 4
+
+	maxSenders    = 4       // for each batch
 	minSenderRate = 4 << 20 // bytes per second; with a lower repair rate fewer blobs are sent at once
 )
 
 // A repairer finds nodes that lack copies of this node's hosted blobs, and sends them. It also demotes copies that belong on
-// other nodes. Its run method does one thing after another, so most fields need no lock.
+// other nodes. Only the goroutine of run changes its state, so most fields need no lock. A separate goroutine sends each
+// batch, so a slow node delays only its own repairs.
 type repairer struct {
 	cfg     Config
 	farm    Farm
@@ -63,6 +68,10 @@ type repairer struct {
 	queue     []*repair                // the most urgent first
 	planned   time.Time                // when queue was made
 	progress  bool                     // nodes have got copies since then
+
+	running  map[string]bool // IDs of the nodes that are getting a batch
+	finished chan *batch     // has room for all running batches
+	senders  sync.WaitGroup
 
 	belowCopies, repairing, repaired, repairedBytes atomic.Int64
 }
@@ -84,6 +93,19 @@ type repair struct {
 	order  uint64 // different nodes send blobs of the same urgency in a different order
 }
 
+// A batch holds repairs for one node. It belongs to the goroutine that sends it, until that passes it to repairer.finished.
+type batch struct {
+	to      member.Member
+	repairs []*repair
+	results []repairResult // one for each repair; nil when the node has not answered the offer
+}
+
+// A repairResult is the answer of a node to one repair.
+type repairResult struct {
+	status copiespb.StoreReply_Status
+	err    error
+}
+
 // newRepairer returns a repairer that has compared nothing yet. The caller must call run.
 func newRepairer(cfg Config, parts Parts, local *localCopies, client *peerClient, log *slog.Logger) *repairer {
 	pace := rate.NewLimiter(rate.Inf, 0)
@@ -93,6 +115,7 @@ func newRepairer(cfg Config, parts Parts, local *localCopies, client *peerClient
 	return &repairer{
 		cfg: cfg, farm: parts.Farm, catalog: parts.Catalog, trusted: parts.Trusted, local: local, client: client, pace: pace, log: log,
 		peers: make(map[string]*peerState), downtimes: make(downtimes), unlinked: make(map[oci.Digest]time.Time),
+		running: make(map[string]bool), finished: make(chan *batch, maxBatches),
 	}
 }
 
@@ -102,20 +125,22 @@ func newRepairer(cfg Config, parts Parts, local *localCopies, client *peerClient
 func (r *repairer) run(ctx context.Context) error {
 	tick := time.NewTicker(checkEvery)
 	defer tick.Stop()
+	defer r.senders.Wait()
 	for {
 		l, changed := r.updateLayout()
 		changed = r.compareDue(ctx, l) || changed || r.progress
 		if changed || r.anyMissing() && time.Since(r.planned) >= replanEvery {
 			r.plan(l)
 		}
-		for ctx.Err() == nil && time.Since(r.planned) < replanEvery && r.repairBatch(ctx, l) {
-		}
-		for ctx.Err() == nil && r.demoteMisplaced(ctx, l) {
+		r.repairUntil(ctx, l, r.planned.Add(replanEvery))
+		for began := time.Now(); ctx.Err() == nil && time.Since(began) < replanEvery && r.demoteMisplaced(ctx, l); {
 			l, _ = r.updateLayout()
 		}
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
+		case b := <-r.finished:
+			r.recordBatch(ctx, b)
 		case <-tick.C:
 		}
 	}
@@ -263,9 +288,8 @@ func (r *repairer) planBlob(l *layout, p *partition, b blob) (below bool) {
 		}
 	}
 	for _, node := range lacking {
-		m, state := r.missingAt(node.ID, b.digest), r.peers[node.ID]
 		patience := time.Duration(before) * r.compareInterval(len(r.peers)) * 3 / 2
-		if r.planned.Before(m.retry) || r.planned.Before(state.paused) || r.planned.Sub(m.since) < patience {
+		if !r.isDue(node.ID, b.digest, r.planned) || r.planned.Sub(r.missingAt(node.ID, b.digest).since) < patience {
 			continue
 		}
 		r.queue = append(r.queue, &repair{
@@ -294,26 +318,74 @@ func (r *repairer) missingAt(id string, d oci.Digest) *missingCopy {
 	return p.found.missing[d]
 }
 
-// repairBatch takes the next repairs from the queue, at most maxBatch, and sends the blobs that are still missing. It
-// blocks until all were sent or failed. It reports false, without doing anything, when the queue is empty, the ring has
-// changed, or repairs are switched off.
-func (r *repairer) repairBatch(ctx context.Context, l *layout) bool {
-	if r.cfg.noRepair || len(r.queue) == 0 || ringHash(r.farm.View(), r.catalog.ID()) != l.ringHash() {
+// isDue reports whether a node lacks blob d, and no earlier failure delays the repair beyond now.
+func (r *repairer) isDue(id string, d oci.Digest, now time.Time) bool {
+	m := r.missingAt(id, d)
+	return m != nil && !now.Before(m.retry) && !now.Before(r.peers[id].paused)
+}
+
+// repairUntil starts batches from the queue and records their results. It returns at the deadline, when ctx ends, or when no
+// batch runs and none can start. Batches that still run continue in the background.
+func (r *repairer) repairUntil(ctx context.Context, l *layout, deadline time.Time) {
+	timer := time.NewTimer(time.Until(deadline))
+	defer timer.Stop()
+	for ctx.Err() == nil && time.Now().Before(deadline) {
+		if r.startBatch(ctx, l) {
+			continue
+		}
+		if len(r.running) == 0 {
+			return
+		}
+		select {
+		case b := <-r.finished:
+			r.recordBatch(ctx, b)
+		case <-timer.C:
+			return
+		case <-ctx.Done():
+		}
+	}
+}
+
+// startBatch starts a goroutine that sends the most urgent repairs of a node without a running batch. It reports whether it has
+// taken repairs from the queue. It takes none when maxBatches run, the ring has changed, or repairs are switched off.
+func (r *repairer) startBatch(ctx context.Context, l *layout) bool {
+	next := slices.IndexFunc(r.queue, func(j *repair) bool { return !r.running[j.to.ID] })
+	if next < 0 || len(r.running) == maxBatches || r.cfg.noRepair || ringHash(r.farm.View(), r.catalog.ID()) != l.ringHash() {
 		return false
 	}
-	n, bytes := 0, int64(0)
-	for n < min(len(r.queue), maxBatch) && (n == 0 || r.cfg.RepairRate == 0 || bytes+r.queue[n].blob.size <= batchSeconds*r.cfg.RepairRate) {
-		bytes += r.queue[n].blob.size
-		n++
+	b := &batch{to: r.queue[next].to}
+	if b.repairs = r.dropUnlinked(ctx, r.takeRepairs(b.to.ID)); len(b.repairs) == 0 {
+		return true
 	}
-	batch := r.queue[:n:n]
-	r.queue = r.queue[n:]
-	r.repairing.Store(int64(n))
-	defer r.repairing.Store(0)
-	batch = r.dropUnlinked(ctx, batch)
-	batch = r.offerBatch(ctx, batch)
-	r.sendBatch(ctx, batch)
+	r.running[b.to.ID] = true
+	r.repairing.Add(int64(len(b.repairs)))
+	r.senders.Go(func() {
+		b.results = r.sendBatch(ctx, b)
+		r.repairing.Add(-int64(len(b.repairs)))
+		r.finished <- b
+	})
 	return true
+}
+
+// takeRepairs removes the first repairs for a node from the queue, and returns as many as fit into one batch. It drops those
+// that are no longer due: the plan may be older than the results of the node's last batch.
+func (r *repairer) takeRepairs(id string) (taken []*repair) {
+	now, bytes, full := time.Now(), int64(0), false
+	r.queue = slices.DeleteFunc(r.queue, func(j *repair) bool {
+		if full || j.to.ID != id {
+			return false
+		}
+		if !r.isDue(id, j.blob.digest, now) {
+			return true
+		}
+		bytes += j.blob.size
+		full = len(taken) == maxBatch || len(taken) > 0 && r.cfg.RepairRate > 0 && bytes > batchSeconds*r.cfg.RepairRate
+		if !full {
+			taken = append(taken, j)
+		}
+		return !full
+	})
+	return taken
 }
 
 // dropUnlinked returns batch without the blobs that no repository links: the next garbage collection deletes those. It
@@ -346,56 +418,49 @@ func (r *repairer) dropUnlinked(ctx context.Context, batch []*repair) []*repair 
 	return slices.DeleteFunc(batch, func(j *repair) bool { _, unlinked := r.unlinked[j.blob.digest]; return unlinked })
 }
 
-// offerBatch asks the target nodes of the repairs which of the blobs they have, and returns the repairs whose blob must
-// still be sent. A node that has a blob in its cache marks it as hosted, which completes the repair. A node that does
-// not answer gets no repairs for a while, and its repairs are left out of the result.
-func (r *repairer) offerBatch(ctx context.Context, batch []*repair) (needed []*repair) {
-	byNode := make(map[string][]*repair)
-	for _, j := range batch {
-		byNode[j.to.ID] = append(byNode[j.to.ID], j)
+// sendBatch offers the blobs of b to its node, and sends those that the node lacks, several at once. It keeps to
+// Config.RepairRate, and blocks until all were sent or failed. It returns one result for each repair, or nil when the offer
+// fails. It does not change the state of r.
+func (r *repairer) sendBatch(ctx context.Context, b *batch) []repairResult {
+	digests := make([]oci.Digest, len(b.repairs))
+	for i, j := range b.repairs {
+		digests[i] = j.blob.digest
 	}
-	for _, jobs := range byNode {
-		digests := make([]oci.Digest, len(jobs))
-		for i, j := range jobs {
-			digests[i] = j.blob.digest
-		}
-		have, err := r.client.offer(ctx, jobs[0].to, digests)
-		if err != nil {
-			r.pause(jobs[0].to.ID)
-			continue
-		}
-		_ = r.client.copyNotes(ctx, jobs[0].to, have) // the node also reads them from the catalog
-		for _, j := range jobs {
-			if have[j.blob.digest] {
-				r.done(j)
-			} else {
-				needed = append(needed, j)
-			}
-		}
+	have, err := r.client.offer(ctx, b.to, digests)
+	if err != nil {
+		return nil
 	}
-	return needed
-}
-
-// sendBatch sends the blobs of the repairs to their nodes, several at once, and blocks until all were sent or failed. It keeps to
-// Config.RepairRate. A delivered copy no longer counts as missing; a failed one is logged and tried again later.
-func (r *repairer) sendBatch(ctx context.Context, batch []*repair) {
+	_ = r.client.copyNotes(ctx, b.to, have) // the node also reads them from the catalog
 	senders := maxSenders
 	if r.cfg.RepairRate > 0 {
 		senders = int(min(maxSenders, max(1, r.cfg.RepairRate/minSenderRate)))
 	}
 	var g errgroup.Group
 	g.SetLimit(senders)
-	var mu sync.Mutex // guards the state of the repairer while several goroutines record results
-	for _, j := range batch {
+	results := make([]repairResult, len(digests))
+	for i, d := range digests {
+		if have[d] {
+			results[i].status = copiespb.StoreReply_STATUS_PRESENT
+			continue
+		}
 		g.Go(func() error {
-			status, err := r.client.send(ctx, j.to, j.blob.digest, r.pace)
-			mu.Lock()
-			defer mu.Unlock()
-			r.record(ctx, j, status, err)
+			results[i].status, results[i].err = r.client.send(ctx, b.to, d, r.pace)
 			return nil
 		})
 	}
 	_ = g.Wait()
+	return results
+}
+
+// recordBatch records the results of a batch that has ended. A node that has not answered the offer gets no repairs for a while.
+func (r *repairer) recordBatch(ctx context.Context, b *batch) {
+	delete(r.running, b.to.ID)
+	if b.results == nil {
+		r.pause(b.to.ID)
+	}
+	for i, result := range b.results {
+		r.record(ctx, b.repairs[i], result.status, result.err)
+	}
 }
 
 // record handles the result of sending one blob. When the receiver now has the blob, the copy no longer counts as
@@ -430,7 +495,9 @@ func (r *repairer) record(ctx context.Context, j *repair, status copiespb.StoreR
 func (r *repairer) done(j *repair) {
 	r.repaired.Add(1)
 	r.progress = true
-	delete(r.peers[j.to.ID].found.missing, j.blob.digest)
+	if r.missingAt(j.to.ID, j.blob.digest) != nil { // the node may have left during the batch
+		delete(r.peers[j.to.ID].found.missing, j.blob.digest)
+	}
 }
 
 // pause stops all repairs for a node until the next comparison.
