@@ -197,3 +197,35 @@ func TestOnlyTheLeaderOfACalmFarmSavesHeartbeats(t *testing.T) {
 		n.until(time.Second, "all heartbeats after a slow answer", func() bool { return !saves(leader) })
 	})
 }
+
+// Such voters have missed all later changes, also revocations.
+func TestFormerVotersThatWereOffElectNoLeaderAmongThemselves(t *testing.T) {
+	seeds(t, 4, func(t *testing.T, n *fakeNetwork) {
+		all := n.farmOf(8)
+		for _, f := range all {
+			f.start()
+		}
+		n.votersAre(40*time.Second, 5)
+		former := all[0].voterNodes()[:3] // a majority of the first voters
+		for _, id := range former {
+			n.nodes[id].crash()
+			n.until(time.Minute, "another voter", func() bool {
+				s := n.leaderStatus()
+				return len(s.Voters) == 5 && s.Tolerance == 2 && !hasVoter(s, id)
+			})
+		}
+		for _, f := range all {
+			if n.running(f.id) != nil {
+				f.crash()
+			}
+		}
+		for _, id := range former {
+			n.nodes[id].start()
+		}
+		for end := time.Now().Add(5 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
+			if s := n.leaderStatus(); s.Leader != "" {
+				t.Fatalf("the former voters %v have elected %s; want no leader", former, s.Leader)
+			}
+		}
+	})
+}

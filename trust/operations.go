@@ -218,7 +218,7 @@ func (o *operations) restoreCatalog(ctx context.Context) error {
 // readmitted nodes, and in a long list all of them. now is the catalog's time.
 func (o *operations) dropOldRevocations(f *trustpb.FarmRecord, now time.Time) {
 	many := len(f.GetRevoked()) >= manyRevoked
-	before := now.Add(-o.cfg.Lifetime - o.cfg.RenewGrace - o.cfg.Backdate).UnixNano()
+	before := o.cfg.oldestRevocation(now).UnixNano()
 	f.Revoked = slices.DeleteFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool {
 		return r.GetAt() < before && (many || r.GetReadmitted())
 	})

@@ -74,16 +74,27 @@ func (r *replica) NoteEpoch(epoch uint64) {
 func (r *replica) syncSoon() { wake(r.due) }
 
 // apply puts a State into effect if its epoch is higher than that of the present one, writes it to disk, and then calls
-// Dependencies.Changed. signed is the State as another node has sent it, or nil. It does nothing for an older State. It
-// fails when the State is invalid, when ctx ends before its turn, and with ErrNotMember when this node is in no farm.
+// Dependencies.Changed. signed is the State as another node has sent it, or nil. It does nothing for an older State. Revocations
+// that the State has lost stay in effect. It fails when the State is invalid, when ctx ends before its turn, and
+// with ErrNotMember when this node is in no farm.
 func (r *replica) apply(ctx context.Context, s State, signed *trustpb.Signed) error {
 	if err := r.applying.Acquire(ctx, 1); err != nil {
 		return err
 	}
 	defer r.applying.Release(1)
+	old := r.creds.state.Load().State
+	lost := old.lostRevocations(s, r.creds.cfg.oldestRevocation(time.Now()))
+	if len(lost) > 0 && s.Epoch > old.Epoch {
+		s = s.withRevocations(lost, old)
+	}
 	changed, err := r.creds.update(s, signed)
 	if err != nil || !changed {
 		return err
+	}
+	if len(lost) > 0 {
+		r.log.LogAttrs(ctx, slog.LevelWarn, "the farm's trust state lacks revocations that this node keeps",
+			slog.Int("nodes", len(lost)), slog.String("peer", lost[0].GetNode()))
+		r.syncSoon()
 	}
 	r.log.LogAttrs(ctx, slog.LevelInfo, "trust state changed",
 		slog.Uint64("epoch", s.Epoch), slog.Int("revoked", len(s.Revoked)), slog.Int("gossip_keys", len(s.GossipKeys)))

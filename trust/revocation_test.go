@@ -3,6 +3,7 @@ package trust
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -148,4 +149,125 @@ func TestARevokedNodeLosesTheGossipKeyAlthoughTheCatalogIsLostAtOnce(t *testing.
 			}
 		}
 	})
+}
+
+// restoreWithoutRevocation lets the voter "stale" miss all that change does on the voter "a". "stale" then restores a backup
+// while all other nodes are off, and reaches a higher epoch than they have. The result is a token from before the change.
+func (f *virtualFarm) restoreWithoutRevocation(change func(a *virtualNode) error) Token {
+	f.t.Helper()
+	a, stale := f.node("a"), f.node("stale")
+	token := f.token(a, 1)
+	stale.stop()
+	f.mu.Lock()
+	backup := maps.Clone(f.catalog)
+	f.mu.Unlock()
+	if err := change(a); err != nil {
+		f.t.Fatal(err)
+	}
+	time.Sleep(time.Minute)
+	for _, id := range f.ids() {
+		if n := f.node(id); n != nil {
+			n.stop()
+		}
+	}
+	f.mu.Lock()
+	f.catalog, f.voters = backup, []string{"stale"}
+	f.mu.Unlock()
+	for stale = stale.restart(); stale.State().Epoch <= a.State().Epoch; time.Sleep(time.Minute) {
+		if err := stale.RotateGossipKey(f.t.Context()); err != nil {
+			f.t.Fatal(err)
+		}
+	}
+	return token
+}
+
+func TestATrustedNodeBringsBackARevocationThatTheCatalogHasLost(t *testing.T) {
+	for name, witness := range map[string]string{"with the CA": "a", "without the CA": "trusted"} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				farm.start(3, "a", "b", "stale", "trusted", "stolen")
+				token := farm.restoreWithoutRevocation(func(a *virtualNode) error {
+					_, err := a.Revoke(t.Context(), "stolen")
+					return err
+				})
+				stale := farm.node("stale")
+				stolenKey := stale.GossipKeys()[0]
+				farm.open(witness).start()
+				farm.eventually(time.Minute, "the node is revoked again", func() bool { return stale.IsRevoked("stolen") && farm.converged() })
+				if stale.IsTrusted("stolen") || contains(stale.GossipKeys(), stolenKey) {
+					t.Error("the revoked node has kept its trust or the gossip key")
+				}
+				if _, _, err := farm.open("thief").enrollment.client.join(t.Context(), "stale", token); !errors.Is(err, ErrBadToken) {
+					t.Errorf("join() with a token of the backup = %v; want %v", err, ErrBadToken)
+				}
+
+				if err := stale.Readmit(t.Context(), "stolen"); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(2 * time.Hour)
+				if stale.IsRevoked("stolen") || farm.node(witness).IsRevoked("stolen") {
+					t.Error("the node is revoked after Readmit()")
+				}
+			})
+		})
+	}
+}
+
+func TestAMemberKeepsARevocationThatTheCatalogHasLost(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		stolen := farm.start(3, "a", "b", "stale", "stolen", "e", "ordinary")[3]
+		farm.restoreWithoutRevocation(func(a *virtualNode) error {
+			_, err := a.Revoke(t.Context(), "stolen")
+			return err
+		})
+		ordinary := farm.open("ordinary")
+		ordinary.start()
+		farm.eventually(time.Minute, "the member follows the voter", func() bool { return farm.converged() })
+		if c := connect(t, stolen.Trust, ordinary.Trust, ordinary.id); c.acceptedError == nil || ordinary.IsTrusted("stolen") {
+			t.Error("the member accepts or trusts the revoked node")
+		}
+	})
+}
+
+func TestOldCertificatesStayVoidAlthoughTheCatalogHasLostAReadmission(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		old := farm.start(3, "a", "b", "stale", "old")[3]
+		farm.restoreWithoutRevocation(func(a *virtualNode) error { return a.Readmit(t.Context(), "old") })
+		farm.open("a").start()
+		time.Sleep(time.Minute)
+		stale := farm.node("stale")
+		if c := connect(t, old.Trust, stale.Trust, stale.id); c.acceptedError == nil || stale.IsTrusted("old") {
+			t.Error("the voter accepts or trusts the old certificate")
+		}
+		if _, err := farm.joinAs("old", farm.token(stale, 1)); err != nil {
+			t.Errorf("Join() with a new token and a new key = %v", err)
+		}
+	})
+}
+
+func TestANodeThatHasMissedAReadmissionDoesNotUndoIt(t *testing.T) {
+	for name, age := range map[string]time.Duration{"listed": 0, "dropped from the list": 4 * time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, Config{Lifetime: time.Hour, RenewGrace: time.Hour, Backdate: time.Hour}, func(t *testing.T, farm *virtualFarm) {
+				all := farm.start(3, "a", "off", "c")
+				a, off := all[0], all[1]
+				if _, err := a.Revoke(t.Context(), "back"); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(age)
+				off.stop()
+				if err := a.Readmit(t.Context(), "back"); err != nil {
+					t.Fatal(err)
+				}
+				if _, err := a.Revoke(t.Context(), "other"); err != nil { // drops old entries
+					t.Fatal(err)
+				}
+				off = off.restart()
+				time.Sleep(5 * time.Minute)
+				if a.IsRevoked("back") || off.IsRevoked("back") || !off.IsRevoked("other") {
+					t.Errorf("revoked: %v and %v; want only the other node", a.State().Revoked, off.State().Revoked)
+				}
+			})
+		})
+	}
 }

@@ -54,6 +54,12 @@ func (s *syncer) run(ctx context.Context) error {
 	for {
 		announced := s.replica.announced.Load()
 		next, err := s.sync(ctx, announced)
+		if err == nil {
+			if err := s.restoreRevocations(ctx); err != nil { // no backoff: it would delay a rotation
+				s.log.LogAttrs(ctx, slog.LevelDebug, "revocations not compared with the catalog", slog.Any("error", err))
+				next = min(next, lastSyncPause)
+			}
+		}
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()

@@ -1,0 +1,91 @@
+package trust
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+)
+
+// A voter that has missed a revocation can restore a lost catalog, and its epochs can then pass those of the other nodes. So
+// a higher epoch alone ends no revocation: each node keeps those that it knows, and trusted nodes store them again.
+
+// oldestRevocation returns the time before which a revocation may be dropped: no certificate from before it can be renewed.
+func (c Config) oldestRevocation(now time.Time) time.Time {
+	return now.Add(-c.Lifetime - c.RenewGrace - c.Backdate)
+}
+
+// lostRevocations returns the revoked and readmitted nodes of s that the later State next lacks. It ignores those from before
+// oldest. It returns none when next has another list of CAs, because a stolen CA may have signed s. It also returns none in mode
+// FromFiles, where Readmit leaves no entry.
+func (s State) lostRevocations(next State, oldest time.Time) []*trustpb.Revocation {
+	if s.Number == 0 || s.Number != next.Number {
+		return nil
+	}
+	return slices.DeleteFunc(s.revocations(), func(r *trustpb.Revocation) bool {
+		_, revoked := next.Revoked[r.GetNode()]
+		readmission, readmitted := next.Readmitted[r.GetNode()]
+		return revoked || readmitted && readmission.Epoch >= r.GetEpoch() || r.GetAt() < oldest.UnixNano()
+	})
+}
+
+// withRevocations returns a copy of s with the revocations in lost, which come from the earlier State old. Their nodes lose
+// their trust, unless they have got it again in old.
+func (s State) withRevocations(lost []*trustpb.Revocation, old State) State {
+	s = s.clone()
+	list := s.revocations()
+	for _, r := range lost {
+		list = append(slices.DeleteFunc(list, func(other *trustpb.Revocation) bool { return other.GetNode() == r.GetNode() }), r)
+		if !slices.Contains(old.Trusted, r.GetNode()) {
+			s.Trusted = slices.DeleteFunc(s.Trusted, func(id string) bool { return id == r.GetNode() })
+		}
+	}
+	s.setRevocations(list)
+	return s
+}
+
+// restoreRevocations stores the revocations of this node's State that the catalog has lost, and sends the new State to all
+// members. It also deletes all join tokens then, and requests a new gossip key. It leaves a catalog with an older State to
+// records.restore. It fails with errListFull, and when the catalog does not answer.
+func (s *syncer) restoreRevocations(ctx context.Context) error {
+	known := s.creds.State() // read first: the catalog must be at least as new
+	if known.LastRevocation() == 0 || s.creds.Mode() == FromFiles || !s.creds.IsTrusted(s.creds.id) {
+		return nil
+	}
+	now, err := s.records.catalog.Now(ctx)
+	if err != nil {
+		return err
+	}
+	var lost []*trustpb.Revocation
+	_, err = s.records.changeFarm(ctx, func(f *trustpb.FarmRecord, _ bool) (edit, error) {
+		stored := State{CAList: caListFromProto(f.GetCas())}
+		stored.setRevocations(f.GetRevoked())
+		if lost = nil; f.GetEpoch() >= known.Epoch && stored.Farm() == known.Farm() {
+			lost = known.lostRevocations(stored, s.creds.cfg.oldestRevocation(now))
+		}
+		if len(lost) == 0 {
+			return keep, nil
+		}
+		for _, r := range lost {
+			if !r.GetReadmitted() {
+				r.Epoch = f.GetEpoch() + 1 // the node may have got a certificate meanwhile
+			}
+		}
+		merged := State{Trusted: f.GetTrusted(), Revoked: stored.Revoked, Readmitted: stored.Readmitted}.withRevocations(lost, known)
+		f.Trusted, f.Revoked = merged.Trusted, merged.revocations()
+		requestRotation(f)
+		if proto.Size(f) > fullForRevocations {
+			return keep, errListFull
+		}
+		return put, s.records.deleteOutdated(ctx, known)
+	})
+	if err == nil && len(lost) > 0 {
+		s.log.LogAttrs(ctx, slog.LevelWarn, "lost revocations were stored in the catalog again", slog.Int("nodes", len(lost)))
+		s.replica.publish(ctx)
+	}
+	return err
+}
