@@ -16,9 +16,6 @@ import (
 const (
 	// maxClaims limits the members that are checked at the same time, so that invented ones cost little.
 	maxClaims = 4096
-	// admitPeriod is the time in which memberlist gets at most maxClaims unknown members. memberlist deletes dead members only
-	// after it has probed all live ones, which takes up to nine hours with so many.
-	admitPeriod = 12 * time.Hour
 	// maxQuestions limits the unknown members that are asked at the same time.
 	maxQuestions = 64
 	// shortPause is the time until the same member is asked again when it had news. Otherwise the pause grows from longPause
@@ -38,9 +35,6 @@ type claims struct {
 	open   map[string]*claim        // about members that are to be asked, by ID
 	news   chan struct{}            // receives a value when open has a claim that no goroutine checks
 	slots  chan struct{}            // limits the questions to unknown members at the same time
-
-	admitted      map[string]bool // IDs of the unknown members that memberlist has got since admittedSince
-	admittedSince time.Time
 }
 
 // A claim is what gossip says about one member, until that member has answered for itself.
@@ -107,29 +101,11 @@ func (c *claims) add(id, address string) {
 	}
 }
 
-// full reports whether so many members are to be asked that NotifyAlive refuses unknown ones.
+// full reports whether so many members are to be asked that NotifyAlive queues no unknown ones.
 func (c *claims) full() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.open) >= maxClaims
-}
-
-// admit reports whether memberlist may list a member. known says that the table has the member. admit counts unknown members,
-// and refuses more than maxClaims in one admitPeriod. Otherwise dead ones make the list too long for any exchange.
-func (c *claims) admit(id string, known bool) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if known {
-		delete(c.admitted, id)
-		return true
-	}
-	if time.Since(c.admittedSince) >= admitPeriod {
-		c.admitted, c.admittedSince = make(map[string]bool), time.Now()
-	}
-	if len(c.admitted) < maxClaims {
-		c.admitted[id] = true
-	}
-	return c.admitted[id]
 }
 
 // release frees the slot of a question that began at start and ended with err. After an error it does so no earlier than
@@ -228,7 +204,7 @@ func (g *Gossip) runChecks(ctx context.Context) {
 // describe differently. While most members in gossip are unknown, it requests a question to every live member.
 func (g *Gossip) checkDifferences() {
 	listed, known := g.claims.all(), g.table.members()
-	crowded := len(listed) > 2*len(known) // gossip then probes invented members, and misses what happens to real ones
+	crowded := len(listed) > 2*len(known) // gossip then probes removed members, and misses what happens to real ones
 	for _, m := range listed {
 		if !g.isConfirmed(m) && !g.isBlocked(m.ID) {
 			g.claims.add(m.ID, m.PeerAddr)
@@ -322,7 +298,7 @@ func (g *Gossip) markGone(id string) {
 // has answered before, and then claimed. news is true when the answer has changed the table. It fails when the member
 // answers at neither address.
 func (g *Gossip) ask(ctx context.Context, id, claimed string) (news bool, err error) {
-	known, _ := g.table.member(id)
+	known, wasKnown := g.table.member(id)
 	if !known.Alive() { // invented members must not delay the questions to real ones
 		select {
 		case g.claims.slots <- struct{}{}:
@@ -337,6 +313,9 @@ func (g *Gossip) ask(ctx context.Context, id, claimed string) (news bool, err er
 			continue
 		}
 		if news, err = g.introduce(ctx, id, address); err == nil {
+			if !wasKnown {
+				signal(g.confirmed)
+			}
 			return news, nil
 		}
 	}

@@ -28,7 +28,7 @@ func (g *Gossip) noteCopy(a announcement) {
 		return // this node has reached itself by another address
 	}
 	before := g.copy.Swap(&nodeCopy{address: a.member.PeerAddr, lastSeen: time.Now()})
-	if before == nil || time.Since(before.lastSeen) > copyAlarm {
+	if before == nil || time.Since(before.lastSeen) >= copyAlarm {
 		g.log.LogAttrs(context.Background(), slog.LevelError, "another node has this node's identity",
 			slog.String("address", g.Self().PeerAddr), slog.String("other_address", a.member.PeerAddr))
 	}
@@ -44,7 +44,7 @@ func (g *Gossip) noteCopy(a announcement) {
 // Copy returns the peer address of another node with this node's ID, or "" when none was heard of for some minutes.
 func (g *Gossip) Copy() string {
 	c := g.copy.Load()
-	if c == nil || time.Since(c.lastSeen) > copyAlarm {
+	if c == nil || time.Since(c.lastSeen) >= copyAlarm {
 		return ""
 	}
 	return c.address

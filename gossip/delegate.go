@@ -69,10 +69,10 @@ func (d delegate) noteListed(n *memberlist.Node) {
 	}
 }
 
-var errTooManyClaims = errors.New("too many unknown members")
+var errUnknownMember = errors.New("the member has not answered yet")
 
 // NotifyAlive returns an error when node n is blocked, belongs to another farm, or has an invalid address, metadata or protocol
-// version. It also rejects unknown nodes beyond the limits of claims. memberlist ignores a rejected node. When
+// version. It also rejects a node that the table lacks, and queues a question to it. memberlist ignores a rejected node. When
 // n has this node's ID but another peer address, NotifyAlive returns nil and queues that address. runChecks then asks whether
 // a duplicate of this node runs there.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
@@ -97,11 +97,11 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	switch {
 	case m.ID == d.cfg.ID && m.PeerAddr != known.PeerAddr:
 		d.claims.add(m.ID, m.PeerAddr)
-	case !ok && d.claims.full():
-		return errTooManyClaims
-	case !d.claims.admit(m.ID, ok):
-		d.claims.add(m.ID, m.PeerAddr) // a real member is known once it answers
-		return errTooManyClaims
+	case !ok:
+		if !d.claims.full() {
+			d.claims.add(m.ID, m.PeerAddr) // a real member is known once it answers
+		}
+		return errUnknownMember
 	}
 	return nil
 }

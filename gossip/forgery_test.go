@@ -403,7 +403,7 @@ func TestForgedProtocolVersionsKeepNobodyFromJoining(t *testing.T) {
 	}
 }
 
-// memberlist needs hours to find out that thousands of members do not exist, and hardly probes the real ones meanwhile.
+// memberlist would need hours to find out that thousands of members do not exist, and hardly probe the real ones meanwhile.
 func TestInventedMembersHideNoDeath(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
@@ -726,5 +726,24 @@ func TestNodesRefuseNoGossipOfHonestNodes(t *testing.T) {
 				t.Errorf("node %d has refused %d messages; want none", i, got)
 			}
 		}
+	})
+}
+
+func TestNodesForgetInventedMembersWithinMinutes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := sealedFarm(t, net, 3, nil)
+		invented := net.attach(net.address(9))
+		for i := range 4000 {
+			net.inject(net.address(0), forgedAlive(t, fmt.Sprint("invented-", i), invented.address, 1, meta(invented.address, gossippb.State_STATE_ACTIVE)))
+			synctest.Wait()
+		}
+		time.Sleep(2 * time.Minute)
+		before := net.questions.Load()
+		always(t, 5*time.Minute, "the three real members are there", func() bool { return allKnow(nodes, 3) })
+		if questions, packets := net.questions.Load()-before, len(invented.packets); questions != 0 || packets != 0 {
+			t.Errorf("nodes ask %d questions after two minutes, and have sent %d packets to invented members; want none", questions, packets)
+		}
+		_ = invented.Shutdown()
 	})
 }

@@ -44,7 +44,8 @@ type Gossip struct {
 	changes     chan struct{}
 	selfChanged chan struct{}
 	changed     chan struct{}
-	discovered  chan string // addresses of members that only a peer knows
+	discovered  chan string   // addresses of members that only a peer knows
+	confirmed   chan struct{} // an unknown member has answered, so memberlist may list it now
 }
 
 // New returns the Gossip of this node, whose state is Joining. It fails when cfg is invalid. It opens no port and
@@ -74,6 +75,7 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 		selfChanged: make(chan struct{}, 1),
 		changed:     make(chan struct{}, 1),
 		discovered:  make(chan string, maxContacts),
+		confirmed:   make(chan struct{}, 1),
 	}
 	_, err = g.setSelf(cfg.self())
 	return g, err

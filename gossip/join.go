@@ -62,6 +62,8 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			return
 		case address := <-g.discovered:
 			g.contact(ctx, list, []string{address})
+		case <-g.confirmed:
+			g.contact(ctx, list, sample(g.unlisted(), maxRejoins))
 		case <-timer.C:
 			targets := g.joinTargets(ctx)
 			g.contact(ctx, list, targets)
@@ -82,6 +84,17 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			g.setJoined()
 		}
 	}
+}
+
+// unlisted returns the gossip addresses of the other present members that memberlist does not list. NotifyAlive refuses a member
+// until it has answered, so memberlist needs its entry once more.
+func (g *Gossip) unlisted() (addresses []string) {
+	for _, m := range g.Members() {
+		if m.Alive() && m.ID != g.cfg.ID && !g.claims.lists(m.ID) {
+			addresses = append(addresses, m.GossipAddr)
+		}
+	}
+	return addresses
 }
 
 // setJoined closes the channel of Joined.
