@@ -41,6 +41,7 @@ type virtualFarm struct {
 	files       func(id string) Files      // for mode FromFiles
 	swapFault   func(id, key string) error // may make a write to the catalog fail
 	silent      map[string]bool            // nodes that gossip lists without an epoch, also while they are stopped
+	forgedEpoch uint64                     // what gossip lists as the epoch of silent nodes
 	isolated    map[string]bool            // nodes that know nobody by gossip
 	catalog     map[string]Entry
 	index       uint64
@@ -352,13 +353,15 @@ func (f *virtualFarm) members(ids []string, running bool) (list []member.Member)
 	for _, id := range ids {
 		n := f.node(id)
 		f.mu.Lock()
-		silent := f.silent[id]
+		silent, epoch := f.silent[id], f.forgedEpoch
 		f.mu.Unlock()
 		if n == nil && running && !silent {
 			continue
 		}
 		m := member.Member{ID: id, PeerAddr: id}
-		if n != nil && !silent {
+		if silent {
+			m.Epoch = epoch
+		} else if n != nil {
 			m.Epoch = n.State().Epoch
 		}
 		list = append(list, m)

@@ -7,7 +7,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"slices"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -116,12 +116,12 @@ func (c *memberClient) getSealKey(ctx context.Context, m member.Member, certific
 }
 
 // putState sends the farm's State to all other members, except those for which skip returns true. It blocks until the
-// State is in effect on all of them, or putStateTimeout is over. It returns the number of members that could not be
-// reached.
-func (c *memberClient) putState(ctx context.Context, state *trustpb.Signed, skip func(member.Member) bool) (missed int) {
+// State is in effect on all of them, or putStateTimeout is over. It returns the IDs of the members that have accepted the
+// State, and the number of the others.
+func (c *memberClient) putState(ctx context.Context, state *trustpb.Signed, skip func(member.Member) bool) (reached []string, missed int) {
 	ctx, cancel := context.WithTimeout(ctx, putStateTimeout)
 	defer cancel()
-	var failed atomic.Int64
+	var mu sync.Mutex
 	var g errgroup.Group
 	g.SetLimit(putStatesAtOnce)
 	for _, m := range c.others(c.deps.Membership.Members()) {
@@ -133,12 +133,16 @@ func (c *memberClient) putState(ctx context.Context, state *trustpb.Signed, skip
 				_, err := client.PutState(ctx, &trustpb.PutStateRequest{State: state})
 				return err
 			})
+			mu.Lock()
+			defer mu.Unlock()
 			if err != nil {
-				failed.Add(1)
+				missed++
+			} else {
+				reached = append(reached, m.ID)
 			}
 			return nil
 		})
 	}
 	_ = g.Wait()
-	return int(failed.Load())
+	return reached, missed
 }

@@ -145,6 +145,18 @@ func TestRotationWaitsForMembersThatDoNotAnswer(t *testing.T) {
 	})
 }
 
+func TestForgedGossipShortensNoRotation(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		farm.start(1, "a", "b")[1].stop()
+		farm.mu.Lock()
+		farm.forgedEpoch = 1 << 60
+		farm.mu.Unlock()
+		if took := farm.rotateWithoutEpochOf("b"); took < 2*stepTimeout {
+			t.Errorf("the rotation took %v although a member lacks the key; want two times %v", took, stepTimeout)
+		}
+	})
+}
+
 // A member cannot refute a forged entry with the highest incarnation number, so its epoch in gossip stays the same.
 func TestForgedGossipDelaysNoRotation(t *testing.T) {
 	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {

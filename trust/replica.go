@@ -361,7 +361,7 @@ func (r *replica) sendToMembers(ctx context.Context) (missed int) {
 		r.log.LogAttrs(ctx, slog.LevelWarn, "the new trust state cannot be sent to other members", slog.Any("error", err))
 		return len(r.deps.Membership.Members())
 	}
-	missed = r.members.putState(ctx, state, func(m member.Member) bool { return r.creds.IsRevoked(m.ID) })
+	_, missed = r.members.putState(ctx, state, func(m member.Member) bool { return r.creds.IsRevoked(m.ID) })
 	if missed > 0 {
 		r.log.LogAttrs(ctx, slog.LevelWarn, "some members will learn the new trust state by gossip only", slog.Int("members", missed))
 	}

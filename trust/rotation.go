@@ -3,7 +3,6 @@ package trust
 import (
 	"context"
 	"log/slog"
-	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/member"
@@ -15,7 +14,6 @@ import (
 const (
 	rotationSteps = 3
 	rotationCheck = 500 * time.Millisecond // how often a voter checks whether the next step is due
-	askAfter      = 3 * time.Second        // after which a voter asks the members whose gossip lacks the last step
 	stepTimeout   = 30 * time.Second       // after which the next step does not wait for the remaining members
 )
 
@@ -40,6 +38,7 @@ func (s *syncer) rotate(ctx context.Context, signer *signer, f *trustpb.FarmReco
 	}
 	if s.stepEpoch != f.GetEpoch() {
 		s.stepEpoch, s.stepSeen = f.GetEpoch(), time.Now() // voters' clocks differ, so each of them measures by itself
+		s.stepConfirmed = make(map[string]bool)
 	}
 	if started && time.Since(s.stepSeen) < stepTimeout && !s.allHave(ctx, f) {
 		return true
@@ -66,18 +65,21 @@ func (s *syncer) rotate(ctx context.Context, signer *signer, f *trustpb.FarmReco
 	return true
 }
 
-// allHave reports whether all members that are not revoked have the epoch of the record f. After askAfter, it sends the State
-// to those that have not gossiped the epoch, and waits for their answers. Forged gossip can hide a member's epoch for good.
+// allHave sends the State to the members that have not confirmed the last step, and reports whether all have confirmed it now. It
+// skips those that the record f revokes. It ignores the epochs in gossip, because any member can forge them.
 func (s *syncer) allHave(ctx context.Context, f *trustpb.FarmRecord) bool {
-	lacks := func(m member.Member) bool { return m.ID != s.creds.id && m.Epoch < f.GetEpoch() && !revokes(f, m.ID) }
-	if !slices.ContainsFunc(s.membership.Members(), lacks) {
-		return true
-	}
-	if time.Since(s.stepSeen) < askAfter {
+	if time.Since(s.stepSeen) < rotationCheck { // gossip with the previous keys may still be on its way
 		return false
 	}
 	state, err := s.replica.signed()
-	return err == nil && s.replica.members.putState(ctx, state, func(m member.Member) bool { return !lacks(m) }) == 0
+	if err != nil {
+		return false
+	}
+	reached, missed := s.replica.members.putState(ctx, state, func(m member.Member) bool { return s.stepConfirmed[m.ID] || revokes(f, m.ID) })
+	for _, id := range reached {
+		s.stepConfirmed[id] = true
+	}
+	return missed == 0
 }
 
 // rotationStep changes the farm's record f to the next of the three steps that replace the gossip key: add a new key,

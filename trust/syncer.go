@@ -41,6 +41,8 @@ type syncer struct {
 	stepEpoch uint64    // the epoch of the last rotation step, and when this node has seen it
 	stepSeen  time.Time
 
+	stepConfirmed map[string]bool // the members that have confirmed stepEpoch, by ID
+
 	replaced      uint64 // the number of the list of CAs with which a replacement began, and when this node has seen it
 	replacedSince time.Time
 }
