@@ -208,7 +208,7 @@ func (r *receiver) store(ctx context.Context, messages *messageReader, head blob
 	if from == "" { // an ordinary member could make clients refuse a manifest by a false media type
 		origin.MediaType, origin.Note = head.mediaType, head.note // the note here saves a second write
 	}
-	wasHosted := r.local.hosted(d)
+	wasHosted := !r.local.unlinked.brought(d) && r.local.hosted(d) // a brought blob may be demoted during the commit
 	if err := upload.Commit(ctx, d, origin); err != nil {
 		return d, 0, err
 	}
