@@ -377,13 +377,9 @@ func TestANodeWithoutInternetAccessPassesOnNoQuestionOfAMember(t *testing.T) {
 func TestATokenOfAMemberOpensNoPrivateBlob(t *testing.T) {
 	for _, hide := range []bool{true, false} {
 		inFarm(t, 2, func(c *hub.Config, up *mirror.Upstream) { withBadToken(c, up); c.Hide = hide }, func(f *farm) {
-			f.put(publicRepo, "latest", "")
-			_, err := f.pull(1, "", publicRepo, latest)
-			f.check("a pull while the repository is public", err, nil)
-			f.registry.SetReaders(publicRepo.Path, "alice")
-			f.registry.RevokeTokens()
+			f.becomePrivate(1, publicRepo)
 			secret := []byte("secret")
-			_, err = f.registry.PutBlob(publicRepo.Path, secret)
+			_, err := f.registry.PutBlob(publicRepo.Path, secret)
 			f.check("PutBlob", err, nil)
 			d := oci.FromBytes(oci.SHA256, secret)
 			r := access.Request{Repository: publicRepo, Action: access.Read, Caller: caller("alice"), Target: access.Target{Blob: d}}
@@ -404,13 +400,9 @@ func TestATokenOfAMemberOpensNoPrivateBlob(t *testing.T) {
 // The repository has become private, and the second node does not know that. Mallory has a token of alice, and uses up her pull limit.
 func TestARateLimitForTheTokenOfAMemberOpensNoPrivateManifest(t *testing.T) {
 	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.Hide = true }, func(f *farm) {
-		f.put(publicRepo, "latest", "")
-		_, err := f.pull(1, "", publicRepo, latest)
-		f.check("a pull while the repository is public", err, nil)
-		f.registry.SetReaders(publicRepo.Path, "alice")
-		f.registry.RevokeTokens()
+		f.becomePrivate(1, publicRepo)
 		secret := oci.Reference{Digest: f.put(publicRepo, "next", "secret")}
-		_, err = f.pull(0, "alice", publicRepo, secret)
+		_, err := f.pull(0, "alice", publicRepo, secret)
 		f.check("alice", err, nil)
 		token, err := f.clients[0].PullToken(f.t.Context(), publicRepo)
 		f.check("a token", err, nil)
@@ -636,11 +628,7 @@ func TestARateLimitForTheTokenOfAMemberKeepsNoDeletedTag(t *testing.T) {
 // waits for the upstream's answer to the token of mallory.
 func TestARateLimitForTheTokenOfAMemberOpensNoPrivateTag(t *testing.T) {
 	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.Hide = true }, func(f *farm) {
-		f.put(publicRepo, "latest", "")
-		_, err := f.pull(1, "", publicRepo, latest)
-		f.check("a pull while the repository is public", err, nil)
-		f.registry.SetReaders(publicRepo.Path, "alice")
-		f.registry.RevokeTokens()
+		f.becomePrivate(1, publicRepo)
 		time.Sleep(tagTTL + time.Second)
 		secret := oci.Reference{Tag: "next"}
 		f.put(publicRepo, secret.Tag, "secret")
@@ -702,12 +690,7 @@ func TestARateLimitForTheTokenOfAMemberBringsNoDeletedPublicTagBack(t *testing.T
 // The repository has become private, and the node does not know that. A client asks while the node caches the answer for mallory.
 func TestAPrivateTagIsNotPublicWhileANodeCachesIt(t *testing.T) {
 	inFarm(t, 2, func(c *hub.Config, _ *mirror.Upstream) { c.Hide = true }, func(f *farm) {
-		f.registry.SetPublic(privateRepo.Path)
-		f.put(privateRepo, "latest", "public")
-		_, err := f.pull(0, "", privateRepo, latest)
-		f.check("a pull while the repository is public", err, nil)
-		f.registry.SetReaders(privateRepo.Path, "alice")
-		f.registry.RevokeTokens()
+		f.becomePrivate(0, privateRepo)
 		token := f.tokenOf("alice")
 		secret := oci.Reference{Digest: f.put(privateRepo, "next", " ")} // valid JSON, with its own digest
 
@@ -718,7 +701,7 @@ func TestAPrivateTagIsNotPublicWhileANodeCachesIt(t *testing.T) {
 			f.announce = nil
 			got, pullErr = f.pull(0, "", privateRepo, secret)
 		}
-		_, err = f.askForTag("mallory", token, oci.Reference{Tag: "next"})
+		_, err := f.askForTag("mallory", token, oci.Reference{Tag: "next"})
 		f.check("the question of mallory", err, nil)
 		if !errors.Is(pullErr, oci.ErrNotFound) {
 			f.t.Errorf("a pull without a login = %q, %v; want %v", got.Raw, pullErr, oci.ErrNotFound)

@@ -12,6 +12,17 @@ import (
 	"github.com/pullonce/pullonce/tracker"
 )
 
+// becomePrivate makes a node pull the tag latest of repo while repo is public. After that, only alice may read repo. No node knows that yet.
+func (f *farm) becomePrivate(node int, repo oci.Repository) {
+	f.t.Helper()
+	f.registry.SetPublic(repo.Path)
+	f.put(repo, "latest", "public")
+	_, err := f.pull(node, "", repo, latest)
+	f.check("a pull while the repository is public", err, nil)
+	f.registry.SetReaders(repo.Path, "alice")
+	f.registry.RevokeTokens()
+}
+
 // afterBecomingPrivate runs test twice in a farm of three nodes, with the tag and the digest of a new manifest in privateRepo. The first
 // two nodes have seen the repository while it was public. Now only alice may read it, and token is hers. With shared, the
 // configuration shares the repository. The farm has no credential.
@@ -28,12 +39,7 @@ func afterBecomingPrivate(t *testing.T, shared bool, test func(f *farm, secret o
 	}
 	for _, byTag := range []bool{true, false} {
 		inFarm(t, 3, configure, func(f *farm) {
-			f.registry.SetPublic(privateRepo.Path)
-			f.put(privateRepo, "latest", "public")
-			_, err := f.pull(1, "", privateRepo, latest)
-			f.check("a pull while the repository is public", err, nil)
-			f.registry.SetReaders(privateRepo.Path, "alice")
-			f.registry.RevokeTokens()
+			f.becomePrivate(1, privateRepo)
 			secret := oci.Reference{Digest: f.put(privateRepo, "next", "secret")}
 			if byTag {
 				secret = oci.Reference{Tag: "next"}
