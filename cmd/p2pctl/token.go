@@ -68,7 +68,11 @@ func newTokenList(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the valid join tokens, without their secrets",
-		Args:  cobra.NoArgs,
+		Long: `p2pctl token ls lists the valid join tokens, without their secrets.
+
+The first nodes of a farm become trusted with any token, also with one that is listed
+as ordinary. That is five nodes, unless p2pctl init --trusted has set another number.`,
+		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			list, err := a.client.Tokens(ctx, a.timeout)
 			if err != nil {
