@@ -184,7 +184,7 @@ func (e *Engine) requestBlock(ctx context.Context, owner member.Member, w Want, 
 	return reply.Data.Materialize(), nil
 }
 
-// answerRange reads a block for another node. It keeps the node's token and waits for the upload limit. An error of the read,
+// answerRange reads a block for another node, with that node's token. It waits for the upload limit. An error of the read,
 // or errTooMany, travels in the reply. The reply's status is "absent" when the request is invalid, when the reply redirects to
 // another node, and when the blob comes from its swarm. answerRange fails with PermissionDenied when the caller is not the
 // node that it names.
@@ -462,7 +462,7 @@ func (e *Engine) checkSize(ctx context.Context, w Want, size int64) error {
 	if w.node == "" {
 		return nil
 	}
-	a, err := e.documents.Document(ctx, tracker.Question{Kind: tracker.StatBlob, Repository: w.Repository, Reference: oci.Reference{Digest: w.Digest}})
+	a, err := e.statBlob(ctx, w.reader(), w.Digest)
 	switch {
 	case err == nil && a.Size < 0:
 		return ErrSwarm // the upstream does not say the size before it sends the blob

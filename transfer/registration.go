@@ -17,7 +17,6 @@ import (
 	"github.com/pullonce/pullonce/piece"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/swarm"
-	"github.com/pullonce/pullonce/tracker"
 )
 
 const (
@@ -31,7 +30,7 @@ const (
 	heartbeat = time.Second / 2
 )
 
-// Register lets another node join the swarm of a blob. It starts the fetch if necessary, and keeps the node's token. It sends
+// Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It sends
 // the piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm.
 // Errors of the fetch travel in the reply. The call itself fails for an invalid request, when the caller is not the node that
 // it names, when this node stops or leaves the swarm, and when the connection breaks.
@@ -141,7 +140,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest,
 	if err := r.await(ctx, r.swarm.listed); err != nil {
 		return r.sendError(err)
 	}
-	if err := r.confirm(ctx, repo); err != nil {
+	if err := r.confirm(ctx, Reader{Repository: repo, Node: q.GetNode().GetId(), Token: q.GetToken()}); err != nil {
 		return r.sendError(err)
 	}
 	list, _ := r.swarm.content.get()
@@ -185,19 +184,19 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 	}
 }
 
-// confirm asks the upstream whether the repository has the blob: a manifest can name any digest. It asks nothing for a
+// confirm asks the upstream whether the repository of reader has the blob: a manifest can name any digest. It asks nothing for a
 // hosted repository, or when the fetch has already confirmed the repository. While it waits, it sends heartbeats to the
 // registering node. It fails with the upstream's answer, such as oci.ErrNotFound. It also fails when the fetch or ctx
 // ends before the answer, or when a heartbeat cannot be sent.
-func (r *registration) confirm(ctx context.Context, repo oci.Repository) error {
-	if _, ok := r.swarm.confirmedFor(repo); ok || r.e.isHosted(repo) {
+func (r *registration) confirm(ctx context.Context, reader Reader) error {
+	if _, ok := r.swarm.confirmedFor(reader.Repository); ok || r.e.isHosted(reader.Repository) {
 		return nil
 	}
 	answered := make(chan struct{})
 	var err error
 	r.e.group.Go(func() {
 		defer close(answered)
-		_, err = r.e.documents.Document(ctx, tracker.Question{Kind: tracker.StatBlob, Repository: repo, Reference: oci.Reference{Digest: r.swarm.digest}})
+		_, err = r.e.statBlob(ctx, reader, r.swarm.digest)
 	})
 	if waitErr := r.await(ctx, answered); waitErr != nil {
 		select {

@@ -230,3 +230,42 @@ func TestWhatTheFarmMayShareAndCannotReadIsReadByThoseWhoMay(t *testing.T) {
 		}
 	}
 }
+
+// The owner has the layer from a public repository, and must confirm that the private one has it too.
+func TestAPrivateImageGetsALayerThatItSharesWithAPublicOne(t *testing.T) {
+	t.Parallel()
+	f := privateFarm(t, 2, false, nil)
+	i := image(t, f, 4900, secretRepo, "latest", 3<<20)
+	if err := i.AddTo(f.Hub, openRepo, "latest"); err != nil {
+		t.Fatal(err)
+	}
+	layer := i.Layers[0]
+	owner := f.Owner(oci.MustDigest(layer.Digest.String()))
+	if err := owner.Pull(t.Context(), openRepo, layer.Digest); err != nil {
+		t.Fatal(err)
+	}
+	r := f.Others(owner)[0].Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f.Hub, "alice", secretRepo)...)
+	if r.Status != http.StatusOK || r.Err != nil {
+		t.Errorf("GET of the layer as alice = %d %.200s %v; want 200", r.Status, r.Body, r.Err)
+	}
+	if got := crossed(f, layer.Digest); got != layer.Size {
+		t.Errorf("%d bytes of a layer of %d crossed; want each once", got, layer.Size)
+	}
+}
+
+// After its restart, the owner must ask the upstream for the size that the other node names.
+func TestAnOwnerChecksTheSizeOfAPrivateBlobWithTheTokenOfARange(t *testing.T) {
+	t.Parallel()
+	f := privateFarm(t, 2, false, nil)
+	layer := image(t, f, 4901, secretRepo, "latest", 8<<20).Layers[0]
+	owner, path, alice := f.Owner(oci.MustDigest(layer.Digest.String())), secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f.Hub, "alice", secretRepo)
+	other := f.Others(owner)[0]
+	if r := other.Ask(t.Context(), http.MethodHead, path, alice...); r.Status != http.StatusOK {
+		t.Fatalf("HEAD of the layer as alice = %d; want 200", r.Status)
+	}
+	owner.Restart()
+	f.Settle()
+	if r := other.Ask(t.Context(), http.MethodGet, path, append(alice, "Range", "bytes=2000000-2000100")...); r.Status != http.StatusPartialContent {
+		t.Errorf("a range of the layer as alice = %d %.200s; want 206", r.Status, r.Body)
+	}
+}
