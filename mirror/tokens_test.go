@@ -2,6 +2,8 @@ package mirror_test
 
 import (
 	"fmt"
+	"runtime"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -99,4 +101,29 @@ func TestARateLimitRecordsNoPrivateReadInAPublicRepository(t *testing.T) {
 		f.registry.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1}) // for the anonymous request
 		f.checkNoPrivateRead(privateRepo, oci.FromBytes(oci.SHA256, layer), token)
 	})
+}
+
+func TestANodeKeepsNoHugeTokensOfAMember(t *testing.T) {
+	const tokens, size = 64, 1 << 20
+	heap := func() int64 {
+		runtime.GC()
+		runtime.GC() // the second one empties pools
+		var stats runtime.MemStats
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	for _, padding := range []string{"x", " "} { // the first makes a token invalid, and the second is ignored
+		inFarm(t, 1, nil, func(f *farm) {
+			before := heap()
+			for i := range tokens {
+				q := tracker.Question{Kind: tracker.CheckAccess, Repository: privateRepo, Reference: latest, Node: "mallory"}
+				q.Token = fmt.Sprint(i, strings.Repeat(padding, size))
+				_, err := f.mirrors[0].Document(f.t.Context(), q)
+				f.check("a question", err, oci.ErrUnauthorized)
+			}
+			if kept := heap() - before; kept > tokens*size/4 {
+				f.t.Errorf("the node keeps %d MiB after %d tokens of 1 MiB with the padding %q; want little", kept>>20, tokens, padding)
+			}
+		})
+	}
 }

@@ -178,8 +178,9 @@ func newClientAuthorizer(r *registry, authorization string) *authorizer {
 	value = strings.TrimSpace(value)
 	switch strings.ToLower(scheme) {
 	case schemeBearer:
-		a.clientToken = value
-		a.malformed = !validToken(value)
+		if a.malformed = !validToken(value); !a.malformed {
+			a.clientToken = strings.Clone(value) // the header may have megabytes of spaces, and the authorizer is cached
+		}
 	case schemeBasic:
 		creds, err := parseBasic(value)
 		a.source = &cachedSource{source: creds}
