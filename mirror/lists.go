@@ -102,9 +102,10 @@ func tagsOf(repo oci.Repository) tracker.Question {
 
 // fetchPage requests a page of tags, or the referrers of a manifest, from the upstream and caches it on disk. ask selects the
 // identities for the request. It fails with the upstream's error, or with oci.ErrNotFound when a question for referrers has
-// no digest.
+// no digest. It caches private referrers for an ordinary member only if the same identity can still read their subject.
 func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Question, ask asker) (p cachedPage, err error) {
 	var subject oci.Digest
+	keep := true
 	if q.Kind == tracker.ListReferrers {
 		if subject, err = digestIn(q); err != nil {
 			return cachedPage{}, err
@@ -116,6 +117,9 @@ func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Que
 			p.Body, p.Link, err = c.Tags(ctx, q.Repository.Path, q.N, q.Last)
 		} else {
 			p.Body, p.Filtered, err = c.Referrers(ctx, q.Repository.Path, subject, q.Last)
+			if err == nil && r.Node != "" { // an upstream may answer an expired token with 404, which reads as an empty list
+				keep = probe(ctx, c, q.Repository, access.Target{Manifest: q.Reference}) == nil
+			}
 		}
 		return err
 	})
@@ -123,7 +127,7 @@ func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Que
 		return cachedPage{}, err
 	}
 	p.At = time.Now()
-	if raw, err := json.Marshal(p); err == nil {
+	if raw, err := json.Marshal(p); err == nil && keep {
 		_ = m.store.PutRecord(listRecord, listKey(q), raw, time.Time{}) // some pages are too large for a record
 	}
 	return p, nil

@@ -127,3 +127,25 @@ func TestANodeKeepsNoHugeTokensOfAMember(t *testing.T) {
 		})
 	}
 }
+
+// The upstream hides a repository behind a plain 404, and does so for a token that has expired since the node has checked it.
+func TestAnExpiredTokenOfAMemberHidesNoReferrersFromOthers(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		subject, token := f.put(privateRepo, "latest", ""), f.tokenOf("alice")
+		signature := fmt.Appendf([]byte(strings.TrimSuffix(manifest, "}")), `,"subject":{"mediaType":%q,"digest":%q,"size":1}}`, oci.MediaTypeOCIManifest, subject)
+		_, err := f.registry.PutManifest(privateRepo.Path, "signature", oci.MediaTypeOCIManifest, signature)
+		f.check("PutManifest", err, nil)
+		_, err = f.askForTag("mallory", token, latest)
+		f.check("a question while the token is valid", err, nil)
+
+		q := tracker.Question{Kind: tracker.ListReferrers, Repository: privateRepo, Reference: oci.Reference{Digest: subject}, Token: token, Node: "mallory"}
+		fault := f.registry.MustFault(hub.Fault{Repo: privateRepo.Path, Do: hub.Status, Status: 404})
+		_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		q.Node = ""
+		a, err := f.mirrors[0].Document(f.t.Context(), q)
+		if want := oci.FromBytes(oci.SHA256, signature); err != nil || !strings.Contains(string(a.Body), want.String()) {
+			f.t.Errorf("the referrers for another node = %s, %v; want %s among them", a.Body, err, want)
+		}
+	})
+}
