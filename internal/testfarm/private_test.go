@@ -258,7 +258,8 @@ func TestAnOwnerChecksTheSizeOfAPrivateBlobWithTheTokenOfARange(t *testing.T) {
 	t.Parallel()
 	f := privateFarm(t, 2, false, nil)
 	layer := image(t, f, 4901, secretRepo, "latest", 8<<20).Layers[0]
-	owner, path, alice := f.Owner(oci.MustDigest(layer.Digest.String())), secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f.Hub, "alice", secretRepo)
+	owner := f.Owner(oci.MustDigest(layer.Digest.String()))
+	path, alice := secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f.Hub, "alice", secretRepo)
 	other := f.Others(owner)[0]
 	if r := other.Ask(t.Context(), http.MethodHead, path, alice...); r.Status != http.StatusOK {
 		t.Fatalf("HEAD of the layer as alice = %d; want 200", r.Status)
