@@ -225,24 +225,27 @@ func (p *Partial) resume() {
 }
 
 // adoptState adds the pieces and the metadata in st, which an earlier process has saved, to p. The pieces are verified
-// again before their first use. adoptState compares the midstates (intermediate hash states) in st.list and p.list. It
-// leaves out the first piece whose midstate differs, and all later pieces.
+// again before their first use. adoptState keeps a piece only if both lists have the same midstates up to its end.
+// Otherwise pieces of two lists could complete a blob whose digest nothing has proven.
 func (p *Partial) adoptState(st partialState) {
+	if st.list.ID() == p.list.ID() && p.list.Extend(1, st.list.Midstates(1)) == nil {
+		p.list.SetComputed(st.list.Computed())
+	}
 	has := st.has
-	mine, theirs := p.list.Midstates(1), st.list.Midstates(1)
-	if both := min(len(mine), len(theirs)); !bytes.Equal(mine[:both], theirs[:both]) {
-		size := p.list.Digest().New().Size()
-		same := 0
-		for at := 0; at+size <= both && bytes.Equal(mine[at:at+size], theirs[at:at+size]); at += size {
-			same++
-		}
+	if same := commonMidstates(p.list, st.list); same < p.list.Count()-1 { // the digest verifies the last piece
 		for i := same; i < p.list.Count(); i++ {
 			has.Clear(i)
 		}
-	} else if st.list.ID() == p.list.ID() && len(theirs) > 0 {
-		_ = p.list.Extend(1, theirs) // they begin alike, so this cannot fail
-		p.list.SetComputed(st.list.Computed())
 	}
 	p.set.resumed, p.set.unverified, p.ranges = has, st.unverified, slices.Clone(st.unverified)
 	p.metadata, p.dirty = p.metadata.merged(st.metadata), true
+}
+
+// commonMidstates returns how many midstates, counted from the first, two lists of one blob have in common.
+func commonMidstates(a, b *piece.List) (n int) {
+	ofA, ofB, size := a.Midstates(1), b.Midstates(1), a.Digest().New().Size()
+	for at := 0; at+size <= min(len(ofA), len(ofB)) && bytes.Equal(ofA[at:at+size], ofB[at:at+size]); at += size {
+		n++
+	}
+	return n
 }
