@@ -140,7 +140,10 @@ func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest)
 	}
 	if _, err := c.m.store.Stat(d); err != nil {
 		// The store has the manifest in memory only: another goroutine is still writing it, or an earlier write has failed.
-		_ = c.m.store.PutManifest(d, found.MediaType, found.Raw, oci.Repository{}) // the store raises an alarm
+		// found may have the media type that a member has told the catalog, and the stored type counts for all repositories.
+		if held, _, err := c.m.store.Manifest(d); err == nil {
+			_ = c.m.store.PutManifest(d, held, found.Raw, oci.Repository{}) // the store raises an alarm
+		}
 	}
 	if c.m.hosts(repo) {
 		c.m.links.addManifest(repo, d, found.Size, nil) // for pulls while the catalog cannot be reached
