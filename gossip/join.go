@@ -63,7 +63,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 		case address := <-g.discovered:
 			g.contact(ctx, list, []string{address})
 		case <-g.confirmed:
-			g.contact(ctx, list, sample(g.unlisted(), maxRejoins))
+			g.contact(ctx, list, g.sampleUnlisted())
 		case <-timer.C:
 			targets := g.joinTargets(ctx)
 			g.contact(ctx, list, targets)
@@ -86,11 +86,15 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// unlisted returns the gossip addresses of the other present members that memberlist does not list. NotifyAlive refuses a member
-// until it has answered, so memberlist needs its entry once more.
-func (g *Gossip) unlisted() (addresses []string) {
-	for _, m := range g.Members() {
-		if m.Alive() && m.ID != g.cfg.ID && !g.claims.lists(m.ID) {
+// sampleUnlisted picks maxRejoins other present members at random, and returns the gossip addresses of those that memberlist does
+// not list. NotifyAlive refuses a member until it has answered, so memberlist needs its entry once more.
+//
+// A node that lists nobody gets maxRejoins addresses. A node that lacks one member of many rarely gets one, and waits for gossip.
+// Otherwise every node of a large farm would exchange its whole list with each new member.
+func (g *Gossip) sampleUnlisted() (addresses []string) {
+	others := slices.DeleteFunc(g.Members(), func(m member.Member) bool { return !m.Alive() || m.ID == g.cfg.ID })
+	for _, m := range sample(others, maxRejoins) {
+		if !g.claims.lists(m.ID) {
 			addresses = append(addresses, m.GossipAddr)
 		}
 	}
@@ -124,8 +128,8 @@ func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addre
 }
 
 // joinTargets returns the addresses that join contacts next: seeds and known peers that are not present members, some
-// absent members (another part of a divided farm may have them), and some members whose last reported ring differed
-// from this node's.
+// absent members (another part of a divided farm may have them), some members that memberlist lacks, and some members
+// whose last reported ring differed from this node's.
 func (g *Gossip) joinTargets(ctx context.Context) []string {
 	here := make(map[string]bool)
 	var gone, out []string
@@ -145,6 +149,7 @@ func (g *Gossip) joinTargets(ctx context.Context) []string {
 	}
 	out = slices.DeleteFunc(out, func(address string) bool { return here[address] })
 	out = append(out, sample(gone, maxRejoins)...) // even if a present member claims the same address
+	out = append(out, g.sampleUnlisted()...)
 	for _, id := range sample(g.ringHashes.stale(time.Now(), g.cfg.Timings.DisagreeAfter), maxRejoins) {
 		if m, ok := g.Member(id); ok && m.Alive() {
 			out = append(out, m.GossipAddr)
@@ -155,7 +160,7 @@ func (g *Gossip) joinTargets(ctx context.Context) []string {
 }
 
 // sample returns up to n random elements of all. It changes the order of all.
-func sample(all []string, n int) []string {
+func sample[T any](all []T, n int) []T {
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all[:min(n, len(all))]
 }

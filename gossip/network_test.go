@@ -29,6 +29,9 @@ type network struct {
 	questions atomic.Int64 // calls of Config.Ask by all nodes
 	// starting is called when the memberlist of a node listens, but has no entry for that node yet. It may be nil.
 	starting func()
+	// refuses reports whether a gossip connection between two addresses fails. It may be nil.
+	refuses func(from, to string) bool
+	latency time.Duration // of each call of Config.Ask
 }
 
 func newNetwork(t *testing.T) *network {
@@ -106,7 +109,7 @@ func (t *transport) DialTimeout(to string, timeout time.Duration) (net.Conn, err
 		time.Sleep(timeout)
 		return nil, errors.New("timeout")
 	}
-	if dest == nil {
+	if dest == nil || t.net.refuses != nil && t.net.refuses(t.address, to) {
 		return nil, errors.New("connection refused")
 	}
 	here, there := net.Pipe()
@@ -137,6 +140,7 @@ func (t *transport) Shutdown() error {
 func (n *network) ask(from, id string) func(context.Context, string, []byte) (string, []byte, error) {
 	return func(ctx context.Context, address string, announcement []byte) (string, []byte, error) {
 		n.questions.Add(1)
+		time.Sleep(n.latency)
 		dest, cut := n.reach(from, strings.TrimSuffix(address, "7")+"6")
 		if cut {
 			select {
