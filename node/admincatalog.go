@@ -74,10 +74,14 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	}
 }
 
-// BackUpCatalog writes a backup of the farm's catalog to w. It fails when the catalog has no leader, and when w fails; w
-// may then have a part of the backup.
+// BackUpCatalog writes a backup of the farm's catalog to w, and then raises the epoch of the trust state. It fails when the
+// catalog has no leader, and when w fails; the bytes in w must then not be used.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
-	return adminError(o.n.catalog.Backup(ctx, w))
+	err := o.n.catalog.Backup(ctx, w)
+	if t := o.n.trust; err == nil && t != nil && t.Mode() == trust.Auto {
+		err = t.OutdateBackups(ctx)
+	}
+	return adminError(err)
 }
 
 // RestoreCatalog founds a new catalog on this node from a backup, and pauses garbage collection. It waits for some seconds

@@ -192,3 +192,39 @@ func TestARevokedNodeKeepsNobodyFromDraining(t *testing.T) {
 		t.Errorf("ReserveDrain after the revocation = %v; want the slot that mallory had", err)
 	}
 }
+
+// The backup has the token, but not the nodes that have joined with it. So a revocation cannot find the token, and the IDs are free.
+func TestARestoreBringsBackNoTokenThatWasUsedAfterTheBackup(t *testing.T) {
+	n := runNodeWith(t, trust.Auto)
+	ctx, o := t.Context(), adminBackend{n}
+	if err := n.trust.SetTrustedPlaces(ctx, 0); err != nil {
+		t.Fatal(err)
+	}
+	token, _, err := n.trust.CreateToken(ctx, time.Hour, 10, false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	join := func(id string) error {
+		other, err := trust.Open(trust.Config{Dir: t.TempDir(), Node: id, Farm: n.cfg.Farm, Mode: trust.Auto},
+			trust.Dependencies{Catalog: trustCatalog{n.trust}, Membership: trustMembership{n.trust}}, slog.New(slog.DiscardHandler))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return other.Join(ctx, token, []string{n.gossip.Self().GossipAddr})
+	}
+	var backup bytes.Buffer
+	if err := o.BackUpCatalog(ctx, &backup); err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(join("stolen"), join("honest"), o.RestoreCatalog(ctx, &backup, true)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := n.trust.Revoke(ctx, "stolen"); err != nil {
+		t.Fatal(err)
+	}
+	for _, id := range []string{"thief", "honest"} {
+		if err := join(id); !errors.Is(err, trust.ErrBadToken) {
+			t.Errorf("Join() as %q with the token of the revoked node = %v; want %v", id, err, trust.ErrBadToken)
+		}
+	}
+}

@@ -324,3 +324,24 @@ func (o *operations) RotateGossipKey(ctx context.Context) error {
 	o.replica.publish(ctx)
 	return nil
 }
+
+// OutdateBackups raises the epoch of the State, and sends the State to all members. Call it after a backup of the catalog. Voters
+// recognize a restored backup only by its older epoch, and a join does not raise the epoch. It fails when the catalog lacks this
+// node's State or does not answer.
+func (o *operations) OutdateBackups(ctx context.Context) error {
+	err := o.replica.whenFounded(ctx, func() error {
+		known := o.creds.state.Load().Epoch // read first: the catalog must be at least as new
+		_, err := o.records.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
+			if !exists || f.GetEpoch() < known {
+				return keep, errNotFounded
+			}
+			return put, nil
+		})
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("raise the epoch after a backup: %w", err)
+	}
+	o.replica.publish(ctx)
+	return nil
+}
