@@ -271,3 +271,22 @@ func TestANodeThatHasMissedAReadmissionDoesNotUndoIt(t *testing.T) {
 		})
 	}
 }
+
+// A member can keep a node that starts out of gossip. No voter then knows the node, or tells it of the revocation.
+func TestANodeThatKnowsNoVoterLearnsOfARevocationSoon(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "stolen", "alone")
+		farm.mu.Lock()
+		farm.isolated["alone"] = true
+		farm.mu.Unlock()
+		alone := all[2].restart()
+		time.Sleep(time.Minute)
+		_ = alone.peerPort.Close()
+		if report, err := all[0].Revoke(t.Context(), "stolen"); err != nil || report.Missed != 1 {
+			t.Fatalf("Revoke() = %+v, %v; want one missed member", report, err)
+		}
+		farm.eventually(5*time.Minute, "the node has the revocation and the new gossip key", func() bool {
+			return alone.IsRevoked("stolen") && farm.converged("stolen")
+		})
+	})
+}

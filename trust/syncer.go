@@ -16,6 +16,7 @@ import (
 const (
 	syncEvery       = time.Hour
 	syncEveryVoter  = time.Minute // nodes with the CA: they have to notice when the catalog was lost
+	syncEveryAlone  = time.Minute // nodes that know no voter: no voter may know them, or send them a revocation
 	firstSyncPause  = time.Second // after a failure, doubled up to lastSyncPause
 	lastSyncPause   = time.Minute
 	largeFarm       = 64 // from so many members on, they do not all ask at once
@@ -47,9 +48,9 @@ type syncer struct {
 	replacedSince time.Time
 }
 
-// run keeps this node's State up to date: it synchronizes every hour, on nodes with the CA every minute, and soon after
-// NoteEpoch and syncSoon. After a failure it tries again with growing pauses of at most a minute. It returns when ctx
-// ends.
+// run keeps this node's State up to date: it synchronizes every hour, and soon after NoteEpoch and syncSoon. A node that has
+// the CA or knows no voter does so every minute. After a failure it tries again with growing pauses of at most a minute. It
+// returns when ctx ends.
 func (s *syncer) run(ctx context.Context) error {
 	pause := firstSyncPause    // after a failure
 	ignore := time.Duration(0) // for so long announcements do not cause a synchronization
@@ -127,6 +128,9 @@ func (s *syncer) sync(ctx context.Context, announced uint64) (next time.Duration
 			if err := sleep(ctx, rand.N(largeFarmSpread)); err != nil {
 				return 0, err
 			}
+		}
+		if len(s.membership.Voters()) == 0 {
+			next = syncEveryAlone
 		}
 		return next, s.replica.fetch(ctx, announced)
 	}
