@@ -9,6 +9,7 @@
 // Where to look:
 //
 //	access.go       who may read a repository, and visibility.go what is remembered of that
+//	permissions.go  whether the upstream accepts a client's own credential
 //	upstreams.go    which credential an upstream is asked with
 //	cache.go        what upstreams have said, as long as the nodes that passed it on are trusted
 //	members.go      what ordinary members are told about repositories that are not public
