@@ -6,8 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
@@ -48,7 +46,36 @@ func (s State) withRevocations(lost []*trustpb.Revocation, old State) State {
 	return s
 }
 
-// restoreRevocations stores the revocations of this node's State that the catalog has lost, and sends the new State to all
+// missedBy returns the revoked and readmitted nodes of s that the older record f lacks, although f has reached their epoch.
+// A voter that has missed them has then written f. missedBy ignores those from before oldest.
+func (s State) missedBy(f *trustpb.FarmRecord, oldest time.Time) []*trustpb.Revocation {
+	return slices.DeleteFunc(s.revocations(), func(r *trustpb.Revocation) bool {
+		same := func(other *trustpb.Revocation) bool {
+			return other.GetNode() == r.GetNode() && other.GetEpoch() == r.GetEpoch()
+		}
+		return r.GetEpoch() > f.GetEpoch() || r.GetAt() < oldest.UnixNano() || slices.ContainsFunc(f.GetRevoked(), same)
+	})
+}
+
+// revokeAgain revokes the nodes in lost with the time and epoch of again, removes their trust and requests a new gossip key. The
+// caller stores the farm's record f. revokeAgain fails with errListFull.
+//
+// It also revokes readmitted nodes. The former holder of the ID may have got a certificate with a later epoch meanwhile, and
+// no node can tell that from a certificate of the new holder.
+func revokeAgain(f *trustpb.FarmRecord, lost []*trustpb.Revocation, again Revocation) error {
+	for _, r := range lost {
+		distrust(f, r.GetNode())
+		if err := addRevocation(f, &trustpb.Revocation{Node: r.GetNode(), At: again.At.UnixNano(), Epoch: again.Epoch}, fullForRevocations); err != nil {
+			return err
+		}
+	}
+	if len(lost) > 0 {
+		requestRotation(f)
+	}
+	return nil
+}
+
+// restoreRevocations revokes the nodes again whose revocation or readmission the catalog has lost, and sends the new State to all
 // members. It also deletes all join tokens then, and requests a new gossip key. It leaves a catalog with an older State to
 // records.restore. It fails with errListFull, and when the catalog does not answer.
 func (s *syncer) restoreRevocations(ctx context.Context) error {
@@ -70,16 +97,8 @@ func (s *syncer) restoreRevocations(ctx context.Context) error {
 		if len(lost) == 0 {
 			return keep, nil
 		}
-		for _, r := range lost {
-			if !r.GetReadmitted() {
-				r.Epoch = f.GetEpoch() + 1 // the node may have got a certificate meanwhile
-			}
-		}
-		merged := State{Trusted: f.GetTrusted(), Revoked: stored.Revoked, Readmitted: stored.Readmitted}.withRevocations(lost, known)
-		f.Trusted, f.Revoked = merged.Trusted, merged.revocations()
-		requestRotation(f)
-		if proto.Size(f) > fullForRevocations {
-			return keep, errListFull
+		if err := revokeAgain(f, lost, Revocation{At: now, Epoch: f.GetEpoch() + 1}); err != nil {
+			return keep, err
 		}
 		return put, s.records.deleteOutdated(ctx, known)
 	})

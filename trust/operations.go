@@ -210,7 +210,7 @@ func (o *operations) restoreCatalog(ctx context.Context) error {
 	if known.Epoch == 0 || signer == nil && o.cfg.Mode != FromFiles {
 		return nil
 	}
-	_, err := o.records.restore(ctx, signer, known)
+	_, err := o.records.restore(ctx, o.cfg, signer, known)
 	return err
 }
 

@@ -260,12 +260,17 @@ func addRevocation(f *trustpb.FarmRecord, r *trustpb.Revocation, limit int) erro
 // comes from a backup. The revocations of both are kept. s contains the farm's CA; it is nil in mode FromFiles, where
 // the catalog has only revocations. When the catalog is as new as known or belongs to another farm, nothing changes.
 // Before it changes an older record, it deletes the tokens and keys that revoked nodes may know; see deleteOutdated.
-// restore returns the catalog's record. It fails when the catalog does not answer.
-func (r records) restore(ctx context.Context, s *signer, known State) (*trustpb.FarmRecord, error) {
+// It revokes the nodes of State.missedBy again. restore returns the catalog's record. It fails when the catalog does not answer.
+func (r records) restore(ctx context.Context, cfg Config, s *signer, known State) (*trustpb.FarmRecord, error) {
 	return r.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
 		if known.Epoch <= f.GetEpoch() || exists && !bytes.Equal(f.GetCas().GetRoot(), known.Root) {
 			return keep, nil
 		}
+		now, err := r.catalog.Now(ctx)
+		if err != nil {
+			return keep, err
+		}
+		missed := known.missedBy(f, cfg.oldestRevocation(now))
 		var all State
 		all.setRevocations(f.GetRevoked())
 		maps.Copy(all.Revoked, known.Revoked)
@@ -287,7 +292,10 @@ func (r records) restore(ctx context.Context, s *signer, known State) (*trustpb.
 		if known.NextCAs.Number > 0 {
 			f.NextCas = caListToProto(known.NextCAs)
 		}
-		return put, s.restoreSecrets(f, known)
+		if err := s.restoreSecrets(f, known); err != nil {
+			return keep, err
+		}
+		return put, revokeAgain(f, missed, Revocation{At: now, Epoch: f.GetEpoch()})
 	})
 }
 

@@ -239,6 +239,9 @@ func TestOldCertificatesStayVoidAlthoughTheCatalogHasLostAReadmission(t *testing
 		if c := connect(t, old.Trust, stale.Trust, stale.id); c.acceptedError == nil || stale.IsTrusted("old") {
 			t.Error("the voter accepts or trusts the old certificate")
 		}
+		if err := stale.Readmit(t.Context(), "old"); err != nil {
+			t.Fatal(err)
+		}
 		if _, err := farm.joinAs("old", farm.token(stale, 1)); err != nil {
 			t.Errorf("Join() with a new token and a new key = %v", err)
 		}
@@ -289,4 +292,73 @@ func TestANodeThatKnowsNoVoterLearnsOfARevocationSoon(t *testing.T) {
 			return alone.IsRevoked("stolen") && farm.converged("stolen")
 		})
 	})
+}
+
+// An operator gives the ID to another node, and the voter that has missed this renews the certificate of the former holder.
+func TestACertificateFromAVoterThatHasMissedAReadmissionBecomesVoid(t *testing.T) {
+	for name, rotations := range map[string]struct{ before, after int }{
+		"the restored catalog has the higher epoch": {before: 0, after: 3},
+		"the other nodes have the higher epoch":     {before: 3, after: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				all := farm.start(3, "a", "b", "stale", "old")
+				a, stale, old := all[0], all[2], all[3]
+				stale.stop()
+				old.stop()
+				backup := farm.backup()
+				if err := a.Readmit(t.Context(), "old"); err != nil {
+					t.Fatal(err)
+				}
+				a.rotateKeys(rotations.before)
+				farm.stop()
+				farm.restore(backup, "stale")
+				stale = stale.restart()
+				stale.rotateKeys(rotations.after)
+				if err := old.enrollment.renewAt(t.Context(), "stale"); err != nil {
+					t.Fatal(err)
+				}
+
+				a = a.restart()
+				time.Sleep(5 * time.Minute)
+				for _, n := range []*virtualNode{a, stale} {
+					if c := connect(t, old.Trust, n.Trust, n.id); c.acceptedError == nil {
+						t.Errorf("%s accepts the former holder of the ID", n.id)
+					}
+				}
+				if err := stale.Readmit(t.Context(), "old"); err != nil {
+					t.Fatal(err)
+				}
+				if err := old.enrollment.renewAt(t.Context(), "stale"); !errors.Is(err, ErrRevoked) {
+					t.Errorf("renewAt() after another Readmit() = %v; want %v", err, ErrRevoked)
+				}
+			})
+		})
+	}
+}
+
+// backup returns a copy of the catalog.
+func (f *virtualFarm) backup() map[string]Entry {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return maps.Clone(f.catalog)
+}
+
+// restore replaces the catalog by backup, with a single voter.
+func (f *virtualFarm) restore(backup map[string]Entry, voter string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.catalog, f.voters = backup, []string{voter}
+}
+
+// rotateKeys replaces the gossip key that many times, and lets each rotation end. One rotation takes four epochs.
+func (n *virtualNode) rotateKeys(times int) {
+	n.farm.t.Helper()
+	time.Sleep(time.Minute)
+	for range times {
+		if err := n.RotateGossipKey(n.farm.t.Context()); err != nil {
+			n.farm.t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+	}
 }

@@ -162,7 +162,7 @@ func (s *syncer) syncCatalog(ctx context.Context, signer *signer) (*trustpb.Farm
 	}
 	restored := known.Epoch > f.GetEpoch()
 	if restored {
-		if f, err = s.records.restore(ctx, signer, known); err != nil {
+		if f, err = s.records.restore(ctx, s.creds.cfg, signer, known); err != nil {
 			return nil, fmt.Errorf("store the farm's trust state in the catalog: %w", err)
 		}
 		if !s.replica.sameFarm(ctx, f) { // another founder was faster
