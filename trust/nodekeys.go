@@ -188,8 +188,9 @@ func checkNodeKeys(c *trustpb.NodeKeys) error {
 }
 
 // restoreFromCopy writes the node keys from the copy on disk to a catalog that has lost them. It does not change
-// records that the catalog has. It fails when the file cannot be read or the catalog does not answer.
-func (k *nodeKeys) restoreFromCopy(ctx context.Context) error {
+// records that the catalog has. It skips the keys that the readmitted nodes of known had before their revocation. It fails when
+// the file cannot be read or the catalog does not answer.
+func (k *nodeKeys) restoreFromCopy(ctx context.Context, known State) error {
 	nodes, err := k.readCopy()
 	if err != nil {
 		return err
@@ -199,6 +200,9 @@ func (k *nodeKeys) restoreFromCopy(ctx context.Context) error {
 		return err
 	}
 	for _, n := range nodes {
+		if revocation, ok := known.Readmitted[n.GetId()]; ok && n.GetJoined() <= revocation.At.UnixNano() {
+			continue // a voter can get a State without the catalog, so its copy may be older
+		}
 		r := &trustpb.NodeRecord{
 			KeySha256: n.GetKeySha256(), Expires: now.Add(k.cfg.Lifetime).UnixNano(),
 			Joined: cmp.Or(n.GetJoined(), now.UnixNano()), Tokens: n.GetTokens(), Inviters: n.GetInviters(), // a copy of v0.1.0 has none of these

@@ -337,6 +337,38 @@ func TestACertificateFromAVoterThatHasMissedAReadmissionBecomesVoid(t *testing.T
 	}
 }
 
+// A renewal without a certificate of the present CA needs only the key that the catalog has.
+func TestAnOldCopyOfTheNodeKeysBringsNoReadmittedKeyBack(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "b", "off", "old")
+		a, off, old := all[0], all[2], all[3]
+		a.rotateKeys(1) // voters copy the keys in each epoch
+		off.stop()
+		old.stop()
+		if err := a.Readmit(t.Context(), "old"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		farm.setCatalogDown(true)
+		off = off.restart()
+		farm.eventually(time.Minute, "the voter has the State", func() bool { return off.State().Epoch == a.State().Epoch })
+		a.stop()
+		all[1].stop()
+		farm.restore(map[string]Entry{}, "off")
+		farm.setCatalogDown(false)
+		time.Sleep(5 * time.Minute)
+
+		req, err := old.credentials.renewRequest()
+		if err != nil {
+			t.Fatal(err)
+		}
+		req.GetRenew().Certificate = old.State().Root
+		if _, _, err := old.enrollment.client.ask(t.Context(), "off", old.State().anchor(), req); !errors.Is(err, ErrTooOld) {
+			t.Errorf("renewal with the key from before Readmit() = %v; want %v", err, ErrTooOld)
+		}
+	})
+}
+
 // backup returns a copy of the catalog.
 func (f *virtualFarm) backup() map[string]Entry {
 	f.mu.Lock()

@@ -187,7 +187,7 @@ func (s *syncer) syncCatalog(ctx context.Context, signer *signer) (*trustpb.Farm
 func (s *syncer) syncNodeKeys(ctx context.Context, restored bool) error {
 	if restored {
 		s.keyStored = false
-		if err := s.nodeKeys.restoreFromCopy(ctx); err != nil {
+		if err := s.nodeKeys.restoreFromCopy(ctx, s.creds.State()); err != nil {
 			return err
 		}
 	}
