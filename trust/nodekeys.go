@@ -37,13 +37,16 @@ type nodeKeys struct {
 //
 // proven says that a certificate proves that the ID belongs to the key. confirm then stores a missing record, because the
 // catalog was lost. Otherwise it fails with ErrTooOld when there is no record, and when the last certificate in it expired
-// more than RenewGrace ago. It fails with ErrRevoked when there is no record because the node was readmitted after known.
+// more than RenewGrace ago. It does so too when the node was readmitted under the present list of CAs. It fails with ErrRevoked
+// when there is no record because the node was readmitted after known.
 func (k *nodeKeys) confirm(ctx context.Context, node string, keyHash [32]byte, known *checkedState, proven bool) error {
 	now, err := k.records.catalog.Now(ctx)
 	if err != nil {
 		return err
 	}
 	expires := now.Add(k.cfg.Lifetime)
+	// The new holder of such an ID has a certificate of the present CA. A restored catalog may have the key of the former one.
+	readmitted := known.Readmitted[node].Epoch >= firstEpoch(known.Number)
 	for {
 		r, index, err := load(ctx, k.records.catalog, nodeKeysKey+node, checkNodeRecord)
 		last := time.Unix(0, r.GetExpires())
@@ -52,7 +55,7 @@ func (k *nodeKeys) confirm(ctx context.Context, node string, keyHash [32]byte, k
 			return err
 		case index != 0 && !bytes.Equal(r.GetKeySha256(), keyHash[:]):
 			return ErrIDTaken
-		case !proven && (index == 0 || now.Sub(last) > k.cfg.RenewGrace):
+		case !proven && (index == 0 || readmitted || now.Sub(last) > k.cfg.RenewGrace):
 			return ErrTooOld
 		case index != 0 && r.GetCaNumber() == known.Number && expires.Sub(last) < k.cfg.Lifetime/10: // frequent renewals write nothing
 			return nil

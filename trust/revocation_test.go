@@ -358,15 +358,51 @@ func TestAnOldCopyOfTheNodeKeysBringsNoReadmittedKeyBack(t *testing.T) {
 		farm.setCatalogDown(false)
 		time.Sleep(5 * time.Minute)
 
-		req, err := old.credentials.renewRequest()
-		if err != nil {
+		if err := old.renewByKey("off"); !errors.Is(err, ErrTooOld) {
+			t.Errorf("renewal with the key from before Readmit() = %v; want %v", err, ErrTooOld)
+		}
+		if _, ok := farm.backup()[nodeKeysKey+"old"]; ok {
+			t.Error("the catalog has the key from before Readmit()")
+		}
+	})
+}
+
+func TestAKeyThatWasStoredInAnOlderCatalogGetsNoCertificateAfterAReadmission(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "b", "stale", "old")
+		a, stale, old := all[0], all[2], all[3]
+		token := farm.token(a, 1)
+		stale.stop()
+		old.stop()
+		backup := farm.backup()
+		if err := a.Readmit(t.Context(), "old"); err != nil {
 			t.Fatal(err)
 		}
-		req.GetRenew().Certificate = old.State().Root
-		if _, _, err := old.enrollment.client.ask(t.Context(), "off", old.State().anchor(), req); !errors.Is(err, ErrTooOld) {
+		time.Sleep(time.Minute)
+		farm.stop()
+		farm.restore(backup, "stale")
+		stale.restart()
+		time.Sleep(time.Minute)
+		if _, _, err := old.enrollment.client.join(t.Context(), "stale", token); err != nil { // its record is now newer than Readmit
+			t.Fatal(err)
+		}
+		a.restart()
+		time.Sleep(5 * time.Minute)
+		if err := old.renewByKey("stale"); !errors.Is(err, ErrTooOld) {
 			t.Errorf("renewal with the key from before Readmit() = %v; want %v", err, ErrTooOld)
 		}
 	})
+}
+
+// renewByKey asks a join server for a certificate. It shows none of the farm's CA, so only the node's key counts.
+func (n *virtualNode) renewByKey(address string) error {
+	req, err := n.credentials.renewRequest()
+	if err != nil {
+		return err
+	}
+	req.GetRenew().Certificate = n.State().Root
+	_, _, err = n.enrollment.client.ask(n.farm.t.Context(), address, n.State().anchor(), req)
+	return err
 }
 
 // backup returns a copy of the catalog.
