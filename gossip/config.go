@@ -44,7 +44,7 @@ type Config struct {
 	KnownPeers []string
 	// HoldDown is the time for which an absent member stays in the ring. Default 10 minutes.
 	HoldDown time.Duration
-	// Keys are up to 4 AES-256 keys of 32 bytes for gossip. The first encrypts; all decrypt. Without keys, gossip is not
+	// Keys are up to 8 AES-256 keys of 32 bytes for gossip. The first encrypts; all decrypt. Without keys, gossip is not
 	// encrypted. SetKeys changes them.
 	Keys [][]byte
 	// TLSHandler gets the TCP connections that start with a TLS handshake, from its first byte. It must not block, and must

@@ -126,6 +126,20 @@ func TestTheKeyOfARunningFarmIsRotated(t *testing.T) {
 	})
 }
 
+// A trust state has up to eight keys. It has five when a backup from one rotation is restored during another.
+func TestAFarmRunsWithAsManyKeysAsATrustStateHas(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var keys [][]byte
+		for n := range byte(8) {
+			keys = append(keys, key(n))
+		}
+		nodes := sealedFarm(t, newNetwork(t), 2, func(cfg *gossip.Config) { cfg.Keys = keys })
+		if err := nodes[0].SetKeys(keys); err != nil {
+			t.Errorf("SetKeys() with eight keys = %v", err)
+		}
+	})
+}
+
 func TestARunningFarmStartsToEncrypt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)

@@ -14,8 +14,9 @@ import (
 
 const (
 	keyBytes = 32 // AES-256
-	// maxKeys limits the cost of an invalid message, which is tried with every key. A key rotation needs two.
-	maxKeys = 4
+	// maxKeys limits the cost of an invalid message, which is tried with every key. A key rotation needs two. It must be
+	// at least the limit of package trust: a node cannot start with more keys on disk.
+	maxKeys = 8
 )
 
 // Format of memberlist's encrypted messages: a version byte, a nonce, and the output of AES-GCM.
@@ -152,7 +153,7 @@ func (k *keys) accepts(message, before, scratch []byte) bool {
 }
 
 // SetKeys replaces the keys of the running gossip. The first key encrypts, all of them decrypt. It fails unless there
-// are 1 to 4 keys of 32 bytes. Encryption cannot be switched off again.
+// are 1 to 8 keys of 32 bytes. Encryption cannot be switched off again.
 //
 // To introduce a new key without losing members, call SetKeys three times: with the new key after the old one, before
 // it, and alone. All members must finish a step before the next one starts.

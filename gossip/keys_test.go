@@ -38,7 +38,7 @@ func TestMessagesAreDecryptedWithTheCurrentKeys(t *testing.T) {
 	}
 	for range 500 {
 		var list [][]byte
-		for _, n := range random.Perm(6)[:1+random.IntN(maxKeys)] {
+		for _, n := range random.Perm(maxKeys + 2)[:1+random.IntN(maxKeys)] {
 			list = append(list, key(byte(n)))
 		}
 		if err := k.set(list); err != nil {
@@ -48,7 +48,7 @@ func TestMessagesAreDecryptedWithTheCurrentKeys(t *testing.T) {
 		if len(ring) != len(list) || !bytes.Equal(ring[0], list[0]) {
 			t.Fatalf("the library has %x; want %x, the first first", ring, list)
 		}
-		for n := range byte(6) {
+		for n := range byte(maxKeys + 2) {
 			set := slices.ContainsFunc(list, func(l []byte) bool { return l[0] == n })
 			has := slices.ContainsFunc(ring, func(l []byte) bool { return l[0] == n })
 			opens := k.accepts(seal(t, key(n), []byte(emptyPing), []byte("head")), []byte("head"), nil)
@@ -101,7 +101,7 @@ func TestInvalidKeysAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	for what, list := range map[string][][]byte{
-		"none": nil, "a short one": {key(1)[:16]}, "too many": {key(1), key(2), key(3), key(4), key(5)}, "an empty one": {key(1), {}},
+		"none": nil, "a short one": {key(1)[:16]}, "too many": slices.Repeat([][]byte{key(1)}, maxKeys+1), "an empty one": {key(1), {}},
 	} {
 		if err := g.SetKeys(list); err == nil {
 			t.Errorf("SetKeys of %s = nil; want an error", what)
