@@ -64,7 +64,11 @@ func (d delegate) noteListed(n *memberlist.Node) {
 		return
 	}
 	// The rest of the metadata is for information only.
-	if d.table.update(m, n.Meta, time.Now()) {
+	changed := d.table.update(m, n.Meta, time.Now())
+	if d.isBlocked(m.ID) { // since the first check, too late for ApplyBlocklist
+		d.table.removeIf(d.isBlocked)
+	}
+	if changed {
 		d.noteChange()
 	}
 }
