@@ -410,11 +410,11 @@ func (p *Partial) writeUnchecked(i int, at int64, data []byte) error {
 }
 
 // HasBytes reports whether all n bytes from off are on disk and come from the upstream: this node has read them there itself, or
-// it has computed the midstates that verify them.
+// it has computed the midstates that verify them. It returns false after Fail or Drop: a later Partial may overwrite the file.
 func (p *Partial) HasBytes(off, n int64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.set.hasBytes(off, n, func(i int) bool { return p.window.pieces[i] != nil })
+	return p.err == nil && p.set.hasBytes(off, n, func(i int) bool { return p.window.pieces[i] != nil })
 }
 
 // ReadUnchecked reads len(buf) bytes from off, which the caller must verify. It returns false when HasBytes is false for them;

@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/piece"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/tracker"
@@ -174,65 +175,116 @@ func (o *pieceOwner) Piece(context.Context, *transferpb.PieceRequest) (*transfer
 	return &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_OK, Data: o.data[o.offered*mib:][:mib]}, nil
 }
 
+// A pieceFarm has the trusted node a, and mallory, which owns a blob of two pieces.
+type pieceFarm struct {
+	a          *testNode
+	owner      *pieceOwner
+	mallory    transferpb.TransferClient // calls a
+	digest     oci.Digest
+	data, evil []byte
+}
+
+func newPieceFarm(t *testing.T, f *testFarm) pieceFarm {
+	owner := &pieceOwner{}
+	f.hostile = map[string]transferpb.TransferServer{"mallory": owner}
+	all := f.nodes("a", "mallory")
+	data, d := f.ownedBy(all[0].known.View(), "mallory", 2*mib, "two lists")
+	conn, err := all[1].network.Conn("a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return pieceFarm{all[0], owner, transferpb.NewTransferClient(conn), d, data, bytes.Repeat([]byte("evil"), len(data)/4)}
+}
+
+// startFetch makes node a fetch the blob for mallory, until the caller calls leave.
+func (p pieceFarm) startFetch(t *testing.T) (leave func()) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	stream, err := p.mallory.Register(ctx)
+	if err == nil {
+		err = stream.Send(&transferpb.RegisterRequest{
+			Digest: p.digest.String(), Upstream: testRepo.Upstream, Repository: testRepo.Path, Lost: []string{"mallory"},
+			Node: &transferpb.Node{Id: "mallory", Address: "mallory"},
+		})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(time.Second) // the node gets the offered piece
+	return cancel
+}
+
+// leavePiece makes node a fetch piece i of data, and blocks until that fetch has ended.
+func (p pieceFarm) leavePiece(t *testing.T, data []byte, i int) {
+	t.Helper()
+	p.owner.offer(listOf(p.digest, data, "mallory"), data, i)
+	leave := p.startFetch(t)
+	s := p.a.find(p.digest)
+	leave()
+	<-s.closed
+}
+
+// requestRange makes node a read one unit from off for mallory.
+func (p pieceFarm) requestRange(ctx context.Context, off int64) {
+	_, _ = p.mallory.Range(ctx, &transferpb.RangeRequest{
+		Digest: p.digest.String(), Upstream: testRepo.Upstream, Repository: testRepo.Path, Size: 2 * mib, Offset: off, Length: BlockUnit, Node: "mallory",
+	})
+}
+
 // Mallory leaves the true last piece on a node, while its request for a range waits for the size. The node then issues a list of its
 // own for that range. Mallory adds a forged midstate to this list, and a matching first piece. So both pieces were checked once.
 func TestPiecesOfTwoListsDoNotMakeABlobWhole(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newMalloryFarm(t)
-		owner, sizes, change := &pieceOwner{}, &slowSize{Documents: f.up, done: make(chan struct{})}, f.change
-		f.hostile = map[string]transferpb.TransferServer{"mallory": owner}
+		sizes, change := &slowSize{Documents: f.up, done: make(chan struct{})}, f.change
 		f.change = func(id string, c *nodeConfig) {
 			change(id, c)
 			c.parts.Documents = sizes
 		}
-		all := f.nodes("a", "mallory")
-		a := all[0]
-		data, d := f.ownedBy(a.known.View(), "mallory", 2*mib, "two lists")
-		evil := bytes.Repeat([]byte("evil"), len(data)/4)
-		conn, err := all[1].network.Conn("a")
-		if err != nil {
-			t.Fatal(err)
-		}
-		mallory := transferpb.NewTransferClient(conn)
-		startFetch := func() context.CancelFunc {
-			ctx, cancel := context.WithCancel(t.Context())
-			stream, err := mallory.Register(ctx)
-			if err == nil {
-				err = stream.Send(&transferpb.RegisterRequest{
-					Digest: d.String(), Upstream: testRepo.Upstream, Repository: testRepo.Path, Lost: []string{"mallory"},
-					Node: &transferpb.Node{Id: "mallory", Address: "mallory"},
-				})
-			}
-			if err != nil {
-				t.Fatal(err)
-			}
-			time.Sleep(time.Second) // the node gets the offered piece
-			return cancel
-		}
-		leavePiece := func(data []byte, i int) {
-			owner.offer(listOf(d, data, "mallory"), data, i)
-			leave := startFetch()
-			s := a.find(d)
-			leave()
-			<-s.closed
-		}
+		p := newPieceFarm(t, f)
 
 		var ranges sync.WaitGroup
-		ranges.Go(func() {
-			_, _ = mallory.Range(t.Context(), &transferpb.RangeRequest{
-				Digest: d.String(), Upstream: testRepo.Upstream, Repository: testRepo.Path, Size: 2 * mib, Length: BlockUnit, Node: "mallory",
-			})
-		})
+		ranges.Go(func() { p.requestRange(t.Context(), 0) })
 		synctest.Wait()
-		leavePiece(data, 1)
+		p.leavePiece(t, p.data, 1)
 		close(sizes.done)
 		ranges.Wait()
-		leavePiece(evil, 0)
-		defer startFetch()()
+		p.leavePiece(t, p.evil, 0)
+		defer p.startFetch(t)()
 
-		got, err := a.getPart(t.Context(), Want{Repository: testRepo, Digest: d, Size: 2 * mib}, 0, 1000)
-		if !bytes.HasPrefix(data, got) || err == nil && len(got) != 1000 {
+		got, err := p.a.getPart(t.Context(), Want{Repository: testRepo, Digest: p.digest, Size: 2 * mib}, 0, 1000)
+		if !bytes.HasPrefix(p.data, got) || err == nil && len(got) != 1000 {
 			t.Errorf("a part of the blob = %.8q…, %v; want the bytes of the blob, or an error", got, err)
 		}
+	})
+}
+
+// A client's block has its second unit on disk, and waits for the first one. Meanwhile mallory lets one fetch fail, which ends the
+// partial blob of that block. The next fetch opens the same file and writes a forged piece over the unit.
+func TestALaterFetchForgesNoBlockThatIsBeingRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newMalloryFarm(t)
+		p, answer := newPieceFarm(t, f), make(chan struct{})
+		f.up.refuses = func(r Reader) error {
+			if r.Node == "" {
+				<-answer
+			}
+			return nil
+		}
+		p.requestRange(t.Context(), BlockUnit)
+
+		var client sync.WaitGroup
+		client.Go(func() {
+			got, _, err := p.a.Block(t.Context(), Want{Repository: testRepo, Digest: p.digest}, 2*mib, 0, 2*BlockUnit)
+			if err != nil || !bytes.Equal(got, p.data[:2*BlockUnit]) {
+				t.Errorf("Block = …%q, %v; want the bytes of the blob", got[max(0, len(got)-8):], err)
+			}
+		})
+		synctest.Wait()
+		p.leavePiece(t, p.evil, 2) // mallory offers no piece yet
+		p.owner.offer(listOf(p.digest, p.evil, "mallory"), p.evil, 0)
+		defer p.startFetch(t)()
+		close(answer)
+		client.Wait()
 	})
 }
