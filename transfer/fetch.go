@@ -291,10 +291,13 @@ func (s *blobSwarm) useWhole(blob *blobstore.Blob) error {
 }
 
 // replace sets a new piece list and its data, and starts a new exchange for it. It closes the old exchange and deletes the old
-// partial blob. from is the node that has sent the list; "" for one of this node. replace closes data and changes nothing when
+// partial blob. from is the node that has sent the list; "" for one of this node. replace closes data and keeps the old list when
 // the blob is whole already or the swarm is over; in the latter case it fails with errEnded. The caller holds content.files
 // alone.
 func (s *blobSwarm) replace(list *piece.List, from string, data blobData) error {
+	if _, old := s.content.get(); old.partial != nil && old.partial != data.partial {
+		old.partial.Drop() // first: its readers must not take the new list as a proof of the old pieces
+	}
 	s.mu.Lock()
 	if _, have := s.content.get(); s.done || have.isWhole() {
 		err := error(nil)
@@ -311,9 +314,6 @@ func (s *blobSwarm) replace(list *piece.List, from string, data blobData) error 
 	s.mu.Unlock()
 	if previous != nil {
 		previous.close()
-	}
-	if old.partial != nil && old.partial != data.partial {
-		old.partial.Drop() // its readers continue with the new data
 	}
 	old.close()
 	s.e.group.Go(x.run)

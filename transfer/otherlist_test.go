@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -287,4 +288,25 @@ func TestALaterFetchForgesNoBlockThatIsBeingRead(t *testing.T) {
 		close(answer)
 		client.Wait()
 	})
+}
+
+// The member sends the true blob in one message. The swarm then has a proven list, which must not vouch for the old pieces.
+func TestAWholeBlobProvesNoPieceOfAnEarlierList(t *testing.T) {
+	c := newListChange(t, newMalloryFarm(t))
+	x := c.use(t, c.forged)
+	if err := c.content.writePiece(x.list, 0, c.evil[:mib]); err != nil {
+		t.Fatal(err)
+	}
+	_, old := c.content.get()
+	x.mu.Lock() // as while the exchange processes a long message of the member
+	var inline sync.WaitGroup
+	inline.Go(func() { _ = c.useSmall(c.data) })
+	for c.current() == x {
+		runtime.Gosched()
+	}
+	if _, err := old.partial.Readable(t.Context(), 0); err == nil {
+		t.Error("clients can read a forged piece while the swarm has a proven list")
+	}
+	x.mu.Unlock()
+	inline.Wait()
 }
