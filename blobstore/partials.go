@@ -47,7 +47,7 @@ type closedPartial struct {
 }
 
 // OpenPartial opens the partial blob of l's digest, or creates it. It may evict other blobs to get the space. All callers
-// share one Partial, and each of them must close it. Pieces that an earlier process has stored are kept as far as they fit l.
+// share one Partial, and each of them must close it. Pieces that an earlier process has stored are kept if all of them fit l.
 // If the blob is open with the same list, the midstates of l are added to that list.
 //
 // It fails with ErrWhole when the blob is whole already, with ErrOtherList when it is open with another list, and with

@@ -205,17 +205,21 @@ func (p *Partial) addList(l *piece.List) error {
 	return err
 }
 
-// resume opens the file that an earlier process has left on disk, and adds its pieces to p as far as they fit p's piece
-// list. When the files are damaged or do not fit, it deletes them, and p.file stays nil.
+// resume opens the file that an earlier process has left on disk, and adds its pieces and metadata to p. The pieces are verified
+// again before their first use. When the files are damaged or do not fit p's piece list, it deletes them, and p.file stays nil.
 func (p *Partial) resume() {
 	ps, d := p.store, p.list.Digest()
 	st, err := ps.readState(d)
-	if err == nil && st.list.Size() == p.list.Size() && st.list.PieceSize() == p.list.PieceSize() {
+	if err == nil && st.list.ID() == p.list.ID() && p.list.Extend(1, st.list.Midstates(1)) == nil {
+		p.list.SetComputed(st.list.Computed())
+	}
+	if err == nil && st.fits(p.list) {
 		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)
 		if err == nil {
 			if info, err := f.Stat(); err == nil && info.Size() == p.list.Size() {
 				p.file = f
-				p.adoptState(st)
+				p.set.resumed, p.set.unverified, p.ranges = st.has, st.unverified, slices.Clone(st.unverified)
+				p.metadata, p.dirty = p.metadata.merged(st.metadata), true
 				return
 			}
 			_ = f.Close()
@@ -224,21 +228,15 @@ func (p *Partial) resume() {
 	_ = ps.removeFiles(d)
 }
 
-// adoptState adds the pieces and the metadata in st, which an earlier process has saved, to p. The pieces are verified
-// again before their first use. adoptState keeps a piece only if both lists have the same midstates up to its end.
-// Otherwise pieces of two lists could complete a blob whose digest nothing has proven.
-func (p *Partial) adoptState(st partialState) {
-	if st.list.ID() == p.list.ID() && p.list.Extend(1, st.list.Midstates(1)) == nil {
-		p.list.SetComputed(st.list.Computed())
+// fits reports whether l has the sizes of st.list, and the same midstates up to the end of every stored piece. Only then may l
+// continue with the file. Pieces of two lists could complete a blob whose digest nothing has proven. And a piece of l could
+// overwrite one that a client still reads.
+func (st partialState) fits(l *piece.List) bool {
+	if st.list.Size() != l.Size() || st.list.PieceSize() != l.PieceSize() {
+		return false
 	}
-	has := st.has
-	if same := commonMidstates(p.list, st.list); same < p.list.Count()-1 { // the digest verifies the last piece
-		for i := same; i < p.list.Count(); i++ {
-			has.Clear(i)
-		}
-	}
-	p.set.resumed, p.set.unverified, p.ranges = has, st.unverified, slices.Clone(st.unverified)
-	p.metadata, p.dirty = p.metadata.merged(st.metadata), true
+	same := commonMidstates(l, st.list)
+	return same == l.Count()-1 || st.has.Next(same) < 0 // the digest verifies the last piece
 }
 
 // commonMidstates returns how many midstates, counted from the first, two lists of one blob have in common.

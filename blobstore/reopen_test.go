@@ -303,7 +303,7 @@ func TestReadersOfAResumedPartialNeedNoNewPieces(t *testing.T) {
 	}
 }
 
-func TestAnotherListKeepsThePiecesThatItConfirms(t *testing.T) {
+func TestAnotherListKeepsThePiecesOnlyIfItConfirmsAll(t *testing.T) {
 	data := blobstoretest.Data(4, 6*blobstoretest.PieceSize)
 	forged := bytes.Clone(data)
 	forged[3*blobstoretest.PieceSize] ^= 1
@@ -315,36 +315,37 @@ func TestAnotherListKeepsThePiecesThatItConfirms(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s := openStore(t, nil)
-	p, err := s.OpenPartial(old)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for i := range 5 {
-		if err := p.WritePiece(i, blobstoretest.Piece(old, forged, i)); err != nil {
+	for stored, want := range map[int]int{3: 3, 4: 0} {
+		s := openStore(t, nil)
+		p, err := s.OpenPartial(old)
+		if err != nil {
 			t.Fatal(err)
 		}
-	}
-	p.Fail(&oci.MismatchError{Digest: d, Piece: -1})
-	p.Close()
-	p, err = s.OpenPartial(blobstoretest.List(t, data))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer p.Close()
-	if p.Has(3) || p.Has(4) || !p.Has(0) || !p.Has(2) {
-		t.Errorf("pieces kept under another list: %x; want 0 to 2, where the lists agree", p.Bitmap().Bytes())
-	}
-	for i := range p.List().Count() {
-		if err := p.WritePiece(i, blobstoretest.Piece(p.List(), data, i)); err != nil {
+		for i := range stored {
+			if err := p.WritePiece(i, blobstoretest.Piece(old, forged, i)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		p.Fail(&oci.MismatchError{Digest: d, Piece: -1})
+		p.Close()
+		if p, err = s.OpenPartial(blobstoretest.List(t, data)); err != nil {
 			t.Fatal(err)
 		}
-	}
-	if err := p.Commit(blobstore.Origin{}); err != nil {
-		t.Fatal(err)
-	}
-	if got, err := blobstoretest.Read(t, s, d); err != nil || !bytes.Equal(got, data) {
-		t.Errorf("read: %d bytes, %v; want all", len(got), err)
+		if got := p.Bitmap().Count(); got != want {
+			t.Errorf("another list keeps %d of %d pieces; want %d", got, stored, want)
+		}
+		for i := range p.List().Count() {
+			if err := p.WritePiece(i, blobstoretest.Piece(p.List(), data, i)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := p.Commit(blobstore.Origin{}); err != nil {
+			t.Fatal(err)
+		}
+		p.Close()
+		if got, err := blobstoretest.Read(t, s, d); err != nil || !bytes.Equal(got, data) {
+			t.Errorf("read: %d bytes, %v; want all", len(got), err)
+		}
 	}
 }
 

@@ -121,6 +121,16 @@ type slowSize struct {
 	done  chan struct{}
 }
 
+// newSlowSize returns a slowSize that all later nodes of f use.
+func newSlowSize(f *testFarm) *slowSize {
+	sizes, change := &slowSize{Documents: f.up, done: make(chan struct{})}, f.change
+	f.change = func(id string, c *nodeConfig) {
+		change(id, c)
+		c.parts.Documents = sizes
+	}
+	return sizes
+}
+
 func (s *slowSize) Document(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	if !s.asked.Swap(true) {
 		select {
@@ -237,11 +247,7 @@ func (p pieceFarm) requestRange(ctx context.Context, off int64) {
 func TestPiecesOfTwoListsDoNotMakeABlobWhole(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newMalloryFarm(t)
-		sizes, change := &slowSize{Documents: f.up, done: make(chan struct{})}, f.change
-		f.change = func(id string, c *nodeConfig) {
-			change(id, c)
-			c.parts.Documents = sizes
-		}
+		sizes := newSlowSize(f)
 		p := newPieceFarm(t, f)
 
 		var ranges sync.WaitGroup
@@ -309,4 +315,53 @@ func TestAWholeBlobProvesNoPieceOfAnEarlierList(t *testing.T) {
 	}
 	x.mu.Unlock()
 	inline.Wait()
+}
+
+// A slowClient calls wait before it takes its first bytes.
+type slowClient struct {
+	got  []byte
+	wait func()
+}
+
+func (c *slowClient) Write(b []byte) (int, error) {
+	if len(c.got) == 0 {
+		c.wait()
+	}
+	c.got = append(c.got, b...)
+	return len(b), nil
+}
+
+// A fetch fails while a client still copies a true piece from the file. Mallory's request for a range has waited for the size since
+// before that fetch. If the node now gave the file another list, mallory could write a forged piece into it.
+func TestALateRangeOfAMemberReplacesNoPieceThatAClientReads(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newMalloryFarm(t)
+		sizes := newSlowSize(f)
+		p := newPieceFarm(t, f)
+		var ranges sync.WaitGroup
+		ranges.Go(func() { p.requestRange(t.Context(), mib) })
+		synctest.Wait()
+
+		s, list := p.a.idleSwarm(t, p.digest), listOf(p.digest, p.data, "a")
+		if err := errors.Join(s.useList(list, ""), s.content.writePiece(list, 0, p.data[:mib])); err != nil {
+			t.Fatal(err)
+		}
+		leave := func() {}
+		client := &slowClient{wait: func() {
+			s.end(oci.ErrUnavailable)
+			s.content.close()
+			p.a.release(s)
+			close(sizes.done)
+			ranges.Wait()
+			p.owner.offer(listOf(p.digest, p.evil, "mallory"), p.evil, 0)
+			leave = p.startFetch(t)
+		}}
+		h := &Handle{swarm: s, want: Want{Repository: testRepo, Digest: p.digest}}
+		defer h.closeReader()
+		err := h.WriteRange(t.Context(), client, 0, mib)
+		leave()
+		if !bytes.HasPrefix(p.data, client.got) {
+			t.Errorf("WriteRange = …%q, %v; want the bytes of the blob", client.got[len(client.got)-8:], err)
+		}
+	})
 }
