@@ -965,3 +965,33 @@ func TestASlowMemberDelaysNoRepairsOfOtherNodes(t *testing.T) {
 		})
 	}
 }
+
+// A noteFlood lists tiny recovery notes without end.
+type noteFlood struct{ impostor }
+
+func (noteFlood) ListNotes(_ *copiespb.ListNotesRequest, s grpc.ServerStreamingServer[copiespb.ListNotesReply]) error {
+	for n := 0; ; {
+		reply := &copiespb.ListNotesReply{}
+		for range 1000 {
+			n++
+			reply.Items = append(reply.Items, &copiespb.ListNotesReply_Item{Digest: fmt.Sprintf("sha256:%064x", n), Note: []byte{1}})
+		}
+		if err := s.Send(reply); err != nil {
+			return err
+		}
+	}
+}
+
+// Each note takes about 1 KiB of memory in ManifestNotes, and only 80 bytes in a message.
+func TestTinyNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 1, nil, nil)
+		f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, noteFlood{}) })
+		f.distrust("mallory")
+		notes, mallory := 0, member.Member{ID: "mallory", PeerAddr: "mallory"}
+		err := f.nodes[0].readNotes(t.Context(), mallory, func(*copiespb.ListNotesReply_Item, oci.Digest) { notes++ })
+		if most := maxNotesOfNode >> 10; err == nil || notes == 0 || notes > most {
+			t.Errorf("readNotes gives %d notes, %v; want at most %d and an error", notes, err, most)
+		}
+	})
+}

@@ -32,6 +32,9 @@ const (
 	maxCalls = 16
 	// maxNotesOfNode is the size of all notes that are accepted from one node, in bytes.
 	maxNotesOfNode = 256 << 20
+	// noteOverhead is the memory that ManifestNotes needs for one note besides its content, in bytes. It counts against
+	// maxNotesOfNode for an ordinary member, which could send millions of tiny notes.
+	noteOverhead = 1 << 10
 	// notesTimeout bounds the time for reading the notes of one node.
 	notesTimeout = 5 * time.Minute
 )
@@ -186,6 +189,9 @@ func (r *Replicator) readNotes(ctx context.Context, node member.Member, f func(*
 			f(item, d)
 		}
 		bytes += proto.Size(reply) + 1
+		if !r.trusted(node.ID) {
+			bytes += noteOverhead * len(reply.GetItems())
+		}
 	}
 	return errors.New("too many recovery notes")
 }
