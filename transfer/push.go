@@ -46,19 +46,27 @@ func (x *exchange) pushPieces(now time.Duration) {
 
 // push starts to send a piece to a registered node that has not requested it. It does not block. The result goes to the
 // seeder, which chooses the next pushes. When the node is unknown or the piece is no longer here, the push is dropped and not
-// repeated. When the node's request for the piece waits for the upload limit, its answer replaces the push. The caller holds mu.
+// repeated. When the node's request for the piece waits for the upload limit, its answer replaces the push. When the node has
+// used up its share of sendableTo, the seeder gets the piece back. The caller holds mu.
 func (x *exchange) push(p swarm.Push) {
 	n, s := x.neighbours.byHandle[p.Peer], x.register.Seeder()
 	if n == nil || !x.memory.canSend(p.Piece) || x.allowRequest(n, p.Piece) {
 		s.Refused(p.Peer, p.Piece, true, x.now())
 		return
 	}
+	_, size := x.list.Bounds(p.Piece)
+	if x.sendableTo(n.node.ID, size) == 0 {
+		s.Refused(p.Peer, p.Piece, false, x.now())
+		return
+	}
+	x.sending.add(n.node.ID, size)
 	ctx, cancel := context.WithCancel(x.ctx)
 	x.pushes[p] = cancel
 	x.useUpload(p.Piece)
 	x.uploads.Force(p.Peer)
 	x.group.Go(func() {
 		reply, err := x.sendPush(ctx, n, p.Piece)
+		x.sending.add(n.node.ID, -size) // not in the buffer's Put: a call that fails early never puts the buffer back
 		x.mu.Lock()
 		defer x.mu.Unlock()
 		cancel()
@@ -87,8 +95,6 @@ func (x *exchange) sendPush(ctx context.Context, n *neighbour, i int) (*transfer
 		return nil, err
 	}
 	id := x.list.ID()
-	x.sending.add(n.node.ID, size)
-	defer x.sending.add(n.node.ID, -size) // not in the buffer's Put: a call that fails early never puts the buffer back
 	msg := &bulk.Message{
 		Head: &transferpb.PushRequest{Digest: x.list.Digest().String(), List: id[:], Piece: int32(i), Node: x.cfg.Self.ID},
 		Data: mem.BufferSlice{mem.NewBuffer(buf, recycler{x.resources})},

@@ -92,7 +92,7 @@ func (r *resources) sendable(pieceSize int64) int {
 	return max(0, int((r.cfg.Budget/4-all)/max(pieceSize, 1)))
 }
 
-// sendableTo returns how many more requested pieces may be sent to one node now. A node that requests pieces and does not
+// sendableTo returns how many more pieces may be sent to one node now, requested or pushed. A node that does not
 // read them gets at most half of sendable, and one piece in any case.
 func (r *resources) sendableTo(node string, pieceSize int64) int {
 	_, mine := r.sending.load(node)
