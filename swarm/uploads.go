@@ -52,10 +52,16 @@ func (u *Uploads) share(p Peer, now time.Duration) int {
 		}
 	}
 	if len(u.refused) == 0 {
-		return max(1, u.slots*3/4)
+		return u.largestShare()
 	}
 	return max(1, u.slots/max(askers, 1))
 }
+
+// largestShare returns how many upload slots one peer may use while no other one waits.
+func (u *Uploads) largestShare() int { return max(1, u.slots*3/4) }
+
+// Exhausted reports whether p uses as many upload slots as one peer may ever have.
+func (u *Uploads) Exhausted(p Peer) bool { return u.byPeer[p] >= u.largestShare() }
 
 // Force takes a slot even when none is free. Pushes use it, since the node itself starts them.
 func (u *Uploads) Force(p Peer) {

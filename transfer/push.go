@@ -47,7 +47,7 @@ func (x *exchange) pushPieces(now time.Duration) {
 // push starts to send a piece to a registered node that has not requested it. It does not block. The result goes to the
 // seeder, which chooses the next pushes. When the node is unknown or the piece is no longer here, the push is dropped and not
 // repeated. When the node's request for the piece waits for the upload limit, its answer replaces the push. When the node has
-// used up its share of sendableTo, the seeder gets the piece back. The caller holds mu.
+// used up its share of the memory or of the upload slots, the seeder gets the piece back. The caller holds mu.
 func (x *exchange) push(p swarm.Push) {
 	n, s := x.neighbours.byHandle[p.Peer], x.register.Seeder()
 	if n == nil || !x.memory.canSend(p.Piece) || x.allowRequest(n, p.Piece) {
@@ -55,7 +55,7 @@ func (x *exchange) push(p swarm.Push) {
 		return
 	}
 	_, size := x.list.Bounds(p.Piece)
-	if x.sendableTo(n.node.ID, size) == 0 {
+	if x.sendableTo(n.node.ID, size) == 0 || x.uploads.Exhausted(p.Peer) {
 		s.Refused(p.Peer, p.Piece, false, x.now())
 		return
 	}
