@@ -117,6 +117,9 @@ func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Que
 			p.Body, p.Link, err = c.Tags(ctx, q.Repository.Path, q.N, q.Last)
 		} else {
 			p.Body, p.Filtered, err = c.Referrers(ctx, q.Repository.Path, subject, q.Last)
+			if err == nil && who.anonymous {
+				err = m.checkNotHidden(ctx, r, c, q.Reference)
+			}
 			if err == nil && r.Node != "" { // an upstream may answer an expired token with 404, which reads as an empty list
 				keep = probe(ctx, c, q.Repository, access.Target{Manifest: q.Reference}) == nil
 			}
@@ -131,6 +134,20 @@ func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Que
 		_ = m.store.PutRecord(listRecord, listKey(q), raw, time.Time{}) // some pages are too large for a record
 	}
 	return p, nil
+}
+
+// checkNotHidden returns the upstream's "not found" if c, an anonymous client, sees neither the subject nor the repository's tags.
+// Its empty list of referrers then proves nothing. checkNotHidden sends no request if the repository is public or r has no credential.
+func (m *Mirror) checkNotHidden(ctx context.Context, r transfer.Reader, c *upstream.Client, subject oci.Reference) error {
+	all := m.upstreams.identities(c.As(upstream.Farm()), r)
+	if all[len(all)-1].anonymous || m.upstreams.visibilities.isPublic(r.Repository) {
+		return nil
+	}
+	err := probe(ctx, c, r.Repository, access.Target{Manifest: subject})
+	if isMissing(err) && isMissing(probe(ctx, c, r.Repository, access.Target{})) {
+		return err
+	}
+	return nil
 }
 
 // lastPage returns the last cached page, marked as stale, for use while the upstream does not answer. It asks all other

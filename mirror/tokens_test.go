@@ -8,7 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 )
@@ -132,10 +134,8 @@ func TestANodeKeepsNoHugeTokensOfAMember(t *testing.T) {
 func TestAnExpiredTokenOfAMemberHidesNoReferrersFromOthers(t *testing.T) {
 	inFarm(t, 2, nil, func(f *farm) {
 		subject, token := f.put(privateRepo, "latest", ""), f.tokenOf("alice")
-		signature := fmt.Appendf([]byte(strings.TrimSuffix(manifest, "}")), `,"subject":{"mediaType":%q,"digest":%q,"size":1}}`, oci.MediaTypeOCIManifest, subject)
-		_, err := f.registry.PutManifest(privateRepo.Path, "signature", oci.MediaTypeOCIManifest, signature)
-		f.check("PutManifest", err, nil)
-		_, err = f.askForTag("mallory", token, latest)
+		want := f.putSignature(subject)
+		_, err := f.askForTag("mallory", token, latest)
 		f.check("a question while the token is valid", err, nil)
 
 		q := tracker.Question{Kind: tracker.ListReferrers, Repository: privateRepo, Reference: oci.Reference{Digest: subject}, Token: token, Node: "mallory"}
@@ -144,8 +144,40 @@ func TestAnExpiredTokenOfAMemberHidesNoReferrersFromOthers(t *testing.T) {
 		f.check("ClearFault", f.registry.ClearFault(fault), nil)
 		q.Node = ""
 		a, err := f.mirrors[0].Document(f.t.Context(), q)
-		if want := oci.FromBytes(oci.SHA256, signature); err != nil || !strings.Contains(string(a.Body), want.String()) {
+		if err != nil || !strings.Contains(string(a.Body), want.String()) {
 			f.t.Errorf("the referrers for another node = %s, %v; want %s among them", a.Body, err, want)
 		}
 	})
+}
+
+// The upstream hides a repository behind a plain 404, which reads as an empty list of referrers.
+func TestAMemberHidesNoReferrersOfASharedRepositoryFromOthers(t *testing.T) {
+	hiddenAndShared := func(cfg *hub.Config, up *mirror.Upstream) {
+		withFarmCredential(cfg, up)
+		all, _ := access.ParsePattern("*")
+		cfg.Hide, up.Shared = true, []access.Pattern{all}
+	}
+	inFarm(t, 1, hiddenAndShared, func(f *farm) {
+		subject := f.put(privateRepo, "latest", "")
+		signature := f.putSignature(subject)
+		f.registry.MustFault(hub.Fault{Ref: "sha256-" + subject.Hex(), Do: hub.Status, Status: 404})
+		q := tracker.Question{Kind: tracker.ListReferrers, Repository: privateRepo, Reference: oci.Reference{Digest: subject}, Node: "mallory"}
+		_, _ = f.mirrors[0].Document(f.t.Context(), q)
+
+		_, err := f.pull(0, "", privateRepo, latest)
+		f.check("a pull", err, nil)
+		page, err := f.mirrors[0].Referrers(f.t.Context(), privateRepo, subject, "")
+		if err != nil || !strings.Contains(string(page.Raw), signature.String()) {
+			f.t.Errorf("Referrers() = %s, %v; want %s among them", page.Raw, err, signature)
+		}
+	})
+}
+
+// putSignature pushes a referrer of subject to privateRepo, and returns its digest.
+func (f *farm) putSignature(subject oci.Digest) oci.Digest {
+	f.t.Helper()
+	raw := fmt.Appendf([]byte(strings.TrimSuffix(manifest, "}")), `,"subject":{"mediaType":%q,"digest":%q,"size":1}}`, oci.MediaTypeOCIManifest, subject)
+	_, err := f.registry.PutManifest(privateRepo.Path, "signature", oci.MediaTypeOCIManifest, raw)
+	f.check("PutManifest", err, nil)
+	return oci.FromBytes(oci.SHA256, raw)
 }
