@@ -49,6 +49,7 @@ type farm struct {
 	registry *hub.Hub
 	mirrors  []*mirror.Mirror
 	clients  []*mirror.ClientCredentials // of each Mirror
+	sources  []*mirror.Upstreams         // of each Mirror
 	stores   []*blobstore.Store          // of each Mirror
 	dirs     []string                    // of each store
 	asked    atomic.Int64                // questions that the first node has got as the owner
@@ -108,6 +109,7 @@ func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
 		f.t.Fatal(err)
 	}
 	f.clients = append(f.clients, upstreams.Credentials())
+	f.sources = append(f.sources, upstreams)
 	f.stores = append(f.stores, store)
 	joined := make(chan struct{})
 	close(joined)

@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer"
 )
 
 // becomePrivate makes a node pull the tag latest of repo while repo is public. After that, only alice may read repo. No node knows that yet.
@@ -144,5 +145,33 @@ func TestAWarmedPrivateTagStaysPrivateOnOtherHosts(t *testing.T) {
 		}
 		f.registry.MustFault(hub.Fault{Ref: "next", Do: hub.Status, Status: 429, Wait: tagTTL})
 		f.checkClosed(1, oci.Reference{Tag: "next"})
+	})
+}
+
+// A member makes the node read a range of a public blob. The signed URL of that blob stays valid after the repository has become private.
+func TestACachedRedirectMakesNoRepositoryPublicAgain(t *testing.T) {
+	const ttl = 10 * time.Second
+	inFarm(t, 1, func(cfg *hub.Config, up *mirror.Upstream) { cfg.CDNURL, up.TagTTL = "http://cdn.test", ttl }, func(f *farm) {
+		f.registry.SetPublic(privateRepo.Path)
+		image, layer := oci.Reference{Digest: f.put(privateRepo, "latest", "")}, []byte("layer")
+		_, err := f.registry.PutBlob(privateRepo.Path, layer)
+		f.check("PutBlob", err, nil)
+		_, err = f.pull(0, "", privateRepo, latest)
+		f.check("a pull of the public image", err, nil)
+		time.Sleep(ttl + time.Second)
+		d := oci.FromBytes(oci.SHA256, layer)
+		body, err := f.sources[0].Blob(f.t.Context(), transfer.Reader{Repository: privateRepo, Node: "mallory"}, d, 0, 1)
+		if err != nil {
+			f.t.Fatal(err)
+		}
+		_ = body.Close()
+
+		f.registry.SetReaders(privateRepo.Path, "alice")
+		f.registry.RevokeTokens()
+		f.check("the tag of the private image", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
+		time.Sleep(ttl + time.Second)
+		q := tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: oci.Reference{Digest: d}, Blob: true, Node: "mallory"}
+		_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("its manifest after the question of a member", f.allow(0, "", privateRepo, image), oci.ErrUnauthorized)
 	})
 }

@@ -54,7 +54,7 @@ func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 // registry instead: no target is cached, or the target has failed and was deleted from the cache. If ok is true, err is
 // set when ctx has ended, or when the blob does not have the requested range (ErrNoRange).
 func (c *Client) sendToKnownRedirect(ctx context.Context, r request) (resp *http.Response, ok bool, err error) {
-	if r.blob.IsZero() {
+	if r.blob.IsZero() || r.kind == kindBlobHead { // callers take a size as proof of permission, which only the registry checks
 		return nil, false, nil
 	}
 	key := redirectKey{r.repository, r.blob}
