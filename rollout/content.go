@@ -20,7 +20,7 @@ var errNoPlatform = errors.New("the image has no platform")
 // The content of an image is its manifests and blobs, for some platforms.
 type content struct {
 	sizes map[oci.Digest]int64 // of manifests and blobs, in bytes
-	blobs []oci.Descriptor     // configs and layers, each once
+	blobs []oci.Descriptor     // configs and layers, each once, with digest and size only
 	// images has the blobs of each platform.
 	images [][]oci.Descriptor
 }
@@ -60,7 +60,12 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	if c.sizes[d] = int64(len(raw)); m.Index() {
 		return choosePlatforms(raw, platforms)
 	}
-	blobs := slices.DeleteFunc(m.Blobs(), func(b oci.Descriptor) bool { return len(b.URLs) > 0 })
+	var blobs []oci.Descriptor
+	for _, b := range m.Blobs() {
+		if len(b.URLs) == 0 {
+			blobs = append(blobs, oci.Descriptor{Digest: b.Digest, Size: b.Size}) // the other fields can have any length
+		}
+	}
 	c.images = append(c.images, blobs)
 	for _, b := range blobs {
 		if _, seen := c.sizes[b.Digest]; !seen {

@@ -25,6 +25,8 @@ const (
 	// maxPushParts limits the manifests, configs and layers of an image that is warmed after its push, for all platforms together.
 	// Each host keeps their list in memory, and a member with a login can push thousands of such images.
 	maxPushParts = 512
+	// maxPushBytes limits the manifests of such an image together. Parsing a hostile manifest takes a hundred times its size.
+	maxPushBytes = 256 << 10
 
 	pushWarmFor    = 2 * time.Hour    // how long a pushed image stays warm
 	pushWait       = 10 * time.Minute // how long a webhook waits for the hosts
@@ -108,14 +110,17 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	return err
 }
 
-// checkParts fails with oci.ErrTooLarge when the image d has more than maxPushParts. It also fails when one of its manifests is
-// invalid or cannot be fetched.
+// checkParts fails with oci.ErrTooLarge when the image d exceeds maxPushParts or maxPushBytes. It also fails when one of its
+// manifests is invalid or cannot be fetched.
 func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Digest) error {
-	parts := 1
+	parts, size := 1, 0
 	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {
 		mediaType, raw, err := o.agent.parts.Images.Manifest(ctx, repo, queue[0])
 		if err != nil {
 			return err
+		}
+		if size += len(raw); size > maxPushBytes {
+			return fmt.Errorf("%w: image with more than %d bytes of manifests", oci.ErrTooLarge, maxPushBytes)
 		}
 		m, err := oci.ParseManifest(mediaType, raw)
 		if err != nil {

@@ -464,6 +464,18 @@ func TestAWarmImageWhoseLayerDoesNotExistTakesNoSpaceFromOthers(t *testing.T) {
 // Each host keeps the list of layers of each warm image in memory, and a member needs few bytes for another index of them.
 func TestAPushedImageWithVeryManyLayersIsNotWarmed(t *testing.T) {
 	t.Parallel()
+	checkNotWarmed(t, 1000, "")
+}
+
+// The leader needs 450 MiB to parse a manifest of 4 MiB with empty descriptors, and checks 16 pushes at once.
+func TestAPushedImageWithAHugeManifestIsNotWarmed(t *testing.T) {
+	t.Parallel()
+	checkNotWarmed(t, 1, strings.Repeat("x", 1<<20))
+}
+
+// checkNotWarmed pushes an image with that many layers and an annotation. It reports an error if hosted.on_push warms the image.
+func checkNotWarmed(t *testing.T, layers int, annotation string) {
+	t.Helper()
 	called := make(chan struct{}, 10)
 	hook := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { called <- struct{}{} }))
 	defer hook.Close()
@@ -473,7 +485,9 @@ func TestAPushedImageWithVeryManyLayersIsNotWarmed(t *testing.T) {
 	})
 	stolen := hostedAt(t, f.Nodes[0], "stolen")
 	layer := stolen.blob([]byte("{}"))
-	stolen.put(manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": layer, "layers": slices.Repeat([]any{layer}, 1000)}), "huge")
+	stolen.put(manifestOf(t, v1.MediaTypeImageManifest, map[string]any{
+		"config": layer, "layers": slices.Repeat([]any{layer}, layers), "annotations": map[string]string{"a": annotation},
+	}), "huge")
 	f.Eventually("the webhook", func() bool { return len(called) > 0 })
 	if got := operate(t, f, imageapi.Inspect, stolen.name+":huge", imageapi.Request{}).Images[0]; !got.WarmUntil.IsZero() {
 		t.Errorf("the image is warm until %v; want it not warmed", got.WarmUntil)
