@@ -389,6 +389,26 @@ func TestRequestsForUnknownUpstreamsAreRefused(t *testing.T) {
 	}
 }
 
+// A swarm keeps the tokens of its readers after their calls have ended.
+func TestARegistrationWithAHugeTokenIsRefused(t *testing.T) {
+	all := newTestFarm(t).nodes("a", "mallory")
+	conn, err := all[1].network.Conn("a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	stream, err := transferpb.NewTransferClient(conn).Register(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, d, _ := randomBlob(1000)
+	_ = stream.Send(&transferpb.RegisterRequest{
+		Digest: d.String(), Upstream: oci.DockerHub, Repository: "library/app", Node: encodeNode(all[1].cfg.Self), Token: strings.Repeat("x", 1<<20),
+	})
+	if _, err := stream.Recv(); status.Code(err) != codes.InvalidArgument {
+		t.Errorf("Register with a token of 1 MiB = %v; want InvalidArgument", err)
+	}
+}
+
 // An owner's reply may name any node and any address. Only members are called.
 func TestNeighboursThatAreNoMembersAreNotCalled(t *testing.T) {
 	data, _, list := randomBlob(3 * mib)

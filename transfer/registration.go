@@ -43,8 +43,8 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 		return err
 	}
 	d, repo, err := e.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
-	if err != nil || q.GetNode().GetId() == "" {
-		return status.Error(codes.InvalidArgument, "no digest, repository or node")
+	if err != nil || q.GetNode().GetId() == "" || len(q.GetToken()) > maxToken {
+		return status.Error(codes.InvalidArgument, "no digest, repository or node, or a token that is too long")
 	}
 	_, done, err := e.enter()
 	if err != nil {
