@@ -2,6 +2,7 @@ package oci
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 )
 
@@ -127,6 +128,10 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if IsSchema1(mediaType) {
 		return Manifest{}, fmt.Errorf("%w: Docker schema 1", ErrUnsupported)
 	}
+	var lists struct{ Layers, Manifests []longEntry } // takes no memory; two bytes would otherwise make a whole Descriptor
+	if err := json.Unmarshal(raw, &lists); err != nil {
+		return Manifest{}, fmt.Errorf("%w: %w", ErrManifestInvalid, err)
+	}
 	var m Manifest
 	if err := json.Unmarshal(raw, &m); err != nil {
 		return Manifest{}, fmt.Errorf("%w: %w", ErrManifestInvalid, err)
@@ -138,6 +143,17 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 		m.MediaType = mediaType
 	}
 	return m, m.check()
+}
+
+// A longEntry is an entry in a list of descriptors that is long enough to have a digest.
+type longEntry struct{}
+
+// UnmarshalJSON fails when raw is shorter than the hex digits of the shortest digest.
+func (*longEntry) UnmarshalJSON(raw []byte) error {
+	if len(raw) < hexSize(SHA256) {
+		return errors.New("descriptor without a valid digest")
+	}
+	return nil
 }
 
 // check returns ErrManifestInvalid when m is both an index and an image, or has a descriptor without digest or with a

@@ -25,7 +25,7 @@ const (
 	// maxPushParts limits the manifests, configs and layers of an image that is warmed after its push, for all platforms together.
 	// Each host keeps their list in memory, and a member with a login can push thousands of such images.
 	maxPushParts = 512
-	// maxPushBytes limits the manifests of such an image together. Parsing a hostile manifest takes a hundred times its size.
+	// maxPushBytes limits the manifests of such an image together. After a restart, a host reads those of all warm images at once.
 	maxPushBytes = 256 << 10
 
 	pushWarmFor    = 2 * time.Hour    // how long a pushed image stays warm
