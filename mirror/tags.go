@@ -86,6 +86,7 @@ type resolvedTag struct {
 	until      time.Time      // the upstream is not asked again before; tagCache.get computes it, unless the answer is stale
 	stale      bool           // the upstream was asked again since, and gave no answer
 	received   time.Time      // when this node got the answer; zero if it is from disk
+	requested  time.Time      // when this node sent the request; zero if the answer is from disk or from another node
 }
 
 // via implements answer.
@@ -263,6 +264,7 @@ func (m *Mirror) answerTag(ctx context.Context, r transfer.Reader, key tagKey) (
 // stores that the repository has this manifest, and the manifest itself if the upstream has sent it. It fails with the
 // upstream's error, such as oci.ErrNotFound.
 func (m *Mirror) fetchTag(ctx context.Context, who identity, c *upstream.Client, key tagKey) (resolvedTag, error) {
+	requested := time.Now()
 	d, raw, err := c.Resolve(ctx, key.repo.Path, key.tag, acceptTypes(key.class))
 	if err != nil {
 		return resolvedTag{}, err
@@ -274,8 +276,10 @@ func (m *Mirror) fetchTag(ctx context.Context, who identity, c *upstream.Client,
 		m.storeManifest(key.repo, tracker.Answer{Digest: d.Digest, MediaType: d.MediaType, Body: raw})
 	}
 	m.links.addManifest(key.repo, d.Digest, d.Size, nil)
-	t := resolvedTag{Descriptor: d, At: time.Now()}
-	m.tags.set(key, t)
+	t := resolvedTag{Descriptor: d, At: time.Now(), requested: requested}
+	if cached, _ := m.tags.get(key); !cached.requested.After(requested) { // a later request may have overtaken this one
+		m.tags.set(key, t)
+	}
 	return t, nil
 }
 

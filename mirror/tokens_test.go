@@ -1,11 +1,15 @@
 package mirror_test
 
 import (
+	"context"
 	"fmt"
+	"net"
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/pullonce/pullonce/access"
@@ -180,4 +184,51 @@ func (f *farm) putSignature(subject oci.Digest) oci.Digest {
 	_, err := f.registry.PutManifest(privateRepo.Path, "signature", oci.MediaTypeOCIManifest, raw)
 	f.check("PutManifest", err, nil)
 	return oci.FromBytes(oci.SHA256, raw)
+}
+
+// A slowConn delivers its next response late, if delay is set.
+type slowConn struct {
+	net.Conn
+	delay *atomic.Int64
+}
+
+func (c slowConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	time.Sleep(time.Duration(c.delay.Swap(0)))
+	return n, err
+}
+
+// Questions with different tokens share no request, so their answers can arrive in any order.
+func TestALateAnswerDoesNotMoveATagBack(t *testing.T) {
+	var delay atomic.Int64
+	withDelay := func(_ *hub.Config, up *mirror.Upstream) {
+		dial := up.Client.Dial
+		up.Client.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+			conn, err := dial(ctx, network, address)
+			return slowConn{conn, &delay}, err
+		}
+	}
+	inFarm(t, 2, withDelay, func(f *farm) {
+		f.registry.SetReaders(privateRepo.Path, "alice", "bob")
+		ofAlice, ofBob := f.tokenOf("alice"), f.tokenOf("bob")
+		old := f.put(privateRepo, "latest", "old")
+		_, err := f.askForTag("", ofAlice, oci.Reference{Tag: "t"}) // the next question then needs only one request
+		f.check("a question for another tag", err, nil)
+
+		delay.Store(int64(4 * time.Second))
+		var slow sync.WaitGroup
+		slow.Go(func() {
+			if got, err := f.askForTag("", ofAlice, latest); err != nil || got != old {
+				f.t.Errorf("the late answer is %s, %v; want %s", got, err, old)
+			}
+		})
+		synctest.Wait()
+		want := f.put(privateRepo, "latest", "new")
+		for _, when := range []string{"before", "after"} {
+			if got, err := f.askForTag("", ofBob, latest); err != nil || got != want {
+				f.t.Errorf("the tag %s the late answer is %s, %v; want %s", when, got, err, want)
+			}
+			slow.Wait()
+		}
+	})
 }
