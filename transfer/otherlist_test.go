@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/peers"
 	"github.com/pullonce/pullonce/piece"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/tracker"
@@ -362,6 +363,67 @@ func TestALateRangeOfAMemberReplacesNoPieceThatAClientReads(t *testing.T) {
 		leave()
 		if !bytes.HasPrefix(p.data, client.got) {
 			t.Errorf("WriteRange = …%q, %v; want the bytes of the blob", client.got[len(client.got)-8:], err)
+		}
+	})
+}
+
+// A lateOwner answers the first registration when start is closed, and refuses all others.
+type lateOwner struct {
+	pieceOwner
+	start chan struct{}
+	asked atomic.Bool
+}
+
+func (o *lateOwner) Register(s transferpb.Transfer_RegisterServer) error {
+	if o.asked.Swap(true) {
+		return s.Send(&transferpb.RegisterReply{Error: peers.EncodeError(oci.ErrUnavailable)})
+	}
+	<-o.start
+	return o.pieceOwner.Register(s)
+}
+
+// Node a gives up on mallory while it still handles mallory's reply, as on a busy host. It then registers with the trusted node b.
+// If mallory's list replaced that of b now, the next midstate of b would vouch for the forged one before it.
+func TestALateListOfAnAbandonedOwnerForgesNoRange(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const pace = 10 * time.Second // of the upstream, for each piece
+		f, owner := newTestFarm(t), &lateOwner{start: make(chan struct{})}
+		var busy atomic.Bool
+		f.change = func(node string, c *nodeConfig) {
+			c.trusted = func(id string) bool {
+				if node == "a" && id == "mallory" && busy.Swap(false) {
+					time.Sleep(maxIdle + pace*3/2)
+				}
+				return id != "mallory"
+			}
+		}
+		f.hostile = map[string]transferpb.TransferServer{"mallory": owner}
+		a := f.nodes("a", "b", "mallory")[0]
+		var data []byte
+		var d oci.Digest
+		for salt := ""; data == nil || a.known.View().OwnerWithout(d, "mallory") != "b"; salt += "x" {
+			data, d = f.ownedBy(a.known.View(), "mallory", 4*mib, salt)
+		}
+		f.up.pace = pace / 4 // a read returns a quarter of a piece
+		evil := bytes.Repeat([]byte("evil"), len(data)/4)
+		forged := listWithoutMidstates(t, listOf(d, evil, "mallory"))
+		if err := piece.NewHasher(forged).Piece(evil[:mib]); err != nil {
+			t.Fatal(err)
+		}
+		owner.offer(forged, evil, 0)
+
+		w := Want{Repository: testRepo, Digest: d, Size: int64(len(data))}
+		h, err := a.Get(w)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = h.Close() }()
+		synctest.Wait()
+		busy.Store(true)
+		close(owner.start)
+		time.Sleep(maxIdle + pace*5/2)
+		if got, err := a.getPart(t.Context(), w, 0, 1000); err != nil || !bytes.Equal(got, data[:1000]) {
+			t.Errorf("a part of the blob = %.8q…, %v; want the bytes of the blob", got, err)
 		}
 	})
 }

@@ -117,6 +117,7 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 			pieces, since = n, time.Now()
 		} else if time.Since(since) > maxIdle {
 			cancel()
+			<-ended // a late list of this owner must not replace that of the next one, whose midstates would vouch for it
 			c.s.e.distrust.addOwner(c.s.digest, c.owner.ID)
 			return fmt.Errorf("no piece of %s for %v from the swarm of %s: %w", c.s.digest, maxIdle, c.owner.ID, oci.ErrUnavailable)
 		}
