@@ -236,9 +236,6 @@ func (s *blobSwarm) nextReader() bool {
 // maxReaders is how many repositories and tokens one node may name for a blob before they are tried.
 const maxReaders = 4
 
-// maxToken limits the token of a reader, in bytes. Package upstream sends no longer one.
-const maxToken = 64 << 10
-
 func (s *blobSwarm) isHosted() bool { return s.e.isHosted(s.repository()) }
 
 // addUser adds n to the number of handles and registered nodes that use the blob; -1 removes one. The swarm lives as long as

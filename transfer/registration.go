@@ -30,6 +30,9 @@ const (
 	heartbeat = time.Second / 2
 )
 
+// maxToken limits the token of a reader, in bytes. Package upstream sends no longer one.
+const maxToken = 64 << 10
+
 // Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It sends
 // the piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm.
 // Errors of the fetch travel in the reply. The call itself fails for an invalid request, when the caller is not the node that
