@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"slices"
 	"sort"
 	"sync"
 
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/piece"
 	"github.com/pullonce/pullonce/transfer"
 )
 
@@ -102,8 +104,11 @@ func (b *rangeBlob) Size() int64 { return b.want.Size }
 
 // Ready blocks until the first byte of the first part can be sent. It fetches the block with that byte, unless the blob is
 // being fetched as a whole and is close to it. If single blocks cannot be read (transfer.ErrSwarm), it starts to fetch the
-// whole blob. It fails when the fetch fails or ctx ends.
+// whole blob. It fails when the fetch fails or ctx ends, and with oci.ErrUnavailable for a size that no blob can have.
 func (b *rangeBlob) Ready(ctx context.Context, parts []Span) error {
+	if b.want.Size > piece.MaxCount*piece.MaxSize { // the size may be false, and the list of blocks grows with it
+		return fmt.Errorf("%s has too many bytes (%d): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
+	}
 	if err := b.m.awaitRing(ctx); err != nil {
 		return err
 	}

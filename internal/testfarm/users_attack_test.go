@@ -4,6 +4,7 @@ import (
 	"encoding/base64"
 	"fmt"
 	"net/http"
+	"runtime"
 	"slices"
 	"sync"
 	"testing"
@@ -208,5 +209,26 @@ func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeLacks(t *testing.T) {
 		f.Eventually("the honest mount, which a false size in app prevents", func() bool {
 			return app.do(http.MethodPost, mount+"base", nil).Status == http.StatusCreated
 		})
+	}
+}
+
+func TestARangeOfABlobWithAHugeFalseSizeDoesNotFillTheMemory(t *testing.T) { //nolint:paralleltest // it counts the allocations of the process
+	_, trusted, member := withMember(t)
+	seen, err := trusted.Catalog()
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := sum256([]byte("huge"))
+	lie := state.Command{Do: state.LinkBlob{Repository: "stolen", Digest: d, Size: 1 << 43}}
+	reply, err := trusted.Attacked(member.Steal()).Catalog.Apply(t.Context(), &catalogpb.ApplyRequest{Catalog: seen.ID, Command: lie.Marshal()})
+	if err != nil || reply.GetRedirect() != nil {
+		t.Fatalf("a link with a false size = %v, %v; want it applied", reply, err)
+	}
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	r := hostedAt(t, trusted, "stolen").do(http.MethodGet, "/blobs/"+d.String(), nil, "Range", "bytes=0-")
+	runtime.ReadMemStats(&after)
+	if mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20; r.Status < http.StatusInternalServerError || mebibytes > 128 {
+		t.Errorf("GET of a range = %d, and allocates %d MiB; want a server error and at most 128 MiB", r.Status, mebibytes)
 	}
 }
