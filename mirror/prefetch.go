@@ -51,10 +51,17 @@ type prefetcher struct {
 // A recentManifest is a manifest that a client has got a moment ago.
 type recentManifest struct {
 	digest     oci.Digest
-	named      []oci.Descriptor // its config and layers, or the manifests of an index
+	named      []namedBlob // its config and layers, or the manifests of an index
 	config     oci.Digest
 	at         time.Time
 	prefetched bool // its layers have been started, or it has none
+}
+
+// A namedBlob holds the fields of a descriptor that have a fixed length. The author of a manifest can make the others very long.
+type namedBlob struct {
+	Digest   oci.Digest
+	Size     int64 // bytes
+	External bool  // the descriptor has URLs, so clients get the blob elsewhere
 }
 
 func newPrefetcher(cfg Config, store *blobstore.Store, links *links, swarms Swarms, joined <-chan struct{}, log *slog.Logger) *prefetcher {
@@ -92,8 +99,10 @@ func (p *prefetcher) remember(repo oci.Repository, d oci.Digest, mediaType strin
 	if m.Index() {
 		named = m.Manifests
 	}
-	named = slices.Clone(named[:min(len(named), maxNamedBlobs)]) // the largest manifests name thousands
-	one := recentManifest{digest: d, named: named, at: now, prefetched: m.Index()}
+	one := recentManifest{digest: d, at: now, prefetched: m.Index()}
+	for _, b := range named[:min(len(named), maxNamedBlobs)] { // the largest manifests name thousands
+		one.named = append(one.named, namedBlob{Digest: b.Digest, Size: b.Size, External: len(b.URLs) > 0})
+	}
 	if m.Config != nil {
 		one.config = m.Config.Digest
 	}
@@ -101,9 +110,9 @@ func (p *prefetcher) remember(repo oci.Repository, d oci.Digest, mediaType strin
 	p.recent.Set(repo, kept[max(0, len(kept)-maxRecentManifests):])
 }
 
-// find returns the descriptor (media type and size) of the blob or manifest d from a manifest that clients got from
+// find returns the description of the blob or manifest d from a manifest that clients got from
 // repo recently. It returns false when none of them names d.
-func (p *prefetcher) find(repo oci.Repository, d oci.Digest) (oci.Descriptor, bool) {
+func (p *prefetcher) find(repo oci.Repository, d oci.Digest) (namedBlob, bool) {
 	list, _ := p.recent.Get(repo)
 	for _, one := range list {
 		for _, named := range one.named {
@@ -112,7 +121,7 @@ func (p *prefetcher) find(repo oci.Repository, d oci.Digest) (oci.Descriptor, bo
 			}
 		}
 	}
-	return oci.Descriptor{}, false
+	return namedBlob{}, false
 }
 
 // isNamed reports whether a recent manifest of repo names d.
@@ -136,7 +145,7 @@ func (p *prefetcher) start(ctx context.Context, repo oci.Repository, d oci.Diges
 		return
 	}
 	for _, layer := range p.takeLayers(repo, d) {
-		if layer.Digest == d || len(layer.URLs) > 0 || layer.Size <= p.cfg.PrefetchMin {
+		if layer.Digest == d || layer.External || layer.Size <= p.cfg.PrefetchMin {
 			continue
 		}
 		if _, has := p.engineHas.Get(layer.Digest); has {
@@ -150,14 +159,14 @@ func (p *prefetcher) start(ctx context.Context, repo oci.Repository, d oci.Diges
 
 // takeLayers returns all blobs of the recent manifests of repo that name d as a layer, and marks these manifests as prefetched. So
 // later calls do not return the same blobs again.
-func (p *prefetcher) takeLayers(repo oci.Repository, d oci.Digest) []oci.Descriptor {
+func (p *prefetcher) takeLayers(repo oci.Repository, d oci.Digest) []namedBlob {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	list, _ := p.recent.Get(repo)
 	list = slices.Clone(list) // readers of the cache take no lock
-	var layers []oci.Descriptor
+	var layers []namedBlob
 	for i, one := range list {
-		names := slices.ContainsFunc(one.named, func(l oci.Descriptor) bool { return l.Digest == d })
+		names := slices.ContainsFunc(one.named, func(l namedBlob) bool { return l.Digest == d })
 		if names && d != one.config && !one.prefetched && time.Since(one.at) <= prefetchWithin {
 			list[i].prefetched = true
 			layers = append(layers, one.named...)
@@ -172,7 +181,7 @@ func (p *prefetcher) takeLayers(repo oci.Repository, d oci.Digest) []oci.Descrip
 // fetch starts to fetch a layer in the background. It does nothing while this node does not know the ring: it would
 // read blobs from the upstream that other nodes have. The fetch is cancelled after prefetchTimeout if no client has
 // joined it.
-func (p *prefetcher) fetch(ctx context.Context, repo oci.Repository, layer oci.Descriptor) {
+func (p *prefetcher) fetch(ctx context.Context, repo oci.Repository, layer namedBlob) {
 	select {
 	case <-p.joined:
 	default:
@@ -186,7 +195,7 @@ func (p *prefetcher) fetch(ctx context.Context, repo oci.Repository, layer oci.D
 // fetchLayer fetches a layer to this node's disk and blocks until it is complete. As soon as the upstream has confirmed
 // that repo has the layer, it stores that link. It returns nil at once, without fetching, when maxPrefetches layers are
 // being fetched already. It fails when the fetch fails or ctx ends.
-func (p *prefetcher) fetchLayer(ctx context.Context, repo oci.Repository, layer oci.Descriptor) error {
+func (p *prefetcher) fetchLayer(ctx context.Context, repo oci.Repository, layer namedBlob) error {
 	select {
 	case p.slots <- struct{}{}:
 		defer func() { <-p.slots }()

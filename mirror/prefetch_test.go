@@ -3,6 +3,7 @@ package mirror
 import (
 	"encoding/json"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/pullonce/pullonce/oci"
@@ -47,5 +48,24 @@ func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
 	}
 	if got := p.takeLayers(repo, first); len(got) != 0 {
 		t.Errorf("it starts %d the second time; want none", len(got))
+	}
+}
+
+func TestRememberedManifestsKeepNoTextsOfTheirDescriptors(t *testing.T) {
+	p := newPrefetcher(Config{}, nil, nil, nil, nil, nil)
+	defer p.stop()
+	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/wordy"}
+	long, layer := strings.Repeat("x", 1<<20), oci.FromBytes(oci.SHA256, []byte("layer"))
+	raw, err := json.Marshal(oci.Manifest{Layers: []oci.Descriptor{{MediaType: long, Digest: layer, Size: 7, URLs: []string{long}, ArtifactType: long}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	p.remember(repo, oci.FromBytes(oci.SHA256, raw), oci.MediaTypeOCIManifest, raw)
+	recent, _ := p.recent.Get(repo)
+	if got := len(fmt.Sprint(recent)); got > 4<<10 {
+		t.Errorf("the remembered manifest prints as %d bytes; want at most 4 KiB", got)
+	}
+	if got := p.sizeOf(repo, layer); got != 7 {
+		t.Errorf("size of the layer = %d; want 7", got)
 	}
 }
