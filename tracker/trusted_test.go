@@ -320,3 +320,45 @@ func FuzzManifestOfAMember(f *testing.F) {
 		})
 	})
 }
+
+// manyLies is more than a tracker remembers.
+const manyLies = 10_000
+
+func TestFalseManifestsOfAMemberTakeLimitedMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTestFarm(t, "b").nodes("a", "b") // b answers with an empty manifest
+		a := all[0]
+		time.Sleep(time.Minute)
+		var d oci.Digest
+		for i := range manyLies {
+			d = oci.FromBytes(oci.SHA256, fmt.Append(nil, i))
+			q := Question{Kind: GetManifest, Repository: testRepo, Reference: oci.Reference{Digest: d}}
+			if _, err := a.askHolder(t.Context(), "b", q); err == nil {
+				t.Fatal("a false manifest was accepted")
+			}
+		}
+		if got := len(a.liars.Keys()); got >= manyLies {
+			t.Errorf("%d of %d lies are remembered; want fewer", got, manyLies)
+		}
+		if got := a.liarsAbout(d); len(got) != 1 {
+			t.Errorf("liars about the latest manifest = %q; want b", got)
+		}
+	})
+}
+
+func TestPromisesOfAMemberTakeLimitedMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newTestFarm(t, "b").nodes("a", "b")[0]
+		time.Sleep(time.Minute)
+		for i := range manyLies {
+			d := oci.FromBytes(oci.SHA256, fmt.Append(nil, i))
+			a.AddHolder(d, "b")
+			if _, moved := claimed(a, t.Context(), ClaimRequest{Digest: d}); moved != "b" {
+				t.Fatalf("the search moved to %q; want b", moved)
+			}
+		}
+		if got := len(a.promises.Keys()); got >= manyLies {
+			t.Errorf("%d of %d promises are remembered; want fewer", got, manyLies)
+		}
+	})
+}
