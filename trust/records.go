@@ -257,8 +257,9 @@ func addRevocation(f *trustpb.FarmRecord, r *trustpb.Revocation, limit int) erro
 }
 
 // restore writes known, this node's State, to a catalog that has an older one or none: the catalog is new, was lost, or
-// comes from a backup. The revocations of both are kept. s contains the farm's CA; it is nil in mode FromFiles, where
-// the catalog has only revocations. When the catalog is as new as known or belongs to another farm, nothing changes.
+// comes from a backup. The revocations of both are kept, unless known has a later readmission. s contains the farm's CA; it
+// is nil in mode FromFiles, where the catalog has only revocations.
+// When the catalog is as new as known or belongs to another farm, nothing changes.
 // Before it changes an older record, it deletes the tokens and keys that revoked nodes may know; see deleteOutdated.
 // It revokes the nodes of State.missedBy again. restore returns the catalog's record. It fails when the catalog does not answer.
 func (r records) restore(ctx context.Context, cfg Config, s *signer, known State) (*trustpb.FarmRecord, error) {
@@ -273,6 +274,10 @@ func (r records) restore(ctx context.Context, cfg Config, s *signer, known State
 		missed := known.missedBy(f, cfg.oldestRevocation(now))
 		var all State
 		all.setRevocations(f.GetRevoked())
+		maps.DeleteFunc(all.Revoked, func(node string, old Revocation) bool {
+			readmission, ok := known.Readmitted[node]
+			return ok && readmission.Epoch >= old.Epoch
+		})
 		maps.Copy(all.Revoked, known.Revoked)
 		maps.Copy(all.Readmitted, known.Readmitted)
 		f.Revoked = all.revocations()
