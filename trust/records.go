@@ -330,13 +330,13 @@ func (r records) deleteOutdated(ctx context.Context, known State) error {
 }
 
 // restoreSecrets writes the encrypted CA of s, and the list of CAs and the gossip keys of known, this node's State, to the
-// farm's record f. The gossip keys that the record has already are kept, if the record has the same CA. When there is then
-// more than one key, restoreSecrets requests a rotation, which replaces all by a single new one. It also requests one when the
-// rotation after the last revocation cannot have ended. It fails when the CA cannot be encrypted or gossip keys are damaged. The
-// caller stores f.
+// farm's record f. The gossip keys that the record has already are kept, if the record has the same CA and known has no
+// revocation. When there is then more than one key, restoreSecrets requests a rotation, which replaces all by a single new one. It
+// also requests one when the rotation after the last revocation cannot have ended. It fails when the CA cannot be encrypted or
+// gossip keys are damaged. The caller stores f.
 func (s *signer) restoreSecrets(f *trustpb.FarmRecord, known State) error {
 	keys := slices.Clone(known.GossipKeys)
-	if s.opens(f) {
+	if s.opens(f) && known.LastRevocation() == 0 { // a revoked node may know the keys of an older record
 		others, err := s.gossipKeys(f)
 		if err != nil {
 			return err

@@ -2,6 +2,7 @@ package trust
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 )
@@ -48,4 +49,24 @@ func TestARestoreRevokesNoReadmittedNode(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestARestoreBringsBackNoGossipKeyOfARevokedNode(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "b", "stolen")
+		a, b, stolenKey := all[0], all[1], all[2].GossipKeys()[0]
+		backup := farm.backup()
+		if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		farm.eventually(time.Minute, "the key is replaced", func() bool { return farm.converged("stolen") })
+		before := a.State().Epoch
+		farm.restore(backup, "a")
+		farm.eventually(5*time.Minute, "the catalog is restored", func() bool {
+			if contains(slices.Concat(a.GossipKeys(), b.GossipKeys()), stolenKey) {
+				t.Fatal("a node accepts the gossip key of the revoked node")
+			}
+			return a.State().Epoch > before && farm.converged("stolen", "b")
+		})
+	})
 }
