@@ -202,7 +202,14 @@ func (k *nodeKeys) restoreFromCopy(ctx context.Context, known State) error {
 	if err != nil {
 		return err
 	}
+	stored, err := k.records.catalog.List(ctx, nodeKeysKey)
+	if err != nil {
+		return fmt.Errorf("read the keys of nodes: %w", err)
+	}
 	for _, n := range nodes {
+		if slices.ContainsFunc(stored, func(e Entry) bool { return e.Key == nodeKeysKey+n.GetId() }) {
+			continue // a refused write takes as long as any other
+		}
 		if revocation, ok := known.Readmitted[n.GetId()]; ok && n.GetJoined() <= revocation.At.UnixNano() {
 			continue // a voter can get a State without the catalog, so its copy may be older
 		}

@@ -26,6 +26,7 @@ type operations struct {
 	ca         *caStore
 	records    records
 	tokens     *tokens
+	nodeKeys   *nodeKeys
 	replica    *replica
 	membership Membership
 	log        *slog.Logger
@@ -210,7 +211,7 @@ func (o *operations) restoreCatalog(ctx context.Context) error {
 	if known.Epoch == 0 || signer == nil && o.cfg.Mode != FromFiles {
 		return nil
 	}
-	_, err := o.records.restore(ctx, o.cfg, signer, known)
+	_, err := o.records.restore(ctx, o.nodeKeys, signer, known)
 	return err
 }
 

@@ -261,8 +261,9 @@ func addRevocation(f *trustpb.FarmRecord, r *trustpb.Revocation, limit int) erro
 // is nil in mode FromFiles, where the catalog has only revocations.
 // When the catalog is as new as known or belongs to another farm, nothing changes.
 // Before it changes an older record, it deletes the tokens and keys that revoked nodes may know; see deleteOutdated.
-// It revokes the nodes of State.missedBy again. restore returns the catalog's record. It fails when the catalog does not answer.
-func (r records) restore(ctx context.Context, cfg Config, s *signer, known State) (*trustpb.FarmRecord, error) {
+// It restores missing node keys from the copy on disk, and revokes the nodes of State.missedBy again. restore returns the
+// catalog's record. It fails when the copy cannot be read or the catalog does not answer.
+func (r records) restore(ctx context.Context, keys *nodeKeys, s *signer, known State) (*trustpb.FarmRecord, error) {
 	return r.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
 		if known.Epoch <= f.GetEpoch() || exists && !bytes.Equal(f.GetCas().GetRoot(), known.Root) {
 			return keep, nil
@@ -271,7 +272,7 @@ func (r records) restore(ctx context.Context, cfg Config, s *signer, known State
 		if err != nil {
 			return keep, err
 		}
-		missed := known.missedBy(f, cfg.oldestRevocation(now))
+		missed := known.missedBy(f, keys.cfg.oldestRevocation(now))
 		var all State
 		all.setRevocations(f.GetRevoked())
 		maps.DeleteFunc(all.Revoked, func(node string, old Revocation) bool {
@@ -292,6 +293,10 @@ func (r records) restore(ctx context.Context, cfg Config, s *signer, known State
 			if err := r.deleteOutdated(ctx, known); err != nil {
 				return keep, err
 			}
+		}
+		// Before the record is stored: from then on nodes can join, and nothing repeats this step after a failure.
+		if err := keys.restoreFromCopy(ctx, known); err != nil {
+			return keep, err
 		}
 		f.Trusted, f.TrustedPlaces, f.Distrusted, f.NextCas = known.Trusted, uint32(known.TrustedPlaces), known.Distrusted, nil
 		if known.NextCAs.Number > 0 {

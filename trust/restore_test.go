@@ -1,9 +1,12 @@
 package trust
 
 import (
+	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -69,4 +72,40 @@ func TestARestoreBringsBackNoGossipKeyOfARevokedNode(t *testing.T) {
 			return a.State().Epoch > before && farm.converged("stolen", "b")
 		})
 	})
+}
+
+func TestNoIDBecomesFreeWhenTheCatalogIsLost(t *testing.T) {
+	for _, event := range []string{"a revocation restores the catalog", "a write of a key fails"} {
+		t.Run(event, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				a := farm.start(1, "a")[0]
+				if err := a.SetTrustedPlaces(t.Context(), 0); err != nil {
+					t.Fatal(err)
+				}
+				if _, err := farm.joinAs("honest", farm.token(a, 1)); err != nil {
+					t.Fatal(err)
+				}
+				a.rotateKeys(1) // voters copy the keys in each epoch
+				synctest.Wait()
+				farm.restore(map[string]Entry{}, "a")
+				if event == "a write of a key fails" {
+					var failed atomic.Bool
+					farm.mu.Lock()
+					farm.swapFault = func(_, key string) error {
+						if key == nodeKeysKey+"honest" && !failed.Swap(true) {
+							return errNoQuorum
+						}
+						return nil
+					}
+					farm.mu.Unlock()
+				} else if _, err := a.Revoke(t.Context(), "other"); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(5 * time.Minute)
+				if _, err := farm.joinAs("honest", farm.token(a, 1)); !errors.Is(err, ErrIDTaken) {
+					t.Errorf("Join() with the ID of a member = %v; want %v", err, ErrIDTaken)
+				}
+			})
+		})
+	}
 }

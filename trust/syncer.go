@@ -162,7 +162,7 @@ func (s *syncer) syncCatalog(ctx context.Context, signer *signer) (*trustpb.Farm
 	}
 	restored := known.Epoch > f.GetEpoch()
 	if restored {
-		if f, err = s.records.restore(ctx, s.creds.cfg, signer, known); err != nil {
+		if f, err = s.records.restore(ctx, s.nodeKeys, signer, known); err != nil {
 			return nil, fmt.Errorf("store the farm's trust state in the catalog: %w", err)
 		}
 		if !s.replica.sameFarm(ctx, f) { // another founder was faster
@@ -181,15 +181,12 @@ func (s *syncer) syncCatalog(ctx context.Context, signer *signer) (*trustpb.Farm
 	return f, s.replica.follow(ctx, f)
 }
 
-// syncNodeKeys stores in the catalog which key belongs to this node's ID, once after each start. If restored is true,
-// the catalog was lost: then it first restores the keys of all nodes from the copy on disk. From time to time it also
-// updates that copy; when this fails, it only logs a warning. It fails when the catalog does not answer.
+// syncNodeKeys stores in the catalog which key belongs to this node's ID, once after each start, and again if restored
+// says that the catalog was lost. From time to time it also updates the copy of all node keys on disk;
+// when this fails, it only logs a warning. It fails when the catalog does not answer.
 func (s *syncer) syncNodeKeys(ctx context.Context, restored bool) error {
 	if restored {
 		s.keyStored = false
-		if err := s.nodeKeys.restoreFromCopy(ctx, s.creds.State()); err != nil {
-			return err
-		}
 	}
 	state := s.creds.state.Load()
 	if own := s.creds.Certificate(); own != nil && !s.keyStored && state.issues(own) { // otherwise the renewal stores it

@@ -134,7 +134,8 @@ func Open(cfg Config, deps Dependencies, log *slog.Logger) (*Trust, error) {
 	t.registryCertificate = newRegistryCertificate(cfg, dir, creds, t.issuer, t.replica, log)
 	t.replica.wakes = []chan<- struct{}{t.enrollment.changed, t.registryCertificate.wake}
 	t.operations = &operations{
-		cfg: cfg, creds: creds, ca: t.ca, records: records, tokens: t.tokens, replica: t.replica, membership: deps.Membership, log: log,
+		cfg: cfg, creds: creds, ca: t.ca, records: records, tokens: t.tokens, nodeKeys: t.nodeKeys, replica: t.replica,
+		membership: deps.Membership, log: log,
 	}
 	t.syncer = &syncer{
 		creds: creds, ca: t.ca, records: records, tokens: t.tokens, nodeKeys: t.nodeKeys, replica: t.replica, membership: deps.Membership, log: log,
