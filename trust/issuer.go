@@ -232,7 +232,7 @@ func (i *issuer) trustJoined(ctx context.Context, node string, byToken bool) err
 }
 
 // answerRenew decides whether a node gets a new certificate for the same key. r is its certificate request. It records the
-// renewal in the catalog, but issues nothing. It fails with errBusy after too many certificates of unknown CAs, and with
+// renewal in the catalog, but issues nothing. It fails with errBusy after too many requests that checkSameNode refuses, and with
 // ErrRevoked, ErrTooOld, ErrIDTaken or ErrBadRequest when the node may not renew.
 //
 // When the catalog does not answer within catalogTimeout, this node decides by its own State and its copy of the node keys:
@@ -247,8 +247,7 @@ func (i *issuer) answerRenew(ctx context.Context, req *trustpb.Request_Renew, r 
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrBadRequest, err)
 	}
-	v := i.creds.verifier(i.creds.state.Load(), x509.ExtKeyUsageClientAuth, anyAge)
-	if v.signature(shown, nil, time.Now()) != nil && !i.tokens.wrong.Allow() { // strangers must not flood the catalog
+	if i.checkSameNode(shown, r) != nil && !i.tokens.wrong.Allow() { // strangers and revoked nodes must not flood the catalog
 		return errBusy
 	}
 	asking, cancel := context.WithTimeout(ctx, catalogTimeout)

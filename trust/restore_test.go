@@ -109,3 +109,38 @@ func TestNoIDBecomesFreeWhenTheCatalogIsLost(t *testing.T) {
 		})
 	}
 }
+
+// Anybody who connects to a node gets its certificate.
+func TestRenewalsOfARevokedNodeAreCheap(t *testing.T) {
+	for _, owner := range []string{"stolen", "b"} {
+		t.Run("with the certificate of "+owner, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				all := farm.start(1, "a", "b", "stolen")
+				a, b, stolen := all[0], all[1], all[2]
+				stolen.stop()
+				if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(time.Minute)
+				req, err := stolen.credentials.renewRequest()
+				if err != nil {
+					t.Fatal(err)
+				}
+				req.GetRenew().Certificate = farm.nodes[owner].Certificate().Raw
+				synctest.Wait()
+				before := farm.reads.Load()
+				for range 5 * wrongTokensBurst {
+					if _, _, err := stolen.enrollment.client.ask(t.Context(), "a", a.State().anchor(), req); err == nil {
+						t.Fatal("the revoked node gets a certificate")
+					}
+				}
+				if reads := farm.reads.Load() - before; reads > 2*wrongTokensBurst {
+					t.Errorf("%d renewals cost %d reads of the catalog; want at most %d", 5*wrongTokensBurst, reads, 2*wrongTokensBurst)
+				}
+				if err := b.enrollment.renewAt(t.Context(), "a"); err != nil {
+					t.Errorf("renewAt() of a member = %v", err)
+				}
+			})
+		})
+	}
+}
