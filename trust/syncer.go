@@ -149,6 +149,7 @@ func (s *syncer) sync(ctx context.Context, announced uint64) (next time.Duration
 
 // syncCatalog puts the farm's record in the catalog into effect on this node. If the catalog has an older State than
 // this node, because it is new, was lost or comes from a backup, syncCatalog first writes this node's State to it.
+// It sends all members a new State that results from that.
 // signer contains the farm's CA, and is nil in mode FromFiles. It returns the record, or nil when there is none or it
 // belongs to another farm. It fails when the catalog does not answer.
 func (s *syncer) syncCatalog(ctx context.Context, signer *signer) (*trustpb.FarmRecord, error) {
@@ -178,7 +179,13 @@ func (s *syncer) syncCatalog(ctx context.Context, signer *signer) (*trustpb.Farm
 			return nil, err
 		}
 	}
-	return f, s.replica.follow(ctx, f)
+	if err := s.replica.follow(ctx, f); err != nil {
+		return nil, err
+	}
+	if restored && f.GetEpoch() > known.Epoch { // the restore has made a new State
+		s.replica.sendToMembers(ctx)
+	}
+	return f, nil
 }
 
 // syncNodeKeys stores in the catalog which key belongs to this node's ID, once after each start, and again if restored
