@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"runtime"
 	"testing"
+	"time"
 
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 
@@ -90,7 +91,7 @@ func (w *world) status(t *testing.T, h *netfarm.Host) adminapi.FarmStatus {
 // pullOnAll pulls the image with all engines at the same time, and fails the test unless all have it.
 func pullOnAll(t *testing.T, w *world, docker []*netfarm.Docker, name string, image *images.Image) {
 	t.Helper()
-	w.within(t, pullTime, "pull on all hosts", func(ctx context.Context) error {
+	w.within(t, time.Minute, "pull on all hosts", func(ctx context.Context) error {
 		onAll(t, docker, func(_ int, d *netfarm.Docker) error { return d.Pull(ctx, name) })
 		return nil
 	})

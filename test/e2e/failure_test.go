@@ -197,7 +197,7 @@ func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
 	if err := w.hub.ClearFault(id); err != nil {
 		t.Fatal(err)
 	}
-	w.within(t, pullTime, "dockerd, the node being killed meanwhile", func(ctx context.Context) error {
+	w.within(t, 2*time.Minute, "dockerd, the node being killed meanwhile", func(ctx context.Context) error {
 		select {
 		case err := <-pulled:
 			return err
