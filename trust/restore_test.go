@@ -69,7 +69,7 @@ func TestARestoreBringsBackNoGossipKeyOfARevokedNode(t *testing.T) {
 			if contains(slices.Concat(a.GossipKeys(), b.GossipKeys()), stolenKey) {
 				t.Fatal("a node accepts the gossip key of the revoked node")
 			}
-			return a.State().Epoch > before && farm.converged("stolen", "b")
+			return a.State().Epoch > before && farm.converged("stolen")
 		})
 	})
 }

@@ -158,21 +158,13 @@ func (f *virtualFarm) restoreWithoutRevocation(change func(a *virtualNode) error
 	a, stale := f.node("a"), f.node("stale")
 	token := f.token(a, 1)
 	stale.stop()
-	f.mu.Lock()
-	backup := maps.Clone(f.catalog)
-	f.mu.Unlock()
+	backup := f.backup()
 	if err := change(a); err != nil {
 		f.t.Fatal(err)
 	}
 	time.Sleep(time.Minute)
-	for _, id := range f.ids() {
-		if n := f.node(id); n != nil {
-			n.stop()
-		}
-	}
-	f.mu.Lock()
-	f.catalog, f.voters = backup, []string{"stale"}
-	f.mu.Unlock()
+	f.stop()
+	f.restore(backup, "stale")
 	for stale = stale.restart(); stale.State().Epoch <= a.State().Epoch; time.Sleep(time.Minute) {
 		if err := stale.RotateGossipKey(f.t.Context()); err != nil {
 			f.t.Fatal(err)
