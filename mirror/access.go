@@ -98,8 +98,8 @@ func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
 	return cached && v.public()
 }
 
-// isList reports whether the target is a list of tags or referrers. An upstream that refuses one may still let everybody pull, so
-// that says nothing about the repository.
+// isList reports whether the target is a list of tags or referrers. A refused list does not prove that a repository is private:
+// some upstreams refuse lists and still let everybody pull.
 func isList(target access.Target) bool {
 	return target.Blob.IsZero() && target.Manifest == (oci.Reference{})
 }

@@ -177,7 +177,7 @@ func (m *Mirror) checkSize(ctx context.Context, repo oci.Repository, d oci.Diges
 // this node. It returns the blob's size in bytes, or -1 if the owner does not know the size. It fails with oci.ErrNotFound
 // when repo does not have the blob, and with oci.ErrUnavailable when nobody can tell.
 func (m *Mirror) statFromOwner(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
-	return share(ctx, &m.requests, "stat "+repo.String()+"@"+d.String(), func(ctx context.Context) (int64, error) {
+	return share(ctx, &m.requests, "stat "+link{repo, d}.String(), func(ctx context.Context) (int64, error) {
 		q := tracker.Question{Kind: tracker.StatBlob, Repository: repo, Reference: oci.Reference{Digest: d}}
 		a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerStat(ctx, localReader(repo), d) })
 		if err != nil {

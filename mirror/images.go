@@ -132,7 +132,7 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 }
 
 // Manifest fetches the manifest d of repo to this node's disk, and returns it. It fails with oci.ErrNotFound when repo does not have
-// it, and with oci.ErrUnavailable when nobody can deliver it now.
+// it, and with oci.ErrUnavailable when nobody can deliver it now. A failed write is no error: the store raises an alarm.
 func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error) {
 	found, err := c.m.readManifest(ctx, repo, oci.Reference{Digest: d}, nil, true)
 	if err != nil {

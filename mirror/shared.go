@@ -93,9 +93,9 @@ func (s *sharedRequests) stop() {
 	s.running.Wait()
 }
 
-// readUpstream calls request, which gets what key names from the cache or else from the upstream, and returns its result. Only callers
-// with the same reader r share a call, so the failure of one node's token reaches no other node. A call first waits for its turn. It
-// then usually finds the answer in the cache. readUpstream fails as share does.
+// readUpstream calls request and returns its result. request must look in the cache first, and then ask the upstream. Concurrent
+// callers with the same key and reader share one call, so the failure of one node's token reaches no other node. Calls with the same
+// key and another reader wait for each other; see awaitTurn. readUpstream also fails when ctx ends or the Mirror stops.
 func readUpstream[T any](ctx context.Context, m *Mirror, r transfer.Reader, key string, request func(context.Context) (T, error)) (T, error) {
 	return share(ctx, &m.requests, fmt.Sprintf("upstream %s %q %q", key, r.Node, r.Token), func(ctx context.Context) (T, error) {
 		defer m.awaitTurn(ctx, key)()
@@ -106,8 +106,8 @@ func readUpstream[T any](ctx context.Context, m *Mirror, r transfer.Reader, key 
 // maxTurnWait bounds awaitTurn. The upstream may hang for one credential, or while another node has the content.
 const maxTurnWait = 2 * time.Second
 
-// awaitTurn blocks while this node reads what key names for another question, for at most maxTurnWait. So one request to the
-// upstream serves both. The caller calls done after its own read.
+// awaitTurn blocks while another upstream request with the same key runs, for at most maxTurnWait. The caller then usually finds
+// the answer in the cache. The caller calls done after its own request.
 func (m *Mirror) awaitTurn(ctx context.Context, key string) (done func()) {
 	own := make(chan struct{})
 	other, busy := m.turns.LoadOrStore(key, own)

@@ -39,7 +39,7 @@ func newTagKey(repo oci.Repository, tag string, accept []string) tagKey {
 	return tagKey{repo, tag, acceptClass(accept)}
 }
 
-// String returns a key for records and for shared requests.
+// String returns the repository, the tag and the class as one text. It is the key of the record on disk and of shared requests.
 func (k tagKey) String() string {
 	return k.repo.String() + ":" + k.tag + "\x00" + strconv.Itoa(k.class)
 }
@@ -299,7 +299,8 @@ func (m *Mirror) learnLastTag(ctx context.Context, key tagKey, cause error) {
 	}
 }
 
-// staleTag returns the result of lastTag, and caches it. The digest stays valid for retryTagAfter; then the upstream is asked again.
+// staleTag returns the last known digest of a tag during an outage, and caches it as valid for retryTagAfter. Until then no
+// question about the tag reaches the upstream. It fails as lastTag does.
 func (m *Mirror) staleTag(key tagKey, cause error) (resolvedTag, error) {
 	t, err := m.lastTag(key, cause)
 	if err == nil {

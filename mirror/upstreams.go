@@ -191,7 +191,8 @@ func (u *Upstreams) recordingPrivateReads(repo oci.Repository, request func(iden
 	}
 }
 
-// cacheVisibility caches that repo is private or hidden if shown and err, the results of tryIdentities, prove it.
+// cacheVisibility caches that repo is private if the upstream has refused the anonymous request. It caches that repo is hidden if
+// the anonymous request got "not found" and a credential then succeeded. shown and err are the results of tryIdentities.
 func (u *Upstreams) cacheVisibility(repo oci.Repository, shown visibility, err error) {
 	if shown.Kind == tracker.Private || shown.Kind == tracker.Hidden && err == nil {
 		u.visibilities.set(repo, shown)
@@ -352,7 +353,7 @@ func isRefused(err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
 }
 
-// isMissing reports whether err says that the upstream does not have what was asked for.
+// isMissing reports whether err is the upstream's "not found", for content or for a whole repository.
 func isMissing(err error) bool {
 	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown)
 }

@@ -75,7 +75,7 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 }
 
 // BackUpCatalog writes a backup of the farm's catalog to w, and then raises the epoch of the trust state. It fails when the
-// catalog has no leader, and when w fails; the bytes in w must then not be used.
+// catalog has no leader, when w fails, and when the epoch cannot be raised. Do not use the bytes in w after an error.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	err := o.n.catalog.Backup(ctx, w)
 	if t := o.n.trust; err == nil && t != nil && t.Mode() == trust.Auto {

@@ -65,9 +65,9 @@ func checkRequest(req *trustpb.Request) error {
 	return nil
 }
 
-// forward returns the reply to a request: this node's own if it has the CA, else a voter's. caller is the member that
-// asks for itself, or "" when the request may come from another node. The reply is never nil. The error says why the
-// farm refuses the request, such as ErrRevoked, or why nobody has decided.
+// forward answers a request itself if this node has the CA, and otherwise sends it to a voter. caller is the ID of the member
+// that sent the request for itself, or "" when the sender is not proven. The reply is never nil. forward fails when the farm
+// refuses the request, such as with ErrRevoked, and when no voter answers.
 func (i *issuer) forward(ctx context.Context, req *trustpb.Request, caller string) (*trustpb.Reply, error) {
 	if s := i.ca.get(); s != nil {
 		return i.answer(ctx, s, req, caller)

@@ -31,8 +31,8 @@ func (s State) lostRevocations(next State, oldest time.Time) []*trustpb.Revocati
 	})
 }
 
-// withRevocations returns a copy of s with the revocations in lost, which come from the earlier State old. Their nodes lose
-// their trust, unless they have got it again in old.
+// withRevocations returns a copy of s with the entries in lost added. It removes the trust of their nodes, unless old trusts them.
+// old is the earlier State that had these entries.
 func (s State) withRevocations(lost []*trustpb.Revocation, old State) State {
 	s = s.clone()
 	list := s.revocations()
@@ -46,8 +46,8 @@ func (s State) withRevocations(lost []*trustpb.Revocation, old State) State {
 	return s
 }
 
-// missedBy returns the revoked and readmitted nodes of s that the older record f lacks, although f has reached their epoch.
-// A voter that has missed them has then written f. missedBy ignores those from before oldest.
+// missedBy returns the revocations and readmissions of s that the record f lacks, although f has reached their epoch. That happens
+// when a voter was off during the change and later wrote f. missedBy ignores entries from before oldest.
 func (s State) missedBy(f *trustpb.FarmRecord, oldest time.Time) []*trustpb.Revocation {
 	return slices.DeleteFunc(s.revocations(), func(r *trustpb.Revocation) bool {
 		same := func(other *trustpb.Revocation) bool {

@@ -61,8 +61,8 @@ type InvitedNode struct {
 // reached. The node need not be a member. If the report says Unlisted, the node stays a member until ReplaceCA.
 //
 // Revoke fails for this node itself and for an invalid ID, when this node is not trusted, when the catalog does not
-// answer, and when it belongs to another farm. After an error the node may be revoked, but not everything undone; then
-// Revoke can be called again.
+// answer, and when the catalog belongs to another farm. After an error the node may be revoked while its tokens remain.
+// Call Revoke again then.
 func (o *operations) Revoke(ctx context.Context, node string) (RevocationReport, error) {
 	if err := errors.Join(o.mayChange(), o.checkOther(node)); err != nil {
 		return RevocationReport{}, fmt.Errorf("revoke node %.64q: %w", node, err)
@@ -215,8 +215,8 @@ func (o *operations) restoreCatalog(ctx context.Context) error {
 	return err
 }
 
-// dropOldRevocations drops revocations of certificates that expired so long ago that they cannot be renewed: those of
-// readmitted nodes, and in a long list all of them. now is the catalog's time.
+// dropOldRevocations deletes old entries from the revocations in f. An entry is old when no certificate from before it can be
+// renewed. With fewer than manyRevoked entries, it deletes only those of readmitted nodes. now is the catalog's time.
 func (o *operations) dropOldRevocations(f *trustpb.FarmRecord, now time.Time) {
 	many := len(f.GetRevoked()) >= manyRevoked
 	before := o.cfg.oldestRevocation(now).UnixNano()
