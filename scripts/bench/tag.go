@@ -16,10 +16,10 @@ import (
 
 const (
 	tagNodes = 3
-	// tagCount is the number of tags. The node that is asked owns a third of them.
 	tagCount = 300
-	// tagRounds is how often each tag is requested in a run.
-	tagRounds = 4
+	// tagRounds is how often each tag is requested in a run: twice at each node. So a third of the requests go to the tag's owner,
+	// however the ring of a farm divides the tags.
+	tagRounds = 2 * tagNodes
 	// tagTTL is how long the farm uses a digest, and tagPause the time between two requests for one tag.
 	tagTTL, tagPause = time.Second, 1200 * time.Millisecond
 )
@@ -42,7 +42,7 @@ func measureTag(ctx context.Context, b *bench, s *sheet) (err error) {
 	}
 	defer func() { err = errors.Join(err, h.Close()) }()
 	upstream := fmt.Sprintf("upstreams: {docker.io: {url: %q, tag_ttl: %v}}\n", h.URL(), tagTTL)
-	var clients []*client
+	var farms [][]*client // for each farm, a client of each node
 	for _, program := range []string{b.p2pd, b.before} {
 		if program == "" {
 			continue
@@ -56,20 +56,24 @@ func measureTag(ctx context.Context, b *bench, s *sheet) (err error) {
 			return err
 		}
 		defer func() { err = errors.Join(err, f.close()) }()
-		c := newClient(f.Nodes[0].Registry)
-		defer c.close()
-		clients = append(clients, c)
+		var clients []*client
+		for _, n := range f.Nodes {
+			c := newClient(n.Registry)
+			defer c.close()
+			clients = append(clients, c)
+		}
+		farms = append(farms, clients)
 	}
-	if _, err := headTags(ctx, clients, 1); err != nil { // opens the connections and gets the tokens
+	if _, err := headTags(ctx, farms, tagNodes); err != nil { // opens the connections and gets the tokens
 		return err
 	}
 	for range b.pairs() {
 		before := h.Stats().ManifestHeads
-		times, err := headTags(ctx, clients, tagRounds)
+		times, err := headTags(ctx, farms, tagRounds)
 		if err != nil {
 			return err
 		}
-		if got, want := h.Stats().ManifestHeads-before, int64(len(clients)*tagRounds*tagCount); got != want {
+		if got, want := h.Stats().ManifestHeads-before, int64(len(farms)*tagRounds*tagCount); got != want {
 			return fmt.Errorf("the upstream got %d HEAD requests for %d requests of the client", got, want)
 		}
 		now50, now99 := millis(percentile(times[0], 0.5)), millis(percentile(times[0], 0.99))
@@ -83,20 +87,22 @@ func measureTag(ctx context.Context, b *bench, s *sheet) (err error) {
 	return nil
 }
 
-// headTags sends one HEAD request per tag and client in each round, and returns the sorted latencies of each client.
-// It waits for tagPause before each round, so that the cached tags expire. It stops at the first error.
-func headTags(ctx context.Context, clients []*client, rounds int) ([][]time.Duration, error) {
-	times := make([][]time.Duration, len(clients))
-	for range rounds {
+// headTags sends one HEAD request per tag and farm in each round, and returns the sorted latencies of each farm. The nodes
+// take turns, and so does the farm that is asked first. It waits for tagPause before each round, so that the cached tags expire.
+// It stops at the first error.
+func headTags(ctx context.Context, farms [][]*client, rounds int) ([][]time.Duration, error) {
+	times := make([][]time.Duration, len(farms))
+	for round := range rounds {
 		select {
 		case <-time.After(tagPause):
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
 		for t := range tagCount {
-			for i, c := range clients {
+			for turn := range farms {
+				i := (turn + round) % len(farms)
 				start := time.Now()
-				r, err := c.ask(ctx, http.MethodHead, fmt.Sprintf("%s/manifests/%d", repo, t+1), manifestTypes())
+				r, err := farms[i][(t+round)%tagNodes].ask(ctx, http.MethodHead, fmt.Sprintf("%s/manifests/%d", repo, t+1), manifestTypes())
 				if err != nil {
 					return nil, err
 				}
