@@ -52,8 +52,7 @@ func (c *answerCache[K, V]) get(key K) (V, bool) {
 	var none V
 	a, ok := c.recent.Get(key)
 	if !ok {
-		raw, _, err := c.store.Record(c.kind, key.String())
-		if err != nil || json.Unmarshal(raw, &a) != nil {
+		if a, ok = c.read(key); !ok {
 			return none, false
 		}
 		c.recent.SetIfAbsent(key, a)
@@ -63,6 +62,13 @@ func (c *answerCache[K, V]) get(key K) (V, bool) {
 		return none, false
 	}
 	return a, true
+}
+
+// read returns the answer for key from disk. It returns false when there is none, or when it cannot be decoded.
+func (c *answerCache[K, V]) read(key K) (a V, ok bool) {
+	raw, _, err := c.store.Record(c.kind, key.String())
+	ok = err == nil && json.Unmarshal(raw, &a) == nil
+	return a, ok
 }
 
 // set replaces the answer for key in memory. It does not change the one on disk.
