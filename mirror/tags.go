@@ -232,6 +232,7 @@ func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error
 // answerTag answers a question for a tag that this node owns. It asks the upstream only when the cached digest is older than
 // the tag TTL. While the upstream does not answer, it returns the last digest that any trusted node knows, marked as stale. It
 // fails with oci.ErrNotFound when the tag does not exist or is invalid, and with oci.ErrUnavailable when no digest is known.
+// It does not cache the "not found" that the token of an ordinary member gets.
 func (m *Mirror) answerTag(ctx context.Context, r transfer.Reader, key tagKey) (tracker.Answer, error) {
 	if err := oci.CheckTag(key.tag); err != nil {
 		return tracker.Answer{}, fmt.Errorf("%w: %w", oci.ErrNotFound, err)
@@ -247,6 +248,9 @@ func (m *Mirror) answerTag(ctx context.Context, r transfer.Reader, key tagKey) (
 		})
 		if err == nil {
 			return t, nil
+		}
+		if r.Node != "" && r.Token != "" && isMissing(err) { // some upstreams answer an expired token with 404
+			return resolvedTag{}, err
 		}
 		m.learnLastTag(ctx, key, err)
 		if r.Token != "" { // the upstream may fail for this token only, so other questions must ask again

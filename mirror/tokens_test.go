@@ -232,3 +232,43 @@ func TestALateAnswerDoesNotMoveATagBack(t *testing.T) {
 		}
 	})
 }
+
+// The upstream answers a token that has expired since its check as it answers a missing tag.
+func TestAnExpiredTokenOfAMemberDeletesNoTag(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		want := f.put(privateRepo, "latest", "")
+		_, err := f.pull(0, "alice", privateRepo, latest)
+		f.check("the first pull", err, nil)
+		time.Sleep(tagTTL + time.Second)
+		token := f.tokenOf("alice")
+		_, err = f.askForTag("mallory", token, oci.Reference{Tag: "t"})
+		f.check("a question while the token is valid", err, nil)
+
+		fault := f.registry.MustFault(hub.Fault{Repo: privateRepo.Path, Do: hub.Status, Status: 404})
+		_, err = f.askForTag("mallory", token, latest)
+		f.check("a question with the expired token", err, oci.ErrNotFound)
+		f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		if got, err := f.pull(0, "alice", privateRepo, latest); err != nil || got.Digest != want || !got.Stale {
+			f.t.Errorf("a pull in an outage = %s, stale %v, %v; want %s, stale", got.Digest, got.Stale, err, want)
+		}
+	})
+}
+
+func TestATagThatAMemberFindsDeletedIsNotFoundForOthers(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.put(privateRepo, "latest", "withdrawn")
+		token := f.tokenOf("alice")
+		_, err := f.askForTag("bob", token, latest)
+		f.check("the first question", err, nil)
+		f.check("DeleteTag", f.registry.DeleteTag(privateRepo.Path, "latest"), nil)
+		time.Sleep(tagTTL + time.Second)
+		for _, node := range []string{"bob", "carol", ""} {
+			_, err = f.askForTag(node, token, latest)
+			f.check(fmt.Sprintf("the question of %q", node), err, oci.ErrNotFound)
+		}
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		_, err = f.askForTag("bob", token, latest)
+		f.check("a question in an outage, after that of a trusted node", err, oci.ErrUnavailable)
+	})
+}
