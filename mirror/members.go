@@ -52,8 +52,9 @@ func (m *Mirror) answerInShare(ctx context.Context, q tracker.Question) (tracker
 }
 
 // readerFor returns the reader with whose credentials this node asks the upstream for q. The question of a trusted node may use all
-// credentials of this node, and its own token. That of an ordinary member may use this node's credentials only if the repository is
-// public or shared. Otherwise the upstream must accept the member's token, and the reader has only that.
+// credentials of this node, and its own token. That of an ordinary member may use its own token, and the farm's credential in a shared
+// repository. Unless the repository is open to every client, the upstream must accept the member's token first.
+// Only for a list of an open repository may it use all credentials of this node.
 //
 // It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error. A node without internet access
 // checks no token, and fails with oci.ErrUnavailable.
@@ -70,7 +71,10 @@ func (m *Mirror) readerFor(ctx context.Context, q tracker.Question) (transfer.Re
 	}
 	v := visibilityIn(a)
 	if err == nil && m.upstreams.isOpen(q.Repository, v) {
-		return localReader(q.Repository), nil
+		if isList(targetOf(q)) { // a list causes no private read, and the caller checks the token if the list is private
+			return localReader(q.Repository), nil
+		}
+		return r, nil
 	}
 	return r, m.allowToken(ctx, q, v)
 }

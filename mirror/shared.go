@@ -104,10 +104,10 @@ func (s *sharedRequests) stop() {
 }
 
 // readUpstream calls request and returns its result. request must look in the cache first, and then ask the upstream. Concurrent
-// callers with the same key and reader share one call, so the failure of one node's token reaches no other node. Calls with the same
-// key and another reader wait for each other; see awaitTurn. readUpstream also fails when ctx ends or the Mirror stops.
+// callers with the same key and credentials share one call, so the failure of one token reaches no other caller. Calls with the same
+// key and other credentials wait for each other; see awaitTurn. readUpstream also fails when ctx ends or the Mirror stops.
 func readUpstream[T any](ctx context.Context, m *Mirror, r transfer.Reader, key string, request func(context.Context) (T, error)) (T, error) {
-	return share(ctx, &m.requests, fmt.Sprintf("upstream %s %q %q", key, r.Node, r.Token), func(ctx context.Context) (T, error) {
+	return share(ctx, &m.requests, fmt.Sprintf("upstream %s %t %q", key, r.Node == "", r.Token), func(ctx context.Context) (T, error) {
 		defer m.awaitTurn(ctx, key)()
 		return request(ctx)
 	})

@@ -272,3 +272,28 @@ func TestATagThatAMemberFindsDeletedIsNotFoundForOthers(t *testing.T) {
 		f.check("a question in an outage, after that of a trusted node", err, oci.ErrUnavailable)
 	})
 }
+
+// A public manifest names a layer that the upstream gives only to the farm and to alice.
+func TestAMemberCausesNoPrivateReadWithTheCredentialOfTheFarm(t *testing.T) {
+	inFarm(t, 1, withFarmCredential, func(f *farm) {
+		layer := []byte("secret")
+		d := oci.FromBytes(oci.SHA256, layer)
+		_, err := f.registry.PutBlob(privateRepo.Path, layer)
+		f.check("PutBlob", err, nil)
+		raw := strings.Replace(manifest, `"layers":[]`, fmt.Sprintf(`"layers":[{"mediaType":"a/b","digest":%q,"size":6}]`, d), 1)
+		_, err = f.registry.PutManifest(privateRepo.Path, "latest", oci.MediaTypeOCIManifest, []byte(raw))
+		f.check("PutManifest", err, nil)
+		f.registry.SetPublic(privateRepo.Path)
+		_, err = f.pull(0, "", privateRepo, latest)
+		f.check("a pull of the manifest", err, nil)
+		f.registry.SetReaders(privateRepo.Path, "alice", "farm")
+		f.registry.RevokeTokens()
+
+		q := tracker.Question{Kind: tracker.StatBlob, Repository: privateRepo, Reference: oci.Reference{Digest: d}, Node: "mallory"}
+		_, err = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("the question of mallory", err, oci.ErrUnauthorized)
+		if keys := f.stores[0].RecordKeys("private-read"); len(keys) > 0 {
+			f.t.Errorf("the node has recorded private reads in %v; want none", keys)
+		}
+	})
+}
