@@ -104,7 +104,7 @@ func TestAFullDiskShowsAnAlarmAndIsUsedAgainOnceItIsNot(t *testing.T) {
 			t.Errorf("Put on a full disk = %v; want ErrNotStored", err)
 		}
 		raw := []byte(`{}`)
-		if err := s.PutManifest(blobstoretest.Digest(raw), "application/json", raw, nginx); !errors.Is(err, blobstore.ErrNotStored) {
+		if err := s.PutManifest(blobstoretest.Digest(raw), raw, blobstore.Origin{Repository: nginx, MediaType: "application/json"}); !errors.Is(err, blobstore.ErrNotStored) {
 			t.Errorf("PutManifest on a full disk = %v; want ErrNotStored", err)
 		}
 		if _, got, err := s.Manifest(blobstoretest.Digest(raw)); err != nil || !bytes.Equal(got, raw) {
@@ -304,7 +304,7 @@ func useUntilStop(t *testing.T, dir string, bad *fault, old, arriving, small []b
 			acknowledged[blobstoretest.Digest(arriving)] = arriving
 		}
 	}
-	if err := s.PutManifest(blobstoretest.Digest(small), "x", small, nginx); err == nil {
+	if err := s.PutManifest(blobstoretest.Digest(small), small, blobstore.Origin{Repository: nginx, MediaType: "x"}); err == nil {
 		acknowledged[blobstoretest.Digest(small)] = small
 	}
 	return acknowledged

@@ -13,10 +13,10 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// PutManifest stores a manifest with its media type and links it to repo. It fails with an *oci.MismatchError when raw
+// PutManifest stores a manifest with the media types and the link in o. It fails with an *oci.MismatchError when raw
 // does not have digest d, and with oci.ErrTooLarge. It fails with ErrNotStored when the disk does not store it;
 // Manifest then still returns it from memory for a while.
-func (s *Store) PutManifest(d oci.Digest, mediaType string, raw []byte, repo oci.Repository) error {
+func (s *Store) PutManifest(d oci.Digest, raw []byte, o Origin) error {
 	if len(raw) > oci.MaxManifestBytes {
 		return fmt.Errorf("put manifest %s of %d bytes: %w", d, len(raw), oci.ErrTooLarge)
 	}
@@ -24,8 +24,8 @@ func (s *Store) PutManifest(d oci.Digest, mediaType string, raw []byte, repo oci
 		return fmt.Errorf("put manifest: %w", &oci.MismatchError{Digest: d, Piece: -1})
 	}
 	// The memory first: a Delete that runs at the same time then removes both.
-	s.blobs.manifests.put(&manifest{digest: d, mediaType: mediaType, raw: raw})
-	return s.put(d, raw, Origin{Repository: repo, MediaType: mediaType})
+	s.blobs.manifests.put(&manifest{digest: d, mediaType: o.MediaType, raw: raw})
+	return s.put(d, raw, o)
 }
 
 // Manifest returns the media type and the bytes of a stored manifest, from memory if it was used recently. The caller

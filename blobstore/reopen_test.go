@@ -104,7 +104,7 @@ func TestAnIndexThatIsDamagedIsRebuiltFromTheFiles(t *testing.T) {
 				blobstoretest.Commit(t, s, all[k])
 			}
 			raw := []byte(`{"mediaType":"x"}`)
-			if err := s.PutManifest(blobstoretest.Digest(raw), oci.MediaTypeOCIManifest, raw, nginx); err != nil {
+			if err := s.PutManifest(blobstoretest.Digest(raw), raw, blobstore.Origin{Repository: nginx, MediaType: oci.MediaTypeOCIManifest}); err != nil {
 				t.Fatal(err)
 			}
 			if err := s.Close(); err != nil {

@@ -40,7 +40,7 @@ func openRecreating(t *testing.T, data []byte) *blobstore.Store {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = s.Close() })
-	if err := s.PutManifest(d, "application/json", data, nginx); err != nil {
+	if err := s.PutManifest(d, data, blobstore.Origin{Repository: nginx, MediaType: "application/json"}); err != nil {
 		t.Fatal(err)
 	}
 	armed.Store(true)

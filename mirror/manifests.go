@@ -1,6 +1,7 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"log/slog"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
@@ -89,8 +91,8 @@ func (m *Mirror) manifestFromOwner(ctx context.Context, repo oci.Repository, d o
 // storedManifest returns a manifest that is on this node's disk, whichever repository it came from. Linked says whether repo
 // has it. It returns false for a blob that is not known to be a manifest.
 //
-// Linked is also false when the media type is only derived from the other fields. Any member can store such bytes here, so the
-// upstream must name their type.
+// Linked is also false when neither an upstream nor the field mediaType has named the type. Any member can store such bytes
+// here, and a user can push them, so the upstream must name their type.
 func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answer, bool) {
 	mediaType, raw, err := m.store.Manifest(d)
 	if err != nil || !isManifestType(mediaType) {
@@ -98,7 +100,11 @@ func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answ
 	}
 	a, _ := m.links.answer(repo, d)
 	a.Digest, a.MediaType, a.Size, a.Body = d, mediaType, int64(len(raw)), raw
-	if info, err := m.store.Stat(d); err == nil && !isManifestType(info.MediaType) && !namesMediaType(raw) {
+	switch info, _ := m.store.Stat(d); {
+	case m.hosts(repo):
+	case info.UpstreamType != "":
+		a.MediaType = info.UpstreamType
+	case !namesMediaType(raw):
 		a.Linked = false
 	}
 	return a, true
@@ -112,16 +118,20 @@ func namesMediaType(raw []byte) bool {
 
 // storeManifest stores the manifest in a on disk, links it to repo, and announces it to the owner of its digest. The caller
 // has checked the digest and that repo has the manifest, at least according to the nodes in a.Via. Disk errors are only logged,
-// because the manifest can still be served.
+// because the manifest can still be served. Unless a is stale or hosted, its media type counts as that of the upstream.
 func (m *Mirror) storeManifest(repo oci.Repository, a tracker.Answer) {
-	if info, err := m.store.Stat(a.Digest); err == nil && isManifestType(info.MediaType) && m.links.has(repo, a.Digest) {
+	info, _ := m.store.Stat(a.Digest)
+	origin := blobstore.Origin{MediaType: cmp.Or(info.MediaType, a.MediaType)} // a replica keeps the type of its push
+	if !a.Stale && !m.hosts(repo) {
+		origin.UpstreamType = a.MediaType
+	}
+	if isManifestType(info.MediaType) && (info.UpstreamType != "" || origin.UpstreamType == "") && m.links.has(repo, a.Digest) {
 		return
 	}
-	var origin oci.Repository
 	if len(a.Via) == 0 {
-		origin = repo // stores the link at once
+		origin.Repository = repo // stores the link at once
 	}
-	if err := m.store.PutManifest(a.Digest, a.MediaType, a.Body, origin); err != nil {
+	if err := m.store.PutManifest(a.Digest, a.Body, origin); err != nil {
 		m.log.Warn("manifest not stored", slog.String("digest", a.Digest.String()), slog.Any("error", err))
 	} else {
 		m.owners.BlobChanged(a.Digest)
@@ -192,6 +202,7 @@ func (m *Mirror) findManifest(ctx context.Context, r transfer.Reader, d oci.Dige
 			link, linked = m.findLinkElsewhere(ctx, repo, d, err)
 		}
 		held.Linked, held.Via = linked, slices.Concat(held.Via, link.Via) // caches may share the slices
+		held.Stale = true                                                 // the link does not confirm the media type
 	}
 	if found && held.Linked {
 		m.notePrivateRead(repo, held, err)

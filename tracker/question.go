@@ -41,7 +41,7 @@ type Answer struct {
 	Size      int64 // bytes
 	Body      []byte
 	Link      string        // ListTags: the Link header that leads to the next page
-	Stale     bool          // the upstream did not answer; this is the last known answer
+	Stale     bool          // the upstream did not answer; this is the last known answer. GetManifest: MediaType may be a guess
 	Age       time.Duration // time since the upstream gave the answer
 	Via       []string      // the nodes that have passed the answer on, the last one last; none when this node has asked the upstream
 	Filtered  bool          // ListReferrers: only the wanted artifact type is in Body

@@ -179,12 +179,12 @@ func piecesStay(t *testing.T, s *blobstore.Store) {
 func put(t *testing.T, s *blobstore.Store) {
 	raw := []byte(`{"schemaVersion":2}`)
 	d := Digest(raw)
-	if err := s.PutManifest(d, oci.MediaTypeOCIManifest, append([]byte("x"), raw...), repo); err == nil {
+	if err := s.PutManifest(d, append([]byte("x"), raw...), blobstore.Origin{Repository: repo, MediaType: oci.MediaTypeOCIManifest}); err == nil {
 		t.Error("PutManifest of other bytes = nil; want a mismatch")
 	} else if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
 		t.Errorf("PutManifest of other bytes = %v; want a mismatch", err)
 	}
-	if err := s.PutManifest(d, oci.MediaTypeOCIManifest, raw, repo); err != nil {
+	if err := s.PutManifest(d, raw, blobstore.Origin{Repository: repo, MediaType: oci.MediaTypeOCIManifest}); err != nil {
 		t.Fatal(err)
 	}
 	mediaType, got, err := s.Manifest(d)
