@@ -24,8 +24,18 @@ func (s *Store) PutManifest(d oci.Digest, raw []byte, o Origin) error {
 		return fmt.Errorf("put manifest: %w", &oci.MismatchError{Digest: d, Piece: -1})
 	}
 	// The memory first: a Delete that runs at the same time then removes both.
-	s.blobs.manifests.put(&manifest{digest: d, mediaType: o.MediaType, raw: raw})
+	s.blobs.manifests.put(&manifest{digest: d, mediaType: o.MediaType, upstreamType: o.UpstreamType, raw: raw})
 	return s.put(d, raw, o)
+}
+
+// FlushManifest writes a manifest to disk that is in memory only, because PutManifest is still running or has failed. It stores
+// no link, and does nothing for any other digest. It fails with ErrNotStored when the disk does not store the manifest.
+func (s *Store) FlushManifest(d oci.Digest) error {
+	m := s.blobs.manifests.get(d)
+	if _, err := s.blobs.find(d); err == nil || m == nil {
+		return nil
+	}
+	return s.put(d, m.raw, Origin{MediaType: m.mediaType, UpstreamType: m.upstreamType})
 }
 
 // Manifest returns the media type and the bytes of a stored manifest, from memory if it was used recently. The caller
@@ -92,9 +102,10 @@ func (s *Store) Put(ctx context.Context, d oci.Digest, data []byte, o Origin) er
 }
 
 type manifest struct {
-	digest    oci.Digest
-	mediaType string
-	raw       []byte
+	digest       oci.Digest
+	mediaType    string
+	upstreamType string // as PutManifest has got it, for FlushManifest
+	raw          []byte
 }
 
 // A manifestCache keeps the most recently used manifests in memory, up to a number of bytes.

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
@@ -139,13 +138,7 @@ func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest)
 	if err != nil {
 		return "", nil, err
 	}
-	if _, err := c.m.store.Stat(d); err != nil {
-		// The store has the manifest in memory only: another goroutine is still writing it, or an earlier write has failed.
-		// found may have the media type that a member has told the catalog, and the stored type counts for all repositories.
-		if held, _, err := c.m.store.Manifest(d); err == nil {
-			_ = c.m.store.PutManifest(d, found.Raw, blobstore.Origin{MediaType: held}) // the store raises an alarm
-		}
-	}
+	_ = c.m.store.FlushManifest(d) // the store raises an alarm
 	if c.m.hosts(repo) {
 		c.m.links.addManifest(repo, d, found.Size, nil) // for pulls while the catalog cannot be reached
 	}
