@@ -29,6 +29,9 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	r.Target.Manifest = m.followPin(ctx, r.Repository, r.Target.Manifest)
 	start := time.Now()
 	v, err := m.visibilityFor(ctx, r.Repository, r.Target)
+	if isRateLimited(err) && !v.public() && r.Caller.Authorization != "" && !r.Caller.OwnName {
+		v, err = visibility{Kind: tracker.Private}, nil // a login has its own limit
+	}
 	err = m.reportFailure(ctx, r.Repository, digestOf(r.Target), err)
 	if err == nil && !m.upstreams.isOpen(r.Repository, v) {
 		err = m.allowCredential(ctx, r, v)

@@ -36,11 +36,22 @@ func targetOf(q tracker.Question) access.Target {
 
 // askOwner sends a question to the node that owns what it is about. If that is this node, or no other can answer, own gives
 // the answer. It blocks until this node knows the ring. It fails with the owner's error, or with oci.ErrUnavailable.
+//
+// After a rate limit, the owner may not have tried the token that came with the question; see tryIdentities. So own also gives
+// the answer then, if this node has the credential of a client.
 func (m *Mirror) askOwner(ctx context.Context, q tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error) {
 	if err := m.awaitRing(ctx); err != nil {
 		return tracker.Answer{}, err
 	}
-	return m.owners.Ask(ctx, ownerKey(q), q, own)
+	askedHere := false
+	a, err := m.owners.Ask(ctx, ownerKey(q), q, func(ctx context.Context) (tracker.Answer, error) {
+		askedHere = true
+		return own(ctx)
+	})
+	if isRateLimited(err) && !askedHere && q.Kind != tracker.GetVisibility && m.hasEgress() && len(m.upstreams.credentials.list(q.Repository)) > 0 {
+		return own(ctx)
+	}
+	return a, err
 }
 
 // ownerKey returns the key whose position on the ring decides which node owns the subject of q. All questions about one

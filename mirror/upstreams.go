@@ -223,8 +223,10 @@ var errWithCredential = errors.New("request with a credential")
 // and otherwise UnknownVisibility. It caches neither.
 //
 // It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
-// 401. After a rate limit for the anonymous request it tries no credential for a private read: that would prove nothing about the
-// repository. The error may also be an errWithCredential. A rate limit does not replace the "not found" that a client's credential has got.
+// 401. The error may also be an errWithCredential. A rate limit does not replace the "not found" that a client's credential has got.
+//
+// A rate limit for the anonymous request proves nothing about the repository, so it must cause no first private read. After it,
+// credentials of clients are tried only if a private read is recorded, and the farm's only if the repository is shared.
 func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
 	repo := r.Repository
 	client, err := u.client(repo)
@@ -234,8 +236,8 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 	var missing error // the upstream's "not found" for a client's credential
 	limited := false  // the anonymous request has hit a rate limit
 	for _, who := range u.identities(client, r) {
-		if limited && u.isPrivateRead(repo, who) {
-			break
+		if limited && u.isPrivateRead(repo, who) && (who.client == "" || u.visibilities.lastPrivateRead(repo).IsZero()) {
+			continue
 		}
 		err = request(who, client.As(who.Identity))
 		limited = limited || who.anonymous && isRateLimited(err)
