@@ -102,10 +102,9 @@ func tagsOf(repo oci.Repository) tracker.Question {
 
 // fetchPage requests a page of tags, or the referrers of a manifest, from the upstream and caches it on disk. ask selects the
 // identities for the request. It fails with the upstream's error, or with oci.ErrNotFound when a question for referrers has
-// no digest. It caches private referrers for an ordinary member only if the same identity can still read their subject.
+// no digest.
 func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Question, ask asker) (p cachedPage, err error) {
 	var subject oci.Digest
-	keep := true
 	if q.Kind == tracker.ListReferrers {
 		if subject, err = digestIn(q); err != nil {
 			return cachedPage{}, err
@@ -117,12 +116,6 @@ func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Que
 			p.Body, p.Link, err = c.Tags(ctx, q.Repository.Path, q.N, q.Last)
 		} else {
 			p.Body, p.Filtered, err = c.Referrers(ctx, q.Repository.Path, subject, q.Last)
-			if err == nil && who.anonymous {
-				err = m.checkNotHidden(ctx, r, c, q.Reference)
-			}
-			if err == nil && r.Node != "" { // an upstream may answer an expired token with 404, which reads as an empty list
-				keep = probe(ctx, c, q.Repository, access.Target{Manifest: q.Reference}) == nil
-			}
 		}
 		return err
 	})
@@ -130,24 +123,10 @@ func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Que
 		return cachedPage{}, err
 	}
 	p.At = time.Now()
-	if raw, err := json.Marshal(p); err == nil && keep {
+	if raw, err := json.Marshal(p); err == nil {
 		_ = m.store.PutRecord(listRecord, listKey(q), raw, time.Time{}) // some pages are too large for a record
 	}
 	return p, nil
-}
-
-// checkNotHidden returns the upstream's "not found" if c, an anonymous client, sees neither the subject nor the repository's tags.
-// Its empty list of referrers then proves nothing. checkNotHidden sends no request if the repository is public or r has no credential.
-func (m *Mirror) checkNotHidden(ctx context.Context, r transfer.Reader, c *upstream.Client, subject oci.Reference) error {
-	all := m.upstreams.identities(c.As(upstream.Farm()), r)
-	if all[len(all)-1].anonymous || m.upstreams.visibilities.isPublic(r.Repository) {
-		return nil
-	}
-	err := probe(ctx, c, r.Repository, access.Target{Manifest: subject})
-	if isMissing(err) && isMissing(probe(ctx, c, r.Repository, access.Target{})) {
-		return err
-	}
-	return nil
 }
 
 // lastPage returns the last cached page, marked as stale, for use while the upstream does not answer. It asks all other

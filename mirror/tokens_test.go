@@ -154,7 +154,7 @@ func TestAnExpiredTokenOfAMemberHidesNoReferrersFromOthers(t *testing.T) {
 	})
 }
 
-// The upstream hides a repository behind a plain 404, which reads as an empty list of referrers.
+// The upstream hides a repository behind a plain 404. So does an upstream without the referrers API.
 func TestAMemberHidesNoReferrersOfASharedRepositoryFromOthers(t *testing.T) {
 	hiddenAndShared := func(cfg *hub.Config, up *mirror.Upstream) {
 		withFarmCredential(cfg, up)

@@ -110,8 +110,9 @@ func linkHeader(next string) string {
 // selects one type; "" means all. filtered reports whether the upstream has applied that filter.
 //
 // If the upstream does not have the referrers API, the result is the index under the fallback tag of the OCI
-// distribution specification, or an empty index. It fails with oci.ErrTooLarge for too many pages or bytes, and with
-// oci.ErrUnauthorized, ErrDenied, ErrUnavailable or *oci.TooManyRequestsError.
+// distribution specification, or an empty index. It fails with oci.ErrNotFound or ErrNameUnknown when the upstream does not
+// show the repository to this identity. It fails with oci.ErrTooLarge for too many pages or bytes, and with oci.ErrUnauthorized,
+// ErrDenied, ErrUnavailable or *oci.TooManyRequestsError.
 func (c *Client) Referrers(ctx context.Context, path string, d oci.Digest, artifactType string) (raw []byte, filtered bool, err error) {
 	query := url.Values{}
 	if artifactType != "" {
@@ -172,12 +173,15 @@ func (c *Client) referrersPage(ctx context.Context, path string, d oci.Digest, q
 
 // referrersTag returns the index of referrers under the fallback tag, for registries without the referrers API. The tag
 // is the algorithm, a dash and up to 64 hex digits of the digest. It returns an empty index when the tag does not exist
-// or is no index. It fails when the upstream refuses the request or does not answer.
+// or is no index. It fails when the upstream refuses the request, does not answer, or hides the repository.
 func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([]byte, error) {
 	tag := d.Algorithm() + "-" + d.Hex()[:min(len(d.Hex()), 64)]
 	mediaType, raw, _, err := c.Manifest(ctx, path, tag, []string{oci.MediaTypeOCIIndex})
 	switch {
 	case errors.Is(err, oci.ErrNotFound):
+		if err := c.checkVisible(ctx, path, d); err != nil {
+			return nil, err
+		}
 		return json.Marshal(newReferrersIndex())
 	case err != nil:
 		return nil, err
@@ -185,6 +189,18 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 		return json.Marshal(newReferrersIndex())
 	}
 	return raw, nil
+}
+
+// checkVisible returns nil if the upstream shows this identity the manifest d, or else the repository's tags. Otherwise it returns
+// the error for the manifest. Some upstreams answer 404 to every request without the right to read, also to an expired token.
+func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
+	_, _, err := c.Resolve(ctx, path, d.String(), nil)
+	if errors.Is(err, oci.ErrNotFound) {
+		if _, _, listErr := c.tagsPage(ctx, path, url.Values{"n": {"1"}}); listErr == nil {
+			return nil
+		}
+	}
+	return err
 }
 
 // referrersIndex is an OCI image index with unparsed entries.

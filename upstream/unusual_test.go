@@ -59,7 +59,11 @@ func TestALengthOfZeroForHeadIsNotBelieved(t *testing.T) {
 }
 
 func TestContentThatIsMissingBehindARedirectIsNotFound(t *testing.T) {
-	backend := serve(t, http.NotFound)
+	backend := serve(t, func(w http.ResponseWriter, q *http.Request) {
+		if q.URL.Path != "/v2/"+repo+"/tags/list" {
+			w.WriteHeader(http.StatusNotFound)
+		}
+	})
 	front := serve(t, func(w http.ResponseWriter, q *http.Request) {
 		http.Redirect(w, q, backend.URL+q.URL.Path, http.StatusTemporaryRedirect)
 	})
@@ -72,6 +76,13 @@ func TestContentThatIsMissingBehindARedirectIsNotFound(t *testing.T) {
 	}
 	if raw, _, err := c.Referrers(t.Context(), repo, d, ""); err != nil || len(entries(t, raw)) != 0 {
 		t.Errorf("Referrers = %s, %v; want none", raw, err)
+	}
+}
+
+func TestAHiddenRepositoryHasNoEmptyListOfReferrers(t *testing.T) {
+	c := client(t, serve(t, http.NotFound).URL, nil)
+	if raw, _, err := c.Referrers(t.Context(), repo, digestOf(nil), ""); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("Referrers = %s, %v; want ErrNotFound", raw, err)
 	}
 }
 
