@@ -19,6 +19,9 @@ const (
 // MaxManifestBytes is the size limit of a manifest. The OCI distribution specification recommends this value.
 const MaxManifestBytes = 4 << 20
 
+// MaxTokenBytes is the size limit of a token or password for an upstream.
+const MaxTokenBytes = 64 << 10
+
 // manifestTypes lists the manifest types that the farm serves and accepts, in the order of preference in requests to
 // upstreams. To support another type, add it at the end: keys of stored tags contain positions in this list.
 var manifestTypes = []struct {

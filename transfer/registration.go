@@ -30,9 +30,6 @@ const (
 	heartbeat = time.Second / 2
 )
 
-// maxToken limits the token of a reader, in bytes. Package upstream sends no longer one.
-const maxToken = 64 << 10
-
 // Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It sends
 // the piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm.
 // Errors of the fetch travel in the reply. The call itself fails for an invalid request, when the caller is not the node that
@@ -46,7 +43,7 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 		return err
 	}
 	d, repo, err := e.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
-	if err != nil || q.GetNode().GetId() == "" || len(q.GetToken()) > maxToken {
+	if err != nil || q.GetNode().GetId() == "" || len(q.GetToken()) > oci.MaxTokenBytes {
 		return status.Error(codes.InvalidArgument, "no digest, repository or node, or a token that is too long")
 	}
 	_, done, err := e.enter()

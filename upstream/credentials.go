@@ -86,8 +86,8 @@ func (c Credentials) validate() error {
 	switch {
 	case strings.ContainsFunc(c.Username, func(r rune) bool { return r == ':' || r < ' ' || r == 0x7f }):
 		return errors.New("username has a colon or a control character")
-	case len(c.Username)+len(c.Password) > maxTokenBytes || len(c.IdentityToken) > maxTokenBytes:
-		return fmt.Errorf("credentials have more than %d bytes", maxTokenBytes)
+	case len(c.Username)+len(c.Password) > oci.MaxTokenBytes || len(c.IdentityToken) > oci.MaxTokenBytes:
+		return fmt.Errorf("credentials have more than %d bytes", oci.MaxTokenBytes)
 	case c.Token != "" && !validToken(string(c.Token)):
 		return errors.New("token contains a space or an unprintable character")
 	case c.Username == "" && c.Password != "":

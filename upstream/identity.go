@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/access"
+
+	"github.com/pullonce/pullonce/oci"
 )
 
 // Identity is the party that an upstream request is authenticated as: the farm, one client, or nobody (anonymous).
@@ -198,7 +200,7 @@ var errBasic = errors.New("no Basic credentials")
 // encoding of a user name, a colon and a password. An empty user name, invalid characters and too many bytes are the same
 // error.
 func parseBasic(value string) (Credentials, error) {
-	if len(value) > maxTokenBytes {
+	if len(value) > oci.MaxTokenBytes {
 		return Credentials{}, errBasic
 	}
 	raw, err := base64.StdEncoding.DecodeString(value)

@@ -20,7 +20,6 @@ import (
 const (
 	defaultTokenTTL = 60 * time.Second // from the distribution token specification
 	maxTokenTTL     = time.Hour
-	maxTokenBytes   = 64 << 10  // one token or password
 	maxTokenAnswer  = 256 << 10 // response of the token service
 	maxTokens       = 4096      // cached for one identity
 	clientID        = "pullonce"
@@ -191,14 +190,14 @@ func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 	return token, ttl * 9 / 10, nil
 }
 
-// validToken reports whether token is printable ASCII without spaces, not empty, and at most maxTokenBytes long.
+// validToken reports whether token is printable ASCII without spaces, not empty, and at most oci.MaxTokenBytes long.
 func validToken(token string) bool {
 	for i := range len(token) {
 		if token[i] <= ' ' || token[i] >= 0x7f {
 			return false
 		}
 	}
-	return token != "" && len(token) <= maxTokenBytes
+	return token != "" && len(token) <= oci.MaxTokenBytes
 }
 
 // tokenServiceURL parses the URL of the token service in a challenge. The registry chose it, so it may be wrong or
