@@ -7,6 +7,7 @@
 package lru
 
 import (
+	"slices"
 	"sync"
 	"time"
 
@@ -25,6 +26,9 @@ type entry[V any] struct {
 	value   V
 	expires time.Time // zero: never
 }
+
+// expired reports whether the lifetime of e has ended.
+func (e entry[V]) expired() bool { return !e.expires.IsZero() && !time.Now().Before(e.expires) }
 
 // New returns an empty cache for size entries, which must be positive. Entries expire a lifetime after they were set; 0
 // means never.
@@ -49,7 +53,7 @@ func (c *Cache[K, V]) get(key K) (value V, ok bool) {
 	if !ok {
 		return value, false
 	}
-	if !e.expires.IsZero() && !time.Now().Before(e.expires) {
+	if e.expired() {
 		c.entries.Remove(key)
 		return value, false
 	}
@@ -86,4 +90,17 @@ func (c *Cache[K, V]) Remove(key K) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.entries.Remove(key)
+}
+
+// Keys returns the keys that have not expired, in no order. It deletes the others.
+func (c *Cache[K, V]) Keys() []K {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.entries.Len() == 0 {
+		return nil
+	}
+	return slices.DeleteFunc(c.entries.Keys(), func(key K) bool {
+		e, _ := c.entries.Peek(key)
+		return e.expired() && c.entries.Remove(key)
+	})
 }
