@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/access"
-
 	"github.com/pullonce/pullonce/oci"
 )
 
