@@ -2,6 +2,7 @@ package access
 
 import (
 	"context"
+	"errors"
 	"net/netip"
 	"sync"
 	"time"
@@ -19,6 +20,9 @@ const (
 	// maxPerAddress limits the passwords from one client address that are being checked or wait for it.
 	maxPerAddress = 8
 )
+
+// ErrControlled is part of an error of an AskFunc. It means that the farm has got access control since the last Grant without it.
+var ErrControlled = errors.New("the farm has access control")
 
 // An AskFunc returns the Grant of an Authority for a login. isLocal reports whether the Authority runs on this node; its
 // answers are then not remembered, so that changes take effect at once. The function fails when no voter can be reached.
@@ -149,8 +153,8 @@ func (l *logins) finish(credential Key, check *loginCheck, from netip.Addr, isPa
 // check asks a voter about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after
 // failed logins from the same source, except for a login that was right there before. A wrong login is no error: check deletes its
 // remembered answer. A wrong password raises the delay, and a right one resets it. If no voter can be reached, check returns the
-// last answer. It fails with a TooManyLoginsError, with the error of ctx, and when no voter can be reached and there is no last
-// answer.
+// last answer, unless ErrControlled contradicts it. It fails with a TooManyLoginsError, with the error of ctx, and when no voter can be
+// reached and there is no last answer.
 func (l *logins) check(ctx context.Context, login Credential, credential Key, source loginSource, isPassword bool) (*Grant, error) {
 	known, isKnown := l.grants.get(credential, time.Now())
 	if isPassword && !(isKnown && l.wasShown(source, credential)) {
@@ -161,6 +165,9 @@ func (l *logins) check(ctx context.Context, login Credential, credential Key, so
 	g, isLocal, err := l.ask(ctx, login)
 	now := time.Now()
 	switch {
+	case isKnown && known.grant.Open && errors.Is(err, ErrControlled):
+		l.grants.remove(credential)
+		return nil, err
 	case err != nil && isKnown && ctx.Err() == nil:
 		l.remember(credential, rememberedGrant{known.grant, now.Add(grantRetry), known.until})
 		l.shown.put(clientLogin{source.from, credential}, struct{}{}, known.until)

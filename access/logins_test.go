@@ -588,3 +588,17 @@ func TestChangesTakeEffectAtOnceOnANodeThatHasJustBecomeAVoter(t *testing.T) {
 		}
 	})
 }
+
+func TestWithoutAVoterAnAnswerFromBeforeAccessControlIsNotUsed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, voter := newFarm(t, "").remote()
+		for _, down := range []error{nil, errors.New("no voter answers"), access.ErrControlled} {
+			voter.set(down)
+			time.Sleep(3 * time.Minute)
+			err := p.Allow(t.Context(), request(access.Caller{}, "app", access.Read))
+			if want := errors.Is(down, access.ErrControlled); (err != nil) != want {
+				t.Errorf("a pull when the question fails with %v = %v; want an error: %v", down, err, want)
+			}
+		}
+	})
+}

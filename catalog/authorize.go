@@ -205,31 +205,71 @@ func refusalOf(err error) error {
 const loginPatience = 8 * time.Second
 
 // Grant returns what the login of a client of this node allows on hosted repositories. login is empty for an anonymous client. A voter
-// answers: this node if it is one, and then isLocal is true, otherwise the leader or another voter. A wrong login is no error: see
-// access.Grant. The error is ErrNoQuorum when no voter answers within 8 s. Grant also fails when a voter cannot read the users or rights.
+// answers: this node if it is one, and then isLocal is true, otherwise the leader or another voter. Voters that have missed a document
+// of rights that this node has heard of are left out. A wrong login is no error: see access.Grant.
+//
+// The error is ErrNoQuorum when no voter answers within 8 s. Grant also fails when a voter cannot read the users or rights. Any error
+// also matches access.ErrControlled if this node has heard of new rights since the last answer without access control.
 func (c *Catalog) Grant(ctx context.Context, login access.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, loginPatience)
 	defer cancel()
-	if c.IsVoter() {
-		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, login)
-		return g, true, err
+	known := c.rightsIndex()
+	g, err = c.grantHere(ctx, c.local.current(), c.cfg.Node, login, known)
+	if isLocal = !errors.Is(err, errMayLackRights); !isLocal {
+		g, err = c.grantAtVoter(ctx, login)
 	}
+	if err == nil && g.Open {
+		c.openAt.Store(known)
+	}
+	if err != nil && c.rightsIndex() > 0 && c.rightsIndex() != c.openAt.Load() {
+		err = fmt.Errorf("%w: %w", access.ErrControlled, err)
+	}
+	return g, isLocal, err
+}
+
+// grantAtVoter returns the Grant of another voter for a login, and records the newest rights that this voter knows. It fails as Grant does.
+func (c *Catalog) grantAtVoter(ctx context.Context, login access.Credential) (g access.Grant, err error) {
 	err = c.atAnyVoter(ctx, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		reply, err := client.Grant(ctx, &catalogpb.GrantRequest{Catalog: catalog, Credential: string(login)})
+		reply, err := client.Grant(ctx, &catalogpb.GrantRequest{Catalog: catalog, Credential: string(login), RightsIndex: c.rightsIndex()})
 		if err == nil && reply.GetRedirect() == nil {
+			c.rights.raise(catalog, reply.GetRightsIndex())
 			err = json.Unmarshal(reply.GetGrant(), &g)
 		}
 		return reply.GetRedirect(), callError(err, errNotLeader)
 	})
-	return g, false, err
+	return g, err
 }
 
-// Grant checks the login of a client of the calling node. The reply has an access.Grant as JSON. When this node has no vote, the reply
-// has a redirect instead, because a replica without a vote may lack the farm's users. It fails with code Unauthenticated for a malformed
-// login, and when the users or rights cannot be read.
+// errMayLackRights means that this node must not answer for logins, because it may lack the farm's users and rights.
+var errMayLackRights = errors.New("this node has no vote, or has missed a change of the rights")
+
+// grantHere returns the Authorizer's Grant for a login that a client has sent to node, or the Authorizer's error. r may be nil. known is
+// the rightsIndex of that node. grantHere fails with errMayLackRights when r has no vote, or is older than known or than this node's own
+// rightsIndex. A leader with a quorum always answers, so that a wrong index locks nobody out.
+func (c *Catalog) grantHere(ctx context.Context, r *replica, node string, login access.Credential, known uint64) (access.Grant, error) {
+	if r == nil || !r.votes() {
+		return access.Grant{}, errMayLackRights
+	}
+	for {
+		own := c.rightsIndex()
+		if r.machine.View().Index() < max(known, own) {
+			if _, err := r.read(ctx); err != nil {
+				return access.Grant{}, errMayLackRights
+			}
+		}
+		// A voter that has just started waits here for a leader, and may hear of rights meanwhile.
+		if g, err := c.parts.Authorizer.Grant(ctx, node, login); !g.Open || c.rightsIndex() == own {
+			return g, err
+		}
+	}
+}
+
+// Grant checks the login of a client of the calling node. The reply has an access.Grant as JSON. It has a redirect instead when this
+// node may lack the farm's users or rights, see grantHere. Grant fails with code Unauthenticated for a malformed login, and when the
+// users or rights cannot be read.
 func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalogpb.GrantReply, error) {
 	r := s.catalog.local.current()
-	if r == nil || r.catalog != p.GetCatalog() || !r.votes() {
+	if r == nil || r.catalog != p.GetCatalog() {
 		return &catalogpb.GrantReply{Redirect: s.catalog.redirectOf(errNotLeader)}, nil
 	}
 	login, err := parseLogin(p.GetCredential())
@@ -237,12 +277,15 @@ func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalog
 		return nil, err
 	}
 	caller, _ := peerid.From(ctx)
-	g, err := s.catalog.parts.Authorizer.Grant(ctx, caller, login)
+	g, err := s.catalog.grantHere(ctx, r, caller, login, p.GetRightsIndex())
+	if errors.Is(err, errMayLackRights) {
+		return &catalogpb.GrantReply{Redirect: s.catalog.redirectOf(errNotLeader)}, nil
+	}
 	if err != nil {
 		return nil, wireError(err)
 	}
 	raw, err := json.Marshal(g)
-	return &catalogpb.GrantReply{Grant: raw}, err
+	return &catalogpb.GrantReply{Grant: raw, RightsIndex: s.catalog.rightsIndex()}, err
 }
 
 // callError returns the error of a call to another node: nil, or the reason why the node refused it, or otherwise an error

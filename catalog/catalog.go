@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"sync"
+	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
@@ -29,6 +30,8 @@ type Catalog struct {
 	local   *localReplica // this node's own replica
 	voters  *voterManager // works while this node leads
 	outage  *outage       // whether a search for the leader is worthwhile
+	rights  *rightsRecord // which voters are too old to answer for logins
+	openAt  atomic.Uint64 // the rightsIndex at which Grant last found no access control
 	pollNow chan struct{} // has a value while a request needs to know which voters answer
 	limits  sync.Map      // node ID to a *rate.Limiter, see limitMember
 }
@@ -58,7 +61,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	c := &Catalog{
 		cfg: cfg, parts: parts, log: log, meters: newMeters(), members: ms, local: l,
 		voters: &voterManager{cfg: cfg, farm: parts.Farm, trusted: parts.Trusted, log: log, local: l, members: ms, due: make(chan struct{}, 1)},
-		outage: openOutage(cfg.Dir), pollNow: make(chan struct{}, 1),
+		outage: openOutage(cfg.Dir), rights: openRightsRecord(cfg), pollNow: make(chan struct{}, 1),
 	}
 	c.Reader = c.ask
 	return c, nil
@@ -83,6 +86,7 @@ func (c *Catalog) Run(ctx context.Context) error {
 	group.Go(func() error { return c.follow(ctx) })
 	group.Go(func() error { return c.voters.manageVoters(ctx) })
 	err := errors.Join(group.Wait(), c.Close())
+	c.rights.save()
 	c.local.changing <- struct{}{} // a change that is under way ends first
 	if r := c.local.detach(); r != nil {
 		err = errors.Join(err, r.close(true)) // its streams end last: raft hands the leadership over through them

@@ -81,8 +81,8 @@ func (c *Catalog) membersToAsk(allVoters bool) []member.Member {
 const staleAfter = 10
 
 // follow checks regularly whether this node has to change its catalog or give up its replica, and does so. It also stores how
-// far the replica has applied its log, and closes raft streams from nodes that have lost their trust. It logs errors and tries
-// again. It returns nil when ctx ends.
+// far the replica has applied its log, and the rightsRecord. It closes raft streams from nodes that have lost their trust. It logs
+// errors and tries again. It returns nil when ctx ends.
 func (c *Catalog) follow(ctx context.Context) error {
 	tick := time.NewTicker(c.cfg.Poll / 2)
 	defer tick.Stop()
@@ -101,6 +101,8 @@ func (c *Catalog) follow(ctx context.Context) error {
 		}
 		c.updateOutage()
 		c.outage.save()
+		c.rightsIndex()
+		c.rights.save()
 		c.voters.rememberLeader()
 		c.voters.wake()
 		c.members.forgetOld()

@@ -31,7 +31,7 @@ func (s *server) Hello(ctx context.Context, p *catalogpb.HelloRequest) (*catalog
 // its own replica is. A node without a replica passes on what other members told it.
 func (c *Catalog) hello() *catalogpb.HelloReply {
 	id, r := c.local.state()
-	reply := &catalogpb.HelloReply{Node: c.cfg.Node, Catalog: id.Catalog, Raft: id.Raft, Replica: r != nil}
+	reply := &catalogpb.HelloReply{Node: c.cfg.Node, Catalog: id.Catalog, Raft: id.Raft, Replica: r != nil, RightsIndex: c.rightsIndex()}
 	if r == nil {
 		rt := c.route()
 		reply.Leader, reply.Servers, reply.Term = rt.leader, rt.servers, rt.term

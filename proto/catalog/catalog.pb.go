@@ -368,8 +368,9 @@ type HelloReply struct {
 	Applied       uint64                 `protobuf:"varint,7,opt,name=applied,proto3" json:"applied,omitempty"` // last log index that the replica has applied
 	Commit        uint64                 `protobuf:"varint,8,opt,name=commit,proto3" json:"commit,omitempty"`   // last log index that is known to be committed
 	Term          uint64                 `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`
-	Replaced      []string               `protobuf:"bytes,10,rep,name=replaced,proto3" json:"replaced,omitempty"` // catalogs that an operator replaced by this one
-	Problem       string                 `protobuf:"bytes,11,opt,name=problem,proto3" json:"problem,omitempty"`   // why the node's replica cannot write to its disk; empty: it can
+	Replaced      []string               `protobuf:"bytes,10,rep,name=replaced,proto3" json:"replaced,omitempty"`                           // catalogs that an operator replaced by this one
+	Problem       string                 `protobuf:"bytes,11,opt,name=problem,proto3" json:"problem,omitempty"`                             // why the node's replica cannot write to its disk; empty: it can
+	RightsIndex   uint64                 `protobuf:"varint,12,opt,name=rights_index,json=rightsIndex,proto3" json:"rights_index,omitempty"` // log index of the newest document of rights that the node has heard of; 0: none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -479,6 +480,13 @@ func (x *HelloReply) GetProblem() string {
 		return x.Problem
 	}
 	return ""
+}
+
+func (x *HelloReply) GetRightsIndex() uint64 {
+	if x != nil {
+		return x.RightsIndex
+	}
+	return 0
 }
 
 type JoinRequest struct {
@@ -1073,7 +1081,8 @@ func (x *ApplyReply) GetResult() []byte {
 type GrantRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
-	Credential    string                 `protobuf:"bytes,2,opt,name=credential,proto3" json:"credential,omitempty"` // as in an Authorization header; empty for an anonymous client
+	Credential    string                 `protobuf:"bytes,2,opt,name=credential,proto3" json:"credential,omitempty"`                       // as in an Authorization header; empty for an anonymous client
+	RightsIndex   uint64                 `protobuf:"varint,3,opt,name=rights_index,json=rightsIndex,proto3" json:"rights_index,omitempty"` // as in HelloReply; a voter with an older state does not answer
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1122,10 +1131,18 @@ func (x *GrantRequest) GetCredential() string {
 	return ""
 }
 
+func (x *GrantRequest) GetRightsIndex() uint64 {
+	if x != nil {
+		return x.RightsIndex
+	}
+	return 0
+}
+
 type GrantReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Redirect      *Redirect              `protobuf:"bytes,1,opt,name=redirect,proto3" json:"redirect,omitempty"` // set when the node has no vote
-	Grant         []byte                 `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`       // access.Grant as JSON
+	Redirect      *Redirect              `protobuf:"bytes,1,opt,name=redirect,proto3" json:"redirect,omitempty"`                           // set when the node has no vote, or an older state than rights_index
+	Grant         []byte                 `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`                                 // access.Grant as JSON
+	RightsIndex   uint64                 `protobuf:"varint,3,opt,name=rights_index,json=rightsIndex,proto3" json:"rights_index,omitempty"` // as in HelloReply
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1172,6 +1189,13 @@ func (x *GrantReply) GetGrant() []byte {
 		return x.Grant
 	}
 	return nil
+}
+
+func (x *GrantReply) GetRightsIndex() uint64 {
+	if x != nil {
+		return x.RightsIndex
+	}
+	return 0
 }
 
 type QueryRequest struct {
@@ -2042,7 +2066,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x18\n" +
 	"\aproblem\x18\x04 \x01(\tR\aproblem\"\"\n" +
 	"\fHelloRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\"\xb0\x02\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\"\xd3\x02\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
@@ -2056,7 +2080,8 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x04term\x18\t \x01(\x04R\x04term\x12\x1a\n" +
 	"\breplaced\x18\n" +
 	" \x03(\tR\breplaced\x12\x18\n" +
-	"\aproblem\x18\v \x01(\tR\aproblem\"?\n" +
+	"\aproblem\x18\v \x01(\tR\aproblem\x12!\n" +
+	"\frights_index\x18\f \x01(\x04R\vrightsIndex\"?\n" +
 	"\vJoinRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\tR\x06leader\"9\n" +
@@ -2094,16 +2119,18 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\n" +
 	"ApplyReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x16\n" +
-	"\x06result\x18\x02 \x01(\fR\x06result\"H\n" +
+	"\x06result\x18\x02 \x01(\fR\x06result\"k\n" +
 	"\fGrantRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x1e\n" +
 	"\n" +
 	"credential\x18\x02 \x01(\tR\n" +
-	"credential\"Z\n" +
+	"credential\x12!\n" +
+	"\frights_index\x18\x03 \x01(\x04R\vrightsIndex\"}\n" +
 	"\n" +
 	"GrantReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x14\n" +
-	"\x05grant\x18\x02 \x01(\fR\x05grant\"v\n" +
+	"\x05grant\x18\x02 \x01(\fR\x05grant\x12!\n" +
+	"\frights_index\x18\x03 \x01(\x04R\vrightsIndex\"v\n" +
 	"\fQueryRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
 	"\x05stale\x18\x02 \x01(\bR\x05stale\x126\n" +
