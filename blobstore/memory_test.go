@@ -68,6 +68,39 @@ func TestMemoryKeepsAWindowOfPieces(t *testing.T) {
 	}
 }
 
+// The window can move between the moment at which a reader finds bytes readable and the moment at which it sends them.
+func TestAPieceThatHasLeftTheMemoryIsNotReadFromTheFile(t *testing.T) {
+	const size = blobstoretest.PieceSize
+	data, disk := blobstoretest.Data(4, 12*size), &fault{err: errors.New("the disk fails"), ops: "write"}
+	disk.off.Store(true)
+	p, err := openFaulty(t, disk, nil).OpenPartial(blobstoretest.List(t, data))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer p.Close()
+	r, err := p.OpenReader()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = r.Close() }()
+	if err := p.WriteUnchecked(3*size, data[3*size:3*size+10]); err != nil {
+		t.Fatal(err)
+	}
+	for i := range 8 { // pieces 0 and 1 are on disk, 2 and 3 leave the memory again
+		disk.off.Store(i < 2)
+		p.SetPeers(i)
+		if err := p.WritePiece(i, blobstoretest.Piece(p.List(), data, i)); err != nil {
+			t.Fatalf("WritePiece(%d) = %v; want nil", i, err)
+		}
+	}
+	for _, off := range []int64{0, 3 * size} {
+		var got bytes.Buffer
+		if end, err := blobstore.Send(t.Context(), r, &got, off, 6*size); err != nil || !bytes.Equal(got.Bytes(), data[off:end]) {
+			t.Errorf("Send from %d = %d, %v; want only bytes of the blob", off, end, err)
+		}
+	}
+}
+
 // A node that reads the upstream in order must not wait forever for a client that reads a range in the middle or at the
 // end.
 func TestRangesAreServedFromMemoryWhilePiecesArriveInOrder(t *testing.T) {

@@ -87,7 +87,7 @@ func (r *PartialReader) writeRange(ctx context.Context, w io.Writer, off, n int6
 			return fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
 		}
 		p.moveReader(r.at, off, false)
-		off, err = r.send(ctx, w, off, min(readable, end))
+		off, err = r.send(ctx, w, off, min(readable, end), unchecked)
 		if err != nil {
 			return fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
 		}
@@ -101,11 +101,11 @@ func (r *PartialReader) writeRange(ctx context.Context, w io.Writer, off, n int6
 // send writes some of the bytes from off up to end to w, and returns the offset after them. It returns off and no error when
 // the piece is no longer in memory; the caller then waits until it has arrived again. It fails when w does, when the file
 // cannot be read, and when ctx ends. After an error of the file, the pieces are verified again before their next use.
-func (r *PartialReader) send(ctx context.Context, w io.Writer, off, end int64) (int64, error) {
+func (r *PartialReader) send(ctx context.Context, w io.Writer, off, end int64, unchecked bool) (int64, error) {
 	if off == end {
 		return off, nil
 	}
-	kept, diskEnd := r.partial.locate(off, end)
+	kept, diskEnd := r.partial.locate(off, end, unchecked)
 	if kept != nil {
 		n, err := w.Write(kept[:min(int64(len(kept)), end-off)])
 		return off + int64(n), err
@@ -153,18 +153,21 @@ func (r *PartialReader) Close() error {
 
 // locate finds the bytes from off on. If their piece is in memory, it returns the rest of that piece. Otherwise it
 // returns the offset up to which they are in the file, at most end. diskEnd equals off when the file does not have
-// them.
-func (p *Partial) locate(off, end int64) (inMemory []byte, diskEnd int64) {
+// them. If unchecked is true, bytes that are not verified yet count, too.
+func (p *Partial) locate(off, end int64, unchecked bool) (inMemory []byte, diskEnd int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if kept := p.window.at(off); kept != nil {
 		return kept, off
 	}
 	i := int(off / p.list.PieceSize())
-	if !p.whole && !p.set.verified.Has(i) && p.set.unverified.end(off) == off {
-		return nil, off
+	switch {
+	case p.whole || p.set.verified.Has(i):
+		return nil, p.window.diskEnd(off, end)
+	case unchecked:
+		return nil, min(end, p.set.unverified.end(off))
 	}
-	return nil, p.window.diskEnd(off, end)
+	return nil, off
 }
 
 // distrust marks the pieces that contain the bytes from off up to end as not verified, so that they are verified again before

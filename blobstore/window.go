@@ -137,11 +137,12 @@ func (w *window) at(off int64) []byte {
 	return nil
 }
 
-// diskEnd shortens the range from off to end so that it ends before the first piece in memory.
+// diskEnd shortens the range from off to end so that it ends before the first piece that is in memory or has left it.
+// The file has a hole there.
 func (w *window) diskEnd(off, end int64) int64 {
 	size := w.set.list.PieceSize()
-	for i := int(off / size); int64(i)*size < end && len(w.pieces) > 0; i++ {
-		if w.pieces[i] != nil {
+	for i := int(off / size); int64(i)*size < end && w.active(); i++ {
+		if w.pieces[i] != nil || !w.set.verified.Has(i) {
 			return max(off, int64(i)*size)
 		}
 	}
