@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"runtime"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -923,6 +924,44 @@ func TestAPlannedRepairPassesOnNoDemotedBlobOfAMember(t *testing.T) {
 		}
 		if left := n.repairer.dropUnlinked(t.Context(), planned); len(left) > 0 {
 			t.Errorf("dropUnlinked keeps the repair of a demoted blob; want none")
+		}
+	})
+}
+
+// A member offers or sends its blob again while the node decides about a planned repair or a handover.
+func TestABlobThatAMemberIsJustBringingIsPassedOnToNobody(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 2, nil, nil)
+		f.open("mallory", tempDir(t))
+		f.distrust("mallory")
+		n := f.node("n1")
+		for i := range uint64(20) {
+			raw := data(i, 1000)
+			d := oci.FromBytes(oci.SHA256, raw)
+			f.catalog.setLinked(d, false)
+			for name, bring := range []func(){
+				func() { f.send(t, n.id, raw) },
+				func() { _ = n.local.keep(d, "mallory") },
+			} {
+				done := make(chan struct{})
+				go func() {
+					defer close(done)
+					bring()
+				}()
+				for !n.local.unlinked.has(d) {
+					clear(n.repairer.unlinked)
+					repairs := n.repairer.dropUnlinked(t.Context(), []*repair{{to: n.Others()[1], blob: blob{d, 1000}}})
+					if needed := n.neededBlobs(t.Context(), []oci.Digest{d}); len(repairs)+len(needed) > 0 {
+						t.Errorf("way %d: %d repairs and %d blobs to hand over; want none", name, len(repairs), len(needed))
+						break
+					}
+					runtime.Gosched()
+				}
+				<-done
+				if err := n.local.demoteUnlinked(d, time.Now().Add(time.Second), n.cfg.Grace); err != nil || n.local.hosted(d) {
+					t.Fatalf("demoteUnlinked = %v; want the blob demoted", err)
+				}
+			}
 		}
 	})
 }

@@ -109,7 +109,7 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	since := time.Now().Add(-r.cfg.Grace)
 	var needed []oci.Digest
 	for i, d := range digests {
-		if linked[i] || !r.local.unlinked.brought(d) && (err != nil || r.local.usedSince(d, since)) {
+		if linked[i] || r.local.isOwn(d) && (err != nil || r.local.usedSince(d, since)) {
 			needed = append(needed, d)
 		}
 	}

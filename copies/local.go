@@ -55,6 +55,15 @@ func (l *localCopies) hosted(d oci.Digest) bool {
 	return err == nil && info.Hosted
 }
 
+// isOwn reports whether this node keeps d as hosted, and not only because an ordinary member has brought it or is bringing it.
+func (l *localCopies) isOwn(d oci.Digest) (own bool) {
+	_ = l.usage.locked(d, func(uses) error { // keep and demoteUnlinked change both facts under this lock
+		own = l.hosted(d) && !l.unlinked.broughtOrArriving(d)
+		return nil
+	})
+	return own
+}
+
 // usedSince reports whether d was pushed, used or stored after t.
 func (l *localCopies) usedSince(d oci.Digest, t time.Time) bool {
 	if l.usage.last(d).After(t) {

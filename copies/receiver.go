@@ -209,6 +209,9 @@ func (r *receiver) store(ctx context.Context, messages *messageReader, head blob
 		origin.MediaType, origin.Note = head.mediaType, head.note // the note here saves a second write
 	}
 	wasHosted := !r.local.unlinked.brought(d) && r.local.hosted(d) // a brought blob may be demoted during the commit
+	if !wasHosted {
+		defer r.local.unlinked.beginCommit(d, from)()
+	}
 	if err := upload.Commit(ctx, d, origin); err != nil {
 		return d, 0, err
 	}

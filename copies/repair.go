@@ -402,7 +402,7 @@ func (r *repairer) dropUnlinked(ctx context.Context, batch []*repair) []*repair 
 		switch {
 		case r.local.unlinked.has(d):
 			doubtful[d] = now.Add(linkWithin / 2)
-		case !r.local.hosted(d): // demoted since the plan
+		case !r.local.isOwn(d): // demoted since the plan, or a member is just bringing it
 			r.unlinked[d] = now
 		case !r.local.usedSince(d, now.Add(-r.cfg.Grace)):
 			doubtful[d] = now.Add(relistAfter * r.cfg.CompareEvery)
@@ -411,7 +411,7 @@ func (r *repairer) dropUnlinked(ctx context.Context, batch []*repair) []*repair 
 	digests := slices.Collect(maps.Keys(doubtful))
 	linked, err := linkedBlobs(ctx, r.catalog, digests)
 	for i, d := range digests {
-		if err == nil && !linked[i] || err != nil && r.local.unlinked.brought(d) {
+		if err == nil && !linked[i] || err != nil && !r.local.isOwn(d) {
 			r.unlinked[d] = doubtful[d]
 		}
 	}

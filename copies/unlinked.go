@@ -39,6 +39,7 @@ type unlinkedCopies struct {
 	mu        sync.Mutex
 	blobs     map[oci.Digest]unlinkedCopy
 	transfers map[*transfer]struct{} // of ordinary members, running now
+	arriving  map[oci.Digest]int     // number of those transfers that commit a blob now
 }
 
 // An unlinkedCopy is a hosted blob that an ordinary member has sent or used, and that may have no link.
@@ -59,7 +60,7 @@ type transfer struct {
 func newUnlinkedCopies(cfg Config, catalog Catalog) *unlinkedCopies {
 	return &unlinkedCopies{
 		quota: cfg.MaxUnlinked, catalog: catalog, timeout: cfg.StallTimeout / 2,
-		blobs: make(map[oci.Digest]unlinkedCopy), transfers: make(map[*transfer]struct{}),
+		blobs: make(map[oci.Digest]unlinkedCopy), transfers: make(map[*transfer]struct{}), arriving: make(map[oci.Digest]int),
 	}
 }
 
@@ -101,6 +102,31 @@ func (u *unlinkedCopies) brought(d oci.Digest) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return u.blobs[d].size > 0
+}
+
+// broughtOrArriving reports whether an ordinary member has brought blob d, or whether its transfer is committing d now.
+func (u *unlinkedCopies) broughtOrArriving(d oci.Digest) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.blobs[d].size > 0 || u.arriving[d] > 0
+}
+
+// beginCommit records that a transfer of an ordinary member is about to make blob d hosted. The caller must call end after add, or
+// after a failure. beginCommit does nothing when from is "".
+func (u *unlinkedCopies) beginCommit(d oci.Digest, from string) (end func()) {
+	if from == "" {
+		return func() {}
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.arriving[d]++
+	return func() {
+		u.mu.Lock()
+		defer u.mu.Unlock()
+		if u.arriving[d]--; u.arriving[d] == 0 {
+			delete(u.arriving, d)
+		}
+	}
 }
 
 // unusedSince returns the blobs that no ordinary member has used after t.
