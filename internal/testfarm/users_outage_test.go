@@ -19,7 +19,9 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 	voters, others := f.Nodes[0].Voters()
 	stale, other := voters[slices.IndexFunc(voters, func(n *testfarm.Node) bool { return n != leader })], others[0]
 	setRights := func(document string) {
-		withQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) { return leader.Admin().SetRights(ctx, []byte(document)) })
+		withQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) {
+			return leader.Admin().SetRights(ctx, []byte(document))
+		})
 	}
 	path := "/v2/farm.internal/team/app/blobs/" + sum256([]byte("a blob of team/app")).String()
 	stale.Stop()
@@ -40,10 +42,10 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 		_, b := other.Ring()
 		return min(a, b) >= 2
 	})
-	for range 3 {
+	for range 3 { // 401 if the other node has replaced the voter meanwhile
 		for _, n := range []*testfarm.Node{other, stale} {
-			if r := n.Ask(t.Context(), http.MethodGet, path); r.Status != http.StatusServiceUnavailable {
-				t.Errorf("GET without a login at %s (the voter: %v) = %d; want 503", n.ID(), n == stale, r.Status)
+			if r := n.Ask(t.Context(), http.MethodGet, path); r.Status != http.StatusServiceUnavailable && r.Status != http.StatusUnauthorized {
+				t.Errorf("GET without a login at %s (the voter: %v) = %d; want 503 or 401", n.ID(), n == stale, r.Status)
 			}
 		}
 	}
@@ -54,6 +56,8 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 	f.SettleCatalog(f.Nodes...)
 	setRights("")
 	for _, n := range f.Nodes {
-		f.Eventually("a pull after the end of access control", func() bool { return n.Ask(t.Context(), http.MethodGet, path).Status == http.StatusOK })
+		f.Eventually("a pull after the end of access control", func() bool {
+			return n.Ask(t.Context(), http.MethodGet, path).Status == http.StatusOK
+		})
 	}
 }
