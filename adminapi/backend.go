@@ -72,6 +72,9 @@ type Catalog interface {
 // CatalogRepair replaces a catalog that is lost. Each method creates a new catalog with this node as its first voter.
 // Without force, a method fails with ErrHasQuorum while the current catalog works.
 type CatalogRepair interface {
+	// PrepareRepair gets the newest trust state from other nodes, and creates no catalog. Call it before each other method.
+	// It fails with ErrTrustedSilent when a trusted node does not answer, unless lost has its id.
+	PrepareRepair(ctx context.Context, lost []string) error
 	// RestoreCatalog creates the catalog from a backup. It fails with ErrBadBackup when the backup is damaged.
 	RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error
 	// RecoverCatalog creates the catalog from the notes that all members store beside hosted manifests. What only one member
@@ -170,6 +173,8 @@ var (
 	ErrRefused = imageapi.ErrRefused
 	// ErrUsersUnknown means that a new catalog would lack the users and rights that the farm may have.
 	ErrUsersUnknown = errors.New("no reachable node knows the farm's users and rights")
+	// ErrTrustedSilent means that a new catalog could undo changes of trust that only unreachable nodes know.
+	ErrTrustedSilent = errors.New("trusted nodes do not answer, and may know revocations that this node has missed")
 	// ErrNotTrusted means that only a trusted node may do this.
 	ErrNotTrusted = imageapi.ErrNotTrusted
 	// ErrInvalid means that the data of a request has an error, which the text describes.

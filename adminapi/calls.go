@@ -60,25 +60,27 @@ func (c *Client) CatalogStatus(ctx context.Context, timeout time.Duration) (Cata
 }
 
 // RestoreCatalog replaces the catalog by a backup of size bytes, -1 when unknown, and returns the new state. Without
-// force, the node refuses to replace a catalog that works.
-func (c *Client) RestoreCatalog(ctx context.Context, backup io.Reader, size int64, force bool) (CatalogStatus, error) {
-	return post[CatalogStatus](ctx, c, restorePath+"?force="+strconv.FormatBool(force), backup, size)
+// force, the node refuses to replace a catalog that works. It also refuses while a trusted node does not answer, unless lost
+// has its id.
+func (c *Client) RestoreCatalog(ctx context.Context, backup io.Reader, size int64, force bool, lost ...string) (CatalogStatus, error) {
+	query := url.Values{"force": {strconv.FormatBool(force)}, "lost": lost}
+	return post[CatalogStatus](ctx, c, restorePath+"?"+query.Encode(), backup, size)
 }
 
 // RecoverCatalog replaces the catalog by one that is rebuilt from the hosted manifests on all members. What only one member
 // has is left out, unless the member is trusted or in r.Accept. The node refuses to replace a catalog that works, and to create
-// one without the farm's users and rights, unless r allows it.
-func (c *Client) RecoverCatalog(ctx context.Context, r Recovery) (RecoveryReport, error) {
+// one without the farm's users and rights, unless r allows it. lost is as in RestoreCatalog.
+func (c *Client) RecoverCatalog(ctx context.Context, r Recovery, lost ...string) (RecoveryReport, error) {
 	query := url.Values{
-		"force": {strconv.FormatBool(r.Force)}, "without_users": {strconv.FormatBool(r.WithoutUsers)}, "accept": r.Accept,
+		"force": {strconv.FormatBool(r.Force)}, "without_users": {strconv.FormatBool(r.WithoutUsers)}, "accept": r.Accept, "lost": lost,
 	}
 	return post[RecoveryReport](ctx, c, recoverPath+"?"+query.Encode(), nil, 0)
 }
 
 // BootstrapCatalog replaces the catalog by the replica of the node, and returns the new state. The node refuses to
-// replace a catalog that works.
-func (c *Client) BootstrapCatalog(ctx context.Context) (CatalogStatus, error) {
-	return post[CatalogStatus](ctx, c, bootstrapPath, nil, 0)
+// replace a catalog that works. lost is as in RestoreCatalog.
+func (c *Client) BootstrapCatalog(ctx context.Context, lost ...string) (CatalogStatus, error) {
+	return post[CatalogStatus](ctx, c, bootstrapPath+"?"+url.Values{"lost": lost}.Encode(), nil, 0)
 }
 
 // CollectGarbage removes hosted blobs that no manifest needs. With dryRun it only reports them.

@@ -60,6 +60,8 @@ func (f *catalogFarm) BackUpCatalog(_ context.Context, w io.Writer) error {
 	return errors.Join(err, f.err)
 }
 
+func (*catalogFarm) PrepareRepair(context.Context, []string) error { return nil }
+
 func (f *catalogFarm) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) (err error) {
 	if f.restored, err = io.ReadAll(backup); err != nil {
 		return err
@@ -159,6 +161,7 @@ func TestClientReceivesTheReasonOfAFailedChange(t *testing.T) {
 	}{
 		{fmt.Errorf("read: %w", adminapi.ErrNoQuorum), http.StatusServiceUnavailable, "no_quorum"},
 		{adminapi.ErrHasQuorum, http.StatusConflict, "has_quorum"},
+		{adminapi.ErrTrustedSilent, http.StatusFailedDependency, "trusted_silent"},
 		{adminapi.ErrUsersUnknown, http.StatusPreconditionFailed, "users_unknown"},
 		{fmt.Errorf("restore: %w", adminapi.ErrBadBackup), http.StatusBadRequest, "bad_backup"},
 		{adminapi.ErrFarmExists, http.StatusConflict, "farm_exists"},

@@ -12,31 +12,32 @@ import (
 
 // Error codes of the API.
 const (
-	codeBadBackup    = "bad_backup"
-	codeBadRequest   = "bad_request"
-	codeBusy         = "busy"
-	codeDrainLimit   = "drain_limit"
-	codeFailed       = "failed"
-	codeFarmExists   = "farm_exists"
-	codeForbidden    = "forbidden"
-	codeInternal     = "internal"
-	codeLastCopy     = "last_copy"
-	codeMethod       = "method_not_allowed"
-	codeNoFarm       = "no_farm"
-	codeNoQuorum     = "no_quorum"
-	codeNotFound     = "not_found"
-	codeNotReady     = "not_ready"
-	codeQuorum       = "has_quorum"
-	codeNotTrusted   = "not_trusted"
-	codeRefused      = "refused"
-	codeRootKey      = "root_key"
-	codeTimeout      = "timeout"
-	codeTrustMode    = "trust_mode"
-	codeUnauthorized = "unauthorized"
-	codeUnknown      = "unknown"
-	codeUsersUnknown = "users_unknown"
-	codeUnreachable  = "unreachable"
-	codeWrongHost    = "wrong_host"
+	codeBadBackup     = "bad_backup"
+	codeBadRequest    = "bad_request"
+	codeBusy          = "busy"
+	codeDrainLimit    = "drain_limit"
+	codeFailed        = "failed"
+	codeFarmExists    = "farm_exists"
+	codeForbidden     = "forbidden"
+	codeInternal      = "internal"
+	codeLastCopy      = "last_copy"
+	codeMethod        = "method_not_allowed"
+	codeNoFarm        = "no_farm"
+	codeNoQuorum      = "no_quorum"
+	codeNotFound      = "not_found"
+	codeNotReady      = "not_ready"
+	codeQuorum        = "has_quorum"
+	codeNotTrusted    = "not_trusted"
+	codeRefused       = "refused"
+	codeRootKey       = "root_key"
+	codeTimeout       = "timeout"
+	codeTrustedSilent = "trusted_silent"
+	codeTrustMode     = "trust_mode"
+	codeUnauthorized  = "unauthorized"
+	codeUnknown       = "unknown"
+	codeUsersUnknown  = "users_unknown"
+	codeUnreachable   = "unreachable"
+	codeWrongHost     = "wrong_host"
 )
 
 // Error is an error that the API returns: the server encodes it, and a Client returns it.
@@ -75,6 +76,7 @@ var backendErrors = []struct {
 	{ErrUnknownID, http.StatusNotFound, codeUnknown},
 	{ErrNotTrusted, http.StatusForbidden, codeNotTrusted},
 	{ErrUsersUnknown, http.StatusPreconditionFailed, codeUsersUnknown},
+	{ErrTrustedSilent, http.StatusFailedDependency, codeTrustedSilent},
 	{ErrDrainLimit, http.StatusConflict, codeDrainLimit},
 	{ErrRefused, http.StatusConflict, codeRefused},
 	{ErrInvalid, http.StatusBadRequest, codeBadRequest},

@@ -211,10 +211,14 @@ func (h *Handler) catalogStatus(context.Context, *http.Request) (document, error
 }
 
 // restoreCatalog replaces the catalog by the backup in the request's body, and returns the new state of the catalog. It fails
-// when the backup is invalid, and while the current catalog works, unless the parameter force is true.
+// when the backup is invalid, and while the current catalog works, unless the parameter force is true. Like recoverCatalog and
+// bootstrapCatalog, it also fails when a trusted node does not answer, unless the parameter lost names that node.
 func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (document, error) {
 	force, err := boolParam(r, "force")
 	if err != nil {
+		return nil, err
+	}
+	if err := h.node.PrepareRepair(ctx, r.URL.Query()["lost"]); err != nil {
 		return nil, err
 	}
 	if err := h.node.RestoreCatalog(ctx, r.Body, force); err != nil {
@@ -236,12 +240,18 @@ func (h *Handler) recoverCatalog(ctx context.Context, r *http.Request) (document
 	if err != nil {
 		return nil, err
 	}
+	if err := h.node.PrepareRepair(ctx, r.URL.Query()["lost"]); err != nil {
+		return nil, err
+	}
 	report, err := h.node.RecoverCatalog(ctx, Recovery{Force: force, WithoutUsers: withoutUsers, Accept: r.URL.Query()["accept"]})
 	return &report, err
 }
 
 // bootstrapCatalog replaces the catalog by this node's replica, and returns its new state. It fails while the current catalog works.
 func (h *Handler) bootstrapCatalog(ctx context.Context, r *http.Request) (document, error) {
+	if err := h.node.PrepareRepair(ctx, r.URL.Query()["lost"]); err != nil {
+		return nil, err
+	}
 	if err := h.node.BootstrapCatalog(ctx); err != nil {
 		return nil, err
 	}

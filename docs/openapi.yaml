@@ -1782,6 +1782,12 @@ paths:
       summary: A backup of the catalog
   /v1/catalog/bootstrap:
     post:
+      parameters:
+      - in: query
+        name: lost
+        required: false
+        schema:
+          type: string
       responses:
         '200':
           content:
@@ -1812,6 +1818,11 @@ paths:
         required: false
         schema:
           type: string
+      - in: query
+        name: lost
+        required: false
+        schema:
+          type: string
       responses:
         '200':
           content:
@@ -1832,6 +1843,11 @@ paths:
         required: false
         schema:
           type: boolean
+      - in: query
+        name: lost
+        required: false
+        schema:
+          type: string
       requestBody:
         content:
           application/octet-stream: {}

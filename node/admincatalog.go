@@ -84,41 +84,51 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return adminError(err)
 }
 
-// RestoreCatalog founds a new catalog on this node from a backup, and pauses garbage collection. It waits for some seconds
-// until the catalog has the present trust state. It fails when the backup is damaged, and without force also while the
-// farm's catalog has a leader.
-func (o adminBackend) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error {
-	if err := o.pauseCollection(ctx, o.n.catalog.Restore(ctx, backup, force)); err != nil {
-		return adminError(err)
+// PrepareRepair gets the newest trust state from all known nodes. It fails with adminapi.ErrTrustedSilent when a trusted node has
+// not answered, unless lost has its ID.
+func (o adminBackend) PrepareRepair(ctx context.Context, lost []string) error {
+	if o.n.trust == nil {
+		return nil
 	}
-	if t := o.n.trust; t != nil && t.Mode() == trust.Auto {
-		if err := t.AwaitCatalog(ctx); err != nil {
-			o.n.log.Warn("the restored catalog does not have the farm's trust state yet", slog.Any("error", err))
-		}
+	silent := o.n.trust.CatchUp(ctx)
+	if slices.ContainsFunc(silent, func(id string) bool { return !slices.Contains(lost, id) }) {
+		return fmt.Errorf("%w: start them, or confirm that they never come back with --lost %s", adminapi.ErrTrustedSilent, strings.Join(silent, ","))
 	}
 	return nil
 }
 
-// BootstrapCatalog founds a new catalog on this node with the content of its replica, for a farm whose other voters do not come
-// back, and pauses garbage collection. It fails while the farm's catalog has a leader.
-func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
-	return adminError(o.pauseCollection(ctx, o.n.catalog.Bootstrap(ctx)))
+// RestoreCatalog founds a new catalog on this node from a backup, and calls finishRepair. It fails when the backup is damaged, and
+// without force also while the farm's catalog has a leader.
+func (o adminBackend) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error {
+	return adminError(o.finishRepair(ctx, o.n.catalog.Restore(ctx, backup, force)))
 }
 
-// pauseCollection pauses garbage collection after a catalog was replaced, so that an operator has time to notice missing names. It
-// returns err, the result of the replacement, and does nothing when err is not nil.
-func (o adminBackend) pauseCollection(ctx context.Context, err error) error {
+// BootstrapCatalog founds a new catalog on this node with the content of its replica, for a farm whose other voters do not come
+// back, and calls finishRepair. It fails while the farm's catalog has a leader.
+func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
+	return adminError(o.finishRepair(ctx, o.n.catalog.Bootstrap(ctx)))
+}
+
+// finishRepair pauses garbage collection after a catalog was replaced, so that an operator has time to notice missing names. It then
+// waits for some seconds until the catalog has the present trust state. It returns err, the result of the replacement, and does
+// nothing when err is not nil.
+func (o adminBackend) finishRepair(ctx context.Context, err error) error {
 	if err != nil {
 		return err
 	}
 	if err := o.n.hosted.PauseCollection(ctx); err != nil {
 		o.n.log.Warn("regular collections of unused blobs go on", slog.Any("error", err))
 	}
+	if t := o.n.trust; t != nil && t.Mode() == trust.Auto {
+		if err := t.AwaitCatalog(ctx); err != nil {
+			o.n.log.Warn("the new catalog does not have the farm's trust state yet", slog.Any("error", err))
+		}
+	}
 	return nil
 }
 
 // RecoverCatalog replaces the catalog by one that is rebuilt from the recovery notes beside hosted manifests on all members.
-// It keeps the farm's users and rights, and pauses garbage collection. It skips damaged notes, and reports members that do
+// It keeps the farm's users and rights, and calls finishRepair. It skips damaged notes, and reports members that do
 // not answer. It fails when this node is not trusted. Without how.Force, it fails while the current catalog works. Without
 // how.WithoutUsers, it fails with adminapi.ErrUsersUnknown when no replica of the old catalog can be reached.
 func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery) (adminapi.RecoveryReport, error) {
@@ -130,7 +140,7 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	gathered, err := o.n.copies.ManifestNotes(ctx)
 	silent := copies.NodeErrors(err)
 	r, err := o.n.catalog.Recover(ctx, o.n.believedNotes(gathered, how.Accept), how.Force, saved...)
-	if err = o.pauseCollection(ctx, err); err != nil {
+	if err = o.finishRepair(ctx, err); err != nil {
 		return adminapi.RecoveryReport{}, adminError(err)
 	}
 	out := adminapi.RecoveryReport{Manifests: r.Manifests, Tags: r.Tags, Asked: len(o.n.directory.Others()) + 1}

@@ -62,7 +62,7 @@ func openCredentials(cfg Config, dir directory, connections *connections, log *s
 	if err := dir.restrict(); err != nil {
 		return nil, err
 	}
-	var s State
+	var s storedState
 	raw, err := dir.read(stateFile)
 	if err != nil {
 		return nil, err
@@ -76,6 +76,7 @@ func openCredentials(cfg Config, dir directory, connections *connections, log *s
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", stateFile, err)
 	}
+	state.signed = s.Signed
 	c.state.Store(state)
 	if cfg.Mode == FromFiles {
 		return c, c.openFiles()
@@ -396,7 +397,7 @@ func (c *credentials) forget() error {
 // write writes the State and the certificate to disk, and returns the first error. The certificate comes last, because
 // it cannot be verified without its CA. In mode FromFiles only the revocations are written.
 func (c *credentials) write(state *checkedState, own *identity) error {
-	s := state.State
+	s := storedState{State: state.State, Signed: state.signed}
 	if c.cfg.Mode == FromFiles {
 		s.CAList, s.GossipKeys = pki.CAList{}, nil
 	}

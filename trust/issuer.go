@@ -57,7 +57,7 @@ func checkRequest(req *trustpb.Request) error {
 	switch {
 	case len(req.GetJoin().GetToken()) > maxTokenID, len(req.GetJoin().GetMac()) > sha256.Size, len(req.GetJoin().GetCsr()) > pki.MaxNodeRequest,
 		len(req.GetRenew().GetCsr()) > pki.MaxNodeRequest, len(req.GetRenew().GetCertificate()) > maxCertificate,
-		len(req.GetRegistry().GetCsr()) > pki.MaxRegistryRequest:
+		len(req.GetRegistry().GetCsr()) > pki.MaxRegistryRequest, len(req.GetState().GetCertificate()) > maxCertificate:
 		return errors.New("a part of the request is too long")
 	case req.GetKind() == nil:
 		return errors.New("a request of no known kind")

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -71,6 +72,42 @@ func (c *joinClient) renew(ctx context.Context, address string) (certificate []b
 // learns no secret, and cannot change the reply. ask fails when the server belongs to another farm or does not answer within
 // requestTimeout, and with the farm's refusal, such as ErrBadToken.
 func (c *joinClient) ask(ctx context.Context, address string, a anchor, req *trustpb.Request) (certificate []byte, state *trustpb.Signed, err error) {
+	reply, _, err := c.exchange(ctx, address, a, req)
+	if err != nil {
+		return nil, nil, err
+	}
+	key, err := c.creds.readKey()
+	if err != nil {
+		return nil, nil, err
+	}
+	return openReply(reply, req, a, key)
+}
+
+// state asks the join server at address for its own State. signed is nil when the server has no signed one, and is not verified.
+// state fails with ErrNotMember when this node has no certificate. It also fails when the server refuses or does not answer.
+func (c *joinClient) state(ctx context.Context, address string) (answer stateAnswer, signed *trustpb.Signed, err error) {
+	own := c.creds.Certificate()
+	key, err := c.creds.readKey()
+	if err != nil || own == nil || key == nil {
+		return answer, nil, errors.Join(err, ErrNotMember)
+	}
+	req := &trustpb.Request{Kind: &trustpb.Request_State_{State: &trustpb.Request_State{Certificate: own.Raw}}}
+	reply, chain, err := c.exchange(ctx, address, c.creds.state.Load().anchor(), req)
+	if err != nil {
+		return answer, nil, err
+	}
+	if reply.GetEpoch() == 0 {
+		return answer, nil, errors.New("the server refuses this node's certificate")
+	}
+	if len(reply.GetState()) > 0 {
+		signed, err = unsealState(key, reply.GetState())
+	}
+	return stateAnswer{chain: chain, epoch: reply.GetEpoch()}, signed, err
+}
+
+// exchange sends a request to the join server at address, and returns the reply and the server's certificates. It verifies neither.
+// It fails when the server belongs to another farm than that of a, or does not answer within requestTimeout.
+func (c *joinClient) exchange(ctx context.Context, address string, a anchor, req *trustpb.Request) (*trustpb.Reply, []*x509.Certificate, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	dialing, dialed := context.WithTimeout(ctx, dialTimeout)
@@ -93,11 +130,7 @@ func (c *joinClient) ask(ctx context.Context, address string, a anchor, req *tru
 	if err := readMessage(conn, reply); err != nil {
 		return nil, nil, err
 	}
-	key, err := c.creds.readKey()
-	if err != nil {
-		return nil, nil, err
-	}
-	return openReply(reply, req, a, key)
+	return reply, conn.ConnectionState().PeerCertificates, nil
 }
 
 // readMessage reads one message with its length in front. It fails when the message is longer than maxMessage or damaged.

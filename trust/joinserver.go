@@ -23,8 +23,8 @@ const (
 	joinTimeout = 5 * time.Second // for the handshake and the request together, and then for the answer
 )
 
-// A joinServer answers nodes that join the farm or renew an expired certificate. They connect to the gossip port, and send
-// one request.
+// A joinServer answers nodes that join the farm, renew an expired certificate, or ask for this node's State. They connect to
+// the gossip port, and send one request.
 type joinServer struct {
 	transport *transport
 	issuer    *issuer
@@ -99,7 +99,12 @@ func (s *joinServer) serve(ctx context.Context, raw net.Conn) {
 	defer cancel()
 	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
 	defer stop()
-	reply, err := s.issuer.forward(ctx, req, "")
+	var reply *trustpb.Reply
+	if q := req.GetState(); q != nil {
+		reply, err = s.issuer.replica.answerState(q.GetCertificate())
+	} else {
+		reply, err = s.issuer.forward(ctx, req, "")
+	}
 	if err != nil {
 		s.count(ctx, raw.RemoteAddr(), err)
 	}

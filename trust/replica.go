@@ -129,7 +129,7 @@ func (r *replica) applySigned(ctx context.Context, m *trustpb.Signed, sender str
 
 // signed returns this node's State for other members. A node with the CA signs it; other nodes return the signed State that
 // they received. In mode FromFiles it has no signature. It fails with errCannotSign on a node without the CA that has not
-// received its State from another node since it started.
+// received its State from another node since it joined.
 func (r *replica) signed() (*trustpb.Signed, error) {
 	state := r.creds.enforcedState() // it may have both a revocation and the next gossip key
 	if s := r.ca.get(); s != nil {
@@ -174,7 +174,7 @@ func (r *replica) currentRecord(ctx context.Context) (*trustpb.FarmRecord, error
 	return f, err
 }
 
-// AwaitCatalog blocks until a catalog from a backup has this node's State, and has lost its outdated tokens. It fails after
+// AwaitCatalog blocks until a new catalog has this node's State, and has lost its outdated tokens. It fails after
 // foundingTimeout, and when the catalog does not answer. A voter then does this work within a minute.
 func (r *replica) AwaitCatalog(ctx context.Context) error {
 	return r.whenFounded(ctx, func() error {

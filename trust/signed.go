@@ -144,15 +144,23 @@ func openReply(reply *trustpb.Reply, req *trustpb.Request, a anchor, key *ecdsa.
 	if len(result.GetState()) == 0 {
 		return result.GetCertificate(), nil, nil
 	}
-	plain, err := pki.OpenFor(key, statePurpose, result.GetState())
-	if err != nil {
+	if state, err = unsealState(key, result.GetState()); err != nil {
 		return nil, nil, err
 	}
-	state = new(trustpb.Signed)
-	if err := proto.Unmarshal(plain, state); err != nil {
-		return nil, nil, errors.New("the farm's state in the reply is damaged")
-	}
 	return result.GetCertificate(), state, nil
+}
+
+// unsealState decrypts a signed State with this node's key. It does not verify the signature. It fails when the bytes are damaged.
+func unsealState(key *ecdsa.PrivateKey, sealed []byte) (*trustpb.Signed, error) {
+	plain, err := pki.OpenFor(key, statePurpose, sealed)
+	if err != nil {
+		return nil, err
+	}
+	state := new(trustpb.Signed)
+	if err := proto.Unmarshal(plain, state); err != nil {
+		return nil, errors.New("the farm's state in the reply is damaged")
+	}
+	return state, nil
 }
 
 // refusalIn returns the farm's refusal in a reply, such as ErrBadToken, and nil when the farm has issued a certificate. It

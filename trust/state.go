@@ -120,6 +120,13 @@ type checkedState struct {
 	signed *trustpb.Signed
 }
 
+// A storedState is the content of stateFile.
+type storedState struct {
+	State
+	// Signed is checkedState.signed. After a loss of the voters, only members may still have the latest State.
+	Signed *trustpb.Signed `json:"signed,omitempty"`
+}
+
 // issuerOf returns the CA that has issued a certificate, in DER form, or nil when none of the valid ones has.
 func (s State) issuerOf(c *x509.Certificate) []byte {
 	for _, der := range s.CAs {

@@ -84,6 +84,7 @@ func (a *app) backUpToFile(ctx context.Context, file string) (int64, error) {
 
 func newRestore(a *app) *cobra.Command {
 	force := false
+	var lost []string
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
 		Short: "Replace a lost catalog by the backup in FILE, or on stdin if FILE is -",
@@ -94,16 +95,17 @@ collection. p2pctl catalog recover also finds later pushes, but no pins.
 
 ` + afterReplacing,
 		Args: cobra.ExactArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args[0], force) }),
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args[0], force, lost) }),
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "replace a catalog that works")
+	addLostFlag(cmd, &lost)
 	return cmd
 }
 
 // restore replaces the farm's catalog by the backup in a file, or on stdin if file is "-", and prints the new state. It
 // fails when the backup cannot be read, when the node cannot be reached, and when the node refuses; the error then
 // suggests --force where that helps.
-func (a *app) restore(ctx context.Context, file string, force bool) error {
+func (a *app) restore(ctx context.Context, file string, force bool, lost []string) error {
 	backup, size, err := openBackup(file)
 	if err != nil {
 		return err
@@ -111,7 +113,7 @@ func (a *app) restore(ctx context.Context, file string, force bool) error {
 	defer func() { _ = backup.Close() }()
 	a.inform("replacing the catalog on the node at %s by %s: later changes are lost", a.client.Address(), file)
 	stop := a.progress("restoring", nil)
-	s, err := a.client.RestoreCatalog(ctx, backup, size, force)
+	s, err := a.client.RestoreCatalog(ctx, backup, size, force, lost...)
 	stop()
 	if err != nil {
 		return suggestForce(err, "it is replaced anyway, but changes after the backup are lost")

@@ -173,6 +173,13 @@ func (n fileNode) CollectGarbage(_ context.Context, dryRun bool) (r adminapi.Gar
 	return r, err
 }
 
+func (n fileNode) PrepareRepair(_ context.Context, lost []string) error {
+	if n.has("silent") && strings.Join(lost, " ") != "beta-2e gamma-3d" {
+		return adminapi.ErrTrustedSilent
+	}
+	return nil
+}
+
 func (n fileNode) RestoreCatalog(_ context.Context, backup io.Reader, force bool) error {
 	raw, err := io.ReadAll(backup)
 	if err != nil {

@@ -13,11 +13,20 @@ import (
 )
 
 // afterReplacing is the part of the help that all commands that replace the catalog share.
-const afterReplacing = `The other members then use the new catalog. A node that was down and still has the
+const afterReplacing = `The node first asks all nodes that it knows for revocations that it has missed. If a
+trusted node does not answer, nothing is changed. Start it, or name it with --lost.
+
+The other members then use the new catalog. A node that was down and still has the
 old catalog keeps it: run p2pctl leave there, and let the node join the farm again.`
+
+// addLostFlag adds the flag --lost to a command that replaces the catalog.
+func addLostFlag(cmd *cobra.Command, lost *[]string) {
+	cmd.Flags().StringSliceVar(lost, "lost", nil, "`id` of a trusted node that never comes back")
+}
 
 func newRecover(a *app) *cobra.Command {
 	how := adminapi.Recovery{}
+	var lost []string
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Rebuild a lost catalog from the hosted manifests on all members",
@@ -36,21 +45,22 @@ the new catalog. With --without-users it is created all the same.
 
 ` + afterReplacing,
 		Args: cobra.NoArgs,
-		RunE: a.command(func(ctx context.Context, _ []string) error { return a.recover(ctx, how) }),
+		RunE: a.command(func(ctx context.Context, _ []string) error { return a.recover(ctx, how, lost) }),
 	}
 	cmd.Flags().BoolVar(&how.Force, "force", false, "replace a catalog that works")
 	cmd.Flags().BoolVar(&how.WithoutUsers, "without-users", false, "create a catalog without users and rights if no node knows them")
 	cmd.Flags().StringSliceVar(&how.Accept, "accept", nil, "`id` of a member whose reports count like those of trusted nodes")
+	addLostFlag(cmd, &lost)
 	return cmd
 }
 
 // recover rebuilds the catalog from the hosted manifests on all nodes, and prints a report. Pins are lost. It returns
 // errDegraded, after printing, when members did not answer or content was left out. It fails when the node does not answer, or
 // refuses because how does not allow it.
-func (a *app) recover(ctx context.Context, how adminapi.Recovery) error {
+func (a *app) recover(ctx context.Context, how adminapi.Recovery, lost []string) error {
 	a.inform("rebuilding the catalog on the node at %s from the hosted manifests: pins are lost", a.client.Address())
 	stop := a.progress("recovering", nil)
-	r, err := a.client.RecoverCatalog(ctx, how)
+	r, err := a.client.RecoverCatalog(ctx, how, lost...)
 	stop()
 	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusPreconditionFailed {
 		return fmt.Errorf("%w: run the command on a node that was a voter; with --without-users the farm has none, and anybody can push", err)
@@ -96,6 +106,7 @@ func recoveryText(r adminapi.RecoveryReport, colour bool) string {
 
 func newBootstrap(a *app) *cobra.Command {
 	force := false
+	var lost []string
 	cmd := &cobra.Command{
 		Use:   "bootstrap",
 		Short: "Continue with the catalog of one node after most voters are lost",
@@ -106,16 +117,17 @@ run the command on one node only.
 
 ` + afterReplacing,
 		Args: cobra.NoArgs,
-		RunE: a.command(func(ctx context.Context, _ []string) error { return a.bootstrap(ctx, force) }),
+		RunE: a.command(func(ctx context.Context, _ []string) error { return a.bootstrap(ctx, force, lost) }),
 	}
 	cmd.Flags().BoolVar(&force, "force", false, "confirm that the missing voters never come back")
+	addLostFlag(cmd, &lost)
 	return cmd
 }
 
 // bootstrap replaces the farm's catalog by the replica on one node, and prints the new state. Without force it changes
 // nothing, and returns a usage error that explains which changes would be lost. It also fails when the node does not
 // answer or refuses.
-func (a *app) bootstrap(ctx context.Context, force bool) error {
+func (a *app) bootstrap(ctx context.Context, force bool, lost []string) error {
 	if !force {
 		s, err := a.client.CatalogStatus(ctx, a.timeout)
 		if err != nil {
@@ -129,7 +141,7 @@ func (a *app) bootstrap(ctx context.Context, force bool) error {
 	}
 	a.inform("replacing the catalog on the node at %s by its own replica", a.client.Address())
 	stop := a.progress("replacing", nil)
-	s, err := a.client.BootstrapCatalog(ctx)
+	s, err := a.client.BootstrapCatalog(ctx, lost...)
 	stop()
 	if err != nil {
 		return err

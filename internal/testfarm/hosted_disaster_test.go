@@ -2,10 +2,13 @@ package testfarm_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -211,4 +214,33 @@ func TestNoCatalogIsFoundedOverHostedContent(t *testing.T) {
 			t.Errorf("after the catalog was replaced: %v", err)
 		}
 	}
+}
+
+func TestABootstrapOnAVoterThatWasOffUndoesNoRevocation(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 4)
+	voters, others := f.Nodes[0].Voters()
+	stale, witness := voters[2], others[0]
+	stale.Stop()
+	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
+		return voters[0].Admin().RevokeNode(ctx, "stolen")
+	})
+	f.Eventually("a member that knows the revocation", func() bool { return len(witness.MustStatus().Trust.Revoked) > 0 })
+	atOnce(t, func() error { voters[0].Stop(); return nil }, func() error { voters[1].Stop(); return nil })
+	stale.Start()
+
+	lost := []string{voters[0].ID(), voters[1].ID()}
+	slices.Sort(lost)
+	_, err := stale.Admin().BootstrapCatalog(t.Context(), lost[0])
+	if refused, ok := errors.AsType[*adminapi.Error](err); !ok || refused.Code != "trusted_silent" || !strings.Contains(refused.Message, lost[1]) {
+		t.Fatalf("bootstrap while %s is silent: %v; want a refusal that names it", lost[1], err)
+	}
+	f.Eventually("a bootstrap without the lost voters", func() bool {
+		_, err := stale.Admin().BootstrapCatalog(t.Context(), lost...)
+		return err == nil
+	})
+	if len(stale.MustStatus().Trust.Revoked) == 0 {
+		t.Error("the voter lacks the revocation after the bootstrap")
+	}
+	f.SettleCatalog(stale, witness)
 }

@@ -156,7 +156,7 @@ func (Rotation_Step) EnumDescriptor() ([]byte, []int) {
 	return file_proto_trust_trust_proto_rawDescGZIP(), []int{15, 0}
 }
 
-// Request asks for a certificate.
+// Request asks for a certificate, or for a node's trust state.
 type Request struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Kind:
@@ -164,6 +164,7 @@ type Request struct {
 	//	*Request_Join_
 	//	*Request_Renew_
 	//	*Request_Registry_
+	//	*Request_State_
 	Kind          isRequest_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -233,6 +234,15 @@ func (x *Request) GetRegistry() *Request_Registry {
 	return nil
 }
 
+func (x *Request) GetState() *Request_State {
+	if x != nil {
+		if x, ok := x.Kind.(*Request_State_); ok {
+			return x.State
+		}
+	}
+	return nil
+}
+
 type isRequest_Kind interface {
 	isRequest_Kind()
 }
@@ -249,11 +259,17 @@ type Request_Registry_ struct {
 	Registry *Request_Registry `protobuf:"bytes,3,opt,name=registry,proto3,oneof"`
 }
 
+type Request_State_ struct {
+	State *Request_State `protobuf:"bytes,4,opt,name=state,proto3,oneof"`
+}
+
 func (*Request_Join_) isRequest_Kind() {}
 
 func (*Request_Renew_) isRequest_Kind() {}
 
 func (*Request_Registry_) isRequest_Kind() {}
+
+func (*Request_State_) isRequest_Kind() {}
 
 // CAList is the numbered list of the farm's valid CAs. The root key signs it.
 type CAList struct {
@@ -387,9 +403,12 @@ func (x *Signed) GetCas() *CAList {
 
 // Reply answers a Request.
 type Reply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Result        *Signed                `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"`                             // an encoded Result: the farm's decision; unset when there is none
-	Status        Status                 `protobuf:"varint,2,opt,name=status,proto3,enum=pullonce.trust.Status" json:"status,omitempty"` // why there is none
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Result *Signed                `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"`                             // an encoded Result: the farm's decision; unset when there is none
+	Status Status                 `protobuf:"varint,2,opt,name=status,proto3,enum=pullonce.trust.Status" json:"status,omitempty"` // why there is none
+	// The answer to Request.State:
+	Epoch         uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"` // of the server's state
+	State         []byte `protobuf:"bytes,4,opt,name=state,proto3" json:"state,omitempty"`  // an encoded Signed with a FarmState, encrypted for the caller's key; unset when the server has no signed one
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -436,6 +455,20 @@ func (x *Reply) GetStatus() Status {
 		return x.Status
 	}
 	return Status_STATUS_UNSPECIFIED
+}
+
+func (x *Reply) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Reply) GetState() []byte {
+	if x != nil {
+		return x.State
+	}
+	return nil
 }
 
 // Result is the farm's decision about a request.
@@ -1554,6 +1587,51 @@ func (x *Request_Registry) GetCsr() []byte {
 	return nil
 }
 
+// State asks a join server for its own trust state. It needs no catalog and no gossip key, and is not forwarded.
+type Request_State struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Certificate   []byte                 `protobuf:"bytes,1,opt,name=certificate,proto3" json:"certificate,omitempty"` // of the caller, DER
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Request_State) Reset() {
+	*x = Request_State{}
+	mi := &file_proto_trust_trust_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Request_State) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Request_State) ProtoMessage() {}
+
+func (x *Request_State) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_trust_trust_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Request_State.ProtoReflect.Descriptor instead.
+func (*Request_State) Descriptor() ([]byte, []int) {
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{0, 3}
+}
+
+func (x *Request_State) GetCertificate() []byte {
+	if x != nil {
+		return x.Certificate
+	}
+	return nil
+}
+
 type NodeKeys_Node struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Id        string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1568,7 +1646,7 @@ type NodeKeys_Node struct {
 
 func (x *NodeKeys_Node) Reset() {
 	*x = NodeKeys_Node{}
-	mi := &file_proto_trust_trust_proto_msgTypes[22]
+	mi := &file_proto_trust_trust_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1580,7 +1658,7 @@ func (x *NodeKeys_Node) String() string {
 func (*NodeKeys_Node) ProtoMessage() {}
 
 func (x *NodeKeys_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[22]
+	mi := &file_proto_trust_trust_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1635,11 +1713,12 @@ var File_proto_trust_trust_proto protoreflect.FileDescriptor
 
 const file_proto_trust_trust_proto_rawDesc = "" +
 	"\n" +
-	"\x17proto/trust/trust.proto\x12\x0epullonce.trust\"\xd9\x02\n" +
+	"\x17proto/trust/trust.proto\x12\x0epullonce.trust\"\xbb\x03\n" +
 	"\aRequest\x122\n" +
 	"\x04join\x18\x01 \x01(\v2\x1c.pullonce.trust.Request.JoinH\x00R\x04join\x125\n" +
 	"\x05renew\x18\x02 \x01(\v2\x1d.pullonce.trust.Request.RenewH\x00R\x05renew\x12>\n" +
-	"\bregistry\x18\x03 \x01(\v2 .pullonce.trust.Request.RegistryH\x00R\bregistry\x1a@\n" +
+	"\bregistry\x18\x03 \x01(\v2 .pullonce.trust.Request.RegistryH\x00R\bregistry\x125\n" +
+	"\x05state\x18\x04 \x01(\v2\x1d.pullonce.trust.Request.StateH\x00R\x05state\x1a@\n" +
 	"\x04Join\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x10\n" +
 	"\x03csr\x18\x02 \x01(\fR\x03csr\x12\x10\n" +
@@ -1648,7 +1727,9 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\x03csr\x18\x01 \x01(\fR\x03csr\x12 \n" +
 	"\vcertificate\x18\x02 \x01(\fR\vcertificate\x1a\x1c\n" +
 	"\bRegistry\x12\x10\n" +
-	"\x03csr\x18\x01 \x01(\fR\x03csrB\x06\n" +
+	"\x03csr\x18\x01 \x01(\fR\x03csr\x1a)\n" +
+	"\x05State\x12 \n" +
+	"\vcertificate\x18\x01 \x01(\fR\vcertificateB\x06\n" +
 	"\x04kind\"v\n" +
 	"\x06CAList\x12\x12\n" +
 	"\x04root\x18\x01 \x01(\fR\x04root\x12\x16\n" +
@@ -1658,10 +1739,12 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\x06Signed\x12\x18\n" +
 	"\acontent\x18\x01 \x01(\fR\acontent\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12(\n" +
-	"\x03cas\x18\x03 \x01(\v2\x16.pullonce.trust.CAListR\x03cas\"g\n" +
+	"\x03cas\x18\x03 \x01(\v2\x16.pullonce.trust.CAListR\x03cas\"\x93\x01\n" +
 	"\x05Reply\x12.\n" +
 	"\x06result\x18\x01 \x01(\v2\x16.pullonce.trust.SignedR\x06result\x12.\n" +
-	"\x06status\x18\x02 \x01(\x0e2\x16.pullonce.trust.StatusR\x06status\"\x97\x01\n" +
+	"\x06status\x18\x02 \x01(\x0e2\x16.pullonce.trust.StatusR\x06status\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\x04R\x05epoch\x12\x14\n" +
+	"\x05state\x18\x04 \x01(\fR\x05state\"\x97\x01\n" +
 	"\x06Result\x12%\n" +
 	"\x0erequest_sha256\x18\x01 \x01(\fR\rrequestSha256\x12.\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x16.pullonce.trust.StatusR\x06status\x12 \n" +
@@ -1791,7 +1874,7 @@ func file_proto_trust_trust_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_trust_trust_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_proto_trust_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_proto_trust_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_proto_trust_trust_proto_goTypes = []any{
 	(Status)(0),               // 0: pullonce.trust.Status
 	(Rotation_Step)(0),        // 1: pullonce.trust.Rotation.Step
@@ -1817,39 +1900,41 @@ var file_proto_trust_trust_proto_goTypes = []any{
 	(*Request_Join)(nil),      // 21: pullonce.trust.Request.Join
 	(*Request_Renew)(nil),     // 22: pullonce.trust.Request.Renew
 	(*Request_Registry)(nil),  // 23: pullonce.trust.Request.Registry
-	(*NodeKeys_Node)(nil),     // 24: pullonce.trust.NodeKeys.Node
+	(*Request_State)(nil),     // 24: pullonce.trust.Request.State
+	(*NodeKeys_Node)(nil),     // 25: pullonce.trust.NodeKeys.Node
 }
 var file_proto_trust_trust_proto_depIdxs = []int32{
 	21, // 0: pullonce.trust.Request.join:type_name -> pullonce.trust.Request.Join
 	22, // 1: pullonce.trust.Request.renew:type_name -> pullonce.trust.Request.Renew
 	23, // 2: pullonce.trust.Request.registry:type_name -> pullonce.trust.Request.Registry
-	3,  // 3: pullonce.trust.Signed.cas:type_name -> pullonce.trust.CAList
-	4,  // 4: pullonce.trust.Reply.result:type_name -> pullonce.trust.Signed
-	0,  // 5: pullonce.trust.Reply.status:type_name -> pullonce.trust.Status
-	0,  // 6: pullonce.trust.Result.status:type_name -> pullonce.trust.Status
-	14, // 7: pullonce.trust.FarmState.revoked:type_name -> pullonce.trust.Revocation
-	3,  // 8: pullonce.trust.FarmState.next_cas:type_name -> pullonce.trust.CAList
-	4,  // 9: pullonce.trust.GetStateReply.state:type_name -> pullonce.trust.Signed
-	4,  // 10: pullonce.trust.PutStateRequest.state:type_name -> pullonce.trust.Signed
-	3,  // 11: pullonce.trust.FarmRecord.cas:type_name -> pullonce.trust.CAList
-	14, // 12: pullonce.trust.FarmRecord.revoked:type_name -> pullonce.trust.Revocation
-	17, // 13: pullonce.trust.FarmRecord.rotation:type_name -> pullonce.trust.Rotation
-	3,  // 14: pullonce.trust.FarmRecord.next_cas:type_name -> pullonce.trust.CAList
-	1,  // 15: pullonce.trust.Rotation.step:type_name -> pullonce.trust.Rotation.Step
-	24, // 16: pullonce.trust.NodeKeys.nodes:type_name -> pullonce.trust.NodeKeys.Node
-	2,  // 17: pullonce.trust.Trust.Certify:input_type -> pullonce.trust.Request
-	8,  // 18: pullonce.trust.Trust.GetState:input_type -> pullonce.trust.GetStateRequest
-	10, // 19: pullonce.trust.Trust.GetSealKey:input_type -> pullonce.trust.GetSealKeyRequest
-	12, // 20: pullonce.trust.Trust.PutState:input_type -> pullonce.trust.PutStateRequest
-	5,  // 21: pullonce.trust.Trust.Certify:output_type -> pullonce.trust.Reply
-	9,  // 22: pullonce.trust.Trust.GetState:output_type -> pullonce.trust.GetStateReply
-	11, // 23: pullonce.trust.Trust.GetSealKey:output_type -> pullonce.trust.GetSealKeyReply
-	13, // 24: pullonce.trust.Trust.PutState:output_type -> pullonce.trust.PutStateReply
-	21, // [21:25] is the sub-list for method output_type
-	17, // [17:21] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	24, // 3: pullonce.trust.Request.state:type_name -> pullonce.trust.Request.State
+	3,  // 4: pullonce.trust.Signed.cas:type_name -> pullonce.trust.CAList
+	4,  // 5: pullonce.trust.Reply.result:type_name -> pullonce.trust.Signed
+	0,  // 6: pullonce.trust.Reply.status:type_name -> pullonce.trust.Status
+	0,  // 7: pullonce.trust.Result.status:type_name -> pullonce.trust.Status
+	14, // 8: pullonce.trust.FarmState.revoked:type_name -> pullonce.trust.Revocation
+	3,  // 9: pullonce.trust.FarmState.next_cas:type_name -> pullonce.trust.CAList
+	4,  // 10: pullonce.trust.GetStateReply.state:type_name -> pullonce.trust.Signed
+	4,  // 11: pullonce.trust.PutStateRequest.state:type_name -> pullonce.trust.Signed
+	3,  // 12: pullonce.trust.FarmRecord.cas:type_name -> pullonce.trust.CAList
+	14, // 13: pullonce.trust.FarmRecord.revoked:type_name -> pullonce.trust.Revocation
+	17, // 14: pullonce.trust.FarmRecord.rotation:type_name -> pullonce.trust.Rotation
+	3,  // 15: pullonce.trust.FarmRecord.next_cas:type_name -> pullonce.trust.CAList
+	1,  // 16: pullonce.trust.Rotation.step:type_name -> pullonce.trust.Rotation.Step
+	25, // 17: pullonce.trust.NodeKeys.nodes:type_name -> pullonce.trust.NodeKeys.Node
+	2,  // 18: pullonce.trust.Trust.Certify:input_type -> pullonce.trust.Request
+	8,  // 19: pullonce.trust.Trust.GetState:input_type -> pullonce.trust.GetStateRequest
+	10, // 20: pullonce.trust.Trust.GetSealKey:input_type -> pullonce.trust.GetSealKeyRequest
+	12, // 21: pullonce.trust.Trust.PutState:input_type -> pullonce.trust.PutStateRequest
+	5,  // 22: pullonce.trust.Trust.Certify:output_type -> pullonce.trust.Reply
+	9,  // 23: pullonce.trust.Trust.GetState:output_type -> pullonce.trust.GetStateReply
+	11, // 24: pullonce.trust.Trust.GetSealKey:output_type -> pullonce.trust.GetSealKeyReply
+	13, // 25: pullonce.trust.Trust.PutState:output_type -> pullonce.trust.PutStateReply
+	22, // [22:26] is the sub-list for method output_type
+	18, // [18:22] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_proto_trust_trust_proto_init() }
@@ -1861,6 +1946,7 @@ func file_proto_trust_trust_proto_init() {
 		(*Request_Join_)(nil),
 		(*Request_Renew_)(nil),
 		(*Request_Registry_)(nil),
+		(*Request_State_)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1868,7 +1954,7 @@ func file_proto_trust_trust_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_trust_trust_proto_rawDesc), len(file_proto_trust_trust_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

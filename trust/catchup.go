@@ -1,0 +1,103 @@
+package trust
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+	"github.com/pullonce/pullonce/trust/pki"
+)
+
+// catchUpAtOnce is how many join servers CatchUp asks at the same time.
+const catchUpAtOnce = 128
+
+// A stateAnswer is what a join server has said about its own State.
+type stateAnswer struct {
+	chain []*x509.Certificate // of the server, which has proven that it has the key; not verified
+	epoch uint64
+}
+
+// CatchUp asks all known nodes for their State, puts the newest one into effect, and sends it to all members. Call it before
+// this node replaces the catalog. It needs neither a catalog nor the present gossip key.
+//
+// It returns the sorted IDs of the other trusted nodes that may still have a newer State: they have not answered, or could not
+// prove their higher epoch. It returns none when this node is not trusted. In mode FromFiles it does nothing.
+func (r *replica) CatchUp(ctx context.Context) (silent []string) {
+	if r.creds.Mode() == FromFiles || r.deps.JoinAddresses == nil {
+		return nil
+	}
+	addresses := r.deps.JoinAddresses()
+	answers := make([]stateAnswer, len(addresses))
+	var g errgroup.Group
+	g.SetLimit(catchUpAtOnce)
+	for i, address := range addresses {
+		g.Go(func() error {
+			answer, signed, err := r.join.state(ctx, address)
+			if err == nil && signed != nil {
+				err = r.applySigned(ctx, signed, "")
+			}
+			if err != nil {
+				r.log.LogAttrs(ctx, slog.LevelDebug, "trust state not fetched", slog.String("host", address), slog.Any("error", err))
+			}
+			answers[i] = answer
+			return nil
+		})
+	}
+	_ = g.Wait()
+	if _, err := r.signed(); err == nil {
+		r.sendToMembers(ctx) // another voter may be the first to write its State to the new catalog
+	}
+	return r.silentTrusted(answers)
+}
+
+// silentTrusted returns the sorted IDs of the other trusted nodes that have no answer with at most this node's epoch. An answer
+// counts only for the node in its certificate, and only if this node's State accepts that certificate. silentTrusted returns
+// none when this node is not trusted.
+func (r *replica) silentTrusted(answers []stateAnswer) []string {
+	state := r.creds.state.Load()
+	if !slices.Contains(state.Trusted, r.creds.id) {
+		return nil
+	}
+	v := r.creds.verifier(state, x509.ExtKeyUsageServerAuth, r.creds.cfg.RenewGrace)
+	answered := map[string]bool{r.creds.id: true}
+	for _, a := range answers {
+		if len(a.chain) == 0 || a.epoch > state.Epoch {
+			continue
+		}
+		if id, err := v.node(a.chain[:1], time.Now()); err == nil {
+			answered[id] = true
+		}
+	}
+	return slices.DeleteFunc(slices.Sorted(slices.Values(state.Trusted)), func(id string) bool { return answered[id] })
+}
+
+// answerState returns this node's epoch and its signed State, encrypted for the key of a certificate in DER form. The reply lacks
+// the State when this node has no signed one. answerState fails with ErrBadRequest unless the certificate is valid now and belongs
+// to a member. The reply is never nil.
+func (r *replica) answerState(certificate []byte) (*trustpb.Reply, error) {
+	signed, _ := r.signed() // first: the State that checks the certificate must be at least as new
+	state := r.creds.state.Load()
+	shown, err := x509.ParseCertificate(certificate)
+	if err == nil {
+		_, err = r.creds.verifier(state, x509.ExtKeyUsageClientAuth, 0).node([]*x509.Certificate{shown}, time.Now())
+	}
+	if err != nil {
+		return &trustpb.Reply{Status: trustpb.Status_STATUS_BAD_REQUEST}, fmt.Errorf("%w: %w", ErrBadRequest, err)
+	}
+	reply := &trustpb.Reply{Epoch: state.Epoch}
+	if signed == nil {
+		return reply, nil
+	}
+	plain, err := proto.Marshal(signed)
+	if err == nil {
+		reply.State, err = pki.SealFor(shown.PublicKey, statePurpose, plain)
+	}
+	return reply, err
+}

@@ -1,0 +1,113 @@
+package trust
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// missChange lets the voter "stale" miss a change of a, and stops all nodes. It then starts "stale" and the nodes in back, with an
+// old catalog that does not answer. "stale" knows no member by gossip.
+func (f *virtualFarm) missChange(change func(a *virtualNode) error, back ...string) (stale *virtualNode) {
+	f.t.Helper()
+	f.node("stale").stop()
+	backup := f.backup()
+	if err := change(f.node("a")); err != nil {
+		f.t.Fatal(err)
+	}
+	time.Sleep(5 * time.Minute)
+	f.stop()
+	f.restore(backup, "stale")
+	f.setCatalogDown(true)
+	f.setIsolated("stale", true)
+	for _, id := range append(back, "stale") {
+		f.open(id).start()
+	}
+	synctest.Wait()
+	return f.node("stale")
+}
+
+func (f *virtualFarm) setIsolated(id string, isolated bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.isolated[id] = isolated
+}
+
+func TestAVoterLearnsWhatItHasMissedBeforeItReplacesTheCatalog(t *testing.T) {
+	for name, change := range map[string]func(a *virtualNode) error{
+		"revoke":         func(a *virtualNode) error { _, err := a.Revoke(a.farm.t.Context(), "stolen"); return err },
+		"readmit":        func(a *virtualNode) error { return a.Readmit(a.farm.t.Context(), "stolen") },
+		"rm":             func(a *virtualNode) error { return a.RemoveNode(a.farm.t.Context(), "stolen") },
+		"trust --remove": func(a *virtualNode) error { return a.SetTrusted(a.farm.t.Context(), "stolen", false) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				stolen := farm.start(3, "a", "b", "stale", "stolen", "e", "ordinary")[3]
+				stolen.stop() // it keeps the old State
+				stale := farm.missChange(change, "stolen", "ordinary")
+				if got, want := stale.CatchUp(t.Context()), []string{"a", "b", "e"}; !slices.Equal(got, want) {
+					t.Errorf("CatchUp() = %v; want %v", got, want)
+				}
+				farm.setIsolated("stale", false)
+				farm.setCatalogDown(false)
+				if err := stale.AwaitCatalog(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+				if stale.IsTrusted("stolen") || slices.Contains(farm.record().GetTrusted(), "stolen") {
+					t.Error("the voter or its catalog trusts the node")
+				}
+				if name != "trust --remove" && stolen.enrollment.renewAt(t.Context(), "stale") == nil {
+					t.Error("the node gets a certificate")
+				}
+			})
+		})
+	}
+}
+
+func TestAStolenNodeConfirmsAnOldStateOnlyForItself(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		farm.start(3, "a", "b", "stale", "stolen")[3].stop()
+		stale := farm.missChange(func(a *virtualNode) error { _, err := a.Revoke(t.Context(), "stolen"); return err }, "stolen")
+		farm.mu.Lock()
+		farm.nodes["a"], farm.nodes["b"] = farm.nodes["stolen"], farm.nodes["stolen"] // it answers at their addresses
+		farm.mu.Unlock()
+		if got, want := stale.CatchUp(t.Context()), []string{"a", "b"}; !slices.Equal(got, want) {
+			t.Errorf("CatchUp() = %v; want %v", got, want)
+		}
+	})
+}
+
+func TestATrustedNodeThatCannotProveItsNewerStateCountsAsSilent(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		farm.start(3, "a", "b", "stale", "c")
+		stale := farm.missChange(func(a *virtualNode) error { return a.RotateGossipKey(t.Context()) })
+		c := farm.open("c")
+		c.credentials.state.Load().signed = nil // as after an upgrade from v0.1.0
+		c.start()
+		synctest.Wait()
+		if got, want := stale.CatchUp(t.Context()), []string{"a", "b", "c"}; !slices.Equal(got, want) {
+			t.Errorf("CatchUp() = %v; want %v", got, want)
+		}
+	})
+}
+
+func TestAJoinServerGivesItsStateToMembersOnly(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "b", "revoked", "removed")
+		a, b := all[0], all[1]
+		if _, err := a.Revoke(t.Context(), "revoked"); err != nil {
+			t.Fatal(err)
+		}
+		if err := a.RemoveNode(t.Context(), "removed"); err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range []*Trust{all[2].Trust, all[3].Trust, newFounder(t, Config{Node: "b"})} {
+			for _, server := range []*virtualNode{a, b} {
+				if reply, err := server.answerState(n.Certificate().Raw); err == nil || len(reply.GetState()) > 0 {
+					t.Errorf("answerState() of %s for %s = %v with %d bytes; want a refusal", server.id, n.NodeID(), err, len(reply.GetState()))
+				}
+			}
+		}
+	})
+}
