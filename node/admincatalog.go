@@ -109,9 +109,9 @@ func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
 	return adminError(o.finishRepair(ctx, o.n.catalog.Bootstrap(ctx)))
 }
 
-// finishRepair pauses garbage collection after a catalog was replaced, so that an operator has time to notice missing names. It then
-// waits for some seconds until the catalog has the present trust state. It returns err, the result of the replacement, and does
-// nothing when err is not nil.
+// finishRepair pauses garbage collection after a catalog was replaced, so that an operator has time to notice missing names. It makes
+// members store their keys again, and waits for some seconds until the catalog has the present trust state. It returns err, the result
+// of the replacement, and does nothing when err is not nil.
 func (o adminBackend) finishRepair(ctx context.Context, err error) error {
 	if err != nil {
 		return err
@@ -120,6 +120,7 @@ func (o adminBackend) finishRepair(ctx context.Context, err error) error {
 		o.n.log.Warn("regular collections of unused blobs go on", slog.Any("error", err))
 	}
 	if t := o.n.trust; t != nil && t.Mode() == trust.Auto {
+		t.NoteNewCatalog()
 		if err := t.AwaitCatalog(ctx); err != nil {
 			o.n.log.Warn("the new catalog does not have the farm's trust state yet", slog.Any("error", err))
 		}

@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"bytes"
 	"context"
 	"crypto/x509"
 	"fmt"
@@ -100,4 +101,36 @@ func (r *replica) answerState(certificate []byte) (*trustpb.Reply, error) {
 		reply.State, err = pki.SealFor(shown.PublicKey, statePurpose, plain)
 	}
 	return reply, err
+}
+
+// NoteNewCatalog informs this node that it has replaced the catalog, which may lack the keys of some members. Run then makes all
+// members renew their certificates. NoteNewCatalog does not block.
+func (r *replica) NoteNewCatalog() {
+	r.newCatalog.Store(true)
+	r.syncSoon()
+}
+
+// announceNewCatalog sets State.Replaced after NoteNewCatalog, and sends the State to all members. It leaves the catalog of another
+// farm unchanged. It fails when the catalog lacks this node's State or does not answer; the caller must then call it again.
+func (r *replica) announceNewCatalog(ctx context.Context) error {
+	if !r.newCatalog.Swap(false) {
+		return nil
+	}
+	known := r.creds.state.Load() // read first: the catalog must be at least as new
+	_, err := r.records.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
+		switch {
+		case exists && !bytes.Equal(f.GetCas().GetRoot(), known.Root):
+			return keep, nil
+		case !exists || f.GetEpoch() < known.Epoch:
+			return keep, errNotFounded
+		}
+		f.Replaced = f.GetEpoch() + 1
+		return put, nil
+	})
+	if err != nil {
+		r.newCatalog.Store(true)
+		return err
+	}
+	r.publish(ctx)
+	return nil
 }

@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"errors"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -110,4 +111,44 @@ func TestAJoinServerGivesItsStateToMembersOnly(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestMembersStoreTheirKeysInANewCatalog(t *testing.T) {
+	for _, kind := range []string{"empty", "from a replica that was behind"} {
+		t.Run(kind, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				a := farm.start(1, "a")[0]
+				if err := a.SetTrustedPlaces(t.Context(), 0); err != nil {
+					t.Fatal(err)
+				}
+				synctest.Wait()
+				catalog := farm.backup()
+				if kind == "empty" {
+					clear(catalog)
+				}
+				for _, id := range []string{"running", "off"} {
+					if err := farm.open(id).Join(t.Context(), farm.token(a, 1), []string{"a"}); err != nil {
+						t.Fatal(err)
+					}
+				}
+				farm.open("running").start()
+				synctest.Wait()
+				farm.restore(catalog, "a")
+				a.NoteNewCatalog()
+				time.Sleep(time.Second)
+				farm.open("off").start()
+				time.Sleep(time.Second)
+				for _, id := range []string{"running", "off"} {
+					if _, err := farm.joinAs(id, farm.token(a, 1)); !errors.Is(err, ErrIDTaken) {
+						t.Errorf("Join() with the ID %s = %v; want %v", id, err, ErrIDTaken)
+					}
+				}
+				renewed := farm.node("running").Certificate()
+				time.Sleep(3 * time.Hour)
+				if !farm.node("running").Certificate().Equal(renewed) {
+					t.Error("the member has renewed more than once")
+				}
+			})
+		})
+	}
 }

@@ -11,6 +11,8 @@ import (
 	"math/rand/v2"
 	"slices"
 	"time"
+
+	"github.com/pullonce/pullonce/trust/pki"
 )
 
 // Pauses between tries to renew a certificate, and the longest time until the clock is checked again: a host may sleep.
@@ -99,8 +101,8 @@ func (c Config) renewalTime(cert *x509.Certificate) time.Time {
 	return cert.NotAfter.Add(-(cert.NotAfter.Sub(cert.NotBefore) - c.Backdate) / 3)
 }
 
-// keepRenewed renews this node's certificate whenever two thirds of its lifetime are over, and soon after its CA was
-// replaced. After a failure it tries again with growing pauses of at most an hour. It returns when ctx ends.
+// keepRenewed renews this node's certificate whenever two thirds of its lifetime are over, and soon after its CA or the
+// catalog was replaced. After a failure it tries again with growing pauses of at most an hour. It returns when ctx ends.
 func (e *enrollment) keepRenewed(ctx context.Context) error {
 	spread := time.Duration(rand.Float64() * float64(e.cfg.Lifetime) / 20) // nodes that were set up together renew at different times
 	pause := firstRenewPause
@@ -108,6 +110,9 @@ func (e *enrollment) keepRenewed(ctx context.Context) error {
 		wait := e.untilRenewal(spread)
 		if wait <= 0 {
 			err := e.renewOnce(ctx)
+			if own := e.creds.Certificate(); err == nil && own != nil && pki.EpochOf(own) < e.creds.state.Load().Replaced {
+				err = errors.New("the voter does not know of the new catalog yet")
+			}
 			if err == nil {
 				pause = firstRenewPause
 				continue
@@ -139,11 +144,11 @@ func (e *enrollment) keepRenewed(ctx context.Context) error {
 // untilRenewal returns how long keepRenewed can wait before it renews the certificate: 0 or less when it is time now, and
 // at most renewCheck. spread delays a renewal at the end of the lifetime.
 func (e *enrollment) untilRenewal(spread time.Duration) time.Duration {
-	own := e.creds.Certificate()
+	own, state := e.creds.Certificate(), e.creds.state.Load()
 	switch {
 	case own == nil:
 		return renewCheck
-	case !e.creds.state.Load().issues(own):
+	case !state.issues(own), pki.EpochOf(own) < state.Replaced:
 		return 0
 	}
 	return min(renewCheck, time.Until(e.cfg.renewalTime(own).Add(spread)))

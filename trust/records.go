@@ -407,7 +407,7 @@ func (s *signer) stateOf(f *trustpb.FarmRecord) (State, error) {
 	}
 	state := State{
 		CAList: caListFromProto(f.GetCas()), Epoch: f.GetEpoch(), GossipKeys: keys, Trusted: f.GetTrusted(), TrustedPlaces: int(f.GetTrustedPlaces()),
-		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()),
+		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()), Replaced: f.GetReplaced(),
 	}
 	state.setRevocations(f.GetRevoked())
 	return state, nil

@@ -40,6 +40,8 @@ type replica struct {
 	// synced is true when the catalog has confirmed this node's State since the start. Until then, the State is that from disk and may
 	// lack revocations.
 	synced atomic.Bool
+	// newCatalog is true from NoteNewCatalog until the syncer has set State.Replaced.
+	newCatalog atomic.Bool
 
 	applying *semaphore.Weighted // 1: Changed hears of States in their order
 	reading  *semaphore.Weighted // 1: members that ask at once share a read of the catalog

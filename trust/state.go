@@ -36,6 +36,8 @@ type State struct {
 	Distrusted []string `json:"distrusted,omitempty"`
 	// NextCAs replaces CAList when all members have certificates of the first CA. It is empty unless the CA is being replaced.
 	NextCAs pki.CAList `json:"next_cas,omitzero"`
+	// Replaced is an epoch after the last replacement of the catalog, or 0. Members renew older certificates, which stores their keys.
+	Replaced uint64 `json:"replaced,omitempty"`
 }
 
 // A Revocation says when a node was revoked.
@@ -186,7 +188,7 @@ func checkGossipKeys(keys [][]byte) error {
 func (s State) toProto() *trustpb.FarmState {
 	f := &trustpb.FarmState{
 		Epoch: s.Epoch, GossipKeys: s.GossipKeys, Revoked: s.revocations(), Trusted: s.Trusted, TrustedPlaces: uint32(s.TrustedPlaces),
-		Distrusted: s.Distrusted,
+		Distrusted: s.Distrusted, Replaced: s.Replaced,
 	}
 	if s.NextCAs.Number > 0 {
 		f.NextCas = caListToProto(s.NextCAs)
@@ -208,7 +210,7 @@ func stateFromProto(f *trustpb.FarmState, cas pki.CAList) (State, error) {
 	}
 	s := State{
 		CAList: cas, Epoch: f.GetEpoch(), GossipKeys: f.GetGossipKeys(), Trusted: f.GetTrusted(), TrustedPlaces: int(f.GetTrustedPlaces()),
-		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()),
+		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()), Replaced: f.GetReplaced(),
 	}
 	if f.GetNextCas() != nil {
 		if err := s.NextCAs.Verify(cas.Farm()); err != nil {

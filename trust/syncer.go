@@ -58,8 +58,8 @@ func (s *syncer) run(ctx context.Context) error {
 		announced := s.replica.announced.Load()
 		next, err := s.sync(ctx, announced)
 		if err == nil {
-			if err := s.restoreRevocations(ctx); err != nil { // no backoff: it would delay a rotation
-				s.log.LogAttrs(ctx, slog.LevelDebug, "revocations not compared with the catalog", slog.Any("error", err))
+			if err := errors.Join(s.restoreRevocations(ctx), s.replica.announceNewCatalog(ctx)); err != nil { // no backoff: it would delay a rotation
+				s.log.LogAttrs(ctx, slog.LevelDebug, "trust state not compared with the catalog", slog.Any("error", err))
 				next = min(next, lastSyncPause)
 			}
 		}

@@ -550,6 +550,7 @@ type FarmState struct {
 	TrustedPlaces uint32                 `protobuf:"varint,5,opt,name=trusted_places,json=trustedPlaces,proto3" json:"trusted_places,omitempty"` // how many of the next nodes that join become trusted
 	Distrusted    []string               `protobuf:"bytes,6,rep,name=distrusted,proto3" json:"distrusted,omitempty"`                             // as in FarmRecord
 	NextCas       *CAList                `protobuf:"bytes,7,opt,name=next_cas,json=nextCas,proto3" json:"next_cas,omitempty"`                    // as in FarmRecord
+	Replaced      uint64                 `protobuf:"varint,8,opt,name=replaced,proto3" json:"replaced,omitempty"`                                // as in FarmRecord
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -631,6 +632,13 @@ func (x *FarmState) GetNextCas() *CAList {
 		return x.NextCas
 	}
 	return nil
+}
+
+func (x *FarmState) GetReplaced() uint64 {
+	if x != nil {
+		return x.Replaced
+	}
+	return 0
 }
 
 type GetStateRequest struct {
@@ -971,6 +979,7 @@ type FarmRecord struct {
 	TrustedPlaces uint32                 `protobuf:"varint,8,opt,name=trusted_places,json=trustedPlaces,proto3" json:"trusted_places,omitempty"` // as in FarmState
 	Distrusted    []string               `protobuf:"bytes,9,rep,name=distrusted,proto3" json:"distrusted,omitempty"`                             // nodes that an operator took the trust from: joining again does not bring it back
 	NextCas       *CAList                `protobuf:"bytes,10,opt,name=next_cas,json=nextCas,proto3" json:"next_cas,omitempty"`                   // replaces cas when all members have certificates of its first CA; unset otherwise
+	Replaced      uint64                 `protobuf:"varint,11,opt,name=replaced,proto3" json:"replaced,omitempty"`                               // an epoch after the last replacement of the catalog: members renew older certificates
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1073,6 +1082,13 @@ func (x *FarmRecord) GetNextCas() *CAList {
 		return x.NextCas
 	}
 	return nil
+}
+
+func (x *FarmRecord) GetReplaced() uint64 {
+	if x != nil {
+		return x.Replaced
+	}
+	return 0
 }
 
 type GossipKeys struct {
@@ -1749,7 +1765,7 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\x0erequest_sha256\x18\x01 \x01(\fR\rrequestSha256\x12.\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x16.pullonce.trust.StatusR\x06status\x12 \n" +
 	"\vcertificate\x18\x03 \x01(\fR\vcertificate\x12\x14\n" +
-	"\x05state\x18\x04 \x01(\fR\x05state\"\x8c\x02\n" +
+	"\x05state\x18\x04 \x01(\fR\x05state\"\xa8\x02\n" +
 	"\tFarmState\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vgossip_keys\x18\x02 \x03(\fR\n" +
@@ -1760,7 +1776,8 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\n" +
 	"distrusted\x18\x06 \x03(\tR\n" +
 	"distrusted\x121\n" +
-	"\bnext_cas\x18\a \x01(\v2\x16.pullonce.trust.CAListR\anextCas\",\n" +
+	"\bnext_cas\x18\a \x01(\v2\x16.pullonce.trust.CAListR\anextCas\x12\x1a\n" +
+	"\breplaced\x18\b \x01(\x04R\breplaced\",\n" +
 	"\x0fGetStateRequest\x12\x19\n" +
 	"\bat_least\x18\x01 \x01(\x04R\aatLeast\"=\n" +
 	"\rGetStateReply\x12,\n" +
@@ -1779,7 +1796,7 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\n" +
 	"readmitted\x18\x03 \x01(\bR\n" +
 	"readmitted\x12\x14\n" +
-	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\"\x8a\x03\n" +
+	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\"\xa6\x03\n" +
 	"\n" +
 	"FarmRecord\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12(\n" +
@@ -1795,7 +1812,8 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"distrusted\x18\t \x03(\tR\n" +
 	"distrusted\x121\n" +
 	"\bnext_cas\x18\n" +
-	" \x01(\v2\x16.pullonce.trust.CAListR\anextCas\" \n" +
+	" \x01(\v2\x16.pullonce.trust.CAListR\anextCas\x12\x1a\n" +
+	"\breplaced\x18\v \x01(\x04R\breplaced\" \n" +
 	"\n" +
 	"GossipKeys\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\"\xb3\x01\n" +
