@@ -152,3 +152,53 @@ func TestMembersStoreTheirKeysInANewCatalog(t *testing.T) {
 		})
 	}
 }
+
+func TestARemovalOfTrustOutlastsACatalogThatHasLostIt(t *testing.T) {
+	for _, witness := range []string{"a", "trusted", "ordinary"} {
+		t.Run("known to "+witness, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				farm.start(3, "a", "b", "stale", "trusted", "stolen", "ordinary")
+				farm.restoreWithoutRevocation(func(a *virtualNode) error { return a.SetTrusted(t.Context(), "stolen", false) })
+				stale, back := farm.node("stale"), farm.open(witness)
+				back.start()
+				time.Sleep(time.Minute)
+				farm.eventually(time.Minute, "the node follows the voter", func() bool { return farm.converged() })
+				if back.IsTrusted("stolen") || witness != "ordinary" && stale.IsTrusted("stolen") {
+					t.Errorf("trusted: %v at the witness, %v at the voter; want the removal to last", back.Trusted(), stale.Trusted())
+				}
+
+				if err := errors.Join(stale.SetTrusted(t.Context(), "stolen", false), stale.SetTrusted(t.Context(), "stolen", true)); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(2 * time.Hour)
+				if !back.IsTrusted("stolen") || !stale.IsTrusted("stolen") {
+					t.Error("the node is not trusted after SetTrusted()")
+				}
+			})
+		})
+	}
+}
+
+func TestANodeThatHasMissedTheReturnOfTrustDoesNotUndoIt(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "off", "c", "back")
+		a, off := all[0], all[1]
+		if err := a.SetTrusted(t.Context(), "back", false); err != nil {
+			t.Fatal(err)
+		}
+		off.stop()
+		if err := a.SetTrusted(t.Context(), "back", true); err != nil {
+			t.Fatal(err)
+		}
+		old := a.State().toProto()
+		old.TrustChanges = nil // as v0.1.0 signs it
+		if next, err := stateFromProto(old, a.State().CAList); err != nil || len(off.State().lostDistrust(next)) > 0 {
+			t.Errorf("a State of v0.1.0 counts as one that has lost the removal; error: %v", err)
+		}
+		off = off.restart()
+		time.Sleep(5 * time.Minute)
+		if !a.IsTrusted("back") || !off.IsTrusted("back") {
+			t.Errorf("trusted: %v and %v; want the node in both", a.Trusted(), off.Trusted())
+		}
+	})
+}

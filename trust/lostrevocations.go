@@ -11,6 +11,7 @@ import (
 
 // A voter that has missed a revocation can restore a lost catalog, and its epochs can then pass those of the other nodes. So
 // a higher epoch alone ends no revocation: each node keeps those that it knows, and trusted nodes store them again.
+// The same holds for a removal of trust. CatchUp prevents both cases, unless the operator names nodes as lost that come back.
 
 // oldestRevocation returns the time before which a revocation may be dropped: no certificate from before it can be renewed.
 func (c Config) oldestRevocation(now time.Time) time.Time {
@@ -46,6 +47,27 @@ func (s State) withRevocations(lost []*trustpb.Revocation, old State) State {
 	return s
 }
 
+// lostDistrust returns the distrusted nodes of s whose removal of trust the later State next has missed. It returns none when next
+// has another list of CAs, and when v0.1.0 has signed next.
+func (s State) lostDistrust(next State) []string {
+	if s.Number != next.Number || next.TrustChanges == nil {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Clone(s.Distrusted), func(id string) bool {
+		return slices.Contains(next.Distrusted, id) || next.TrustChanges[id] >= s.TrustChanges[id]
+	})
+}
+
+// withDistrust returns a copy of s in which the nodes in lost are distrusted, as they are in the earlier State old.
+func (s State) withDistrust(lost []string, old State) State {
+	s = s.clone()
+	s.Trusted = slices.DeleteFunc(s.Trusted, func(id string) bool { return slices.Contains(lost, id) })
+	for _, id := range lost {
+		s.Distrusted, s.TrustChanges[id] = append(s.Distrusted, id), old.TrustChanges[id]
+	}
+	return s
+}
+
 // missedBy returns the revocations and readmissions of s that the record f lacks, although f has reached their epoch. That happens
 // when a voter was off during the change and later wrote f. missedBy ignores entries from before oldest.
 func (s State) missedBy(f *trustpb.FarmRecord, oldest time.Time) []*trustpb.Revocation {
@@ -75,12 +97,12 @@ func revokeAgain(f *trustpb.FarmRecord, lost []*trustpb.Revocation, again Revoca
 	return nil
 }
 
-// restoreRevocations revokes the nodes again whose revocation or readmission the catalog has lost, and sends the new State to all
-// members. It also deletes all join tokens then, and requests a new gossip key. It leaves a catalog with an older State to
-// records.restore. It fails with errListFull, and when the catalog does not answer.
+// restoreRevocations revokes the nodes again whose revocation or readmission the catalog has lost, and repeats lost removals of
+// trust. It then deletes all join tokens and sends the new State to all members. After a revocation it requests a new gossip key. It leaves
+// a catalog with an older State to records.restore. It fails with errListFull, and when the catalog does not answer.
 func (s *syncer) restoreRevocations(ctx context.Context) error {
 	known := s.creds.State() // read first: the catalog must be at least as new
-	if known.LastRevocation() == 0 || s.creds.Mode() == FromFiles || !s.creds.IsTrusted(s.creds.id) {
+	if known.LastRevocation() == 0 && len(known.Distrusted) == 0 || s.creds.Mode() == FromFiles || !s.creds.IsTrusted(s.creds.id) {
 		return nil
 	}
 	now, err := s.records.catalog.Now(ctx)
@@ -88,22 +110,26 @@ func (s *syncer) restoreRevocations(ctx context.Context) error {
 		return err
 	}
 	var lost []*trustpb.Revocation
+	var distrusted []string
 	_, err = s.records.changeFarm(ctx, func(f *trustpb.FarmRecord, _ bool) (edit, error) {
-		stored := State{CAList: caListFromProto(f.GetCas())}
+		stored := State{CAList: caListFromProto(f.GetCas()), Distrusted: f.GetDistrusted(), TrustChanges: trustChangesFromProto(f.GetTrustChanges())}
 		stored.setRevocations(f.GetRevoked())
-		if lost = nil; f.GetEpoch() >= known.Epoch && stored.Farm() == known.Farm() {
-			lost = known.lostRevocations(stored, s.creds.cfg.oldestRevocation(now))
+		if lost, distrusted = nil, nil; f.GetEpoch() >= known.Epoch && stored.Farm() == known.Farm() {
+			lost, distrusted = known.lostRevocations(stored, s.creds.cfg.oldestRevocation(now)), known.lostDistrust(stored)
 		}
-		if len(lost) == 0 {
+		if len(lost)+len(distrusted) == 0 {
 			return keep, nil
+		}
+		for _, id := range distrusted {
+			setDistrusted(f, id, true)
 		}
 		if err := revokeAgain(f, lost, Revocation{At: now, Epoch: f.GetEpoch() + 1}); err != nil {
 			return keep, err
 		}
 		return put, s.records.deleteOutdated(ctx, known)
 	})
-	if err == nil && len(lost) > 0 {
-		s.log.LogAttrs(ctx, slog.LevelWarn, "lost revocations were stored in the catalog again", slog.Int("nodes", len(lost)))
+	if err == nil && len(lost)+len(distrusted) > 0 {
+		s.log.LogAttrs(ctx, slog.LevelWarn, "lost revocations were stored in the catalog again", slog.Int("nodes", len(lost)+len(distrusted)))
 		s.replica.publish(ctx)
 	}
 	return err

@@ -299,6 +299,7 @@ func (r records) restore(ctx context.Context, keys *nodeKeys, s *signer, known S
 			return keep, err
 		}
 		f.Trusted, f.TrustedPlaces, f.Distrusted, f.NextCas = known.Trusted, uint32(known.TrustedPlaces), known.Distrusted, nil
+		f.TrustChanges = &trustpb.TrustChanges{Epochs: known.TrustChanges}
 		if known.NextCAs.Number > 0 {
 			f.NextCas = caListToProto(known.NextCAs)
 		}
@@ -407,7 +408,8 @@ func (s *signer) stateOf(f *trustpb.FarmRecord) (State, error) {
 	}
 	state := State{
 		CAList: caListFromProto(f.GetCas()), Epoch: f.GetEpoch(), GossipKeys: keys, Trusted: f.GetTrusted(), TrustedPlaces: int(f.GetTrustedPlaces()),
-		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()), Replaced: f.GetReplaced(),
+		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()), Replaced: min(f.GetReplaced(), f.GetEpoch()),
+		TrustChanges: trustChangesFromProto(f.GetTrustChanges()),
 	}
 	state.setRevocations(f.GetRevoked())
 	return state, nil

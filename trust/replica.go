@@ -77,7 +77,7 @@ func (r *replica) syncSoon() { wake(r.due) }
 
 // apply puts a State into effect if its epoch is higher than that of the present one, writes it to disk, and then calls
 // Dependencies.Changed. signed is the State as another node has sent it, or nil. It does nothing for an older State. Revocations
-// that the State has lost stay in effect. It fails when the State is invalid, when ctx ends before its turn, and
+// and removals of trust that the State has lost stay in effect. It fails when the State is invalid, when ctx ends before its turn, and
 // with ErrNotMember when this node is in no farm.
 func (r *replica) apply(ctx context.Context, s State, signed *trustpb.Signed) error {
 	if err := r.applying.Acquire(ctx, 1); err != nil {
@@ -89,6 +89,10 @@ func (r *replica) apply(ctx context.Context, s State, signed *trustpb.Signed) er
 	if len(lost) > 0 && s.Epoch > old.Epoch {
 		s = s.withRevocations(lost, old)
 	}
+	distrusted := old.lostDistrust(s)
+	if len(distrusted) > 0 {
+		s = s.withDistrust(distrusted, old)
+	}
 	changed, err := r.creds.update(s, signed)
 	if err != nil || !changed {
 		return err
@@ -96,6 +100,11 @@ func (r *replica) apply(ctx context.Context, s State, signed *trustpb.Signed) er
 	if len(lost) > 0 {
 		r.log.LogAttrs(ctx, slog.LevelWarn, "the farm's trust state lacks revocations that this node keeps",
 			slog.Int("nodes", len(lost)), slog.String("peer", lost[0].GetNode()))
+		r.syncSoon()
+	}
+	if len(distrusted) > 0 {
+		r.log.LogAttrs(ctx, slog.LevelWarn, "the farm's trust state lacks removals of trust that this node keeps",
+			slog.Int("nodes", len(distrusted)), slog.String("peer", distrusted[0]))
 		r.syncSoon()
 	}
 	r.log.LogAttrs(ctx, slog.LevelInfo, "trust state changed",

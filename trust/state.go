@@ -34,6 +34,8 @@ type State struct {
 	TrustedPlaces int `json:"trusted_places,omitempty"`
 	// Distrusted has the ids of the nodes that an operator took the trust from: they do not get it back by joining again.
 	Distrusted []string `json:"distrusted,omitempty"`
+	// TrustChanges has the epoch in which a node last entered or left Distrusted, by id. It is nil in a State that v0.1.0 has signed.
+	TrustChanges map[string]uint64 `json:"trust_changes,omitempty"`
 	// NextCAs replaces CAList when all members have certificates of the first CA. It is empty unless the CA is being replaced.
 	NextCAs pki.CAList `json:"next_cas,omitzero"`
 	// Replaced is an epoch after the last replacement of the catalog, or 0. Members renew older certificates, which stores their keys.
@@ -80,7 +82,7 @@ func newGossipKey() []byte {
 // clone returns a deep copy.
 func (s State) clone() State {
 	s.CAList, s.GossipKeys = s.CAList.Clone(), cloneAll(s.GossipKeys)
-	s.Revoked, s.Readmitted = maps.Clone(s.Revoked), maps.Clone(s.Readmitted)
+	s.Revoked, s.Readmitted, s.TrustChanges = maps.Clone(s.Revoked), maps.Clone(s.Readmitted), maps.Clone(s.TrustChanges)
 	s.Trusted, s.Distrusted, s.NextCAs = slices.Clone(s.Trusted), slices.Clone(s.Distrusted), s.NextCAs.Clone()
 	return s
 }
@@ -188,7 +190,7 @@ func checkGossipKeys(keys [][]byte) error {
 func (s State) toProto() *trustpb.FarmState {
 	f := &trustpb.FarmState{
 		Epoch: s.Epoch, GossipKeys: s.GossipKeys, Revoked: s.revocations(), Trusted: s.Trusted, TrustedPlaces: uint32(s.TrustedPlaces),
-		Distrusted: s.Distrusted, Replaced: s.Replaced,
+		Distrusted: s.Distrusted, Replaced: s.Replaced, TrustChanges: &trustpb.TrustChanges{Epochs: s.TrustChanges},
 	}
 	if s.NextCAs.Number > 0 {
 		f.NextCas = caListToProto(s.NextCAs)
@@ -210,7 +212,10 @@ func stateFromProto(f *trustpb.FarmState, cas pki.CAList) (State, error) {
 	}
 	s := State{
 		CAList: cas, Epoch: f.GetEpoch(), GossipKeys: f.GetGossipKeys(), Trusted: f.GetTrusted(), TrustedPlaces: int(f.GetTrustedPlaces()),
-		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()), Replaced: f.GetReplaced(),
+		Distrusted: f.GetDistrusted(), NextCAs: caListFromProto(f.GetNextCas()), Replaced: min(f.GetReplaced(), f.GetEpoch()),
+	}
+	if f.GetTrustChanges() != nil {
+		s.TrustChanges = trustChangesFromProto(f.GetTrustChanges())
 	}
 	if f.GetNextCas() != nil {
 		if err := s.NextCAs.Verify(cas.Farm()); err != nil {
@@ -219,6 +224,13 @@ func stateFromProto(f *trustpb.FarmState, cas pki.CAList) (State, error) {
 	}
 	s.setRevocations(f.GetRevoked())
 	return s, nil
+}
+
+// trustChangesFromProto returns a copy of the epochs in c, which may be nil. The result is never nil.
+func trustChangesFromProto(c *trustpb.TrustChanges) map[string]uint64 {
+	epochs := make(map[string]uint64)
+	maps.Copy(epochs, c.GetEpochs())
+	return epochs
 }
 
 // setRevocations replaces s.Revoked and s.Readmitted by the nodes in list, which revocations has made.

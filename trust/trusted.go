@@ -48,6 +48,19 @@ func distrust(f *trustpb.FarmRecord, node string) {
 	f.Trusted = slices.DeleteFunc(f.GetTrusted(), func(id string) bool { return id == node })
 }
 
+// setDistrusted adds a node to the distrusted ones in the farm's record f and removes its trust. If distrusted is false, it only
+// removes the node from that list. It records the next epoch for the change. The caller stores f.
+func setDistrusted(f *trustpb.FarmRecord, node string, distrusted bool) {
+	f.Distrusted = slices.DeleteFunc(f.GetDistrusted(), func(id string) bool { return id == node })
+	if distrusted {
+		distrust(f, node)
+		f.Distrusted = append(f.Distrusted, node)
+	}
+	epochs := trustChangesFromProto(f.GetTrustChanges())
+	epochs[node] = f.GetEpoch() + 1
+	f.TrustChanges = &trustpb.TrustChanges{Epochs: epochs}
+}
+
 // SetTrusted gives a node the right to vote, or takes it away when trusted is false. It returns when the change is in
 // the catalog and in effect on all members that can be reached. A node that has lost its trust does not get it back by
 // joining again: the tokens that it knows are deleted.
@@ -96,7 +109,9 @@ func (o *operations) trustNode(ctx context.Context, node string) error {
 		case len(f.GetTrusted()) >= MaxTrusted:
 			return keep, fmt.Errorf("there are %d trusted nodes, which is the limit", MaxTrusted)
 		}
-		f.Distrusted = slices.DeleteFunc(f.GetDistrusted(), func(id string) bool { return id == node })
+		if slices.Contains(f.GetDistrusted(), node) {
+			setDistrusted(f, node, false)
+		}
 		f.Trusted = append(f.Trusted, node)
 		return put, nil
 	})
@@ -117,8 +132,7 @@ func (o *operations) distrustNode(ctx context.Context, node string) error {
 		case slices.Contains(f.GetDistrusted(), node):
 			return keep, nil
 		}
-		distrust(f, node)
-		f.Distrusted = append(f.Distrusted, node)
+		setDistrusted(f, node, true)
 		return put, nil
 	})
 	return err

@@ -153,7 +153,7 @@ func (x Rotation_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Rotation_Step.Descriptor instead.
 func (Rotation_Step) EnumDescriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{15, 0}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{16, 0}
 }
 
 // Request asks for a certificate, or for a node's trust state.
@@ -551,6 +551,7 @@ type FarmState struct {
 	Distrusted    []string               `protobuf:"bytes,6,rep,name=distrusted,proto3" json:"distrusted,omitempty"`                             // as in FarmRecord
 	NextCas       *CAList                `protobuf:"bytes,7,opt,name=next_cas,json=nextCas,proto3" json:"next_cas,omitempty"`                    // as in FarmRecord
 	Replaced      uint64                 `protobuf:"varint,8,opt,name=replaced,proto3" json:"replaced,omitempty"`                                // as in FarmRecord
+	TrustChanges  *TrustChanges          `protobuf:"bytes,9,opt,name=trust_changes,json=trustChanges,proto3" json:"trust_changes,omitempty"`     // as in FarmRecord; unset only in a state that v0.1.0 has signed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -641,6 +642,58 @@ func (x *FarmState) GetReplaced() uint64 {
 	return 0
 }
 
+func (x *FarmState) GetTrustChanges() *TrustChanges {
+	if x != nil {
+		return x.TrustChanges
+	}
+	return nil
+}
+
+// TrustChanges says when an operator last took the trust from a node, or gave it back.
+type TrustChanges struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Epochs        map[string]uint64      `protobuf:"bytes,1,rep,name=epochs,proto3" json:"epochs,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // by node id
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrustChanges) Reset() {
+	*x = TrustChanges{}
+	mi := &file_proto_trust_trust_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrustChanges) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrustChanges) ProtoMessage() {}
+
+func (x *TrustChanges) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_trust_trust_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrustChanges.ProtoReflect.Descriptor instead.
+func (*TrustChanges) Descriptor() ([]byte, []int) {
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *TrustChanges) GetEpochs() map[string]uint64 {
+	if x != nil {
+		return x.Epochs
+	}
+	return nil
+}
+
 type GetStateRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	AtLeast       uint64                 `protobuf:"varint,1,opt,name=at_least,json=atLeast,proto3" json:"at_least,omitempty"` // an epoch: a node that has it already answers without asking the catalog; 0: ask the catalog
@@ -650,7 +703,7 @@ type GetStateRequest struct {
 
 func (x *GetStateRequest) Reset() {
 	*x = GetStateRequest{}
-	mi := &file_proto_trust_trust_proto_msgTypes[6]
+	mi := &file_proto_trust_trust_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -662,7 +715,7 @@ func (x *GetStateRequest) String() string {
 func (*GetStateRequest) ProtoMessage() {}
 
 func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[6]
+	mi := &file_proto_trust_trust_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -675,7 +728,7 @@ func (x *GetStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateRequest.ProtoReflect.Descriptor instead.
 func (*GetStateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{6}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetStateRequest) GetAtLeast() uint64 {
@@ -694,7 +747,7 @@ type GetStateReply struct {
 
 func (x *GetStateReply) Reset() {
 	*x = GetStateReply{}
-	mi := &file_proto_trust_trust_proto_msgTypes[7]
+	mi := &file_proto_trust_trust_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -706,7 +759,7 @@ func (x *GetStateReply) String() string {
 func (*GetStateReply) ProtoMessage() {}
 
 func (x *GetStateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[7]
+	mi := &file_proto_trust_trust_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -719,7 +772,7 @@ func (x *GetStateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStateReply.ProtoReflect.Descriptor instead.
 func (*GetStateReply) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{7}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetStateReply) GetState() *Signed {
@@ -738,7 +791,7 @@ type GetSealKeyRequest struct {
 
 func (x *GetSealKeyRequest) Reset() {
 	*x = GetSealKeyRequest{}
-	mi := &file_proto_trust_trust_proto_msgTypes[8]
+	mi := &file_proto_trust_trust_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -750,7 +803,7 @@ func (x *GetSealKeyRequest) String() string {
 func (*GetSealKeyRequest) ProtoMessage() {}
 
 func (x *GetSealKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[8]
+	mi := &file_proto_trust_trust_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -763,7 +816,7 @@ func (x *GetSealKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSealKeyRequest.ProtoReflect.Descriptor instead.
 func (*GetSealKeyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{8}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetSealKeyRequest) GetCertificate() []byte {
@@ -782,7 +835,7 @@ type GetSealKeyReply struct {
 
 func (x *GetSealKeyReply) Reset() {
 	*x = GetSealKeyReply{}
-	mi := &file_proto_trust_trust_proto_msgTypes[9]
+	mi := &file_proto_trust_trust_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -794,7 +847,7 @@ func (x *GetSealKeyReply) String() string {
 func (*GetSealKeyReply) ProtoMessage() {}
 
 func (x *GetSealKeyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[9]
+	mi := &file_proto_trust_trust_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -807,7 +860,7 @@ func (x *GetSealKeyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSealKeyReply.ProtoReflect.Descriptor instead.
 func (*GetSealKeyReply) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{9}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetSealKeyReply) GetKey() []byte {
@@ -826,7 +879,7 @@ type PutStateRequest struct {
 
 func (x *PutStateRequest) Reset() {
 	*x = PutStateRequest{}
-	mi := &file_proto_trust_trust_proto_msgTypes[10]
+	mi := &file_proto_trust_trust_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +891,7 @@ func (x *PutStateRequest) String() string {
 func (*PutStateRequest) ProtoMessage() {}
 
 func (x *PutStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[10]
+	mi := &file_proto_trust_trust_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +904,7 @@ func (x *PutStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutStateRequest.ProtoReflect.Descriptor instead.
 func (*PutStateRequest) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{10}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PutStateRequest) GetState() *Signed {
@@ -869,7 +922,7 @@ type PutStateReply struct {
 
 func (x *PutStateReply) Reset() {
 	*x = PutStateReply{}
-	mi := &file_proto_trust_trust_proto_msgTypes[11]
+	mi := &file_proto_trust_trust_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -881,7 +934,7 @@ func (x *PutStateReply) String() string {
 func (*PutStateReply) ProtoMessage() {}
 
 func (x *PutStateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[11]
+	mi := &file_proto_trust_trust_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -894,7 +947,7 @@ func (x *PutStateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutStateReply.ProtoReflect.Descriptor instead.
 func (*PutStateReply) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{11}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{12}
 }
 
 // Revocation shuts a node out of the farm.
@@ -910,7 +963,7 @@ type Revocation struct {
 
 func (x *Revocation) Reset() {
 	*x = Revocation{}
-	mi := &file_proto_trust_trust_proto_msgTypes[12]
+	mi := &file_proto_trust_trust_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +975,7 @@ func (x *Revocation) String() string {
 func (*Revocation) ProtoMessage() {}
 
 func (x *Revocation) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[12]
+	mi := &file_proto_trust_trust_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +988,7 @@ func (x *Revocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revocation.ProtoReflect.Descriptor instead.
 func (*Revocation) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{12}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Revocation) GetNode() string {
@@ -980,13 +1033,14 @@ type FarmRecord struct {
 	Distrusted    []string               `protobuf:"bytes,9,rep,name=distrusted,proto3" json:"distrusted,omitempty"`                             // nodes that an operator took the trust from: joining again does not bring it back
 	NextCas       *CAList                `protobuf:"bytes,10,opt,name=next_cas,json=nextCas,proto3" json:"next_cas,omitempty"`                   // replaces cas when all members have certificates of its first CA; unset otherwise
 	Replaced      uint64                 `protobuf:"varint,11,opt,name=replaced,proto3" json:"replaced,omitempty"`                               // an epoch after the last replacement of the catalog: members renew older certificates
+	TrustChanges  *TrustChanges          `protobuf:"bytes,12,opt,name=trust_changes,json=trustChanges,proto3" json:"trust_changes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FarmRecord) Reset() {
 	*x = FarmRecord{}
-	mi := &file_proto_trust_trust_proto_msgTypes[13]
+	mi := &file_proto_trust_trust_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -998,7 +1052,7 @@ func (x *FarmRecord) String() string {
 func (*FarmRecord) ProtoMessage() {}
 
 func (x *FarmRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[13]
+	mi := &file_proto_trust_trust_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1011,7 +1065,7 @@ func (x *FarmRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FarmRecord.ProtoReflect.Descriptor instead.
 func (*FarmRecord) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{13}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FarmRecord) GetEpoch() uint64 {
@@ -1091,6 +1145,13 @@ func (x *FarmRecord) GetReplaced() uint64 {
 	return 0
 }
 
+func (x *FarmRecord) GetTrustChanges() *TrustChanges {
+	if x != nil {
+		return x.TrustChanges
+	}
+	return nil
+}
+
 type GossipKeys struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keys          [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
@@ -1100,7 +1161,7 @@ type GossipKeys struct {
 
 func (x *GossipKeys) Reset() {
 	*x = GossipKeys{}
-	mi := &file_proto_trust_trust_proto_msgTypes[14]
+	mi := &file_proto_trust_trust_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1112,7 +1173,7 @@ func (x *GossipKeys) String() string {
 func (*GossipKeys) ProtoMessage() {}
 
 func (x *GossipKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[14]
+	mi := &file_proto_trust_trust_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1125,7 +1186,7 @@ func (x *GossipKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipKeys.ProtoReflect.Descriptor instead.
 func (*GossipKeys) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{14}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GossipKeys) GetKeys() [][]byte {
@@ -1147,7 +1208,7 @@ type Rotation struct {
 
 func (x *Rotation) Reset() {
 	*x = Rotation{}
-	mi := &file_proto_trust_trust_proto_msgTypes[15]
+	mi := &file_proto_trust_trust_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1159,7 +1220,7 @@ func (x *Rotation) String() string {
 func (*Rotation) ProtoMessage() {}
 
 func (x *Rotation) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[15]
+	mi := &file_proto_trust_trust_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1172,7 +1233,7 @@ func (x *Rotation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rotation.ProtoReflect.Descriptor instead.
 func (*Rotation) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{15}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Rotation) GetRequested() uint64 {
@@ -1215,7 +1276,7 @@ type TokenRecord struct {
 
 func (x *TokenRecord) Reset() {
 	*x = TokenRecord{}
-	mi := &file_proto_trust_trust_proto_msgTypes[16]
+	mi := &file_proto_trust_trust_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1227,7 +1288,7 @@ func (x *TokenRecord) String() string {
 func (*TokenRecord) ProtoMessage() {}
 
 func (x *TokenRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[16]
+	mi := &file_proto_trust_trust_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1240,7 +1301,7 @@ func (x *TokenRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TokenRecord.ProtoReflect.Descriptor instead.
 func (*TokenRecord) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{16}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TokenRecord) GetProof() []byte {
@@ -1328,7 +1389,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_proto_trust_trust_proto_msgTypes[17]
+	mi := &file_proto_trust_trust_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1340,7 +1401,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[17]
+	mi := &file_proto_trust_trust_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1353,7 +1414,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{17}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *NodeRecord) GetKeySha256() []byte {
@@ -1408,7 +1469,7 @@ type NodeKeys struct {
 
 func (x *NodeKeys) Reset() {
 	*x = NodeKeys{}
-	mi := &file_proto_trust_trust_proto_msgTypes[18]
+	mi := &file_proto_trust_trust_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1420,7 +1481,7 @@ func (x *NodeKeys) String() string {
 func (*NodeKeys) ProtoMessage() {}
 
 func (x *NodeKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[18]
+	mi := &file_proto_trust_trust_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1433,7 +1494,7 @@ func (x *NodeKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeKeys.ProtoReflect.Descriptor instead.
 func (*NodeKeys) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{18}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *NodeKeys) GetNodes() []*NodeKeys_Node {
@@ -1455,7 +1516,7 @@ type Request_Join struct {
 
 func (x *Request_Join) Reset() {
 	*x = Request_Join{}
-	mi := &file_proto_trust_trust_proto_msgTypes[19]
+	mi := &file_proto_trust_trust_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1467,7 +1528,7 @@ func (x *Request_Join) String() string {
 func (*Request_Join) ProtoMessage() {}
 
 func (x *Request_Join) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[19]
+	mi := &file_proto_trust_trust_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1515,7 +1576,7 @@ type Request_Renew struct {
 
 func (x *Request_Renew) Reset() {
 	*x = Request_Renew{}
-	mi := &file_proto_trust_trust_proto_msgTypes[20]
+	mi := &file_proto_trust_trust_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1527,7 +1588,7 @@ func (x *Request_Renew) String() string {
 func (*Request_Renew) ProtoMessage() {}
 
 func (x *Request_Renew) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[20]
+	mi := &file_proto_trust_trust_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1568,7 +1629,7 @@ type Request_Registry struct {
 
 func (x *Request_Registry) Reset() {
 	*x = Request_Registry{}
-	mi := &file_proto_trust_trust_proto_msgTypes[21]
+	mi := &file_proto_trust_trust_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1580,7 +1641,7 @@ func (x *Request_Registry) String() string {
 func (*Request_Registry) ProtoMessage() {}
 
 func (x *Request_Registry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[21]
+	mi := &file_proto_trust_trust_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1674,7 @@ type Request_State struct {
 
 func (x *Request_State) Reset() {
 	*x = Request_State{}
-	mi := &file_proto_trust_trust_proto_msgTypes[22]
+	mi := &file_proto_trust_trust_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1625,7 +1686,7 @@ func (x *Request_State) String() string {
 func (*Request_State) ProtoMessage() {}
 
 func (x *Request_State) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[22]
+	mi := &file_proto_trust_trust_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1662,7 +1723,7 @@ type NodeKeys_Node struct {
 
 func (x *NodeKeys_Node) Reset() {
 	*x = NodeKeys_Node{}
-	mi := &file_proto_trust_trust_proto_msgTypes[23]
+	mi := &file_proto_trust_trust_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1674,7 +1735,7 @@ func (x *NodeKeys_Node) String() string {
 func (*NodeKeys_Node) ProtoMessage() {}
 
 func (x *NodeKeys_Node) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_trust_trust_proto_msgTypes[23]
+	mi := &file_proto_trust_trust_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1687,7 +1748,7 @@ func (x *NodeKeys_Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeKeys_Node.ProtoReflect.Descriptor instead.
 func (*NodeKeys_Node) Descriptor() ([]byte, []int) {
-	return file_proto_trust_trust_proto_rawDescGZIP(), []int{18, 0}
+	return file_proto_trust_trust_proto_rawDescGZIP(), []int{19, 0}
 }
 
 func (x *NodeKeys_Node) GetId() string {
@@ -1765,7 +1826,7 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\x0erequest_sha256\x18\x01 \x01(\fR\rrequestSha256\x12.\n" +
 	"\x06status\x18\x02 \x01(\x0e2\x16.pullonce.trust.StatusR\x06status\x12 \n" +
 	"\vcertificate\x18\x03 \x01(\fR\vcertificate\x12\x14\n" +
-	"\x05state\x18\x04 \x01(\fR\x05state\"\xa8\x02\n" +
+	"\x05state\x18\x04 \x01(\fR\x05state\"\xeb\x02\n" +
 	"\tFarmState\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vgossip_keys\x18\x02 \x03(\fR\n" +
@@ -1777,7 +1838,13 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"distrusted\x18\x06 \x03(\tR\n" +
 	"distrusted\x121\n" +
 	"\bnext_cas\x18\a \x01(\v2\x16.pullonce.trust.CAListR\anextCas\x12\x1a\n" +
-	"\breplaced\x18\b \x01(\x04R\breplaced\",\n" +
+	"\breplaced\x18\b \x01(\x04R\breplaced\x12A\n" +
+	"\rtrust_changes\x18\t \x01(\v2\x1c.pullonce.trust.TrustChangesR\ftrustChanges\"\x8b\x01\n" +
+	"\fTrustChanges\x12@\n" +
+	"\x06epochs\x18\x01 \x03(\v2(.pullonce.trust.TrustChanges.EpochsEntryR\x06epochs\x1a9\n" +
+	"\vEpochsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\",\n" +
 	"\x0fGetStateRequest\x12\x19\n" +
 	"\bat_least\x18\x01 \x01(\x04R\aatLeast\"=\n" +
 	"\rGetStateReply\x12,\n" +
@@ -1796,7 +1863,7 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"\n" +
 	"readmitted\x18\x03 \x01(\bR\n" +
 	"readmitted\x12\x14\n" +
-	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\"\xa6\x03\n" +
+	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\"\xe9\x03\n" +
 	"\n" +
 	"FarmRecord\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12(\n" +
@@ -1813,7 +1880,8 @@ const file_proto_trust_trust_proto_rawDesc = "" +
 	"distrusted\x121\n" +
 	"\bnext_cas\x18\n" +
 	" \x01(\v2\x16.pullonce.trust.CAListR\anextCas\x12\x1a\n" +
-	"\breplaced\x18\v \x01(\x04R\breplaced\" \n" +
+	"\breplaced\x18\v \x01(\x04R\breplaced\x12A\n" +
+	"\rtrust_changes\x18\f \x01(\v2\x1c.pullonce.trust.TrustChangesR\ftrustChanges\" \n" +
 	"\n" +
 	"GossipKeys\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\"\xb3\x01\n" +
@@ -1892,7 +1960,7 @@ func file_proto_trust_trust_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_trust_trust_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_proto_trust_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_proto_trust_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_proto_trust_trust_proto_goTypes = []any{
 	(Status)(0),               // 0: pullonce.trust.Status
 	(Rotation_Step)(0),        // 1: pullonce.trust.Rotation.Step
@@ -1902,57 +1970,62 @@ var file_proto_trust_trust_proto_goTypes = []any{
 	(*Reply)(nil),             // 5: pullonce.trust.Reply
 	(*Result)(nil),            // 6: pullonce.trust.Result
 	(*FarmState)(nil),         // 7: pullonce.trust.FarmState
-	(*GetStateRequest)(nil),   // 8: pullonce.trust.GetStateRequest
-	(*GetStateReply)(nil),     // 9: pullonce.trust.GetStateReply
-	(*GetSealKeyRequest)(nil), // 10: pullonce.trust.GetSealKeyRequest
-	(*GetSealKeyReply)(nil),   // 11: pullonce.trust.GetSealKeyReply
-	(*PutStateRequest)(nil),   // 12: pullonce.trust.PutStateRequest
-	(*PutStateReply)(nil),     // 13: pullonce.trust.PutStateReply
-	(*Revocation)(nil),        // 14: pullonce.trust.Revocation
-	(*FarmRecord)(nil),        // 15: pullonce.trust.FarmRecord
-	(*GossipKeys)(nil),        // 16: pullonce.trust.GossipKeys
-	(*Rotation)(nil),          // 17: pullonce.trust.Rotation
-	(*TokenRecord)(nil),       // 18: pullonce.trust.TokenRecord
-	(*NodeRecord)(nil),        // 19: pullonce.trust.NodeRecord
-	(*NodeKeys)(nil),          // 20: pullonce.trust.NodeKeys
-	(*Request_Join)(nil),      // 21: pullonce.trust.Request.Join
-	(*Request_Renew)(nil),     // 22: pullonce.trust.Request.Renew
-	(*Request_Registry)(nil),  // 23: pullonce.trust.Request.Registry
-	(*Request_State)(nil),     // 24: pullonce.trust.Request.State
-	(*NodeKeys_Node)(nil),     // 25: pullonce.trust.NodeKeys.Node
+	(*TrustChanges)(nil),      // 8: pullonce.trust.TrustChanges
+	(*GetStateRequest)(nil),   // 9: pullonce.trust.GetStateRequest
+	(*GetStateReply)(nil),     // 10: pullonce.trust.GetStateReply
+	(*GetSealKeyRequest)(nil), // 11: pullonce.trust.GetSealKeyRequest
+	(*GetSealKeyReply)(nil),   // 12: pullonce.trust.GetSealKeyReply
+	(*PutStateRequest)(nil),   // 13: pullonce.trust.PutStateRequest
+	(*PutStateReply)(nil),     // 14: pullonce.trust.PutStateReply
+	(*Revocation)(nil),        // 15: pullonce.trust.Revocation
+	(*FarmRecord)(nil),        // 16: pullonce.trust.FarmRecord
+	(*GossipKeys)(nil),        // 17: pullonce.trust.GossipKeys
+	(*Rotation)(nil),          // 18: pullonce.trust.Rotation
+	(*TokenRecord)(nil),       // 19: pullonce.trust.TokenRecord
+	(*NodeRecord)(nil),        // 20: pullonce.trust.NodeRecord
+	(*NodeKeys)(nil),          // 21: pullonce.trust.NodeKeys
+	(*Request_Join)(nil),      // 22: pullonce.trust.Request.Join
+	(*Request_Renew)(nil),     // 23: pullonce.trust.Request.Renew
+	(*Request_Registry)(nil),  // 24: pullonce.trust.Request.Registry
+	(*Request_State)(nil),     // 25: pullonce.trust.Request.State
+	nil,                       // 26: pullonce.trust.TrustChanges.EpochsEntry
+	(*NodeKeys_Node)(nil),     // 27: pullonce.trust.NodeKeys.Node
 }
 var file_proto_trust_trust_proto_depIdxs = []int32{
-	21, // 0: pullonce.trust.Request.join:type_name -> pullonce.trust.Request.Join
-	22, // 1: pullonce.trust.Request.renew:type_name -> pullonce.trust.Request.Renew
-	23, // 2: pullonce.trust.Request.registry:type_name -> pullonce.trust.Request.Registry
-	24, // 3: pullonce.trust.Request.state:type_name -> pullonce.trust.Request.State
+	22, // 0: pullonce.trust.Request.join:type_name -> pullonce.trust.Request.Join
+	23, // 1: pullonce.trust.Request.renew:type_name -> pullonce.trust.Request.Renew
+	24, // 2: pullonce.trust.Request.registry:type_name -> pullonce.trust.Request.Registry
+	25, // 3: pullonce.trust.Request.state:type_name -> pullonce.trust.Request.State
 	3,  // 4: pullonce.trust.Signed.cas:type_name -> pullonce.trust.CAList
 	4,  // 5: pullonce.trust.Reply.result:type_name -> pullonce.trust.Signed
 	0,  // 6: pullonce.trust.Reply.status:type_name -> pullonce.trust.Status
 	0,  // 7: pullonce.trust.Result.status:type_name -> pullonce.trust.Status
-	14, // 8: pullonce.trust.FarmState.revoked:type_name -> pullonce.trust.Revocation
+	15, // 8: pullonce.trust.FarmState.revoked:type_name -> pullonce.trust.Revocation
 	3,  // 9: pullonce.trust.FarmState.next_cas:type_name -> pullonce.trust.CAList
-	4,  // 10: pullonce.trust.GetStateReply.state:type_name -> pullonce.trust.Signed
-	4,  // 11: pullonce.trust.PutStateRequest.state:type_name -> pullonce.trust.Signed
-	3,  // 12: pullonce.trust.FarmRecord.cas:type_name -> pullonce.trust.CAList
-	14, // 13: pullonce.trust.FarmRecord.revoked:type_name -> pullonce.trust.Revocation
-	17, // 14: pullonce.trust.FarmRecord.rotation:type_name -> pullonce.trust.Rotation
-	3,  // 15: pullonce.trust.FarmRecord.next_cas:type_name -> pullonce.trust.CAList
-	1,  // 16: pullonce.trust.Rotation.step:type_name -> pullonce.trust.Rotation.Step
-	25, // 17: pullonce.trust.NodeKeys.nodes:type_name -> pullonce.trust.NodeKeys.Node
-	2,  // 18: pullonce.trust.Trust.Certify:input_type -> pullonce.trust.Request
-	8,  // 19: pullonce.trust.Trust.GetState:input_type -> pullonce.trust.GetStateRequest
-	10, // 20: pullonce.trust.Trust.GetSealKey:input_type -> pullonce.trust.GetSealKeyRequest
-	12, // 21: pullonce.trust.Trust.PutState:input_type -> pullonce.trust.PutStateRequest
-	5,  // 22: pullonce.trust.Trust.Certify:output_type -> pullonce.trust.Reply
-	9,  // 23: pullonce.trust.Trust.GetState:output_type -> pullonce.trust.GetStateReply
-	11, // 24: pullonce.trust.Trust.GetSealKey:output_type -> pullonce.trust.GetSealKeyReply
-	13, // 25: pullonce.trust.Trust.PutState:output_type -> pullonce.trust.PutStateReply
-	22, // [22:26] is the sub-list for method output_type
-	18, // [18:22] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	8,  // 10: pullonce.trust.FarmState.trust_changes:type_name -> pullonce.trust.TrustChanges
+	26, // 11: pullonce.trust.TrustChanges.epochs:type_name -> pullonce.trust.TrustChanges.EpochsEntry
+	4,  // 12: pullonce.trust.GetStateReply.state:type_name -> pullonce.trust.Signed
+	4,  // 13: pullonce.trust.PutStateRequest.state:type_name -> pullonce.trust.Signed
+	3,  // 14: pullonce.trust.FarmRecord.cas:type_name -> pullonce.trust.CAList
+	15, // 15: pullonce.trust.FarmRecord.revoked:type_name -> pullonce.trust.Revocation
+	18, // 16: pullonce.trust.FarmRecord.rotation:type_name -> pullonce.trust.Rotation
+	3,  // 17: pullonce.trust.FarmRecord.next_cas:type_name -> pullonce.trust.CAList
+	8,  // 18: pullonce.trust.FarmRecord.trust_changes:type_name -> pullonce.trust.TrustChanges
+	1,  // 19: pullonce.trust.Rotation.step:type_name -> pullonce.trust.Rotation.Step
+	27, // 20: pullonce.trust.NodeKeys.nodes:type_name -> pullonce.trust.NodeKeys.Node
+	2,  // 21: pullonce.trust.Trust.Certify:input_type -> pullonce.trust.Request
+	9,  // 22: pullonce.trust.Trust.GetState:input_type -> pullonce.trust.GetStateRequest
+	11, // 23: pullonce.trust.Trust.GetSealKey:input_type -> pullonce.trust.GetSealKeyRequest
+	13, // 24: pullonce.trust.Trust.PutState:input_type -> pullonce.trust.PutStateRequest
+	5,  // 25: pullonce.trust.Trust.Certify:output_type -> pullonce.trust.Reply
+	10, // 26: pullonce.trust.Trust.GetState:output_type -> pullonce.trust.GetStateReply
+	12, // 27: pullonce.trust.Trust.GetSealKey:output_type -> pullonce.trust.GetSealKeyReply
+	14, // 28: pullonce.trust.Trust.PutState:output_type -> pullonce.trust.PutStateReply
+	25, // [25:29] is the sub-list for method output_type
+	21, // [21:25] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_proto_trust_trust_proto_init() }
@@ -1972,7 +2045,7 @@ func file_proto_trust_trust_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_trust_trust_proto_rawDesc), len(file_proto_trust_trust_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   24,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
