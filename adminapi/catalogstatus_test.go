@@ -119,6 +119,23 @@ func TestChangesNeedTheUnixSocket(t *testing.T) {
 	}
 }
 
+// A silentFarm has trusted nodes that do not answer.
+type silentFarm struct{ *catalogFarm }
+
+func (silentFarm) PrepareRepair(context.Context, []string) error { return adminapi.ErrTrustedSilent }
+
+func TestANodeReadsTheWholeBackupBeforeItReportsSilentNodes(t *testing.T) {
+	backup := bytes.NewReader(make([]byte, 8<<20))
+	w := get(onSocket(silentFarm{newCatalogFarm()}), "/v1/catalog/restore", func(r *http.Request) {
+		post(r)
+		r.Body, r.ContentLength = io.NopCloser(backup), backup.Size()
+	})
+	wantError(t, "restore", w, http.StatusFailedDependency, "trusted_silent")
+	if backup.Len() > 0 {
+		t.Errorf("%d bytes of the backup were not read; want 0", backup.Len())
+	}
+}
+
 func TestClientChangesTheCatalog(t *testing.T) {
 	f := newCatalogFarm()
 	c := socketClient(t, f)

@@ -3,6 +3,7 @@ package adminapi
 import (
 	"context"
 	"encoding/json"
+	"io"
 	"net/http"
 	"net/http/pprof"
 	"runtime"
@@ -219,6 +220,7 @@ func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (document
 		return nil, err
 	}
 	if err := h.node.PrepareRepair(ctx, r.URL.Query()["lost"]); err != nil {
+		_, _ = io.Copy(io.Discard, r.Body) // a client that is still sending would get a broken pipe instead of the answer
 		return nil, err
 	}
 	if err := h.node.RestoreCatalog(ctx, r.Body, force); err != nil {
