@@ -154,6 +154,28 @@ func TestAnExpiredTokenOfAMemberHidesNoReferrersFromOthers(t *testing.T) {
 	})
 }
 
+// The upstream lets the token list tags, and answers 404 to its requests for manifests and referrers.
+func TestATokenThatOnlyListsTagsHidesNoReferrersFromOthers(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		subject, token := f.put(privateRepo, "latest", ""), f.tokenOf("alice")
+		want := f.putSignature(subject)
+		faults := []string{
+			f.registry.MustFault(hub.Fault{Ref: subject.String(), Do: hub.Status, Status: 404}),
+			f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 404}),
+		}
+		q := tracker.Question{Kind: tracker.ListReferrers, Repository: privateRepo, Reference: oci.Reference{Digest: subject}, Token: token, Node: "mallory"}
+		_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		for _, fault := range faults {
+			f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		}
+		q.Node = ""
+		a, err := f.mirrors[0].Document(f.t.Context(), q)
+		if err != nil || !strings.Contains(string(a.Body), want.String()) {
+			f.t.Errorf("the referrers for another node = %s, %v; want %s among them", a.Body, err, want)
+		}
+	})
+}
+
 // The upstream hides a repository behind a plain 404. So does an upstream without the referrers API.
 func TestAMemberHidesNoReferrersOfASharedRepositoryFromOthers(t *testing.T) {
 	hiddenAndShared := func(cfg *hub.Config, up *mirror.Upstream) {

@@ -193,9 +193,10 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 
 // checkVisible returns nil if the upstream shows this identity the manifest d, or else the repository's tags. Otherwise it returns
 // the error for the manifest. Some upstreams answer 404 to every request without the right to read, also to an expired token.
+// The tags do not count for a client's credential, which may allow lists and no pulls.
 func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
 	_, _, err := c.Resolve(ctx, path, d.String(), nil)
-	if errors.Is(err, oci.ErrNotFound) {
+	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient {
 		if _, _, listErr := c.tagsPage(ctx, path, url.Values{"n": {"1"}}); listErr == nil {
 			return nil
 		}
