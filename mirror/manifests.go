@@ -125,6 +125,9 @@ func (m *Mirror) storeManifest(repo oci.Repository, a tracker.Answer) {
 	if !a.Stale && !m.hosts(repo) {
 		origin.UpstreamType = a.MediaType
 	}
+	if info.MediaType == "" && !m.hosts(repo) { // hosted tags use this type, and an upstream may name any
+		origin.MediaType = cmp.Or(oci.DetectManifestType(a.Body), a.MediaType)
+	}
 	if isManifestType(info.MediaType) && (info.UpstreamType != "" || origin.UpstreamType == "") && m.links.has(repo, a.Digest) {
 		return
 	}

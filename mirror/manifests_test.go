@@ -1,12 +1,15 @@
 package mirror_test
 
 import (
+	"context"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
 )
 
 // untyped is a manifest without the field mediaType. Its other fields suggest an OCI manifest.
@@ -70,4 +73,30 @@ func TestAPushOfTheSameBytesChangesNoMediaTypeOfAnUpstream(t *testing.T) {
 			}
 		})
 	}
+}
+
+// An untypedCatalog resolves every tag to the manifest untyped.
+type untypedCatalog struct{ mirror.Hosted }
+
+func (untypedCatalog) ResolveTag(context.Context, oci.Repository, string) (oci.Digest, bool, error) {
+	return oci.FromBytes(oci.SHA256, []byte(untyped)), false, nil
+}
+
+// Mallory pushes the bytes of a hosted manifest to an upstream, with another type. The third node has the replica.
+func TestAnUpstreamChangesNoMediaTypeOfAHostedManifest(t *testing.T) {
+	inFarm(t, 3, nil, func(f *farm) {
+		f.catalog.Hosted = untypedCatalog{}
+		d := f.putUntyped()
+		pushed := blobstore.Origin{MediaType: oci.MediaTypeOCIManifest, Hosted: true}
+		f.check("Put", f.stores[2].Put(f.t.Context(), d, []byte(untyped), pushed), nil)
+		q := tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: oci.Reference{Digest: d}, Node: "mallory"}
+		_, err := f.mirrors[0].Document(f.t.Context(), q)
+		f.check("the question of mallory", err, nil)
+
+		for node, m := range f.mirrors {
+			if got, err := m.Manifest(f.t.Context(), hostedRepo, latest, nil, false); err != nil || got.MediaType != pushed.MediaType {
+				f.t.Errorf("the hosted tag at node %d has the type %q, %v; want %s", node, got.MediaType, err, pushed.MediaType)
+			}
+		}
+	})
 }
