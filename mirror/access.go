@@ -3,6 +3,7 @@ package mirror
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/access"
@@ -29,7 +30,7 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	r.Target.Manifest = m.followPin(ctx, r.Repository, r.Target.Manifest)
 	start := time.Now()
 	v, err := m.visibilityFor(ctx, r.Repository, r.Target)
-	if isRateLimited(err) && !v.public() && r.Caller.Authorization != "" && !r.Caller.OwnName {
+	if isRateLimited(err) && !v.public() && r.Caller.Authorization != "" && !r.Caller.OwnName && !m.isPublicElsewhere(ctx, r.Repository) {
 		v, err = visibility{Kind: tracker.Private}, nil // a login has its own limit
 	}
 	err = m.reportFailure(ctx, r.Repository, digestOf(r.Target), err)
@@ -48,6 +49,13 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 		err = padRefusal(ctx, start, err)
 	}
 	return err
+}
+
+// isPublicElsewhere reports whether another trusted node has cached the visibility of repo, and all such nodes say "public".
+// It asks these nodes, and caches nothing.
+func (m *Mirror) isPublicElsewhere(ctx context.Context, repo oci.Repository) bool {
+	answers := m.owners.AskMembers(ctx, questionAbout(tracker.GetVisibility, repo, access.Target{}))
+	return len(answers) > 0 && !slices.ContainsFunc(answers, func(a tracker.Answer) bool { return a.Visibility != tracker.Public })
 }
 
 // visibilityFor returns who may read repo. It uses the cached answer if that covers the target. Otherwise it asks the

@@ -74,15 +74,24 @@ func TestALoginWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
 
 // A private read would keep anonymous clients from this repository in later outages.
 func TestALoginRecordsNoPrivateReadInARateLimitedPublicRepository(t *testing.T) {
-	inFarm(t, 1, nil, func(f *farm) {
-		f.put(publicRepo, "latest", "")
-		_, err := f.pull(0, "", publicRepo, latest)
-		f.check("a pull", err, nil)
-		added := oci.Reference{Digest: f.put(publicRepo, "next", "next")}
-		f.registry.MustFault(hub.Fault{Ref: added.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
-		_, _ = f.pull(0, "alice", publicRepo, added)
-		if keys := f.stores[0].RecordKeys("private-read"); len(keys) > 0 {
-			f.t.Errorf("the node has recorded private reads in %v; want none", keys)
-		}
-	})
+	for _, c := range []struct{ first, second int }{{0, 0}, {0, 1}, {1, 0}} { // the nodes of the two pulls
+		inFarm(t, 2, nil, func(f *farm) {
+			f.put(publicRepo, "latest", "")
+			f.lost.Store(true) // only one node learns that the repository is public
+			_, err := f.pull(c.first, "", publicRepo, latest)
+			f.check("a pull", err, nil)
+			f.lost.Store(false)
+			added := oci.Reference{Digest: f.put(publicRepo, "next", "next")}
+			f.registry.MustFault(hub.Fault{Ref: added.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
+			_, _ = f.pull(c.second, "alice", publicRepo, added)
+			if keys := f.stores[c.second].RecordKeys("private-read"); len(keys) > 0 {
+				f.t.Errorf("%+v: the node has recorded private reads in %v; want none", c, keys)
+			}
+
+			time.Sleep(tagTTL + time.Second)
+			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+			_, err = f.pull(c.second, "", publicRepo, latest)
+			f.check("an anonymous pull in a later outage", err, nil)
+		})
+	}
 }
