@@ -291,7 +291,7 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 // lastVisibility returns the last known visibility of repo, for use while the upstream does not answer. cause is the
 // error of the failed request. If this node knows no visibility, it asks all trusted nodes; an answer "private" has
 // priority over "public". lastVisibility fails with cause when none of them knows one, and when cause is an answer of the
-// upstream. It also fails as checkLastVisibility does.
+// upstream. It also fails as checkLastVisibility does, unless checkShared allows the target.
 //
 // The result is cached. With extend, it counts as fresh for retryVisibilityAfter. For a public repository, lastVisibility also
 // caches what trusted nodes know about the target.
@@ -327,7 +327,23 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	if v.public() && !d.IsZero() {
 		m.findLinkElsewhere(ctx, repo, d, cause)
 	}
-	return v, m.checkLastVisibility(repo, target, v, cause)
+	if err := m.checkLastVisibility(repo, target, v, cause); err != nil {
+		return v, m.checkShared(ctx, repo, target, err)
+	}
+	return v, nil
+}
+
+// checkShared returns nil if repo is shared and known as public, and the upstream shows the target to the farm's credential now.
+// It returns the upstream's "not found" for that credential, and cause in all other cases.
+func (m *Mirror) checkShared(ctx context.Context, repo oci.Repository, target access.Target, cause error) error {
+	client, err := m.upstreams.client(repo)
+	if err != nil || !client.HasCredentials(repo.Path) || !m.upstreams.isShared(repo) || !m.upstreams.KnownPublic(repo) {
+		return cause
+	}
+	if err := probe(ctx, client.As(upstream.Farm()), repo, target); err == nil || isMissing(err) {
+		return err
+	}
+	return cause
 }
 
 // lastListVisibility returns that the lists of repo are public, if the target is a list and another trusted node has seen that.

@@ -95,3 +95,73 @@ func TestALoginRecordsNoPrivateReadInARateLimitedPublicRepository(t *testing.T) 
 		})
 	}
 }
+
+// withSharedRepositories gives the farm a credential, and shares all that it can read.
+func withSharedRepositories(cfg *hub.Config, up *mirror.Upstream) {
+	withFarmCredential(cfg, up)
+	all, _ := access.ParsePattern("*")
+	up.Shared = []access.Pattern{all}
+}
+
+// afterSharedBecomesPrivate runs test twice in a farm of three nodes, with the tag and the digest of a new manifest in privateRepo.
+// The first two nodes have seen the shared repository while it was public. Now only the readers may read it.
+func afterSharedBecomesPrivate(t *testing.T, readers []string, test func(f *farm, secret oci.Reference)) {
+	t.Helper()
+	for _, byTag := range []bool{true, false} {
+		inFarm(t, 3, withSharedRepositories, func(f *farm) {
+			f.registry.SetPublic(privateRepo.Path)
+			f.put(privateRepo, "latest", "")
+			_, err := f.pull(1, "", privateRepo, latest)
+			f.check("a pull while the repository is public", err, nil)
+			f.registry.SetReaders(privateRepo.Path, readers...)
+			f.registry.RevokeTokens()
+			secret := oci.Reference{Digest: f.put(privateRepo, "next", "secret")}
+			if byTag {
+				secret = oci.Reference{Tag: "next"}
+			}
+			test(f, secret)
+		})
+	}
+}
+
+// limitOnce makes the upstream answer the next request for ref with status 429. Nodes send the anonymous request first.
+func (f *farm) limitOnce(ref oci.Reference) {
+	f.registry.MustFault(hub.Fault{Ref: ref.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
+}
+
+func TestARateLimitOpensNoSharedRepositoryThatTheFarmCannotRead(t *testing.T) {
+	afterSharedBecomesPrivate(t, []string{"alice"}, func(f *farm, secret oci.Reference) {
+		f.lost.Store(true)
+		_, err := f.pull(2, "alice", privateRepo, secret)
+		f.check("a pull of alice", err, nil)
+		f.lost.Store(false)
+		f.limitOnce(secret)
+		f.checkClosed(1, secret)
+	})
+}
+
+// After such an access check, a member with a token could put the content into the owner's cache before the client's read.
+func TestARateLimitAllowsNoNewContentThatTheFarmCannotRead(t *testing.T) {
+	for node := range 2 {
+		afterSharedBecomesPrivate(t, []string{"alice"}, func(f *farm, secret oci.Reference) {
+			f.limitOnce(secret)
+			if f.allow(node, "", privateRepo, secret) == nil {
+				f.t.Errorf("node %d allows a client without a login to read %s", node, secret)
+			}
+		})
+	}
+}
+
+func TestASharedRepositoryGivesNewContentAfterARateLimit(t *testing.T) {
+	for node := range 2 {
+		afterSharedBecomesPrivate(t, []string{"farm"}, func(f *farm, added oci.Reference) {
+			missing := oci.Reference{Tag: "missing"}
+			f.limitOnce(missing)
+			_, err := f.pull(node, "", privateRepo, missing)
+			f.check("a pull of a missing tag", err, oci.ErrNotFound)
+			f.limitOnce(added)
+			_, err = f.pull(node, "", privateRepo, added)
+			f.check("a pull of new content", err, nil)
+		})
+	}
+}

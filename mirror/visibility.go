@@ -207,15 +207,11 @@ func (vs *visibilities) retryLater(repo oci.Repository) {
 func age(t time.Time) time.Duration { return max(0, time.Since(t)) }
 
 // checkLastVisibility returns nil when v, the last known visibility of repo, may decide about the target while the upstream does
-// not answer. It returns cause, the upstream's error, for a new target in a public repository, unless the farm shares its credential for it.
+// not answer. It returns cause, the upstream's error, for a new target in a public repository.
 // The repository may have become private, and the read could use any credential. For a tag, checkLastVisibility makes the read that
 // follows use the last known digest.
 func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) error {
-	client, err := m.upstreams.client(repo)
-	if err != nil || !v.public() || isList(target) {
-		return err
-	}
-	if client.HasCredentials(repo.Path) && m.upstreams.isShared(repo) && m.upstreams.KnownPublic(repo) {
+	if !v.public() || isList(target) {
 		return nil
 	}
 	if target.Manifest.Tag != "" && !m.isKnown(repo, target) {
