@@ -966,6 +966,47 @@ func TestABlobThatAMemberIsJustBringingIsPassedOnToNobody(t *testing.T) {
 	})
 }
 
+// A member sends one blob in two streams. The second commit begins during the first one, and lasts until the blob is demoted.
+func TestABlobThatAMemberSendsTwiceAtOnceDoesNotBecomeTheNodesOwn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 1, nil, nil)
+		f.open("mallory", tempDir(t))
+		f.distrust("mallory")
+		n := f.node("n1")
+		for i := range uint64(5) {
+			raw := data(i, 8*mebi)
+			d := oci.FromBytes(oci.SHA256, raw)
+			f.catalog.setLinked(d, false)
+			endFirst := n.local.unlinked.beginCommit(d, "mallory")
+			f.put(raw, n)
+			second, err := f.attacker(n.id).Store(t.Context())
+			if err != nil {
+				t.Fatal(err)
+			}
+			// CloseAndRecv returns the errors of SendMsg. With the other algorithm, the commit hashes the blob again.
+			_ = second.SendMsg(head(&copiespb.StoreRequest_Head{Algorithm: oci.SHA512}))
+			for part := range slices.Chunk(raw, mebi) {
+				_ = second.SendMsg(bytesOf(part))
+			}
+			synctest.Wait()
+			_ = second.SendMsg(end(d, len(raw)))
+			runtime.Gosched()
+			oci.FromBytes(oci.SHA256, raw[:len(raw)/2]) // takes a part of that time
+			n.local.unlinked.add(d, "mallory", int64(len(raw)))
+			endFirst()
+			if err := n.local.demoteUnlinked(d, time.Now().Add(time.Second), n.cfg.Grace); err != nil {
+				t.Fatal(err)
+			}
+			if reply, err := second.CloseAndRecv(); reply.GetStatus() != copiespb.StoreReply_STATUS_STORED {
+				t.Fatalf("Store = %v, %v; want the blob stored", reply, err)
+			}
+			if n.local.isOwn(d) {
+				t.Errorf("isOwn of blob %d, which only the member has sent = true; want false", i)
+			}
+		}
+	})
+}
+
 // A slowReceiver lacks every blob, and confirms each one just before the sender would give up.
 type slowReceiver struct{ impostor }
 

@@ -208,15 +208,18 @@ func (r *receiver) store(ctx context.Context, messages *messageReader, head blob
 	if from == "" { // an ordinary member could make clients refuse a manifest by a false media type
 		origin.MediaType, origin.Note = head.mediaType, head.note // the note here saves a second write
 	}
-	wasHosted := !r.local.unlinked.brought(d) && r.local.hosted(d) // a brought blob may be demoted during the commit
-	if !wasHosted {
+	wasOwn := r.local.isOwn(d) // any other blob may be demoted during the commit
+	if !wasOwn {
 		defer r.local.unlinked.beginCommit(d, from)()
 	}
 	if err := upload.Commit(ctx, d, origin); err != nil {
 		return d, 0, err
 	}
-	if !wasHosted {
-		r.local.unlinked.add(d, from, upload.Offset())
+	if !wasOwn {
+		_ = r.local.usage.locked(d, func(uses) error { // or a demotion that has begun would forget the blob
+			r.local.unlinked.add(d, from, upload.Offset())
+			return nil
+		})
 	}
 	if err := r.local.keep(d, from); err != nil {
 		return d, 0, err
