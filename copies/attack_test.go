@@ -928,6 +928,40 @@ func TestAPlannedRepairPassesOnNoDemotedBlobOfAMember(t *testing.T) {
 	})
 }
 
+// A member delays a comparison until the node has demoted its blob. The layout then still lists that blob as a misplaced copy.
+func TestANodeOffersNoDemotedBlobOfAMemberToTheReplicaNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 4, nil, nil)
+		f.open("mallory", tempDir(t))
+		f.distrust("mallory")
+		raw := data(1, 1000)
+		d := oci.FromBytes(oci.SHA256, raw)
+		f.catalog.setLinked(d, false)
+		order := f.order(d)
+		for _, n := range order {
+			f.send(t, n.id, raw)
+			n.repairer.updateLayout()
+			n.running.Go(func() { _ = n.demoteUnlinked(t.Context()) })
+		}
+		last := order[3]
+		l := last.compareAll()
+		for range 2 { // the replica nodes keep the blob for longer
+			time.Sleep(linkWithin * 3 / 4)
+			for _, n := range order[:3] {
+				f.offer(t, n.id, d)
+			}
+		}
+		if last.local.hosted(d) {
+			t.Fatal("the blob is still hosted on the last node; want it demoted")
+		}
+		last.repairer.demoteMisplaced(t.Context(), l)
+		time.Sleep(2 * linkWithin)
+		if got := f.holders(d); len(got) > 0 {
+			t.Errorf("the blob without a link stays hosted on %v; want no node", got)
+		}
+	})
+}
+
 // A member offers or sends its blob again while the node decides about a planned repair or a handover.
 func TestABlobThatAMemberIsJustBringingIsPassedOnToNobody(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -81,7 +81,9 @@ func (r *repairer) demotable(l *layout, unusedSince time.Time) map[oci.Digest][]
 			if r.isMissing(p, b.digest) || r.local.usage.last(b.digest).After(unusedSince) || r.local.unlinked.has(b.digest) {
 				continue
 			}
-			out[b.digest] = p.replicas
+			if r.local.isOwn(b.digest) { // l may list a demoted blob of a member, which the offer would make the replica nodes keep
+				out[b.digest] = p.replicas
+			}
 		}
 	}
 	return out
