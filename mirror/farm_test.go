@@ -60,10 +60,22 @@ type farm struct {
 	unannounced atomic.Bool // only a search of all nodes finds the holder of a manifest
 	announce    func()      // called when a node has stored a manifest; may be nil
 	catalog     silentCatalog
+	pinned      func() (oci.Digest, bool) // returns the pin of every tag; may be nil
 }
 
 // isTrusted reports whether the node with that id is trusted. The id of a Mirror is its index.
 func (f *farm) isTrusted(id string) bool { return id != "0" || !f.revoked.Load() }
+
+// Pinned implements mirror.Pins.
+func (f *farm) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
+	if f.pinned == nil {
+		return oci.Digest{}, false
+	}
+	return f.pinned()
+}
+
+// PullFailed implements mirror.Pins.
+func (f *farm) PullFailed(oci.Repository, oci.Digest, error) {}
 
 // inFarm runs test in a bubble, with a registry as change configures it.
 func inFarm(t *testing.T, nodes int, change func(*hub.Config, *mirror.Upstream), test func(f *farm)) {
@@ -115,7 +127,7 @@ func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
 	close(joined)
 	m := mirror.New(cfg, mirror.Parts{
 		Store: store, Upstreams: upstreams, Owners: firstOwnsAll{f, len(f.mirrors)}, Swarms: noSwarms{}, Joined: joined,
-		HasEgress: func() bool { return !f.inside.Load() }, Metrics: prometheus.NewRegistry(), Hosted: &f.catalog,
+		HasEgress: func() bool { return !f.inside.Load() }, Metrics: prometheus.NewRegistry(), Hosted: &f.catalog, Pins: f,
 	}, log)
 	f.t.Cleanup(func() {
 		m.Stop()
@@ -139,7 +151,7 @@ func (f *farm) put(repo oci.Repository, tag, note string) oci.Digest {
 
 // pull asks a node for permission and then for a manifest, as the registry server does.
 func (f *farm) pull(node int, user string, repo oci.Repository, ref oci.Reference) (mirror.Manifest, error) {
-	ctx := access.WithCaller(f.t.Context(), access.Caller{Arrived: time.Now()})
+	ctx := mirror.WithRequest(f.t.Context(), access.Caller{Arrived: time.Now()})
 	if err := f.allowIn(ctx, node, user, repo, ref); err != nil {
 		return mirror.Manifest{}, err
 	}

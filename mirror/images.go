@@ -23,12 +23,30 @@ type Pins interface {
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
 }
 
-// followPin returns the pinned digest when ref is a pinned tag, and ref otherwise.
+// followedPinKey is the context key of an *oci.Reference: the result of followPin for a request, or zero before the first call.
+type followedPinKey struct{}
+
+// WithRequest returns the context for one request of the client c. With it, Manifest follows the same pin as Allow, even if the pin
+// changes in between. Use it for one tag only, and in one goroutine at a time.
+func WithRequest(ctx context.Context, c access.Caller) context.Context {
+	return context.WithValue(access.WithCaller(ctx, c), followedPinKey{}, new(oci.Reference))
+}
+
+// followPin returns the pinned digest when ref is a pinned tag, and ref otherwise. After WithRequest, it repeats its first result for
+// the tag. Otherwise a client could read another manifest than Allow has checked.
 func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Reference) oci.Reference {
-	if ref.Tag != "" && m.pins != nil {
-		if d, ok := m.pins.Pinned(ctx, repo, ref.Tag); ok {
-			return oci.Reference{Digest: d}
-		}
+	if ref.Tag == "" || m.pins == nil {
+		return ref
+	}
+	followed, inRequest := ctx.Value(followedPinKey{}).(*oci.Reference)
+	if inRequest && *followed != (oci.Reference{}) {
+		return *followed
+	}
+	if d, ok := m.pins.Pinned(ctx, repo, ref.Tag); ok {
+		ref = oci.Reference{Digest: d}
+	}
+	if inRequest {
+		*followed = ref
 	}
 	return ref
 }

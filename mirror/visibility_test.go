@@ -175,3 +175,27 @@ func TestACachedRedirectMakesNoRepositoryPublicAgain(t *testing.T) {
 		f.check("its manifest after the question of a member", f.allow(0, "", privateRepo, image), oci.ErrUnauthorized)
 	})
 }
+
+// The tag was pinned while the repository was public. Only the farm's credential can read its present manifest.
+func TestAPinThatEndsAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
+	for node := range 2 {
+		inFarm(t, 2, withFarmCredential, func(f *farm) {
+			f.registry.SetPublic(privateRepo.Path)
+			want := f.put(privateRepo, "latest", "")
+			_, err := f.pull(node, "", privateRepo, oci.Reference{Digest: want})
+			f.check("a pull while the repository is public", err, nil)
+			f.registry.SetReaders(privateRepo.Path, "farm")
+			f.registry.RevokeTokens()
+			f.put(privateRepo, "latest", "secret")
+
+			f.pinned = func() (oci.Digest, bool) {
+				f.pinned = nil
+				return want, true
+			}
+			if got, err := f.pull(node, "", privateRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("a pull without a login at node %d = %s, %v; want the pinned digest %s", node, got.Digest, err, want)
+			}
+			f.checkClosed(node, latest)
+		})
+	}
+}

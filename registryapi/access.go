@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -99,7 +100,7 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	}
 	// The other end, too: what a host forwards to its own loopback comes from elsewhere.
 	c.Local = overLoopback(r) && c.Address.Unmap().IsLoopback()
-	return r.WithContext(access.WithCaller(r.Context(), c)), nil
+	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
 // overLoopback reports whether the connection of r ends at a loopback address.
