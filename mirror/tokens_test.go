@@ -319,3 +319,27 @@ func TestAMemberCausesNoPrivateReadWithTheCredentialOfTheFarm(t *testing.T) {
 		}
 	})
 }
+
+// The upstream lists the tags for everybody, and answers 404 to anonymous requests for manifests and referrers.
+func TestAPublicListOfTagsHidesNoReferrersFromOthers(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		subject, token := f.put(privateRepo, "latest", ""), f.tokenOf("alice")
+		want := f.putSignature(subject)
+		f.registry.SetPublic(privateRepo.Path)
+		time.Sleep(tagTTL + time.Second) // the owner asks again who may read the repository
+		faults := []string{
+			f.registry.MustFault(hub.Fault{Ref: subject.String(), Do: hub.Status, Status: 404}),
+			f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 404}),
+		}
+		q := tracker.Question{Kind: tracker.ListReferrers, Repository: privateRepo, Reference: oci.Reference{Digest: subject}, Node: "mallory"}
+		_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		for _, fault := range faults {
+			f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		}
+		q.Node, q.Token = "", token
+		a, err := f.mirrors[0].Document(f.t.Context(), q)
+		if err != nil || !strings.Contains(string(a.Body), want.String()) {
+			f.t.Errorf("the referrers for another node = %s, %v; want %s among them", a.Body, err, want)
+		}
+	})
+}

@@ -191,17 +191,26 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 	return raw, nil
 }
 
-// checkVisible returns nil if the upstream shows this identity the manifest d, or else the repository's tags. Otherwise it returns
+// checkVisible returns nil if the upstream shows this identity the manifest d, or else the repository's first tag. Otherwise it returns
 // the error for the manifest. Some upstreams answer 404 to every request without the right to read, also to an expired token.
-// The tags do not count for a client's credential, which may allow lists and no pulls.
+// For a client's credential, only d counts.
 func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
 	_, _, err := c.Resolve(ctx, path, d.String(), nil)
-	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient {
-		if _, _, listErr := c.tagsPage(ctx, path, url.Values{"n": {"1"}}); listErr == nil {
-			return nil
-		}
+	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.showsFirstTag(ctx, path) {
+		return nil
 	}
 	return err
+}
+
+// showsFirstTag reports whether this identity gets the repository's list of tags, and the manifest of the first tag if there is one.
+// The list alone proves nothing: an upstream may allow lists and no pulls.
+func (c *Client) showsFirstTag(ctx context.Context, path string) bool {
+	raw, _, err := c.tagsPage(ctx, path, url.Values{"n": {"1"}})
+	var page tagList
+	if err == nil && json.Unmarshal(raw, &page) == nil && len(page.Tags) > 0 {
+		_, _, err = c.Resolve(ctx, path, page.Tags[0], nil)
+	}
+	return err == nil
 }
 
 // referrersIndex is an OCI image index with unparsed entries.

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -83,6 +84,14 @@ func TestAHiddenRepositoryHasNoEmptyListOfReferrers(t *testing.T) {
 	c := client(t, serve(t, http.NotFound).URL, nil)
 	if raw, _, err := c.Referrers(t.Context(), repo, digestOf(nil), ""); !errors.Is(err, oci.ErrNotFound) {
 		t.Errorf("Referrers = %s, %v; want ErrNotFound", raw, err)
+	}
+}
+
+func TestAMissingSubjectInAReadableRepositoryHasNoReferrers(t *testing.T) {
+	h := startHub(t, hub.Config{NoReferrersAPI: true})
+	putManifest(t, h, repo, "1")
+	if raw, _, err := client(t, h.URL(), nil).Referrers(t.Context(), repo, digestOf(nil), ""); err != nil || len(entries(t, raw)) != 0 {
+		t.Errorf("Referrers = %s, %v; want none", raw, err)
 	}
 }
 
