@@ -213,13 +213,20 @@ const loginPatience = 8 * time.Second
 func (c *Catalog) Grant(ctx context.Context, login access.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, loginPatience)
 	defer cancel()
-	known := c.rightsIndex()
-	g, err = c.grantHere(ctx, c.local.current(), c.cfg.Node, login, known)
-	if isLocal = !errors.Is(err, errMayLackRights); !isLocal {
-		g, err = c.grantAtVoter(ctx, login)
-	}
-	if err == nil && g.Open {
-		c.openAt.Store(known)
+	for {
+		known := c.rightsIndex()
+		g, err = c.grantHere(ctx, c.local.current(), c.cfg.Node, login, known)
+		if isLocal = !errors.Is(err, errMayLackRights); !isLocal {
+			g, err = c.grantAtVoter(ctx, login)
+		}
+		if err != nil || !g.Open {
+			break
+		}
+		// Rights that this node has heard of meanwhile may be newer than the answer, or removed long ago. Only a second answer tells.
+		if c.rightsIndex() == known {
+			c.openAt.Store(known)
+			break
+		}
 	}
 	if err != nil && c.rightsIndex() > 0 && c.rightsIndex() != c.openAt.Load() {
 		err = fmt.Errorf("%w: %w", access.ErrControlled, err)

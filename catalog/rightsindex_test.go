@@ -70,3 +70,30 @@ func TestAWrongIndexOfTheRightsLocksNobodyOutWhileThereIsAQuorum(t *testing.T) {
 		}
 	})
 }
+
+// The node hears of the removed rights only while it waits for its first answer.
+func TestRemovedRightsDoNotContradictTheFirstAnswerOfANewNode(t *testing.T) {
+	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		n.users = withoutUsers{}
+		all := n.runningFarm()
+		for _, rights := range []string{"rules: []", ""} {
+			if err := all[0].set(access.RightsKey, rights); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(6 * time.Second) // one poll of each node
+		}
+		late := n.add("late", "")
+		n.distrust(late.id)
+		late.start()
+		n.look()
+		if g, _, err := late.catalog.Grant(t.Context(), ""); err != nil || !g.Open {
+			t.Fatalf("first Grant = %+v, %v; want no access control", g, err)
+		}
+		for _, f := range all {
+			f.crash()
+		}
+		if _, _, err := late.catalog.Grant(t.Context(), ""); !errors.Is(err, ErrNoQuorum) || errors.Is(err, access.ErrControlled) {
+			t.Errorf("Grant without voters = %v; want %v without %v", err, ErrNoQuorum, access.ErrControlled)
+		}
+	})
+}
