@@ -77,12 +77,12 @@ type GuardedCatalog interface {
 	HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error)
 	// Replaces reports whether an operator replaced the catalog with that ID by this one.
 	Replaces(ctx context.Context, id string) (bool, error)
+	// IsReplacement reports false for a catalog that was founded empty, and true for one that an operator has restored or rebuilt.
+	IsReplacement(ctx context.Context) (bool, error)
 }
 
-// Run compares the guard's catalog with the current one every two seconds until ctx ends. It accepts another catalog if that one
-// links at least half of the hosted blobs on this node, or if an operator has replaced the old catalog by it. After Release it
-// accepts any catalog. It writes the accepted ID to disk. Errors are only logged and the check is repeated. Run always returns
-// nil.
+// Run compares the guard's catalog with the current one every two seconds until ctx ends. It accepts another catalog as accepts
+// says, and writes its ID to disk. It logs errors and repeats the check. Run always returns nil.
 func (g *CatalogGuard) Run(ctx context.Context, c GuardedCatalog) error {
 	tick := time.NewTicker(guardInterval)
 	defer tick.Stop()
@@ -98,28 +98,36 @@ func (g *CatalogGuard) Run(ctx context.Context, c GuardedCatalog) error {
 	}
 }
 
-// update accepts the node's current catalog and writes its ID to the guard's file, if the new catalog links at least
-// half of the hosted blobs on this node, if an operator has replaced the old catalog by it, or after Release. It does
-// nothing when the catalog is the same as before or not known yet. It fails when the catalog is not accepted or does
-// not answer, and when the file cannot be written.
+// update writes the ID of the node's current catalog to the guard's file, if that catalog is new and the guard accepts it. It fails
+// when the catalog is not accepted or does not answer, and when the file cannot be written.
 func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 	current, old := c.ID(), g.catalog()
 	if current == "" || current == old {
 		return nil
 	}
-	if old == anyCatalog {
-		return g.set(current)
-	}
-	known, err := g.linksHalf(ctx, c)
-	if err != nil {
-		return err
-	}
-	if !known {
-		if replaces, err := c.Replaces(ctx, old); err != nil || !replaces {
-			return errors.Join(errors.New("it names less than half of the hosted blobs"), err)
-		}
+	if ok, err := g.accepts(ctx, c, old); err != nil || !ok {
+		return errors.Join(errors.New("the hosted blobs belong to another catalog"), err)
 	}
 	return g.set(current)
+}
+
+// accepts reports whether the hosted blobs of the catalog with the ID old may belong to c from now on. That is so after Release, when
+// nothing is hosted, and when an operator has replaced old by c. Otherwise c must link at least half of the blobs. That is not enough
+// for a catalog that was founded empty, unless old is unknown: any member could push so many blobs. accepts fails when c has no quorum.
+func (g *CatalogGuard) accepts(ctx context.Context, c GuardedCatalog, old string) (bool, error) {
+	if old == anyCatalog {
+		return true, nil
+	}
+	half, err := g.linksHalf(ctx, c)
+	switch {
+	case err != nil:
+		return false, err
+	case !half:
+		return c.Replaces(ctx, old)
+	case old == "" || old == unknownCatalog || g.store.Usage().Hosted == 0:
+		return true, nil
+	}
+	return c.IsReplacement(ctx)
 }
 
 // linksHalf reports whether the catalog links at least half of the hosted blobs on this node. It checks at most guardSample of

@@ -1,6 +1,7 @@
 package hosted_test
 
 import (
+	"bytes"
 	"context"
 	"log/slog"
 	"testing"
@@ -10,23 +11,54 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// observedCatalog calls done after each answer about the hosted content.
-type observedCatalog struct {
-	*catalog.Catalog
-	done func()
-}
-
-func (c observedCatalog) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
-	held, err := c.Catalog.HoldsAll(ctx, digests, stale)
-	if len(held) > 0 && held[0] {
-		defer c.done()
+// checkOnce lets the guard compare its catalog with c once.
+func checkOnce(t *testing.T, guard *hosted.CatalogGuard, c *catalog.Catalog) {
+	t.Helper()
+	ctx, stop := context.WithCancel(t.Context())
+	stop()
+	if err := guard.Run(ctx, patientCatalog{c}); err != nil {
+		t.Errorf("Run = %v; want nil", err)
 	}
-	return held, err
 }
 
-func (c observedCatalog) Replaces(ctx context.Context, id string) (bool, error) {
-	defer c.done()
-	return c.Catalog.Replaces(ctx, id)
+// A patientCatalog also answers after the context of a question has ended.
+type patientCatalog struct{ *catalog.Catalog }
+
+func (c patientCatalog) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
+	return c.Catalog.HoldsAll(context.WithoutCancel(ctx), digests, stale)
+}
+
+func (c patientCatalog) Replaces(ctx context.Context, id string) (bool, error) {
+	return c.Catalog.Replaces(context.WithoutCancel(ctx), id)
+}
+
+func (c patientCatalog) IsReplacement(ctx context.Context) (bool, error) {
+	return c.Catalog.IsReplacement(context.WithoutCancel(ctx))
+}
+
+// The farm has started again with an empty catalog. A member pushes to it, until it links all that the node hosts.
+func TestPushesMakeNoEmptyCatalogAccepted(t *testing.T) {
+	r, f := newRegistry(t)
+	pushBlob(t, r, "layer")
+	guard := hosted.OpenCatalogGuard(t.TempDir(), f.store, slog.New(slog.DiscardHandler))
+	checkOnce(t, guard, f.Catalog)
+	next, founded := newRegistry(t)
+	pushBlob(t, next, "layer")
+	if checkOnce(t, guard, founded.Catalog); guard.Check(founded.ID()) == nil {
+		t.Error("Check of a catalog that was founded empty = nil; want an error")
+	}
+
+	var backup bytes.Buffer
+	if err := founded.Backup(t.Context(), &backup); err != nil {
+		t.Fatal(err)
+	}
+	if err := founded.Restore(t.Context(), &backup, true); err != nil {
+		t.Fatal(err)
+	}
+	checkOnce(t, guard, founded.Catalog)
+	if err := guard.Check(founded.ID()); err != nil {
+		t.Errorf("Check of a restored catalog that links the blob = %v; want nil", err)
+	}
 }
 
 // TestOnlyACatalogThatLinksTheHostedContentIsAccepted hosts a blob and shows the guard the farm's catalog, and then an empty one.
@@ -39,16 +71,8 @@ func TestOnlyACatalogThatLinksTheHostedContentIsAccepted(t *testing.T) {
 	if guard.Check(f.ID()) == nil || guard.Check("") == nil {
 		t.Error("Check before any catalog was accepted = nil; want an error")
 	}
-	run := func(c *catalog.Catalog) {
-		t.Helper()
-		ctx, stop := context.WithCancel(t.Context())
-		defer stop()
-		if err := guard.Run(ctx, observedCatalog{c, stop}); err != nil {
-			t.Errorf("Run = %v; want nil", err)
-		}
-	}
-	run(f.Catalog)
-	run(empty.Catalog)
+	checkOnce(t, guard, f.Catalog)
+	checkOnce(t, guard, empty.Catalog)
 	reopened := hosted.OpenCatalogGuard(dir, f.store, slog.New(slog.DiscardHandler))
 	for name, g := range map[string]*hosted.CatalogGuard{"guard": guard, "reopened guard": reopened} {
 		if err := g.Check(f.ID()); err != nil {

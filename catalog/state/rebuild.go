@@ -177,3 +177,10 @@ func (ask Reader) Replaces(ctx context.Context, id string) (bool, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPLACED, Name: id}, false)
 	return a.GetFound(), err
 }
+
+// IsReplacement reports whether an operator created the farm's current catalog from a backup, from notes or from one replica.
+// It reports false for a catalog that was founded empty. The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) IsReplacement(ctx context.Context) (bool, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPLACED}, false)
+	return a.GetIndex() >= skippedIndexes, err
+}
