@@ -19,6 +19,10 @@ import (
 // catchUpAtOnce is how many join servers CatchUp asks at the same time.
 const catchUpAtOnce = 128
 
+// skippedEpochs is how many epochs a new catalog skips. A stolen member may hold back a later State of the old catalog. A node that
+// accepted this State would ignore all revocations of the new catalog with lower epochs.
+const skippedEpochs = 100_000
+
 // A stateAnswer is what a join server has said about its own State.
 type stateAnswer struct {
 	chain []*x509.Certificate // of the server, which has proven that it has the key; not verified
@@ -110,8 +114,9 @@ func (r *replica) NoteNewCatalog() {
 	r.syncSoon()
 }
 
-// announceNewCatalog sets State.Replaced after NoteNewCatalog, and sends the State to all members. It leaves the catalog of another
-// farm unchanged. It fails when the catalog lacks this node's State or does not answer; the caller must then call it again.
+// announceNewCatalog raises the epoch by skippedEpochs and sets State.Replaced, after NoteNewCatalog. It then sends the State to all
+// members. It leaves the catalog of another farm unchanged. It fails when the catalog lacks this node's State or does not answer;
+// the caller must then call it again.
 func (r *replica) announceNewCatalog(ctx context.Context) error {
 	if !r.newCatalog.Swap(false) {
 		return nil
@@ -124,7 +129,8 @@ func (r *replica) announceNewCatalog(ctx context.Context) error {
 		case !exists || f.GetEpoch() < known.Epoch:
 			return keep, errNotFounded
 		}
-		f.Replaced = f.GetEpoch() + 1
+		f.Epoch += skippedEpochs
+		f.Replaced = f.GetEpoch()
 		return put, nil
 	})
 	if err != nil {

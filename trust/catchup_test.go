@@ -1,11 +1,15 @@
 package trust
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/pullonce/pullonce/member"
+	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
 // missChange lets the voter "stale" miss a change of a, and stops all nodes. It then starts "stale" and the nodes in back, with an
@@ -199,6 +203,46 @@ func TestANodeThatHasMissedTheReturnOfTrustDoesNotUndoIt(t *testing.T) {
 		time.Sleep(5 * time.Minute)
 		if !a.IsTrusted("back") || !off.IsTrusted("back") {
 			t.Errorf("trusted: %v and %v; want the node in both", a.Trusted(), off.Trusted())
+		}
+	})
+}
+
+func TestAStateFromBeforeANewCatalogHidesNoLaterRevocation(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "b", "stale", "c", "d", "stolen", "ordinary")
+		all[6].stop()
+		stale := farm.missChange(func(a *virtualNode) error {
+			for range 10 {
+				if err := a.OutdateBackups(t.Context()); err != nil {
+					return err
+				}
+			}
+			return nil
+		}, "ordinary")
+		withheld, err := all[5].signed()
+		if err != nil {
+			t.Fatal(err)
+		}
+		stale.CatchUp(t.Context())
+		farm.setIsolated("stale", false)
+		farm.setCatalogDown(false)
+		stale.NoteNewCatalog()
+		time.Sleep(5 * time.Minute)
+
+		ordinary := farm.node("ordinary")
+		if err := farm.open("stolen").replica.members.call(t.Context(), member.Member{ID: "ordinary", PeerAddr: "ordinary"}, time.Minute,
+			func(ctx context.Context, c trustpb.TrustClient) error {
+				_, err := c.PutState(ctx, &trustpb.PutStateRequest{State: withheld})
+				return err
+			}); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := stale.Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(3 * time.Hour)
+		if !ordinary.IsRevoked("stolen") {
+			t.Errorf("a member with epoch %d accepts the revoked node; the voter has epoch %d", ordinary.State().Epoch, stale.State().Epoch)
 		}
 	})
 }
