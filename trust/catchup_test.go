@@ -246,3 +246,21 @@ func TestAStateFromBeforeANewCatalogHidesNoLaterRevocation(t *testing.T) {
 		}
 	})
 }
+
+func TestAMemberThatHasJoinedAfterARevocationPassesItOn(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		farm.start(3, "a", "b", "stale", "c", "d", "stolen")
+		stale := farm.missChange(func(a *virtualNode) error {
+			if _, err := a.Revoke(t.Context(), "stolen"); err != nil {
+				return err
+			}
+			time.Sleep(5 * time.Minute)
+			late := farm.open("late")
+			defer late.start()
+			return late.Join(t.Context(), farm.token(a, 1), []string{"a"})
+		}, "late")
+		if stale.CatchUp(t.Context()); !stale.IsRevoked("stolen") {
+			t.Error("the voter has not learned of the revocation")
+		}
+	})
+}
