@@ -74,6 +74,7 @@ type Catalog interface {
 type CatalogRepair interface {
 	// PrepareRepair gets the newest trust state from other nodes, and creates no catalog. Call it before each other method.
 	// It fails with ErrTrustedSilent when a trusted node does not answer, unless lost has its id.
+	// It fails with ErrNotTrusted on an ordinary member.
 	PrepareRepair(ctx context.Context, lost []string) error
 	// RestoreCatalog creates the catalog from a backup. It fails with ErrBadBackup when the backup is damaged.
 	RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error

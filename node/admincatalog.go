@@ -85,12 +85,15 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 }
 
 // PrepareRepair gets the newest trust state from all known nodes. It fails with adminapi.ErrTrustedSilent when a trusted node has
-// not answered, unless lost has its ID.
+// not answered, unless lost has its ID. It fails with adminapi.ErrNotTrusted when this node is not trusted.
 func (o adminBackend) PrepareRepair(ctx context.Context, lost []string) error {
 	if o.n.trust == nil {
 		return nil
 	}
 	silent := o.n.trust.CatchUp(ctx)
+	if !o.n.isTrusted(o.n.id) {
+		return fmt.Errorf("%w: only trusted nodes may replace the catalog", adminapi.ErrNotTrusted)
+	}
 	if slices.ContainsFunc(silent, func(id string) bool { return !slices.Contains(lost, id) }) {
 		return fmt.Errorf("%w: start them, or confirm that they never come back with --lost %s", adminapi.ErrTrustedSilent, strings.Join(silent, ","))
 	}

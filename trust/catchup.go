@@ -33,7 +33,7 @@ type stateAnswer struct {
 // this node replaces the catalog. It needs neither a catalog nor the present gossip key.
 //
 // It returns the sorted IDs of the other trusted nodes that may still have a newer State: they have not answered, or could not
-// prove their higher epoch. It returns none when this node is not trusted. In mode FromFiles it does nothing.
+// prove their higher epoch. In mode FromFiles it does nothing.
 func (r *replica) CatchUp(ctx context.Context) (silent []string) {
 	if r.creds.Mode() == FromFiles || r.deps.JoinAddresses == nil {
 		return nil
@@ -63,13 +63,9 @@ func (r *replica) CatchUp(ctx context.Context) (silent []string) {
 }
 
 // silentTrusted returns the sorted IDs of the other trusted nodes that have no answer with at most this node's epoch. An answer
-// counts only for the node in its certificate, and only if this node's State accepts that certificate. silentTrusted returns
-// none when this node is not trusted.
+// counts only for the node in its certificate, and only if this node's State accepts that certificate.
 func (r *replica) silentTrusted(answers []stateAnswer) []string {
 	state := r.creds.state.Load()
-	if !slices.Contains(state.Trusted, r.creds.id) {
-		return nil
-	}
 	v := r.creds.verifier(state, x509.ExtKeyUsageServerAuth, r.creds.cfg.RenewGrace)
 	answered := map[string]bool{r.creds.id: true}
 	for _, a := range answers {

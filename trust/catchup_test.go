@@ -264,3 +264,15 @@ func TestAMemberThatHasJoinedAfterARevocationPassesItOn(t *testing.T) {
 		}
 	})
 }
+
+func TestANodeThatHasMissedItsOwnTrustNamesTheSilentNodes(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "b", "stale", "c", "d", "promoted")
+		all[5].stop()
+		farm.missChange(func(a *virtualNode) error { return a.SetTrusted(t.Context(), "promoted", true) }, "promoted")
+		// A stolen member can send it the State with its trust later, while the command runs.
+		if got, want := farm.node("promoted").CatchUp(t.Context()), []string{"a", "b", "c", "d"}; !slices.Equal(got, want) {
+			t.Errorf("CatchUp() = %v; want %v", got, want)
+		}
+	})
+}
