@@ -149,7 +149,7 @@ type NodeTrust struct {
 	CA   string `json:"ca"`   // SHA-256 of the farm's CA certificate in hex; "" when there is no CA
 	// CertificateEnd is when the node's certificate expires; zero when it has none. Nodes renew it long before.
 	CertificateEnd time.Time `json:"certificate_end,omitzero"`
-	// Epoch is the number of changes to the farm's trust state that the node knows of. EpochSince is when it learned of
+	// Epoch is the epoch of the node's trust state, which grows with each change. EpochSince is when it learned of
 	// the last one.
 	Epoch      uint64       `json:"epoch"`
 	EpochSince time.Time    `json:"epoch_since,omitzero"`

@@ -48,7 +48,7 @@ type Member struct {
 	// ProtoMin and ProtoMax are the oldest and the newest version of the peer protocol that the node speaks.
 	ProtoMin uint32 `json:"protocol_min"`
 	ProtoMax uint32 `json:"protocol_max"`
-	// Epoch is the number of changes to the farm's trust state that the node knows of.
+	// Epoch is the epoch of the node's trust state, which grows with each change.
 	Epoch uint64 `json:"trust_epoch"`
 	// RingHash identifies the ring that the node uses, as this node last heard; 0 when it has not heard yet.
 	RingHash uint64 `json:"-"`
