@@ -91,6 +91,10 @@ func (m *membership) initFarm(ctx context.Context, trusted int) (Invitation, err
 	if m.catalog.ID() != "" && len(m.directory.Others()) > 0 {
 		return Invitation{}, fmt.Errorf("found a farm: %w: this node is a member of it", ErrFarmExists)
 	}
+	// Another trusted node may have revoked nodes meanwhile. Only the commands that replace a catalog ask for such changes.
+	if m.catalog.ID() == "" && m.trust != nil && len(m.trust.State().Trusted) > 1 {
+		return Invitation{}, fmt.Errorf("found a farm: %w: this node is a member of it; for a lost catalog see p2pctl catalog --help", ErrFarmExists)
+	}
 	if err := m.foundCA(ctx); err != nil {
 		return Invitation{}, err
 	}

@@ -244,3 +244,22 @@ func TestABootstrapOnAVoterThatWasOffUndoesNoRevocation(t *testing.T) {
 	}
 	f.SettleCatalog(stale, witness)
 }
+
+func TestInitOnAVoterThatWasOffUndoesNoRevocation(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 3)
+	voters, _ := f.Nodes[0].Voters()
+	stale := voters[2]
+	stale.Stop()
+	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
+		return voters[0].Admin().RevokeNode(ctx, "stolen")
+	})
+	atOnce(t, func() error { voters[0].Stop(); return nil }, func() error { voters[1].Stop(); return nil })
+	if err := os.RemoveAll(filepath.Join(stale.Config.DataDir, "catalog")); err != nil {
+		t.Fatal(err)
+	}
+	stale.Start()
+	if _, err := stale.InitFarm(t.Context(), 0); !errors.Is(err, node.ErrFarmExists) {
+		t.Errorf("InitFarm() = %v with the revocations %v; want %v", err, stale.MustStatus().Trust.Revoked, node.ErrFarmExists)
+	}
+}
