@@ -517,15 +517,3 @@ func (c *credentials) closeExpired(ctx context.Context) error {
 		}
 	}
 }
-
-// sleep blocks for the duration d and returns nil. When ctx ends first, it returns the error of ctx.
-func sleep(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-timer.C:
-		return nil
-	}
-}

@@ -216,3 +216,15 @@ func (s *syncer) syncNodeKeys(ctx context.Context, restored bool) error {
 	s.keysCopy, s.keysEpoch = time.Now(), state.Epoch
 	return nil
 }
+
+// sleep blocks for the duration d and returns nil. When ctx ends first, it returns the error of ctx.
+func sleep(ctx context.Context, d time.Duration) error {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-timer.C:
+		return nil
+	}
+}
