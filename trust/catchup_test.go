@@ -8,6 +8,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/pullonce/pullonce/member"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
@@ -273,6 +276,35 @@ func TestANodeThatHasMissedItsOwnTrustNamesTheSilentNodes(t *testing.T) {
 		// A stolen member can send it the State with its trust later, while the command runs.
 		if got, want := farm.node("promoted").CatchUp(t.Context()), []string{"a", "b", "c", "d"}; !slices.Equal(got, want) {
 			t.Errorf("CatchUp() = %v; want %v", got, want)
+		}
+	})
+}
+
+func TestAMemberCannotPadTheStateThatOthersPassOn(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "b", "c", "d", "e", "stolen")
+		a, stolen := all[0], all[5]
+		all[1].stop()
+		if err := a.OutdateBackups(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		signed, err := stolen.signed()
+		if err != nil {
+			t.Fatal(err)
+		}
+		padded := proto.CloneOf(signed)
+		padded.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 99, protowire.BytesType), make([]byte, 100<<10)))
+		farm.setCatalogDown(true)
+		farm.open("b").start()
+		if err := stolen.replica.members.call(t.Context(), member.Member{ID: "b", PeerAddr: "b"}, time.Minute,
+			func(ctx context.Context, c trustpb.TrustClient) error {
+				_, err := c.PutState(ctx, &trustpb.PutStateRequest{State: padded})
+				return err
+			}); err != nil {
+			t.Fatal(err)
+		}
+		if silent := a.CatchUp(t.Context()); len(silent) > 0 {
+			t.Errorf("CatchUp() = %v; want no silent node", silent)
 		}
 	})
 }

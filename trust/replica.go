@@ -122,7 +122,8 @@ func (r *replica) applySigned(ctx context.Context, m *trustpb.Signed, sender str
 		if err != nil {
 			return err
 		}
-		return r.apply(ctx, s, m)
+		// No signature covers unknown fields. They could make the State too long for the answer to CatchUp.
+		return r.apply(ctx, s, &trustpb.Signed{Content: m.GetContent(), Signature: m.GetSignature(), Cas: caListToProto(s.CAList)})
 	}
 	if !r.creds.IsTrusted(sender) {
 		return fmt.Errorf("a state from %.64q, which is not trusted", sender)
