@@ -64,10 +64,13 @@ func (r *repairer) demoteMisplaced(ctx context.Context, l *layout) bool {
 // demotable returns up to maxBatch hosted blobs that this node need not keep, each with the IDs of its replica nodes.
 // It selects only blobs that were not used after unusedSince and whose replica nodes are enough, all up and, by the last
 // comparison, have the blob. Blobs that ordinary members have brought are left to demoteUnlinked. The result is empty when
-// there is none or repairs are switched off.
+// there is none, when repairs are switched off, and when the blobs belong to another catalog.
 func (r *repairer) demotable(l *layout, unusedSince time.Time) map[oci.Digest][]string {
 	out := make(map[oci.Digest][]string)
 	if l.misplaced == 0 || r.cfg.noRepair {
+		return out
+	}
+	if !r.catalog.Accepted() { // a new replica node may have accepted this catalog, and would collect the blobs as garbage
 		return out
 	}
 	for _, p := range l.partitions {

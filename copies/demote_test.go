@@ -63,6 +63,25 @@ func TestAMisplacedCopyStaysWhileAReplicaNodeDoesNotAnswer(t *testing.T) {
 	})
 }
 
+// The farm has started again with an empty catalog. The replica nodes are new hosts, whose garbage collection would delete the blob.
+func TestAMisplacedCopyStaysWhileItBelongsToAnotherCatalog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		f.catalog.foreign.Store(true)
+		all := f.build("a", "b", "c", "d", "e")
+		d, replicas, _ := misplaced(f, all, data(1, 1000))
+		time.Sleep(20 * time.Minute)
+		if got := holders(values(all), d); len(got) != len(all) {
+			t.Errorf("the blob is on %v; want it on all nodes", got)
+		}
+		f.catalog.foreign.Store(false)
+		time.Sleep(6 * time.Minute)
+		if got := holders(values(all), d); !slices.Equal(got, sortedIDs(replicas)) {
+			t.Errorf("after the recovery the blob is on %v; want %v", got, sortedIDs(replicas))
+		}
+	})
+}
+
 // A replica node may have lost a blob since it was compared with.
 func TestACopyIsDemotedOnlyWhenReplicaNodesConfirmTheirs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -259,10 +259,13 @@ type testCatalog struct {
 	unlinked map[oci.Digest]bool
 	notes    map[oci.Digest][]byte
 	silent   bool               // the catalog does not answer
+	foreign  atomic.Bool        // the hosted blobs belong to another catalog
 	onLinked func([]oci.Digest) // called after an answer was made, and before it is received
 }
 
 func (c *testCatalog) ID() string { return "catalog" }
+
+func (c *testCatalog) Accepted() bool { return !c.foreign.Load() }
 
 func (c *testCatalog) Linked(_ context.Context, digests []oci.Digest) ([]bool, error) {
 	c.mu.Lock()

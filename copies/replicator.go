@@ -32,6 +32,8 @@ type Farm interface {
 type Catalog interface {
 	// ID identifies the catalog. Nodes of different catalogs do not repair each other's copies.
 	ID() string
+	// Accepted reports whether the hosted blobs on this node belong to this catalog. It must not block.
+	Accepted() bool
 	// Linked reports for each of at most 1,000 blobs whether any repository links it now. Blobs are deleted on this word, so
 	// it must come from a trusted node. It fails when the catalog cannot be asked.
 	Linked(ctx context.Context, digests []oci.Digest) ([]bool, error)

@@ -66,6 +66,8 @@ func (f *farm) Member(id string) (member.Member, bool) {
 	return member.Member{ID: self, State: member.Active}, id == self
 }
 
+func (f *farm) Accepted() bool { return true }
+
 func (f *farm) Linked(ctx context.Context, digests []oci.Digest) ([]bool, error) {
 	return f.HoldsAll(ctx, digests, false)
 }

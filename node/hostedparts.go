@@ -19,6 +19,9 @@ type copiesCatalog struct {
 // ID returns the ID of the catalog that this node uses now.
 func (c copiesCatalog) ID() string { return c.catalog.ID() }
 
+// Accepted reports whether the hosted blobs on this node belong to the catalog that it uses now.
+func (c copiesCatalog) Accepted() bool { return c.guard.Check(c.catalog.ID()) == nil }
+
 // Linked reports for each digest whether any repository links it. It fails when the catalog has no quorum, and when it is not
 // the catalog to which the hosted blobs on this node belong.
 func (c copiesCatalog) Linked(ctx context.Context, digests []oci.Digest) ([]bool, error) {
