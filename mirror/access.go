@@ -128,7 +128,7 @@ func digestOf(target access.Target) oci.Digest {
 
 // askVisibility asks the node that owns the target who may read repo, and caches the answer. For a public repository it also
 // caches the digest of a tag, and that repo has the target. It does not cache the refusal of a list. It fails with
-// oci.ErrUnavailable when neither the owner nor the upstream answers.
+// oci.ErrUnavailable when neither the owner nor the upstream answers, and when the owner's last known digest of a tag is outdated.
 //
 // When the upstream does not have the target, askVisibility returns Hidden and caches nothing: many registries answer "not
 // found" instead of refusing.
@@ -141,13 +141,16 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 	if err != nil {
 		return visibility{}, err
 	}
-	v := visibilityIn(a)
+	v, key, t := visibilityIn(a), newTagKey(repo, target.Manifest.Tag, target.Accept), resolvedIn(a, time.Now())
+	if key.tag != "" && m.tags.isOutdated(key, t) { // the read would use this node's later digest, which may be private
+		return visibility{}, fmt.Errorf("the upstream of %s gives the tag's owner no answer: %w", repo, oci.ErrUnavailable)
+	}
 	m.upstreams.visibilities.setFor(repo, target, v)
 	if !v.public() || a.Digest.IsZero() {
 		return v, nil
 	}
 	if target.Manifest.Tag != "" {
-		m.tags.set(newTagKey(repo, target.Manifest.Tag, target.Accept), resolvedIn(a, time.Now()))
+		m.tags.set(key, t)
 	}
 	if target.Blob.IsZero() {
 		m.links.addManifest(repo, a.Digest, a.Size, a.Via)
