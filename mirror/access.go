@@ -34,6 +34,7 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 		v, err = visibility{Kind: tracker.Private}, nil // a login has its own limit
 	}
 	err = m.reportFailure(ctx, r.Repository, digestOf(r.Target), err)
+	requestOf(ctx).tag = v.tag
 	if err == nil && !m.upstreams.isOpen(r.Repository, v) {
 		err = m.allowCredential(ctx, r, v)
 	}
@@ -67,8 +68,8 @@ func (m *Mirror) isPublicElsewhere(ctx context.Context, repo oci.Repository) boo
 // learned about while the repository was public.
 func (m *Mirror) visibilityFor(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
 	v, fresh, known := m.upstreams.visibilities.getFor(repo, target)
-	covered := known && (!v.public() || m.isKnown(repo, target))
-	if covered && fresh {
+	v, covered := m.cover(repo, target, v)
+	if covered = covered && known; covered && fresh {
 		return v, nil
 	}
 	ask := func(ctx context.Context) (visibility, error) { return m.askVisibility(ctx, repo, target) }
@@ -77,7 +78,7 @@ func (m *Mirror) visibilityFor(ctx context.Context, repo oci.Repository, target 
 	}
 	now, err := share(ctx, &m.requests, visibilityKey(repo, target), ask)
 	if known && isUnreachable(err) && ctx.Err() == nil {
-		return v, m.checkLastVisibility(repo, target, v, err)
+		return m.checkLastVisibility(repo, target, v, err)
 	}
 	return now, err
 }
@@ -92,21 +93,36 @@ func visibilityKey(repo oci.Repository, target access.Target) string {
 // is linked to it, or when a recently served manifest refers to it. A list of tags or referrers is known while the
 // repository's visibility is younger than the tag TTL.
 func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
+	_, known := m.cover(repo, target, visibility{Kind: tracker.Public})
+	return known
+}
+
+// cover reports whether v, a cached visibility of repo, covers the target. A public one covers only known targets; see isKnown.
+// cover returns v with the answer for a tag that it has found known. A second look at the cache could find a private digest.
+func (m *Mirror) cover(repo oci.Repository, target access.Target, v visibility) (_ visibility, covered bool) {
+	if !v.public() {
+		return v, true
+	}
+	var t resolvedTag
 	var cached bool
 	switch {
 	case target.Manifest.Tag != "":
-		t, ok := m.tags.get(newTagKey(repo, target.Manifest.Tag, target.Accept))
-		cached = ok && t.fresh() && (!t.Expired || m.links.has(repo, t.Descriptor.Digest)) // ExpireTag also sets private digests
+		t, cached = m.tags.get(newTagKey(repo, target.Manifest.Tag, target.Accept))
+		cached = cached && t.fresh() && (!t.Expired || m.links.has(repo, t.Descriptor.Digest)) // ExpireTag also sets private digests
 	case hasDigest(target):
 		d := digestOf(target)
 		cached = m.links.has(repo, d) || m.prefetch.isNamed(repo, d)
 	}
 	// A private read may have cached the target since the caller got the visibility. Its record comes first, so read that last.
-	v, _, _ := m.upstreams.visibilities.getFor(repo, target)
+	now, _, _ := m.upstreams.visibilities.getFor(repo, target)
 	if isList(target) {
-		return age(v.At) < m.upstreams.tagTTL(repo)
+		return v, age(now.At) < m.upstreams.tagTTL(repo)
 	}
-	return cached && v.public()
+	if v.tag = (resolvedTag{}); !cached || !now.public() {
+		return v, false
+	}
+	v.tag = t
+	return v, true
 }
 
 // isList reports whether the target is a list of tags or referrers. A refused list does not prove that a repository is private:
@@ -151,6 +167,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 	}
 	if target.Manifest.Tag != "" {
 		m.tags.set(key, t)
+		v.tag = t
 	}
 	if target.Blob.IsZero() {
 		m.links.addManifest(repo, a.Digest, a.Size, a.Via)
@@ -168,7 +185,8 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 	repo, target := q.Repository, targetOf(q)
 	cached := func() (visibility, bool) {
 		v, fresh, known := m.upstreams.visibilities.getFor(repo, target)
-		return v, known && fresh && (!v.public() || m.isKnown(repo, target))
+		v, covered := m.cover(repo, target, v)
+		return v, known && fresh && covered
 	}
 	v, ok := cached()
 	if !ok {
@@ -187,7 +205,9 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 		}
 	}
 	var a tracker.Answer
-	if v.public() && target.Manifest.Tag != "" {
+	if v.tag.exists() {
+		a = v.tag.answer()
+	} else if v.public() && target.Manifest.Tag != "" {
 		if t, ok := m.tags.get(newTagKey(repo, target.Manifest.Tag, target.Accept)); ok && t.exists() {
 			a = t.answer()
 		}
@@ -330,7 +350,8 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	if v.public() && !d.IsZero() {
 		m.findLinkElsewhere(ctx, repo, d, cause)
 	}
-	if err := m.checkLastVisibility(repo, target, v, cause); err != nil {
+	v, err := m.checkLastVisibility(repo, target, v, cause)
+	if err != nil {
 		return v, m.checkShared(ctx, repo, target, err)
 	}
 	return v, nil

@@ -4,7 +4,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
 )
 
 // The owner has missed alice's pull, and still knows the tag as public. Mallory uses up the limit for anonymous requests.
@@ -26,5 +30,30 @@ func TestAStaleAnswerOfTheOwnerOpensNoLaterDigestOfATag(t *testing.T) {
 		time.Sleep(3 * time.Hour)
 		f.registry.MustFault(limit)
 		f.checkClosed(1, latest)
+	})
+}
+
+// Mallory has a valid token, and asks for the tag with other media types. The new digest makes the checked answer expire.
+func TestATagThatMovesAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
+	inFarm(t, 2, withFarmCredential, func(f *farm) {
+		f.becomePrivate(0, privateRepo)
+		want := f.put(privateRepo, "latest", "public")
+		f.registry.SetReaders(privateRepo.Path, "alice", "farm")
+		secret := oci.Reference{Digest: f.put(privateRepo, "latest", "secret")}
+		f.lost.Store(true)
+		f.check("alice", f.allow(1, "alice", privateRepo, secret), nil)
+		token, err := f.clients[1].PullToken(f.t.Context(), privateRepo)
+		f.check("a token", err, nil)
+		time.Sleep(time.Second)
+
+		ctx := mirror.WithRequest(f.t.Context(), access.Caller{Arrived: time.Now()})
+		f.check("the access check", f.allowIn(ctx, 0, "", privateRepo, latest), nil)
+		_, err = f.mirrors[0].Document(f.t.Context(), tracker.Question{
+			Kind: tracker.ResolveTag, Repository: privateRepo, Reference: latest, Accept: []string{oci.MediaTypeOCIManifest}, Token: token, Node: "mallory",
+		})
+		f.check("the question of mallory", err, nil)
+		if got, err := f.mirrors[0].Manifest(ctx, privateRepo, latest, nil, false); err != nil || got.Digest != want {
+			f.t.Errorf("a pull without a login = %s, %v; want the checked digest %s", got.Digest, err, want)
+		}
 	})
 }

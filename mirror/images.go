@@ -23,13 +23,27 @@ type Pins interface {
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
 }
 
-// followedPinKey is the context key of an *oci.Reference: the result of followPin for a request, or zero before the first call.
-type followedPinKey struct{}
+// A clientRequest holds what Allow has checked for one request of a client, so that Manifest reads the same.
+type clientRequest struct {
+	followed oci.Reference // the result of followPin; zero before the first call
+	tag      resolvedTag   // the answer that Allow has found public; zero if there is none
+}
 
-// WithRequest returns the context for one request of the client c. With it, Manifest follows the same pin as Allow, even if the pin
-// changes in between. Use it for one tag only, and in one goroutine at a time.
+// clientRequestKey is the context key of a *clientRequest.
+type clientRequestKey struct{}
+
+// requestOf returns the request that WithRequest has put into ctx, or else a new one.
+func requestOf(ctx context.Context) *clientRequest {
+	if r, ok := ctx.Value(clientRequestKey{}).(*clientRequest); ok {
+		return r
+	}
+	return &clientRequest{}
+}
+
+// WithRequest returns the context for one request of the client c. With it, Manifest uses the same pin and public digest as Allow, even
+// if they change in between. Use it for one tag only, and in one goroutine at a time.
 func WithRequest(ctx context.Context, c access.Caller) context.Context {
-	return context.WithValue(access.WithCaller(ctx, c), followedPinKey{}, new(oci.Reference))
+	return context.WithValue(access.WithCaller(ctx, c), clientRequestKey{}, &clientRequest{})
 }
 
 // followPin returns the pinned digest when ref is a pinned tag, and ref otherwise. After WithRequest, it repeats its first result for
@@ -38,16 +52,14 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 	if ref.Tag == "" || m.pins == nil {
 		return ref
 	}
-	followed, inRequest := ctx.Value(followedPinKey{}).(*oci.Reference)
-	if inRequest && *followed != (oci.Reference{}) {
-		return *followed
+	r := requestOf(ctx)
+	if r.followed != (oci.Reference{}) {
+		return r.followed
 	}
 	if d, ok := m.pins.Pinned(ctx, repo, ref.Tag); ok {
 		ref = oci.Reference{Digest: d}
 	}
-	if inRequest {
-		*followed = ref
-	}
+	r.followed = ref
 	return ref
 }
 

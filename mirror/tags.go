@@ -204,8 +204,11 @@ func (c *tagCache) setMissing(key tagKey) {
 // resolveTag returns the descriptor of the manifest that a tag names. It takes it from this node's cache if that is fresh
 // enough, and otherwise from the node that owns the tag, and caches that answer. While nobody answers, it returns the last
 // known descriptor, marked as stale. It fails with oci.ErrNotFound when the tag does not exist, and with oci.ErrUnavailable
-// when nobody answers and nothing is cached.
+// when nobody answers and nothing is cached. An answer that Allow has found public for the request of ctx has priority.
 func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error) {
+	if t := requestOf(ctx).tag; t.exists() {
+		return t, nil
+	}
 	if t, ok := m.tags.get(key); ok && t.exists() && t.answers(ctx) {
 		return t, nil
 	}

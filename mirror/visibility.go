@@ -39,6 +39,9 @@ type visibility struct {
 	FarmMayRead bool      `json:"farm,omitempty"`
 	At          time.Time `json:"at"`
 	Via         []string  `json:"via,omitempty"` // the nodes that have passed this on; none if this node asked the upstream
+
+	// tag is the answer that a check has found public, if its target was a tag. The cache does not keep it.
+	tag resolvedTag
 }
 
 // via implements answer.
@@ -206,21 +209,22 @@ func (vs *visibilities) retryLater(repo oci.Repository) {
 // age returns how long ago t was. Nodes send each other ages, because their clocks may differ.
 func age(t time.Time) time.Duration { return max(0, time.Since(t)) }
 
-// checkLastVisibility returns nil when v, the last known visibility of repo, may decide about the target while the upstream does
-// not answer. It returns cause, the upstream's error, for a new target in a public repository.
+// checkLastVisibility returns v, the last known visibility of repo, for the target while the upstream does
+// not answer. It fails with cause, the upstream's error, for a new target in a public repository.
 // The repository may have become private, and the read could use any credential. For a tag, checkLastVisibility makes the read that
 // follows use the last known digest.
-func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) error {
+func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) (visibility, error) {
 	if !v.public() || isList(target) {
-		return nil
+		return v, nil
 	}
 	if target.Manifest.Tag != "" && !m.isKnown(repo, target) {
 		_, _ = m.staleTag(newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
 	}
-	if !m.isKnown(repo, target) {
-		return cause
+	v, covered := m.cover(repo, target, v)
+	if !covered {
+		return v, cause
 	}
-	return nil
+	return v, nil
 }
 
 // KnownPublic reports whether repo was public when the upstream was asked last, and this node has read nothing private from it.
