@@ -57,3 +57,32 @@ func TestATagThatMovesAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
 		}
 	})
 }
+
+// Registries answer 404 when the client does not accept the type of the manifest.
+func TestAQuestionForOtherMediaTypesHidesNoLastKnownDigest(t *testing.T) {
+	for _, c := range []struct {
+		accept []string
+		known  bool
+	}{
+		{[]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList}, true},
+		{[]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList, oci.MediaTypeOCIManifest}, false},
+	} {
+		inFarm(t, 1, nil, func(f *farm) {
+			want := f.put(publicRepo, "latest", "")
+			_, err := f.pull(0, "", publicRepo, latest)
+			f.check("a pull", err, nil)
+			time.Sleep(time.Second)
+			f.registry.MustFault(hub.Fault{Ref: "latest", Do: hub.Status, Status: 404})
+			q := tracker.Question{Kind: tracker.GetVisibility, Repository: publicRepo, Reference: latest, Accept: c.accept, Node: "mallory"}
+			_, err = f.mirrors[0].Document(f.t.Context(), q)
+			f.check("the question of mallory", err, oci.ErrNotFound)
+
+			if !c.known {
+				want = oci.Digest{}
+			}
+			if got, _ := f.mirrors[0].Images().LastKnown(publicRepo, "latest", true); got != want {
+				f.t.Errorf("LastKnown after a 404 for %q = %q; want %q", c.accept, got, want)
+			}
+		})
+	}
+}

@@ -118,15 +118,24 @@ func explainRefusal(repo oci.Repository, err error) error {
 
 // LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there is none. With
 // forAll, it ignores images for clients that refuse a kind of index: upstreams give them one platform.
+//
+// A later "not found" counts only if its request accepted the manifest's media type. Upstreams give that answer to all other requests.
 func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
 	var answers []tracker.Answer
 	indexes := acceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
-	for key, t := range c.m.tags.classes(repo, tag) {
-		if !forAll || key.class&indexes == indexes || oci.IsIndexType(t.Descriptor.MediaType) {
+	classes := c.m.tags.classes(repo, tag)
+	for key, t := range classes {
+		if t.exists() && (!forAll || key.class&indexes == indexes || oci.IsIndexType(t.Descriptor.MediaType)) {
 			answers = append(answers, t.answer())
 		}
 	}
 	a, _ := newest(answers)
+	needed := acceptClass([]string{a.MediaType})
+	for key, t := range classes {
+		if !t.exists() && key.class&needed == needed && age(t.At) <= a.Age {
+			return oci.Digest{}, age(t.At)
+		}
+	}
 	return a.Digest, a.Age
 }
 
