@@ -1,0 +1,92 @@
+package registryapi_test
+
+import (
+	"context"
+	"net/http"
+	"sync/atomic"
+	"testing"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/upstream"
+)
+
+// An endingPin pins every tag at d, and ends after the first question.
+type endingPin struct {
+	d     oci.Digest
+	ended atomic.Bool
+}
+
+func (p *endingPin) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
+	return p.d, !p.ended.Swap(true)
+}
+
+func (*endingPin) PullFailed(oci.Repository, oci.Digest, error) {}
+
+// onlyNode is the mirror.Owners of a farm with one node.
+type onlyNode struct{}
+
+func (onlyNode) Ask(ctx context.Context, _ string, _ tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error) {
+	return own(ctx)
+}
+
+func (onlyNode) AskMembers(context.Context, tracker.Question) []tracker.Answer { return nil }
+
+func (onlyNode) AskHolders(context.Context, oci.Digest, tracker.Question, bool) (tracker.Answer, bool) {
+	return tracker.Answer{}, false
+}
+
+func (onlyNode) BlobChanged(oci.Digest) {}
+
+// newMirror returns a Mirror that reads Docker Hub at url until the test ends.
+func newMirror(t *testing.T, url string, pins mirror.Pins) *mirror.Mirror {
+	t.Helper()
+	store, err := blobstore.Open(blobstore.Default(t.TempDir()), quiet())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = store.Close() })
+	up := mirror.Upstream{Client: upstream.Default()}
+	up.Client.URL = url
+	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{oci.DockerHub: up}}
+	upstreams, err := mirror.OpenUpstreams(cfg, store, nil, quiet())
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(upstreams.Close)
+	joined := make(chan struct{})
+	close(joined)
+	m := mirror.New(cfg, mirror.Parts{
+		Store: store, Upstreams: upstreams, Owners: onlyNode{}, Pins: pins, Joined: joined,
+		HasEgress: func() bool { return true }, Metrics: prometheus.NewRegistry(),
+	}, quiet())
+	t.Cleanup(m.Stop)
+	return m
+}
+
+func TestTheAccessCheckAndTheReadOfOneRequestFollowTheSamePin(t *testing.T) {
+	registry, err := hub.Start(hub.Config{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = registry.Close() })
+	const manifest = `{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}`
+	versions := []string{manifest, manifest + "\n"}
+	for _, raw := range versions {
+		if _, err := registry.PutManifest("library/app", "latest", oci.MediaTypeOCIIndex, []byte(raw)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	pin := &endingPin{d: oci.FromBytes(oci.SHA256, []byte(versions[0]))}
+	server := serve(t, testConfig(), newMirror(t, registry.URL(), pin))
+	for i, want := range versions { // the second request begins after the end of the pin
+		if got := ask(t, server, "GET", "/v2/library/app/manifests/latest"); got.status != http.StatusOK || got.body != want {
+			t.Errorf("request %d = %d %q; want 200 %q", i, got.status, got.body, want)
+		}
+	}
+}
