@@ -23,6 +23,12 @@ const catchUpAtOnce = 128
 // accepted this State would ignore all revocations of the new catalog with lower epochs.
 const skippedEpochs = 100_000
 
+// skipEpochs raises the epoch of the farm's record f by skippedEpochs, and makes all members renew. The caller stores f.
+func skipEpochs(f *trustpb.FarmRecord) {
+	f.Epoch += skippedEpochs
+	f.Replaced = f.GetEpoch()
+}
+
 // A stateAnswer is what a join server has said about its own State.
 type stateAnswer struct {
 	chain []*x509.Certificate // of the server, which has proven that it has the key; not verified
@@ -104,15 +110,19 @@ func (r *replica) answerState(certificate []byte) (*trustpb.Reply, error) {
 }
 
 // NoteNewCatalog informs this node that it has replaced the catalog, which may lack the keys of some members. Run then makes all
-// members renew their certificates. NoteNewCatalog does not block.
+// members renew their certificates, also after a restart. Without this call, a node recognizes only a catalog with an older State as
+// new. When the note cannot be written to disk, NoteNewCatalog logs a warning.
 func (r *replica) NoteNewCatalog() {
+	if err := r.creds.dir.write(newCatalogFile, nil); err != nil {
+		r.log.Warn("a restart may keep members from learning of the new catalog", slog.Any("error", err))
+	}
 	r.newCatalog.Store(true)
 	r.syncSoon()
 }
 
-// announceNewCatalog raises the epoch by skippedEpochs and sets State.Replaced, after NoteNewCatalog. It then sends the State to all
+// announceNewCatalog calls skipEpochs for the farm's record, after NoteNewCatalog. It then sends the State to all
 // members. It leaves the catalog of another farm unchanged. It fails when the catalog lacks this node's State or does not answer;
-// the caller must then call it again.
+// the caller must then call it again. It also fails when it cannot delete newCatalogFile.
 func (r *replica) announceNewCatalog(ctx context.Context) error {
 	if !r.newCatalog.Swap(false) {
 		return nil
@@ -125,14 +135,14 @@ func (r *replica) announceNewCatalog(ctx context.Context) error {
 		case !exists || f.GetEpoch() < known.Epoch:
 			return keep, errNotFounded
 		}
-		f.Epoch += skippedEpochs
-		f.Replaced = f.GetEpoch()
+		skipEpochs(f)
 		return put, nil
 	})
 	if err != nil {
 		r.newCatalog.Store(true)
 		return err
 	}
+	err = r.creds.dir.remove(newCatalogFile)
 	r.publish(ctx)
-	return nil
+	return err
 }

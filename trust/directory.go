@@ -27,6 +27,9 @@ const (
 	registryFile = "registry.pem"  // the registry's private key and certificate, PEM
 )
 
+// newCatalogFile is an empty file that keeps replica.newCatalog across a restart.
+const newCatalogFile = "new-catalog"
+
 // maxFile is the largest file that is read, in bytes.
 const maxFile = 16 << 20
 

@@ -261,8 +261,9 @@ func addRevocation(f *trustpb.FarmRecord, r *trustpb.Revocation, limit int) erro
 // is nil in mode FromFiles, where the catalog has only revocations.
 // When the catalog is as new as known or belongs to another farm, nothing changes.
 // Before it changes an older record, it deletes the tokens and keys that revoked nodes may know; see deleteOutdated.
-// It restores missing node keys from the copy on disk, and revokes the nodes of State.missedBy again. restore returns the
-// catalog's record. It fails when the copy cannot be read or the catalog does not answer.
+// It restores missing node keys from the copy on disk, and revokes the nodes of State.missedBy again. It calls skipEpochs,
+// except for a new farm and in mode FromFiles. restore returns the catalog's record.
+// It fails when the copy cannot be read or the catalog does not answer.
 func (r records) restore(ctx context.Context, keys *nodeKeys, s *signer, known State) (*trustpb.FarmRecord, error) {
 	return r.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
 		if known.Epoch <= f.GetEpoch() || exists && !bytes.Equal(f.GetCas().GetRoot(), known.Root) {
@@ -288,6 +289,9 @@ func (r records) restore(ctx context.Context, keys *nodeKeys, s *signer, known S
 		}
 		if s == nil {
 			return put, nil
+		}
+		if known.Epoch > 1 { // otherwise the farm is being founded
+			skipEpochs(f)
 		}
 		if exists {
 			if err := r.deleteOutdated(ctx, known); err != nil {

@@ -50,11 +50,13 @@ type replica struct {
 }
 
 func newReplica(deps Dependencies, creds *credentials, ca *caStore, records records, members *memberClient, join *joinClient, log *slog.Logger) *replica {
-	return &replica{
+	r := &replica{
 		deps: deps, creds: creds, ca: ca, records: records, members: members, join: join, log: log,
 		newer: make(chan struct{}, 1), due: make(chan struct{}, 1),
 		applying: semaphore.NewWeighted(1), reading: semaphore.NewWeighted(1),
 	}
+	r.newCatalog.Store(creds.dir.find(newCatalogFile) != "")
+	return r
 }
 
 // NoteEpoch informs this node that another one has a State of that epoch. If that is newer than this node's State, Run
@@ -408,6 +410,7 @@ func (r *replica) otherFarm() string {
 // forget drops what the replica knows of a farm that this node leaves.
 func (r *replica) forget() {
 	r.synced.Store(false)
+	r.newCatalog.Store(false)
 	r.announced.Store(0)
 	r.conflict.Store(nil)
 }

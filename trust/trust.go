@@ -242,7 +242,8 @@ func (t *Trust) Leave() error {
 		return errors.New("leave the farm: its certificates come from files")
 	}
 	// The certificate goes first: without it the node is no member, whatever else a crash leaves on disk.
-	err := errors.Join(t.credentials.forget(), t.registryCertificate.forget(), t.ca.remove(), t.nodeKeys.removeCopy(), t.credentials.dir.remove(rootFile))
+	err := errors.Join(t.credentials.forget(), t.registryCertificate.forget(), t.ca.remove(), t.nodeKeys.removeCopy(),
+		t.credentials.dir.remove(rootFile, newCatalogFile))
 	t.replica.forget()
 	if err != nil {
 		return fmt.Errorf("leave the farm: %w", err)

@@ -1,0 +1,45 @@
+package trust
+
+import (
+	"testing"
+	"time"
+)
+
+func TestANewCatalogSkipsEpochsAlthoughItsNodeRestarts(t *testing.T) {
+	for _, kind := range []string{"empty", "older", "present"} {
+		t.Run(kind, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				all := farm.start(1, "a", "b")
+				a, b := all[0], all[1]
+				catalog := farm.backup()
+				if err := a.OutdateBackups(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+				before, certificate := a.State(), b.Certificate()
+				if before.Epoch >= skippedEpochs || before.Replaced != 0 {
+					t.Fatalf("a new farm has epoch %d and Replaced %d; want a small epoch and 0", before.Epoch, before.Replaced)
+				}
+				a.stop()
+				switch kind {
+				case "empty":
+					clear(catalog)
+				case "present":
+					catalog = farm.backup()
+					a.NoteNewCatalog()
+				}
+				farm.restore(catalog, "a")
+				a = a.restart()
+				time.Sleep(time.Minute)
+				epoch := b.State().Epoch
+				if epoch < before.Epoch+skippedEpochs || b.Certificate().Equal(certificate) {
+					t.Errorf("the member has epoch %d after %d; want skipped epochs and a new certificate", epoch, before.Epoch)
+				}
+				a.restart()
+				time.Sleep(time.Minute)
+				if got := b.State().Epoch; got != epoch {
+					t.Errorf("epoch after another restart = %d; want %d", got, epoch)
+				}
+			})
+		})
+	}
+}
