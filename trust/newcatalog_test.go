@@ -2,6 +2,7 @@ package trust
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -42,4 +43,35 @@ func TestANewCatalogSkipsEpochsAlthoughItsNodeRestarts(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestAHeldBackStateBringsNoGossipKeyOfARevokedNodeBackForGood(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "b", "stale", "c", "d", "stolen", "ordinary")
+		all[6].stop()
+		stale := farm.missChange(func(a *virtualNode) error {
+			a.NoteNewCatalog() // so the stolen node has a higher epoch than the next catalog
+			time.Sleep(time.Minute)
+			return a.OutdateBackups(t.Context())
+		}, "ordinary")
+		stolenKey := all[5].GossipKeys()[0]
+		farm.setIsolated("stale", false)
+		farm.setCatalogDown(false)
+		if _, err := stale.Revoke(t.Context(), "stolen"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(5 * time.Minute)
+
+		farm.setIsolated("stolen", true)
+		farm.open("stolen").start()
+		synctest.Wait()
+		stale.CatchUp(t.Context())
+		farm.restore(map[string]Entry{}, "stale")
+		time.Sleep(5 * time.Minute)
+		for _, n := range []*virtualNode{stale, farm.node("ordinary")} {
+			if !n.IsRevoked("stolen") || contains(n.GossipKeys(), stolenKey) {
+				t.Errorf("%s accepts the revoked node or its gossip key", n.id)
+			}
+		}
+	})
 }

@@ -342,8 +342,8 @@ func (r records) deleteOutdated(ctx context.Context, known State) error {
 // restoreSecrets writes the encrypted CA of s, and the list of CAs and the gossip keys of known, this node's State, to the
 // farm's record f. The gossip keys that the record has already are kept, if the record has the same CA and known has no
 // revocation. When there is then more than one key, restoreSecrets requests a rotation, which replaces all by a single new one. It
-// also requests one when the rotation after the last revocation cannot have ended. It fails when the CA cannot be encrypted or
-// gossip keys are damaged. The caller stores f.
+// also requests one when known has a revocation: the keys may be from an earlier State that the revoked node has held back.
+// It fails when the CA cannot be encrypted or gossip keys are damaged. The caller stores f.
 func (s *signer) restoreSecrets(f *trustpb.FarmRecord, known State) error {
 	keys := slices.Clone(known.GossipKeys)
 	if s.opens(f) && known.LastRevocation() == 0 { // a revoked node may know the keys of an older record
@@ -362,7 +362,7 @@ func (s *signer) restoreSecrets(f *trustpb.FarmRecord, known State) error {
 		return err
 	}
 	f.Cas, f.SealedCa = caListToProto(known.CAList), sealed
-	if revoked := known.LastRevocation(); len(keys) > 1 || revoked > 0 && known.Epoch < revoked+rotationSteps {
+	if len(keys) > 1 || known.LastRevocation() > 0 {
 		f.Rotation = &trustpb.Rotation{Requested: f.GetRotation().GetRequested() + 1, Started: f.GetRotation().GetStarted()}
 	}
 	return s.setGossipKeys(f, keys)

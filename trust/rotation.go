@@ -12,7 +12,6 @@ import (
 // A gossip key is replaced in three steps, each an epoch of its own: the new key is added, then it encrypts, then the old one
 // is dropped. So no member ever gets gossip that it cannot decrypt.
 const (
-	rotationSteps = 3
 	rotationCheck = 500 * time.Millisecond // how often a voter checks whether the next step is due
 	stepTimeout   = 30 * time.Second       // after which the next step does not wait for the remaining members
 )
