@@ -65,7 +65,7 @@ func (m *Mirror) isPublicElsewhere(ctx context.Context, repo oci.Repository) boo
 // or when checkLastVisibility refuses it, visibilityFor fails with the upstream's error.
 //
 // A repository that was public an hour ago may be private now. So a cached "public" covers only content that this node
-// learned about while the repository was public.
+// learned about while the repository was public. The same holds for a cached FarmMayRead of a shared repository.
 func (m *Mirror) visibilityFor(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
 	v, fresh, known := m.upstreams.visibilities.getFor(repo, target)
 	v, covered := m.cover(repo, target, v)
@@ -97,10 +97,10 @@ func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
 	return known
 }
 
-// cover reports whether v, a cached visibility of repo, covers the target. A public one covers only known targets; see isKnown.
-// cover returns v with the answer for a tag that it has found known. A second look at the cache could find a private digest.
+// cover reports whether v, a cached visibility of repo, covers the target. If v opens repo to every client, it covers only known
+// targets; see isKnown. For a known tag, the result holds the tag's digest: a second look at the cache could find a private one.
 func (m *Mirror) cover(repo oci.Repository, target access.Target, v visibility) (_ visibility, covered bool) {
-	if !v.public() {
+	if !v.public() && (!m.upstreams.isOpen(repo, v) || isList(target)) { // list itself checks a page that needed a client's credential
 		return v, true
 	}
 	var t resolvedTag
@@ -118,7 +118,7 @@ func (m *Mirror) cover(repo oci.Repository, target access.Target, v visibility) 
 	if isList(target) {
 		return v, age(now.At) < m.upstreams.tagTTL(repo)
 	}
-	if v.tag = (resolvedTag{}); !cached || !now.public() {
+	if v.tag = (resolvedTag{}); !cached || now.public() != v.public() || !m.upstreams.isOpen(repo, now) {
 		return v, false
 	}
 	v.tag = t
@@ -142,7 +142,7 @@ func digestOf(target access.Target) oci.Digest {
 	return target.Manifest.Digest
 }
 
-// askVisibility asks the node that owns the target who may read repo, and caches the answer. For a public repository it also
+// askVisibility asks the node that owns the target who may read repo, and caches the answer. For a public or shared one it also
 // caches the digest of a tag, and that repo has the target. It does not cache the refusal of a list. It fails with
 // oci.ErrUnavailable when neither the owner nor the upstream answers, and when the owner's last known digest of a tag is outdated.
 //
@@ -162,7 +162,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 		return visibility{}, fmt.Errorf("the upstream of %s gives the tag's owner no answer: %w", repo, oci.ErrUnavailable)
 	}
 	m.upstreams.visibilities.setFor(repo, target, v)
-	if !v.public() || a.Digest.IsZero() {
+	if !m.upstreams.isOpen(repo, v) || a.Digest.IsZero() {
 		return v, nil
 	}
 	if target.Manifest.Tag != "" {
@@ -178,7 +178,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 }
 
 // answerVisibility answers another node's question who may read a repository, for a tag or digest that this node owns.
-// It asks the upstream only when the cached visibility is too old or does not cover the target. The answer of a public
+// It asks the upstream only when the cached visibility is too old or does not cover the target. The answer of a public or shared
 // repository also contains the target's digest, if it is known. It fails with oci.ErrNotFound when the upstream does
 // not show the target to anonymous clients: the target may be private or may not exist.
 func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
@@ -205,15 +205,15 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 		}
 	}
 	var a tracker.Answer
-	if v.tag.exists() {
+	if open := m.upstreams.isOpen(repo, v); v.tag.exists() {
 		a = v.tag.answer()
 	} else if v.public() && target.Manifest.Tag != "" {
 		if t, ok := m.tags.get(newTagKey(repo, target.Manifest.Tag, target.Accept)); ok && t.exists() {
 			a = t.answer()
 		}
-	} else if v.public() && !target.Blob.IsZero() {
+	} else if open && !target.Blob.IsZero() {
 		a, _ = m.links.blob(repo, target.Blob)
-	} else if v.public() && hasDigest(target) {
+	} else if open && hasDigest(target) {
 		a, _ = m.links.answer(repo, target.Manifest.Digest)
 	}
 	return v.addTo(a), nil
@@ -225,8 +225,8 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 // to this node or a trusted one. That then counts as fresh for retryVisibilityAfter. If an ordinary member has chosen the
 // target (forMember), it does so only after a rate limit: any other error may be about this target alone.
 //
-// For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. For a list
-// of tags or referrers, it caches only the visibility public, which then counts for lists only.
+// For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. Only a refusal
+// ends a recent FarmMayRead. For a list of tags or referrers, it caches only the visibility public, which then counts for lists only.
 //
 // It fails with oci.ErrNotFound when it cannot tell a missing target from a hidden repository. It fails with
 // oci.ErrUnavailable when the upstream does not answer and no visibility is known. It returns other errors of the upstream
@@ -252,7 +252,12 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 		return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
 	}
 	if !now.public() && m.upstreams.isShared(repo) && client.HasCredentials(repo.Path) {
-		now.FarmMayRead = probe(ctx, client.As(upstream.Farm()), repo, target) == nil
+		err := probe(ctx, client.As(upstream.Farm()), repo, target)
+		couldRead := before.FarmMayRead && age(before.At) < maxVisibilityAge
+		if err != nil && !isRefused(err) && couldRead && !isList(target) { // a missing tag must not close the repository
+			return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
+		}
+		now.FarmMayRead = err == nil
 	}
 	if now.Kind == tracker.Hidden && !now.FarmMayRead && (!known || before.public()) {
 		return visibility{}, err // there may be no such thing
@@ -316,7 +321,7 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 // priority over "public". lastVisibility fails with cause when none of them knows one, and when cause is an answer of the
 // upstream. It also fails as checkLastVisibility does, unless checkShared allows the target.
 //
-// The result is cached. With extend, it counts as fresh for retryVisibilityAfter. For a public repository, lastVisibility also
+// The result is cached. With extend, it counts as fresh for retryVisibilityAfter. For a public or shared repository, it also
 // caches what trusted nodes know about the target.
 func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target access.Target, cause error, extend bool) (visibility, error) {
 	if !isUnreachable(cause) {
@@ -339,15 +344,16 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	if extend {
 		m.upstreams.visibilities.retryLater(repo)
 	}
-	d := digestOf(target)
-	if v.public() && target.Manifest.Tag != "" {
+	d, open := digestOf(target), m.upstreams.isOpen(repo, v)
+	if open && target.Manifest.Tag != "" {
 		key := newTagKey(repo, target.Manifest.Tag, target.Accept)
 		m.learnLastTag(ctx, key, cause)
-		if t, _ := m.staleTag(key, cause); !m.isKnown(repo, target) {
+		t, _ := m.staleTag(key, cause)
+		if _, covered := m.cover(repo, target, v); !covered {
 			d = t.Descriptor.Digest
 		}
 	}
-	if v.public() && !d.IsZero() {
+	if open && !d.IsZero() {
 		m.findLinkElsewhere(ctx, repo, d, cause)
 	}
 	v, err := m.checkLastVisibility(repo, target, v, cause)
@@ -357,11 +363,12 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	return v, nil
 }
 
-// checkShared returns nil if repo is shared and known as public, and the upstream shows the target to the farm's credential now.
-// It returns the upstream's "not found" for that credential, and cause in all other cases.
+// checkShared returns nil if repo is shared, was open to every client at last, and the upstream shows the target to the farm's
+// credential now. It returns the upstream's "not found" for that credential, and cause in all other cases.
 func (m *Mirror) checkShared(ctx context.Context, repo oci.Repository, target access.Target, cause error) error {
 	client, err := m.upstreams.client(repo)
-	if err != nil || !client.HasCredentials(repo.Path) || !m.upstreams.isShared(repo) || !m.upstreams.KnownPublic(repo) {
+	v, _, _ := m.upstreams.visibilities.getFor(repo, target)
+	if err != nil || !client.HasCredentials(repo.Path) || !m.upstreams.isShared(repo) || !v.FarmMayRead && !m.upstreams.KnownPublic(repo) {
 		return cause
 	}
 	if err := probe(ctx, client.As(upstream.Farm()), repo, target); err == nil || isMissing(err) {

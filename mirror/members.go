@@ -63,6 +63,13 @@ func (m *Mirror) readerFor(ctx context.Context, q tracker.Question) (transfer.Re
 	if q.Node == "" {
 		return r, nil
 	}
+	if target := targetOf(q); hasDigest(target) { // the member's access check may have waited for a hanging upstream already
+		v, _, _ := m.upstreams.visibilities.getFor(q.Repository, target)
+		shared := v.FarmMayRead && m.upstreams.isShared(q.Repository) && age(v.At) < maxVisibilityAge
+		if _, covered := m.cover(q.Repository, target, v); shared && covered {
+			return r, nil
+		}
+	}
 	about := questionAbout(tracker.GetVisibility, q.Repository, targetOf(q))
 	about.Node = q.Node
 	a, err := m.answerVisibility(ctx, about)

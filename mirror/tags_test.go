@@ -29,7 +29,7 @@ func TestWhatARevokedNodeHasSaidIsDeleted(t *testing.T) {
 	var seen *visibilities
 	var linked *links
 	restart := func() {
-		tags, seen, linked = newTagCache(store, trusted, ttl, log), newVisibilities(store, trusted, ttl, log), newLinks(store, trusted, log)
+		tags, seen, linked = newTagCache(store, trusted, ttl, log), newVisibilities(store, trusted, ttl, nil, log), newLinks(store, trusted, log)
 	}
 	known := func() [3]bool {
 		_, tag := tags.get(key)

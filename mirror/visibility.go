@@ -64,7 +64,8 @@ func visibilityIn(a tracker.Answer) visibility {
 
 // visibilities remembers who may read which repository, in memory and, for those that are worth it, on disk.
 type visibilities struct {
-	tagTTL func(oci.Repository) time.Duration
+	tagTTL   func(oci.Repository) time.Duration
+	isShared func(oci.Repository) bool
 
 	mu    sync.Mutex // makes an update of an answer atomic
 	cache *answerCache[oci.Repository, recentVisibility]
@@ -85,11 +86,13 @@ type recentVisibility struct {
 	retryAt time.Time // the upstream could not be asked; it is not asked again before
 }
 
-func newVisibilities(store *blobstore.Store, trusted trustedNodes, tagTTL func(oci.Repository) time.Duration, log *slog.Logger) *visibilities {
+func newVisibilities(store *blobstore.Store, trusted trustedNodes, tagTTL func(oci.Repository) time.Duration, isShared func(oci.Repository) bool,
+	log *slog.Logger,
+) *visibilities {
 	return &visibilities{
-		tagTTL: tagTTL,
-		cache:  newAnswerCache[oci.Repository, recentVisibility](visibilityRecord, maxVisibilities, store, trusted, log),
-		reads:  newAnswerCache[oci.Repository, privateRead](privateReadRecord, maxVisibilities, store, trusted, log),
+		tagTTL: tagTTL, isShared: isShared,
+		cache: newAnswerCache[oci.Repository, recentVisibility](visibilityRecord, maxVisibilities, store, trusted, log),
+		reads: newAnswerCache[oci.Repository, privateRead](privateReadRecord, maxVisibilities, store, trusted, log),
 	}
 }
 
@@ -135,15 +138,19 @@ func (vs *visibilities) lastPrivateRead(repo oci.Repository) time.Time {
 	return r.At
 }
 
-// getFor is get for one target. For a list it returns what setFor has cached about lists, if that is newer. After addPrivateRead,
-// any other target is public only if setFor has said so about this very target since.
+// getFor returns the cached visibility of one target of repo, with the results of get. For a list it returns the visibility of
+// lists, if that is newer. After addPrivateRead, any other target is public only if setFor has said so about this target since.
+// addPrivateRead also ends an earlier FarmMayRead of a shared repository.
 func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v visibility, fresh, known bool) {
 	v, fresh, known = vs.get(repo)
 	if isList(target) {
 		if lists, fresh, known := vs.get(listsOf(repo)); known && lists.At.After(v.At) {
 			return lists, fresh, true
 		}
-	} else if read := vs.lastPrivateRead(repo); !read.IsZero() && (v.public() || !known) {
+		return v, fresh, known
+	}
+	read := vs.lastPrivateRead(repo)
+	if !read.IsZero() && (v.public() || !known || v.FarmMayRead && !v.At.After(read) && vs.isShared(repo)) {
 		if own, fresh, _ := vs.get(objectOf(repo, target)); own.At.After(read) {
 			return own, fresh, true
 		}
@@ -210,14 +217,14 @@ func (vs *visibilities) retryLater(repo oci.Repository) {
 func age(t time.Time) time.Duration { return max(0, time.Since(t)) }
 
 // checkLastVisibility returns v, the last known visibility of repo, for the target while the upstream does
-// not answer. It fails with cause, the upstream's error, for a new target in a public repository.
+// not answer. It fails with cause, the upstream's error, for a new target in a public or shared repository.
 // The repository may have become private, and the read could use any credential. For a tag, checkLastVisibility makes the read that
 // follows use the last known digest.
 func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) (visibility, error) {
-	if !v.public() || isList(target) {
+	if !m.upstreams.isOpen(repo, v) || isList(target) {
 		return v, nil
 	}
-	if target.Manifest.Tag != "" && !m.isKnown(repo, target) {
+	if _, covered := m.cover(repo, target, v); target.Manifest.Tag != "" && !covered {
 		_, _ = m.staleTag(newTagKey(repo, target.Manifest.Tag, target.Accept), cause)
 	}
 	v, covered := m.cover(repo, target, v)
