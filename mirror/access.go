@@ -13,16 +13,15 @@ import (
 	"github.com/pullonce/pullonce/upstream"
 )
 
-// Allow returns nil when the client may read the target. That is so when the upstream shows the repository to everybody, when
-// the operator shares it with the farm, or when the upstream accepts the client's own credential. Call Allow before anything
-// is read.
+// Allow returns nil when the client may read the target. That is so when the upstream shows the repository to everybody, when the
+// operator shares it with the farm, or when the upstream accepts the client's own credential. Call Allow before anything is read.
 //
 // Otherwise it returns the upstream's refusal: an *access.UnauthorizedError with the upstream's challenge, oci.ErrDenied or
-// oci.ErrNotFound. It blocks while it asks the upstream. It fails with oci.ErrUnavailable when the upstream does not answer
-// and no earlier answer is cached, and with oci.ErrNameUnknown when the upstream is not configured.
+// oci.ErrNotFound. It blocks while it asks the upstream. It fails with oci.ErrUnavailable or a rate limit when the upstream does not
+// answer and no cached answer covers the target. It fails with oci.ErrNameUnknown when the upstream is not configured.
 //
-// The read that follows uses the data that the upstream has sent for this check, such as the digest of a tag. So the first
-// pull of a public repository costs the upstream no extra request.
+// The read that follows uses the data that the upstream has sent for this check, such as the digest of a tag. So the first pull of a
+// public repository costs the upstream no extra request.
 func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	if _, err := m.upstreams.client(r.Repository); err != nil {
 		return err
@@ -88,10 +87,9 @@ func visibilityKey(repo oci.Repository, target access.Target) string {
 	return fmt.Sprintf("visibility %s %s %s %d", repo, target.Manifest, target.Blob, acceptClass(target.Accept))
 }
 
-// isKnown reports whether this node can read the target without asking the upstream again, because it got the target's data
-// while the repository was public. A tag is known while its digest is fresh. A blob or manifest is known when the repository
-// is linked to it, or when a recently served manifest refers to it. A list of tags or referrers is known while the
-// repository's visibility is younger than the tag TTL.
+// isKnown reports whether the target counts as public without a new request, because this node got its data while repo was public. A
+// tag is known while its digest is fresh. A blob or manifest is known when repo is linked to it, or when a recently served manifest
+// refers to it. A list of tags or referrers is known while the repository's visibility is younger than the tag TTL.
 func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
 	_, known := m.cover(repo, target, visibility{Kind: tracker.Public})
 	return known
@@ -142,12 +140,12 @@ func digestOf(target access.Target) oci.Digest {
 	return target.Manifest.Digest
 }
 
-// askVisibility asks the node that owns the target who may read repo, and caches the answer. For a public or shared one it also
-// caches the digest of a tag, and that repo has the target. It does not cache the refusal of a list. It fails with
-// oci.ErrUnavailable when neither the owner nor the upstream answers, and when the owner's last known digest of a tag is outdated.
+// askVisibility returns who may read repo according to the owner of the target, and caches this answer, except for the refusal of a
+// list. For a public or shared repository it also caches the tag's digest or the link that the answer contains. It fails with the
+// owner's error. It fails with oci.ErrUnavailable when nobody answers, and when the owner's last known digest of a tag is outdated.
 //
-// When the upstream does not have the target, askVisibility returns Hidden and caches nothing: many registries answer "not
-// found" instead of refusing.
+// When the upstream does not have the target, askVisibility returns Hidden and caches nothing: many registries answer "not found"
+// instead of refusing.
 func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
 	q := questionAbout(tracker.GetVisibility, repo, target)
 	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerVisibility(ctx, q) })
@@ -177,10 +175,9 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 	return v, nil
 }
 
-// answerVisibility answers another node's question who may read a repository, for a tag or digest that this node owns.
-// It asks the upstream only when the cached visibility is too old or does not cover the target. The answer of a public or shared
-// repository also contains the target's digest, if it is known. It fails with oci.ErrNotFound when the upstream does
-// not show the target to anonymous clients: the target may be private or may not exist.
+// answerVisibility returns who may read a repository, for a question about a target that this node owns. It asks the upstream only
+// when the cached visibility is too old or does not cover the target. For a public or shared repository, the answer also contains the
+// target's digest if that is known. It fails as askAnonymously does, and when ctx ends.
 func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	repo, target := q.Repository, targetOf(q)
 	cached := func() (visibility, bool) {
@@ -219,18 +216,17 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 	return v.addTo(a), nil
 }
 
-// askAnonymously returns whether repo is public, private or hidden, and caches this visibility. It requests the target from
-// the upstream without a credential, and caches the data of a successful answer. It skips the request when a node holds the
-// target manifest and recently found repo public. While the upstream does not answer, it returns the last visibility known
-// to this node or a trusted one. That then counts as fresh for retryVisibilityAfter. If an ordinary member has chosen the
-// target (forMember), it does so only after a rate limit: any other error may be about this target alone.
+// askAnonymously returns whether repo is public, private or hidden, and caches this visibility. It requests the target without a
+// credential, and caches the data of a successful answer. It skips the request when a node holds the target manifest and recently
+// found repo public. While the upstream does not answer, it returns the result of lastVisibility, which then counts as fresh for
+// retryVisibilityAfter. If an ordinary member has chosen the target (forMember), only a rate limit makes it fresh: other errors may be
+// about this target alone.
 //
-// For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. Only a refusal
-// ends a recent FarmMayRead. For a list of tags or referrers, it caches only the visibility public, which then counts for lists only.
+// For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. Only a refusal ends a
+// recent FarmMayRead. For a list of tags or referrers, it caches only the visibility public, which then counts for lists only.
 //
-// It fails with oci.ErrNotFound when it cannot tell a missing target from a hidden repository. It fails with
-// oci.ErrUnavailable when the upstream does not answer and no visibility is known. It returns other errors of the upstream
-// unchanged.
+// It fails with oci.ErrNotFound when it cannot tell a missing target from a hidden repository. It fails with the upstream's error when
+// the upstream does not answer and no known visibility covers the target. It returns other errors of the upstream unchanged.
 func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target access.Target, forMember bool) (visibility, error) {
 	client, err := m.upstreams.client(repo)
 	if err != nil {
@@ -363,8 +359,9 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	return v, nil
 }
 
-// checkShared returns nil if repo is shared, was open to every client at last, and the upstream shows the target to the farm's
-// credential now. It returns the upstream's "not found" for that credential, and cause in all other cases.
+// checkShared returns nil if repo is shared, was last known as open to every client, and the farm's credential can read the target
+// now. It asks the upstream and caches nothing. It returns the upstream's "not found" for that credential, and cause in all other
+// cases.
 func (m *Mirror) checkShared(ctx context.Context, repo oci.Repository, target access.Target, cause error) error {
 	client, err := m.upstreams.client(repo)
 	v, _, _ := m.upstreams.visibilities.getFor(repo, target)
@@ -377,8 +374,8 @@ func (m *Mirror) checkShared(ctx context.Context, repo oci.Repository, target ac
 	return cause
 }
 
-// lastListVisibility returns that the lists of repo are public, if the target is a list and another trusted node has seen that.
-// Otherwise it fails with cause.
+// lastListVisibility returns the visibility Public if the target is a list and another trusted node has cached a public list of the
+// tags of repo. Otherwise it fails with cause.
 func (m *Mirror) lastListVisibility(ctx context.Context, repo oci.Repository, target access.Target, cause error) (visibility, error) {
 	if isList(target) {
 		if a, _ := newest(m.owners.AskMembers(ctx, tagsOf(repo))); a.Visibility == tracker.Public {

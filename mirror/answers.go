@@ -34,11 +34,12 @@ func targetOf(q tracker.Question) access.Target {
 	return access.Target{Manifest: q.Reference, Accept: q.Accept}
 }
 
-// askOwner sends a question to the node that owns what it is about. If that is this node, or no other can answer, own gives
-// the answer. It blocks until this node knows the ring. It fails with the owner's error, or with oci.ErrUnavailable.
+// askOwner returns the answer of the node that owns the subject of q. If that is this node, or no other can answer, it calls own
+// instead. It blocks until this node knows the ring. It fails with the error of the owner, of own or of ctx, or with
+// oci.ErrUnavailable.
 //
-// After a rate limit, the owner may not have tried the token that came with the question; see tryIdentities. So own also gives
-// the answer then, if this node has the credential of a client.
+// After a rate limit, the owner may not have tried the token that came with the question; see tryIdentities. So askOwner also calls
+// own then, if this node has internet access and the credential of a client.
 func (m *Mirror) askOwner(ctx context.Context, q tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error) {
 	if err := m.awaitRing(ctx); err != nil {
 		return tracker.Answer{}, err

@@ -112,8 +112,8 @@ func (m *Mirror) confirmArriving(ctx context.Context, h *transfer.Handle, repo o
 	return m.confirm(ctx, repo, d)
 }
 
-// confirm returns nil when repo has the blob, and oci.ErrNotFound when it does not. A blob in the cache may only be read
-// through repositories that have it.
+// confirm returns nil when repo has the blob, and oci.ErrNotFound when it does not. Unless this node knows the link, it asks the
+// blob's owner and stores the link. It fails with oci.ErrUnavailable when nobody can tell.
 func (m *Mirror) confirm(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	if _, linked := m.links.blob(repo, d); linked {
 		return nil
@@ -227,9 +227,9 @@ func (m *Mirror) findLinkElsewhere(ctx context.Context, repo oci.Repository, d o
 	return found, ok
 }
 
-// notePrivateRead records a private read in repo if a, the cached answer of another node, is not open to everybody there. Call it before
-// storing a, so that an old "public" does not cover it. cause is the error of the request to the upstream, or nil. After an errWithCredential,
-// an answer without a visibility also counts as private: nodes of v0.1.0 send none with a tag or a link.
+// notePrivateRead records a private read in repo unless a, the cached answer of another node, is open to every client. Call it before
+// storing a, so that an old visibility does not cover it. cause is the error of the request to the upstream, or nil. An answer without
+// a visibility counts as private only after an errWithCredential: nodes of v0.1.0 send none with a tag or a link.
 func (m *Mirror) notePrivateRead(repo oci.Repository, a tracker.Answer, cause error) {
 	if v := visibilityIn(a); !m.upstreams.isOpen(repo, v) && (v.Kind != tracker.UnknownVisibility || errors.Is(cause, errWithCredential)) {
 		m.upstreams.visibilities.addPrivateRead(repo)

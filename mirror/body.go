@@ -130,7 +130,8 @@ func (b *arrivingBlob) Close() error {
 	return b.handle.Close()
 }
 
-// write has a swarm write the n bytes from off to w, and counts them under the source that the swarm has now.
+// write writes the n bytes from off of the blob of h to w, and adds the written bytes to sent under the current source of h. It fails
+// when the fetch or w fails, or when ctx ends.
 func (sent *bytesBySource) write(ctx context.Context, h *transfer.Handle, w io.Writer, off, n int64) error {
 	source := h.Source()
 	written, err := countWritten(w, func(w io.Writer) error { return h.WriteRange(ctx, w, off, n) })

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/lru"
 )
 
-// trustedNodes reports whether a node may say what an upstream has answered. nil means that all nodes may.
+// trustedNodes reports whether a node is trusted to pass on the answers of upstreams. nil means that all nodes are.
 type trustedNodes func(id string) bool
 
 // all reports whether all these nodes are trusted.
@@ -74,7 +74,7 @@ func (c *answerCache[K, V]) read(key K) (a V, ok bool) {
 // set replaces the answer for key in memory. It does not change the one on disk.
 func (c *answerCache[K, V]) set(key K, a V) { c.recent.Set(key, a) }
 
-// write replaces the answer for key on disk. It logs an error and does nothing else about it.
+// write replaces the answer for key on disk, but not in memory. Errors are only logged.
 func (c *answerCache[K, V]) write(key K, a V) {
 	raw, err := json.Marshal(a)
 	if err == nil {

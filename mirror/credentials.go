@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// maxCredentialRepositories bounds the repositories for which clients' credentials are kept. For each of them, credentialsEach logins and
-	// as many tokens are kept.
+	// maxCredentialRepositories bounds the repositories for which clients' credentials are kept. For each of them,
+	// credentialsEach logins and as many tokens are kept.
 	maxCredentialRepositories, credentialsEach = 4096, 4
 	// credentialFor is how long a client's credential is used to fetch content for it. Tokens rarely last longer.
 	credentialFor = 5 * time.Minute

@@ -8,12 +8,12 @@
 //
 // Where to look:
 //
-//	access.go       who may read a repository, and visibility.go what is remembered of that
+//	access.go       who may read a repository; visibility.go caches the answers
 //	permissions.go  whether the upstream accepts a client's own credential
 //	upstreams.go    which credential an upstream is asked with
-//	cache.go        what upstreams have said, as long as the nodes that passed it on are trusted
-//	members.go      what ordinary members are told about repositories that are not public
-//	tags.go         what a tag means, and for how long an answer is used
+//	cache.go        the cache for answers of upstreams, valid while the nodes that passed them on are trusted
+//	members.go      permissions and rate limits for the questions of ordinary members
+//	tags.go         the digests of tags, and how long they are cached
 //	manifests.go    blobs.go    ranges.go    lists.go    the content, one kind a file
 //	body.go         the bytes of a blob on their way to a client, counted by where they came from
 //	prefetch.go     which layers are fetched before the client asks for them

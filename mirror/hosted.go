@@ -55,9 +55,9 @@ func (m *Mirror) hostedManifest(ctx context.Context, repo oci.Repository, ref oc
 	return Manifest{MediaType: mediaType, Digest: d, Size: int64(len(a.Body)), Raw: a.Body, Stale: stale}, nil
 }
 
-// answerHosted returns a hosted manifest, or the size of a hosted blob, to another node, which has checked that its client may read
-// it. It fails with oci.ErrUnsupported for any other question, with oci.ErrUnavailable when no reachable node has the manifest, and
-// with the catalog's error when the repository does not have the blob. An ordinary member first waits for a slot in its share.
+// answerHosted returns a hosted manifest, or the size of a hosted blob, to another node. That node has checked its client's
+// permission. An ordinary member first waits for a slot in its share. answerHosted fails with oci.ErrUnsupported for other kinds of
+// question, and with oci.ErrUnavailable when no reachable node has the manifest. For a blob it fails with the catalog's error.
 func (m *Mirror) answerHosted(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	d, err := digestIn(q)
 	if err != nil {

@@ -26,7 +26,7 @@ type Pins interface {
 // A clientRequest holds what Allow has checked for one request of a client, so that Manifest reads the same.
 type clientRequest struct {
 	followed oci.Reference // the result of followPin; zero before the first call
-	tag      resolvedTag   // the answer that Allow has found public; zero if there is none
+	tag      resolvedTag   // the answer that Allow has found open to every client; zero if there is none
 }
 
 // clientRequestKey is the context key of a *clientRequest.
@@ -40,14 +40,14 @@ func requestOf(ctx context.Context) *clientRequest {
 	return &clientRequest{}
 }
 
-// WithRequest returns the context for one request of the client c. With it, Manifest uses the same pin and public digest as Allow, even
+// WithRequest returns the context for one request of the client c. With it, Manifest uses the same pin and checked digest as Allow, even
 // if they change in between. Use it for one tag only, and in one goroutine at a time.
 func WithRequest(ctx context.Context, c access.Caller) context.Context {
 	return context.WithValue(access.WithCaller(ctx, c), clientRequestKey{}, &clientRequest{})
 }
 
-// followPin returns the pinned digest when ref is a pinned tag, and ref otherwise. After WithRequest, it repeats its first result for
-// the tag. Otherwise a client could read another manifest than Allow has checked.
+// followPin returns the pinned digest when ref is a pinned tag, and ref otherwise. With a context from WithRequest, it repeats its
+// first result. Otherwise a client could read another manifest than Allow has checked. It may block as Pins.Pinned does.
 func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Reference) oci.Reference {
 	if ref.Tag == "" || m.pins == nil {
 		return ref
@@ -63,7 +63,8 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 	return ref
 }
 
-// reportFailure returns err, and tells Pins about it unless it is nil or the client has given up.
+// reportFailure returns err, and reports it to Pins as a failed pull of d. It reports nothing when err is nil, the client has given
+// up, or the client's connection has failed.
 func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.Digest, err error) error {
 	if err == nil || m.pins == nil || errors.Is(context.Cause(ctx), context.Canceled) {
 		return err
@@ -116,8 +117,9 @@ func explainRefusal(repo oci.Repository, err error) error {
 	return fmt.Errorf("%w: %s is private or does not exist, and upstreams.%s.credentials has no login that can read it", oci.ErrDenied, repo, repo.Upstream)
 }
 
-// LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there is none. With
-// forAll, it ignores images for clients that refuse a kind of index: upstreams give them one platform.
+// LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there is none, or when
+// the tag was deleted later. With forAll, it ignores an image that was cached for clients that refuse a kind of index: upstreams give
+// them one platform.
 //
 // A later "not found" counts only if its request accepted the manifest's media type. Upstreams give that answer to all other requests.
 func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
@@ -139,9 +141,9 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 	return a.Digest, a.Age
 }
 
-// Allow returns nil when this node may fetch the image d: it is hosted or public, or the farm's own credential can read it. In the
-// last case, the owners of its blobs get a token for the repository during the next minutes. Allow fails with oci.ErrDenied, and with
-// the upstream's error. Call it before Manifest and Fetch.
+// Allow returns nil when this node may fetch the image d: it is hosted, public or shared, or the farm's own credential can read it. In
+// the last case, Allow records a private read, and the owners of the blobs get a token for repo during the next minutes. It fails with
+// oci.ErrDenied when the farm has no credential that can read d, and with the upstream's error. Call it before Manifest and Fetch.
 func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	m, target := c.m, access.Target{Manifest: oci.Reference{Digest: d}}
 	if m.hosts(repo) {
@@ -220,8 +222,8 @@ func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descrip
 	return m.confirm(ctx, repo, d)
 }
 
-// Known returns the tags of upstreams that this node has cached, and without a tag the manifests on its disk, once for each repository.
-// The result may have duplicates. This node may lack the manifest of a tag.
+// Known returns the images that this node has cached: tags of upstreams with their digests, and manifests on its disk without a tag. A
+// manifest appears for each of its repositories. The result may have duplicates. This node may lack the manifest of a tag.
 func (c Images) Known() []oci.Image {
 	var names []oci.Image
 	for _, key := range c.m.store.RecordKeys(tagRecord) {
@@ -258,15 +260,15 @@ func (c Images) isManifest(d oci.Digest) bool {
 	return err == nil && isManifestType(info.MediaType)
 }
 
-// ForgetTag deletes what this node has cached about a tag. The next request for it goes to the upstream.
+// ForgetTag deletes this node's cached answers for a tag. The next request for the tag goes to its owner or the upstream.
 func (c Images) ForgetTag(repo oci.Repository, tag string) {
 	for key := range c.m.tags.classes(repo, tag) {
 		c.m.tags.cache.remove(key)
 	}
 }
 
-// ExpireTag records that a tag had the digest of image at that time, unless this node has a later answer. The next request for the
-// tag goes to the upstream, and gets this digest only while the upstream does not answer.
+// ExpireTag records that the tag of image had the digest of image at the time at. It does nothing for a hosted tag, or if this node
+// has a later answer. The next request asks for the tag again, and gets this digest only while the upstream does not answer.
 func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	if d, age := c.LastKnown(image.Repository, image.Tag, false); c.m.hosts(image.Repository) || !d.IsZero() && age < time.Since(at) {
 		return
@@ -275,14 +277,14 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	c.m.tags.set(newTagKey(image.Repository, image.Tag, nil), resolvedTag{Descriptor: oci.Descriptor{Digest: image.Digest}, At: at, Expired: true})
 }
 
-// Unlink forgets that repo has the blob or manifest d.
+// Unlink forgets that repo has the blob or manifest d. It also forgets which blobs the recent manifests of repo name.
 func (c Images) Unlink(repo oci.Repository, d oci.Digest) {
 	c.m.links.remove(repo, d)
 	c.m.prefetch.recent.Remove(repo)
 }
 
-// Remove deletes a cached blob or manifest from this node, and its link to repo. It leaves replicas of hosted blobs. It fails when the disk
-// does.
+// Remove deletes a cached blob or manifest from this node, and its link to repo. It keeps replicas of hosted blobs. It fails after a
+// disk error.
 func (c Images) Remove(repo oci.Repository, d oci.Digest) error {
 	c.Unlink(repo, d)
 	err := c.m.store.DeleteCached(d)

@@ -88,8 +88,8 @@ func (l *links) addManifest(repo oci.Repository, d oci.Digest, size int64, via [
 	l.addAnswer(repo, d, confirmation{Size: size, Via: via, Manifest: true})
 }
 
-// addAnswer stores the answer c about the link between repo and d. It keeps what this node knows from the upstream itself, unless
-// c comes from there too.
+// addAnswer stores the confirmation c of the link between repo and d. A confirmation from other nodes does not replace one of the same
+// kind that this node got from the upstream itself. Disk errors are logged.
 func (l *links) addAnswer(repo oci.Repository, d oci.Digest, c confirmation) {
 	if len(c.Via) == 0 {
 		l.keep(link{repo, d}, c)
@@ -103,7 +103,7 @@ func (l *links) addAnswer(repo oci.Repository, d oci.Digest, c confirmation) {
 	l.confirmations.write(link{repo, d}, c)
 }
 
-// remove forgets that repo has the blob d.
+// remove deletes the link between repo and d from memory and disk. Disk errors are logged.
 func (l *links) remove(repo oci.Repository, d oci.Digest) {
 	l.confirmations.remove(link{repo, d})
 	if err := l.store.Unlink(repo, d); err != nil {

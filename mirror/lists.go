@@ -58,8 +58,8 @@ func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Diges
 	return m.list(ctx, tracker.Question{Kind: tracker.ListReferrers, Repository: repo, Reference: oci.Reference{Digest: d}, Last: artifactType})
 }
 
-// list returns a page from the node that owns it, which asks the upstream at most once within the tag_ttl. If a credential has
-// read the page, the client of ctx needs one too, also in a public repository. list then fails as allowCredential does.
+// list returns a page from its owner, which asks the upstream at most once within the tag_ttl. It fails as askOwner does. If the page
+// needed a credential, the client of ctx needs one too, even in a public repository. list then also fails as allowCredential does.
 func (m *Mirror) list(ctx context.Context, q tracker.Question) (Page, error) {
 	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) {
 		return m.answerList(ctx, localReader(q.Repository), q)
@@ -147,7 +147,8 @@ func (m *Mirror) lastPage(ctx context.Context, q tracker.Question, cause error) 
 	return a, nil
 }
 
-// cachedPage returns the page that this node has got for a question, however old it is.
+// cachedPage returns the page on this node's disk for key, a listKey, however old it is. It returns false when there is no readable
+// one.
 func (m *Mirror) cachedPage(key string) (cachedPage, bool) {
 	raw, _, err := m.store.Record(listRecord, key)
 	if err != nil {

@@ -164,8 +164,8 @@ func manifestKey(repo oci.Repository, d oci.Digest) string {
 	return "manifest " + link{repo, d}.String()
 }
 
-// askAndLearnPublic returns Upstreams.ask for manifest d. When an anonymous request succeeds in a repository of unknown visibility,
-// it also caches that the repository is public.
+// askAndLearnPublic returns an asker for the manifest d that calls Upstreams.ask. When an anonymous request succeeds in a repository
+// of unknown visibility, the asker also caches that the repository is public.
 func (m *Mirror) askAndLearnPublic(d oci.Digest) asker {
 	return func(ctx context.Context, r transfer.Reader, request func(identity, *upstream.Client) error) error {
 		repo, target := r.Repository, access.Target{Manifest: oci.Reference{Digest: d}}
@@ -214,8 +214,8 @@ func (m *Mirror) findManifest(ctx context.Context, r transfer.Reader, d oci.Dige
 	return tracker.Answer{}, err
 }
 
-// heldManifest returns a manifest from this node's disk, or from a node that has announced it, whichever repository it came
-// from. Linked says whether repo is known to have it, with this media type. It returns false when none of these nodes delivers the manifest.
+// heldManifest returns a manifest from this node's disk, or from a node that has announced it, whichever repository it came from.
+// Linked says whether repo is known to have it, with this media type. It returns false when none of these nodes delivers the manifest.
 func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, bool) {
 	if a, ok := m.storedManifest(repo, d); ok {
 		return a, true
@@ -231,9 +231,9 @@ func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Di
 // Upstreams.askForList are askers.
 type asker func(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error
 
-// getManifest gets a manifest from the upstream. If found is true, the farm already has its content in held. Then a HEAD
-// request confirms that repo has it, and gives its media type. Upstreams do not count those against a limit. ask selects the
-// identities for the request. getManifest fails with the upstream's error.
+// getManifest returns the manifest d from the upstream, and does not store it. If found is true, held has its content already. Then a
+// HEAD request, which upstreams do not count against a limit, confirms that the repository has it and gives its media type. ask
+// selects the identities for the request. getManifest fails with the upstream's error.
 func (m *Mirror) getManifest(ctx context.Context, r transfer.Reader, d oci.Digest, held tracker.Answer, found bool, ask asker) (tracker.Answer, error) {
 	repo, a := r.Repository, held
 	a.Via = nil // the upstream itself confirms the link

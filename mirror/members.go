@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// answerMember answers a question of q.Node, an ordinary member. It waits while that member's other questions take their share of
-// the requests to the upstream. It fails with oci.ErrUnavailable above the member's rate limit, and otherwise as Document does.
+// answerMember answers a question of q.Node, an ordinary member. It blocks until that member's share has a free slot; see enterShare.
+// It fails with oci.ErrUnavailable above the member's rate limit, and otherwise as Document does.
 func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	if err := m.limitMember(q); err != nil {
 		return tracker.Answer{}, err
@@ -23,8 +23,8 @@ func (m *Mirror) answerMember(ctx context.Context, q tracker.Question) (tracker.
 	return m.answerInShare(ctx, q)
 }
 
-// answerStatInShare answers a StatBlob question of package transfer or of a trusted node, which both ask for any member. Unless the
-// answer is cached, it waits for a slot of their share. It fails as Document does.
+// answerStatInShare answers a StatBlob question of package transfer or of a trusted node. Any member can cause such questions, so they
+// wait for a slot in one common share, unless the answer is cached. It fails as Document does.
 func (m *Mirror) answerStatInShare(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	if a, ok := m.links.blob(q.Repository, q.Reference.Digest); ok {
 		return a, nil
@@ -51,13 +51,13 @@ func (m *Mirror) answerInShare(ctx context.Context, q tracker.Question) (tracker
 	})
 }
 
-// readerFor returns the reader with whose credentials this node asks the upstream for q. The question of a trusted node may use all
-// credentials of this node, and its own token. That of an ordinary member may use its own token, and the farm's credential in a shared
-// repository. Unless the repository is open to every client, the upstream must accept the member's token first.
-// Only for a list of an open repository may it use all credentials of this node.
+// readerFor returns the reader whose credentials this node uses for q at the upstream. A trusted node's question may use its own token
+// and all credentials of this node. An ordinary member's question may use its own token, and the farm's credential in a shared
+// repository. For a list of a public or shared repository, it may use all credentials of this node. In other repositories, the
+// upstream must accept the member's token first.
 //
-// It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error. A node without internet access
-// checks no token, and fails with oci.ErrUnavailable.
+// readerFor may ask the upstream. It fails with oci.ErrUnauthorized when a token is needed, and otherwise with the upstream's error. A
+// node without internet access checks no token, and fails with oci.ErrUnavailable.
 func (m *Mirror) readerFor(ctx context.Context, q tracker.Question) (transfer.Reader, error) {
 	r := transfer.Reader{Repository: q.Repository, Node: q.Node, Token: q.Token}
 	if q.Node == "" {
@@ -147,9 +147,9 @@ func (m *Mirror) limitMember(q tracker.Question) error {
 	return nil
 }
 
-// limitVisibility applies the manifest limit of q.Node, an ordinary member, to a question about the visibility of a manifest:
-// its answer also gets the manifest. It fails with oci.ErrUnavailable when the limit is used up. The caller calls count after
-// the answer, which counts the manifest if it has arrived. Other questions, and manifests on this node's disk, always pass.
+// limitVisibility applies the manifest limit of q.Node, an ordinary member, to a question whose access check may download a manifest.
+// It fails with oci.ErrUnavailable when the limit is used up. The caller calls count after the answer; count charges the limit if the
+// manifest has arrived. Other questions, and manifests on this node's disk, always pass.
 func (m *Mirror) limitVisibility(q tracker.Question) (count func(), err error) {
 	d := targetOf(q).Manifest.Digest
 	stored := func() bool {

@@ -31,7 +31,7 @@ type Served struct {
 	Requests int64 // responses that got most of their bytes from this source
 }
 
-// metrics are what the Mirror counts.
+// metrics holds the counters of a Mirror.
 type metrics struct {
 	staleAnswers, stalePermissions, repaired prometheus.Counter
 	served                                   [len(sourceNames)]struct {

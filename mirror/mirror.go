@@ -23,9 +23,9 @@ const questionTimeout = 30 * time.Second
 type Owners interface {
 	// Ask sends q to the node that owns key. If that is this node, or no other can answer, own gives the answer.
 	Ask(ctx context.Context, key string, q tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error)
-	// AskMembers returns what the other trusted nodes have in their caches.
+	// AskMembers returns the cached answers of the other trusted nodes to q.
 	AskMembers(ctx context.Context, q tracker.Question) []tracker.Answer
-	// AskHolders returns a manifest from a node that has it. With everywhere it asks all nodes if need be.
+	// AskHolders returns a manifest from a node that has it. With everywhere it may ask all nodes. ok is false if none has.
 	AskHolders(ctx context.Context, d oci.Digest, q tracker.Question, everywhere bool) (a tracker.Answer, ok bool)
 	// BlobChanged announces that this node has stored or deleted a blob.
 	BlobChanged(d oci.Digest)
@@ -39,7 +39,7 @@ type Swarms interface {
 	Block(ctx context.Context, w transfer.Want, size, off, n int64) ([]byte, transfer.Source, error)
 }
 
-// Parts are what a Mirror works with. All are needed, except Hosted in a farm that hosts nothing.
+// Parts holds the dependencies of a Mirror. All are needed, except Pins, and Hosted in a farm that hosts nothing.
 type Parts struct {
 	Store     *blobstore.Store
 	Upstreams *Upstreams
@@ -101,7 +101,7 @@ func (m *Mirror) Stop() {
 	m.requests.stop()
 }
 
-// Served returns how much clients have got from a source since the start.
+// Served returns the bytes and responses that clients have got from the source s since the node started.
 func (m *Mirror) Served(s transfer.Source) Served {
 	served := &m.metrics.served[s]
 	return Served{Bytes: served.bytes.Load(), Requests: served.requests.Load()}
@@ -113,8 +113,8 @@ func (m *Mirror) AddLink(repo oci.Repository, d oci.Digest, size int64) { m.link
 // RemoveLink forgets that a hosted repository has a blob.
 func (m *Mirror) RemoveLink(repo oci.Repository, d oci.Digest) { m.links.remove(repo, d) }
 
-// FindLink reports whether this node, or else another trusted one, remembers that a hosted repository has a blob. The size is
-// in bytes, or -1 if no node knows it.
+// FindLink reports whether this node, or else another trusted one, knows that a hosted repository has a blob. It stores a link that
+// another node reports. The size is in bytes, or -1 if no node knows it.
 func (m *Mirror) FindLink(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, found bool) {
 	a, found := m.links.answer(repo, d)
 	if !found {

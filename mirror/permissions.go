@@ -13,17 +13,20 @@ import (
 )
 
 const (
-	// maxPermissions bounds the clients' credentials that are remembered as accepted, and, apart, those remembered as refused.
+	// maxPermissions bounds the clients' credentials that are cached as accepted. Refused ones have the same limit separately.
 	maxPermissions = 50_000
 	// refusedFor is how long a refusal is remembered. It is short, so that a new permission is soon noticed.
 	refusedFor = 15 * time.Second
 )
 
-// allowCredential returns nil when the upstream lets the client's own credential read a repository that is not public. It
-// then keeps the credential in memory, to fetch content with it. A client that uses the farm's own host name always gets an
-// *access.DeniedError. A client without a credential gets oci.ErrNotFound for a hidden repository, and otherwise an
-// *access.UnauthorizedError. A refusal of the upstream is an *access.UnauthorizedError, oci.ErrDenied or oci.ErrNotFound.
-// allowCredential fails with oci.ErrUnavailable when the upstream does not answer and its last answer is too old.
+// allowCredential returns nil when the upstream lets the client's own credential read a repository that is not public. It then keeps
+// the credential in memory to fetch content with it, and records a private read unless the target is a list. v is the repository's
+// visibility.
+//
+// A client that uses the farm's own host name always gets an *access.DeniedError. A client without a credential gets oci.ErrNotFound
+// for a hidden repository, and otherwise an *access.UnauthorizedError. A refusal of the upstream is an *access.UnauthorizedError,
+// oci.ErrDenied or oci.ErrNotFound. allowCredential fails with oci.ErrUnavailable when the upstream does not answer and its last
+// answer is too old.
 func (m *Mirror) allowCredential(ctx context.Context, r access.Request, v visibility) error {
 	switch credential := r.Caller.Authorization; {
 	case r.Caller.OwnName:
@@ -143,7 +146,8 @@ func (m *Mirror) checkCredential(ctx context.Context, r access.Request) (tracker
 }
 
 // probeCredential returns the upstream's error unless the credential of c may read the target. For a blob it also asks without a
-// credential. Unless the upstream refuses that, the answer's Visibility is Public: the blob proves nothing about the credential.
+// credential. Unless that gets a refusal or "not found", the answer's Visibility is Public: the blob proves nothing about the
+// credential.
 func probeCredential(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) (tracker.Answer, error) {
 	if err := probe(ctx, c, repo, target); err != nil || target.Blob.IsZero() {
 		return tracker.Answer{}, err
@@ -154,7 +158,8 @@ func probeCredential(ctx context.Context, c *upstream.Client, repo oci.Repositor
 	return tracker.Answer{Visibility: tracker.Public}, nil
 }
 
-// answerAccess answers CheckAccess: it asks the upstream for the target with q.Token, and returns the upstream's error.
+// answerAccess answers a CheckAccess question with the result of probeCredential for q.Token. It caches nothing. It fails with the
+// upstream's error, such as a refusal.
 func (m *Mirror) answerAccess(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
 	client, err := m.upstreams.client(q.Repository)
 	if err != nil {

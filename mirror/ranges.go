@@ -28,7 +28,8 @@ const (
 	blocksAhead = 3
 )
 
-// openRanges opens a blob that is not on this node's disk for a client that reads parts of it. It fetches nothing yet.
+// openRanges opens a blob that is not on this node's disk for a client that reads parts of it. It only gets the blob's size, and fails
+// as StatBlob does.
 func (m *Mirror) openRanges(ctx context.Context, repo oci.Repository, d oci.Digest) (Blob, error) {
 	size, err := m.StatBlob(ctx, repo, d)
 	if err != nil {
@@ -127,8 +128,8 @@ func (b *rangeBlob) Ready(ctx context.Context, parts []Span) error {
 	return err
 }
 
-// readyInSwarm starts to fetch the whole blob, beginning with the byte at off, and blocks until that can be sent to a client that
-// gets n bytes from there.
+// readyInSwarm starts or joins the fetch of the whole blob. It blocks until the first of the n bytes from off can be sent. It fails
+// when the fetch fails or ctx ends.
 func (b *rangeBlob) readyInSwarm(ctx context.Context, off, n int64) error {
 	if err := b.joinSwarm(); err != nil {
 		return err
@@ -216,7 +217,7 @@ func (b *rangeBlob) block(ctx context.Context, off int64) ([]byte, transfer.Sour
 	return r.data[off-b.blocks[at].Off:], r.source, nil
 }
 
-// read starts to read a block. The read ends with ctx, or when the caller cancels it.
+// read starts to read a block in a goroutine, and returns the pending result. The read ends with ctx, or when the caller cancels it.
 func (b *rangeBlob) read(ctx context.Context, block Span) *blockRead {
 	ctx, cancel := context.WithCancel(ctx)
 	r := &blockRead{cancel: cancel, done: make(chan struct{})}

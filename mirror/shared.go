@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// sharedRequests runs a request once for all callers that want the same at the same time. Unlike singleflight.Group it
-// lets a caller leave early while the request goes on for the others, and stop waits until no request is left.
+// sharedRequests runs a request once for all concurrent callers with the same key. Unlike singleflight.Group it lets a caller leave
+// early while the request goes on for the others, and stop waits until no request is left.
 type sharedRequests struct {
 	timeout time.Duration // of one request
 	running sync.WaitGroup
@@ -116,8 +116,8 @@ func readUpstream[T any](ctx context.Context, m *Mirror, r transfer.Reader, key 
 // maxTurnWait bounds awaitTurn. The upstream may hang for one credential, or while another node has the content.
 const maxTurnWait = 2 * time.Second
 
-// awaitTurn blocks while another upstream request with the same key runs, for at most maxTurnWait. The caller then usually finds
-// the answer in the cache. The caller calls done after its own request.
+// awaitTurn blocks while another upstream request with the same key runs, for at most maxTurnWait or until ctx ends. The caller then
+// usually finds the answer in the cache. The caller calls done after its own request.
 func (m *Mirror) awaitTurn(ctx context.Context, key string) (done func()) {
 	own := make(chan struct{})
 	other, busy := m.turns.LoadOrStore(key, own)

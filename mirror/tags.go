@@ -26,8 +26,7 @@ const (
 	retryTagAfter = 2 * time.Second
 )
 
-// A tagKey names a tag as clients see it that accept the same media types: an upstream may answer each class with another
-// manifest.
+// A tagKey names a tag for one class of clients that accept the same media types. An upstream may give each class another manifest.
 type tagKey struct {
 	repo  oci.Repository
 	tag   string
@@ -77,7 +76,7 @@ func acceptTypes(class int) []string {
 	return types
 }
 
-// A resolvedTag is what an upstream has said about a tag.
+// A resolvedTag is an upstream's answer about a tag.
 type resolvedTag struct {
 	Descriptor oci.Descriptor `json:"descriptor"`        // of its manifest; without a digest there is no such tag
 	At         time.Time      `json:"at"`                // when the upstream said so
@@ -105,7 +104,7 @@ func (t resolvedTag) answers(ctx context.Context) bool {
 	return t.fresh() || !arrived.IsZero() && (arrived.Before(t.until) || !t.received.Before(arrived))
 }
 
-// answer returns t for another node.
+// answer converts t into an answer for another node.
 func (t resolvedTag) answer() tracker.Answer {
 	return tracker.Answer{
 		Digest: t.Descriptor.Digest, MediaType: t.Descriptor.MediaType, Size: t.Descriptor.Size,
@@ -113,8 +112,8 @@ func (t resolvedTag) answer() tracker.Answer {
 	}
 }
 
-// resolvedIn returns what another node has answered about a tag. now is this node's time at which a counts as given. A
-// stale answer stays fresh for retryTagAfter.
+// resolvedIn converts another node's answer about a tag into a resolvedTag. a.Age counts back from now. A stale answer stays fresh for
+// retryTagAfter.
 func resolvedIn(a tracker.Answer, now time.Time) resolvedTag {
 	t := resolvedTag{
 		Descriptor: oci.Descriptor{MediaType: a.MediaType, Digest: a.Digest, Size: a.Size},
@@ -164,9 +163,9 @@ func (c *tagCache) isOutdated(key tagKey, t resolvedTag) bool {
 	return t.stale && own.At.After(t.At) && own.Descriptor.Digest != t.Descriptor.Digest
 }
 
-// set caches an answer for a tag in memory and on disk. A stale answer stays in memory only, because it repeats the one
-// on disk. It is ignored if this node knows better, see isOutdated. When the tag has moved, older answers for other classes of
-// clients expire. Else a host would pull two versions in turn.
+// set caches an answer for a tag in memory and on disk. A stale answer stays in memory only, because it repeats the one on disk. set
+// ignores an outdated answer; see isOutdated. When the tag has moved, older answers for other classes of clients expire. Otherwise a
+// host would pull two versions in turn.
 func (c *tagCache) set(key tagKey, t resolvedTag) {
 	if c.isOutdated(key, t) {
 		return
@@ -201,10 +200,10 @@ func (c *tagCache) setMissing(key tagKey) {
 	}
 }
 
-// resolveTag returns the descriptor of the manifest that a tag names. It takes it from this node's cache if that is fresh
-// enough, and otherwise from the node that owns the tag, and caches that answer. While nobody answers, it returns the last
-// known descriptor, marked as stale. It fails with oci.ErrNotFound when the tag does not exist, and with oci.ErrUnavailable
-// when nobody answers and nothing is cached. An answer that Allow has found public for the request of ctx has priority.
+// resolveTag returns the descriptor of the manifest that a tag names. If Allow has checked a digest for the request of ctx, it returns
+// that one. Otherwise it uses this node's cache if that is fresh enough, or asks the tag's owner and caches the answer. While nobody
+// answers, it returns the last known descriptor, marked as stale. It fails with oci.ErrNotFound when the tag does not exist, and with
+// oci.ErrUnavailable when nobody answers and nothing is cached.
 func (m *Mirror) resolveTag(ctx context.Context, key tagKey) (resolvedTag, error) {
 	if t := requestOf(ctx).tag; t.exists() {
 		return t, nil
@@ -267,9 +266,9 @@ func (m *Mirror) answerTag(ctx context.Context, r transfer.Reader, key tagKey) (
 	return t.answer(), nil
 }
 
-// fetchTag requests the digest of a tag from the upstream through c, which has the identity who, and caches it. It also
-// stores that the repository has this manifest, and the manifest itself if the upstream has sent it. It fails with the
-// upstream's error, such as oci.ErrNotFound.
+// fetchTag requests the digest of a tag through c, which has the identity who. It returns the answer, and caches it unless a later
+// request has answered first. It also stores the manifest's link, the manifest itself if the upstream has sent it, and a private read
+// if this is one. It fails with the upstream's error, such as oci.ErrNotFound.
 func (m *Mirror) fetchTag(ctx context.Context, who identity, c *upstream.Client, key tagKey) (resolvedTag, error) {
 	requested := time.Now()
 	d, raw, err := c.Resolve(ctx, key.repo.Path, key.tag, acceptTypes(key.class))
@@ -290,9 +289,9 @@ func (m *Mirror) fetchTag(ctx context.Context, who identity, c *upstream.Client,
 	return t, nil
 }
 
-// learnLastTag caches the latest digest that any trusted node knows for a tag, if it is newer than this node's own. cause is the error of
-// the failed request to the upstream. learnLastTag does nothing when cause is an answer, such as "not found", or when staleTag has cached
-// the tag since the last answer.
+// learnLastTag caches the latest digest that any trusted node knows for a tag, if it is newer than this node's own. It may record a
+// private read; see notePrivateRead. cause is the error of the failed request to the upstream. learnLastTag does nothing when cause is
+// an answer, such as "not found", or when staleTag has cached the tag since the last answer.
 func (m *Mirror) learnLastTag(ctx context.Context, key tagKey, cause error) {
 	if last, known := m.tags.get(key); isUnreachable(cause) && (!known || !last.stale) {
 		asked := time.Now() // the answer's way here makes it look older, never newer than this node's own

@@ -34,11 +34,11 @@ type Upstreams struct {
 // maxSizeless limits the blobs that are remembered as having no known size, and sizelessFor is how long they are.
 const maxSizeless, sizelessFor = 1024, time.Minute
 
-// OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If
-// configurations are invalid, it returns all their errors, joined.
+// OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If configurations
+// are invalid, it returns all their errors, joined.
 //
-// trusted reports whether a node may vote in this farm; nil means that all may. What an upstream has said according to other
-// nodes is used only while these are trusted.
+// trusted reports whether a node may vote in this farm; nil means that all may. An upstream's answer that other nodes have passed on
+// counts only while these nodes are trusted.
 func OpenUpstreams(cfg Config, store *blobstore.Store, trusted func(id string) bool, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{cfg: cfg, trusted: trusted, clients: make(map[string]*upstream.Client), links: newLinks(store, trusted, log)}
 	u.visibilities = newVisibilities(store, trusted, u.tagTTL, u.isShared, log)
@@ -156,17 +156,17 @@ func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []ide
 	return slices.Insert(withCredential, 0, anonymous)
 }
 
-// ask calls request with the identities that r permits until one succeeds, and otherwise returns the last error. If the anonymous
-// request is refused, ask caches that the repository is private. It deletes clients' credentials that the upstream answers with 401.
+// ask calls request with the identities that r permits until one succeeds, and otherwise returns the last error. It records a private
+// read that succeeds. It caches that the repository is private or hidden when the answers show that. It deletes clients' credentials
+// that the upstream answers with 401.
 func (u *Upstreams) ask(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
 	shown, err := u.tryIdentities(ctx, r, u.recordingPrivateReads(r.Repository, request))
 	u.cacheVisibility(r.Repository, shown, err)
 	return err
 }
 
-// askForBlob calls request, which reads a blob, with the identities that r permits, one after another, until one succeeds. It
-// returns the last error. It caches that the repository is private or hidden when the answers show that. A final oci.ErrDenied
-// does not show it: upstreams forbid single layers of public repositories.
+// askForBlob calls request, which reads a blob, as ask does, and returns the last error. After a final oci.ErrDenied it caches no
+// visibility: upstreams forbid single layers of public repositories.
 func (u *Upstreams) askForBlob(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
 	shown, err := u.tryIdentities(ctx, r, u.recordingPrivateReads(r.Repository, request))
 	if !errors.Is(err, oci.ErrDenied) {
@@ -175,7 +175,8 @@ func (u *Upstreams) askForBlob(ctx context.Context, r transfer.Reader, request f
 	return err
 }
 
-// isPrivateRead reports whether some clients may have no right to what the identity who reads in repo.
+// isPrivateRead reports whether a read as who may get content that other clients must not see. That is so for a client's credential,
+// and for the farm's credential unless repo is shared.
 func (u *Upstreams) isPrivateRead(repo oci.Repository, who identity) bool {
 	return !who.anonymous && (who.client != "" || !u.isShared(repo))
 }
@@ -215,7 +216,7 @@ func (u *Upstreams) askForList(ctx context.Context, r transfer.Reader, request f
 	return err
 }
 
-// errWithCredential marks the error of a request that was a private read, and got no answer.
+// errWithCredential marks the error of a private read that got no answer from the upstream.
 var errWithCredential = errors.New("request with a credential")
 
 // tryIdentities calls request with the identities that r permits, one after another, until one succeeds. It returns the last
@@ -329,8 +330,8 @@ func (u *Upstreams) MeasureBlob(ctx context.Context, r transfer.Reader, d oci.Di
 	return size, nil
 }
 
-// Prepare gets the token that a request for a blob of repo will need, so that the request itself starts sooner. It blocks
-// until then, and errors are left to that request.
+// Prepare gets the token that a request for a blob of repo will need, so that the request itself starts sooner. It blocks until the
+// token arrives or ctx ends. It ignores errors: the request itself reports them.
 func (u *Upstreams) Prepare(ctx context.Context, repo oci.Repository) {
 	if c, err := u.client(repo); err == nil {
 		c.As(u.identities(c, localReader(repo))[0].Identity).Prepare(ctx, repo.Path)

@@ -21,10 +21,9 @@ const (
 	maxVisibilities = 20_000
 	// publicFor is how long a repository counts as public before the upstream is asked again.
 	publicFor = time.Hour
-	// privateAtLeast is how long a repository counts as private at least. Otherwise it does so for the tag_ttl of its
-	// upstream: until it is known to be public again, clients without a credential are sent away.
+	// privateAtLeast is the minimum time for which a repository counts as private. The usual time is the tag_ttl of its upstream.
 	privateAtLeast = time.Second
-	// maxVisibilityAge is the age from which on an answer is no longer used while the upstream is asked again.
+	// maxVisibilityAge is the age up to which requests use an answer while it is renewed in the background.
 	maxVisibilityAge = 2 * time.Hour
 	// retryVisibilityAfter is how long the last answer is used after the upstream could not be asked.
 	retryVisibilityAfter = 5 * time.Second
@@ -40,7 +39,7 @@ type visibility struct {
 	At          time.Time `json:"at"`
 	Via         []string  `json:"via,omitempty"` // the nodes that have passed this on; none if this node asked the upstream
 
-	// tag is the answer that a check has found public, if its target was a tag. The cache does not keep it.
+	// tag is the answer that a check has found open to every client, if its target was a tag. The cache does not keep it.
 	tag resolvedTag
 }
 
@@ -50,19 +49,19 @@ func (v visibility) via() []string { return v.Via }
 // public reports whether everybody may read the repository.
 func (v visibility) public() bool { return v.Kind == tracker.Public }
 
-// addTo returns a with the fields for another node that describe v.
+// addTo returns a with its visibility fields set from v, and with the nodes of v.Via appended to a.Via.
 func (v visibility) addTo(a tracker.Answer) tracker.Answer {
 	a.Visibility, a.FarmMayRead, a.VisibilityAge = v.Kind, v.FarmMayRead, age(v.At)
 	a.Via = append(slices.Clip(a.Via), v.Via...)
 	return a
 }
 
-// visibilityIn returns what another node has answered about a repository.
+// visibilityIn returns the visibility in another node's answer, with its age converted to this node's time.
 func visibilityIn(a tracker.Answer) visibility {
 	return visibility{Kind: a.Visibility, FarmMayRead: a.FarmMayRead, At: time.Now().Add(-a.VisibilityAge), Via: a.Via}
 }
 
-// visibilities remembers who may read which repository, in memory and, for those that are worth it, on disk.
+// visibilities caches who may read which repository, and the private reads. set says which visibilities also go to disk.
 type visibilities struct {
 	tagTTL   func(oci.Repository) time.Duration
 	isShared func(oci.Repository) bool
@@ -120,8 +119,9 @@ func objectOf(repo oci.Repository, target access.Target) oci.Repository {
 	return oci.Repository{Upstream: repo.Upstream, Path: visibilityKey(repo, target)}
 }
 
-// addPrivateRead records that this node may have content of repo that needs a credential. From then on, an anonymous answer
-// counts for its own target only. The record goes to disk at once, and then once in writeVisibilityEvery.
+// addPrivateRead records that this node may have content of repo that needs a credential. From then on, an anonymous answer counts for
+// its own target only, and an earlier FarmMayRead no longer counts. The record goes to disk at once, and then once in
+// writeVisibilityEvery.
 func (vs *visibilities) addPrivateRead(repo oci.Repository) {
 	before, now := vs.lastPrivateRead(repo), privateRead{time.Now()}
 	if vs.reads.set(repo, now); before.Before(now.At.Truncate(writeVisibilityEvery)) {
@@ -203,7 +203,7 @@ func (vs *visibilities) set(repo oci.Repository, v visibility) {
 	}
 }
 
-// retryLater has the last known visibility of repo count as fresh for a few seconds, because the upstream cannot be asked.
+// retryLater makes the cached visibility of repo count as fresh for retryVisibilityAfter. Call it when the upstream does not answer.
 func (vs *visibilities) retryLater(repo oci.Repository) {
 	vs.mu.Lock()
 	defer vs.mu.Unlock()
@@ -216,10 +216,9 @@ func (vs *visibilities) retryLater(repo oci.Repository) {
 // age returns how long ago t was. Nodes send each other ages, because their clocks may differ.
 func age(t time.Time) time.Duration { return max(0, time.Since(t)) }
 
-// checkLastVisibility returns v, the last known visibility of repo, for the target while the upstream does
-// not answer. It fails with cause, the upstream's error, for a new target in a public or shared repository.
-// The repository may have become private, and the read could use any credential. For a tag, checkLastVisibility makes the read that
-// follows use the last known digest.
+// checkLastVisibility returns v, the last known visibility of repo, for use while the upstream does not answer. It fails with cause,
+// the upstream's error, for a new target in a public or shared repository: the rights may have changed, and the read could use any
+// credential. For a tag in such a repository, it caches the last known digest as stale and returns it in v.
 func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) (visibility, error) {
 	if !m.upstreams.isOpen(repo, v) || isList(target) {
 		return v, nil
