@@ -178,6 +178,36 @@ func TestForceMakesACatalogOfWhatOneVoterHas(t *testing.T) {
 	})
 }
 
+// All voters lose their disks. An empty replacement would have no users, and would make nodes collect their hosted blobs as garbage.
+func TestABootstrapWithoutAReplicaIsRefused(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.farmOf(4)
+		for _, f := range all {
+			f.start()
+		}
+		n.votersAre(40*time.Second, 3)
+		if err := all[0].push("r", "t", "x"); err != nil {
+			t.Fatal(err)
+		}
+		var left *fakeNode
+		for _, f := range all {
+			if !f.catalog.IsVoter() {
+				left = f
+			}
+		}
+		for _, f := range all {
+			if f != left {
+				f.crash()
+			}
+		}
+		time.Sleep(time.Minute)
+		id := left.catalog.ID()
+		if err := left.catalog.Bootstrap(t.Context()); !errors.Is(err, ErrNoReplica) || left.catalog.ID() != id {
+			t.Errorf("Bootstrap = %v, with catalog %q; want ErrNoReplica, with %q", err, left.catalog.ID(), id)
+		}
+	})
+}
+
 // All voters lose their power, and only one comes back.
 func TestAReplicaKnowsItsContentAfterARestartWithoutAQuorum(t *testing.T) {
 	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {

@@ -115,6 +115,8 @@ var (
 	ErrTwoFarms = errors.New("two farms have met: run `p2pctl leave` on the nodes of one of them")
 	// ErrQuorum means that the catalog works, so it is not replaced.
 	ErrQuorum = errors.New("the catalog has a quorum, so it is not replaced")
+	// ErrNoReplica means that this node has no content of the catalog to continue with.
+	ErrNoReplica = errors.New("this node has no replica of the catalog: use a voter, or `p2pctl catalog restore` or `recover`")
 	// errNotLeader means that a node has not carried out the request, for example because it does not lead. Another node may.
 	errNotLeader = errors.New("not the leader")
 )

@@ -120,13 +120,16 @@ func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
 	return content.Persist(sink)
 }
 
+// errUntrustedReplacement means that an ordinary member has tried to replace the catalog.
+var errUntrustedReplacement = fmt.Errorf("replace the catalog: %w: only trusted nodes may", oci.ErrDenied)
+
 // replace founds a new catalog with the given content on this node and returns when the node leads it. This node's old replica is
 // written to a backup file and deleted. Nodes of the old catalog change to the new one when they learn of it. replace changes
 // nothing and returns ErrQuorum when the old catalog has a leader and force is not set. The error is oci.ErrDenied when this node
 // is not trusted, because no other node would use its catalog.
 func (c *Catalog) replace(ctx context.Context, content state.View, force bool) error {
 	if !c.parts.Trusted(c.cfg.Node) {
-		return fmt.Errorf("replace the catalog: %w: only trusted nodes may", oci.ErrDenied)
+		return errUntrustedReplacement
 	}
 	return c.begin(ctx, content.Replacing(c.replacedBy(ctx, content)), func() error {
 		if !force && c.route().leader != "" {
@@ -177,15 +180,19 @@ func (c *Catalog) Recover(ctx context.Context, nodes []state.NodeNotes, force bo
 	return r, c.replace(ctx, content, force)
 }
 
-// Bootstrap founds a new catalog on this node with the content of its replica, or an empty one when it keeps none. It is the
-// operator's way out when no majority of the voters comes back. It changes nothing and returns ErrQuorum when the farm's
-// catalog has a leader, and oci.ErrDenied when this node is not trusted.
+// Bootstrap founds a new catalog on this node with the content of its replica. It is the operator's way out when no majority
+// of the voters comes back. It changes nothing and returns ErrQuorum when the farm's catalog has a leader, and oci.ErrDenied
+// when this node is not trusted. It fails with ErrNoReplica when the node has no replica, or one that has applied no change.
 func (c *Catalog) Bootstrap(ctx context.Context) error {
-	content := state.NewView()
-	if r := c.local.current(); r != nil {
-		content = r.machine.View()
+	if !c.parts.Trusted(c.cfg.Node) {
+		return errUntrustedReplacement
 	}
-	return c.replace(ctx, content, false)
+	// An empty replacement would have no users, and nodes would collect their hosted blobs as garbage.
+	r := c.local.current()
+	if r == nil || r.machine.View().Index() <= state.NewView().Index() {
+		return ErrNoReplica
+	}
+	return c.replace(ctx, r.machine.View(), false)
 }
 
 // removeState deletes the log and the snapshots of a replica that was given up.

@@ -107,7 +107,7 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, backup io.Reader, forc
 }
 
 // BootstrapCatalog founds a new catalog on this node with the content of its replica, for a farm whose other voters do not come
-// back, and calls finishRepair. It fails while the farm's catalog has a leader.
+// back, and calls finishRepair. It fails while the farm's catalog has a leader, and when this node has no replica.
 func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
 	return adminError(o.finishRepair(ctx, o.n.catalog.Bootstrap(ctx)))
 }
@@ -212,7 +212,7 @@ func adminError(err error) error {
 		return fmt.Errorf("%w: %w", adminapi.ErrBadBackup, err)
 	case errors.Is(err, oci.ErrDenied):
 		return fmt.Errorf("%w: %w", adminapi.ErrNotTrusted, err)
-	case errors.Is(err, oci.ErrTooLarge):
+	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNoReplica):
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
 	return err

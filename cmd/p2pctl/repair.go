@@ -134,7 +134,7 @@ func (a *app) bootstrap(ctx context.Context, force bool, lost []string) error {
 			return err
 		}
 		if s.Applied == 0 {
-			return usageError("this would create an empty catalog, because node %s has no replica; --force confirms it", s.Self)
+			return usageError("node %s has no replica of the catalog: use a voter, or p2pctl catalog restore or recover", s.Self)
 		}
 		return usageError("this would create a new catalog from the replica of node %s, which has the first %d changes; later "+
 			"changes are lost. --force confirms that the other voters never come back", s.Self, s.Applied)
