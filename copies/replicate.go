@@ -35,7 +35,8 @@ const (
 //
 // It also fails with oci.ErrNotFound when this node does not have the whole blob, when its disk fails, and when ctx ends. Copies
 // that were made stay, and the call can be repeated. After success, the copy on this node becomes a cached one if the blob
-// belongs on other nodes and enough of them have it (see trustedNodes.suffice).
+// belongs on other nodes and enough of them have it (see trustedNodes.suffice). It stays hosted while the blobs on this node
+// belong to another catalog.
 //
 // The caller must link the blob soon, because other nodes keep it only for linkWithin without a link.
 func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, note []byte) error {
@@ -59,7 +60,7 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, note []byte) e
 	}
 	r.stored(d)
 	holders := idsOf(p.holders)
-	if slices.Contains(holders, r.cfg.Node) || !r.trusted.suffice(holders, r.cfg.Copies) {
+	if slices.Contains(holders, r.cfg.Node) || !r.trusted.suffice(holders, r.cfg.Copies) || !r.catalog.Accepted() {
 		return nil
 	}
 	return r.local.demote(d, lastUse)

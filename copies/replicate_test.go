@@ -45,6 +45,24 @@ func TestReplicateStoresABlobOnItsReplicaNodes(t *testing.T) {
 	}
 }
 
+// The farm has started again with an empty catalog, and a client pushes a layer of an earlier image. The replica nodes are new hosts.
+// Their garbage collection deletes the layer once a member has removed the new link.
+func TestAPushDemotesNoCopyThatBelongsToAnotherCatalog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 5, nil, nil)
+		f.catalog.foreign.Store(true)
+		raw := data(1, 1000)
+		earlier := f.order(oci.FromBytes(oci.SHA256, raw))[4]
+		d := f.put(raw, earlier)
+		if err := earlier.Replicate(t.Context(), d, nil); err != nil {
+			t.Fatalf("Replicate = %v; want nil", err)
+		}
+		if got := f.holders(d); !slices.Contains(got, earlier.id) {
+			t.Errorf("the blob is on %v; want it on %s too", got, earlier.id)
+		}
+	})
+}
+
 func TestReplicateWithFewerNodesThanCopies(t *testing.T) {
 	for _, c := range []struct {
 		nodes, up int
