@@ -112,10 +112,11 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 }
 
 // accepts reports whether the hosted blobs of the catalog with the ID old may belong to c from now on. That is so after Release, when
-// nothing is hosted, and when an operator has replaced old by c. Otherwise c must link at least half of the blobs. That is not enough
-// for a catalog that was founded empty, unless old is unknown: any member could push so many blobs. accepts fails when c has no quorum.
+// old is "" or nothing is hosted, and when an operator has replaced old by c. Otherwise c must link at least half of the blobs.
+// That is not enough for a catalog that was founded empty, unless old is unknown: any member could push so many blobs. accepts fails
+// when c has no quorum.
 func (g *CatalogGuard) accepts(ctx context.Context, c GuardedCatalog, old string) (bool, error) {
-	if old == anyCatalog {
+	if old == "" || old == anyCatalog { // with "", all blobs arrived after the start, and a member may have sent them
 		return true, nil
 	}
 	half, err := g.linksHalf(ctx, c)
@@ -124,7 +125,7 @@ func (g *CatalogGuard) accepts(ctx context.Context, c GuardedCatalog, old string
 		return false, err
 	case !half:
 		return c.Replaces(ctx, old)
-	case old == "" || old == unknownCatalog || g.store.Usage().Hosted == 0:
+	case old == unknownCatalog || g.store.Usage().Hosted == 0:
 		return true, nil
 	}
 	return c.IsReplacement(ctx)

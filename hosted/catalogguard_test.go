@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"testing"
 
+	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/hosted"
 	"github.com/pullonce/pullonce/oci"
@@ -58,6 +59,22 @@ func TestPushesMakeNoEmptyCatalogAccepted(t *testing.T) {
 	checkOnce(t, guard, founded.Catalog)
 	if err := guard.Check(founded.ID()); err != nil {
 		t.Errorf("Check of a restored catalog that links the blob = %v; want nil", err)
+	}
+}
+
+// A member sends a new node a blob without a link, before the guard's first check. The node restarts later.
+func TestABlobOfAMemberKeepsNoNewNodeFromAcceptingItsCatalog(t *testing.T) {
+	_, f := newRegistry(t)
+	dir, raw := t.TempDir(), []byte("nobody has pushed this")
+	guard := hosted.OpenCatalogGuard(dir, f.store, slog.New(slog.DiscardHandler))
+	if err := f.store.Put(t.Context(), oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{Hosted: true}); err != nil {
+		t.Fatal(err)
+	}
+	checkOnce(t, guard, f.Catalog)
+	reopened := hosted.OpenCatalogGuard(dir, f.store, slog.New(slog.DiscardHandler))
+	checkOnce(t, reopened, f.Catalog)
+	if err := reopened.Check(f.ID()); err != nil {
+		t.Errorf("Check of the farm's catalog after a restart = %v; want nil", err)
 	}
 }
 
