@@ -23,6 +23,10 @@ const catchUpAtOnce = 128
 // accepted this State would ignore all revocations of the new catalog with lower epochs.
 const skippedEpochs = 100_000
 
+// skipEvery is how often a node skips epochs in an older catalog without NoteNewCatalog. Two catalogs of one farm would otherwise
+// overtake each other until no epoch is left.
+const skipEvery = 24 * time.Hour
+
 // skipEpochs raises the epoch of the farm's record f by skippedEpochs, and makes all members renew. The caller stores f.
 func skipEpochs(f *trustpb.FarmRecord) {
 	f.Epoch += skippedEpochs

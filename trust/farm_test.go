@@ -44,6 +44,7 @@ type virtualFarm struct {
 	forgedEpoch uint64                     // what gossip lists as the epoch of silent nodes
 	isolated    map[string]bool            // nodes that know nobody by gossip
 	catalog     map[string]Entry
+	ownCatalogs map[string]map[string]Entry // of nodes that do not use catalog, by node
 	index       uint64
 	leaderAhead time.Duration // of the clock of the catalog's leader
 	reads       atomic.Int64  // of the catalog
@@ -420,6 +421,14 @@ func (c nodeCatalog) quorum() error {
 	return nil
 }
 
+// entries returns the content of the node's catalog. The caller holds virtualFarm.mu.
+func (c nodeCatalog) entries() map[string]Entry {
+	if own := c.n.farm.ownCatalogs[c.n.id]; own != nil {
+		return own
+	}
+	return c.n.farm.catalog
+}
+
 // Get implements Catalog.
 func (c nodeCatalog) Get(_ context.Context, key string) ([]byte, uint64, error) {
 	if err := c.quorum(); err != nil {
@@ -429,7 +438,7 @@ func (c nodeCatalog) Get(_ context.Context, key string) ([]byte, uint64, error) 
 	f.reads.Add(1)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	e := f.catalog[key]
+	e := c.entries()[key]
 	return bytes.Clone(e.Value), e.Index, nil
 }
 
@@ -443,9 +452,9 @@ func (c nodeCatalog) List(_ context.Context, prefix string) ([]Entry, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	var list []Entry
-	for _, key := range slices.Sorted(maps.Keys(f.catalog)) {
+	for _, key := range slices.Sorted(maps.Keys(c.entries())) {
 		if strings.HasPrefix(key, prefix) {
-			list = append(list, f.catalog[key])
+			list = append(list, c.entries()[key])
 		}
 	}
 	return list, nil
@@ -475,15 +484,15 @@ func (c nodeCatalog) Swap(_ context.Context, key string, value []byte, ifIndex u
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.catalog[key].Index != ifIndex {
+	if c.entries()[key].Index != ifIndex {
 		return 0, ErrChanged
 	}
 	f.index++
 	if len(value) == 0 {
-		delete(f.catalog, key)
+		delete(c.entries(), key)
 		return 0, nil
 	}
-	f.catalog[key] = Entry{key, bytes.Clone(value), f.index}
+	c.entries()[key] = Entry{key, bytes.Clone(value), f.index}
 	return f.index, nil
 }
 

@@ -75,3 +75,22 @@ func TestAHeldBackStateBringsNoGossipKeyOfARevokedNodeBackForGood(t *testing.T) 
 		}
 	})
 }
+
+func TestTwoCatalogsOfOneFarmDoNotUseUpItsEpochs(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(2, "a", "b", "c")
+		second := farm.backup()
+		farm.mu.Lock()
+		farm.ownCatalogs = map[string]map[string]Entry{"b": second}
+		farm.mu.Unlock()
+		all[0].NoteNewCatalog()
+		time.Sleep(time.Second) // catalogs with the same epoch notice no difference
+		all[1].NoteNewCatalog()
+		for range 60 {
+			time.Sleep(10 * time.Second)
+			if skips := all[2].State().Epoch / skippedEpochs; skips > 4 {
+				t.Fatalf("the catalogs have skipped epochs %d times; want at most twice each", skips)
+			}
+		}
+	})
+}

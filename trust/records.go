@@ -9,6 +9,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -27,7 +28,10 @@ const (
 var errBadRecord = errors.New("not a valid record of this kind")
 
 // records reads and changes the records that the catalog keeps of the farm's trust.
-type records struct{ catalog Catalog }
+type records struct {
+	catalog Catalog
+	skipped *atomic.Int64 // when restore has last skipped epochs, in Unix seconds of this node's clock
+}
 
 // message is implemented by the pointer to each generated type T.
 type message[T any] interface {
@@ -262,11 +266,13 @@ func addRevocation(f *trustpb.FarmRecord, r *trustpb.Revocation, limit int) erro
 // When the catalog is as new as known or belongs to another farm, nothing changes.
 // Before it changes an older record, it deletes the tokens and keys that revoked nodes may know; see deleteOutdated.
 // It restores missing node keys from the copy on disk, and revokes the nodes of State.missedBy again. It calls skipEpochs,
-// except for a new farm and in mode FromFiles. restore returns the catalog's record.
+// except for a new farm and in mode FromFiles. For an existing record it does so at most once in skipEvery.
+// restore returns the catalog's record.
 // It fails when the copy cannot be read or the catalog does not answer.
 func (r records) restore(ctx context.Context, keys *nodeKeys, s *signer, known State) (*trustpb.FarmRecord, error) {
-	return r.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
-		if known.Epoch <= f.GetEpoch() || exists && !bytes.Equal(f.GetCas().GetRoot(), known.Root) {
+	maySkip, skipped := time.Since(time.Unix(r.skipped.Load(), 0)) >= skipEvery, false
+	f, err := r.changeFarm(ctx, func(f *trustpb.FarmRecord, exists bool) (edit, error) {
+		if skipped = false; known.Epoch <= f.GetEpoch() || exists && !bytes.Equal(f.GetCas().GetRoot(), known.Root) {
 			return keep, nil
 		}
 		now, err := r.catalog.Now(ctx)
@@ -290,7 +296,8 @@ func (r records) restore(ctx context.Context, keys *nodeKeys, s *signer, known S
 		if s == nil {
 			return put, nil
 		}
-		if known.Epoch > 1 { // otherwise the farm is being founded
+		f.Replaced = max(f.GetReplaced(), known.Replaced)
+		if skipped = known.Epoch > 1 && (maySkip || !exists); skipped { // with epoch 1 the farm is being founded
 			skipEpochs(f)
 		}
 		if exists {
@@ -312,6 +319,10 @@ func (r records) restore(ctx context.Context, keys *nodeKeys, s *signer, known S
 		}
 		return put, revokeAgain(f, missed, Revocation{At: now, Epoch: f.GetEpoch()})
 	})
+	if err == nil && skipped {
+		r.skipped.Store(time.Now().Unix())
+	}
+	return f, err
 }
 
 // deleteOutdated deletes all join tokens from a catalog that is older than known, and the keys that readmitted nodes had

@@ -29,6 +29,7 @@ import (
 	"log/slog"
 	"net"
 	"path/filepath"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -122,7 +123,7 @@ func Open(cfg Config, deps Dependencies, log *slog.Logger) (*Trust, error) {
 	}
 	t := &Trust{log: log, mode: cfg.Mode, credentials: creds, ca: openCAStore(dir, creds, log)}
 	t.transport = newTransport(cfg, creds, connections, log)
-	records := records{deps.Catalog}
+	records := records{catalog: deps.Catalog, skipped: new(atomic.Int64)}
 	members := &memberClient{self: creds.id, deps: deps}
 	join := newJoinClient(creds, t.transport)
 	t.nodeKeys = &nodeKeys{cfg: cfg, records: records, membership: deps.Membership, dir: dir, log: log}
