@@ -238,8 +238,12 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 	}
 	now := visibility{Kind: tracker.Public, At: time.Now()}
 	err = m.fetchTarget(ctx, client.As(upstream.Anonymous()), repo, target)
+	shared := m.upstreams.isShared(repo) && client.HasCredentials(repo.Path)
+	limited := shared && before.FarmMayRead && isRateLimited(err) && !isList(target)
 	switch {
 	case err == nil:
+	case limited: // the farm's credential has its own limit
+		now.Kind = before.Kind
 	case isMissing(err):
 		now.Kind = tracker.Hidden
 	case isRefused(err):
@@ -247,9 +251,9 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 	default:
 		return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
 	}
-	if !now.public() && m.upstreams.isShared(repo) && client.HasCredentials(repo.Path) {
+	if !now.public() && shared {
 		err := probe(ctx, client.As(upstream.Farm()), repo, target)
-		couldRead := before.FarmMayRead && age(before.At) < maxVisibilityAge
+		couldRead := limited || before.FarmMayRead && age(before.At) < maxVisibilityAge
 		if err != nil && !isRefused(err) && couldRead && !isList(target) { // a missing tag must not close the repository
 			return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
 		}

@@ -117,3 +117,17 @@ func TestAMissingTagDoesNotCloseASharedRepository(t *testing.T) {
 		f.check("the next pull", err, nil)
 	})
 }
+
+// The farm's credential has its own limit.
+func TestATagOfASharedRepositoryMovesWhileAnonymousRequestsAreRateLimited(t *testing.T) {
+	for node := range 3 {
+		afterSharedPull(t, func(f *farm, _ oci.Digest) {
+			want := f.put(privateRepo, "latest", "moved")
+			time.Sleep(2 * tagTTL)
+			f.limitOnce(latest)
+			if got, err := f.pull(node, "", privateRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("a pull at node %d = %s, %v; want %s", node, got.Digest, err, want)
+			}
+		})
+	}
+}
