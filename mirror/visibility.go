@@ -121,10 +121,12 @@ func objectOf(repo oci.Repository, target access.Target) oci.Repository {
 
 // addPrivateRead records that this node may have content of repo that needs a credential. From then on, an anonymous answer counts for
 // its own target only, and an earlier FarmMayRead no longer counts. The record goes to disk at once, and then once in
-// writeVisibilityEvery.
+// writeVisibilityEvery. It also goes to disk whenever it ends a FarmMayRead.
 func (vs *visibilities) addPrivateRead(repo oci.Repository) {
 	before, now := vs.lastPrivateRead(repo), privateRead{time.Now()}
-	if vs.reads.set(repo, now); before.Before(now.At.Truncate(writeVisibilityEvery)) {
+	vs.reads.set(repo, now)
+	v, _, _ := vs.get(repo)
+	if before.Before(now.At.Truncate(writeVisibilityEvery)) || v.FarmMayRead && v.At.After(before) && vs.isShared(repo) {
 		vs.reads.write(repo, now)
 	}
 }
