@@ -51,7 +51,7 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (i
 	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
 	outcomes := o.agent.askAll(ctx, o.members(nil), callListStored, q)
 	for _, r := range outcomes {
-		all.add(r.id, r.Images, o.agent.parts.Trusted(r.id))
+		all.add(r.id, listReply(r.Images, q).Images, o.agent.parts.Trusted(r.id)) // a hostile member ignores q
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted }) // only the catalog knows them
 	if kind != imageapi.Cached {

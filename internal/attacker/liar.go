@@ -12,6 +12,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
+	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
@@ -34,6 +35,7 @@ func (a *Attacker) Lie(l net.Listener, node *Target, forged Forgery) {
 	catalogpb.RegisterCatalogServer(s, liar)
 	copiespb.RegisterCopiesServer(s, liar)
 	peerspb.RegisterPeersServer(s, liar)
+	rolloutpb.RegisterRolloutServer(s, liar)
 	trackerpb.RegisterTrackerServer(s, liar)
 	transferpb.RegisterTransferServer(s, liar)
 	trustpb.RegisterTrustServer(s, liar)
@@ -46,6 +48,7 @@ type liar struct {
 	catalogpb.UnimplementedCatalogServer
 	copiespb.UnimplementedCopiesServer
 	peerspb.UnimplementedPeersServer
+	rolloutpb.UnimplementedRolloutServer
 	trackerpb.UnimplementedTrackerServer
 	transferpb.UnimplementedTransferServer
 	trustpb.UnimplementedTrustServer
@@ -99,6 +102,11 @@ func (l *liar) Announce(_ context.Context, q *trackerpb.AnnounceRequest) (*track
 
 func (l *liar) MayDrop(_ context.Context, q *trackerpb.MayDropRequest) (*trackerpb.MayDropReply, error) {
 	return &trackerpb.MayDropReply{Digests: q.GetDigests()}, nil
+}
+
+// ListStored returns the forged manifest, whichever image the caller asks about. Its repository comes first in a sorted list.
+func (l *liar) ListStored(context.Context, *rolloutpb.Document) (*rolloutpb.Document, error) {
+	return &rolloutpb.Document{Json: []byte(`{"images":[{"name":"docker.io/0/forged@` + l.forged.Digest + `","bytes":1}]}`)}, nil
 }
 
 func (l *liar) Register(stream transferpb.Transfer_RegisterServer) error {

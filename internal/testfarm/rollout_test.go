@@ -399,6 +399,24 @@ func TestAMemberNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 	}
 }
 
+// An operator deploys the name by digest that p2pctl image inspect prints for a tag.
+func TestAMemberAddsNoImageToTheInspectionOfAnother(t *testing.T) {
+	t.Parallel()
+	a := stealMember(t)
+	want := image(t, a.farm, 1491, web, "stable", 2048)
+	if r := a.honest[0].Ask(t.Context(), http.MethodGet, web+"/manifests/stable", acceptAll...); r.Status != http.StatusOK {
+		t.Fatalf("GET of the manifest = %d; want 200", r.Status)
+	}
+	var r imageapi.Result
+	a.farm.Eventually("all members answer", func() bool {
+		r = operate(t, a.farm, imageapi.Inspect, webStable, imageapi.Request{})
+		return len(r.Failed) == 0
+	})
+	if len(r.Images) != 1 || r.Images[0].Name.Digest.String() != want.Digest.String() {
+		t.Errorf("inspect %s = %+v; want only %s", webStable, r.Images, want.Digest)
+	}
+}
+
 // A member makes a node cache the manifests of its own public repository, and then asks for the list of images.
 func TestManyIndexesOfTheSameManifestsDoNotFillTheMemoryOfAList(t *testing.T) { //nolint:paralleltest // it counts the allocations of the process
 	f := trusted(t, 2)
