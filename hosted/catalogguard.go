@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -22,7 +23,7 @@ const (
 	guardFile = "hosted-catalog"
 	// unknownCatalog stands for the ID when the file is lost.
 	unknownCatalog = "unknown"
-	// anyCatalog stands for the ID after the node has left its farm: the next catalog decides which content is kept.
+	// anyCatalog stands for the ID on a new node, and after the node has left its farm: the next catalog decides which content is kept.
 	anyCatalog = "none"
 	// guardInterval is the time between two checks of the catalog.
 	guardInterval = 2 * time.Second
@@ -44,13 +45,20 @@ type CatalogGuard struct {
 
 // OpenCatalogGuard returns a guard that knows which catalog the hosted blobs in store belong to. It reads that from a
 // file in the data directory dir. When there are hosted blobs but the file is missing or unreadable, they belong to an
-// unknown catalog. When there are none, any catalog is accepted.
+// unknown catalog. When there are none, any catalog is accepted. OpenCatalogGuard then records that if the file is missing,
+// and logs a warning when it cannot.
 func OpenCatalogGuard(dir string, store *blobstore.Store, log *slog.Logger) *CatalogGuard {
 	g := &CatalogGuard{path: filepath.Join(dir, guardFile), store: store, log: log}
+	raw, err := os.ReadFile(g.path)
 	if store.Usage().Hosted == 0 {
+		// Without the file, a restart would take the blobs that a member sends meanwhile for the content of a lost catalog.
+		if errors.Is(err, fs.ErrNotExist) {
+			if err := g.Release(); err != nil {
+				log.Warn("a restart may make this node refuse its first catalog", slog.Any("error", err))
+			}
+		}
 		return g
 	}
-	raw, err := os.ReadFile(g.path)
 	if g.id = strings.TrimSpace(string(raw)); err != nil || g.id == "" {
 		g.id = unknownCatalog
 	}

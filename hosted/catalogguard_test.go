@@ -78,6 +78,21 @@ func TestABlobOfAMemberKeepsNoNewNodeFromAcceptingItsCatalog(t *testing.T) {
 	}
 }
 
+// A member keeps a new node from finding the others, and sends it a blob without a link. The operator restarts the node.
+func TestANewNodeAcceptsItsFirstCatalogAlthoughItRestartsWithABlobOfAMember(t *testing.T) {
+	_, f := newRegistry(t)
+	dir, raw := t.TempDir(), []byte("nobody has pushed this")
+	hosted.OpenCatalogGuard(dir, f.store, slog.New(slog.DiscardHandler))
+	if err := f.store.Put(t.Context(), oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{Hosted: true}); err != nil {
+		t.Fatal(err)
+	}
+	reopened := hosted.OpenCatalogGuard(dir, f.store, slog.New(slog.DiscardHandler))
+	checkOnce(t, reopened, f.Catalog)
+	if err := reopened.Check(f.ID()); err != nil {
+		t.Errorf("Check of the farm's catalog after a restart = %v; want nil", err)
+	}
+}
+
 // TestOnlyACatalogThatLinksTheHostedContentIsAccepted hosts a blob and shows the guard the farm's catalog, and then an empty one.
 func TestOnlyACatalogThatLinksTheHostedContentIsAccepted(t *testing.T) {
 	r, f := newRegistry(t)
