@@ -100,30 +100,36 @@ func (o adminBackend) PrepareRepair(ctx context.Context, lost []string) error {
 	return nil
 }
 
-// RestoreCatalog founds a new catalog on this node from a backup, and calls finishRepair. It fails when the backup is damaged, and
+// RestoreCatalog founds a new catalog on this node from a backup, by replaceCatalog. It fails when the backup is damaged, and
 // without force also while the farm's catalog has a leader.
 func (o adminBackend) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error {
-	return adminError(o.finishRepair(ctx, o.n.catalog.Restore(ctx, backup, force)))
+	return adminError(o.replaceCatalog(ctx, func() error { return o.n.catalog.Restore(ctx, backup, force) }))
 }
 
 // BootstrapCatalog founds a new catalog on this node with the content of its replica, for a farm whose other voters do not come
-// back, and calls finishRepair. It fails while the farm's catalog has a leader, and when this node has no replica.
+// back. It uses replaceCatalog. It fails while the farm's catalog has a leader, and when this node has no replica.
 func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
-	return adminError(o.finishRepair(ctx, o.n.catalog.Bootstrap(ctx)))
+	return adminError(o.replaceCatalog(ctx, func() error { return o.n.catalog.Bootstrap(ctx) }))
 }
 
-// finishRepair pauses garbage collection after a catalog was replaced, so that an operator has time to notice missing names. It makes
-// members store their keys again, and waits for some seconds until the catalog has the present trust state. It returns err, the result
-// of the replacement, and does nothing when err is not nil.
-func (o adminBackend) finishRepair(ctx context.Context, err error) error {
+// replaceCatalog calls replace, which founds a new catalog, and returns its error. A new catalog skips epochs and makes members
+// store their keys again, also after an error or a crash. After success, replaceCatalog pauses garbage collection, so that an operator
+// has time to notice missing names. It then waits for some seconds until the catalog has the present trust state.
+func (o adminBackend) replaceCatalog(ctx context.Context, replace func() error) error {
+	t, old, done := o.n.trust, o.n.catalog.ID(), func(bool) {}
+	hasCA := t != nil && t.Mode() == trust.Auto
+	if hasCA {
+		done = t.ExpectNewCatalog()
+	}
+	err := replace()
+	done(o.n.catalog.ID() != old)
 	if err != nil {
 		return err
 	}
 	if err := o.n.hosted.PauseCollection(ctx); err != nil {
 		o.n.log.Warn("regular collections of unused blobs go on", slog.Any("error", err))
 	}
-	if t := o.n.trust; t != nil && t.Mode() == trust.Auto {
-		t.NoteNewCatalog()
+	if hasCA {
 		if err := t.AwaitCatalog(ctx); err != nil {
 			o.n.log.Warn("the new catalog does not have the farm's trust state yet", slog.Any("error", err))
 		}
@@ -132,7 +138,7 @@ func (o adminBackend) finishRepair(ctx context.Context, err error) error {
 }
 
 // RecoverCatalog replaces the catalog by one that is rebuilt from the recovery notes beside hosted manifests on all members.
-// It keeps the farm's users and rights, and calls finishRepair. It skips damaged notes, and reports members that do
+// It keeps the farm's users and rights, and uses replaceCatalog. It skips damaged notes, and reports members that do
 // not answer. It fails when this node is not trusted. Without how.Force, it fails while the current catalog works. Without
 // how.WithoutUsers, it fails with adminapi.ErrUsersUnknown when no replica of the old catalog can be reached.
 func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery) (adminapi.RecoveryReport, error) {
@@ -143,8 +149,12 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	}
 	gathered, err := o.n.copies.ManifestNotes(ctx)
 	silent := copies.NodeErrors(err)
-	r, err := o.n.catalog.Recover(ctx, o.n.believedNotes(gathered, how.Accept), how.Force, saved...)
-	if err = o.finishRepair(ctx, err); err != nil {
+	var r state.Recovered
+	err = o.replaceCatalog(ctx, func() (err error) {
+		r, err = o.n.catalog.Recover(ctx, o.n.believedNotes(gathered, how.Accept), how.Force, saved...)
+		return err
+	})
+	if err != nil {
 		return adminapi.RecoveryReport{}, adminError(err)
 	}
 	out := adminapi.RecoveryReport{Manifests: r.Manifests, Tags: r.Tags, Asked: len(o.n.directory.Others()) + 1}

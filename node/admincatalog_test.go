@@ -97,6 +97,42 @@ func TestAReplacedCatalogPausesCollections(t *testing.T) {
 	}
 }
 
+// An interruptedContext ends when a node has another catalog than old. It calls interrupted before it reports that.
+type interruptedContext struct {
+	context.Context
+	n           *Node
+	old         string
+	interrupted func()
+}
+
+func (c interruptedContext) Done() <-chan struct{} {
+	if c.n.catalog.ID() != c.old {
+		c.interrupted()
+	}
+	return c.Context.Done()
+}
+
+// The command ends before the new catalog has a leader. That catalog has the node's trust state, so it does not look new.
+func TestAnInterruptedRestoreSkipsEpochs(t *testing.T) {
+	n := runNodeWith(t, trust.Auto)
+	var backup bytes.Buffer
+	if err := errors.Join(n.trust.AwaitCatalog(t.Context()), n.catalog.Backup(t.Context(), &backup)); err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	old := n.catalog.ID()
+	err := adminBackend{n}.RestoreCatalog(interruptedContext{ctx, n, old, cancel}, &backup, true)
+	if n.catalog.ID() == old {
+		t.Fatalf("RestoreCatalog = %v, and the catalog is the same; want a new one", err)
+	}
+	for end := time.Now().Add(3 * time.Minute); n.trust.State().Replaced == 0; time.Sleep(time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("epoch after RestoreCatalog has returned %v = %d; want skipped epochs", err, n.trust.State().Epoch)
+		}
+	}
+}
+
 // TestRecoverLeavesOutRefusedManifests pushes a manifest without its blobs. Its recovery note is stored before the push is refused.
 func TestRecoverLeavesOutRefusedManifests(t *testing.T) {
 	n := runNode(t)

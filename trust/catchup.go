@@ -117,11 +117,33 @@ func (r *replica) answerState(certificate []byte) (*trustpb.Reply, error) {
 // members renew their certificates, also after a restart. Without this call, a node recognizes only a catalog with an older State as
 // new. When the note cannot be written to disk, NoteNewCatalog logs a warning.
 func (r *replica) NoteNewCatalog() {
+	r.writeCatalogNote()
+	r.newCatalog.Store(true)
+	r.syncSoon()
+}
+
+// ExpectNewCatalog writes the note of NoteNewCatalog before this node replaces the catalog, so that a crash cannot lose it. The note
+// has no effect before a restart. The caller must call done after the attempt. done calls NoteNewCatalog if replaced is true, and
+// otherwise deletes the note, unless there was one before. Errors of the disk are only logged.
+func (r *replica) ExpectNewCatalog() (done func(replaced bool)) {
+	pending := r.creds.dir.find(newCatalogFile) != ""
+	r.writeCatalogNote()
+	return func(replaced bool) {
+		if replaced {
+			r.NoteNewCatalog()
+		} else if !pending && !r.newCatalog.Load() {
+			if err := r.creds.dir.remove(newCatalogFile); err != nil {
+				r.log.Warn("a restart will make all members renew their certificates", slog.Any("error", err))
+			}
+		}
+	}
+}
+
+// writeCatalogNote creates newCatalogFile, and logs a warning when it cannot.
+func (r *replica) writeCatalogNote() {
 	if err := r.creds.dir.write(newCatalogFile, nil); err != nil {
 		r.log.Warn("a restart may keep members from learning of the new catalog", slog.Any("error", err))
 	}
-	r.newCatalog.Store(true)
-	r.syncSoon()
 }
 
 // announceNewCatalog calls skipEpochs for the farm's record, after NoteNewCatalog. It then sends the State to all

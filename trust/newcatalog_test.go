@@ -7,7 +7,7 @@ import (
 )
 
 func TestANewCatalogSkipsEpochsAlthoughItsNodeRestarts(t *testing.T) {
-	for _, kind := range []string{"empty", "older", "present"} {
+	for _, kind := range []string{"empty", "older", "present", "interrupted"} {
 		t.Run(kind, func(t *testing.T) {
 			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
 				all := farm.start(1, "a", "b")
@@ -27,6 +27,9 @@ func TestANewCatalogSkipsEpochsAlthoughItsNodeRestarts(t *testing.T) {
 				case "present":
 					catalog = farm.backup()
 					a.NoteNewCatalog()
+				case "interrupted": // the node crashes before the replacement returns
+					catalog = farm.backup()
+					a.ExpectNewCatalog()
 				}
 				farm.restore(catalog, "a")
 				a = a.restart()
@@ -43,6 +46,20 @@ func TestANewCatalogSkipsEpochsAlthoughItsNodeRestarts(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestARefusedReplacementOfTheCatalogSkipsNoEpochs(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		done := a.ExpectNewCatalog()
+		time.Sleep(5 * time.Minute)
+		done(false)
+		a = a.restart()
+		time.Sleep(5 * time.Minute)
+		if got := a.State().Epoch; got >= skippedEpochs {
+			t.Errorf("epoch = %d; want less than %d", got, skippedEpochs)
+		}
+	})
 }
 
 func TestAHeldBackStateBringsNoGossipKeyOfARevokedNodeBackForGood(t *testing.T) {
