@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/catalog/state"
@@ -149,6 +150,10 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	}
 	gathered, err := o.n.copies.ManifestNotes(ctx)
 	silent := copies.NodeErrors(err)
+	// A member can delay its notes for minutes. A catalog that still works may have other users and rights by now.
+	if latest, err := o.n.catalog.Settings(ctx, access.Keys, false); err == nil {
+		saved = latest
+	}
 	var r state.Recovered
 	err = o.replaceCatalog(ctx, func() (err error) {
 		r, err = o.n.catalog.Recover(ctx, o.n.believedNotes(gathered, how.Accept), how.Force, saved...)
