@@ -33,5 +33,16 @@ func TestAPrivateReadEndsAnAnswerAboutASharedRepositoryAcrossARestart(t *testing
 		if v, _, _ := start().getFor(repo, access.Target{Blob: oci.FromBytes(oci.SHA256, nil)}); v.FarmMayRead {
 			t.Error("the answer from before the last private read counts again after a restart")
 		}
+
+		repo.Path = "team/late"
+		seen.addPrivateRead(repo)
+		time.Sleep(time.Second)
+		late := visibility{Kind: tracker.Private, FarmMayRead: true, At: time.Now()}
+		time.Sleep(time.Second)
+		seen.addPrivateRead(repo)
+		seen.set(repo, late)
+		if v, _, _ := start().getFor(repo, access.Target{Blob: oci.FromBytes(oci.SHA256, nil)}); v.FarmMayRead {
+			t.Error("an answer that a private read has overtaken counts after a restart")
+		}
 	})
 }

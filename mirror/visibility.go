@@ -200,9 +200,13 @@ func (vs *visibilities) set(repo oci.Repository, v visibility) {
 	}
 	vs.cache.set(repo, r)
 	vs.mu.Unlock()
-	if write {
-		vs.cache.write(repo, r)
+	if !write {
+		return
 	}
+	if read := vs.lastPrivateRead(repo); v.FarmMayRead && !read.Before(v.At) { // the read must end v after a restart too
+		vs.reads.write(repo, privateRead{read})
+	}
+	vs.cache.write(repo, r)
 }
 
 // retryLater makes the cached visibility of repo count as fresh for retryVisibilityAfter. Call it when the upstream does not answer.
