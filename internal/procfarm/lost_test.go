@@ -116,7 +116,7 @@ func TestTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T) {
 	}))
 	for _, command := range documentedCommands(t, "When most voters never come back") {
 		for _, id := range lost {
-			args := strings.Fields(strings.ReplaceAll(command, "NODE", id))
+			args := strings.Fields(strings.NewReplacer("NODE", id, "ID,ID", strings.Join(lost, ",")).Replace(command))
 			if out, err := left.Control(ctx, p2pctl, args[1:]...).CombinedOutput(); err != nil {
 				t.Fatalf("%s: %v\n%s", args, err, out)
 			}
