@@ -101,7 +101,7 @@ func (c *Catalog) follow(ctx context.Context) error {
 		}
 		c.updateOutage()
 		c.outage.save()
-		c.rightsIndex()
+		c.rightsIndex() // updates the record, also while no client asks
 		c.rights.save()
 		c.voters.rememberLeader()
 		c.voters.wake()

@@ -89,7 +89,7 @@ func (u *unlinkedCopies) forget(digests ...oci.Digest) {
 	}
 }
 
-// has reports whether an ordinary member uses blob d, so that its push may be about to link it.
+// has reports whether an ordinary member has recently sent or offered blob d. That member's push may still link d in the catalog.
 func (u *unlinkedCopies) has(d oci.Digest) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -258,9 +258,8 @@ func (u *unlinkedCopies) soonFree(ctx context.Context, from string) int64 {
 	return bytes
 }
 
-// MakeRoom frees disk space for the upload of a client, which goes before the blobs that ordinary members bring. It
-// cancels their transfers, or waits until blobs that nobody links become cached ones. It blocks for up to makeRoomTimeout,
-// and reports whether it has freed any space.
+// MakeRoom frees disk space for a client's upload, and reports whether it has freed any. It cancels incoming transfers of ordinary
+// members. If there are none, it waits until their blobs without a link become cached ones. It blocks for up to makeRoomTimeout.
 func (r *Replicator) MakeRoom(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, makeRoomTimeout)
 	defer cancel()

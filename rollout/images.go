@@ -136,7 +136,8 @@ func (o *Operator) beginHosted(ctx context.Context, q imageapi.Request) (oci.Ima
 	return images[0], nil
 }
 
-// History returns the digests that the first tag in q.Images has had, and its pin. The tag must be hosted.
+// History returns the earlier and present digests of the first tag in q.Images, and the tag's pin. It fails as beginHosted does,
+// and when the catalog does not answer.
 func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	image, err := o.beginHosted(ctx, q)
 	if err != nil {

@@ -137,7 +137,7 @@ type writeStatus struct {
 	cause string // why the last write failed, or ""
 }
 
-// newWriteStatus returns a writeStatus for the state that what names in alarms.
+// newWriteStatus returns a writeStatus without a failure. The argument what is the name of the written data in alarms and logs.
 func newWriteStatus(what string, log *slog.Logger) *writeStatus {
 	return &writeStatus{what: what, log: log, retry: make(chan struct{}, 1)}
 }

@@ -99,8 +99,8 @@ func (s *state) restoreManifest(c NoteEntry, known map[string]bool) bool {
 	return put.apply(s) == nil
 }
 
-// restoreTags applies the latest entry in the entries for each tag: it sets the tag, or adds a tombstone for a deleted
-// one. It skips tags whose manifest is not in the state, and returns how many tags it has set.
+// restoreTags sets each tag as its latest entry says, and returns how many tags it has set. A deleted tag gets a tombstone.
+// It skips tags whose manifest is not in the state.
 func (s *state) restoreTags(entries []NoteEntry) int {
 	type claim struct {
 		NoteTag
