@@ -1,0 +1,68 @@
+package mirror_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/oci"
+)
+
+// The tests in this file show the bounds of limits that docs/security.md lists under "What is not protected".
+
+func TestAPrivateReadOfAMemberClosesPublicContentOnlyDuringAnOutage(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		secret, open := oci.Reference{Digest: f.put(privateRepo, "latest", "")}, oci.Reference{Digest: f.put(privateRepo, "open", "open")}
+		_, err := f.askForTag("mallory", f.tokenOf("alice"), latest)
+		f.check("the question of a member with a valid token", err, nil)
+		f.registry.SetPublic(privateRepo.Path)
+		time.Sleep(3 * time.Hour)
+
+		fault := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		for _, ref := range []oci.Reference{secret, open} {
+			f.check("an anonymous client during an outage", f.allow(0, "", privateRepo, ref), oci.ErrUnauthorized)
+		}
+		f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
+		time.Sleep(time.Minute)
+		f.check("the public manifest after the outage", f.allow(0, "", privateRepo, open), nil)
+		f.check("the private manifest after the outage", f.allow(0, "", privateRepo, secret), oci.ErrUnauthorized)
+	})
+}
+
+func TestAUsedUpRateLimitKeepsTheLastDigestOfATagOnlyWhileItLasts(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		check := func(when string, want oci.Digest, stale bool) {
+			if got, err := f.pull(1, "", publicRepo, latest); err != nil || got.Digest != want || got.Stale != stale {
+				f.t.Errorf("pull %s = %s, stale %t, %v; want %s, stale %t", when, got.Digest, got.Stale, err, want, stale)
+			}
+		}
+		old := f.put(publicRepo, "latest", "old")
+		check("before the limit", old, false)
+		moved := f.put(publicRepo, "latest", "new")
+		fault := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 429})
+		time.Sleep(tagTTL + time.Second)
+		check("at the limit", old, true)
+		f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		time.Sleep(tagTTL + time.Second)
+		check("after the limit", moved, false)
+	})
+}
+
+func TestADeletedPrivateTagThatOnlyAMemberAskedForIsMarkedAsStaleDuringAnOutage(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		last, token := f.put(privateRepo, "latest", "withdrawn"), f.tokenOf("alice")
+		_, err := f.pull(0, "alice", privateRepo, latest)
+		f.check("the first pull", err, nil)
+		f.check("DeleteTag", f.registry.DeleteTag(privateRepo.Path, "latest"), nil)
+		time.Sleep(tagTTL + time.Second)
+		_, err = f.askForTag("bob", token, latest)
+		f.check("the question of a member", err, oci.ErrNotFound)
+
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		if got, err := f.pull(0, "alice", privateRepo, latest); err != nil || got.Digest != last || !got.Stale {
+			f.t.Errorf("pull of alice = %s, stale %t, %v; want %s, marked as stale", got.Digest, got.Stale, err, last)
+		}
+		f.check("an anonymous client", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
+	})
+}
