@@ -292,7 +292,7 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 	case !target.Blob.IsZero():
 		size, err := c.StatBlob(ctx, repo.Path, target.Blob)
 		if err == nil {
-			m.links.add(repo, target.Blob, size)
+			m.links.addDurably(repo, target.Blob, size)
 		}
 		return err
 	}

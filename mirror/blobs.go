@@ -122,6 +122,14 @@ func (m *Mirror) confirm(ctx context.Context, repo oci.Repository, d oci.Digest)
 	return err
 }
 
+// ReportLink asks the trusted node that owns the blob whether repo has it, so that this trusted node stores the link. It does not block,
+// and ignores errors.
+func (m *Mirror) ReportLink(ctx context.Context, repo oci.Repository, d oci.Digest) {
+	_ = start(ctx, &m.requests, "report "+link{repo, d}.String(), func(ctx context.Context) (int64, error) {
+		return m.statFromOwner(ctx, repo, d)
+	})
+}
+
 // StatBlob returns the size of a blob in bytes. It asks the blob's owner or the upstream if this node does not know the size.
 // It fetches the whole blob only when nobody gives a size, or a manifest and the upstream disagree. It fails with
 // oci.ErrNotFound when repo does not have the blob, and with oci.ErrUnavailable when neither the farm nor the upstream

@@ -61,6 +61,14 @@ func (l *links) add(repo oci.Repository, d oci.Digest, size int64) {
 	l.keep(link{repo, d}, confirmation{Size: size})
 }
 
+// addDurably stores a link as add does, and writes it to disk even if the blob is not there. Use it for a blob that other nodes keep:
+// they depend on this link during an outage of the upstream.
+func (l *links) addDurably(repo oci.Repository, d oci.Digest, size int64) {
+	if l.add(repo, d, size); !l.store.Linked(repo, d) {
+		l.confirmations.write(link{repo, d}, confirmation{Size: size})
+	}
+}
+
 // keep stores that a repository has a blob, as the upstream or the catalog has told this node: on disk if the blob is there,
 // and otherwise in memory. Disk errors are logged.
 func (l *links) keep(key link, c confirmation) {

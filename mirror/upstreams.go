@@ -310,7 +310,7 @@ func (u *Upstreams) StatBlob(ctx context.Context, r transfer.Reader, d oci.Diges
 	if err != nil {
 		return 0, err
 	}
-	u.links.add(repo, d, size)
+	u.links.addDurably(repo, d, size)
 	return size, nil
 }
 

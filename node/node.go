@@ -271,8 +271,9 @@ func (n *Node) openBlobs(context.Context) error {
 		return err
 	}
 	if n.engine, err = transfer.New(engine, transfer.Parts{
-		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: n.upstreams, Documents: lateMirror{n},
-		Connections: n.upstreams.Connections, Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) }, Credentials: n.upstreams.Credentials(),
+		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: reportingUpstream{n.upstreams, n},
+		Documents: lateMirror{n}, Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
+		Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) },
 	}, n.log); err != nil {
 		return err
 	}

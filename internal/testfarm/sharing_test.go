@@ -7,9 +7,11 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/internal/images"
 	"github.com/pullonce/pullonce/internal/testfarm"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/oci"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	"github.com/pullonce/pullonce/trust"
 )
 
@@ -39,21 +41,47 @@ func sharingFarm(t *testing.T) *testfarm.Farm {
 	return f
 }
 
-// Two members pull first. After the pull of only one, no trusted node may know that the repository has a layer (ADR 19).
-func TestOrdinaryMembersPullASharedImageAlsoWithoutTheUpstream(t *testing.T) {
+// The member reads the layers that it owns from the upstream itself. No other node believes its word that the repository has them.
+func TestAnImageThatOneOrdinaryMemberHasPulledIsServedWithoutTheUpstream(t *testing.T) {
 	t.Parallel()
-	f := sharingFarm(t)
-	image(t, f, 6100, secretRepo, "latest", mib, mib, mib, 3000)
-	for _, n := range f.Nodes[1:] {
-		if err := pullImage(t.Context(), n, secretRepo, "latest"); err != nil {
-			t.Fatalf("pull at an ordinary member = %v; want nil", err)
-		}
+	for _, repo := range []string{"library/app", secretRepo} {
+		t.Run(repo, func(t *testing.T) {
+			t.Parallel()
+			f := sharingFarm(t)
+			trusted, member := f.Nodes[0], f.Nodes[2]
+			var pulled *images.Image
+			ownsLayer := func(l images.Blob) bool { return f.Owner(oci.MustDigest(l.Digest.String())) == member }
+			for seed := uint64(6110); pulled == nil || !slices.ContainsFunc(pulled.Layers, ownsLayer); seed++ {
+				pulled = image(t, f, seed, repo, "latest", mib, mib, mib, 3000)
+			}
+			if err := pullImage(t.Context(), member, repo, "latest"); err != nil {
+				t.Fatalf("pull at an ordinary member = %v; want nil", err)
+			}
+			awaitLinks(t, f, member, trusted, repo, pulled)
+			trusted.Restart()
+			f.Settle()
+			f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+			for i, n := range f.Nodes {
+				if err := pullImage(t.Context(), n, repo, "latest"); err != nil {
+					t.Errorf("pull at node %d while the upstream is down = %v; want nil", i, err)
+				}
+			}
+		})
 	}
-	f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
-	for i, n := range f.Nodes {
-		if err := pullImage(t.Context(), n, secretRepo, "latest"); err != nil {
-			t.Errorf("pull at node %d while the upstream is down = %v; want nil", i, err)
-		}
+}
+
+// awaitLinks blocks until the node at tells the node from that repo has all blobs of the image. The questions cause no request to the
+// upstream.
+func awaitLinks(t *testing.T, f *testfarm.Farm, from, at *testfarm.Node, repo string, i *images.Image) {
+	t.Helper()
+	target := at.Attacked(from.Steal())
+	for _, b := range i.Blobs() {
+		f.Eventually("the link to "+b.Digest.String(), func() bool {
+			reply, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
+				Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo, Reference: b.Digest.String(), CachedOnly: true,
+			})
+			return err == nil && reply.GetError() == nil
+		})
 	}
 }
 
