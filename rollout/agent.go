@@ -65,7 +65,7 @@ func (a *Agent) readPlan(ctx context.Context, known []byte) (catalog.Plan, error
 	return a.parts.Catalog.Plan(ctx, known)
 }
 
-// planChanged lets cached answers for newly pinned or warmed tags expire. Else an older digest could come back when a pin ends.
+// planChanged expires the cached digests of newly pinned or warmed tags. Otherwise an older digest could come back when a pin ends.
 func (a *Agent) planChanged(old, now *plan) {
 	for _, w := range now.Warms {
 		known := slices.ContainsFunc(old.Warms, func(o warm) bool { return o.Image == w.Image && o.Since.Equal(w.Since) })
@@ -132,14 +132,14 @@ func (a *Agent) liveMembers() map[string]bool {
 	return alive
 }
 
-// deleteExpiredWarms removes warms that have ended from the catalog, if this node leads it. Errors are left to the next call.
+// deleteExpiredWarms deletes expired warms from the catalog, if this node is its leader. It ignores errors: the next call tries again.
 func (a *Agent) deleteExpiredWarms(ctx context.Context) {
 	if slices.ContainsFunc(a.follower.latest().plan.Warms, func(w warm) bool { return expired(w.Until) }) {
 		_ = a.deleteWarms(ctx, func(w warm) bool { return expired(w.Until) })
 	}
 }
 
-// goals returns what the plan asks of this node.
+// goals returns the images that this node must fetch and keep for the plan p.
 func (a *Agent) goals(p *plan, self member.Member) map[goal]bool {
 	goals := map[goal]bool{}
 	for _, w := range p.Warms {

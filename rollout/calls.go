@@ -74,7 +74,7 @@ var (
 	callRetain       = call{name: "Retain", answer: (*Agent).retain, timeout: 10 * time.Minute}
 )
 
-// errorCodes has the errors that a caller can still recognize after a call.
+// errorCodes lists the errors that errors.Is still matches after they have come from another node.
 var errorCodes = []struct {
 	err  error
 	code codes.Code
@@ -166,7 +166,7 @@ func (a *Agent) ask(ctx context.Context, m member.Member, c call, q request) (r 
 	return r, err
 }
 
-// callError converts the error of a call to one for operators.
+// callError converts the gRPC error of a call into an error that operators can read.
 func callError(err error) error {
 	s := status.Convert(err)
 	if errors.Is(err, peers.ErrSilent) || slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled}, s.Code()) {

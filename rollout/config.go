@@ -16,9 +16,9 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// A Config describes this node, and what happens after pushes.
+// A Config holds this node's settings for pins, warm images, and actions after pushes.
 type Config struct {
-	// DownloadLimit is the limit of this node for bytes a second from peers, which reports name. 0 means none.
+	// DownloadLimit is this node's limit for downloads from peers, in bytes a second. It is only shown in reports. 0 means none.
 	DownloadLimit int64
 	// File stores this node's copy of the plan.
 	File string
@@ -33,11 +33,11 @@ type Config struct {
 	Patience time.Duration
 	// Poll is the time after which an idle node reads the plan again. Default 1 min.
 	Poll time.Duration
-	// OnPush says what follows the push of a tag. All rules that match apply. Default: none.
+	// OnPush lists the actions after the push of a tag. All rules that match apply. Default: none.
 	OnPush []PushRule
 }
 
-// A PushRule says what follows the push of a tag to some hosted repositories.
+// A PushRule describes the actions after a tag was pushed to a matching hosted repository.
 type PushRule struct {
 	Match   access.Pattern // of repositories, without the prefix
 	Warm    string         // hosts, as in imageapi.Request.Hosts; "" for none
@@ -55,7 +55,7 @@ type Members interface {
 	Members() []member.Member
 }
 
-// Parts are what an Agent and an Operator work with. All are needed.
+// Parts holds the dependencies of an Agent and an Operator. All are needed.
 type Parts struct {
 	Store     *blobstore.Store
 	Catalog   *catalog.Catalog

@@ -46,7 +46,7 @@ func readContent(read manifestReader, d oci.Digest, platforms []string) (content
 	return c, errors.Join(errs...)
 }
 
-// add adds one manifest with its blobs. Of an index, it returns the manifests for the platforms. It fails when read does, for an
+// add adds one manifest with its blobs. If it is an index, add returns the manifests for the platforms. It fails when read does, for an
 // invalid manifest, and with errNoPlatform.
 func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]oci.Digest, error) {
 	mediaType, raw, err := read(d)
@@ -103,7 +103,7 @@ func (e indexEntry) fit(platform string) int {
 	return 0
 }
 
-// choosePlatforms returns the first manifest of an index that fits best for each platform, or all manifests without platforms. It
+// choosePlatforms returns the first manifest of an index that fits best for each platform. If platforms is empty, it returns all. It
 // fails with errNoPlatform and oci.ErrManifestInvalid.
 func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err error) {
 	var index struct{ Manifests []indexEntry }

@@ -20,7 +20,7 @@ import (
 const (
 	// planFresh is how old the plan may be for a tag that it does not pin. So a node that has missed a pin finds it within this time.
 	planFresh = time.Second
-	// quickRead is how long tags without a pin wait for a read after a failed one. That is enough when the farm is back.
+	// quickRead is how long a request for a tag without a pin waits for the plan, after a read has failed.
 	quickRead = 250 * time.Millisecond
 	// retryRead is the least time between a failed read of the plan and the next one.
 	retryRead = 100 * time.Millisecond
@@ -40,7 +40,7 @@ type follower struct {
 
 	mu   sync.Mutex
 	last reading
-	// patientUntil ends the waiting of tags without a pin. It is zero while reads succeed. After it, they wait for quickRead.
+	// patientUntil is zero while reads succeed. After this time, requests for tags without a pin wait only for quickRead.
 	patientUntil time.Time
 	running      time.Time // when the read in progress began; zero without one
 }
@@ -68,7 +68,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	}
 }
 
-// run reads the plan whenever somebody wants it, until ctx ends.
+// run reads the plan whenever a caller requests a newer one, until ctx ends.
 func (f *follower) run(ctx context.Context) {
 	f.expectFarm()
 	for {
@@ -83,7 +83,7 @@ func (f *follower) run(ctx context.Context) {
 	}
 }
 
-// readOnce reads the plan, wakes all who wait, and returns the catalog's error.
+// readOnce reads the plan, wakes all waiting callers, and returns the catalog's error.
 func (f *follower) readOnce(ctx context.Context) error {
 	f.mu.Lock()
 	old := f.last
@@ -196,7 +196,7 @@ func (f *follower) isPatient() bool {
 	return f.patientUntil.IsZero() || time.Now().Before(f.patientUntil)
 }
 
-// save writes the last plan to Config.File, unless it is there. It fails when the disk does.
+// save writes the last plan to Config.File, unless the file has it already. It fails when the write fails.
 func (f *follower) save() error {
 	f.saving.Lock()
 	defer f.saving.Unlock()

@@ -105,7 +105,7 @@ func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 	}
 }
 
-// images returns the images, sorted by name. A digest is there without a tag only when no node knows one.
+// images returns the images, sorted by name. It lists a digest without a tag only when no node knows a tag of it.
 func (v *inventory) images() []imageapi.Image {
 	for name := range v.names {
 		if name.Tag != "" {
@@ -175,7 +175,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if pins := o.describe(imageapi.Image{Name: image}).Pins; len(pins) > 0 {
 		return out, fmt.Errorf("%w: %s is pinned: run p2pctl unpin first", imageapi.ErrRefused, pins[0].Name.ByTag())
 	}
-	// The owner of a layer may have it without the manifest, so this node tells all what the image consists of.
+	// The owner of a layer may have it without the manifest, so this node sends all members the digests of the image.
 	c, _ := readContent(func(d oci.Digest) (string, []byte, error) {
 		return a.parts.Images.HeldManifest(ctx, image.Repository, d)
 	}, image.Digest, nil)
@@ -192,7 +192,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	return out, nil
 }
 
-// Retain has the leader of the catalog apply its rules of retention; see hosted.Registry.Retain. A leader of v0.1.0 has none.
+// Retain asks the leader of the catalog to apply its retention rules; see hosted.Registry.Retain. A leader of v0.1.0 has none.
 func (o *Operator) Retain(ctx context.Context, dryRun bool) (imageapi.Retention, error) {
 	if err := o.checkTrusted(); err != nil {
 		return imageapi.Retention{}, err

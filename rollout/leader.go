@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// A change is something that the leader of the catalog does with images.
+// A change names an operation on images that only the leader of the catalog carries out.
 type change string
 
 const (
@@ -26,7 +26,7 @@ const (
 	changeRemove change = "remove" // ends the warms of an image, and deletes it if it is hosted
 )
 
-// maxPlanBytes limits the pins, and apart from them the warms. Every node gets the whole plan in one message.
+// maxPlanBytes limits the size of all pins. The warms have the same limit separately. Every node gets the whole plan in one message.
 const maxPlanBytes = 1 << 20
 
 // change answers Change. It fails with catalog.ErrNoQuorum unless this node leads, with oci.ErrNotFound for a hosted image or a pin that

@@ -49,7 +49,7 @@ type push struct {
 	rule PushRule
 }
 
-// Pushed has Run apply Config.OnPush to a manifest that has got these tags. It does not block. Call it on one node only.
+// Pushed queues a manifest that has got these tags. Run then applies Config.OnPush to it. It does not block. Call it on one node only.
 func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user string) {
 	for _, rule := range o.agent.cfg.OnPush {
 		if len(tags) == 0 || !rule.Match.Match(repo.Path) {

@@ -56,7 +56,7 @@ func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
 	return images, checkPlatforms(q.Platforms)
 }
 
-// begin starts a command that only trusted nodes may carry out. It returns the images of the request, and the plan of now. With
+// begin starts a command that only trusted nodes may carry out. It returns the images of the request, and the current plan. With
 // needTags, it fails for an image without a tag.
 func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool) ([]oci.Image, *plan, error) {
 	images, err := o.parse(q)
@@ -90,7 +90,7 @@ func (o *Operator) members(keep func(member.Member) bool) []member.Member {
 	return all
 }
 
-// current returns image with the digest that its upstream or the catalog has for the tag now. It keeps a digest that image has. It fails
+// current returns image with the digest that its upstream or the catalog has for the tag now, unless image has a digest. It fails
 // when the image does not exist, or the farm cannot read it.
 func (o *Operator) current(ctx context.Context, image oci.Image) (oci.Image, error) {
 	a := o.agent
@@ -112,7 +112,7 @@ func (o *Operator) current(ctx context.Context, image oci.Image) (oci.Image, err
 	return image, err
 }
 
-// served returns image with the digest that hosts have got for the tag last. It asks no upstream, and keeps a digest that image has. It
+// served returns image with the digest that hosts last got for the tag. It asks no upstream, and keeps a digest that image has. It
 // fails with oci.ErrNotFound when no trusted node knows the tag. forAll demands a digest that suits all platforms.
 func (o *Operator) served(ctx context.Context, p *plan, image oci.Image, forAll bool) (_ oci.Image, err error) {
 	a := o.agent
@@ -168,7 +168,7 @@ func withNames(names []oci.Image) (images []imageapi.Image) {
 	return images
 }
 
-// publish has the leader make a change, and returns when all reachable members have stored the new plan. After that, every member that
+// publish asks the leader to make a change, and returns when all reachable members have stored the new plan. After that, every member that
 // reaches the leader follows it.
 func (o *Operator) publish(ctx context.Context, q request) (imageapi.Result, error) {
 	if q.Change == changePin || q.Change == changeHold {

@@ -21,7 +21,7 @@ type plan struct {
 	Warms []warm                     `json:"warms"`
 }
 
-// A warm makes some hosts keep an image in their caches. The catalog stores it as a setting, in JSON.
+// A warm is an order for some hosts to fetch an image and keep it cached. The catalog stores it as a setting, in JSON.
 type warm struct {
 	Image     oci.Image `json:"image"` // with a digest, and with a tag if that had the digest
 	Hosts     selector  `json:"hosts"`
