@@ -23,6 +23,23 @@ type Grant struct {
 	// Realm and Service tell clients where they get a token. They are empty when the farm has no token service.
 	Realm   string `json:"realm,omitempty"`
 	Service string `json:"service,omitempty"`
+
+	// Basis is set by the catalog, which can tell by it whether the Grant is outdated.
+	Basis Basis `json:"basis,omitzero"`
+
+	unconfirmed error // why no voter has answered, if this is the last answer instead of a new one
+}
+
+// A Basis identifies the rights and the password that a Grant follows from.
+type Basis struct {
+	Catalog string   `json:"catalog"`
+	Index   uint64   `json:"index"`            // log index of the voter's state
+	Stamps  []uint32 `json:"stamps,omitempty"` // one for the rights, and one for the password
+}
+
+// isUsableFor reports whether g may decide about the action. A Grant that no voter has confirmed decides only about reads.
+func (g *Grant) isUsableFor(action Action) bool {
+	return g.unconfirmed == nil || action&^(Read|List) == 0
 }
 
 // allowed returns the actions that the login allows on the repository with that path.

@@ -11,7 +11,7 @@ import (
 const (
 	// grantFresh is how long the answer of another node about a login is used. Until then, a removed user can still read.
 	grantFresh = 2 * time.Minute
-	// grantStale is how long the last answer is used while no voter can be reached.
+	// grantStale is how long the last answer is used for reads while no voter can be reached.
 	grantStale = 24 * time.Hour
 	// grantRetry is the time after which a voter is asked again, while the last answer is used because none could be reached.
 	grantRetry = 10 * time.Second
@@ -28,12 +28,19 @@ var ErrControlled = errors.New("the farm has access control")
 // answers are then not remembered, so that changes take effect at once. The function fails when no voter can be reached.
 type AskFunc func(ctx context.Context, login Credential) (g Grant, isLocal bool, err error)
 
+// A Catalog is what this node knows about the farm's catalog without asking another node.
+type Catalog interface {
+	// IsVoter reports whether the Authority runs on this node now. Answers that another node gave before are then not used.
+	IsVoter() bool
+	// IsOutdated reports whether the rights, or the user of g, have changed since a voter gave g.
+	IsOutdated(g *Grant) bool
+}
+
 // logins gets the Grants of clients from a voter, and remembers them. Failed logins delay the next ones of the same user from the same
 // address.
 type logins struct {
-	ask AskFunc
-	// isVoter reports whether the Authority runs on this node now. Answers that another node gave before are then not used. nil means never.
-	isVoter func() bool
+	ask     AskFunc
+	catalog Catalog // may be nil
 	secret  *Secret
 	grants  *cache[Key, rememberedGrant]
 	shown   *cache[clientLogin, struct{}] // right passwords, which are not delayed for the same address
@@ -65,10 +72,10 @@ type loginCheck struct {
 	cancelled bool // the request that asked the voter has ended before the answer
 }
 
-// newLogins returns logins that get their answers from ask. isVoter may be nil, see logins.
-func newLogins(ask AskFunc, isVoter func() bool) *logins {
+// newLogins returns logins that get their answers from ask. catalog may be nil.
+func newLogins(ask AskFunc, catalog Catalog) *logins {
 	return &logins{
-		ask: ask, isVoter: isVoter, secret: NewSecret(), grants: newCache[Key, rememberedGrant](maxGrants), delays: newLoginDelays(maxFailures),
+		ask: ask, catalog: catalog, secret: NewSecret(), grants: newCache[Key, rememberedGrant](maxGrants), delays: newLoginDelays(maxFailures),
 		inFlight: make(map[Key]*loginCheck), perAddress: make(map[netip.Addr]int), shown: newCache[clientLogin, struct{}](maxGrants),
 	}
 }
@@ -76,8 +83,8 @@ func newLogins(ask AskFunc, isVoter func() bool) *logins {
 // grantOf returns what the caller's credential allows; the caller must not change it. A wrong credential is no error, see
 // Grant.Wrong. grantOf blocks while a voter checks the credential, and longer after failed logins. Concurrent calls with the same
 // credential share one check. It fails with a TooManyLoginsError, with the error of ctx, and when no voter can be reached and nothing is
-// remembered about the credential.
-func (l *logins) grantOf(ctx context.Context, c Caller) (*Grant, error) {
+// remembered about the credential. It asks a voter again if the remembered answer is not usable for the action.
+func (l *logins) grantOf(ctx context.Context, c Caller, action Action) (*Grant, error) {
 	credential := l.secret.KeyOf(c.Authorization)
 	user, _, isPassword := c.Authorization.basic()
 	source := loginSource{from: Network(c.Address)}
@@ -86,7 +93,8 @@ func (l *logins) grantOf(ctx context.Context, c Caller) (*Grant, error) {
 	}
 	for {
 		known, ok := l.grants.get(credential, time.Now())
-		if ok && time.Now().Before(known.freshUntil) && (l.isVoter == nil || !l.isVoter()) && (!isPassword || l.wasShown(source, credential)) {
+		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
+		if isFresh && (l.catalog == nil || !l.catalog.IsVoter()) && (!isPassword || l.wasShown(source, credential)) {
 			return known.grant, nil
 		}
 		check, first, err := l.join(credential, source.from, isPassword)
@@ -153,8 +161,8 @@ func (l *logins) finish(credential Key, check *loginCheck, from netip.Addr, isPa
 // check asks a voter about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after
 // failed logins from the same source, except for a login that was right there before. A wrong login is no error: check deletes its
 // remembered answer. A wrong password raises the delay, and a right one resets it. If no voter can be reached, check returns the
-// last answer, unless ErrControlled contradicts it. It fails with a TooManyLoginsError, with the error of ctx, and when no voter can be
-// reached and there is no last answer.
+// last answer as unconfirmed, unless it is outdated or ErrControlled contradicts it. It fails with a TooManyLoginsError, with the error of
+// ctx, and when no voter can be reached and there is no such answer.
 func (l *logins) check(ctx context.Context, login Credential, credential Key, source loginSource, isPassword bool) (*Grant, error) {
 	known, isKnown := l.grants.get(credential, time.Now())
 	if isPassword && !(isKnown && l.wasShown(source, credential)) {
@@ -165,13 +173,15 @@ func (l *logins) check(ctx context.Context, login Credential, credential Key, so
 	g, isLocal, err := l.ask(ctx, login)
 	now := time.Now()
 	switch {
-	case isKnown && known.grant.Open && errors.Is(err, ErrControlled):
+	case err != nil && isKnown && (known.grant.Open && errors.Is(err, ErrControlled) || l.catalog != nil && l.catalog.IsOutdated(known.grant)):
 		l.grants.remove(credential)
 		return nil, err
 	case err != nil && isKnown && ctx.Err() == nil:
-		l.remember(credential, rememberedGrant{known.grant, now.Add(grantRetry), known.until})
+		last := *known.grant
+		last.unconfirmed = err
+		l.remember(credential, rememberedGrant{&last, now.Add(grantRetry), known.until})
 		l.shown.put(clientLogin{source.from, credential}, struct{}{}, known.until)
-		return known.grant, nil
+		return &last, nil
 	case err != nil:
 		return nil, err
 	case g.RetryAfter > 0:

@@ -328,14 +328,20 @@ func TestGuessesAtTheSameTimeAreDelayedToo(t *testing.T) {
 // A remoteVoter is a voter on another node, which may be unreachable.
 type remoteVoter struct {
 	*access.Authority
-	mu    sync.Mutex
-	asked int
-	down  error
-	local bool // the node that asks has become a voter itself
+	outdated string // a user who has changed
+	mu       sync.Mutex
+	asked    int
+	down     error
+	local    bool // the node that asks has become a voter itself
 }
 
-// isVoter reports whether the node that asks is a voter itself.
-func (v *remoteVoter) isVoter() bool {
+// IsOutdated reports whether the test has set outdated to the user of g.
+func (v *remoteVoter) IsOutdated(g *access.Grant) bool {
+	return v.outdated != "" && g.User == v.outdated
+}
+
+// IsVoter reports whether the node that asks is a voter itself.
+func (v *remoteVoter) IsVoter() bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.local
@@ -363,7 +369,7 @@ func (v *remoteVoter) set(down error) {
 // remote returns the Policy of a node that is no voter, and the voter that it asks.
 func (f *farm) remote() (*access.Policy, *remoteVoter) {
 	v := &remoteVoter{Authority: f.authority()}
-	return access.NewPolicy("farm.internal", v.ask, v.isVoter, slog.New(slog.DiscardHandler)), v
+	return access.NewPolicy("farm.internal", v.ask, v, slog.New(slog.DiscardHandler)), v
 }
 
 func TestEqualLoginsAtTheSameTimeAreOneQuestion(t *testing.T) {
@@ -410,6 +416,7 @@ func TestTheAnswerOfAnotherNodeIsUsedForTwoMinutesAndForADayWithoutAVoter(t *tes
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, access.DefaultRights, line(t, "alice", "a"))
 		p, voter := f.remote()
+		read := func() error { return p.Allow(t.Context(), request(from("alice", "a"), "app", access.Read)) }
 		write := func() error { return p.Allow(t.Context(), request(from("alice", "a"), "app", access.Write)) }
 		if err := write(); err != nil {
 			t.Fatal(err)
@@ -418,7 +425,7 @@ func TestTheAnswerOfAnotherNodeIsUsedForTwoMinutesAndForADayWithoutAVoter(t *tes
 		voter.set(down)
 		for _, wait := range []time.Duration{0, 2 * time.Minute, time.Hour, 22 * time.Hour} {
 			time.Sleep(wait)
-			if err := write(); err != nil {
+			if err := read(); err != nil {
 				t.Errorf("after further %v without a voter: %v; want the last answer", wait, err)
 			}
 		}
@@ -426,7 +433,7 @@ func TestTheAnswerOfAnotherNodeIsUsedForTwoMinutesAndForADayWithoutAVoter(t *tes
 			t.Errorf("a new login without a voter: %v; want %v", err, down)
 		}
 		time.Sleep(time.Hour)
-		if err := write(); !errors.Is(err, down) {
+		if err := read(); !errors.Is(err, down) {
 			t.Errorf("after a day without a voter: %v; want %v", err, down)
 		}
 		voter.set(nil)

@@ -19,11 +19,11 @@ type Policy struct {
 	failureLog *rate.Limiter
 }
 
-// NewPolicy returns a Policy that gets the Grants of clients from ask. isVoter reports whether ask answers on this node now: changes then
-// take effect at once, also when another node has answered a moment ago. It may be nil, which means never. prefix is the farm's own name, and the first element of the
-// names of hosted repositories, such as "farm.internal". It logs failed logins, at most ten at once and one a second.
-func NewPolicy(prefix string, ask AskFunc, isVoter func() bool, log *slog.Logger) *Policy {
-	return &Policy{prefix: prefix, logins: newLogins(ask, isVoter), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10)}
+// NewPolicy returns a Policy that gets the Grants of clients from ask. catalog says when a remembered Grant is not used; it may be nil.
+// prefix is the farm's own name, and the first element of the names of hosted repositories, such as "farm.internal". The Policy logs
+// failed logins, at most ten at once and one a second.
+func NewPolicy(prefix string, ask AskFunc, catalog Catalog, log *slog.Logger) *Policy {
+	return &Policy{prefix: prefix, logins: newLogins(ask, catalog), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10)}
 }
 
 // Login checks the caller's credential. It returns nil when the credential is right, or when the farm has no access control. It
@@ -31,7 +31,7 @@ func NewPolicy(prefix string, ask AskFunc, isVoter func() bool, log *slog.Logger
 // It also fails when no voter can be reached and the credential is new. A password that is new takes a part of a
 // second, and longer after failed logins.
 func (p *Policy) Login(ctx context.Context, c Caller) error {
-	g, err := p.grantOf(ctx, c)
+	g, err := p.grantOf(ctx, c, 0)
 	if err != nil || g.Open || c.Authorization != "" && !g.Wrong {
 		return err
 	}
@@ -40,11 +40,11 @@ func (p *Policy) Login(ctx context.Context, c Caller) error {
 
 // Allow returns nil when the caller may perform the action on the hosted repository. Otherwise it returns an UnauthorizedError when
 // another credential could help, a DeniedError when the user lacks the permission, a TooManyLoginsError after many failed logins, and
-// the error of ctx. It also fails when no voter can be reached and the credential is new. A wrong credential is refused even for actions
-// that need none. The answer does not depend on whether the repository exists.
+// the error of ctx. It also fails when no voter can be reached and the credential is new or the action is no read. A wrong credential is
+// refused even for actions that need none. The answer does not depend on whether the repository exists.
 func (p *Policy) Allow(ctx context.Context, r Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
-	g, err := p.grantOf(ctx, c)
+	g, err := p.grantOf(ctx, c, action)
 	switch {
 	case err != nil:
 		return err
@@ -61,7 +61,7 @@ func (p *Policy) Allow(ctx context.Context, r Request) error {
 // Everywhere reports whether the caller may perform the action on every hosted repository. It reports false for a wrong
 // credential, and when no voter can be asked. It may also report false when only several rules together allow the action everywhere.
 func (p *Policy) Everywhere(ctx context.Context, c Caller, action Action) bool {
-	g, err := p.grantOf(ctx, c)
+	g, err := p.grantOf(ctx, c, action)
 	if err != nil {
 		return false
 	}
@@ -77,9 +77,12 @@ func (p *Policy) Forget(c Caller) { p.logins.forget(c.Authorization) }
 
 // grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some people type
 // their password there. It fails with a TooManyLoginsError after many failed logins, with the error of ctx, and when no voter can be
-// reached and the credential is new.
-func (p *Policy) grantOf(ctx context.Context, c Caller) (*Grant, error) {
-	g, err := p.logins.grantOf(ctx, c)
+// reached and the credential is new or the action is no read.
+func (p *Policy) grantOf(ctx context.Context, c Caller, action Action) (*Grant, error) {
+	g, err := p.logins.grantOf(ctx, c, action)
+	if err == nil && !g.isUsableFor(action) { // the leader checks no login for a trusted node
+		return nil, g.unconfirmed
+	}
 	if err == nil && g.Wrong && p.failureLog.Allow() {
 		p.log.LogAttrs(ctx, slog.LevelWarn, "login failed", slog.String("client", c.Address.String()))
 	}

@@ -252,7 +252,7 @@ var errMayLackRights = errors.New("this node has no vote, or has missed a change
 
 // grantHere returns the Authorizer's Grant for a login that a client has sent to node, or the Authorizer's error. r may be nil. known is
 // the rightsIndex of that node. grantHere fails with errMayLackRights when r has no vote, or is older than known or than this node's own
-// rightsIndex. A leader with a quorum always answers, so that a wrong index locks nobody out.
+// rightsIndex, or when the Grant is outdated. A leader with a quorum always answers, so that a wrong index locks nobody out.
 func (c *Catalog) grantHere(ctx context.Context, r *replica, node string, login access.Credential, known uint64) (access.Grant, error) {
 	if r == nil || !r.votes() {
 		return access.Grant{}, errMayLackRights
@@ -264,9 +264,20 @@ func (c *Catalog) grantHere(ctx context.Context, r *replica, node string, login 
 				return access.Grant{}, errMayLackRights
 			}
 		}
-		// A voter that has just started waits here for a leader, and may hear of rights meanwhile.
-		if g, err := c.parts.Authorizer.Grant(ctx, node, login); !g.Open || c.rightsIndex() == own {
+		// The Authorizer may wait for a leader or for other logins. Users and rights can change meanwhile.
+		before := r.machine.View()
+		g, err := c.parts.Authorizer.Grant(ctx, node, login)
+		if err != nil {
 			return g, err
+		}
+		g.Basis = access.Basis{Catalog: r.catalog, Index: before.Index(), Stamps: grantStamps(before, g.User)}
+		if c.IsOutdated(&g) {
+			if _, err := r.read(ctx); err != nil {
+				return access.Grant{}, errMayLackRights
+			}
+		}
+		if slices.Equal(g.Basis.Stamps, grantStamps(r.machine.View(), g.User)) && (!g.Open || c.rightsIndex() == own) {
+			return g, nil
 		}
 	}
 }

@@ -34,6 +34,8 @@ type Catalog struct {
 	openAt  atomic.Uint64 // the rightsIndex at which Grant last found no access control
 	pollNow chan struct{} // has a value while a request needs to know which voters answer
 	limits  sync.Map      // node ID to a *rate.Limiter, see limitMember
+
+	stamps atomic.Pointer[catalogpb.Stamps] // which Grants are outdated; nil until this node has heard of any
 }
 
 // errStopped means that the catalog has been closed.

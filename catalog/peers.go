@@ -103,6 +103,7 @@ func (c *Catalog) follow(ctx context.Context) error {
 		c.outage.save()
 		c.rightsIndex() // updates the record, also while no client asks
 		c.rights.save()
+		c.updateStamps()
 		c.voters.rememberLeader()
 		c.voters.wake()
 		c.members.forgetOld()

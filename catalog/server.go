@@ -32,6 +32,7 @@ func (s *server) Hello(ctx context.Context, p *catalogpb.HelloRequest) (*catalog
 func (c *Catalog) hello() *catalogpb.HelloReply {
 	id, r := c.local.state()
 	reply := &catalogpb.HelloReply{Node: c.cfg.Node, Catalog: id.Catalog, Raft: id.Raft, Replica: r != nil, RightsIndex: c.rightsIndex()}
+	reply.Stamps = c.stamps.Load()
 	if r == nil {
 		rt := c.route()
 		reply.Leader, reply.Servers, reply.Term = rt.leader, rt.servers, rt.term

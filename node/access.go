@@ -19,7 +19,7 @@ func (n *Node) openAccess() {
 	if n.cfg.Hosted.Prefix == "" { // nothing can be hosted
 		return
 	}
-	n.cfg.Registry.Access = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.catalog.IsVoter, n.log)
+	n.cfg.Registry.Access = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.catalog, n.log)
 }
 
 // isPublicImage reports whether an anonymous client on this host could pull the image. Like such a pull, it may ask a voter or the upstream.

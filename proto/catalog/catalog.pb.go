@@ -111,7 +111,7 @@ func (x Question_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Question_Kind.Descriptor instead.
 func (Question_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{19, 0}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{20, 0}
 }
 
 // Preface is the first message on a stream of raft, after its length in two bytes.
@@ -371,6 +371,7 @@ type HelloReply struct {
 	Replaced      []string               `protobuf:"bytes,10,rep,name=replaced,proto3" json:"replaced,omitempty"`                           // catalogs that an operator replaced by this one
 	Problem       string                 `protobuf:"bytes,11,opt,name=problem,proto3" json:"problem,omitempty"`                             // why the node's replica cannot write to its disk; empty: it can
 	RightsIndex   uint64                 `protobuf:"varint,12,opt,name=rights_index,json=rightsIndex,proto3" json:"rights_index,omitempty"` // log index of the newest document of rights that the node has heard of; 0: none
+	Stamps        *Stamps                `protobuf:"bytes,13,opt,name=stamps,proto3" json:"stamps,omitempty"`                               // the newest ones that the node has heard of
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -489,6 +490,74 @@ func (x *HelloReply) GetRightsIndex() uint64 {
 	return 0
 }
 
+func (x *HelloReply) GetStamps() *Stamps {
+	if x != nil {
+		return x.Stamps
+	}
+	return nil
+}
+
+// Stamps identify the rights and the users' passwords in one state of a catalog. They reveal neither names nor hashes.
+type Stamps struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
+	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`           // log index of the state
+	Stamps        []uint32               `protobuf:"fixed32,3,rep,packed,name=stamps,proto3" json:"stamps,omitempty"` // one for the rights, and one for each user
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Stamps) Reset() {
+	*x = Stamps{}
+	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Stamps) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Stamps) ProtoMessage() {}
+
+func (x *Stamps) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Stamps.ProtoReflect.Descriptor instead.
+func (*Stamps) Descriptor() ([]byte, []int) {
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Stamps) GetCatalog() string {
+	if x != nil {
+		return x.Catalog
+	}
+	return ""
+}
+
+func (x *Stamps) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *Stamps) GetStamps() []uint32 {
+	if x != nil {
+		return x.Stamps
+	}
+	return nil
+}
+
 type JoinRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
@@ -499,7 +568,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -511,7 +580,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -524,7 +593,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{5}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *JoinRequest) GetCatalog() string {
@@ -551,7 +620,7 @@ type JoinReply struct {
 
 func (x *JoinReply) Reset() {
 	*x = JoinReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -563,7 +632,7 @@ func (x *JoinReply) String() string {
 func (*JoinReply) ProtoMessage() {}
 
 func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -576,7 +645,7 @@ func (x *JoinReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
 func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{6}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *JoinReply) GetRefusal() string {
@@ -603,7 +672,7 @@ type RetireRequest struct {
 
 func (x *RetireRequest) Reset() {
 	*x = RetireRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -615,7 +684,7 @@ func (x *RetireRequest) String() string {
 func (*RetireRequest) ProtoMessage() {}
 
 func (x *RetireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -628,7 +697,7 @@ func (x *RetireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetireRequest.ProtoReflect.Descriptor instead.
 func (*RetireRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{7}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RetireRequest) GetCatalog() string {
@@ -654,7 +723,7 @@ type RetireReply struct {
 
 func (x *RetireReply) Reset() {
 	*x = RetireReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -666,7 +735,7 @@ func (x *RetireReply) String() string {
 func (*RetireReply) ProtoMessage() {}
 
 func (x *RetireReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -679,7 +748,7 @@ func (x *RetireReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetireReply.ProtoReflect.Descriptor instead.
 func (*RetireReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{8}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RetireReply) GetRefusal() string {
@@ -699,7 +768,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -711,7 +780,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -724,7 +793,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{9}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ConfirmRequest) GetCatalog() string {
@@ -751,7 +820,7 @@ type ConfirmReply struct {
 
 func (x *ConfirmReply) Reset() {
 	*x = ConfirmReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -763,7 +832,7 @@ func (x *ConfirmReply) String() string {
 func (*ConfirmReply) ProtoMessage() {}
 
 func (x *ConfirmReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -776,7 +845,7 @@ func (x *ConfirmReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmReply.ProtoReflect.Descriptor instead.
 func (*ConfirmReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{10}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ConfirmReply) GetRefusal() string {
@@ -806,7 +875,7 @@ type Redirect struct {
 
 func (x *Redirect) Reset() {
 	*x = Redirect{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -818,7 +887,7 @@ func (x *Redirect) String() string {
 func (*Redirect) ProtoMessage() {}
 
 func (x *Redirect) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -831,7 +900,7 @@ func (x *Redirect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redirect.ProtoReflect.Descriptor instead.
 func (*Redirect) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{11}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Redirect) GetLeader() string {
@@ -871,7 +940,7 @@ type ReadIndexRequest struct {
 
 func (x *ReadIndexRequest) Reset() {
 	*x = ReadIndexRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -883,7 +952,7 @@ func (x *ReadIndexRequest) String() string {
 func (*ReadIndexRequest) ProtoMessage() {}
 
 func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -896,7 +965,7 @@ func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadIndexRequest.ProtoReflect.Descriptor instead.
 func (*ReadIndexRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{12}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReadIndexRequest) GetCatalog() string {
@@ -917,7 +986,7 @@ type ReadIndexReply struct {
 
 func (x *ReadIndexReply) Reset() {
 	*x = ReadIndexReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -929,7 +998,7 @@ func (x *ReadIndexReply) String() string {
 func (*ReadIndexReply) ProtoMessage() {}
 
 func (x *ReadIndexReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -942,7 +1011,7 @@ func (x *ReadIndexReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadIndexReply.ProtoReflect.Descriptor instead.
 func (*ReadIndexReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReadIndexReply) GetRedirect() *Redirect {
@@ -977,7 +1046,7 @@ type ApplyRequest struct {
 
 func (x *ApplyRequest) Reset() {
 	*x = ApplyRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -989,7 +1058,7 @@ func (x *ApplyRequest) String() string {
 func (*ApplyRequest) ProtoMessage() {}
 
 func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1002,7 +1071,7 @@ func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyRequest.ProtoReflect.Descriptor instead.
 func (*ApplyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{14}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ApplyRequest) GetCatalog() string {
@@ -1036,7 +1105,7 @@ type ApplyReply struct {
 
 func (x *ApplyReply) Reset() {
 	*x = ApplyReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1048,7 +1117,7 @@ func (x *ApplyReply) String() string {
 func (*ApplyReply) ProtoMessage() {}
 
 func (x *ApplyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1061,7 +1130,7 @@ func (x *ApplyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyReply.ProtoReflect.Descriptor instead.
 func (*ApplyReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{15}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ApplyReply) GetRedirect() *Redirect {
@@ -1089,7 +1158,7 @@ type GrantRequest struct {
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1101,7 +1170,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1114,7 +1183,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{16}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GrantRequest) GetCatalog() string {
@@ -1149,7 +1218,7 @@ type GrantReply struct {
 
 func (x *GrantReply) Reset() {
 	*x = GrantReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1230,7 @@ func (x *GrantReply) String() string {
 func (*GrantReply) ProtoMessage() {}
 
 func (x *GrantReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1243,7 @@ func (x *GrantReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantReply.ProtoReflect.Descriptor instead.
 func (*GrantReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{17}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GrantReply) GetRedirect() *Redirect {
@@ -1209,7 +1278,7 @@ type QueryRequest struct {
 
 func (x *QueryRequest) Reset() {
 	*x = QueryRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1221,7 +1290,7 @@ func (x *QueryRequest) String() string {
 func (*QueryRequest) ProtoMessage() {}
 
 func (x *QueryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1234,7 +1303,7 @@ func (x *QueryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
 func (*QueryRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{18}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *QueryRequest) GetCatalog() string {
@@ -1277,7 +1346,7 @@ type Question struct {
 
 func (x *Question) Reset() {
 	*x = Question{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[19]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1289,7 +1358,7 @@ func (x *Question) String() string {
 func (*Question) ProtoMessage() {}
 
 func (x *Question) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[19]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1302,7 +1371,7 @@ func (x *Question) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Question.ProtoReflect.Descriptor instead.
 func (*Question) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{19}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Question) GetKind() Question_Kind {
@@ -1400,7 +1469,7 @@ type Answer struct {
 
 func (x *Answer) Reset() {
 	*x = Answer{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[20]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1412,7 +1481,7 @@ func (x *Answer) String() string {
 func (*Answer) ProtoMessage() {}
 
 func (x *Answer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[20]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1425,7 +1494,7 @@ func (x *Answer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Answer.ProtoReflect.Descriptor instead.
 func (*Answer) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{20}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Answer) GetFound() bool {
@@ -1557,7 +1626,7 @@ type QueryReply struct {
 
 func (x *QueryReply) Reset() {
 	*x = QueryReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[21]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1569,7 +1638,7 @@ func (x *QueryReply) String() string {
 func (*QueryReply) ProtoMessage() {}
 
 func (x *QueryReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[21]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1582,7 +1651,7 @@ func (x *QueryReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryReply.ProtoReflect.Descriptor instead.
 func (*QueryReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{21}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *QueryReply) GetRedirect() *Redirect {
@@ -1608,7 +1677,7 @@ type BackupRequest struct {
 
 func (x *BackupRequest) Reset() {
 	*x = BackupRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[22]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1620,7 +1689,7 @@ func (x *BackupRequest) String() string {
 func (*BackupRequest) ProtoMessage() {}
 
 func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[22]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1633,7 +1702,7 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
 func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{22}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BackupRequest) GetCatalog() string {
@@ -1652,7 +1721,7 @@ type BackupReply struct {
 
 func (x *BackupReply) Reset() {
 	*x = BackupReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[23]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1664,7 +1733,7 @@ func (x *BackupReply) String() string {
 func (*BackupReply) ProtoMessage() {}
 
 func (x *BackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[23]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1677,7 +1746,7 @@ func (x *BackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupReply.ProtoReflect.Descriptor instead.
 func (*BackupReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{23}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *BackupReply) GetData() []byte {
@@ -1696,7 +1765,7 @@ type DrainRequest struct {
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[24]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1777,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[24]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1790,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{24}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DrainRequest) GetCancel() bool {
@@ -1741,7 +1810,7 @@ type DrainReply struct {
 
 func (x *DrainReply) Reset() {
 	*x = DrainReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[25]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1753,7 +1822,7 @@ func (x *DrainReply) String() string {
 func (*DrainReply) ProtoMessage() {}
 
 func (x *DrainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[25]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1766,7 +1835,7 @@ func (x *DrainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainReply.ProtoReflect.Descriptor instead.
 func (*DrainReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{25}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DrainReply) GetWaiting() string {
@@ -1794,7 +1863,7 @@ type DrainLimit struct {
 
 func (x *DrainLimit) Reset() {
 	*x = DrainLimit{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[26]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1806,7 +1875,7 @@ func (x *DrainLimit) String() string {
 func (*DrainLimit) ProtoMessage() {}
 
 func (x *DrainLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[26]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1819,7 +1888,7 @@ func (x *DrainLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainLimit.ProtoReflect.Descriptor instead.
 func (*DrainLimit) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{26}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DrainLimit) GetNodes() []string {
@@ -1846,7 +1915,7 @@ type ReserveDrainRequest struct {
 
 func (x *ReserveDrainRequest) Reset() {
 	*x = ReserveDrainRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[27]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1858,7 +1927,7 @@ func (x *ReserveDrainRequest) String() string {
 func (*ReserveDrainRequest) ProtoMessage() {}
 
 func (x *ReserveDrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[27]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1871,7 +1940,7 @@ func (x *ReserveDrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveDrainRequest.ProtoReflect.Descriptor instead.
 func (*ReserveDrainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{27}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ReserveDrainRequest) GetNode() string {
@@ -1897,7 +1966,7 @@ type ReserveDrainReply struct {
 
 func (x *ReserveDrainReply) Reset() {
 	*x = ReserveDrainReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[28]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +1978,7 @@ func (x *ReserveDrainReply) String() string {
 func (*ReserveDrainReply) ProtoMessage() {}
 
 func (x *ReserveDrainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[28]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +1991,7 @@ func (x *ReserveDrainReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveDrainReply.ProtoReflect.Descriptor instead.
 func (*ReserveDrainReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{28}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ReserveDrainReply) GetLimit() *DrainLimit {
@@ -1943,7 +2012,7 @@ type Drains struct {
 
 func (x *Drains) Reset() {
 	*x = Drains{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[29]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2024,7 @@ func (x *Drains) String() string {
 func (*Drains) ProtoMessage() {}
 
 func (x *Drains) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[29]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2037,7 @@ func (x *Drains) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Drains.ProtoReflect.Descriptor instead.
 func (*Drains) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{29}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Drains) GetLimit() uint32 {
@@ -1997,7 +2066,7 @@ type DrainSlot struct {
 
 func (x *DrainSlot) Reset() {
 	*x = DrainSlot{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[30]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2009,7 +2078,7 @@ func (x *DrainSlot) String() string {
 func (*DrainSlot) ProtoMessage() {}
 
 func (x *DrainSlot) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[30]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2022,7 +2091,7 @@ func (x *DrainSlot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainSlot.ProtoReflect.Descriptor instead.
 func (*DrainSlot) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{30}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DrainSlot) GetNode() string {
@@ -2066,7 +2135,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x18\n" +
 	"\aproblem\x18\x04 \x01(\tR\aproblem\"\"\n" +
 	"\fHelloRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\"\xd3\x02\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\"\x85\x03\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
@@ -2081,7 +2150,12 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\breplaced\x18\n" +
 	" \x03(\tR\breplaced\x12\x18\n" +
 	"\aproblem\x18\v \x01(\tR\aproblem\x12!\n" +
-	"\frights_index\x18\f \x01(\x04R\vrightsIndex\"?\n" +
+	"\frights_index\x18\f \x01(\x04R\vrightsIndex\x120\n" +
+	"\x06stamps\x18\r \x01(\v2\x18.pullonce.catalog.StampsR\x06stamps\"P\n" +
+	"\x06Stamps\x12\x18\n" +
+	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x16\n" +
+	"\x06stamps\x18\x03 \x03(\aR\x06stamps\"?\n" +
 	"\vJoinRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x16\n" +
 	"\x06leader\x18\x02 \x01(\tR\x06leader\"9\n" +
@@ -2245,7 +2319,7 @@ func file_proto_catalog_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_catalog_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_proto_catalog_catalog_proto_goTypes = []any{
 	(Question_Kind)(0),          // 0: pullonce.catalog.Question.Kind
 	(*Preface)(nil),             // 1: pullonce.catalog.Preface
@@ -2253,85 +2327,87 @@ var file_proto_catalog_catalog_proto_goTypes = []any{
 	(*Server)(nil),              // 3: pullonce.catalog.Server
 	(*HelloRequest)(nil),        // 4: pullonce.catalog.HelloRequest
 	(*HelloReply)(nil),          // 5: pullonce.catalog.HelloReply
-	(*JoinRequest)(nil),         // 6: pullonce.catalog.JoinRequest
-	(*JoinReply)(nil),           // 7: pullonce.catalog.JoinReply
-	(*RetireRequest)(nil),       // 8: pullonce.catalog.RetireRequest
-	(*RetireReply)(nil),         // 9: pullonce.catalog.RetireReply
-	(*ConfirmRequest)(nil),      // 10: pullonce.catalog.ConfirmRequest
-	(*ConfirmReply)(nil),        // 11: pullonce.catalog.ConfirmReply
-	(*Redirect)(nil),            // 12: pullonce.catalog.Redirect
-	(*ReadIndexRequest)(nil),    // 13: pullonce.catalog.ReadIndexRequest
-	(*ReadIndexReply)(nil),      // 14: pullonce.catalog.ReadIndexReply
-	(*ApplyRequest)(nil),        // 15: pullonce.catalog.ApplyRequest
-	(*ApplyReply)(nil),          // 16: pullonce.catalog.ApplyReply
-	(*GrantRequest)(nil),        // 17: pullonce.catalog.GrantRequest
-	(*GrantReply)(nil),          // 18: pullonce.catalog.GrantReply
-	(*QueryRequest)(nil),        // 19: pullonce.catalog.QueryRequest
-	(*Question)(nil),            // 20: pullonce.catalog.Question
-	(*Answer)(nil),              // 21: pullonce.catalog.Answer
-	(*QueryReply)(nil),          // 22: pullonce.catalog.QueryReply
-	(*BackupRequest)(nil),       // 23: pullonce.catalog.BackupRequest
-	(*BackupReply)(nil),         // 24: pullonce.catalog.BackupReply
-	(*DrainRequest)(nil),        // 25: pullonce.catalog.DrainRequest
-	(*DrainReply)(nil),          // 26: pullonce.catalog.DrainReply
-	(*DrainLimit)(nil),          // 27: pullonce.catalog.DrainLimit
-	(*ReserveDrainRequest)(nil), // 28: pullonce.catalog.ReserveDrainRequest
-	(*ReserveDrainReply)(nil),   // 29: pullonce.catalog.ReserveDrainReply
-	(*Drains)(nil),              // 30: pullonce.catalog.Drains
-	(*DrainSlot)(nil),           // 31: pullonce.catalog.DrainSlot
-	(*Tag)(nil),                 // 32: pullonce.catalog.Tag
-	(*Manifest)(nil),            // 33: pullonce.catalog.Manifest
-	(*Link)(nil),                // 34: pullonce.catalog.Link
-	(*Pin)(nil),                 // 35: pullonce.catalog.Pin
-	(*Setting)(nil),             // 36: pullonce.catalog.Setting
+	(*Stamps)(nil),              // 6: pullonce.catalog.Stamps
+	(*JoinRequest)(nil),         // 7: pullonce.catalog.JoinRequest
+	(*JoinReply)(nil),           // 8: pullonce.catalog.JoinReply
+	(*RetireRequest)(nil),       // 9: pullonce.catalog.RetireRequest
+	(*RetireReply)(nil),         // 10: pullonce.catalog.RetireReply
+	(*ConfirmRequest)(nil),      // 11: pullonce.catalog.ConfirmRequest
+	(*ConfirmReply)(nil),        // 12: pullonce.catalog.ConfirmReply
+	(*Redirect)(nil),            // 13: pullonce.catalog.Redirect
+	(*ReadIndexRequest)(nil),    // 14: pullonce.catalog.ReadIndexRequest
+	(*ReadIndexReply)(nil),      // 15: pullonce.catalog.ReadIndexReply
+	(*ApplyRequest)(nil),        // 16: pullonce.catalog.ApplyRequest
+	(*ApplyReply)(nil),          // 17: pullonce.catalog.ApplyReply
+	(*GrantRequest)(nil),        // 18: pullonce.catalog.GrantRequest
+	(*GrantReply)(nil),          // 19: pullonce.catalog.GrantReply
+	(*QueryRequest)(nil),        // 20: pullonce.catalog.QueryRequest
+	(*Question)(nil),            // 21: pullonce.catalog.Question
+	(*Answer)(nil),              // 22: pullonce.catalog.Answer
+	(*QueryReply)(nil),          // 23: pullonce.catalog.QueryReply
+	(*BackupRequest)(nil),       // 24: pullonce.catalog.BackupRequest
+	(*BackupReply)(nil),         // 25: pullonce.catalog.BackupReply
+	(*DrainRequest)(nil),        // 26: pullonce.catalog.DrainRequest
+	(*DrainReply)(nil),          // 27: pullonce.catalog.DrainReply
+	(*DrainLimit)(nil),          // 28: pullonce.catalog.DrainLimit
+	(*ReserveDrainRequest)(nil), // 29: pullonce.catalog.ReserveDrainRequest
+	(*ReserveDrainReply)(nil),   // 30: pullonce.catalog.ReserveDrainReply
+	(*Drains)(nil),              // 31: pullonce.catalog.Drains
+	(*DrainSlot)(nil),           // 32: pullonce.catalog.DrainSlot
+	(*Tag)(nil),                 // 33: pullonce.catalog.Tag
+	(*Manifest)(nil),            // 34: pullonce.catalog.Manifest
+	(*Link)(nil),                // 35: pullonce.catalog.Link
+	(*Pin)(nil),                 // 36: pullonce.catalog.Pin
+	(*Setting)(nil),             // 37: pullonce.catalog.Setting
 }
 var file_proto_catalog_catalog_proto_depIdxs = []int32{
 	3,  // 0: pullonce.catalog.HelloReply.servers:type_name -> pullonce.catalog.Server
-	12, // 1: pullonce.catalog.ReadIndexReply.redirect:type_name -> pullonce.catalog.Redirect
-	12, // 2: pullonce.catalog.ApplyReply.redirect:type_name -> pullonce.catalog.Redirect
-	12, // 3: pullonce.catalog.GrantReply.redirect:type_name -> pullonce.catalog.Redirect
-	20, // 4: pullonce.catalog.QueryRequest.question:type_name -> pullonce.catalog.Question
-	0,  // 5: pullonce.catalog.Question.kind:type_name -> pullonce.catalog.Question.Kind
-	32, // 6: pullonce.catalog.Answer.tags:type_name -> pullonce.catalog.Tag
-	33, // 7: pullonce.catalog.Answer.manifests:type_name -> pullonce.catalog.Manifest
-	34, // 8: pullonce.catalog.Answer.link:type_name -> pullonce.catalog.Link
-	35, // 9: pullonce.catalog.Answer.pin:type_name -> pullonce.catalog.Pin
-	34, // 10: pullonce.catalog.Answer.links:type_name -> pullonce.catalog.Link
-	34, // 11: pullonce.catalog.Answer.next:type_name -> pullonce.catalog.Link
-	36, // 12: pullonce.catalog.Answer.settings:type_name -> pullonce.catalog.Setting
-	35, // 13: pullonce.catalog.Answer.pins:type_name -> pullonce.catalog.Pin
-	12, // 14: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
-	21, // 15: pullonce.catalog.QueryReply.answer:type_name -> pullonce.catalog.Answer
-	27, // 16: pullonce.catalog.DrainReply.limit:type_name -> pullonce.catalog.DrainLimit
-	27, // 17: pullonce.catalog.ReserveDrainReply.limit:type_name -> pullonce.catalog.DrainLimit
-	31, // 18: pullonce.catalog.Drains.slots:type_name -> pullonce.catalog.DrainSlot
-	4,  // 19: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
-	6,  // 20: pullonce.catalog.Catalog.Join:input_type -> pullonce.catalog.JoinRequest
-	8,  // 21: pullonce.catalog.Catalog.Retire:input_type -> pullonce.catalog.RetireRequest
-	10, // 22: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
-	13, // 23: pullonce.catalog.Catalog.ReadIndex:input_type -> pullonce.catalog.ReadIndexRequest
-	15, // 24: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
-	19, // 25: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
-	17, // 26: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
-	23, // 27: pullonce.catalog.Catalog.Backup:input_type -> pullonce.catalog.BackupRequest
-	25, // 28: pullonce.catalog.Catalog.Drain:input_type -> pullonce.catalog.DrainRequest
-	28, // 29: pullonce.catalog.Catalog.ReserveDrain:input_type -> pullonce.catalog.ReserveDrainRequest
-	5,  // 30: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
-	7,  // 31: pullonce.catalog.Catalog.Join:output_type -> pullonce.catalog.JoinReply
-	9,  // 32: pullonce.catalog.Catalog.Retire:output_type -> pullonce.catalog.RetireReply
-	11, // 33: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
-	14, // 34: pullonce.catalog.Catalog.ReadIndex:output_type -> pullonce.catalog.ReadIndexReply
-	16, // 35: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
-	22, // 36: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
-	18, // 37: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
-	24, // 38: pullonce.catalog.Catalog.Backup:output_type -> pullonce.catalog.BackupReply
-	26, // 39: pullonce.catalog.Catalog.Drain:output_type -> pullonce.catalog.DrainReply
-	29, // 40: pullonce.catalog.Catalog.ReserveDrain:output_type -> pullonce.catalog.ReserveDrainReply
-	30, // [30:41] is the sub-list for method output_type
-	19, // [19:30] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	6,  // 1: pullonce.catalog.HelloReply.stamps:type_name -> pullonce.catalog.Stamps
+	13, // 2: pullonce.catalog.ReadIndexReply.redirect:type_name -> pullonce.catalog.Redirect
+	13, // 3: pullonce.catalog.ApplyReply.redirect:type_name -> pullonce.catalog.Redirect
+	13, // 4: pullonce.catalog.GrantReply.redirect:type_name -> pullonce.catalog.Redirect
+	21, // 5: pullonce.catalog.QueryRequest.question:type_name -> pullonce.catalog.Question
+	0,  // 6: pullonce.catalog.Question.kind:type_name -> pullonce.catalog.Question.Kind
+	33, // 7: pullonce.catalog.Answer.tags:type_name -> pullonce.catalog.Tag
+	34, // 8: pullonce.catalog.Answer.manifests:type_name -> pullonce.catalog.Manifest
+	35, // 9: pullonce.catalog.Answer.link:type_name -> pullonce.catalog.Link
+	36, // 10: pullonce.catalog.Answer.pin:type_name -> pullonce.catalog.Pin
+	35, // 11: pullonce.catalog.Answer.links:type_name -> pullonce.catalog.Link
+	35, // 12: pullonce.catalog.Answer.next:type_name -> pullonce.catalog.Link
+	37, // 13: pullonce.catalog.Answer.settings:type_name -> pullonce.catalog.Setting
+	36, // 14: pullonce.catalog.Answer.pins:type_name -> pullonce.catalog.Pin
+	13, // 15: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
+	22, // 16: pullonce.catalog.QueryReply.answer:type_name -> pullonce.catalog.Answer
+	28, // 17: pullonce.catalog.DrainReply.limit:type_name -> pullonce.catalog.DrainLimit
+	28, // 18: pullonce.catalog.ReserveDrainReply.limit:type_name -> pullonce.catalog.DrainLimit
+	32, // 19: pullonce.catalog.Drains.slots:type_name -> pullonce.catalog.DrainSlot
+	4,  // 20: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
+	7,  // 21: pullonce.catalog.Catalog.Join:input_type -> pullonce.catalog.JoinRequest
+	9,  // 22: pullonce.catalog.Catalog.Retire:input_type -> pullonce.catalog.RetireRequest
+	11, // 23: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
+	14, // 24: pullonce.catalog.Catalog.ReadIndex:input_type -> pullonce.catalog.ReadIndexRequest
+	16, // 25: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
+	20, // 26: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
+	18, // 27: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
+	24, // 28: pullonce.catalog.Catalog.Backup:input_type -> pullonce.catalog.BackupRequest
+	26, // 29: pullonce.catalog.Catalog.Drain:input_type -> pullonce.catalog.DrainRequest
+	29, // 30: pullonce.catalog.Catalog.ReserveDrain:input_type -> pullonce.catalog.ReserveDrainRequest
+	5,  // 31: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
+	8,  // 32: pullonce.catalog.Catalog.Join:output_type -> pullonce.catalog.JoinReply
+	10, // 33: pullonce.catalog.Catalog.Retire:output_type -> pullonce.catalog.RetireReply
+	12, // 34: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
+	15, // 35: pullonce.catalog.Catalog.ReadIndex:output_type -> pullonce.catalog.ReadIndexReply
+	17, // 36: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
+	23, // 37: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
+	19, // 38: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
+	25, // 39: pullonce.catalog.Catalog.Backup:output_type -> pullonce.catalog.BackupReply
+	27, // 40: pullonce.catalog.Catalog.Drain:output_type -> pullonce.catalog.DrainReply
+	30, // 41: pullonce.catalog.Catalog.ReserveDrain:output_type -> pullonce.catalog.ReserveDrainReply
+	31, // [31:42] is the sub-list for method output_type
+	20, // [20:31] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_proto_catalog_catalog_proto_init() }
@@ -2346,7 +2422,7 @@ func file_proto_catalog_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_catalog_catalog_proto_rawDesc), len(file_proto_catalog_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
