@@ -108,14 +108,13 @@ func (b *blobs) list(entries map[oci.Digest]*entry) []*entry {
 
 // An Info describes a whole blob.
 type Info struct {
-	Digest       oci.Digest
-	Size         int64
-	MediaType    string         // "" when not known
-	UpstreamType string         // the media type that an upstream has named for a manifest; "" when not known
-	Origin       oci.Repository // the repository through which the blob first arrived; zero when not known
-	Hosted       bool           // the blob is never evicted
-	LastUse      time.Time      // to about a minute
-	Checked      bool           // all bytes were verified since the start and within the scrub interval
+	Digest    oci.Digest
+	Size      int64
+	MediaType string         // "" when not known
+	Origin    oci.Repository // the repository through which the blob first arrived; zero when not known
+	Hosted    bool           // the blob is never evicted
+	LastUse   time.Time      // to about a minute
+	Checked   bool           // all bytes were verified since the start and within the scrub interval
 }
 
 // Stat returns the size, type, origin and last use of a whole blob. It does not count as a use. It fails with
@@ -127,7 +126,7 @@ func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	}
 	m := e.snapshot()
 	return Info{
-		Digest: d, Size: m.Size, MediaType: m.MediaType, UpstreamType: m.UpstreamType, Origin: m.Origin, Hosted: m.Hosted,
+		Digest: d, Size: m.Size, MediaType: m.MediaType, Origin: m.Origin, Hosted: m.Hosted,
 		LastUse: time.Unix(e.lastUse.Load(), 0), Checked: b.checker.verified(e),
 	}, nil
 }

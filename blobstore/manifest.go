@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// PutManifest stores a manifest with the media types and the link in o. It fails with an *oci.MismatchError when raw
+// PutManifest stores a manifest with the media type and the link in o. It fails with an *oci.MismatchError when raw
 // does not have digest d, and with oci.ErrTooLarge. It fails with ErrNotStored when the disk does not store it;
 // Manifest then still returns it from memory for a while.
 func (s *Store) PutManifest(d oci.Digest, raw []byte, o Origin) error {
@@ -24,7 +24,7 @@ func (s *Store) PutManifest(d oci.Digest, raw []byte, o Origin) error {
 		return fmt.Errorf("put manifest: %w", &oci.MismatchError{Digest: d, Piece: -1})
 	}
 	// The memory first: a Delete that runs at the same time then removes both.
-	s.blobs.manifests.put(&manifest{digest: d, mediaType: o.MediaType, upstreamType: o.UpstreamType, raw: raw})
+	s.blobs.manifests.put(&manifest{digest: d, mediaType: o.MediaType, raw: raw})
 	return s.put(d, raw, o)
 }
 
@@ -35,7 +35,7 @@ func (s *Store) FlushManifest(d oci.Digest) error {
 	if _, err := s.blobs.find(d); err == nil || m == nil {
 		return nil
 	}
-	return s.put(d, m.raw, Origin{MediaType: m.mediaType, UpstreamType: m.upstreamType})
+	return s.put(d, m.raw, Origin{MediaType: m.mediaType})
 }
 
 // Manifest returns the media type and the bytes of a stored manifest, from memory if it was used recently. The caller
@@ -102,10 +102,9 @@ func (s *Store) Put(ctx context.Context, d oci.Digest, data []byte, o Origin) er
 }
 
 type manifest struct {
-	digest       oci.Digest
-	mediaType    string
-	upstreamType string // as PutManifest has got it, for FlushManifest
-	raw          []byte
+	digest    oci.Digest
+	mediaType string
+	raw       []byte
 }
 
 // A manifestCache keeps the most recently used manifests in memory, up to a number of bytes.

@@ -19,25 +19,23 @@ const maxMetadataBytes = 16 << 20
 
 // An Origin describes where a blob came from. The store merges it into the blob's metadata.
 type Origin struct {
-	Repository   oci.Repository // the repository that confirmed the blob; the store links it. The zero Repository links none
-	MediaType    string         // "" when not known
-	UpstreamType string         // the media type that an upstream has named for a manifest; "" when not known
-	Hosted       bool           // pushed to the farm itself: it cannot be fetched again, so it is never evicted
-	Note         []byte         // stored when the blob has no note yet (see SetNotes)
+	Repository oci.Repository // the repository that confirmed the blob; the store links it. The zero Repository links none
+	MediaType  string         // "" when not known
+	Hosted     bool           // pushed to the farm itself: it cannot be fetched again, so it is never evicted
+	Note       []byte         // stored when the blob has no note yet (see SetNotes)
 }
 
 // A metadata holds the facts about a blob that cannot be computed from its bytes. It is stored as JSON in a file beside
 // the blob. Copies share Links, Note and Claims, so none of them is ever changed in place.
 type metadata struct {
-	Size         int64             `json:"size"`
-	MediaType    string            `json:"media_type,omitempty"`
-	UpstreamType string            `json:"upstream_type,omitempty"`
-	Origin       oci.Repository    `json:"origin,omitzero"`
-	Hosted       bool              `json:"hosted,omitempty"`
-	Links        []oci.Repository  `json:"links,omitempty"` // repositories through which the blob may be read, sorted
-	Note         []byte            `json:"note,omitempty"`
-	Claims       map[string][]byte `json:"claims,omitempty"`
-	Version      uint64            `json:"version,omitempty"` // random, new each time the file is written; see notesChange
+	Size      int64             `json:"size"`
+	MediaType string            `json:"media_type,omitempty"`
+	Origin    oci.Repository    `json:"origin,omitzero"`
+	Hosted    bool              `json:"hosted,omitempty"`
+	Links     []oci.Repository  `json:"links,omitempty"` // repositories through which the blob may be read, sorted
+	Note      []byte            `json:"note,omitempty"`
+	Claims    map[string][]byte `json:"claims,omitempty"`
+	Version   uint64            `json:"version,omitempty"` // random, new each time the file is written; see notesChange
 
 	unknown string // the fields that only a later release knows, as members of a JSON object
 }
@@ -127,7 +125,7 @@ func (m metadata) withoutLink(repo oci.Repository) metadata {
 // equal reports whether m and other hold the same facts. One must have been made from the other by adding or removing
 // links: their links are compared by number alone.
 func (m metadata) equal(other metadata) bool {
-	return len(m.Links) == len(other.Links) && m.MediaType == other.MediaType && m.UpstreamType == other.UpstreamType && m.equalHosting(other)
+	return len(m.Links) == len(other.Links) && m.MediaType == other.MediaType && m.equalHosting(other)
 }
 
 // equalHosting reports whether m and other agree on the facts that must never be lost: the hosted mark and the notes.
@@ -145,9 +143,9 @@ func (m metadata) withHosted(hosted bool) metadata {
 }
 
 // withOrigin returns m with the information in o about a new source of the blob: it adds a link to the repository and
-// sets the media types. It keeps the origin that m has already. A hosted blob stays hosted and keeps its notes.
+// sets the media type. It keeps the origin that m has already. A hosted blob stays hosted and keeps its notes.
 func (m metadata) withOrigin(o Origin) metadata {
-	m.MediaType, m.UpstreamType = cmp.Or(o.MediaType, m.MediaType), cmp.Or(o.UpstreamType, m.UpstreamType)
+	m.MediaType = cmp.Or(o.MediaType, m.MediaType)
 	if m.Origin == (oci.Repository{}) {
 		m.Origin = o.Repository
 	}
@@ -161,7 +159,7 @@ func (m metadata) withOrigin(o Origin) metadata {
 // merged returns m with the links of both m and other. Type, origin, note, claims and unknown fields come from other if m
 // has none. The result is hosted if either is.
 func (m metadata) merged(other metadata) metadata {
-	m.MediaType, m.UpstreamType = cmp.Or(m.MediaType, other.MediaType), cmp.Or(m.UpstreamType, other.UpstreamType)
+	m.MediaType = cmp.Or(m.MediaType, other.MediaType)
 	if m.Origin == (oci.Repository{}) {
 		m.Origin = other.Origin
 	}

@@ -25,6 +25,22 @@ type Manifest struct {
 	Stale     bool   // the last known digest of the tag, because the upstream or the catalog gave no answer
 }
 
+const (
+	// maxNamedTypes bounds the namedTypes in memory.
+	maxNamedTypes = 10_000
+	// typeRecord is the kind of record under which the store keeps namedTypes.
+	typeRecord = "type"
+)
+
+// A namedType is the media type that an upstream has named in one repository, for a manifest without the field mediaType.
+type namedType struct {
+	MediaType string   `json:"media_type"`
+	Via       []string `json:"via,omitempty"` // the nodes that have passed the answer on
+}
+
+// via implements answer.
+func (t namedType) via() []string { return t.Via }
+
 // Manifest returns the manifest with the tag or digest ref in repo. accept lists the media types that the client accepts;
 // only a tag's answer depends on it. If headOnly is true, the client does not need the content, and Raw may be nil. Otherwise
 // Manifest remembers the image's layers for prefetching. It fails with oci.ErrNotFound when repo has no such manifest, and
@@ -91,8 +107,8 @@ func (m *Mirror) manifestFromOwner(ctx context.Context, repo oci.Repository, d o
 // storedManifest returns a manifest that is on this node's disk, whichever repository it came from. Linked says whether repo
 // has it. It returns false for a blob that is not known to be a manifest.
 //
-// Linked is also false when neither an upstream nor the field mediaType has named the type. Any member can store such bytes
-// here, and a user can push them, so the upstream must name their type.
+// Linked is also false when neither the field mediaType nor the upstream of repo has named the type. Any member can store such bytes
+// here, or push them to another repository with another type.
 func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answer, bool) {
 	mediaType, raw, err := m.store.Manifest(d)
 	if err != nil || !isManifestType(mediaType) {
@@ -100,12 +116,9 @@ func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answ
 	}
 	a, _ := m.links.answer(repo, d)
 	a.Digest, a.MediaType, a.Size, a.Body = d, mediaType, int64(len(raw)), raw
-	switch info, _ := m.store.Stat(d); {
-	case m.hosts(repo):
-	case info.UpstreamType != "":
-		a.MediaType = info.UpstreamType
-	case !namesMediaType(raw):
-		a.Linked = false
+	if !m.hosts(repo) && !namesMediaType(raw) {
+		named, ok := m.types.get(link{repo, d})
+		a.MediaType, a.Linked = cmp.Or(named.MediaType, mediaType), a.Linked && ok
 	}
 	return a, true
 }
@@ -118,18 +131,22 @@ func namesMediaType(raw []byte) bool {
 
 // storeManifest stores the manifest in a on disk, links it to repo, and announces it to the owner of its digest. The caller
 // has checked the digest and that repo has the manifest, at least according to the nodes in a.Via. Disk errors are only logged,
-// because the manifest can still be served. Unless a is stale or hosted, its media type counts as that of the upstream.
+// because the manifest can still be served. Unless a is stale or hosted, its media type counts as the namedType in repo.
 func (m *Mirror) storeManifest(repo oci.Repository, a tracker.Answer) {
+	if key := (link{repo, a.Digest}); !a.Stale && !m.hosts(repo) && !namesMediaType(a.Body) {
+		if named, _ := m.types.get(key); named.MediaType != a.MediaType {
+			m.types.set(key, namedType{a.MediaType, a.Via})
+			m.types.write(key, namedType{a.MediaType, a.Via})
+		}
+	}
 	info, _ := m.store.Stat(a.Digest)
-	origin := blobstore.Origin{MediaType: cmp.Or(info.MediaType, a.MediaType)} // a replica keeps the type of its push
-	if !a.Stale && !m.hosts(repo) {
-		origin.UpstreamType = a.MediaType
-	}
-	if info.MediaType == "" && !m.hosts(repo) { // hosted tags use this type, and an upstream may name any
-		origin.MediaType = cmp.Or(oci.DetectManifestType(a.Body), a.MediaType)
-	}
-	if isManifestType(info.MediaType) && (info.UpstreamType != "" || origin.UpstreamType == "") && m.links.has(repo, a.Digest) {
+	if isManifestType(info.MediaType) && m.links.has(repo, a.Digest) {
 		return
+	}
+	origin := blobstore.Origin{MediaType: cmp.Or(info.MediaType, a.MediaType)} // a replica keeps the type of its push
+	if info.MediaType == "" && !m.hosts(repo) {
+		// All repositories use this type, and an upstream may name any.
+		origin.MediaType = cmp.Or(oci.DetectManifestType(a.Body), oci.MediaTypeOCIManifest)
 	}
 	if len(a.Via) == 0 {
 		origin.Repository = repo // stores the link at once

@@ -75,28 +75,63 @@ func TestAPushOfTheSameBytesChangesNoMediaTypeOfAnUpstream(t *testing.T) {
 	}
 }
 
-// An untypedCatalog resolves every tag to the manifest untyped.
-type untypedCatalog struct{ mirror.Hosted }
+// A oneTagCatalog resolves every tag to one digest.
+type oneTagCatalog struct {
+	mirror.Hosted
+	digest oci.Digest
+}
 
-func (untypedCatalog) ResolveTag(context.Context, oci.Repository, string) (oci.Digest, bool, error) {
-	return oci.FromBytes(oci.SHA256, []byte(untyped)), false, nil
+func (c oneTagCatalog) ResolveTag(context.Context, oci.Repository, string) (oci.Digest, bool, error) {
+	return c.digest, false, nil
 }
 
 // Mallory pushes the bytes of a hosted manifest to an upstream, with another type. The third node has the replica.
 func TestAnUpstreamChangesNoMediaTypeOfAHostedManifest(t *testing.T) {
-	inFarm(t, 3, nil, func(f *farm) {
-		f.catalog.Hosted = untypedCatalog{}
-		d := f.putUntyped()
-		pushed := blobstore.Origin{MediaType: oci.MediaTypeOCIManifest, Hosted: true}
-		f.check("Put", f.stores[2].Put(f.t.Context(), d, []byte(untyped), pushed), nil)
-		q := tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: oci.Reference{Digest: d}, Node: "mallory"}
-		_, err := f.mirrors[0].Document(f.t.Context(), q)
-		f.check("the question of mallory", err, nil)
+	const image = `{"schemaVersion":2,"config":{}`
+	for _, raw := range []string{untyped, image + `}`, image + `,"layers":[],"manifests":[]}`} {
+		inFarm(t, 3, nil, func(f *farm) {
+			d := oci.FromBytes(oci.SHA256, []byte(raw))
+			f.catalog.Hosted = oneTagCatalog{digest: d}
+			_, err := f.registry.PutManifest(publicRepo.Path, "latest", oci.MediaTypeDockerManifest, []byte(raw))
+			f.check("PutManifest", err, nil)
+			pushed := blobstore.Origin{MediaType: oci.MediaTypeOCIManifest, Hosted: true}
+			f.check("Put", f.stores[2].Put(f.t.Context(), d, []byte(raw), pushed), nil)
+			q := tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: oci.Reference{Digest: d}, Node: "mallory"}
+			_, err = f.mirrors[0].Document(f.t.Context(), q)
+			f.check("the question of mallory", err, nil)
 
-		for node, m := range f.mirrors {
-			if got, err := m.Manifest(f.t.Context(), hostedRepo, latest, nil, false); err != nil || got.MediaType != pushed.MediaType {
-				f.t.Errorf("the hosted tag at node %d has the type %q, %v; want %s", node, got.MediaType, err, pushed.MediaType)
+			for node, m := range f.mirrors {
+				if got, err := m.Manifest(f.t.Context(), hostedRepo, latest, nil, false); err != nil || got.MediaType != pushed.MediaType {
+					f.t.Errorf("the hosted tag of %s at node %d has the type %q, %v; want %s", raw, node, got.MediaType, err, pushed.MediaType)
+				}
 			}
+		})
+	}
+}
+
+// Mallory pushes the bytes of a manifest to another repository with another type, and makes each node fetch them there.
+func TestAnotherRepositoryChangesNoMediaTypeOfAManifest(t *testing.T) {
+	other := oci.Repository{Upstream: publicRepo.Upstream, Path: "library/mallory"}
+	for raw, want := range map[string]string{untyped: oci.MediaTypeDockerManifest, manifest: oci.MediaTypeOCIManifest} {
+		ref := oci.Reference{Digest: oci.FromBytes(oci.SHA256, []byte(raw))}
+		for _, pulledBefore := range []bool{true, false} {
+			inFarm(t, 2, nil, func(f *farm) {
+				for repo, mediaType := range map[oci.Repository]string{publicRepo: want, other: oci.MediaTypeOCIIndex} {
+					_, err := f.registry.PutManifest(repo.Path, "latest", mediaType, []byte(raw))
+					f.check("PutManifest", err, nil)
+				}
+				for node := range f.mirrors {
+					if pulledBefore {
+						f.checkType("at first", node, ref, want)
+					}
+					_, err := f.pull(node, "", other, ref)
+					f.check("the pull of mallory", err, nil)
+				}
+				for _, node := range []int{1, 0, 1} {
+					f.checkType("after the attack", node, ref, want)
+					f.checkType("after the attack", node, latest, want)
+				}
+			})
 		}
-	})
+	}
 }

@@ -69,6 +69,7 @@ type Mirror struct {
 	log       *slog.Logger
 
 	links       *links
+	types       *answerCache[link, namedType]
 	tags        *tagCache
 	prefetch    *prefetcher
 	permissions *access.Permissions
@@ -90,6 +91,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		vouchers: lru.New[credentialUse, []string](maxPermissions, 0),
 		requests: sharedRequests{timeout: questionTimeout},
 	}
+	m.types = newAnswerCache[link, namedType](typeRecord, maxNamedTypes, parts.Store, parts.Upstreams.trusted, log)
 	m.prefetch = newPrefetcher(cfg, parts.Store, m.links, parts.Swarms, parts.Joined, log)
 	return m
 }

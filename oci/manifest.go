@@ -1,6 +1,7 @@
 package oci
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -68,6 +69,7 @@ func DetectManifestType(raw []byte) string {
 	var fields struct {
 		SchemaVersion int
 		MediaType     string
+		Config        json.RawMessage
 		Manifests     json.RawMessage
 		Layers        json.RawMessage
 	}
@@ -78,6 +80,8 @@ func DetectManifestType(raw []byte) string {
 		return fields.MediaType
 	case fields.SchemaVersion == 1:
 		return MediaTypeDockerSchema1
+	case fields.SchemaVersion == 2 && bytes.HasPrefix(fields.Config, []byte("{")):
+		return MediaTypeOCIManifest
 	case fields.Manifests != nil:
 		return MediaTypeOCIIndex
 	case fields.Layers != nil:

@@ -95,6 +95,9 @@ func parsePushed(contentType string, raw []byte, ref oci.Reference) (hosted.Push
 	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
 		return hosted.PushedManifest{}, fmt.Errorf("%w: a Docker manifest without the field mediaType", oci.ErrManifestInvalid)
 	}
+	if m.Manifest.Index() && oci.DetectManifestType(raw) != m.MediaType {
+		return hosted.PushedManifest{}, fmt.Errorf("%w: an index without the fields mediaType and manifests", oci.ErrManifestInvalid)
+	}
 	return m, checkPushed(m, more.SchemaVersion)
 }
 

@@ -193,3 +193,11 @@ func TestTheSameManifestCannotBePushedWithAnotherType(t *testing.T) {
 		wantError(t, c.other, p.do("PUT", "/manifests/x", strings.NewReader(c.raw), "Content-Type", c.other), 400, "MANIFEST_INVALID")
 	}
 }
+
+// A node without a replica derives the type of a hosted tag from the bytes.
+func TestAnIndexWhoseBytesImplyNoIndexIsRefused(t *testing.T) {
+	p, _ := newPusher(t)
+	for _, raw := range []string{`{"schemaVersion":2}`, `{"schemaVersion":2,"layers":[]}`} {
+		wantError(t, raw, p.do("PUT", "/manifests/x", strings.NewReader(raw), "Content-Type", oci.MediaTypeOCIIndex), 400, "MANIFEST_INVALID")
+	}
+}
