@@ -13,6 +13,7 @@ import (
 )
 
 // lastRevocationFile in the data directory has the epoch of the last revocation after which the node has discarded its partial blobs.
+// The number of revocations follows, because with trust.mode files a new revocation can have a lower epoch.
 const lastRevocationFile = "last-revocation"
 
 // cleanUpAfterRevocation deletes the partial blobs, once after each revocation in s. The revoked node may have left false
@@ -22,7 +23,7 @@ func (t *farmTrust) cleanUpAfterRevocation(s trust.State) {
 	if epoch == 0 {
 		return
 	}
-	name, text := filepath.Join(t.dir, lastRevocationFile), fmt.Appendf(nil, "%d\n", epoch)
+	name, text := filepath.Join(t.dir, lastRevocationFile), fmt.Appendf(nil, "%d %d\n", epoch, len(s.Revoked)+len(s.Readmitted))
 	if done, err := os.ReadFile(name); err == nil && bytes.Equal(done, text) {
 		return
 	}

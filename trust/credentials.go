@@ -325,8 +325,8 @@ func (c *credentials) identityOf(state *checkedState, certificate []byte) (*iden
 
 // update puts s, a newer State of the same farm, into effect and writes it to disk. signed is s as another node has sent
 // it, or nil. changed is false when the present State has the same epoch or a higher one. Before update returns, it closes
-// connections with nodes that s revokes. In mode FromFiles only the revocations of s are used. If the present State has the
-// same epoch and no signature, update stores signed with it.
+// connections with nodes that s revokes. If the present State has the same epoch and no signature, update stores signed
+// with it. In mode FromFiles, State.mergeRevocations decides what changes, also for an older s.
 //
 // It fails when s is invalid, with pki.ErrNotSigned when the farm's root key has not signed the CAs of s, and with
 // ErrNotMember when this node is not in a farm. A failed write is retried later and is no error.
@@ -334,18 +334,18 @@ func (c *credentials) update(s State, signed *trustpb.Signed) (changed bool, err
 	c.changing.Lock()
 	defer c.changing.Unlock()
 	old := c.state.Load()
-	switch {
-	case c.own.Load() == nil:
+	if c.own.Load() == nil {
 		return false, ErrNotMember
-	case c.cfg.Mode == FromFiles:
-		s.CAList, s.GossipKeys = old.CAList, old.GossipKeys
 	}
 	if s.Epoch == old.Epoch && old.signed == nil && signed != nil { // after a join, an upgrade, or a time as a voter
 		state := &checkedState{State: old.State, pool: old.pool, signed: signed}
 		c.state.Store(state)
 		c.writes.record(c.write(state, c.own.Load()))
 	}
-	if s.Epoch <= old.Epoch {
+	if changed = s.Epoch > old.Epoch; c.cfg.Mode == FromFiles {
+		s, changed = old.mergeRevocations(s)
+	}
+	if !changed {
 		return false, nil
 	}
 	if c.cfg.Mode != FromFiles {

@@ -47,6 +47,33 @@ func (s State) withRevocations(lost []*trustpb.Revocation, old State) State {
 	return s
 }
 
+// mergeRevocations returns the State of a node in mode FromFiles that has s and receives next, and whether it differs from s.
+// If next has a higher epoch, its revocations replace those of s. Otherwise they are added, because a new catalog can have
+// lower epochs than its members. A revocation in s.Ended is not added: a late message must not undo Readmit.
+func (s State) mergeRevocations(next State) (merged State, changed bool) {
+	merged = s.clone()
+	merged.setRevocations(s.revocations()) // the maps may be nil
+	if next.Epoch <= s.Epoch {
+		for id, r := range next.Revoked {
+			if _, revoked := s.Revoked[id]; !revoked && !s.Ended[id].Equal(r.At) {
+				merged.Revoked[id], changed = r, true
+			}
+		}
+		return merged, changed
+	}
+	merged.Epoch = next.Epoch
+	merged.setRevocations(next.revocations())
+	if merged.Ended == nil {
+		merged.Ended = make(map[string]time.Time)
+	}
+	for id, r := range s.Revoked {
+		if _, revoked := next.Revoked[id]; !revoked {
+			merged.Ended[id] = r.At
+		}
+	}
+	return merged, true
+}
+
 // lostDistrust returns the distrusted nodes of s whose removal of trust the later State next has missed. It returns none when next
 // has another list of CAs, and when v0.1.0 has signed next.
 func (s State) lostDistrust(next State) []string {

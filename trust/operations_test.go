@@ -426,20 +426,8 @@ func TestAVoterThatHasJustStartedRenewsNoCertificatesOfOthers(t *testing.T) {
 
 func TestNodesWithFilesAreRevokedByID(t *testing.T) {
 	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
-		company, key, files := newCompanyPKI(t), newGossipKey(), map[string]Files{}
-		farm.files = func(id string) Files {
-			if _, ok := files[id]; !ok {
-				files[id] = company.files(t, key)
-				company.issue(t, files[id], id)
-			}
-			return files[id]
-		}
-		farm.setVoters("a")
-		for _, id := range []string{"a", "b", "stolen"} {
-			farm.open(id).start()
-		}
+		farm.startWithFiles("a", "b", "stolen")
 		a, b, stolen := farm.node("a"), farm.node("b"), farm.node("stolen")
-		time.Sleep(time.Minute)
 		if _, err := a.Tokens(t.Context()); err == nil {
 			t.Error("Tokens() = nil; want an error")
 		}

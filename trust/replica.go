@@ -78,9 +78,9 @@ func (r *replica) NoteEpoch(epoch uint64) {
 func (r *replica) syncSoon() { wake(r.due) }
 
 // apply puts a State into effect if its epoch is higher than that of the present one, writes it to disk, and then calls
-// Dependencies.Changed. signed is the State as another node has sent it, or nil. It does nothing for an older State. Revocations
-// and removals of trust that the State has lost stay in effect. It fails when the State is invalid, when ctx ends before its turn, and
-// with ErrNotMember when this node is in no farm.
+// Dependencies.Changed. signed is the State as another node has sent it, or nil. An older State changes nothing, except that its
+// revocations are added in mode FromFiles. In other modes, revocations and removals of trust that the State has lost stay in effect.
+// apply fails when the State is invalid, when ctx ends before its turn, and with ErrNotMember when this node is in no farm.
 func (r *replica) apply(ctx context.Context, s State, signed *trustpb.Signed) error {
 	if err := r.applying.Acquire(ctx, 1); err != nil {
 		return err
@@ -225,22 +225,22 @@ func (r *replica) readsRecord() bool {
 }
 
 // applyRecord puts the farm's record f into effect on this node if its epoch is higher than that of the present State. In
-// mode FromFiles the record has only revocations. It fails with errCannotSign when this node does not have the CA that
-// issues certificates according to f, with errOtherFarm when the record belongs to another farm, and when its gossip keys are
-// damaged.
+// mode FromFiles the record has only revocations, and they count with any epoch. It fails with errCannotSign when this node does
+// not have the CA that issues certificates according to f. It also fails with errOtherFarm when the record belongs to another farm,
+// and when its gossip keys are damaged.
 func (r *replica) applyRecord(ctx context.Context, f *trustpb.FarmRecord) error {
 	old := r.creds.state.Load()
 	if r.creds.Mode() != FromFiles && !bytes.Equal(f.GetCas().GetRoot(), old.Root) {
 		return errOtherFarm
 	}
-	if f.GetEpoch() <= old.Epoch {
-		r.synced.Store(true)
-		return nil
-	}
 	if r.creds.Mode() == FromFiles {
 		state := State{Epoch: f.GetEpoch()}
 		state.setRevocations(f.GetRevoked())
 		return r.apply(ctx, state, nil)
+	}
+	if f.GetEpoch() <= old.Epoch {
+		r.synced.Store(true)
+		return nil
 	}
 	s := r.ca.signerOf(f)
 	if s == nil {

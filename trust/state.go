@@ -40,6 +40,9 @@ type State struct {
 	NextCAs pki.CAList `json:"next_cas,omitzero"`
 	// Replaced is an epoch after the last replacement of the catalog, or 0. Members renew older certificates, which stores their keys.
 	Replaced uint64 `json:"replaced,omitempty"`
+	// Ended has the time of each node's last revocation that a later State has ended, by id. Only mode FromFiles uses it, and no
+	// node sends it to others.
+	Ended map[string]time.Time `json:"ended,omitempty"`
 }
 
 // A Revocation says when a node was revoked.
@@ -84,6 +87,7 @@ func (s State) clone() State {
 	s.CAList, s.GossipKeys = s.CAList.Clone(), cloneAll(s.GossipKeys)
 	s.Revoked, s.Readmitted, s.TrustChanges = maps.Clone(s.Revoked), maps.Clone(s.Readmitted), maps.Clone(s.TrustChanges)
 	s.Trusted, s.Distrusted, s.NextCAs = slices.Clone(s.Trusted), slices.Clone(s.Distrusted), s.NextCAs.Clone()
+	s.Ended = maps.Clone(s.Ended)
 	return s
 }
 
