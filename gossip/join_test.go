@@ -1,10 +1,15 @@
 package gossip_test
 
 import (
+	"fmt"
+	"math"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
 // checkAllInGossip fails the test unless the nodes know each other and ask no questions. Nodes regularly ask a member that
@@ -56,6 +61,51 @@ func TestANodeReturnsToGossipAfterForgedDepartures(t *testing.T) {
 			net.inject(victim.address, left(other))
 		}
 		time.Sleep(10 * time.Minute)
+		checkAllInGossip(t, net, nodes)
+	})
+}
+
+func TestANewNodeFindsItsFarmWhenForgedGossipStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := sealedFarm(t, net, 2, nil)
+		hosts := []string{net.address(0), net.address(1), net.address(2)}
+		net.setCut(func(from, to string) bool { return from == hosts[2] || !slices.Contains(hosts, to) }) // the member is faster than the seed
+		cfg := net.config(2, hosts[0])
+		cfg.Keys = [][]byte{key(1)}
+		nodes = append(nodes, net.start(t, 2, cfg))
+		for i := range 4200 {
+			address := net.address(100 + i)
+			packet := forgedAlive(t, fmt.Sprint("invented-", i), address, 1, meta(address, gossippb.State_STATE_ACTIVE))
+			for _, host := range hosts {
+				net.inject(host, packet)
+			}
+			synctest.Wait()
+		}
+		net.setCut(func(_, to string) bool { return !slices.Contains(hosts, to) }) // questions to invented members time out
+		eventually(t, 5*time.Minute, "the three real members know each other", func() bool {
+			return allKnow(nodes, 3) && len(ringOf(nodes[2])) == 3
+		})
+	})
+}
+
+func TestAForgedEntryChangesNoRingAndEndsWhileItsMemberIsOff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := sealedFarm(t, net, 3, nil)
+		victim := nodes[2]
+		for _, nd := range nodes[:2] { // no incarnation can refute the highest one
+			net.inject(nd.address, forgedAlive(t, victim.Self().ID, victim.address, math.MaxUint32, meta(victim.address, gossippb.State_STATE_DRAINING)))
+		}
+		always(t, 10*time.Minute, "the ring has all members", func() bool {
+			return allKnow(nodes, 3) && len(ringOf(nodes[0])) == 3 && len(ringOf(nodes[1])) == 3
+		})
+		victim.kill()
+		time.Sleep(10 * time.Minute)
+		cfg := net.config(2, net.address(0))
+		cfg.Keys = [][]byte{key(1)}
+		nodes[2] = net.start(t, 2, cfg)
+		time.Sleep(time.Minute)
 		checkAllInGossip(t, net, nodes)
 	})
 }
