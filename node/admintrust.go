@@ -130,13 +130,19 @@ func (o adminBackend) RevokeToken(ctx context.Context, id string) error {
 
 // RevokeNode excludes a node from the farm: all members refuse its certificate. It reports the join tokens that it has
 // deleted, the nodes that joined with the node's tokens, and how many members it could not reach. It fails for this node
-// itself, when trust.mode is none, when this node is not trusted, and without a quorum.
+// itself, when trust.mode is none, when this node is not trusted, and without a quorum. It first calls awaitSpareVoter, but
+// also revokes a voter that the quorum needs.
 func (o adminBackend) RevokeNode(ctx context.Context, id string) (adminapi.NodeRevocation, error) {
 	t, err := o.withCertificates()
 	if err != nil {
 		return adminapi.NodeRevocation{}, err
 	}
+	spare := o.n.awaitSpareVoter(ctx, id) // no refusal: a stolen voter must not be able to prevent its revocation
 	report, err := t.Revoke(ctx, id)
+	if err != nil && !spare && t.IsRevoked(id) {
+		err = fmt.Errorf("%w: node %s is revoked, and too few voters are left: start the other voters or run p2pctl catalog bootstrap, "+
+			"then repeat this command", catalog.ErrNoQuorum, id)
+	}
 	r := adminapi.NodeRevocation{WasTrusted: report.WasTrusted, WasVoter: report.WasVoter, Unlisted: report.Unlisted, Missed: report.Missed}
 	for _, token := range report.Tokens {
 		r.Tokens = append(r.Tokens, token.ID)
@@ -181,11 +187,16 @@ func (o adminBackend) ReadmitNode(ctx context.Context, id string) error {
 }
 
 // SetTrusted gives a node the right to vote, or takes it away. It fails with adminapi.ErrUnknownID when the node has never
-// joined, when this node is not trusted, and without a quorum.
+// joined, when this node is not trusted, and without a quorum. It fails with adminapi.ErrRefused when the quorum
+// needs a node that is to lose the right; see awaitSpareVoter.
 func (o adminBackend) SetTrusted(ctx context.Context, id string, trusted bool) error {
 	t, err := o.withTokens()
 	if err != nil {
 		return err
+	}
+	if !trusted && !o.n.awaitSpareVoter(ctx, id) {
+		return fmt.Errorf("%w: the catalog would lose its quorum without node %s: start all voters, trust another node, "+
+			"or first run p2pctl node drain for this one", adminapi.ErrRefused, id)
 	}
 	return trustError(t.SetTrusted(ctx, id, trusted))
 }
