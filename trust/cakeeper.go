@@ -15,7 +15,7 @@ import (
 
 const (
 	voterCheck      = 5 * time.Second
-	voterCheckEarly = 250 * time.Millisecond // in the first minutes without the CA: a farm must not lose its CA with its first node
+	voterCheckEarly = 250 * time.Millisecond // in the first minutes without the CA: the first node may have the only copy
 	earlyFor        = 2 * time.Minute
 	keepCAFor       = time.Hour       // after the node was last a voter
 	dropCAAgain     = 5 * time.Minute // after other voters did not have the CA yet
@@ -92,7 +92,7 @@ func (k *caKeeper) fetch(ctx context.Context) error {
 	for _, m := range k.holders() {
 		if err = k.fetchFrom(ctx, m, f); err == nil {
 			k.log.LogAttrs(ctx, slog.LevelInfo, "this node can issue certificates now", slog.String("peer", m.ID))
-			k.replica.syncSoon() // from the catalog now
+			k.replica.syncSoon() // with the CA, this node reads the State from the catalog
 			return nil
 		}
 	}

@@ -91,7 +91,7 @@ func (s *caStore) signerOf(f *trustpb.FarmRecord) *signer {
 		return nil
 	}
 	key, err := decodeKey(string(text))
-	if err != nil || s.put(pki.SealKey(key), f.GetSealedCa()) != nil { // of another CA, which never got into the catalog
+	if err != nil || s.put(pki.SealKey(key), f.GetSealedCa()) != nil { // the key belongs to a CA that the catalog never stored
 		return nil
 	}
 	_ = s.dir.remove(nextKeyFile) // harmless, if it stays

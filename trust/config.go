@@ -15,10 +15,10 @@ type Mode string
 const (
 	Auto      Mode = "auto"  // the farm has a CA of its own
 	FromFiles Mode = "files" // a company's PKI provides certificates in files
-	None      Mode = "none"  // no certificates: every host is believed
+	None      Mode = "none"  // no certificates: every host can be a member
 )
 
-// Files are the paths of what a company's PKI provides for this node, in mode FromFiles. They are read again when they change.
+// Files has the paths of this node's certificates and keys in mode FromFiles. The node reads the files again when they change.
 type Files struct {
 	CA   string // PEM: the CAs whose certificates are valid
 	Cert string // PEM: this node's certificate, then intermediate certificates if there are any
@@ -38,8 +38,8 @@ type Config struct {
 	Trusted []string
 
 	Lifetime   time.Duration // of certificates; default 30 days
-	Backdate   time.Duration // how long before their issue certificates begin, because clocks differ; default 24 h
-	RenewGrace time.Duration // how long after its end a certificate can still be renewed; default 90 days
+	Backdate   time.Duration // certificates are valid from this long before they are issued, because clocks differ; default 24 h
+	RenewGrace time.Duration // how long after its expiry a certificate can still be renewed; default 90 days
 
 	// ExpectedNode returns the id of the node whose peer port is at an address. Any other node is refused there. When it is nil or
 	// reports false, any member is accepted. It must not block.

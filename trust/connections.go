@@ -31,7 +31,7 @@ func (c *connection) Close() error {
 	return c.Conn.Close()
 }
 
-// abort closes the connection at once, without a word to the other side. Reads and writes that wait fail.
+// abort closes the connection at once, and sends no TLS alert. Blocked reads and writes fail.
 func (c *connection) abort() {
 	c.table.remove(c)
 	_ = c.raw.Close()

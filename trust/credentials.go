@@ -23,8 +23,8 @@ import (
 // ErrNotMember is returned when this node has no certificate of a farm, or none that is valid now.
 var ErrNotMember = errors.New("not a member of the farm")
 
-// credentials are what makes this node a member: its certificate and the farm's State, in memory and on disk. Changes take effect
-// first and are written then, so that a full disk keeps neither a revocation nor a new certificate back.
+// credentials holds this node's certificate and the farm's State, in memory and on disk. A change takes effect before it is
+// written, so a full disk delays no revocation and no new certificate.
 type credentials struct {
 	cfg         Config
 	log         *slog.Logger
@@ -36,7 +36,7 @@ type credentials struct {
 	state atomic.Pointer[checkedState] // never nil
 	own   atomic.Pointer[identity]     // nil: this node has no certificate
 
-	// changing is held by whoever changes the fields above or their files, also while files are written. Readers use the atomic
+	// changing serializes changes of the fields above and of their files. It is held during writes. Readers use the atomic
 	// pointers and so never wait for the disk.
 	changing sync.Mutex
 	files    fileVersions // of the files that were read last, in mode FromFiles
@@ -274,7 +274,7 @@ func (c *credentials) enroll(s State, certificate []byte) error {
 		if old.Farm() != s.Farm() {
 			return errors.New("this node is a member of another farm and has to leave it first")
 		}
-		if old.Epoch > s.Epoch { // learned while the certificate was on its way
+		if old.Epoch > s.Epoch { // this node has received a newer State during the request
 			s = old.State
 		}
 	}
@@ -382,7 +382,7 @@ func (c *credentials) enforcedState() *checkedState {
 	return c.state.Load()
 }
 
-// recheck checks the certificate of an open connection under another State than in its handshake. It fails with a
+// recheck checks the certificate of an open connection against a State from after its handshake. It fails with a
 // handshake.RefusedError when the node is revoked or its CA is void. It accepts expired certificates: closeExpired closes
 // their connections, unless the node has renewed its certificate.
 func (c *credentials) recheck(state *checkedState, conn *connection) error {

@@ -127,7 +127,7 @@ func (d directory) sync() error {
 const retryWritesAfter = 5 * time.Second
 
 // A writeStatus remembers whether state that is already in effect could be written to disk. A full disk must neither let a
-// revoked node back in nor stop the renewal of a certificate, so such state takes effect first and is written then.
+// revoked node back in nor stop the renewal of a certificate, so such state takes effect before it is written.
 type writeStatus struct {
 	what  string // names the state in alarms
 	log   *slog.Logger
@@ -174,7 +174,7 @@ func (s *writeStatus) alarm() string {
 	return s.what + " cannot be written to disk and will be lost at a restart: " + s.cause
 }
 
-// wake sends to c, which has room for one element, unless it is full.
+// wake signals the channel c, which has a buffer of one element. It does not block.
 func wake(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:

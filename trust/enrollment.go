@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
-// Pauses between tries to renew a certificate, and the longest time until the clock is checked again: a host may sleep.
+// Pauses between tries to renew a certificate. Long waits are split, because timers stop while a host is suspended.
 const (
 	firstRenewPause = 10 * time.Second
 	lastRenewPause  = time.Hour

@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/trust/handshake"
 )
 
-// Decisions of the farm against a node that asks for a certificate. Asking again does not help; the text says what does.
+// Errors with which the farm refuses a certificate. A retry does not help. Each text tells the operator what to do.
 var (
 	ErrBadToken     = errors.New("the farm has no such token: it was mistyped, has expired long ago, or was revoked; make another with p2pctl token create")
 	ErrTokenExpired = errors.New("the token has expired; make another with p2pctl token create")
@@ -20,7 +20,7 @@ var (
 	ErrNoRegistry   = errors.New("only trusted nodes get a certificate for their registry: trust the node with p2pctl node trust, or give it a certificate in registry.tls.cert_file")
 )
 
-// Replies without a decision.
+// Errors of replies that neither grant nor refuse a certificate. The caller can retry.
 var (
 	errBusy       = errors.New("the farm does not answer now")
 	errCannotSign = errors.New("this node cannot issue certificates")

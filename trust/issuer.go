@@ -18,7 +18,7 @@ import (
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
-// Limits of what other nodes make a voter do.
+// Limits for the requests that a voter answers for other nodes.
 const (
 	requestsAtOnce   = 16
 	requestsOfMember = 4  // at once, so that no member keeps others from joining or renewing
@@ -129,7 +129,7 @@ func (i *issuer) decide(ctx context.Context, s *signer, req *trustpb.Request, ca
 	}
 	csr := req.GetRenew().GetCsr()
 	if join := req.GetJoin(); join != nil {
-		if err := i.tokens.check(ctx, join); err != nil { // before anything that costs more
+		if err := i.tokens.check(ctx, join); err != nil { // first, because the later steps are expensive
 			return decision{}, err
 		}
 		csr = join.GetCsr()
@@ -156,7 +156,7 @@ func (i *issuer) decide(ctx context.Context, s *signer, req *trustpb.Request, ca
 	if _, revoked := known.Revoked[r.Node()]; revoked {
 		return decision{}, ErrRevoked
 	}
-	if known.Readmitted[r.Node()].Epoch != before.Readmitted[r.Node()].Epoch { // the check may be older than that; the node asks again
+	if known.Readmitted[r.Node()].Epoch != before.Readmitted[r.Node()].Epoch { // the node was readmitted during the check; it will retry
 		return decision{}, errBusy
 	}
 	certificate, err := s.IssueNode(r, i.cfg.Farm, i.cfg.validity(known.Epoch))

@@ -19,7 +19,7 @@ import (
 // Limits of a join server, to which anybody can connect.
 const (
 	joinQueue   = 64              // connections that wait for a goroutine
-	joinAtOnce  = 512             // connections that have one
+	joinAtOnce  = 512             // connections that are served at the same time
 	joinTimeout = 5 * time.Second // for the handshake and the request together, and then for the answer
 )
 
@@ -134,7 +134,7 @@ func (s *joinServer) receive(ctx context.Context, raw net.Conn) (*tls.Conn, *tru
 	if err == nil {
 		err = checkRequest(req)
 	}
-	if err == nil && req.GetRegistry() != nil { // forwarded, it would look like this node's own request
+	if err == nil && req.GetRegistry() != nil { // a voter would take the forwarded request for this node's own
 		err = errors.New("members ask for a registry's certificate by Certify")
 	}
 	if err != nil {
@@ -147,7 +147,7 @@ func (s *joinServer) receive(ctx context.Context, raw net.Conn) (*tls.Conn, *tru
 	return c, req, nil
 }
 
-// count counts a request that the farm has refused. Requests that nobody has decided are only logged.
+// count adds a request that the farm has refused to the metrics. It only logs a request that no voter has decided.
 func (s *joinServer) count(ctx context.Context, from net.Addr, err error) {
 	for _, known := range statuses {
 		if errors.Is(err, known.err) && known.reason != "" {

@@ -106,7 +106,7 @@ func (s State) missedBy(f *trustpb.FarmRecord, oldest time.Time) []*trustpb.Revo
 	})
 }
 
-// revokeAgain revokes the nodes in lost with the time and epoch of again, removes their trust and requests a new gossip key. The
+// revokeAgain revokes the nodes in lost with the time and epoch in the argument again, removes their trust and requests a new gossip key. The
 // caller stores the farm's record f. revokeAgain fails with errListFull.
 //
 // It also revokes readmitted nodes. The former holder of the ID may have got a certificate with a later epoch meanwhile, and

@@ -15,11 +15,11 @@ import (
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
-// manyRevoked is the number of revocations from which on the oldest ones are dropped, those without effect.
+// manyRevoked is the number of revocations at which dropOldRevocations begins to delete expired ones.
 const manyRevoked = 256
 
-// operations are what an operator can change in the farm's trust, beside its tokens. Each of them changes the catalog and
-// then announces the new State to all members.
+// operations implements an operator's commands that change the farm's trust, except those for tokens. Each command changes the
+// catalog and then sends the new State to all members.
 type operations struct {
 	cfg        Config
 	creds      *credentials
@@ -34,7 +34,7 @@ type operations struct {
 	next atomic.Pointer[signer] // made by NewCA for ReplaceCA
 }
 
-// A RevocationReport says what Revoke has undone, and what the operator should look at.
+// A RevocationReport lists the tokens that Revoke has deleted, and the facts that the operator should check.
 type RevocationReport struct {
 	// Tokens were deleted: the node had created them, or joined with them.
 	Tokens []TokenInfo

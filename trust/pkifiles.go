@@ -20,7 +20,7 @@ import (
 // watchFilesEvery is how often the files of a company's PKI are checked for changes.
 const watchFilesEvery = 30 * time.Second
 
-// fileVersions tells whether files have changed: their modification times and sizes. A missing file has neither.
+// fileVersions holds the modification times and sizes of files, to detect changes. Both are zero for a missing file.
 type fileVersions [4]struct {
 	modified time.Time
 	size     int64
@@ -182,7 +182,7 @@ func (c *credentials) watchFiles(ctx context.Context, changed func()) error {
 }
 
 // reloadChanged reads the files again if they have changed since the last time, and reports whether the CAs or the gossip
-// keys are others now. When the files are damaged or do not belong together, it fails, and the old ones stay in effect.
+// keys have changed. When the files are damaged or do not belong together, it fails, and the old ones stay in effect.
 func (c *credentials) reloadChanged() (changed bool, err error) {
 	c.changing.Lock()
 	defer c.changing.Unlock()

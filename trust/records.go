@@ -131,7 +131,7 @@ func checkNodeRecord(r *trustpb.NodeRecord) error {
 	return nil
 }
 
-// anyRecord accepts every record: those that are deleted need not be valid.
+// anyRecord accepts every record. Callers use it for records that they delete, which may be invalid.
 func anyRecord[M any](M) error { return nil }
 
 // putNode stores which key belongs to a node's ID. index is the index of the record that it replaces, or 0 for a new
@@ -164,7 +164,7 @@ func (r records) voidKey(ctx context.Context, node string, expires time.Time) er
 	return err
 }
 
-// Limits in bytes. The State that a farm record stands for must fit into one message and into one entry of the catalog.
+// Limits in bytes. The State in a farm record must fit into one message and into one entry of the catalog.
 const (
 	maxFarmRecord  = 56 << 10
 	maxCertificate = 4 << 10

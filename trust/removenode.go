@@ -12,7 +12,7 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// RemoveNode makes the certificates of a node void whose host is gone for good. The node loses its trust; with a new token it
+// RemoveNode invalidates the certificates of a node. Use it when the node's host is gone for good. The node loses its trust; with a new token it
 // can join again. Unlike Revoke, it keeps the tokens and the gossip key that the node knows: nobody else has its disk. A revoked
 // node stays revoked.
 //

@@ -53,8 +53,8 @@ func (o *operations) newCA(ctx context.Context) ([]pki.CAList, error) {
 	return []pki.CAList{both, {Root: old.Root, Number: old.Number + 2, CAs: both.CAs[:1]}}, nil
 }
 
-// mayReplaceCA returns an error unless this node is a trusted voter of a farm with its own CA. Only voters hand the new CA
-// on to others.
+// mayReplaceCA returns an error unless this node is a trusted voter of a farm with its own CA. Only voters send the new CA
+// to other nodes.
 func (o *operations) mayReplaceCA() error {
 	switch {
 	case o.cfg.Mode == FromFiles:
@@ -97,7 +97,7 @@ func (o *operations) replaceCA(ctx context.Context, lists []pki.CAList) error {
 	if err != nil {
 		return err
 	}
-	if err := o.ca.prepare(next.key); err != nil { // nobody else has it yet
+	if err := o.ca.prepare(next.key); err != nil { // no other node has the key yet
 		return err
 	}
 	_, err = o.records.changeFarm(ctx, func(f *trustpb.FarmRecord, _ bool) (edit, error) {

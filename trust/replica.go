@@ -33,9 +33,9 @@ type replica struct {
 	log     *slog.Logger
 
 	announced atomic.Uint64     // the highest epoch that others have announced and that this node lacks
-	newer     chan struct{}     // wakes the syncer for announced
-	due       chan struct{}     // wakes the syncer for a reason of this node's own
-	wakes     []chan<- struct{} // wake whoever needs other certificates when the CA was replaced
+	newer     chan struct{}     // wakes the syncer when announced has grown
+	due       chan struct{}     // wakes the syncer after syncSoon
+	wakes     []chan<- struct{} // wake the renewal loops after each change of the State, which may have a new CA
 
 	// synced is true when the catalog has confirmed this node's State since the start. Until then, the State is that from disk and may
 	// lack revocations.
@@ -43,8 +43,8 @@ type replica struct {
 	// newCatalog is true from NoteNewCatalog until the syncer has set State.Replaced.
 	newCatalog atomic.Bool
 
-	applying *semaphore.Weighted // 1: Changed hears of States in their order
-	reading  *semaphore.Weighted // 1: members that ask at once share a read of the catalog
+	applying *semaphore.Weighted // one slot, so that Changed gets the States in order
+	reading  *semaphore.Weighted // one slot, so that concurrent requests share a read of the catalog
 
 	conflict atomic.Pointer[string] // see otherFarm
 }
@@ -407,7 +407,7 @@ func (r *replica) otherFarm() string {
 	return ""
 }
 
-// forget drops what the replica knows of a farm that this node leaves.
+// forget resets the replica when this node leaves its farm.
 func (r *replica) forget() {
 	r.synced.Store(false)
 	r.newCatalog.Store(false)

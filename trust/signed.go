@@ -33,7 +33,7 @@ func (s *signer) sign(purpose string, m proto.Message, cas pki.CAList) (*trustpb
 	return &trustpb.Signed{Content: content, Signature: signature, Cas: caListToProto(cas)}, nil
 }
 
-// An anchor is what a node knows of a farm before it believes a message of the farm.
+// An anchor is a node's trust anchor: the data with which the node verifies the signed messages of a farm.
 type anchor struct {
 	farm pki.Fingerprint // of the root key
 	// number is the lowest number of a list of CAs that the node accepts. The key of a CA on an older list may be stolen.

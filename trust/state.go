@@ -120,7 +120,7 @@ func (s State) voids(node string, c *x509.Certificate) bool {
 	return ok && pki.EpochOf(c) < r.Epoch
 }
 
-// A checkedState is a State within its limits, with its CAs ready for verification. It never changes.
+// A checkedState is a State that has passed State.check, with a pool of its CAs. It never changes.
 type checkedState struct {
 	State
 	pool *x509.CertPool // the CAs

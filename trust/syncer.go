@@ -16,16 +16,16 @@ import (
 const (
 	syncEvery       = time.Hour
 	syncEveryVoter  = time.Minute // nodes with the CA: they have to notice when the catalog was lost
-	syncEveryAlone  = time.Minute // nodes that know no voter: no voter may know them, or send them a revocation
+	syncEveryAlone  = time.Minute // nodes that know no voter: the voters may be unable to send them a revocation
 	firstSyncPause  = time.Second // after a failure, doubled up to lastSyncPause
 	lastSyncPause   = time.Minute
-	largeFarm       = 64 // from so many members on, they do not all ask at once
+	largeFarm       = 64 // with at least this many members, each one delays its request at random
 	largeFarmSpread = 500 * time.Millisecond
 	copyKeysEvery   = 30 * time.Minute
 )
 
 // A syncer synchronizes this node's State with the farm's in the background. On nodes with the CA it also restores a catalog
-// that was lost, and replaces gossip keys. Only run and what it calls use the fields below the blank line.
+// that was lost, and replaces gossip keys. Only the goroutine of run uses the fields from keyStored on.
 type syncer struct {
 	creds      *credentials
 	ca         *caStore
@@ -53,7 +53,7 @@ type syncer struct {
 // returns when ctx ends.
 func (s *syncer) run(ctx context.Context) error {
 	pause := firstSyncPause    // after a failure
-	ignore := time.Duration(0) // for so long announcements do not cause a synchronization
+	ignore := time.Duration(0) // how long announced epochs cause no synchronization
 	for {
 		announced := s.replica.announced.Load()
 		next, err := s.sync(ctx, announced)
@@ -73,7 +73,7 @@ func (s *syncer) run(ctx context.Context) error {
 				_ = s.replica.fetchFromJoinServers(ctx) // repeated after the next failure
 			}
 			next, pause = pause/2+rand.N(pause/2), min(2*pause, lastSyncPause)
-		case announced > s.creds.state.Load().Epoch: // nobody has it: a node lies or is mistaken
+		case announced > s.creds.state.Load().Epoch: // no voter has the announced epoch, so the announcement was false
 			s.replica.announced.CompareAndSwap(announced, 0)
 			ignore = min(max(2*ignore, firstSyncPause), lastSyncPause)
 			pause = firstSyncPause

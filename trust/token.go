@@ -93,7 +93,7 @@ func (t Token) Format(s fmt.State, _ rune) { _, _ = s.Write([]byte(t.String())) 
 // LogValue implements slog.LogValuer without showing the secret.
 func (t Token) LogValue() slog.Value { return slog.StringValue(t.String()) }
 
-// proof returns the hash of the secret, which the farm keeps in the place of the token.
+// proof returns the hash of the token's secret. The catalog stores this hash instead of the secret.
 func (t Token) proof() [32]byte {
 	return sha256.Sum256(append([]byte("pullonce join token\x00"), t.secret[:]...))
 }

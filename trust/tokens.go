@@ -46,7 +46,7 @@ type TokenInfo struct {
 	ID               string
 	Created, Expires time.Time
 	Uses             int    // how many nodes may join with it
-	Used             int    // how many have
+	Used             int    // how many nodes have joined with it
 	Trusted          bool   // these nodes become trusted
 	Creator          string // id of the node that created it
 }
@@ -66,7 +66,7 @@ type tokens struct {
 	replica *replica
 	wrong   *rate.Limiter       // of replies to wrong tokens
 	lookups *rate.Limiter       // of tokens that are not in proofs. Requests that are wrong in another way must not use it up
-	using   *semaphore.Weighted // 1: nodes that join here at once do not compete for the same record
+	using   *semaphore.Weighted // one slot, so that concurrent joins at this node do not conflict on a record
 
 	// The proofs of all tokens by id, so that a flood of wrong tokens costs the catalog one read in listTokensEvery.
 	listing *semaphore.Weighted // 1
@@ -205,7 +205,7 @@ func (t *tokens) valid(ctx context.Context) (map[string]*trustpb.TokenRecord, er
 	for _, e := range entries {
 		r, err := parseRecord(e.Value, checkTokenRecord)
 		if err != nil {
-			continue // perhaps of a later release
+			continue // a later release may have written this record
 		}
 		if now.UnixNano() < r.GetExpires() {
 			valid[strings.TrimPrefix(e.Key, tokenKeys)] = r
@@ -244,7 +244,7 @@ func (t *tokens) check(ctx context.Context, req *trustpb.Request_Join) error {
 	return nil
 }
 
-// refuse returns the error for a wrong token.
+// refuse returns the error for a wrong token: ErrBadToken, or errBusy above the rate limit.
 func (t *tokens) refuse() error {
 	if !t.wrong.Allow() {
 		return errBusy
@@ -285,7 +285,7 @@ func (t *tokens) findProof(ctx context.Context, id string) ([]byte, error) {
 	return proofs[id], nil
 }
 
-// cached returns the proof of a token as of the last read of the catalog, and when that was.
+// cached returns the proof of a token from the last read of the catalog, and the time of that read.
 func (t *tokens) cached(id string) (proof []byte, listed time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -7,7 +7,7 @@
 //
 // All members have the same State: CAs, gossip keys, revocations, and which nodes are trusted with a vote. The catalog keeps
 // it with an epoch; a higher epoch replaces a lower one. Voters also have the CA's private key: they issue certificates and
-// sign the State. The farm's root key, which is on no host, signs the list of CAs. So a member believes no other member.
+// sign the State. The farm's root key, which is on no host, signs the list of CAs. So no member can forge the State.
 //
 // The parts of a Trust, each with state of its own, from the lowest to the highest:
 //
@@ -252,7 +252,7 @@ func (t *Trust) Leave() error {
 	return nil
 }
 
-// Alarms returns what an operator should know: files that cannot be written, and a catalog that belongs to another farm. It is
+// Alarms returns a message for each problem that needs an operator: files that cannot be written, and a catalog that belongs to another farm. It is
 // empty when all is well.
 func (t *Trust) Alarms() []string {
 	var alarms []string

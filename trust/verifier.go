@@ -13,7 +13,7 @@ import (
 // maxChain is the largest number of certificates that a node may show: its own and intermediate ones.
 const maxChain = 6
 
-// anyAge is a grace that accepts certificates however long ago they have expired.
+// anyAge is a value for verifier.grace that accepts all expired certificates.
 const anyAge = time.Duration(1 << 62)
 
 // A verifier decides whether certificates are those of a member.
