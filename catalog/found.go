@@ -123,15 +123,15 @@ func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
 // errUntrustedReplacement means that an ordinary member has tried to replace the catalog.
 var errUntrustedReplacement = fmt.Errorf("replace the catalog: %w: only trusted nodes may", oci.ErrDenied)
 
-// replace founds a new catalog with the given content on this node and returns when the node leads it. This node's old replica is
+// replace founds a new catalog with the given content and settings on this node and returns when the node leads it. Its old replica is
 // written to a backup file and deleted. Nodes of the old catalog change to the new one when they learn of it. replace changes
 // nothing and returns ErrQuorum when the old catalog has a leader and force is not set. The error is oci.ErrDenied when this node
 // is not trusted, because no other node would use its catalog.
-func (c *Catalog) replace(ctx context.Context, content state.View, force bool) error {
+func (c *Catalog) replace(ctx context.Context, content state.View, force bool, settings ...Setting) error {
 	if !c.parts.Trusted(c.cfg.Node) {
 		return errUntrustedReplacement
 	}
-	return c.begin(ctx, content.Replacing(c.replacedBy(ctx, content)), func() error {
+	return c.begin(ctx, content.Replacing(c.replacedBy(ctx, content), settings...), func() error {
 		if !force && c.route().leader != "" {
 			return ErrQuorum
 		}
@@ -162,12 +162,13 @@ func (c *Catalog) replacedBy(ctx context.Context, content state.View) []string {
 // Restore founds a new catalog on this node from a backup, for a farm that has lost its catalog. A replica that this
 // node keeps is written to a backup file first. It changes nothing and returns ErrSnapshotInvalid for a damaged backup,
 // ErrQuorum when the farm's catalog has a leader and force is not set, and oci.ErrDenied when this node is not trusted.
-func (c *Catalog) Restore(ctx context.Context, backup io.Reader, force bool) error {
+// The new catalog has the given settings from its first moment.
+func (c *Catalog) Restore(ctx context.Context, backup io.Reader, force bool, settings ...Setting) error {
 	content, err := state.ReadSnapshot(backup)
 	if err != nil {
 		return fmt.Errorf("restore catalog: %w", err)
 	}
-	return c.replace(ctx, content, force)
+	return c.replace(ctx, content, force, settings...)
 }
 
 // Recover founds a new catalog on this node from the recovery notes of all replicas of hosted manifests, for a farm
@@ -183,7 +184,8 @@ func (c *Catalog) Recover(ctx context.Context, nodes []state.NodeNotes, force bo
 // Bootstrap founds a new catalog on this node with the content of its replica. It is the operator's way out when no majority
 // of the voters comes back. It changes nothing and returns ErrQuorum when the farm's catalog has a leader, and oci.ErrDenied
 // when this node is not trusted. It fails with ErrNoReplica when the node has no replica, or one that has applied no change.
-func (c *Catalog) Bootstrap(ctx context.Context) error {
+// The new catalog has the given settings from its first moment.
+func (c *Catalog) Bootstrap(ctx context.Context, settings ...Setting) error {
 	if !c.parts.Trusted(c.cfg.Node) {
 		return errUntrustedReplacement
 	}
@@ -192,7 +194,7 @@ func (c *Catalog) Bootstrap(ctx context.Context) error {
 	if r == nil || r.machine.View().Index() <= state.NewView().Index() {
 		return ErrNoReplica
 	}
-	return c.replace(ctx, r.machine.View(), false)
+	return c.replace(ctx, r.machine.View(), false, settings...)
 }
 
 // removeState deletes the log and the snapshots of a replica that was given up.

@@ -128,13 +128,10 @@ const (
 	collectionPause = 7 * 24 * time.Hour
 )
 
-// PauseCollection stops scheduled collections in the whole farm for a week. Call it after a catalog was restored or
-// recovered: blobs that the new catalog does not know may be wanted, and somebody needs time to notice. Collect still
-// works. It fails with catalog.ErrNoQuorum.
-func (r *Registry) PauseCollection(ctx context.Context) error {
-	until := time.Now().Add(collectionPause).UTC().Format(time.RFC3339)
-	_, err := r.apply(ctx, catalog.SetSetting{Key: collectAfter, Value: []byte(until)})
-	return err
+// CollectionPause returns the setting that stops scheduled collections in the whole farm for a week. A restored or recovered
+// catalog starts with it: blobs that this catalog does not know may be wanted, and somebody needs time to notice. Collect still works.
+func CollectionPause() catalog.Setting {
+	return catalog.Setting{Key: collectAfter, Value: []byte(time.Now().Add(collectionPause).UTC().Format(time.RFC3339))}
 }
 
 // CollectionPaused reports whether scheduled collections are paused. It also returns true when the catalog cannot be

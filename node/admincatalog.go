@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/catalog/state"
 	"github.com/pullonce/pullonce/copies"
+	"github.com/pullonce/pullonce/hosted"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/trust"
 )
@@ -104,31 +105,28 @@ func (o adminBackend) PrepareRepair(ctx context.Context, lost []string) error {
 // RestoreCatalog founds a new catalog on this node from a backup, by replaceCatalog. It fails when the backup is damaged, and
 // without force also while the farm's catalog has a leader.
 func (o adminBackend) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error {
-	return adminError(o.replaceCatalog(ctx, func() error { return o.n.catalog.Restore(ctx, backup, force) }))
+	return adminError(o.replaceCatalog(ctx, func(pause catalog.Setting) error { return o.n.catalog.Restore(ctx, backup, force, pause) }))
 }
 
 // BootstrapCatalog founds a new catalog on this node with the content of its replica, for a farm whose other voters do not come
 // back. It uses replaceCatalog. It fails while the farm's catalog has a leader, and when this node has no replica.
 func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
-	return adminError(o.replaceCatalog(ctx, func() error { return o.n.catalog.Bootstrap(ctx) }))
+	return adminError(o.replaceCatalog(ctx, func(pause catalog.Setting) error { return o.n.catalog.Bootstrap(ctx, pause) }))
 }
 
 // replaceCatalog calls replace, which founds a new catalog, and returns its error. A new catalog skips epochs and makes members
-// store their keys again, also after an error or a crash. After success, replaceCatalog pauses garbage collection, so that an operator
-// has time to notice missing names. It then waits for some seconds until the catalog has the present trust state.
-func (o adminBackend) replaceCatalog(ctx context.Context, replace func() error) error {
+// store their keys again, also after an error or a crash. replace gives it the setting pause, which pauses garbage collection.
+// After success, replaceCatalog waits for some seconds until the catalog has the present trust state.
+func (o adminBackend) replaceCatalog(ctx context.Context, replace func(pause catalog.Setting) error) error {
 	t, old, done := o.n.trust, o.n.catalog.ID(), func(bool) {}
 	hasCA := t != nil && t.Mode() == trust.Auto
 	if hasCA {
 		done = t.ExpectNewCatalog()
 	}
-	err := replace()
+	err := replace(hosted.CollectionPause())
 	done(o.n.catalog.ID() != old)
 	if err != nil {
 		return err
-	}
-	if err := o.n.hosted.PauseCollection(ctx); err != nil {
-		o.n.log.Warn("regular collections of unused blobs go on", slog.Any("error", err))
 	}
 	if hasCA {
 		if err := t.AwaitCatalog(ctx); err != nil {
@@ -155,8 +153,8 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 		saved = latest
 	}
 	var r state.Recovered
-	err = o.replaceCatalog(ctx, func() (err error) {
-		r, err = o.n.catalog.Recover(ctx, o.n.believedNotes(gathered, how.Accept), how.Force, saved...)
+	err = o.replaceCatalog(ctx, func(pause catalog.Setting) (err error) {
+		r, err = o.n.catalog.Recover(ctx, o.n.believedNotes(gathered, how.Accept), how.Force, append(saved, pause)...)
 		return err
 	})
 	if err != nil {

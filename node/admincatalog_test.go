@@ -133,6 +133,25 @@ func TestAnInterruptedRestoreSkipsEpochs(t *testing.T) {
 	}
 }
 
+func TestAnInterruptedRestorePausesCollections(t *testing.T) {
+	n := runNode(t)
+	var backup bytes.Buffer
+	if err := n.catalog.Backup(t.Context(), &backup); err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	interrupted := adminBackend{n}.RestoreCatalog(interruptedContext{ctx, n, n.catalog.ID(), cancel}, &backup, true)
+	for end := time.Now().Add(3 * time.Minute); time.Now().Before(end); { // collections also pause while no leader answers
+		if _, err := n.catalog.Index(t.Context()); err == nil {
+			break
+		}
+	}
+	if !n.hosted.CollectionPaused(t.Context()) {
+		t.Errorf("after RestoreCatalog has returned %v, scheduled collections run; want them paused", interrupted)
+	}
+}
+
 // TestRecoverLeavesOutRefusedManifests pushes a manifest without its blobs. Its recovery note is stored before the push is refused.
 func TestRecoverLeavesOutRefusedManifests(t *testing.T) {
 	n := runNode(t)

@@ -153,19 +153,28 @@ const replacedSetting = "replaced_catalogs"
 const skippedIndexes = 1 << 32
 
 // Replacing returns a copy of v for a new catalog that replaces the catalogs with these IDs. The copy's log index is higher by
-// skippedIndexes. The IDs, if there are any, overwrite the list that Replaced returns.
-func (v View) Replacing(catalogs []string) View {
-	next := *v.s
+// skippedIndexes. The IDs, if there are any, overwrite the list that Replaced returns. The copy also has the given settings.
+func (v View) Replacing(catalogs []string, settings ...Setting) View {
+	next := v.copySettings()
 	next.index += skippedIndexes
+	if len(catalogs) > 0 {
+		next.putSetting(replacedSetting, []byte(strings.Join(catalogs, "\n")))
+	}
+	for _, one := range settings {
+		next.putSetting(one.Key, one.Value)
+	}
+	next.seal()
+	return View{next}
+}
+
+// copySettings returns a copy of the state whose settings the caller may change.
+func (v View) copySettings() *state {
+	next := *v.s
 	next.settings = newTree(settingItem.less) // a Machine may be copying the old tree
 	for item := range v.s.settings.all() {
 		next.settings.put(item)
 	}
-	if len(catalogs) > 0 {
-		next.settings.put(settingItem{replacedSetting, []byte(strings.Join(catalogs, "\n")), next.index})
-	}
-	next.seal()
-	return View{&next}
+	return &next
 }
 
 // Replaced returns the IDs of the catalogs that an operator replaced by this one.
