@@ -54,7 +54,7 @@ func (c *Catalog) backupHere(ctx context.Context, catalog string, w io.Writer) e
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrNoQuorum, err)
 	}
-	_, err = view.WriteTo(w)
+	_, err = view.BackupOf(catalog).WriteTo(w)
 	return err
 }
 

@@ -271,7 +271,8 @@ func TestWhatIsWrittenAfterARestoreComesAfterWhatWasLost(t *testing.T) {
 		if err := f.push("r", "t", "after"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := f.catalog.Recover(t.Context(), onTrustedNode(append(lost, notes("after")...)), true); err != nil {
+		rebuilt, _ := state.Rebuild(onTrustedNode(append(lost, notes("after")...)), time.Now())
+		if err := f.catalog.Recover(t.Context(), rebuilt, true); err != nil {
 			t.Fatal(err)
 		}
 		n.reads("r", "t", "after")
@@ -309,7 +310,8 @@ func TestACatalogIsRebuiltFromNotes(t *testing.T) {
 		f := n.add("a", "")
 		f.start()
 		n.until(5*time.Second, "a catalog", func() bool { return f.set("k", "v") == nil })
-		got, err := f.catalog.Recover(t.Context(), onTrustedNode(copies), true)
+		rebuilt, got := state.Rebuild(onTrustedNode(copies), time.Now())
+		err := f.catalog.Recover(t.Context(), rebuilt, true)
 		if err != nil || got.Manifests != 3 || got.Tags != 3 || len(got.Incomplete) != 1 {
 			t.Errorf("Recover = %+v, %v; want 3 manifests, 3 tags, 1 incomplete", got, err)
 		}
@@ -338,7 +340,7 @@ func TestReplacingTheOnlyReplicaKeepsABackup(t *testing.T) {
 		}
 		replace := map[string]func() error{
 			"Restore": func() error { return f.catalog.Restore(t.Context(), bytes.NewReader(empty.Bytes()), true) },
-			"Recover": func() error { _, err := f.catalog.Recover(t.Context(), nil, true); return err },
+			"Recover": func() error { return f.catalog.Recover(t.Context(), state.NewView(), true) },
 		}
 		for name, run := range replace {
 			old := f.catalog.ID()

@@ -171,14 +171,12 @@ func (c *Catalog) Restore(ctx context.Context, backup io.Reader, force bool, set
 	return c.replace(ctx, content, force, settings...)
 }
 
-// Recover founds a new catalog on this node from the recovery notes of all replicas of hosted manifests, for a farm
-// that has lost its catalog and has no backup. state.Rebuild says which notes count. Pins and settings are not in notes and
-// stay lost. The new catalog has the given settings from its first moment. A replica that this node keeps is written to a
-// backup file first. Recover changes nothing and returns ErrQuorum when the old catalog has a leader and force is not set,
-// and oci.ErrDenied when this node is not trusted.
-func (c *Catalog) Recover(ctx context.Context, nodes []state.NodeNotes, force bool, settings ...Setting) (state.Recovered, error) {
-	content, r := state.Rebuild(nodes, time.Now(), settings...)
-	return r, c.replace(ctx, content, force)
+// Recover founds a new catalog on this node with the content that state.Rebuild has made of recovery notes, for a farm
+// that has lost its catalog and has no backup. Pins and settings are not in notes and stay lost. The new catalog has the given
+// settings from its first moment. A replica that this node keeps is written to a backup file first. Recover changes nothing and
+// returns ErrQuorum when the old catalog has a leader and force is not set, and oci.ErrDenied when this node is not trusted.
+func (c *Catalog) Recover(ctx context.Context, rebuilt state.View, force bool, settings ...Setting) error {
+	return c.replace(ctx, rebuilt, force, settings...)
 }
 
 // Bootstrap founds a new catalog on this node with the content of its replica. It is the operator's way out when no majority

@@ -158,7 +158,7 @@ func (l *localReplica) retire(catalog string) error {
 // a mistake. It fails when the file cannot be written.
 func (l *localReplica) writeReplacedBackup(ctx context.Context, r *replica) error {
 	var data bytes.Buffer
-	if _, err := r.machine.View().WriteTo(&data); err != nil {
+	if _, err := r.machine.View().BackupOf(r.catalog).WriteTo(&data); err != nil {
 		return fmt.Errorf("back up the replaced catalog: %w", err)
 	}
 	path := filepath.Join(l.cfg.Dir, "replaced-"+r.catalog+".backup")

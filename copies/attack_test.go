@@ -397,7 +397,7 @@ func TestNotesOfAMemberAreOnlyItsClaims(t *testing.T) {
 				t.Fatalf("AddNotes = %v; want nil", err)
 			}
 		}
-		notes, err := all["a"].ManifestNotes(t.Context())
+		notes, _, err := all["a"].ManifestNotes(t.Context())
 		got := make(map[string]string)
 		for _, n := range notes {
 			got[n.Node] = string(n.Note)
@@ -652,7 +652,7 @@ func TestAMemberBringsNoOldNoteOfACachedCopyIntoARecovery(t *testing.T) {
 				t.Fatalf("%s: CollectFarm = %v, and the manifest is on %v; want it on no node", name, err, f.holders(d))
 			}
 			f.offer(t, "a", d)
-			if notes, err := all["a"].ManifestNotes(t.Context()); err != nil || len(notes) > 0 {
+			if notes, _, err := all["a"].ManifestNotes(t.Context()); err != nil || len(notes) > 0 {
 				t.Errorf("%s: ManifestNotes = %+v, %v; want no note of the deleted manifest", name, notes, err)
 			}
 		})

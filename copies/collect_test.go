@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -199,7 +200,7 @@ func TestManifestNotesAreThoseOfEachNode(t *testing.T) {
 			}
 		}
 		f.put(data(100, 100), all["c"]) // no manifest
-		got, err := all["c"].ManifestNotes(t.Context())
+		got, _, err := all["c"].ManifestNotes(t.Context())
 		if err != nil || len(got) != len(want) {
 			t.Fatalf("ManifestNotes = %d, %v; want %d", len(got), err, len(want))
 		}
@@ -210,8 +211,8 @@ func TestManifestNotesAreThoseOfEachNode(t *testing.T) {
 		}
 		all["a"].stop()
 		f.setUp("a", true) // nobody has noticed
-		if got, err := all["c"].ManifestNotes(t.Context()); err == nil || len(got) != len(want)/2 {
-			t.Errorf("ManifestNotes with a node gone = %d, %v; want those of the other, and an error", len(got), err)
+		if got, answered, err := all["c"].ManifestNotes(t.Context()); err == nil || len(got) != len(want)/2 || slices.Contains(answered, "a") {
+			t.Errorf("ManifestNotes with a gone = %d, %v, %v; want those of the other, and an error", len(got), answered, err)
 		}
 	})
 }

@@ -111,7 +111,7 @@ func FuzzAnswersOfAMember(f *testing.F) {
 				t.Errorf("compare = %v; want only %s missing", found.missing, d)
 			}
 		}
-		notes, _ := n.ManifestNotes(t.Context())
+		notes, _, _ := n.ManifestNotes(t.Context())
 		for _, note := range notes {
 			if note.Node != "mallory" {
 				t.Errorf("mallory vouches for %q as %q", note.Note, note.Node)

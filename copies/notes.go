@@ -116,10 +116,10 @@ type ManifestNote struct {
 	Note      []byte
 }
 
-// ManifestNotes reads the recovery notes from all nodes that are up, and returns them sorted by digest and node. It works
-// without a quorum of the catalog. Other nodes answer only trusted nodes. The error joins a *NodeError for each node that
-// failed (see NodeErrors); the notes that were read are returned all the same.
-func (r *Replicator) ManifestNotes(ctx context.Context) ([]ManifestNote, error) {
+// ManifestNotes reads the recovery notes from all nodes that are up, and returns them sorted by digest and node. answered has
+// the IDs of the nodes that have sent all their notes. ManifestNotes works without a quorum of the catalog. Other nodes answer only
+// trusted nodes. The error joins a *NodeError for each node that failed (see NodeErrors); the notes that were read are returned all the same.
+func (r *Replicator) ManifestNotes(ctx context.Context) (notes []ManifestNote, answered []string, err error) {
 	type key struct {
 		node    string
 		digest  oci.Digest
@@ -135,8 +135,8 @@ func (r *Replicator) ManifestNotes(ctx context.Context) ([]ManifestNote, error) 
 			all[k] = ManifestNote{Node: k.node, Claimed: k.claimed, Digest: k.digest, MediaType: item.GetMediaType(), Size: item.GetSize(), Note: note}
 		}
 	}
-	err := r.onAllNodes(ctx, func(ctx context.Context, node member.Member) error {
-		return r.readNotes(ctx, node, func(item *copiespb.ListNotesReply_Item, d oci.Digest) {
+	err = r.onAllNodes(ctx, func(ctx context.Context, node member.Member) error {
+		err := r.readNotes(ctx, node, func(item *copiespb.ListNotesReply_Item, d oci.Digest) {
 			add(key{node.ID, d, false}, item, item.GetNote())
 			if node.ID == r.cfg.Node || r.trusted(node.ID) { // an ordinary member could invent claims of others
 				for from, claim := range item.GetClaims() {
@@ -144,10 +144,16 @@ func (r *Replicator) ManifestNotes(ctx context.Context) ([]ManifestNote, error) 
 				}
 			}
 		})
+		if err == nil {
+			mu.Lock()
+			defer mu.Unlock()
+			answered = append(answered, node.ID)
+		}
+		return err
 	})
 	return slices.SortedFunc(maps.Values(all), func(a, b ManifestNote) int {
 		return cmp.Or(strings.Compare(a.Digest.String(), b.Digest.String()), strings.Compare(a.Node, b.Node))
-	}), err
+	}), answered, err
 }
 
 // readNotes calls f for every manifest with recovery notes on a node, which may be this one. It fails when the node

@@ -15,7 +15,6 @@ import (
 	"github.com/google/renameio/v2"
 
 	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/oci"
 )
 
 const (
@@ -27,8 +26,6 @@ const (
 	anyCatalog = "none"
 	// guardInterval is the time between two checks of the catalog.
 	guardInterval = 2 * time.Second
-	// guardSample is how many hosted blobs a new catalog is asked about.
-	guardSample = 1000
 )
 
 // A CatalogGuard protects the hosted content on this node from a catalog that does not know it, such as an empty one that was
@@ -36,19 +33,20 @@ const (
 // which catalog the content belongs to. Goroutines may share it.
 type CatalogGuard struct {
 	path  string
+	node  string // the ID of this node
 	store *blobstore.Store
 	log   *slog.Logger
 
 	mu sync.Mutex
-	id string // of the catalog; "" while this node hosts nothing
+	id string // of the catalog, or unknownCatalog or anyCatalog
 }
 
 // OpenCatalogGuard returns a guard that knows which catalog the hosted blobs in store belong to. It reads that from a
 // file in the data directory dir. When there are hosted blobs but the file is missing or unreadable, they belong to an
 // unknown catalog. When there are none, any catalog is accepted. OpenCatalogGuard then records that if the file is missing,
 // and logs a warning when it cannot.
-func OpenCatalogGuard(dir string, store *blobstore.Store, log *slog.Logger) *CatalogGuard {
-	g := &CatalogGuard{path: filepath.Join(dir, guardFile), store: store, log: log}
+func OpenCatalogGuard(dir, node string, store *blobstore.Store, log *slog.Logger) *CatalogGuard {
+	g := &CatalogGuard{path: filepath.Join(dir, guardFile), node: node, store: store, log: log, id: anyCatalog}
 	raw, err := os.ReadFile(g.path)
 	if store.Usage().Hosted == 0 {
 		// Without the file, a restart would take the blobs that a member sends meanwhile for the content of a lost catalog.
@@ -68,7 +66,7 @@ func OpenCatalogGuard(dir string, store *blobstore.Store, log *slog.Logger) *Cat
 // Check returns an error when the hosted content on this node belongs to another catalog than the one with the ID current. With ""
 // for a node without a catalog, it returns an error when the content belongs to any.
 func (g *CatalogGuard) Check(current string) error {
-	if id := g.catalog(); id != "" && id != anyCatalog && id != current {
+	if id := g.catalog(); id != anyCatalog && id != current {
 		return fmt.Errorf("what is hosted here belongs to catalog %.8s, and catalog %.8s does not name it", id, current)
 	}
 	return nil
@@ -81,12 +79,9 @@ func (g *CatalogGuard) Release() error { return g.set(anyCatalog) }
 type GuardedCatalog interface {
 	// ID returns the ID of this node's catalog, or "".
 	ID() string
-	// HoldsAll reports for each digest whether a repository links it.
-	HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error)
-	// Replaces reports whether an operator replaced the catalog with that ID by this one.
-	Replaces(ctx context.Context, id string) (bool, error)
-	// IsReplacement reports false for a catalog that was founded empty, and true for one that an operator has restored or rebuilt.
-	IsReplacement(ctx context.Context) (bool, error)
+	// Covers reports whether an operator has made the catalog responsible for the hosted blobs on a node, which belong to the
+	// catalog with the ID old.
+	Covers(ctx context.Context, node, old string) (bool, error)
 }
 
 // Run compares the guard's catalog with the current one every two seconds until ctx ends. It accepts another catalog as accepts
@@ -119,45 +114,17 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 	return g.set(current)
 }
 
-// accepts reports whether the hosted blobs of the catalog with the ID old may belong to c from now on. That is so after Release, when
-// old is "" or nothing is hosted, and when an operator has replaced old by c. Otherwise c must link at least half of the blobs.
-// That is not enough for a catalog that was founded empty, unless old is unknown: any member could push so many blobs. accepts fails
-// when c has no quorum.
+// accepts reports whether the hosted blobs of the catalog with the ID old may belong to c from now on. That is so for anyCatalog,
+// when nothing is hosted, and when c covers the blobs. Links do not count, because a member can add both links and blobs.
+// accepts fails when c has no quorum.
 func (g *CatalogGuard) accepts(ctx context.Context, c GuardedCatalog, old string) (bool, error) {
-	if old == "" || old == anyCatalog { // with "", all blobs arrived after the start, and a member may have sent them
+	if old == anyCatalog || g.store.Usage().Hosted == 0 {
 		return true, nil
 	}
-	half, err := g.linksHalf(ctx, c)
-	switch {
-	case err != nil:
-		return false, err
-	case !half:
-		return c.Replaces(ctx, old)
-	case old == unknownCatalog || g.store.Usage().Hosted == 0:
-		return true, nil
-	}
-	return c.IsReplacement(ctx)
+	return c.Covers(ctx, g.node, old)
 }
 
-// linksHalf reports whether the catalog links at least half of the hosted blobs on this node. It checks at most guardSample of
-// them, and reports true when there are none. It fails when the catalog has no quorum.
-func (g *CatalogGuard) linksHalf(ctx context.Context, c GuardedCatalog) (bool, error) {
-	var sample []oci.Digest
-	g.store.EachHosted(func(d oci.Digest, _ int64) bool {
-		sample = append(sample, d)
-		return len(sample) < guardSample
-	})
-	linked, err := c.HoldsAll(ctx, sample, false)
-	n := 0
-	for _, is := range linked {
-		if is {
-			n++
-		}
-	}
-	return 2*n >= len(sample), err
-}
-
-// catalog returns the ID of the catalog that the hosted content belongs to, anyCatalog, or "" while nothing is hosted.
+// catalog returns the ID of the catalog that the hosted content belongs to, unknownCatalog or anyCatalog.
 func (g *CatalogGuard) catalog() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/adminapi"
@@ -146,16 +147,24 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	if err != nil && !(how.WithoutUsers && errors.Is(err, adminapi.ErrUsersUnknown)) {
 		return adminapi.RecoveryReport{}, err
 	}
-	gathered, err := o.n.copies.ManifestNotes(ctx)
+	gathered, answered, err := o.n.copies.ManifestNotes(ctx)
 	silent := copies.NodeErrors(err)
 	// A member can delay its notes for minutes. A catalog that still works may have other users and rights by now.
 	if latest, err := o.n.catalog.Settings(ctx, access.Keys, false); err == nil {
 		saved = latest
 	}
-	var r state.Recovered
-	err = o.replaceCatalog(ctx, func(pause catalog.Setting) (err error) {
-		r, err = o.n.catalog.Recover(ctx, o.n.believedNotes(gathered, how.Accept), how.Force, append(saved, pause)...)
-		return err
+	notes, incomplete := o.n.believedNotes(gathered, how.Accept)
+	rebuilt, r := state.Rebuild(notes, time.Now())
+	for _, u := range r.Unconfirmed {
+		incomplete[u.Node] = true
+	}
+	for _, id := range answered {
+		if !incomplete[id] { // any other node keeps its blobs, because the new catalog may lack their names
+			saved = append(saved, state.CoverNode(id))
+		}
+	}
+	err = o.replaceCatalog(ctx, func(pause catalog.Setting) error {
+		return o.n.catalog.Recover(ctx, rebuilt, how.Force, append(saved, pause)...)
 	})
 	if err != nil {
 		return adminapi.RecoveryReport{}, adminError(err)
@@ -182,9 +191,9 @@ const maxRebuildBytes = 256 << 20
 
 // believedNotes decodes the recovery notes that nodes vouch for. It leaves out damaged notes, and those of revoked nodes. The members in
 // accept count as trusted. Of a readmitted node, only the notes on its own disk count: its claims may be older than its revocation.
-// It also leaves out the notes of an ordinary member beyond maxRebuildBytes, and logs that.
-func (n *Node) believedNotes(gathered []copies.ManifestNote, accept []string) []state.NodeNotes {
-	found := make([]state.NodeNotes, 0, len(gathered))
+// It also leaves out the notes of an ordinary member beyond maxRebuildBytes, logs that, and adds its ID to tooMany.
+func (n *Node) believedNotes(gathered []copies.ManifestNote, accept []string) (found []state.NodeNotes, tooMany map[string]bool) {
+	found = make([]state.NodeNotes, 0, len(gathered))
 	var farm trust.State
 	if n.trust != nil {
 		farm = n.trust.State()
@@ -211,7 +220,7 @@ func (n *Node) believedNotes(gathered []copies.ManifestNote, accept []string) []
 	for id := range tooMany {
 		n.log.Warn("recovery notes left out, the member has too many", slog.String("peer", id))
 	}
-	return found
+	return found, tooMany
 }
 
 // adminError converts an error of the catalog to the matching error of the admin API, and returns other errors unchanged.

@@ -192,7 +192,8 @@ func TestClaimsOfARevokedNodeDoNotCountInARecovery(t *testing.T) {
 	reports := []copies.ManifestNote{{Node: "m1", Digest: d, Note: note}, {Node: "m2", Digest: d, Note: note}, {Node: "m3", Digest: d, Note: note}}
 	check := func(when string, want int, accept ...string) {
 		t.Helper()
-		if _, r := state.Rebuild(n.believedNotes(reports, accept), time.Now()); r.Tags != want {
+		notes, _ := n.believedNotes(reports, accept)
+		if _, r := state.Rebuild(notes, time.Now()); r.Tags != want {
 			t.Errorf("%s, the recovery finds %d tags; want %d", when, r.Tags, want)
 		}
 	}
@@ -226,11 +227,11 @@ func TestNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
 	}
 	reports := slices.Repeat([]copies.ManifestNote{{Node: "mallory", Note: state.EncodeNote(entries)}}, 100)
 	reports = append(reports, copies.ManifestNote{Node: "honest", Note: state.EncodeNote([]state.NoteEntry{small})})
-	found := n.believedNotes(reports, nil)
+	found, _ := n.believedNotes(reports, nil)
 	if len(found) > 20 || found[len(found)-1].Node != "honest" {
 		t.Errorf("the recovery reads %d notes; want at most 20, with that of the honest member", len(found))
 	}
-	if found := n.believedNotes(reports, []string{"mallory"}); len(found) != len(reports) {
+	if found, _ := n.believedNotes(reports, []string{"mallory"}); len(found) != len(reports) {
 		t.Errorf("with --accept, the recovery reads %d notes; want all %d", len(found), len(reports))
 	}
 }

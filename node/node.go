@@ -212,7 +212,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 		n.trust.cleanUpAfterRevocation(n.trust.State()) // the last process may have ended before it did
 		n.directory.onChange = append(n.directory.onChange, n.trust.noteEpochs)
 	}
-	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.store, n.log)
+	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.id, n.store, n.log)
 	n.membership = &membership{
 		cfg: n.cfg, log: n.log, trust: n.trust, gossip: n.gossip, directory: n.directory, catalog: n.catalog, store: n.store, guard: n.guard,
 		founded: make(chan struct{}), left: make(chan struct{}),

@@ -60,7 +60,7 @@ func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 	case catalogpb.Question_KIND_HOLDS_ALL:
 		return a, answerHoldsAll(v, q, a)
 	case catalogpb.Question_KIND_REPLACED:
-		a.Found = slices.Contains(v.Replaced(), name)
+		a.Found = slices.Contains(v.Replaced(), name) || len(v.Setting(coverKeys+name)) > 0
 	case catalogpb.Question_KIND_UNUSED:
 		answerUnused(v, q, d, a)
 	default:

@@ -21,9 +21,8 @@ type Recovered struct {
 
 // Rebuild builds a catalog state from the recovery notes of all nodes. A tag, manifest or deletion counts when a trusted
 // node has a note about it. If no trusted node knows it, three others must have one. The latest one wins. Manifests that
-// list manifests without a note are left out. now becomes the state's clock. The notes have no settings: the state gets
-// those in settings.
-func Rebuild(nodes []NodeNotes, now time.Time, settings ...Setting) (View, Recovered) {
+// list manifests without a note are left out. now becomes the state's clock. The state has no settings.
+func Rebuild(nodes []NodeNotes, now time.Time) (View, Recovered) {
 	s := newState()
 	s.clock = toNanos(now)
 	var r Recovered
@@ -58,9 +57,6 @@ func Rebuild(nodes []NodeNotes, now time.Time, settings ...Setting) (View, Recov
 	r.Tags = s.restoreTags(merged)
 	s.index = last + skippedIndexes // nodes that did not answer may have notes with higher indexes
 	s.markComplete()
-	for _, one := range settings {
-		s.putSetting(one.Key, one.Value)
-	}
 	s.seal()
 	return View{s}, r
 }
@@ -180,16 +176,36 @@ func (v View) copySettings() *state {
 // Replaced returns the IDs of the catalogs that an operator replaced by this one.
 func (v View) Replaced() []string { return strings.Fields(string(v.Setting(replacedSetting))) }
 
-// Replaces reports whether an operator replaced the catalog with that ID by the farm's current one, from a backup, from
-// notes or from one replica. The error is catalog.ErrNoQuorum when no leader answers.
-func (ask Reader) Replaces(ctx context.Context, id string) (bool, error) {
-	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPLACED, Name: id}, false)
-	return a.GetFound(), err
+// coverKeys begins the keys of the settings that say whose hosted blobs a catalog has the names of. The ID of an earlier catalog
+// follows, or nodeName and the ID of a node.
+const coverKeys, nodeName = "covers/", "node/"
+
+// BackupOf returns a copy of v for a backup of the catalog with that ID. A catalog that is restored from it covers the hosted
+// blobs of that catalog, see Reader.Covers. A view that has applied nothing stays as it is.
+func (v View) BackupOf(catalog string) View {
+	if v.Index() == 0 {
+		return v
+	}
+	next := v.copySettings()
+	next.putSetting(coverKeys+catalog, []byte("backup"))
+	next.seal()
+	return View{next}
 }
 
-// IsReplacement reports whether an operator created the farm's current catalog from a backup, from notes or from one replica.
-// It reports false for a catalog that was founded empty. The error is catalog.ErrNoQuorum when no leader answers.
-func (ask Reader) IsReplacement(ctx context.Context) (bool, error) {
-	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPLACED}, false)
-	return a.GetIndex() >= skippedIndexes, err
+// CoverNode returns the setting which says that a catalog was rebuilt with all recovery notes of a node, see Reader.Covers.
+func CoverNode(node string) Setting {
+	return Setting{Key: coverKeys + nodeName + node, Value: []byte("notes")}
+}
+
+// Covers reports whether an operator has made the farm's current catalog responsible for the hosted blobs on a node, which
+// belong to the catalog with the ID old. That is so when it has replaced old, comes from a backup of old, or was rebuilt with all
+// recovery notes of the node. The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Covers(ctx context.Context, node, old string) (bool, error) {
+	for _, name := range []string{old, nodeName + node} {
+		a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPLACED, Name: name}, false)
+		if err != nil || a.GetFound() {
+			return a.GetFound(), err
+		}
+	}
+	return false, nil
 }

@@ -1,9 +1,14 @@
 package testfarm_test
 
 import (
+	"bytes"
 	"context"
+	"errors"
+	"fmt"
 	"net"
 	"net/http"
+	"os"
+	"path/filepath"
 	"sync"
 	"testing"
 
@@ -11,7 +16,9 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/catalog/state"
 	"github.com/pullonce/pullonce/internal/attacker"
+	"github.com/pullonce/pullonce/internal/testfarm"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
@@ -85,4 +92,59 @@ func TestAMemberThatDelaysARecoveryBringsNoOldPasswordBack(t *testing.T) {
 	if got := pushAs(t, trusted, "alice", "stolen", "app"); got != http.StatusUnauthorized {
 		t.Errorf("push with the old password after the recovery = %d; want 401", got)
 	}
+}
+
+// A member pushes blobs that no manifest lists. Then all nodes lose the catalog, so the recovered one cannot learn its ID from them.
+func TestBlobsOfAMemberKeepNoNodeFromAcceptingARecoveredCatalog(t *testing.T) {
+	t.Parallel()
+	f, trusted, member := withMember(t)
+	h := hostedAt(t, trusted, "kept/app")
+	h.small(9000, "image")
+	for i := range 10 {
+		h.at(member).blob(fmt.Append(nil, "junk ", i))
+	}
+	for _, n := range f.Nodes {
+		f.Eventually("a node that has recorded its catalog", func() bool { return recordsItsCatalog(n) })
+	}
+	loseCatalogs(t, f, f.Nodes...)
+	if r, err := trusted.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{WithoutUsers: true}); err != nil || r.Tags != 1 {
+		t.Fatalf("RecoverCatalog = %+v, %v; want 1 tag", r, err)
+	}
+	for _, n := range f.Nodes {
+		f.Eventually("a node that has accepted the recovered catalog", func() bool { return recordsItsCatalog(n) })
+	}
+}
+
+// The trusted node has lost its blobs too, so a recovery leaves out the names of all that the member hosts.
+func TestARecoveryThatLeavesOutNamesOfANodeDoesNotCoverItsBlobs(t *testing.T) {
+	t.Parallel()
+	f, trusted, member := withMember(t)
+	hostedAt(t, trusted, "kept/app").small(9000, "image")
+	member.Stop()
+	trusted.Stop()
+	for _, name := range []string{"blobs", "index.db"} {
+		if err := os.RemoveAll(filepath.Join(trusted.Config.DataDir, name)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	loseCatalogs(t, f, f.Nodes...)
+	for _, accept := range [][]string{nil, {member.ID()}} {
+		r, err := trusted.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true, WithoutUsers: true, Accept: accept})
+		var backup bytes.Buffer
+		_, backupErr := trusted.Admin().BackUpCatalog(t.Context(), &backup)
+		v, readErr := state.ReadSnapshot(&backup)
+		if err := errors.Join(err, backupErr, readErr); err != nil {
+			t.Fatal(err)
+		}
+		if _, covered := v.SettingAt(state.CoverNode(member.ID()).Key); covered != (accept != nil) {
+			t.Errorf("RecoverCatalog that accepts %v = %+v, and covers the member: %t; want %t", accept, r, covered, !covered)
+		}
+	}
+}
+
+// recordsItsCatalog reports whether the hosted content of n belongs to the catalog that n uses.
+func recordsItsCatalog(n *testfarm.Node) bool {
+	s, err := n.Catalog()
+	recorded, _ := os.ReadFile(filepath.Join(n.Config.DataDir, "hosted-catalog"))
+	return err == nil && string(recorded) == s.ID+"\n"
 }
