@@ -8,7 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"time"
 
+	"github.com/pullonce/pullonce/catalog/state"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -38,6 +40,25 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 		return nil // whoever reads the snapshot checks that it is complete
 	}
 	return fmt.Errorf("back up from %s: %w", leader, cmp.Or(refusalOf(err), err))
+}
+
+// namesPatience bounds NamesVersion, which reads a whole backup.
+const namesPatience = time.Minute
+
+// NamesVersion returns a number that changes when a tag or a manifest is put or deleted. It returns 0, and only then, when it gets no
+// readable backup within a minute: for example without a quorum, or on a node that is not trusted.
+func (c *Catalog) NamesVersion(ctx context.Context) uint64 {
+	ctx, cancel := context.WithTimeout(ctx, namesPatience)
+	defer cancel()
+	var backup bytes.Buffer
+	if c.Backup(ctx, &backup) != nil {
+		return 0
+	}
+	v, err := state.ReadSnapshot(&backup)
+	if err != nil {
+		return 0
+	}
+	return v.LastNameChange() + 1
 }
 
 // backupHere writes a snapshot of the catalog with that ID to w, with everything that was committed before. The error

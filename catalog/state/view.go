@@ -165,6 +165,21 @@ func (v View) Counts() (tags, manifests, digests int) {
 	return v.s.tags.len(), v.s.manifests.len(), v.s.holds.len()
 }
 
+// LastNameChange returns the index of the last command that has put or deleted a tag or a manifest, or 0. A deletion counts only
+// while the view has its tombstone.
+func (v View) LastNameChange() (index uint64) {
+	for t := range v.s.tags.all() {
+		index = max(index, t.index)
+	}
+	for m := range v.s.manifests.all() {
+		index = max(index, m.Index)
+	}
+	for t := range v.s.tombstones.all() {
+		index = max(index, t.index)
+	}
+	return index
+}
+
 // Pin returns the pin of a name. An expired pin stays until the next command, so that all nodes give the same answer.
 func (v View) Pin(name string) (Pin, bool) {
 	p, ok := v.s.pins.get(pinItem{name: name})

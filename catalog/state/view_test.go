@@ -6,6 +6,8 @@ import (
 	"io"
 	"strings"
 	"testing"
+
+	"github.com/pullonce/pullonce/oci"
 )
 
 func TestAViewDoesNotChange(t *testing.T) {
@@ -86,4 +88,21 @@ func restored(t testing.TB, raw []byte) *Machine {
 		t.Fatalf("Restore: %v", err)
 	}
 	return m
+}
+
+func TestEveryChangeOfANameIsTheLastNameChange(t *testing.T) {
+	d := oci.FromBytes(oci.SHA256, []byte("manifest"))
+	s := newState()
+	for _, do := range []Action{
+		PutManifest{Repository: "r", Descriptor: oci.Descriptor{Digest: d}},
+		PutTag{Repository: "r", Tag: "t", Digest: d},
+		DeleteTag{Repository: "r", Tag: "t"},
+		DeleteManifest{Repository: "r", Digest: d},
+	} {
+		want := s.apply(s.index+1, Command{Do: do}).Index
+		s.apply(s.index+1, Command{Do: SetSetting{Key: "k", Value: []byte("no name")}})
+		if got := (View{s}).LastNameChange(); got != want {
+			t.Errorf("LastNameChange after %T = %d; want %d", do, got, want)
+		}
+	}
 }

@@ -9,6 +9,8 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 
@@ -19,8 +21,10 @@ import (
 	"github.com/pullonce/pullonce/catalog/state"
 	"github.com/pullonce/pullonce/internal/attacker"
 	"github.com/pullonce/pullonce/internal/testfarm"
+	"github.com/pullonce/pullonce/node"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
+	"github.com/pullonce/pullonce/trust"
 )
 
 // A notesStaller is the server of a stolen member. It answers ListNotes only after resume is closed.
@@ -49,11 +53,10 @@ func (s *notesStaller) ListNotes(_ *copiespb.ListNotesRequest, stream copiespb.C
 	return nil
 }
 
-// A member delays the recovery of a working catalog until an operator has changed a stolen password.
-func TestAMemberThatDelaysARecoveryBringsNoOldPasswordBack(t *testing.T) {
-	t.Parallel()
-	f, trusted, member := withMember(t)
-	setUser(t, f, trusted, "alice", "stolen")
+// delayRecovery starts the recovery of a working catalog on trusted, and returns when member delays it. finish ends the delay, and
+// returns the error of the recovery.
+func delayRecovery(t *testing.T, f *testfarm.Farm, trusted, member *testfarm.Node) (finish func() error) {
+	t.Helper()
 	thief := member.Steal()
 	staller := &notesStaller{node: member.Attacked(thief), asked: make(chan struct{}, 1), resume: make(chan struct{})}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -84,13 +87,42 @@ func TestAMemberThatDelaysARecoveryBringsNoOldPasswordBack(t *testing.T) {
 			return false
 		}
 	})
+	return func() error {
+		close(staller.resume)
+		return <-recovered
+	}
+}
+
+// A member delays the recovery of a working catalog until an operator has changed a stolen password.
+func TestAMemberThatDelaysARecoveryBringsNoOldPasswordBack(t *testing.T) {
+	t.Parallel()
+	f, trusted, member := withMember(t)
+	setUser(t, f, trusted, "alice", "stolen")
+	finish := delayRecovery(t, f, trusted, member)
 	setUser(t, f, trusted, "alice", "new")
-	close(staller.resume)
-	if err := <-recovered; err != nil {
+	if err := finish(); err != nil {
 		t.Fatalf("RecoverCatalog = %v; want nil", err)
 	}
 	if got := pushAs(t, trusted, "alice", "stolen", "app"); got != http.StatusUnauthorized {
 		t.Errorf("push with the old password after the recovery = %d; want 401", got)
+	}
+}
+
+func TestAMemberThatDelaysARecoveryUndoesNoDeletion(t *testing.T) {
+	t.Parallel()
+	f, trusted, member := withMember(t)
+	h := hostedAt(t, trusted, "app")
+	h.small(9000, "unsafe")
+	finish := delayRecovery(t, f, trusted, member)
+	h.want(http.StatusAccepted, http.MethodDelete, "/manifests/unsafe", nil)
+	if err := finish(); err == nil || !strings.Contains(err.Error(), "run the command again") {
+		t.Errorf("RecoverCatalog during a deletion = %v; want the advice to run it again", err)
+	}
+	if got := h.resolved("unsafe"); got != "" {
+		t.Errorf("the deleted tag is %q after the recovery; want none", got)
+	}
+	if _, err := trusted.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true}); err != nil {
+		t.Errorf("the second RecoverCatalog = %v; want nil", err)
 	}
 }
 
@@ -139,6 +171,40 @@ func TestARecoveryThatLeavesOutNamesOfANodeDoesNotCoverItsBlobs(t *testing.T) {
 		if _, covered := v.SettingAt(state.CoverNode(member.ID()).Key); covered != (accept != nil) {
 			t.Errorf("RecoverCatalog that accepts %v = %+v, and covers the member: %t; want %t", accept, r, covered, !covered)
 		}
+	}
+}
+
+// The farm starts again with an empty catalog and a new host. An operator collects garbage before the recovery.
+func TestARecoveryAfterStartingAgainFindsAllImages(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { c.Trust.Mode = trust.Auto }})
+	f.SettleCatalog(f.Nodes...)
+	old := f.Nodes[0]
+	h := hostedAt(t, old, "kept/app")
+	h.small(9000, "image")
+	f.Eventually("a node that has recorded its catalog", func() bool { return recordsItsCatalog(old) })
+	old.Stop()
+	for _, name := range []string{"trust", "catalog"} {
+		if err := os.RemoveAll(filepath.Join(old.Config.DataDir, name)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	old.Start()
+	if _, err := old.InitFarm(t.Context(), 1); err != nil {
+		t.Fatal(err)
+	}
+	joined(t, f)
+	f.Settle()
+	g, err := old.Admin().CollectGarbage(t.Context(), false)
+	if err != nil || !slices.ContainsFunc(g.Nodes, func(n adminapi.NodeGarbage) bool { return n.ID == old.ID() && n.Error != "" }) {
+		t.Errorf("CollectGarbage with the empty catalog = %+v, %v; want that %s refuses", g, err, old.ID())
+	}
+	if r, err := old.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true}); err != nil || r.Tags != 1 {
+		t.Fatalf("RecoverCatalog = %+v, %v; want 1 tag", r, err)
+	}
+	f.Eventually("a node that has accepted the recovered catalog", func() bool { return recordsItsCatalog(old) })
+	if err := h.pull("image"); err != nil {
+		t.Errorf("after the recovery: %v", err)
 	}
 }
 
