@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -65,7 +66,7 @@ func (c *Catalog) memberWithCatalog(ctx context.Context) string {
 func (c *Catalog) begin(ctx context.Context, content state.View, check func() error) error {
 	catalog := newName()
 	err := c.local.change(ctx, func() error {
-		if err := check(); err != nil {
+		if err := cmp.Or(ctx.Err(), check()); err != nil { // after ctx has ended, content may be incomplete
 			return err
 		}
 		if r := c.local.current(); r != nil {

@@ -152,6 +152,19 @@ func TestAnInterruptedRestorePausesCollections(t *testing.T) {
 	}
 }
 
+// A member delays its notes until the operator gives up. The notes that were read until then are incomplete.
+func TestACanceledRecoveryFoundsNoCatalog(t *testing.T) {
+	n := runNode(t)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	old := n.catalog.ID()
+	for range 20 { // a select chooses at random
+		if err := n.catalog.Recover(ctx, state.NewView(), true); n.catalog.ID() != old {
+			t.Fatalf("Recover after its context has ended = %v, and has replaced the catalog; want no change", err)
+		}
+	}
+}
+
 // TestRecoverLeavesOutRefusedManifests pushes a manifest without its blobs. Its recovery note is stored before the push is refused.
 func TestRecoverLeavesOutRefusedManifests(t *testing.T) {
 	n := runNode(t)
