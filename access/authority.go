@@ -14,6 +14,7 @@ import (
 	"golang.org/x/crypto/bcrypt"
 	"golang.org/x/time/rate"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -120,7 +121,7 @@ func (a *Authority) Run(ctx context.Context) error {
 		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) { // a node that is not trusted asks voters
 			return nil
 		}
-		if err := sleep(ctx, time.Second); err != nil {
+		if err := sleep.For(ctx, time.Second); err != nil {
 			return err
 		}
 	}

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"net/netip"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/sleep"
 )
 
 const (
@@ -67,7 +69,7 @@ func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	if wait > maxLoginWait {
 		return &TooManyLoginsError{RetryAfter: wait}
 	}
-	return sleep(ctx, wait)
+	return sleep.For(ctx, wait)
 }
 
 // addFailure counts a failed login for source, a user name and an address. Each further failure makes the next login
@@ -89,21 +91,6 @@ func delayAfter(count int) time.Duration {
 		return 0
 	}
 	return min(maxLoginDelay, firstLoginDelay<<min(count-1, 10))
-}
-
-// sleep blocks for d and returns nil. When ctx ends first, it returns the error of ctx at once.
-func sleep(ctx context.Context, d time.Duration) error {
-	if d <= 0 {
-		return ctx.Err()
-	}
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }
 
 // Network returns the address under which the requests of one client are counted. It returns an IPv4 address as it is.

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -41,7 +42,7 @@ func (s *scrubber) run(ctx context.Context) error {
 				s.log.Debug("blob not scrubbed", slog.String("digest", e.digest.String()), slog.Any("error", err))
 			}
 		}
-		if err := sleep(ctx, pause); err != nil {
+		if err := sleep.For(ctx, pause); err != nil {
 			return err
 		}
 	}
@@ -66,21 +67,9 @@ func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 		}
 		_, n := v.list.Bounds(i)
 		s.bytes.Add(n)
-		if err := sleep(ctx, time.Duration(float64(n)/float64(s.rate)*float64(time.Second))); err != nil {
+		if err := sleep.For(ctx, time.Duration(float64(n)/float64(s.rate)*float64(time.Second))); err != nil {
 			return err
 		}
 	}
 	return nil
-}
-
-// sleep blocks for d and returns nil. When ctx ends first, it returns the error of ctx at once.
-func sleep(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-timer.C:
-		return nil
-	}
 }

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
@@ -345,9 +346,9 @@ func (f *farm) trickle(ctx context.Context, target string, raw []byte) {
 		err = stream.SendMsg(head(&copiespb.StoreRequest_Head{Digest: d.String(), Size: int64(len(raw))}))
 		for at := 0; err == nil && ctx.Err() == nil; at = min(at+mebi, len(raw)-1) {
 			err = stream.SendMsg(bytesOf(raw[at:min(at+mebi, len(raw)-1)]))
-			_ = sleep(ctx, 5*time.Second)
+			_ = sleep.For(ctx, 5*time.Second)
 		}
-		_ = sleep(ctx, 100*time.Millisecond)
+		_ = sleep.For(ctx, 100*time.Millisecond)
 	}
 }
 
@@ -1053,7 +1054,7 @@ func (slowReceiver) Offer(context.Context, *copiespb.OfferRequest) (*copiespb.Of
 }
 
 func (r slowReceiver) Store(s grpc.ClientStreamingServer[copiespb.StoreRequest, copiespb.StoreReply]) error {
-	if err := sleep(s.Context(), Default("").CommitTimeout-time.Second); err != nil {
+	if err := sleep.For(s.Context(), Default("").CommitTimeout-time.Second); err != nil {
 		return err
 	}
 	return r.impostor.Store(s)

@@ -24,6 +24,7 @@ import (
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/internal/bulk"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/ring"
@@ -149,7 +150,7 @@ func (f *farm) reachable(ctx context.Context, m member.Member) bool {
 	if !f.node(m.ID).mute.Load() {
 		return true
 	}
-	_ = sleep(ctx, time.Second)
+	_ = sleep.For(ctx, time.Second)
 	return false
 }
 

@@ -16,6 +16,7 @@ import (
 
 	"github.com/pullonce/pullonce/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/bulk"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
@@ -354,7 +355,7 @@ func TestAPushWaitsForABusyHost(t *testing.T) {
 	for _, nodes := range []int{2, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			r := newFarm(t, nodes, nil, nil)
-			r.node("n2").failAt(0, func(ctx context.Context) error { return sleep(ctx, 8*time.Second) })
+			r.node("n2").failAt(0, func(ctx context.Context) error { return sleep.For(ctx, 8*time.Second) })
 			r.node("n2").mute.Store(nodes == 2) // a host that the push needs may even miss its probes
 			d := r.put([]byte("blob"), r.node("n1"))
 			if err := r.node("n1").Replicate(t.Context(), d, nil); err != nil || len(r.holders(d)) != nodes {

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
@@ -43,7 +44,7 @@ const (
 // every Config.NotesEvery, with random delays. Errors are only logged. It blocks until ctx ends and returns the cause.
 func (r *Replicator) refreshNotes(ctx context.Context) error {
 	for wait := min(firstNotesRefresh, r.cfg.NotesEvery); ; wait = r.cfg.NotesEvery {
-		if err := sleep(ctx, wait/2+rand.N(wait)); err != nil {
+		if err := sleep.For(ctx, wait/2+rand.N(wait)); err != nil {
 			return err
 		}
 		if err := r.refreshNotesOf(ctx, r.local.manifests()); err != nil && ctx.Err() == nil {
@@ -57,7 +58,7 @@ func (r *Replicator) refreshNotes(ctx context.Context) error {
 // tries again in the next round. It blocks until ctx ends and returns the cause.
 func (r *Replicator) checkClaims(ctx context.Context) error {
 	for {
-		if err := sleep(ctx, checkClaimsEvery); err != nil {
+		if err := sleep.For(ctx, checkClaimsEvery); err != nil {
 			return err
 		}
 		if err := r.refreshNotesOf(ctx, r.local.claims.manifests(time.Now().Add(-checkClaimsEvery))); err != nil && ctx.Err() == nil {

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
@@ -227,7 +228,7 @@ func (r *Replicator) deliver(ctx context.Context, to member.Member, d oci.Digest
 		case status != copiespb.StoreReply_STATUS_BUSY || time.Now().After(deadline):
 			return fmt.Errorf("%s answers %s", to.ID, status)
 		}
-		if err := sleep(ctx, wait); err != nil {
+		if err := sleep.For(ctx, wait); err != nil {
 			return err
 		}
 	}
@@ -237,18 +238,6 @@ func (r *Replicator) deliver(ctx context.Context, to member.Member, d oci.Digest
 func (r *Replicator) countSent(size int64) {
 	r.sent.Add(1)
 	r.sentBytes.Add(size)
-}
-
-// sleep blocks for d and returns nil. When ctx ends first, it returns the cause of ctx at once.
-func sleep(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
 }
 
 // MarkUsed records that blob d is being pushed to this node, so that no collection removes an older copy meanwhile.

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"github.com/pullonce/pullonce/internal/bulk"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
 )
@@ -129,7 +130,7 @@ func (c *peerClient) checkAlive(ctx context.Context, client copiespb.CopiesClien
 	go func() {
 		defer close(done)
 		for {
-			if err := sleep(ctx, c.cfg.StallTimeout/2); err != nil {
+			if err := sleep.For(ctx, c.cfg.StallTimeout/2); err != nil {
 				if errors.Is(err, errStalled) {
 					cancel(errStalled)
 				}

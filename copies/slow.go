@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 )
 
@@ -93,7 +94,7 @@ func (c *peerClient) watch(ctx context.Context, to member.Member, call func(cont
 	defer probes.Wait()
 	defer cancel(nil)
 	probes.Go(func() {
-		for to.ID != c.cfg.Node && sleep(ctx, probeEvery) == nil {
+		for to.ID != c.cfg.Node && sleep.For(ctx, probeEvery) == nil {
 			if answers := c.reachable(ctx, to); !answers && !c.reachable(ctx, to) {
 				cancel(errSilent)
 			}

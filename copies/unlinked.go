@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -274,7 +275,7 @@ func (r *Replicator) MakeRoom(ctx context.Context) bool {
 	if len(cancelled) > 0 {
 		return true
 	}
-	for before := r.local.unlinked.soonFree(ctx, ""); before > 0 && sleep(ctx, time.Second) == nil; {
+	for before := r.local.unlinked.soonFree(ctx, ""); before > 0 && sleep.For(ctx, time.Second) == nil; {
 		if _, left := r.local.unlinked.from(func(string) bool { return true }); left < before {
 			return true
 		}
@@ -286,7 +287,7 @@ func (r *Replicator) MakeRoom(ctx context.Context) bool {
 // ctx ends and returns the cause. While the catalog cannot be asked, all blobs stay hosted.
 func (r *Replicator) demoteUnlinked(ctx context.Context) error {
 	for {
-		if err := sleep(ctx, linkWithin/6); err != nil {
+		if err := sleep.For(ctx, linkWithin/6); err != nil {
 			return err
 		}
 		// Linked blobs must not count as brought for as long as a member offers them again. After an error, the next round asks.

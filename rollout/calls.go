@@ -16,6 +16,7 @@ import (
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/imageapi"
 	"github.com/pullonce/pullonce/internal/peerid"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
@@ -233,7 +234,7 @@ func (a *Agent) askLeader(ctx context.Context, c call, q request) (r reply, err 
 		if errors.Is(err, errGone) || errors.Is(err, errNoAnswer) {
 			err = fmt.Errorf("%w: its leader %w", catalog.ErrNoQuorum, err)
 		}
-		if !errors.Is(err, catalog.ErrNoQuorum) || attempt == 3 || !pause(ctx, time.Second) {
+		if !errors.Is(err, catalog.ErrNoQuorum) || attempt == 3 || sleep.For(ctx, time.Second) != nil {
 			return r, err
 		}
 	}

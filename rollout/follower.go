@@ -14,6 +14,7 @@ import (
 	"github.com/google/renameio/v2"
 
 	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -78,7 +79,7 @@ func (f *follower) run(ctx context.Context) {
 		case <-f.wanted:
 		}
 		if f.readOnce(ctx) != nil {
-			pause(ctx, retryRead)
+			_ = sleep.For(ctx, retryRead)
 		}
 	}
 }
@@ -220,15 +221,5 @@ func notify(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:
-	}
-}
-
-// pause blocks for d or until ctx ends. It reports false when ctx has ended.
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -39,7 +40,7 @@ func (l *leader) read(ctx context.Context, _ []byte) (catalog.Plan, error) {
 		p.Pins = []catalog.Pin{{Name: stable.String(), Digest: l.digest, Until: l.until}}
 	}
 	l.mu.Unlock()
-	if pause(ctx, max(failsIn, time.Millisecond)); failsIn > 0 {
+	if _ = sleep.For(ctx, max(failsIn, time.Millisecond)); failsIn > 0 {
 		return catalog.Plan{}, catalog.ErrNoQuorum
 	}
 	return p, nil

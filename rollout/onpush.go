@@ -16,6 +16,7 @@ import (
 	"github.com/cenkalti/backoff/v5"
 
 	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -101,7 +102,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 		if slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" }) {
 			lastBusy = time.Now()
 		}
-		if time.Since(began) > pushWait || time.Since(lastBusy) > failedWait || !pause(ctx, time.Second) {
+		if time.Since(began) > pushWait || time.Since(lastBusy) > failedWait || sleep.For(ctx, time.Second) != nil {
 			break
 		}
 		r, err = o.Progress(ctx, q)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 )
@@ -182,7 +183,7 @@ func (o *Operator) publish(ctx context.Context, q request) (imageapi.Result, err
 	changed := time.Now()
 	failed := failures(o.agent.askAll(ctx, o.members(nil), callSync, request{Images: q.Images}))
 	if len(failed) > 0 {
-		pause(ctx, planFresh-time.Since(changed))
+		_ = sleep.For(ctx, planFresh-time.Since(changed))
 	}
 	out := o.describe(withNames(q.Images)...)
 	out.Failed = failed

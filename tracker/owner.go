@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
@@ -131,7 +132,7 @@ func (t *Tracker) AskOwner(ctx context.Context, s Search) error { //nolint:funle
 			refused = append(refused, id)
 		case isRetry:
 			next = id
-			_ = pause(ctx, retryWait)
+			_ = sleep.For(ctx, retryWait)
 		case isLost:
 			t.log.Debug("owner is unreachable", slog.String("peer", gone.Node), slog.Any("error", gone.Err))
 			if lost = append(lost, gone.Node); len(lost) >= manyLost {
@@ -311,18 +312,6 @@ func (t *Tracker) mayFallBack(l *FallbackLimit) bool {
 	}
 	t.fallbacks.Add(1)
 	return true
-}
-
-// pause blocks for d. It returns early with an error when ctx ends.
-func pause(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
 }
 
 // remove returns ids without id.

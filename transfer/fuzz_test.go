@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
@@ -282,7 +283,7 @@ type hostileReceiver struct {
 func (h hostileReceiver) Push(ctx context.Context, _ *transferpb.PushRequest) (*transferpb.PushReply, error) {
 	h.onPush()
 	r := &transferpb.PushReply{}
-	return r, errors.Join(proto.Unmarshal(h.reply, r), pause(ctx, time.Second/10)) // virtual time passes between pushes
+	return r, errors.Join(proto.Unmarshal(h.reply, r), sleep.For(ctx, time.Second/10)) // virtual time passes between pushes
 }
 
 // A hostileTracker answers calls with the same bytes. Before the time from, it says that it has nothing of a blob.
@@ -333,7 +334,7 @@ func (h hostileServer) Piece(context.Context, *transferpb.PieceRequest) (*transf
 // answerForever calls send twice a second until it fails or ctx ends.
 func answerForever(ctx context.Context, send func() error) error {
 	for {
-		if err := errors.Join(send(), pause(ctx, time.Second/2)); err != nil {
+		if err := errors.Join(send(), sleep.For(ctx, time.Second/2)); err != nil {
 			return err
 		}
 	}

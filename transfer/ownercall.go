@@ -10,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/internal/peerid"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/peers"
@@ -356,7 +357,7 @@ func (s *blobSwarm) receiveInline(ctx context.Context, owner member.Member, data
 	n := int64(len(data))
 	s.e.origins.add(s.digest, owner.ID, n)
 	s.e.countReceived(n, owner.Zone)
-	if err := pause(ctx, s.e.peers.Download.Spend(n)); err != nil {
+	if err := sleep.For(ctx, s.e.peers.Download.Spend(n)); err != nil {
 		return err
 	}
 	if oci.FromBytes(s.digest.Algorithm(), data) != s.digest {

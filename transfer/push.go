@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/internal/bulk"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
@@ -111,7 +112,7 @@ func (x *exchange) sendPush(ctx context.Context, n *neighbour, i int) (*transfer
 // the piece was accepted, or need not be pushed again. The sender of a wrong piece is blamed, see blameForPiece.
 func (x *exchange) receivePush(ctx context.Context, b *bulk.Message, wait time.Duration, isOwner bool) *transferpb.PushReply {
 	// Only the reply waits, which delays the next push. The piece has used the link already, and other nodes may need it.
-	defer func() { _ = pause(ctx, wait) }()
+	defer func() { _ = sleep.For(ctx, wait) }()
 	q := b.Head.(*transferpb.PushRequest)
 	i, size := int(q.GetPiece()), int64(b.Data.Len())
 	from, had := x.expectPush(q, isOwner)

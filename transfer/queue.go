@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/sleep"
 )
 
 const (
@@ -118,7 +120,7 @@ func (q *readQueue) noteStarted(s *queueSlot) {
 func (q *readQueue) giveWay(ctx context.Context, s *queueSlot) error {
 	const look = 50 * time.Millisecond
 	for waited := time.Duration(0); waited < maxGiveWay && q.mustGiveWay(s); waited += look {
-		if err := pause(ctx, look); err != nil {
+		if err := sleep.For(ctx, look); err != nil {
 			return err
 		}
 	}

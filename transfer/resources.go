@@ -147,21 +147,6 @@ func (r *resources) countReceived(n int64, zone string) {
 
 func newRand() *rand.Rand { return rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64())) }
 
-// pause blocks for d. It returns early with an error when ctx ends.
-func pause(ctx context.Context, d time.Duration) error {
-	if d <= 0 {
-		return nil
-	}
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-}
-
 // counters are the totals behind Stats.
 type counters struct {
 	upstreamBytes, sentBytes, receivedBytes, crossZone atomic.Int64

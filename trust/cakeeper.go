@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
@@ -71,7 +72,7 @@ func (k *caKeeper) run(ctx context.Context) error {
 		if k.ca.get() == nil && time.Since(began) < earlyFor {
 			wait = voterCheckEarly
 		}
-		if err := sleep(ctx, wait); err != nil {
+		if err := sleep.For(ctx, wait); err != nil {
 			return err
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/handshake"
 	"github.com/pullonce/pullonce/trust/pki"
@@ -429,7 +430,7 @@ func (c *credentials) retryWrites(ctx context.Context) error {
 			return ctx.Err()
 		case <-c.writes.retry:
 		}
-		if err := sleep(ctx, retryWritesAfter); err != nil {
+		if err := sleep.For(ctx, retryWritesAfter); err != nil {
 			return err
 		}
 		c.writeAgain()

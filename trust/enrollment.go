@@ -12,6 +12,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
@@ -121,7 +122,7 @@ func (e *enrollment) keepRenewed(ctx context.Context) error {
 				return ctx.Err()
 			}
 			e.logFailure(ctx, err)
-			if err := sleep(ctx, pause/2+rand.N(pause/2)); err != nil {
+			if err := sleep.For(ctx, pause/2+rand.N(pause/2)); err != nil {
 				return err
 			}
 			pause = min(2*pause, lastRenewPause)
@@ -133,7 +134,7 @@ func (e *enrollment) keepRenewed(ctx context.Context) error {
 		case <-time.After(wait):
 		case <-e.changed:
 			if e.creds.Certificate() != nil && e.untilRenewal(spread) <= 0 { // the nodes of a large farm do not all ask at once
-				if err := sleep(ctx, rand.N(renewSpread*time.Duration(1+len(e.replica.deps.Membership.Members())))); err != nil {
+				if err := sleep.For(ctx, rand.N(renewSpread*time.Duration(1+len(e.replica.deps.Membership.Members())))); err != nil {
 					return err
 				}
 			}

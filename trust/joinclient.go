@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
@@ -167,7 +168,7 @@ func retryEach(ctx context.Context, addresses []string, try func(ctx context.Con
 		if err == nil || isFinal(err) {
 			return err
 		}
-		if sleep(ctx, pause+rand.N(pause)) != nil {
+		if sleep.For(ctx, pause+rand.N(pause)) != nil {
 			return fmt.Errorf("%w: %w", context.Cause(ctx), err)
 		}
 	}

@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/pki"
 )
@@ -77,7 +78,7 @@ func change[M message[T], T any](ctx context.Context, c Catalog, key string, che
 		if !errors.Is(err, ErrChanged) {
 			return nil, fmt.Errorf("write %s: %w", key, err)
 		}
-		if err := sleep(ctx, rand.N(pause)); err != nil {
+		if err := sleep.For(ctx, rand.N(pause)); err != nil {
 			return nil, fmt.Errorf("write %s: %w", key, err)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/pki"
 )
@@ -108,7 +109,7 @@ func (r *registryCertificate) run(ctx context.Context) error {
 		case <-r.wake:
 		case <-time.After(wait):
 		case <-r.writes.retry:
-			if err := sleep(ctx, retryWritesAfter); err != nil {
+			if err := sleep.For(ctx, retryWritesAfter); err != nil {
 				return err
 			}
 			r.writes.record(r.write())

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/pki"
@@ -170,7 +171,7 @@ const foundingTimeout, foundingCheck = 5 * time.Second, 50 * time.Millisecond
 // founded a moment ago. It returns the last error of try.
 func (r *replica) whenFounded(ctx context.Context, try func() error) error {
 	err := try()
-	for start := time.Now(); errors.Is(err, errNotFounded) && time.Since(start) < foundingTimeout && sleep(ctx, foundingCheck) == nil; {
+	for start := time.Now(); errors.Is(err, errNotFounded) && time.Since(start) < foundingTimeout && sleep.For(ctx, foundingCheck) == nil; {
 		r.syncSoon()
 		err = try()
 	}

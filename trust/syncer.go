@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/pki"
 )
@@ -125,7 +126,7 @@ func (s *syncer) sync(ctx context.Context, announced uint64) (next time.Duration
 	signer := s.ca.get()
 	if !s.replica.readsRecord() {
 		if len(s.membership.Members()) >= largeFarm {
-			if err := sleep(ctx, rand.N(largeFarmSpread)); err != nil {
+			if err := sleep.For(ctx, rand.N(largeFarmSpread)); err != nil {
 				return 0, err
 			}
 		}
@@ -215,16 +216,4 @@ func (s *syncer) syncNodeKeys(ctx context.Context, restored bool) error {
 	}
 	s.keysCopy, s.keysEpoch = time.Now(), state.Epoch
 	return nil
-}
-
-// sleep blocks for the duration d and returns nil. When ctx ends first, it returns the error of ctx.
-func sleep(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-timer.C:
-		return nil
-	}
 }

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/pki"
 )
@@ -265,7 +266,7 @@ func (t *tokens) findProof(ctx context.Context, id string) ([]byte, error) {
 	if proof != nil || listed.After(called) {
 		return proof, nil
 	}
-	if err := sleep(ctx, listTokensEvery-time.Since(listed)); err != nil {
+	if err := sleep.For(ctx, listTokensEvery-time.Since(listed)); err != nil {
 		return nil, err
 	}
 	listed = time.Now()

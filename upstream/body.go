@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -68,7 +69,7 @@ func (r *bodyReader) waitForRateLimit() error {
 	if r.notBefore.IsZero() {
 		return nil
 	}
-	if wait := time.Until(r.notBefore); wait > 0 && !sleep(r.ctx, wait) {
+	if wait := time.Until(r.notBefore); wait > 0 && sleep.For(r.ctx, wait) != nil {
 		return r.readError(context.Cause(r.ctx))
 	}
 	return nil

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
+
+	"github.com/pullonce/pullonce/internal/sleep"
 )
 
 // transient is an error that may be gone after a retry.
@@ -29,7 +31,7 @@ func (c *Client) sendWithRetries(ctx context.Context, r request) (*http.Response
 			return resp, nil
 		}
 		t, ok := errors.AsType[*transient](err)
-		if !ok || try >= c.cfg.Retries || !sleep(ctx, max(t.wait, pause.NextBackOff())) {
+		if !ok || try >= c.cfg.Retries || sleep.For(ctx, max(t.wait, pause.NextBackOff())) != nil {
 			return nil, err
 		}
 		c.counters.retries.Add(1)
@@ -43,20 +45,5 @@ func (c *Client) sendWithRetries(ctx context.Context, r request) (*http.Response
 func (c *Client) newBackoff() *backoff.ExponentialBackOff {
 	return &backoff.ExponentialBackOff{
 		InitialInterval: c.cfg.RetryWait, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: 16 * c.cfg.RetryWait,
-	}
-}
-
-// sleep waits for d. It returns false as soon as ctx ends, and otherwise true.
-func sleep(ctx context.Context, d time.Duration) bool {
-	if ctx.Err() != nil {
-		return false
-	}
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-ctx.Done():
-		return false
-	case <-timer.C:
-		return true
 	}
 }

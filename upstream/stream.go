@@ -11,6 +11,7 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -167,7 +168,7 @@ func (s *Stream) resume(err error) error {
 			return err
 		}
 		s.attempts++
-		if !sleep(s.ctx, max(wait, s.backoff.NextBackOff())) {
+		if sleep.For(s.ctx, max(wait, s.backoff.NextBackOff())) != nil {
 			return fmt.Errorf("get blob %s of %s at %s: %w", s.digest, s.path, s.client.cfg.Name, context.Cause(s.ctx))
 		}
 		if err = s.reopen(); err == nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/sleep"
 )
 
 const (
@@ -82,7 +83,7 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 			told = d.Waiting
 			a.inform("waiting until %s", told)
 		}
-		if err := pause(ctx, drainPoll); err != nil {
+		if err := sleep.For(ctx, drainPoll); err != nil {
 			return err
 		}
 		next, failure := a.client.Drained(ctx, id, a.timeout)
@@ -119,19 +120,9 @@ func (a *app) startDrain(ctx context.Context, id string, wait bool) (adminapi.No
 			told = refused.Message
 			a.inform("waiting: %s", told)
 		}
-		if err := pause(ctx, drainPoll); err != nil {
+		if err := sleep.For(ctx, drainPoll); err != nil {
 			return d, err
 		}
-	}
-}
-
-// pause blocks for d. It fails when ctx ends first.
-func pause(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	case <-time.After(d):
-		return nil
 	}
 }
 

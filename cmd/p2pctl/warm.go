@@ -15,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/internal/sleep"
 )
 
 // warmOptions are the flags of p2pctl warm.
@@ -142,7 +143,7 @@ func (a *app) awaitHosts(ctx context.Context, q imageapi.Request, last adminapi.
 		if imageapi.Enough(last.Ready(), len(last.Hosts), q.Percent) {
 			return last, nil
 		}
-		if err := pause(ctx, 200*time.Millisecond+time.Duration(len(last.Hosts))*time.Millisecond); err != nil {
+		if err := sleep.For(ctx, 200*time.Millisecond+time.Duration(len(last.Hosts))*time.Millisecond); err != nil {
 			return last, err
 		}
 	}
