@@ -80,10 +80,11 @@ type reportingUpstream struct {
 	n *Node
 }
 
-// Blob implements transfer.Upstream. It reports no read with the token of another node: that node asks for the confirmation itself.
+// Blob implements transfer.Upstream. It reports no read for another node: that node asks for the confirmation itself. Trusted nodes
+// limit the questions of this node, and a member must not use up that limit.
 func (u reportingUpstream) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, off, n int64) (transfer.Body, error) {
 	body, err := u.Upstream.Blob(ctx, r, d, off, n)
-	if err == nil && off == 0 && r.Token == "" && !u.n.isTrusted(u.n.id) {
+	if err == nil && off == 0 && r.Node == "" && !u.n.isTrusted(u.n.id) {
 		u.n.mirror.ReportLink(ctx, r.Repository, d)
 	}
 	return body, err
