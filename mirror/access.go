@@ -223,7 +223,8 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 // about this target alone.
 //
 // For a shared repository that is not public, it sets FarmMayRead if the farm's credential can read the target. Only a refusal ends a
-// recent FarmMayRead. For a list of tags or referrers, it caches only the visibility public, which then counts for lists only.
+// recent FarmMayRead. After a rate limit for the anonymous request, it returns an earlier FarmMayRead without renewing it. For a list of
+// tags or referrers, it caches only the visibility public, which then counts for lists only.
 //
 // It fails with oci.ErrNotFound when it cannot tell a missing target from a hidden repository. It fails with the upstream's error when
 // the upstream does not answer and no known visibility covers the target. It returns other errors of the upstream unchanged.
@@ -256,6 +257,9 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 		couldRead := limited || before.FarmMayRead && age(before.At) < maxVisibilityAge
 		if err != nil && !isRefused(err) && couldRead && !isList(target) { // a missing tag must not close the repository
 			return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
+		}
+		if limited && err == nil { // the target may be public, so it proves nothing about the farm's right to other content
+			return before, nil
 		}
 		now.FarmMayRead = err == nil
 	}

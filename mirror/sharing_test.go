@@ -131,3 +131,25 @@ func TestATagOfASharedRepositoryMovesWhileAnonymousRequestsAreRateLimited(t *tes
 		})
 	}
 }
+
+// The farm's credential has lost its right, but gets one public object like everybody. Mallory uses up the limit for anonymous requests.
+func TestAPublicObjectRenewsNoAnswerAboutASharedRepository(t *testing.T) {
+	afterSharedPull(t, func(f *farm, open oci.Digest) {
+		secret := f.loseRight()
+		f.lost.Store(true)
+		time.Sleep(time.Second)
+		_, err := f.pull(1, "alice", privateRepo, secret)
+		f.check("a pull of alice", err, nil)
+		f.lost.Store(false)
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
+		time.Sleep(3 * time.Hour)
+
+		q := tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: oci.Reference{Digest: open}, Node: "mallory"}
+		f.limitOnce(q.Reference)
+		_, err = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("the question of a member", err, nil)
+		f.check("the public manifest", f.allow(1, "", privateRepo, q.Reference), nil)
+		f.checkClosed(1, secret)
+	})
+}
