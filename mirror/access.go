@@ -312,6 +312,8 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 	switch {
 	case !target.Blob.IsZero():
 		_, err = c.StatBlob(ctx, repo.Path, target.Blob)
+	case target.Manifest.Tag != "": // with other media types than the anonymous request, a public tag could look hidden
+		_, _, err = c.Resolve(ctx, repo.Path, target.Manifest.Tag, acceptTypes(acceptClass(target.Accept)))
 	case target.Manifest != (oci.Reference{}):
 		_, _, err = c.Resolve(ctx, repo.Path, target.Manifest.String(), oci.ManifestTypes())
 	default:

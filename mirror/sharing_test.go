@@ -1,6 +1,9 @@
 package mirror_test
 
 import (
+	"bytes"
+	"context"
+	"net"
 	"testing"
 	"time"
 
@@ -151,5 +154,41 @@ func TestAPublicObjectRenewsNoAnswerAboutASharedRepository(t *testing.T) {
 		f.check("the question of a member", err, nil)
 		f.check("the public manifest", f.allow(1, "", privateRepo, q.Reference), nil)
 		f.checkClosed(1, secret)
+	})
+}
+
+// A strictConn makes the upstream answer "not found" to a request for the tag "open" that does not accept an OCI manifest.
+type strictConn struct{ net.Conn }
+
+func (c strictConn) Write(request []byte) (int, error) {
+	if !bytes.Contains(request, []byte(oci.MediaTypeOCIManifest)) {
+		request = bytes.Replace(request, []byte("/manifests/open"), []byte("/manifests/none"), 1)
+	}
+	return c.Conn.Write(request)
+}
+
+// The farm's credential has no right. Upstreams answer "not found" when a request accepts no media type that the tag has.
+func TestAPublicTagWithAnotherMediaTypeOpensNoSharedRepository(t *testing.T) {
+	inFarm(t, 1, func(c *hub.Config, up *mirror.Upstream) {
+		withSharedRepositories(c, up)
+		dial := up.Client.Dial
+		up.Client.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
+			conn, err := dial(ctx, network, address)
+			return strictConn{conn}, err
+		}
+	}, func(f *farm) {
+		secret := f.loseRight()
+		_, err := f.pull(0, "alice", privateRepo, secret)
+		f.check("a pull of alice", err, nil)
+		f.put(privateRepo, "open", "open")
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
+		time.Sleep(2 * tagTTL)
+
+		_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{
+			Kind: tracker.GetVisibility, Repository: privateRepo, Reference: oci.Reference{Tag: "open"},
+			Accept: []string{oci.MediaTypeDockerList}, Node: "mallory",
+		})
+		f.checkClosed(0, secret)
 	})
 }
