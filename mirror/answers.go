@@ -114,7 +114,7 @@ func (m *Mirror) answerFromUpstream(ctx context.Context, q tracker.Question) (tr
 		return m.answerTag(ctx, r, newTagKey(q.Repository, q.Reference.Tag, q.Accept))
 	case tracker.ListTags, tracker.ListReferrers:
 		a, err := m.answerList(ctx, r, q)
-		if err == nil && a.Visibility == tracker.Private && q.Node != "" { // the repository itself may be public
+		if err == nil && m.isPrivateList(q.Repository, a) && q.Node != "" { // the repository itself may be public
 			if err := m.allowToken(ctx, q, visibilityIn(a)); err != nil {
 				return tracker.Answer{}, err
 			}

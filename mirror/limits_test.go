@@ -66,3 +66,14 @@ func TestADeletedPrivateTagThatOnlyAMemberAskedForIsMarkedAsStaleDuringAnOutage(
 		f.check("an anonymous client", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
 	})
 }
+
+func TestAMissingTagClosesASharedRepositoryThatIsNotKnownYetOnlyForSomeTime(t *testing.T) {
+	inFarm(t, 1, withSharedRepositories, func(f *farm) {
+		f.put(privateRepo, "latest", "shared")
+		f.check("a missing tag", f.allow(0, "", privateRepo, oci.Reference{Tag: "missing"}), oci.ErrUnauthorized)
+		time.Sleep(tagTTL + time.Second)
+		_ = f.allow(0, "", privateRepo, latest) // renews the answer in the background
+		time.Sleep(time.Second)
+		f.check("an existing tag", f.allow(0, "", privateRepo, latest), nil)
+	})
+}

@@ -64,13 +64,18 @@ func (m *Mirror) list(ctx context.Context, q tracker.Question) (Page, error) {
 	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) {
 		return m.answerList(ctx, localReader(q.Repository), q)
 	})
-	if err == nil && a.Visibility == tracker.Private {
+	if err == nil && m.isPrivateList(q.Repository, a) {
 		err = m.allowCredential(ctx, access.Request{Repository: q.Repository, Action: access.Read, Caller: access.CallerOf(ctx)}, visibilityIn(a))
 	}
 	if err != nil {
 		return Page{}, err
 	}
 	return Page{Raw: a.Body, Link: a.Link, Filtered: a.Filtered, Stale: a.Stale}, nil
+}
+
+// isPrivateList reports whether a, an answer with a list of repo, is only for clients with a credential.
+func (m *Mirror) isPrivateList(repo oci.Repository, a tracker.Answer) bool {
+	return a.Visibility == tracker.Private && !m.upstreams.isOpen(repo, visibilityIn(a))
 }
 
 // listKey returns the same text for equal questions about a list.

@@ -22,7 +22,8 @@ func TestAPrivateReadEndsAnAnswerAboutASharedRepositoryAcrossARestart(t *testing
 		}
 		defer func() { _ = store.Close() }()
 		start := func() *visibilities {
-			return newVisibilities(store, nil, func(oci.Repository) time.Duration { return time.Minute }, func(oci.Repository) bool { return true }, log)
+			isOpen := func(_ oci.Repository, v visibility) bool { return v.FarmMayRead }
+			return newVisibilities(store, nil, func(oci.Repository) time.Duration { return time.Minute }, isOpen, log)
 		}
 		seen, repo := start(), oci.Repository{Upstream: oci.DockerHub, Path: "team/app"}
 		seen.addPrivateRead(repo)

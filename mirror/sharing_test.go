@@ -192,3 +192,38 @@ func TestAPublicTagWithAnotherMediaTypeOpensNoSharedRepository(t *testing.T) {
 		f.checkClosed(0, secret)
 	})
 }
+
+// The upstream gives the farm's credential one manifest, but not the one that alice has pulled.
+func TestAfterAPrivateReadEachObjectOfASharedRepositoryNeedsItsOwnAnswer(t *testing.T) {
+	afterSharedPull(t, func(f *farm, open oci.Digest) {
+		secret := f.loseRight()
+		time.Sleep(3 * time.Hour)
+		_, err := f.pull(0, "alice", privateRepo, secret)
+		f.check("a pull of alice", err, nil)
+		f.registry.SetReaders(privateRepo.Path, "alice", "farm")
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
+		for node := range 2 {
+			time.Sleep(3 * time.Hour)
+			_, err = f.pull(node, "", privateRepo, oci.Reference{Digest: open})
+			f.check("the manifest that the farm's credential reads", err, nil)
+			f.checkClosed(node, secret)
+		}
+	})
+}
+
+// The first node owns the list, but only the second one has cached it.
+func TestTheTagsOfASharedRepositoryAreListedWhileTheUpstreamIsDown(t *testing.T) {
+	afterSharedPull(t, func(f *farm, _ oci.Digest) {
+		f.lost.Store(true)
+		_, err := f.mirrors[1].Tags(f.t.Context(), privateRepo, 0, "")
+		f.check("the list before the outage", err, nil)
+		f.lost.Store(false)
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		if page, err := f.mirrors[2].Tags(f.t.Context(), privateRepo, 0, ""); err != nil || !page.Stale {
+			f.t.Errorf("Tags during the outage = stale %t, %v; want the last known list", page.Stale, err)
+		}
+		q := tracker.Question{Kind: tracker.ListTags, Repository: privateRepo, Node: "member"}
+		_, err = f.mirrors[0].Document(f.t.Context(), q)
+		f.check("the question of an ordinary member", err, nil)
+	})
+}

@@ -41,7 +41,7 @@ const maxSizeless, sizelessFor = 1024, time.Minute
 // counts only while these nodes are trusted.
 func OpenUpstreams(cfg Config, store *blobstore.Store, trusted func(id string) bool, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{cfg: cfg, trusted: trusted, clients: make(map[string]*upstream.Client), links: newLinks(store, trusted, log)}
-	u.visibilities = newVisibilities(store, trusted, u.tagTTL, u.isShared, log)
+	u.visibilities = newVisibilities(store, trusted, u.tagTTL, u.isOpen, log)
 	u.sizeless = lru.New[string, struct{}](maxSizeless, sizelessFor)
 	u.credentials = newClientCredentials(u.client)
 	limit := upstream.NewLimit(cfg.UpstreamRate)

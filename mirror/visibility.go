@@ -63,8 +63,8 @@ func visibilityIn(a tracker.Answer) visibility {
 
 // visibilities caches who may read which repository, and the private reads. set says which visibilities also go to disk.
 type visibilities struct {
-	tagTTL   func(oci.Repository) time.Duration
-	isShared func(oci.Repository) bool
+	tagTTL func(oci.Repository) time.Duration
+	isOpen func(oci.Repository, visibility) bool
 
 	mu    sync.Mutex // makes an update of an answer atomic
 	cache *answerCache[oci.Repository, recentVisibility]
@@ -85,11 +85,11 @@ type recentVisibility struct {
 	retryAt time.Time // the upstream could not be asked; it is not asked again before
 }
 
-func newVisibilities(store *blobstore.Store, trusted trustedNodes, tagTTL func(oci.Repository) time.Duration, isShared func(oci.Repository) bool,
-	log *slog.Logger,
+func newVisibilities(store *blobstore.Store, trusted trustedNodes, tagTTL func(oci.Repository) time.Duration,
+	isOpen func(oci.Repository, visibility) bool, log *slog.Logger,
 ) *visibilities {
 	return &visibilities{
-		tagTTL: tagTTL, isShared: isShared,
+		tagTTL: tagTTL, isOpen: isOpen,
 		cache: newAnswerCache[oci.Repository, recentVisibility](visibilityRecord, maxVisibilities, store, trusted, log),
 		reads: newAnswerCache[oci.Repository, privateRead](privateReadRecord, maxVisibilities, store, trusted, log),
 	}
@@ -119,14 +119,12 @@ func objectOf(repo oci.Repository, target access.Target) oci.Repository {
 	return oci.Repository{Upstream: repo.Upstream, Path: visibilityKey(repo, target)}
 }
 
-// addPrivateRead records that this node may have content of repo that needs a credential. From then on, an anonymous answer counts for
-// its own target only, and an earlier FarmMayRead no longer counts. The record goes to disk at once, and then once in
-// writeVisibilityEvery. It also goes to disk whenever it ends a FarmMayRead.
+// addPrivateRead records that this node may have content of repo that needs a credential. From then on, an answer that opens repo to
+// every client counts for its own target only. The record goes to disk at once, and then once in writeVisibilityEvery.
 func (vs *visibilities) addPrivateRead(repo oci.Repository) {
 	before, now := vs.lastPrivateRead(repo), privateRead{time.Now()}
 	vs.reads.set(repo, now)
-	v, _, _ := vs.get(repo)
-	if before.Before(now.At.Truncate(writeVisibilityEvery)) || v.FarmMayRead && v.At.After(before) && vs.isShared(repo) {
+	if before.Before(now.At.Truncate(writeVisibilityEvery)) {
 		vs.reads.write(repo, now)
 	}
 }
@@ -141,8 +139,8 @@ func (vs *visibilities) lastPrivateRead(repo oci.Repository) time.Time {
 }
 
 // getFor returns the cached visibility of one target of repo, with the results of get. For a list it returns the visibility of
-// lists, if that is newer. After addPrivateRead, any other target is public only if setFor has said so about this target since.
-// addPrivateRead also ends an earlier FarmMayRead of a shared repository.
+// lists, if that is newer. After addPrivateRead, any other target is open to every client only if setFor has said so about this target
+// since.
 func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v visibility, fresh, known bool) {
 	v, fresh, known = vs.get(repo)
 	if isList(target) {
@@ -152,7 +150,7 @@ func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v vis
 		return v, fresh, known
 	}
 	read := vs.lastPrivateRead(repo)
-	if !read.IsZero() && (v.public() || !known || v.FarmMayRead && !v.At.After(read) && vs.isShared(repo)) {
+	if !read.IsZero() && (!known || vs.isOpen(repo, v)) {
 		if own, fresh, _ := vs.get(objectOf(repo, target)); own.At.After(read) {
 			return own, fresh, true
 		}
@@ -167,7 +165,7 @@ func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v vis
 func (vs *visibilities) setFor(repo oci.Repository, target access.Target, v visibility) {
 	if !isList(target) {
 		vs.set(repo, v)
-		if v.public() && !vs.lastPrivateRead(repo).IsZero() {
+		if vs.isOpen(repo, v) && !vs.lastPrivateRead(repo).IsZero() {
 			vs.set(objectOf(repo, target), v)
 		}
 	} else if v.public() {
@@ -200,13 +198,9 @@ func (vs *visibilities) set(repo oci.Repository, v visibility) {
 	}
 	vs.cache.set(repo, r)
 	vs.mu.Unlock()
-	if !write {
-		return
+	if write {
+		vs.cache.write(repo, r)
 	}
-	if read := vs.lastPrivateRead(repo); v.FarmMayRead && !read.Before(v.At) { // the read must end v after a restart too
-		vs.reads.write(repo, privateRead{read})
-	}
-	vs.cache.write(repo, r)
 }
 
 // retryLater makes the cached visibility of repo count as fresh for retryVisibilityAfter. Call it when the upstream does not answer.
