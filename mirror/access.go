@@ -116,7 +116,7 @@ func (m *Mirror) cover(repo oci.Repository, target access.Target, v visibility) 
 	if isList(target) {
 		return v, age(now.At) < m.upstreams.tagTTL(repo)
 	}
-	if v.tag = (resolvedTag{}); !cached || now.public() != v.public() || !m.upstreams.isOpen(repo, now) {
+	if v.tag = (resolvedTag{}); !cached || now.public() != v.public() || !m.upstreams.isOpen(repo, now) || !now.appliesTo(t.Descriptor.Digest) {
 		return v, false
 	}
 	v.tag = t
@@ -159,13 +159,16 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 	if key.tag != "" && m.tags.isOutdated(key, t) { // the read would use this node's later digest, which may be private
 		return visibility{}, fmt.Errorf("the upstream of %s gives the tag's owner no answer: %w", repo, oci.ErrUnavailable)
 	}
+	open := m.upstreams.isOpen(repo, v) && !a.Digest.IsZero()
+	if open && key.tag != "" {
+		v.tag = t
+	}
 	m.upstreams.visibilities.setFor(repo, target, v)
-	if !m.upstreams.isOpen(repo, v) || a.Digest.IsZero() {
+	if !open {
 		return v, nil
 	}
-	if target.Manifest.Tag != "" {
+	if key.tag != "" {
 		m.tags.set(key, t)
-		v.tag = t
 	}
 	if target.Blob.IsZero() {
 		m.links.addManifest(repo, a.Digest, a.Size, a.Via)
@@ -204,10 +207,6 @@ func (m *Mirror) answerVisibility(ctx context.Context, q tracker.Question) (trac
 	var a tracker.Answer
 	if open := m.upstreams.isOpen(repo, v); v.tag.exists() {
 		a = v.tag.answer()
-	} else if v.public() && target.Manifest.Tag != "" {
-		if t, ok := m.tags.get(newTagKey(repo, target.Manifest.Tag, target.Accept)); ok && t.exists() {
-			a = t.answer()
-		}
 	} else if open && !target.Blob.IsZero() {
 		a, _ = m.links.blob(repo, target.Blob)
 	} else if open && hasDigest(target) {
@@ -238,7 +237,7 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 		return v, nil
 	}
 	now := visibility{Kind: tracker.Public, At: time.Now()}
-	err = m.fetchTarget(ctx, client.As(upstream.Anonymous()), repo, target)
+	now.tag, err = m.fetchTarget(ctx, client.As(upstream.Anonymous()), repo, target)
 	shared := m.upstreams.isShared(repo) && client.HasCredentials(repo.Path)
 	limited := shared && before.FarmMayRead && isRateLimited(err) && !isList(target)
 	switch {
@@ -253,27 +252,31 @@ func (m *Mirror) askAnonymously(ctx context.Context, repo oci.Repository, target
 		return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
 	}
 	if !now.public() && shared {
-		err := probe(ctx, client.As(upstream.Farm()), repo, target)
+		tag, err := m.probeAsFarm(ctx, client, repo, target)
 		couldRead := limited || before.FarmMayRead && age(before.At) < maxVisibilityAge
 		if err != nil && !isRefused(err) && couldRead && !isList(target) { // a missing tag must not close the repository
 			return m.lastVisibility(ctx, repo, target, err, !forMember || isRateLimited(err))
 		}
 		if limited && err == nil { // the target may be public, so it proves nothing about the farm's right to other content
+			before.tag = tag
 			return before, nil
 		}
-		now.FarmMayRead = err == nil
+		now.FarmMayRead, now.tag = err == nil, tag
 	}
 	if now.Kind == tracker.Hidden && !now.FarmMayRead && (!known || before.public()) {
 		return visibility{}, err // there may be no such thing
 	}
 	m.upstreams.visibilities.setFor(repo, target, now)
+	if later, covered := m.cover(repo, target, now); covered && later.tag.exists() { // another request may have overtaken this one
+		return later, nil
+	}
 	return now, nil
 }
 
 // fetchTarget requests the target from the upstream through c, an anonymous client, and returns the upstream's error if it
 // refuses. It requests the digest of a tag, a manifest, the size of a blob, or the first page of the repository's tags. It
-// caches that for the read that follows.
-func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) error {
+// caches that for the read that follows. For a tag, it also returns the answer.
+func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) (resolvedTag, error) {
 	anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
 	anonymously := func(_ context.Context, _ transfer.Reader, request func(identity, *upstream.Client) error) error {
 		return request(anonymous, c)
@@ -281,27 +284,37 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 	switch {
 	case target.Manifest.Tag != "":
 		key := newTagKey(repo, target.Manifest.Tag, target.Accept)
-		_, err := m.fetchTag(ctx, anonymous, c, key)
+		t, err := m.fetchTag(ctx, anonymous, c, key)
 		if isMissing(err) && m.upstreams.visibilities.isPublic(repo) {
 			m.tags.setMissing(key)
 		}
-		return err
+		return t, err
 	case !target.Manifest.Digest.IsZero():
 		held, found := m.heldManifest(ctx, repo, target.Manifest.Digest)
 		a, err := m.getManifest(ctx, localReader(repo), target.Manifest.Digest, held, found, anonymously)
 		if err == nil {
 			m.storeManifest(repo, a)
 		}
-		return err
+		return resolvedTag{}, err
 	case !target.Blob.IsZero():
 		size, err := c.StatBlob(ctx, repo.Path, target.Blob)
 		if err == nil {
 			m.links.addDurably(repo, target.Blob, size)
 		}
-		return err
+		return resolvedTag{}, err
 	}
 	_, err := m.fetchPage(ctx, localReader(repo), tagsOf(repo), anonymously)
-	return err
+	return resolvedTag{}, err
+}
+
+// probeAsFarm returns the upstream's error unless the farm's credential can read the target in repo, a shared repository. For a tag, it
+// caches and returns the answer: a digest that is cached already may be private.
+func (m *Mirror) probeAsFarm(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) (resolvedTag, error) {
+	farm := identity{Identity: upstream.Farm()}
+	if target.Manifest.Tag != "" {
+		return m.fetchTag(ctx, farm, c.As(farm.Identity), newTagKey(repo, target.Manifest.Tag, target.Accept))
+	}
+	return resolvedTag{}, probe(ctx, c.As(farm.Identity), repo, target)
 }
 
 // probe sends the upstream a small request for the target with the identity of c: a HEAD, or a list of one tag. It
@@ -364,24 +377,24 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 	}
 	v, err := m.checkLastVisibility(repo, target, v, cause)
 	if err != nil {
-		return v, m.checkShared(ctx, repo, target, err)
+		v.tag, err = m.checkShared(ctx, repo, target, err)
 	}
-	return v, nil
+	return v, err
 }
 
-// checkShared returns nil if repo is shared, was last known as open to every client, and the farm's credential can read the target
-// now. It asks the upstream and caches nothing. It returns the upstream's "not found" for that credential, and cause in all other
-// cases.
-func (m *Mirror) checkShared(ctx context.Context, repo oci.Repository, target access.Target, cause error) error {
+// checkShared succeeds if repo is shared, was last known as open to every client, and the farm's credential can read the target now.
+// It returns the result of probeAsFarm, and caches no visibility. It fails with the upstream's "not found" for that credential, and
+// with cause in all other cases.
+func (m *Mirror) checkShared(ctx context.Context, repo oci.Repository, target access.Target, cause error) (resolvedTag, error) {
 	client, err := m.upstreams.client(repo)
 	v, _, _ := m.upstreams.visibilities.getFor(repo, target)
 	if err != nil || !client.HasCredentials(repo.Path) || !m.upstreams.isShared(repo) || !v.FarmMayRead && !m.upstreams.KnownPublic(repo) {
-		return cause
+		return resolvedTag{}, cause
 	}
-	if err := probe(ctx, client.As(upstream.Farm()), repo, target); err == nil || isMissing(err) {
-		return err
+	if t, err := m.probeAsFarm(ctx, client, repo, target); err == nil || isMissing(err) {
+		return t, err
 	}
-	return cause
+	return resolvedTag{}, cause
 }
 
 // lastListVisibility returns the visibility Public if the target is a list and another trusted node has cached a public list of the

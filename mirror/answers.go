@@ -175,12 +175,17 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 	return tracker.Answer{}, missing
 }
 
-// withVisibility returns a with the cached visibility of the target of q, if there is one.
+// withVisibility returns a with the cached visibility of the target of q, if there is one. A tag counts as private if that answer is
+// about another digest.
 func (m *Mirror) withVisibility(q tracker.Question, a tracker.Answer) tracker.Answer {
-	if v, _, known := m.upstreams.visibilities.getFor(q.Repository, targetOf(q)); known {
-		return v.addTo(a)
+	v, _, known := m.upstreams.visibilities.getFor(q.Repository, targetOf(q))
+	if !known {
+		return a
 	}
-	return a
+	if !v.appliesTo(a.Digest) {
+		v = visibility{Kind: tracker.Private, At: v.At}
+	}
+	return v.addTo(a)
 }
 
 // digestIn returns the digest that a question is about. It fails with oci.ErrNotFound when there is none.

@@ -59,6 +59,7 @@ type farm struct {
 
 	unannounced atomic.Bool // only a search of all nodes finds the holder of a manifest
 	announce    func()      // called when a node has stored a manifest; may be nil
+	search      func()      // called when a node looks for the holders of a manifest; may be nil
 	catalog     silentCatalog
 	pinned      func() (oci.Digest, bool) // returns the pin of every tag; may be nil
 }
@@ -211,6 +212,9 @@ func (o firstOwnsAll) AskMembers(ctx context.Context, q tracker.Question) (answe
 }
 
 func (o firstOwnsAll) AskHolders(ctx context.Context, _ oci.Digest, q tracker.Question, everywhere bool) (tracker.Answer, bool) {
+	if o.f.search != nil {
+		o.f.search()
+	}
 	if o.f.unannounced.Load() && !everywhere {
 		return tracker.Answer{}, false
 	}

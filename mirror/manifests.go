@@ -240,6 +240,7 @@ func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Di
 	a, ok := m.owners.AskHolders(ctx, d, tracker.Question{Kind: tracker.GetManifest, Repository: repo, Reference: oci.Reference{Digest: d}}, false)
 	if known, linked := m.links.answer(repo, d); linked && !a.Linked && namesMediaType(a.Body) {
 		a.Linked, a.Via = true, known.Via
+		a.Visibility, a.FarmMayRead = tracker.UnknownVisibility, false // the holder's answer covers only its own links
 	}
 	return a, ok
 }
@@ -272,7 +273,8 @@ func (m *Mirror) getManifest(ctx context.Context, r transfer.Reader, d oci.Diges
 // with the upstream's error.
 func (m *Mirror) fetchManifest(ctx context.Context, who identity, c *upstream.Client, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
 	if farm := c.As(upstream.Farm()); who.anonymous && farm.HasCredentials(repo.Path) {
-		if v, fresh, _ := m.upstreams.visibilities.getFor(repo, access.Target{Manifest: oci.Reference{Digest: d}}); !v.public() || !fresh || !m.links.has(repo, d) {
+		v, _, _ := m.upstreams.visibilities.getFor(repo, access.Target{Manifest: oci.Reference{Digest: d}})
+		if !v.public() || age(v.At) > publicFor || !m.links.has(repo, d) { // an outage keeps an old answer fresh, but proves nothing
 			if _, _, err := c.Resolve(ctx, repo.Path, d.String(), oci.ManifestTypes()); err != nil {
 				return tracker.Answer{}, err
 			}

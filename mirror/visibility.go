@@ -38,6 +38,8 @@ type visibility struct {
 	FarmMayRead bool      `json:"farm,omitempty"`
 	At          time.Time `json:"at"`
 	Via         []string  `json:"via,omitempty"` // the nodes that have passed this on; none if this node asked the upstream
+	// Digest is set in the answer about one tag; see setFor. That answer opens no other digest of the tag.
+	Digest oci.Digest `json:"digest,omitzero"`
 
 	// tag is the answer that a check has found open to every client, if its target was a tag. The cache does not keep it.
 	tag resolvedTag
@@ -48,6 +50,9 @@ func (v visibility) via() []string { return v.Via }
 
 // public reports whether everybody may read the repository.
 func (v visibility) public() bool { return v.Kind == tracker.Public }
+
+// appliesTo reports whether v, the visibility of a tag, counts while the tag has the digest d.
+func (v visibility) appliesTo(d oci.Digest) bool { return v.Digest.IsZero() || v.Digest == d }
 
 // addTo returns a with its visibility fields set from v, and with the nodes of v.Via appended to a.Via.
 func (v visibility) addTo(a tracker.Answer) tracker.Answer {
@@ -161,11 +166,14 @@ func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v vis
 }
 
 // setFor caches the visibility that the upstream has shown for a target. Upstreams may have other rules for lists than for pulls.
-// So a public list counts for lists only, and a refused one is not cached.
+// So a public list counts for lists only, and a refused one is not cached. After a private read, an answer about a tag counts only for
+// the digest in v.tag.
 func (vs *visibilities) setFor(repo oci.Repository, target access.Target, v visibility) {
-	if !isList(target) {
+	checked := v.tag.Descriptor.Digest
+	if v.tag = (resolvedTag{}); !isList(target) {
 		vs.set(repo, v)
 		if vs.isOpen(repo, v) && !vs.lastPrivateRead(repo).IsZero() {
+			v.Digest = checked
 			vs.set(objectOf(repo, target), v)
 		}
 	} else if v.public() {
