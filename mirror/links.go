@@ -163,6 +163,18 @@ func (l *links) answer(repo oci.Repository, d oci.Digest) (tracker.Answer, bool)
 	return l.answerWith(d, c), true
 }
 
+// manifest returns what this node knows about the link between repo and the manifest d, whose bytes are raw. It returns false when
+// this node knows of no link. It also returns false if d may be a layer: neither the link, the store nor raw says that it is a manifest.
+// Any member can supply the bytes of a layer, and a layer that is stored as a manifest loses its link as a blob.
+func (l *links) manifest(repo oci.Repository, d oci.Digest, raw []byte) (tracker.Answer, bool) {
+	c, ok := l.find(repo, d)
+	info, _ := l.store.Stat(d)
+	if !ok || !c.Manifest && !isManifestType(info.MediaType) && !impliesManifest(raw) {
+		return tracker.Answer{}, false
+	}
+	return l.answerWith(d, c), true
+}
+
 // answerWith returns the confirmation c of a link to d for another node, with the size of d on disk if it is there.
 func (l *links) answerWith(d oci.Digest, c confirmation) tracker.Answer {
 	if info, err := l.store.Stat(d); err == nil {

@@ -114,7 +114,7 @@ func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answ
 	if err != nil || !isManifestType(mediaType) {
 		return tracker.Answer{}, false
 	}
-	a, _ := m.links.answer(repo, d)
+	a, _ := m.links.manifest(repo, d, raw)
 	a.Digest, a.MediaType, a.Size, a.Body = d, mediaType, int64(len(raw)), raw
 	if !m.hosts(repo) && !namesMediaType(raw) {
 		named, ok := m.types.get(link{repo, d})
@@ -129,10 +129,19 @@ func namesMediaType(raw []byte) bool {
 	return json.Unmarshal(raw, &fields) == nil && fields.MediaType != ""
 }
 
+// impliesManifest reports whether the fields of raw imply a type of manifest that the farm serves.
+func impliesManifest(raw []byte) bool {
+	return slices.Contains(oci.ManifestTypes(), oci.DetectManifestType(raw))
+}
+
 // storeManifest stores the manifest in a on disk, links it to repo, and announces it to the owner of its digest. The caller
 // has checked the digest and that repo has the manifest, at least according to the nodes in a.Via. Disk errors are only logged,
 // because the manifest can still be served. Unless a is stale or hosted, its media type counts as the namedType in repo.
+// It stores no hosted content that is no manifest: a member with a login can give the catalog the digest of any layer.
 func (m *Mirror) storeManifest(repo oci.Repository, a tracker.Answer) {
+	if m.hosts(repo) && !impliesManifest(a.Body) {
+		return
+	}
 	if key := (link{repo, a.Digest}); !a.Stale && !m.hosts(repo) && !namesMediaType(a.Body) {
 		if named, _ := m.types.get(key); named.MediaType != a.MediaType {
 			m.types.set(key, namedType{a.MediaType, a.Via})
@@ -217,10 +226,10 @@ func (m *Mirror) findManifest(ctx context.Context, r transfer.Reader, d oci.Dige
 		held, found = m.owners.AskHolders(ctx, d, q, true)
 	}
 	if found && !held.Linked {
-		link, linked := m.links.answer(repo, d)
-		if !linked {
-			link, linked = m.findLinkElsewhere(ctx, repo, d, err)
+		if !m.links.has(repo, d) {
+			m.findLinkElsewhere(ctx, repo, d, err)
 		}
+		link, linked := m.links.manifest(repo, d, held.Body)
 		held.Linked, held.Via = linked, slices.Concat(held.Via, link.Via) // caches may share the slices
 		held.Stale = true                                                 // the link does not confirm the media type
 	}
@@ -238,7 +247,7 @@ func (m *Mirror) heldManifest(ctx context.Context, repo oci.Repository, d oci.Di
 		return a, true
 	}
 	a, ok := m.owners.AskHolders(ctx, d, tracker.Question{Kind: tracker.GetManifest, Repository: repo, Reference: oci.Reference{Digest: d}}, false)
-	if known, linked := m.links.answer(repo, d); linked && !a.Linked && namesMediaType(a.Body) {
+	if known, linked := m.links.manifest(repo, d, a.Body); linked && !a.Linked && namesMediaType(a.Body) {
 		a.Linked, a.Via = true, known.Via
 		a.Visibility, a.FarmMayRead = tracker.UnknownVisibility, false // the holder's answer covers only its own links
 	}
