@@ -40,7 +40,7 @@ func (m *Mirror) answerInShare(ctx context.Context, q tracker.Question) (tracker
 		return tracker.Answer{}, err
 	}
 	// Requests to the upstream go on when the member ends its call, so the slot must outlast the call too. The key is unique.
-	return share(ctx, &m.requests, fmt.Sprintf("member %p", &q), func(ctx context.Context) (tracker.Answer, error) {
+	return share(ctx, &m.requests, fmt.Sprint("member ", m.questions.Add(1)), func(ctx context.Context) (tracker.Answer, error) {
 		defer leave()
 		count, err := m.limitVisibility(q)
 		if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -76,8 +77,9 @@ type Mirror struct {
 	vouchers    *lru.Cache[credentialUse, []string] // the nodes that have passed a permission on; none for those that this node got itself
 	secret      *access.Secret
 	requests    sharedRequests
-	memberRates sync.Map // memberRate to its *rate.Limiter, see limitMember
-	turns       sync.Map // the key of a read from an upstream to a channel, see awaitTurn
+	questions   atomic.Uint64 // counts the questions of answerInShare, for their keys
+	memberRates sync.Map      // memberRate to its *rate.Limiter, see limitMember
+	turns       sync.Map      // the key of a read from an upstream to a channel, see awaitTurn
 }
 
 // New returns a Mirror and registers its metrics with parts.Metrics. It starts no goroutine. It panics when another
