@@ -197,7 +197,7 @@ func (vs *visibilities) set(repo oci.Repository, v visibility) {
 		vs.mu.Unlock()
 		return
 	}
-	changed := !known || before.Kind != v.Kind || before.FarmMayRead != v.FarmMayRead
+	changed := !known || before.Kind != v.Kind || before.FarmMayRead != v.FarmMayRead || before.Digest != v.Digest
 	// Registries say 401 for names that do not exist, too. Those must not fill the disk, so a private repository is only
 	// written when it was worth it before, or when the farm can read it.
 	write := (v.public() || v.FarmMayRead || !r.Written.IsZero()) && (changed || v.At.Sub(r.Written) >= writeVisibilityEvery)
