@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -159,7 +160,9 @@ func (i *issuer) decide(ctx context.Context, s *signer, req *trustpb.Request, ca
 	if known.Readmitted[r.Node()].Epoch != before.Readmitted[r.Node()].Epoch { // the node was readmitted during the check; it will retry
 		return decision{}, errBusy
 	}
-	certificate, err := s.IssueNode(r, i.cfg.Farm, i.cfg.validity(known.Epoch))
+	validity := i.cfg.validity(known.Epoch)
+	validity.Ordinary = !slices.Contains(known.Trusted, r.Node())
+	certificate, err := s.IssueNode(r, i.cfg.Farm, validity)
 	return decision{certificate: certificate, state: state, to: r.PublicKey()}, err
 }
 

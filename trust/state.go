@@ -120,6 +120,12 @@ func (s State) voids(node string, c *x509.Certificate) bool {
 	return ok && pki.EpochOf(c) < r.Epoch
 }
 
+// missesDistrust reports whether s trusts a node, although its certificate says that it is an ordinary member in a later epoch.
+// Another host may have taken the ID since.
+func (s State) missesDistrust(node string, c *x509.Certificate) bool {
+	return pki.IsOrdinary(c) && pki.EpochOf(c) > s.Epoch && slices.Contains(s.Trusted, node)
+}
+
 // A checkedState is a State that has passed State.check, with a pool of its CAs. It never changes.
 type checkedState struct {
 	State

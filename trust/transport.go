@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -17,8 +18,11 @@ import (
 // ProtocolJoin is the ALPN name of connections to a join server.
 const ProtocolJoin = "pullonce-join/1"
 
+// protocolRaft is the ALPN name of the catalog's Raft streams.
+const protocolRaft = "pullonce-raft/1"
+
 // memberProtocols are the ALPN names of connections between members: gRPC and the catalog's raft.
-func memberProtocols() []string { return []string{"h2", "pullonce-raft/1"} }
+func memberProtocols() []string { return []string{"h2", protocolRaft} }
 
 // A transport does the TLS handshakes of connections between members, and of those to join servers.
 type transport struct {
@@ -93,7 +97,7 @@ func (t *transport) Client(ctx context.Context, raw net.Conn, address, protocol 
 			if err != nil {
 				return err
 			}
-			return t.checkExpected(address, id)
+			return cmp.Or(t.checkExpected(address, id), t.checkRaft(protocol, id))
 		},
 	})
 	if err != nil {
@@ -123,6 +127,15 @@ func (t *transport) checkExpected(address, id string) error {
 	}
 	if want, ok := t.creds.cfg.ExpectedNode(address); ok && want != id {
 		return handshake.Refuse(handshake.WrongNode, fmt.Errorf("node %.64q answers at %s, where %.64q is expected", id, address, want))
+	}
+	return nil
+}
+
+// checkRaft refuses a Raft stream to an ordinary member whose ID was freed. Raft's configuration can still name the former holder
+// of that ID, and Raft would send the whole catalog.
+func (t *transport) checkRaft(protocol, id string) error {
+	if _, freed := t.creds.state.Load().Readmitted[id]; freed && protocol == protocolRaft && !t.creds.IsTrusted(id) {
+		return handshake.Refuse(handshake.WrongNode, fmt.Errorf("node %.64q is not the voter that had this id", id))
 	}
 	return nil
 }

@@ -28,7 +28,8 @@ type verifier struct {
 // node verifies a certificate chain, with the node's own certificate first, as of the time now, and returns the node's ID.
 // It fails with a handshake.RefusedError when the certificate is not signed by a CA of the farm, does not name exactly one
 // node of the farm, is not yet valid, expired longer than v.grace ago, or belongs to a revoked node. A certificate from
-// before a revocation stays invalid after the node is readmitted.
+// before a revocation stays invalid after the node is readmitted. node also fails while the State wrongly trusts the node; see
+// State.missesDistrust.
 func (v verifier) node(chain []*x509.Certificate, now time.Time) (id string, err error) {
 	if len(chain) == 0 {
 		return "", handshake.Refuse(handshake.NoCertificate, errors.New("no certificate"))
@@ -52,6 +53,9 @@ func (v verifier) node(chain []*x509.Certificate, now time.Time) (id string, err
 	}
 	if v.state.voids(id, own) {
 		return "", handshake.Refuse(handshake.Revoked, fmt.Errorf("certificate of %.64q is older than its revocation", id))
+	}
+	if v.state.missesDistrust(id, own) {
+		return "", handshake.Refuse(handshake.BadCertificate, fmt.Errorf("node %.64q has lost its trust in an epoch that this node lacks", id))
 	}
 	if now.Before(own.NotBefore) {
 		return "", handshake.Refuse(handshake.NotYetValid, fmt.Errorf("certificate of %.64q begins at %s: check the clocks", id, formatTime(own.NotBefore)))

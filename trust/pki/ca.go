@@ -13,6 +13,7 @@ import (
 	"fmt"
 	"math/big"
 	"net/url"
+	"slices"
 	"time"
 )
 
@@ -40,6 +41,8 @@ type Validity struct {
 	Backdate time.Duration // the certificate begins so much earlier, because clocks differ
 	// Epoch is the farm's epoch at the moment of issue. EpochOf reads it from the certificate.
 	Epoch uint64
+	// Ordinary says that the node is not trusted in that epoch. IsOrdinary reads it from a node's certificate.
+	Ordinary bool
 }
 
 // NewCA creates a CA for the farm of that name, with a new ECDSA P-256 key. Its certificate is valid for ten years. It
@@ -96,11 +99,23 @@ func farmLabel(farm string) string {
 
 // IssueNode issues the certificate that makes the requesting node a member of the farm. The result is in DER form.
 func (c *CA) IssueNode(r NodeRequest, farm string, v Validity) ([]byte, error) {
+	subject := pkix.Name{CommonName: r.node}
+	if v.Ordinary {
+		subject.OrganizationalUnit = []string{ordinaryUnit}
+	}
 	return c.issue(r.key, v, &x509.Certificate{
-		Subject:     pkix.Name{CommonName: r.node},
+		Subject:     subject,
 		URIs:        []*url.URL{NodeURI(farm, r.node)},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	})
+}
+
+// ordinaryUnit is the organizational unit in the certificate of a node that was not trusted at the moment of issue.
+const ordinaryUnit = "pullonce ordinary member"
+
+// IsOrdinary reports whether a node was not trusted in the epoch of its certificate. It returns false for certificates of v0.1.0.
+func IsOrdinary(c *x509.Certificate) bool {
+	return slices.Contains(c.Subject.OrganizationalUnit, ordinaryUnit)
 }
 
 // IssueRegistry issues a certificate for the registry of a node, for the host names and addresses in the request. The result
