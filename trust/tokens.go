@@ -363,16 +363,42 @@ func (t *tokens) count(ctx context.Context, token string, r pki.NodeRequest, cou
 		case rec.GetUsed() >= rec.GetUses():
 			return keep, ErrTokenUsedUp
 		}
-		if last := rec.GetLastNode(); last != "" {
-			err := t.records.putNode(ctx, last, t.nodeRecord(nil, rec.GetLastKey(), token, rec, now), 0)
-			if err != nil && !errors.Is(err, ErrChanged) {
-				return keep, err
-			}
+		if err := t.storeLastNode(ctx, token, rec, now); err != nil {
+			return keep, err
 		}
 		rec.Used++
 		rec.LastNode, rec.LastKey = r.Node(), key[:]
 		return put, nil
 	})
+}
+
+// storeLastNode stores the key record of the node that has used a token last, if that record is missing. rec is the token's
+// record, and now is the catalog's time. It fails when the catalog does not answer.
+func (t *tokens) storeLastNode(ctx context.Context, token string, rec *trustpb.TokenRecord, now time.Time) error {
+	if rec.GetLastNode() == "" {
+		return nil
+	}
+	err := t.records.putNode(ctx, rec.GetLastNode(), t.nodeRecord(nil, rec.GetLastKey(), token, rec, now), 0)
+	if errors.Is(err, ErrChanged) {
+		return nil
+	}
+	return err
+}
+
+// deleteAfterJoins deletes a token if it exists. It first calls storeLastNode, because a join may be in progress. The catalog then
+// has the records of all nodes that have used the token. It fails when the catalog does not answer.
+func (t *tokens) deleteAfterJoins(ctx context.Context, token string) error {
+	now, err := t.records.catalog.Now(ctx)
+	if err != nil {
+		return err
+	}
+	_, err = change(ctx, t.records.catalog, tokenKeys+token, checkTokenRecord, func(rec *trustpb.TokenRecord, exists bool) (edit, error) {
+		if !exists {
+			return keep, nil
+		}
+		return remove, t.storeLastNode(ctx, token, rec, now)
+	})
+	return err
 }
 
 // forgetNode deletes a node from the records of the tokens that it was the last one to use. Otherwise the node could join
@@ -420,8 +446,8 @@ func (t *tokens) deleteOf(ctx context.Context, node string, joinedWith []string)
 		if r.GetCreator() != node && r.GetLastNode() != node && !slices.Contains(r.GetFormerNodes(), node) && !slices.Contains(joinedWith, id) {
 			continue
 		}
-		if err := t.DeleteToken(ctx, id); err != nil && !errors.Is(err, ErrNoToken) {
-			return deleted, err
+		if err := t.deleteAfterJoins(ctx, id); err != nil {
+			return deleted, fmt.Errorf("delete token %s: %w", id, err)
 		}
 		deleted = append(deleted, tokenInfo(id, r))
 	}
