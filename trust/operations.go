@@ -120,7 +120,7 @@ func (o *operations) storeRevocation(ctx context.Context, node string) (wasTrust
 			return keep, nil
 		}
 		wasTrusted = slices.Contains(f.GetTrusted(), node)
-		o.dropOldRevocations(f, now)
+		o.dropOldRevocations(ctx, f, now)
 		distrust(f, node)
 		if o.cfg.Mode != FromFiles {
 			requestRotation(f)
@@ -216,12 +216,22 @@ func (o *operations) restoreCatalog(ctx context.Context) error {
 }
 
 // dropOldRevocations deletes old entries from the revocations in f. An entry is old when no certificate from before it can be
-// renewed. With fewer than manyRevoked entries, it deletes only those of readmitted nodes. now is the catalog's time.
-func (o *operations) dropOldRevocations(f *trustpb.FarmRecord, now time.Time) {
-	many := len(f.GetRevoked()) >= manyRevoked
+// renewed. now is the catalog's time.
+//
+// It keeps a revoked node while the catalog has its key, because the key alone can get a certificate. It keeps all revoked nodes
+// with fewer than manyRevoked entries, and when it cannot read the keys. It also keeps them in mode FromFiles, where certificates
+// can have any lifetime.
+func (o *operations) dropOldRevocations(ctx context.Context, f *trustpb.FarmRecord, now time.Time) {
+	var joined []string
+	many := len(f.GetRevoked()) >= manyRevoked && o.cfg.Mode != FromFiles
+	if many {
+		var err error
+		joined, err = o.JoinedNodes(ctx)
+		many = err == nil
+	}
 	before := o.cfg.oldestRevocation(now).UnixNano()
 	f.Revoked = slices.DeleteFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool {
-		return r.GetAt() < before && (many || r.GetReadmitted())
+		return r.GetAt() < before && (r.GetReadmitted() || many && !slices.Contains(joined, r.GetNode()))
 	})
 }
 

@@ -75,7 +75,7 @@ func (o *operations) voidCertificates(ctx context.Context, node string) (revoked
 		case revoked, joined == 0 && !slices.Contains(f.GetTrusted(), node): // it has no valid certificate
 			return keep, nil
 		}
-		o.dropOldRevocations(f, now)
+		o.dropOldRevocations(ctx, f, now)
 		return put, addRevocation(f, &trustpb.Revocation{Node: node, At: now.UnixNano(), Epoch: f.GetEpoch() + 1, Readmitted: true}, fullForRemovals)
 	})
 	return revoked, err
