@@ -3,6 +3,8 @@ package trust
 import (
 	"testing"
 	"time"
+
+	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
 // startWithFiles starts nodes in mode FromFiles. The first one is the voter.
@@ -71,6 +73,32 @@ func TestALateStateUndoesNoReadmissionOfANodeWithFiles(t *testing.T) {
 		b := farm.node("b").restart()
 		if err := b.applySigned(t.Context(), late, "a"); err != nil || b.IsRevoked("back") {
 			t.Errorf("applySigned() of the earlier State = %v, and IsRevoked() = %t; want nil and false", err, b.IsRevoked("back"))
+		}
+	})
+}
+
+func TestAVoterWithFilesThatReturnsWithAHigherEpochEndsNoRevocation(t *testing.T) {
+	withFarm(t, Config{Trusted: []string{"a", "stale"}}, func(t *testing.T, farm *virtualFarm) {
+		farm.startWithFiles("a", "stale", "behind", "stolen")
+		a, behind := farm.node("a"), farm.node("behind")
+		farm.setVoters("stale")
+		for _, id := range []string{"old", "older"} { // in a catalog that was lost
+			revoke(t, a.Trust, id)
+		}
+		a.stop() // stands for a partition: the node does not synchronize at its return
+		if _, err := farm.node("stale").Revoke(t.Context(), "stolen"); err != nil || a.IsRevoked("stolen") {
+			t.Fatalf("Revoke() = %v; want a revocation that node a misses", err)
+		}
+		reply, err := (&service{replica: a.replica}).GetState(t.Context(), &trustpb.GetStateRequest{AtLeast: a.State().Epoch})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := behind.applySigned(t.Context(), reply.GetState(), "a"); err != nil || !behind.IsRevoked("stolen") {
+			t.Errorf("applySigned() = %v, and the revocations are %v; want stolen among them", err, behind.State().Revoked)
+		}
+		farm.setCatalogDown(true)
+		if _, err := (&service{replica: a.replica}).GetState(t.Context(), &trustpb.GetStateRequest{AtLeast: 1}); err != nil {
+			t.Errorf("GetState() without a quorum = %v; want the State", err)
 		}
 	})
 }

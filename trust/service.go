@@ -42,12 +42,20 @@ func (s *service) Certify(ctx context.Context, req *trustpb.Request) (*trustpb.R
 	return reply, nil
 }
 
-// GetState sends a member the farm's State. It first reads the catalog, unless this node's State has the requested epoch. It
-// fails with FailedPrecondition when this node lacks the CA or, in mode FromFiles, is not trusted. It fails with Unavailable
+// GetState sends a member the farm's State. It first reads the catalog, unless this node's State has the requested epoch. In
+// mode FromFiles it always tries that.
+//
+// GetState fails with FailedPrecondition when this node lacks the CA or, in mode FromFiles, is not trusted. It fails with Unavailable
 // when the catalog does not answer.
 func (s *service) GetState(ctx context.Context, q *trustpb.GetStateRequest) (*trustpb.GetStateReply, error) {
 	if !s.replica.readsRecord() {
 		return nil, status.Error(codes.FailedPrecondition, errCannotSign.Error())
+	}
+	if s.replica.creds.Mode() == FromFiles && q.GetAtLeast() > 0 {
+		// A new catalog can have revocations with lower epochs. A State without them would end them on the caller.
+		reading, cancel := context.WithTimeout(ctx, callTimeout/2)
+		_ = s.replica.refresh(reading, 0) // without a quorum, the caller still needs this node's revocations
+		cancel()
 	}
 	if err := s.replica.refresh(ctx, q.GetAtLeast()); err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
