@@ -42,23 +42,25 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 	return fmt.Errorf("back up from %s: %w", leader, cmp.Or(refusalOf(err), err))
 }
 
-// namesPatience bounds NamesVersion, which reads a whole backup.
+// namesPatience bounds Names, which reads a whole backup.
 const namesPatience = time.Minute
 
-// NamesVersion returns a number that changes when a tag or a manifest is put or deleted. It returns 0, and only then, when it gets no
-// readable backup within a minute: for example without a quorum, or on a node that is not trusted.
-func (c *Catalog) NamesVersion(ctx context.Context) uint64 {
+// Names returns the content of the catalog, and a version that changes when a tag or a manifest is put or deleted. The version is 0,
+// and only then, when Names gets no readable backup within a minute: for example without a quorum, or on a node that is not trusted.
+// The content is then that of this node's replica, or empty.
+func (c *Catalog) Names(ctx context.Context) (content View, version uint64) {
 	ctx, cancel := context.WithTimeout(ctx, namesPatience)
 	defer cancel()
 	var backup bytes.Buffer
-	if c.Backup(ctx, &backup) != nil {
-		return 0
+	if c.Backup(ctx, &backup) == nil {
+		if v, err := state.ReadSnapshot(&backup); err == nil {
+			return v, v.LastNameChange() + 1
+		}
 	}
-	v, err := state.ReadSnapshot(&backup)
-	if err != nil {
-		return 0
+	if r := c.local.current(); r != nil {
+		return r.machine.View(), 0
 	}
-	return v.LastNameChange() + 1
+	return state.NewView(), 0
 }
 
 // backupHere writes a snapshot of the catalog with that ID to w, with everything that was committed before. The error

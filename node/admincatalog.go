@@ -141,9 +141,10 @@ func (o adminBackend) replaceCatalog(ctx context.Context, replace func(pause cat
 var errNamesChanged = errors.New("hosted names may have changed, so the catalog stays: stop all pushes, and run the command again")
 
 // RecoverCatalog replaces the catalog by one that is rebuilt from the recovery notes beside hosted manifests on all members.
+// What the old catalog knows about these manifests counts too, if this node can read it.
 // It keeps the farm's users and rights, and uses replaceCatalog. It skips damaged notes, and reports members that do
 // not answer. It fails when this node is not trusted. Without how.Force, it fails while the current catalog works. Without
-// how.WithoutUsers, it fails with adminapi.ErrUsersUnknown when no replica of the old catalog can be reached. It fails with
+// how.WithoutUsers, it fails with adminapi.ErrUsersUnknown when it reaches no replica with the latest rights. It fails with
 // errNamesChanged when the current catalog changes a tag or a manifest meanwhile, or gains or loses its quorum.
 func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery) (adminapi.RecoveryReport, error) {
 	// Without the farm's rights, every member could change hosted names as soon as the catalog has a leader.
@@ -151,13 +152,15 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	if err != nil && !(how.WithoutUsers && errors.Is(err, adminapi.ErrUsersUnknown)) {
 		return adminapi.RecoveryReport{}, err
 	}
-	names := o.n.catalog.NamesVersion(ctx)
+	old, version := o.n.catalog.Names(ctx)
 	gathered, answered, err := o.n.copies.ManifestNotes(ctx)
 	silent := copies.NodeErrors(err)
 	notes, incomplete := o.n.believedNotes(gathered, how.Accept)
-	rebuilt, r := state.Rebuild(notes, time.Now())
-	if how.Force && o.n.catalog.NamesVersion(ctx) != names { // the notes may lack these changes
-		return adminapi.RecoveryReport{}, errNamesChanged
+	rebuilt, r := state.Rebuild(append(notes, old.NotesAbout(notes)), time.Now())
+	if how.Force {
+		if _, now := o.n.catalog.Names(ctx); now != version { // the notes may lack these changes
+			return adminapi.RecoveryReport{}, errNamesChanged
+		}
 	}
 	// A member can delay its notes for minutes. A catalog that still works may have other users and rights by now.
 	if latest, err := o.n.catalog.Settings(ctx, access.Keys, false); err == nil {

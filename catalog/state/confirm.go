@@ -26,18 +26,25 @@ type Unconfirmed struct {
 // enoughOrdinary is how many ordinary members together are believed. Two may be in the hands of one attacker.
 const enoughOrdinary = 3
 
+// maxOrdinaryLead is how far ordinary members can raise the log index above those of trusted nodes. It leaves room for many
+// replacements of the catalog, on both sides: see skippedIndexes and maxIndex.
+const maxOrdinaryLead = 1 << 48
+
 // confirm returns the entries of all notes that a trusted node has. Of manifests and tags that no trusted node knows, it also
 // returns those that enoughOrdinary others agree on. Fewer may have forged their notes. unconfirmed has the manifests and tags
 // that were left out, but no deletions.
 //
 // A forged entry with a high log index would replace newer ones. So confirm lowers each index to the highest one that a trusted
-// node, or enoughOrdinary others, have reached.
+// node, or enoughOrdinary others, have reached. The others count only up to maxOrdinaryLead.
 func confirm(nodes []NodeNotes) (confirmed []NoteEntry, unconfirmed []Unconfirmed) {
 	nodes = onePerNode(nodes)
 	votes := claimVotes{votes: map[string][]claimVote{}, known: map[string]bool{}}
 	for _, n := range nodes {
 		for _, c := range n.Entries {
 			votes.add(n, c)
+			if n.Trusted {
+				votes.trustedIndex = max(votes.trustedIndex, c.latest())
+			}
 		}
 	}
 	for _, n := range nodes {
@@ -111,6 +118,8 @@ func position(index uint64, base bool) uint64 { return 2*index + uint64(b2i(base
 type claimVotes struct {
 	votes map[string][]claimVote // by the claim
 	known map[string]bool        // names of the manifests and tags about which trusted nodes make claims
+
+	trustedIndex uint64 // the highest log index in the entries of trusted nodes
 }
 
 // A claimVote is the position of a node's entry, and whether the node is trusted.
@@ -141,7 +150,7 @@ func (v claimVotes) confirmed(claim, name string, limit uint64) (at uint64, ok b
 	slices.SortFunc(votes, func(a, b claimVote) int { return cmp.Compare(b.position, a.position) })
 	for i, vote := range votes {
 		if vote.trusted || i+1 >= enoughOrdinary && !v.known[name] {
-			return min(limit, vote.position), true
+			return min(limit, vote.position, position(v.trustedIndex+maxOrdinaryLead, false)), true
 		}
 	}
 	return 0, false

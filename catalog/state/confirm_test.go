@@ -107,3 +107,24 @@ func TestATrustedNodesNotesCountAsTheyAre(t *testing.T) {
 		}
 	}
 }
+
+// An attacker with a join token is three members. Notes with an index above maxIndex are invalid.
+func TestMembersCannotUseUpTheIndexesOfARecoveredCatalog(t *testing.T) {
+	nodes := []NodeNotes{{Node: "a", Trusted: true, Entries: []NoteEntry{copyAt("good", 3)}}}
+	for _, member := range []string{"eve", "mallory", "trudy"} {
+		nodes = append(nodes, NodeNotes{Node: member, Entries: []NoteEntry{asOf(copyAt("evil", forgedIndex, claim("evil", forgedIndex)), forgedIndex)}})
+	}
+	v, _ := Rebuild(nodes, start)
+	if _, err := DecodeNote(EncodeNote(v.Replacing(nil).Note(blob("good")))); err != nil {
+		t.Errorf("DecodeNote of a note of the recovered catalog = %v; want nil", err)
+	}
+}
+
+func TestASecondRecoveryFindsTagsThatTheFirstOneHasMissed(t *testing.T) {
+	nodes := []NodeNotes{{Node: "a", Trusted: true, Entries: []NoteEntry{copyAt("m", 3)}}}
+	first, _ := Rebuild(nodes, start)
+	nodes = append(nodes, NodeNotes{Node: "was off", Trusted: true, Entries: []NoteEntry{copyAt("m", 3, claim("late", 4))}})
+	if _, r := Rebuild(append(nodes, first.NotesAbout(nodes)), start); r.Tags != 1 {
+		t.Errorf("the second Rebuild = %+v; want 1 tag", r)
+	}
+}

@@ -61,6 +61,31 @@ func Rebuild(nodes []NodeNotes, now time.Time) (View, Recovered) {
 	return View{s}, r
 }
 
+// NotesAbout returns what v knows about the manifests in the notes of nodes, and about deletions of their tags. The result counts
+// like the notes of a trusted node. Notes on disk can lack the latest changes of a catalog, and a member can hold them back.
+func (v View) NotesAbout(nodes []NodeNotes) NodeNotes {
+	digests, deleted := map[oci.Digest]bool{}, map[string][]NoteTag{} // tags by manifestName
+	for _, n := range nodes {
+		for _, c := range n.Entries {
+			digests[c.Descriptor.Digest] = true
+			for _, t := range c.Tags {
+				if gone, ok := v.Tombstone(c.Repository, t.Name); ok {
+					deleted[manifestName(c)] = append(deleted[manifestName(c)], NoteTag{Name: t.Name, Index: gone.Index, Gone: true})
+				}
+			}
+		}
+	}
+	own := NodeNotes{Trusted: true}
+	for d := range digests {
+		for _, c := range v.Note(d) {
+			// v may come from an earlier recovery that has missed tags, so its lists do not count as complete.
+			c.Tags, c.AsOf = append(c.Tags, deleted[manifestName(c)]...), 0
+			own.Entries = append(own.Entries, c)
+		}
+	}
+	return own
+}
+
 // deleted reports whether the manifest was deleted and no later tag of c points to it.
 func (c NoteEntry) deleted() bool {
 	return c.Gone && !slices.ContainsFunc(c.Tags, c.claims)
