@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 
 	"github.com/google/renameio/v2"
@@ -90,4 +91,14 @@ func (c *Catalog) rightsIndex() uint64 {
 		}
 	}
 	return c.rights.raise(id.Catalog, index)
+}
+
+// LacksRights reports whether settings, which a stale read has returned, may be older than a document of rights that this node has
+// heard of. It does not block.
+func (c *Catalog) LacksRights(settings []Setting) bool {
+	known := c.rightsIndex()
+	if r := c.local.current(); r != nil {
+		return r.machine.View().Index() < known
+	}
+	return known > 0 && !slices.ContainsFunc(settings, func(s Setting) bool { return s.Key == access.RightsKey && s.Index >= known })
 }

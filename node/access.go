@@ -128,10 +128,17 @@ func (o adminBackend) SetRights(ctx context.Context, document []byte) error {
 
 // savedAccess returns the settings with the farm's users and rights, as the replica of this node or of any voter has them. It fails with
 // adminapi.ErrUsersUnknown when none can be reached, and with adminapi.ErrNotTrusted when this node may not read them.
+// Without a quorum, it also fails with adminapi.ErrUsersUnknown when this node has heard of newer rights. It then returns the older settings.
 func (o adminBackend) savedAccess(ctx context.Context) ([]catalog.Setting, error) {
 	saved, err := o.n.catalog.Settings(ctx, access.Keys, true)
+	if err == nil && o.n.catalog.LacksRights(saved) {
+		var latest []catalog.Setting
+		if latest, err = o.n.catalog.Settings(ctx, access.Keys, false); err == nil {
+			saved = latest
+		}
+	}
 	if errors.Is(err, catalog.ErrNoQuorum) {
-		return nil, fmt.Errorf("%w: %w", adminapi.ErrUsersUnknown, err)
+		return saved, fmt.Errorf("%w: %w", adminapi.ErrUsersUnknown, err)
 	}
 	return saved, adminError(err)
 }

@@ -2,7 +2,10 @@ package testfarm_test
 
 import (
 	"context"
+	"errors"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -59,5 +62,39 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 		f.Eventually("a pull after the end of access control", func() bool {
 			return n.Ask(t.Context(), http.MethodGet, path).Status == http.StatusOK
 		})
+	}
+}
+
+// Another trusted node has heard of the first user, but the only replica that is left lacks it.
+func TestAVoterThatHasMissedTheFirstUserRecoversNoCatalogWithoutUsers(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 4})
+	f.SettleCatalog(f.Nodes...)
+	leader := f.Nodes[0].Leader()
+	voters, others := f.Nodes[0].Voters()
+	stale, other := voters[slices.IndexFunc(voters, func(n *testfarm.Node) bool { return n != leader })], others[0]
+	stale.Stop()
+	setUser(t, f, leader, "alice", "a")
+	hasHeard := func(n *testfarm.Node) func() bool {
+		return func() bool {
+			_, err := os.Stat(filepath.Join(n.Config.DataDir, "catalog", "rights-seen"))
+			return err == nil
+		}
+	}
+	f.Eventually("a node that has heard of the rights", hasHeard(other))
+	for _, n := range voters {
+		if n != stale {
+			n.Stop()
+		}
+	}
+	stale.Start()
+	f.Eventually("a voter that has heard of the rights", hasHeard(stale))
+	_, err := stale.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true})
+	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Code == "users_unknown" {
+		return
+	}
+	// The other node may have replaced the voter meanwhile, and have a replica with the user.
+	if got := pushAs(t, stale, "", "", "app"); got == http.StatusCreated {
+		t.Errorf("RecoverCatalog = %v, and a push without a login = %d; want one of them refused", err, got)
 	}
 }
