@@ -300,13 +300,24 @@ func (r *Replicator) renewOn(ctx context.Context, node member.Member, d oci.Dige
 // AddNote merges a recovery note into those beside the copies of manifest d, on all its replica nodes that are up. It
 // returns when the notes are on disk, synced. It fails with ErrTooFew when too few nodes have written the note, for
 // example because they have no copy of d. The notes that were written stay.
+//
+// If the replica nodes are all ordinary members, the next trusted node also gets the note, unless it is slow. Its error does not count.
 func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) error {
-	return r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error {
+	add := func(ctx context.Context, node member.Member) error {
 		if node.ID != r.cfg.Node {
 			return r.peers.addNote(ctx, node, d, note)
 		}
 		return r.local.addNote(d, "", note)
-	})
+	}
+	var additional sync.WaitGroup
+	defer additional.Wait()
+	if !r.trusted.suffice(idsOf(r.replicas(d, r.cfg.Copies)), 1) { // a recovery would prefer the old note of that node
+		trusted, _ := r.peers.slow.split(r.replicasAmong(d, 1, r.trusted))
+		for _, node := range trusted {
+			additional.Go(func() { _ = r.peers.watch(ctx, node, add) })
+		}
+	}
+	return r.atReplicas(ctx, d, add)
 }
 
 // atReplicas calls do for each replica node of d that is up, all at the same time, and waits for all calls. It waits for slow
