@@ -2,6 +2,7 @@ package copies
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -25,6 +26,9 @@ const (
 	collectTimeout = 30 * time.Minute
 )
 
+// ErrCatalogReplaced ends a collection that has begun with an earlier catalog. An operator may want the blobs that the new one lacks.
+var ErrCatalogReplaced = errors.New("the catalog was replaced during the collection")
+
 // Collected says what a collection removed, or with a dry run would remove.
 type Collected struct {
 	Blobs int64
@@ -39,8 +43,9 @@ type Collected struct {
 // run, and counts the digests in unlinked as not linked.
 //
 // Only one collection runs at a time: Collect waits for the one before. It fails when ctx ends, the catalog cannot be
-// asked, or a blob cannot be deleted. It then returns the figures so far; what was deleted stays deleted.
+// asked or was replaced, or a blob cannot be deleted. It then returns the figures so far; what was deleted stays deleted.
 func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked ...oci.Digest) (Collected, error) {
+	id := r.catalog.ID()
 	select {
 	case r.collecting <- struct{}{}:
 		defer func() { <-r.collecting }()
@@ -59,6 +64,9 @@ func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked ...oci.D
 	}
 	var c Collected
 	for some := range slices.Chunk(all, linkedBatch) {
+		if r.catalog.ID() != id {
+			return c, ErrCatalogReplaced
+		}
 		if err := r.collectSome(ctx, some, began, dryRun, assumed, &c); err != nil {
 			return c, fmt.Errorf("collect: %w", err)
 		}
@@ -120,8 +128,11 @@ func linkedBlobs(ctx context.Context, catalog Catalog, digests []oci.Digest) ([]
 // those of nodes that failed. The error joins a *NodeError for each node that failed; see NodeErrors.
 func (r *Replicator) CollectFarm(ctx context.Context, dryRun bool, unlinked ...oci.Digest) (map[string]Collected, error) {
 	var mu sync.Mutex
-	all := make(map[string]Collected)
+	all, id := make(map[string]Collected), r.catalog.ID()
 	err := r.onAllNodes(ctx, func(ctx context.Context, node member.Member) error {
+		if r.catalog.ID() != id { // slow members can delay this call
+			return ErrCatalogReplaced
+		}
 		collected, err := r.collectOn(ctx, node, dryRun, unlinked)
 		if err == nil {
 			mu.Lock()

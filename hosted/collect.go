@@ -25,9 +25,14 @@ type Collection struct {
 // all nodes delete the blobs that no repository links. Content that was pushed or used within Config.Grace stays, so
 // that unfinished pushes find their blobs. With dryRun it removes nothing and returns the figures of a real run.
 //
-// It fails with catalog.ErrNoQuorum; the result then lists the links that were removed before. Nodes that fail are
-// listed in the result and cause no error.
+// It fails with catalog.ErrNoQuorum, and with copies.ErrCatalogReplaced. The result then lists the links that were removed before.
+// Nodes that fail are listed in the result and cause no error.
 func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error) {
+	return r.collect(ctx, dryRun, r.catalog.Status().Catalog)
+}
+
+// collect is Collect for the catalog with that ID.
+func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collection, error) {
 	var out Collection
 	unused, err := r.unusedLinks(ctx)
 	if err != nil {
@@ -44,6 +49,9 @@ func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error)
 			}
 		}
 		out.Links = append(out.Links, l)
+	}
+	if r.catalog.Status().Catalog != id {
+		return out, copies.ErrCatalogReplaced
 	}
 	var unlinked []oci.Digest
 	if dryRun {
@@ -108,11 +116,12 @@ func (r *Registry) collectRegularly(ctx context.Context) {
 			return
 		case <-tick.C:
 		}
-		if r.catalog.Status().Leader != r.cfg.Node || r.CollectionPaused(ctx) {
+		status := r.catalog.Status()
+		if status.Leader != r.cfg.Node || r.CollectionPaused(ctx) {
 			continue
 		}
 		r.retainOnSchedule(ctx)
-		c, err := r.Collect(ctx, false)
+		c, err := r.collect(ctx, false, status.Catalog)
 		if err != nil {
 			r.log.Warn("garbage collection of hosted content ended early", slog.Any("error", err))
 			continue
