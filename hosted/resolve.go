@@ -80,6 +80,10 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	if err := r.copies.Renew(ctx, d); err != nil {
 		return 0, fmt.Errorf("blob %s in %s has too few copies left: %w", d, repo, oci.ErrNotFound)
 	}
+	// A member can delay Renew. The client may only read, so the new link must not undo a deletion from that time.
+	if link, err = r.findLink(ctx, repo, d); err != nil {
+		return 0, err
+	}
 	err = r.link(ctx, repo, d, link.Size)
 	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) { // a client that may not push needs no new link
 		err = nil
