@@ -18,10 +18,10 @@ func (r *Registry) repository(path string) oci.Repository {
 	return oci.Repository{Upstream: r.cfg.Prefix, Path: path}
 }
 
-// transact runs catalog.Transact, and queues new recovery notes for the manifests that the actions change. It fails like Transact,
+// transact runs catalog.Transact, and writes new recovery notes for the manifests that the actions change. It fails like Transact,
 // and when the catalog refuses an action.
 func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
-	changed := map[oci.Digest]bool{}
+	changed, deleted := map[oci.Digest]bool{}, map[oci.Digest][]catalog.DeleteTag{}
 	results, err := r.catalog.Transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
 		actions, err := decide(v)
 		for _, do := range actions {
@@ -32,7 +32,7 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 				changed[do.Digest] = true
 			case catalog.DeleteTag:
 				old, _ := v.Tag(do.Repository, do.Tag)
-				changed[old.Digest] = true
+				changed[old.Digest], deleted[old.Digest] = true, append(deleted[old.Digest], do)
 			}
 		}
 		return actions, err
@@ -41,11 +41,17 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 		err = errors.Join(err, result.Err)
 	}
 	if v, err := r.catalog.Content(ctx); err == nil {
+		var updates []noteUpdate
 		for d := range changed {
-			for _, note := range v.Note(d) {
-				r.queueNote(d, note)
+			entries := v.Note(d)
+			for _, do := range deleted[d] {
+				if gone, ok := v.Tombstone(do.Repository, do.Tag); ok {
+					entries = append(entries, tagRemoval(do.Repository, d, do.Tag, gone.Index).entries...)
+				}
 			}
+			updates = append(updates, noteUpdate{d, entries})
 		}
+		r.writeNotes(ctx, updates...)
 	}
 	return err
 }

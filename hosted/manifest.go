@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/catalog/state"
@@ -90,7 +92,7 @@ func (r *Registry) pushCompleted(repo oci.Repository, m PushedManifest, note cat
 	for i := range note.Tags {
 		note.Tags[i].Index, note.Tags[i].Base = index, false
 	}
-	r.queueNote(m.Digest, note)
+	r.queueNote(noteUpdate{m.Digest, []catalog.NoteEntry{note}})
 }
 
 // storeAndName stores the manifest on the nodes that must keep it, and then adds it to repo in the catalog. It returns the index
@@ -110,7 +112,7 @@ func (r *Registry) storeAndName(ctx context.Context, repo oci.Repository, m Push
 		}
 		result, err := r.applyRepeating(ctx, put, isSafe)
 		if _, refused := errors.AsType[*catalog.MissingError](err); refused { // the note claims what did not happen
-			r.queueRemoval(repo, m.Digest, catalog.NoteEntry{Index: result.Index, Gone: true})
+			r.writeNotes(ctx, removal(repo.Path, m.Digest, catalog.NoteEntry{Index: result.Index, Gone: true}))
 		}
 		return result.Index, err
 	}
@@ -222,28 +224,48 @@ const (
 	noteQueue   = 1024
 	noteWorkers = 4
 	noteTimeout = 10 * time.Second
+	// notesWait bounds writeNotes, for which a client or an operator waits. notesAtOnce is how many notes it sends at the same time.
+	notesWait, notesAtOnce = 3 * time.Second, 16
 )
 
 // A noteUpdate is a change of the recovery notes beside the copies of one manifest.
 type noteUpdate struct {
-	digest oci.Digest
-	note   catalog.NoteEntry
+	digest  oci.Digest
+	entries []catalog.NoteEntry
 }
 
-// queueNote has Run send a note to the nodes that keep manifest d, without waiting for that. A note that is lost does no
-// harm: nodes also compare their notes with the catalog from time to time.
-func (r *Registry) queueNote(d oci.Digest, note catalog.NoteEntry) {
-	select {
-	case r.notes <- noteUpdate{d, note}:
-	default:
-		r.log.Debug("recovery note dropped, too many are waiting", slog.String("digest", d.String()))
+// removal returns an update which says that a repository no longer has manifest d, or some of its tags.
+func removal(repository string, d oci.Digest, entry catalog.NoteEntry) noteUpdate {
+	entry.Repository, entry.Descriptor.Digest = repository, d
+	return noteUpdate{d, []catalog.NoteEntry{entry}}
+}
+
+// writeNotes sends updates to the nodes that keep the manifests, and blocks for up to notesWait, also after ctx has ended. It queues
+// the updates that fail. Deletions must not wait in the queue: one slow member delays all notes there, and a recovery would undo them.
+func (r *Registry) writeNotes(ctx context.Context, updates ...noteUpdate) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), notesWait)
+	defer cancel()
+	var g errgroup.Group
+	g.SetLimit(notesAtOnce)
+	for _, u := range updates {
+		g.Go(func() error {
+			if ctx.Err() != nil || r.copies.AddNote(ctx, u.digest, state.EncodeNote(u.entries)) != nil {
+				r.queueNote(u)
+			}
+			return nil
+		})
 	}
+	_ = g.Wait()
 }
 
-// queueRemoval queues a note which says that repo no longer has manifest d, or one of its tags.
-func (r *Registry) queueRemoval(repo oci.Repository, d oci.Digest, note catalog.NoteEntry) {
-	note.Repository, note.Descriptor.Digest = repo.Path, d
-	r.queueNote(d, note)
+// queueNote has Run send an update to the nodes that keep its manifest, without waiting for that. It drops the update when the queue
+// is full: nodes also compare their notes with the catalog from time to time.
+func (r *Registry) queueNote(u noteUpdate) {
+	select {
+	case r.notes <- u:
+	default:
+		r.log.Debug("recovery note dropped, too many are waiting", slog.String("digest", u.digest.String()))
+	}
 }
 
 // sendNotes sends the queued recovery notes to the nodes that have the manifests, one after another. It blocks until
@@ -263,7 +285,7 @@ func (r *Registry) sendNotes(ctx context.Context) {
 func (r *Registry) sendNote(ctx context.Context, u noteUpdate) {
 	ctx, cancel := context.WithTimeout(ctx, noteTimeout)
 	defer cancel()
-	if err := r.copies.AddNote(ctx, u.digest, state.EncodeNote([]catalog.NoteEntry{u.note})); err != nil {
+	if err := r.copies.AddNote(ctx, u.digest, state.EncodeNote(u.entries)); err != nil {
 		r.log.LogAttrs(ctx, slog.LevelDebug, "recovery note not updated on enough nodes",
 			slog.String("digest", u.digest.String()), slog.Any("error", err))
 	}

@@ -54,6 +54,7 @@ type Catalog interface {
 type writer interface {
 	Apply(ctx context.Context, login access.Credential, action catalog.Action) (catalog.Result, error)
 	Index(ctx context.Context) (uint64, error)
+	Notes(ctx context.Context, digests []oci.Digest, stale bool) (map[oci.Digest][]catalog.NoteEntry, error)
 }
 
 type resolver interface {

@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/catalog/state"
 	"github.com/pullonce/pullonce/copies"
 	"github.com/pullonce/pullonce/hosted"
 	"github.com/pullonce/pullonce/member"
@@ -38,6 +39,7 @@ type farm struct {
 	*catalog.Catalog
 	loseAnswer func(write func()) // if set, it decides about the next write, whose answer is lost
 	writeTime  time.Duration      // of each write
+	onCall     func(name string)  // if set, View and Unused call it first
 }
 
 func (f *farm) Apply(ctx context.Context, login access.Credential, action catalog.Action) (catalog.Result, error) {
@@ -51,7 +53,17 @@ func (f *farm) Apply(ctx context.Context, login access.Credential, action catalo
 	return catalog.Result{}, catalog.ErrUncertain
 }
 
+func (f *farm) Unused(ctx context.Context, before time.Time, after catalog.LinkCursor, n int) ([]catalog.UnusedLink, *catalog.LinkCursor, error) {
+	if f.onCall != nil {
+		f.onCall("Unused")
+	}
+	return f.Catalog.Unused(ctx, before, after, n)
+}
+
 func (f *farm) View() *ring.View {
+	if f.onCall != nil {
+		f.onCall("View")
+	}
 	if f.otherDown.Load() {
 		return f.withOther
 	}
@@ -72,9 +84,14 @@ func (f *farm) Linked(ctx context.Context, digests []oci.Digest) ([]bool, error)
 	return f.HoldsAll(ctx, digests, false)
 }
 
-func (f *farm) Notes(context.Context, []oci.Digest) (map[oci.Digest][]byte, error) { return nil, nil }
+// withoutNotes is the catalog of a Replicator that refreshes no recovery notes.
+type withoutNotes struct{ *farm }
 
-func (f *farm) MergeNotes(_, note []byte) []byte { return note }
+func (withoutNotes) Notes(context.Context, []oci.Digest) (map[oci.Digest][]byte, error) {
+	return nil, nil
+}
+
+func (withoutNotes) MergeNotes(old, note []byte) []byte { return state.MergeNotes(old, note) }
 
 // noLinks remembers nothing.
 type noLinks struct{}
@@ -110,7 +127,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 		t.Fatal(err)
 	}
 	replicator, err := copies.New(copies.Default(self), copies.Parts{
-		Store: store, Farm: f, Catalog: f, Conn: conn, Trusted: func(string) bool { return true },
+		Store: store, Farm: f, Catalog: withoutNotes{f}, Conn: conn, Trusted: func(string) bool { return true },
 		Reachable: func(context.Context, member.Member) bool { return true },
 	}, log)
 	if err != nil {

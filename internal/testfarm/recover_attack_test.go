@@ -27,7 +27,7 @@ import (
 	"github.com/pullonce/pullonce/trust"
 )
 
-// A notesStaller is the server of a stolen member. It answers ListNotes only after resume is closed.
+// A notesStaller is the server of a stolen member. It answers ListNotes only after resume is closed, and AddNotes never.
 type notesStaller struct {
 	copiespb.UnimplementedCopiesServer
 	peerspb.UnimplementedPeersServer
@@ -53,9 +53,13 @@ func (s *notesStaller) ListNotes(_ *copiespb.ListNotesRequest, stream copiespb.C
 	return nil
 }
 
-// delayRecovery starts the recovery of a working catalog on trusted, and returns when member delays it. finish ends the delay, and
-// returns the error of the recovery.
-func delayRecovery(t *testing.T, f *testfarm.Farm, trusted, member *testfarm.Node) (finish func() error) {
+func (s *notesStaller) AddNotes(ctx context.Context, _ *copiespb.AddNotesRequest) (*copiespb.AddNotesReply, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+// stallNotes restarts member, so that a notesStaller answers its calls.
+func stallNotes(t *testing.T, f *testfarm.Farm, member *testfarm.Node) *notesStaller {
 	t.Helper()
 	thief := member.Steal()
 	staller := &notesStaller{node: member.Attacked(thief), asked: make(chan struct{}, 1), resume: make(chan struct{})}
@@ -72,7 +76,16 @@ func delayRecovery(t *testing.T, f *testfarm.Farm, trusted, member *testfarm.Nod
 	member.Config.PeerAdvertise = l.Addr().String()
 	member.Restart()
 	f.Settle()
+	return staller
+}
 
+// delayRecovery starts the recovery of a working catalog on trusted, and returns when member delays it. finish ends the delay, and
+// returns the error of the recovery.
+func delayRecovery(t *testing.T, f *testfarm.Farm, trusted, member *testfarm.Node) (finish func() error) {
+	t.Helper()
+	staller := stallNotes(t, f, member)
+	var running sync.WaitGroup
+	t.Cleanup(running.Wait)
 	admin, recovered := trusted.Admin(), make(chan error, 1)
 	f.Eventually("a recovery that asks the attacker", func() bool {
 		running.Go(func() {
@@ -123,6 +136,29 @@ func TestAMemberThatDelaysARecoveryUndoesNoDeletion(t *testing.T) {
 	}
 	if _, err := trusted.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true}); err != nil {
 		t.Errorf("the second RecoverCatalog = %v; want nil", err)
+	}
+}
+
+// The member answers no call with a note. There are more deletions than a node has workers for notes.
+func TestAMemberThatDelaysNotesUndoesNoDeletion(t *testing.T) {
+	t.Parallel()
+	f, trusted, member := withMember(t)
+	h := hostedAt(t, trusted, "app")
+	m, tags := h.small(9000, "kept"), []string{"a", "b", "c", "d", "e"}
+	for _, tag := range tags {
+		h.put(m, tag)
+	}
+	staller := stallNotes(t, f, member)
+	close(staller.resume)
+	f.Eventually("a node that calls the attacker", func() bool {
+		_, _ = trusted.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{}) // it fails, because the catalog works
+		return len(staller.asked) > 0
+	})
+	for _, tag := range tags {
+		h.want(http.StatusAccepted, http.MethodDelete, "/manifests/"+tag, nil)
+	}
+	if r, err := trusted.Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true}); err != nil || r.Tags != 1 {
+		t.Errorf("RecoverCatalog = %+v, %v; want only the tag that was not deleted", r, err)
 	}
 }
 
