@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/blobstore/blobstoretest"
+	"github.com/pullonce/pullonce/oci"
 )
 
 // halfFetched opens a partial blob of two pieces, and stores the first one.
@@ -93,5 +94,19 @@ func TestADamagedReplicaIsNotDiscarded(t *testing.T) {
 	mustDiscard(t, s)
 	if !s.HasPartial(d) {
 		t.Error("HasPartial = false; want the good pieces kept")
+	}
+}
+
+// A member offers a blob that is evicted at that moment. The mark would keep the member's piece list after its revocation.
+func TestAPartialBlobCannotBeMarkedAsHosted(t *testing.T) {
+	s := openStore(t, nil)
+	p, _ := halfFetched(t, s)
+	p.Close()
+	d := p.List().Digest()
+	if err := s.SetHosted(d, true); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("SetHosted() = %v; want ErrNotFound", err)
+	}
+	if mustDiscard(t, s); s.HasPartial(d) {
+		t.Error("HasPartial = true; want the partial blob discarded")
 	}
 }

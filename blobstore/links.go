@@ -42,8 +42,17 @@ func (s *Store) Links(d oci.Digest) []oci.Repository {
 // SetHosted marks a blob as hosted, so that it is never evicted, or as cached. A change of the mark deletes the notes.
 // For a whole blob, the change is on disk when the result is nil.
 // The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
+// Only a whole blob can become hosted: the piece list of a partial one may be false.
 func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
-	return s.changeMetadata(d, func(m metadata) metadata { return m.withHosted(hosted) })
+	change := func(m metadata) metadata { return m.withHosted(hosted) }
+	if !hosted {
+		return s.changeMetadata(d, change)
+	}
+	defer s.locks.lock(d)()
+	if found, err := s.blobs.changeMetadata(d, change); found {
+		return err
+	}
+	return fmt.Errorf("mark blob %s as hosted: %w", d, oci.ErrNotFound)
 }
 
 // SetNotes replaces the notes beside a blob. They are deleted with the blob. Only the caller knows what they mean: note is
