@@ -116,9 +116,10 @@ func (p *Partial) keepForLater(last partialState) {
 // a node calls it after a revocation. An open partial blob can still be read and committed, but is deleted if it ends in
 // another way. DiscardPartials fails when a file cannot be deleted; it still tries all others.
 func (ps *partials) DiscardPartials() error {
-	ps.mu.RLock()
+	ps.mu.Lock()
+	ps.doubts = time.Now().Add(discardLateFor)
 	digests := slices.AppendSeq(slices.Collect(maps.Keys(ps.open)), maps.Keys(ps.closed))
-	ps.mu.RUnlock()
+	ps.mu.Unlock()
 	var errs []error
 	for _, d := range digests {
 		if err := ps.discard(d); err != nil {
@@ -126,6 +127,21 @@ func (ps *partials) DiscardPartials() error {
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// discardLateFor is how long after DiscardPartials the running downloads of other nodes may still pass on a false piece list.
+const discardLateFor = 10 * time.Minute
+
+// DiscardLatePartial treats the partial blob d as DiscardPartials does, if that was called within discardLateFor. Otherwise it does
+// nothing. Call it when another node has sent the piece list. It fails when a file cannot be deleted.
+func (ps *partials) DiscardLatePartial(d oci.Digest) error {
+	ps.mu.RLock()
+	late := time.Now().Before(ps.doubts)
+	ps.mu.RUnlock()
+	if !late {
+		return nil
+	}
+	return ps.discard(d)
 }
 
 // discard does the work of DiscardPartials for one blob. It fails when the disk does.

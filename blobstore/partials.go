@@ -36,7 +36,8 @@ type partials struct {
 	mu     sync.RWMutex // may be locked while a Partial's mu is held, not the other way round
 	open   map[oci.Digest]*Partial
 	closed map[oci.Digest]*closedPartial
-	ended  bool // the store is closed
+	ended  bool      // the store is closed
+	doubts time.Time // until then DiscardLatePartial discards
 }
 
 // A closedPartial is what memory knows of a partial blob that nobody has open. It is replaced, never changed.

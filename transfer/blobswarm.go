@@ -37,6 +37,8 @@ type blobSwarm struct {
 	wanted   atomic.Bool   // a client, here or on another node, waits for the blob: it is not only fetched ahead
 	leave    func()        // gives back the place in Engine.swarmLimit
 
+	askedSize atomic.Int64 // the answer that askSize keeps; 0 before
+
 	mu      sync.Mutex // innermost: no method of an exchange is called with it
 	readers []Reader   // for whom the blob is fetched
 	refused int        // how many of readers the upstream has refused; the next one is in use

@@ -236,6 +236,11 @@ func (s *blobSwarm) openStored() error {
 // ones, or when the swarm is over.
 func (s *blobSwarm) useList(list *piece.List, from string) error {
 	err := s.openPartial(list, from)
+	if err == nil && from != "" { // an honest node may pass on the list of a node that was just revoked
+		if err := s.e.store.DiscardLatePartial(s.digest); err != nil {
+			s.log.Error("partial blob not discarded after a revocation", slog.Any("error", err))
+		}
+	}
 	if !errors.Is(err, blobstore.ErrWhole) {
 		return err
 	}

@@ -310,6 +310,9 @@ func (h *Handle) openReader() error {
 	switch {
 	case data.small != nil:
 		h.write = func(_ context.Context, w io.Writer, off, n int64) error {
+			if size := int64(len(data.small)); off+n > size {
+				return fmt.Errorf("read blob %s: %d bytes at %d of %d", c.digest, n, off, size)
+			}
 			_, err := w.Write(data.small[off : off+n])
 			return err
 		}

@@ -280,7 +280,7 @@ const minMemberPiece = 256 << 10
 // list that a node has sent is for more bytes than the blob has: making space for them would evict other blobs.
 //
 // A client of this node, or a trusted one, knows the size from the manifest. If none has named it,
-// checkListSize believes trusted nodes, and smaller lists. Otherwise it calls statBlob.
+// checkListSize believes trusted nodes, and smaller lists. Otherwise it calls askSize.
 // It fails when that question fails, and accepts the list when the answer has no size.
 func (s *blobSwarm) checkListSize(ctx context.Context, list *piece.List, from string) error {
 	if list.PieceSize() < minMemberPiece && !s.e.tracker.IsTrusted(from) {
@@ -291,11 +291,11 @@ func (s *blobSwarm) checkListSize(ctx context.Context, list *piece.List, from st
 		return nil
 	}
 	if size == 0 {
-		a, err := s.e.statBlob(ctx, s.reader(), s.digest)
-		if err != nil {
+		var err error
+		if size, err = s.askSize(ctx); err != nil {
 			return fmt.Errorf("size of %s, for the piece list of %s: %w", s.digest, from, err)
 		}
-		if size = a.Size; size < 0 { // the upstream does not say it
+		if size < 0 { // the upstream does not say it
 			return nil
 		}
 	}
@@ -303,6 +303,20 @@ func (s *blobSwarm) checkListSize(ctx context.Context, list *piece.List, from st
 		return fmt.Errorf("%s says that %s has %d bytes, it has %d", from, s.digest, list.Size(), size)
 	}
 	return nil
+}
+
+// askSize returns the size that statBlob reports for the present reader, or -1 if the upstream names none. It fails as statBlob does.
+// For clients of this node it keeps the answer: a member that repeats its list must not use up this node's limit for questions.
+func (s *blobSwarm) askSize(ctx context.Context) (int64, error) {
+	if size := s.askedSize.Load(); size != 0 {
+		return size, nil
+	}
+	r := s.reader()
+	a, err := s.e.statBlob(ctx, r, s.digest)
+	if err == nil && r.Node == "" {
+		s.askedSize.Store(a.Size)
+	}
+	return a.Size, err
 }
 
 // statBlob asks for the size of a blob: the catalog if the blob is hosted, and otherwise a trusted node, which asks the upstream. It fails
