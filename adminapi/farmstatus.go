@@ -2,6 +2,7 @@ package adminapi
 
 import (
 	"iter"
+	"math"
 	"time"
 
 	"github.com/pullonce/pullonce/imageapi"
@@ -142,7 +143,7 @@ func (s *FarmStatus) hosted() *Hosted {
 		}
 		sum.Blobs += n.Hosted.Blobs
 		sum.Bytes += n.Hosted.Bytes
-		sum.BelowCopies += n.Hosted.BelowCopies
+		sum.BelowCopies += min(max(n.Hosted.BelowCopies, 0), math.MaxInt/len(s.Members)) // a member must not cancel the counts of others
 		sum.Repairing += n.Hosted.Repairing
 		sum.Uploads += n.Hosted.Uploads
 		sum.Copies = max(sum.Copies, n.Hosted.Copies)

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -488,4 +489,20 @@ func TestFarmCAIsPublic(t *testing.T) {
 	}
 	f.members[0].node.Trust.CA = ""
 	wantError(t, "without a CA", get(loopback(f), "/v1/trust/ca", nil), http.StatusNotFound, "no_farm")
+}
+
+// An operator who sees no warning may switch off the host with the last replica.
+func TestAMemberCannotHideTheMissingReplicasOfOthers(t *testing.T) {
+	for _, lie := range []int{-2, math.MaxInt} {
+		s, err := adminapi.QueryFarm(t.Context(), newFarm(
+			testMember{id: "a", node: adminapi.NodeStatus{Hosted: &adminapi.Hosted{Copies: 3, BelowCopies: 2}}},
+			testMember{id: "liar", node: adminapi.NodeStatus{Hosted: &adminapi.Hosted{Copies: 3, BelowCopies: lie}}},
+		), time.Minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !s.Degraded || s.Hosted.BelowCopies < 2 {
+			t.Errorf("with a report of %d: %q, %d blobs with too few replicas; want a warning and at least 2", lie, s.Summary, s.Hosted.BelowCopies)
+		}
+	}
 }
