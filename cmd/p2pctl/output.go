@@ -23,6 +23,9 @@ func writeJSON(w io.Writer, v any) error {
 	return enc.Encode(v)
 }
 
+// maxCell is the most characters that a table shows of a cell. Another node may have sent the text, and all rows get its width.
+const maxCell = 1000
+
 // table formats rows of cells below a header.
 type table struct{ rows [][]string }
 
@@ -41,7 +44,7 @@ func (t *table) String() string {
 		for i, cell := range row {
 			if r == 0 {
 				row[i], right[i] = strings.CutPrefix(cell, ">")
-			} else if row[i] = printable(cell); row[i] == "" {
+			} else if row[i] = printable(fmt.Sprintf("%.*s", maxCell, cell)); row[i] == "" {
 				row[i] = "-"
 			}
 			width[i] = max(width[i], utf8.RuneCountInString(row[i]))

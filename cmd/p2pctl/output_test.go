@@ -139,3 +139,12 @@ func TestFirstSocketSkipsSocketsOfKilledNodes(t *testing.T) {
 		t.Errorf("firstSocket() = %q; want none", got)
 	}
 }
+
+// All rows are padded to the widest cell.
+func TestALongTextOfAMemberDoesNotGrowWithTheRowsOfATable(t *testing.T) {
+	mode := strings.Repeat("x", 1<<20)
+	nodes := append(make([]nodeEntry, 50), nodeEntry{ID: "liar", Mode: mode})
+	if got := len(nodeTable(nodes, "a")); got > len(mode) {
+		t.Errorf("nodeTable has %d bytes; want at most %d", got, len(mode))
+	}
+}
