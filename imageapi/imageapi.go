@@ -95,6 +95,8 @@ type Image struct {
 	WarmUntil time.Time `json:"warm_until,omitzero"`
 	// Receiving is the number of nodes that download one of the layers now.
 	Receiving int `json:"receiving,omitempty"`
+	// Unconfirmed reports that only other nodes that are not trusted list the image. They may have invented it.
+	Unconfirmed bool `json:"-"`
 }
 
 // A Pin holds a tag at one digest.

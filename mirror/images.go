@@ -224,12 +224,13 @@ func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descrip
 
 // Known returns the images that this node has cached: tags of upstreams with their digests, and manifests on its disk without a tag. A
 // manifest appears for each of its repositories. The result may have duplicates. This node may lack the manifest of a tag.
-func (c Images) Known() []oci.Image {
+// forAll is as in LastKnown.
+func (c Images) Known(forAll bool) []oci.Image {
 	var names []oci.Image
 	for _, key := range c.m.store.RecordKeys(tagRecord) {
 		text, _, _ := strings.Cut(key, "\x00")
 		if name, err := oci.ParseImage(text); err == nil {
-			if d, _ := c.LastKnown(name.Repository, name.Tag, false); !d.IsZero() {
+			if d, _ := c.LastKnown(name.Repository, name.Tag, forAll); !d.IsZero() {
 				names = append(names, name.At(d))
 			}
 		}

@@ -28,7 +28,11 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 		return out, err
 	}
 	p := o.agent.follower.since(ctx, time.Now()).plan
-	image, err := o.served(ctx, p, images[0], false)
+	image, err := o.served(ctx, p, images[0], true)
+	if errors.Is(err, oci.ErrNotFound) { // a digest that may suit only one platform is shown without the tag
+		image, err = o.served(ctx, p, images[0], false)
+		image.Tag = ""
+	}
 	if err != nil {
 		return out, err
 	}
@@ -49,6 +53,7 @@ func (o *Operator) kindOf(image oci.Image) string {
 // list asks the leader for hosted images, and all members for what they have. kind and q select among the images; see listReply.
 func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (imageapi.Result, error) {
 	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+	all.self = o.agent.parts.Members.Self().ID
 	outcomes := o.agent.askAll(ctx, o.members(nil), callListStored, q)
 	for _, r := range outcomes {
 		all.add(r.id, listReply(r.Images, q).Images, o.agent.parts.Trusted(r.id)) // a hostile member ignores q
@@ -73,7 +78,8 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (i
 
 // An inventory combines the lists of several nodes.
 type inventory struct {
-	names     map[oci.Image]bool
+	self      string             // the ID of this node
+	names     map[oci.Image]bool // true when this node or a trusted one lists the name
 	facts     map[oci.Digest]imageapi.Image
 	pinned    map[oci.Image]bool
 	truncated bool
@@ -101,7 +107,7 @@ func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 			receives[i.Name.Digest] = true
 			f.Receiving++
 		}
-		v.names[i.Name], v.facts[i.Name.Digest] = true, f
+		v.names[i.Name], v.facts[i.Name.Digest] = v.names[i.Name] || trusted || node == v.self, f
 	}
 }
 
@@ -113,9 +119,9 @@ func (v *inventory) images() []imageapi.Image {
 		}
 	}
 	var images []imageapi.Image
-	for name := range v.names {
+	for name, confirmed := range v.names {
 		i := v.facts[name.Digest]
-		if i.Name = name; i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
+		if i.Name, i.Unconfirmed = name, !confirmed; i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
 			images = append(images, i)
 		}
 	}
@@ -169,7 +175,10 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 		r, err := a.askLeader(ctx, callChange, request{Change: changeRemove, Images: images[:1]})
 		return o.describe(r.Images...), err
 	}
-	if image, err = o.served(ctx, p, image, false); err != nil {
+	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) { // a member can make one platform the latest digest
+		image, err = o.served(ctx, p, images[0], false)
+	}
+	if err != nil {
 		return out, err
 	}
 	if pins := o.describe(imageapi.Image{Name: image}).Pins; len(pins) > 0 {

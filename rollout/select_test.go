@@ -72,3 +72,15 @@ func FuzzRequestsOfAMember(f *testing.F) {
 		}
 	})
 }
+
+func TestAnImageThatOnlyOtherOrdinaryMembersListIsUnconfirmed(t *testing.T) {
+	image := imageapi.Image{Name: oci.Image{Digest: oci.FromBytes(oci.SHA256, nil)}, Bytes: 1}
+	for node, want := range map[string]bool{"self": false, "trusted": false, "other": true} {
+		all := inventory{self: "self", names: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+		all.add(node, []imageapi.Image{image}, node == "trusted")
+		all.add("mallory", []imageapi.Image{image}, false)
+		if got := all.images(); len(got) != 1 || got[0].Unconfirmed != want {
+			t.Errorf("images() with the list of %s = %+v; want Unconfirmed: %v", node, got, want)
+		}
+	}
+}

@@ -38,7 +38,7 @@ func limitRereads(read manifestReader) manifestReader {
 func (a *Agent) storedImages() ([]oci.Image, map[oci.Digest]content) {
 	names, contents, covered := map[oci.Image]bool{}, map[oci.Digest]content{}, map[oci.Image]bool{}
 	read := limitRereads(a.parts.Store.PeekManifest)
-	for _, name := range a.parts.Images.Known() {
+	for _, name := range a.parts.Images.Known(true) { // an operator may pin the listed digest for all hosts
 		c, ok := contents[name.Digest]
 		if !ok {
 			c, _ = readContent(read, name.Digest, nil) // most platforms are missing
@@ -116,7 +116,7 @@ func (a *Agent) removeCached(ctx context.Context, q request) (reply, error) {
 	for _, t := range a.currentTasks() {
 		maps.Copy(needed, t.state().content.sizes)
 	}
-	for _, name := range append(a.parts.Images.Known(), image) {
+	for _, name := range slices.Concat(a.parts.Images.Known(true), a.parts.Images.Known(false), []oci.Image{image}) {
 		if name.Tag != "" && name.ByDigest() == image.ByDigest() {
 			a.parts.Images.ForgetTag(name.Repository, name.Tag)
 		}

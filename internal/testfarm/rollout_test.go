@@ -526,3 +526,42 @@ func checkNotWarmed(t *testing.T, layers int, annotation string) {
 		t.Errorf("the image is warm until %v; want it not warmed", got.WarmUntil)
 	}
 }
+
+// Upstreams answer a request that accepts no index with one platform. An operator who pins that digest gives it to all hosts.
+func TestAMemberCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 2)
+	victim, stolen := f.Nodes[0], f.Nodes[1]
+	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
+		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
+	})
+	one := image(t, f, 1492, web, "amd64", 2048)
+	platform := document{sum256(one.Raw), one.MediaType, one.Raw}
+	index := manifestOf(t, v1.MediaTypeImageIndex, map[string]any{
+		"manifests": []oci.Descriptor{{MediaType: platform.mediaType, Digest: platform.digest, Size: int64(len(platform.raw))}},
+	})
+	attacked := victim.Attacked(stolen.Steal())
+	ask := func(answer document, accept ...string) {
+		if _, err := f.Hub.PutManifest(web, "stable", answer.mediaType, answer.raw); err != nil { // the hub ignores Accept
+			t.Fatal(err)
+		}
+		for _, q := range []*trackerpb.DocumentRequest{
+			{Kind: trackerpb.DocumentRequest_KIND_RESOLVE_TAG, Reference: "stable", Accept: accept},
+			{Kind: trackerpb.DocumentRequest_KIND_GET_MANIFEST, Reference: answer.digest.String()},
+		} {
+			q.Upstream, q.Repository = oci.DockerHub, web
+			f.Eventually("the answer", func() bool {
+				r, err := attacked.Tracker.Document(t.Context(), q)
+				return err == nil && r.GetError() == nil
+			})
+		}
+	}
+	ask(index, oci.ManifestTypes()...)
+	ask(platform, platform.mediaType)
+	for _, c := range []imageapi.Command{imageapi.List, imageapi.Inspect} {
+		images := operate(t, f, c, webStable, imageapi.Request{}).Images
+		if len(images) != 1 || images[0].Name.Tag != "stable" || images[0].Name.Digest != index.digest {
+			t.Errorf("%s = %+v; want the tag at the index %s", c, images, index.digest)
+		}
+	}
+}
