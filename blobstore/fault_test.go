@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/piece"
 )
 
 // A fault makes chosen disk operations fail and counts them.
@@ -308,4 +309,46 @@ func useUntilStop(t *testing.T, dir string, bad *fault, old, arriving, small []b
 		acknowledged[blobstoretest.Digest(small)] = small
 	}
 	return acknowledged
+}
+
+// The state file lists a range from the upstream, and cannot be replaced when a forged piece arrives for the same bytes.
+func TestAPieceOfAnotherNodeIsNoRangeOfTheUpstreamAfterADiskError(t *testing.T) {
+	forged := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
+	theirs := blobstoretest.List(t, forged)
+	for _, op := range []string{"create", "sync", "rename"} {
+		l, err := piece.FromHeader(theirs.Header())
+		if err != nil {
+			t.Fatal(err)
+		}
+		bad := &fault{err: syscall.ENOSPC, ops: op, only: "partial"}
+		bad.off.Store(true)
+		s := openFaulty(t, bad, nil)
+		p, err := s.OpenPartial(l)
+		if err != nil {
+			t.Fatal(err)
+		}
+		want := []byte("upstream")
+		if err := p.WriteUnchecked(0, want); err != nil {
+			t.Fatal(err)
+		}
+		p.Close()
+		if p, err = s.FindPartial(l.Digest()); err != nil {
+			t.Fatal(err)
+		}
+		bad.off.Store(false)
+		if err := errors.Join(p.List().Extend(1, theirs.Midstates(1)), p.WritePiece(0, blobstoretest.Piece(l, forged, 0))); err != nil {
+			t.Fatal(err)
+		}
+		p.Close()
+		bad.off.Store(true)
+
+		if p, err = s.OpenPartial(l); err != nil {
+			t.Fatal(err)
+		}
+		got := make([]byte, len(want))
+		if ok, err := p.ReadUnchecked(0, got); err != nil || ok && !bytes.Equal(got, want) {
+			t.Errorf("after a failed %s, ReadUnchecked(0) = %q, %v; want %q or nothing", op, got, err, want)
+		}
+		p.Close()
+	}
 }

@@ -142,8 +142,11 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 		return fmt.Errorf("write piece %d of %s: %w", i, p.list.Digest(), err)
 	case done:
 		return nil
-	case replacesRange:
-		p.save() // first: after a crash, the old state file would say that the piece comes from the upstream
+	case replacesRange: // the old state file would say that the piece comes from the upstream
+		if err := p.save(); err != nil {
+			p.useMemory(err)
+		}
+		inMemory, _ = p.InMemory() // also after a failed sync of a concurrent save
 	}
 	if !inMemory {
 		err := p.store.dir.WriteAt(p.file, off, parts...)

@@ -93,7 +93,7 @@ func (p *Partial) Fail(err error) {
 	p.writing.Lock()
 	defer p.writing.Unlock()
 	defer p.store.locks.lock(p.list.Digest())()
-	p.save()
+	_ = p.save() // it raises an alarm
 	if st, ended := p.end(err); ended && p.file != nil {
 		p.keepForLater(st)
 	}
@@ -235,7 +235,7 @@ func (p *Partial) release() {
 	ps.mu.Unlock()
 	ps.removeOpen(p)
 	if !ended {
-		p.save()
+		_ = p.save() // it raises an alarm
 	}
 	p.saving.Lock() // Run may be saving it
 	defer p.saving.Unlock()

@@ -304,7 +304,7 @@ func (ps *partials) total() (n int, bytes int64) {
 // save writes the state of all open partial blobs that have changed.
 func (ps *partials) save() {
 	for _, p := range ps.allOpen() {
-		p.save()
+		_ = p.save() // it raises an alarm
 	}
 }
 

@@ -135,28 +135,31 @@ func (p *Partial) state() partialState {
 
 // save writes the state file, which lists the pieces on disk, if something has changed. It first syncs the data, so
 // that a power cut never leaves a listed piece whose bytes are missing. When the sync fails, the blob is kept in memory
-// from then on. When the state file cannot be written, save raises an alarm and the next call tries again.
-func (p *Partial) save() {
+// from then on. When the state file cannot be written, save raises an alarm and the next call tries again. It
+// returns the error in both cases.
+func (p *Partial) save() error {
 	p.saving.Lock()
 	defer p.saving.Unlock()
 	p.mu.Lock()
 	if !p.dirty || p.detached || p.doubted || p.file == nil {
 		p.mu.Unlock()
-		return
+		return nil
 	}
 	st := p.state()
 	p.dirty = false
 	p.mu.Unlock()
 	if err := p.store.dir.Sync(p.file); err != nil {
 		p.syncFailed(err)
-		return
+		return err
 	}
-	if err := p.store.dir.Replace(partialPath(p.list.Digest(), stateSuffix), st.marshal(), true); err != nil {
+	err := p.store.dir.Replace(partialPath(p.list.Digest(), stateSuffix), st.marshal(), true)
+	if err != nil {
 		p.store.alarm.raise("state of a partial blob not written", err)
 		p.mu.Lock()
 		p.dirty = true
 		p.mu.Unlock()
 	}
+	return err
 }
 
 // syncFailed handles a failed sync of the data file. It marks all pieces on disk as not verified, since the kernel may
