@@ -86,3 +86,33 @@ func TestAQuestionForOtherMediaTypesHidesNoLastKnownDigest(t *testing.T) {
 		})
 	}
 }
+
+// The question of mallory arrives after the leader has stored the warm, and before this node has read the plan.
+func TestAQuestionForOtherMediaTypesKeepsNoDigestFromBeforeAWarm(t *testing.T) {
+	for _, outage := range []bool{false, true} {
+		inFarm(t, 1, nil, func(f *farm) {
+			f.put(publicRepo, "latest", "old")
+			_, err := f.pull(0, "", publicRepo, latest)
+			f.check("a pull", err, nil)
+			time.Sleep(time.Second)
+			warmed := time.Now()
+			time.Sleep(time.Second)
+			_, err = f.registry.PutManifest(publicRepo.Path, "latest", oci.MediaTypeDockerManifest, []byte(`{"schemaVersion":2}`)) // the hub ignores Accept
+			f.check("PutManifest", err, nil)
+			q := tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest, Accept: []string{oci.MediaTypeDockerManifest}, Node: "mallory"}
+			_, err = f.mirrors[0].Document(f.t.Context(), q)
+			f.check("the question of mallory", err, nil)
+			want := f.put(publicRepo, "latest", "new")
+			_, err = f.pull(0, "", publicRepo, oci.Reference{Digest: want})
+			f.check("a pull by digest", err, nil)
+
+			f.mirrors[0].Images().ExpireTag(oci.Image{Repository: publicRepo, Tag: "latest", Digest: want}, warmed)
+			if outage {
+				f.registry.MustFault(hub.Fault{Ref: "latest", Do: hub.Status, Status: 429, Wait: tagTTL})
+			}
+			if got, err := f.pull(0, "", publicRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("a pull after the warm (outage: %v) = %s, %v; want %s", outage, got.Digest, err, want)
+			}
+		})
+	}
+}

@@ -268,14 +268,21 @@ func (c Images) ForgetTag(repo oci.Repository, tag string) {
 	}
 }
 
-// ExpireTag records that the tag of image had the digest of image at the time at. It does nothing for a hosted tag, or if this node
-// has a later answer. The next request asks for the tag again, and gets this digest only while the upstream does not answer.
+// ExpireTag records that the tag of image had the digest of image at the time at. The next request asks for the tag again, and gets
+// this digest only while the upstream does not answer. ExpireTag keeps later digests. It does nothing for a hosted tag.
 func (c Images) ExpireTag(image oci.Image, at time.Time) {
-	if d, age := c.LastKnown(image.Repository, image.Tag, false); c.m.hosts(image.Repository) || !d.IsZero() && age < time.Since(at) {
+	if c.m.hosts(image.Repository) {
 		return
 	}
-	c.ForgetTag(image.Repository, image.Tag)
-	c.m.tags.set(newTagKey(image.Repository, image.Tag, nil), resolvedTag{Descriptor: oci.Descriptor{Digest: image.Digest}, At: at, Expired: true})
+	for key, t := range c.m.tags.classes(image.Repository, image.Tag) { // a later answer for one class says nothing about the others
+		if age(t.At) >= time.Since(at) {
+			c.m.tags.cache.remove(key)
+		}
+	}
+	key := newTagKey(image.Repository, image.Tag, nil)
+	if later, _ := c.m.tags.get(key); !later.exists() {
+		c.m.tags.set(key, resolvedTag{Descriptor: oci.Descriptor{Digest: image.Digest}, At: at, Expired: true})
+	}
 }
 
 // Unlink forgets that repo has the blob or manifest d. It also forgets which blobs the recent manifests of repo name.
