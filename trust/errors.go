@@ -12,7 +12,7 @@ import (
 var (
 	ErrBadToken     = errors.New("the farm has no such token: it was mistyped, has expired long ago, or was revoked; make another with p2pctl token create")
 	ErrTokenExpired = errors.New("the token has expired; make another with p2pctl token create")
-	ErrTokenUsedUp  = errors.New("as many nodes as allowed have used the token; make another with p2pctl token create")
+	ErrTokenUsedUp  = errors.New("as many nodes as allowed have used the token, or this id has used it before; make another with p2pctl token create")
 	ErrRevoked      = errors.New("the node is revoked; p2pctl node readmit lets it join again")
 	ErrIDTaken      = errors.New("the node's id belongs to another key: give the node another id, or, if its data directory was lost, let it join again with p2pctl node readmit")
 	ErrTooOld       = errors.New("the certificate expired so long ago that it cannot be renewed; join again with a token")

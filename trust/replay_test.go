@@ -1,9 +1,12 @@
 package trust
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
+	"slices"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -23,6 +26,19 @@ func (f *virtualFarm) recordedJoin(id string, token Token) (*Trust, *trustpb.Req
 		f.t.Fatal(err)
 	}
 	return n, joinRequest(token, csr)
+}
+
+// trustedToken returns a token of the node at for ten trusted nodes. Other tokens give no trust from then on.
+func (f *virtualFarm) trustedToken(at *virtualNode) Token {
+	f.t.Helper()
+	if err := at.SetTrustedPlaces(f.t.Context(), 0); err != nil {
+		f.t.Fatal(err)
+	}
+	token, _, err := at.CreateToken(f.t.Context(), time.Hour, 10, true)
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	return token
 }
 
 func TestARepeatedRequestGivesARevokedNodeNoUsableCertificate(t *testing.T) {
@@ -54,4 +70,31 @@ func TestARepeatedRequestGivesARevokedNodeNoUsableCertificate(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestARepeatedJoinBringsNoRemovedNodeBack(t *testing.T) {
+	for name, free := range map[string]func(*Trust, context.Context, string) error{"rm": (*Trust).RemoveNode, "readmit": (*Trust).Readmit} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				a := farm.start(1, "a")[0]
+				token := farm.trustedToken(a)
+				_, join := farm.recordedJoin("gone", token)
+				if err := free(a.Trust, t.Context(), "gone"); err != nil {
+					t.Fatal(err)
+				}
+				if _, err := a.issuer.forward(t.Context(), join, ""); !errors.Is(err, ErrTokenUsedUp) {
+					t.Errorf("the repeated join = %v; want %v", err, ErrTokenUsedUp)
+				}
+				if joined, err := a.JoinedNodes(t.Context()); err != nil || slices.Contains(joined, "gone") || a.IsTrusted("gone") {
+					t.Errorf("JoinedNodes() = %v, %v, and IsTrusted() = %t; want neither key nor trust", joined, err, a.IsTrusted("gone"))
+				}
+				if _, err := farm.joinAs("other", token); err != nil {
+					t.Errorf("Join() of another node with the token = %v", err)
+				}
+				if _, err := farm.joinAs("gone", farm.token(a, 1)); err != nil {
+					t.Errorf("Join() with a new token = %v", err)
+				}
+			})
+		})
+	}
 }

@@ -362,6 +362,8 @@ func (t *tokens) count(ctx context.Context, token string, r pki.NodeRequest, cou
 			return keep, nil
 		case rec.GetUsed() >= rec.GetUses():
 			return keep, ErrTokenUsedUp
+		case slices.Contains(rec.GetFormerNodes(), r.Node()): // a join server may repeat the request of a removed node
+			return keep, ErrTokenUsedUp
 		}
 		if err := t.storeLastNode(ctx, token, rec, now); err != nil {
 			return keep, err
@@ -403,8 +405,8 @@ func (t *tokens) deleteAfterJoins(ctx context.Context, token string) error {
 
 // forgetNode deletes a node from the records of the tokens that it was the last one to use. Otherwise the node could join
 // again with such a token, and that would not count as another use. forgetNode lists the node as a former one in these tokens
-// and in those of joinedWith, so that a later revocation finds them. It fails in mode FromFiles, when this node is not trusted,
-// and when the catalog does not answer.
+// and in those of joinedWith, so that they refuse its ID and a later revocation finds them. It fails in mode FromFiles, when this
+// node is not trusted, and when the catalog does not answer.
 func (t *tokens) forgetNode(ctx context.Context, node string, joinedWith []string) error {
 	records, err := t.valid(ctx)
 	if err != nil {
