@@ -184,7 +184,7 @@ func (i *issuer) answerJoin(ctx context.Context, token string, r pki.NodeRequest
 		return err
 	}
 	if trusted || f.GetTrustedPlaces() > 0 {
-		if err := i.trustJoined(ctx, r.Node(), trusted); err != nil {
+		if err := i.trustJoined(ctx, r.Node(), trusted, f.GetEpoch()); err != nil {
 			return err
 		}
 	}
@@ -216,13 +216,17 @@ func (i *issuer) farmFor(ctx context.Context, node string) (*trustpb.FarmRecord,
 
 // trustJoined makes a node that joins trusted in the catalog and on this node. byToken says that its token grants trust;
 // otherwise the node uses up one of TrustedPlaces. It grants nothing, without an error, when the node needs a place and none
-// is left, when MaxTrusted is reached, or when an operator has withdrawn the node's trust. It fails with ErrRevoked when the
-// node has just been revoked, and when the catalog does not answer.
-func (i *issuer) trustJoined(ctx context.Context, node string, byToken bool) error {
+// is left, when MaxTrusted is reached, or when an operator has withdrawn the node's trust.
+//
+// began is the farm's epoch before the check of the node's key. trustJoined fails with errBusy when the ID was freed after that
+// epoch. It fails with ErrRevoked when the node has just been revoked, and when the catalog does not answer.
+func (i *issuer) trustJoined(ctx context.Context, node string, byToken bool, began uint64) error {
 	f, err := i.records.changeFarm(ctx, func(f *trustpb.FarmRecord, _ bool) (edit, error) {
 		switch {
 		case revokes(f, node):
 			return keep, ErrRevoked
+		case revokedSince(f, node, began): // another host may have the ID by now
+			return keep, errBusy
 		case !trustJoined(f, node, byToken):
 			return keep, nil
 		}

@@ -76,7 +76,7 @@ func (k *nodeKeys) confirm(ctx context.Context, node string, keyHash [32]byte, k
 // since. It also fails when the catalog does not answer.
 func (k *nodeKeys) checkNotRevokedSince(ctx context.Context, node string, epoch uint64) error {
 	f, err := k.records.farm(ctx)
-	if slices.ContainsFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node && r.GetEpoch() > epoch }) {
+	if revokedSince(f, node, epoch) {
 		return ErrRevoked
 	}
 	return err

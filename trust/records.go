@@ -249,6 +249,11 @@ func revokes(f *trustpb.FarmRecord, node string) bool {
 	return slices.ContainsFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node && !r.GetReadmitted() })
 }
 
+// revokedSince reports whether the farm's record has a revocation or removal of a node after an epoch. A later readmission changes nothing.
+func revokedSince(f *trustpb.FarmRecord, node string, epoch uint64) bool {
+	return slices.ContainsFunc(f.GetRevoked(), func(r *trustpb.Revocation) bool { return r.GetNode() == node && r.GetEpoch() > epoch })
+}
+
 // addRevocation adds r to the farm's record f, which the caller stores. It replaces an earlier revocation of the same node.
 // Without such a one, it fails with errListFull when f gets longer than limit bytes; the caller must then discard f.
 func addRevocation(f *trustpb.FarmRecord, r *trustpb.Revocation, limit int) error {

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -93,6 +94,44 @@ func TestARepeatedJoinBringsNoRemovedNodeBack(t *testing.T) {
 				}
 				if _, err := farm.joinAs("gone", farm.token(a, 1)); err != nil {
 					t.Errorf("Join() with a new token = %v", err)
+				}
+			})
+		})
+	}
+}
+
+// A slowCatalog calls beforeGet before it reads a key.
+type slowCatalog struct {
+	Catalog
+
+	beforeGet func()
+}
+
+// Get implements Catalog.
+func (c slowCatalog) Get(ctx context.Context, key string) ([]byte, uint64, error) {
+	c.beforeGet()
+	return c.Catalog.Get(ctx, key)
+}
+
+func TestARepeatedJoinGivesNoTrustToTheNextHolderOfTheID(t *testing.T) {
+	for name, free := range map[string]func(*Trust, context.Context, string) error{"rm": (*Trust).RemoveNode, "readmit": (*Trust).Readmit} {
+		t.Run(name, func(t *testing.T) {
+			withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+				a := farm.start(1, "a")[0]
+				_, join := farm.recordedJoin("gone", farm.trustedToken(a))
+				ordinary := farm.token(a, 1)
+				var reads atomic.Int64
+				a.issuer.records.catalog = slowCatalog{a.issuer.records.catalog, func() {
+					if reads.Add(1) != 2 { // the voter has checked the token, and is about to grant the trust
+						return
+					}
+					freeErr := free(a.Trust, t.Context(), "gone")
+					if _, err := farm.joinAs("gone", ordinary); err != nil || freeErr != nil {
+						t.Errorf("%s = %v, and Join() = %v; want another holder of the ID", name, freeErr, err)
+					}
+				}}
+				if _, err := a.issuer.forward(t.Context(), join, ""); err == nil || a.IsTrusted("gone") {
+					t.Errorf("the repeated join = %v, and IsTrusted() = %t; want an error and an ordinary member", err, a.IsTrusted("gone"))
 				}
 			})
 		})
