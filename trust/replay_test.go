@@ -137,3 +137,22 @@ func TestARepeatedJoinGivesNoTrustToTheNextHolderOfTheID(t *testing.T) {
 		})
 	}
 }
+
+// The MAC of a join proves the token, but not that the node has chosen it. The time in the report decides about --joined-since.
+func TestAMemberCannotMakeAnotherOneLookNew(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "honest")
+		a, honest := all[0], all[1]
+		stolenAt, token := time.Now(), farm.token(a, 2)
+		_, joinErr := farm.joinAs("stolen", token)
+		renewal, err := honest.renewRequest() // every join server may see it
+		if err := errors.Join(joinErr, err); err != nil {
+			t.Fatal(err)
+		}
+		_, _ = a.issuer.forward(t.Context(), joinRequest(token, renewal.GetRenew().GetCsr()), "") // a refusal would be right, too
+		report, err := a.Revoke(t.Context(), "stolen")
+		if err != nil || slices.ContainsFunc(report.Invited, func(n InvitedNode) bool { return !n.Joined.Before(stolenAt) }) {
+			t.Errorf("Revoke() lists %v, %v; want no node that has joined since %v", report.Invited, err, stolenAt)
+		}
+	})
+}

@@ -338,7 +338,8 @@ func (t *tokens) use(ctx context.Context, token string, r pki.NodeRequest) (trus
 // node still knows them.
 func (t *tokens) nodeRecord(old *trustpb.NodeRecord, keyHash []byte, token string, record *trustpb.TokenRecord, now time.Time) *trustpb.NodeRecord {
 	r := &trustpb.NodeRecord{
-		KeySha256: keyHash, Joined: now.UnixNano(), Expires: now.Add(t.cfg.Lifetime).UnixNano(), CaNumber: t.replica.creds.state.Load().Number,
+		KeySha256: keyHash, Expires: now.Add(t.cfg.Lifetime).UnixNano(), CaNumber: t.replica.creds.state.Load().Number,
+		Joined: cmp.Or(old.GetJoined(), now.UnixNano()), // anybody with a token can send the certificate request of a member
 		Tokens: append(old.GetTokens(), token), Inviters: append(old.GetInviters(), record.GetCreator()),
 	}
 	r.ProtoReflect().SetUnknown(old.ProtoReflect().GetUnknown()) // the fields of a later release
