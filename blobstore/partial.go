@@ -143,7 +143,7 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	case done:
 		return nil
 	case replacesRange: // the old state file would say that the piece comes from the upstream
-		if err := p.save(); err != nil {
+		if err := errors.Join(p.save(), p.store.dir.SyncDir(partialDir)); err != nil {
 			p.useMemory(err)
 		}
 		inMemory, _ = p.InMemory() // also after a failed sync of a concurrent save
