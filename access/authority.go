@@ -132,11 +132,32 @@ func (a *Authority) Run(ctx context.Context) error {
 // login, with oci.ErrDenied when the user lacks the right, and with a TooManyLoginsError when the member has sent too many logins. It also
 // fails when the settings cannot be read or the document of rights is invalid. It may block while a password is hashed.
 func (a *Authority) Authorize(ctx context.Context, node string, login Credential, path string, action Action) error {
-	g, err := a.Grant(ctx, node, login)
-	if err != nil {
-		return err
+	for { // a member can delay Grant until the rights or the password have changed
+		before, err := a.settingsFor(ctx, login)
+		if err != nil {
+			return err
+		}
+		g, err := a.Grant(ctx, node, login)
+		if err != nil {
+			return err
+		}
+		after, err := a.settingsFor(ctx, login)
+		if err != nil {
+			return err
+		}
+		if after == before {
+			return g.check(path, action)
+		}
 	}
-	return g.check(path, action)
+}
+
+// settingsFor returns the document of rights and the password hash of the login's user, from this node's replica. It fails when
+// the settings cannot be read.
+func (a *Authority) settingsFor(ctx context.Context, login Credential) ([2]string, error) {
+	user, _, _ := login.basic()
+	document, err := a.settings.Setting(ctx, RightsKey, true)
+	hash, hashErr := a.settings.Setting(ctx, UserKeys+user, true)
+	return [2]string{string(document), string(hash)}, errors.Join(err, hashErr)
 }
 
 // Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that has

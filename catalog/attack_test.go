@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -434,6 +435,29 @@ func TestAMemberRedefinesNothingThatWasPushedDuringItsLogin(t *testing.T) {
 		}
 		close(users.resume)
 		attacks.Wait()
+	})
+}
+
+// A revocation closes the connections of the member, which ends its calls. It does not interrupt the hashing of a password.
+func TestACommandIsDroppedWhenItsCallEndsDuringTheLogin(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		users := slowUsers{waiting: make(chan struct{}), resume: make(chan struct{})}
+		n.users = users
+		trusted, mallory := underAttack(n)
+		if err := errors.Join(trusted[0].push("team/app", "old", "evil"), trusted[0].push("team/app", "latest", "good")); err != nil {
+			t.Fatal(err)
+		}
+		ctx, disconnect := context.WithCancel(t.Context())
+		var attack sync.WaitGroup
+		attack.Go(func() {
+			_, _ = mallory.catalog.Apply(ctx, alice, PutTag{Repository: "team/app", Tag: "latest", Digest: digestOf("evil")})
+		})
+		<-users.waiting
+		disconnect()
+		synctest.Wait()
+		close(users.resume)
+		attack.Wait()
+		n.reads("team/app", "latest", "good")
 	})
 }
 

@@ -60,7 +60,10 @@ func (c *Catalog) authorizeCommand(ctx context.Context, login string, do state.A
 		return err
 	}
 	caller, _ := peerid.From(ctx)
-	return refusalStatus(c.parts.Authorizer.Authorize(ctx, caller, credential, repository, action))
+	if err := c.parts.Authorizer.Authorize(ctx, caller, credential, repository, action); err != nil {
+		return refusalStatus(err)
+	}
+	return wireError(ctx.Err()) // a revocation during the check has closed the member's connection
 }
 
 // errRedefines means that an ordinary member has tried to change the description of a stored manifest or blob.
