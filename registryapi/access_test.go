@@ -545,3 +545,41 @@ func TestWebPagesOfOtherSitesCannotPull(t *testing.T) {
 		t.Errorf("an address that the user has entered: %d; want 200", a.status)
 	}
 }
+
+// A lateBody calls arrive before each read.
+type lateBody struct {
+	io.Reader
+	arrive func()
+}
+
+func (b lateBody) Read(p []byte) (int, error) {
+	b.arrive()
+	return b.Reader.Read(p)
+}
+
+// A client can take many minutes to send a manifest.
+func TestAManifestIsRefusedWhenItsLoginEndsBeforeItsLastByte(t *testing.T) {
+	cfg, removed := hostedConfig(), false
+	cfg.Access = access.NewPolicy(hostedPrefix, func(context.Context, access.Credential) (access.Grant, bool, error) {
+		if removed {
+			return access.Grant{Wrong: true}, true, nil
+		}
+		return access.Grant{User: "alice"}, true, nil
+	}, nil, quiet())
+	server := serveFarm(t, cfg, newFarm(t, nil))
+	index := fmt.Sprintf(`{"schemaVersion":2,"mediaType":%q,"manifests":[]}`, oci.MediaTypeOCIIndex)
+	put := func(arrive func()) int {
+		url := "http://localhost/v2/" + hostedPrefix + "/app/manifests/latest"
+		r, w := httptest.NewRequest(http.MethodPut, url, lateBody{strings.NewReader(index), arrive}), httptest.NewRecorder()
+		r.Header.Set("Authorization", basicOf("alice"))
+		r.Header.Set("Content-Type", oci.MediaTypeOCIIndex)
+		server.Config.Handler.ServeHTTP(w, r)
+		return w.Code
+	}
+	if got := put(func() {}); got != http.StatusCreated {
+		t.Errorf("PUT with a login that stays = %d; want 201", got)
+	}
+	if got := put(func() { removed = true }); got != http.StatusUnauthorized {
+		t.Errorf("PUT by a user who is removed meanwhile = %d; want 401", got)
+	}
+}

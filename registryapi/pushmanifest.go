@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/hosted"
 	"github.com/pullonce/pullonce/oci"
 )
@@ -24,7 +25,7 @@ const (
 // putManifest answers PUT of a manifest: it stores the manifest and sets its tag, if any. With a digest, the query may name
 // tags to set; with a tag, that is an error. It fails when the manifest is too large, invalid or does not match the digest,
 // when the repository does not have the blobs that it lists, when it cannot be stored on enough nodes, and after
-// Config.CommitTimeout.
+// Config.CommitTimeout. It also fails when the client may no longer write after its last byte.
 func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 	if r.ContentLength > oci.MaxManifestBytes {
 		return fmt.Errorf("manifest of %d bytes: %w", r.ContentLength, oci.ErrTooLarge)
@@ -49,6 +50,10 @@ func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 	}
 	ctx, cancel := h.committing(r)
 	defer cancel()
+	// A client can send a manifest so slowly that its login or its right has ended by now.
+	if err := h.allow(ctx, p.repo.Path, access.Write); err != nil {
+		return err
+	}
 	if err := h.hosting.PutManifest(ctx, p.repo, m); err != nil {
 		return contextError(ctx, err)
 	}
