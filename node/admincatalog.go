@@ -156,7 +156,7 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	gathered, answered, err := o.n.copies.ManifestNotes(ctx)
 	silent := copies.NodeErrors(err)
 	notes, incomplete := o.n.believedNotes(gathered, how.Accept)
-	rebuilt, r := state.Rebuild(append(notes, old.NotesAbout(notes)), time.Now())
+	rebuilt, r := state.Rebuild(append(notes, old.NotesAbout(notes, version != 0)), time.Now())
 	if how.Force {
 		if _, now := o.n.catalog.Names(ctx); now != version { // the notes may lack these changes
 			return adminapi.RecoveryReport{}, errNamesChanged

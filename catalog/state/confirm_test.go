@@ -124,7 +124,55 @@ func TestASecondRecoveryFindsTagsThatTheFirstOneHasMissed(t *testing.T) {
 	nodes := []NodeNotes{{Node: "a", Trusted: true, Entries: []NoteEntry{copyAt("m", 3)}}}
 	first, _ := Rebuild(nodes, start)
 	nodes = append(nodes, NodeNotes{Node: "was off", Trusted: true, Entries: []NoteEntry{copyAt("m", 3, claim("late", 4))}})
-	if _, r := Rebuild(append(nodes, first.NotesAbout(nodes)), start); r.Tags != 1 {
+	if _, r := Rebuild(append(nodes, first.NotesAbout(nodes, true)), start); r.Tags != 1 {
 		t.Errorf("the second Rebuild = %+v; want 1 tag", r)
+	}
+}
+
+// laggingReplica returns the state of a replica that has missed all changes after log index 5.
+func laggingReplica(t *testing.T) View {
+	s := newScript(t)
+	for _, name := range []string{"first", "second"} {
+		put := image("app", name)
+		put.Tags = []string{name}
+		s.must(put)
+	}
+	s.must(PutTag{Repository: "app", Tag: "latest", Digest: blob("first")})
+	s.must(PutTag{Repository: "app", Tag: "again", Digest: blob("first")})
+	s.must(DeleteTag{Repository: "app", Tag: "again"})
+	return s.View()
+}
+
+// The trusted nodes that had these notes are lost.
+func TestALaggingReplicaUndoesNoChangeThatThreeMembersKnow(t *testing.T) {
+	var nodes []NodeNotes
+	for _, member := range []string{"b", "c", "d"} {
+		nodes = append(nodes, NodeNotes{Node: member, Entries: []NoteEntry{
+			asOf(copyAt("first", 1, claim("first", 1)), 4), goneCopy("second", 6), copyAt("third", 7, claim("latest", 7), claim("again", 7)),
+		}})
+	}
+	v, _ := Rebuild(append(nodes, laggingReplica(t).NotesAbout(nodes, false)), start)
+	for tag, want := range map[string]string{"first": "first", "latest": "third", "again": "third"} {
+		if got, _ := v.Tag("app", tag); got.Digest != blob(want) {
+			t.Errorf("tag %s = %v; want the %s image", tag, got.Digest, want)
+		}
+	}
+	if v.Holds(blob("second")) {
+		t.Error("the deleted image is back")
+	}
+}
+
+// The second image was deleted, and a garbage collection has removed its notes.
+func TestAMemberRevivesNoDeletedImageFromALaggingReplica(t *testing.T) {
+	nodes := []NodeNotes{
+		{Node: "a", Trusted: true, Entries: []NoteEntry{copyAt("first", 1, claim("again", 4)), copyAt("third", 7)}},
+		{Node: "mallory", Entries: []NoteEntry{copyAt("second", 2)}},
+	}
+	v, _ := Rebuild(append(nodes, laggingReplica(t).NotesAbout(nodes, false)), start)
+	if got, ok := v.Tag("app", "second"); ok {
+		t.Errorf("the tag of the deleted image = %v; want none", got.Digest)
+	}
+	if got, ok := v.Tag("app", "again"); ok {
+		t.Errorf("the tag whose deletion the replica knows = %v; want none", got.Digest)
 	}
 }

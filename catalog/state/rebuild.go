@@ -63,7 +63,17 @@ func Rebuild(nodes []NodeNotes, now time.Time) (View, Recovered) {
 
 // NotesAbout returns what v knows about the manifests in the notes of nodes, and about deletions of their tags. The result counts
 // like the notes of a trusted node. Notes on disk can lack the latest changes of a catalog, and a member can hold them back.
-func (v View) NotesAbout(nodes []NodeNotes) NodeNotes {
+//
+// Unless isLatest is set, v may have missed changes. If confirmed notes show that, the result has only their manifests. It then also
+// leaves out the manifests and tags that have changed since.
+func (v View) NotesAbout(nodes []NodeNotes, isLatest bool) NodeNotes {
+	var changed map[string]bool
+	if !isLatest {
+		confirmed, _ := confirm(nodes)
+		if changed = changedAfter(confirmed, v.Index()); len(changed) > 0 { // else one member could name an image that was deleted since
+			nodes = []NodeNotes{{Entries: confirmed}}
+		}
+	}
 	digests, deleted := map[oci.Digest]bool{}, map[string][]NoteTag{} // tags by manifestName
 	for _, n := range nodes {
 		for _, c := range n.Entries {
@@ -80,10 +90,29 @@ func (v View) NotesAbout(nodes []NodeNotes) NodeNotes {
 		for _, c := range v.Note(d) {
 			// v may come from an earlier recovery that has missed tags, so its lists do not count as complete.
 			c.Tags, c.AsOf = append(c.Tags, deleted[manifestName(c)]...), 0
-			own.Entries = append(own.Entries, c)
+			c.Tags = slices.DeleteFunc(c.Tags, func(t NoteTag) bool { return changed[tagName(c, t)] })
+			if !changed[manifestName(c)] {
+				own.Entries = append(own.Entries, c)
+			}
 		}
 	}
 	return own
+}
+
+// changedAfter returns the manifestName and tagName of everything in entries that has changed after the given log index.
+func changedAfter(entries []NoteEntry, index uint64) map[string]bool {
+	changed := map[string]bool{}
+	for _, c := range entries {
+		if c.latest() > index {
+			changed[manifestName(c)] = true
+		}
+		for _, t := range c.Tags {
+			if t.Index > index {
+				changed[tagName(c, t)] = true
+			}
+		}
+	}
+	return changed
 }
 
 // deleted reports whether the manifest was deleted and no later tag of c points to it.
