@@ -4,8 +4,10 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/pullonce/pullonce/oci"
+	copiespb "github.com/pullonce/pullonce/proto/copies"
 )
 
 // A recovery believes the old note of a trusted node rather than the new notes of three ordinary members.
@@ -26,6 +28,34 @@ func TestANoteReachesTheAdditionalReplicaOnATrustedNode(t *testing.T) {
 		all["trusted"].disconnect()
 		if err := all["pusher"].AddNote(t.Context(), d, []byte("pushed")); err != nil {
 			t.Errorf("AddNote without the trusted node = %v; want nil", err)
+		}
+	})
+}
+
+// The image was deleted and collected. The only voter that answers has missed that, and still has its note.
+func TestAMemberGetsNoTrustedNoteForItsBlobWithoutAQuorum(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		a := f.build("a", "mallory")["a"]
+		f.setRing("a")
+		f.distrust("mallory")
+		raw := data(1, 100)
+		d := oci.FromBytes(oci.SHA256, raw)
+		f.catalog.setSilent(true)
+		f.catalog.setNote(d, "old")
+		f.send(t, "a", raw)
+		q := &copiespb.AddNotesRequest{Items: []*copiespb.AddNotesRequest_Item{{Digest: d.String(), Note: []byte("claim")}}}
+		if _, err := f.attacker("a").AddNotes(t.Context(), q); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(2 * a.cfg.NotesEvery)
+		if got := a.store.Note(d); len(got) > 0 || len(a.store.Claims(d)) != 1 {
+			t.Errorf("without a quorum, the note is %q and the claims are %q; want only the claim", got, a.store.Claims(d))
+		}
+		f.catalog.setSilent(false)
+		time.Sleep(3 * checkClaimsEvery)
+		if got := a.store.Note(d); string(got) != "old" {
+			t.Errorf("with a quorum, the note is %q; want that of the catalog", got)
 		}
 	})
 }

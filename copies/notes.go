@@ -70,9 +70,17 @@ func (r *Replicator) checkClaims(ctx context.Context) error {
 // refreshNotesOf reads the notes of manifests from the catalog and merges them into the recovery notes on disk. They
 // replace notes of ordinary members that are older than checkClaimsEvery. It skips manifests that are not on this node. It
 // fails when the catalog cannot be asked or a note cannot be written; notes written before stay.
+// Without a quorum, it also skips manifests that ordinary members have brought.
 func (r *Replicator) refreshNotesOf(ctx context.Context, manifests []oci.Digest) error {
 	before := time.Now().Add(-checkClaimsEvery)
 	for some := range slices.Chunk(manifests, linkedBatch) {
+		// The notes may come from an old replica. A member must not revive a deleted image by sending its manifest.
+		brought := r.local.unlinked.broughtOrArriving
+		if i := slices.IndexFunc(some, brought); i >= 0 {
+			if _, err := r.catalog.Linked(ctx, some[i:i+1]); err != nil {
+				some = slices.DeleteFunc(some, brought)
+			}
+		}
 		notes, err := r.catalog.Notes(ctx, some)
 		if err != nil {
 			return err
