@@ -198,7 +198,8 @@ func (m *Mirror) statFromOwner(ctx context.Context, repo oci.Repository, d oci.D
 
 // answerStat answers a StatBlob question about a blob that this node owns: it returns the digest and the size (-1 if
 // unknown). It sends the upstream a HEAD request unless this node knows that repo has the blob. While the upstream does
-// not answer, it accepts the word of another trusted node. It fails with oci.ErrNotFound when repo does not have the blob.
+// not answer, it accepts the word of another trusted node, or its own link to d as a manifest. It fails with oci.ErrNotFound when
+// repo does not have the blob.
 func (m *Mirror) answerStat(ctx context.Context, r transfer.Reader, d oci.Digest) (tracker.Answer, error) {
 	repo := r.Repository
 	if a, ok := m.links.blob(repo, d); ok {
@@ -211,6 +212,9 @@ func (m *Mirror) answerStat(ctx context.Context, r transfer.Reader, d oci.Digest
 		size, err := m.upstreams.StatBlob(ctx, r, d)
 		if isUnreachable(err) {
 			if a, ok := m.findLinkElsewhere(ctx, repo, d, err); ok {
+				return a, nil
+			}
+			if a, ok := m.links.answer(repo, d); ok { // a member can make a node store a layer that looks like a manifest as one
 				return a, nil
 			}
 		}

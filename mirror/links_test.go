@@ -59,3 +59,21 @@ func TestAHostedTagTurnsNoLayerIntoAManifest(t *testing.T) {
 		}
 	})
 }
+
+// cacheConfig is the configuration of a BuildKit cache. Its field layers makes it look like a manifest.
+const cacheConfig = `{"layers":[{"blob":"sha256:0000000000000000000000000000000000000000000000000000000000000000","parent":-1}],"records":[]}`
+
+// Mallory asks for the layer as a manifest, supplies its bytes, and uses up the rate limit.
+func TestALayerThatLooksLikeAManifestIsServedInAnOutage(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		stat := f.linkLayer(cacheConfig)
+		f.limitOnce(stat.Reference)
+		q := tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: stat.Reference, Node: "mallory"}
+		_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		_, err := f.mirrors[0].Document(f.t.Context(), stat)
+		f.check("the size of the layer in a later outage", err, nil)
+		_, err = f.mirrors[0].StatBlob(f.t.Context(), publicRepo, stat.Reference.Digest)
+		f.check("the same for a client", err, nil)
+	})
+}
