@@ -6,6 +6,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
 )
 
 // The tests in this file show the bounds of limits that docs/security.md lists under "What is not protected".
@@ -75,5 +76,29 @@ func TestAMissingTagClosesASharedRepositoryThatIsNotKnownYetOnlyForSomeTime(t *t
 		_ = f.allow(0, "", privateRepo, latest) // renews the answer in the background
 		time.Sleep(time.Second)
 		f.check("an existing tag", f.allow(0, "", privateRepo, latest), nil)
+	})
+}
+
+// Mallory makes the second node cache the old digest. ForgetTag stands for her 20,000 questions about other tags, which take long.
+func TestANodeThatHasForgottenATagServesNoEarlierDigest(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		check := func(when string, want oci.Digest) {
+			if got, err := f.pull(0, "", publicRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("pull %s = %s, %v; want %s", when, got.Digest, err, want)
+			}
+		}
+		check("before the move", f.put(publicRepo, "latest", "old"))
+		_, err := f.mirrors[1].Document(f.t.Context(), tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest, Node: "mallory"})
+		f.check("the question of mallory", err, nil)
+		moved := f.put(publicRepo, "latest", "new")
+		time.Sleep(2 * tagTTL)
+		check("after the move", moved)
+
+		f.mirrors[0].Images().ForgetTag(publicRepo, "latest")
+		f.limitOnce(latest)
+		_, err = f.pull(0, "", publicRepo, latest)
+		f.check("pull at the limit", err, oci.ErrUnavailable)
+		time.Sleep(2 * tagTTL)
+		check("after the limit", moved)
 	})
 }

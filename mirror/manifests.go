@@ -59,7 +59,11 @@ func (m *Mirror) readManifest(ctx context.Context, repo oci.Repository, ref oci.
 	}
 	start, out := time.Now(), Manifest{Digest: ref.Digest}
 	if ref.Tag != "" {
-		t, err := m.resolveTag(ctx, newTagKey(repo, ref.Tag, accept))
+		key := newTagKey(repo, ref.Tag, accept)
+		t, err := m.resolveTag(ctx, key)
+		if err == nil {
+			err = m.tags.markServed(key, t)
+		}
 		if err != nil {
 			return Manifest{}, err
 		}
