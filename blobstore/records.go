@@ -15,6 +15,13 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
+// PrivateReadRecord is the kind of record that keeps private content closed. These records do not count against the limits, and
+// are never deleted to make room.
+const PrivateReadRecord = "private-read"
+
+// isKept reports whether the record name is of the kind PrivateReadRecord.
+func isKept(name string) bool { return strings.HasPrefix(name, PrivateReadRecord+"\x00") }
+
 // records keeps small values for other packages in the index: the digest of a tag, tag lists, referrers. They are a
 // cache: they survive a restart but not the loss of the index, and old ones are deleted when there are too many.
 type records struct {
@@ -24,7 +31,8 @@ type records struct {
 
 	mu    sync.Mutex
 	known map[string]recordInfo // by kind, NUL, key
-	bytes int64                 // of all keys and values
+	used  int                   // number of records that count against the limits
+	bytes int64                 // of their keys and values
 }
 
 type recordInfo struct {
@@ -38,8 +46,7 @@ func loadRecords(x *index.Index, limit int, maxBytes int64) *records {
 	r := &records{index: x, max: limit, maxBytes: maxBytes, known: make(map[string]recordInfo)}
 	_ = x.Each(recordBucket, func(name string, raw []byte) { // without an index there are none
 		if info, _, ok := parseRecord(raw); ok {
-			r.known[name] = info
-			r.bytes += int64(info.size + len(name))
+			r.count(name, info)
 		}
 	})
 	return r
@@ -65,9 +72,9 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 }
 
 // PutRecord stores a small value under a kind, such as "tag", and a key, and replaces an older value. The value expires at
-// the given time, or never if that is zero. It may be deleted earlier when there are too many records. PutRecord fails with
-// oci.ErrTooLarge when the value is larger than half of Config.MaxRecordBytes. It fails with another error when the kind is
-// empty or contains NUL, or the key is too long.
+// the given time, or never if that is zero. It may be deleted earlier when there are too many records, unless it is a
+// PrivateReadRecord. PutRecord fails with oci.ErrTooLarge when the value is larger than half of Config.MaxRecordBytes. It fails
+// with another error when the kind is empty or contains NUL, or the key is too long.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
 		return fmt.Errorf("store record: kind %q with a key of %d bytes", kind, len(key))
@@ -83,10 +90,9 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.uncount(name)
-	r.known[name] = info
-	r.bytes += int64(info.size + len(name))
+	r.count(name, info)
 	r.index.Put(recordBucket, name, marshalRecord(info, value))
-	if len(r.known) > r.max || r.bytes > r.maxBytes {
+	if r.used > r.max || r.bytes > r.maxBytes {
 		r.shrink()
 	}
 	return nil
@@ -139,20 +145,31 @@ func (r *records) delete(name string, version *recordInfo) {
 	}
 }
 
+// count adds a record that is not known yet to the counters. The caller holds mu.
+func (r *records) count(name string, info recordInfo) {
+	if r.known[name] = info; !isKept(name) {
+		r.used++
+		r.bytes += int64(info.size + len(name))
+	}
+}
+
 // uncount removes a record from the counters and reports whether there was one. The caller holds mu.
 func (r *records) uncount(name string) bool {
 	info, ok := r.known[name]
-	if ok {
+	if ok && !isKept(name) {
+		r.used--
 		r.bytes -= int64(info.size + len(name))
-		delete(r.known, name)
 	}
+	delete(r.known, name)
 	return ok
 }
 
-// evictionOrder returns the names of all records: first the expired ones, then the oldest of the kind that uses the largest share
-// of the limits. So a flood of one kind, which clients and members can cause, deletes no records of a rare kind. The caller holds mu.
+// evictionOrder returns the names of the records that may be deleted: first the expired ones, then the oldest of the kind that uses
+// the largest share of the limits. So a flood of one kind, which clients and members can cause, deletes no records of a rare kind.
+// The caller holds mu.
 func (r *records) evictionOrder() []string {
 	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int { return cmp.Compare(r.known[b].stored, r.known[a].stored) })
+	names = slices.DeleteFunc(names, isKept)
 	now := time.Now().UnixNano()
 	byKind := map[string]float64{}
 	share := make(map[string]float64, len(names)) // of a record and all newer ones of its kind
@@ -174,7 +191,7 @@ func (r *records) evictionOrder() []string {
 // sorting at every PutRecord. The caller must hold r.mu.
 func (r *records) shrink() {
 	for _, name := range r.evictionOrder() {
-		if len(r.known) <= r.max*9/10 && r.bytes <= r.maxBytes*9/10 {
+		if r.used <= r.max*9/10 && r.bytes <= r.maxBytes*9/10 {
 			return
 		}
 		r.uncount(name)

@@ -135,3 +135,24 @@ func TestTheCredentialOfTheFarmMakesNoRepositoryPublicAgain(t *testing.T) {
 		f.checkClosed(0, ref)
 	})
 }
+
+// The node counts the repository as public again. Bob's reads stand for those that mallory causes with her own account.
+func TestPrivateReadsInOtherRepositoriesDeleteNoRecordOfOne(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		secret, _ := f.withPublicTag()
+		f.registry.SetReaders(privateRepo.Path, "alice")
+		f.registry.RevokeTokens()
+		q := tracker.Question{Kind: tracker.GetManifest, Reference: oci.Reference{Digest: secret}, CachedOnly: true, Node: "mallory"}
+		for i := range maxRecords {
+			repo := oci.Repository{Upstream: privateRepo.Upstream, Path: fmt.Sprint("bob/", i)}
+			f.registry.SetReaders(repo.Path, "bob")
+			f.put(repo, "latest", "")
+			f.check("the access check of bob", f.allow(0, "bob", repo, latest), nil)
+		}
+		for i := range 20_000 { // pushes the record out of memory
+			q.Repository = oci.Repository{Upstream: privateRepo.Upstream, Path: fmt.Sprint("mallory/", i)}
+			_, _ = f.mirrors[0].Document(f.t.Context(), q)
+		}
+		f.checkClosed(0, oci.Reference{Digest: secret})
+	})
+}

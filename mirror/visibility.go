@@ -15,8 +15,6 @@ import (
 const (
 	// visibilityRecord is the kind of record under which the store keeps visibilities.
 	visibilityRecord = "visibility"
-	// privateReadRecord is the kind of record under which the store keeps privateReads.
-	privateReadRecord = "private-read"
 	// maxVisibilities bounds the repositories whose visibility is kept in memory.
 	maxVisibilities = 20_000
 	// publicFor is how long a repository counts as public before the upstream is asked again.
@@ -96,7 +94,7 @@ func newVisibilities(store *blobstore.Store, trusted trustedNodes, tagTTL func(o
 	return &visibilities{
 		tagTTL: tagTTL, isOpen: isOpen,
 		cache: newAnswerCache[oci.Repository, recentVisibility](visibilityRecord, maxVisibilities, store, trusted, log),
-		reads: newAnswerCache[oci.Repository, privateRead](privateReadRecord, maxVisibilities, store, trusted, log),
+		reads: newAnswerCache[oci.Repository, privateRead](blobstore.PrivateReadRecord, maxVisibilities, store, trusted, log),
 	}
 }
 
