@@ -199,16 +199,18 @@ func (c *tagCache) set(key tagKey, t resolvedTag) {
 	}
 }
 
-// markServed records in memory and on disk that a client gets the answer t. It fails with oci.ErrUnavailable when t is stale and a
-// client has got a later answer with another digest.
+// markServed records that a client gets the answer t. It writes to disk only when the digest has changed. It fails with
+// oci.ErrUnavailable when t is stale and a client has got a later answer with another digest.
 func (c *tagCache) markServed(key tagKey, t resolvedTag) error {
 	last, _ := c.served.get(key)
 	switch moved := last.Descriptor.Digest != t.Descriptor.Digest; {
 	case t.stale && moved && last.At.After(t.At):
 		return fmt.Errorf("the last known digest of %s:%s is older than one that this node has served: %w", key.repo, key.tag, oci.ErrUnavailable)
-	case moved || t.At.After(last.At):
+	case moved:
 		c.served.set(key, t)
 		c.served.write(key, t)
+	case t.At.After(last.At):
+		c.served.set(key, t)
 	}
 	return nil
 }
