@@ -130,7 +130,7 @@ func resolvedIn(a tracker.Answer, now time.Time) resolvedTag {
 // tagCache remembers the digests of tags, in memory and on disk.
 type tagCache struct {
 	cache *answerCache[tagKey, resolvedTag]
-	// served has the latest answers that clients of this node have got. Questions of members can evict entries of cache only.
+	// served has the latest answers that clients of this node have got. Questions of members evict none of them from memory.
 	served *answerCache[tagKey, resolvedTag]
 	ttl    func(oci.Repository) time.Duration
 }
