@@ -176,3 +176,23 @@ func TestAMemberRevivesNoDeletedImageFromALaggingReplica(t *testing.T) {
 		t.Errorf("the tag whose deletion the replica knows = %v; want none", got.Digest)
 	}
 }
+
+// The trusted node has missed two changes of the first image, which the replica knows. The replica has missed a later push.
+func TestALaterPushHidesNothingThatALaggingReplicaKnows(t *testing.T) {
+	pushed := NoteTag{Name: "new", Index: 6, Base: true}
+	nodes := []NodeNotes{{Node: "a", Trusted: true, Entries: []NoteEntry{copyAt("first", 6, claim("again", 4), pushed)}}}
+	v, _ := Rebuild(append(nodes, laggingReplica(t).NotesAbout(nodes, false)), start)
+	for tag, want := range map[string]bool{"first": true, "latest": true, "new": true, "again": false} {
+		if _, got := v.Tag("app", tag); got != want {
+			t.Errorf("the catalog has the tag %s: %t; want %t", tag, got, want)
+		}
+	}
+}
+
+func TestALaggingReplicaUndoesNoDeletionThatATrustedNodeKnows(t *testing.T) {
+	nodes := []NodeNotes{{Node: "a", Trusted: true, Entries: []NoteEntry{asOf(copyAt("first", 1, claim("first", 1)), 7), goneCopy("second", 6)}}}
+	v, r := Rebuild(append(nodes, laggingReplica(t).NotesAbout(nodes, false)), start)
+	if r.Manifests != 1 || r.Tags != 1 {
+		t.Errorf("Rebuild = %+v with the tags %v; want only the first image and its first tag", r, v.Tags("app", "", 10))
+	}
+}

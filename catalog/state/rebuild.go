@@ -65,12 +65,13 @@ func Rebuild(nodes []NodeNotes, now time.Time) (View, Recovered) {
 // like the notes of a trusted node. Notes on disk can lack the latest changes of a catalog, and a member can hold them back.
 //
 // Unless isLatest is set, v may have missed changes. If confirmed notes show that, the result has only their manifests. It then also
-// leaves out the manifests and tags that have changed since.
+// leaves out the tags that have changed since, and the changed manifests that no trusted node knows.
 func (v View) NotesAbout(nodes []NodeNotes, isLatest bool) NodeNotes {
 	var changed map[string]bool
 	if !isLatest {
 		confirmed, _ := confirm(nodes)
 		if changed = changedAfter(confirmed, v.Index()); len(changed) > 0 { // else one member could name an image that was deleted since
+			deleteTrusted(changed, nodes)
 			nodes = []NodeNotes{{Entries: confirmed}}
 		}
 	}
@@ -113,6 +114,18 @@ func changedAfter(entries []NoteEntry, index uint64) map[string]bool {
 		}
 	}
 	return changed
+}
+
+// deleteTrusted deletes from names the manifestName of each entry of a trusted node. Rebuild merges trusted entries by their log
+// indexes, so an older one hides no newer one.
+func deleteTrusted(names map[string]bool, nodes []NodeNotes) {
+	for _, n := range nodes {
+		for _, c := range n.Entries {
+			if n.Trusted {
+				delete(names, manifestName(c))
+			}
+		}
+	}
 }
 
 // deleted reports whether the manifest was deleted and no later tag of c points to it.
