@@ -59,3 +59,24 @@ func TestAMemberGetsNoTrustedNoteForItsBlobWithoutAQuorum(t *testing.T) {
 		}
 	})
 }
+
+// A node knows only in memory which blobs a member has brought.
+func TestAfterARestartABlobOfAMemberGetsItsNoteWithoutAQuorum(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		a := f.build("a", "mallory")["a"]
+		f.setRing("a")
+		f.distrust("mallory")
+		raw := data(1, 100)
+		d := oci.FromBytes(oci.SHA256, raw)
+		f.catalog.setSilent(true)
+		f.catalog.setNote(d, "old")
+		f.send(t, "a", raw)
+		a.stop()
+		a = a.restart()
+		time.Sleep(2 * firstNotesRefresh)
+		if got := a.store.Note(d); string(got) != "old" {
+			t.Errorf("after the restart, the note is %q; want that of the catalog", got)
+		}
+	})
+}
