@@ -106,9 +106,14 @@ func (c *CA) IssueNode(r NodeRequest, farm string, v Validity) ([]byte, error) {
 	return c.issue(r.key, v, &x509.Certificate{
 		Subject:     subject,
 		URIs:        []*url.URL{NodeURI(farm, r.node)},
+		DNSNames:    []string{noHost},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	})
 }
+
+// noHost is the host name in the certificate of every node. No host has it (RFC 6761). Without a host name, clients such as curl
+// take the common name for one. A node chooses its ID, so it could then imitate a registry.
+const noHost = "node.invalid"
 
 // ordinaryUnit is the organizational unit in the certificate of a node that was not trusted at the moment of issue.
 const ordinaryUnit = "pullonce ordinary member"

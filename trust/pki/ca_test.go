@@ -80,6 +80,17 @@ func TestIssueNodeNamesNodeAndFarm(t *testing.T) {
 	})
 }
 
+// Clients such as curl compare the host with the common name when a certificate has no host name. Go's clients never do.
+func TestANodesIDPassesForNoHostName(t *testing.T) {
+	der, err := newCA(t).IssueNode(nodeRequest(t, "registry.lan"), farmName, month)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, want := parse(t, der).DNSNames, []string{"node.invalid"}; !slices.Equal(got, want) {
+		t.Errorf("the certificate of a node has the host names %q; want %q", got, want)
+	}
+}
+
 func TestSealedCACanBeUsedAgain(t *testing.T) {
 	ca, key := newCA(t), pki.NewSealKey()
 	sealed, err := ca.Seal(key)
