@@ -156,3 +156,31 @@ func TestAMemberCannotMakeAnotherOneLookNew(t *testing.T) {
 		}
 	})
 }
+
+// A certificate of a replaced CA proves nothing, so its renewal shares the rate limit of wrong tokens.
+func TestAFloodDelaysTheRenewalAfterANewCAOnlyWhileItLasts(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(1, "a", "off")
+		a, off := all[0], all[1]
+		renewal, renewalErr := off.renewRequest()
+		off.stop()
+		lists, err := a.NewCA(t.Context())
+		if err := errors.Join(renewalErr, err); err != nil {
+			t.Fatal(err)
+		}
+		if err := a.ReplaceCA(t.Context(), signLists(t, a.Trust, lists)); err != nil {
+			t.Fatal(err)
+		}
+		farm.eventually(2*replacementTimeout, "the old CA is void", func() bool { return len(a.State().CAs) == 1 })
+		for range wrongTokensBurst {
+			_, _ = a.issuer.forward(t.Context(), &trustpb.Request{Kind: &trustpb.Request_Join_{Join: &trustpb.Request_Join{Token: "wrong"}}}, "")
+		}
+		if _, err := a.issuer.forward(t.Context(), renewal, ""); !errors.Is(err, errBusy) {
+			t.Errorf("the renewal during the flood = %v; want %v", err, errBusy)
+		}
+		time.Sleep(time.Second)
+		if _, err := a.issuer.forward(t.Context(), renewal, ""); err != nil {
+			t.Errorf("the renewal after the flood = %v", err)
+		}
+	})
+}
