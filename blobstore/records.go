@@ -75,6 +75,8 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 // the given time, or never if that is zero. It may be deleted earlier when there are too many records, unless it is a
 // PrivateReadRecord. PutRecord fails with oci.ErrTooLarge when the value is larger than half of Config.MaxRecordBytes. It fails
 // with another error when the kind is empty or contains NUL, or the key is too long.
+//
+// For a PrivateReadRecord, PutRecord blocks until the record is on disk. It fails when the disk does; Run then tries again.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
 		return fmt.Errorf("store record: kind %q with a key of %d bytes", kind, len(key))
@@ -87,6 +89,17 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	if !expires.IsZero() {
 		info.expires = expires.UnixNano()
 	}
+	if r.insert(name, info, value); !isKept(name) {
+		return nil
+	}
+	if err := r.index.Flush(); err != nil { // the private content reaches the disk at once, and must not outlast its record
+		return fmt.Errorf("store record %s %q: %w", kind, key, err)
+	}
+	return nil
+}
+
+// insert adds or replaces a record without waiting for the disk. It deletes others when there are too many.
+func (r *records) insert(name string, info recordInfo, value []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.uncount(name)
@@ -95,7 +108,6 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	if r.used > r.max || r.bytes > r.maxBytes {
 		r.shrink()
 	}
-	return nil
 }
 
 // Record returns the value under a kind and a key, and the time when it was stored. The caller must not change the value. It

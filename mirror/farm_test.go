@@ -47,6 +47,7 @@ const maxRecords = 500
 type farm struct {
 	t        *testing.T
 	registry *hub.Hub
+	upstream mirror.Upstream
 	mirrors  []*mirror.Mirror
 	clients  []*mirror.ClientCredentials // of each Mirror
 	sources  []*mirror.Upstreams         // of each Mirror
@@ -97,26 +98,27 @@ func inFarm(t *testing.T, nodes int, change func(*hub.Config, *mirror.Upstream),
 		if err != nil {
 			t.Fatal(err)
 		}
-		f := &farm{t: t, registry: registry}
+		f := &farm{t: t, registry: registry, upstream: up}
 		t.Cleanup(func() { _ = registry.Close() })
 		for range nodes {
-			f.mirrors = append(f.mirrors, f.start(up))
+			f.mirrors = append(f.mirrors, f.start(t.TempDir()))
 		}
 		test(f)
 	})
 }
 
-func (f *farm) start(up mirror.Upstream) *mirror.Mirror {
+// start returns a Mirror whose store is in dir.
+func (f *farm) start(dir string) *mirror.Mirror {
 	f.t.Helper()
 	log := slog.New(slog.DiscardHandler)
-	f.dirs = append(f.dirs, f.t.TempDir())
-	disk := blobstore.Default(f.dirs[len(f.dirs)-1])
+	f.dirs = append(f.dirs, dir)
+	disk := blobstore.Default(dir)
 	disk.MaxRecords = maxRecords
 	store, err := blobstore.Open(disk, log)
 	if err != nil {
 		f.t.Fatal(err)
 	}
-	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{publicRepo.Upstream: up}, HostedPrefix: hostedRepo.Upstream}
+	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{publicRepo.Upstream: f.upstream}, HostedPrefix: hostedRepo.Upstream}
 	upstreams, err := mirror.OpenUpstreams(cfg, store, f.isTrusted, log)
 	if err != nil {
 		f.t.Fatal(err)

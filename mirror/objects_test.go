@@ -1,7 +1,10 @@
 package mirror_test
 
 import (
+	"context"
 	"fmt"
+	"os"
+	"sync"
 	"testing"
 	"time"
 
@@ -154,5 +157,34 @@ func TestPrivateReadsInOtherRepositoriesDeleteNoRecordOfOne(t *testing.T) {
 			_, _ = f.mirrors[0].Document(f.t.Context(), q)
 		}
 		f.checkClosed(0, oci.Reference{Digest: secret})
+	})
+}
+
+// crash returns the index of a new node that starts with the files that node has now.
+func (f *farm) crash(node int) int {
+	f.t.Helper()
+	dir := f.t.TempDir()
+	f.check("CopyFS", os.CopyFS(dir, os.DirFS(f.dirs[node])), nil)
+	f.mirrors = append(f.mirrors, f.start(dir))
+	return len(f.mirrors) - 1
+}
+
+// The repository has become private, and the node does not know that. Mallory makes the node run out of memory after her question.
+func TestAPrivateReadOutlastsACrash(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		ctx, stop := context.WithCancel(f.t.Context())
+		var running sync.WaitGroup
+		running.Go(func() { _ = f.stores[0].Run(ctx) })
+		f.becomePrivate(0, privateRepo)
+		time.Sleep(time.Minute) // the store writes "public" to disk
+		stop()
+		running.Wait()
+
+		f.lost.Store(true) // the first node must not hear of the token
+		secret := oci.Reference{Digest: f.put(privateRepo, "next", " ")}
+		q := tracker.Question{Kind: tracker.GetManifest, Repository: privateRepo, Reference: secret, Token: f.tokenOf("alice"), Node: "mallory"}
+		_, err := f.mirrors[0].Document(f.t.Context(), q)
+		f.check("the question of mallory", err, nil)
+		f.checkClosed(f.crash(0), secret)
 	})
 }

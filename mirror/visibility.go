@@ -76,7 +76,8 @@ type visibilities struct {
 
 // A privateRead says when a credential was last needed for content of a repository. At is zero if that has never happened.
 type privateRead struct {
-	At time.Time `json:"at"`
+	At      time.Time `json:"at"`
+	written time.Time // At of the last record that this process has finished writing; zero if that is not known
 }
 
 // via implements answer.
@@ -123,12 +124,15 @@ func objectOf(repo oci.Repository, target access.Target) oci.Repository {
 }
 
 // addPrivateRead records that this node may have content of repo that needs a credential. From then on, an answer that opens repo to
-// every client counts for its own target only. The record goes to disk at once, and then once in writeVisibilityEvery.
+// every client counts for its own target only. It blocks until the first record is on disk, and writes again once in
+// writeVisibilityEvery. Disk errors are only logged.
 func (vs *visibilities) addPrivateRead(repo oci.Repository) {
-	before, now := vs.lastPrivateRead(repo), privateRead{time.Now()}
+	before, _ := vs.reads.get(repo)
+	now := privateRead{At: time.Now(), written: before.written}
 	vs.reads.set(repo, now)
-	if before.Before(now.At.Truncate(writeVisibilityEvery)) {
+	if now.written.Before(now.At.Truncate(writeVisibilityEvery)) { // concurrent callers also wait for the disk
 		vs.reads.write(repo, now)
+		vs.reads.set(repo, privateRead{At: time.Now(), written: now.At}) // the old At could replace that of a later read
 	}
 }
 
