@@ -215,3 +215,30 @@ func TestAForgottenListIsReplacedByAnEarlierOneOnlyDuringARateLimit(t *testing.T
 		check("after the limit", true)
 	})
 }
+
+// Mallory makes the node run out of memory, and uses up the rate limit. No other node knows the tag.
+func TestACrashBringsAnEarlierDigestBackOnlyWithinASecond(t *testing.T) {
+	for _, late := range []bool{false, true} {
+		inFarm(t, 1, nil, func(f *farm) {
+			want := f.put(publicRepo, "latest", "old")
+			_, err := f.pull(0, "", publicRepo, latest)
+			f.check("pull before the move", err, nil)
+			f.runStore(0)
+			moved := f.put(publicRepo, "latest", "new")
+			time.Sleep(2 * tagTTL)
+			_, err = f.pull(0, "", publicRepo, latest)
+			f.check("pull after the move", err, nil)
+			if late {
+				f.runStore(0)
+				want = moved
+			}
+
+			node := f.crash(0)
+			f.revoked.Store(true) // the crashed node answers nothing
+			f.registry.MustFault(hub.Fault{Ref: "latest", Do: hub.Status, Status: 429, Wait: tagTTL})
+			if got, err := f.pull(node, "", publicRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("late %v: pull at the limit = %s, %v; want %s", late, got.Digest, err, want)
+			}
+		})
+	}
+}

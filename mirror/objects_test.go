@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"sync"
 	"testing"
 	"time"
 
@@ -160,6 +159,13 @@ func TestPrivateReadsInOtherRepositoriesDeleteNoRecordOfOne(t *testing.T) {
 	})
 }
 
+// runStore runs the store of node for a little more than a second. It writes its records to disk in that time.
+func (f *farm) runStore(node int) {
+	ctx, cancel := context.WithTimeout(f.t.Context(), 1100*time.Millisecond)
+	defer cancel()
+	_ = f.stores[node].Run(ctx)
+}
+
 // crash returns the index of a new node that starts with the files that node has now.
 func (f *farm) crash(node int) int {
 	f.t.Helper()
@@ -172,13 +178,8 @@ func (f *farm) crash(node int) int {
 // The repository has become private, and the node does not know that. Mallory makes the node run out of memory after her question.
 func TestAPrivateReadOutlastsACrash(t *testing.T) {
 	inFarm(t, 2, nil, func(f *farm) {
-		ctx, stop := context.WithCancel(f.t.Context())
-		var running sync.WaitGroup
-		running.Go(func() { _ = f.stores[0].Run(ctx) })
 		f.becomePrivate(0, privateRepo)
-		time.Sleep(time.Minute) // the store writes "public" to disk
-		stop()
-		running.Wait()
+		f.runStore(0)
 
 		f.lost.Store(true) // the first node must not hear of the token
 		secret := oci.Reference{Digest: f.put(privateRepo, "next", " ")}
