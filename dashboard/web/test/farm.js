@@ -38,10 +38,15 @@ export const get = (url, options) => eventually(async () => {
 // setRate limits the upstream's link, in bytes a second. 0 means no limit.
 export const setRate = rate => get(`${hub}/hub/rate`, { method: 'POST', body: JSON.stringify({ rate }) });
 
+// accept has the media types that container engines accept. Without both kinds of index, the farm lists an image without its tag.
+const accept = [
+  'oci.image.manifest.v1', 'oci.image.index.v1', 'docker.distribution.manifest.v2', 'docker.distribution.manifest.list.v2',
+].map(type => `application/vnd.${type}+json`).join(', ');
+
 // pull pulls an image on these hosts, three layers at a time. It uses curl, because fetch would keep this process too busy for the browser.
 export const pull = (hosts, repository, tag, authorization = '') => Promise.all(hosts.map(async ({ registry }) => {
   const read = (path, output) => eventually(() => promisify(execFile)('curl', [
-    '-fsS', '--noproxy', '*', '-o', output, '-H', 'Accept: application/vnd.oci.image.manifest.v1+json', '-H', `Authorization:${authorization}`,
+    '-fsS', '--noproxy', '*', '-o', output, '-H', `Accept: ${accept}`, '-H', `Authorization:${authorization}`,
     `${registry}/v2/${repository}/${path}`,
   ]));
   const { config, layers } = JSON.parse((await read(`manifests/${tag}`, '-')).stdout), queue = [config, ...layers];
