@@ -114,15 +114,18 @@ func TestRangesAreServedFromMemoryWhilePiecesArriveInOrder(t *testing.T) {
 		off, n := int64(first)*blobstoretest.PieceSize, int64(blobstoretest.PieceSize)
 		var got bytes.Buffer
 		done := make(chan error, 1)
-		go func() { done <- r.WriteRange(t.Context(), &got, off, n) }()
+		reading, stop := context.WithCancel(t.Context()) // the window no longer moves after the read
+		go func() {
+			defer stop()
+			done <- r.WriteRange(t.Context(), &got, off, n)
+		}()
 		if first < 39 { // the last piece begins with the chain
 			waitFor(t, func() bool { from, _ := p.Window(); return from == first })
 		}
 		for i := range p.List().Count() {
-			if len(done) > 0 {
+			if err := p.WaitWindow(reading, i); reading.Err() != nil {
 				break // nobody needs the others
-			}
-			if err := p.WaitWindow(t.Context(), i); err != nil {
+			} else if err != nil {
 				t.Fatalf("WaitWindow(%d) = %v; want nil", i, err)
 			}
 			if err := p.WritePiece(i, blobstoretest.Piece(p.List(), data, i)); err != nil {
