@@ -66,6 +66,9 @@ func TestANodeReturnsToGossipAfterForgedDepartures(t *testing.T) {
 }
 
 func TestANewNodeFindsItsFarmWhenForgedGossipStops(t *testing.T) {
+	if testing.Short() {
+		t.Skip("this test crashes the race detector of Go 1.26, and make race uses -short")
+	}
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		nodes := sealedFarm(t, net, 2, nil)
