@@ -111,8 +111,8 @@ func (m *Mirror) manifestFromOwner(ctx context.Context, repo oci.Repository, d o
 // storedManifest returns a manifest that is on this node's disk, whichever repository it came from. Linked says whether repo
 // has it. It returns false for a blob that is not known to be a manifest.
 //
-// Linked is also false when neither the field mediaType nor the upstream of repo has named the type. Any member can store such bytes
-// here, or push them to another repository with another type.
+// For a manifest without the field mediaType, Linked is true only after the upstream of repo has named its type. Otherwise a member
+// could choose the type. Hosted repositories need no such answer.
 func (m *Mirror) storedManifest(repo oci.Repository, d oci.Digest) (tracker.Answer, bool) {
 	mediaType, raw, err := m.store.Manifest(d)
 	if err != nil || !isManifestType(mediaType) {

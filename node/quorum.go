@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 )
 
@@ -27,10 +28,8 @@ func (n *Node) awaitSpareVoter(ctx context.Context, id string) bool {
 		if spare && !slices.ContainsFunc(s.Voters, func(v catalog.VoterStatus) bool { return !n.isTrusted(v.Node) }) {
 			return true
 		}
-		select {
-		case <-ctx.Done():
+		if sleep.For(ctx, spareVoterCheck) != nil {
 			return spare
-		case <-time.After(spareVoterCheck):
 		}
 	}
 }

@@ -356,11 +356,11 @@ func (r records) deleteOutdated(ctx context.Context, known State) error {
 	return nil
 }
 
-// restoreSecrets writes the encrypted CA of s, and the list of CAs and the gossip keys of known, this node's State, to the
-// farm's record f. The gossip keys that the record has already are kept, if the record has the same CA and known has no
-// revocation. When there is then more than one key, restoreSecrets requests a rotation, which replaces all by a single new one. It
-// also requests one when known has a revocation: the keys may be from an earlier State that the revoked node has held back.
-// It fails when the CA cannot be encrypted or gossip keys are damaged. The caller stores f.
+// restoreSecrets writes the encrypted CA of s to the farm's record f. It also writes the list of CAs and the gossip keys from known,
+// this node's State. It keeps the gossip keys in f if f has the same CA and known has no revocation. The caller stores f.
+//
+// It requests a rotation of the gossip key if f then has several keys, or if known has a revocation. The revoked node may know the keys.
+// It fails when the CA cannot be encrypted or gossip keys are damaged.
 func (s *signer) restoreSecrets(f *trustpb.FarmRecord, known State) error {
 	keys := slices.Clone(known.GossipKeys)
 	if s.opens(f) && known.LastRevocation() == 0 { // a revoked node may know the keys of an older record
