@@ -33,8 +33,8 @@ type Config struct {
 	MemoryStall  time.Duration // a reader that read nothing for this time no longer holds back others; default 10 s
 
 	ManifestCache  int64 // bytes of recently used manifests in memory; default 8 MiB
-	MaxRecords     int   // number of records; default 20,000
-	MaxRecordBytes int64 // bytes of all records; default 64 MiB
+	MaxRecords     int   // number of records in each of two pools, see ClaimRecord; default 20,000
+	MaxRecordBytes int64 // bytes of the records in each pool; default 64 MiB
 
 	MaxUpload    int64         // bytes of the largest blob that can be uploaded; 0: no limit
 	MaxUploads   int           // uploads in progress, with the abandoned ones; default 4096

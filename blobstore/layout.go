@@ -23,6 +23,7 @@ const (
 	blobBucket   = "blobs.2"   // digest to indexedBlob
 	listBucket   = "lists.2"   // digest to complete piece list
 	recordBucket = "records.2" // record kind, NUL, key to record
+	claimBucket  = "claims.1"  // the same key to the claimant of the record
 )
 
 func blobDir(d oci.Digest) string      { return path.Join(blobsDir, d.Algorithm(), d.Hex()[:2]) }

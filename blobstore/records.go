@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -19,6 +18,10 @@ import (
 // are never deleted to make room.
 const PrivateReadRecord = "private-read"
 
+// Farm is the claimant of the records that this host, a trusted node or several members need. Ids of nodes are printable, so
+// no node has this one.
+const Farm = "\x00farm"
+
 // isKept reports whether the record name is of the kind PrivateReadRecord.
 func isKept(name string) bool { return strings.HasPrefix(name, PrivateReadRecord+"\x00") }
 
@@ -26,29 +29,43 @@ func isKept(name string) bool { return strings.HasPrefix(name, PrivateReadRecord
 // cache: they survive a restart but not the loss of the index, and old ones are deleted when there are too many.
 type records struct {
 	index    *index.Index
-	max      int
-	maxBytes int64
+	max      int   // records in one pool
+	maxBytes int64 // of one pool
 
 	mu    sync.Mutex
 	known map[string]recordInfo // by kind, NUL, key
-	used  int                   // number of records that count against the limits
-	bytes int64                 // of their keys and values
+	// farm has the records that Farm has claimed, and others has the rest. A full pool deletes only its own records.
+	farm, others recordPool
 }
 
 type recordInfo struct {
-	stored, expires int64 // Unix nanoseconds; expires is 0 for a record that never does
-	size            int   // bytes of the value
+	stored, expires int64  // Unix nanoseconds; expires is 0 for a record that never does
+	size            int    // bytes of the value
+	claimant        string // see ClaimRecord; "" if nobody has claimed the record
+}
+
+// A recordPool counts the records that share one set of limits.
+type recordPool struct {
+	records int
+	bytes   int64 // of their keys and values
 }
 
 // loadRecords returns the records that an earlier process has left in the index. limit is the number of records to
-// keep, and maxBytes their size.
+// keep in each pool, and maxBytes their size.
 func loadRecords(x *index.Index, limit int, maxBytes int64) *records {
 	r := &records{index: x, max: limit, maxBytes: maxBytes, known: make(map[string]recordInfo)}
+	claimants := map[string]string{}
+	_ = x.Each(claimBucket, func(name string, raw []byte) { claimants[name] = string(raw) })
 	_ = x.Each(recordBucket, func(name string, raw []byte) { // without an index there are none
 		if info, _, ok := parseRecord(raw); ok {
+			info.claimant = claimants[name]
 			r.count(name, info)
+			delete(claimants, name)
 		}
 	})
+	for name := range claimants { // an earlier release has deleted these records
+		x.Delete(claimBucket, name)
+	}
 	return r
 }
 
@@ -98,16 +115,39 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	return nil
 }
 
-// insert adds or replaces a record without waiting for the disk. It deletes others when there are too many.
+// insert adds or replaces a record without waiting for the disk, and keeps its claimant. It deletes others when there are too many.
 func (r *records) insert(name string, info recordInfo, value []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	info.claimant = r.known[name].claimant
 	r.uncount(name)
 	r.count(name, info)
 	r.index.Put(recordBucket, name, marshalRecord(info, value))
-	if r.used > r.max || r.bytes > r.maxBytes {
-		r.shrink()
+	r.shrink(r.poolOf(name, info))
+}
+
+// ClaimRecord notes that claimant, an ordinary member or Farm, needs a record. It returns false when there is no such record. The
+// claim outlasts new values and restarts. A record that two members have claimed belongs to Farm.
+//
+// The records of Farm have their own limits, and all other claimants get equal shares. So a member that causes many records cannot
+// make the store delete those that the farm needs.
+func (r *records) ClaimRecord(kind, key, claimant string) bool {
+	name := kind + "\x00" + key
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	info, ok := r.known[name]
+	if !ok || info.claimant == claimant || info.claimant == Farm {
+		return ok
 	}
+	if info.claimant != "" {
+		claimant = Farm
+	}
+	info.claimant = claimant
+	r.uncount(name)
+	r.count(name, info)
+	r.index.Put(claimBucket, name, []byte(claimant))
+	r.shrink(r.poolOf(name, info))
+	return true
 }
 
 // Record returns the value under a kind and a key, and the time when it was stored. The caller must not change the value. It
@@ -152,39 +192,65 @@ func (r *records) delete(name string, version *recordInfo) {
 	if version != nil && r.known[name] != *version {
 		return
 	}
+	r.remove(name)
+}
+
+// remove deletes the record name and its claim, if there is one. The caller holds mu.
+func (r *records) remove(name string) {
+	if r.known[name].claimant != "" {
+		r.index.Delete(claimBucket, name)
+	}
 	if r.uncount(name) {
 		r.index.Delete(recordBucket, name)
 	}
 }
 
+// poolOf returns the pool that a record counts against, or nil for a PrivateReadRecord.
+func (r *records) poolOf(name string, info recordInfo) *recordPool {
+	switch {
+	case isKept(name):
+		return nil
+	case info.claimant == Farm:
+		return &r.farm
+	}
+	return &r.others
+}
+
 // count adds a record that is not known yet to the counters. The caller holds mu.
 func (r *records) count(name string, info recordInfo) {
-	if r.known[name] = info; !isKept(name) {
-		r.used++
-		r.bytes += int64(info.size + len(name))
+	r.known[name] = info
+	if pool := r.poolOf(name, info); pool != nil {
+		pool.records++
+		pool.bytes += int64(info.size + len(name))
 	}
 }
 
 // uncount removes a record from the counters and reports whether there was one. The caller holds mu.
 func (r *records) uncount(name string) bool {
 	info, ok := r.known[name]
-	if ok && !isKept(name) {
-		r.used--
-		r.bytes -= int64(info.size + len(name))
+	if pool := r.poolOf(name, info); ok && pool != nil {
+		pool.records--
+		pool.bytes -= int64(info.size + len(name))
 	}
 	delete(r.known, name)
 	return ok
 }
 
-// evictionOrder returns the names of the records that may be deleted: first the expired ones, then the oldest of the kind that uses
-// the largest share of the limits. So a flood of one kind, which clients and members can cause, deletes no records of a rare kind.
-// The caller holds mu.
-func (r *records) evictionOrder() []string {
-	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int { return cmp.Compare(r.known[b].stored, r.known[a].stored) })
-	names = slices.DeleteFunc(names, isKept)
+// evictionOrder returns the names of the records in a pool, in the order of their deletion. Expired ones come first. Then come the
+// oldest of the group that uses the largest share of the limits; a group has one kind and one claimant. So a flood in one group
+// deletes no records of a small group. The caller holds mu.
+func (r *records) evictionOrder(pool *recordPool) []string {
+	var names []string
+	for name, info := range r.known {
+		if r.poolOf(name, info) == pool {
+			names = append(names, name)
+		}
+	}
+	slices.SortFunc(names, func(a, b string) int { return cmp.Compare(r.known[b].stored, r.known[a].stored) })
+	type group struct{ kind, claimant string }
 	now := time.Now().UnixNano()
-	byKind := map[string]float64{}
-	share := make(map[string]float64, len(names)) // of a record and all newer ones of its kind
+	byGroup := map[group]float64{}
+	share := make(map[string]float64, len(names)) // of a record and all newer ones of its group
 	for _, name := range names {
 		info := r.known[name]
 		if info.expires != 0 && info.expires <= now {
@@ -192,21 +258,24 @@ func (r *records) evictionOrder() []string {
 			continue
 		}
 		kind, _, _ := strings.Cut(name, "\x00")
-		byKind[kind] += max(1/float64(r.max), float64(info.size+len(name))/float64(r.maxBytes))
-		share[name] = byKind[kind]
+		g := group{kind, info.claimant}
+		byGroup[g] += max(1/float64(r.max), float64(info.size+len(name))/float64(r.maxBytes))
+		share[name] = byGroup[g]
 	}
 	slices.SortFunc(names, func(a, b string) int { return cmp.Compare(share[b], share[a]) })
 	return names
 }
 
-// shrink deletes records in evictionOrder, until their number and size are a tenth below the limits. This margin avoids
-// sorting at every PutRecord. The caller must hold r.mu.
-func (r *records) shrink() {
-	for _, name := range r.evictionOrder() {
-		if r.used <= r.max*9/10 && r.bytes <= r.maxBytes*9/10 {
+// shrink deletes records of a pool that exceeds a limit, until their number and size are a tenth below the limits. This margin avoids
+// sorting at every PutRecord. pool may be nil. The caller holds mu.
+func (r *records) shrink(pool *recordPool) {
+	if pool == nil || pool.records <= r.max && pool.bytes <= r.maxBytes {
+		return
+	}
+	for _, name := range r.evictionOrder(pool) {
+		if pool.records <= r.max*9/10 && pool.bytes <= r.maxBytes*9/10 {
 			return
 		}
-		r.uncount(name)
-		r.index.Delete(recordBucket, name)
+		r.remove(name)
 	}
 }

@@ -29,6 +29,7 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	r.Target.Manifest = m.followPin(ctx, r.Repository, r.Target.Manifest)
 	start := time.Now()
 	v, err := m.visibilityFor(ctx, r.Repository, r.Target)
+	m.claimAnswers(questionAbout(tracker.GetVisibility, r.Repository, r.Target))
 	if isRateLimited(err) && !v.public() && r.Caller.Authorization != "" && !r.Caller.OwnName && !m.isPublicElsewhere(ctx, r.Repository) {
 		v, err = visibility{Kind: tracker.Private}, nil // a login has its own limit
 	}
@@ -144,11 +145,21 @@ func digestOf(target access.Target) oci.Digest {
 // list. For a public or shared repository it also caches the tag's digest or the link that the answer contains. It fails with the
 // owner's error. It fails with oci.ErrUnavailable when nobody answers, and when the owner's last known digest of a tag is outdated.
 //
+// askVisibility asks the upstream itself if the owner's answer opens repo, and this node has a later answer that closes it.
 // When the upstream does not have the target, askVisibility returns Hidden and caches nothing: many registries answer "not found"
 // instead of refusing.
 func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
 	q := questionAbout(tracker.GetVisibility, repo, target)
-	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) { return m.answerVisibility(ctx, q) })
+	own := func(ctx context.Context) (tracker.Answer, error) { return m.answerVisibility(ctx, q) }
+	a, err := m.askOwner(ctx, q, own)
+	if last, _, known := m.upstreams.visibilities.get(repo); err == nil && known && m.upstreams.closes(repo, last, visibilityIn(a)) {
+		// The owner has missed the change. The refusal may have been about one target only, so this node asks again if it can.
+		if m.hasEgress() {
+			a, err = own(ctx)
+		} else if a.VisibilityAge > publicFor {
+			return last, nil
+		}
+	}
 	if isMissing(err) {
 		return visibility{Kind: tracker.Hidden, At: time.Now()}, nil
 	}
@@ -336,9 +347,9 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 }
 
 // lastVisibility returns the last known visibility of repo, for use while the upstream does not answer. cause is the
-// error of the failed request. If this node knows no visibility, it asks all trusted nodes; an answer "private" has
-// priority over "public". lastVisibility fails with cause when none of them knows one, and when cause is an answer of the
-// upstream. It also fails as checkLastVisibility does, unless checkShared allows the target.
+// error of the failed request. Unless this node knows that repo is closed, it asks all trusted nodes; see learnLastVisibility.
+// lastVisibility fails with cause when no node knows a visibility, and when cause is an answer of the upstream. It also fails as
+// checkLastVisibility does, unless checkShared allows the target.
 //
 // The result is cached. With extend, it counts as fresh for retryVisibilityAfter. For a public or shared repository, it also
 // caches what trusted nodes know about the target.
@@ -347,18 +358,11 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 		return visibility{}, cause
 	}
 	v, _, known := m.upstreams.visibilities.getFor(repo, target)
-	if !known {
-		for _, a := range m.owners.AskMembers(ctx, questionAbout(tracker.GetVisibility, repo, access.Target{})) {
-			other := visibilityIn(a)
-			if other.Kind == tracker.UnknownVisibility || known && (!v.public() || other.public() && other.At.Before(v.At)) {
-				continue
-			}
-			v, known = other, true
-		}
-		if !known {
+	if !known || m.upstreams.isOpen(repo, v) {
+		m.learnLastVisibility(ctx, repo)
+		if v, _, known = m.upstreams.visibilities.getFor(repo, target); !known {
 			return m.lastListVisibility(ctx, repo, target, cause)
 		}
-		m.upstreams.visibilities.set(repo, v)
 	}
 	if extend {
 		m.upstreams.visibilities.retryLater(repo)
@@ -380,6 +384,28 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 		v.tag, err = m.checkShared(ctx, repo, target, err)
 	}
 	return v, err
+}
+
+// learnLastVisibility asks all trusted nodes for their cached visibility of repo. If this node has none, it caches one of the answers;
+// "private" has priority over "public". Otherwise it caches only a later answer that closes repo.
+func (m *Mirror) learnLastVisibility(ctx context.Context, repo oci.Repository) {
+	asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
+	answers := m.owners.AskMembers(ctx, questionAbout(tracker.GetVisibility, repo, access.Target{}))
+	own, _, known := m.upstreams.visibilities.get(repo)
+	var best visibility
+	for _, a := range answers {
+		other := visibilityIn(a)
+		other.At = asked.Add(-a.VisibilityAge)
+		if other.Kind == tracker.UnknownVisibility || known && !m.upstreams.closes(repo, other, own) {
+			continue
+		}
+		if best.Kind == tracker.UnknownVisibility || best.public() && (!other.public() || other.At.After(best.At)) || m.upstreams.closes(repo, other, best) {
+			best = other
+		}
+	}
+	if best.Kind != tracker.UnknownVisibility {
+		m.upstreams.visibilities.set(repo, best)
+	}
 }
 
 // checkShared succeeds if repo is shared, was last known as open to every client, and the farm's credential can read the target now.

@@ -1,10 +1,12 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 
 	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 )
@@ -93,7 +95,22 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answ
 	if q.Kind == tracker.StatBlob {
 		return m.answerStatInShare(ctx, q)
 	}
+	defer m.claimAnswers(q)
 	return m.answerFromUpstream(ctx, q)
+}
+
+// claimAnswers notes that the sender of q needs the cached answers to it: the repository's visibility, and the tag or the list. A
+// flood of other questions then does not evict them. Otherwise an outage could bring back the earlier answers of other nodes.
+// Do not call it for a question that an ordinary member can make another node ask.
+func (m *Mirror) claimAnswers(q tracker.Question) {
+	claimant := cmp.Or(q.Node, blobstore.Farm)
+	m.upstreams.visibilities.cache.claim(q.Repository, claimant)
+	switch {
+	case q.Kind == tracker.ListTags || q.Kind == tracker.ListReferrers:
+		m.store.ClaimRecord(listRecord, listKey(q), claimant)
+	case q.Reference.Tag != "":
+		m.tags.cache.claim(newTagKey(q.Repository, q.Reference.Tag, q.Accept), claimant)
+	}
 }
 
 // answerFromUpstream answers a question about a repository of an upstream, which it asks unless the answer is cached. It fails

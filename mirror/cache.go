@@ -85,6 +85,18 @@ func (c *answerCache[K, V]) write(key K, a V) {
 	}
 }
 
+// claim notes that claimant needs the answer for key, so that questions of others do not evict it; see blobstore.Store.ClaimRecord.
+// It writes an answer to disk that is only in memory.
+func (c *answerCache[K, V]) claim(key K, claimant string) {
+	if c.store.ClaimRecord(c.kind, key.String(), claimant) {
+		return
+	}
+	if a, ok := c.recent.Get(key); ok {
+		c.write(key, a)
+		c.store.ClaimRecord(c.kind, key.String(), claimant)
+	}
+}
+
 // remove deletes the answer for key from memory and disk.
 func (c *answerCache[K, V]) remove(key K) {
 	c.recent.Remove(key)

@@ -56,6 +56,7 @@ type farm struct {
 	asked    atomic.Int64                // questions that the first node has got as the owner
 	revoked  atomic.Bool                 // the first node is no longer trusted
 	lost     atomic.Bool                 // the first node does not answer questions that it owns
+	ordinary atomic.Bool                 // the second node is not trusted
 	inside   atomic.Bool                 // the nodes have no internet access, as far as they know
 
 	unannounced atomic.Bool // only a search of all nodes finds the holder of a manifest
@@ -66,7 +67,9 @@ type farm struct {
 }
 
 // isTrusted reports whether the node with that id is trusted. The id of a Mirror is its index.
-func (f *farm) isTrusted(id string) bool { return id != "0" || !f.revoked.Load() }
+func (f *farm) isTrusted(id string) bool {
+	return (id != "0" || !f.revoked.Load()) && (id != "1" || !f.ordinary.Load())
+}
 
 // Pinned implements mirror.Pins.
 func (f *farm) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
@@ -283,6 +284,7 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	if later, _ := c.m.tags.get(key); !later.exists() {
 		c.m.tags.set(key, resolvedTag{Descriptor: oci.Descriptor{Digest: image.Digest}, At: at, Expired: true})
 	}
+	c.m.tags.cache.claim(key, blobstore.Farm)
 }
 
 // Unlink forgets that repo has the blob or manifest d. It also forgets which blobs the recent manifests of repo name.

@@ -62,6 +62,7 @@ func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Diges
 // needed a credential, the client of ctx needs one too, even in a public repository. list then also fails as allowCredential does.
 func (m *Mirror) list(ctx context.Context, q tracker.Question) (Page, error) {
 	a, err := m.askOwner(ctx, q, func(ctx context.Context) (tracker.Answer, error) {
+		defer m.claimAnswers(q)
 		return m.answerList(ctx, localReader(q.Repository), q)
 	})
 	if err == nil && m.isPrivateList(q.Repository, a) {

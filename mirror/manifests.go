@@ -61,9 +61,7 @@ func (m *Mirror) readManifest(ctx context.Context, repo oci.Repository, ref oci.
 	if ref.Tag != "" {
 		key := newTagKey(repo, ref.Tag, accept)
 		t, err := m.resolveTag(ctx, key)
-		if err == nil {
-			err = m.tags.markServed(key, t)
-		}
+		m.tags.cache.claim(key, blobstore.Farm)
 		if err != nil {
 			return Manifest{}, err
 		}

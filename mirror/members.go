@@ -47,6 +47,9 @@ func (m *Mirror) answerInShare(ctx context.Context, q tracker.Question) (tracker
 			return tracker.Answer{}, err
 		}
 		defer count()
+		if q.Node != "" {
+			defer m.claimAnswers(q)
+		}
 		return m.answerFromUpstream(ctx, q)
 	})
 }

@@ -22,8 +22,6 @@ const (
 	maxTags = 20_000
 	// tagRecord is the kind of record under which the store keeps the digests of tags.
 	tagRecord = "tag"
-	// servedTagRecord is the kind of record under which the store keeps the digests that this node's clients have got for tags.
-	servedTagRecord = "served-tag"
 	// retryTagAfter is how long the last known digest is used before the upstream is asked again, after it gave no answer.
 	retryTagAfter = 2 * time.Second
 )
@@ -130,17 +128,11 @@ func resolvedIn(a tracker.Answer, now time.Time) resolvedTag {
 // tagCache remembers the digests of tags, in memory and on disk.
 type tagCache struct {
 	cache *answerCache[tagKey, resolvedTag]
-	// served has the latest answers that clients of this node have got. Questions of members evict none of them from memory.
-	served *answerCache[tagKey, resolvedTag]
-	ttl    func(oci.Repository) time.Duration
+	ttl   func(oci.Repository) time.Duration
 }
 
 func newTagCache(store *blobstore.Store, trusted trustedNodes, ttl func(oci.Repository) time.Duration, log *slog.Logger) *tagCache {
-	return &tagCache{
-		cache:  newAnswerCache[tagKey, resolvedTag](tagRecord, maxTags, store, trusted, log),
-		served: newAnswerCache[tagKey, resolvedTag](servedTagRecord, maxTags, store, trusted, log),
-		ttl:    ttl,
-	}
+	return &tagCache{cache: newAnswerCache[tagKey, resolvedTag](tagRecord, maxTags, store, trusted, log), ttl: ttl}
 }
 
 // get returns the cached answer for a tag, however old it is. It returns false when there is none. Whether the answer is fresh depends
@@ -199,29 +191,11 @@ func (c *tagCache) set(key tagKey, t resolvedTag) {
 	}
 }
 
-// markServed records that a client gets the answer t. It writes to disk only when the digest has changed. It fails with
-// oci.ErrUnavailable when t is stale and a client has got a later answer with another digest.
-func (c *tagCache) markServed(key tagKey, t resolvedTag) error {
-	last, _ := c.served.get(key)
-	switch moved := last.Descriptor.Digest != t.Descriptor.Digest; {
-	case t.stale && moved && last.At.After(t.At):
-		return fmt.Errorf("the last known digest of %s:%s is older than one that this node has served: %w", key.repo, key.tag, oci.ErrUnavailable)
-	case moved:
-		c.served.set(key, t)
-		c.served.write(key, t)
-	case t.At.After(last.At):
-		c.served.set(key, t)
-	}
-	return nil
-}
-
-// setMissing caches that there is no such tag. Names that never existed are not written to disk: clients can make up any.
+// setMissing caches that there is no such tag, in memory and on disk. Another node may still have an earlier digest of it.
 func (c *tagCache) setMissing(key tagKey) {
-	before, known := c.get(key)
 	missing := resolvedTag{At: time.Now(), received: time.Now()}
-	if c.cache.set(key, missing); known && before.exists() {
-		c.cache.write(key, missing)
-	}
+	c.cache.set(key, missing)
+	c.cache.write(key, missing)
 }
 
 // resolveTag returns the descriptor of the manifest that a tag names. If Allow has checked a digest for the request of ctx, it returns

@@ -119,6 +119,11 @@ func (u *Upstreams) isOpen(repo oci.Repository, v visibility) bool {
 	return v.public() || v.FarmMayRead && u.isShared(repo)
 }
 
+// closes reports whether the visibility v is later than before, and ends what before has allowed: that every client reads repo.
+func (u *Upstreams) closes(repo oci.Repository, v, before visibility) bool {
+	return v.At.After(before.At) && u.isOpen(repo, before) && !u.isOpen(repo, v)
+}
+
 // An identity is what a request to an upstream is authenticated as: anonymous, the farm, or one client.
 type identity struct {
 	upstream.Identity

@@ -64,7 +64,7 @@ func visibilityIn(a tracker.Answer) visibility {
 	return visibility{Kind: a.Visibility, FarmMayRead: a.FarmMayRead, At: time.Now().Add(-a.VisibilityAge), Via: a.Via}
 }
 
-// visibilities caches who may read which repository, and the private reads. set says which visibilities also go to disk.
+// visibilities caches who may read which repository, and the private reads.
 type visibilities struct {
 	tagTTL func(oci.Repository) time.Duration
 	isOpen func(oci.Repository, visibility) bool
@@ -190,7 +190,7 @@ func (vs *visibilities) isPublic(repo oci.Repository) bool {
 }
 
 // set caches the visibility of repo in memory, unless a newer one is cached. It writes it to disk after a change and from time
-// to time. It does not write that a repository is private, unless the farm can read it or it was on disk before.
+// to time.
 func (vs *visibilities) set(repo oci.Repository, v visibility) {
 	before, _, known := vs.get(repo)
 	vs.mu.Lock()
@@ -200,9 +200,7 @@ func (vs *visibilities) set(repo oci.Repository, v visibility) {
 		return
 	}
 	changed := !known || before.Kind != v.Kind || before.FarmMayRead != v.FarmMayRead || before.Digest != v.Digest
-	// Registries say 401 for names that do not exist, too. Those must not fill the disk, so a private repository is only
-	// written when it was worth it before, or when the farm can read it.
-	write := (v.public() || v.FarmMayRead || !r.Written.IsZero()) && (changed || v.At.Sub(r.Written) >= writeVisibilityEvery)
+	write := changed || v.At.Sub(r.Written) >= writeVisibilityEvery
 	if r.visibility, r.retryAt = v, (time.Time{}); write {
 		r.Written = v.At
 	}

@@ -1,0 +1,153 @@
+package mirror_test
+
+import (
+	"bytes"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/tracker"
+)
+
+// In these tests, mallory makes the second node cache an answer that is outdated later. She then tries to make the owner forget the
+// later answer, and uses up the upstream's rate limit.
+
+// askAs sends a node a question of an ordinary member. The id "" stands for a trusted node.
+func (f *farm) askAs(member string, node int, q tracker.Question) (tracker.Answer, error) {
+	q.Node = member
+	return f.mirrors[node].Document(f.t.Context(), q)
+}
+
+// flood makes the first node cache more tags, lists and visibilities for mallory than it can keep.
+func (f *farm) flood() {
+	for n := range maxRecords {
+		name := fmt.Sprint("flood", n)
+		time.Sleep(time.Second) // for her rate limit
+		f.put(publicRepo, name, "")
+		_, err := f.askAs("mallory", 0, tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: oci.Reference{Tag: name}})
+		f.check("a question for a tag", err, nil)
+		_, err = f.askAs("mallory", 0, tracker.Question{Kind: tracker.ListTags, Repository: publicRepo, N: 1, Last: name})
+		f.check("a question for a list", err, nil)
+		f.registry.SetReaders(name, "alice")
+		_, err = f.askAs("mallory", 0, tracker.Question{Kind: tracker.GetVisibility, Repository: oci.Repository{Upstream: publicRepo.Upstream, Path: name}, Reference: latest})
+		f.check("a question for a visibility", err, nil)
+	}
+	f.mirrors[0].EvictFromMemory()
+}
+
+// useUpRateLimit makes the upstream answer all requests with status 429.
+func (f *farm) useUpRateLimit() {
+	f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 429, Wait: tagTTL})
+}
+
+func TestAFloodOfQuestionsBringsNoEarlierDigestBack(t *testing.T) {
+	q := tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest}
+	ask := func(members ...string) func(*farm) {
+		return func(f *farm) {
+			for _, member := range members {
+				_, _ = f.askAs(member, 0, q) // the tag may be deleted
+			}
+		}
+	}
+	for who, askOwner := range map[string]func(*farm){
+		"a client of the owner":  func(f *farm) { _, _ = f.pull(0, "", publicRepo, latest) },
+		"a trusted node":         ask(""),
+		"a member":               ask("carol"),
+		"mallory, then a member": ask("mallory", "carol"),
+		"a member, then mallory": ask("carol", "mallory"),
+	} {
+		for _, deleted := range []bool{false, true} {
+			inFarm(t, 2, nil, func(f *farm) {
+				f.put(publicRepo, "latest", "old")
+				_, err := f.askAs("mallory", 1, q)
+				f.check("the question of mallory", err, nil)
+				f.put(publicRepo, "other", "")
+				_, err = f.pull(0, "", publicRepo, oci.Reference{Tag: "other"})
+				f.check("a pull of another tag", err, nil)
+				time.Sleep(time.Second)
+				want := f.put(publicRepo, "latest", "new")
+				if deleted {
+					f.check("DeleteTag", f.registry.DeleteTag(publicRepo.Path, "latest"), nil)
+					want = oci.Digest{}
+				}
+				askOwner(f)
+
+				f.flood()
+				f.useUpRateLimit()
+				if got, err := f.askAs("dave", 0, q); got.Digest != want {
+					f.t.Errorf("%s has asked, deleted %t: the tag at the limit = %s, %v; want %q", who, deleted, got.Digest, err, want)
+				}
+			})
+		}
+	}
+}
+
+func TestAFloodOfQuestionsBringsNoEarlierListBack(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		check := func(when string) {
+			if p, err := f.mirrors[0].Tags(f.t.Context(), publicRepo, 0, ""); err != nil || !bytes.Contains(p.Raw, []byte("added")) {
+				f.t.Errorf("tags %s = %s, %v; want the added one", when, p.Raw, err)
+			}
+		}
+		f.put(publicRepo, "latest", "")
+		_, err := f.askAs("mallory", 1, tracker.Question{Kind: tracker.ListTags, Repository: publicRepo})
+		f.check("the question of mallory", err, nil)
+		f.put(publicRepo, "added", "")
+		check("before the flood")
+		f.flood()
+		f.useUpRateLimit()
+		check("at the limit")
+	})
+}
+
+// afterItBecamePrivate makes a node cache a manifest of privateRepo for mallory while the repository is public. It returns the manifest.
+func (f *farm) afterItBecamePrivate(node int) oci.Reference {
+	f.registry.SetPublic(privateRepo.Path)
+	old := oci.Reference{Digest: f.put(privateRepo, "latest", "old")}
+	_, err := f.askAs("mallory", node, tracker.Question{Kind: tracker.GetManifest, Repository: privateRepo, Reference: old})
+	f.check("the question of mallory", err, nil)
+	f.registry.SetReaders(privateRepo.Path, "alice")
+	f.registry.RevokeTokens()
+	time.Sleep(3 * time.Hour)
+	return old
+}
+
+func TestAFloodOfQuestionsOpensNoFormerlyPublicContent(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		old := f.afterItBecamePrivate(1)
+		f.checkClosed(0, old)
+		f.flood()
+		f.useUpRateLimit()
+		f.checkClosed(0, old)
+	})
+}
+
+// The second node has seen the refusal, but the owner has not.
+func TestAnOwnersOldAnswerOpensNoFormerlyPublicContent(t *testing.T) {
+	for name, c := range map[string]struct {
+		node           int
+		inside, member bool
+	}{
+		"the owner":                         {node: 0},
+		"a third node":                      {node: 2},
+		"the second node":                   {node: 1, member: true},
+		"the second node, without internet": {node: 1, member: true, inside: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inFarm(t, 3, nil, func(f *farm) {
+				old := f.afterItBecamePrivate(0)
+				f.lost.Store(true)
+				f.checkClosed(1, old)
+				f.lost.Store(false)
+
+				time.Sleep(3 * time.Hour) // a node uses its own answer for 2 h
+				f.inside.Store(c.inside)
+				f.ordinary.Store(c.member)
+				f.useUpRateLimit()
+				f.checkClosed(c.node, old)
+			})
+		})
+	}
+}
