@@ -1,6 +1,7 @@
 package copies
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/peerid"
+	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
 	copiespb "github.com/pullonce/pullonce/proto/copies"
 )
@@ -24,7 +26,7 @@ const (
 	relistAfter = 10
 )
 
-// errOtherRing means that two nodes cannot compare their blobs, because they use different rings.
+// errOtherRing means that two nodes cannot compare their summaries, because they use different rings or catalogs.
 var errOtherRing = errors.New("the node uses another ring")
 
 // A comparison says which of this node's blobs another node should have and does not.
@@ -49,7 +51,7 @@ func (c *peerClient) compare(ctx context.Context, l *layout, share *peerShare, o
 	if old == nil {
 		old = &comparison{}
 	}
-	reply, err := c.askCompare(ctx, l, share, &copiespb.CompareRequest{Shared: share.summary.proto()})
+	reply, err := c.askCompare(ctx, share.node, &copiespb.CompareRequest{RingHash: l.ringHash(), Shared: share.summary.proto()})
 	if err != nil {
 		return nil, err
 	}
@@ -69,8 +71,24 @@ func (c *peerClient) compare(ctx context.Context, l *layout, share *peerShare, o
 	default:
 		unknown = append(unknown, l.digests(share.shared)...)
 	}
-	for some := range slices.Chunk(unknown, maxCompared) {
-		reply, err := c.askCompare(ctx, l, share, &copiespb.CompareRequest{Digests: texts(some)})
+	return c.lookUp(ctx, share.node, l.ringHash(), unknown, found, old)
+}
+
+// compareAnyRing is like compare, but also works when the node uses another ring. Summaries mean nothing then, so it sends
+// all digests in share. It fails with errOtherRing when the node uses another catalog or runs v0.1.0.
+func (c *peerClient) compareAnyRing(ctx context.Context, l *layout, share *peerShare, old *comparison) (*comparison, error) {
+	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
+	defer cancel()
+	found := &comparison{missing: make(map[oci.Digest]*missingCopy)}
+	digests := l.digests(slices.Concat(share.shared, share.others))
+	return c.lookUp(ctx, share.node, anyRingHash(l.catalog), digests, found, cmp.Or(old, &comparison{}))
+}
+
+// lookUp asks a node for digests, adds those that it lacks to found, and returns found. hash is the ring hash for the
+// requests. It fails like askCompare, and then returns nil.
+func (c *peerClient) lookUp(ctx context.Context, node member.Member, hash uint64, digests []oci.Digest, found, old *comparison) (*comparison, error) {
+	for some := range slices.Chunk(digests, maxCompared) {
+		reply, err := c.askCompare(ctx, node, &copiespb.CompareRequest{RingHash: hash, Digests: texts(some)})
 		if err != nil {
 			return nil, err
 		}
@@ -93,27 +111,27 @@ func (c *comparison) addMissing(asked []oci.Digest, have map[oci.Digest]bool, ol
 	}
 }
 
-// askCompare sends q to the node in share, after it has filled in the sender and the ring. It fails with errOtherRing
-// when the node uses another ring, and when the node does not answer.
-func (c *peerClient) askCompare(ctx context.Context, l *layout, share *peerShare, q *copiespb.CompareRequest) (*copiespb.CompareReply, error) {
-	client, err := c.client(share.node)
+// askCompare sends q to a node, after it has filled in the sender. It fails with errOtherRing when the reply has another
+// ring hash than q, and with another error when the node does not answer.
+func (c *peerClient) askCompare(ctx context.Context, node member.Member, q *copiespb.CompareRequest) (*copiespb.CompareReply, error) {
+	client, err := c.client(node)
 	if err != nil {
 		return nil, err
 	}
-	q.Node, q.RingHash = c.cfg.Node, l.ringHash()
+	q.Node = c.cfg.Node
 	reply, err := client.Compare(ctx, q)
 	if err == nil && reply.GetRingHash() != q.GetRingHash() {
 		err = errOtherRing
 	}
 	if err != nil {
-		return nil, fmt.Errorf("compare blobs with %s: %w", share.node.ID, err)
+		return nil, fmt.Errorf("compare blobs with %s: %w", node.ID, err)
 	}
 	return reply, nil
 }
 
 // Compare tells a peer which hosted blobs this node has. The reply has a summary of the blobs that both nodes must
 // keep, and lists those of the peer's digests that are hosted here. When the two nodes use different rings, or this
-// node is about to change its own, the reply has neither.
+// node is about to change its own, the reply has neither. A request with anyRingHash gets the list on any ring, and no summary.
 //
 // Compare fails when the peer gives the ID of another node, when a digest is invalid, or when there are too many.
 func (s *server) Compare(ctx context.Context, q *copiespb.CompareRequest) (*copiespb.CompareReply, error) {
@@ -127,21 +145,28 @@ func (s *server) Compare(ctx context.Context, q *copiespb.CompareRequest) (*copi
 	hash := ringHash(s.r.farm.View(), s.r.catalog.ID())
 	l := s.r.repairer.layout.Load()
 	switch {
+	case q.GetRingHash() == anyRingHash(s.r.catalog.ID()):
+		return &copiespb.CompareReply{RingHash: q.GetRingHash(), Have: s.hostedAmong(digests)}, nil
 	case l == nil || l.ringHash() != hash: // the layout is about to change
 		return &copiespb.CompareReply{}, nil
 	case q.GetRingHash() != hash:
 		return &copiespb.CompareReply{RingHash: hash}, nil
 	}
-	reply := &copiespb.CompareReply{RingHash: hash, Shared: summary{}.proto()}
+	reply := &copiespb.CompareReply{RingHash: hash, Shared: summary{}.proto(), Have: s.hostedAmong(digests)}
 	if share := l.peers[q.GetNode()]; share != nil {
 		reply.Shared = share.summary.proto()
 	}
+	return reply, nil
+}
+
+// hostedAmong returns those of the digests that are hosted on this node, as they are sent.
+func (s *server) hostedAmong(digests []oci.Digest) (have []string) {
 	for _, d := range digests {
 		if s.r.local.hosted(d) {
-			reply.Have = append(reply.Have, d.String())
+			have = append(have, d.String())
 		}
 	}
-	return reply, nil
+	return have
 }
 
 // parseDigests parses the digests of a request. It fails with codes.InvalidArgument when one is invalid or there are more

@@ -7,6 +7,7 @@
 // In the background each node repairs what is missing: it compares its hosted blobs with those of the other replica nodes
 // and sends copies to nodes that lack them (repairer). After the ring has changed, a node may have blobs that belong on
 // other nodes. It keeps them until all replica nodes have them; then its copy becomes an ordinary cached blob.
+// A node gives up a copy only while the replica nodes use its ring. Repairs also go on while rings differ, after a delay.
 //
 // Collect removes blobs that no repository links. A blob that was pushed a short while ago always stays (usage).
 //

@@ -2,6 +2,7 @@ package copies
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -260,11 +261,12 @@ type testCatalog struct {
 	unlinked map[oci.Digest]bool
 	notes    map[oci.Digest][]byte
 	silent   bool               // the catalog does not answer
+	id       string             // "" means "catalog"
 	foreign  atomic.Bool        // the hosted blobs belong to another catalog
 	onLinked func([]oci.Digest) // called after an answer was made, and before it is received
 }
 
-func (c *testCatalog) ID() string { return "catalog" }
+func (c *testCatalog) ID() string { return cmp.Or(c.id, "catalog") }
 
 func (c *testCatalog) Accepted() bool { return !c.foreign.Load() }
 

@@ -64,8 +64,12 @@ func (s farmState) equal(o farmState) bool {
 // ringHash returns a number that two nodes have in common when they use the same ring and the same catalog. Without the
 // catalog, two farms that were connected by mistake would give up copies to each other.
 func ringHash(view *ring.View, catalog string) uint64 {
-	return view.Hash() ^ xxhash.Sum64String(catalog)
+	return view.Hash() ^ anyRingHash(catalog)
 }
+
+// anyRingHash returns a number that two nodes have in common when they use the same catalog. A request has it in place of
+// ringHash when the answer does not depend on the ring.
+func anyRingHash(catalog string) uint64 { return xxhash.Sum64String(catalog) }
 
 // ringHash returns the number by which other nodes recognize the ring and the catalog of l.
 func (l *layout) ringHash() uint64 { return ringHash(l.view, l.catalog) }

@@ -80,8 +80,9 @@ type repairer struct {
 type peerState struct {
 	ring     uint64 // the ring for which the fields below hold
 	next     time.Time
-	compared bool // found is complete for this ring
+	compared bool // found is complete for this ring, and the node uses it too; a demotion needs that
 	found    *comparison
+	differs  time.Time // when the rings began to differ, or the last compareAnyRing since; zero while they are equal
 	paused   time.Time // nothing is sent before this time: the node is full or does not answer
 }
 
@@ -171,9 +172,9 @@ func (r *repairer) compareDue(ctx context.Context, l *layout) (changed bool) {
 	var g errgroup.Group
 	g.SetLimit(maxComparisons)
 	for i, id := range due {
-		old := r.peers[id].found
+		p := r.peers[id]
 		g.Go(func() error {
-			found[i], errs[i] = r.client.compare(ctx, l, l.peers[id], old)
+			found[i], errs[i] = r.comparePeer(ctx, l, l.peers[id], p)
 			return nil
 		})
 	}
@@ -185,6 +186,26 @@ func (r *repairer) compareDue(ctx context.Context, l *layout) (changed bool) {
 		}
 	}
 	return changed
+}
+
+// comparePeer compares hosted blobs with the node in share, and updates p.differs. It fails like peerClient.compare.
+// While the rings differ, it returns a comparison together with errOtherRing, once in each Config.CompareEvery. That
+// comparison is good for repairs, but not for demotions.
+func (r *repairer) comparePeer(ctx context.Context, l *layout, share *peerShare, p *peerState) (*comparison, error) {
+	found, err := r.client.compare(ctx, l, share, p.found)
+	switch {
+	case err == nil:
+		p.differs = time.Time{}
+	case !errors.Is(err, errOtherRing):
+	case p.differs.IsZero():
+		// Wait first: a node that has just started may know few members, and would send them all its blobs.
+		p.differs = time.Now()
+	case time.Since(p.differs) >= r.cfg.CompareEvery:
+		// One member can keep the rings different for ever, by telling each node something else about itself.
+		p.differs = time.Now()
+		found, _ = r.client.compareAnyRing(ctx, l, share, p.found)
+	}
+	return found, err
 }
 
 // duePeers returns the IDs of the nodes whose next comparison is due. It adds missing entries to r.peers and deletes
@@ -208,7 +229,11 @@ func (r *repairer) duePeers(l *layout) (due []string) {
 			r.peers[id] = p
 		}
 		if p.ring != hash {
-			p.ring, p.compared, p.next = hash, false, now.Add(rand.N(spread))
+			p.ring, p.compared = hash, false
+			// Never postpone a comparison: a member can change the ring every second.
+			if soon := now.Add(rand.N(spread)); p.next.IsZero() || soon.Before(p.next) {
+				p.next = soon
+			}
 		}
 		if !now.Before(p.next) {
 			due = append(due, id)
@@ -217,15 +242,16 @@ func (r *repairer) duePeers(l *layout) (due []string) {
 	return due
 }
 
-// recordComparison stores the result of a comparison in p and sets the time of the next one. After an error the earlier
-// result stays; with errOtherRing it no longer counts as current. It reports whether the list of repairs must be
+// recordComparison stores the result of a comparison in p and sets the time of the next one. When found is nil, the earlier
+// result stays. With errOtherRing the node no longer counts as compared. It reports whether the list of repairs must be
 // planned again.
 func (r *repairer) recordComparison(p *peerState, found *comparison, err error) (changed bool) {
 	p.next = time.Now().Add(r.compareInterval(len(r.peers)))
 	switch {
 	case errors.Is(err, errOtherRing):
 		p.compared, p.next = false, time.Now().Add(min(otherRingWait, r.cfg.CompareEvery))
-		return false
+		p.found = cmp.Or(found, p.found)
+		return found != nil
 	case err != nil:
 		return false
 	}

@@ -283,24 +283,6 @@ func TestComparisonsAreLimitedInLargeFarms(t *testing.T) {
 	}
 }
 
-func TestNodesWithDifferentRingsDoNotRepair(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, 0, nil, nil)
-		all := f.build("a", "b", "c")
-		all["b"].see("b", "c")
-		f.put(data(1, 100), all["a"])
-		time.Sleep(10 * time.Minute)
-		if all["b"].Stats().Hosted != 0 || all["c"].Stats().Hosted != 1 {
-			t.Errorf("b has %d blobs, c %d; want 0 on the one that goes by another ring", all["b"].Stats().Hosted, all["c"].Stats().Hosted)
-		}
-		all["b"].see("a", "b", "c")
-		time.Sleep(time.Minute)
-		if all["b"].Stats().Hosted != 1 {
-			t.Error("b has not the blob once the rings agree")
-		}
-	})
-}
-
 func TestUnlinkedBlobsAreNotRepaired(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, nil, nil)

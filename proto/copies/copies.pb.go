@@ -387,7 +387,7 @@ func (x *AddNotesReply) GetAbsent() []string {
 type CompareRequest struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Node          string                  `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                           // ID of the sender
-	RingHash      uint64                  `protobuf:"fixed64,2,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"` // nodes can only compare while they use the same ring
+	RingHash      uint64                  `protobuf:"fixed64,2,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"` // of ring and catalog; with that of the catalog alone, the reply has no summary
 	Shared        *CompareRequest_Summary `protobuf:"bytes,3,opt,name=shared,proto3" json:"shared,omitempty"`                       // the sender's blobs that belong on both nodes
 	Digests       []string                `protobuf:"bytes,4,rep,name=digests,proto3" json:"digests,omitempty"`                     // blobs to look for
 	unknownFields protoimpl.UnknownFields
