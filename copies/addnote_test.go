@@ -32,18 +32,26 @@ func TestANoteReachesTheAdditionalReplicaOnATrustedNode(t *testing.T) {
 	})
 }
 
+// sendWithoutQuorum returns a farm without a quorum, its trusted node, and a blob that mallory has sent to that node.
+// The catalog has the note "old" for the blob.
+func sendWithoutQuorum(t *testing.T) (*farm, *node, oci.Digest) {
+	t.Helper()
+	f := newFarm(t, 0, nil, nil)
+	a := f.build("a", "mallory")["a"]
+	f.setRing("a")
+	f.distrust("mallory")
+	raw := data(1, 100)
+	d := oci.FromBytes(oci.SHA256, raw)
+	f.catalog.setSilent(true)
+	f.catalog.setNote(d, "old")
+	f.send(t, "a", raw)
+	return f, a, d
+}
+
 // The image was deleted and collected. The only voter that answers has missed that, and still has its note.
 func TestAMemberGetsNoTrustedNoteForItsBlobWithoutAQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, 0, nil, nil)
-		a := f.build("a", "mallory")["a"]
-		f.setRing("a")
-		f.distrust("mallory")
-		raw := data(1, 100)
-		d := oci.FromBytes(oci.SHA256, raw)
-		f.catalog.setSilent(true)
-		f.catalog.setNote(d, "old")
-		f.send(t, "a", raw)
+		f, a, d := sendWithoutQuorum(t)
 		q := &copiespb.AddNotesRequest{Items: []*copiespb.AddNotesRequest_Item{{Digest: d.String(), Note: []byte("claim")}}}
 		if _, err := f.attacker("a").AddNotes(t.Context(), q); err != nil {
 			t.Fatal(err)
@@ -63,15 +71,7 @@ func TestAMemberGetsNoTrustedNoteForItsBlobWithoutAQuorum(t *testing.T) {
 // A node knows only in memory which blobs a member has brought.
 func TestAfterARestartABlobOfAMemberGetsItsNoteWithoutAQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, 0, nil, nil)
-		a := f.build("a", "mallory")["a"]
-		f.setRing("a")
-		f.distrust("mallory")
-		raw := data(1, 100)
-		d := oci.FromBytes(oci.SHA256, raw)
-		f.catalog.setSilent(true)
-		f.catalog.setNote(d, "old")
-		f.send(t, "a", raw)
+		_, a, d := sendWithoutQuorum(t)
 		a.stop()
 		a = a.restart()
 		time.Sleep(2 * firstNotesRefresh)
