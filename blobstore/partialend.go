@@ -117,7 +117,7 @@ func (p *Partial) keepForLater(last partialState) {
 // another way. DiscardPartials fails when a file cannot be deleted; it still tries all others.
 func (ps *partials) DiscardPartials() error {
 	ps.mu.Lock()
-	ps.doubts = time.Now().Add(discardLateFor)
+	ps.discardUntil = time.Now().Add(discardLateFor)
 	digests := slices.AppendSeq(slices.Collect(maps.Keys(ps.open)), maps.Keys(ps.closed))
 	ps.mu.Unlock()
 	var errs []error
@@ -136,7 +136,7 @@ const discardLateFor = 10 * time.Minute
 // nothing. Call it when another node has sent the piece list. It fails when a file cannot be deleted.
 func (ps *partials) DiscardLatePartial(d oci.Digest) error {
 	ps.mu.RLock()
-	late := time.Now().Before(ps.doubts)
+	late := time.Now().Before(ps.discardUntil)
 	ps.mu.RUnlock()
 	if !late {
 		return nil
