@@ -71,10 +71,13 @@ func TestAMissingTagClosesASharedRepositoryThatIsNotKnownYetOnlyForSomeTime(t *t
 	inFarm(t, 1, withSharedRepositories, func(f *farm) {
 		f.put(privateRepo, "latest", "shared")
 		f.check("a missing tag", f.allow(0, "", privateRepo, oci.Reference{Tag: "missing"}), oci.ErrUnauthorized)
-		time.Sleep(tagTTL + time.Second)
-		_ = f.allow(0, "", privateRepo, latest) // renews the answer in the background
+		time.Sleep(tagTTL - time.Second)
+		f.check("an existing tag within tag_ttl", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
+		time.Sleep(2 * time.Second)
+		// This request renews the answer in the background.
+		f.check("the first request after tag_ttl", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
 		time.Sleep(time.Second)
-		f.check("an existing tag", f.allow(0, "", privateRepo, latest), nil)
+		f.check("the second request after tag_ttl", f.allow(0, "", privateRepo, latest), nil)
 	})
 }
 
