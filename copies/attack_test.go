@@ -1110,3 +1110,34 @@ func TestTinyNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
 		}
 	})
 }
+
+// A silentMember sends no recovery notes, and never ends the call.
+type silentMember struct{ impostor }
+
+func (silentMember) ListNotes(_ *copiespb.ListNotesRequest, s grpc.ServerStreamingServer[copiespb.ListNotesReply]) error {
+	<-s.Context().Done()
+	return s.Context().Err()
+}
+
+// The silent members are called before the honest node n2.
+func TestFewerThan17SilentMembersBlockNoRecovery(t *testing.T) {
+	const changeTimeout = 10 * time.Minute // as in package adminapi
+	for silent, blocked := range map[int]bool{16: false, 17: true} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFarm(t, 2, nil, nil)
+			for i := range silent {
+				id := fmt.Sprint("mallory", i)
+				f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, silentMember{}) })
+				f.distrust(id)
+			}
+			began := time.Now()
+			_, answered, err := f.nodes[0].ManifestNotes(t.Context())
+			if took := time.Since(began); (took >= changeTimeout) != blocked {
+				t.Errorf("with %d silent members, ManifestNotes takes %v; want %v or more: %t", silent, took, changeTimeout, blocked)
+			}
+			if failed := len(NodeErrors(err)); failed != silent || !slices.Contains(answered, "n2") {
+				t.Errorf("ManifestNotes has answers of %v and %d errors; want n2 and %d errors", answered, failed, silent)
+			}
+		})
+	}
+}
