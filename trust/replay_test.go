@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -153,6 +154,86 @@ func TestAMemberCannotMakeAnotherOneLookNew(t *testing.T) {
 		report, err := a.Revoke(t.Context(), "stolen")
 		if err != nil || slices.ContainsFunc(report.Invited, func(n InvitedNode) bool { return !n.Joined.Before(stolenAt) }) {
 			t.Errorf("Revoke() lists %v, %v; want no node that has joined since %v", report.Invited, err, stolenAt)
+		}
+	})
+}
+
+// joinedSince revokes a node, and returns the IDs of the listed nodes that have joined since a time. p2pctl node revoke
+// --joined-since revokes these next.
+func (n *virtualNode) joinedSince(revoked string, since time.Time) (ids []string) {
+	n.farm.t.Helper()
+	report, err := n.Revoke(n.farm.t.Context(), revoked)
+	if err != nil {
+		n.farm.t.Fatal(err)
+	}
+	for _, invited := range report.Invited {
+		if !invited.Joined.Before(since) {
+			ids = append(ids, invited.ID)
+		}
+	}
+	return ids
+}
+
+// The attacker has seen only the request of "seen". The member "sibling" has joined with the same token as "seen".
+func TestAStolenTokenMakesARevocationListANewMemberWhoseRequestWasSeen(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		stolen, honest := farm.token(a, 2), farm.token(a, 3)
+		farm.recordedJoin("stolen", stolen)
+		farm.recordedJoin("older", honest)
+		time.Sleep(time.Minute)
+		since := time.Now()
+		_, seen := farm.recordedJoin("seen", honest)
+		farm.recordedJoin("sibling", honest)
+		farm.recordedJoin("unrelated", farm.token(a, 1))
+		if _, err := a.issuer.forward(t.Context(), joinRequest(stolen, seen.GetJoin().GetCsr()), ""); err != nil {
+			t.Fatal(err)
+		}
+		if got := a.joinedSince("stolen", since); !slices.Equal(got, []string{"seen"}) {
+			t.Errorf("Revoke(stolen) lists %v as new; want seen", got)
+		}
+		if got := a.joinedSince("seen", since); !slices.Equal(got, []string{"sibling"}) {
+			t.Errorf("Revoke(seen) lists %v as new; want sibling", got)
+		}
+	})
+}
+
+// Both members have joined long before the theft. The attacker uses its token only for "seen".
+func TestAMemberWhoseKeyWasLostCountsAsJoinedWhenTheNewCatalogStoresIt(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		if err := a.SetTrustedPlaces(t.Context(), 0); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		catalog := farm.backup()
+		for _, id := range []string{"seen", "unseen"} {
+			if err := farm.open(id).Join(t.Context(), farm.token(a, 1), []string{"a"}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		farm.restore(catalog, "a")
+		a.NoteNewCatalog()
+		time.Sleep(time.Hour)
+
+		since, token := time.Now(), farm.token(a, 2)
+		farm.recordedJoin("stolen", token)
+		seen := farm.open("seen")
+		seen.start()
+		farm.open("unseen").start()
+		time.Sleep(time.Second)
+		if joined, err := a.JoinedNodes(t.Context()); err != nil || !slices.Contains(joined, "seen") || !slices.Contains(joined, "unseen") {
+			t.Fatalf("JoinedNodes() = %v, %v; want both members", joined, err)
+		}
+		csr, err := seen.request()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := a.issuer.forward(t.Context(), joinRequest(token, csr), ""); err != nil {
+			t.Fatal(err)
+		}
+		if got := a.joinedSince("stolen", since); !slices.Equal(got, []string{"seen"}) {
+			t.Errorf("Revoke(stolen) lists %v as new; want seen", got)
 		}
 	})
 }
