@@ -22,6 +22,11 @@ func OpenFaulty(cfg Config, log *slog.Logger, fault func(op, name string) error)
 	return open(cfg, log, faultyDisk{fault: fault})
 }
 
+// OpenOn opens a store that uses calls for its disk.
+func OpenOn(cfg Config, log *slog.Logger, calls disk.Syscalls) (*Store, error) {
+	return open(cfg, log, calls)
+}
+
 func (d faultyDisk) Open(root *os.Root, name string, flag int) (*os.File, error) {
 	op := "open"
 	if flag&os.O_CREATE != 0 {

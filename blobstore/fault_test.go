@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"os"
+	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/blobstore/blobstoretest"
+	"github.com/pullonce/pullonce/blobstore/disk"
 	"github.com/pullonce/pullonce/oci"
 	"github.com/pullonce/pullonce/piece"
 )
@@ -350,5 +352,59 @@ func TestAPieceOfAnotherNodeIsNoRangeOfTheUpstreamAfterADiskError(t *testing.T) 
 			t.Errorf("after a failed %s, ReadUnchecked(0) = %q, %v; want %q or nothing", op, got, err, want)
 		}
 		p.Close()
+	}
+}
+
+// A vanishingDir moves the directory of partial blobs to "moved" after it gets a new state file. A sync of that directory then fails.
+type vanishingDir struct {
+	disk.Kernel
+	armed atomic.Bool
+}
+
+func (d *vanishingDir) Rename(root *os.Root, from, to string) error {
+	if err := d.Kernel.Rename(root, from, to); err != nil || !d.armed.CompareAndSwap(true, false) {
+		return err
+	}
+	return root.Rename(filepath.Dir(to), "moved")
+}
+
+// Until the directory is synced, a power cut can bring back the old state file, which lists the range.
+func TestAPieceOfAnotherNodeReplacesARangeOnlyAfterTheDirectoryIsSynced(t *testing.T) {
+	forged := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
+	theirs := blobstoretest.List(t, forged)
+	l, err := piece.FromHeader(theirs.Header())
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir, calls := t.TempDir(), &vanishingDir{}
+	s, err := blobstore.OpenOn(blobstore.Default(dir), quiet(t), calls)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = s.Close() }()
+	p, err := s.OpenPartial(l)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := []byte("upstream")
+	if err := p.WriteUnchecked(0, want); err != nil {
+		t.Fatal(err)
+	}
+	p.Close()
+	if p, err = s.FindPartial(l.Digest()); err != nil {
+		t.Fatal(err)
+	}
+	defer p.Close()
+
+	calls.armed.Store(true)
+	if err := errors.Join(p.List().Extend(1, theirs.Midstates(1)), p.WritePiece(0, blobstoretest.Piece(l, forged, 0))); err != nil {
+		t.Fatal(err)
+	}
+	files, _ := filepath.Glob(filepath.Join(dir, "moved", "*.data"))
+	if len(files) != 1 {
+		t.Fatalf("the moved directory has the data files %v; want one", files)
+	}
+	if got, err := os.ReadFile(files[0]); err != nil || !bytes.HasPrefix(got, want) {
+		t.Errorf("the data file begins with %.8q, %v; want %q", got, err, want)
 	}
 }
