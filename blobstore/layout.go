@@ -24,6 +24,7 @@ const (
 	listBucket   = "lists.2"   // digest to complete piece list
 	recordBucket = "records.2" // record kind, NUL, key to record
 	claimBucket  = "claims.1"  // the same key to the claimant of the record
+	evictBucket  = "evicted.1" // record kind to a record without a value, see EvictedUntil
 )
 
 func blobDir(d oci.Digest) string      { return path.Join(blobsDir, d.Algorithm(), d.Hex()[:2]) }

@@ -36,6 +36,7 @@ type records struct {
 	known map[string]recordInfo // by kind, NUL, key
 	// farm has the records that Farm has claimed, and others has the rest. A full pool deletes only its own records.
 	farm, others recordPool
+	evicted      map[string]int64 // by kind, in Unix nanoseconds; see EvictedUntil
 }
 
 type recordInfo struct {
@@ -53,7 +54,11 @@ type recordPool struct {
 // loadRecords returns the records that an earlier process has left in the index. limit is the number of records to
 // keep in each pool, and maxBytes their size.
 func loadRecords(x *index.Index, limit int, maxBytes int64) *records {
-	r := &records{index: x, max: limit, maxBytes: maxBytes, known: make(map[string]recordInfo)}
+	r := &records{index: x, max: limit, maxBytes: maxBytes, known: make(map[string]recordInfo), evicted: make(map[string]int64)}
+	_ = x.Each(evictBucket, func(kind string, raw []byte) {
+		info, _, _ := parseRecord(raw)
+		r.evicted[kind] = info.stored
+	})
 	claimants := map[string]string{}
 	_ = x.Each(claimBucket, func(name string, raw []byte) { claimants[name] = string(raw) })
 	_ = x.Each(recordBucket, func(name string, raw []byte) { // without an index there are none
@@ -168,6 +173,14 @@ func (r *records) Record(kind, key string) (value []byte, stored time.Time, err 
 	return nil, time.Time{}, fmt.Errorf("record %s %q: %w", kind, key, oci.ErrNotFound)
 }
 
+// EvictedUntil returns when the latest claimed record of a kind was stored that was deleted to make room. A missing record may have
+// existed until then. The result is the Unix epoch if there was none. It survives a restart.
+func (r *records) EvictedUntil(kind string) time.Time {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return time.Unix(0, r.evicted[kind])
+}
+
 // RecordKeys returns the keys of all records of a kind, in any order. Some of them may have expired.
 func (r *records) RecordKeys(kind string) []string {
 	r.mu.Lock()
@@ -275,6 +288,11 @@ func (r *records) shrink(pool *recordPool) {
 	for _, name := range r.evictionOrder(pool) {
 		if pool.records <= r.max*9/10 && pool.bytes <= r.maxBytes*9/10 {
 			return
+		}
+		kind, _, _ := strings.Cut(name, "\x00")
+		if info := r.known[name]; info.claimant != "" && info.stored > r.evicted[kind] {
+			r.evicted[kind] = info.stored
+			r.index.Put(evictBucket, kind, marshalRecord(info, nil))
 		}
 		r.remove(name)
 	}

@@ -146,7 +146,7 @@ func digestOf(target access.Target) oci.Digest {
 // owner's error. It fails with oci.ErrUnavailable when nobody answers, and when the owner's last known digest of a tag is outdated.
 //
 // askVisibility asks the upstream itself if the owner's answer opens repo, and this node has a later answer that closes it.
-// When the upstream does not have the target, askVisibility returns Hidden and caches nothing: many registries answer "not found"
+// When the upstream does not have the target, askVisibility returns Hidden and caches no visibility: many registries answer "not found"
 // instead of refusing.
 func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target access.Target) (visibility, error) {
 	q := questionAbout(tracker.GetVisibility, repo, target)
@@ -161,6 +161,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 		}
 	}
 	if isMissing(err) {
+		m.noteMissing(repo, target)
 		return visibility{Kind: tracker.Hidden, At: time.Now()}, nil
 	}
 	if err != nil {
@@ -294,10 +295,9 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 	}
 	switch {
 	case target.Manifest.Tag != "":
-		key := newTagKey(repo, target.Manifest.Tag, target.Accept)
-		t, err := m.fetchTag(ctx, anonymous, c, key)
-		if isMissing(err) && m.upstreams.visibilities.isPublic(repo) {
-			m.tags.setMissing(key)
+		t, err := m.fetchTag(ctx, anonymous, c, newTagKey(repo, target.Manifest.Tag, target.Accept))
+		if isMissing(err) {
+			m.noteMissing(repo, target)
 		}
 		return t, err
 	case !target.Manifest.Digest.IsZero():
@@ -316,6 +316,14 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 	}
 	_, err := m.fetchPage(ctx, localReader(repo), tagsOf(repo), anonymously)
 	return resolvedTag{}, err
+}
+
+// noteMissing caches that a tag does not exist, after the upstream has said so to an anonymous request. It does nothing for other
+// targets. It also does nothing if repo is known to need a credential: the upstream may hide the tag.
+func (m *Mirror) noteMissing(repo oci.Repository, target access.Target) {
+	if v, _, known := m.upstreams.visibilities.get(repo); target.Manifest.Tag != "" && (!known || v.public()) {
+		m.tags.setMissing(newTagKey(repo, target.Manifest.Tag, target.Accept))
+	}
 }
 
 // probeAsFarm returns the upstream's error unless the farm's credential can read the target in repo, a shared repository. For a tag, it
@@ -347,7 +355,7 @@ func probe(ctx context.Context, c *upstream.Client, repo oci.Repository, target 
 }
 
 // lastVisibility returns the last known visibility of repo, for use while the upstream does not answer. cause is the
-// error of the failed request. Unless this node knows that repo is closed, it asks all trusted nodes; see learnLastVisibility.
+// error of the failed request. If this node knows no visibility, or only "public", it asks all trusted nodes; see learnLastVisibility.
 // lastVisibility fails with cause when no node knows a visibility, and when cause is an answer of the upstream. It also fails as
 // checkLastVisibility does, unless checkShared allows the target.
 //
@@ -358,7 +366,7 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 		return visibility{}, cause
 	}
 	v, _, known := m.upstreams.visibilities.getFor(repo, target)
-	if !known || m.upstreams.isOpen(repo, v) {
+	if !known || v.public() { // a missing tag can close a shared repository on one node, and that must not spread
 		m.learnLastVisibility(ctx, repo)
 		if v, _, known = m.upstreams.visibilities.getFor(repo, target); !known {
 			return m.lastListVisibility(ctx, repo, target, cause)
@@ -398,6 +406,9 @@ func (m *Mirror) learnLastVisibility(ctx context.Context, repo oci.Repository) {
 		other.At = asked.Add(-a.VisibilityAge)
 		if other.Kind == tracker.UnknownVisibility || known && !m.upstreams.closes(repo, other, own) {
 			continue
+		}
+		if m.upstreams.isOpen(repo, other) && !other.At.After(m.store.EvictedUntil(visibilityRecord)) {
+			continue // this node may have evicted a later refusal
 		}
 		if best.Kind == tracker.UnknownVisibility || best.public() && (!other.public() || other.At.After(best.At)) || m.upstreams.closes(repo, other, best) {
 			best = other

@@ -99,7 +99,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answ
 	return m.answerFromUpstream(ctx, q)
 }
 
-// claimAnswers notes that the sender of q needs the cached answers to it: the repository's visibility, and the tag or the list. A
+// claimAnswers notes that the sender of q needs the cached answers to it: the repository's visibility, and the tag, list or link. A
 // flood of other questions then does not evict them. Otherwise an outage could bring back the earlier answers of other nodes.
 // Do not call it for a question that an ordinary member can make another node ask.
 func (m *Mirror) claimAnswers(q tracker.Question) {
@@ -110,6 +110,8 @@ func (m *Mirror) claimAnswers(q tracker.Question) {
 		m.store.ClaimRecord(listRecord, listKey(q), claimant)
 	case q.Reference.Tag != "":
 		m.tags.cache.claim(newTagKey(q.Repository, q.Reference.Tag, q.Accept), claimant)
+	case !q.Reference.Digest.IsZero():
+		m.store.ClaimRecord(linkRecord, link{q.Repository, q.Reference.Digest}.String(), claimant)
 	}
 }
 

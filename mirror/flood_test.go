@@ -20,19 +20,23 @@ func (f *farm) askAs(member string, node int, q tracker.Question) (tracker.Answe
 	return f.mirrors[node].Document(f.t.Context(), q)
 }
 
-// flood makes the first node cache more tags, lists and visibilities for mallory than it can keep.
-func (f *farm) flood() {
+// flood makes the first node cache more tags, lists and visibilities than it can keep. Each of the members asks for all of them.
+func (f *farm) flood(members ...string) {
 	for n := range maxRecords {
 		name := fmt.Sprint("flood", n)
-		time.Sleep(time.Second) // for her rate limit
+		time.Sleep(time.Second) // for their rate limits
 		f.put(publicRepo, name, "")
-		_, err := f.askAs("mallory", 0, tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: oci.Reference{Tag: name}})
-		f.check("a question for a tag", err, nil)
-		_, err = f.askAs("mallory", 0, tracker.Question{Kind: tracker.ListTags, Repository: publicRepo, N: 1, Last: name})
-		f.check("a question for a list", err, nil)
 		f.registry.SetReaders(name, "alice")
-		_, err = f.askAs("mallory", 0, tracker.Question{Kind: tracker.GetVisibility, Repository: oci.Repository{Upstream: publicRepo.Upstream, Path: name}, Reference: latest})
-		f.check("a question for a visibility", err, nil)
+		for _, q := range []tracker.Question{
+			{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: oci.Reference{Tag: name}},
+			{Kind: tracker.ListTags, Repository: publicRepo, N: 1, Last: name},
+			{Kind: tracker.GetVisibility, Repository: oci.Repository{Upstream: publicRepo.Upstream, Path: name}, Reference: latest},
+		} {
+			for _, member := range members {
+				_, err := f.askAs(member, 0, q)
+				f.check("a question of the flood", err, nil)
+			}
+		}
 	}
 	f.mirrors[0].EvictFromMemory()
 }
@@ -74,7 +78,7 @@ func TestAFloodOfQuestionsBringsNoEarlierDigestBack(t *testing.T) {
 				}
 				askOwner(f)
 
-				f.flood()
+				f.flood("mallory")
 				f.useUpRateLimit()
 				if got, err := f.askAs("dave", 0, q); got.Digest != want {
 					f.t.Errorf("%s has asked, deleted %t: the tag at the limit = %s, %v; want %q", who, deleted, got.Digest, err, want)
@@ -96,7 +100,7 @@ func TestAFloodOfQuestionsBringsNoEarlierListBack(t *testing.T) {
 		f.check("the question of mallory", err, nil)
 		f.put(publicRepo, "added", "")
 		check("before the flood")
-		f.flood()
+		f.flood("mallory")
 		f.useUpRateLimit()
 		check("at the limit")
 	})
@@ -118,7 +122,7 @@ func TestAFloodOfQuestionsOpensNoFormerlyPublicContent(t *testing.T) {
 	inFarm(t, 2, nil, func(f *farm) {
 		old := f.afterItBecamePrivate(1)
 		f.checkClosed(0, old)
-		f.flood()
+		f.flood("mallory")
 		f.useUpRateLimit()
 		f.checkClosed(0, old)
 	})
@@ -150,4 +154,61 @@ func TestAnOwnersOldAnswerOpensNoFormerlyPublicContent(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Mallory asks for the sizes of the blobs in her own repository. The node restarts before the outage.
+func TestAFloodOfQuestionsEvictsNoLinkThatTheFarmNeeds(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		stat := func(repo oci.Repository, content string) tracker.Question {
+			_, err := f.registry.PutBlob(repo.Path, []byte(content))
+			f.check("PutBlob", err, nil)
+			return tracker.Question{Kind: tracker.StatBlob, Repository: repo, Reference: oci.Reference{Digest: oci.FromBytes(oci.SHA256, []byte(content))}}
+		}
+		needed := stat(publicRepo, "layer")
+		for _, member := range []string{"carol", "dave", ""} {
+			_, err := f.askAs(member, 0, needed)
+			f.check("a question for the layer", err, nil)
+		}
+		for n := range maxRecords {
+			time.Sleep(time.Second) // for her rate limit
+			_, err := f.askAs("mallory", 0, stat(oci.Repository{Upstream: publicRepo.Upstream, Path: "mallory/app"}, fmt.Sprint(n)))
+			f.check("a question of mallory", err, nil)
+		}
+		f.runStore(0)
+		node := f.crash(0)
+		f.revoked.Store(true) // the former process answers nothing
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		_, err := f.askAs("", node, needed)
+		f.check("the layer in an outage", err, nil)
+	})
+}
+
+// Mallory has added a second member with her join token, so her questions count as those of the farm. A client of the node can do the same.
+func TestANodeThatHasEvictedAnswersTakesNoEarlierOnesFromOthers(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		list := tracker.Question{Kind: tracker.ListTags, Repository: publicRepo}
+		f.put(publicRepo, "latest", "old")
+		f.cacheForMallory(1)
+		_, err := f.askAs("mallory", 1, list)
+		f.check("her question for the list", err, nil)
+		formerlyPublic := f.afterItBecamePrivate(1)
+		f.put(publicRepo, "latest", "new")
+		_, err = f.pull(0, "", publicRepo, latest)
+		f.check("a pull after the move", err, nil)
+		_, err = f.askAs("", 0, list)
+		f.check("the later list", err, nil)
+		f.checkClosed(0, formerlyPublic)
+
+		f.flood("mallory", "trudy")
+		f.runStore(0)
+		node := f.crash(0)
+		f.revoked.Store(true) // the former process answers nothing
+		f.useUpRateLimit()
+		f.checkClosed(node, formerlyPublic)
+		for _, q := range []tracker.Question{list, {Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest}} {
+			if a, err := f.askAs("", node, q); err == nil {
+				t.Errorf("question of kind %d at the limit = %s %s; want an error", q.Kind, a.Digest, a.Body)
+			}
+		}
+	})
 }

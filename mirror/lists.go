@@ -135,19 +135,23 @@ func (m *Mirror) fetchPage(ctx context.Context, r transfer.Reader, q tracker.Que
 	return p, nil
 }
 
-// lastPage returns the last cached page, marked as stale, for use while the upstream does not answer. It asks all other
-// trusted nodes if this one has none. cause is the error of the failed request. lastPage returns cause when no node has the
-// page, and when cause is an answer of the upstream, such as "not found".
+// lastPage returns the latest page that this node or a trusted one has cached, marked as stale, for use while the upstream does not
+// answer. cause is the error of the failed request. lastPage returns cause when no node has the page, and when cause is an answer of
+// the upstream, such as "not found".
 func (m *Mirror) lastPage(ctx context.Context, q tracker.Question, cause error) (tracker.Answer, error) {
 	if !isUnreachable(cause) {
 		return tracker.Answer{}, cause
 	}
 	p, known := m.cachedPage(listKey(q))
 	a := p.answer(true)
+	if !known { // this node may have evicted a later page
+		p.At = m.store.EvictedUntil(listRecord)
+	}
+	if other, ok := newest(m.owners.AskMembers(ctx, q)); ok && other.Age < age(p.At) {
+		a, known = other, true
+	}
 	if !known {
-		if a, known = newest(m.owners.AskMembers(ctx, q)); !known {
-			return tracker.Answer{}, cause
-		}
+		return tracker.Answer{}, cause
 	}
 	m.metrics.staleAnswers.Inc()
 	return a, nil

@@ -163,7 +163,7 @@ func (c *tagCache) isOutdated(key tagKey, t resolvedTag) bool {
 	return t.stale && own.At.After(t.At) && own.Descriptor.Digest != t.Descriptor.Digest
 }
 
-// set caches an answer for a tag in memory and on disk. A stale answer stays in memory only, because it repeats the one on disk. set
+// set caches an answer for a tag in memory and on disk. A stale answer goes to disk only if it has another digest. set
 // ignores an outdated answer; see isOutdated. When the tag has moved, older answers for other classes of clients expire. Otherwise a
 // host would pull two versions in turn.
 func (c *tagCache) set(key tagKey, t resolvedTag) {
@@ -175,6 +175,9 @@ func (c *tagCache) set(key tagKey, t resolvedTag) {
 		t.received = time.Now()
 	}
 	if c.cache.set(key, t); t.stale {
+		if t.Expired = true; before.Descriptor.Digest != t.Descriptor.Digest {
+			c.cache.write(key, t)
+		}
 		return
 	}
 	if c.cache.write(key, t); before.Descriptor.Digest == t.Descriptor.Digest {
@@ -289,16 +292,21 @@ func (m *Mirror) fetchTag(ctx context.Context, who identity, c *upstream.Client,
 
 // learnLastTag caches the latest digest that any trusted node knows for a tag, if it is newer than this node's own. It may record a
 // private read; see notePrivateRead. cause is the error of the failed request to the upstream. learnLastTag does nothing when cause is
-// an answer, such as "not found", or when staleTag has cached the tag since the last answer.
+// an answer, such as "not found", or within retryTagAfter of staleTag.
 func (m *Mirror) learnLastTag(ctx context.Context, key tagKey, cause error) {
-	if last, known := m.tags.get(key); isUnreachable(cause) && (!known || !last.stale) {
-		asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
-		if a, ok := newest(m.owners.AskMembers(ctx, key.question())); ok {
-			if other := resolvedIn(a, asked); !known || other.At.After(last.At) {
-				other.stale, other.until, other.Expired = false, time.Time{}, true
-				m.notePrivateRead(key.repo, a, cause)
-				m.tags.set(key, other)
-			}
+	last, known := m.tags.get(key)
+	if !isUnreachable(cause) || last.stale && last.fresh() {
+		return
+	}
+	if !known { // this node may have evicted a later answer
+		last.At = m.store.EvictedUntil(tagRecord)
+	}
+	asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
+	if a, ok := newest(m.owners.AskMembers(ctx, key.question())); ok {
+		if other := resolvedIn(a, asked); other.At.After(last.At) {
+			other.stale, other.until, other.Expired = false, time.Time{}, true
+			m.notePrivateRead(key.repo, a, cause)
+			m.tags.set(key, other)
 		}
 	}
 }
