@@ -169,7 +169,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "hosted.min_copies", field: intField(&n.Copies.MinCopies, 1, 16),
-			Help: "Number of nodes that must have a pushed blob before the push succeeds, while fewer than hosted.copies nodes are up. The default is 1 if hosted.copies is 1. A farm of one node needs only one copy. It must be the same on all nodes.",
+			Help: "Number of nodes that must have a pushed blob before the push succeeds, while fewer than hosted.copies nodes are up. Repairs keep as many replicas on trusted nodes. The default is 1 if hosted.copies is 1. A farm of one node needs only one copy. It must be the same on all nodes.",
 		},
 		{
 			Path: "hosted.max_size", field: shareField(&s.hostedMax),

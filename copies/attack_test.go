@@ -826,7 +826,7 @@ func (c ringChanger) Offer(ctx context.Context, q *copiespb.OfferRequest) (*copi
 // Mallory leaves the ring so that a repair stays in the queue. During a demotion it comes back, and gossips that it is down.
 func TestAMemberThatLeavesDuringADemotionCrashesNoNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, 0, func(c *Config) { c.Copies = 2 }, nil)
+		f := newFarm(t, 0, func(c *Config) { c.Copies, c.MinCopies = 2, 1 }, nil)
 		a, b, mallory := f.open("a", tempDir(t)), f.open("b", tempDir(t)), f.open("mallory", tempDir(t))
 		f.distrust("mallory")
 		f.setRing("a", "b", "mallory")

@@ -24,6 +24,8 @@ const (
 	// relistAfter is the number of comparisons after which digests are exchanged again although both summaries are still
 	// different in the same way.
 	relistAfter = 10
+	// relistEqualAfter is that number for equal summaries. A member can send blobs that make different sets look equal.
+	relistEqualAfter = 60
 )
 
 // errOtherRing means that two nodes cannot compare their summaries, because they use different rings or catalogs.
@@ -43,13 +45,13 @@ type missingCopy struct {
 }
 
 // compare finds out which of this node's blobs the node in share does not have but should. When the summaries of both
-// nodes are equal, it sends no digests. old is the last comparison with that node, or nil. It fails with errOtherRing
+// nodes are equal, it sends digests only after relistEqualAfter comparisons. old is the last comparison with that node, or nil. It fails with errOtherRing
 // when the node uses another ring, and with another error when the node does not answer within compareTimeout.
 func (c *peerClient) compare(ctx context.Context, l *layout, share *peerShare, old *comparison) (*comparison, error) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
 	if old == nil {
-		old = &comparison{}
+		old = &comparison{listed: time.Now()}
 	}
 	reply, err := c.askCompare(ctx, share.node, &copiespb.CompareRequest{RingHash: l.ringHash(), Shared: share.summary.proto()})
 	if err != nil {
@@ -60,7 +62,8 @@ func (c *peerClient) compare(ctx context.Context, l *layout, share *peerShare, o
 	}
 	unknown := l.digests(share.others)
 	switch {
-	case found.own == found.theirs:
+	case found.own == found.theirs && time.Since(old.listed) < relistEqualAfter*c.cfg.CompareEvery:
+		found.listed = old.listed
 	case found.own == old.own && found.theirs == old.theirs && time.Since(old.listed) < relistAfter*c.cfg.CompareEvery:
 		found.listed = old.listed
 		for d, m := range old.missing {

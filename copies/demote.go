@@ -74,7 +74,9 @@ func (r *repairer) demotable(l *layout, unusedSince time.Time) map[oci.Digest][]
 		return out
 	}
 	for _, p := range l.partitions {
-		if p.isReplica || !p.complete() || !r.allCompared(p.nodes) || !r.trusted.suffice(p.replicas, r.cfg.Copies) {
+		// Fewer than Config.Copies nodes are never enough: gossip may have removed the others from the ring by mistake.
+		enough := len(p.replicas) >= r.cfg.Copies && r.trusted.count(p.replicas) > 0
+		if p.isReplica || !enough || !p.complete() || !r.allCompared(p.nodes) {
 			continue
 		}
 		for _, b := range p.blobs {

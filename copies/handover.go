@@ -79,7 +79,7 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 // node takes it, it delivers it until enoughOrdinary members have it. It returns nil when the farm has no further node. It fails
 // with the errors of the deliveries when these have left too few confirmations.
 func (p *replication) addBelievedCopy(ctx context.Context) error {
-	for !p.r.trusted.suffice(idsOf(p.holders), 1) {
+	for p.r.trusted.count(idsOf(p.holders)) == 0 {
 		next := p.r.replicasAmong(p.digest, 1, func(id string) bool { return !p.tried[id] && p.r.trusted(id) })
 		if len(next) == 0 {
 			if len(p.holders) >= enoughOrdinary {
@@ -125,7 +125,7 @@ func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest)
 	lacking := make(map[oci.Digest]bool)
 	for _, d := range digests {
 		nodes := r.replicas(d, r.cfg.Copies)
-		if !r.trusted.suffice(idsOf(nodes), 1) {
+		if r.trusted.count(idsOf(nodes)) == 0 {
 			trusted := r.replicasAmong(d, 1, r.trusted)
 			lacking[d] = len(trusted) == 0 && len(nodes) < enoughOrdinary
 			nodes = append(nodes, trusted...)

@@ -72,7 +72,8 @@ func newIncomingLimit(limit int) *incomingLimit {
 func (l *incomingLimit) begin(b incomingBlob) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	limit, used, patient, own := l.limit, 0, 0, 0
+	var used, own, patient, ownPatient int
+	limit := l.limit
 	if b.class == smallBlob {
 		limit *= smallPerLarge
 	}
@@ -90,8 +91,12 @@ func (l *incomingLimit) begin(b incomingBlob) bool {
 		if other.from == b.from {
 			own += n
 		}
+		if other.from == b.from && other.class == patientBlob {
+			ownPatient += n
+		}
 	}
-	if used >= limit || b.class == patientBlob && patient >= max(1, limit/2) || b.from != "" && own >= limit-used {
+	full := func(free, own int) bool { return free <= 0 || b.from != "" && own >= free }
+	if full(limit-used, own) || b.class == patientBlob && full(max(1, limit/2)-patient, ownPatient) {
 		return false
 	}
 	l.arriving[b]++

@@ -151,15 +151,15 @@ func newLayout(cfg Config, local *localCopies, state farmState, old *layout) *la
 // stand in for them. It does not replace nodes earlier, because most nodes that go down are back soon. Before this node
 // has joined a ring, it is the only replica node.
 //
-// When the ring names only ordinary members, the next trusted node on the ring is one more replica node.
+// When the ring names fewer than Config.MinCopies trusted nodes, the next trusted ones are additional replica nodes.
 func place(cfg Config, state farmState, d oci.Digest) placement {
 	if state.view.Empty() {
 		return placement{replicas: []string{cfg.Node}, nodes: []member.Member{{ID: cfg.Node}}, isReplica: true}
 	}
 	p := placement{replicas: state.view.Replicas(d, cfg.Copies, nil)}
-	trusted := func(id string) bool { return slices.Contains(state.trusted, id) }
-	if !slices.ContainsFunc(p.replicas, trusted) {
-		p.replicas = slices.Concat(p.replicas, state.view.Replicas(d, 1, trusted))
+	trusted := trustedNodes(func(id string) bool { return slices.Contains(state.trusted, id) })
+	if n, eligible := trusted.additional(p.replicas, cfg.MinCopies); n > 0 {
+		p.replicas = slices.Concat(p.replicas, state.view.Replicas(d, n, eligible))
 	}
 	p.isReplica = slices.Contains(p.replicas, cfg.Node)
 	left := 0
@@ -167,7 +167,7 @@ func place(cfg Config, state farmState, d oci.Digest) placement {
 		if node, up := state.up[id]; up {
 			p.nodes = append(p.nodes, node)
 		}
-		if i < cfg.Copies && !slices.Contains(state.lost, id) { // the additional node may have had no space
+		if i < cfg.Copies && !slices.Contains(state.lost, id) { // an additional node may have had no space
 			left++
 		}
 	}

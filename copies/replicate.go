@@ -29,6 +29,9 @@ const (
 	confirmAfter = linkWithin / 3
 )
 
+// errRefused means that a node has answered, and has not stored the copy. It may be full or busy.
+var errRefused = errors.New("copy refused")
+
 // Replicate copies blob d from this node to the nodes that must keep it. It returns when Config.Copies nodes have the
 // blob and its recovery note on disk, synced. A node that fails is replaced by the next one on the ring. When no
 // further node can take a copy, Config.MinCopies are enough, or one on each node of a smaller farm. With fewer copies
@@ -36,7 +39,7 @@ const (
 //
 // It also fails with oci.ErrNotFound when this node does not have the whole blob, when its disk fails, and when ctx ends. Copies
 // that were made stay, and the call can be repeated. After success, the copy on this node becomes a cached one if the blob
-// belongs on other nodes and enough of them have it (see trustedNodes.suffice). It stays hosted while the blobs on this node
+// belongs on other nodes and they have it, Config.MinCopies trusted ones among them. It stays hosted while the blobs on this node
 // belong to another catalog.
 //
 // The caller must link the blob soon, because other nodes keep it only for linkWithin without a link.
@@ -54,14 +57,17 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, note []byte) e
 	err = p.run(ctx)
 	r.uploads.release(d)
 	if err == nil && time.Since(began) > confirmAfter {
-		err = p.confirm(ctx)
+		// The repairer may have given up this node's copy meanwhile, and all other holders may lie.
+		err = errors.Join(r.local.keep(d, ""), p.confirm(ctx))
+		lastUse = r.local.usage.last(d)
 	}
 	if err != nil {
 		return fmt.Errorf("replicate %s: %w", d, err)
 	}
 	r.stored(d)
 	holders := idsOf(p.holders)
-	if slices.Contains(holders, r.cfg.Node) || !r.trusted.suffice(holders, r.cfg.Copies) || !r.catalog.Accepted() {
+	safe := len(holders) >= r.cfg.Copies && r.trusted.count(holders) >= r.cfg.MinCopies
+	if slices.Contains(holders, r.cfg.Node) || !safe || !r.catalog.Accepted() {
 		return nil
 	}
 	return r.local.demote(d, lastUse)
@@ -113,7 +119,7 @@ func (p *replication) run(ctx context.Context) error {
 		}
 		p.record(ctx, <-p.results)
 	}
-	if len(p.holders) < p.r.required() { // the silent nodes may only be busy
+	if len(p.holders) < p.required() { // the silent nodes may only be busy
 		for i, err := range onEach(p.silent, func(node member.Member) error { return deliver(ctx, node) }) {
 			p.record(ctx, delivery{p.silent[i], err})
 		}
@@ -121,7 +127,17 @@ func (p *replication) run(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	return enough(len(p.holders), p.r.required(), p.errs)
+	return enough(len(p.holders), p.required(), p.errs)
+}
+
+// required returns how many holders the blob needs. That is one more than usual if a node has refused it and an ordinary member is a
+// holder: this member may have filled the other nodes, and keep nothing itself.
+func (p *replication) required() int {
+	refused := slices.ContainsFunc(p.errs, func(err error) bool { return errors.Is(err, errRefused) })
+	if refused && slices.ContainsFunc(idsOf(p.holders), func(id string) bool { return id != p.r.cfg.Node && !p.r.trusted(id) }) {
+		return min(p.r.required()+1, p.r.cfg.Copies)
+	}
+	return p.r.required()
 }
 
 // confirm asks the nodes that got a copy whether they still have it; each of them then keeps it for linkWithin again. It
@@ -156,7 +172,7 @@ func (p *replication) nextNode(running int) (member.Member, bool) {
 	nodes := p.r.replicas(p.digest, p.r.cfg.Copies+len(p.tried)+slow.count())
 	nodes = slices.DeleteFunc(nodes, func(node member.Member) bool { return p.tried[node.ID] })
 	fast, late := slow.split(nodes)
-	if len(fast) == 0 && len(p.holders)+running < p.r.required() {
+	if len(fast) == 0 && len(p.holders)+running < p.required() {
 		fast = late
 	}
 	if len(fast) == 0 {
@@ -226,7 +242,7 @@ func (r *Replicator) deliver(ctx context.Context, to member.Member, d oci.Digest
 		case status == copiespb.StoreReply_STATUS_PRESENT:
 			return nil
 		case status != copiespb.StoreReply_STATUS_BUSY || time.Now().After(deadline):
-			return fmt.Errorf("%s answers %s", to.ID, status)
+			return fmt.Errorf("%w: %s answers %s", errRefused, to.ID, status)
 		}
 		if err := sleep.For(ctx, wait); err != nil {
 			return err
@@ -301,7 +317,7 @@ func (r *Replicator) renewOn(ctx context.Context, node member.Member, d oci.Dige
 // returns when the notes are on disk, synced. It fails with ErrTooFew when too few nodes have written the note, for
 // example because they have no copy of d. The notes that were written stay.
 //
-// If the replica nodes are all ordinary members, the next trusted node also gets the note, unless it is slow. Its error does not count.
+// The additional trusted nodes also get the note, unless they are slow; see trustedNodes.additional. Their errors do not count.
 func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) error {
 	add := func(ctx context.Context, node member.Member) error {
 		if node.ID != r.cfg.Node {
@@ -311,8 +327,8 @@ func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) err
 	}
 	var additional sync.WaitGroup
 	defer additional.Wait()
-	if !r.trusted.suffice(idsOf(r.replicas(d, r.cfg.Copies)), 1) { // a recovery would prefer the old note of that node
-		trusted, _ := r.peers.slow.split(r.replicasAmong(d, 1, r.trusted))
+	if n, eligible := r.trusted.additional(idsOf(r.replicas(d, r.cfg.Copies)), r.cfg.MinCopies); n > 0 { // a recovery would prefer their old notes
+		trusted, _ := r.peers.slow.split(r.replicasAmong(d, n, eligible))
 		for _, node := range trusted {
 			additional.Go(func() { _ = r.peers.watch(ctx, node, add) })
 		}

@@ -32,11 +32,20 @@ func (trusted trustedNodes) check(ctx context.Context) error {
 	return nil
 }
 
-// suffice reports whether this node may give up its copy of a blob, because the other nodes in holders have confirmed
-// theirs. One of them must be trusted: with a join token, one attacker can be any number of ordinary members. Fewer than
-// copies nodes are never enough: gossip may have removed the others from the ring by mistake.
-func (trusted trustedNodes) suffice(holders []string, copies int) bool {
-	return len(holders) >= copies && slices.ContainsFunc(holders, trusted)
+// count returns how many of the nodes are trusted.
+func (trusted trustedNodes) count(ids []string) (n int) {
+	for _, id := range ids {
+		if trusted(id) {
+			n++
+		}
+	}
+	return n
+}
+
+// additional returns how many trusted nodes must keep a blob besides its replica nodes, and which nodes are eligible. Config.MinCopies
+// replicas belong on trusted nodes: with a join token, one attacker can be any number of ordinary members.
+func (trusted trustedNodes) additional(replicas []string, minCopies int) (n int, eligible func(id string) bool) {
+	return max(0, minCopies-trusted.count(replicas)), func(id string) bool { return trusted(id) && !slices.Contains(replicas, id) }
 }
 
 // inRing returns the IDs of the trusted members of a ring.
