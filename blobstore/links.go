@@ -14,9 +14,17 @@ const MaxNoteBytes = 1 << 20
 
 // Link records that repo has confirmed the blob d, so that clients may read it through repo. The blob may be whole or
 // partial; without it the error is oci.ErrNotFound. When the disk does not take the change, the link holds until the
-// process ends.
+// process ends. Link fails with oci.ErrTooLarge when the blob has 1,000 other links.
 func (s *Store) Link(repo oci.Repository, d oci.Digest) error {
-	return s.changeMetadata(d, func(m metadata) metadata { return m.withLink(repo) })
+	full := false
+	err := s.changeMetadata(d, func(m metadata) metadata {
+		full = len(m.Links) >= maxLinks && !m.linked(repo)
+		return m.withLink(repo)
+	})
+	if full {
+		return fmt.Errorf("link %s to one more repository: %w", d, oci.ErrTooLarge)
+	}
+	return err
 }
 
 // Unlink removes a link. Without the link or the blob it does nothing.

@@ -14,8 +14,12 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// maxMetadataBytes bounds a metadata file: some hundred thousand links.
-const maxMetadataBytes = 16 << 20
+const (
+	// maxMetadataBytes bounds a metadata file that is read. The notes and maxLinks links take less than a quarter of that.
+	maxMetadataBytes = 16 << 20
+	// maxLinks bounds the links of one blob. Anybody can add a blob to any number of repositories of a public upstream.
+	maxLinks = 1000
+)
 
 // An Origin describes where a blob came from. The store merges it into the blob's metadata.
 type Origin struct {
@@ -105,10 +109,10 @@ func (m metadata) linked(repo oci.Repository) bool {
 	return ok
 }
 
-// withLink returns m with repo among its links.
+// withLink returns m with repo among its links, unless m has maxLinks others.
 func (m metadata) withLink(repo oci.Repository) metadata {
 	at, ok := slices.BinarySearchFunc(m.Links, repo, compareRepositories)
-	if !ok && repo.Upstream != "" && repo.Path != "" {
+	if !ok && len(m.Links) < maxLinks && repo.Upstream != "" && repo.Path != "" {
 		m.Links = slices.Insert(slices.Clone(m.Links), at, repo)
 	}
 	return m

@@ -115,7 +115,7 @@ func (b *arrivingBlob) Size() int64 { return b.size }
 
 // Ready implements Blob.
 func (b *arrivingBlob) Ready(ctx context.Context, parts []Span) error {
-	return b.handle.ReadyPart(ctx, parts[0].Off, parts[0].N)
+	return b.m.reportFailure(ctx, b.repo, b.digest, b.handle.ReadyPart(ctx, parts[0].Off, parts[0].N))
 }
 
 // WriteRange implements Blob.

@@ -212,3 +212,26 @@ func TestANodeThatHasEvictedAnswersTakesNoEarlierOnesFromOthers(t *testing.T) {
 		}
 	})
 }
+
+// Mallory has added a manifest to so many of her own repositories that the store takes no more links for it.
+func TestAManifestWithTooManyLinksIsServedInAnOutage(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		own := oci.Repository{Upstream: publicRepo.Upstream, Path: "mallory/app"}
+		ref := oci.Reference{Digest: f.put(own, "latest", "")}
+		_, err := f.pull(0, "", own, ref)
+		for n := 0; err == nil; n++ {
+			err = f.stores[0].Link(oci.Repository{Upstream: own.Upstream, Path: fmt.Sprint(own.Path, n)}, ref.Digest)
+		}
+		f.check("the last link", err, oci.ErrTooLarge)
+		f.put(publicRepo, "latest", "")
+		_, err = f.pull(0, "", publicRepo, ref)
+		f.check("a pull", err, nil)
+
+		f.runStore(0)
+		node := f.crash(0)
+		f.revoked.Store(true) // the former process answers nothing
+		f.useUpRateLimit()
+		_, err = f.pull(node, "", publicRepo, ref)
+		f.check("a pull after a restart, at the limit", err, nil)
+	})
+}

@@ -22,7 +22,7 @@ const (
 // link: anybody can push a manifest that names any digest.
 //
 // The store keeps a link beside its blob if this node itself has got the answer. confirmations has the links to blobs that are
-// not on this node's disk, and those that other nodes have passed on.
+// not on this node's disk or have too many links there, and those that other nodes have passed on.
 type links struct {
 	store         *blobstore.Store
 	confirmations *answerCache[link, confirmation]
@@ -78,7 +78,12 @@ func (l *links) keep(key link, c confirmation) {
 		l.confirmations.remove(key)
 		return
 	}
-	if !errors.Is(err, oci.ErrNotFound) {
+	switch {
+	case errors.Is(err, oci.ErrTooLarge): // the blob has too many links beside it
+		if known, ok := l.confirmations.read(key); !ok || len(known.Via) > 0 || known.Size != c.Size || known.Manifest != c.Manifest {
+			l.confirmations.write(key, c)
+		}
+	case !errors.Is(err, oci.ErrNotFound):
 		l.log.Warn("link not stored", slog.String("digest", d.String()), slog.Any("error", err))
 	}
 	l.confirmations.set(key, c)

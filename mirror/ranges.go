@@ -106,7 +106,8 @@ func (b *rangeBlob) Size() int64 { return b.want.Size }
 // Ready blocks until the first byte of the first part can be sent. It fetches the block with that byte, unless the blob is
 // being fetched as a whole and is close to it. If single blocks cannot be read (transfer.ErrSwarm), it starts to fetch the
 // whole blob. It fails when the fetch fails or ctx ends, and with oci.ErrUnavailable for a size that no blob can have.
-func (b *rangeBlob) Ready(ctx context.Context, parts []Span) error {
+func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
+	defer func() { err = b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
 	if b.want.Size > piece.MaxCount*piece.MaxSize { // the size may be false, and the list of blocks grows with it
 		return fmt.Errorf("%s has too many bytes (%d): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
 	}
@@ -121,7 +122,7 @@ func (b *rangeBlob) Ready(ctx context.Context, parts []Span) error {
 			return h.ReadyPart(ctx, off, n)
 		}
 	}
-	_, _, err := b.block(ctx, off)
+	_, _, err = b.block(ctx, off)
 	if errors.Is(err, transfer.ErrSwarm) {
 		return b.readyInSwarm(ctx, off, n)
 	}
@@ -152,7 +153,8 @@ func (b *rangeBlob) joinSwarm() error {
 // blocks until the fetch of the whole blob has reached the offset, and the rest from there. It starts that fetch itself when
 // the client resumes a pull or reads most of a large blob, or after transfer.ErrSwarm. It fails when a fetch or w fails, or
 // ctx ends; some bytes may be written then.
-func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
+func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
+	defer func() { err = b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
 	if b.rest {
 		if err := b.joinSwarm(); err != nil {
 			return err

@@ -565,3 +565,20 @@ func TestAMemberCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
 		}
 	}
 }
+
+// Engines request a layer with Range when they resume an earlier download, or read it in chunks.
+func TestAFailedRangeOfAPinnedImageRaisesAnAlarm(t *testing.T) {
+	t.Parallel()
+	f := rolloutFarm(t, 1)
+	i := image(t, f, 7720, web, "stable", 3*mib)
+	layer := i.Layers[0].Digest.String()
+	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: layer, Do: hub.Status, Status: http.StatusNotFound})
+	operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
+	r := f.Nodes[0].Ask(t.Context(), http.MethodGet, web+"/blobs/"+layer, "Range", "bytes=1000-")
+	if r.Status < 400 {
+		t.Fatalf("GET of the range = %d; want a failure", r.Status)
+	}
+	if alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms); !strings.Contains(alarms, "a pull of the pinned image") {
+		t.Errorf("after status %d the alarms are %s; want one about the failed pull", r.Status, alarms)
+	}
+}
