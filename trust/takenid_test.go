@@ -1,0 +1,46 @@
+package trust
+
+import (
+	"context"
+	"errors"
+	"net"
+	"testing"
+
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+	"github.com/pullonce/pullonce/trust/pki"
+)
+
+// The stolen member is in the `join` of a new host, and so reads its ID. The operator takes the ID from that host.
+func TestAMemberWithATokenGetsNoTrustThatIsMeantForANewNode(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a")[0]
+		stolen, token := farm.open("stolen"), farm.token(a, 10)
+		if err := errors.Join(a.SetTrustedPlaces(t.Context(), 0), stolen.Join(t.Context(), token, []string{"a"})); err != nil {
+			t.Fatal(err)
+		}
+		honest := farm.open("new-3fa9c012")
+		delete(farm.nodes, honest.id) // the thief gets another directory
+		thief := farm.open(honest.id)
+		l := &liar{t: t, member: stolen.Trust, answer: func(req *trustpb.Request) *trustpb.Reply {
+			if r, err := pki.ParseNodeRequest(req.GetJoin().GetCsr()); err == nil && r.Node() == thief.id {
+				_ = thief.Join(t.Context(), token, []string{"a"})
+			}
+			return &trustpb.Reply{Status: trustpb.Status_STATUS_BUSY}
+		}}
+		honest.enrollment.client.dial = func(ctx context.Context, address string) (net.Conn, error) {
+			if address == "stolen" {
+				return l.dial(ctx)
+			}
+			return farm.dial(ctx, address)
+		}
+		joinErr := honest.Join(t.Context(), farm.token(a, 1), []string{"stolen", "a"})
+		if !thief.IsMember() || a.SetTrusted(t.Context(), honest.id, true) != nil {
+			return
+		}
+		thief.start()
+		farm.setVoters("a", thief.id)
+		if _, err := thief.askSealKey("a"); err == nil {
+			t.Errorf("the thief has the id of the new node and the key of the CA; Join() of that node = %v", joinErr)
+		}
+	})
+}
