@@ -125,15 +125,17 @@ func (k *caKeeper) holders() []member.Member {
 }
 
 // drop deletes the CA and the copy of node keys from this node, because it is no voter any more. It first checks that
-// at least two other voters have the CA, or the only one if there is just one. If not, or if the catalog does not
-// answer or belongs to another farm, it fails and deletes nothing.
+// at least two other voters have the CA, or the only one if there is just one. If not, it fails and deletes nothing.
+// On a trusted node it also fails when the catalog does not answer or belongs to another farm.
 func (k *caKeeper) drop(ctx context.Context) error {
-	f, err := k.records.farm(ctx)
-	if err != nil {
-		return err
-	}
-	if !bytes.Equal(f.GetCas().GetRoot(), k.creds.state.Load().Root) {
-		return errOtherFarm // no other node has this CA
+	if k.creds.IsTrusted(k.creds.id) { // the catalog refuses ordinary members
+		f, err := k.records.farm(ctx)
+		if err != nil {
+			return err
+		}
+		if !bytes.Equal(f.GetCas().GetRoot(), k.creds.state.Load().Root) {
+			return errOtherFarm // no other node has this CA
+		}
 	}
 	voters := k.members.others(k.members.deps.Membership.Voters())
 	have := 0

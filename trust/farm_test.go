@@ -421,6 +421,22 @@ func (c nodeCatalog) quorum() error {
 	return nil
 }
 
+var errNoSettings = errors.New("the node is not trusted")
+
+// access fails without a quorum, and when no running voter trusts the node: ordinary members can neither read nor write settings.
+// It accepts the founder of another farm, so that tests can give two founders one catalog.
+func (c nodeCatalog) access() error {
+	if err := c.quorum(); err != nil {
+		return err
+	}
+	for _, id := range c.n.farm.voterIDs() {
+		if voter := c.n.farm.node(id); voter != nil && (voter.IsTrusted(c.n.id) || voter.State().Farm() != c.n.State().Farm()) {
+			return nil
+		}
+	}
+	return errNoSettings
+}
+
 // entries returns the content of the node's catalog. The caller holds virtualFarm.mu.
 func (c nodeCatalog) entries() map[string]Entry {
 	if own := c.n.farm.ownCatalogs[c.n.id]; own != nil {
@@ -431,7 +447,7 @@ func (c nodeCatalog) entries() map[string]Entry {
 
 // Get implements Catalog.
 func (c nodeCatalog) Get(_ context.Context, key string) ([]byte, uint64, error) {
-	if err := c.quorum(); err != nil {
+	if err := c.access(); err != nil {
 		return nil, 0, err
 	}
 	f := c.n.farm
@@ -444,7 +460,7 @@ func (c nodeCatalog) Get(_ context.Context, key string) ([]byte, uint64, error) 
 
 // List implements Catalog.
 func (c nodeCatalog) List(_ context.Context, prefix string) ([]Entry, error) {
-	if err := c.quorum(); err != nil {
+	if err := c.access(); err != nil {
 		return nil, err
 	}
 	f := c.n.farm
@@ -470,7 +486,7 @@ func (c nodeCatalog) Now(context.Context) (time.Time, error) {
 
 // Swap implements Catalog.
 func (c nodeCatalog) Swap(_ context.Context, key string, value []byte, ifIndex uint64) (uint64, error) {
-	if err := c.quorum(); err != nil {
+	if err := c.access(); err != nil {
 		return 0, err
 	}
 	f := c.n.farm

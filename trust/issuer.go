@@ -66,11 +66,11 @@ func checkRequest(req *trustpb.Request) error {
 	return nil
 }
 
-// forward answers a request itself if this node has the CA, and otherwise sends it to a voter. caller is the ID of the member
+// forward answers a request itself if this node is trusted and has the CA, and otherwise sends it to a voter. caller is the ID of the member
 // that sent the request for itself, or "" when the sender is not proven. The reply is never nil. forward fails when the farm
 // refuses the request, such as with ErrRevoked, and when no voter answers.
 func (i *issuer) forward(ctx context.Context, req *trustpb.Request, caller string) (*trustpb.Reply, error) {
-	if s := i.ca.get(); s != nil {
+	if s := i.ca.get(); s != nil && i.creds.IsTrusted(i.creds.id) { // the catalog refuses ordinary members
 		return i.answer(ctx, s, req, caller)
 	}
 	return i.members.certify(ctx, req, i.creds.state.Load().anchor())

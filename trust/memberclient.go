@@ -82,8 +82,8 @@ func (c *memberClient) certify(ctx context.Context, req *trustpb.Request, a anch
 }
 
 // getState asks the member m for the farm's State. The member reads the catalog first if its own State has an epoch below
-// atLeast, or if atLeast is 0. It fails when the member or the catalog does not answer, and when the member lacks the CA or,
-// in mode FromFiles, is not trusted. It does not verify the State.
+// atLeast, or if atLeast is 0. It fails when the member or the catalog does not answer, and when the member is not trusted or,
+// in mode Auto, lacks the CA. It does not verify the State.
 func (c *memberClient) getState(ctx context.Context, m member.Member, atLeast uint64) (state *trustpb.Signed, err error) {
 	err = c.call(ctx, m, callTimeout, func(ctx context.Context, client trustpb.TrustClient) error {
 		reply, err := client.GetState(ctx, &trustpb.GetStateRequest{AtLeast: atLeast})

@@ -216,13 +216,10 @@ func (r *replica) callChanged() {
 	}
 }
 
-// readsRecord reports whether this node reads the farm's record in the catalog: it has the CA, or it is trusted in mode
-// FromFiles. All other nodes get the State from these.
+// readsRecord reports whether this node reads the farm's record in the catalog: it is trusted and, except in mode
+// FromFiles, has the CA. All other nodes get the State from these.
 func (r *replica) readsRecord() bool {
-	if r.creds.Mode() == FromFiles {
-		return r.creds.IsTrusted(r.creds.id)
-	}
-	return r.ca.get() != nil
+	return r.creds.IsTrusted(r.creds.id) && (r.creds.Mode() == FromFiles || r.ca.get() != nil)
 }
 
 // applyRecord puts the farm's record f into effect on this node if its epoch is higher than that of the present State. In

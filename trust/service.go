@@ -45,7 +45,7 @@ func (s *service) Certify(ctx context.Context, req *trustpb.Request) (*trustpb.R
 // GetState sends a member the farm's State. It first reads the catalog, unless this node's State has the requested epoch. In
 // mode FromFiles it always tries that.
 //
-// GetState fails with FailedPrecondition when this node lacks the CA or, in mode FromFiles, is not trusted. It fails with Unavailable
+// GetState fails with FailedPrecondition when this node is not trusted or, in mode Auto, lacks the CA. It fails with Unavailable
 // when the catalog does not answer.
 func (s *service) GetState(ctx context.Context, q *trustpb.GetStateRequest) (*trustpb.GetStateReply, error) {
 	if !s.replica.readsRecord() {

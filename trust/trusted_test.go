@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"testing"
@@ -143,6 +144,41 @@ func TestANodeThatLosesItsTrustDeletesTheCA(t *testing.T) {
 		}
 		farm.setVoters("a", "b") // as the catalog does
 		farm.eventually(10*time.Minute, "c has deleted the CA", func() bool { return all[2].ca.get() == nil })
+	})
+}
+
+func TestAVoterThatHasLostItsTrustWhileItWasOffDeletesTheCA(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(3, "a", "b", "c")
+		all[2].stop()
+		if err := all[0].SetTrusted(t.Context(), "c", false); err != nil {
+			t.Fatal(err)
+		}
+		farm.setVoters("a", "b")
+		c := all[2].restart()
+		farm.eventually(10*time.Minute, "c has deleted the CA", func() bool { return c.ca.get() == nil })
+	})
+}
+
+func TestAnOrdinaryMemberThatStillHasTheCAAsksTheVoters(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		all := farm.start(2, "a", "b")
+		a, b := all[0], all[1]
+		farm.setVoters("a")
+		if err := a.SetTrusted(t.Context(), "b", false); err != nil {
+			t.Fatal(err)
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), firstRetryPause/2) // one try, before b deletes the CA
+		defer cancel()
+		if err := farm.open("new").Join(ctx, farm.token(a, 1), []string{"b"}); err != nil {
+			t.Errorf("Join() by way of the former voter = %v", err)
+		}
+		if _, err := b.syncer.sync(ctx, 0); err != nil {
+			t.Errorf("sync() of the former voter = %v", err)
+		}
+		if b.ca.get() == nil {
+			t.Error("the former voter has deleted the CA too early for this test")
+		}
 	})
 }
 

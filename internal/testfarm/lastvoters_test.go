@@ -2,10 +2,13 @@ package testfarm_test
 
 import (
 	"context"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/testfarm"
 )
 
 func TestTwoOfThreeVotersLoseTheirTrustInARowAndTheQuorumStays(t *testing.T) {
@@ -48,4 +51,23 @@ func TestAVoterThatTheQuorumNeedsKeepsItsTrustButCanBeRevoked(t *testing.T) {
 		return err == nil
 	})
 	withQuorum(t, f, func(ctx context.Context) (any, error) { return operator.RevokeNode(ctx, leader.ID()) })
+}
+
+// hasCAKey reports whether the node's disk has the key that decrypts the farm's CA.
+func hasCAKey(n *testfarm.Node) bool {
+	_, err := os.Stat(filepath.Join(n.Config.DataDir, "trust", "seal.key"))
+	return err == nil
+}
+
+func TestAVoterThatBecomesAnOrdinaryMemberDeletesTheCA(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 3)
+	former := f.Nodes[2]
+	for _, n := range f.Nodes {
+		f.Eventually("the CA at "+n.ID(), func() bool { return hasCAKey(n) })
+	}
+	withQuorum(t, f, func(ctx context.Context) (any, error) {
+		return f.Nodes[0].Admin().SetTrusted(ctx, former.ID(), false)
+	})
+	f.Eventually("the deletion of the CA", func() bool { return !hasCAKey(former) })
 }
