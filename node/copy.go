@@ -101,7 +101,7 @@ func (n *Node) copyAlarm() string {
 		older, later, later, repair)
 }
 
-// NewIdentity gives a node that is not running a new ID, and deletes its certificate and all else that belongs to its farm.
+// NewIdentity gives a node that is not running a new ID, and deletes its private key, its certificate and all else that belongs to its farm.
 // Cached content stays. The node then joins a farm like a new one. It returns the new ID. It fails when the node runs, when a
 // file cannot be written, and with ErrTrustSetup when the operator supplies the certificate.
 func NewIdentity(ctx context.Context, cfg Config, log *slog.Logger) (id string, err error) {
@@ -115,6 +115,9 @@ func NewIdentity(ctx context.Context, cfg Config, log *slog.Logger) (id string, 
 		return "", err
 	}
 	err = n.membership.forget()
+	if err == nil && n.trust != nil {
+		err = n.trust.DeleteKey()
+	}
 	if err == nil { // the ID stays as long as a certificate may name it
 		err = os.Remove(filepath.Join(cfg.DataDir, idFile))
 	}

@@ -17,7 +17,7 @@ import (
 const (
 	stateFile    = "state.json"    // State
 	certFile     = "node.crt"      // this node's certificate, PEM
-	keyFile      = "node.key"      // its private key, PEM; never replaced
+	keyFile      = "node.key"      // its private key, PEM; replaced only together with the ID
 	sealKeyFile  = "seal.key"      // the key that encrypts the farm's secrets, base64; voters only
 	caFile       = "ca.sealed"     // the CA with its private key, encrypted; voters only
 	nextKeyFile  = "seal.key.next" // the key of a CA that is to replace the present one; only on the voter that has made it

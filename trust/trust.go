@@ -252,6 +252,10 @@ func (t *Trust) Leave() error {
 	return nil
 }
 
+// DeleteKey deletes this node's private key. Call it after Leave when the node gets another ID. Certificates are public, so
+// a shared key lets each holder act under both IDs. It fails when the file cannot be deleted.
+func (t *Trust) DeleteKey() error { return t.credentials.dir.remove(keyFile) }
+
 // Alarms returns a message for each problem that needs an operator: files that cannot be written, and a catalog that belongs to another farm. It is
 // empty when all is well.
 func (t *Trust) Alarms() []string {

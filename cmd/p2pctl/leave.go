@@ -13,7 +13,8 @@ func newLeave(a *app) *cobra.Command {
 		Short: "Remove this node from its farm",
 		Long: `p2pctl leave removes the node from its farm. The node deletes its certificate and its
 replica of the catalog, and restarts. Then it behaves like a new node: with join and a
-valid token in its configuration it joins that farm.
+valid token in its configuration it joins that farm. It keeps its id and its private key:
+on a cloned or stolen host, run p2pd --new-identity instead.
 
 Cached content stays. Hosted content stays on the other members; the last member of a
 farm refuses to leave while it has hosted content, unless --force is given. So does the

@@ -8,7 +8,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"testing"
 
 	"github.com/pullonce/pullonce/adminapi"
@@ -54,16 +53,32 @@ func joinWithNewIdentity(t *testing.T, f *testfarm.Farm, dir string) *testfarm.N
 	if _, err := node.NewIdentity(t.Context(), cfg, slog.New(slog.DiscardHandler)); err != nil {
 		t.Fatal(err)
 	}
+	for _, name := range []string{"trust", "catalog"} {
+		if left, _ := filepath.Glob(filepath.Join(dir, name, "*")); len(left) > 0 {
+			t.Errorf("NewIdentity() has left %v; want no keys and no replica", left)
+		}
+	}
 	cfg.Trust.Token = newToken(t, f, 1)
 	n := f.Add(func(c *node.Config) { *c = cfg })
 	f.Settle()
 	return n
 }
 
+// withOrdinaryMember starts a farm of one trusted node and one ordinary member.
+func withOrdinaryMember(t *testing.T) (*testfarm.Farm, *testfarm.Node) {
+	t.Helper()
+	f := trusted(t, 1)
+	if _, err := f.Nodes[0].Admin().InitFarm(t.Context(), 1); err != nil {
+		t.Fatal(err)
+	}
+	n := joined(t, f)
+	f.Settle()
+	return f, n
+}
+
 func TestACloneWithANewIdentityCannotActAsTheOriginal(t *testing.T) {
 	t.Parallel()
-	f := trusted(t, 5)
-	original := f.Nodes[1]
+	f, original := withOrdinaryMember(t)
 	original.Stop()
 	dir := t.TempDir()
 	if out, err := exec.Command("cp", "-a", original.Config.DataDir+"/.", dir).CombinedOutput(); err != nil {
@@ -71,30 +86,25 @@ func TestACloneWithANewIdentityCannotActAsTheOriginal(t *testing.T) {
 	}
 	original.Start()
 	f.Settle()
-	f.SettleCatalog(f.Nodes...)
 	clone := joinWithNewIdentity(t, f, dir)
-	if slices.Contains(f.Nodes[0].MustStatus().Trust.Trusted, clone.ID()) || hasCAKey(clone) {
-		t.Fatal("the clone is no ordinary member")
-	}
 	thief := withShownCertificate(t, original, privateKeyOf(t, clone))
 	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
 		return f.Nodes[0].Admin().RevokeNode(ctx, clone.ID())
 	})
-	if getsSealKey(t, f.Nodes[0], thief) {
-		t.Error("the key of a revoked ordinary member gets the key of the CA, in the name of the original; want a refusal")
+	if _, err := f.Nodes[0].Attacked(attacker.New(thief)).Trust.GetState(t.Context(), &trustpb.GetStateRequest{}); err == nil {
+		t.Error("GetState() with the key of the revoked clone and the certificate of the original = nil; want a refusal")
 	}
 }
 
 func TestANewIdentityShutsOutTheThiefOfTheOldKey(t *testing.T) {
 	t.Parallel()
-	f := trusted(t, 6)
-	stolen := f.Nodes[5]
+	f, stolen := withOrdinaryMember(t)
 	key := privateKeyOf(t, stolen)
 	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
 		return f.Nodes[0].Admin().RevokeNode(ctx, stolen.ID())
 	})
 	stolen.Stop()
-	f.Nodes = f.Nodes[:5]
+	f.Nodes = f.Nodes[:1]
 	thief := attacker.New(withShownCertificate(t, joinWithNewIdentity(t, f, stolen.Config.DataDir), key))
 	if _, err := f.Nodes[0].Attacked(thief).Trust.GetState(t.Context(), &trustpb.GetStateRequest{}); err == nil {
 		t.Error("GetState() with the key of the revoked node = nil; want a refusal")
