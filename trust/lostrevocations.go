@@ -88,6 +88,7 @@ func (s State) lostDistrust(next State) []string {
 // withDistrust returns a copy of s in which the nodes in lost are distrusted, as they are in the earlier State old.
 func (s State) withDistrust(lost []string, old State) State {
 	s = s.clone()
+	s.TrustedPlaces = 0 // as in setDistrusted
 	s.Trusted = slices.DeleteFunc(s.Trusted, func(id string) bool { return slices.Contains(lost, id) })
 	for _, id := range lost {
 		s.Distrusted, s.TrustChanges[id] = append(s.Distrusted, id), old.TrustChanges[id]

@@ -48,13 +48,15 @@ func distrust(f *trustpb.FarmRecord, node string) {
 	f.Trusted = slices.DeleteFunc(f.GetTrusted(), func(id string) bool { return id == node })
 }
 
-// setDistrusted adds a node to the distrusted ones in the farm's record f and removes its trust. If distrusted is false, it only
-// removes the node from that list. It records the next epoch for the change. The caller stores f.
+// setDistrusted adds a node to the distrusted ones in the farm's record f, removes its trust, and ends the free places for
+// trusted nodes. If distrusted is false, it only removes the node from that list. It records the next epoch for the change.
+// The caller stores f.
 func setDistrusted(f *trustpb.FarmRecord, node string, distrusted bool) {
 	f.Distrusted = slices.DeleteFunc(f.GetDistrusted(), func(id string) bool { return id == node })
 	if distrusted {
 		distrust(f, node)
 		f.Distrusted = append(f.Distrusted, node)
+		f.TrustedPlaces = 0 // otherwise any token on the node's host would make another ID trusted
 	}
 	epochs := trustChangesFromProto(f.GetTrustChanges())
 	epochs[node] = f.GetEpoch() + 1
@@ -63,7 +65,7 @@ func setDistrusted(f *trustpb.FarmRecord, node string, distrusted bool) {
 
 // SetTrusted gives a node the right to vote, or takes it away when trusted is false. It returns when the change is in
 // the catalog and in effect on all members that can be reached. A node that has lost its trust does not get it back by
-// joining again: the tokens that it knows are deleted.
+// joining again: the tokens that it knows are deleted, and the free places for trusted nodes end.
 //
 // It fails with ErrUnknownNode when a node that is to be trusted has never joined, and with ErrRevoked when it is
 // revoked. It also fails when this node's own trust is to be taken away, when this node is not trusted itself, when the
@@ -129,7 +131,7 @@ func (o *operations) distrustNode(ctx context.Context, node string) error {
 		switch {
 		case !exists: // a record without CAs would look like that of another farm
 			return keep, errNotFounded
-		case slices.Contains(f.GetDistrusted(), node):
+		case slices.Contains(f.GetDistrusted(), node) && f.GetTrustedPlaces() == 0:
 			return keep, nil
 		}
 		setDistrusted(f, node, true)

@@ -195,3 +195,22 @@ func TestTheTokenOfAnOrdinaryMemberMakesNoNodeTrusted(t *testing.T) {
 		}
 	})
 }
+
+// The operator writes the token for a new host into trust.token_file on all hosts.
+func TestATokenOnAnOrdinaryMemberTakesNoFreePlaceForTrustedNodes(t *testing.T) {
+	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
+		a := farm.start(1, "a", "b", "c", "stolen")[0]
+		before := a.State()
+		for _, thief := range []string{"thief", "thief-after-a-repeated-removal"} {
+			if err := errors.Join(a.SetTrustedPlaces(t.Context(), 1), a.SetTrusted(t.Context(), "stolen", false)); err != nil {
+				t.Fatal(err)
+			}
+			if err := farm.open(thief).Join(t.Context(), farm.token(a, 1), []string{"a"}); err != nil || a.IsTrusted(thief) {
+				t.Errorf("Join() of %s = %v, IsTrusted() = %t; want an ordinary member", thief, err, a.IsTrusted(thief))
+			}
+		}
+		if places := before.withDistrust([]string{"stolen"}, a.State()).TrustedPlaces; places != 0 {
+			t.Errorf("a State that has missed the removal keeps %d places; want 0", places)
+		}
+	})
+}

@@ -113,7 +113,8 @@ into the host of a trusted node controls the farm, so choose hosts that run no
 foreign workloads. Three to seven trusted nodes are enough for any farm.
 
 With --remove the node becomes an ordinary member, which pulls, caches and shares
-content.`,
+content. From then on, the first five nodes of the farm are no longer trusted
+automatically: a new node needs this command, or p2pctl token create --trusted.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.trustNode(ctx, args[0], !remove) }),
 	}
