@@ -5,13 +5,14 @@ import (
 	"errors"
 	"net"
 	"testing"
+	"time"
 
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
-// The stolen member is in the `join` of a new host, and so reads its ID. The operator takes the ID from that host.
-func TestAMemberWithATokenGetsNoTrustThatIsMeantForANewNode(t *testing.T) {
+// The stolen member is in the `join` of a new host, and so reads its ID. SetTrusted cannot tell who has that ID afterwards.
+func TestAMemberThatTakesTheIDOfANewNodeIsNoticedAndGetsNoTrustFromItsToken(t *testing.T) {
 	withFarm(t, Config{}, func(t *testing.T, farm *virtualFarm) {
 		a := farm.start(1, "a")[0]
 		stolen, token := farm.open("stolen"), farm.token(a, 10)
@@ -33,14 +34,15 @@ func TestAMemberWithATokenGetsNoTrustThatIsMeantForANewNode(t *testing.T) {
 			}
 			return farm.dial(ctx, address)
 		}
-		joinErr := honest.Join(t.Context(), farm.token(a, 1), []string{"stolen", "a"})
-		if !thief.IsMember() || a.SetTrusted(t.Context(), honest.id, true) != nil {
-			return
+		meant, _, err := a.CreateToken(t.Context(), time.Hour, 1, true)
+		if err != nil {
+			t.Fatal(err)
 		}
-		thief.start()
-		farm.setVoters("a", thief.id)
-		if _, err := thief.askSealKey("a"); err == nil {
-			t.Errorf("the thief has the id of the new node and the key of the CA; Join() of that node = %v", joinErr)
+		if err := honest.Join(t.Context(), meant, []string{"stolen", "a"}); !errors.Is(err, ErrIDTaken) || honest.IsMember() {
+			t.Errorf("Join() of the new node = %v; want %v, which warns the operator", err, ErrIDTaken)
+		}
+		if !thief.IsMember() || a.IsTrusted(thief.id) {
+			t.Errorf("the thief: IsMember() = %t, IsTrusted() = %t; want an ordinary member", thief.IsMember(), a.IsTrusted(thief.id))
 		}
 	})
 }

@@ -112,6 +112,9 @@ catalog, resolve tags for all hosts, create tokens, and revoke nodes. Whoever br
 into the host of a trusted node controls the farm, so choose hosts that run no
 foreign workloads. Three to seven trusted nodes are enough for any farm.
 
+First check with p2pctl status on that host that its node has joined the farm.
+If it has not, another host may have joined under its id.
+
 With --remove the node becomes an ordinary member, which pulls, caches and shares
 content. From then on, the first five nodes of the farm are no longer trusted
 automatically: a new node needs this command, or p2pctl token create --trusted.`,
