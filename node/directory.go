@@ -33,12 +33,12 @@ type directory struct {
 	addresses knownAddresses
 }
 
-// newDirectory returns a directory with the ring of the members that g knows now. dir is the data directory. isFarm is for
-// knownAddresses.
-func newDirectory(g *gossip.Gossip, partitions int, dir string, isFarm func(live []string) bool, log *slog.Logger) *directory {
+// newDirectory returns a directory with the ring of the members that g knows now. dir is the data directory. isFarm and
+// isTrusted are for knownAddresses.
+func newDirectory(g *gossip.Gossip, partitions int, dir string, isFarm func(live []string) bool, isTrusted func(id string) bool, log *slog.Logger) *directory {
 	d := &directory{
 		gossip: g, log: log, joined: make(chan struct{}),
-		builder: ring.NewBuilder(partitions), addresses: knownAddresses{dir: dir, stored: readKnownAddresses(dir), isFarm: isFarm, log: log},
+		builder: ring.NewBuilder(partitions), addresses: knownAddresses{dir: dir, stored: readKnownAddresses(dir), isFarm: isFarm, isTrusted: isTrusted, log: log},
 	}
 	d.update()
 	return d

@@ -39,21 +39,29 @@ type knownAddresses struct {
 	stored []string
 	// isFarm reports whether the ids of the live members show that this node has reached its farm.
 	isFarm func(live []string) bool
-	log    *slog.Logger
+	// isTrusted reports whether a node is trusted.
+	isTrusted func(id string) bool
+	log       *slog.Logger
 }
 
 // store writes the addresses of the live members other than self to disk if they have changed. Unless isFarm accepts the live
 // members, it keeps the old addresses. The node needs them to find its farm: after it has missed a revocation, its old gossip key
 // reaches only the revoked node, and others that have missed it too. store logs an error.
 func (k *knownAddresses) store(members []member.Member, self string) {
-	var addresses []string
+	var trusted, ordinary []string
 	live := []string{self}
 	for _, m := range members {
-		if m.ID != self && m.Alive() && m.GossipAddr != "" {
-			addresses = append(addresses, m.GossipAddr)
-			live = append(live, m.ID)
+		if m.ID == self || !m.Alive() || m.GossipAddr == "" {
+			continue
+		}
+		live = append(live, m.ID)
+		if k.isTrusted(m.ID) {
+			trusted = append(trusted, m.GossipAddr)
+		} else {
+			ordinary = append(ordinary, m.GossipAddr)
 		}
 	}
+	addresses := slices.Concat(trusted, ordinary) // a thief with a token can add enough members to fill the list
 	addresses = addresses[:min(len(addresses), maxKnownAddresses)]
 	if len(addresses) == 0 || slices.Equal(addresses, k.stored) || len(k.stored) > 0 && !k.isFarm(live) {
 		return

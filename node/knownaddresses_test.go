@@ -3,7 +3,9 @@ package node
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
+	"slices"
 	"testing"
 
 	"github.com/pullonce/pullonce/gossip"
@@ -34,12 +36,30 @@ func TestTheAddressOfAMemberKeepsNoNodeFromStarting(t *testing.T) {
 		}
 		g.Answer("attacker", attacker.Answer("", nil))
 		dir := t.TempDir()
-		newDirectory(g, 16, dir, func([]string) bool { return true }, log) // stores the addresses
+		newDirectory(g, 16, dir, func([]string) bool { return true }, func(string) bool { return true }, log) // stores the addresses
 
 		next := cfg
 		next.KnownPeers = readKnownAddresses(dir)
 		if _, err := gossip.New(next, log); err != nil {
 			t.Errorf("gossip.New() at the start after a member has announced %q = %v; want no error", address, err)
 		}
+	}
+}
+
+// A node without `join` that has missed a revocation finds its farm only by the stored addresses.
+func TestMembersOfAStolenTokenCannotReplaceTheAddressesOfTrustedNodes(t *testing.T) {
+	t.Parallel()
+	var members []member.Member
+	for i := range maxKnownAddresses {
+		members = append(members, member.Member{ID: fmt.Sprintf("0-%08x", i), State: member.Active, GossipAddr: fmt.Sprintf("10.0.1.%d:7946", i)})
+	}
+	voter := member.Member{ID: "voter", State: member.Active, GossipAddr: "10.0.0.2:7946"}
+	k := knownAddresses{
+		dir: t.TempDir(), log: slog.New(slog.DiscardHandler),
+		isFarm: func([]string) bool { return true }, isTrusted: func(id string) bool { return id == voter.ID },
+	}
+	k.store(append(members, voter), "self")
+	if got := readKnownAddresses(k.dir); len(got) != maxKnownAddresses || !slices.Contains(got, voter.GossipAddr) {
+		t.Errorf("readKnownAddresses() = %v; want %d addresses, with %s", got, maxKnownAddresses, voter.GossipAddr)
 	}
 }

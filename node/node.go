@@ -185,7 +185,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 	if n.gossip, err = gossip.New(g, n.log); err != nil {
 		return err
 	}
-	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.cfg.DataDir, n.isFarm, n.log)
+	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.cfg.DataDir, n.isFarm, n.isTrusted, n.log)
 
 	streams := peers.NewStreamListener(n.peer.Addr())
 	connections, options := n.cfg.Peers, peers.Options{

@@ -1,13 +1,39 @@
 package testfarm_test
 
 import (
+	"log/slog"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/attacker"
+	"github.com/pullonce/pullonce/internal/testfarm"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
+	"github.com/pullonce/pullonce/trust"
 )
+
+// joinSilently gets a certificate for the id with a token, and starts no node.
+func joinSilently(t *testing.T, at *testfarm.Node, id, text string) *attacker.Attacker {
+	t.Helper()
+	token, err := trust.ParseToken(text)
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := t.TempDir()
+	joiner, err := trust.Open(trust.Config{Dir: dir, Node: id, Farm: at.MustStatus().Farm}, trust.Dependencies{}, slog.New(slog.DiscardHandler))
+	if err == nil {
+		err = joiner.Join(t.Context(), token, []string{at.GossipAddress()})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	a, err := attacker.Steal(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return a
+}
 
 // docs/security.md sends operators to p2pctl node ls, which lists this status, to find the nodes of a thief.
 func TestTheStatusListsANodeThatHasJoinedAndSendsNoGossip(t *testing.T) {
