@@ -41,22 +41,26 @@ type nodeEntry struct {
 func newNodeList(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
-		Short: "List all members with their certificates, and all revoked nodes",
+		Short: "List all nodes that have joined, with their certificates, and all revoked nodes",
 		Args:  cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			s, err := a.client.Status(ctx, a.timeout)
 			if err != nil {
 				return err
 			}
-			list := nodeList{header, listNodes(s)}
+			known, err := a.client.NodeIDs(ctx, a.timeout)
+			if err != nil { // such as on an ordinary member, or without a quorum
+				a.inform("nodes that have joined but send no gossip are not listed: %v", err)
+			}
+			list := nodeList{header, listNodes(s, known.IDs)}
 			return a.print(list, nodeTable(list.Nodes, s.Self))
 		}),
 	}
 }
 
-// listNodes returns an entry for each member of the farm and for each revoked node, ordered by ID. A revoked node that
-// is no member has only its ID. The result is never nil.
-func listNodes(s adminapi.FarmStatus) []nodeEntry {
+// listNodes returns an entry for each member of the farm, each ID in known and each revoked node, ordered by ID. A node that
+// is no member has only its ID and its trust. The result is never nil.
+func listNodes(s adminapi.FarmStatus, known []string) []nodeEntry {
 	nodes := []nodeEntry{}
 	for _, m := range s.Members {
 		n := nodeEntry{ID: m.ID, Zone: m.Zone, State: m.State, Answered: m.Answered}
@@ -65,6 +69,11 @@ func listNodes(s adminapi.FarmStatus) []nodeEntry {
 			n.Mode, n.Epoch, n.CertificateEnd = t.Mode, t.Epoch, t.CertificateEnd
 		}
 		nodes = append(nodes, n)
+	}
+	for _, id := range known {
+		if !slices.ContainsFunc(nodes, func(n nodeEntry) bool { return n.ID == id }) {
+			nodes = append(nodes, nodeEntry{ID: id})
+		}
 	}
 	if s.Trust != nil {
 		for i, n := range nodes {
@@ -93,6 +102,9 @@ func nodeTable(nodes []nodeEntry, self string) string {
 		}
 		if n.Revoked {
 			state = strings.TrimPrefix(state+", revoked", ", ")
+		}
+		if state == "" {
+			state = "no gossip"
 		}
 		if n.Epoch > 0 {
 			epoch = strconv.FormatUint(n.Epoch, 10)
@@ -275,14 +287,17 @@ func (a *app) explainRevocation(r adminapi.NodeRevocation) {
 	}
 }
 
-// isKnown reports whether id belongs to a member or a revoked node. It returns true when the node cannot tell, because
-// that must not prevent a revocation.
+// isKnown reports whether id belongs to a member, a node that has joined, or a revoked node. It returns true when the node
+// cannot tell, because that must not prevent a revocation.
 func (a *app) isKnown(ctx context.Context, id string) bool {
 	list, err := a.client.Members(ctx, a.timeout)
 	if err != nil || slices.ContainsFunc(list.Members, func(m member.Member) bool { return m.ID == id }) {
 		return true
 	}
-	s, err := a.client.Trust(ctx, a.timeout)
+	if known, err := a.client.NodeIDs(ctx, a.timeout); err == nil {
+		return slices.Contains(known.IDs, id)
+	}
+	s, err := a.client.Trust(ctx, a.timeout) // an older release cannot list the IDs
 	return err != nil || slices.Contains(s.Revoked, id)
 }
 
