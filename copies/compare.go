@@ -44,6 +44,26 @@ type missingCopy struct {
 	retry time.Time // no attempt is made before this time
 }
 
+// comparePeer compares hosted blobs with the node in share, and updates p.differs. It fails like compare.
+// While the rings differ, it returns a comparison together with errOtherRing, once in each Config.CompareEvery. That
+// comparison is good for repairs, but not for demotions.
+func (c *peerClient) comparePeer(ctx context.Context, l *layout, share *peerShare, p *peerState) (*comparison, error) {
+	found, err := c.compare(ctx, l, share, p.found)
+	switch {
+	case err == nil:
+		p.differs = time.Time{}
+	case !errors.Is(err, errOtherRing):
+	case p.differs.IsZero():
+		// Wait first: a node that has just started may know few members, and would send them all its blobs.
+		p.differs = time.Now()
+	case time.Since(p.differs) >= c.cfg.CompareEvery:
+		// One member can keep the rings different for ever, by telling each node something else about itself.
+		p.differs = time.Now()
+		found, _ = c.compareAnyRing(ctx, l, share, p.found)
+	}
+	return found, err
+}
+
 // compare finds out which of this node's blobs the node in share does not have but should. When the summaries of both
 // nodes are equal, it sends digests only after relistEqualAfter comparisons. old is the last comparison with that node, or nil. It fails with errOtherRing
 // when the node uses another ring, and with another error when the node does not answer within compareTimeout.

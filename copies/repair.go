@@ -174,7 +174,7 @@ func (r *repairer) compareDue(ctx context.Context, l *layout) (changed bool) {
 	for i, id := range due {
 		p := r.peers[id]
 		g.Go(func() error {
-			found[i], errs[i] = r.comparePeer(ctx, l, l.peers[id], p)
+			found[i], errs[i] = r.client.comparePeer(ctx, l, l.peers[id], p)
 			return nil
 		})
 	}
@@ -186,26 +186,6 @@ func (r *repairer) compareDue(ctx context.Context, l *layout) (changed bool) {
 		}
 	}
 	return changed
-}
-
-// comparePeer compares hosted blobs with the node in share, and updates p.differs. It fails like peerClient.compare.
-// While the rings differ, it returns a comparison together with errOtherRing, once in each Config.CompareEvery. That
-// comparison is good for repairs, but not for demotions.
-func (r *repairer) comparePeer(ctx context.Context, l *layout, share *peerShare, p *peerState) (*comparison, error) {
-	found, err := r.client.compare(ctx, l, share, p.found)
-	switch {
-	case err == nil:
-		p.differs = time.Time{}
-	case !errors.Is(err, errOtherRing):
-	case p.differs.IsZero():
-		// Wait first: a node that has just started may know few members, and would send them all its blobs.
-		p.differs = time.Now()
-	case time.Since(p.differs) >= r.cfg.CompareEvery:
-		// One member can keep the rings different for ever, by telling each node something else about itself.
-		p.differs = time.Now()
-		found, _ = r.client.compareAnyRing(ctx, l, share, p.found)
-	}
-	return found, err
 }
 
 // duePeers returns the IDs of the nodes whose next comparison is due. It adds missing entries to r.peers and deletes
