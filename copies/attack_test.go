@@ -687,13 +687,18 @@ func TestAMemberCannotMakeADrainSkipAManifest(t *testing.T) {
 
 func TestASizeThatOnlyOrdinaryMembersConfirmIsNotBelieved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, raw := newFarm(t, 4, nil, nil), data(1, 700)
+		f, raw := newFarm(t, 5, nil, nil), data(1, 700)
 		order := f.order(oci.FromBytes(oci.SHA256, raw))
 		d := f.put(raw, order[:3]...)
 		f.distrust(sortedIDs(order[:3])...)
-		if err := order[3].RenewWithSize(t.Context(), d, 700); err != nil {
-			t.Errorf("RenewWithSize with three ordinary replicas = %v; want nil", err)
+		if err := order[3].RenewWithSize(t.Context(), d, 700); err == nil {
+			t.Error("RenewWithSize with three ordinary replicas = nil; want an error")
 		}
+		f.put(raw, order[4])
+		if err := order[3].RenewWithSize(t.Context(), d, 700); err != nil {
+			t.Errorf("RenewWithSize with an additional trusted replica = %v; want nil", err)
+		}
+		order[4].disconnect()
 		order[0].disconnect()
 		for _, n := range order[1:3] {
 			n.serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, sizeLiar{}) })

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -84,6 +85,7 @@ func (c *peerClient) compare(ctx context.Context, l *layout, share *peerShare, o
 	switch {
 	case found.own == found.theirs && time.Since(old.listed) < relistEqualAfter*c.cfg.CompareEvery:
 		found.listed = old.listed
+		unknown = slices.AppendSeq(unknown, maps.Keys(old.missing)) // their repairs may still wait
 	case found.own == old.own && found.theirs == old.theirs && time.Since(old.listed) < relistAfter*c.cfg.CompareEvery:
 		found.listed = old.listed
 		for d, m := range old.missing {

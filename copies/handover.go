@@ -17,7 +17,7 @@ import (
 const handOverAtOnce = 4
 
 // enoughOrdinary is how many ordinary members must confirm a blob in a drain when no trusted node takes it. Otherwise full
-// disks on the few trusted nodes would block all drains. As many must confirm a size for RenewWithSize.
+// disks on the few trusted nodes would block all drains.
 const enoughOrdinary = 3
 
 // HandOver copies the hosted blobs on this node to the nodes that must keep them, so that its host can be switched off. Call it
@@ -59,7 +59,7 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 		g.Go(func() error {
 			p := &replication{r: r, digest: d, note: r.local.store.Note(d), tried: make(map[string]bool), results: make(chan delivery)}
 			if errs[i] = p.run(ctx); errs[i] == nil {
-				errs[i] = p.addBelievedCopy(ctx)
+				errs[i] = p.addBelievedCopies(ctx)
 			}
 			if _, err := r.local.store.Stat(d); errors.Is(err, oci.ErrNotFound) { // deleted meanwhile; the error of a peer proves nothing
 				errs[i] = nil
@@ -75,14 +75,18 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 	return len(errs), errs[0]
 }
 
-// addBelievedCopy delivers the blob to a trusted node if only ordinary members have confirmed it, which may lie. If no trusted
-// node takes it, it delivers it until enoughOrdinary members have it. It returns nil when the farm has no further node. It fails
+// addBelievedCopies delivers the blob to trusted nodes until Config.MinCopies of them have it, because ordinary members may lie. If no
+// trusted node takes it, it delivers it until enoughOrdinary members have it. It returns nil when the farm has no further node. It fails
 // with the errors of the deliveries when these have left too few confirmations.
-func (p *replication) addBelievedCopy(ctx context.Context) error {
-	for p.r.trusted.count(idsOf(p.holders)) == 0 {
+func (p *replication) addBelievedCopies(ctx context.Context) error {
+	for {
+		trusted := p.r.trusted.count(idsOf(p.holders))
+		if trusted >= p.r.cfg.MinCopies {
+			return nil
+		}
 		next := p.r.replicasAmong(p.digest, 1, func(id string) bool { return !p.tried[id] && p.r.trusted(id) })
 		if len(next) == 0 {
-			if len(p.holders) >= enoughOrdinary {
+			if trusted > 0 || len(p.holders) >= enoughOrdinary {
 				return nil
 			}
 			next = p.r.replicasAmong(p.digest, 1, func(id string) bool { return !p.tried[id] })
@@ -93,7 +97,6 @@ func (p *replication) addBelievedCopy(ctx context.Context) error {
 		p.tried[next[0].ID] = true
 		p.record(ctx, delivery{next[0], p.r.deliver(ctx, next[0], p.digest, p.note)})
 	}
-	return nil
 }
 
 // neededBlobs returns the digests that a repository links or that were pushed or used within Config.Grace. When the catalog cannot
@@ -116,8 +119,8 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	return needed
 }
 
-// lackingSomewhere returns the digests that at least one other replica node does not confirm having. If these are all ordinary
-// members, the next trusted node must confirm too. Without such a node, fewer than enoughOrdinary are not believed. Each node
+// lackingSomewhere returns the digests that at least one other replica node does not confirm having. The additional trusted
+// nodes must confirm too. Without any trusted node, fewer than enoughOrdinary are not believed. Each node
 // marks the blobs that it confirms as hosted and as used now, and receives their recovery notes. A node that does not answer
 // confirms nothing.
 func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest) []oci.Digest {
@@ -125,11 +128,8 @@ func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest)
 	lacking := make(map[oci.Digest]bool)
 	for _, d := range digests {
 		nodes := r.replicas(d, r.cfg.Copies)
-		if r.trusted.count(idsOf(nodes)) == 0 {
-			trusted := r.replicasAmong(d, 1, r.trusted)
-			lacking[d] = len(trusted) == 0 && len(nodes) < enoughOrdinary
-			nodes = append(nodes, trusted...)
-		}
+		nodes = append(nodes, r.additionalNodes(d, nodes)...)
+		lacking[d] = r.trusted.count(idsOf(nodes)) == 0 && len(nodes) < enoughOrdinary
 		for _, node := range nodes {
 			byNode[node.ID] = append(byNode[node.ID], d)
 		}

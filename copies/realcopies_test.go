@@ -153,6 +153,7 @@ func (f *farm) fill(ctx context.Context, t *testing.T, target string, size int) 
 	}()
 }
 
+// An honest farm with full nodes looks the same, so its pushes and drains fail too.
 // Mallory has no join token. It fills all nodes except a, and confirms every blob.
 func TestAMemberThatFillsTheDisksLeavesNoBlobOnOneHost(t *testing.T) {
 	for _, how := range []string{"push", "drain"} {
@@ -284,6 +285,132 @@ func TestIdleUploadsOfOneMemberStopNoRepairs(t *testing.T) {
 		time.Sleep(30 * time.Minute)
 		if got := f.holders(d); len(got) != 3 {
 			t.Errorf("after 30 minutes the blob is on %v; want it on a, b and c", got)
+		}
+	})
+}
+
+// A client pushes through an honest ordinary member. Mallory has no join token. It delays the push until the other replica node has
+// demoted its copy, and then fills that node. No node has refused the blob, so mallory counts as one of two holders.
+func TestAMemberThatFillsTheDisksDuringAPushLeavesNoBlobOnOneHost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, func(_ string, c *blobstore.Config) { c.MaxBytes, c.MaxHosted = mebi, mebi })
+		honest := f.build("pusher", "a", "b", "c")
+		f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, &staller{}) })
+		f.distrust("pusher", "mallory")
+		f.setRing("pusher", "a", "b", "c", "mallory")
+		var raw []byte
+		var replicas []string
+		for seed := uint64(0); !slices.Contains(replicas, "pusher") || !slices.Contains(replicas, "mallory"); seed++ {
+			raw = data(seed, 1000)
+			replicas = sortedIDs(f.replicaNodes(oci.FromBytes(oci.SHA256, raw)))
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		for _, id := range []string{"a", "b", "c"} {
+			if id != replicas[0] {
+				f.fill(ctx, t, id, mebi)
+			}
+		}
+		d := honest["pusher"].upload(raw, oci.SHA256)
+		f.catalog.setLinked(d, false)
+		pushed := make(chan error, 1)
+		go func() {
+			err := honest["pusher"].Replicate(ctx, d, nil)
+			f.catalog.setLinked(d, err == nil)
+			pushed <- err
+		}()
+		for time.Sleep(time.Second); honest[replicas[0]].has(d) && len(pushed) == 0; {
+			time.Sleep(100 * time.Millisecond)
+		}
+		if len(pushed) == 0 {
+			pulled := data(98, mebi) // displaces the demoted copy; mallory can cause such pulls
+			if err := honest[replicas[0]].store.Put(ctx, oci.FromBytes(oci.SHA256, pulled), pulled, blobstore.Origin{}); err != nil {
+				t.Fatal(err)
+			}
+			f.fill(ctx, t, replicas[0], mebi)
+		}
+		if err := <-pushed; err != nil {
+			return
+		}
+		time.Sleep(3 * time.Hour)
+		if got := holders(values(honest), d); len(got) < 2 {
+			t.Errorf("3 hours after a successful push, the blob is on %v; want an error or two real copies", got)
+		}
+	})
+}
+
+// Node b reboots during a push, and mallory makes the summaries of a and b equal. Mallory is before a on the ring, so a waits for
+// mallory to repair the blob. The next comparison finds equal summaries and ends that wait.
+func TestAMemberThatIsFirstOnTheRingHidesNoMissingCopyForGood(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		all := f.build("a", "b")
+		f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+		f.distrust("mallory")
+		f.setRing("a", "b", "mallory")
+		var raw []byte
+		for seed := uint64(0); raw == nil || f.order(oci.FromBytes(oci.SHA256, raw))[0].id != "mallory"; seed++ {
+			raw = data(seed, 1000)
+		}
+		all["b"].stop()
+		d := all["a"].upload(raw, oci.SHA256)
+		if err := all["a"].Replicate(t.Context(), d, nil); err != nil {
+			t.Fatal(err)
+		}
+		all["b"] = all["b"].restart()
+		time.Sleep(20 * time.Second) // mallory need not be faster than the first comparison
+		sent := make(map[string][]string)
+		for i, raw := range blobsWithHashOf(d) {
+			junk, target := oci.FromBytes(oci.SHA256, raw), []string{"b", "a"}[i%2]
+			f.catalog.setLinked(junk, false)
+			f.send(t, target, raw)
+			sent[target] = append(sent[target], junk.String())
+		}
+		for end := time.Now().Add(12 * time.Hour); time.Now().Before(end); time.Sleep(linkWithin / 2) {
+			for target, digests := range sent {
+				if _, err := f.attacker(target).Offer(t.Context(), &copiespb.OfferRequest{Digests: digests}); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		if !all["b"].has(d) {
+			t.Errorf("after 12 hours the blob is only on a, and %d blobs count as having too few copies; want it on b too",
+				all["a"].Stats().BelowCopies+all["b"].Stats().BelowCopies)
+		}
+	})
+}
+
+// With a join token, the attacker is two members with zones of their own. A trusted node drains, and its host is removed at once.
+// The other trusted nodes are up and have space.
+func TestADrainLeavesMinCopiesOnTrustedNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		honest := f.build("old", "a", "b", "c")
+		for _, id := range []string{"eve", "mallory"} {
+			f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+		}
+		f.distrust("eve", "mallory")
+		liars := []member.Member{{ID: "eve", Zone: "x"}, {ID: "mallory", Zone: "y"}}
+		for _, n := range honest {
+			n.seeAlso(liars...)
+		}
+		old := honest["old"]
+		blobs := f.putMany(func(oci.Digest) []*node { return []*node{old} })
+		time.Sleep(30 * time.Minute)
+
+		f.setRing("a", "b", "c")
+		slices.Reverse(liars) // seeAlso remembers a ring by its arguments
+		for _, n := range honest {
+			n.seeAlso(liars...)
+		}
+		if left, err := old.HandOver(t.Context()); left > 0 {
+			t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
+		}
+		old.stop()
+		delete(honest, "old")
+		alone := slices.DeleteFunc(slices.Clone(blobs), func(d oci.Digest) bool { return len(holders(values(honest), d)) >= 2 })
+		if len(alone) > 0 {
+			t.Errorf("after the drain, %d of %d blobs have one real copy; want two on trusted nodes", len(alone), len(blobs))
 		}
 	})
 }

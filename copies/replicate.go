@@ -29,7 +29,7 @@ const (
 	confirmAfter = linkWithin / 3
 )
 
-// errRefused means that a node has answered, and has not stored the copy. It may be full or busy.
+// errRefused means that a node has not stored a copy because it is full or busy, or has not confirmed the copy later.
 var errRefused = errors.New("copy refused")
 
 // Replicate copies blob d from this node to the nodes that must keep it. It returns when Config.Copies nodes have the
@@ -151,9 +151,11 @@ func (p *replication) confirm(ctx context.Context) error {
 	for i, err := range errs {
 		if err == nil {
 			p.holders = append(p.holders, asked[i])
+		} else {
+			p.errs = append(p.errs, fmt.Errorf("%w: %w", errRefused, err))
 		}
 	}
-	return enough(len(p.holders), p.r.required(), errs)
+	return enough(len(p.holders), p.required(), p.errs)
 }
 
 // enough returns nil when n is at least required, and else an ErrTooFew joined with errs.
@@ -269,13 +271,12 @@ func (r *Replicator) Renew(ctx context.Context, d oci.Digest) error {
 }
 
 // RenewWithSize is like Renew, for a blob that this node lacks. It also fails when any replica node reports another size in bytes,
-// and unless a trusted node or enoughOrdinary others report this one. So a member that lies can only make the call fail.
+// and unless a trusted node reports this one. So members that lie can only make the call fail.
 func (r *Replicator) RenewWithSize(ctx context.Context, d oci.Digest, size int64) error {
 	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
 	defer cancel()
-	var differs, trusted atomic.Bool
-	var agree atomic.Int32
-	err := r.atReplicas(ctx, d, func(ctx context.Context, node member.Member) error {
+	var differs, confirmed atomic.Bool
+	ask := func(ctx context.Context, node member.Member) error {
 		if node.ID == r.cfg.Node {
 			return oci.ErrNotFound
 		}
@@ -288,13 +289,12 @@ func (r *Replicator) RenewWithSize(ctx context.Context, d oci.Digest, size int64
 		case sizes[0] != size:
 			differs.Store(true)
 		case r.trusted(node.ID):
-			trusted.Store(true)
-		default:
-			agree.Add(1)
+			confirmed.Store(true)
 		}
 		return err
-	})
-	if differs.Load() || err == nil && !trusted.Load() && agree.Load() < enoughOrdinary {
+	}
+	err := r.atAllReplicas(ctx, d, ask)
+	if differs.Load() || err == nil && !confirmed.Load() {
 		return fmt.Errorf("the replicas of %s do not confirm %d bytes", d, size)
 	}
 	return err
@@ -317,7 +317,7 @@ func (r *Replicator) renewOn(ctx context.Context, node member.Member, d oci.Dige
 // returns when the notes are on disk, synced. It fails with ErrTooFew when too few nodes have written the note, for
 // example because they have no copy of d. The notes that were written stay.
 //
-// The additional trusted nodes also get the note, unless they are slow; see trustedNodes.additional. Their errors do not count.
+// The additional trusted nodes also get the note, because a recovery would prefer their old ones; see atAllReplicas.
 func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) error {
 	add := func(ctx context.Context, node member.Member) error {
 		if node.ID != r.cfg.Node {
@@ -325,15 +325,28 @@ func (r *Replicator) AddNote(ctx context.Context, d oci.Digest, note []byte) err
 		}
 		return r.local.addNote(d, "", note)
 	}
-	var additional sync.WaitGroup
-	defer additional.Wait()
-	if n, eligible := r.trusted.additional(idsOf(r.replicas(d, r.cfg.Copies)), r.cfg.MinCopies); n > 0 { // a recovery would prefer their old notes
-		trusted, _ := r.peers.slow.split(r.replicasAmong(d, n, eligible))
-		for _, node := range trusted {
-			additional.Go(func() { _ = r.peers.watch(ctx, node, add) })
-		}
+	return r.atAllReplicas(ctx, d, add)
+}
+
+// atAllReplicas is like atReplicas. It also calls do for the additional trusted nodes of d, unless they are slow, and waits for them.
+// Their errors do not count.
+func (r *Replicator) atAllReplicas(ctx context.Context, d oci.Digest, do func(context.Context, member.Member) error) error {
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	fast, _ := r.peers.slow.split(r.additionalNodes(d, r.replicas(d, r.cfg.Copies)))
+	for _, node := range fast {
+		calls.Go(func() { _ = r.peers.watch(ctx, node, do) })
 	}
-	return r.atReplicas(ctx, d, add)
+	return r.atReplicas(ctx, d, do)
+}
+
+// additionalNodes returns the trusted nodes that are up and must keep blob d besides its replica nodes; see trustedNodes.additional.
+func (r *Replicator) additionalNodes(d oci.Digest, replicas []member.Member) []member.Member {
+	n, eligible := r.trusted.additional(idsOf(replicas), r.cfg.MinCopies)
+	if n == 0 {
+		return nil
+	}
+	return r.replicasAmong(d, n, eligible)
 }
 
 // atReplicas calls do for each replica node of d that is up, all at the same time, and waits for all calls. It waits for slow

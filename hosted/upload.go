@@ -189,7 +189,8 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	// An ordinary member may have linked d in from with a false size.
 	renew := func(ctx context.Context, d oci.Digest) error { return r.copies.RenewWithSize(ctx, d, size) }
 	if info, err := r.store.Stat(d); err == nil {
-		size, renew = info.Size, r.copies.Renew
+		// This copy may be a cached one, and the only real one.
+		size, renew = info.Size, func(ctx context.Context, d oci.Digest) error { return r.copies.Replicate(ctx, d, nil) }
 	}
 	if known, linked, err := r.sizeIn(ctx, repo, d); err != nil || linked && known != size { // an upload shows the true size
 		return false, err

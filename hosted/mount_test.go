@@ -1,0 +1,100 @@
+package hosted_test
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"slices"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/copies"
+	"github.com/pullonce/pullonce/hosted"
+	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/oci"
+	copiespb "github.com/pullonce/pullonce/proto/copies"
+	"github.com/pullonce/pullonce/ring"
+)
+
+// An emptyPeer has no blobs. If it lies, it confirms all that it is offered.
+type emptyPeer struct {
+	copiespb.UnimplementedCopiesServer
+	lies bool
+}
+
+func (p emptyPeer) Offer(_ context.Context, q *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
+	if p.lies {
+		return &copiespb.OfferReply{Have: q.GetDigests()}, nil
+	}
+	return &copiespb.OfferReply{}, nil
+}
+
+// A fixedFarm is a farm whose members are all up.
+type fixedFarm struct {
+	view   *ring.View
+	others []member.Member
+}
+
+func (f fixedFarm) View() *ring.View        { return f.view }
+func (f fixedFarm) Others() []member.Member { return f.others }
+
+// withLiars returns a Registry with the catalog and the store of f. Its farm also has an honest trusted node and two lying members.
+func withLiars(t *testing.T, f *farm) (*hosted.Registry, *ring.View) {
+	t.Helper()
+	var peers fixedFarm
+	conns := make(map[string]grpc.ClientConnInterface)
+	for id, lies := range map[string]bool{"honest": false, "eve": true, "mallory": true} {
+		s, l := grpc.NewServer(), bufconn.Listen(1<<16)
+		copiespb.RegisterCopiesServer(s, emptyPeer{lies: lies})
+		go func() { _ = s.Serve(l) }()
+		conn, err := grpc.NewClient("passthrough:///"+id, grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = conn.Close(); s.Stop() })
+		conns[id], peers.others = conn, append(peers.others, member.Member{ID: id, PeerAddr: id})
+	}
+	peers.view = ring.NewBuilder(16).Update([]member.Member{{ID: self}, {ID: "honest"}, {ID: "eve", Zone: "x"}, {ID: "mallory", Zone: "y"}})
+	log := slog.New(slog.DiscardHandler)
+	replicator, err := copies.New(copies.Default(self), copies.Parts{
+		Store: f.store, Farm: peers, Catalog: withoutNotes{f}, Trusted: func(id string) bool { return id == self || id == "honest" },
+		Conn:      func(id string) (grpc.ClientConnInterface, error) { return conns[id], nil },
+		Reachable: func(context.Context, member.Member) bool { return true },
+	}, log)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return hosted.New(hosted.Config{Node: self, Prefix: app.Upstream}, hosted.Parts{
+		Store: f.store, Catalog: f, Copies: replicator, Links: noLinks{}, Ready: func(context.Context) error { return nil },
+	}, log), peers.view
+}
+
+// The attacker is two members, and may push to team/base only. It links a layer there and stores no replica. This node has the layer
+// in its cache, because its client has pulled the base image. The client then pushes to another repository, and mounts the layer.
+func TestAMountLinksNoBlobWithoutARealReplica(t *testing.T) {
+	_, f := newRegistry(t)
+	r, view := withLiars(t, f)
+	ctx, base, layer := t.Context(), oci.Repository{Upstream: app.Upstream, Path: "team/base"}, []byte("layer")
+	for slices.Contains(view.Replicas(oci.FromBytes(oci.SHA256, layer), 3, nil), self) {
+		layer = append(layer, '.')
+	}
+	d := oci.FromBytes(oci.SHA256, layer)
+	result, err := f.Apply(ctx, "", catalog.LinkBlob{Repository: base.Path, Digest: d, Size: int64(len(layer))})
+	if err = errors.Join(err, result.Err, f.store.Put(ctx, d, layer, blobstore.Origin{})); err != nil {
+		t.Fatal(err)
+	}
+	mounted, err := r.Mount(ctx, app, base, d)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if info, _ := f.store.Stat(d); mounted && !info.Hosted {
+		t.Error("Mount = true, and the only real copy is a cached one that no repair passes on; want false or a replica")
+	}
+}
