@@ -173,8 +173,8 @@ func (r *records) Record(kind, key string) (value []byte, stored time.Time, err 
 	return nil, time.Time{}, fmt.Errorf("record %s %q: %w", kind, key, oci.ErrNotFound)
 }
 
-// EvictedUntil returns when the latest claimed record of a kind was stored that was deleted to make room. A missing record may have
-// existed until then. The result is the Unix epoch if there was none. It survives a restart.
+// EvictedUntil returns the time of the newest record of a kind that Farm had claimed and the store has evicted. It returns the Unix
+// epoch if there was none. The time survives a restart.
 func (r *records) EvictedUntil(kind string) time.Time {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -290,7 +290,7 @@ func (r *records) shrink(pool *recordPool) {
 			return
 		}
 		kind, _, _ := strings.Cut(name, "\x00")
-		if info := r.known[name]; info.claimant != "" && info.stored > r.evicted[kind] {
+		if info := r.known[name]; info.claimant == Farm && info.stored > r.evicted[kind] {
 			r.evicted[kind] = info.stored
 			r.index.Put(evictBucket, kind, marshalRecord(info, nil))
 		}

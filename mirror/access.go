@@ -152,7 +152,11 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 	q := questionAbout(tracker.GetVisibility, repo, target)
 	own := func(ctx context.Context) (tracker.Answer, error) { return m.answerVisibility(ctx, q) }
 	a, err := m.askOwner(ctx, q, own)
-	if last, _, known := m.upstreams.visibilities.get(repo); err == nil && known && m.upstreams.closes(repo, last, visibilityIn(a)) {
+	last, _, known := m.upstreams.visibilities.get(repo)
+	if !known { // this node may have evicted a refusal
+		last = visibility{Kind: tracker.Private, At: m.store.EvictedUntil(visibilityRecord)}
+	}
+	if err == nil && m.upstreams.closes(repo, last, visibilityIn(a)) {
 		// The owner has missed the change. The refusal may have been about one target only, so this node asks again if it can.
 		if m.hasEgress() {
 			a, err = own(ctx)

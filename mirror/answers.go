@@ -104,7 +104,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answ
 // Do not call it for a question that an ordinary member can make another node ask.
 func (m *Mirror) claimAnswers(q tracker.Question) {
 	claimant := cmp.Or(q.Node, blobstore.Farm)
-	m.upstreams.visibilities.cache.claim(q.Repository, claimant)
+	m.upstreams.visibilities.claim(q.Repository, targetOf(q), claimant)
 	switch {
 	case q.Kind == tracker.ListTags || q.Kind == tracker.ListReferrers:
 		m.store.ClaimRecord(listRecord, listKey(q), claimant)

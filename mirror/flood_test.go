@@ -235,3 +235,112 @@ func TestAManifestWithTooManyLinksIsServedInAnOutage(t *testing.T) {
 		f.check("a pull after a restart, at the limit", err, nil)
 	})
 }
+
+// The second node has the later digest, and has evicted nothing. Then the ring changes. The new owner has never seen the tag, and has
+// evicted only answers that mallory has asked for.
+func TestOneMembersFloodHidesNoLaterDigestFromANewOwner(t *testing.T) {
+	for name, members := range map[string][]string{"no flood": nil, "a flood": {"mallory"}} {
+		t.Run(name, func(t *testing.T) {
+			inFarm(t, 3, nil, func(f *farm) {
+				f.lost.Store(true)
+				f.put(publicRepo, "latest", "old")
+				_, err := f.pull(2, "", publicRepo, latest)
+				f.check("the pull before the move", err, nil)
+				time.Sleep(2 * tagTTL)
+				want := f.put(publicRepo, "latest", "new")
+				_, err = f.pull(1, "", publicRepo, latest)
+				f.check("the pull after the move", err, nil)
+				time.Sleep(time.Second)
+
+				f.flood(members...)
+				f.lost.Store(false)
+				f.useUpRateLimit()
+				if got, err := f.pull(2, "", publicRepo, latest); err == nil && got.Digest != want {
+					t.Errorf("pull at the limit = %q; want the new manifest, which a trusted node has", got.Raw[len(manifest):])
+				}
+			})
+		})
+	}
+}
+
+// In these tests, mallory has added trudy with her join token. Both flood an ordinary member, whose former owner is lost. The first
+// node is the new owner, and mallory has made it cache an earlier answer.
+
+// floodAsTwo makes a node cache more tags and visibilities than it can keep, for two members.
+func (f *farm) floodAsTwo(node int) {
+	for n := range maxRecords {
+		repo := oci.Repository{Upstream: publicRepo.Upstream, Path: fmt.Sprint("mallory/app", n)}
+		time.Sleep(time.Second) // for their rate limits
+		f.put(repo, "latest", "")
+		for _, member := range []string{"mallory", "trudy"} {
+			_, err := f.askAs(member, node, tracker.Question{Kind: tracker.ResolveTag, Repository: repo, Reference: latest})
+			f.check("a question of the flood", err, nil)
+		}
+	}
+	f.mirrors[node].EvictFromMemory()
+}
+
+func TestAFloodedNodeTakesNoEarlierDigestFromTheOwner(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.ordinary.Store(true)
+		f.put(publicRepo, "latest", "old")
+		f.cacheForMallory(0)
+		time.Sleep(2 * tagTTL)
+		want := f.put(publicRepo, "latest", "new")
+		f.lost.Store(true)
+		if got, err := f.pull(1, "", publicRepo, latest); err != nil || got.Digest != want {
+			t.Fatalf("pull after the move = %s, %v; want %s", got.Digest, err, want)
+		}
+		f.lost.Store(false)
+
+		f.floodAsTwo(1)
+		f.useUpRateLimit()
+		if got, err := f.pull(1, "", publicRepo, latest); err == nil && got.Digest != want {
+			t.Errorf("pull at the limit = %q; want the new manifest, which this node has served, or an error", got.Raw[len(manifest):])
+		}
+	})
+}
+
+func TestAFloodedNodeTakesNoEarlierVisibilityFromTheOwner(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.ordinary.Store(true)
+		old := f.afterItBecamePrivate(0)
+		f.lost.Store(true)
+		f.checkClosed(1, old)
+		f.lost.Store(false)
+
+		f.floodAsTwo(1)
+		f.useUpRateLimit()
+		f.checkClosed(1, old)
+	})
+}
+
+// After a private read, the node needs the visibility of the tag itself. Mallory asks for the lists of her own repositories.
+func TestAFloodOfQuestionsEvictsNoVisibilityOfAnObject(t *testing.T) {
+	for name, questions := range map[string]int{"no flood": 0, "a flood": maxRecords} {
+		t.Run(name, func(t *testing.T) {
+			inFarm(t, 1, nil, func(f *farm) {
+				f.put(privateRepo, "latest", "")
+				_, err := f.pull(0, "alice", privateRepo, latest)
+				f.check("the private read", err, nil)
+				f.registry.SetPublic(privateRepo.Path)
+				time.Sleep(3 * time.Hour)
+				_, err = f.pull(0, "", privateRepo, latest)
+				f.check("a public pull", err, nil)
+
+				for n := range questions {
+					time.Sleep(time.Second) // for her rate limit
+					repo := oci.Repository{Upstream: publicRepo.Upstream, Path: fmt.Sprint("mallory/app", n)}
+					f.put(repo, "latest", "")
+					_, err := f.askAs("mallory", 0, tracker.Question{Kind: tracker.ListTags, Repository: repo})
+					f.check("a question of the flood", err, nil)
+				}
+				f.mirrors[0].EvictFromMemory()
+				time.Sleep(2 * tagTTL)
+				f.useUpRateLimit()
+				_, err = f.pull(0, "", privateRepo, latest)
+				f.check("a pull at the limit", err, nil)
+			})
+		})
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/mirror"
 	"github.com/pullonce/pullonce/oci"
@@ -184,4 +185,105 @@ func TestOneRefusedTargetClosesOnlyAPublicRepositoryAndOnlyDuringAnOutage(t *tes
 			})
 		})
 	}
+}
+
+// The upstream hides the repository behind status 404. Mallory asks a trusted node that does not know the repository one question,
+// without a token. The upstream fails later.
+func TestAQuestionAboutAHiddenTagErasesNoLaterDigest(t *testing.T) {
+	for name, asks := range map[string]bool{"no question": false, "one question": true} {
+		t.Run(name, func(t *testing.T) {
+			inFarm(t, 3, func(cfg *hub.Config, _ *mirror.Upstream) { cfg.Hide = true }, func(f *farm) {
+				f.ordinary.Store(true)
+				pull := func(node int, when, want string) {
+					t.Helper()
+					if got, err := f.pull(node, "alice", privateRepo, latest); err != nil {
+						t.Errorf("pull on node %d %s: %v; want the %s manifest", node, when, err, want)
+					} else if note := string(got.Raw[len(manifest)+1:]); note != want {
+						t.Errorf("pull on node %d %s = the %s manifest; want the %s one", node, when, note, want)
+					}
+				}
+				f.put(privateRepo, "latest", "old")
+				pull(0, "before the move", "old")
+				pull(1, "before the move", "old")
+				f.put(privateRepo, "latest", "new")
+				time.Sleep(2 * tagTTL)
+				pull(0, "after the move", "new")
+
+				time.Sleep(2 * tagTTL)
+				if asks {
+					_, _ = f.askAs("mallory", 2, tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: latest})
+				}
+				f.useUpRateLimit()
+				pull(1, "at the limit", "new")
+				pull(0, "at the limit", "new")
+			})
+		})
+	}
+}
+
+// Only mallory has asked for the tag with these media types. The node has seen the move or the deletion with all types.
+func TestEachSetOfMediaTypesHasItsOwnLastDigestOnlyDuringARateLimit(t *testing.T) {
+	accept := []string{oci.MediaTypeOCIManifest, oci.MediaTypeOCIIndex}
+	for name, deleted := range map[string]bool{"moved": false, "deleted": true} {
+		t.Run(name, func(t *testing.T) {
+			inFarm(t, 1, nil, func(f *farm) {
+				old := f.put(publicRepo, "latest", "old")
+				_, err := f.askAs("mallory", 0, tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest, Accept: accept})
+				f.check("the question of mallory", err, nil)
+				_, err = f.pull(0, "", publicRepo, latest)
+				f.check("the first pull", err, nil)
+				var want error
+				if f.put(publicRepo, "latest", "new"); deleted {
+					f.check("DeleteTag", f.registry.DeleteTag(publicRepo.Path, "latest"), nil)
+					want = oci.ErrNotFound
+				}
+				time.Sleep(2 * tagTTL)
+				_, err = f.pull(0, "", publicRepo, latest)
+				f.check("the pull after the change", err, want)
+
+				pull := func() mirror.Manifest {
+					ctx := mirror.WithRequest(f.t.Context(), access.Caller{Arrived: time.Now()})
+					r := access.Request{Repository: publicRepo, Action: access.Read, Target: access.Target{Manifest: latest, Accept: accept}}
+					if f.mirrors[0].Allow(ctx, r) != nil {
+						return mirror.Manifest{}
+					}
+					got, _ := f.mirrors[0].Manifest(ctx, publicRepo, latest, accept, false)
+					return got
+				}
+				f.limitOnce(latest)
+				if got := pull(); got.Digest != old || !got.Stale {
+					t.Errorf("pull with these types at the limit = %s, stale %t; want %s, marked as stale", got.Digest, got.Stale, old)
+				}
+				if time.Sleep(2 * tagTTL); pull().Digest == old {
+					t.Error("a pull with these types after the limit gets the earlier manifest; want the present answer")
+				}
+			})
+		})
+	}
+}
+
+// Some upstreams refuse the lists of public repositories, so that refusal does not end the answer "public".
+func TestARefusedListOpensOnlyItsFormerlyPublicVersionDuringARateLimit(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		var page mirror.Page
+		list := func() (err error) {
+			if err := f.mirrors[0].Allow(f.t.Context(), access.Request{Repository: privateRepo, Action: access.Read}); err != nil {
+				return err
+			}
+			page, err = f.mirrors[0].Tags(f.t.Context(), privateRepo, 0, "")
+			return err
+		}
+		f.registry.SetPublic(privateRepo.Path)
+		f.put(privateRepo, "latest", "")
+		f.check("the public list", list(), nil)
+		f.registry.SetReaders(privateRepo.Path, "alice")
+		f.registry.RevokeTokens()
+		time.Sleep(3 * time.Hour)
+		f.put(privateRepo, "secret", "")
+		f.check("the private list", list(), oci.ErrUnauthorized)
+		f.useUpRateLimit()
+		if err := list(); err != nil || !page.Stale || bytes.Contains(page.Raw, []byte("secret")) {
+			t.Errorf("the list at the limit = %s, stale %t, %v; want the formerly public one, marked as stale", page.Raw, page.Stale, err)
+		}
+	})
 }

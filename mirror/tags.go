@@ -157,10 +157,16 @@ func (c *tagCache) classes(repo oci.Repository, tag string) map[tagKey]resolvedT
 }
 
 // isOutdated reports whether t is a stale answer, and this node has a later one in which the tag has moved or is gone. The tag's
-// owner misses such a change when this node cannot reach it and asks another one.
+// owner misses such a change when this node cannot reach it and asks another one. An answer that this node may have evicted counts too.
 func (c *tagCache) isOutdated(key tagKey, t resolvedTag) bool {
-	own, _ := c.cache.get(key)
-	return t.stale && own.At.After(t.At) && own.Descriptor.Digest != t.Descriptor.Digest
+	if !t.stale {
+		return false
+	}
+	own, known := c.cache.get(key)
+	if !known {
+		own.At = c.cache.store.EvictedUntil(tagRecord)
+	}
+	return own.At.After(t.At) && own.Descriptor.Digest != t.Descriptor.Digest
 }
 
 // set caches an answer for a tag in memory and on disk. A stale answer goes to disk only if it has another digest. set
@@ -302,7 +308,12 @@ func (m *Mirror) learnLastTag(ctx context.Context, key tagKey, cause error) {
 		last.At = m.store.EvictedUntil(tagRecord)
 	}
 	asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
-	if a, ok := newest(m.owners.AskMembers(ctx, key.question())); ok {
+	answers := m.owners.AskMembers(ctx, key.question())
+	if v, _, ok := m.upstreams.visibilities.get(key.repo); ok && !v.public() {
+		// A node that does not know the repository takes the 404 of a hidden tag for a deletion.
+		answers = slices.DeleteFunc(answers, func(a tracker.Answer) bool { return a.Digest.IsZero() && a.Visibility == tracker.UnknownVisibility })
+	}
+	if a, ok := newest(answers); ok {
 		if other := resolvedIn(a, asked); other.At.After(last.At) {
 			other.stale, other.until, other.Expired = false, time.Time{}, true
 			m.notePrivateRead(key.repo, a, cause)

@@ -183,6 +183,16 @@ func (vs *visibilities) setFor(repo oci.Repository, target access.Target, v visi
 	}
 }
 
+// claim notes that claimant needs the visibilities that getFor reads for the target; see answerCache.claim.
+func (vs *visibilities) claim(repo oci.Repository, target access.Target, claimant string) {
+	vs.cache.claim(repo, claimant)
+	if isList(target) {
+		vs.cache.claim(listsOf(repo), claimant)
+	} else if !vs.lastPrivateRead(repo).IsZero() {
+		vs.cache.claim(objectOf(repo, target), claimant)
+	}
+}
+
 // isPublic reports whether repo was public when the upstream was asked last.
 func (vs *visibilities) isPublic(repo oci.Repository) bool {
 	v, _, _ := vs.get(repo)
