@@ -138,19 +138,25 @@ func (s *FarmStatus) commonRing() FarmRing {
 }
 
 // checkUpstreams adds a warning to s for each upstream that some members cannot reach. It marks the farm as degraded
-// only when no member reaches the upstream: otherwise the others get its blobs from a member that does.
+// only when no member reaches the upstream: otherwise the others get its blobs from a member that does. If a trusted node fails,
+// only trusted nodes count: they resolve the tags, and an ordinary member may lie.
 func (s *FarmStatus) checkUpstreams() {
-	type members struct{ all, connected, failed int }
-	upstreams := map[string]members{}
+	type members struct {
+		all, failed                               int
+		connected, trustedConnected, trustedFails bool
+	}
+	upstreams, trusted := map[string]members{}, s.trustedBySelf()
 	for n := range s.answers() {
+		isTrusted := len(trusted) == 0 || slices.Contains(trusted, n.ID)
 		for name, link := range n.Upstream.Upstreams {
 			m := upstreams[name]
 			m.all++
 			switch {
 			case link.OpenBreaker:
 				m.failed++
+				m.trustedFails = m.trustedFails || isTrusted
 			case link.Requests > 0: // without a request the node cannot know
-				m.connected++
+				m.connected, m.trustedConnected = true, m.trustedConnected || isTrusted
 			}
 			upstreams[name] = m
 		}
@@ -161,7 +167,7 @@ func (s *FarmStatus) checkUpstreams() {
 			continue
 		}
 		add := s.notify
-		if m.connected == 0 {
+		if !m.connected || m.trustedFails && !m.trustedConnected {
 			add = s.warn
 		}
 		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, m.failed, m.all))

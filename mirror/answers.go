@@ -111,7 +111,7 @@ func (m *Mirror) claimAnswers(q tracker.Question) {
 	case q.Reference.Tag != "":
 		m.tags.cache.claim(newTagKey(q.Repository, q.Reference.Tag, q.Accept), claimant)
 	case !q.Reference.Digest.IsZero():
-		m.store.ClaimRecord(linkRecord, link{q.Repository, q.Reference.Digest}.String(), claimant)
+		m.links.claim(q.Repository, q.Reference.Digest, claimant)
 	}
 }
 

@@ -184,6 +184,7 @@ func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest)
 	if c.m.hosts(repo) {
 		c.m.links.addManifest(repo, d, found.Size, nil) // for pulls while the catalog cannot be reached
 	}
+	c.m.links.claim(repo, d, blobstore.Farm)
 	return found.MediaType, found.Raw, nil
 }
 
@@ -220,6 +221,7 @@ func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descrip
 			return err
 		}
 	}
+	defer m.links.claim(repo, d, blobstore.Farm)
 	return m.confirm(ctx, repo, d)
 }
 

@@ -116,6 +116,11 @@ func (l *links) addAnswer(repo oci.Repository, d oci.Digest, c confirmation) {
 	l.confirmations.write(link{repo, d}, c)
 }
 
+// claim notes that claimant needs the link between repo and d, if it is a record on disk; see blobstore.Store.ClaimRecord.
+func (l *links) claim(repo oci.Repository, d oci.Digest, claimant string) {
+	l.store.ClaimRecord(linkRecord, link{repo, d}.String(), claimant)
+}
+
 // remove deletes the link between repo and d from memory and disk. Disk errors are logged.
 func (l *links) remove(repo oci.Repository, d oci.Digest) {
 	l.confirmations.remove(link{repo, d})

@@ -2,7 +2,9 @@ package mirror_test
 
 import (
 	"cmp"
+	"fmt"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/internal/hub"
@@ -76,4 +78,37 @@ func TestALayerThatLooksLikeAManifestIsServedInAnOutage(t *testing.T) {
 		_, err = f.mirrors[0].StatBlob(f.t.Context(), publicRepo, stat.Reference.Digest)
 		f.check("the same for a client", err, nil)
 	})
+}
+
+// Mallory fills the links beside a public manifest, and then makes the node store links to her own blobs.
+func TestTheLinksOfAMemberEvictNoLinkOfAPinnedImage(t *testing.T) {
+	for _, filled := range []bool{false, true} {
+		inFarm(t, 1, nil, func(f *farm) {
+			ctx, own := f.t.Context(), oci.Repository{Upstream: publicRepo.Upstream, Path: "mallory/app"}
+			ref := oci.Reference{Digest: f.put(own, "latest", "")}
+			_, err := f.pull(0, "", own, ref)
+			for n := 0; err == nil && filled; n++ {
+				err = f.stores[0].Link(oci.Repository{Upstream: own.Upstream, Path: fmt.Sprint(own.Path, n)}, ref.Digest)
+			}
+			f.put(publicRepo, "latest", "")
+			f.check("Allow for the pin", f.mirrors[0].Images().Allow(ctx, publicRepo, ref.Digest), nil)
+			_, _, err = f.mirrors[0].Images().Manifest(ctx, publicRepo, ref.Digest)
+			f.check("the manifest of the pin", err, nil)
+
+			for n := range maxRecords { // package transfer asks this for each call of Range
+				time.Sleep(time.Second)
+				blob := fmt.Append(nil, "blob ", n)
+				_, err := f.registry.PutBlob(own.Path, blob)
+				f.check("PutBlob", err, nil)
+				_, err = f.askAs("", 0, tracker.Question{Kind: tracker.StatBlob, Repository: own, Reference: oci.Reference{Digest: oci.FromBytes(oci.SHA256, blob)}})
+				f.check("the size of a blob", err, nil)
+			}
+			f.runStore(0)
+			node := f.crash(0)
+			f.revoked.Store(true) // the former process answers nothing
+			f.useUpRateLimit()
+			_, err = f.pull(node, "", publicRepo, ref)
+			f.check(fmt.Sprint("a pull after a restart, at the limit, with full links: ", filled), err, nil)
+		})
+	}
 }

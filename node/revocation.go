@@ -17,7 +17,8 @@ import (
 const lastRevocationFile = "last-revocation"
 
 // cleanUpAfterRevocation deletes the partial blobs, once after each revocation in s. The revoked node may have left false
-// piece lists, also by way of honest nodes. It logs errors; the next call then tries again.
+// piece lists, also by way of honest nodes. It also ends the debt that the node may have caused at the limits for bandwidth.
+// It logs errors; the next call then tries again.
 func (t *farmTrust) cleanUpAfterRevocation(s trust.State) {
 	epoch := s.LastRevocation()
 	if epoch == 0 {
@@ -27,6 +28,8 @@ func (t *farmTrust) cleanUpAfterRevocation(s trust.State) {
 	if done, err := os.ReadFile(name); err == nil && bytes.Equal(done, text) {
 		return
 	}
+	t.network.Upload.Forgive()
+	t.network.Download.Forgive()
 	err := t.store.DiscardPartials()
 	if err == nil {
 		err = renameio.WriteFile(name, text, 0o644)

@@ -223,19 +223,25 @@ func (a *Agent) KnownPins() []imageapi.Pin {
 
 // PullFailed implements mirror.Pins. It raises an alarm when d belongs to a pinned image.
 func (a *Agent) PullFailed(repo oci.Repository, d oci.Digest, err error) {
-	tasks := a.currentTasks()
 	for _, pin := range a.follower.latest().plan.Pins {
-		belongs := pin.Name.Digest == d
-		if t := tasks[a.pinGoal(pin.Name)]; t != nil && !belongs {
-			_, belongs = t.state().content.sizes[d]
-		}
-		if belongs && pin.Name.Repository == repo {
+		if pin.Name.Repository == repo && a.isPartOf(pin.Name.Digest, d) {
 			a.log.Error("pull of a pinned image failed", slog.String("image", pin.Name.String()), slog.Any("error", err))
 			a.mu.Lock()
 			a.failures[pin.Name] = time.Now()
 			a.mu.Unlock()
 		}
 	}
+}
+
+// isPartOf reports whether d is the image itself, or a manifest or blob of any of its platforms. It reads only stored manifests.
+func (a *Agent) isPartOf(image, d oci.Digest) bool {
+	isManifest := false
+	c, _ := readContent(func(manifest oci.Digest) (string, []byte, error) {
+		isManifest = isManifest || manifest == d
+		return a.parts.Store.PeekManifest(manifest)
+	}, image, nil)
+	_, isBlob := c.sizes[d]
+	return isManifest || isBlob
 }
 
 // Alarms returns the problems with pins that an operator should know of, sorted. They name only the beginning of a digest, because
