@@ -1,0 +1,166 @@
+package testfarm_test
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/tls"
+	"errors"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/attacker"
+	"github.com/pullonce/pullonce/internal/testfarm"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+	peerspb "github.com/pullonce/pullonce/proto/peers"
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+	"github.com/pullonce/pullonce/trust/pki"
+)
+
+// A falseLeader says that it leads the catalog. It answers each question from the victim's own replica.
+type falseLeader struct {
+	catalogpb.UnimplementedCatalogServer
+	peerspb.UnimplementedPeersServer
+
+	id, catalog  string
+	announcement []byte
+	victim       *attacker.Target
+}
+
+// Ping implements peerspb.PeersServer.
+func (l *falseLeader) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
+	return &peerspb.PingReply{Node: l.id, Announcement: l.announcement}, nil
+}
+
+// Hello implements catalogpb.CatalogServer.
+func (l *falseLeader) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
+	return &catalogpb.HelloReply{
+		Node: l.id, Catalog: l.catalog, Raft: "thief", Replica: true, Leader: l.id, Term: 1 << 40,
+		Servers: []*catalogpb.Server{{Node: l.id, Raft: "thief", Voter: true}},
+	}, nil
+}
+
+// ReadIndex implements catalogpb.CatalogServer.
+func (l *falseLeader) ReadIndex(context.Context, *catalogpb.ReadIndexRequest) (*catalogpb.ReadIndexReply, error) {
+	return &catalogpb.ReadIndexReply{Index: 1, Time: time.Now().UnixNano()}, nil
+}
+
+// Query implements catalogpb.CatalogServer.
+func (l *falseLeader) Query(ctx context.Context, q *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
+	return &catalogpb.QueryReply{Answer: l.victim.Ask(ctx, l.catalog, q.GetQuestion())}, nil
+}
+
+// serve answers calls at a peer address until the test ends.
+func (l *falseLeader) serve(t *testing.T, thief *attacker.Attacker, address string) {
+	t.Helper()
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(thief.TLS(attacker.ProtocolCalls))))
+	catalogpb.RegisterCatalogServer(s, l)
+	peerspb.RegisterPeersServer(s, l)
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = s.Serve(listener) })
+	t.Cleanup(func() { s.Stop(); serving.Wait() })
+}
+
+// takeCA asks the victim for the farm's record and for the seal key. It returns nil unless it gets both.
+func (l *falseLeader) takeCA(ctx context.Context, thief *attacker.Attacker) *pki.CA {
+	own := thief.TLS(attacker.ProtocolCalls).Certificates[0]
+	record := new(trustpb.FarmRecord)
+	raw := l.victim.Ask(ctx, l.catalog, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: "trust/state"}).GetValue()
+	reply, err := l.victim.Trust.GetSealKey(ctx, &trustpb.GetSealKeyRequest{Certificate: own.Certificate[0]})
+	if err != nil || proto.Unmarshal(raw, record) != nil {
+		return nil
+	}
+	key, err := pki.OpenFor(own.PrivateKey.(*ecdsa.PrivateKey), "seal key", reply.GetKey())
+	if err != nil {
+		return nil
+	}
+	ca, _ := pki.UnsealCA(pki.SealKey(key), record.GetSealedCa())
+	return ca
+}
+
+// One voter is off during node trust --remove. The theft comes later, when the ordinary member has deleted the CA.
+func TestAVoterThatWasOffGivesAFormerVoterNoCA(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 5)
+	operator, off, stolen := f.Nodes[0], f.Nodes[3], f.Nodes[4]
+	for _, n := range []*testfarm.Node{off, stolen} {
+		f.Eventually("the CA at a voter", func() bool { return hasSealKey(n) })
+	}
+	off.Stop()
+	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
+		return operator.Admin().SetTrusted(ctx, stolen.ID(), false)
+	})
+	f.Eventually("an ordinary member without the CA", func() bool { return !hasSealKey(stolen) })
+
+	thief := stolen.Steal()
+	own, err := stolen.Attacked(thief).Peers.Ping(t.Context(), &peerspb.PingRequest{Announcement: []byte{0}})
+	catalog, catalogErr := operator.Catalog()
+	if err := errors.Join(err, catalogErr); err != nil {
+		t.Fatal(err)
+	}
+	stolen.Stop()
+	leader := &falseLeader{id: thief.ID(), catalog: catalog.ID, announcement: own.GetAnnouncement()}
+	if leader.victim, err = thief.Dial(off.Config.PeerListen); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = leader.victim.Close() }()
+	leader.serve(t, thief, stolen.Config.PeerListen)
+
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	defer cancel()
+	taken := make(chan *pki.CA, 1)
+	go func() {
+		var ca *pki.CA
+		for ; ca == nil && ctx.Err() == nil; time.Sleep(2 * time.Millisecond) {
+			leader.victim.ResetConnectBackoff()
+			_, _ = leader.victim.Peers.Ping(ctx, &peerspb.PingRequest{Announcement: leader.announcement})
+			ca = leader.takeCA(ctx, thief)
+		}
+		taken <- ca
+	}()
+	off.Start()
+	ca := <-taken
+	if ca == nil {
+		return
+	}
+	t.Error("the ordinary member has got the key of the farm's CA")
+
+	report := withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
+		return operator.Admin().RevokeNode(ctx, stolen.ID())
+	})
+	target := operator.Attacked(forgedNode(t, ca, operator.Config.Farm, f.Nodes[1].ID()))
+	if target.Ask(t.Context(), catalog.ID, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: "trust/state"}) != nil {
+		t.Errorf("after its revocation, the thief acts as the voter %s; the report has WasVoter = %t", f.Nodes[1].ID(), report.WasVoter)
+	}
+}
+
+// hasSealKey reports whether a node has the key of the farm's CA on its disk.
+func hasSealKey(n *testfarm.Node) bool {
+	_, err := os.Stat(filepath.Join(n.Config.DataDir, "trust", "seal.key"))
+	return err == nil
+}
+
+// forgedNode returns an attacker with a certificate of ca for the node id.
+func forgedNode(t *testing.T, ca *pki.CA, farm, id string) *attacker.Attacker {
+	t.Helper()
+	key, keyErr := pki.NewKey()
+	csr, csrErr := pki.NewNodeRequest(id, key)
+	r, parseErr := pki.ParseNodeRequest(csr)
+	der, err := ca.IssueNode(r, farm, pki.Validity{Lifetime: time.Hour, Backdate: time.Hour})
+	if err := errors.Join(keyErr, csrErr, parseErr, err); err != nil {
+		t.Fatal(err)
+	}
+	return attacker.New(tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
+}
