@@ -93,6 +93,13 @@ func (l *falseLeader) takeCA(ctx context.Context, thief *attacker.Attacker) *pki
 // One voter is off during node trust --remove. The theft comes later, when the ordinary member has deleted the CA.
 func TestAVoterThatWasOffGivesAFormerVoterNoCA(t *testing.T) {
 	t.Parallel()
+	t.Run("before its revocation", func(t *testing.T) { stealCAFromReturningVoter(t, false) })
+	t.Run("after its revocation", func(t *testing.T) { stealCAFromReturningVoter(t, true) })
+}
+
+// stealCAFromReturningVoter fails the test when a former voter gets the CA. revoked says that it is revoked before the voter returns.
+func stealCAFromReturningVoter(t *testing.T, revoked bool) {
+	t.Helper()
 	f := trusted(t, 5)
 	operator, off, stolen := f.Nodes[0], f.Nodes[3], f.Nodes[4]
 	for _, n := range []*testfarm.Node{off, stolen} {
@@ -111,6 +118,12 @@ func TestAVoterThatWasOffGivesAFormerVoterNoCA(t *testing.T) {
 		t.Fatal(err)
 	}
 	stolen.Stop()
+	revoke := func(ctx context.Context) (adminapi.NodeRevocation, error) {
+		return operator.Admin().RevokeNode(ctx, stolen.ID())
+	}
+	if revoked {
+		withQuorum(t, f, revoke)
+	}
 	leader := &falseLeader{id: thief.ID(), catalog: catalog.ID, announcement: own.GetAnnouncement()}
 	if leader.victim, err = thief.Dial(off.Config.PeerListen); err != nil {
 		t.Fatal(err)
@@ -137,9 +150,7 @@ func TestAVoterThatWasOffGivesAFormerVoterNoCA(t *testing.T) {
 	}
 	t.Error("the ordinary member has got the key of the farm's CA")
 
-	report := withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
-		return operator.Admin().RevokeNode(ctx, stolen.ID())
-	})
+	report := withQuorum(t, f, revoke)
 	target := operator.Attacked(forgedNode(t, ca, operator.Config.Farm, f.Nodes[1].ID()))
 	if target.Ask(t.Context(), catalog.ID, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: "trust/state"}) != nil {
 		t.Errorf("after its revocation, the thief acts as the voter %s; the report has WasVoter = %t", f.Nodes[1].ID(), report.WasVoter)
