@@ -132,19 +132,22 @@ func forgetFarm(dir string, t *farmTrust) error {
 // join makes this node a member of the farm in `join`, before the node gossips if possible. When that fails within a short
 // time, it reports the reason in the log and the status, and calls later with a function that continues to try. The node
 // serves pulls meanwhile, even when the farm refuses its token: an old token in the configuration must not stop the host's
-// pulls. For a member, join only passes the trust state to gossip. With trust.mode none it does nothing.
+// pulls. For a member, join passes the trust state to gossip. With trust.mode none it does nothing.
+//
+// A member then gets the newest trust state from other nodes; see trust.Trust.CatchUpAtStart. So call join before any other
+// part of the node runs.
 func (m *membership) join(ctx context.Context, later func(func() error)) {
 	if m.trust == nil {
 		return
 	}
 	if m.trust.IsMember() {
 		m.trust.apply(m.trust.State())
-		return
-	}
-	if err := m.tryJoin(ctx, firstJoinTimeout); err != nil {
+	} else if err := m.tryJoin(ctx, firstJoinTimeout); err != nil {
 		m.setWaiting(err.Error())
 		later(func() error { m.retryJoin(ctx); return nil })
+		return
 	}
+	m.trust.CatchUpAtStart(ctx, later)
 }
 
 // retryJoin tries to join until the node is a member or ctx ends. The operator may bring a token, or replace one that the

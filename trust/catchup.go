@@ -19,6 +19,10 @@ import (
 // catchUpAtOnce is how many join servers CatchUp asks at the same time.
 const catchUpAtOnce = 128
 
+// catchUpTimeout is how long a node waits for the States of others at its start, and before it sends the seal key. Pulls wait for
+// the start, so it must be short.
+const catchUpTimeout = 500 * time.Millisecond
+
 // skippedEpochs is how many epochs a new catalog skips. A stolen member may hold back a later State of the old catalog. A node that
 // accepted this State would ignore all revocations of the new catalog with lower epochs.
 const skippedEpochs = 100_000
@@ -48,6 +52,36 @@ func (r *replica) CatchUp(ctx context.Context) (silent []string) {
 	if r.creds.Mode() == FromFiles || r.deps.JoinAddresses == nil {
 		return nil
 	}
+	answers := r.fetchFromAll(ctx)
+	if _, err := r.signed(); err == nil {
+		r.sendToMembers(ctx) // another voter may be the first to write its State to the new catalog
+	}
+	return r.silentTrusted(answers)
+}
+
+// CatchUpAtStart asks all known nodes for their State, and puts the newest one into effect. Call it before this node uses its
+// peer port: the State on disk may trust a node that has lost its trust since. That node can use up catchUpTimeout, but cannot
+// hide the answers of others.
+//
+// CatchUpAtStart blocks until all nodes have answered or failed, for catchUpTimeout at most. It calls background once, with a
+// function that waits for the answers until ctx ends, so late ones also take effect.
+func (r *replica) CatchUpAtStart(ctx context.Context, background func(func() error)) {
+	waiting, done := context.WithTimeout(ctx, catchUpTimeout)
+	defer done()
+	background(func() error {
+		defer done()
+		r.fetchFromAll(ctx)
+		return nil
+	})
+	<-waiting.Done()
+}
+
+// fetchFromAll asks all known join servers for their State in parallel, and puts each newer one into effect when it arrives. It
+// returns one answer for each server, which is zero after a failure. It logs errors. In mode FromFiles it does nothing.
+func (r *replica) fetchFromAll(ctx context.Context) []stateAnswer {
+	if r.creds.Mode() == FromFiles || r.deps.JoinAddresses == nil {
+		return nil
+	}
 	addresses := r.deps.JoinAddresses()
 	answers := make([]stateAnswer, len(addresses))
 	var g errgroup.Group
@@ -66,10 +100,7 @@ func (r *replica) CatchUp(ctx context.Context) (silent []string) {
 		})
 	}
 	_ = g.Wait()
-	if _, err := r.signed(); err == nil {
-		r.sendToMembers(ctx) // another voter may be the first to write its State to the new catalog
-	}
-	return r.silentTrusted(answers)
+	return answers
 }
 
 // silentTrusted returns the sorted IDs of the other trusted nodes that have no answer with at most this node's epoch. An answer

@@ -71,8 +71,10 @@ func (s *service) GetState(ctx context.Context, q *trustpb.GetStateRequest) (*tr
 // PermissionDenied when the caller is not trusted, is not a voter of the catalog, or has no certificate of the CA that
 // issues certificates now: after a CA was stolen, its certificates must not lead to the next one. It fails with
 // FailedPrecondition when this node does not have the key, and with Unavailable until the catalog has confirmed this node's State.
+//
+// Before it sends the key, it asks all known nodes for a newer State, for catchUpTimeout at most.
 func (s *service) GetSealKey(ctx context.Context, q *trustpb.GetSealKeyRequest) (*trustpb.GetSealKeyReply, error) {
-	signer, state := s.ca.get(), s.creds.state.Load()
+	signer := s.ca.get()
 	if signer == nil {
 		return nil, status.Error(codes.FailedPrecondition, errCannotSign.Error())
 	}
@@ -80,11 +82,18 @@ func (s *service) GetSealKey(ctx context.Context, q *trustpb.GetSealKeyRequest) 
 		return nil, status.Error(codes.Unavailable, errStarting.Error())
 	}
 	id, ok := peerid.From(ctx)
-	if !ok || !s.creds.IsTrusted(id) || !s.membership.IsVoter(id) {
+	isVoter := func() bool { return ok && s.creds.IsTrusted(id) && s.membership.IsVoter(id) }
+	if isVoter() {
+		// The catalog's confirmation is not enough: a caller that has lost its trust can pose as the leader.
+		asking, cancel := context.WithTimeout(context.WithoutCancel(ctx), catchUpTimeout) // the caller must not shorten it
+		s.replica.fetchFromAll(asking)
+		cancel()
+	}
+	if !isVoter() {
 		return nil, status.Errorf(codes.PermissionDenied, "node %.64q is no trusted voter", id)
 	}
 	shown, err := x509.ParseCertificate(q.GetCertificate())
-	if err == nil && !state.issues(shown) {
+	if err == nil && !s.creds.state.Load().issues(shown) {
 		err = errors.New("it is not from the present CA")
 	}
 	if err == nil {

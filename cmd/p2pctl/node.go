@@ -129,7 +129,8 @@ If it has not, another host may have joined under its id.
 
 With --remove the node becomes an ordinary member, which pulls, caches and shares
 content. From then on, the first five nodes of the farm are no longer trusted
-automatically: a new node needs this command, or p2pctl token create --trusted.`,
+automatically: a new node needs this command, or p2pctl token create --trusted.
+If the node was a voter and another voter is off, also run p2pctl trust rotate-ca.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.trustNode(ctx, args[0], !remove) }),
 	}
@@ -155,6 +156,7 @@ func (a *app) trustNode(ctx context.Context, id string, trusted bool) error {
 	}
 	if err == nil && hasCAKey {
 		a.inform("the node was a catalog voter, so its disk has the key of the farm's CA until the node has deleted it")
+		a.inform("if another voter is off or cut off now, the node may get the key from it again: then run p2pctl trust rotate-ca")
 	}
 	return err
 }

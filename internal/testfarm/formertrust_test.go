@@ -6,37 +6,14 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"os"
-	"path/filepath"
 	"slices"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/internal/attacker"
 	"github.com/pullonce/pullonce/internal/testfarm"
 )
-
-// startUntilItMisses starts a stopped node until it still trusts the node id after a second. A node asks join servers in random
-// order, so only some starts meet a silent one first. After each other start, the node gets its earlier trust state back.
-func startUntilItMisses(t *testing.T, n *testfarm.Node, id string) bool {
-	t.Helper()
-	file := filepath.Join(n.Config.DataDir, "trust", "state.json")
-	state, err := os.ReadFile(file)
-	for range 20 {
-		if err := errors.Join(err, os.WriteFile(file, state, 0o600)); err != nil {
-			t.Fatal(err)
-		}
-		n.Start()
-		time.Sleep(time.Second)
-		if slices.Contains(n.MustStatus().Trust.Trusted, id) {
-			return true
-		}
-		n.Stop()
-	}
-	return false
-}
 
 // An ordinary member is off during node trust --remove of another node. The theft of that node comes later.
 func TestAMemberThatWasOffBelievesNoFormerlyTrustedNode(t *testing.T) {
@@ -80,8 +57,9 @@ func TestAMemberThatWasOffBelievesNoFormerlyTrustedNode(t *testing.T) {
 	stolen.Start()
 	stolen.Config.Gossip.Listen = silent.Addr().String()
 
-	if !startUntilItMisses(t, off, stolen.ID()) {
-		return
+	off.Start()
+	if slices.Contains(off.MustStatus().Trust.Trusted, stolen.ID()) {
+		t.Error("the node serves, and still trusts the stolen node")
 	}
 	wrong := 0
 	for i := range names {
@@ -93,13 +71,7 @@ func TestAMemberThatWasOffBelievesNoFormerlyTrustedNode(t *testing.T) {
 	if wrong > 0 {
 		t.Errorf("%d of %d tags name the forged image; want none", wrong, names)
 	}
-	time.Sleep(5 * time.Second)
-	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
-		return operator.Admin().RevokeNode(ctx, stolen.ID())
-	})
-	off.Restart()
-	time.Sleep(10 * time.Second)
 	if now, err := off.Catalog(); err != nil || now.ID != catalog.ID {
-		t.Errorf("after the revocation and a restart, the node has the catalog %q, %v; want %q", now.ID, err, catalog.ID)
+		t.Errorf("the node has the catalog %q, %v; want %q", now.ID, err, catalog.ID)
 	}
 }

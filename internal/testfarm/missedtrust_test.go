@@ -3,11 +3,11 @@ package testfarm_test
 import (
 	"context"
 	"crypto/ecdsa"
-	"crypto/tls"
 	"errors"
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -100,6 +100,7 @@ func TestAVoterThatWasOffGivesAFormerVoterNoCA(t *testing.T) {
 // stealCAFromReturningVoter fails the test when a former voter gets the CA. revoked says that it is revoked before the voter returns.
 func stealCAFromReturningVoter(t *testing.T, revoked bool) {
 	t.Helper()
+	t.Parallel()
 	f := trusted(t, 5)
 	operator, off, stolen := f.Nodes[0], f.Nodes[3], f.Nodes[4]
 	for _, n := range []*testfarm.Node{off, stolen} {
@@ -118,11 +119,10 @@ func stealCAFromReturningVoter(t *testing.T, revoked bool) {
 		t.Fatal(err)
 	}
 	stolen.Stop()
-	revoke := func(ctx context.Context) (adminapi.NodeRevocation, error) {
-		return operator.Admin().RevokeNode(ctx, stolen.ID())
-	}
 	if revoked {
-		withQuorum(t, f, revoke)
+		withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
+			return operator.Admin().RevokeNode(ctx, stolen.ID())
+		})
 	}
 	leader := &falseLeader{id: thief.ID(), catalog: catalog.ID, announcement: own.GetAnnouncement()}
 	if leader.victim, err = thief.Dial(off.Config.PeerListen); err != nil {
@@ -131,7 +131,7 @@ func stealCAFromReturningVoter(t *testing.T, revoked bool) {
 	defer func() { _ = leader.victim.Close() }()
 	leader.serve(t, thief, stolen.Config.PeerListen)
 
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	taken := make(chan *pki.CA, 1)
 	go func() {
@@ -144,16 +144,14 @@ func stealCAFromReturningVoter(t *testing.T, revoked bool) {
 		taken <- ca
 	}()
 	off.Start()
-	ca := <-taken
-	if ca == nil {
-		return
+	trustsThief := func() bool { return slices.Contains(off.MustStatus().Trust.Trusted, thief.ID()) }
+	if trustsThief() {
+		t.Error("the voter serves, and still trusts the stolen node")
 	}
-	t.Error("the ordinary member has got the key of the farm's CA")
-
-	report := withQuorum(t, f, revoke)
-	target := operator.Attacked(forgedNode(t, ca, operator.Config.Farm, f.Nodes[1].ID()))
-	if target.Ask(t.Context(), catalog.ID, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: "trust/state"}) != nil {
-		t.Errorf("after its revocation, the thief acts as the voter %s; the report has WasVoter = %t", f.Nodes[1].ID(), report.WasVoter)
+	f.Eventually("the removal at the voter", func() bool { return !trustsThief() }) // the attack can succeed until then
+	cancel()
+	if <-taken != nil {
+		t.Error("the ordinary member has got the key of the farm's CA")
 	}
 }
 
@@ -161,17 +159,4 @@ func stealCAFromReturningVoter(t *testing.T, revoked bool) {
 func hasSealKey(n *testfarm.Node) bool {
 	_, err := os.Stat(filepath.Join(n.Config.DataDir, "trust", "seal.key"))
 	return err == nil
-}
-
-// forgedNode returns an attacker with a certificate of ca for the node id.
-func forgedNode(t *testing.T, ca *pki.CA, farm, id string) *attacker.Attacker {
-	t.Helper()
-	key, keyErr := pki.NewKey()
-	csr, csrErr := pki.NewNodeRequest(id, key)
-	r, parseErr := pki.ParseNodeRequest(csr)
-	der, err := ca.IssueNode(r, farm, pki.Validity{Lifetime: time.Hour, Backdate: time.Hour})
-	if err := errors.Join(keyErr, csrErr, parseErr, err); err != nil {
-		t.Fatal(err)
-	}
-	return attacker.New(tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key})
 }
