@@ -22,5 +22,11 @@ func TestAnOrdinaryMemberOfAnUpgradedFarmTakesNoFreePlace(t *testing.T) {
 		if _, err := farm.joinAs("thief", farm.token(a, 1)); err != nil || a.IsTrusted("thief") {
 			t.Errorf("Join() = %v, and IsTrusted() = %t; want an ordinary member", err, a.IsTrusted("thief"))
 		}
+		if err := a.SetTrustedPlaces(t.Context(), 2); err == nil {
+			t.Error("SetTrustedPlaces(2) = nil; want an error, because no node could take the places")
+		}
+		if _, err := farm.joinAs("new", farm.trustedToken(a)); err != nil || !a.IsTrusted("new") {
+			t.Errorf("Join() with a token for trusted nodes = %v, and IsTrusted() = %t; want a trusted node", err, a.IsTrusted("new"))
+		}
 	})
 }

@@ -28,13 +28,14 @@ var (
 // trustJoined makes a node that joins trusted in the farm's record f, which the caller stores. byToken says that the
 // node's token is for trusted nodes; otherwise the node takes one of the places that the record still has for the
 // farm's first nodes. trustJoined reports whether it has changed f. It changes nothing when the node is trusted
-// already, when there is no place, and when an operator took the trust from the node earlier.
+// already, when there is no place, and when an operator took the trust from the node earlier. A record with distrusted nodes
+// has no places.
 func trustJoined(f *trustpb.FarmRecord, node string, byToken bool) bool {
 	if slices.Contains(f.GetTrusted(), node) || slices.Contains(f.GetDistrusted(), node) || len(f.GetTrusted()) >= MaxTrusted {
 		return false
 	}
 	if !byToken {
-		if f.GetTrustedPlaces() == 0 {
+		if f.GetTrustedPlaces() == 0 || len(f.GetDistrusted()) > 0 { // v0.1.0 has kept the places when it removed trust
 			return false
 		}
 		f.TrustedPlaces--
@@ -143,12 +144,16 @@ func (o *operations) distrustNode(ctx context.Context, node string) error {
 // SetTrustedPlaces sets how many of the next nodes that join become trusted. A new farm has DefaultTrusted - 1 places.
 // Before it adds places, it deletes all join tokens: an ordinary member that knows one could take the places.
 // In a farm that was founded a moment ago, it waits up to 5 s for the catalog. It fails when places is out of range,
-// when this node is not trusted, in mode FromFiles, and when the catalog does not answer.
+// when this node is not trusted, in mode FromFiles, and when the catalog does not answer. While the farm has distrusted nodes, it
+// fails unless places is 0.
 func (o *operations) SetTrustedPlaces(ctx context.Context, places int) error {
 	if places < 0 || places >= MaxTrusted || o.cfg.Mode == FromFiles {
 		return fmt.Errorf("set %d places for trusted nodes: want 0 to %d, and a farm with its own CA", places, MaxTrusted-1)
 	}
 	err := o.mayChange()
+	if err == nil && places > 0 && len(o.creds.State().Distrusted) > 0 {
+		err = errors.New("p2pctl node trust --remove has ended them in this farm: use p2pctl token create --trusted")
+	}
 	if err == nil {
 		err = o.replica.whenFounded(ctx, func() error {
 			if places > o.creds.State().TrustedPlaces {

@@ -202,7 +202,7 @@ func TestATokenOnAnOrdinaryMemberTakesNoFreePlaceForTrustedNodes(t *testing.T) {
 		a := farm.start(1, "a", "b", "c", "stolen")[0]
 		before := a.State()
 		for _, thief := range []string{"thief", "thief-after-a-repeated-removal"} {
-			if err := errors.Join(a.SetTrustedPlaces(t.Context(), 1), a.SetTrusted(t.Context(), "stolen", false)); err != nil {
+			if err := a.SetTrusted(t.Context(), "stolen", false); err != nil {
 				t.Fatal(err)
 			}
 			if err := farm.open(thief).Join(t.Context(), farm.token(a, 1), []string{"a"}); err != nil || a.IsTrusted(thief) {
