@@ -176,6 +176,9 @@ The command lists the nodes that have joined with these tokens: somebody else ma
 added them. --joined-since also revokes the ordinary members among them that have joined
 since then. It only lists trusted nodes, because the farm could lose its quorum.
 
+The farm does not know of tokens that the host had but never used. Delete them with
+p2pctl token rm. Then revoke the nodes in p2pctl node ls that you do not know.
+
 The disk of a catalog voter also holds the key of the farm's CA. After one was stolen,
 run p2pctl trust rotate-ca.`,
 		Args: cobra.ExactArgs(1),
