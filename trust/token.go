@@ -93,7 +93,8 @@ func (t Token) Format(s fmt.State, _ rune) { _, _ = s.Write([]byte(t.String())) 
 // LogValue implements slog.LogValuer without showing the secret.
 func (t Token) LogValue() slog.Value { return slog.StringValue(t.String()) }
 
-// proof returns the hash of the token's secret. The catalog stores this hash instead of the secret.
+// proof returns the hash of the token's secret. The catalog stores this hash instead of the secret. The hash alone is
+// enough to join; see mac.
 func (t Token) proof() [32]byte {
 	return sha256.Sum256(append([]byte("pullonce join token\x00"), t.secret[:]...))
 }

@@ -21,7 +21,7 @@ func newBackup(a *app) *cobra.Command {
 		Short: "Back up the catalog to FILE, or to stdout if FILE is -",
 		Long: `p2pctl catalog backup saves the whole catalog: hosted repositories with their tags
 and manifests, pins, and the farm's secrets in encrypted form. It does not save the
-blobs.
+blobs. Whoever reads the backup can use the join tokens that are still valid.
 
 The command creates or replaces FILE only when the backup is complete. Only its
 owner can read the file. On stdout, the backup is complete if the exit code is 0.`,
