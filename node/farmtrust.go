@@ -162,8 +162,13 @@ func (t *farmTrust) joinAddresses() []string {
 			addresses = append(addresses, m.GossipAddr)
 		}
 	}
-	slices.Sort(addresses)
-	return slices.Compact(addresses)
+	// The order stays, with seeds and trusted nodes first: silent members must not use up the time of a caller.
+	seen := map[string]bool{}
+	return slices.DeleteFunc(addresses, func(address string) bool {
+		repeated := seen[address]
+		seen[address] = true
+		return repeated
+	})
 }
 
 // nodeAt returns the ID of the live member with that peer address. It returns false when there is none, and when several members

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -61,5 +63,24 @@ func TestMembersOfAStolenTokenCannotReplaceTheAddressesOfTrustedNodes(t *testing
 	k.store(append(members, voter), "self")
 	if got := readKnownAddresses(k.dir); len(got) != maxKnownAddresses || !slices.Contains(got, voter.GossipAddr) {
 		t.Errorf("readKnownAddresses() = %v; want %d addresses, with %s", got, maxKnownAddresses, voter.GossipAddr)
+	}
+}
+
+// A voter asks only 128 join servers at once before it sends the key of the CA. Members choose their addresses.
+func TestSilentMembersCannotGetBeforeTheSeeds(t *testing.T) {
+	t.Parallel()
+	cfg := gossip.Default()
+	cfg.ID, cfg.BootID, cfg.PeerAddr, cfg.Listen = "self", "boot", "10.0.0.1:7947", "127.0.0.1:0"
+	cfg.Ask = func(context.Context, string, []byte) (string, []byte, error) {
+		return "", nil, errors.New("nobody answers")
+	}
+	g, err := gossip.New(cfg, slog.New(slog.DiscardHandler))
+	dir := t.TempDir()
+	if err := errors.Join(err, os.WriteFile(filepath.Join(dir, addressesFile), []byte("10.0.0.8:7946\n10.0.0.9:7946\n10.0.0.2:7946\n"), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	own := &farmTrust{seeds: []string{"10.0.0.9:7946"}, dir: dir, gossip: g}
+	if got, want := own.joinAddresses(), []string{"10.0.0.9:7946", "10.0.0.8:7946", "10.0.0.2:7946"}; !slices.Equal(got, want) {
+		t.Errorf("joinAddresses() = %v; want %v: the seeds, and then the stored addresses in their order", got, want)
 	}
 }

@@ -76,6 +76,17 @@ func (r *replica) CatchUpAtStart(ctx context.Context, background func(func() err
 	<-waiting.Done()
 }
 
+// missesTrusted reports whether half of the trusted nodes or more are not up, as far as this node knows.
+func (r *replica) missesTrusted() bool {
+	trusted, up := r.creds.State().Trusted, 0
+	for _, m := range r.deps.Membership.Members() {
+		if slices.Contains(trusted, m.ID) {
+			up++
+		}
+	}
+	return 2*up <= len(trusted)
+}
+
 // fetchFromAll asks all known join servers for their State in parallel, and puts each newer one into effect when it arrives. It
 // returns one answer for each server, which is zero after a failure. It logs errors. In mode FromFiles it does nothing.
 func (r *replica) fetchFromAll(ctx context.Context) []stateAnswer {

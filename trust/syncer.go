@@ -136,6 +136,9 @@ func (s *syncer) sync(ctx context.Context, announced uint64) (next time.Duration
 		if signer != nil { // the node may become a voter again
 			next = syncEveryVoter
 		}
+		if s.replica.missesTrusted() { // a revoked voter may be the only node that the old gossip key reaches
+			s.replica.fetchFromAll(ctx)
+		}
 		return next, s.replica.fetch(ctx, announced)
 	}
 	f, err := s.syncCatalog(ctx, signer)

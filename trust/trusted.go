@@ -49,15 +49,17 @@ func distrust(f *trustpb.FarmRecord, node string) {
 	f.Trusted = slices.DeleteFunc(f.GetTrusted(), func(id string) bool { return id == node })
 }
 
-// setDistrusted adds a node to the distrusted ones in the farm's record f, removes its trust, and ends the free places for
-// trusted nodes. If distrusted is false, it only removes the node from that list. It records the next epoch for the change.
-// The caller stores f.
+// setDistrusted adds a node to the distrusted ones in the farm's record f, and removes its trust. If distrusted is false, it removes
+// the node from that list instead. A record that has or had distrusted nodes loses its free places for trusted nodes. setDistrusted
+// records the next epoch for the change. The caller stores f.
 func setDistrusted(f *trustpb.FarmRecord, node string, distrusted bool) {
+	if distrusted || len(f.GetDistrusted()) > 0 { // v0.1.0 has kept the places when it removed trust
+		f.TrustedPlaces = 0 // otherwise any token on the node's host would make another ID trusted
+	}
 	f.Distrusted = slices.DeleteFunc(f.GetDistrusted(), func(id string) bool { return id == node })
 	if distrusted {
 		distrust(f, node)
 		f.Distrusted = append(f.Distrusted, node)
-		f.TrustedPlaces = 0 // otherwise any token on the node's host would make another ID trusted
 	}
 	epochs := trustChangesFromProto(f.GetTrustChanges())
 	epochs[node] = f.GetEpoch() + 1

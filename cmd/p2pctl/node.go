@@ -130,13 +130,16 @@ If it has not, another host may have joined under its id.
 With --remove the node becomes an ordinary member, which pulls, caches and shares
 content. From then on, the first five nodes of the farm are no longer trusted
 automatically: a new node needs this command, or p2pctl token create --trusted.
-If the node was a voter and another voter is off, also run p2pctl trust rotate-ca.`,
+If a voter is off or cut off at that time, also run p2pctl trust rotate-ca.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.trustNode(ctx, args[0], !remove) }),
 	}
 	cmd.Flags().BoolVar(&remove, "remove", false, "take the right to vote away")
 	return cmd
 }
+
+// missedByVoter is the advice after a node has lost its trust.
+const missedByVoter = "if a voter is off or cut off now, the node can get the key of the farm's CA from it: then run p2pctl trust rotate-ca"
 
 // trustNode gives a node the right to vote, or takes it away when trusted is false, and prints the result. It warns when
 // a node that loses the right has the key of the farm's CA. It fails when the node at a.client does not answer or
@@ -153,10 +156,10 @@ func (a *app) trustNode(ctx context.Context, id string, trusted bool) error {
 	err := a.changeTrust(ctx, "changing trust", done, func(ctx context.Context) (adminapi.TrustStatus, error) { return a.client.SetTrusted(ctx, id, trusted) })
 	if err == nil && !trusted {
 		a.inform("the join tokens that the node knew are deleted")
+		a.inform(missedByVoter)
 	}
 	if err == nil && hasCAKey {
 		a.inform("the node was a catalog voter, so its disk has the key of the farm's CA until the node has deleted it")
-		a.inform("if another voter is off or cut off now, the node may get the key from it again: then run p2pctl trust rotate-ca")
 	}
 	return err
 }
@@ -289,6 +292,8 @@ func (a *app) explainRevocation(r adminapi.NodeRevocation) {
 	}
 	if r.WasVoter {
 		a.inform("the node was a catalog voter, so its disk has the key of the farm's CA: run p2pctl trust rotate-ca")
+	} else if r.WasTrusted {
+		a.inform(missedByVoter)
 	}
 }
 

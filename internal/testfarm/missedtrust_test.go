@@ -33,6 +33,7 @@ type falseLeader struct {
 	id, catalog  string
 	announcement []byte
 	victim       *attacker.Target
+	forge        func(*trustpb.FarmRecord) // changes the farm's record in answers; may be nil
 }
 
 // Ping implements peerspb.PeersServer.
@@ -55,7 +56,13 @@ func (l *falseLeader) ReadIndex(context.Context, *catalogpb.ReadIndexRequest) (*
 
 // Query implements catalogpb.CatalogServer.
 func (l *falseLeader) Query(ctx context.Context, q *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
-	return &catalogpb.QueryReply{Answer: l.victim.Ask(ctx, l.catalog, q.GetQuestion())}, nil
+	answer, record := l.victim.Ask(ctx, l.catalog, q.GetQuestion()), new(trustpb.FarmRecord)
+	var err error
+	if l.forge != nil && answer != nil && q.GetQuestion().GetName() == "trust/state" && proto.Unmarshal(answer.GetValue(), record) == nil {
+		l.forge(record)
+		answer.Value, err = proto.Marshal(record)
+	}
+	return &catalogpb.QueryReply{Answer: answer}, err
 }
 
 // serve answers calls at a peer address until the test ends.
