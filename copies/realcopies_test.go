@@ -414,3 +414,103 @@ func TestADrainLeavesMinCopiesOnTrustedNodes(t *testing.T) {
 		}
 	})
 }
+
+// All nodes are honest and have space. The third replica takes 25 s, and the node of the second one reboots meanwhile.
+func TestALongPushSurvivesTheRebootOfOneReplicaNode(t *testing.T) {
+	for name, ordinary := range map[string]bool{"only trusted nodes": false, "one ordinary member": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newFarm(t, 6, nil, nil)
+				raw := data(1, 1000)
+				nodes := f.order(oci.FromBytes(oci.SHA256, raw))
+				if ordinary {
+					f.distrust(nodes[2].id)
+				}
+				nodes[2].serve(nil, grpc.StreamInterceptor(func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+					time.Sleep(25 * time.Second)
+					return next(srv, s)
+				}))
+				time.AfterFunc(10*time.Second, nodes[1].stop)
+				if err := nodes[0].Replicate(t.Context(), nodes[0].upload(raw, oci.SHA256), nil); err != nil {
+					t.Errorf("Replicate = %v; want success, because two nodes have the blob and three others have space", err)
+				}
+			})
+		})
+	}
+}
+
+// With a join token, the attacker is two members with zones of their own. They fill all trusted nodes except a.
+// The honest ordinary members d and e have space.
+func TestTwoLyingMembersThatFillTrustedNodesLeaveADrainedBlobOneRealCopy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, func(_ string, c *blobstore.Config) { c.MaxHosted = mebi })
+		honest := f.build("a", "b", "c", "d", "e")
+		old := f.open("old", tempDir(t))
+		for _, id := range []string{"eve", "mallory"} {
+			f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+		}
+		f.distrust("d", "e", "eve", "mallory")
+		for _, n := range append(values(honest), old) {
+			n.seeAlso(member.Member{ID: "eve", Zone: "x"}, member.Member{ID: "mallory", Zone: "y"})
+		}
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		f.fill(ctx, t, "b", mebi)
+		f.fill(ctx, t, "c", mebi)
+		blobs := f.putMany(func(oci.Digest) []*node { return []*node{old} })
+		if left, err := old.HandOver(ctx); left > 0 {
+			t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
+		}
+		for _, d := range blobs {
+			if !honest["a"].has(d) || !old.has(d) {
+				t.Errorf("after the drain, %s is on %v; want it on the trusted node a, and still on the drained node", d, f.holders(d))
+			}
+		}
+	})
+}
+
+// With a join token, the attacker is four members. They confirm every blob, and hold uploads to the honest nodes open.
+func TestIdleUploadsOfFourMembersStopRepairsOnlyWhileTheyLast(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, 0, nil, nil)
+		honest := f.build("a", "b", "c")
+		liars := []member.Member{{ID: "eve", Zone: "x"}, {ID: "mallory", Zone: "y"}, {ID: "trudy", Zone: "z"}, {ID: "oscar", Zone: "w"}}
+		f.distrust("eve", "mallory", "trudy", "oscar")
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		for _, m := range liars {
+			liar := f.open(m.ID, tempDir(t))
+			liar.serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+			for id := range honest {
+				conn, err := liar.conn(id)
+				if err != nil {
+					t.Fatal(err)
+				}
+				for range 8 {
+					go holdPlace(ctx, copiespb.NewCopiesClient(conn))
+				}
+			}
+			synctest.Wait()
+		}
+		for _, n := range honest {
+			n.seeAlso(liars...)
+		}
+		var raw []byte
+		for seed := uint64(0); raw == nil || honest["a"].View().Replicas(oci.FromBytes(oci.SHA256, raw), 1, f.trusted)[0] != "a"; seed++ {
+			raw = data(seed, mebi+1)
+		}
+		d := honest["a"].upload(raw, oci.SHA256)
+		if err := honest["a"].Replicate(ctx, d, nil); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Hour)
+		if got := holders(values(honest), d); len(got) != 1 {
+			t.Errorf("during the attack, the blob is on %v; docs/security.md says only on a", got)
+		}
+		cancel()
+		time.Sleep(30 * time.Minute)
+		if got := holders(values(honest), d); len(got) < 2 {
+			t.Errorf("after the attack, the blob is on %v; want two real copies", got)
+		}
+	})
+}

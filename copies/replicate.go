@@ -29,13 +29,13 @@ const (
 	confirmAfter = linkWithin / 3
 )
 
-// errRefused means that a node has not stored a copy because it is full or busy, or has not confirmed the copy later.
+// errRefused means that a node has not stored a copy because it is full or busy, or has lost the copy during the push.
 var errRefused = errors.New("copy refused")
 
 // Replicate copies blob d from this node to the nodes that must keep it. It returns when Config.Copies nodes have the
 // blob and its recovery note on disk, synced. A node that fails is replaced by the next one on the ring. When no
-// further node can take a copy, Config.MinCopies are enough, or one on each node of a smaller farm. With fewer copies
-// than that, Replicate fails with ErrTooFew.
+// further node can take a copy, Config.MinCopies are enough, or one on each node of a smaller farm; see replication.required.
+// With fewer copies than that, Replicate fails with ErrTooFew.
 //
 // It also fails with oci.ErrNotFound when this node does not have the whole blob, when its disk fails, and when ctx ends. Copies
 // that were made stay, and the call can be repeated. After success, the copy on this node becomes a cached one if the blob
@@ -149,10 +149,13 @@ func (p *replication) confirm(ctx context.Context) error {
 	errs := onEach(asked, func(node member.Member) error { return p.r.renewOn(ctx, node, p.digest) })
 	p.holders = nil
 	for i, err := range errs {
-		if err == nil {
+		switch {
+		case err == nil:
 			p.holders = append(p.holders, asked[i])
-		} else {
+		case errors.Is(err, oci.ErrNotFound):
 			p.errs = append(p.errs, fmt.Errorf("%w: %w", errRefused, err))
+		default:
+			p.errs = append(p.errs, err)
 		}
 	}
 	return enough(len(p.holders), p.required(), p.errs)

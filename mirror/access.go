@@ -165,7 +165,7 @@ func (m *Mirror) askVisibility(ctx context.Context, repo oci.Repository, target 
 		}
 	}
 	if isMissing(err) {
-		m.noteMissing(repo, target)
+		m.noteMissing(repo, target, true)
 		return visibility{Kind: tracker.Hidden, At: time.Now()}, nil
 	}
 	if err != nil {
@@ -301,7 +301,7 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 	case target.Manifest.Tag != "":
 		t, err := m.fetchTag(ctx, anonymous, c, newTagKey(repo, target.Manifest.Tag, target.Accept))
 		if isMissing(err) {
-			m.noteMissing(repo, target)
+			m.noteMissing(repo, target, false)
 		}
 		return t, err
 	case !target.Manifest.Digest.IsZero():
@@ -322,10 +322,12 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 	return resolvedTag{}, err
 }
 
-// noteMissing caches that a tag does not exist, after the upstream has said so to an anonymous request. It does nothing for other
-// targets. It also does nothing if repo is known to need a credential: the upstream may hide the tag.
-func (m *Mirror) noteMissing(repo oci.Repository, target access.Target) {
-	if v, _, known := m.upstreams.visibilities.get(repo); target.Manifest.Tag != "" && (!known || v.public()) {
+// noteMissing caches that a tag does not exist, after the upstream has said so. It does nothing for other targets. The upstream may also
+// hide the tag. So if repo is known to need a credential, the answer counts only if the farm's credential can read repo and was tried
+// (withFarm).
+func (m *Mirror) noteMissing(repo oci.Repository, target access.Target, withFarm bool) {
+	v, _, known := m.upstreams.visibilities.get(repo)
+	if target.Manifest.Tag != "" && (!known || v.public() || withFarm && m.upstreams.isOpen(repo, v)) {
 		m.tags.setMissing(newTagKey(repo, target.Manifest.Tag, target.Accept))
 	}
 }
@@ -335,7 +337,11 @@ func (m *Mirror) noteMissing(repo oci.Repository, target access.Target) {
 func (m *Mirror) probeAsFarm(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) (resolvedTag, error) {
 	farm := identity{Identity: upstream.Farm()}
 	if target.Manifest.Tag != "" {
-		return m.fetchTag(ctx, farm, c.As(farm.Identity), newTagKey(repo, target.Manifest.Tag, target.Accept))
+		t, err := m.fetchTag(ctx, farm, c.As(farm.Identity), newTagKey(repo, target.Manifest.Tag, target.Accept))
+		if v, _, _ := m.upstreams.visibilities.get(repo); isMissing(err) && v.FarmMayRead { // otherwise the farm may lack the right
+			m.noteMissing(repo, target, true)
+		}
+		return t, err
 	}
 	return resolvedTag{}, probe(ctx, c.As(farm.Identity), repo, target)
 }

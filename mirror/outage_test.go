@@ -287,3 +287,60 @@ func TestARefusedListOpensOnlyItsFormerlyPublicVersionDuringARateLimit(t *testin
 		}
 	})
 }
+
+// The third node has seen the repository while it was public. Now the upstream hides it behind status 404.
+// Mallory asks that node one question without a token. The upstream fails later.
+func TestAQuestionAboutAFormerlyPublicHiddenTagErasesNoLaterDigest(t *testing.T) {
+	for name, asks := range map[string]bool{"no question": false, "one question": true} {
+		t.Run(name, func(t *testing.T) {
+			inFarm(t, 3, func(cfg *hub.Config, _ *mirror.Upstream) { cfg.Hide = true }, func(f *farm) {
+				f.ordinary.Store(true)
+				pull := func(node int, when, want string) {
+					t.Helper()
+					if got, err := f.pull(node, "alice", privateRepo, latest); err != nil {
+						t.Errorf("pull on node %d %s: %v; want the %s manifest", node, when, err, want)
+					} else if note := string(got.Raw[len(manifest)+1:]); note != want {
+						t.Errorf("pull on node %d %s = the %s manifest; want the %s one", node, when, note, want)
+					}
+				}
+				f.afterItBecamePrivate(2)
+				pull(0, "before the move", "old")
+				pull(1, "before the move", "old")
+				f.put(privateRepo, "latest", "new")
+				time.Sleep(2 * tagTTL)
+				pull(0, "after the move", "new")
+
+				time.Sleep(2 * tagTTL)
+				if asks {
+					_, _ = f.askAs("mallory", 2, tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: latest})
+				}
+				f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+				pull(1, "during the outage", "new")
+				pull(0, "during the outage", "new")
+			})
+		})
+	}
+}
+
+// Both nodes have seen the deletion of a tag in a shared repository. Mallory then uses up the rate limit.
+func TestARateLimitBringsNoDeletedTagOfASharedRepositoryBack(t *testing.T) {
+	inFarm(t, 2, withSharedRepositories, func(f *farm) {
+		f.put(privateRepo, "latest", "withdrawn")
+		_, err := f.pull(1, "", privateRepo, latest)
+		f.check("the first pull", err, nil)
+		f.check("DeleteTag", f.registry.DeleteTag(privateRepo.Path, "latest"), nil)
+		time.Sleep(2 * tagTTL)
+		for node := range f.mirrors {
+			_, err = f.pull(node, "", privateRepo, latest)
+			f.check("a pull after the deletion", err, oci.ErrNotFound)
+		}
+
+		time.Sleep(2 * tagTTL)
+		f.useUpRateLimit()
+		for node := range f.mirrors {
+			if got, err := f.pull(node, "", privateRepo, latest); err == nil {
+				t.Errorf("pull at the limit on node %d = %q; want an error", node, got.Raw[len(manifest):])
+			}
+		}
+	})
+}

@@ -310,8 +310,10 @@ func (m *Mirror) learnLastTag(ctx context.Context, key tagKey, cause error) {
 	asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
 	answers := m.owners.AskMembers(ctx, key.question())
 	if v, _, ok := m.upstreams.visibilities.get(key.repo); ok && !v.public() {
-		// A node that does not know the repository takes the 404 of a hidden tag for a deletion.
-		answers = slices.DeleteFunc(answers, func(a tracker.Answer) bool { return a.Digest.IsZero() && a.Visibility == tracker.UnknownVisibility })
+		// A node that does not know that the repository needs a credential takes the 404 of a hidden tag for a deletion.
+		answers = slices.DeleteFunc(answers, func(a tracker.Answer) bool {
+			return a.Digest.IsZero() && a.Visibility != tracker.Private && a.Visibility != tracker.Hidden
+		})
 	}
 	if a, ok := newest(answers); ok {
 		if other := resolvedIn(a, asked); other.At.After(last.At) {
