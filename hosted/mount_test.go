@@ -4,13 +4,11 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"net"
 	"slices"
 	"testing"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/catalog"
@@ -18,21 +16,23 @@ import (
 	"github.com/pullonce/pullonce/hosted"
 	"github.com/pullonce/pullonce/member"
 	"github.com/pullonce/pullonce/oci"
-	copiespb "github.com/pullonce/pullonce/proto/copies"
 	"github.com/pullonce/pullonce/ring"
 )
 
-// An emptyPeer has no blobs. If it lies, it confirms all that it is offered.
-type emptyPeer struct {
-	copiespb.UnimplementedCopiesServer
-	lies bool
+// An emptyPeer is the connection to a node that stores no blobs. If it lies, it confirms all that it is offered.
+type emptyPeer struct{ lies bool }
+
+// Invoke answers Copies/Offer. It uses reflection, because this package must not import the generated types.
+func (p emptyPeer) Invoke(_ context.Context, _ string, request, reply any, _ ...grpc.CallOption) error {
+	q, r := request.(proto.Message).ProtoReflect(), reply.(proto.Message).ProtoReflect()
+	if offered := q.Get(q.Descriptor().Fields().ByName("digests")); p.lies {
+		r.Set(r.Descriptor().Fields().ByName("have"), offered)
+	}
+	return nil
 }
 
-func (p emptyPeer) Offer(_ context.Context, q *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
-	if p.lies {
-		return &copiespb.OfferReply{Have: q.GetDigests()}, nil
-	}
-	return &copiespb.OfferReply{}, nil
+func (emptyPeer) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
+	return nil, errors.ErrUnsupported
 }
 
 // A fixedFarm is a farm whose members are all up.
@@ -50,16 +50,7 @@ func withLiars(t *testing.T, f *farm) (*hosted.Registry, *ring.View) {
 	var peers fixedFarm
 	conns := make(map[string]grpc.ClientConnInterface)
 	for id, lies := range map[string]bool{"honest": false, "eve": true, "mallory": true} {
-		s, l := grpc.NewServer(), bufconn.Listen(1<<16)
-		copiespb.RegisterCopiesServer(s, emptyPeer{lies: lies})
-		go func() { _ = s.Serve(l) }()
-		conn, err := grpc.NewClient("passthrough:///"+id, grpc.WithTransportCredentials(insecure.NewCredentials()),
-			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { _ = conn.Close(); s.Stop() })
-		conns[id], peers.others = conn, append(peers.others, member.Member{ID: id, PeerAddr: id})
+		conns[id], peers.others = emptyPeer{lies}, append(peers.others, member.Member{ID: id, PeerAddr: id})
 	}
 	peers.view = ring.NewBuilder(16).Update([]member.Member{{ID: self}, {ID: "honest"}, {ID: "eve", Zone: "x"}, {ID: "mallory", Zone: "y"}})
 	log := slog.New(slog.DiscardHandler)

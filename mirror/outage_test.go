@@ -187,36 +187,33 @@ func TestOneRefusedTargetClosesOnlyAPublicRepositoryAndOnlyDuringAnOutage(t *tes
 	}
 }
 
-// The upstream hides the repository behind status 404. Mallory asks a trusted node that does not know the repository one question,
-// without a token. The upstream fails later.
+// The upstream hides the repository behind status 404. Mallory asks the third node one question, without a token. That node does not
+// know the repository, or has seen it while it was public. The upstream fails later.
 func TestAQuestionAboutAHiddenTagErasesNoLaterDigest(t *testing.T) {
-	for name, asks := range map[string]bool{"no question": false, "one question": true} {
-		t.Run(name, func(t *testing.T) {
-			inFarm(t, 3, func(cfg *hub.Config, _ *mirror.Upstream) { cfg.Hide = true }, func(f *farm) {
-				f.ordinary.Store(true)
-				pull := func(node int, when, want string) {
-					t.Helper()
-					if got, err := f.pull(node, "alice", privateRepo, latest); err != nil {
-						t.Errorf("pull on node %d %s: %v; want the %s manifest", node, when, err, want)
-					} else if note := string(got.Raw[len(manifest)+1:]); note != want {
-						t.Errorf("pull on node %d %s = the %s manifest; want the %s one", node, when, note, want)
-					}
+	for _, wasPublic := range []bool{false, true} {
+		inFarm(t, 3, func(cfg *hub.Config, _ *mirror.Upstream) { cfg.Hide = true }, func(f *farm) {
+			f.ordinary.Store(true)
+			pull := func(node int, when string, want oci.Digest) {
+				if got, err := f.pull(node, "alice", privateRepo, latest); err != nil || got.Digest != want {
+					f.t.Errorf("was public %t: pull on node %d %s = %s, %v; want %s", wasPublic, node, when, got.Digest, err, want)
 				}
-				f.put(privateRepo, "latest", "old")
-				pull(0, "before the move", "old")
-				pull(1, "before the move", "old")
-				f.put(privateRepo, "latest", "new")
-				time.Sleep(2 * tagTTL)
-				pull(0, "after the move", "new")
+			}
+			if wasPublic {
+				f.afterItBecamePrivate(2)
+			}
+			old := f.put(privateRepo, "latest", "old")
+			pull(0, "before the move", old)
+			pull(1, "before the move", old)
+			moved := f.put(privateRepo, "latest", "new")
+			time.Sleep(2 * tagTTL)
+			pull(0, "after the move", moved)
 
-				time.Sleep(2 * tagTTL)
-				if asks {
-					_, _ = f.askAs("mallory", 2, tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: latest})
-				}
-				f.useUpRateLimit()
-				pull(1, "at the limit", "new")
-				pull(0, "at the limit", "new")
-			})
+			time.Sleep(2 * tagTTL)
+			_, err := f.askAs("mallory", 2, tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: latest})
+			f.check("the question of mallory", err, oci.ErrNotFound)
+			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+			pull(1, "during the outage", moved)
+			pull(0, "during the outage", moved)
 		})
 	}
 }
@@ -286,40 +283,6 @@ func TestARefusedListOpensOnlyItsFormerlyPublicVersionDuringARateLimit(t *testin
 			t.Errorf("the list at the limit = %s, stale %t, %v; want the formerly public one, marked as stale", page.Raw, page.Stale, err)
 		}
 	})
-}
-
-// The third node has seen the repository while it was public. Now the upstream hides it behind status 404.
-// Mallory asks that node one question without a token. The upstream fails later.
-func TestAQuestionAboutAFormerlyPublicHiddenTagErasesNoLaterDigest(t *testing.T) {
-	for name, asks := range map[string]bool{"no question": false, "one question": true} {
-		t.Run(name, func(t *testing.T) {
-			inFarm(t, 3, func(cfg *hub.Config, _ *mirror.Upstream) { cfg.Hide = true }, func(f *farm) {
-				f.ordinary.Store(true)
-				pull := func(node int, when, want string) {
-					t.Helper()
-					if got, err := f.pull(node, "alice", privateRepo, latest); err != nil {
-						t.Errorf("pull on node %d %s: %v; want the %s manifest", node, when, err, want)
-					} else if note := string(got.Raw[len(manifest)+1:]); note != want {
-						t.Errorf("pull on node %d %s = the %s manifest; want the %s one", node, when, note, want)
-					}
-				}
-				f.afterItBecamePrivate(2)
-				pull(0, "before the move", "old")
-				pull(1, "before the move", "old")
-				f.put(privateRepo, "latest", "new")
-				time.Sleep(2 * tagTTL)
-				pull(0, "after the move", "new")
-
-				time.Sleep(2 * tagTTL)
-				if asks {
-					_, _ = f.askAs("mallory", 2, tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: latest})
-				}
-				f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
-				pull(1, "during the outage", "new")
-				pull(0, "during the outage", "new")
-			})
-		})
-	}
 }
 
 // Both nodes have seen the deletion of a tag in a shared repository. Mallory then uses up the rate limit.
