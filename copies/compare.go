@@ -65,9 +65,9 @@ func (c *peerClient) comparePeer(ctx context.Context, l *layout, share *peerShar
 	return found, err
 }
 
-// compare finds out which of this node's blobs the node in share does not have but should. When the summaries of both
-// nodes are equal, it sends digests only after relistEqualAfter comparisons. old is the last comparison with that node, or nil. It fails with errOtherRing
-// when the node uses another ring, and with another error when the node does not answer within compareTimeout.
+// compare finds out which of this node's blobs the node in share does not have but should. When the summaries of both nodes are
+// equal, it sends all digests only once in relistEqualAfter comparisons. old is the last comparison with that node, or nil. It fails
+// with errOtherRing when the node uses another ring, and with another error when the node does not answer within compareTimeout.
 func (c *peerClient) compare(ctx context.Context, l *layout, share *peerShare, old *comparison) (*comparison, error) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()

@@ -210,7 +210,7 @@ func TestAQuestionAboutAHiddenTagErasesNoLaterDigest(t *testing.T) {
 
 			time.Sleep(2 * tagTTL)
 			_, err := f.askAs("mallory", 2, tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: latest})
-			f.check("the question of mallory", err, oci.ErrNotFound)
+			f.check("the question of mallory", err, oci.ErrNameUnknown)
 			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
 			pull(1, "during the outage", moved)
 			pull(0, "during the outage", moved)
