@@ -173,8 +173,8 @@ func (r *records) Record(kind, key string) (value []byte, stored time.Time, err 
 	return nil, time.Time{}, fmt.Errorf("record %s %q: %w", kind, key, oci.ErrNotFound)
 }
 
-// EvictedUntil returns the time of the newest record of a kind that Farm had claimed and the store has evicted. It returns the Unix
-// epoch if there was none. The time survives a restart.
+// EvictedUntil returns how recent the evicted records of a kind were: the time when the newest one was stored. Only records that Farm
+// has claimed count. It returns the Unix epoch if the store has evicted none. The result survives a restart.
 func (r *records) EvictedUntil(kind string) time.Time {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -184,7 +184,7 @@ func (s *server) Compare(ctx context.Context, q *copiespb.CompareRequest) (*copi
 	return reply, nil
 }
 
-// hostedAmong returns those of the digests that are hosted on this node, as they are sent.
+// hostedAmong returns the digests that this node keeps as hosted blobs, as strings.
 func (s *server) hostedAmong(digests []oci.Digest) (have []string) {
 	for _, d := range digests {
 		if s.r.local.hosted(d) {

@@ -42,8 +42,9 @@ func (trusted trustedNodes) count(ids []string) (n int) {
 	return n
 }
 
-// additional returns how many trusted nodes must keep a blob besides its replica nodes, and which nodes are eligible. Config.MinCopies
-// replicas belong on trusted nodes: with a join token, one attacker can be any number of ordinary members.
+// additional returns how many more trusted nodes must keep a blob, so that minCopies of its replicas are on trusted nodes. replicas has
+// the IDs of the blob's replica nodes. eligible reports whether a node is trusted and not among them. Ordinary members do not count,
+// because one attacker with a join token can be any number of them.
 func (trusted trustedNodes) additional(replicas []string, minCopies int) (n int, eligible func(id string) bool) {
 	return max(0, minCopies-trusted.count(replicas)), func(id string) bool { return trusted(id) && !slices.Contains(replicas, id) }
 }

@@ -33,7 +33,7 @@ type Upload interface {
 	// catalog links it. It fails with an *oci.MismatchError when the bytes do not have that digest, with copies.ErrTooFew,
 	// and with catalog.ErrNoQuorum. After an error Commit may be called again.
 	Commit(ctx context.Context, d oci.Digest) error
-	// Cancel removes the upload and its bytes.
+	// Cancel removes the upload and its bytes. It fails when the disk does.
 	Cancel() error
 	// Close ends the use of the upload by this caller; OpenUpload opens it again. After Commit or Cancel it does nothing.
 	Close() error

@@ -322,9 +322,9 @@ func (m *Mirror) fetchTarget(ctx context.Context, c *upstream.Client, repo oci.R
 	return resolvedTag{}, err
 }
 
-// noteMissing caches that a tag does not exist, after the upstream has said so. It does nothing for other targets. The upstream may also
-// hide the tag. So if repo is known to need a credential, the answer counts only if the farm's credential can read repo and was tried
-// (withFarm).
+// noteMissing caches that the tag in target does not exist. Call it after the upstream's "not found". withFarm says that the farm's
+// credential was tried too. noteMissing does nothing if target is no tag. It also does nothing if repo is known to need a credential
+// that was not tried, because the upstream may hide the tag.
 func (m *Mirror) noteMissing(repo oci.Repository, target access.Target, withFarm bool) {
 	v, _, known := m.upstreams.visibilities.get(repo)
 	if target.Manifest.Tag != "" && (!known || v.public() || withFarm && m.upstreams.isOpen(repo, v)) {
@@ -337,9 +337,10 @@ func (m *Mirror) noteMissing(repo oci.Repository, target access.Target, withFarm
 func (m *Mirror) probeAsFarm(ctx context.Context, c *upstream.Client, repo oci.Repository, target access.Target) (resolvedTag, error) {
 	farm := identity{Identity: upstream.Farm()}
 	if target.Manifest.Tag != "" {
-		t, err := m.fetchTag(ctx, farm, c.As(farm.Identity), newTagKey(repo, target.Manifest.Tag, target.Accept))
+		key := newTagKey(repo, target.Manifest.Tag, target.Accept)
+		t, err := m.fetchTag(ctx, farm, c.As(farm.Identity), key)
 		if v, _, _ := m.upstreams.visibilities.get(repo); isMissing(err) && v.FarmMayRead { // otherwise the farm may lack the right
-			m.noteMissing(repo, target, true)
+			m.tags.setMissing(key)
 		}
 		return t, err
 	}

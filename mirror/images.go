@@ -225,9 +225,9 @@ func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descrip
 	return m.confirm(ctx, repo, d)
 }
 
-// Known returns the images that this node has cached: tags of upstreams with their digests, and manifests on its disk without a tag. A
-// manifest appears for each of its repositories. The result may have duplicates. This node may lack the manifest of a tag.
-// forAll is as in LastKnown.
+// Known returns the images that this node has cached, possibly with duplicates. It lists each cached tag with its digest, even if the
+// manifest is not on this node. It also lists each manifest on disk, once for each of its repositories. With forAll, it leaves out a
+// tag whose cached digest may suit only one platform. It sends no request.
 func (c Images) Known(forAll bool) []oci.Image {
 	var names []oci.Image
 	for _, key := range c.m.store.RecordKeys(tagRecord) {

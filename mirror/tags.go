@@ -181,7 +181,8 @@ func (c *tagCache) set(key tagKey, t resolvedTag) {
 		t.received = time.Now()
 	}
 	if c.cache.set(key, t); t.stale {
-		if t.Expired = true; before.Descriptor.Digest != t.Descriptor.Digest {
+		if before.Descriptor.Digest != t.Descriptor.Digest {
+			t.Expired = true // the record does not say that it is stale, and must not count as fresh after a restart
 			c.cache.write(key, t)
 		}
 		return

@@ -119,7 +119,7 @@ func (u *Upstreams) isOpen(repo oci.Repository, v visibility) bool {
 	return v.public() || v.FarmMayRead && u.isShared(repo)
 }
 
-// closes reports whether the visibility v is later than before, and ends what before has allowed: that every client reads repo.
+// closes reports whether the visibility before opens repo to every client, and the later visibility v does not.
 func (u *Upstreams) closes(repo oci.Repository, v, before visibility) bool {
 	return v.At.After(before.At) && u.isOpen(repo, before) && !u.isOpen(repo, v)
 }

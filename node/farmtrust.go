@@ -31,6 +31,8 @@ type Trust struct {
 	Token, TokenFile string
 	Files            trust.Files // in mode trust.FromFiles
 	Trusted          []string    // ids of the nodes with the right to vote, in mode trust.FromFiles; all when it is empty
+	// CatchUpTimeout is trust.Config.CatchUpTimeout; 0 means its default. It has no key in the configuration file.
+	CatchUpTimeout time.Duration
 }
 
 // joinToken returns the configured join token. It fails when there is none, when its file cannot be read, or when it is malformed.
@@ -97,7 +99,7 @@ func openTrust(cfg Config, node string, log *slog.Logger) (*farmTrust, error) {
 	var err error
 	t.Trust, err = trust.Open(trust.Config{
 		Dir: cfg.DataDir, Node: node, Farm: cfg.Farm, Mode: cfg.Trust.Mode, Files: cfg.Trust.Files, Trusted: cfg.Trust.Trusted,
-		ExpectedNode: t.nodeAt,
+		ExpectedNode: t.nodeAt, CatchUpTimeout: cfg.Trust.CatchUpTimeout,
 	}, trust.Dependencies{
 		Catalog: trustCatalog{t}, Membership: trustMembership{t}, Changed: t.apply, JoinAddresses: t.joinAddresses,
 		Conn: func(address string) (grpc.ClientConnInterface, error) { return t.network.Conn(address) },

@@ -253,7 +253,7 @@ func (n *Node) isFarm(live []string) bool {
 // node has stopped.
 func (n *Node) conn(address string) (grpc.ClientConnInterface, error) { return n.network.Conn(address) }
 
-// openBlobs creates the packages that fetch, copy and serve blobs, from the bottom up. They fail when their configuration is wrong.
+// openBlobs creates the parts of the node that fetch, copy and serve blobs. It fails when the configuration of a part is invalid.
 func (n *Node) openBlobs(context.Context) error {
 	self, err := n.self()
 	if err != nil {

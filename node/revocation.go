@@ -17,7 +17,7 @@ import (
 const lastRevocationFile = "last-revocation"
 
 // cleanUpAfterRevocation deletes the partial blobs, once after each revocation in s. The revoked node may have left false
-// piece lists, also by way of honest nodes. It also ends the debt that the node may have caused at the limits for bandwidth.
+// piece lists, also by way of honest nodes. It also resets the bandwidth limiters, which the revoked node may have overdrawn.
 // It logs errors; the next call then tries again.
 func (t *farmTrust) cleanUpAfterRevocation(s trust.State) {
 	epoch := s.LastRevocation()

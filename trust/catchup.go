@@ -19,8 +19,7 @@ import (
 // catchUpAtOnce is how many join servers CatchUp asks at the same time.
 const catchUpAtOnce = 128
 
-// catchUpTimeout is how long a node waits for the States of others at its start, and before it sends the seal key. Pulls wait for
-// the start, so it must be short.
+// catchUpTimeout is the default of Config.CatchUpTimeout. Pulls wait for the start, so it must be short.
 const catchUpTimeout = 500 * time.Millisecond
 
 // skippedEpochs is how many epochs a new catalog skips. A stolen member may hold back a later State of the old catalog. A node that
@@ -60,13 +59,13 @@ func (r *replica) CatchUp(ctx context.Context) (silent []string) {
 }
 
 // CatchUpAtStart asks all known nodes for their State, and puts the newest one into effect. Call it before this node uses its
-// peer port: the State on disk may trust a node that has lost its trust since. That node can use up catchUpTimeout, but cannot
+// peer port: the State on disk may trust a node that has lost its trust since. That node can delay the start, but cannot
 // hide the answers of others.
 //
-// CatchUpAtStart blocks until all nodes have answered or failed, for catchUpTimeout at most. It calls background once, with a
+// CatchUpAtStart blocks until all nodes have answered or failed, for Config.CatchUpTimeout at most. It calls background once, with a
 // function that waits for the answers until ctx ends, so late ones also take effect.
 func (r *replica) CatchUpAtStart(ctx context.Context, background func(func() error)) {
-	waiting, done := context.WithTimeout(ctx, catchUpTimeout)
+	waiting, done := context.WithTimeout(ctx, r.creds.cfg.CatchUpTimeout)
 	defer done()
 	background(func() error {
 		defer done()

@@ -48,6 +48,9 @@ type Config struct {
 	MaxHandshakes      int           // incoming handshakes at once; default 256
 	MaxHandshakesPerIP int           // of these, from one IP address; default 64
 	HandshakeTimeout   time.Duration // default 5 s
+
+	// CatchUpTimeout is how long a node waits for the States of others at its start, and before it sends the seal key. Default 0.5 s.
+	CatchUpTimeout time.Duration
 }
 
 // withDefaults returns a copy of c in which fields with the value zero have their defaults.
@@ -59,6 +62,7 @@ func (c Config) withDefaults() Config {
 	setDefault(&c.MaxHandshakes, 256)
 	setDefault(&c.MaxHandshakesPerIP, 64)
 	setDefault(&c.HandshakeTimeout, 5*time.Second)
+	setDefault(&c.CatchUpTimeout, catchUpTimeout)
 	return c
 }
 

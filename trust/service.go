@@ -72,7 +72,7 @@ func (s *service) GetState(ctx context.Context, q *trustpb.GetStateRequest) (*tr
 // issues certificates now: after a CA was stolen, its certificates must not lead to the next one. It fails with
 // FailedPrecondition when this node does not have the key, and with Unavailable until the catalog has confirmed this node's State.
 //
-// Before it sends the key, it asks all known nodes for a newer State, for catchUpTimeout at most.
+// Before it sends the key, it asks all known nodes for a newer State, for Config.CatchUpTimeout at most.
 func (s *service) GetSealKey(ctx context.Context, q *trustpb.GetSealKeyRequest) (*trustpb.GetSealKeyReply, error) {
 	signer := s.ca.get()
 	if signer == nil {
@@ -85,7 +85,7 @@ func (s *service) GetSealKey(ctx context.Context, q *trustpb.GetSealKeyRequest) 
 	isVoter := func() bool { return ok && s.creds.IsTrusted(id) && s.membership.IsVoter(id) }
 	if isVoter() {
 		// The catalog's confirmation is not enough: a caller that has lost its trust can pose as the leader.
-		asking, cancel := context.WithTimeout(context.WithoutCancel(ctx), catchUpTimeout) // the caller must not shorten it
+		asking, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.creds.cfg.CatchUpTimeout) // the caller must not shorten it
 		s.replica.fetchFromAll(asking)
 		cancel()
 	}

@@ -117,7 +117,7 @@ func (s *syncer) logFailure(ctx context.Context, err error, pause time.Duration)
 	s.log.LogAttrs(ctx, level, "the farm's trust state cannot be read", slog.Any("error", err))
 }
 
-// sync updates this node's State once: from the catalog on trusted nodes with the CA, and otherwise from a voter. Such a node
+// sync updates this node's State once. A trusted node with the CA reads the catalog; any other node asks a voter. The first kind of node
 // also restores a lost catalog, and advances a gossip key rotation or a replacement of the CA. announced is the newest epoch
 // that other nodes have announced. next is the time until the next synchronization. sync fails when the catalog or, on nodes
 // without the CA, every voter does not answer.

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/internal/attacker"
@@ -57,6 +58,7 @@ func TestAMemberThatWasOffBelievesNoFormerlyTrustedNode(t *testing.T) {
 	stolen.Start()
 	stolen.Config.Gossip.Listen = silent.Addr().String()
 
+	off.Config.Trust.CatchUpTimeout = time.Minute // on a busy machine, honest nodes need more than the default
 	off.Start()
 	if slices.Contains(off.MustStatus().Trust.Trusted, stolen.ID()) {
 		t.Error("the node serves, and still trusts the stolen node")

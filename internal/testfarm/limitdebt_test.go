@@ -7,23 +7,32 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/testfarm"
 	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/peers"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
+
+// limitedFarm returns a farm of three nodes. limit sets a limit for bandwidth on victim, and stolen is an ordinary member.
+func limitedFarm(t *testing.T, limit func(*peers.Config)) (f *testfarm.Farm, victim, other, stolen *testfarm.Node) {
+	t.Helper()
+	f = trusted(t, 3)
+	victim, other, stolen = f.Nodes[0], f.Nodes[1], f.Nodes[2]
+	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
+		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
+	})
+	limit(&victim.Config.Peers)
+	victim.Restart()
+	f.Settle()
+	return f, victim, other, stolen
+}
 
 // A node counts refused pieces against limits.download, and the member does not wait for the limit.
 func TestPiecesOfARevokedMemberUseUpNoDownloadLimit(t *testing.T) {
 	t.Parallel()
 	const pushes = 100
-	f := trusted(t, 3)
-	victim, holder, stolen := f.Nodes[0], f.Nodes[1], f.Nodes[2]
-	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
-		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
-	})
-	victim.Config.Peers.Download = mib
-	victim.Restart()
-	f.Settle()
+	f, victim, holder, stolen := limitedFarm(t, func(c *peers.Config) { c.Download = mib })
 	layer := image(t, f, 9110, web, "stable", 2*mib).Layers[0]
 	pullAt(t, web, layer.Digest, holder)
 	if f.Owner(oci.MustDigest(layer.Digest.String())) == victim { // it has the layer now
@@ -55,14 +64,7 @@ func TestPiecesOfARevokedMemberUseUpNoDownloadLimit(t *testing.T) {
 func TestQuestionsOfARevokedMemberUseUpNoUploadLimit(t *testing.T) {
 	t.Parallel()
 	const questions = 200
-	f := trusted(t, 3)
-	victim, host, stolen := f.Nodes[0], f.Nodes[1], f.Nodes[2]
-	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
-		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
-	})
-	victim.Config.Peers.Upload = mib
-	victim.Restart()
-	f.Settle()
+	f, victim, host, stolen := limitedFarm(t, func(c *peers.Config) { c.Upload = mib })
 	layer := image(t, f, 9130, web, "stable", 2*mib).Layers[0]
 	for seed := uint64(9131); f.Owner(oci.MustDigest(layer.Digest.String())) != victim; seed++ {
 		layer = image(t, f, seed, web, "stable", 2*mib).Layers[0]

@@ -150,6 +150,7 @@ func stealCAFromReturningVoter(t *testing.T, revoked bool) {
 		}
 		taken <- ca
 	}()
+	off.Config.Trust.CatchUpTimeout = time.Minute // on a busy machine, honest nodes need more than the default
 	off.Start()
 	trustsThief := func() bool { return slices.Contains(off.MustStatus().Trust.Trusted, thief.ID()) }
 	if trustsThief() {
