@@ -39,8 +39,8 @@ type blobs struct {
 	bytes         int64                 // of all entries
 	hostedBytes   int64                 // of hosted
 
-	usedMu sync.Mutex
-	used   map[*entry]struct{} // entries whose last use is not in the index yet
+	pendingMu sync.Mutex
+	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
 }
 
 // An entry is what memory knows of a whole blob. A blob that is deleted and stored again gets a new entry.
@@ -192,40 +192,52 @@ func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 }
 
 // touch sets the last use of e to the current time, in memory only. It ignores further uses within lastUseSeconds.
-// saveLastUses writes the times to the index later.
+// savePending writes the times to the index later.
 func (b *blobs) touch(e *entry) {
 	now := time.Now().Unix()
 	last := e.lastUse.Load()
 	if now-last < lastUseSeconds && now >= last || !e.lastUse.CompareAndSwap(last, now) {
 		return
 	}
-	b.usedMu.Lock()
-	b.used[e] = struct{}{}
-	b.usedMu.Unlock()
+	b.saveLater(e)
 }
 
-// saveLastUses writes the last-use times that have changed since the last call to the index. Blobs that were deleted
-// meanwhile are skipped.
-func (b *blobs) saveLastUses() {
-	b.usedMu.Lock()
-	used := b.used
-	b.used = make(map[*entry]struct{})
-	b.usedMu.Unlock()
-	for e := range used {
+// saveLater adds e to the entries that the next call of savePending writes to the index.
+func (b *blobs) saveLater(e *entry) {
+	b.pendingMu.Lock()
+	defer b.pendingMu.Unlock()
+	b.pending[e] = struct{}{}
+}
+
+// savePending queues the entries from saveLater for the index. It skips blobs that were deleted meanwhile.
+func (b *blobs) savePending() {
+	b.pendingMu.Lock()
+	pending := b.pending
+	b.pending = make(map[*entry]struct{})
+	b.pendingMu.Unlock()
+	for e := range pending {
+		unlock := b.locks.lock(e.digest)
 		if current, err := b.find(e.digest); err == nil && current == e {
 			b.saveToIndex(e)
 		}
+		unlock()
 	}
 }
 
-// saveToIndex queues the entry's metadata and last use for the index. It does not wait for the disk.
+// saveToIndex queues the entry's last use for the index, and its metadata if the stamp identifies it. Otherwise the next start
+// reads the files. It does not wait for the disk. The caller must hold the digest's lock, unless the store is still opening.
 func (b *blobs) saveToIndex(e *entry) {
 	e.mu.Lock()
 	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
-	if e.logged > 0 { // the files are read at the next start
-		k.stamp, k.metadata = stamp{}, metadata{Size: e.metadata.Size}
-	}
+	logged := e.logged > 0
 	e.mu.Unlock()
+	recent := k.stamp.isRecent()
+	if recent {
+		b.saveLater(e)
+	}
+	if recent || logged {
+		k.stamp, k.metadata = stamp{}, metadata{Size: k.metadata.Size}
+	}
 	b.index.Put(blobBucket, e.digest.String(), k.marshal())
 }
 

@@ -83,7 +83,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 	}
 	if names[file.Name()+metadataSuffix] {
 		e.stamp = b.stampOf(metadataPath(d))
-		if isIndexed && k.stamp == e.stamp {
+		if k.stamp != (stamp{}) && k.stamp == e.stamp {
 			e.metadata = k.metadata
 		} else if raw, err := b.dir.ReadFile(metadataPath(d), maxMetadataBytes); err == nil {
 			if m, err := parseMetadata(raw); err == nil {

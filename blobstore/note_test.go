@@ -69,7 +69,7 @@ func TestMetadataKeepsTheFieldsOfALaterRelease(t *testing.T) {
 	const later = `"later":{"a":[1,18446744073709551615]}`
 	dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
-	file := filepath.Join(dir, "blobs", "sha256", d.Hex()[:2], d.Hex()+".meta")
+	file := metadataFile(dir, d)
 	change := func(do func(*blobstore.Store) error) []byte {
 		s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
 		if err != nil {

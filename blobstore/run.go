@@ -12,7 +12,7 @@ import (
 
 const (
 	evictInterval   = 10 * time.Second // between two runs of cleanUp when nobody asks for one
-	lastUseInterval = time.Minute      // between two batches of last-use times
+	pendingInterval = time.Minute      // between two calls of savePending
 )
 
 // Run does the store's background work: it writes partial blobs and the index to disk, evicts blobs, deletes expired
@@ -22,7 +22,7 @@ func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return every(ctx, s.cfg.SyncInterval, nil, s.save) })
 	g.Go(func() error { return every(ctx, evictInterval, s.evictSoon, func() { s.cleanUp(ctx) }) })
-	g.Go(func() error { return every(ctx, lastUseInterval, nil, s.blobs.saveLastUses) })
+	g.Go(func() error { return every(ctx, pendingInterval, nil, s.blobs.savePending) })
 	g.Go(func() error { return s.partials.verifyResumed(ctx) })
 	if s.cfg.ScrubRate > 0 {
 		g.Go(func() error { return s.scrubber.run(ctx) })
@@ -76,7 +76,7 @@ func (s *Store) refillIndex() error {
 		return err
 	}
 	for _, e := range s.blobs.all() {
-		s.blobs.saveToIndex(e)
+		s.blobs.saveLater(e)
 		e.mu.Lock()
 		l := e.list
 		e.mu.Unlock()
@@ -84,6 +84,7 @@ func (s *Store) refillIndex() error {
 			s.blobs.checker.saveList(l)
 		}
 	}
+	s.blobs.savePending()
 	return nil
 }
 

@@ -88,7 +88,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		manifests: newManifestCache(cfg.ManifestCache),
 		entries:   make(map[oci.Digest]*entry),
 		hosted:    make(map[oci.Digest]*entry),
-		used:      make(map[*entry]struct{}),
+		pending:   make(map[*entry]struct{}),
 	}
 	s.scrubber = &scrubber{blobs: s.blobs, rate: cfg.ScrubRate, log: log}
 	s.partials = &partials{
@@ -129,7 +129,7 @@ func (s *Store) load() error {
 func (s *Store) Close() error {
 	s.closing.Do(func() {
 		s.partials.close()
-		s.blobs.saveLastUses()
+		s.blobs.savePending()
 		s.closeError = errors.Join(s.index.Close(), s.dir.Close())
 	})
 	return s.closeError
