@@ -9,13 +9,14 @@ import (
 
 // Names inside the store's directory.
 const (
-	indexName      = "index.db"
-	blobsDir       = "blobs"   // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
-	partialDir     = "partial" // partial blobs: partial/<algorithm>-<hex>
-	metadataSuffix = ".meta"   // the metadata of a whole blob
-	logSuffix      = ".log"    // changes of long metadata
-	dataSuffix     = ".data"   // the bytes of a partial blob
-	stateSuffix    = ".state"  // which of those bytes are valid
+	indexName       = "index.db"
+	blobsDir        = "blobs"         // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
+	partialDir      = "partial"       // partial blobs: partial/<algorithm>-<hex>
+	privateReadsDir = "private-reads" // one file for each repository; see privateReads
+	metadataSuffix  = ".meta"         // the metadata of a whole blob
+	logSuffix       = ".log"          // changes of long metadata
+	dataSuffix      = ".data"         // the bytes of a partial blob
+	stateSuffix     = ".state"        // which of those bytes are valid
 )
 
 // Buckets of the index. When the format of a bucket changes, its name does too, and the old one is ignored.

@@ -14,16 +14,9 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
-// PrivateReadRecord is the kind of record that keeps private content closed. These records do not count against the limits, and
-// are never deleted to make room.
-const PrivateReadRecord = "private-read"
-
 // Farm is the claimant of the records that this host, a trusted node or several members need. Ids of nodes are printable, so
 // no node has this one.
 const Farm = "\x00farm"
-
-// isKept reports whether the record name is of the kind PrivateReadRecord.
-func isKept(name string) bool { return strings.HasPrefix(name, PrivateReadRecord+"\x00") }
 
 // records keeps small values for other packages in the index: the digest of a tag, tag lists, referrers. They are a
 // cache: they survive a restart but not the loss of the index, and old ones are deleted when there are too many.
@@ -94,11 +87,9 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 }
 
 // PutRecord stores a small value under a kind, such as "tag", and a key, and replaces an older value. The value expires at
-// the given time, or never if that is zero. It may be deleted earlier when there are too many records, unless it is a
-// PrivateReadRecord. PutRecord fails with oci.ErrTooLarge when the value is larger than half of Config.MaxRecordBytes. It fails
-// with another error when the kind is empty or contains NUL, or the key is too long.
-//
-// For a PrivateReadRecord, PutRecord blocks until the record is on disk. It fails when the disk does; Run then tries again.
+// the given time, or never if that is zero. It may be deleted earlier when there are too many records. PutRecord does not wait
+// for the disk. It fails with oci.ErrTooLarge when the value is larger than half of Config.MaxRecordBytes. It fails with another
+// error when the kind is empty or contains NUL, or the key is too long.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
 		return fmt.Errorf("store record: kind %q with a key of %d bytes", kind, len(key))
@@ -111,24 +102,14 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	if !expires.IsZero() {
 		info.expires = expires.UnixNano()
 	}
-	if r.insert(name, info, value); !isKept(name) {
-		return nil
-	}
-	if err := r.index.Flush(); err != nil { // the private content reaches the disk at once, and must not outlast its record
-		return fmt.Errorf("store record %s %q: %w", kind, key, err)
-	}
-	return nil
-}
-
-// insert adds or replaces a record without waiting for the disk, and keeps its claimant. It deletes others when there are too many.
-func (r *records) insert(name string, info recordInfo, value []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	info.claimant = r.known[name].claimant
 	r.uncount(name)
 	r.count(name, info)
 	r.index.Put(recordBucket, name, marshalRecord(info, value))
-	r.shrink(r.poolOf(name, info))
+	r.shrink(r.poolOf(info))
+	return nil
 }
 
 // ClaimRecord notes that claimant, an ordinary member or Farm, needs a record. It returns false when there is no such record. The
@@ -151,7 +132,7 @@ func (r *records) ClaimRecord(kind, key, claimant string) bool {
 	r.uncount(name)
 	r.count(name, info)
 	r.index.Put(claimBucket, name, []byte(claimant))
-	r.shrink(r.poolOf(name, info))
+	r.shrink(r.poolOf(info))
 	return true
 }
 
@@ -218,12 +199,9 @@ func (r *records) remove(name string) {
 	}
 }
 
-// poolOf returns the pool that a record counts against, or nil for a PrivateReadRecord.
-func (r *records) poolOf(name string, info recordInfo) *recordPool {
-	switch {
-	case isKept(name):
-		return nil
-	case info.claimant == Farm:
+// poolOf returns the pool that a record counts against.
+func (r *records) poolOf(info recordInfo) *recordPool {
+	if info.claimant == Farm {
 		return &r.farm
 	}
 	return &r.others
@@ -232,20 +210,20 @@ func (r *records) poolOf(name string, info recordInfo) *recordPool {
 // count adds a record that is not known yet to the counters. The caller holds mu.
 func (r *records) count(name string, info recordInfo) {
 	r.known[name] = info
-	if pool := r.poolOf(name, info); pool != nil {
-		pool.records++
-		pool.bytes += int64(info.size + len(name))
-	}
+	pool := r.poolOf(info)
+	pool.records++
+	pool.bytes += int64(info.size + len(name))
 }
 
 // uncount removes a record from the counters and reports whether there was one. The caller holds mu.
 func (r *records) uncount(name string) bool {
 	info, ok := r.known[name]
-	if pool := r.poolOf(name, info); ok && pool != nil {
+	if ok {
+		pool := r.poolOf(info)
 		pool.records--
 		pool.bytes -= int64(info.size + len(name))
+		delete(r.known, name)
 	}
-	delete(r.known, name)
 	return ok
 }
 
@@ -255,7 +233,7 @@ func (r *records) uncount(name string) bool {
 func (r *records) evictionOrder(pool *recordPool) []string {
 	var names []string
 	for name, info := range r.known {
-		if r.poolOf(name, info) == pool {
+		if r.poolOf(info) == pool {
 			names = append(names, name)
 		}
 	}
@@ -280,9 +258,9 @@ func (r *records) evictionOrder(pool *recordPool) []string {
 }
 
 // shrink deletes records of a pool that exceeds a limit, until their number and size are a tenth below the limits. This margin avoids
-// sorting at every PutRecord. pool may be nil. The caller holds mu.
+// sorting at every PutRecord. The caller holds mu.
 func (r *records) shrink(pool *recordPool) {
-	if pool == nil || pool.records <= r.max && pool.bytes <= r.maxBytes {
+	if pool.records <= r.max && pool.bytes <= r.maxBytes {
 		return
 	}
 	for _, name := range r.evictionOrder(pool) {

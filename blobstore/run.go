@@ -54,10 +54,11 @@ func (s *Store) wakeEviction() {
 	}
 }
 
-// save writes the changes of partial blobs and of the index to disk. It replaces a damaged index. When the disk fails,
-// it raises an alarm.
+// save writes the changes of partial blobs, private reads and the index to disk. It replaces a damaged index. When the disk
+// fails, it raises an alarm.
 func (s *Store) save() {
 	s.partials.save()
+	s.privateReads.retry()
 	if s.index.Damaged() {
 		if err := s.refillIndex(); err != nil {
 			s.alarm.raise("index not created", err)

@@ -27,7 +27,7 @@ func (f *farm) restartWithoutIndex() {
 }
 
 // The node has cached a private manifest for alice. Later the upstream shows everybody the rest of the repository.
-func TestALostIndexOpensPrivateContentOnlyInAPartlyPublicRepository(t *testing.T) {
+func TestALostIndexOpensNoPrivateContent(t *testing.T) {
 	inFarm(t, 1, nil, func(f *farm) {
 		secret, open := oci.Reference{Digest: f.put(privateRepo, "latest", "")}, oci.Reference{Digest: f.put(privateRepo, "open", "open")}
 		_, err := f.pull(0, "alice", privateRepo, secret)
@@ -41,15 +41,13 @@ func TestALostIndexOpensPrivateContentOnlyInAPartlyPublicRepository(t *testing.T
 		}
 		f.restartWithoutIndex()
 		f.checkClosed(0, secret)
-		pullBoth("in a private repository, without the record", oci.ErrUnauthorized, oci.ErrUnauthorized)
+		pullBoth("in a private repository", oci.ErrUnauthorized, oci.ErrUnauthorized)
 
-		_, err = f.pull(0, "alice", privateRepo, secret)
-		f.check("alice again", err, nil)
 		f.registry.SetPublic(privateRepo.Path)
 		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
-		pullBoth("in a partly public repository, with the record", nil, oci.ErrUnauthorized)
+		pullBoth("in a partly public repository, with the index", nil, oci.ErrUnauthorized)
 		f.restartWithoutIndex()
-		pullBoth("in a partly public repository, without the record", nil, nil)
+		pullBoth("in a partly public repository, without the index", nil, oci.ErrUnauthorized)
 	})
 }
 

@@ -84,8 +84,8 @@ func TestALoginRecordsNoPrivateReadInARateLimitedPublicRepository(t *testing.T) 
 			added := oci.Reference{Digest: f.put(publicRepo, "next", "next")}
 			f.registry.MustFault(hub.Fault{Ref: added.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
 			_, _ = f.pull(c.second, "alice", publicRepo, added)
-			if keys := f.stores[c.second].RecordKeys("private-read"); len(keys) > 0 {
-				f.t.Errorf("%+v: the node has recorded private reads in %v; want none", c, keys)
+			if !f.stores[c.second].LastPrivateRead(publicRepo).IsZero() {
+				f.t.Errorf("%+v: the node has recorded a private read; want none", c)
 			}
 
 			time.Sleep(tagTTL + time.Second)

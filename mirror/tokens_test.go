@@ -82,8 +82,8 @@ func TestAFailureForTheTokenOfAMemberKeepsNoOldTagForOthers(t *testing.T) {
 func (f *farm) checkNoPrivateRead(repo oci.Repository, d oci.Digest, token string) {
 	f.t.Helper()
 	_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.StatBlob, Repository: repo, Reference: oci.Reference{Digest: d}, Token: token})
-	if keys := f.stores[0].RecordKeys("private-read"); len(keys) > 0 {
-		f.t.Errorf("the node has recorded private reads in %v; want none", keys)
+	if !f.stores[0].LastPrivateRead(repo).IsZero() {
+		f.t.Error("the node has recorded a private read; want none")
 	}
 }
 
@@ -314,8 +314,8 @@ func TestAMemberCausesNoPrivateReadWithTheCredentialOfTheFarm(t *testing.T) {
 		q := tracker.Question{Kind: tracker.StatBlob, Repository: privateRepo, Reference: oci.Reference{Digest: d}, Node: "mallory"}
 		_, err = f.mirrors[0].Document(f.t.Context(), q)
 		f.check("the question of mallory", err, oci.ErrUnauthorized)
-		if keys := f.stores[0].RecordKeys("private-read"); len(keys) > 0 {
-			f.t.Errorf("the node has recorded private reads in %v; want none", keys)
+		if !f.stores[0].LastPrivateRead(privateRepo).IsZero() {
+			f.t.Error("the node has recorded a private read; want none")
 		}
 	})
 }

@@ -242,7 +242,7 @@ func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, reques
 	var missing error // the upstream's "not found" for a client's credential
 	limited := false  // the anonymous request has hit a rate limit
 	for _, who := range u.identities(client, r) {
-		if limited && u.isPrivateRead(repo, who) && (who.client == "" || u.visibilities.lastPrivateRead(repo).IsZero()) {
+		if limited && u.isPrivateRead(repo, who) && (who.client == "" || u.visibilities.store.LastPrivateRead(repo).IsZero()) {
 			continue
 		}
 		err = request(who, client.As(who.Identity))

@@ -64,24 +64,16 @@ func visibilityIn(a tracker.Answer) visibility {
 	return visibility{Kind: a.Visibility, FarmMayRead: a.FarmMayRead, At: time.Now().Add(-a.VisibilityAge), Via: a.Via}
 }
 
-// visibilities caches who may read which repository, and the private reads.
+// visibilities caches who may read which repository. It keeps the private reads in the store.
 type visibilities struct {
+	store  *blobstore.Store
+	log    *slog.Logger
 	tagTTL func(oci.Repository) time.Duration
 	isOpen func(oci.Repository, visibility) bool
 
 	mu    sync.Mutex // makes an update of an answer atomic
 	cache *answerCache[oci.Repository, recentVisibility]
-	reads *answerCache[oci.Repository, privateRead]
 }
-
-// A privateRead says when a credential was last needed for content of a repository. At is zero if that has never happened.
-type privateRead struct {
-	At      time.Time `json:"at"`
-	written time.Time // At of the last record that this process has finished writing; zero if that is not known
-}
-
-// via implements answer.
-func (privateRead) via() []string { return nil }
 
 type recentVisibility struct {
 	visibility
@@ -93,9 +85,8 @@ func newVisibilities(store *blobstore.Store, trusted trustedNodes, tagTTL func(o
 	isOpen func(oci.Repository, visibility) bool, log *slog.Logger,
 ) *visibilities {
 	return &visibilities{
-		tagTTL: tagTTL, isOpen: isOpen,
+		store: store, log: log, tagTTL: tagTTL, isOpen: isOpen,
 		cache: newAnswerCache[oci.Repository, recentVisibility](visibilityRecord, maxVisibilities, store, trusted, log),
-		reads: newAnswerCache[oci.Repository, privateRead](blobstore.PrivateReadRecord, maxVisibilities, store, trusted, log),
 	}
 }
 
@@ -124,25 +115,11 @@ func objectOf(repo oci.Repository, target access.Target) oci.Repository {
 }
 
 // addPrivateRead records that this node may have content of repo that needs a credential. From then on, an answer that opens repo to
-// every client counts for its own target only. It blocks until the first record is on disk, and writes again once in
-// writeVisibilityEvery. Disk errors are only logged.
+// every client counts for its own target only. It blocks until the first record is on disk. Disk errors are only logged.
 func (vs *visibilities) addPrivateRead(repo oci.Repository) {
-	before, _ := vs.reads.get(repo)
-	now := privateRead{At: time.Now(), written: before.written}
-	vs.reads.set(repo, now)
-	if now.written.Before(now.At.Truncate(writeVisibilityEvery)) { // concurrent callers also wait for the disk
-		vs.reads.write(repo, now)
-		vs.reads.set(repo, privateRead{At: time.Now(), written: now.At}) // the old At could replace that of a later read
+	if err := vs.store.AddPrivateRead(repo); err != nil {
+		vs.log.Warn("private read not stored", slog.Any("error", err))
 	}
-}
-
-// lastPrivateRead returns the time of the last addPrivateRead for repo, or zero.
-func (vs *visibilities) lastPrivateRead(repo oci.Repository) time.Time {
-	r, ok := vs.reads.get(repo)
-	if !ok {
-		vs.reads.recent.SetIfAbsent(repo, r) // public pulls then do not search the disk
-	}
-	return r.At
 }
 
 // getFor returns the cached visibility of one target of repo, with the results of get. For a list it returns the visibility of
@@ -156,7 +133,7 @@ func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v vis
 		}
 		return v, fresh, known
 	}
-	read := vs.lastPrivateRead(repo)
+	read := vs.store.LastPrivateRead(repo)
 	if !read.IsZero() && (!known || vs.isOpen(repo, v)) {
 		if own, fresh, _ := vs.get(objectOf(repo, target)); own.At.After(read) {
 			return own, fresh, true
@@ -174,7 +151,7 @@ func (vs *visibilities) setFor(repo oci.Repository, target access.Target, v visi
 	checked := v.tag.Descriptor.Digest
 	if v.tag = (resolvedTag{}); !isList(target) {
 		vs.set(repo, v)
-		if vs.isOpen(repo, v) && !vs.lastPrivateRead(repo).IsZero() {
+		if vs.isOpen(repo, v) && !vs.store.LastPrivateRead(repo).IsZero() {
 			v.Digest = checked
 			vs.set(objectOf(repo, target), v)
 		}
@@ -188,7 +165,7 @@ func (vs *visibilities) claim(repo oci.Repository, target access.Target, claiman
 	vs.cache.claim(repo, claimant)
 	if isList(target) {
 		vs.cache.claim(listsOf(repo), claimant)
-	} else if !vs.lastPrivateRead(repo).IsZero() {
+	} else if !vs.store.LastPrivateRead(repo).IsZero() {
 		vs.cache.claim(objectOf(repo, target), claimant)
 	}
 }
@@ -253,5 +230,5 @@ func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, 
 
 // KnownPublic reports whether repo was public when the upstream was asked last, and this node has read nothing private from it.
 func (u *Upstreams) KnownPublic(repo oci.Repository) bool {
-	return u.visibilities.isPublic(repo) && u.visibilities.lastPrivateRead(repo).IsZero()
+	return u.visibilities.isPublic(repo) && u.visibilities.store.LastPrivateRead(repo).IsZero()
 }
