@@ -4,12 +4,12 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"net"
-	"os"
 	"sync/atomic"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/filesum"
 )
 
 // Listener returns l with TLS according to cfg.TLS. It returns l unchanged on a loopback address, where engines use
@@ -40,8 +40,8 @@ type Certificate struct {
 	certFile, keyFile string
 	log               *slog.Logger
 	current           atomic.Pointer[tls.Certificate]
-	files             atomic.Pointer[[2]fs.FileInfo]
-	lastCheck         atomic.Int64 // time of the last check, in nanoseconds since opened
+	files             atomic.Pointer[filesum.Sum] // of the files that were read last
+	lastCheck         atomic.Int64                // time of the last check, in nanoseconds since opened
 	opened            time.Time
 }
 
@@ -55,10 +55,7 @@ func OpenCertificate(certFile, keyFile string, log *slog.Logger) (*Certificate, 
 // Reload reads the certificate and its key from their files again. It fails when they cannot be read or do not belong
 // together; the old certificate then stays in use. An expired certificate is used, with a warning in the log.
 func (c *Certificate) Reload() error {
-	files, err := c.stat() // before reading, so that a change during the read is noticed later
-	if err != nil {
-		return fmt.Errorf("read certificate of the registry API: %w", err)
-	}
+	files := filesum.Of(c.certFile, c.keyFile)
 	pair, err := tls.LoadX509KeyPair(c.certFile, c.keyFile)
 	if err != nil {
 		return fmt.Errorf("read certificate of the registry API: %w", err)
@@ -88,26 +85,8 @@ func (c *Certificate) GetCertificate(*tls.ClientHelloInfo) (*tls.Certificate, er
 	return pair, nil
 }
 
-// filesChanged reports whether the certificate or key file has changed since the last successful Reload. It reports
-// false when a file is missing.
+// filesChanged reports whether the certificate or key file has changed since the last successful Reload.
 func (c *Certificate) filesChanged() bool {
-	files, err := c.stat()
 	seen := c.files.Load()
-	if err != nil || seen == nil {
-		return err == nil
-	}
-	same := func(a, b fs.FileInfo) bool {
-		return os.SameFile(a, b) && a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
-	}
-	return !same(files[0], seen[0]) || !same(files[1], seen[1])
-}
-
-// stat returns the file infos of the certificate and of the key. It fails when one of them is missing.
-func (c *Certificate) stat() (files [2]fs.FileInfo, err error) {
-	for i, name := range []string{c.certFile, c.keyFile} {
-		if files[i], err = os.Stat(name); err != nil {
-			return files, err
-		}
-	}
-	return files, nil
+	return seen == nil || *seen != filesum.Of(c.certFile, c.keyFile)
 }

@@ -15,6 +15,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/filesum"
 	"github.com/pullonce/pullonce/internal/sleep"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/trust/handshake"
@@ -40,7 +41,7 @@ type credentials struct {
 	// changing serializes changes of the fields above and of their files. It is held during writes. Readers use the atomic
 	// pointers and so never wait for the disk.
 	changing sync.Mutex
-	files    fileVersions // of the files that were read last, in mode FromFiles
+	files    filesum.Sum // of the files that were read last, in mode FromFiles
 
 	closing sync.RWMutex // held from a change of state until the connections that it forbids are closed
 }

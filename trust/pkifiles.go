@@ -14,28 +14,15 @@ import (
 	"strings"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/filesum"
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
 // watchFilesEvery is how often the files of a company's PKI are checked for changes.
 const watchFilesEvery = 30 * time.Second
 
-// fileVersions holds the modification times and sizes of files, to detect changes. Both are zero for a missing file.
-type fileVersions [4]struct {
-	modified time.Time
-	size     int64
-}
-
-// versionsOf returns the present versions of the files.
-func versionsOf(f Files) fileVersions {
-	var v fileVersions
-	for i, path := range []string{f.CA, f.Cert, f.Key, f.GossipKey} {
-		if info, err := os.Stat(path); err == nil {
-			v[i].modified, v[i].size = info.ModTime(), info.Size()
-		}
-	}
-	return v
-}
+// sum returns a checksum of the content of the files.
+func (f Files) sum() filesum.Sum { return filesum.Of(f.CA, f.Cert, f.Key, f.GossipKey) }
 
 // openFiles reads the certificates and keys of a company's PKI from the configured files, and sets this node's ID to
 // the one in its certificate. It logs a warning when other users can read the secrets. It fails when a file is missing
@@ -74,7 +61,7 @@ func (c *credentials) Reload() (changed bool, err error) {
 // file is invalid or the files do not belong together, it fails and changes nothing. The caller holds c.changing.
 func (c *credentials) readFiles() (changed bool, err error) {
 	f := c.cfg.Files
-	versions := versionsOf(f) // before reading, so that a change in between is noticed the next time
+	sum := f.sum() // before reading, so that a change in between is noticed the next time
 	cas, chain, key, err := readCertificateFiles(f)
 	if err != nil {
 		return false, err
@@ -96,7 +83,7 @@ func (c *credentials) readFiles() (changed bool, err error) {
 	}
 	c.own.Store(own)
 	c.use(state)
-	c.files = versions
+	c.files = sum
 	return !state.pool.Equal(old.pool) || !slices.EqualFunc(gossipKeys, old.GossipKeys, slices.Equal), nil
 }
 
@@ -186,7 +173,7 @@ func (c *credentials) watchFiles(ctx context.Context, changed func()) error {
 func (c *credentials) reloadChanged() (changed bool, err error) {
 	c.changing.Lock()
 	defer c.changing.Unlock()
-	if versionsOf(c.cfg.Files) == c.files {
+	if c.cfg.Files.sum() == c.files {
 		return false, nil
 	}
 	return c.readFiles()

@@ -87,7 +87,7 @@ func writeFile(t *testing.T, path string, data []byte) {
 	if err := os.WriteFile(path, data, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Chtimes(path, time.Time{}, time.Now()); err != nil { // virtual time
+	if err := os.Chtimes(path, time.Time{}, time.Unix(1, 0)); err != nil { // only the content shows a change
 		t.Fatal(err)
 	}
 }

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/fsnotify/fsnotify"
+
+	"github.com/pullonce/pullonce/internal/filesum"
 )
 
 const (
@@ -40,14 +42,14 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 	quiet := time.NewTimer(settleTime)
 	quiet.Stop()
 	defer quiet.Stop()
-	before := r.fileInfos()
+	before := filesum.Of(r.files...)
 	var deadline time.Time // for the next check; zero if there was no event since the last one
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-r.hangups:
-			before = r.fileInfos()
+			before = filesum.Of(r.files...)
 			r.reloadFor(ctx, "signal")
 		case _, ok := <-changes:
 			if !ok {
@@ -62,7 +64,7 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 			}
 		case <-quiet.C:
 			deadline = time.Time{}
-			if now := r.fileInfos(); !slices.EqualFunc(now, before, sameFile) {
+			if now := filesum.Of(r.files...); now != before {
 				before = now
 				r.reloadFor(ctx, "file")
 			}
@@ -124,23 +126,4 @@ func (r *reloader) directories() []string {
 	}
 	slices.Sort(all)
 	return slices.Compact(all)
-}
-
-// fileInfos returns the os.FileInfo of each file, or nil for a missing one.
-func (r *reloader) fileInfos() []os.FileInfo {
-	all := make([]os.FileInfo, len(r.files))
-	for i, file := range r.files {
-		if info, err := os.Stat(file); err == nil {
-			all[i] = info
-		}
-	}
-	return all
-}
-
-// sameFile reports whether a and b show the same file without a change.
-func sameFile(a, b os.FileInfo) bool {
-	if a == nil || b == nil {
-		return a == nil && b == nil
-	}
-	return os.SameFile(a, b) && a.Size() == b.Size() && a.ModTime().Equal(b.ModTime())
 }

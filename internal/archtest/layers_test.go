@@ -47,7 +47,7 @@ var supportImports = map[string][]string{
 }
 
 // everywhere lists the packages below internal that belong to the product. Every package may import them.
-var everywhere = []string{"internal/version", "internal/browser", "internal/bulk", "internal/peerid", "internal/portcheck", "internal/latency", "internal/lru", "internal/recent", "internal/sleep"}
+var everywhere = []string{"internal/version", "internal/browser", "internal/bulk", "internal/filesum", "internal/peerid", "internal/portcheck", "internal/latency", "internal/lru", "internal/recent", "internal/sleep"}
 
 // layerOf returns the index of a package's layer, or -1 when the package is in none.
 func layerOf(dir string) int {
