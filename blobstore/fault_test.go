@@ -58,6 +58,15 @@ func openFaulty(t *testing.T, f *fault, change func(*blobstore.Config)) *blobsto
 	return s
 }
 
+func openPartial(t *testing.T, s *blobstore.Store, l *piece.List) *blobstore.Partial {
+	t.Helper()
+	p, err := s.OpenPartial(l)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
 func TestContractOnAFailingDisk(t *testing.T) {
 	for name, f := range map[string]struct {
 		err  error
@@ -93,10 +102,7 @@ func TestAFullDiskShowsAnAlarmAndIsUsedAgainOnceItIsNot(t *testing.T) {
 		s := openFaulty(t, bad, func(c *blobstore.Config) { c.ScrubRate = 0 })
 		data := blobstoretest.Data(1, 10*blobstoretest.PieceSize)
 		l := blobstoretest.List(t, data)
-		p, err := s.OpenPartial(l)
-		if err != nil {
-			t.Fatal(err)
-		}
+		p := openPartial(t, s, l)
 		if err := p.WritePiece(0, blobstoretest.Piece(l, data, 0)); err != nil {
 			t.Fatalf("WritePiece on a full disk = %v; want nil", err)
 		}
@@ -132,10 +138,7 @@ func TestAFailedSyncAtCommitHarmsNoReader(t *testing.T) {
 	for _, ops := range []string{"sync", "rename"} {
 		bad := &fault{err: syscall.EIO, ops: ops}
 		s := openFaulty(t, bad, nil)
-		p, err := s.OpenPartial(l)
-		if err != nil {
-			t.Fatal(err)
-		}
+		p := openPartial(t, s, l)
 		for i := range l.Count() {
 			if err := p.WritePiece(i, blobstoretest.Piece(l, data, i)); err != nil {
 				t.Fatal(err)
@@ -166,10 +169,7 @@ func TestAnUnreadablePieceIsRemoved(t *testing.T) {
 	bad := &fault{err: syscall.EIO, ops: "read", only: ".data"}
 	var reported corruptions
 	s := openFaulty(t, bad, func(c *blobstore.Config) { c.OnCorrupt = reported.on })
-	p, err := s.OpenPartial(l)
-	if err != nil {
-		t.Fatal(err)
-	}
+	p := openPartial(t, s, l)
 	defer p.Close()
 	if err := p.WritePiece(1, blobstoretest.Piece(l, data, 1)); err != nil {
 		t.Fatal(err)
@@ -313,40 +313,43 @@ func useUntilStop(t *testing.T, dir string, bad *fault, old, arriving, small []b
 	return acknowledged
 }
 
-// The state file lists a range from the upstream, and cannot be replaced when a forged piece arrives for the same bytes.
-func TestAPieceOfAnotherNodeIsNoRangeOfTheUpstreamAfterADiskError(t *testing.T) {
+// forgeOverRange stores upstream as the first range of a partial blob, and opens the blob again. It then calls breakDisk, and writes
+// a forged piece over the range. It returns the open blob and its first piece list.
+func forgeOverRange(t *testing.T, s *blobstore.Store, upstream []byte, breakDisk func()) (*blobstore.Partial, *piece.List) {
+	t.Helper()
 	forged := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
 	theirs := blobstoretest.List(t, forged)
+	l, err := piece.FromHeader(theirs.Header())
+	if err != nil {
+		t.Fatal(err)
+	}
+	p := openPartial(t, s, l)
+	if err := p.WriteUnchecked(0, upstream); err != nil {
+		t.Fatal(err)
+	}
+	p.Close()
+	if p, err = s.FindPartial(l.Digest()); err != nil {
+		t.Fatal(err)
+	}
+	breakDisk()
+	if err := errors.Join(p.List().Extend(1, theirs.Midstates(1)), p.WritePiece(0, blobstoretest.Piece(l, forged, 0))); err != nil {
+		t.Fatal(err)
+	}
+	return p, l
+}
+
+// The state file lists a range from the upstream, and cannot be replaced when a forged piece arrives for the same bytes.
+func TestAPieceOfAnotherNodeIsNoRangeOfTheUpstreamAfterADiskError(t *testing.T) {
 	for _, op := range []string{"create", "sync", "rename"} {
-		l, err := piece.FromHeader(theirs.Header())
-		if err != nil {
-			t.Fatal(err)
-		}
 		bad := &fault{err: syscall.ENOSPC, ops: op, only: "partial"}
 		bad.off.Store(true)
 		s := openFaulty(t, bad, nil)
-		p, err := s.OpenPartial(l)
-		if err != nil {
-			t.Fatal(err)
-		}
 		want := []byte("upstream")
-		if err := p.WriteUnchecked(0, want); err != nil {
-			t.Fatal(err)
-		}
-		p.Close()
-		if p, err = s.FindPartial(l.Digest()); err != nil {
-			t.Fatal(err)
-		}
-		bad.off.Store(false)
-		if err := errors.Join(p.List().Extend(1, theirs.Midstates(1)), p.WritePiece(0, blobstoretest.Piece(l, forged, 0))); err != nil {
-			t.Fatal(err)
-		}
+		p, l := forgeOverRange(t, s, want, func() { bad.off.Store(false) })
 		p.Close()
 		bad.off.Store(true)
 
-		if p, err = s.OpenPartial(l); err != nil {
-			t.Fatal(err)
-		}
+		p = openPartial(t, s, l)
 		got := make([]byte, len(want))
 		if ok, err := p.ReadUnchecked(0, got); err != nil || ok && !bytes.Equal(got, want) {
 			t.Errorf("after a failed %s, ReadUnchecked(0) = %q, %v; want %q or nothing", op, got, err, want)
@@ -370,36 +373,15 @@ func (d *vanishingDir) Rename(root *os.Root, from, to string) error {
 
 // Until the directory is synced, a power cut can bring back the old state file, which lists the range.
 func TestAPieceOfAnotherNodeReplacesARangeOnlyAfterTheDirectoryIsSynced(t *testing.T) {
-	forged := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
-	theirs := blobstoretest.List(t, forged)
-	l, err := piece.FromHeader(theirs.Header())
-	if err != nil {
-		t.Fatal(err)
-	}
 	dir, calls := t.TempDir(), &vanishingDir{}
 	s, err := blobstore.OpenOn(blobstore.Default(dir), quiet(t), calls)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = s.Close() }()
-	p, err := s.OpenPartial(l)
-	if err != nil {
-		t.Fatal(err)
-	}
 	want := []byte("upstream")
-	if err := p.WriteUnchecked(0, want); err != nil {
-		t.Fatal(err)
-	}
-	p.Close()
-	if p, err = s.FindPartial(l.Digest()); err != nil {
-		t.Fatal(err)
-	}
+	p, _ := forgeOverRange(t, s, want, func() { calls.armed.Store(true) })
 	defer p.Close()
-
-	calls.armed.Store(true)
-	if err := errors.Join(p.List().Extend(1, theirs.Midstates(1)), p.WritePiece(0, blobstoretest.Piece(l, forged, 0))); err != nil {
-		t.Fatal(err)
-	}
 	files, _ := filepath.Glob(filepath.Join(dir, "moved", "*.data"))
 	if len(files) != 1 {
 		t.Fatalf("the moved directory has the data files %v; want one", files)

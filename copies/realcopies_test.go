@@ -21,15 +21,29 @@ import (
 
 // In these tests, members try to leave a blob with so few real copies that the loss of one host destroys it.
 
+// openLiars adds nodes that answer as server does.
+func (f *farm) openLiars(server copiespb.CopiesServer, ids ...string) {
+	for _, id := range ids {
+		f.open(id, tempDir(f.t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, server) })
+	}
+}
+
+// findBlob returns the first blob of size bytes whose digest fits.
+func findBlob(size int, fits func(oci.Digest) bool) []byte {
+	for seed := uint64(0); ; seed++ {
+		if raw := data(seed, size); fits(oci.FromBytes(oci.SHA256, raw)) {
+			return raw
+		}
+	}
+}
+
 // With a join token, the attacker is two members. Each announces a zone of its own, so the ring names both for every blob.
 func TestTwoLyingMembersLeaveNoBlobOnOneHost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, nil, nil)
 		honest := f.build("a", "b", "c", "d", "e")
 		blobs := f.putMany(f.replicaNodes)
-		for _, id := range []string{"eve", "mallory"} {
-			f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
-		}
+		f.openLiars(impostor{}, "eve", "mallory")
 		f.distrust("eve", "mallory")
 		for _, n := range honest {
 			n.seeAlso(member.Member{ID: "eve", Zone: "x"}, member.Member{ID: "mallory", Zone: "y"})
@@ -78,6 +92,18 @@ func (n *node) fillCache(ctx context.Context) error {
 	return n.store.Put(ctx, oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{})
 }
 
+// startPush uploads a blob, and replicates it in the background. It links the blob only after a success. pushed gets the result.
+func (n *node) startPush(ctx context.Context, raw []byte) (d oci.Digest, pushed chan error) {
+	d, pushed = n.upload(raw, oci.SHA256), make(chan error, 1)
+	n.farm.catalog.setLinked(d, false)
+	go func() {
+		err := n.Replicate(ctx, d, nil)
+		n.farm.catalog.setLinked(d, err == nil)
+		pushed <- err
+	}()
+	return d, pushed
+}
+
 // A client pushes through an honest ordinary member that is no replica node. While the liars delay the push, that member gives up
 // its copy, and the other honest nodes demote theirs because the link is still missing.
 func TestADelayedPushSucceedsOnlyWithARealCopy(t *testing.T) {
@@ -97,21 +123,11 @@ func TestADelayedPushSucceedsOnlyWithARealCopy(t *testing.T) {
 				}
 				f.distrust("pusher", "other", "more", "eve", "mallory")
 				f.setRing(append(c.ring, "pusher")...)
-				var raw []byte
-				for seed := uint64(0); raw == nil || slices.Contains(f.replicaNodes(oci.FromBytes(oci.SHA256, raw)), honest["pusher"]); seed++ {
-					raw = data(seed, 1000)
-				}
+				raw := findBlob(1000, func(d oci.Digest) bool { return !slices.Contains(f.replicaNodes(d), honest["pusher"]) })
 				for _, id := range []string{"eve", "mallory"} {
 					f.node(id).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, &staller{}) })
 				}
-				d := honest["pusher"].upload(raw, oci.SHA256)
-				f.catalog.setLinked(d, false)
-				pushed := make(chan error)
-				go func() {
-					err := honest["pusher"].Replicate(t.Context(), d, nil)
-					f.catalog.setLinked(d, err == nil)
-					pushed <- err
-				}()
+				d, pushed := honest["pusher"].startPush(t.Context(), raw)
 
 				time.Sleep(20 * time.Second)
 				for _, id := range holders(values(honest), d) { // so the copies last until the pusher has given up its own
@@ -161,7 +177,7 @@ func TestAMemberThatFillsTheDisksLeavesNoBlobOnOneHost(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newFarm(t, 0, nil, func(_ string, c *blobstore.Config) { c.MaxHosted = mebi })
 				honest := f.build("a", "b", "c", "d")
-				f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+				f.openLiars(impostor{}, "mallory")
 				f.distrust("mallory")
 				f.setRing("a", "b", "c", "d", "mallory")
 				ctx, cancel := context.WithCancel(t.Context())
@@ -228,7 +244,7 @@ func TestAMemberCannotHideAMissingCopyFromComparisons(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, nil, nil)
 		all := f.build("a", "b")
-		f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+		f.openLiars(impostor{}, "mallory")
 		f.distrust("mallory")
 		f.setRing("a", "b", "mallory")
 		all["b"].stop()
@@ -295,15 +311,14 @@ func TestAMemberThatFillsTheDisksDuringAPushLeavesNoBlobOnOneHost(t *testing.T) 
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, nil, func(_ string, c *blobstore.Config) { c.MaxBytes, c.MaxHosted = mebi, mebi })
 		honest := f.build("pusher", "a", "b", "c")
-		f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, &staller{}) })
+		f.openLiars(&staller{}, "mallory")
 		f.distrust("pusher", "mallory")
 		f.setRing("pusher", "a", "b", "c", "mallory")
-		var raw []byte
 		var replicas []string
-		for seed := uint64(0); !slices.Contains(replicas, "pusher") || !slices.Contains(replicas, "mallory"); seed++ {
-			raw = data(seed, 1000)
-			replicas = sortedIDs(f.replicaNodes(oci.FromBytes(oci.SHA256, raw)))
-		}
+		raw := findBlob(1000, func(d oci.Digest) bool {
+			replicas = sortedIDs(f.replicaNodes(d))
+			return slices.Contains(replicas, "pusher") && slices.Contains(replicas, "mallory")
+		})
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		for _, id := range []string{"a", "b", "c"} {
@@ -311,14 +326,7 @@ func TestAMemberThatFillsTheDisksDuringAPushLeavesNoBlobOnOneHost(t *testing.T) 
 				f.fill(ctx, t, id, mebi)
 			}
 		}
-		d := honest["pusher"].upload(raw, oci.SHA256)
-		f.catalog.setLinked(d, false)
-		pushed := make(chan error, 1)
-		go func() {
-			err := honest["pusher"].Replicate(ctx, d, nil)
-			f.catalog.setLinked(d, err == nil)
-			pushed <- err
-		}()
+		d, pushed := honest["pusher"].startPush(ctx, raw)
 		for time.Sleep(time.Second); honest[replicas[0]].has(d) && len(pushed) == 0; {
 			time.Sleep(100 * time.Millisecond)
 		}
@@ -345,13 +353,10 @@ func TestAMemberThatIsFirstOnTheRingHidesNoMissingCopyForGood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, nil, nil)
 		all := f.build("a", "b")
-		f.open("mallory", tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
+		f.openLiars(impostor{}, "mallory")
 		f.distrust("mallory")
 		f.setRing("a", "b", "mallory")
-		var raw []byte
-		for seed := uint64(0); raw == nil || f.order(oci.FromBytes(oci.SHA256, raw))[0].id != "mallory"; seed++ {
-			raw = data(seed, 1000)
-		}
+		raw := findBlob(1000, func(d oci.Digest) bool { return f.order(d)[0].id == "mallory" })
 		all["b"].stop()
 		d := all["a"].upload(raw, oci.SHA256)
 		if err := all["a"].Replicate(t.Context(), d, nil); err != nil {
@@ -386,9 +391,7 @@ func TestADrainLeavesMinCopiesOnTrustedNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, nil, nil)
 		honest := f.build("old", "a", "b", "c")
-		for _, id := range []string{"eve", "mallory"} {
-			f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
-		}
+		f.openLiars(impostor{}, "eve", "mallory")
 		f.distrust("eve", "mallory")
 		liars := []member.Member{{ID: "eve", Zone: "x"}, {ID: "mallory", Zone: "y"}}
 		for _, n := range honest {
@@ -446,9 +449,7 @@ func TestTwoLyingMembersThatFillTrustedNodesLeaveADrainedBlobOneRealCopy(t *test
 		f := newFarm(t, 0, nil, func(_ string, c *blobstore.Config) { c.MaxHosted = mebi })
 		honest := f.build("a", "b", "c", "d", "e")
 		old := f.open("old", tempDir(t))
-		for _, id := range []string{"eve", "mallory"} {
-			f.open(id, tempDir(t)).serve(func(s *grpc.Server) { copiespb.RegisterCopiesServer(s, impostor{}) })
-		}
+		f.openLiars(impostor{}, "eve", "mallory")
 		f.distrust("d", "e", "eve", "mallory")
 		for _, n := range append(values(honest), old) {
 			n.seeAlso(member.Member{ID: "eve", Zone: "x"}, member.Member{ID: "mallory", Zone: "y"})
@@ -495,10 +496,7 @@ func TestIdleUploadsOfFourMembersStopRepairsOnlyWhileTheyLast(t *testing.T) {
 		for _, n := range honest {
 			n.seeAlso(liars...)
 		}
-		var raw []byte
-		for seed := uint64(0); raw == nil || honest["a"].View().Replicas(oci.FromBytes(oci.SHA256, raw), 1, f.trusted)[0] != "a"; seed++ {
-			raw = data(seed, mebi+1)
-		}
+		raw := findBlob(mebi+1, func(d oci.Digest) bool { return honest["a"].View().Replicas(d, 1, f.trusted)[0] == "a" })
 		d := honest["a"].upload(raw, oci.SHA256)
 		if err := honest["a"].Replicate(ctx, d, nil); err != nil {
 			t.Fatal(err)

@@ -193,14 +193,12 @@ func TestAFailedPullOfAPinnedImageRaisesAnAlarm(t *testing.T) {
 	}
 }
 
-func TestEachHostIsWarmedForItsOwnPlatform(t *testing.T) {
-	t.Parallel()
-	architectures := []string{"amd64", "arm64", "s390x"}
-	f := rolloutFarm(t, 2, func(i int, c *node.Config) { c.Rollout.Platform = "linux/" + architectures[i] })
-	var platforms []*images.Image
+// stableIndex tags an index at the upstream as stable. It returns the images of the index, one for each architecture.
+func stableIndex(t *testing.T, f *testfarm.Farm, seed uint64, architectures ...string) (platforms []*images.Image) {
+	t.Helper()
 	for i, architecture := range architectures {
 		one, err := images.Build(t.Context(), t.TempDir(), images.Spec{
-			Layers: images.RandomLayers(uint64(1440+i), mib), Platform: v1.Platform{OS: "linux", Architecture: architecture},
+			Layers: images.RandomLayers(seed+uint64(i), mib), Platform: v1.Platform{OS: "linux", Architecture: architecture},
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -211,6 +209,14 @@ func TestEachHostIsWarmedForItsOwnPlatform(t *testing.T) {
 	if err != nil || index.AddTo(f.Hub, web, "stable") != nil {
 		t.Fatal("no index: ", err)
 	}
+	return platforms
+}
+
+func TestEachHostIsWarmedForItsOwnPlatform(t *testing.T) {
+	t.Parallel()
+	architectures := []string{"amd64", "arm64", "s390x"}
+	f := rolloutFarm(t, 2, func(i int, c *node.Config) { c.Rollout.Platform = "linux/" + architectures[i] })
+	platforms := stableIndex(t, f, 1440, architectures...)
 	warmAll(t, f, webStable, hour)
 	for i, n := range f.Nodes {
 		pullAt(t, web, platforms[i].Layers[0].Digest, n)
