@@ -19,7 +19,7 @@ const (
 	voterCheckEarly = 250 * time.Millisecond // in the first minutes without the CA: the first node may have the only copy
 	earlyFor        = 2 * time.Minute
 	keepCAFor       = time.Hour       // after the node was last a voter
-	dropCAAgain     = 5 * time.Minute // after other voters did not have the CA yet
+	dropCAAgain     = 5 * time.Minute // pause between two tries to delete the CA
 	maxCAHolders    = 16              // members that are asked for the CA when no voter has it
 )
 

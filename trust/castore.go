@@ -79,8 +79,8 @@ func (s *caStore) isVoid() bool {
 // prepare writes the key of a CA that is not in the catalog yet to disk. signerOf uses it later, also after a restart.
 func (s *caStore) prepare(key pki.SealKey) error { return s.dir.write(nextKeyFile, encodeKey(key)) }
 
-// signerOf returns the signer that can decrypt the secrets in the farm's record, or nil when this node does not have it. If
-// it is the CA whose key prepare has written, signerOf first makes it this node's signer.
+// signerOf returns the signer that can decrypt the secrets in the farm's record f, or nil when this node does not have it. If the
+// key from prepare decrypts the CA in f, signerOf writes that CA to disk and makes it this node's signer. Errors give nil.
 func (s *caStore) signerOf(f *trustpb.FarmRecord) *signer {
 	found := s.signer.Load()
 	if found != nil && found.opens(f) {

@@ -26,8 +26,8 @@ const catchUpTimeout = 500 * time.Millisecond
 // accepted this State would ignore all revocations of the new catalog with lower epochs.
 const skippedEpochs = 100_000
 
-// skipEvery is how often a node skips epochs in an older catalog without NoteNewCatalog. Two catalogs of one farm would otherwise
-// overtake each other until no epoch is left.
+// skipEvery is the shortest time between two calls of skipEpochs by records.restore for an existing record. Without this limit,
+// two catalogs of one farm would overtake each other until no epoch is left.
 const skipEvery = 24 * time.Hour
 
 // skipEpochs raises the epoch of the farm's record f by skippedEpochs, and makes all members renew. The caller stores f.
@@ -113,8 +113,8 @@ func (r *replica) fetchFromAll(ctx context.Context) []stateAnswer {
 	return answers
 }
 
-// silentTrusted returns the sorted IDs of the other trusted nodes that have no answer with at most this node's epoch. An answer
-// counts only for the node in its certificate, and only if this node's State accepts that certificate.
+// silentTrusted returns the sorted IDs of the other trusted nodes that have not answered, or have reported a higher epoch than
+// this node has. An answer counts only for the node in its certificate, and only if this node's State accepts that certificate.
 func (r *replica) silentTrusted(answers []stateAnswer) []string {
 	state := r.creds.state.Load()
 	v := r.creds.verifier(state, x509.ExtKeyUsageServerAuth, r.creds.cfg.RenewGrace)

@@ -80,7 +80,7 @@ func (c Config) validity(epoch uint64) pki.Validity {
 }
 
 // Validate checks that c has a data directory, valid names, a known mode with the files that it needs, and no negative
-// durations or numbers. It returns all errors, joined, or nil.
+// durations or numbers. It does not check CatchUpTimeout. It returns all errors, joined, or nil.
 func (c Config) Validate() error {
 	var found []error
 	if c.Dir == "" {

@@ -107,8 +107,8 @@ func (s State) missedBy(f *trustpb.FarmRecord, oldest time.Time) []*trustpb.Revo
 	})
 }
 
-// revokeAgain revokes the nodes in lost with the time and epoch in the argument again, removes their trust and requests a new gossip key. The
-// caller stores the farm's record f. revokeAgain fails with errListFull.
+// revokeAgain revokes the nodes in lost in the farm's record f, which the caller stores. The new entries get the time and epoch
+// of again. It removes the nodes' trust and requests a new gossip key. It fails with errListFull when f has no room for an entry.
 //
 // It also revokes readmitted nodes. The former holder of the ID may have got a certificate with a later epoch meanwhile, and
 // no node can tell that from a certificate of the new holder.

@@ -32,13 +32,12 @@ type nodeKeys struct {
 }
 
 // confirm checks that the catalog has the same key for the node's ID, and stores there that the node gets a new certificate
-// now. It skips the write when the record is recent and has the same list of CAs as known, this node's State.
+// now. known is this node's State. confirm skips the write when the record is recent and has the same list of CAs as known.
 // It fails with ErrIDTaken when the ID belongs to another key, and when the catalog does not answer.
 //
-// proven says that a certificate proves that the ID belongs to the key. confirm then stores a missing record, because the
-// catalog was lost. Otherwise it fails with ErrTooOld when there is no record, and when the last certificate in it expired
-// more than RenewGrace ago. It does so too when the node was readmitted under the present list of CAs. It fails with ErrRevoked
-// when there is no record because the node was readmitted after known.
+// proven is true when a certificate proves that the ID belongs to the key. confirm then creates a missing record, or fails with
+// ErrRevoked if the node was revoked or removed after known. Without proven, it fails with ErrTooOld in three cases: the record is
+// missing, its last certificate expired more than RenewGrace ago, or the node was readmitted under the present list of CAs.
 func (k *nodeKeys) confirm(ctx context.Context, node string, keyHash [32]byte, known *checkedState, proven bool) error {
 	now, err := k.records.catalog.Now(ctx)
 	if err != nil {

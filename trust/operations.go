@@ -83,8 +83,9 @@ func (o *operations) Revoke(ctx context.Context, node string) (RevocationReport,
 }
 
 // revoke stores a node's revocation in the catalog, removes its trust, and sends the new State to all members. Except in
-// mode FromFiles, it also requests a new gossip key and deletes the node's tokens. It fails when the catalog does not answer
-// or belongs to another farm; the revocation may then be in effect already.
+// mode FromFiles, it also requests a new gossip key and deletes the node's tokens. When the list of revocations is full, it calls
+// storeUnlisted and requests no gossip key; in mode FromFiles it fails then. It also fails when the catalog does not answer or
+// belongs to another farm; the revocation may then be in effect already.
 func (o *operations) revoke(ctx context.Context, node string) (RevocationReport, error) {
 	report := RevocationReport{WasVoter: o.cfg.Mode != FromFiles && o.membership.IsVoter(node)}
 	var err error
@@ -218,9 +219,9 @@ func (o *operations) restoreCatalog(ctx context.Context) error {
 // dropOldRevocations deletes old entries from the revocations in f. An entry is old when no certificate from before it can be
 // renewed. now is the catalog's time.
 //
-// It keeps a revoked node while the catalog has its key, because the key alone can get a certificate. It keeps all revoked nodes
-// with fewer than manyRevoked entries, and when it cannot read the keys. It also keeps them in mode FromFiles, where certificates
-// can have any lifetime.
+// It deletes all old entries of readmitted nodes. It keeps a revoked node while the catalog has its key, because the key alone can
+// get a certificate. It keeps all revoked nodes when f has fewer than manyRevoked entries, and when it cannot read the keys. It also
+// keeps them in mode FromFiles, where certificates can have any lifetime.
 func (o *operations) dropOldRevocations(ctx context.Context, f *trustpb.FarmRecord, now time.Time) {
 	var joined []string
 	many := len(f.GetRevoked()) >= manyRevoked && o.cfg.Mode != FromFiles
@@ -235,11 +236,13 @@ func (o *operations) dropOldRevocations(ctx context.Context, f *trustpb.FarmReco
 	})
 }
 
-// Readmit lets a node join again, with a new token and with any key. Its old certificates are invalid from then on, except
-// in mode FromFiles, where the node may not get another one. This also holds for a node that is not revoked, because another
-// one may take the ID. The node loses its trust. Readmit fails with ErrUnknownNode when the farm does not know the ID, for
-// this node itself, for an invalid ID, when this node is not trusted, and when the catalog does not answer. After an error
-// the node may be revoked; then Readmit can be called again.
+// Readmit lets a node join again, with a new token and with any key. The node loses its trust. Its old certificates become
+// invalid, even if it was not revoked, because another host may take the ID. In mode FromFiles Readmit only ends the revocation:
+// the node keeps its certificate.
+//
+// Readmit fails with ErrUnknownNode when the farm does not know the ID. It also fails for this node itself, for an invalid ID, when
+// this node is not trusted, when the list of revocations is full, and when the catalog does not answer. After an error the node
+// may be revoked; call Readmit again then.
 func (o *operations) Readmit(ctx context.Context, node string) error {
 	err := errors.Join(o.mayChange(), o.checkOther(node))
 	if err == nil && o.cfg.Mode != FromFiles {
@@ -266,10 +269,10 @@ func (o *operations) revokeIfJoined(ctx context.Context, node string) error {
 	return err
 }
 
-// freeID deletes a node from the tokens that it used, and then deletes its key in the catalog. It ends the node's trust last,
-// because until then nobody can take the ID. With readmit, it then also ends the node's revocation. It fails with
-// ErrUnknownNode when the catalog has no key, revocation or trust for the node. It also fails when the catalog does not
-// answer; the caller may then retry.
+// freeID lets another key join with a node's ID. It calls tokens.forgetNode, deletes the node's key in the catalog, and removes the
+// node's trust. The trust comes last, because nobody can take a trusted ID. With readmit, freeID also ends the node's revocation.
+// It fails with ErrUnknownNode when the catalog has no key, revocation or trust for the node. It also fails when the catalog does
+// not answer; the caller may then retry.
 func (o *operations) freeID(ctx context.Context, node string, readmit bool) error {
 	if o.cfg.Mode != FromFiles {
 		own, _, err := load(ctx, o.records.catalog, nodeKeysKey+node, anyRecord[*trustpb.NodeRecord])

@@ -148,9 +148,9 @@ func (r records) putNode(ctx context.Context, node string, n *trustpb.NodeRecord
 	return nil
 }
 
-// voidKey replaces the hash of a node's key in the catalog by one that no key has. The node can then neither renew nor repeat
-// its join, and its ID stays taken. A missing record is created and lasts until expires, unless expires is zero. voidKey fails
-// when the catalog does not answer.
+// voidKey overwrites the hash of a node's key in the catalog with zeros. The node can then neither renew nor repeat its join, and
+// its ID stays taken. If the node has no record, voidKey creates one with the expiry time expires, or does nothing when expires is
+// zero. It fails when the catalog does not answer.
 func (r records) voidKey(ctx context.Context, node string, expires time.Time) error {
 	_, err := change(ctx, r.catalog, nodeKeysKey+node, checkNodeRecord, func(n *trustpb.NodeRecord, exists bool) (edit, error) {
 		if !exists && expires.IsZero() {

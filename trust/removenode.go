@@ -17,8 +17,8 @@ import (
 // node stays revoked.
 //
 // It fails with ErrUnknownNode when the farm does not know the ID, for this node itself, for an invalid ID, when this node is not
-// trusted, in mode FromFiles, and when the catalog does not answer. After an error the node may be unable to renew, and
-// RemoveNode can be called again.
+// trusted, in mode FromFiles, when the list of revocations is full, and when the catalog does not answer. After an error the node
+// may be unable to renew, and RemoveNode can be called again.
 func (o *operations) RemoveNode(ctx context.Context, node string) error {
 	err := errors.Join(o.mayChange(), o.checkOther(node))
 	if o.cfg.Mode == FromFiles {

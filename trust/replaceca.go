@@ -117,7 +117,7 @@ func (o *operations) replaceCA(ctx context.Context, lists []pki.CAList) error {
 	return o.tokens.deleteAll(ctx)
 }
 
-// startsWith reports whether the CA of s issues certificates according to the list.
+// startsWith reports whether the CA of s is the first one in l. The first CA of a list issues the certificates.
 func startsWith(l pki.CAList, s *signer) bool {
 	return len(l.CAs) > 0 && bytes.Equal(l.CAs[0], s.Certificate())
 }

@@ -20,10 +20,11 @@ import (
 	"github.com/pullonce/pullonce/trust/pki"
 )
 
-// maxJoinServers is how many join servers are asked for the State at once.
+// maxJoinServers is the largest number of join servers that one try to renew or to fetch the State asks, one after another.
 const maxJoinServers = 16
 
-// A replica brings this node's State up to date: from the catalog on nodes that have the CA, from such nodes everywhere else.
+// A replica keeps this node's State up to date. Trusted nodes with the CA read the State from the catalog; see readsRecord. All
+// other nodes get it from them.
 type replica struct {
 	deps    Dependencies
 	creds   *credentials
@@ -189,8 +190,9 @@ func (r *replica) currentRecord(ctx context.Context) (*trustpb.FarmRecord, error
 	return f, err
 }
 
-// AwaitCatalog blocks until a new catalog has this node's State, and has lost its outdated tokens. It fails after
-// foundingTimeout, and when the catalog does not answer. A voter then does this work within a minute.
+// AwaitCatalog blocks until a voter has written a State to a new catalog that is at least as new as this node's. The voter deletes
+// the outdated tokens before that. AwaitCatalog fails after foundingTimeout, and when the catalog does not answer. After a failure
+// the voters still try to write the State, at least once a minute.
 func (r *replica) AwaitCatalog(ctx context.Context) error {
 	return r.whenFounded(ctx, func() error {
 		_, err := r.currentRecord(ctx)
@@ -256,9 +258,9 @@ func (r *replica) applyRecord(ctx context.Context, f *trustpb.FarmRecord) error 
 	return nil
 }
 
-// IsCurrent reports whether this node's State is at least as new as the one in the catalog. setting returns the value of a key there. If
-// not, this node has missed revocations, for example because it was off, and Run fetches the State soon. The leader of the catalog
-// needs this: it must not accept a write of a node that was revoked meanwhile.
+// IsCurrent reports whether this node's State is at least as new as the one in the catalog. setting returns the catalog's value for
+// a key. IsCurrent also returns true when the catalog has no valid record of this farm. After the result false, Run fetches the
+// State soon. The catalog's leader calls IsCurrent, because it must not accept a write from a node whose revocation it has missed.
 func (r *replica) IsCurrent(setting func(key string) []byte) bool {
 	f, err := parseRecord(setting(farmKey), checkFarmRecord)
 	own := r.creds.state.Load()

@@ -25,8 +25,8 @@ func requestRotation(f *trustpb.FarmRecord) {
 	f.Rotation.Requested++
 }
 
-// rotate does the next step of a gossip key rotation, if one is requested. It returns without a step until all members have
-// the last one, or until stepTimeout is over. All voters call it; the catalog accepts the step of the
+// rotate does the next step of a gossip key rotation, if one is requested. A step is due when all members have confirmed the
+// previous step, or after stepTimeout; before that, rotate changes nothing. All voters call it; the catalog accepts the step of the
 // first one. f is the farm's record. rotate returns false only when no rotation is requested or in progress. Errors are
 // logged, and the next call tries the step again.
 func (s *syncer) rotate(ctx context.Context, signer *signer, f *trustpb.FarmRecord) bool {

@@ -163,8 +163,8 @@ func unsealState(key *ecdsa.PrivateKey, sealed []byte) (*trustpb.Signed, error) 
 	return state, nil
 }
 
-// refusalIn returns the farm's refusal in a reply, such as ErrBadToken, and nil when the farm has issued a certificate. It
-// fails with errBusy or errCannotSign when nobody has decided, and when the farm has not signed the decision.
+// refusalIn returns the farm's refusal in a reply, such as ErrBadToken, and nil when the farm has issued a certificate. It returns
+// errBusy, errStarting or errCannotSign when the reply has no decision, and the error of openSigned for an invalid signature.
 func refusalIn(reply *trustpb.Reply, a anchor) error {
 	if reply.GetResult() == nil {
 		return undecidedError(reply.GetStatus())

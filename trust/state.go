@@ -114,14 +114,14 @@ func (s State) LastRevocation() (epoch uint64) {
 	return epoch
 }
 
-// voids reports whether a node's certificate is older than its revocation, after which the node was readmitted.
+// voids reports whether the node was readmitted or removed, and its certificate c is from before its revocation or removal.
 func (s State) voids(node string, c *x509.Certificate) bool {
 	r, ok := s.Readmitted[node]
 	return ok && pki.EpochOf(c) < r.Epoch
 }
 
-// missesDistrust reports whether s trusts a node, although its certificate says that it is an ordinary member in a later epoch.
-// Another host may have taken the ID since.
+// missesDistrust reports whether s has missed that a node lost its trust: s trusts the node, but its certificate c is from a later
+// epoch and marks an ordinary member. Another host may have taken the ID since.
 func (s State) missesDistrust(node string, c *x509.Certificate) bool {
 	return pki.IsOrdinary(c) && pki.EpochOf(c) > s.Epoch && slices.Contains(s.Trusted, node)
 }
@@ -130,7 +130,8 @@ func (s State) missesDistrust(node string, c *x509.Certificate) bool {
 type checkedState struct {
 	State
 	pool *x509.CertPool // the CAs
-	// signed is the State as another node has sent it, for other members. It is nil on nodes that sign States themselves.
+	// signed is the State as another node has sent it, for other members. It is nil when this node has read the State from the
+	// catalog, directly after a join, and in mode FromFiles.
 	signed *trustpb.Signed
 }
 
@@ -151,7 +152,7 @@ func (s State) issuerOf(c *x509.Certificate) []byte {
 	return nil
 }
 
-// issues reports whether the CA that issues certificates now has issued this one.
+// issues reports whether the farm's present CA, the first one in s.CAs, has signed c.
 func (s State) issues(c *x509.Certificate) bool {
 	issuer := s.issuerOf(c)
 	return issuer != nil && bytes.Equal(issuer, s.CAs[0])

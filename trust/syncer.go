@@ -40,12 +40,12 @@ type syncer struct {
 	keyStored bool      // the catalog has this node's key
 	keysCopy  time.Time // when the keys of all nodes were last copied to disk
 	keysEpoch uint64    // the epoch at that time
-	stepEpoch uint64    // the epoch of the last rotation step, and when this node has seen it
+	stepEpoch uint64    // the epoch of the last rotation step; this node first saw it at stepSeen
 	stepSeen  time.Time
 
 	stepConfirmed map[string]bool // the members that have confirmed stepEpoch, by ID
 
-	replaced      uint64 // the number of the list of CAs with which a replacement began, and when this node has seen it
+	replaced      uint64 // the number of the list of CAs that began a replacement; this node first saw it at replacedSince
 	replacedSince time.Time
 }
 
@@ -117,10 +117,10 @@ func (s *syncer) logFailure(ctx context.Context, err error, pause time.Duration)
 	s.log.LogAttrs(ctx, level, "the farm's trust state cannot be read", slog.Any("error", err))
 }
 
-// sync updates this node's State once. A trusted node with the CA reads the catalog; any other node asks a voter. The first kind of node
-// also restores a lost catalog, and advances a gossip key rotation or a replacement of the CA. announced is the newest epoch
-// that other nodes have announced. next is the time until the next synchronization. sync fails when the catalog or, on nodes
-// without the CA, every voter does not answer.
+// sync updates this node's State once, and returns the time until the next call is due. announced is the newest epoch that other
+// nodes have announced. If readsRecord is true, sync reads the catalog and restores a lost one. With the CA, it also advances a
+// gossip key rotation or a replacement of the CA. On all other nodes it calls replica.fetch. sync fails when the catalog does not
+// answer or fetch fails.
 func (s *syncer) sync(ctx context.Context, announced uint64) (next time.Duration, err error) {
 	next = syncEvery*9/10 + rand.N(syncEvery/5)
 	signer := s.ca.get()

@@ -99,7 +99,7 @@ func (t Token) proof() [32]byte {
 	return sha256.Sum256(append([]byte("pullonce join token\x00"), t.secret[:]...))
 }
 
-// mac returns the proof that this node has the token's secret, for a certificate request.
+// mac returns the HMAC of a certificate request, with t.proof as the key. It shows the farm that the sender has the token.
 func (t Token) mac(csr []byte) []byte {
 	proof := t.proof()
 	return tokenMAC(proof[:], csr)

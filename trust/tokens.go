@@ -65,8 +65,8 @@ type tokens struct {
 	cfg     Config
 	records records
 	replica *replica
-	wrong   *rate.Limiter       // of replies to wrong tokens
-	lookups *rate.Limiter       // of tokens that are not in proofs. Requests that are wrong in another way must not use it up
+	wrong   *rate.Limiter       // limits replies to wrong tokens and to invalid renewals
+	lookups *rate.Limiter       // limits searches for tokens that are not in proofs; other wrong requests must not use it up
 	using   *semaphore.Weighted // one slot, so that concurrent joins at this node do not conflict on a record
 
 	// The proofs of all tokens by id, so that a flood of wrong tokens costs the catalog one read in listTokensEvery.
@@ -404,10 +404,9 @@ func (t *tokens) deleteAfterJoins(ctx context.Context, token string) error {
 	return err
 }
 
-// forgetNode deletes a node from the records of the tokens that it was the last one to use. Otherwise the node could join
-// again with such a token, and that would not count as another use. forgetNode lists the node as a former one in these tokens
-// and in those of joinedWith, so that they refuse its ID and a later revocation finds them. It fails in mode FromFiles, when this
-// node is not trusted, and when the catalog does not answer.
+// forgetNode stops a node from joining again with the tokens that it has used: those in joinedWith, and those whose LastNode it is.
+// It adds the node to FormerNodes in their records, and clears LastNode if that is the node. A later revocation finds the tokens by
+// FormerNodes. forgetNode fails in mode FromFiles, when this node is not trusted, and when the catalog does not answer.
 func (t *tokens) forgetNode(ctx context.Context, node string, joinedWith []string) error {
 	records, err := t.valid(ctx)
 	if err != nil {

@@ -7,7 +7,8 @@
 //
 // All members have the same State: CAs, gossip keys, revocations, and which nodes are trusted with a vote. The catalog keeps
 // it with an epoch; a higher epoch replaces a lower one. Voters also have the CA's private key: they issue certificates and
-// sign the State. The farm's root key, which is on no host, signs the list of CAs. So no member can forge the State.
+// sign the State. The farm's root key signs the list of CAs, so no ordinary member can forge the State. The root key stays on
+// the farm's first node until the operator moves it away.
 //
 // The parts of a Trust, each with state of its own, from the lowest to the highest:
 //
@@ -74,7 +75,7 @@ type Membership interface {
 	IsVoter(id string) bool
 }
 
-// Dependencies are the parts of the node that a Trust uses. It does not use them before Join, Renew or Run is called.
+// Dependencies are the parts of the node that a Trust uses. Open only stores them, so they need not work yet.
 type Dependencies struct {
 	Catalog    Catalog
 	Membership Membership
@@ -82,8 +83,8 @@ type Dependencies struct {
 	Conn func(address string) (grpc.ClientConnInterface, error)
 	// Changed is called after each change of the farm's State, one call at a time. It may be nil.
 	Changed func(State)
-	// JoinAddresses returns the gossip addresses of all nodes that this node has ever known, seeds included. They are asked when
-	// no voter can be called. It may be nil.
+	// JoinAddresses returns the gossip addresses of all nodes that this node has ever known, seeds included. The node asks them for
+	// a newer State, for example at its start, and for a certificate when no voter issues one. It may be nil.
 	JoinAddresses func() []string
 }
 

@@ -19,17 +19,16 @@ const (
 )
 
 var (
-	// ErrUnknownNode is returned when no node with the given id has ever joined the farm.
+	// ErrUnknownNode is returned when the catalog does not know a node's id: the node has never joined, or its record was deleted.
 	ErrUnknownNode = errors.New("no node with this id has joined the farm")
 	// ErrNotTrusted is returned when this node is not trusted, and so may not change the farm's trust.
 	ErrNotTrusted = errors.New("this node is not trusted by the farm: run the command on a trusted one; p2pctl node ls shows them")
 )
 
-// trustJoined makes a node that joins trusted in the farm's record f, which the caller stores. byToken says that the
-// node's token is for trusted nodes; otherwise the node takes one of the places that the record still has for the
-// farm's first nodes. trustJoined reports whether it has changed f. It changes nothing when the node is trusted
-// already, when there is no place, and when an operator took the trust from the node earlier. A record with distrusted nodes
-// has no places.
+// trustJoined makes a node that joins trusted in the farm's record f, which the caller stores, and reports whether it has changed f.
+// byToken says that the node's token grants trust; otherwise the node uses up one of f.TrustedPlaces. trustJoined changes nothing
+// when the node is trusted already or distrusted, and when f has MaxTrusted trusted nodes. Without byToken it also changes nothing
+// when TrustedPlaces is 0 or f has any distrusted node.
 func trustJoined(f *trustpb.FarmRecord, node string, byToken bool) bool {
 	if slices.Contains(f.GetTrusted(), node) || slices.Contains(f.GetDistrusted(), node) || len(f.GetTrusted()) >= MaxTrusted {
 		return false
