@@ -72,8 +72,9 @@ var errRedefines = fmt.Errorf("%w: the repository has this digest with another d
 // maxMemberTags is how many tags an ordinary member may set in one command. The record of the push must fit into one setting.
 const maxMemberTags = 400
 
-// checkOrdinary returns errRedefines, oci.ErrTooLarge or the Observer's refusal for an action of an ordinary member, or nil. v must be
-// from after the check of the login: the member can delay that check until somebody else has pushed the digest.
+// checkOrdinary returns nil when an ordinary member may apply the action to v. It fails with oci.ErrTooLarge for more than
+// maxMemberTags tags, with errRedefines, and with the Observer's refusal. The caller must read v after the check of the login: the
+// member can delay that check until somebody else has pushed the digest.
 func (c *Catalog) checkOrdinary(v View, do Action) error {
 	if put, ok := do.(PutManifest); ok && len(put.Tags) > maxMemberTags {
 		return fmt.Errorf("%w: %d tags, the limit is %d", oci.ErrTooLarge, len(put.Tags), maxMemberTags)
@@ -141,8 +142,8 @@ func permissionFor(do state.Action) (repository string, needed access.Action) {
 	return "", 0
 }
 
-// redefines reports whether an action changes facts that follow from the digest of a stored manifest or blob. False ones
-// would make the image useless, like a deletion.
+// redefines reports whether an action changes the description of a manifest or blob that v already has, such as its size, media
+// type or blobs. A false description would make the image useless, like a deletion.
 func redefines(v View, do state.Action) bool {
 	switch do := do.(type) {
 	case LinkBlob:
@@ -253,9 +254,11 @@ func (c *Catalog) grantAtVoter(ctx context.Context, login access.Credential) (g 
 // errMayLackRights means that this node must not answer for logins, because it may lack the farm's users and rights.
 var errMayLackRights = errors.New("this node has no vote, or has missed a change of the rights")
 
-// grantHere returns the Authorizer's Grant for a login that a client has sent to node, or the Authorizer's error. r may be nil. known is
-// the rightsIndex of that node. grantHere fails with errMayLackRights when r has no vote, or is older than known or than this node's own
-// rightsIndex, or when the Grant is outdated. A leader with a quorum always answers, so that a wrong index locks nobody out.
+// grantHere returns the Authorizer's Grant for a login that a client has sent to node, or the Authorizer's error. known is the
+// rightsIndex of that node. grantHere asks the Authorizer again when the rights or the user change during the call.
+//
+// It fails with errMayLackRights when r is nil or has no vote. It also does so when r is behind known, this node's rightsIndex or
+// its stamps. A leader with a quorum answers even then, so that a wrong index locks nobody out.
 func (c *Catalog) grantHere(ctx context.Context, r *replica, node string, login access.Credential, known uint64) (access.Grant, error) {
 	if r == nil || !r.votes() {
 		return access.Grant{}, errMayLackRights

@@ -45,9 +45,9 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 // namesPatience bounds Names, which reads a whole backup.
 const namesPatience = time.Minute
 
-// Names returns the content of the catalog, and a version that changes when a tag or a manifest is put or deleted. The version is 0,
-// and only then, when Names gets no readable backup within a minute: for example without a quorum, or on a node that is not trusted.
-// The content is then that of this node's replica, or empty.
+// Names returns the content of the catalog from a backup of the leader. version is above 0, and changes when a tag or a manifest is
+// put or deleted. Without a readable backup within a minute, Names returns version 0 and the content of this node's replica, or
+// empty content. That happens without a quorum, for example, and on a node that is not trusted.
 func (c *Catalog) Names(ctx context.Context) (content View, version uint64) {
 	ctx, cancel := context.WithTimeout(ctx, namesPatience)
 	defer cancel()

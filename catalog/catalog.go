@@ -96,7 +96,8 @@ func (c *Catalog) Run(ctx context.Context) error {
 	return err
 }
 
-// Close makes later changes fail. After Run, or when called twice, it does nothing.
+// Close makes later changes of this node's identity or replica fail, such as Found and Restore. It does not stop Run. It always
+// returns nil, and may be called twice.
 func (c *Catalog) Close() error {
 	c.local.stop.Do(func() { close(c.local.stopped) })
 	return nil
@@ -105,7 +106,7 @@ func (c *Catalog) Close() error {
 // ID returns the ID of the catalog that this node belongs to, or "" while it belongs to none. It does not block.
 func (c *Catalog) ID() string { return c.local.identity().Catalog }
 
-// The conditions of asking the catalog. Match them with errors.Is.
+// Errors of requests to the catalog. Match them with errors.Is.
 var (
 	// ErrNoQuorum means that no leader answered in time. The caller may try again later.
 	ErrNoQuorum = errors.New("the catalog has no quorum")

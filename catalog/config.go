@@ -50,7 +50,7 @@ type Config struct {
 	SnapshotAfter, Trailing uint64
 	// NoSync leaves out every fsync. For tests only: a power cut may lose acknowledged writes.
 	NoSync bool
-	// BeforeSync is called before entries are written to disk, to simulate a slow disk. An error stands for one of the disk.
+	// BeforeSync is called before entries are written to disk, to simulate a slow disk. If it returns an error, the write fails.
 	// Default nil.
 	BeforeSync func() error
 }
@@ -87,14 +87,14 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Parts are what a Catalog needs of the node that it runs in. All but Latency are needed.
+// Parts are the services of the node that a Catalog uses. All fields but Observer and Latency are required.
 type Parts struct {
 	Farm Farm
 	// Trusted reports whether the node with that ID has the right to vote. In a farm without trust it returns true for every
 	// ID, and for "". It is called often and must not block.
 	Trusted func(id string) bool
-	// TrustIsCurrent reports whether Trusted already knows what the catalog's settings say. setting returns the value of a key. While it
-	// reports false, this node accepts no writes of others. In a farm without trust it always returns true.
+	// TrustIsCurrent reports whether Trusted is up to date with the trust state in the catalog. setting returns the catalog's value
+	// for a key. While the result is false, this node accepts no writes from other nodes. In a farm without trust it is always true.
 	TrustIsCurrent func(setting func(key string) []byte) bool
 	// Authorizer decides about the clients of nodes. It may use the Catalog, because it is not called before Run.
 	Authorizer Authorizer

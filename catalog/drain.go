@@ -23,7 +23,7 @@ const (
 	drainsKey = "drains"
 	// drainPatience bounds a change of the slots: some reads and writes of the catalog.
 	drainPatience = 8 * time.Second
-	// forgetDrain is how long a drained host that nobody sees any more keeps its slot. An update of its firmware takes less.
+	// forgetDrain is how long after the reservation a node that gossip has forgotten keeps its slot. A firmware update takes less.
 	forgetDrain = time.Hour
 	// maxBootBytes is the length of the longest boot ID that gossip accepts.
 	maxBootBytes = 64
@@ -113,8 +113,9 @@ func isOutOfService(s *catalogpb.DrainSlot, m member.Member, now time.Time) bool
 	return true
 }
 
-// changeDrains changes the setting with the slots. It calls edit again when somebody else has changed the setting meanwhile.
-// It writes nothing when edit fails, whose error it returns, or changes nothing. The error is ErrNoQuorum without a quorum.
+// changeDrains reads the setting with the slots, lets edit modify it, and writes it back if it differs. After a concurrent change
+// or an uncertain write it starts again, so it may call edit more than once. It fails with the error of edit, with ErrNoQuorum,
+// and with oci.ErrDenied when this node is not trusted.
 func (c *Catalog) changeDrains(ctx context.Context, edit func(*catalogpb.Drains) error) error {
 	for {
 		d, index, err := c.drains(ctx)
@@ -224,9 +225,10 @@ func wireLimit(err error) (*catalogpb.DrainLimit, error) {
 	return nil, err
 }
 
-// DrainNode makes another node drain, or be active again with cancel. It returns at once, with what has to happen before the
-// host can be switched off; "" means nothing. The error is a *DrainLimitError when no slot is free, oci.ErrDenied when this node
-// is not trusted, and ErrOldRelease. DrainNode also fails when the node does not answer, or has no quorum.
+// DrainNode tells another node to drain or, with cancel, to be active again. It waits for the reply, but not for the end of the drain.
+// waiting describes the work that is left before the host can be switched off, or is "". The error is a *DrainLimitError when no slot
+// is free, oci.ErrDenied when this node is not trusted, or ErrOldRelease. DrainNode also fails when the node does not answer or has
+// no quorum.
 func (c *Catalog) DrainNode(ctx context.Context, node string, cancel bool) (waiting string, err error) {
 	ctx, stop := context.WithTimeout(ctx, 2*drainPatience)
 	defer stop()

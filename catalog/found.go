@@ -26,7 +26,7 @@ var ErrExists = errors.New("the farm already has a catalog")
 // Found founds a new, empty catalog with this node as its only voter, and returns when the node leads it. The leader adds
 // the farm's other nodes by itself. Run must be running.
 //
-// Found fails with ErrExists when this node or a live member already belongs to a catalog. A member that does not answer
+// Found fails with ErrExists when this node or a live trusted member already belongs to a catalog. A member that does not answer
 // within Config.Ask does not count. Found also fails when the replica cannot be written or started, and when ctx or Run
 // ends. After these errors the new catalog may exist.
 func (c *Catalog) Found(ctx context.Context) error {
@@ -140,10 +140,10 @@ func (c *Catalog) replace(ctx context.Context, content state.View, force bool, s
 	})
 }
 
-// replacedBy returns the IDs of the catalogs that a new catalog with the given content replaces: the ones that the content
-// names already, this node's, and those of live members that have no leader. A catalog with a leader is another farm's.
-// It asks all members, and also uses their answers to the last polls: a member whose catalog is left out would stay in a
-// farm of its own.
+// replacedBy returns the sorted IDs of the catalogs that a new catalog with the given content replaces. These are content.Replaced,
+// this node's catalog, and the catalogs of trusted members that know no leader. A catalog with a leader is another farm's.
+// replacedBy asks all live trusted members, and also uses their answers to the last polls. A member whose catalog is left out would
+// stay in a farm of its own.
 func (c *Catalog) replacedBy(ctx context.Context, content state.View) []string {
 	old := append(content.Replaced(), c.ID())
 	add := func(replies map[string]*catalogpb.HelloReply) {

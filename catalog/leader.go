@@ -83,8 +83,9 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 	return c.findLeader(ctx, local, remote)
 }
 
-// isSilent reports whether a request that has waited for ran should give up on voters that answered last at that time. This is so
-// when both are Config.Patience ago. Before that, isSilent has the voters asked again.
+// isSilent reports whether a request should give up: it has waited for Config.Patience, and the voters have not answered for as
+// long. ran is the request's waiting time, and answered the time of the voters' last answer. Once ran has reached a quarter of
+// Config.Poll, isSilent also calls pollVoters.
 func (c *Catalog) isSilent(ran time.Duration, answered time.Time) bool {
 	if ran >= c.cfg.Poll/4 { // most requests end sooner
 		c.pollVoters()

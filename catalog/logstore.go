@@ -60,12 +60,12 @@ func openLogStore(path string, cfg Config) (s *logStore, err error) {
 	return &logStore{db: db, dir: filepath.Dir(path), beforeWrite: cfg.BeforeSync, rpc: cfg.RPC}, nil
 }
 
-// update carries out one transaction, and stores its error for problem.
+// update runs change in one write transaction and returns its error. After an error it blocks for a while; see noteWrite.
 func (s *logStore) update(change func(*bolt.Tx) error) error { return s.noteWrite(s.db.Update(change)) }
 
-// noteWrite stores the result of a write for problem, and returns it. After an error it waits longer than the leader waits for an
-// answer. If a voter refused entries because of its disk, raft would send it older and older ones, down to a snapshot that it
-// cannot connect with its log, and never stop.
+// noteWrite stores err, the result of a write, in s.failed and returns it. After an error it first sleeps for 1.5 times Config.RPC,
+// so that the leader sees a timeout and no refusal. After each refusal raft would send older entries, down to a snapshot that the
+// voter cannot connect with its log, and never stop.
 func (s *logStore) noteWrite(err error) error {
 	if err == nil {
 		s.failed.Store(nil)

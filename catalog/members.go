@@ -156,8 +156,9 @@ func (ms *members) answeredAt(node string) time.Time {
 	return ms.answers[node].at
 }
 
-// majorityAnswered returns the latest time since which a majority of the voters in rt has answered, or zero when no majority
-// has. This node counts as answering now. Voters that have lost their replica or cannot write to it do not count.
+// majorityAnswered returns the time of the oldest answer among the majority of the voters in rt that has answered most recently.
+// It returns zero when no majority has answered. This node counts as answering now. Voters that have lost their replica or cannot
+// write to it do not count.
 func (ms *members) majorityAnswered(rt route) time.Time {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()

@@ -50,7 +50,7 @@ func (m meters) observe(kind string, began time.Time, err error) {
 	m.seconds.WithLabelValues(kind).Observe(time.Since(began).Seconds())
 }
 
-// Collector shows the catalog to Prometheus as this node sees it.
+// Collector returns the Prometheus collector for this node's requests to the catalog and for its Status. The caller registers it.
 func (c *Catalog) Collector() prometheus.Collector { return collector{c} }
 
 type collector struct{ catalog *Catalog }

@@ -18,8 +18,8 @@ const (
 	askStrangers = 2  // members that one round asks at random otherwise, to notice another farm's catalog
 )
 
-// poll asks other members for their state in rounds until ctx ends, then returns nil. A leader, and a node that knows
-// no leader, start a round every Config.Poll; other nodes every fourth. pollVoters starts one sooner.
+// poll asks other trusted members for their state in rounds until ctx ends, then returns nil. The pause between rounds is Config.Poll
+// on the leader and on nodes that know no leader. It is four times as long on other nodes. pollVoters starts a round sooner.
 func (c *Catalog) poll(ctx context.Context) error {
 	for allVoters := false; ; {
 		began := time.Now()
@@ -52,9 +52,9 @@ func (c *Catalog) pollVoters() {
 	}
 }
 
-// membersToAsk returns the members for the next round of poll. The leader asks all nodes with a replica, as every node does
-// with allVoters; other nodes ask the leader. Each also asks two random members, or 64 while no leader is known, and the members
-// of another farm that it knows of: as long as one is there, garbage collection must not run.
+// membersToAsk returns the live trusted members for the next round of poll. The result has all nodes with a replica when this node
+// leads or knows no leader, or when allVoters is true. Otherwise it has the leader. It also has two random members, or 64 while no
+// leader is known. Known members of another catalog are always in it: while one is there, garbage collection must not run.
 func (c *Catalog) membersToAsk(allVoters bool) []member.Member {
 	others := c.members.others()
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
@@ -77,7 +77,7 @@ func (c *Catalog) membersToAsk(allVoters bool) []member.Member {
 	return ask
 }
 
-// staleAfter is how many polls an answer is used for. Most nodes ask every fourth poll.
+// staleAfter is the age at which a stored answer expires, as a multiple of Config.Poll. Most nodes ask once in 4 times Config.Poll.
 const staleAfter = 10
 
 // follow checks regularly whether this node has to change its catalog or give up its replica, and does so. It also stores how
@@ -117,7 +117,8 @@ func (c *Catalog) follow(ctx context.Context) error {
 	}
 }
 
-// calmBelow is the extension of timeouts from which the farm's hosts count as busy. It stands for a recent delay of 50 ms.
+// calmBelow is a limit for the time that Parts.Latency adds to timeouts. At or above it, the farm's hosts count as busy. A recent
+// delay of 50 ms reaches it.
 const calmBelow = 200 * time.Millisecond
 
 // isCalm reports whether r leads, all other replicas answer, and no answer was slow lately.

@@ -146,8 +146,9 @@ func (c *Catalog) answerAsLeader(ctx context.Context, r *replica, q *catalogpb.Q
 	return a, err
 }
 
-// read returns the leader's state with everything that was committed before the call. The error is errNotLeader on another
-// voter, and ErrNoQuorum when no majority of the voters answers in time.
+// read returns the leader's state with everything that was committed before the call. The error is errNotLeader when r does not
+// lead, or when no majority confirms it within Config.Ask. It is ErrNoQuorum when ctx ends or r is closed first. read can also fail
+// when the log has a command of a later release.
 func (r *replica) read(ctx context.Context) (state.View, error) {
 	index, err := r.readIndex(ctx)
 	if err != nil {

@@ -86,8 +86,8 @@ func (r *replica) start() error {
 	}
 	r.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 		Logger: log, Stream: r.layer, MaxPool: 3, Timeout: r.cfg.RPC,
-		// One request under way to each voter, which takes all that has come meanwhile. With more, raft's pipeline waits
-		// for ever to hand in the next request when an answer has ended it, and neither steps down nor ends.
+		// One in-flight request to each voter; the next one carries all new entries. With more, raft uses a pipeline. When an answer
+		// stops that pipeline, the next send can block for ever, and the leader then neither steps down nor shuts down.
 		MaxRPCsInFlight: 1,
 	})
 	conf := r.config()
@@ -247,7 +247,8 @@ func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
 	return r.applyChecked(ctx, c, func(View, Action) error { return nil })
 }
 
-// applyChecked is apply, unless check refuses the command. No Transact comes between the check and the command.
+// applyChecked calls check with the present content and the command's action. If check fails, its error becomes Result.Err and
+// nothing is appended. Otherwise applyChecked works and fails as apply does. No Transact runs between the check and the append.
 func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, Action) error) (Result, error) {
 	if !r.leads() {
 		return Result{}, errNotLeader
@@ -293,8 +294,8 @@ func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited b
 	}
 }
 
-// futureError is f.Error, but fails with raft.ErrRaftShutdown when ctx ends. When raft shuts down, it never answers the futures that
-// are still in its queues. Their field ShutdownCh ends the wait, but raft does not set it, and does not export their types.
+// futureError waits for f and returns its error, or raft.ErrRaftShutdown when ctx ends first. When raft shuts down, it never answers
+// the futures in its queues. Their field ShutdownCh ends the wait, but raft does not set it, and does not export their types.
 func futureError(ctx context.Context, f raft.Future) error {
 	if field := reflect.Indirect(reflect.ValueOf(f)).FieldByName("ShutdownCh"); field.CanSet() {
 		shutdown := make(chan struct{})

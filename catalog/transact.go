@@ -108,8 +108,9 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 	return results, nil
 }
 
-// appendAlone calls decide and passes the actions to raft. The caller holds r.appending. It does not wait until they are
-// applied. It fails with the error of decide, and with ErrNoQuorum when this replica loses the leadership or ctx ends.
+// appendAlone waits for earlier writes, calls decide, and passes its actions to raft. It does not wait until they are applied. The
+// caller holds r.appending. It fails with the error of decide, and with ErrNoQuorum when r loses the leadership or ctx ends before
+// decide. It fails with ErrUncertain when the term changes; raft may then have the first actions.
 func (r *replica) appendAlone(ctx context.Context, decide func(View) ([]Action, error)) ([]raft.ApplyFuture, error) {
 	term := r.raft.CurrentTerm()
 	if err, waited := r.await(ctx, r.raft.Barrier(0)); err != nil || !waited { // earlier writes may still be on their way
