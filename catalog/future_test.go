@@ -31,3 +31,15 @@ func TestAWriteThatRaftHasNotAnsweredDoesNotBlockTheShutdown(t *testing.T) {
 		}
 	})
 }
+
+func TestAllReadsOfAClosedReplicaFailAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var b barrier
+		refuse := func(func()) bool { return false }
+		for range 2 { // a call that blocks fails the bubble
+			if _, err := b.wait(t.Context(), refuse, nil); !errors.Is(err, ErrNoQuorum) {
+				t.Errorf("wait = %v; want ErrNoQuorum", err)
+			}
+		}
+	})
+}

@@ -413,7 +413,7 @@ func (b *barrier) wait(ctx context.Context, spawn func(func()) bool, ask func() 
 	b.running = true
 	b.mu.Unlock()
 	if start && !spawn(func() { b.drain(ask) }) {
-		return 0, fmt.Errorf("%w: the replica is closed", ErrNoQuorum)
+		b.drain(func() (uint64, error) { return 0, fmt.Errorf("%w: the replica is closed", ErrNoQuorum) })
 	}
 	select {
 	case <-mine.done:
