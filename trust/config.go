@@ -80,7 +80,7 @@ func (c Config) validity(epoch uint64) pki.Validity {
 }
 
 // Validate checks that c has a data directory, valid names, a known mode with the files that it needs, and no negative
-// durations or numbers. It does not check CatchUpTimeout. It returns all errors, joined, or nil.
+// durations or numbers. It returns all errors, joined, or nil.
 func (c Config) Validate() error {
 	var found []error
 	if c.Dir == "" {
@@ -101,7 +101,7 @@ func (c Config) Validate() error {
 	default:
 		found = append(found, fmt.Errorf("no trust in mode %q", c.Mode))
 	}
-	if c.Lifetime < 0 || c.Backdate < 0 || c.RenewGrace < 0 || c.MaxHandshakes < 0 || c.MaxHandshakesPerIP < 0 || c.HandshakeTimeout < 0 {
+	if min(c.Lifetime, c.Backdate, c.RenewGrace, c.HandshakeTimeout, c.CatchUpTimeout) < 0 || min(c.MaxHandshakes, c.MaxHandshakesPerIP) < 0 {
 		found = append(found, errors.New("a duration or number is negative"))
 	}
 	return errors.Join(found...)
