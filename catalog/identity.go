@@ -45,7 +45,10 @@ func loadIdentity(dir string, sync bool) (identity, error) {
 		return identity{}, fmt.Errorf("read the replica's identity: %w", err)
 	}
 	var id identity
-	if err := json.Unmarshal(raw, &id); err != nil || id.Raft == "" {
+	if err = json.Unmarshal(raw, &id); err == nil && id.Raft == "" {
+		err = errors.New("it names no replica")
+	}
+	if err != nil {
 		return identity{}, fmt.Errorf("%s is damaged; remove the directory %s, and the node joins the catalog anew: %w", identityFile, dir, err)
 	}
 	return id, nil

@@ -258,7 +258,10 @@ func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) err
 func (c *ownerCall) useList(ctx context.Context, h *transferpb.ListHeader) error {
 	s, at := c.s, c.owner.ID
 	list, err := decodeList(h, nil)
-	if err != nil || list.Digest() != s.digest {
+	if err == nil && list.Digest() != s.digest {
+		err = fmt.Errorf("the list is for %s", list.Digest())
+	}
+	if err != nil {
 		return &tracker.LostError{Node: at, Err: fmt.Errorf("it sent no piece list of this blob: %w", err)}
 	}
 	if err := s.checkListSize(ctx, list, at); err != nil {

@@ -162,8 +162,12 @@ func (c *credentials) replacedIdentity(chain [][]byte, key crypto.Signer) (*iden
 	if err != nil {
 		return nil, fmt.Errorf("read a certificate: %w", err)
 	}
-	if id, err := pki.NodeOf(own, c.cfg.Farm, false); err != nil || id != c.id {
-		return nil, fmt.Errorf("certificate of node %q, this is %q: %w", id, c.id, err)
+	id, err := pki.NodeOf(own, c.cfg.Farm, false)
+	if err != nil {
+		return nil, fmt.Errorf("read a certificate: %w", err)
+	}
+	if id != c.id {
+		return nil, fmt.Errorf("certificate of node %q, this is %q", id, c.id)
 	}
 	return &identity{pair: tls.Certificate{Certificate: chain, PrivateKey: key, Leaf: own}, namesFarm: true, ca: []byte{}}, nil
 }

@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -65,7 +66,7 @@ func profileNode(ctx context.Context, socket, path string) error {
 	defer func() { _ = r.Body.Close() }()
 	raw, err := io.ReadAll(r.Body)
 	if err != nil || r.StatusCode != http.StatusOK {
-		return fmt.Errorf("%s: %w", r.Status, err)
+		return errors.Join(errors.New(r.Status), err)
 	}
 	return os.WriteFile(path, raw, 0o644)
 }

@@ -145,7 +145,7 @@ func (c *client) authorize(ctx context.Context, tokenURL, repo string) error {
 	defer func() { _ = r.Body.Close() }()
 	var answer struct{ Token string }
 	if err := json.NewDecoder(r.Body).Decode(&answer); err != nil || answer.Token == "" {
-		return fmt.Errorf("no token from %s: %s: %w", tokenURL, r.Status, errors.Join(err))
+		return errors.Join(fmt.Errorf("no token from %s: %s", tokenURL, r.Status), err)
 	}
 	c.token = answer.Token
 	return nil
