@@ -96,8 +96,9 @@ func (m *Mirror) isKnown(repo oci.Repository, target access.Target) bool {
 	return known
 }
 
-// cover reports whether v, a cached visibility of repo, covers the target. If v opens repo to every client, it covers only known
-// targets; see isKnown. For a known tag, the result holds the tag's digest: a second look at the cache could find a private one.
+// cover reports whether v, a cached visibility of repo, may be used for the target. If v opens repo to every client, the target must be
+// known (see isKnown), unless it is a list of a shared repository that is not public. cover also returns v. For a known tag it sets
+// v.tag, because a second cache lookup could find a private digest.
 func (m *Mirror) cover(repo oci.Repository, target access.Target, v visibility) (_ visibility, covered bool) {
 	if !v.public() && (!m.upstreams.isOpen(repo, v) || isList(target)) { // list itself checks a page that needed a client's credential
 		return v, true
@@ -112,7 +113,7 @@ func (m *Mirror) cover(repo oci.Repository, target access.Target, v visibility) 
 		d := digestOf(target)
 		cached = m.links.has(repo, d) || m.prefetch.isNamed(repo, d)
 	}
-	// A private read may have cached the target since the caller got the visibility. Its record comes first, so read that last.
+	// A concurrent private read may have cached the target. Such a read is recorded before it caches, so check for the record last.
 	now, _, _ := m.upstreams.visibilities.getFor(repo, target)
 	if isList(target) {
 		return v, age(now.At) < m.upstreams.tagTTL(repo)
@@ -408,7 +409,7 @@ func (m *Mirror) lastVisibility(ctx context.Context, repo oci.Repository, target
 // learnLastVisibility asks all trusted nodes for their cached visibility of repo. If this node has none, it caches one of the answers;
 // "private" has priority over "public". Otherwise it caches only a later answer that closes repo.
 func (m *Mirror) learnLastVisibility(ctx context.Context, repo oci.Repository) {
-	asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
+	asked := time.Now() // before the request, so that network delay can only make an answer look older
 	answers := m.owners.AskMembers(ctx, questionAbout(tracker.GetVisibility, repo, access.Target{}))
 	own, _, known := m.upstreams.visibilities.get(repo)
 	var best visibility

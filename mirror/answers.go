@@ -36,12 +36,11 @@ func targetOf(q tracker.Question) access.Target {
 	return access.Target{Manifest: q.Reference, Accept: q.Accept}
 }
 
-// askOwner returns the answer of the node that owns the subject of q. If that is this node, or no other can answer, it calls own
-// instead. It blocks until this node knows the ring. It fails with the error of the owner, of own or of ctx, or with
-// oci.ErrUnavailable.
+// askOwner returns the answer of the trusted node that owns the subject of q, or the result of own; see Owners.Ask. It blocks until this
+// node knows the ring. It fails with the error of the owner, of own or of ctx, or with oci.ErrUnavailable.
 //
-// After a rate limit, the owner may not have tried the token that came with the question; see tryIdentities. So askOwner also calls
-// own then, if this node has internet access and the credential of a client.
+// After a rate limit, the owner may not have tried the token that came with the question; see tryIdentities. So askOwner also calls own
+// then, if this node has internet access and the credential of a client.
 func (m *Mirror) askOwner(ctx context.Context, q tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error) {
 	if err := m.awaitRing(ctx); err != nil {
 		return tracker.Answer{}, err
@@ -99,9 +98,9 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Question) (tracker.Answ
 	return m.answerFromUpstream(ctx, q)
 }
 
-// claimAnswers notes that the sender of q needs the cached answers to it: the repository's visibility, and the tag, list or link. A
-// flood of other questions then does not evict them. Otherwise an outage could bring back the earlier answers of other nodes.
-// Do not call it for a question that an ordinary member can make another node ask.
+// claimAnswers protects the cached answers to q from eviction: the repository's visibility, and the tag, list or link. They count against
+// the quota of q's sender; see blobstore.Store.ClaimRecord. After an eviction, this node could use older answers of other nodes in an
+// outage. Do not call claimAnswers for a question that an ordinary member can make another node ask.
 func (m *Mirror) claimAnswers(q tracker.Question) {
 	claimant := cmp.Or(q.Node, blobstore.Farm)
 	m.upstreams.visibilities.claim(q.Repository, targetOf(q), claimant)
@@ -194,8 +193,8 @@ func (m *Mirror) answerFromCache(q tracker.Question) (tracker.Answer, error) {
 	return tracker.Answer{}, missing
 }
 
-// withVisibility returns a with the cached visibility of the target of q, if there is one. A tag counts as private if that answer is
-// about another digest.
+// withVisibility returns a with the cached visibility of the target of q, or a unchanged if none is cached. If the cached visibility of a
+// tag is for another digest than a.Digest, the result says Private.
 func (m *Mirror) withVisibility(q tracker.Question, a tracker.Answer) tracker.Answer {
 	v, _, known := m.upstreams.visibilities.getFor(q.Repository, targetOf(q))
 	if !known {

@@ -153,9 +153,9 @@ func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest
 	return m.checkSize(ctx, repo, d, size)
 }
 
-// checkSize returns the size of a blob in bytes. announced is what the upstream has said, or -1. If a manifest says something
-// else, or nobody says anything, only the digest can decide: checkSize then fetches the whole blob, which stays in the cache. It
-// fails when that fails.
+// checkSize returns the size of a blob in bytes. announced is the size according to the upstream, or -1. If a recent manifest gives
+// another size, or neither gives one, checkSize returns the size of the verified blob. It then fetches the whole blob into the cache if
+// necessary, and fails when that fetch fails or ctx ends.
 func (m *Mirror) checkSize(ctx context.Context, repo oci.Repository, d oci.Digest, announced int64) (int64, error) {
 	claimed := m.prefetch.sizeOf(repo, d)
 	switch {

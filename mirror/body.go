@@ -15,13 +15,13 @@ import (
 type Blob interface {
 	// Size returns the size of the whole blob in bytes.
 	Size() int64
-	// Ready blocks until the first byte of the first part can be sent, and fails when that will not happen. It is called once,
-	// before the client gets a status, with all that the client wants: at least one part, and none without a byte.
+	// Ready blocks until the first byte of the first part can be sent, and fails when that byte cannot be fetched. Call it once, before
+	// the HTTP status is sent. parts lists all ranges that the client wants: at least one, and none of them empty.
 	Ready(ctx context.Context, parts []Span) error
-	// WriteRange writes the n bytes from off to w. It returns nil only when all of them were written and the blob has the
-	// right digest; the last bytes are not written before that is known. If w is an io.ReaderFrom, files are passed to it
-	// as they are, so that the kernel can send them. A part that ends before the last piece is written earlier, if no ordinary
-	// member can have forged it: clients that read ranges check the digest themselves.
+	// WriteRange writes the n bytes from off to w, and fails unless it has written all of them. It holds back the last bytes until the
+	// blob's digest is verified. A range that ends before the last piece does not wait for that, unless an ordinary member could have
+	// forged it. Clients that read ranges check the digest themselves. If w is an io.ReaderFrom, WriteRange passes files to it, so that
+	// the kernel can send them.
 	WriteRange(ctx context.Context, w io.Writer, off, n int64) error
 	// Close releases the blob.
 	Close() error

@@ -16,7 +16,7 @@ type Config struct {
 	UpstreamRate int64
 	// Prefetch fetches all layers of an image as soon as a client asks for the first one. Default true.
 	Prefetch bool
-	// PrefetchMin is the size in bytes up to which a layer is not prefetched: it arrives as fast as an answer about it.
+	// PrefetchMin is a size in bytes. Layers of this size or less are not prefetched, because that would save no time.
 	PrefetchMin int64
 	// HostedPrefix is the upstream name of the repositories that belong to the farm itself; "" means that there are none.
 	HostedPrefix string

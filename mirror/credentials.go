@@ -54,10 +54,9 @@ func newClientCredentials(client func(oci.Repository) (*upstream.Client, error))
 	}
 }
 
-// PullToken implements tracker.Credentials: it gets a token for pulls from repo, for use by another node. The token belongs
-// to the client that was accepted last, or to an earlier one if the upstream gives none for that client. Without an accepted
-// client, PullToken returns "" and no error. When no client gets a token within pullTokenTimeout, it returns the last error.
-// While an operator warms repo, the farm's own credential counts as the last client.
+// PullToken implements tracker.Credentials: it gets a token for pulls from repo, for use by another node. It tries the accepted
+// credentials of clients, the newest first. While an operator warms repo, it then tries the farm's own credential. With no credential to
+// try, PullToken returns "" and no error. When none gets a token within pullTokenTimeout, it returns the last error.
 func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) (string, error) {
 	client, err := c.client(repo)
 	if err != nil {

@@ -119,10 +119,11 @@ func explainRefusal(repo oci.Repository, err error) error {
 }
 
 // LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there is none, or when
-// the tag was deleted later. With forAll, it ignores an image that was cached for clients that refuse a kind of index: upstreams give
-// them one platform.
+// the tag was deleted later. With forAll, it ignores an image manifest that was cached for clients that do not accept both index types.
+// Such a manifest may suit only one platform.
 //
-// A later "not found" counts only if its request accepted the manifest's media type. Upstreams give that answer to all other requests.
+// A later "not found" counts as a deletion only if its request accepted the manifest's media type. Upstreams also answer "not found" when
+// a client does not accept that type.
 func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
 	var answers []tracker.Answer
 	indexes := acceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
@@ -143,8 +144,11 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 }
 
 // Allow returns nil when this node may fetch the image d: it is hosted, public or shared, or the farm's own credential can read it. In
-// the last case, Allow records a private read, and the owners of the blobs get a token for repo during the next minutes. It fails with
-// oci.ErrDenied when the farm has no credential that can read d, and with the upstream's error. Call it before Manifest and Fetch.
+// the last case, Allow records a private read, and the owners of the blobs get a token for repo during the next minutes. A check of the
+// credential that gets no answer counts as a success. Call Allow before Manifest and Fetch.
+//
+// It fails with oci.ErrDenied when repo is private and the farm has no credential that can read d. It fails with oci.ErrNotFound when the
+// upstream hides or lacks d, and otherwise with the upstream's error.
 func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	m, target := c.m, access.Target{Manifest: oci.Reference{Digest: d}}
 	if m.hosts(repo) {

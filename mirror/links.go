@@ -13,7 +13,7 @@ import (
 const (
 	// maxConfirmations bounds the links in memory that are not stored beside their blob.
 	maxConfirmations = 100_000
-	// linkRecord is the kind of record under which the store keeps links that other nodes have passed on.
+	// linkRecord is the kind of record under which the store keeps links that are not stored beside their blob.
 	linkRecord = "link"
 )
 

@@ -108,8 +108,8 @@ func (m *Mirror) allowToken(ctx context.Context, q tracker.Question, v visibilit
 }
 
 const (
-	// An ordinary member may make this node get so many manifests at once, and then one more each memberManifestEvery. Upstreams count
-	// these requests: Docker Hub allows 100 in 6 h for an address without a login.
+	// Each ordinary member may cause a burst of memberManifests manifest downloads, and then one every memberManifestEvery. Upstreams
+	// count these requests: Docker Hub allows 100 in 6 h for an address without a login.
 	memberManifests     = 50
 	memberManifestEvery = 10 * time.Minute
 	// All other questions together may come at this rate, and so many at once. Upstreams answer far more of them.
@@ -190,9 +190,9 @@ type requestShare struct {
 	node     string // an ordinary member; "" for the sizes of blobs, which package transfer requests for any member
 }
 
-// enterShare blocks until the share of node has a free slot for a request to the upstream of repo. The caller calls leave after the
-// request. enterShare fails when ctx ends. Without shares, slow requests of one member would make all others time out, and nodes
-// would serve old tags.
+// enterShare blocks until it gets a slot in the share of node: a semaphore that limits the concurrent requests for that node to the
+// upstream of repo. The caller calls leave after the request. enterShare fails when ctx ends. Without shares, slow requests of one member
+// would make all others time out, and nodes would serve old tags.
 func (u *Upstreams) enterShare(ctx context.Context, repo oci.Repository, node string) (leave func(), err error) {
 	size := hostedShare
 	if up, ok := u.cfg.Upstreams[repo.Upstream]; ok {

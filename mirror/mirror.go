@@ -22,7 +22,8 @@ const questionTimeout = 30 * time.Second
 
 // Owners finds the node that owns a tag or a digest, and asks it. *tracker.Tracker implements it.
 type Owners interface {
-	// Ask sends q to the node that owns key. If that is this node, or no other can answer, own gives the answer.
+	// Ask sends q to the trusted node that owns key. It calls own instead when this node is the owner, when only this node has a
+	// credential for the repository, or when no owner can answer.
 	Ask(ctx context.Context, key string, q tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error)
 	// AskMembers returns the cached answers of the other trusted nodes to q.
 	AskMembers(ctx context.Context, q tracker.Question) []tracker.Answer

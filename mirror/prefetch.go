@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// prefetchWithin is how long after its manifest the first layer of an image starts the others.
+	// prefetchWithin is how long after a client has got a manifest the request for one of its layers still starts a prefetch.
 	prefetchWithin = time.Minute
-	// prefetchTimeout is how long a layer is fetched that no client asks for. Manifests are remembered as long.
+	// prefetchTimeout ends the prefetch of a layer that no client has requested. It is also how long a manifest is remembered.
 	prefetchTimeout = 3 * time.Minute
 	// maxRecentRepositories bounds the repositories whose latest manifests are remembered, and maxRecentManifests those of
 	// one repository.
@@ -136,10 +136,10 @@ func (p *prefetcher) sizeOf(repo oci.Repository, d oci.Digest) int64 {
 	return named.Size
 }
 
-// start begins to fetch the other layers of the image when a client requests the layer d. It finds them through the
-// manifests that clients got from repo recently. It skips layers that are small, that are on disk, or that the client's
-// engine already has. It does not block, and does nothing when Config.Prefetch is false. It does nothing for an image's config
-// either: a client that reads only parts of the layers needs that as well.
+// start begins to fetch the other layers of the image when a client requests the layer d. It finds them through the manifests that
+// clients got from repo recently. It skips layers that are small, that are on disk, or that the client's engine already has. It does not
+// block, and does nothing when Config.Prefetch is false. It also does nothing when d is the image's config: clients that never read whole
+// layers request the config too.
 func (p *prefetcher) start(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	if !p.cfg.Prefetch {
 		return
@@ -192,9 +192,9 @@ func (p *prefetcher) fetch(ctx context.Context, repo oci.Repository, layer named
 	}) // it fails only while this node stops
 }
 
-// fetchLayer fetches a layer to this node's disk and blocks until it is complete. As soon as the upstream has confirmed
-// that repo has the layer, it stores that link. It returns nil at once, without fetching, when maxPrefetches layers are
-// being fetched already. It fails when the fetch fails or ctx ends.
+// fetchLayer fetches a layer to this node's disk and blocks until it is complete. It stores the link as soon as the upstream or a trusted
+// node has confirmed that repo has the layer. It returns nil at once, without fetching, when maxPrefetches layers are being fetched
+// already. It fails when the fetch fails or ctx ends.
 func (p *prefetcher) fetchLayer(ctx context.Context, repo oci.Repository, layer namedBlob) error {
 	select {
 	case p.slots <- struct{}{}:

@@ -113,7 +113,7 @@ func readUpstream[T any](ctx context.Context, m *Mirror, r transfer.Reader, key 
 	})
 }
 
-// maxTurnWait bounds awaitTurn. The upstream may hang for one credential, or while another node has the content.
+// maxTurnWait bounds awaitTurn. The other request may hang, while the waiting one could succeed with another credential or from a peer.
 const maxTurnWait = 2 * time.Second
 
 // awaitTurn blocks while another upstream request with the same key runs, for at most maxTurnWait or until ctx ends. The caller then

@@ -308,7 +308,7 @@ func (m *Mirror) learnLastTag(ctx context.Context, key tagKey, cause error) {
 	if !known { // this node may have evicted a later answer
 		last.At = m.store.EvictedUntil(tagRecord)
 	}
-	asked := time.Now() // the answer's way here makes it look older, never newer than this node's own
+	asked := time.Now() // before the request, so that network delay can only make an answer look older
 	answers := m.owners.AskMembers(ctx, key.question())
 	if v, _, ok := m.upstreams.visibilities.get(key.repo); ok && !v.public() {
 		// A node that does not know that the repository needs a credential takes the 404 of a hidden tag for a deletion.

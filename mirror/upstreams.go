@@ -31,7 +31,7 @@ type Upstreams struct {
 	shares       sync.Map                     // requestShare to its *semaphore.Weighted, see enterShare
 }
 
-// maxSizeless limits the blobs that are remembered as having no known size, and sizelessFor is how long they are.
+// Upstreams.sizeless holds at most maxSizeless blobs, each for the time sizelessFor.
 const maxSizeless, sizelessFor = 1024, time.Minute
 
 // OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If configurations
@@ -119,7 +119,8 @@ func (u *Upstreams) isOpen(repo oci.Repository, v visibility) bool {
 	return v.public() || v.FarmMayRead && u.isShared(repo)
 }
 
-// closes reports whether the visibility before opens repo to every client, and the later visibility v does not.
+// closes reports whether repo has stopped being open to every client between two visibilities. That is so when the argument before opens
+// repo, and v is newer and does not.
 func (u *Upstreams) closes(repo oci.Repository, v, before visibility) bool {
 	return v.At.After(before.At) && u.isOpen(repo, before) && !u.isOpen(repo, v)
 }
@@ -296,9 +297,9 @@ func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, o
 	return transfer.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
 
-// StatBlob requests the size of a blob in bytes from its upstream, which may be wrong, or -1 if the upstream announces none. It
-// tries the identities that r permits one after another. Success proves that the repository has the blob, so that link is stored. It
-// fails with the upstream's last error, such as oci.ErrNotFound.
+// StatBlob asks the upstream for the size of a blob in bytes. The size is not verified. It is -1 if the upstream announces none; StatBlob
+// then returns -1 without a request for sizelessFor. It tries the identities that r permits one after another. After success it stores
+// that the repository has the blob. It fails with the upstream's last error, such as oci.ErrNotFound.
 func (u *Upstreams) StatBlob(ctx context.Context, r transfer.Reader, d oci.Digest) (int64, error) {
 	repo := r.Repository
 	key := repo.String() + "@" + d.String()

@@ -122,9 +122,9 @@ func (vs *visibilities) addPrivateRead(repo oci.Repository) {
 	}
 }
 
-// getFor returns the cached visibility of one target of repo, with the results of get. For a list it returns the visibility of
-// lists, if that is newer. After addPrivateRead, any other target is open to every client only if setFor has said so about this target
-// since.
+// getFor returns the cached visibility of one target of repo; fresh and known are as in get. For a list it returns the visibility of
+// lists, if that is newer. After addPrivateRead, an open or unknown repository needs a later answer from setFor for each other target.
+// Without such an answer, getFor returns Private, and fresh is false.
 func (vs *visibilities) getFor(repo oci.Repository, target access.Target) (v visibility, fresh, known bool) {
 	v, fresh, known = vs.get(repo)
 	if isList(target) {
@@ -211,9 +211,10 @@ func (vs *visibilities) retryLater(repo oci.Repository) {
 // age returns how long ago t was. Nodes send each other ages, because their clocks may differ.
 func age(t time.Time) time.Duration { return max(0, time.Since(t)) }
 
-// checkLastVisibility returns v, the last known visibility of repo, for use while the upstream does not answer. It fails with cause,
-// the upstream's error, for a new target in a public or shared repository: the rights may have changed, and the read could use any
-// credential. For a tag in such a repository, it caches the last known digest as stale and returns it in v.
+// checkLastVisibility returns v, the last known visibility of repo, for use while the upstream does not answer. If v opens repo to every
+// client, it fails with cause, the upstream's error, for a tag or digest that v does not cover. The repository may be private by now, and
+// the read could use any credential. For a tag in an open repository, the result also holds the last known digest. If that digest has
+// expired, checkLastVisibility caches it as stale.
 func (m *Mirror) checkLastVisibility(repo oci.Repository, target access.Target, v visibility, cause error) (visibility, error) {
 	if !m.upstreams.isOpen(repo, v) || isList(target) {
 		return v, nil
