@@ -146,7 +146,7 @@ func (r *Replicator) CollectFarm(ctx context.Context, dryRun bool, unlinked ...o
 
 // collectOn runs a garbage collection on a node, which may be this one, and returns its figures. It fails when the catalog
 // cannot be asked or a blob cannot be deleted, when ctx ends, and when another node does not answer within collectTimeout.
-// With dryRun it deletes nothing, and takes the digests in unlinked for unused. Another node gets only the first maxAssumed of them.
+// With dryRun it deletes nothing, and counts the digests in unlinked as not linked. Another node gets only the first maxAssumed.
 func (r *Replicator) collectOn(ctx context.Context, node member.Member, dryRun bool, unlinked []oci.Digest) (Collected, error) {
 	if node.ID == r.cfg.Node {
 		return r.Collect(ctx, dryRun, unlinked...)

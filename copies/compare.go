@@ -22,10 +22,9 @@ const (
 	// maxCompared is the number of digests in one message.
 	maxCompared    = 4096
 	compareTimeout = 10 * time.Second
-	// relistAfter is the number of comparisons after which digests are exchanged again although both summaries are still
-	// different in the same way.
+	// While two summaries differ and neither changes, nodes exchange all digests again after relistAfter times Config.CompareEvery.
 	relistAfter = 10
-	// relistEqualAfter is that number for equal summaries. A member can send blobs that make different sets look equal.
+	// relistEqualAfter is that factor for equal summaries. A member can send blobs that make different sets look equal.
 	relistEqualAfter = 60
 )
 
@@ -109,8 +108,8 @@ func (c *peerClient) compareAnyRing(ctx context.Context, l *layout, share *peerS
 	return c.lookUp(ctx, share.node, anyRingHash(l.catalog), digests, found, cmp.Or(old, &comparison{}))
 }
 
-// lookUp asks a node for digests, adds those that it lacks to found, and returns found. hash is the ring hash for the
-// requests. It fails like askCompare, and then returns nil.
+// lookUp asks a node which of the digests it has, adds the others to found.missing, and returns found. old is the previous comparison;
+// see addMissing. hash is the ring hash for the requests. It fails like askCompare, and then returns nil.
 func (c *peerClient) lookUp(ctx context.Context, node member.Member, hash uint64, digests []oci.Digest, found, old *comparison) (*comparison, error) {
 	for some := range slices.Chunk(digests, maxCompared) {
 		reply, err := c.askCompare(ctx, node, &copiespb.CompareRequest{RingHash: hash, Digests: texts(some)})

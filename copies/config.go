@@ -12,8 +12,8 @@ type Config struct {
 	Node string
 	// Copies is the number of nodes that keep each hosted blob. Default 3.
 	Copies int
-	// MinCopies is the number of nodes that must have a blob before a push succeeds, while fewer than Copies nodes are
-	// up. Default 2.
+	// MinCopies is the number of nodes that must have a blob before a push succeeds, when fewer than Copies can take it. It is also the
+	// number of trusted nodes that should keep each blob. Default 2.
 	MinCopies int
 
 	// MaxIncoming is the number of blobs that peers may send to this node at once. Four times as many small ones may

@@ -61,10 +61,10 @@ func (r *repairer) demoteMisplaced(ctx context.Context, l *layout) bool {
 	return demoted
 }
 
-// demotable returns up to maxBatch hosted blobs that this node need not keep, each with the IDs of its replica nodes.
-// It selects only blobs that were not used after unusedSince and whose replica nodes are enough, all up and, by the last
-// comparison, have the blob. Blobs that ordinary members have brought are left to demoteUnlinked. The result is empty when
-// there is none, when repairs are switched off, and when the blobs belong to another catalog.
+// demotable returns up to maxBatch hosted blobs that this node need not keep, each with the IDs of its replica nodes. A blob must be
+// unused since unusedSince, and have at least Config.Copies replica nodes, one of them trusted. All replica nodes must be up and, by the
+// last comparison, have the blob. Blobs that ordinary members have brought are left to demoteUnlinked. The result is empty when repairs
+// are switched off, and when the blobs belong to another catalog.
 func (r *repairer) demotable(l *layout, unusedSince time.Time) map[oci.Digest][]string {
 	out := make(map[oci.Digest][]string)
 	if l.misplaced == 0 || r.cfg.noRepair {
@@ -94,7 +94,7 @@ func (r *repairer) demotable(l *layout, unusedSince time.Time) map[oci.Digest][]
 	return out
 }
 
-// allCompared reports whether the blobs of all nodes are known.
+// allCompared reports whether this node has compared its hosted blobs with every other node in nodes; see peerState.compared.
 func (r *repairer) allCompared(nodes []member.Member) bool {
 	return !slices.ContainsFunc(nodes, func(n member.Member) bool {
 		return n.ID != r.cfg.Node && (r.peers[n.ID] == nil || !r.peers[n.ID].compared)

@@ -22,7 +22,7 @@ const enoughOrdinary = 3
 
 // HandOver copies the hosted blobs on this node to the nodes that must keep them, so that its host can be switched off. Call it
 // when the node has left the ring. It checks all blobs and sends those that a node lacks, without the limit Config.RepairRate:
-// an operator waits for it. A blob that no repository links stays here, unless its push may still be going on.
+// an operator waits for it. It skips a blob that no repository links, unless its push may still be going on.
 //
 // left is the number of blobs that are on too few other nodes afterwards, and err the reason for one of them, or the cause of
 // ctx. Call HandOver again then: what was copied is not sent twice. Only one call may run at a time.
@@ -75,9 +75,9 @@ func (r *Replicator) handOverSome(ctx context.Context, digests []oci.Digest) (fa
 	return len(errs), errs[0]
 }
 
-// addBelievedCopies delivers the blob to trusted nodes until Config.MinCopies of them have it, because ordinary members may lie. If no
-// trusted node takes it, it delivers it until enoughOrdinary members have it. It returns nil when the farm has no further node. It fails
-// with the errors of the deliveries when these have left too few confirmations.
+// addBelievedCopies delivers the blob to further trusted nodes until Config.MinCopies of them have it, because ordinary members may lie.
+// When it has tried all trusted nodes, one trusted holder is enough. Without one, it tries ordinary members until enoughOrdinary have the
+// blob. If it runs out of nodes first, it returns the errors of all failed deliveries, or nil if none has failed.
 func (p *replication) addBelievedCopies(ctx context.Context) error {
 	for {
 		trusted := p.r.trusted.count(idsOf(p.holders))
@@ -119,10 +119,9 @@ func (r *Replicator) neededBlobs(ctx context.Context, digests []oci.Digest) []oc
 	return needed
 }
 
-// lackingSomewhere returns the digests that at least one other replica node does not confirm having. The additional trusted
-// nodes must confirm too. Without any trusted node, fewer than enoughOrdinary are not believed. Each node
-// marks the blobs that it confirms as hosted and as used now, and receives their recovery notes. A node that does not answer
-// confirms nothing.
+// lackingSomewhere returns the digests that need more copies. It offers each blob to its other replica nodes and additional trusted
+// nodes. A blob needs more copies when one of them lacks it or does not answer. It also does when they are fewer than enoughOrdinary and
+// none is trusted. Each node marks the blobs that it has as hosted and as used now, and receives their recovery notes.
 func (r *Replicator) lackingSomewhere(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	up, byNode := membersUp(r.cfg.Node, r.farm), make(map[string][]oci.Digest)
 	lacking := make(map[oci.Digest]bool)

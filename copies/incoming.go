@@ -64,11 +64,11 @@ func newIncomingLimit(limit int) *incomingLimit {
 	return &incomingLimit{limit: limit, arriving: make(map[incomingBlob]int)}
 }
 
-// begin reports whether this node may receive b now. It returns false while the same blob is arriving, and when the limit for
-// this class of blobs is reached. With true it counts b as arriving, and the caller must call end.
+// begin reports whether this node may receive b now. It returns false while the same blob is arriving, and when the limit for this class
+// of blobs is reached. With true it counts b as arriving, and the caller must call end.
 //
-// An ordinary member may only send as many blobs as others could still send, so it never takes the last place. A blob
-// that it is sending does not keep others from sending the same one, because it may never finish.
+// An ordinary member gets a slot only while it holds fewer slots than are free, so it cannot take all of them. Its transfer may never
+// finish, so other nodes may send the same blob meanwhile.
 func (l *incomingLimit) begin(b incomingBlob) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()

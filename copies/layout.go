@@ -111,7 +111,7 @@ func (p placement) complete() bool {
 type peerShare struct {
 	node    member.Member // zero while the node is down
 	summary summary       // of the shared partitions
-	shared  []int         // the partitions that both nodes own
+	shared  []int         // the partitions for which both nodes are replica nodes
 	others  []int         // partitions that belong on the other node only, or for which it stands in
 }
 
@@ -146,10 +146,9 @@ func newLayout(cfg Config, local *localCopies, state farmState, old *layout) *la
 	return l
 }
 
-// place returns the nodes that must keep the blobs of d's partition. When other nodes than these are lost, nothing
-// changes. When so many replica nodes are lost that fewer than Config.MinCopies are left, the next nodes on the ring
-// stand in for them. It does not replace nodes earlier, because most nodes that go down are back soon. Before this node
-// has joined a ring, it is the only replica node.
+// place returns the nodes that must keep the blobs of d's partition. When fewer than Config.MinCopies replica nodes remain because the
+// others are in state.lost, the next nodes on the ring stand in. It does not replace nodes earlier, because most nodes that go down are
+// back soon. Before this node has joined a ring, it is the only replica node.
 //
 // When the ring names fewer than Config.MinCopies trusted nodes, the next trusted ones are additional replica nodes.
 func place(cfg Config, state farmState, d oci.Digest) placement {

@@ -164,10 +164,9 @@ func (l *localCopies) demote(d oci.Digest, t time.Time) error {
 	return l.usage.ifUnused(d, t, func() error { return l.store.SetHosted(d, false) })
 }
 
-// demoteUnlinked makes a hosted blob that no repository links a cached one, which no longer counts against a quota. It
-// does nothing when somebody has used the blob after t. The blob stays hosted when this node or a trusted one
-// has used it within grace, or when no ordinary member has brought it. A blob that is not on this node is no error.
-// demoteUnlinked fails when the disk does.
+// demoteUnlinked turns d into a cached blob, and removes it from its sender's quota. The caller has checked that no repository links d.
+// It does nothing when somebody has used d after t. d leaves the quota but stays hosted when this node or a trusted one has used it
+// within grace, or when no ordinary member has brought it. A missing blob is no error. demoteUnlinked fails when the disk does.
 func (l *localCopies) demoteUnlinked(d oci.Digest, t time.Time, grace time.Duration) error {
 	return l.usage.locked(d, func(last uses) error {
 		if last.byAnybody.After(t) { // that push may have linked it since the catalog was asked
@@ -182,12 +181,12 @@ func (l *localCopies) demoteUnlinked(d oci.Digest, t time.Time, grace time.Durat
 	})
 }
 
-// remove deletes a hosted blob that no repository links, for a collection that began at that time. The blob stays if this node
-// or a trusted one has used it within grace before that, or an ordinary member may have pushed it since. If the blob was only
-// read, it stays as a cached one.
+// remove deletes the hosted blob d, which no repository links. began is the start of the collection. The blob stays if this node or a
+// trusted one has used it since began minus grace. It also stays if an ordinary member's push may still link it. If the blob was only
+// read in that time, it becomes a cached one.
 //
-// remove reports whether it deleted the blob; with dryRun, whether it would have. A blob that is not on this node gives
-// false and no error. It fails when the disk does.
+// remove reports whether it deleted the blob; with dryRun, whether it would have. A blob that is not on this node gives false and no
+// error. It fails when the disk does.
 func (l *localCopies) remove(d oci.Digest, began time.Time, grace time.Duration, dryRun bool) (removed bool, err error) {
 	t := began.Add(-grace)
 	err = l.usage.locked(d, func(last uses) error {

@@ -144,8 +144,9 @@ func (r *receiver) receive(ctx context.Context, messages *messageReader, head bl
 	return copiespb.StoreReply_STATUS_STORED, nil
 }
 
-// canWait reports whether there will soon be space for a blob that did not fit, because other ordinary members lose
-// theirs. It cancels their transfers if necessary; see unlinkedCopies.makeRoom. size is -1 when it is not known.
+// canWait reports whether the sender should retry a blob that did not fit on the disk. That is so when canWait has cancelled another
+// ordinary member's transfers (see unlinkedCopies.makeRoom), or when enough unlinked blobs of other members can soon be evicted. size is
+// -1 when it is not known.
 func (r *receiver) canWait(ctx context.Context, from string, size int64) bool {
 	return len(r.local.unlinked.makeRoom(from, max(0, size))) > 0 || r.local.unlinked.soonFree(ctx, from) >= max(1, size)
 }

@@ -25,7 +25,7 @@ const (
 	checkEvery  = time.Second     // how often the ring, the members and the hosted blobs are checked for changes
 	replanEvery = 5 * time.Second // how often waiting repairs are looked at again while nothing changes
 
-	// After a change of the ring all nodes are compared with within firstCompare, or longer in large farms.
+	// After a change of the ring, this node compares its blobs with all peers within firstCompare, or later in large farms.
 	firstCompare        = 3 * time.Second
 	firstComparePerPeer = 100 * time.Millisecond
 	// After errOtherRing the next comparison comes sooner than usual.
@@ -506,7 +506,7 @@ func (r *repairer) done(j *repair) {
 	}
 }
 
-// pause stops all repairs for a node until the next comparison.
+// pause stops all repairs for a node for Config.CompareEvery.
 func (r *repairer) pause(id string) {
 	if p := r.peers[id]; p != nil {
 		p.paused = time.Now().Add(r.cfg.CompareEvery)

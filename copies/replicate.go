@@ -130,8 +130,9 @@ func (p *replication) run(ctx context.Context) error {
 	return enough(len(p.holders), p.required(), p.errs)
 }
 
-// required returns how many holders the blob needs. That is one more than usual if a node has refused it and an ordinary member is a
-// holder: this member may have filled the other nodes, and keep nothing itself.
+// required returns how many holders the blob needs. That is Replicator.required, plus one if a node has refused the blob and an ordinary
+// member other than this node holds it. Such a member may have filled the other disks and may lie about its own copy. The result is at
+// most Config.Copies.
 func (p *replication) required() int {
 	refused := slices.ContainsFunc(p.errs, func(err error) bool { return errors.Is(err, errRefused) })
 	if refused && slices.ContainsFunc(idsOf(p.holders), func(id string) bool { return id != p.r.cfg.Node && !p.r.trusted(id) }) {

@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// ErrTooFew means that fewer than Config.MinCopies nodes have a copy.
+// ErrTooFew means that too few nodes have confirmed a copy. The required number is usually Config.MinCopies; see Replicate.
 var ErrTooFew = errors.New("too few nodes have a copy")
 
 // A Farm knows the nodes. Its methods return at once.

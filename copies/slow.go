@@ -24,8 +24,8 @@ const (
 // errSilent means that a node has not answered two probes in a row.
 var errSilent = errors.New("the node answers no probes")
 
-// slowNodes holds the nodes whose last transfer has stalled, so that not every push waits for them. Repairs still send to
-// them, and show when they are fast again.
+// slowNodes holds the nodes that have recently stalled or answered no probes, so that not every push waits for them. Repairs still send
+// to them, and a successful transfer clears the mark.
 type slowNodes struct {
 	mu    sync.Mutex
 	until map[string]time.Time // by node ID
@@ -46,7 +46,7 @@ func (s *slowNodes) record(node string, err error) {
 	}
 }
 
-// has reports whether a node is marked as slow, because a transfer stalled within avoidSlow. It deletes an expired mark.
+// has reports whether a node is marked as slow; see record. It deletes an expired mark.
 func (s *slowNodes) has(node member.Member) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -78,8 +78,8 @@ func (c *peerClient) withStallTimeout(ctx context.Context) (context.Context, con
 	return context.WithTimeoutCause(ctx, c.cfg.StallTimeout, errStalled)
 }
 
-// stalled returns the error of a short call to a node that has failed with err. When ctx has ended because the call took too
-// long, that is errStalled, and the node counts as slow.
+// stalled returns the cause of ctx if ctx has ended, and otherwise err, the error of a failed call. ctx comes from withStallTimeout. If
+// the result is errStalled or errSilent, stalled marks the node as slow.
 func (c *peerClient) stalled(ctx context.Context, to member.Member, err error) error {
 	err = causeOr(ctx, err)
 	c.slow.record(to.ID, err)

@@ -18,8 +18,8 @@ const (
 	// maxUnlinked is the number of blobs without a link that one ordinary member may have here: one question to the
 	// catalog.
 	maxUnlinked = linkedBatch
-	// makeRoomTimeout is how long the upload of a client waits for disk space that ordinary members have taken. Their
-	// blobs without a link have lost it by then.
+	// makeRoomTimeout is how long the upload of a client waits for disk space that ordinary members have taken. By then their unlinked
+	// blobs have become cached ones, which can be evicted.
 	makeRoomTimeout = 3 * linkWithin / 2
 )
 
@@ -81,7 +81,7 @@ func (u *unlinkedCopies) add(d oci.Digest, from string, size int64) {
 	u.blobs[d] = c
 }
 
-// forget removes blobs that are linked, or that are no longer hosted.
+// forget stops tracking blobs, so that they no longer count against a quota. It deletes nothing from disk.
 func (u *unlinkedCopies) forget(digests ...oci.Digest) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -217,9 +217,9 @@ func (u *unlinkedCopies) begin(from string, size func() int64, cancel context.Ca
 	}
 }
 
-// makeRoom is called when a blob does not fit on the disk. It cancels the transfers of the ordinary member whose
-// transfers take the most space, and returns them. A trusted node, or a client of this node, always gets the space
-// (from is ""). An ordinary member gets it only from a member that takes more than its own transfers and need bytes.
+// makeRoom cancels the transfers of the ordinary member whose transfers take the most disk space, and returns them. Call it when a blob
+// of need bytes does not fit. from is the blob's sender, or "" for a trusted node or a client of this node. If from is an ordinary
+// member, makeRoom cancels only when another member's transfers take more space than those of from plus need.
 func (u *unlinkedCopies) makeRoom(from string, need int64) (cancelled []*transfer) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
