@@ -177,8 +177,8 @@ func (r *messageReader) next(ctx context.Context) (message, error) {
 			m.err = io.ErrUnexpectedEOF
 		}
 		if m.err == nil && m.Data.Len() > maxMessageBytes {
-			m.Free()
 			m.err = status.Errorf(codes.InvalidArgument, "message of %d bytes", m.Data.Len())
+			m.Free()
 		}
 		return m, m.err
 	case <-r.timer.C:
