@@ -17,7 +17,7 @@ type Config struct {
 	MinCopies int
 
 	// MaxIncoming is the number of blobs that peers may send to this node at once. Four times as many small ones may
-	// arrive beside them. Default 16.
+	// arrive beside them. If ordinary members use up either limit, a trusted node may send one more. Default 16.
 	MaxIncoming int
 	// MessageBytes is the largest part of a blob in one message. Default and maximum 1 MiB.
 	MessageBytes int

@@ -68,7 +68,8 @@ func newIncomingLimit(limit int) *incomingLimit {
 // of blobs is reached. With true it counts b as arriving, and the caller must call end.
 //
 // An ordinary member gets a slot only while it holds fewer slots than are free, so it cannot take all of them. Its transfer may never
-// finish, so other nodes may send the same blob meanwhile.
+// finish, so other nodes may send the same blob meanwhile. Several members can take all slots, so the trusted nodes together always
+// get one, even above the limit.
 func (l *incomingLimit) begin(b incomingBlob) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -95,7 +96,12 @@ func (l *incomingLimit) begin(b incomingBlob) bool {
 			ownPatient += n
 		}
 	}
-	full := func(free, own int) bool { return free <= 0 || b.from != "" && own >= free }
+	full := func(free, own int) bool {
+		if b.from == "" {
+			return own > 0 && free <= 0
+		}
+		return own >= free
+	}
 	if full(limit-used, own) || b.class == patientBlob && full(max(1, limit/2)-patient, ownPatient) {
 		return false
 	}

@@ -471,7 +471,7 @@ func TestTwoLyingMembersThatFillTrustedNodesLeaveADrainedBlobOneRealCopy(t *test
 }
 
 // With a join token, the attacker is four members. They confirm every blob, and hold uploads to the honest nodes open.
-func TestIdleUploadsOfFourMembersStopRepairsOnlyWhileTheyLast(t *testing.T) {
+func TestIdleUploadsOfFourMembersStopNoRepairFromATrustedNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(t, 0, nil, nil)
 		honest := f.build("a", "b", "c")
@@ -502,13 +502,8 @@ func TestIdleUploadsOfFourMembersStopRepairsOnlyWhileTheyLast(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Hour)
-		if got := holders(values(honest), d); len(got) != 1 {
-			t.Errorf("during the attack, the blob is on %v; docs/security.md says only on a", got)
-		}
-		cancel()
-		time.Sleep(30 * time.Minute)
 		if got := holders(values(honest), d); len(got) < 2 {
-			t.Errorf("after the attack, the blob is on %v; want two real copies", got)
+			t.Errorf("during the attack, the blob is on %v; want two real copies", got)
 		}
 	})
 }
