@@ -20,6 +20,9 @@ import (
 // lastUseSeconds is the resolution of last-use times: a popular blob is recorded once in this time.
 const lastUseSeconds = 60
 
+// maxFileClockTick is longer than one tick of any file system's clock. Two versions of a file can get the same stamp within one tick.
+const maxFileClockTick = 3 * time.Second
+
 // blobs holds the whole blobs of a store: their files, the metadata files beside them, and what memory and the index
 // know of them. Whoever changes the files of a blob holds its digest's lock.
 type blobs struct {
@@ -50,7 +53,8 @@ type entry struct {
 
 	mu           sync.Mutex
 	metadata     metadata      // as in the metadata file with its change log
-	stamp        stamp         // of the metadata file
+	stamp        stamp         // of the metadata file; zero when the file may differ from metadata
+	stampedAt    time.Time     // when this process wrote or read the file; zero when it took the metadata from the index
 	logged       int64         // bytes in the change log
 	list         *piece.List   // complete; nil until it is needed, and when the index has lost it
 	verification *verification // the latest one; nil before the first read
@@ -229,9 +233,8 @@ func (b *blobs) savePending() {
 func (b *blobs) saveToIndex(e *entry) {
 	e.mu.Lock()
 	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
-	logged := e.logged > 0
+	logged, recent := e.logged > 0, time.Since(e.stampedAt) < maxFileClockTick
 	e.mu.Unlock()
-	recent := k.stamp.isRecent()
 	if recent {
 		b.saveLater(e)
 	}
@@ -254,7 +257,7 @@ func (b *blobs) install(l *piece.List, file string, m metadata) error {
 		return errors.Join(err, b.dir.Chmod(file, 0o600))
 	}
 	e := newEntry(d, m)
-	e.stamp = b.stampOf(metadataPath(d))
+	e.stamp, e.stampedAt = b.stampOf(metadataPath(d)), time.Now()
 	b.checker.setVerified(e, l)
 	b.add(e)
 	b.committed.Add(1)
@@ -376,7 +379,7 @@ func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (fo
 	before := e.snapshot()
 	after := change(before)
 	if err = b.setMetadata(e, after); err != nil && after.equalHosting(before) {
-		b.rememberMetadata(e, after)
+		b.rememberMetadata(e, after, stamp{})
 		return true, nil
 	}
 	return true, err
@@ -396,6 +399,7 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 		}
 	}
 	if err != nil {
+		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may be the new one, so no change log may continue the old one
 		b.alarm.raise("metadata not written", err)
 		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
 	}
@@ -404,15 +408,14 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 		e.logged = 0
 		e.mu.Unlock()
 	}
-	b.rememberMetadata(e, m)
+	b.rememberMetadata(e, m, b.stampOf(metadataPath(e.digest)))
 	return nil
 }
 
-// rememberMetadata changes the metadata of e in memory and index.
-func (b *blobs) rememberMetadata(e *entry, m metadata) {
-	version := b.stampOf(metadataPath(e.digest))
+// rememberMetadata changes the metadata of e in memory and index. file is the stamp of the file that has m, or zero.
+func (b *blobs) rememberMetadata(e *entry, m metadata, file stamp) {
 	e.mu.Lock()
-	e.metadata, e.stamp = m, version
+	e.metadata, e.stamp, e.stampedAt = m, file, time.Now()
 	e.mu.Unlock()
 	b.updateHosted(e)
 	b.saveToIndex(e)

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"path"
 	"strings"
+	"time"
 
 	"github.com/pullonce/pullonce/blobstore/disk"
 	"github.com/pullonce/pullonce/oci"
@@ -82,12 +83,11 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 		e.lastUse.Store(k.lastUse)
 	}
 	if names[file.Name()+metadataSuffix] {
-		e.stamp = b.stampOf(metadataPath(d))
-		if k.stamp != (stamp{}) && k.stamp == e.stamp {
-			e.metadata = k.metadata
+		if current := b.stampOf(metadataPath(d)); k.stamp != (stamp{}) && k.stamp == current {
+			e.metadata, e.stamp = k.metadata, current
 		} else if raw, err := b.dir.ReadFile(metadataPath(d), maxMetadataBytes); err == nil {
 			if m, err := parseMetadata(raw); err == nil {
-				e.metadata = m
+				e.metadata, e.stamp, e.stampedAt = m, current, time.Now()
 			}
 		}
 	}

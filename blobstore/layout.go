@@ -26,6 +26,8 @@ const (
 	recordBucket = "records.2" // record kind, NUL, key to record
 	claimBucket  = "claims.1"  // the same key to the claimant of the record
 	evictBucket  = "evicted.1" // record kind to a record without a value, see EvictedUntil
+
+	unwrittenReadBucket = "private-reads.1" // repository to a private read whose file could not be written
 )
 
 func blobDir(d oci.Digest) string      { return path.Join(blobsDir, d.Algorithm(), d.Hex()[:2]) }

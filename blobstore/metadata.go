@@ -10,7 +10,6 @@ import (
 	"reflect"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/pullonce/pullonce/oci"
 )
@@ -190,10 +189,6 @@ type stamp struct {
 	ModTime int64 // Unix nanoseconds
 	Size    int64
 }
-
-// isRecent reports whether the next version of the file could get the same stamp. The clock of a file system advances in
-// ticks, from some milliseconds up to two seconds.
-func (s stamp) isRecent() bool { return time.Since(time.Unix(0, s.ModTime)).Abs() < 3*time.Second }
 
 // An indexedBlob is the index's copy of what the store knows about a whole blob.
 type indexedBlob struct {

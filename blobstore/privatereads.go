@@ -5,14 +5,13 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"maps"
 	"path"
-	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/blobstore/disk"
+	"github.com/pullonce/pullonce/blobstore/index"
 	"github.com/pullonce/pullonce/oci"
 )
 
@@ -21,31 +20,32 @@ const (
 	writePrivateReadEvery = 6 * time.Minute
 	// maxPrivateReadBytes bounds a file in privateReadsDir that is read.
 	maxPrivateReadBytes = 4 << 10
-	// unwrittenReadRecord is the kind of record for a private read whose file could not be written. The index often still has
-	// space on a full disk. Earlier versions kept all private reads there.
-	unwrittenReadRecord = "private-read"
+	// oldPrivateReadRecord is the kind of record in which earlier versions kept private reads.
+	oldPrivateReadRecord = "private-read"
 )
 
 // privateReads knows in which repositories this node has needed a credential. That keeps the cached content private (P6).
 // No upstream can tell it again, so each repository has a file, and the store never deletes one.
+//
+// While a file cannot be written, the index holds the read instead. The index often still has free pages on a full disk.
 type privateReads struct {
-	dir     *disk.Dir
-	records *records
+	dir   *disk.Dir
+	index *index.Index
 
-	writing sync.Mutex // held while a file is written
+	writing   sync.Mutex      // held during writes to disk
+	unwritten map[string]bool // repositories that wait for their file
 
-	mu        sync.RWMutex
-	reads     map[string]privateRead // by privateReadFile
-	unwritten map[string]bool        // repositories whose file could not be written
+	mu    sync.RWMutex
+	reads map[string]privateRead // by privateReadFile
 }
 
 // A privateRead holds the time of the last private read in a repository.
 type privateRead struct {
 	at      time.Time
-	written time.Time // the time in the file; zero without a file
+	written time.Time // the time on disk; zero if there is none
 }
 
-// needsWrite reports whether the file is missing or too old.
+// needsWrite reports whether the time on disk is missing or too old.
 func (r privateRead) needsWrite() bool { return r.written.Before(r.at.Truncate(writePrivateReadEvery)) }
 
 // privateReadFile returns the name of the file of a repository. The name is a hash, because repositories can have long names.
@@ -54,9 +54,9 @@ func privateReadFile(repo string) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// load reads all files, and takes over the private reads in the index. A damaged file counts as a private read at this moment.
-// load fails when the directory cannot be read.
-func (p *privateReads) load() error {
+// load reads all files, and writes those for the private reads in the index and in old. It fails when the directory
+// cannot be read.
+func (p *privateReads) load(old *records) error {
 	p.reads, p.unwritten = make(map[string]privateRead), make(map[string]bool)
 	files, err := p.dir.List(privateReadsDir)
 	if err != nil {
@@ -64,31 +64,53 @@ func (p *privateReads) load() error {
 	}
 	for _, f := range files {
 		raw, _ := p.dir.ReadFile(path.Join(privateReadsDir, f.Name()), maxPrivateReadBytes)
-		text, _, _ := strings.Cut(string(raw), " ")
-		if at, err := time.Parse(time.RFC3339Nano, text); err == nil {
-			p.reads[f.Name()] = privateRead{at: at, written: at}
-		} else {
-			p.reads[f.Name()] = privateRead{at: time.Now()}
-		}
+		p.reads[f.Name()] = parsePrivateRead(raw)
 	}
-	for _, repo := range p.records.RecordKeys(unwrittenReadRecord) {
-		p.remember(repo)
+	resume := func(repo string, r privateRead) {
+		if file := privateReadFile(repo); r.at.After(p.reads[file].at) {
+			p.reads[file] = r
+		}
 		p.unwritten[repo] = true
+	}
+	_ = p.index.Each(unwrittenReadBucket, func(repo string, raw []byte) { resume(repo, parsePrivateRead(raw)) }) // it may be lost
+	for _, repo := range old.RecordKeys(oldPrivateReadRecord) {
+		_, stored, err := old.Record(oldPrivateReadRecord, repo)
+		if err != nil {
+			stored = time.Now()
+		}
+		resume(repo, privateRead{at: stored})
+		p.index.Put(unwrittenReadBucket, repo, marshalPrivateRead(repo, stored))
+		old.DropRecord(oldPrivateReadRecord, repo)
 	}
 	p.retry()
 	return nil
 }
 
+// marshalPrivateRead returns the content of a file. The name of the repository is there for operators.
+func marshalPrivateRead(repo string, at time.Time) []byte {
+	return fmt.Appendf(nil, "%s %s\n", at.UTC().Format(time.RFC3339Nano), repo)
+}
+
+// parsePrivateRead decodes the result of marshalPrivateRead. For damaged content it returns a read at this moment.
+func parsePrivateRead(raw []byte) privateRead {
+	text, _, _ := strings.Cut(string(raw), " ")
+	at, err := time.Parse(time.RFC3339Nano, text)
+	if err != nil {
+		return privateRead{at: time.Now()}
+	}
+	return privateRead{at: at, written: at}
+}
+
 // AddPrivateRead records that the store may have content of repo that needs a credential. Call it before you store that content.
 // It blocks until the first read in repo is on disk, and writes later ones once in six minutes.
 //
-// AddPrivateRead fails when the disk does. LastPrivateRead then knows the read nevertheless, and Run tries the disk again.
+// AddPrivateRead fails when neither its file nor the index can be written. LastPrivateRead then knows the read
+// nevertheless, and Run tries the disk again.
 func (p *privateReads) AddPrivateRead(repo oci.Repository) error {
 	if !p.remember(repo.String()).needsWrite() {
 		return nil
 	}
 	if err := p.write(repo.String()); err != nil {
-		err = errors.Join(err, p.records.PutRecord(unwrittenReadRecord, repo.String(), nil, time.Time{}), p.records.index.Flush())
 		return fmt.Errorf("record a private read in %s: %w", repo, err)
 	}
 	return nil
@@ -117,49 +139,49 @@ func (p *privateReads) remember(repo string) privateRead {
 	return r
 }
 
-// write writes and syncs the file of repo, unless it is recent enough. When the disk fails, write returns the error, and
-// retry tries again later.
+// write stores the last private read in repo on disk, unless the time there is recent enough. It uses the index if the file cannot
+// be written, and fails if that fails too.
 func (p *privateReads) write(repo string) error {
 	p.writing.Lock()
 	defer p.writing.Unlock()
 	file := privateReadFile(repo)
 	r := p.get(file)
-	if r.needsWrite() {
-		if err := p.writeFile(file, fmt.Appendf(nil, "%s %s\n", r.at.UTC().Format(time.RFC3339Nano), repo)); err != nil {
-			p.mu.Lock()
-			p.unwritten[repo] = true
-			p.mu.Unlock()
-			return err
-		}
-		r.written = r.at
+	if !r.needsWrite() {
+		return nil
 	}
-	p.records.DropRecord(unwrittenReadRecord, repo)
+	if err := p.writeFile(repo, r.at); err != nil {
+		p.unwritten[repo] = true
+		p.index.Put(unwrittenReadBucket, repo, marshalPrivateRead(repo, r.at))
+		if indexErr := p.index.Flush(); indexErr != nil {
+			return errors.Join(err, indexErr)
+		}
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.reads[file] = privateRead{at: p.reads[file].at, written: r.written}
-	delete(p.unwritten, repo)
+	p.reads[file] = privateRead{at: p.reads[file].at, written: r.at}
 	return nil
 }
 
-// writeFile replaces a file in privateReadsDir, and returns when it is on disk. It fails when the disk does.
-func (p *privateReads) writeFile(file string, content []byte) error {
+// writeFile replaces the file of repo, and returns when it is on disk. It fails when the disk does.
+func (p *privateReads) writeFile(repo string, at time.Time) error {
 	if err := p.dir.MakeDirs(privateReadsDir); err != nil {
 		return err
 	}
-	if err := p.dir.Replace(path.Join(privateReadsDir, file), content, true); err != nil {
+	if err := p.dir.Replace(path.Join(privateReadsDir, privateReadFile(repo)), marshalPrivateRead(repo, at), true); err != nil {
 		return err
 	}
 	return p.dir.SyncDir(privateReadsDir)
 }
 
-// retry writes the files that could not be written before. It stops at the first failure.
+// retry writes the files that could not be written before, and deletes their reads from the index. It stops at the first failure.
 func (p *privateReads) retry() {
-	p.mu.RLock()
-	repos := slices.Collect(maps.Keys(p.unwritten))
-	p.mu.RUnlock()
-	for _, repo := range repos {
-		if p.write(repo) != nil {
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	for repo := range p.unwritten {
+		if p.writeFile(repo, p.get(privateReadFile(repo)).at) != nil {
 			return
 		}
+		delete(p.unwritten, repo)
+		p.index.Delete(unwrittenReadBucket, repo)
 	}
 }

@@ -1,7 +1,9 @@
 package blobstore_test
 
 import (
+	"bytes"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"sync"
@@ -72,8 +74,8 @@ func TestAPrivateReadSurvivesAFullDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, full := t.TempDir(), &fault{err: syscall.ENOSPC, ops: "create", only: "private-reads"}
 		s := openFaulty(t, full, func(c *blobstore.Config) { c.Dir = dir })
-		if err := s.AddPrivateRead(team); !errors.Is(err, syscall.ENOSPC) {
-			t.Errorf("AddPrivateRead = %v; want ENOSPC", err)
+		if err := s.AddPrivateRead(team); err != nil {
+			t.Errorf("AddPrivateRead = %v; want nil", err)
 		}
 		read := time.Now()
 		wantPrivateRead(t, "in memory", s, team, read)
@@ -85,20 +87,6 @@ func TestAPrivateReadSurvivesAFullDisk(t *testing.T) {
 		stop()
 		wantPrivateRead(t, "after the disk has space again", afterCrash(t, dir, "index.db"), team, read)
 	})
-}
-
-func TestAnUpgradeMovesPrivateReadsOutOfTheIndex(t *testing.T) {
-	dir := t.TempDir()
-	s := openDir(t, dir, nil)
-	if err := errors.Join(s.PutRecord("private-read", team.String(), []byte(`{"at":"2026-12-01T00:00:00Z"}`), time.Time{}), s.Close()); err != nil {
-		t.Fatal(err)
-	}
-	if keys := openDir(t, dir, nil).RecordKeys("private-read"); len(keys) > 0 {
-		t.Errorf("records after the upgrade = %v; want none", keys)
-	}
-	if afterCrash(t, dir, "index.db").LastPrivateRead(team).IsZero() {
-		t.Error("LastPrivateRead without the index is zero; want a time")
-	}
 }
 
 func TestADamagedFileKeepsItsRepositoryPrivate(t *testing.T) {
@@ -114,4 +102,55 @@ func TestADamagedFileKeepsItsRepositoryPrivate(t *testing.T) {
 	if afterCrash(t, dir).LastPrivateRead(team).IsZero() {
 		t.Error("LastPrivateRead is zero; want a time")
 	}
+}
+
+// P10. Each request of a client with a login is a private read.
+func TestPrivateReadsOnAFullDiskSyncTheIndexOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, full := t.TempDir(), &fault{err: syscall.ENOSPC, ops: "create", only: "private-reads"}
+		s := openFaulty(t, full, func(c *blobstore.Config) { c.Dir = dir })
+		writes := 0
+		for range 50 {
+			before := readFile(t, filepath.Join(dir, "index.db"))
+			_ = s.AddPrivateRead(team)
+			if !bytes.Equal(before, readFile(t, filepath.Join(dir, "index.db"))) {
+				writes++
+			}
+		}
+		if writes != 1 {
+			t.Errorf("50 private reads in one repository synced the index %d times; want 1", writes)
+		}
+	})
+}
+
+// P6. A member causes private reads in many other repositories while the disk takes no new files.
+func TestPrivateReadsOnAFullDiskEvictNoOtherOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const maxRecords = 20
+		dir, full := t.TempDir(), &fault{err: syscall.ENOSPC, ops: "create", only: "private-reads"}
+		s := openFaulty(t, full, func(c *blobstore.Config) { c.Dir, c.MaxRecords = dir, maxRecords })
+		_ = s.AddPrivateRead(team)
+		for i := range maxRecords {
+			time.Sleep(time.Second)
+			_ = s.AddPrivateRead(oci.Repository{Upstream: team.Upstream, Path: fmt.Sprint("mallory/", i)})
+		}
+		if afterCrash(t, dir).LastPrivateRead(team).IsZero() {
+			t.Error("LastPrivateRead after a restart is zero; want a time")
+		}
+	})
+}
+
+// A later time voids the answers that have opened public parts of the repository since. Only the upstream can renew them.
+func TestAnUpgradeMovesAPrivateReadToAFileAndKeepsItsTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, read := t.TempDir(), time.Now()
+		s := openDir(t, dir, nil)
+		record := fmt.Appendf(nil, `{"at":%q}`, read.Format(time.RFC3339Nano))
+		if err := errors.Join(s.PutRecord("private-read", team.String(), record, time.Time{}), s.Close()); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(24 * time.Hour)
+		wantPrivateRead(t, "after the upgrade", openDir(t, dir, nil), team, read)
+		wantPrivateRead(t, "without the index", afterCrash(t, dir, "index.db"), team, read)
+	})
 }

@@ -102,7 +102,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	}, dir, s.space, s.alarm.raise, log)
 	s.space.Add(s.blobs, s.partials, s.uploads)
 	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes)
-	s.privateReads = &privateReads{dir: dir, records: s.records}
+	s.privateReads = &privateReads{dir: dir, index: x}
 	return s
 }
 
@@ -117,7 +117,7 @@ func (s *Store) load() error {
 			s.alarm.raise("directory not created", err)
 		}
 	}
-	if err := s.privateReads.load(); err != nil {
+	if err := s.privateReads.load(s.records); err != nil {
 		return err
 	}
 	if err := s.blobs.load(); err != nil {
