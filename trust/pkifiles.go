@@ -21,7 +21,7 @@ import (
 // watchFilesEvery is how often the files of a company's PKI are checked for changes.
 const watchFilesEvery = 30 * time.Second
 
-// sum returns a checksum of the content of the files.
+// sum returns a checksum of the files.
 func (f Files) sum() filesum.Sum { return filesum.Of(f.CA, f.Cert, f.Key, f.GossipKey) }
 
 // openFiles reads the certificates and keys of a company's PKI from the configured files, and sets this node's ID to

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"testing"
 	"testing/synctest"
@@ -69,5 +70,31 @@ func TestAFolderThatIsQuietIsNotWaitedForLong(t *testing.T) {
 		}
 		cancel()
 		<-done
+	})
+}
+
+// With a credential helper, a login changes the password in the helper. It writes Docker's configuration with the same content.
+func TestADockerLoginWithAHelperCausesAReload(t *testing.T) {
+	config := filepath.Join(t.TempDir(), "config.json")
+	write(t, config, `{"auths":{"registry.test":{}},"credsStore":"pass"}`)
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		reloads, changes, done := 0, make(chan fsnotify.Event), make(chan struct{})
+		r := &reloader{files: []string{config}, log: slog.New(slog.DiscardHandler), reload: func() { reloads++ }}
+		go func() {
+			defer close(done)
+			r.follow(ctx, changes)
+		}()
+		synctest.Wait()
+		if err := os.Chtimes(config, time.Time{}, time.Now()); err != nil {
+			t.Error(err)
+		}
+		changes <- fsnotify.Event{Name: config, Op: fsnotify.Create}
+		time.Sleep(time.Minute)
+		cancel()
+		<-done
+		if reloads != 1 {
+			t.Errorf("reloads = %d; want 1", reloads)
+		}
 	})
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/filesum"
 )
 
-func TestOnlyTheContentDecidesTheSum(t *testing.T) {
+func TestANewContentOrTimeChangesTheSum(t *testing.T) {
 	a, b := filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")
 	write := func(path, content string, modified int64) filesum.Sum {
 		t.Helper()
@@ -27,7 +27,10 @@ func TestOnlyTheContentDecidesTheSum(t *testing.T) {
 			t.Errorf("Of after the change %+v returned an earlier sum; want a new one", change)
 		}
 		seen[sum] = true
-		if write(change.path, change.content, 2) != sum {
+		if write(change.path, change.content, 2) == sum {
+			t.Errorf("Of after %+v with a later time returned the same sum; want a new one", change)
+		}
+		if write(change.path, change.content, 1) != sum {
 			t.Errorf("Of after a repetition of %+v returned a new sum; want the same", change)
 		}
 	}
