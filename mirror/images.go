@@ -262,10 +262,11 @@ func (c Images) Known(forAll bool) []oci.Image {
 	return names
 }
 
-// isManifest reports whether d is a manifest on this node's disk.
+// isManifest reports whether d is a manifest on this node's disk. A replica from an ordinary member has no media type, but only
+// manifests come with recovery notes.
 func (c Images) isManifest(d oci.Digest) bool {
 	info, err := c.m.store.Stat(d)
-	return err == nil && isManifestType(info.MediaType)
+	return err == nil && (isManifestType(info.MediaType) || len(c.m.store.Note(d)) > 0 || len(c.m.store.Claims(d)) > 0)
 }
 
 // ForgetTag deletes this node's cached answers for a tag. The next request for the tag goes to its owner or the upstream.

@@ -14,6 +14,7 @@ import (
 
 	"github.com/pullonce/pullonce/access"
 	"github.com/pullonce/pullonce/catalog/state"
+	"github.com/pullonce/pullonce/imageapi"
 	"github.com/pullonce/pullonce/internal/testfarm"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/oci"
@@ -231,4 +232,15 @@ func TestARangeOfABlobWithAHugeFalseSizeDoesNotFillTheMemory(t *testing.T) { //n
 	if mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20; r.Status < http.StatusInternalServerError || mebibytes > 128 {
 		t.Errorf("GET of a range = %d, and allocates %d MiB; want a server error and at most 128 MiB", r.Status, mebibytes)
 	}
+}
+
+// A node ignores the media type that an ordinary member sends with a replica.
+func TestTheListCountsAllReplicasOfAnImageThatAMemberHasReceived(t *testing.T) {
+	t.Parallel()
+	f, operator, member := withMember(t)
+	hostedAt(t, member, web).small(9140, "1")
+	f.Eventually("the image on both hosts in the list", func() bool {
+		r, err := operator.Admin().RunImageCommand(t.Context(), imageapi.List, imageapi.Request{})
+		return err == nil && len(r.Images) == 1 && len(r.Images[0].Hosts) == 2
+	})
 }
