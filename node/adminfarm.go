@@ -19,9 +19,6 @@ import (
 // instead.
 func (o adminBackend) InitFarm(ctx context.Context, trusted int) (adminapi.Invitation, error) {
 	i, err := o.n.InitFarm(ctx, trusted)
-	if errors.Is(err, ErrFarmExists) {
-		return adminapi.Invitation{}, fmt.Errorf("%w: %w", adminapi.ErrFarmExists, err)
-	}
 	return i.Document(), adminError(err)
 }
 

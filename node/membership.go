@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/adminapi"
 	"github.com/pullonce/pullonce/blobstore"
 	"github.com/pullonce/pullonce/catalog"
 	"github.com/pullonce/pullonce/gossip"
@@ -20,7 +21,7 @@ import (
 // Errors of InitFarm and LeaveFarm.
 var (
 	// ErrFarmExists means that this node belongs to a farm with other nodes, or that a host in `join` has a farm.
-	ErrFarmExists = errors.New("there is a farm already")
+	ErrFarmExists = adminapi.ErrFarmExists
 	// ErrOnlyCopy means that leaving would lose hosted content: this node is the last one of its farm.
 	ErrOnlyCopy = errors.New("this node is the last one of its farm, and images are hosted here")
 	// ErrRootKey means that leaving may lose the farm's root key: it is on this node, and the farm has other nodes.
