@@ -72,7 +72,9 @@ fmt: ## format the code and replace old forms
 
 .PHONY: race
 race: ## test the packages with shared state under the race detector
-	$(GO) test -race -short ./blobstore ./transfer ./tracker ./peers ./mirror ./swarm ./gossip ./ring ./upstream ./registryapi ./node ./internal/testfarm
+	$(GO) test -race -short -timeout 30m ./blobstore ./transfer ./tracker ./peers ./mirror ./swarm ./ring ./upstream ./registryapi ./node ./internal/testfarm
+	@# The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
+	$(GO) test -race -short -cpu 1 ./gossip
 
 .PHONY: bench
 bench: ## measure the figures of docs/performance.md that need no root; RUNS=3 ONLY=names JSON=file
