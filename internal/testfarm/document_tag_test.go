@@ -1,8 +1,10 @@
 package testfarm_test
 
 import (
+	"fmt"
 	"net/http"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/hub"
 	"github.com/pullonce/pullonce/internal/testfarm"
@@ -10,12 +12,29 @@ import (
 	"github.com/pullonce/pullonce/oci"
 )
 
+// Nodes compare the ages of answers, and each call adds its duration as an error. So a busy machine needs a longer gap between them.
 func TestTheNewestOfTheLastKnownAnswersIsServed(t *testing.T) {
 	t.Parallel()
+	for gap := 200 * time.Millisecond; ; gap *= 4 {
+		took, err := askForLastKnownAnswers(t, gap)
+		if err == nil {
+			return
+		}
+		if took < gap || gap > 30*time.Second {
+			t.Fatal(err)
+		}
+	}
+}
+
+// askForLastKnownAnswers gives three nodes different digests of a tag, and renews the last one after gap. It fails unless all serve
+// that digest without the tag's owner and the upstream. took is the duration of the requests.
+func askForLastKnownAnswers(t *testing.T, gap time.Duration) (took time.Duration, err error) {
+	t.Helper()
 	f := testfarm.Start(t, testfarm.Options{Nodes: 4, Change: ttl(1)})
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/newest"}
 	owner := f.OwnerOfTag(repo, "latest")
 	others := f.Others(owner)
+	began := time.Now()
 	for k, n := range others { // each knows another digest, the last one the newest
 		i := image(t, f, 870+uint64(k), repo.Path, "latest", 3000)
 		if k == 0 {
@@ -25,16 +44,18 @@ func TestTheNewestOfTheLastKnownAnswersIsServed(t *testing.T) {
 			t.Fatalf("HEAD of a tag at %s = %d %s; want %s", n.ID(), r.Status, r.Header.Get("Docker-Content-Digest"), i.Digest)
 		}
 	}
+	time.Sleep(gap)
 	want := others[len(others)-1].Ask(t.Context(), http.MethodHead, repo.Path+"/manifests/latest", acceptAll...).Header.Get("Docker-Content-Digest")
 	f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests})
 	owner.Stop()
 	for _, n := range others {
 		r := n.Ask(t.Context(), http.MethodHead, repo.Path+"/manifests/latest", acceptAll...)
 		if r.Status != http.StatusOK || r.Header.Get("Docker-Content-Digest") != want || r.Header.Get("Warning") == "" {
-			t.Errorf("HEAD of a tag at %s without its owner and upstream = %d %s, Warning %q; want %s and a warning", n.ID(), r.Status,
+			err = fmt.Errorf("HEAD of a tag at %s without its owner and upstream = %d %s, Warning %q; want %s and a warning", n.ID(), r.Status,
 				r.Header.Get("Docker-Content-Digest"), r.Header.Get("Warning"), want)
 		}
 	}
+	return time.Since(began) - gap, err
 }
 
 func TestATagThatTheUpstreamHasNotIsNotServedFromWhatOthersKnew(t *testing.T) {
