@@ -90,7 +90,7 @@ type replication struct {
 	tried   map[string]bool // by node ID
 	results chan delivery
 	holders []member.Member // nodes that have the blob; this node is one of them only if it is a replica node
-	silent  []member.Member // nodes whose delivery has failed with errSilent
+	missed  []delivery      // failed deliveries to nodes that may answer a second call; see mayAnswerLater
 	errs    []error
 }
 
@@ -101,7 +101,7 @@ type delivery struct {
 }
 
 // run delivers the blob to nodes until Config.Copies have it or no nodes are left to try. It contacts as many nodes at
-// the same time as copies are missing. It waits for nodes that answer no probes only when the others are not enough. It fails
+// the same time as copies are missing. It waits for silent or reconnecting nodes only when the others are not enough. It fails
 // with ErrTooFew when too few nodes got the blob, and with the cause of ctx.
 func (p *replication) run(ctx context.Context) error {
 	deliver := func(ctx context.Context, to member.Member) error { return p.r.deliver(ctx, to, p.digest, p.note) }
@@ -119,9 +119,9 @@ func (p *replication) run(ctx context.Context) error {
 		}
 		p.record(ctx, <-p.results)
 	}
-	if len(p.holders) < p.required() { // the silent nodes may only be busy
-		for i, err := range onEach(p.silent, func(node member.Member) error { return deliver(ctx, node) }) {
-			p.record(ctx, delivery{p.silent[i], err})
+	if len(p.holders) < p.required() {
+		for _, result := range p.r.peers.retry(ctx, p.missed, deliver) {
+			p.record(ctx, result)
 		}
 	}
 	if ctx.Err() != nil {
@@ -196,8 +196,8 @@ func (p *replication) record(ctx context.Context, result delivery) {
 		return
 	}
 	p.errs = append(p.errs, result.err)
-	if errors.Is(result.err, errSilent) {
-		p.silent = append(p.silent, result.node)
+	if mayAnswerLater(result.err) {
+		p.missed = append(p.missed, result)
 	}
 	if ctx.Err() != nil {
 		return
@@ -353,18 +353,24 @@ func (r *Replicator) additionalNodes(d oci.Digest, replicas []member.Member) []m
 	return r.replicasAmong(d, n, eligible)
 }
 
-// atReplicas calls do for each replica node of d that is up, all at the same time, and waits for all calls. It waits for slow
-// and silent nodes only when the others are not enough. It fails with ErrTooFew when too few calls succeed; see required.
+// atReplicas calls do for each replica node of d that is up, all at the same time, and waits for all calls. It waits for slow,
+// silent and reconnecting nodes only when the others are not enough. It fails with ErrTooFew when too few calls succeed; see required.
 func (r *Replicator) atReplicas(ctx context.Context, d oci.Digest, do func(context.Context, member.Member) error) error {
 	fast, slow := r.peers.slow.split(r.replicas(d, r.cfg.Copies))
 	errs := onEach(fast, func(node member.Member) error { return r.peers.watch(ctx, node, do) })
+	var missed []delivery
+	for _, node := range slow {
+		missed = append(missed, delivery{node: node})
+	}
 	for i, err := range errs {
-		if errors.Is(err, errSilent) {
-			slow = append(slow, fast[i])
+		if mayAnswerLater(err) {
+			missed = append(missed, delivery{fast[i], err})
 		}
 	}
 	if succeeded(errs) < r.required() {
-		errs = append(errs, onEach(slow, func(node member.Member) error { return do(ctx, node) })...)
+		for _, result := range r.peers.retry(ctx, missed, do) {
+			errs = append(errs, result.err)
+		}
 	}
 	return enough(succeeded(errs), r.required(), errs)
 }

@@ -7,6 +7,9 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/member"
 )
@@ -105,4 +108,26 @@ func (c *peerClient) watch(ctx context.Context, to member.Member, call func(cont
 		c.slow.record(to.ID, err)
 	}
 	return err
+}
+
+// mayAnswerLater reports whether a node may answer a second call after err. A silent node may only be busy. A node without a
+// connection may have just restarted: after a refused connection, gRPC fails all calls until its next dial.
+func mayAnswerLater(err error) bool {
+	return errors.Is(err, errSilent) || status.Code(err) == codes.Unavailable
+}
+
+// retry runs call for the node of each missed delivery, all at the same time, and returns the results. It does not give up on silent
+// nodes. For a node without a connection it first sends a probe, which waits for the next dial. If the probe fails, the old error stays.
+func (c *peerClient) retry(ctx context.Context, missed []delivery, call func(context.Context, member.Member) error) []delivery {
+	results := slices.Clone(missed)
+	var calls sync.WaitGroup
+	for i, old := range missed {
+		calls.Go(func() {
+			if status.Code(old.err) != codes.Unavailable || c.reachable(ctx, old.node) {
+				results[i].err = call(ctx, old.node)
+			}
+		})
+	}
+	calls.Wait()
+	return results
 }
