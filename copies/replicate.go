@@ -90,7 +90,7 @@ type replication struct {
 	tried   map[string]bool // by node ID
 	results chan delivery
 	holders []member.Member // nodes that have the blob; this node is one of them only if it is a replica node
-	missed  []delivery      // failed deliveries to nodes that may answer a second call; see mayAnswerLater
+	missed  []member.Member // nodes whose delivery has failed, but that may answer a second call; see mayAnswerLater
 	errs    []error
 }
 
@@ -120,8 +120,8 @@ func (p *replication) run(ctx context.Context) error {
 		p.record(ctx, <-p.results)
 	}
 	if len(p.holders) < p.required() {
-		for _, result := range p.r.peers.retry(ctx, p.missed, deliver) {
-			p.record(ctx, result)
+		for i, err := range p.r.peers.retry(ctx, p.missed, deliver) {
+			p.record(ctx, delivery{p.missed[i], err})
 		}
 	}
 	if ctx.Err() != nil {
@@ -197,7 +197,7 @@ func (p *replication) record(ctx context.Context, result delivery) {
 	}
 	p.errs = append(p.errs, result.err)
 	if mayAnswerLater(result.err) {
-		p.missed = append(p.missed, result)
+		p.missed = append(p.missed, result.node)
 	}
 	if ctx.Err() != nil {
 		return
@@ -358,19 +358,13 @@ func (r *Replicator) additionalNodes(d oci.Digest, replicas []member.Member) []m
 func (r *Replicator) atReplicas(ctx context.Context, d oci.Digest, do func(context.Context, member.Member) error) error {
 	fast, slow := r.peers.slow.split(r.replicas(d, r.cfg.Copies))
 	errs := onEach(fast, func(node member.Member) error { return r.peers.watch(ctx, node, do) })
-	var missed []delivery
-	for _, node := range slow {
-		missed = append(missed, delivery{node: node})
-	}
 	for i, err := range errs {
 		if mayAnswerLater(err) {
-			missed = append(missed, delivery{fast[i], err})
+			slow = append(slow, fast[i])
 		}
 	}
 	if succeeded(errs) < r.required() {
-		for _, result := range r.peers.retry(ctx, missed, do) {
-			errs = append(errs, result.err)
-		}
+		errs = append(errs, r.peers.retry(ctx, slow, do)...)
 	}
 	return enough(succeeded(errs), r.required(), errs)
 }

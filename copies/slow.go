@@ -116,18 +116,11 @@ func mayAnswerLater(err error) bool {
 	return errors.Is(err, errSilent) || status.Code(err) == codes.Unavailable
 }
 
-// retry runs call for the node of each missed delivery, all at the same time, and returns the results. It does not give up on silent
-// nodes. For a node without a connection it first sends a probe, which waits for the next dial. If the probe fails, the old error stays.
-func (c *peerClient) retry(ctx context.Context, missed []delivery, call func(context.Context, member.Member) error) []delivery {
-	results := slices.Clone(missed)
-	var calls sync.WaitGroup
-	for i, old := range missed {
-		calls.Go(func() {
-			if status.Code(old.err) != codes.Unavailable || c.reachable(ctx, old.node) {
-				results[i].err = call(ctx, old.node)
-			}
-		})
-	}
-	calls.Wait()
-	return results
+// retry runs call for all nodes at the same time, and returns the errors in the order of nodes. Unlike watch, it does not give up on
+// a silent node.
+func (c *peerClient) retry(ctx context.Context, nodes []member.Member, call func(context.Context, member.Member) error) []error {
+	return onEach(nodes, func(node member.Member) error {
+		_ = c.reachable(ctx, node) // if the node has restarted, the probe waits for the next dial
+		return call(ctx, node)
+	})
 }
