@@ -83,18 +83,25 @@ func replaceFile(t *testing.T, name string, content []byte) {
 	}
 }
 
+// indexedBlob returns the directory of a closed store with one cached blob. The index has a copy of its metadata.
+func indexedBlob(t *testing.T) (string, oci.Digest) {
+	t.Helper()
+	dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
+	d := blobstoretest.Digest(data)
+	s := openWithVirtualFileTimes(t, dir)
+	if err := s.Put(t.Context(), d, data, blobstore.Origin{Repository: nginx}); err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(time.Minute)
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
+	return dir, d
+}
+
 func TestAStartReadsNoMetadataFileThatTheIndexKnows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
-		d := blobstoretest.Digest(data)
-		s := openWithVirtualFileTimes(t, dir)
-		if err := s.Put(t.Context(), d, data, blobstore.Origin{Repository: nginx}); err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(time.Minute)
-		if err := s.Close(); err != nil {
-			t.Fatal(err)
-		}
+		dir, d := indexedBlob(t)
 		replaceFile(t, metadataFile(dir, d), make([]byte, len(readFile(t, metadataFile(dir, d)))))
 		if !openWithVirtualFileTimes(t, dir).Linked(nginx, d) {
 			t.Error("the store has read the metadata file; want the index's copy")
@@ -105,14 +112,8 @@ func TestAStartReadsNoMetadataFileThatTheIndexKnows(t *testing.T) {
 // P5. The index has a copy of the metadata, and a crash loses its copy of a later change.
 func TestAChangedMetadataFileOverridesTheCopyInTheIndex(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
-		d := blobstoretest.Digest(data)
-		s := openWithVirtualFileTimes(t, dir)
-		if err := s.Put(t.Context(), d, data, blobstore.Origin{Repository: nginx}); err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(time.Minute)
-		if err := errors.Join(s.Close(), openWithVirtualFileTimes(t, dir).SetHosted(d, true)); err != nil {
+		dir, d := indexedBlob(t)
+		if err := openWithVirtualFileTimes(t, dir).SetHosted(d, true); err != nil {
 			t.Fatal(err)
 		}
 		if info, err := afterCrash(t, dir).Stat(d); err != nil || !info.Hosted {

@@ -50,9 +50,11 @@ func askForLastKnownAnswers(t *testing.T, gap time.Duration) (took time.Duration
 	owner.Stop()
 	for _, n := range others {
 		r := n.Ask(t.Context(), http.MethodHead, repo.Path+"/manifests/latest", acceptAll...)
-		if r.Status != http.StatusOK || r.Header.Get("Docker-Content-Digest") != want || r.Header.Get("Warning") == "" {
-			err = fmt.Errorf("HEAD of a tag at %s without its owner and upstream = %d %s, Warning %q; want %s and a warning", n.ID(), r.Status,
-				r.Header.Get("Docker-Content-Digest"), r.Header.Get("Warning"), want)
+		if r.Status != http.StatusOK || r.Header.Get("Warning") == "" {
+			t.Fatalf("HEAD of a tag at %s without its owner and upstream = %d, Warning %q; want 200 and a warning", n.ID(), r.Status, r.Header.Get("Warning"))
+		}
+		if got := r.Header.Get("Docker-Content-Digest"); got != want {
+			err = fmt.Errorf("HEAD of a tag at %s without its owner and upstream = %s; want %s", n.ID(), got, want)
 		}
 	}
 	return time.Since(began) - gap, err
