@@ -55,7 +55,7 @@ type Config struct {
 	BeforeSync func() error
 }
 
-// Default returns a Config that lacks Dir and Node.
+// Default returns the default configuration. The caller must still set Dir and Node.
 func Default() Config {
 	return Config{
 		Heartbeat: 2 * time.Second, Lease: 2 * time.Second, Election: 6500 * time.Millisecond,

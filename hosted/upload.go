@@ -130,7 +130,8 @@ func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 	return n, err
 }
 
-// Commit implements Upload.
+// Commit replicates the blob that this node has already stored, and links it to the repository. It fails with an
+// *oci.MismatchError when d is not that blob's digest, and otherwise as Upload.Commit does.
 func (u *receivedUpload) Commit(ctx context.Context, d oci.Digest) error {
 	if d != u.digest {
 		return &oci.MismatchError{Digest: d, Piece: -1}

@@ -61,8 +61,8 @@ func (l *links) add(repo oci.Repository, d oci.Digest, size int64) {
 	l.keep(link{repo, d}, confirmation{Size: size})
 }
 
-// addDurably stores a link as add does, and writes it to disk even if the blob is not there. Use it for a blob that other nodes keep:
-// they depend on this link during an outage of the upstream.
+// addDurably records that repo has the blob d of size bytes. Unlike add, it writes the link to disk even if this node lacks the
+// blob. Other nodes that keep the blob need this link while the upstream is down. Disk errors are only logged.
 func (l *links) addDurably(repo oci.Repository, d oci.Digest, size int64) {
 	if l.add(repo, d, size); !l.store.Linked(repo, d) {
 		l.confirmations.write(link{repo, d}, confirmation{Size: size})

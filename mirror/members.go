@@ -190,9 +190,9 @@ type requestShare struct {
 	node     string // an ordinary member; "" for the sizes of blobs, which package transfer requests for any member
 }
 
-// enterShare blocks until it gets a slot in the share of node: a semaphore that limits the concurrent requests for that node to the
-// upstream of repo. The caller calls leave after the request. enterShare fails when ctx ends. Without shares, slow requests of one member
-// would make all others time out, and nodes would serve old tags.
+// enterShare blocks until this node may send one more request to the upstream of repo on behalf of node. It fails when ctx ends.
+// The caller must call leave after the request. Each node has its own limit of concurrent requests, called its share. So one
+// member's slow requests cannot make all others time out.
 func (u *Upstreams) enterShare(ctx context.Context, repo oci.Repository, node string) (leave func(), err error) {
 	size := hostedShare
 	if up, ok := u.cfg.Upstreams[repo.Upstream]; ok {

@@ -56,8 +56,8 @@ func (t Trust) joinToken() (trust.Token, error) {
 	return token, nil
 }
 
-// awaitOtherToken blocks until the configured join token is another one than tried, for limit at most, or until ctx ends. It reads
-// the token every joinRetry.
+// awaitOtherToken blocks until the configured join token differs from tried, limit has passed, or ctx ends. It reads the token
+// every joinRetry, and ignores read errors.
 func (t Trust) awaitOtherToken(ctx context.Context, tried trust.Token, limit time.Duration) {
 	for end := time.Now().Add(limit); time.Now().Before(end); {
 		select {

@@ -122,11 +122,9 @@ func startsWith(l pki.CAList, s *signer) bool {
 	return len(l.CAs) > 0 && bytes.Equal(l.CAs[0], s.Certificate())
 }
 
-// finishReplacement does the second step of a replacement of the CA, if one is in progress: it makes the old CA void. It
-// returns without a change until all members have a certificate of the new CA, or until replacementTimeout is over. It also
-// deletes all join tokens again, and requests a new gossip key: until now, whoever has stolen the old CA's key could get
-// both. f is the farm's record. It returns false only when no replacement is in progress. Errors are logged, and the next
-// call tries again.
+// finishReplacement makes the old CA void, and reports whether the farm's record f shows a replacement of the CA in progress.
+// It changes nothing while a member has a certificate of the old CA, for at most replacementTimeout. With the old CA, it also deletes
+// all join tokens and requests a new gossip key, because a thief of that CA could get both. It logs errors; the next call tries again.
 func (s *syncer) finishReplacement(ctx context.Context, f *trustpb.FarmRecord) bool {
 	if f.GetNextCas() == nil {
 		return false
