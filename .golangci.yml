@@ -1,4 +1,4 @@
-# `make lint` runs these linters. internal/archtest checks imports between packages, package comments, init functions, package
+# `make lint` runs these linters. test/archtest checks imports between packages, package comments, init functions, package
 # variables, context.Background and the global logger.
 version: "2"
 
@@ -112,11 +112,11 @@ linters:
     generated: strict
     rules:
       - {linters: [bodyclose, containedctx, funlen, noctx, unparam, usestdlibvars], path: _test\.go}
-      - {linters: [noctx], path: ^(internal|scripts|test)/}
+      - {linters: [noctx], path: ^(scripts|test)/}
       - {linters: [funlen], path: ^scripts/}
       - {linters: [revive], text: file-length-limit, path: _test\.go}
-      - {linters: [revive], text: comment on exported type, path: ^catalog/names\.go} # package catalog/state has a comment for each
-      - {linters: [bodyclose], path: ^internal/images/push\.go} # one function there sends all requests and closes the bodies
+      - {linters: [revive], text: comment on exported type, path: ^internal/farm/catalog/names\.go} # package catalog/state has a comment for each
+      - {linters: [bodyclose], path: ^test/images/push\.go} # one function there sends all requests and closes the bodies
       - {linters: [noctx], text: net\.Listen} # listening does not block
       - {linters: [errcheck], source: '^\s*<-'} # waiting for a channel
       - {linters: [errcheck], path: _test\.go, source: 'defer \S+\.Close\(\)'}

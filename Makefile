@@ -31,7 +31,7 @@ run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its d
 	exec $(BIN)/p2pd --data-dir ./.p2pd
 
 # go test runs packages in the order of its arguments. The slow ones go first, so that none runs alone at the end.
-SLOW := ./test/e2e ./internal/procfarm ./test/deb ./test/compose ./scripts/demo ./internal/testfarm
+SLOW := ./test/e2e ./test/procfarm ./test/deb ./test/compose ./scripts/demo ./test/testfarm
 
 # Some tests build and start programs, which the test cache does not notice. So all tests run each time. lint has run vet.
 .PHONY: test
@@ -72,9 +72,9 @@ fmt: ## format the code and replace old forms
 
 .PHONY: race
 race: ## test the packages with shared state under the race detector
-	$(GO) test -race -short -timeout 30m ./blobstore ./transfer ./tracker ./peers ./mirror ./swarm ./ring ./upstream ./registryapi ./node ./internal/testfarm
+	$(GO) test -race -short -timeout 30m ./internal/blobstore ./transfer ./transfer/tracker ./internal/farm/peers ./internal/mirror ./transfer/swarm ./ring ./internal/upstream ./registryapi ./node ./test/testfarm
 	@# The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
-	$(GO) test -race -short -cpu 1 ./gossip
+	$(GO) test -race -short -cpu 1 ./internal/farm/gossip
 
 .PHONY: bench
 bench: ## measure the figures of docs/performance.md that need no root; RUNS=3 ONLY=names JSON=file
@@ -86,7 +86,7 @@ bench-shaped: ## measure the figures with limited links; needs root and iproute2
 	@mkdir -p .cache
 	$(GO) run ./scripts/bench -shaped -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(or $(JSON),.cache/bench-shaped.json)
 
-WEB := dashboard/web
+WEB := internal/admin/dashboard/web
 $(WEB)/node_modules: $(WEB)/package-lock.json
 	cd $(WEB) && npm ci && touch node_modules
 

@@ -6,7 +6,7 @@
 #
 #   export PULLONCE_BUILD=$(mktemp -d)
 #   cp test/compose/Dockerfile "$PULLONCE_BUILD"
-#   CGO_ENABLED=0 go build -o "$PULLONCE_BUILD" ./cmd/p2pd ./internal/hub/cmd/hubd ./test/compose/checker
+#   CGO_ENABLED=0 go build -o "$PULLONCE_BUILD" ./cmd/p2pd ./test/hub/cmd/hubd ./test/compose/checker
 #   docker-compose -f docker-compose.test.yml up --build --exit-code-from checker
 version: "3.7"
 

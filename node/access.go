@@ -8,10 +8,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // openAccess makes the farm's users and rights decide who may use hosted repositories.

@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/access"
 )
 
 func TestUsersAndRightsSurviveARecoveryOfTheCatalog(t *testing.T) {

@@ -11,14 +11,14 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/catalog/state"
-	"github.com/pullonce/pullonce/copies"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // CatalogStatus returns the state of the catalog and its voters as this node knows them, without asking other nodes.
@@ -154,7 +154,7 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 	}
 	old, version := o.n.catalog.Names(ctx)
 	gathered, answered, err := o.n.copies.ManifestNotes(ctx)
-	silent := copies.NodeErrors(err)
+	silent := replicas.NodeErrors(err)
 	notes, incomplete := o.n.believedNotes(gathered, how.Accept)
 	rebuilt, r := state.Rebuild(append(notes, old.NotesAbout(notes, version != 0)), time.Now())
 	if how.Force {
@@ -203,7 +203,7 @@ const maxRebuildBytes = 256 << 20
 // believedNotes decodes the recovery notes that nodes vouch for. It leaves out damaged notes, and those of revoked nodes. The members in
 // accept count as trusted. Of a readmitted node, only the notes on its own disk count: its claims may be older than its revocation.
 // It also leaves out the notes of an ordinary member beyond maxRebuildBytes, logs that, and adds its ID to tooMany.
-func (n *Node) believedNotes(gathered []copies.ManifestNote, accept []string) (found []state.NodeNotes, tooMany map[string]bool) {
+func (n *Node) believedNotes(gathered []replicas.ManifestNote, accept []string) (found []state.NodeNotes, tooMany map[string]bool) {
 	found = make([]state.NodeNotes, 0, len(gathered))
 	var farm trust.State
 	if n.trust != nil {

@@ -11,13 +11,13 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/catalog/state"
-	"github.com/pullonce/pullonce/copies"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // runNode runs a node that is the only one of its farm until the test ends. It returns when the catalog has a leader.
@@ -202,7 +202,7 @@ func TestClaimsOfARevokedNodeDoNotCountInARecovery(t *testing.T) {
 		Repository: "app", Index: 5, Descriptor: oci.Descriptor{MediaType: oci.MediaTypeOCIManifest, Digest: d, Size: 6},
 		Tags: []state.NoteTag{{Name: "latest", Index: 6}},
 	}})
-	reports := []copies.ManifestNote{{Node: "m1", Digest: d, Note: note}, {Node: "m2", Digest: d, Note: note}, {Node: "m3", Digest: d, Note: note}}
+	reports := []replicas.ManifestNote{{Node: "m1", Digest: d, Note: note}, {Node: "m2", Digest: d, Note: note}, {Node: "m3", Digest: d, Note: note}}
 	check := func(when string, want int, accept ...string) {
 		t.Helper()
 		notes, _ := n.believedNotes(reports, accept)
@@ -238,8 +238,8 @@ func TestNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
 		large.Repository = fmt.Sprint("app", i)
 		entries = append(entries, large)
 	}
-	reports := slices.Repeat([]copies.ManifestNote{{Node: "mallory", Note: state.EncodeNote(entries)}}, 100)
-	reports = append(reports, copies.ManifestNote{Node: "honest", Note: state.EncodeNote([]state.NoteEntry{small})})
+	reports := slices.Repeat([]replicas.ManifestNote{{Node: "mallory", Note: state.EncodeNote(entries)}}, 100)
+	reports = append(reports, replicas.ManifestNote{Node: "honest", Note: state.EncodeNote([]state.NoteEntry{small})})
 	found, _ := n.believedNotes(reports, nil)
 	if len(found) > 20 || found[len(found)-1].Node != "honest" {
 		t.Errorf("the recovery reads %d notes; want at most 20, with that of the honest member", len(found))

@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 // aliveTimeout is how long a member may take to show that it runs, before an operator can remove it.

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // InitFarm makes this node the first member of a farm, and returns what other nodes need to join it. trusted is how many

@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/transfer"
 )
 

@@ -10,11 +10,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/trust"
-	"github.com/pullonce/pullonce/trust/pki"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/pki"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // trustStatus returns the trust mode, the epoch, the revoked and the trusted nodes, the fingerprint of the CA, and the end

@@ -8,18 +8,18 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/copies"
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/rollout"
 	"github.com/pullonce/pullonce/registryapi"
-	"github.com/pullonce/pullonce/rollout"
-	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // Config is the configuration of a node: that of all its packages, and what the node itself needs. Open sets those fields that
@@ -57,7 +57,7 @@ type Config struct {
 	Transfer   transfer.Config
 	Mirror     mirror.Config
 	Hosted     hosted.Config
-	Copies     copies.Config // Grace is that of Hosted
+	Copies     replicas.Config // Grace is that of Hosted
 	Catalog    catalog.Config
 	Rollout    rollout.Config
 
@@ -110,7 +110,7 @@ func Default(dir string) Config {
 		PeerListen: "0.0.0.0:7947", AdminListen: "127.0.0.1:5080",
 		Partitions: 16384, Trust: Trust{Mode: trust.Auto}, Gossip: gossip.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
-		Mirror: mirror.Default(), Hosted: hosted.Default(), Copies: copies.Default(""), Catalog: catalog.Default(),
+		Mirror: mirror.Default(), Hosted: hosted.Default(), Copies: replicas.Default(""), Catalog: catalog.Default(),
 		Rollout: rollout.Default(), Egress: EgressAuto, StopGrace: 20 * time.Second,
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 // A CopyError is returned by Run when another node has this node's identity and has run for longer, for example after a

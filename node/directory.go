@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/ring"
 )
 

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // ErrOnlyTrusted means that a node cannot drain because no other trusted node runs, which could take over its vote.

@@ -5,8 +5,8 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 const (

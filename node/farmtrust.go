@@ -16,12 +16,12 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 // Trust configures how the members of the farm prove their identity to each other.

@@ -6,8 +6,8 @@ import (
 	"log/slog"
 	"testing"
 
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func TestAMemberThatClaimsAnAddressSeparatesNobody(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 const (

@@ -3,11 +3,11 @@ package node
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/catalog/state"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // A copiesCatalog implements copies.Catalog.

@@ -4,9 +4,9 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // A node that fetches a hosted blob for others believes the catalog about its size, and not them.

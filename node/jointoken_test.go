@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 func TestANodeWaitsAfterARefusalOnlyUntilItHasAnotherToken(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/google/renameio/v2"
 
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 const (

@@ -10,8 +10,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func TestTheAddressOfAMemberKeepsNoNodeFromStarting(t *testing.T) {

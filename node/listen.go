@@ -17,8 +17,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/dashboard"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/dashboard"
 )
 
 // An AddressError says that the node cannot listen on an address, and which key of the configuration has the address.

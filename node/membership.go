@@ -10,12 +10,12 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/hosted"
 )
 
 // Errors of InitFarm and LeaveFarm.

@@ -4,10 +4,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
-	"github.com/pullonce/pullonce/copies"
-	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer"
-	"github.com/pullonce/pullonce/upstream"
 )
 
 // newMetrics returns the registry for the metrics of all packages, with those of the Go runtime and of the process.
@@ -75,21 +75,21 @@ func transferCollector(e *transfer.Engine) prometheus.Collector {
 }
 
 // copiesCollector returns the collector of the metrics about copies of hosted blobs.
-func copiesCollector(r *copies.Replicator) prometheus.Collector {
-	return collector[copies.Stats]{r.Stats, []metric[copies.Stats]{
-		{"p2pd_copies_hosted_blobs", "Hosted blobs on this node.", true, func(s copies.Stats) float64 { return float64(s.Hosted) }},
-		{"p2pd_copies_hosted_bytes", "Size of the hosted blobs on this node.", true, func(s copies.Stats) float64 { return float64(s.HostedBytes) }},
-		{"p2pd_copies_below_copies_blobs", "Hosted blobs on too few nodes. Each blob is counted by one node.", true, func(s copies.Stats) float64 { return float64(s.BelowCopies) }},
-		{"p2pd_copies_misplaced_blobs", "Hosted blobs that stay on this node until their owners have them.", true, func(s copies.Stats) float64 { return float64(s.Misplaced) }},
-		{"p2pd_copies_repairing_blobs", "Missing copies that this node is sending now.", true, func(s copies.Stats) float64 { return float64(s.Repairing) }},
-		{"p2pd_copies_repaired_total", "Missing copies that other nodes got by repair.", false, func(s copies.Stats) float64 { return float64(s.Repaired) }},
-		{"p2pd_copies_repaired_bytes_total", "Bytes sent to repair missing copies.", false, func(s copies.Stats) float64 { return float64(s.RepairedBytes) }},
-		{"p2pd_copies_sent_total", "Copies sent to other nodes for pushes.", false, func(s copies.Stats) float64 { return float64(s.Sent) }},
-		{"p2pd_copies_sent_bytes_total", "Bytes of copies sent to other nodes for pushes.", false, func(s copies.Stats) float64 { return float64(s.SentBytes) }},
-		{"p2pd_copies_received_total", "Copies received from other nodes.", false, func(s copies.Stats) float64 { return float64(s.Received) }},
-		{"p2pd_copies_received_bytes_total", "Bytes of copies received from other nodes.", false, func(s copies.Stats) float64 { return float64(s.ReceivedBytes) }},
-		{"p2pd_copies_refused_total", "Copies from other nodes that were not stored.", false, func(s copies.Stats) float64 { return float64(s.Refused) }},
-		{"p2pd_copies_failed_total", "Nodes that could not take a copy during a push.", false, func(s copies.Stats) float64 { return float64(s.Failed) }},
+func copiesCollector(r *replicas.Replicator) prometheus.Collector {
+	return collector[replicas.Stats]{r.Stats, []metric[replicas.Stats]{
+		{"p2pd_copies_hosted_blobs", "Hosted blobs on this node.", true, func(s replicas.Stats) float64 { return float64(s.Hosted) }},
+		{"p2pd_copies_hosted_bytes", "Size of the hosted blobs on this node.", true, func(s replicas.Stats) float64 { return float64(s.HostedBytes) }},
+		{"p2pd_copies_below_copies_blobs", "Hosted blobs on too few nodes. Each blob is counted by one node.", true, func(s replicas.Stats) float64 { return float64(s.BelowCopies) }},
+		{"p2pd_copies_misplaced_blobs", "Hosted blobs that stay on this node until their owners have them.", true, func(s replicas.Stats) float64 { return float64(s.Misplaced) }},
+		{"p2pd_copies_repairing_blobs", "Missing copies that this node is sending now.", true, func(s replicas.Stats) float64 { return float64(s.Repairing) }},
+		{"p2pd_copies_repaired_total", "Missing copies that other nodes got by repair.", false, func(s replicas.Stats) float64 { return float64(s.Repaired) }},
+		{"p2pd_copies_repaired_bytes_total", "Bytes sent to repair missing copies.", false, func(s replicas.Stats) float64 { return float64(s.RepairedBytes) }},
+		{"p2pd_copies_sent_total", "Copies sent to other nodes for pushes.", false, func(s replicas.Stats) float64 { return float64(s.Sent) }},
+		{"p2pd_copies_sent_bytes_total", "Bytes of copies sent to other nodes for pushes.", false, func(s replicas.Stats) float64 { return float64(s.SentBytes) }},
+		{"p2pd_copies_received_total", "Copies received from other nodes.", false, func(s replicas.Stats) float64 { return float64(s.Received) }},
+		{"p2pd_copies_received_bytes_total", "Bytes of copies received from other nodes.", false, func(s replicas.Stats) float64 { return float64(s.ReceivedBytes) }},
+		{"p2pd_copies_refused_total", "Copies from other nodes that were not stored.", false, func(s replicas.Stats) float64 { return float64(s.Refused) }},
+		{"p2pd_copies_failed_total", "Nodes that could not take a copy during a push.", false, func(s replicas.Stats) float64 { return float64(s.Failed) }},
 	}}
 }
 

@@ -14,23 +14,23 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/copies"
-	"github.com/pullonce/pullonce/gossip"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/monitor"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/admin/monitor"
+	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout"
 	"github.com/pullonce/pullonce/registryapi"
-	"github.com/pullonce/pullonce/rollout"
-	"github.com/pullonce/pullonce/tracker"
 	"github.com/pullonce/pullonce/transfer"
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // catalogDir is the directory in the data directory that package catalog uses.
@@ -56,7 +56,7 @@ type Node struct {
 	membership *membership
 	tracker    *tracker.Tracker
 	engine     *transfer.Engine
-	copies     *copies.Replicator
+	copies     *replicas.Replicator
 	hosted     *hosted.Registry
 	authority  *access.Authority
 	mirror     *mirror.Mirror
@@ -277,7 +277,7 @@ func (n *Node) openBlobs(context.Context) error {
 	}, n.log); err != nil {
 		return err
 	}
-	if n.copies, err = copies.New(n.cfg.Copies, copies.Parts{
+	if n.copies, err = replicas.New(n.cfg.Copies, replicas.Parts{
 		Store: n.store, Farm: n.directory, Catalog: copiesCatalog{n.catalog, n.guard}, Conn: n.conn, Reachable: n.network.Reachable,
 		Trusted: n.isTrusted, Stored: n.tracker.BlobChanged, Removed: n.tracker.BlobChanged,
 	}, n.log); err != nil {

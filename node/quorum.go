@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/sleep"
-	"github.com/pullonce/pullonce/member"
 )
 
 // spareVoterTimeout is how long awaitSpareVoter waits for a change of the voters; spareVoterCheck is the pause between two checks.

@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // pushIndex pushes an empty index to the repository app, and returns its digest. name makes the digest unique.

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/farm/trust/pki"
 	"github.com/pullonce/pullonce/registryapi"
-	"github.com/pullonce/pullonce/trust/pki"
 )
 
 // openRegistryTLS reads the certificate of the registry, if the configuration has one. It fails when a file cannot be used. In mode

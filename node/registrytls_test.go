@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/trust"
-	"github.com/pullonce/pullonce/trust/pki"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/pki"
 )
 
 // addressListener is a listener of which only the address matters.

@@ -3,7 +3,7 @@ package node
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
 )
 

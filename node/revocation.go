@@ -9,7 +9,7 @@ import (
 
 	"github.com/google/renameio/v2"
 
-	"github.com/pullonce/pullonce/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 // lastRevocationFile in the data directory has the epoch of the last revocation after which the node has discarded its partial blobs.

@@ -7,12 +7,12 @@ import (
 	"net"
 	"path/filepath"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/imageapi"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/rollout"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
 // planFile is the file in the data directory with the farm's pins and warm images.

@@ -17,11 +17,11 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/registryapi"
-	"github.com/pullonce/pullonce/trust"
-	"github.com/pullonce/pullonce/upstream"
 )
 
 // TestAStoppedNodeSendsNoRequests stops a node while it asks an upstream for a client that has left.

@@ -10,9 +10,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // An Authorizer decides what clients may do with repositories. The Handler asks it about every request before it reads,

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const benchConnections = 64

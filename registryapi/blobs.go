@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 // blob answers GET and HEAD of a blob, and GET of ranges of it. It sends status 304 when the client already has the blob. When

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Config sets the names that a Handler serves and its limits.

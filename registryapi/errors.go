@@ -12,9 +12,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Error codes of the OCI distribution specification, and Docker's codes where that has none.

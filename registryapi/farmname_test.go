@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Asked by its own name, the farm is a registry of its own: what is pushed to farm.internal as team/app is what clients

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // FuzzRequest holds the handler to: no panic, no 5xx, and every refusal in the specification's form, whatever is asked.

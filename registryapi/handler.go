@@ -14,7 +14,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/internal/browser"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // untilFirstByte returns the context of a pull, which ends when the status of the answer must have been sent. All calls that

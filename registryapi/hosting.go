@@ -3,8 +3,8 @@ package registryapi
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Hosting serves the repositories of the farm itself; *hosted.Registry implements it and documents its errors. Its methods

@@ -11,11 +11,11 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/registryapi"
 )
 

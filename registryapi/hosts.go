@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // hostFilter decides which Host headers are accepted. Refusing others prevents DNS rebinding.

@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // tags answers GET of a page of a repository's tags. It fails when the parameter n is invalid, when the repository is

@@ -6,10 +6,10 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/pulls"
-	"github.com/pullonce/pullonce/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // manifest answers GET and HEAD of a manifest by tag or digest. It sends the manifest even if the client's Accept header does

@@ -12,9 +12,9 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // memory is a Registry that has its content in maps: manifests under tags and digests, blobs linked by repositories.

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 // parts parses a multipart response. It returns the parts as "Content-Range: bytes", and fails the test when the response is no

@@ -5,8 +5,8 @@ import (
 	"net/url"
 	"testing"
 
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestAPlusSignInAParameterIsNoSpace(t *testing.T) {

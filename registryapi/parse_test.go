@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 var testNames = oci.Names{Default: oci.DockerHub, Upstreams: []string{oci.DockerHub, "quay.io"}}

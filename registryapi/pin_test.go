@@ -8,12 +8,12 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/mirror"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/tracker"
-	"github.com/pullonce/pullonce/upstream"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // An endingPin pins every tag at d, and ends after the first question.

@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // push answers a request that changes something: POST, PUT, PATCH or DELETE. Only hosted repositories accept them, so

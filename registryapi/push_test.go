@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // pusher is a client of one hosted repository.

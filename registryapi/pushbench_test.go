@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // BenchmarkPush measures one blob pushed over loopback into a store on the disk of the temporary directory, as clients

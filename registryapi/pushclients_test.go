@@ -14,8 +14,8 @@ import (
 	"oras.land/oras-go/v2/content"
 	"oras.land/oras-go/v2/registry/remote"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 // realClient is the path of a program; without it the test is left out, but for runs of CI, which have all.

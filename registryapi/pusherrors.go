@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/copies"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // The codes that pushes alone have.
@@ -41,7 +41,7 @@ var pushFailures = []struct {
 	{blobstore.ErrNotStored, &errorResponse{status: http.StatusInsufficientStorage, code: codeUnavailable, message: "no space left for hosted content on this node, or on those that keep copies: see hosted.max_size and hosted.min_free"}},
 	{blobstore.ErrTooManyUploads, busy},
 	{blobstore.ErrBusy, busy},
-	{copies.ErrTooFew, tooFewCopies},
+	{replicas.ErrTooFew, tooFewCopies},
 	{oci.ErrUnsupported, &errorResponse{status: http.StatusBadRequest, code: codeManifestInvalid, message: "manifests of this media type are not kept"}},
 	{oci.ErrUnavailable, tooFewCopies},
 }

@@ -8,9 +8,9 @@ import (
 	"net/url"
 	"strconv"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // maxPage is the largest number of names in one page of a list.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestManifestsOfEveryTypeArePushedListedAndDeleted(t *testing.T) {

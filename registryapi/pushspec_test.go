@@ -9,7 +9,7 @@ import (
 	"net/http"
 	"testing"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestNoManifestHasATagThatIsNone(t *testing.T) {

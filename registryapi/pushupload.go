@@ -8,9 +8,9 @@ import (
 	"net/http"
 	"strings"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/hosted"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // startUpload answers POST to the uploads of a repository. With the parameter mount it links a blob of another

@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 // byteSpan is one range of a Range header, before the size of the blob is known.

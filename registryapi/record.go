@@ -4,10 +4,10 @@ import (
 	"net/http"
 	"strings"
 
-	"github.com/pullonce/pullonce/access"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/pulls"
-	"github.com/pullonce/pullonce/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // maxEngineName limits the bytes of a User-Agent that are recorded.

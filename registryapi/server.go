@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/pullonce/pullonce/access"
+	"github.com/pullonce/pullonce/internal/hosted/access"
 )
 
 // NewServer returns an HTTP/1.1 server for handler with the timeouts and limits in cfg. The server closes connections

@@ -22,7 +22,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // DefaultPartitions is a number of partitions for farms of one to a thousand nodes. It must never change during a

@@ -10,8 +10,8 @@ import (
 	"github.com/buraksezer/consistent"
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/ring"
 )
 

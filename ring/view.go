@@ -8,8 +8,8 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // maxTables limits the cached tables of a View: those of zones, and those without lost members. A table has 64 KiB at

@@ -10,10 +10,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // A blobSwarm is this node's part in the swarm of one blob: it fetches the blob, serves it to other nodes, or both.

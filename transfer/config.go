@@ -7,11 +7,11 @@ import (
 	"io"
 	"time"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // Config holds the settings of an Engine.

@@ -3,7 +3,7 @@ package transfer
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 )
 
 // A credit holds bytes that an exchange has taken from a bandwidth limit and has not yet used for a piece. An exchange waits

@@ -3,9 +3,9 @@ package transfer
 import (
 	"time"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/recent"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 const (

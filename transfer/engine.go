@@ -12,10 +12,10 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/pullonce/pullonce/internal/lru"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // An Engine moves blobs to and from one node.

@@ -7,9 +7,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/piece"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // selfHandle is this node's own handle in every swarm.

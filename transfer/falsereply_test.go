@@ -9,10 +9,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // A listOwner sends each registering node a list several times, and then nothing.

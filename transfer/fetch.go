@@ -10,12 +10,12 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/ring"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // fetch gets the whole blob and blocks until every piece is here and checked. When the blob is not found or access is refused,

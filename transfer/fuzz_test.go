@@ -10,14 +10,14 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/sleep"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/piece"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // marshal encodes a message for a fuzz test's seeds.

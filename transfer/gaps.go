@@ -1,7 +1,7 @@
 package transfer
 
 import (
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // setElsewhere notes pieces that live nodes have, so that they are not read from the upstream before the nodes had time to

@@ -8,10 +8,10 @@ import (
 	"math"
 	"sync"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // A Handle lets one client read a blob while it is being fetched, or after that. Only Close may be called by another goroutine.

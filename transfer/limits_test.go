@@ -8,8 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A gapWriter drops all bytes and measures the longest time without a write.

@@ -6,9 +6,9 @@ import (
 	"io"
 	"time"
 
-	"github.com/pullonce/pullonce/piece"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // A node that cannot store a blob keeps a window of its pieces in memory. The window follows the clients of this node and its

@@ -13,12 +13,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/pullonce/pullonce/internal/peerid"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // A neighbour is another node in the swarm. The exchange's lock guards all fields but conn, and node.ID, which never changes.

@@ -7,9 +7,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/admin/pulls"
 	"github.com/pullonce/pullonce/internal/lru"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/pulls"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (

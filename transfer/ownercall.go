@@ -8,15 +8,15 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/internal/peerid"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/sleep"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/piece"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // An ownerCall is this node's registration with another node, which leads the swarm of the blob.

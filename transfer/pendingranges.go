@@ -4,9 +4,9 @@ import (
 	"context"
 	"sync"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // pendingRanges are the parts of blobs that are being read from the upstream for clients that read a range. An upstreamReader does

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 var proxyRepo = oci.Repository{Upstream: "registry.example", Path: "mallory/proxy"}

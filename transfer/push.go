@@ -7,13 +7,13 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/internal/bulk"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/sleep"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // pushPieces starts to push pieces that no other node has yet, each to one registered node, and cancels pushes that take

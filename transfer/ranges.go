@@ -14,16 +14,16 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/internal/bulk"
-	"github.com/pullonce/pullonce/internal/peerid"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/ring"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 const (

@@ -8,8 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // noNode says that clients of this node want a blob.

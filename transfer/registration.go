@@ -11,12 +11,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/pullonce/pullonce/internal/peerid"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 const (

@@ -7,11 +7,11 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/internal/bulk"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // request starts to fetch a piece from a neighbour. It does not block: a goroutine checks and stores the piece. Failures go to

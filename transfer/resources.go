@@ -12,11 +12,11 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
-	"github.com/pullonce/pullonce/blobstore"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/lru"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // resources are the limits and services that all swarms of this node share.

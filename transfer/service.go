@@ -10,12 +10,12 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/pullonce/pullonce/internal/bulk"
-	"github.com/pullonce/pullonce/internal/peerid"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // RegisterService adds the engine's calls to the gRPC server of the peer listener, which must have the options of

@@ -7,9 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // leavePart stores pieces of a blob with the piece list of an earlier owner.

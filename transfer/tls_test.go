@@ -11,11 +11,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/pullonce/pullonce/internal/certs"
-	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/test/certs"
 )
 
 // secure gives every node of the farm a certificate.

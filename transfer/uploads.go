@@ -9,10 +9,10 @@ import (
 
 	"google.golang.org/grpc/mem"
 
-	"github.com/pullonce/pullonce/internal/bulk"
-	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // sendPiece answers a neighbour's request for a piece. The status of the reply says whether it has the piece, this node is

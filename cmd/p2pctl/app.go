@@ -11,7 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
 // Exit codes.

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
 const (

@@ -13,8 +13,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/loopback"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/loopback"
 )
 
 // TestFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets a loopback address of its

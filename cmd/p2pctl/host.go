@@ -12,13 +12,13 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/doctor"
-	"github.com/pullonce/pullonce/setup"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/doctor"
+	"github.com/pullonce/pullonce/internal/engine"
 )
 
 func engineNames() (names []string) {
-	for _, e := range setup.Engines() {
+	for _, e := range engine.Engines() {
 		names = append(names, e.Name)
 	}
 	return names
@@ -38,14 +38,14 @@ containerd is restarted if its config_path was empty; containers keep running. C
 does not report its mirrors, so only its files are checked.`,
 		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			e := setup.Engines()[slices.Index(engineNames(), args[0])]
+			e := engine.Engines()[slices.Index(engineNames(), args[0])]
 			if e.Wait = wait; reload != "" {
 				e.Reload = reload
 			}
 			err := a.setUp(ctx, e, undo, dryRun)
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
-			} else if errors.Is(err, setup.ErrInactive) {
+			} else if errors.Is(err, engine.ErrInactive) {
 				return fmt.Errorf("%s: %w; see the engine's log, and docs/troubleshooting.md", e.Name, err)
 			}
 			return err
@@ -68,7 +68,7 @@ type setupResult struct {
 
 // setUp prints the changes that add the mirror to an engine, or remove it with undo. Without dryRun it then makes them. It fails
 // when the node does not answer, and with the errors of package setup.
-func (a *app) setUp(ctx context.Context, e setup.Engine, undo, dryRun bool) error {
+func (a *app) setUp(ctx context.Context, e engine.Engine, undo, dryRun bool) error {
 	plan, apply, done := e.PlanUndo, e.Undo, e.Name+" has its original configuration.\n"
 	if !undo {
 		n, err := a.client.Node(ctx, a.timeout)
@@ -79,8 +79,8 @@ func (a *app) setUp(ctx context.Context, e setup.Engine, undo, dryRun bool) erro
 		if err != nil {
 			return err
 		}
-		plan = func() ([]setup.Change, error) { return e.Plan(m) }
-		apply = func(ctx context.Context, changes []setup.Change) error { return e.Apply(ctx, m, changes) }
+		plan = func() ([]engine.Change, error) { return e.Plan(m) }
+		apply = func(ctx context.Context, changes []engine.Change) error { return e.Apply(ctx, m, changes) }
 		done = e.Name + " uses the mirror at " + m.Address + ".\n"
 	}
 	changes, err := plan()
@@ -137,7 +137,7 @@ warnings only.`,
 
 // selectEngines returns the named engines, and fails for an unknown name. Without names it returns the installed ones. containerd
 // does not count beside Docker, which installs it as a part of itself.
-func selectEngines(names []string) ([]setup.Engine, error) {
+func selectEngines(names []string) ([]engine.Engine, error) {
 	for _, name := range names {
 		if !slices.Contains(engineNames(), name) {
 			return nil, usageError("unknown engine %q: want %s", name, strings.Join(engineNames(), ", "))
@@ -150,11 +150,11 @@ func selectEngines(names []string) ([]setup.Engine, error) {
 			}
 		}
 	}
-	return slices.DeleteFunc(setup.Engines(), func(e setup.Engine) bool { return !slices.Contains(names, e.Name) }), nil
+	return slices.DeleteFunc(engine.Engines(), func(e engine.Engine) bool { return !slices.Contains(names, e.Name) }), nil
 }
 
 // examine runs all checks of doctor. It fails when the node does not answer.
-func (a *app) examine(ctx context.Context, engines []setup.Engine, image string) ([]doctor.Result, error) {
+func (a *app) examine(ctx context.Context, engines []engine.Engine, image string) ([]doctor.Result, error) {
 	defer a.progress("checking", nil)()
 	n, err := a.client.Node(ctx, a.timeout)
 	if err != nil {

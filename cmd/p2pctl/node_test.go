@@ -15,9 +15,9 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/trust/pki"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust/pki"
 )
 
 // startNode implements the script command "node DIR SOCKET", which serves the admin API on a unix socket until the script

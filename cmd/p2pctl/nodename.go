@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
 // idSuffix matches the random digits that follow the host name in a node's ID.

@@ -12,7 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
 // writeJSON writes v as indented JSON.

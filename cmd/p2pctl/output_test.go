@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/member"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func TestWarningsAreRedOnlyInColour(t *testing.T) {

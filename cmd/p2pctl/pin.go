@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/imageapi"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
 // defaultUntil is how long pins and warm images last.

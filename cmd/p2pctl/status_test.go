@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/imageapi"
-	"github.com/pullonce/pullonce/pulls"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
 func TestTrustModeNoneIsRed(t *testing.T) {

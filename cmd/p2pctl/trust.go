@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/trust/pki"
+	"github.com/pullonce/pullonce/internal/farm/trust/pki"
 )
 
 func newTrust(a *app) *cobra.Command {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/config"
+	"github.com/pullonce/pullonce/internal/config"
 )
 
 // newCheck returns the hidden command "p2pd check", which p2pctl config check runs. It checks the configuration without starting

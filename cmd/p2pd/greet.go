@@ -10,8 +10,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
-	"github.com/pullonce/pullonce/oci"
 )
 
 // greet prints how to use the registry with Docker. It prints nothing when systemd started the program: nobody reads it there.

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/node"
 )
 

@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/config"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/node"
 )
 

@@ -17,8 +17,8 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/config"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/version"
 	"github.com/pullonce/pullonce/node"
 )

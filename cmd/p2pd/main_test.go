@@ -16,8 +16,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/pullonce/pullonce/internal/loopback"
 	"github.com/pullonce/pullonce/internal/version"
+	"github.com/pullonce/pullonce/test/loopback"
 )
 
 func TestMain(m *testing.M) {

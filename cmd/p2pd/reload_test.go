@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 // private is a stand-in with images that only ann may read, and shows the password that she has now.

@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/hub"
+	"github.com/pullonce/pullonce/test/hub"
 )
 
 // A process is a p2pd that was started as a person does.

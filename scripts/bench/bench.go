@@ -12,10 +12,10 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/process"
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 const (

@@ -14,7 +14,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/pullonce/pullonce/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
 )
 
 // A voter is a child process that runs this program with voterCommand.

@@ -18,9 +18,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/pullonce/pullonce/catalog"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // voterCommand runs this program as a node that has only a catalog. It reads its configuration and then orders from its

@@ -10,9 +10,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/hub/realregistry"
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/hub/realregistry"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 // quiet waits until the processes are nearly idle, and returns their total CPU time since their start.

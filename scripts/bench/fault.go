@@ -13,7 +13,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
 const (

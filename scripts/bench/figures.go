@@ -5,7 +5,7 @@ package main
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // figures returns all measurements in the order of docs/performance.md.

@@ -7,8 +7,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 const (

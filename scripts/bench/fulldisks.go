@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 const fullDiskHosts = 3

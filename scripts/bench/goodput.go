@@ -10,7 +10,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 const (

@@ -13,8 +13,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // memoryGoal is the limit for a node in MiB.

@@ -16,8 +16,8 @@ import (
 	ocispec "github.com/opencontainers/image-spec/specs-go"
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 
-	"github.com/pullonce/pullonce/internal/hub/realregistry"
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/hub/realregistry"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 const (

@@ -13,10 +13,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/imageapi"
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // warmHosts warms all hosts with an image, and waits for them as p2pctl warm --wait 100% does.

@@ -21,14 +21,14 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
-	"github.com/pullonce/pullonce/blobstore"
-	"github.com/pullonce/pullonce/internal/certs"
-	"github.com/pullonce/pullonce/member"
-	"github.com/pullonce/pullonce/oci"
-	"github.com/pullonce/pullonce/peers"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/ring"
-	"github.com/pullonce/pullonce/tracker"
+	"github.com/pullonce/pullonce/test/certs"
 	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // safeCommand runs this program as a node that has only the transfer over TLS, and an HTTPS file server for comparisons. It

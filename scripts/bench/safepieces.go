@@ -10,9 +10,9 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
-	"github.com/pullonce/pullonce/internal/bulk"
-	"github.com/pullonce/pullonce/piece"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // pieces requests all pieces of the blob from the holder over the nodes' connection, and discards them.

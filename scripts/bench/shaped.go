@@ -11,10 +11,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 const (

@@ -10,8 +10,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 const (

@@ -12,8 +12,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/certs"
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/certs"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 // A safeProcess is a child process that runs this program with safeCommand.

@@ -9,7 +9,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // cacheConfig lets the nodes' cache use most of the disk.

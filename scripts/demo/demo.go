@@ -13,9 +13,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // run makes an image where one is needed, and shows it on a farm. Errors of the pulls and pushes go to finish. It returns all

@@ -16,7 +16,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // program builds p2pd once for all tests, and returns its path.

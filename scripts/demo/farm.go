@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // A farm is the demo's nodes.

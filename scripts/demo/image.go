@@ -14,7 +14,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 const (

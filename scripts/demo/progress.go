@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // Libraries that draw several bars have more code than this whole program. So the bars are drawn here.

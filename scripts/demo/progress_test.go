@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 func TestLinesFitTheTerminal(t *testing.T) {

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/pullonce/pullonce/internal/procfarm"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 // A pushReport is the result of -push, besides that of the first pull.

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 const (
@@ -68,7 +68,7 @@ func TestAFarmOfContainersPullsOnce(t *testing.T) {
 func dockerCompose(t *testing.T, ctx context.Context, host *netfarm.Host, docker *netfarm.Docker) func(...string) (string, error) {
 	t.Helper()
 	dir := filepath.Join(host.Dir(), "build")
-	build := exec.CommandContext(ctx, "go", "build", "-o", dir+"/", "./cmd/p2pd", "./internal/hub/cmd/hubd", "./test/compose/checker")
+	build := exec.CommandContext(ctx, "go", "build", "-o", dir+"/", "./cmd/p2pd", "./test/hub/cmd/hubd", "./test/compose/checker")
 	build.Dir, build.Env = root, append(os.Environ(), "CGO_ENABLED=0")
 	dockerfile, err := os.ReadFile("Dockerfile")
 	if err == nil {

@@ -19,8 +19,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/netfarm"
-	"github.com/pullonce/pullonce/internal/process"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 const (

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 // checkCrossedOnce fails the test unless the registry has sent each blob and each manifest of the images once, and no other

@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/imageapi"
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/process"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 const (

@@ -9,10 +9,10 @@ import (
 
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 
-	"github.com/pullonce/pullonce/adminapi"
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // maxUpstreamRatio limits the bytes on the stand-in's sockets, with headers and TLS, divided by the size of the image.

@@ -19,9 +19,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/netfarm"
-	"github.com/pullonce/pullonce/internal/process"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 const (

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/netfarm"
-	"github.com/pullonce/pullonce/internal/process"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 // The configuration with which engines find the farm's own registry under farm.internal. dockerd cannot be configured like this.

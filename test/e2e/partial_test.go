@@ -8,8 +8,8 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // The second version of an image costs podman, and the upstream, only the files that changed.

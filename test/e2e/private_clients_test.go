@@ -16,7 +16,7 @@ import (
 	"oras.land/oras-go/v2/registry/remote"
 	"oras.land/oras-go/v2/registry/remote/auth"
 
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // How clients use a login at a mirror, as observed here and in their sources. N is 127.0.0.1:5000. The realm is the token service

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // How dockerd 20.10 logs in at a mirror, as observed here and in its source:

@@ -12,7 +12,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // The address of a node whose recorder has port 5000.

@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/netfarm"
-	"github.com/pullonce/pullonce/internal/process"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 // Clients that fetch a token for each pull are refused at once, because the new token lacks the permission. For clients that

@@ -4,8 +4,8 @@ import (
 	"context"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // alice pulls a private image with each client on two hosts, and the image crosses the upstream link once. bob and anonymous

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/netfarm"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 // alice and the farm's own user may read private images. bob may not. nobody stands for no login.

@@ -11,9 +11,9 @@ import (
 
 	"golang.org/x/crypto/bcrypt"
 
-	"github.com/pullonce/pullonce/internal/images"
-	"github.com/pullonce/pullonce/internal/netfarm"
-	"github.com/pullonce/pullonce/internal/process"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 // A host without a node pulls from a node's registry over TLS, and pushes to it as a user. It trusts the CA that p2pctl prints.

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // applyFaults applies the faults that are due after the owner has stored another piece.

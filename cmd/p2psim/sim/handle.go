@@ -3,7 +3,7 @@ package sim
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 // deliver hands a message to its receiver, which updates its knowledge of the sender, answers, and sends what its

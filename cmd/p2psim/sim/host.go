@@ -5,8 +5,8 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/pullonce/pullonce/piece"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 const never = time.Duration(1<<63 - 1)

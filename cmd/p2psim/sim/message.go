@@ -3,8 +3,8 @@ package sim
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/piece"
-	"github.com/pullonce/pullonce/swarm"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
 type messageKind uint8

@@ -12,8 +12,8 @@ import (
 	"oras.land/oras-go/v2/content"
 	"oras.land/oras-go/v2/registry/remote"
 
-	"github.com/pullonce/pullonce/internal/hub"
-	"github.com/pullonce/pullonce/internal/images"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
 )
 
 // pull downloads the whole image through the node at address, and returns the size of its blobs. It fails when a digest is

@@ -1,0 +1,163 @@
+package adminapi
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// A warningKind is a kind of warning with the first step of its section in docs/runbook.md.
+type warningKind struct{ name, advice string }
+
+// warningKinds has all kinds, the most urgent first. A cause comes before its effects.
+var warningKinds = [...]warningKind{
+	{WarnNetwork, "check this host's own network first, then the other hosts"},
+	{WarnUnreachable, "check the host's network, and `systemctl status p2pd` there"},
+	{WarnAlarm, "read `journalctl -u p2pd` on that host"},
+	{WarnCatalog, "run `p2pctl catalog`"},
+	{WarnCopies, "switch no host off until the replicas are complete"},
+	{WarnUpstream, "check the internet link, the proxy and the upstream's status page"},
+	{WarnClock, "run `timedatectl` on that host"},
+	{WarnDisk, "free disk space on that host, or lower cache.min_free"},
+	{WarnQuota, "give the farm a credential for the upstream, or wait"},
+	{WarnEngine, "run `p2pctl doctor` on that host"},
+	{WarnTrust, "see `p2pctl node ls`"},
+	{WarnRing, "if it lasts for minutes, check that gossip.listen is open for UDP and TCP"},
+}
+
+// WarningKinds returns all kinds of warnings, the most urgent first.
+func WarningKinds() []string {
+	names := make([]string, len(warningKinds))
+	for i, k := range warningKinds {
+		names[i] = k.name
+	}
+	return names
+}
+
+// String returns the text of the warning, with the member that it is about.
+func (w Warning) String() string {
+	switch {
+	case w.Member == "":
+		return w.Text
+	case w.Kind == WarnUnreachable:
+		return w.Member + " " + w.Text
+	}
+	return fmt.Sprintf("%s: %s: %s", w.Member, w.Kind, w.Text)
+}
+
+// OwnWarnings returns the warnings that follow from the status of one node alone, without advice.
+func OwnWarnings(n NodeStatus) []Warning {
+	s := FarmStatus{AskedAt: time.Now(), Self: n.ID, Members: []MemberStatus{{Member: member.Member{ID: n.ID}, Node: &n}}}
+	s.assess()
+	return s.Warnings
+}
+
+// checkHost adds notices about a disk that is too full for the cache, a nearly used quota, and an engine that does not use its node.
+// Pulls still work, so they do not mark the farm as degraded.
+func (s *FarmStatus) checkHost(n *NodeStatus) {
+	if d := n.Store; d.DiskBytes > 0 && d.FreeBytes >= 0 && d.FreeBytes < d.MinFreeBytes && (d.MaxBytes == 0 || d.BudgetBytes < d.MaxBytes) {
+		s.notify(WarnDisk, n.ID, fmt.Sprintf("cache reduced to %s: %d%% of the disk is free, cache.min_free is %.0f%%",
+			strings.Replace(humanize.IBytes(uint64(max(d.BudgetBytes, 0))), ".0 ", " ", 1),
+			100*d.FreeBytes/d.DiskBytes, 100*float64(d.MinFreeBytes)/float64(d.DiskBytes)))
+	}
+	for _, name := range slices.Sorted(maps.Keys(n.Upstream.Upstreams)) {
+		if u := n.Upstream.Upstreams[name]; u.RateRemaining >= 0 && u.RateRemaining*10 < u.RateLimit {
+			s.notify(WarnQuota, n.ID, fmt.Sprintf("%s allowed only %d more of %d pulls in its last answer", name, u.RateRemaining, u.RateLimit))
+			break
+		}
+	}
+	if since := n.silentSince(); !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour {
+		s.notify(WarnEngine, n.ID, "its engine has sent no request for a day, so its mirror is probably not configured")
+	}
+}
+
+// silentSince returns since when the node has had no request from an engine. It is zero for a release that does not report it.
+func (n *NodeStatus) silentSince() time.Time { return cmp.Or(n.LastEngineRequest, n.Savings.Since) }
+
+// checkNetwork adds a warning when this node misses other members and reaches none. Gossip forgets lost members after some time;
+// a catalog without a quorum still shows that there were some. A refused connection proves that the network works.
+func (s *FarmStatus) checkNetwork() {
+	missing := s.Catalog != nil && s.Catalog.States[CatalogNoQuorum] > 0
+	for _, m := range s.Members {
+		if m.ID != s.Self && (m.Answered || m.Error == syscall.ECONNREFUSED.Error()) {
+			return
+		}
+		missing = missing || !m.Answered && m.State != member.Left
+	}
+	if missing {
+		s.warn(WarnNetwork, "", "this host reaches no other member")
+	}
+}
+
+// explain gives each warning its advice and its start, sorts the warnings by urgency, and sets the summary.
+func (s *FarmStatus) explain() {
+	kinds := WarningKinds()
+	for i := range s.Warnings {
+		w := &s.Warnings[i]
+		w.Advice, w.Since = warningKinds[slices.Index(kinds, w.Kind)].advice, s.startOf(*w)
+	}
+	rank := func(w Warning) int {
+		if w.Degrades {
+			return slices.Index(kinds, w.Kind)
+		}
+		return len(kinds) + slices.Index(kinds, w.Kind)
+	}
+	slices.SortStableFunc(s.Warnings, func(a, b Warning) int { return rank(a) - rank(b) })
+	s.Summary = s.summary()
+}
+
+// startOf returns when the problem of a warning began, or zero. For the whole farm, that is the earliest time of all members.
+func (s *FarmStatus) startOf(w Warning) (first time.Time) {
+	members := s.Members
+	if i, ok := slices.BinarySearchFunc(members, w.Member, func(m MemberStatus, id string) int { return strings.Compare(m.ID, id) }); ok {
+		members = members[i : i+1]
+	}
+	for _, m := range members {
+		var since time.Time
+		switch {
+		case w.Kind == WarnUnreachable, w.Kind == WarnNetwork:
+			since = m.GoneSince
+		case m.Node == nil:
+		case w.Kind == WarnEngine:
+			since = m.Node.silentSince()
+		default:
+			since = m.Node.WarningsSince[w.Kind]
+		}
+		if !since.IsZero() && (first.IsZero() || since.Before(first)) {
+			first = since
+		}
+	}
+	return first
+}
+
+// summary returns one sentence about the first warning, or else about a node that is still joining, or that all is well.
+func (s *FarmStatus) summary() string {
+	if len(s.Warnings) == 0 {
+		for n := range s.answers() {
+			if n.State == string(member.Joining) || n.Catalog != nil && n.Catalog.searching() {
+				return fmt.Sprintf("Node %s is still joining the farm; if that lasts, read `journalctl -u p2pd` on its host.", n.ID)
+			}
+		}
+		return "All is well."
+	}
+	w, opening, more := s.Warnings[0], "The farm works, but", ""
+	if s.Degraded {
+		opening = "The farm needs attention:"
+	}
+	problem := w.String()
+	if w.Member != "" && w.Kind != WarnUnreachable {
+		problem = "on " + w.Member + ", " + w.Text
+	}
+	if len(s.Warnings) > 1 {
+		more = fmt.Sprintf(" (first of %d warnings)", len(s.Warnings))
+	}
+	return fmt.Sprintf("%s %s; %s%s.", opening, problem, w.Advice, more)
+}

@@ -1,0 +1,197 @@
+package adminapi
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// Warning describes a problem that the operator should look at.
+type Warning struct {
+	Kind     string    `json:"kind"`   // one of the Warn constants, and a heading of docs/runbook.md
+	Member   string    `json:"member"` // id of the member; "" when the warning concerns the whole farm
+	Text     string    `json:"text"`
+	Since    time.Time `json:"since,omitzero"` // when the problem began; zero when nobody knows
+	Advice   string    `json:"advice"`         // what to do first
+	Degrades bool      `json:"degrades"`       // false for a mere notice
+}
+
+// The kinds of warnings.
+const (
+	WarnUnreachable = "unreachable" // a member did not answer
+	WarnAlarm       = "alarm"       // a member reports a problem
+	WarnRing        = "ring"        // members use different rings
+	WarnUpstream    = "upstream"    // members cannot reach an upstream
+	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem
+	WarnCopies      = "copies"      // hosted blobs have too few replicas
+	WarnTrust       = "trust"       // certificates or revocations are out of date, or members do not authenticate each other
+	WarnClock       = "clock"       // the clock of a member is wrong
+	WarnNetwork     = "network"     // this node reaches no other member
+	WarnDisk        = "disk"        // a member's cache is reduced, because its disk is too full
+	WarnQuota       = "quota"       // an upstream allows only few more pulls
+	WarnEngine      = "engine"      // a member's engine does not use it
+)
+
+// assess fills in the totals, the summaries, the warnings and Degraded from the answers in s.Members.
+func (s *FarmStatus) assess() {
+	s.Totals = s.totals()
+	s.Ring = s.commonRing()
+	s.Hosted = s.hosted()
+	s.Catalog = s.catalog()
+	s.Trust = s.trust()
+	for _, m := range s.Members {
+		s.checkMember(m)
+	}
+	s.checkCatalog()
+	s.checkCopies()
+	s.checkUpstreams()
+	s.checkTrust()
+	s.checkClocks()
+}
+
+// warn adds a warning that marks the farm as degraded. memberID is "" when it concerns the whole farm.
+func (s *FarmStatus) warn(kind, memberID, text string) {
+	s.notify(kind, memberID, text)
+	s.Warnings[len(s.Warnings)-1].Degrades, s.Degraded = true, true
+}
+
+// notify adds a warning that does not mark the farm as degraded.
+func (s *FarmStatus) notify(kind, memberID, text string) {
+	s.Warnings = append(s.Warnings, Warning{Kind: kind, Member: memberID, Text: truncate(text)})
+}
+
+// checkMember adds warnings to s, and marks the farm as degraded, when the member did not answer, reports alarms or ring
+// disagreements, or uses another ring than most members. A member that has left the farm gives no warning.
+func (s *FarmStatus) checkMember(m MemberStatus) {
+	if m.Node == nil {
+		if m.State != member.Left {
+			s.warn(WarnUnreachable, m.ID, m.unreachableText())
+		}
+		return
+	}
+	s.checkHost(m.Node)
+	if alarm := m.Node.Store.Alarm; alarm != "" {
+		s.warn(WarnAlarm, m.ID, alarm)
+	}
+	for _, alarm := range m.Node.Alarms {
+		if alarm != m.Node.Store.Alarm {
+			s.warn(WarnAlarm, m.ID, alarm)
+		}
+	}
+	if hash := m.Node.Ring.Hash; s.Ring.Differs(hash) {
+		s.warn(WarnRing, m.ID, fmt.Sprintf("its ring is %s, but most members have %s; this is normal for some seconds after the farm has changed", hash, s.Ring.Hash))
+	}
+	for _, text := range m.Node.RingDisagreements {
+		s.warn(WarnRing, m.ID, text)
+	}
+}
+
+// unreachableText returns the text of the warning for a member that gave no answer: that it is gone, or why it does not
+// answer, with its address if that is known.
+func (m MemberStatus) unreachableText() string {
+	switch {
+	case m.State == member.Gone && m.PeerAddr == "":
+		return "is gone"
+	case m.State == member.Gone:
+		return fmt.Sprintf("is gone (%s)", m.PeerAddr)
+	case m.PeerAddr == "":
+		return "does not answer: " + m.Error
+	}
+	return fmt.Sprintf("does not answer: %s: %s", m.PeerAddr, m.Error)
+}
+
+// FarmRing compares the rings of the members.
+type FarmRing struct {
+	Hash  string `json:"hash"`  // the ring that most members use
+	Agree bool   `json:"agree"` // all members that answered use it
+}
+
+// Differs reports whether hash belongs to another ring than the one that most members use. A member that has no ring
+// yet has the hash "", which does not differ.
+func (r FarmRing) Differs(hash string) bool { return hash != "" && hash != r.Hash }
+
+// commonRing returns the hash of the ring that most members use, and whether all members use the same one. If several
+// rings are equally common, it prefers the ring of the node that collected the status, and then the lowest hash. The
+// hash is "" when no member reports a ring.
+func (s *FarmStatus) commonRing() FarmRing {
+	count := map[string]int{}
+	own := ""
+	for n := range s.answers() {
+		if n.Ring.Hash == "" {
+			continue
+		}
+		count[n.Ring.Hash]++
+		if n.ID == s.Self {
+			own = n.Ring.Hash
+		}
+	}
+	r := FarmRing{Hash: own, Agree: len(count) < 2}
+	for _, hash := range slices.Sorted(maps.Keys(count)) {
+		if count[hash] > count[r.Hash] {
+			r.Hash = hash
+		}
+	}
+	return r
+}
+
+// checkUpstreams adds a warning to s for each upstream that some members cannot reach. It marks the farm as degraded
+// only when no member reaches the upstream: otherwise the others get its blobs from a member that does. If a trusted node fails,
+// only trusted nodes count: they resolve the tags, and an ordinary member may lie.
+func (s *FarmStatus) checkUpstreams() {
+	type members struct {
+		all, failed                               int
+		connected, trustedConnected, trustedFails bool
+	}
+	upstreams, trusted := map[string]members{}, s.trustedBySelf()
+	for n := range s.answers() {
+		isTrusted := len(trusted) == 0 || slices.Contains(trusted, n.ID)
+		for name, link := range n.Upstream.Upstreams {
+			m := upstreams[name]
+			m.all++
+			switch {
+			case link.OpenBreaker:
+				m.failed++
+				m.trustedFails = m.trustedFails || isTrusted
+			case link.Requests > 0: // without a request the node cannot know
+				m.connected, m.trustedConnected = true, m.trustedConnected || isTrusted
+			}
+			upstreams[name] = m
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
+		m := upstreams[name]
+		if m.failed == 0 {
+			continue
+		}
+		add := s.notify
+		if !m.connected || m.trustedFails && !m.trustedConnected {
+			add = s.warn
+		}
+		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, m.failed, m.all))
+	}
+}
+
+// checkCopies adds a warning to s when hosted blobs have too few replicas, and when members have different values for
+// hosted.copies or hosted.prefix. Each warning marks the farm as degraded.
+func (s *FarmStatus) checkCopies() {
+	copies, prefixes := map[int]bool{}, map[string]bool{}
+	for n := range s.answers() {
+		if n.Hosted != nil {
+			copies[n.Hosted.Copies] = true
+			prefixes[n.Hosted.Prefix] = true
+		}
+	}
+	if len(copies) > 1 {
+		s.warn(WarnCopies, "", fmt.Sprintf("hosted.copies is not the same on all members: %v", slices.Sorted(maps.Keys(copies))))
+	}
+	if len(prefixes) > 1 {
+		s.warn(WarnCopies, "", fmt.Sprintf("hosted.prefix is not the same on all members: %q", slices.Sorted(maps.Keys(prefixes))))
+	}
+	if h := s.Hosted; h != nil && h.BelowCopies > 0 {
+		s.warn(WarnCopies, "", fmt.Sprintf("hosted blobs with fewer than %d copies: %d; being copied again: %d",
+			h.Copies, h.BelowCopies, h.Repairing))
+	}
+}

@@ -1,0 +1,41 @@
+package adminapi_test
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// refusesImages is a Backend whose commands for images fail.
+type refusesImages struct{ adminapi.Backend }
+
+func (refusesImages) RunImageCommand(context.Context, imageapi.Command, imageapi.Request) (imageapi.Result, error) {
+	return imageapi.Result{}, imageapi.ErrRefused
+}
+
+func TestAuditLogHasChangesWithTheirImagesAndNoSecrets(t *testing.T) {
+	cfg := adminapi.Default()
+	cfg.UnixSocket, cfg.Audit = true, &adminapi.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
+	h := adminapi.New(cfg, refusesImages{newTrustFarm()}, nil, slog.New(slog.DiscardHandler))
+	get(h, "/v1/trust/tokens?ttl=1m", post)
+	get(h, "/v1/trust/tokens/revoke?id="+secret, post)
+	for _, command := range []string{"list", "pin"} {
+		get(h, "/v1/images/"+command, func(r *http.Request) {
+			r.Method, r.Body = http.MethodPost, io.NopCloser(strings.NewReader(`{"images":["app:1"]}`))
+		})
+	}
+	raw, err := os.ReadFile(cfg.Audit.Path)
+	if lines := strings.Split(string(raw), "\n"); len(lines) != 3 ||
+		!strings.HasSuffix(lines[0], `"client":"unix socket","path":"/v1/trust/tokens","query":"ttl=1m"}`) ||
+		!strings.HasSuffix(lines[1], `"path":"/v1/images/pin","request":{"images":["app:1"]},"error":"refused"}`) {
+		t.Errorf("audit log = %s, %v; want the new token and the refused pin", raw, err)
+	}
+}

@@ -1,0 +1,49 @@
+package adminapi
+
+import (
+	"encoding/json"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// SchemaVersion is the version of the JSON documents. It increases when a field is removed or changes its meaning, but
+// not when a field is added.
+const SchemaVersion = 1
+
+// Document is the part that all JSON documents under /v1 share. The Handler fills it in.
+type Document struct {
+	SchemaVersion int `json:"schema_version"`
+}
+
+// header implements document.
+func (d *Document) header() *Document { return d }
+
+// document is implemented by pointers to structs that embed Document.
+type document interface{ header() *Document }
+
+// List is a slice that JSON encodes as [] instead of null when it is nil.
+type List[T any] []T
+
+// MarshalJSON implements json.Marshaler.
+func (l List[T]) MarshalJSON() ([]byte, error) {
+	if l == nil {
+		return []byte("[]"), nil
+	}
+	return json.Marshal([]T(l))
+}
+
+// MemberList lists the members that a node knows, without their status.
+type MemberList struct {
+	Document
+	Farm    string              `json:"farm"`
+	Self    string              `json:"self"`    // id of the node that was asked
+	Members List[member.Member] `json:"members"` // ordered by id
+}
+
+// Version describes the release of a program.
+type Version struct {
+	Document
+	Version  string `json:"version"`
+	Protocol int    `json:"protocol"` // version of the protocol between peers
+	Go       string `json:"go"`       // version of the Go toolchain
+}

@@ -1,0 +1,28 @@
+package adminapi_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+)
+
+// A member can cause such an outage, and hosts then get old digests of tags.
+func TestAMemberCannotHideThatNoOtherNodeReachesAnUpstream(t *testing.T) {
+	with := func(link adminapi.UpstreamLink) adminapi.NodeStatus {
+		return adminapi.NodeStatus{
+			Trust:    adminapi.NodeTrust{Trusted: []string{"a"}},
+			Upstream: adminapi.Upstream{Upstreams: map[string]adminapi.UpstreamLink{"docker.io": link}},
+		}
+	}
+	down := adminapi.UpstreamLink{OpenBreaker: true, Requests: 9}
+	for _, report := range []adminapi.UpstreamLink{down, {Requests: 1}} {
+		s, err := adminapi.QueryFarm(t.Context(), newFarm(testMember{id: "a", node: with(down)}, testMember{id: "liar", node: with(report)}), time.Minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !s.Degraded {
+			t.Errorf("with a report of %+v: %q; want a degraded farm", report, s.Summary)
+		}
+	}
+}

@@ -1,0 +1,132 @@
+package adminapi
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode/utf8"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+const (
+	maxQueries    = 64  // members that are asked at the same time
+	maxErrorBytes = 300 // longest error text in a document
+)
+
+// QueryFarm asks all members of the farm for their status and returns the answers with totals and warnings. It returns
+// after timeout at the latest. A member that has not answered by then is listed with an error. Members that have left
+// or are gone are listed, but not asked. Pins of private images are hidden. QueryFarm fails only when ctx ends.
+func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*FarmStatus, error) {
+	self := farm.NodeStatus()
+	s := &FarmStatus{
+		Farm: self.Farm, AskedAt: time.Now().UTC(), Self: self.ID,
+		Members: queryMembers(ctx, farm, self, timeout),
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	s.assess()
+	s.checkNetwork()
+	s.explain()
+	s.Savings = farm.FarmSavings(s)
+	s.Pins, s.HiddenPins = farm.Pins(ctx, false)
+	return s, nil
+}
+
+// sortedMembers returns all members ordered by id.
+func sortedMembers(farm Farm) []member.Member {
+	return slices.SortedFunc(slices.Values(farm.Members()), func(a, b member.Member) int { return strings.Compare(a.ID, b.ID) })
+}
+
+// queryMembers asks the other members for their status, at most maxQueries at the same time. It returns one entry for
+// each member, ordered by ID. The entry of this node has the status self. A member that has left or is gone is not asked; its
+// entry has an error, and so has that of a member that does not answer. queryMembers returns when all have answered, or
+// after timeout.
+//
+// A member that hangs must not keep others from being asked. Therefore a query gives its slot to the next one after
+// some time, and then continues without a slot. This time is so short that the last member is asked before half of the
+// timeout is over, even if all members hang.
+func queryMembers(ctx context.Context, farm Farm, self NodeStatus, timeout time.Duration) []MemberStatus {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	members := sortedMembers(farm)
+	answers := make([]MemberStatus, len(members))
+	slots := make(chan struct{}, maxQueries)
+	slotTime := timeout * maxQueries / time.Duration(2*max(len(members), maxQueries))
+	var queries sync.WaitGroup
+	defer queries.Wait()
+	for i, m := range members {
+		answer := &answers[i]
+		answer.Member, answer.LastSeen = m, m.GoneSince
+		switch {
+		case m.ID == self.ID:
+			answer.set(self)
+			continue
+		case m.State == member.Left:
+			answer.Error = "left the farm"
+			continue
+		case m.State == member.Gone:
+			answer.Error = "is gone"
+			continue
+		}
+		select {
+		case slots <- struct{}{}:
+		case <-ctx.Done():
+			answer.Error = timeoutError(timeout)
+			continue
+		}
+		queries.Go(func() {
+			release := sync.OnceFunc(func() { <-slots })
+			defer release()
+			defer time.AfterFunc(slotTime, release).Stop()
+			answer.query(ctx, farm, timeout)
+		})
+	}
+	return answers
+}
+
+// query asks the member for its status and stores the answer in m. Without an answer, or when a node with another ID answers,
+// it stores the reason in m.Error. It blocks until the member answers or ctx ends. timeout is only used for the text of the
+// error.
+func (m *MemberStatus) query(ctx context.Context, farm Farm, timeout time.Duration) {
+	start := time.Now()
+	node, err := farm.StatusOf(ctx, m.ID)
+	m.Millis = time.Since(start).Milliseconds()
+	switch {
+	case err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded):
+		m.Error = timeoutError(timeout)
+	case err != nil:
+		m.Error = truncate(err.Error())
+	case node.ID != m.ID:
+		m.Error = truncate(fmt.Sprintf("another node answers at its address: %q", node.ID))
+	default:
+		m.set(node)
+	}
+}
+
+// set stores the status that the member returned.
+func (m *MemberStatus) set(node NodeStatus) {
+	node.Served = node.Served.withHitRatio()
+	m.Answered, m.Node, m.LastSeen = true, &node, time.Now().UTC()
+}
+
+// timeoutError returns the text for a member that has not answered within timeout.
+func timeoutError(timeout time.Duration) string { return fmt.Sprintf("no answer within %v", timeout) }
+
+// truncate cuts text after about maxErrorBytes and appends "...". It does not split a UTF-8 sequence. It returns
+// shorter text unchanged.
+func truncate(text string) string {
+	if len(text) <= maxErrorBytes {
+		return text
+	}
+	end := maxErrorBytes
+	for end > 0 && !utf8.RuneStart(text[end]) {
+		end--
+	}
+	return text[:end] + "..."
+}

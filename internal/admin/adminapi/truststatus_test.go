@@ -1,0 +1,508 @@
+package adminapi_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/trust/pki"
+)
+
+// trustFarm is a testFarm with certificates and tokens. The trust state is that of the first member.
+type trustFarm struct {
+	*testFarm
+	err   error         // returned by Tokens and by all changes
+	delay time.Duration // how long a change takes
+
+	mu    sync.Mutex
+	calls []string // the changes that were made
+}
+
+// secret is the text of the token that trustFarm creates.
+const secret = "p2p1.very-secret"
+
+func newTrustFarm() *trustFarm {
+	f := &trustFarm{testFarm: newFarm(testMember{id: "a"})}
+	f.members[0].node.Trust = adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 3, Revoked: []string{"b", "z"}}
+	return f
+}
+
+func (f *trustFarm) do(ctx context.Context, what string) error {
+	time.Sleep(f.delay)
+	if ctx.Err() != nil {
+		what += " after its context ended"
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.calls = append(f.calls, what)
+	return f.err
+}
+
+func (f *trustFarm) FarmCA() (string, error) {
+	if f.NodeStatus().Trust.CA == "" {
+		return "", adminapi.ErrNoFarm
+	}
+	return "-----BEGIN CERTIFICATE-----\n" + f.NodeStatus().Trust.CA, nil
+}
+
+func (f *trustFarm) CreateToken(ctx context.Context, ttl time.Duration, uses int, trusted bool) (adminapi.NewToken, error) {
+	t := adminapi.NewToken{Token: secret, TokenInfo: adminapi.TokenInfo{ID: "id1", Uses: uses}}
+	return t, f.do(ctx, fmt.Sprint("create ", ttl, " ", uses, " ", trusted))
+}
+
+func (f *trustFarm) Tokens(context.Context) ([]adminapi.TokenInfo, error) {
+	return []adminapi.TokenInfo{{ID: "id1", Uses: 2, Used: 1}}, f.err
+}
+
+func (f *trustFarm) RevokeToken(ctx context.Context, id string) error {
+	return f.do(ctx, "revoke token "+id)
+}
+
+func (f *trustFarm) RevokeNode(ctx context.Context, id string) (adminapi.NodeRevocation, error) {
+	return adminapi.NodeRevocation{Tokens: []string{"id1"}}, f.do(ctx, "revoke "+id)
+}
+
+func (f *trustFarm) NewCA(ctx context.Context) ([]pki.CAList, error) {
+	return []pki.CAList{{Number: 2, CAs: [][]byte{{1}}}}, f.do(ctx, "new ca")
+}
+
+func (f *trustFarm) ReplaceCA(ctx context.Context, lists []pki.CAList) error {
+	return f.do(ctx, fmt.Sprint("replace ca ", len(lists), lists[0].Number, lists[0].Signature))
+}
+
+func (f *trustFarm) ReadmitNode(ctx context.Context, id string) error {
+	return f.do(ctx, "readmit "+id)
+}
+
+func (f *trustFarm) SetTrusted(ctx context.Context, id string, trusted bool) error {
+	return f.do(ctx, fmt.Sprint("trust ", id, " ", trusted))
+}
+
+func (f *trustFarm) RotateGossipKey(ctx context.Context) error { return f.do(ctx, "rotate") }
+
+func TestClientChangesTheTrustState(t *testing.T) {
+	f := newTrustFarm()
+	c := socketClient(t, f)
+	token, err := c.CreateToken(t.Context(), 90*time.Minute, 7, true)
+	if err != nil || token.Token != secret || token.ID != "id1" || token.Uses != 7 {
+		t.Errorf("CreateToken() = %v, %v; want id1 for 7", token, err)
+	}
+	if l, err := c.Tokens(t.Context(), time.Second); err != nil || len(l.Tokens) != 1 || l.Tokens[0].Used != 1 {
+		t.Errorf("Tokens() = %+v, %v; want id1, used once", l, err)
+	}
+	if l, err := c.RevokeToken(t.Context(), "id1"); err != nil || len(l.Tokens) != 1 {
+		t.Errorf("RevokeToken() = %+v, %v; want the remaining tokens", l, err)
+	}
+	odd := "node/ä?&id=x #%"
+	for what, do := range map[string]func() (adminapi.TrustStatus, error){
+		"revoke": func() (adminapi.TrustStatus, error) {
+			r, err := c.RevokeNode(t.Context(), odd)
+			return r.TrustStatus, err
+		},
+		"replace ca": func() (adminapi.TrustStatus, error) {
+			lists, err := c.NewCA(t.Context())
+			if err != nil {
+				return adminapi.TrustStatus{}, err
+			}
+			lists.Lists[0].Signature = []byte{7}
+			return c.ReplaceCA(t.Context(), lists)
+		},
+		"readmit": func() (adminapi.TrustStatus, error) { return c.ReadmitNode(t.Context(), odd) },
+		"rotate":  func() (adminapi.TrustStatus, error) { return c.RotateGossipKey(t.Context()) },
+		"trust":   func() (adminapi.TrustStatus, error) { return c.SetTrusted(t.Context(), odd, true) },
+		"remove":  func() (adminapi.TrustStatus, error) { return c.SetTrusted(t.Context(), odd, false) },
+		"status":  func() (adminapi.TrustStatus, error) { return c.Trust(t.Context(), time.Second) },
+	} {
+		s, err := do()
+		if err != nil || s.Self != "a" || s.Epoch != 3 || !slices.Equal(s.Revoked, []string{"b", "z"}) {
+			t.Errorf("%s: %+v, %v; want node a, epoch 3, b and z revoked", what, s, err)
+		}
+	}
+	slices.Sort(f.calls)
+	if got, want := fmt.Sprintf("%q", f.calls), fmt.Sprintf("%q", []string{"create 1h30m0s 7 true", "new ca", "readmit " + odd, "replace ca 1 2 [7]", "revoke " + odd, "revoke token id1", "rotate", "trust " + odd + " false", "trust " + odd + " true"}); got != want {
+		t.Errorf("the client changed %s; want %s", got, want)
+	}
+}
+
+func TestInvalidTrustRequestsChangeNothing(t *testing.T) {
+	f := newTrustFarm()
+	h := onSocket(f)
+	for _, path := range []string{
+		"/v1/trust/tokens?ttl=soon", "/v1/trust/tokens?ttl=0s", "/v1/trust/tokens?ttl=9000h", "/v1/trust/tokens?uses=0", "/v1/trust/tokens?uses=x",
+		"/v1/trust/tokens?uses=10001", "/v1/trust/tokens/revoke", "/v1/trust/tokens/revoke?id=" + secret, "/v1/trust/tokens/revoke?id=a%0Ab",
+		"/v1/trust/nodes/revoke", "/v1/trust/nodes/revoke?id=" + strings.Repeat("x", 65), "/v1/trust/nodes/readmit?id=a%0Ab", "/v1/trust/nodes/revoke?id=%FF",
+	} {
+		wantError(t, path, get(h, path, post), http.StatusBadRequest, "bad_request")
+	}
+	for _, path := range []string{"/v1/trust/tokens/revoke?id=a", "/v1/trust/nodes/revoke?id=a", "/v1/trust/nodes/readmit?id=a", "/v1/trust/key/rotate"} {
+		wantError(t, "GET "+path, get(h, path, nil), http.StatusMethodNotAllowed, "method_not_allowed")
+		wantError(t, "over HTTP "+path, get(loopback(f), path, post), http.StatusForbidden, "forbidden")
+		wantError(t, "cross-origin "+path, get(h, path, func(r *http.Request) { post(r); r.Header.Set("Origin", "https://evil.example") }), http.StatusForbidden, "forbidden")
+	}
+	w := get(h, "/v1/trust/tokens", func(r *http.Request) { r.Method = http.MethodDelete })
+	wantError(t, "DELETE", w, http.StatusMethodNotAllowed, "method_not_allowed")
+	if got := w.Header().Get("Allow"); got != "GET, HEAD, POST" {
+		t.Errorf("DELETE /v1/trust/tokens: Allow is %q; want GET, HEAD, POST", got)
+	}
+	wantError(t, "POST /v1/trust", get(h, "/v1/trust", post), http.StatusMethodNotAllowed, "method_not_allowed")
+	wantError(t, "tokens over HTTP", get(loopback(f), "/v1/trust/tokens", post), http.StatusForbidden, "forbidden")
+	if len(f.calls) > 0 {
+		t.Errorf("requests that were refused changed %v; want nothing", f.calls)
+	}
+}
+
+func TestBackendErrorsHaveCodes(t *testing.T) {
+	f := newTrustFarm()
+	h := onSocket(f)
+	for _, row := range []struct {
+		err    error
+		status int
+		code   string
+	}{
+		{fmt.Errorf("revoke: %w", adminapi.ErrUnknownID), http.StatusNotFound, "unknown"},
+		{fmt.Errorf("revoke: %w: files", adminapi.ErrTrustMode), http.StatusConflict, "trust_mode"},
+		{adminapi.ErrNoQuorum, http.StatusServiceUnavailable, "no_quorum"},
+		{errors.New("disk on fire"), http.StatusInternalServerError, "failed"},
+	} {
+		f.err = row.err
+		for _, path := range []string{"/v1/trust/tokens", "/v1/trust/nodes/revoke?id=a"} {
+			wantError(t, fmt.Sprint(path, " ", row.err), get(h, path, post), row.status, row.code)
+		}
+	}
+}
+
+func TestTokenSecretAppearsOnlyInItsAnswer(t *testing.T) {
+	f := newTrustFarm()
+	var log bytes.Buffer
+	cfg := adminapi.Default()
+	cfg.UnixSocket = true
+	h := adminapi.New(cfg, f, nil, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
+	w := get(h, "/v1/trust/tokens?ttl=1m", post)
+	if w.Code != http.StatusOK || !strings.Contains(w.Body.String(), secret) {
+		t.Fatalf("create: %d %s; want the token", w.Code, w.Body)
+	}
+	if got := w.Header().Get("Cache-Control"); got != "no-store" {
+		t.Errorf("Cache-Control is %q; want no-store", got)
+	}
+	get(h, "/v1/trust/tokens/revoke?id="+secret, post)
+	f.err = errors.New("no")
+	get(h, "/v1/trust/tokens", post)
+	f.err = nil
+	for _, path := range []string{"/v1/trust/tokens", "/v1/trust", "/v1/node", "/v1/status"} {
+		if w := get(h, path, nil); w.Code != http.StatusOK || strings.Contains(w.Body.String(), secret) {
+			t.Errorf("GET %s: %d %s; want no secret", path, w.Code, w.Body)
+		}
+	}
+	token := adminapi.NewToken{Token: secret, TokenInfo: adminapi.TokenInfo{ID: "id1"}}
+	slog.New(slog.NewJSONHandler(&log, nil)).Info("made", "token", token)
+	shown := fmt.Sprintf("%v %+v %#v %s %q", token, token, token, token, token)
+	if !strings.Contains(log.String(), "operator changed the farm") || strings.Contains(log.String()+shown, secret) {
+		t.Errorf("log %s, shown %s; want the change without the secret", log.String(), shown)
+	}
+}
+
+func TestRevocationsRunAtTheSameTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTrustFarm()
+		f.delay = time.Minute
+		h := onSocket(f)
+		codes := make(chan int, 20)
+		for range 18 {
+			go func() {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second) // its client disconnects
+				defer cancel()
+				codes <- get(h, "/v1/trust/nodes/revoke?id=a", func(r *http.Request) { post(r); *r = *r.WithContext(ctx) }).Code
+			}()
+		}
+		for i := range 18 {
+			if got := <-codes; (got == http.StatusServiceUnavailable) != (i < 2) {
+				t.Errorf("answer %d: %d; want the first two to be 503", i, got)
+			}
+		}
+		if len(f.calls) != 16 || slices.Contains(f.calls, "revoke a after its context ended") {
+			t.Errorf("the farm made the changes %v; want 16 revocations that continue without their client", f.calls)
+		}
+	})
+}
+
+// withToken returns the Handler of an HTTP listener with an admin token.
+func withToken(f adminapi.Backend) http.Handler {
+	cfg := adminapi.Default()
+	cfg.Listen, cfg.Token = []string{"127.0.0.1:5080"}, "the-admin-token-of-a-node"
+	return adminapi.New(cfg, f, nil, discard())
+}
+
+// bearer returns a change that makes a request a POST from this host with an Authorization header.
+func bearer(token string) func(*http.Request) {
+	return func(r *http.Request) {
+		post(r)
+		r.RemoteAddr = "127.0.0.1:40000"
+		r.Header.Set("Authorization", token)
+	}
+}
+
+func TestAdminTokenAllowsChangesOverHTTP(t *testing.T) {
+	f := newTrustFarm()
+	h := withToken(f)
+	const path = "/v1/trust/nodes/revoke?id=b"
+	for _, wrong := range []string{"", "Bearer", "Bearer ", "Basic the-admin-token-of-a-node", "the-admin-token-of-a-node", "Bearer the-admin-token-of-a-nod"} {
+		w := get(h, path, bearer(wrong))
+		wantError(t, fmt.Sprintf("Authorization %q", wrong), w, http.StatusUnauthorized, "unauthorized")
+		if got := w.Header().Get("WWW-Authenticate"); got != "Bearer" {
+			t.Errorf("Authorization %q: WWW-Authenticate is %q; want Bearer", wrong, got)
+		}
+	}
+	wantError(t, "from another host", get(h, path, func(r *http.Request) {
+		bearer("Bearer the-admin-token-of-a-node")(r)
+		r.RemoteAddr = "10.0.0.9:4000"
+	}), http.StatusForbidden, "forbidden")
+	wantError(t, "cross-origin", get(h, path, func(r *http.Request) {
+		bearer("Bearer the-admin-token-of-a-node")(r)
+		r.Header.Set("Origin", "http://evil.example")
+	}), http.StatusForbidden, "forbidden")
+	if len(f.calls) > 0 {
+		t.Fatalf("refused requests changed %v; want nothing", f.calls)
+	}
+	if w := get(h, path, bearer("bearer the-admin-token-of-a-node")); w.Code != http.StatusOK || len(f.calls) != 1 {
+		t.Errorf("with the token: %d %s; want 200", w.Code, w.Body)
+	}
+	if w := get(h, "/v1/trust", nil); w.Code != http.StatusOK {
+		t.Errorf("reading without the token: %d; want 200", w.Code)
+	}
+}
+
+func TestWrongAdminTokensCauseADelay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTrustFarm()
+		h := withToken(f)
+		start := time.Now()
+		for range 3 {
+			get(h, "/v1/trust/key/rotate", bearer("Bearer wrong"))
+		}
+		if took := time.Since(start); took != 0 {
+			t.Errorf("the first three took %v; want no delay", took)
+		}
+		codes := map[int]int{}
+		answers := make(chan *httptest.ResponseRecorder, 100)
+		for range 100 {
+			go func() { answers <- get(h, "/v1/trust/key/rotate", bearer("Bearer wrong")) }()
+		}
+		for range 100 {
+			codes[(<-answers).Code]++
+		}
+		if took := time.Since(start); took != 8*time.Second || codes[401] != 8 || codes[429] != 92 {
+			t.Errorf("100 at once: %v after %v; want 8 checked, one each second", codes, took)
+		}
+		if w := get(h, "/v1/trust/key/rotate", bearer("Bearer the-admin-token-of-a-node")); w.Code != http.StatusOK || time.Since(start) != 9*time.Second {
+			t.Errorf("the right token: %d after %v; want 200 after one more second", w.Code, time.Since(start))
+		}
+		if get(h, "/v1/trust/key/rotate", bearer("Bearer wrong")); time.Since(start) != 9*time.Second {
+			t.Errorf("a wrong token after a right one: answer after %v; want no delay", time.Since(start))
+		}
+	})
+}
+
+func TestValidateRejectsWeakAdminTokens(t *testing.T) {
+	for _, token := range []string{"short", "with spaces in the middle", "line\nbreak-in-the-token", "ümlaut-in-the-middle"} {
+		cfg := adminapi.Default()
+		cfg.Token = token
+		if err := cfg.Validate(); err == nil || strings.Contains(err.Error(), token) {
+			t.Errorf("Validate() with token %q = %v; want an error that does not show it", token, err)
+		}
+	}
+}
+
+func TestFarmStatusSummarizesTrust(t *testing.T) {
+	now := time.Now()
+	part := func(epoch uint64, since, end time.Duration) adminapi.NodeTrust {
+		return adminapi.NodeTrust{
+			Mode: "auto", CA: "ab", Epoch: epoch, EpochSince: now.Add(-since), CertificateEnd: now.Add(end), Revoked: []string{fmt.Sprint("r", epoch)},
+		}
+	}
+	day := 24 * time.Hour
+	for _, row := range []struct {
+		what     string
+		parts    []adminapi.NodeTrust
+		degraded bool
+		want     []string // member: beginning of the text
+	}{
+		{"all is well", []adminapi.NodeTrust{part(5, time.Hour, 20*day), part(5, time.Minute, 6*day)}, false, nil},
+		{"one is an hour out of date", []adminapi.NodeTrust{part(5, time.Hour, 20*day), part(4, 2*time.Hour, 20*day)}, true, []string{"b: its trust state is out of date (epoch 4"}},
+		{"one is a minute out of date", []adminapi.NodeTrust{part(5, time.Minute, 20*day), part(4, 2*time.Hour, 20*day)}, false, nil},
+		{"one was not renewed", []adminapi.NodeTrust{part(5, time.Hour, 4*day), part(5, time.Hour, 20*day)}, true, []string{"a: its certificate was not renewed"}},
+		{"one has expired", []adminapi.NodeTrust{part(5, time.Hour, -time.Hour), part(5, time.Hour, 20*day)}, true, []string{"a: its certificate has expired"}},
+		{"one has no trust", []adminapi.NodeTrust{part(5, time.Hour, 20*day), {Mode: adminapi.TrustNone}}, false, []string{": trust mode is none on 1 of 2"}},
+	} {
+		f := newFarm(
+			testMember{id: "a", node: adminapi.NodeStatus{Trust: row.parts[0]}}, testMember{id: "b", node: adminapi.NodeStatus{Trust: row.parts[1]}},
+		)
+		s, err := adminapi.QueryFarm(t.Context(), f, time.Second)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var got []string
+		for _, w := range s.Warnings {
+			got = append(got, w.Member+": "+w.Text)
+		}
+		same := slices.EqualFunc(got, row.want, strings.HasPrefix)
+		if s.Degraded != row.degraded || !same {
+			t.Errorf("%s: degraded %v, warnings %q; want %v, %q", row.what, s.Degraded, got, row.degraded, row.want)
+		}
+		if s.Trust == nil || s.Trust.Epoch != 5 || s.Trust.CA != "ab" || !slices.Equal(s.Trust.Revoked, []string{"r5"}) {
+			t.Errorf("%s: %+v; want the state of the member with the highest epoch", row.what, s.Trust)
+		}
+	}
+	s, err := adminapi.QueryFarm(t.Context(), newFarm(testMember{id: "a"}), time.Second)
+	if err != nil || s.Trust != nil {
+		t.Errorf("members without a trust mode: %+v, %v; want nil", s.Trust, err)
+	}
+}
+
+func TestAnOrdinaryMemberCannotHideWhoIsTrustedOrRevoked(t *testing.T) {
+	mine := adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 5, Revoked: []string{"stolen"}, Trusted: []string{"a", "b"}}
+	newer := adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 6, Revoked: []string{"stolen", "other"}, Trusted: []string{"a", "b"}}
+	forged := adminapi.NodeTrust{Mode: "auto", CA: "cd", Epoch: 1 << 60, Trusted: []string{"a", "b", "liar"}}
+	s, err := adminapi.QueryFarm(t.Context(), newFarm(
+		testMember{id: "a", node: adminapi.NodeStatus{Trust: mine}}, testMember{id: "b", node: adminapi.NodeStatus{Trust: newer}},
+		testMember{id: "liar", node: adminapi.NodeStatus{Trust: forged}},
+	), time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := s.Trust; got.Epoch != newer.Epoch || got.CA != "ab" || !slices.Equal(got.Revoked, newer.Revoked) || !slices.Equal(got.Trusted, newer.Trusted) {
+		t.Errorf("trust state of the farm: %+v; want the latest one of a trusted node, %+v", got, newer)
+	}
+}
+
+// FuzzStatusOfAMember has an ordinary member report any status. The operator still gets the farm's status, with the true trust state.
+func FuzzStatusOfAMember(f *testing.F) {
+	mine := adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 5, Revoked: []string{"stolen"}, Trusted: []string{"a"}}
+	seed, err := json.Marshal(adminapi.NodeStatus{Trust: adminapi.NodeTrust{Mode: "auto", Epoch: 1 << 60, Trusted: []string{"liar"}}})
+	if err != nil {
+		f.Fatal(err)
+	}
+	f.Add(seed)
+	f.Add([]byte(`{"trust":{"mode":"files","epoch":9},"catalog":{},"hosted":{},"drain":{}}`))
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		liar := testMember{id: "liar"}
+		if json.Unmarshal(raw, &liar.node) != nil {
+			return
+		}
+		s, err := adminapi.QueryFarm(t.Context(), newFarm(testMember{id: "a", node: adminapi.NodeStatus{Trust: mine}}, liar), time.Minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := json.Marshal(s); err != nil || !slices.Equal(s.Trust.Revoked, mine.Revoked) || !slices.Equal(s.Trust.Trusted, mine.Trusted) {
+			t.Errorf("trust state of the farm: %+v, %v; want %+v", s.Trust, err, mine)
+		}
+	})
+}
+
+// TestBackupNeedsOperatorRights: a backup contains all hosted names and the farm's sealed secrets.
+func TestBackupNeedsOperatorRights(t *testing.T) {
+	f := &catalogFarm{testFarm: newFarm(testMember{id: "a"}), backup: []byte("secret")}
+	cfg := adminapi.Default()
+	cfg.Listen = []string{"127.0.0.1:5080"}
+	without := adminapi.New(cfg, f, nil, slog.New(slog.DiscardHandler))
+	cfg.Token = "a-token-that-nobody-guesses"
+	with := adminapi.New(cfg, f, nil, slog.New(slog.DiscardHandler))
+	head := func(r *http.Request) { r.Method = http.MethodHead }
+	says := func(token, from string) func(*http.Request) {
+		return func(r *http.Request) {
+			r.RemoteAddr = from
+			if token != "" {
+				r.Header.Set("Authorization", "Bearer "+token)
+			}
+		}
+	}
+	const here, there = "127.0.0.1:40000", "10.0.0.9:40000"
+	for _, row := range []struct {
+		name   string
+		h      http.Handler
+		how    func(*http.Request)
+		status int
+	}{
+		{"without a token on the node", without, says("", here), http.StatusForbidden},
+		{"with a token for a node without one", without, says(cfg.Token, here), http.StatusForbidden},
+		{"HEAD", without, head, http.StatusForbidden},
+		{"without the token", with, says("", here), http.StatusUnauthorized},
+		{"with a wrong token", with, says("another-token-than-that", here), http.StatusUnauthorized},
+		{"from another host", with, says(cfg.Token, there), http.StatusForbidden},
+		{"with the token", with, says(cfg.Token, here), http.StatusOK},
+		{"over the socket", onSocket(f), says("", ""), http.StatusOK},
+	} {
+		w := get(row.h, "/v1/catalog/backup", row.how)
+		if w.Code != row.status || (row.status == http.StatusOK) != (w.Body.String() == "secret") {
+			t.Errorf("a backup %s: %d %.100s; want %d", row.name, w.Code, w.Body, row.status)
+		}
+	}
+	for _, path := range []string{"/v1/users", "/v1/users/rights"} {
+		if w := get(with, path, says("", here)); w.Code != http.StatusUnauthorized {
+			t.Errorf("GET %s without the token = %d; want 401", path, w.Code)
+		}
+	}
+	// Everybody may read the rest.
+	for _, path := range []string{"/v1/catalog", "/v1/status", "/v1/node", "/v1/members"} {
+		if w := get(with, path, says("", here)); w.Code != http.StatusOK {
+			t.Errorf("GET %s without the token = %d; want 200", path, w.Code)
+		}
+	}
+	server := httptest.NewServer(with)
+	defer server.Close()
+	c, err := adminapi.NewClient(server.URL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var out bytes.Buffer
+	if _, err := c.BackUpCatalog(t.Context(), &out); err == nil || out.Len() > 0 {
+		t.Errorf("BackUpCatalog() without the token = %v with %d bytes; want a refusal", err, out.Len())
+	}
+	if _, err := c.WithToken(cfg.Token).BackUpCatalog(t.Context(), &out); err != nil || out.String() != "secret" {
+		t.Errorf("BackUpCatalog() with the token = %v, %q; want it", err, out.String())
+	}
+	if users, err := c.WithToken(cfg.Token).UsersThrough(t.Context(), "b", time.Second); err != nil || !slices.Equal(users.Users, []string{"user of b"}) {
+		t.Errorf("UsersThrough() with the token = %v, %v; want the user", users.Users, err)
+	}
+}
+
+func TestFarmCAIsPublic(t *testing.T) {
+	f := newTrustFarm()
+	w := get(loopback(f), "/v1/trust/ca", nil)
+	if w.Code != http.StatusOK || !strings.Contains(w.Body.String(), `"pem": "-----BEGIN CERTIFICATE-----\nab"`) {
+		t.Errorf("GET /v1/trust/ca = %d %s; want the certificate", w.Code, w.Body)
+	}
+	if ca, err := socketClient(t, f).FarmCA(t.Context(), time.Second); err != nil || !strings.HasSuffix(ca.PEM, "\nab") {
+		t.Errorf("FarmCA() = %+v, %v; want the certificate", ca, err)
+	}
+	f.members[0].node.Trust.CA = ""
+	wantError(t, "without a CA", get(loopback(f), "/v1/trust/ca", nil), http.StatusNotFound, "no_farm")
+}
+
+// An operator who sees no warning may switch off the host with the last replica.
+func TestAMemberCannotHideTheMissingReplicasOfOthers(t *testing.T) {
+	for _, lie := range []int{-2, math.MaxInt} {
+		s, err := adminapi.QueryFarm(t.Context(), newFarm(
+			testMember{id: "a", node: adminapi.NodeStatus{Hosted: &adminapi.Hosted{Copies: 3, BelowCopies: 2}}},
+			testMember{id: "liar", node: adminapi.NodeStatus{Hosted: &adminapi.Hosted{Copies: 3, BelowCopies: lie}}},
+		), time.Minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !s.Degraded || s.Hosted.BelowCopies < 2 {
+			t.Errorf("with a report of %d: %q, %d blobs with too few replicas; want a warning and at least 2", lie, s.Summary, s.Hosted.BelowCopies)
+		}
+	}
+}

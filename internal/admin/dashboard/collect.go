@@ -1,0 +1,137 @@
+package dashboard
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// How long data is used in a small farm; see scaled.
+const (
+	statusLifetime = 5 * time.Second
+	listLifetime   = 10 * time.Second
+	swarmLifetime  = time.Second // while a host receives the image
+)
+
+// collectTimeout limits each step that collects data about images.
+const collectTimeout = 5 * time.Second
+
+// errNoImage is the same for a private image and for one that does not exist.
+var errNoImage = errors.New("the farm does not have this image, or it needs the admin token")
+
+// A cached holds the latest result of a query.
+type cached[T any] struct {
+	mu      sync.Mutex // held during the query, which has a timeout: other callers need its result
+	value   T
+	err     error
+	expires time.Time
+}
+
+// get returns the result with its remaining lifetime. It runs query first when the result has expired. Callers must not change the value.
+func (c *cached[T]) get(query func() (T, time.Duration, error)) (T, time.Duration, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !time.Now().Before(c.expires) {
+		var lifetime time.Duration
+		c.value, lifetime, c.err = query()
+		c.expires = time.Now().Add(lifetime)
+	}
+	return c.value, time.Until(c.expires), c.err
+}
+
+// A cachedSwarm holds the layers of an image, and the progress of the hosts.
+type cachedSwarm struct{ layers, hosts cached[imageapi.Swarm] }
+
+// scaled returns a longer lifetime for a large farm, because each query calls all members.
+func (d *Dashboard) scaled(lifetime time.Duration) time.Duration {
+	return lifetime * time.Duration(1+len(d.parts.Farm.Members())/200)
+}
+
+// farmStatus returns the status of the farm and its lifetime. It fails when ctx ends.
+func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.Duration, error) {
+	return d.status.get(func() (*adminapi.FarmStatus, time.Duration, error) {
+		s, err := adminapi.QueryFarm(ctx, d.parts.Farm, adminapi.Default().AskTimeout)
+		if err == nil {
+			s.SchemaVersion, s.Pins = adminapi.SchemaVersion, nil // the list of images has the pins that a reader may see
+		}
+		return s, d.scaled(statusLifetime), err
+	})
+}
+
+// images returns the images that a reader may see, and their lifetime. It fails when not even the cached images can be listed.
+func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, time.Duration, error) {
+	all, lifetime, err := d.all.get(func() (l imageapi.Listing, _ time.Duration, err error) {
+		if l.Result, err = d.parts.Images.List(ctx, imageapi.Request{}); err != nil {
+			l.WithoutHosted = true
+			l.Result, err = d.parts.Images.List(ctx, imageapi.Request{Kind: imageapi.Cached})
+		}
+		return l, d.scaled(listLifetime), err
+	})
+	switch {
+	case err != nil || who == operatorReader:
+		return all, lifetime, err
+	case who == remoteReader:
+		return imageapi.Listing{Hidden: len(all.Images)}, lifetime, nil
+	}
+	return d.public.get(func() (imageapi.Listing, time.Duration, error) { return d.onlyPublic(ctx, all), lifetime, nil })
+}
+
+// onlyPublic returns l without the images and pins that an anonymous client cannot pull. It also hides those that it cannot check within
+// collectTimeout; the next call continues with them. It hides unconfirmed images without a check: a member could invent them to use up
+// this node's limit for questions, or the pull limit of an upstream.
+func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi.Listing {
+	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
+	defer cancel()
+	isHidden := func(image oci.Image) bool {
+		public, known := d.isPublic.Get(image)
+		if !known && ctx.Err() == nil {
+			if public = d.parts.IsPublic(ctx, image); ctx.Err() == nil {
+				d.isPublic.Set(image, public)
+			}
+		}
+		return !public
+	}
+	count := len(l.Images)
+	l.Images = slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return i.Unconfirmed || isHidden(i.Name) })
+	l.Pins = slices.DeleteFunc(slices.Clone(l.Pins), func(p imageapi.Pin) bool { return isHidden(p.Name) })
+	l.Hidden = count - len(l.Images)
+	return l
+}
+
+// swarm returns the progress of all hosts with an image, and its lifetime. It fails with errNoImage unless the reader's list has the image,
+// and when no node has the manifest.
+func (d *Dashboard) swarm(ctx context.Context, who reader, image oci.Image) (imageapi.Swarm, time.Duration, error) {
+	l, _, _ := d.images(ctx, who)
+	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name == image }) {
+		return imageapi.Swarm{}, statusLifetime, errNoImage
+	}
+	c, ok := d.swarms.Get(image)
+	if !ok {
+		c = &cachedSwarm{}
+		d.swarms.Set(image, c)
+	}
+	layers, lifetime, err := c.layers.get(func() (imageapi.Swarm, time.Duration, error) {
+		ctx, cancel := context.WithTimeout(ctx, collectTimeout)
+		defer cancel()
+		s, err := d.parts.Images.Layers(ctx, image)
+		return s, d.scaled(listLifetime), err // a host may pull another platform later
+	})
+	if err != nil {
+		return layers, lifetime, err
+	}
+	return c.hosts.get(func() (imageapi.Swarm, time.Duration, error) {
+		s := d.parts.Images.Watch(ctx, layers)
+		for _, h := range s.Hosts {
+			if slices.ContainsFunc(h.Layers, func(l imageapi.LayerProgress) bool { return l.Receiving }) {
+				return s, d.scaled(swarmLifetime), nil
+			}
+		}
+		return s, d.scaled(statusLifetime), nil
+	})
+}

@@ -1,0 +1,81 @@
+// Package dashboard serves the web pages that show a farm, and the server-sent events that update them.
+//
+// It collects data only while a client is connected, and all clients share that data. Package adminapi checks the host name, the origin and
+// the admin token of each request, and carries out changes. The sources of the pages are in web, and their bundle is in dist. A Dashboard is
+// safe for concurrent use.
+package dashboard
+
+import (
+	"context"
+	"embed"
+	"net/http"
+	"path"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/lru"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+//go:embed dist
+var dist embed.FS
+
+// contentPolicy allows no inline script or style, and nothing from other origins.
+const contentPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
+	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+
+// maxStreams limits the clients of /v1/events, so that they cannot take all connections of the admin API.
+const maxStreams = 32
+
+// Images describes the images of the whole farm. rollout.Operator implements it.
+type Images interface {
+	List(ctx context.Context, q imageapi.Request) (imageapi.Result, error)
+	Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error)
+	Watch(ctx context.Context, layers imageapi.Swarm) imageapi.Swarm
+}
+
+// Parts are the sources of a Dashboard.
+type Parts struct {
+	Farm   adminapi.Farm
+	Images Images
+	// IsPublic reports whether an anonymous client of this host could pull the image. It may block.
+	IsPublic func(ctx context.Context, image oci.Image) bool
+}
+
+// A Dashboard serves the pages and events of one node.
+type Dashboard struct {
+	parts   Parts
+	streams chan struct{} // semaphore
+	closed  chan struct{}
+	closing sync.Once
+
+	status      cached[*adminapi.FarmStatus]
+	all, public cached[imageapi.Listing]
+	swarms      *lru.Cache[oci.Image, *cachedSwarm]
+	isPublic    *lru.Cache[oci.Image, bool]
+}
+
+// New returns a Dashboard.
+func New(parts Parts) *Dashboard {
+	return &Dashboard{
+		parts: parts, streams: make(chan struct{}, maxStreams), closed: make(chan struct{}),
+		swarms: lru.New[oci.Image, *cachedSwarm](maxStreams, time.Hour), isPublic: lru.New[oci.Image, bool](imageapi.MaxListed, time.Minute),
+	}
+}
+
+// Mount adds the pages and /v1/events to an admin API.
+func (d *Dashboard) Mount(api *adminapi.Handler) {
+	api.Mount("/v1/events", d.serveEvents)
+	for _, name := range []string{"", "app.js", "app.css", "icon.svg", "licenses.txt"} {
+		api.Mount("/"+name, func(w http.ResponseWriter, r *http.Request, _ bool) error {
+			w.Header().Set("Content-Security-Policy", contentPolicy)
+			http.ServeFileFS(w, r, dist, path.Join("dist", name)) // the directory stands for index.html
+			return nil
+		})
+	}
+}
+
+// Close ends all streams of events, so that they do not delay the shutdown of a server. It may be called twice.
+func (d *Dashboard) Close() { d.closing.Do(func() { close(d.closed) }) }

@@ -1,0 +1,152 @@
+package dashboard_test
+
+import (
+	"context"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/dashboard"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+const token, local = "0123456789abcdef", "127.0.0.1:1"
+
+// A farm has two pinned images, of which one is private. It counts the queries for its images.
+type farm struct {
+	adminapi.Farm
+	lists atomic.Int64
+}
+
+func (*farm) NodeStatus() adminapi.NodeStatus { return adminapi.NodeStatus{ID: "a"} }
+
+func (*farm) Members() []member.Member                                 { return []member.Member{{ID: "a"}} }
+func (*farm) FarmSavings(*adminapi.FarmStatus) adminapi.Savings        { return adminapi.Savings{} }
+func (*farm) Pins(context.Context, bool) ([]imageapi.Pin, int)         { return nil, 0 }
+func (*farm) Watch(_ context.Context, s imageapi.Swarm) imageapi.Swarm { return s }
+
+func (*farm) Layers(_ context.Context, image oci.Image) (imageapi.Swarm, error) {
+	return imageapi.Swarm{Image: image}, nil
+}
+
+func (f *farm) List(context.Context, imageapi.Request) (r imageapi.Result, _ error) {
+	f.lists.Add(1)
+	for _, path := range []string{"team/open", "team/secret"} {
+		name := oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: path}, Tag: "1"}
+		r.Images, r.Pins = append(r.Images, imageapi.Image{Name: name}), append(r.Pins, imageapi.Pin{Name: name})
+	}
+	return r, nil
+}
+
+// serve returns an admin API with a dashboard, which is closed after a time.
+func serve(f *farm, lifetime time.Duration) http.Handler {
+	cfg := adminapi.Default()
+	cfg.Token = token
+	api := adminapi.New(cfg, nil, nil, slog.New(slog.DiscardHandler))
+	d := dashboard.New(dashboard.Parts{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool { return i.Repository.Path == "team/open" }})
+	d.Mount(api)
+	time.AfterFunc(lifetime, d.Close)
+	return api
+}
+
+// events returns all events for a client that asks for the private image.
+func events(api http.Handler, from, authorization string) *httptest.ResponseRecorder {
+	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "http://localhost/v1/events?images=true&image=docker.io/team/secret:1", nil)
+	r.RemoteAddr = from
+	r.Header.Set("Authorization", authorization)
+	api.ServeHTTP(w, r)
+	return w
+}
+
+func TestEventsNameOnlyImagesThatTheReaderMaySee(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		api := serve(&farm{}, time.Second)
+		var clients sync.WaitGroup
+		for _, c := range []struct {
+			from, authorization  string
+			status, open, secret int
+		}{
+			{local, "Bearer " + token, 200, 2, 3},
+			{local, "", 200, 2, 0},
+			{local, "Bearer wrong", 401, 0, 0},
+			{"192.0.2.1:1", "", 200, 0, 0},
+			{"192.0.2.1:1", "Bearer " + token, 403, 0, 0},
+		} {
+			clients.Go(func() {
+				w := events(api, c.from, c.authorization)
+				if body := w.Body.String(); w.Code != c.status || strings.Count(body, "team/open") != c.open || strings.Count(body, "team/secret") != c.secret {
+					t.Errorf("got %d %s; want %+v", w.Code, body, c)
+				}
+			})
+			synctest.Wait()
+		}
+		clients.Wait()
+	})
+}
+
+func TestClientsAreLimitedAndShareTheirQueries(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &farm{}
+		api := serve(f, 25*time.Second)
+		var clients sync.WaitGroup
+		for range 32 {
+			clients.Go(func() { events(api, local, "") })
+		}
+		synctest.Wait()
+		if w := events(api, local, ""); w.Code != http.StatusServiceUnavailable {
+			t.Errorf("client 33 got status %d; want 503", w.Code)
+		}
+		clients.Wait()
+		if got := f.lists.Load(); got != 3 {
+			t.Errorf("images were listed %d times in 25 s; want 3", got)
+		}
+	})
+}
+
+func TestClientsThatDisconnectShareTheirQueriesToo(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &farm{}
+		api := serve(f, time.Second)
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		for range 5 {
+			api.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/v1/events?images=true", nil))
+		}
+		if got := f.lists.Load(); got != 1 {
+			t.Errorf("images were listed %d times; want once", got)
+		}
+	})
+}
+
+// A liarsFarm lists one image that only an ordinary member has named.
+type liarsFarm struct{ farm }
+
+func (*liarsFarm) List(context.Context, imageapi.Request) (imageapi.Result, error) {
+	name := oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: "team/invented"}}
+	return imageapi.Result{Images: []imageapi.Image{{Name: name, Unconfirmed: true}}}, nil
+}
+
+// Each check can be a question to a trusted node, and a download of a manifest.
+func TestAMemberCannotMakeADashboardAskAboutItsImages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, api := &liarsFarm{}, adminapi.New(adminapi.Default(), nil, nil, slog.New(slog.DiscardHandler))
+		d := dashboard.New(dashboard.Parts{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool {
+			t.Errorf("the dashboard asks whether %s is public; want no question", i)
+			return true
+		}})
+		d.Mount(api)
+		time.AfterFunc(time.Second, d.Close)
+		if body := events(api, local, "").Body.String(); !strings.Contains(body, `"hidden":1`) {
+			t.Errorf("events = %s; want one hidden image", body)
+		}
+	})
+}

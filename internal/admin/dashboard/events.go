@@ -1,0 +1,129 @@
+package dashboard
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// writeTimeout is how long a client may take to receive an event.
+const writeTimeout = 30 * time.Second
+
+// A reader says which names of images a client may see.
+type reader int
+
+const (
+	remoteReader   reader = iota // none
+	localReader                  // those that it could pull
+	operatorReader               // all
+)
+
+// A topic returns the data of an event, and the time until the next one.
+type topic func(context.Context) (data any, next time.Duration, err error)
+
+// topics returns the topics that r asks for, by the names of their events. It fails with status 400 for an invalid image.
+func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, error) {
+	who := remoteReader
+	if operator {
+		who = operatorReader
+	} else if from, err := netip.ParseAddrPort(r.RemoteAddr); err == nil && from.Addr().IsLoopback() {
+		who = localReader
+	}
+	topics := map[string]topic{"status": func(ctx context.Context) (any, time.Duration, error) { return d.farmStatus(ctx) }}
+	if r.URL.Query().Get("images") == "true" {
+		topics["images"] = func(ctx context.Context) (any, time.Duration, error) { return d.images(ctx, who) }
+	}
+	if name := r.URL.Query().Get("image"); name != "" {
+		image, err := oci.ParseImage(name)
+		if err != nil {
+			return nil, &adminapi.Error{Status: http.StatusBadRequest, Code: "bad_request", Message: "image: want a name from the event images"}
+		}
+		topics["swarm"] = func(ctx context.Context) (any, time.Duration, error) { return d.swarm(ctx, who, image) }
+	}
+	return topics, nil
+}
+
+// serveEvents sends server-sent events until the client disconnects or the Dashboard is closed. It fails, before it sends anything, for an
+// invalid request and with status 503 when there are too many streams. Only with operator do the events name private images.
+func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator bool) error {
+	topics, err := d.topics(r, operator)
+	if err != nil {
+		return err
+	}
+	select {
+	case d.streams <- struct{}{}:
+		defer func() { <-d.streams }()
+	default:
+		return &adminapi.Error{Status: http.StatusServiceUnavailable, Code: "busy", Message: "too many dashboards are open"}
+	}
+	if w.Header().Set("Content-Type", "text/event-stream"); r.Method != http.MethodHead {
+		d.stream(r.Context(), w, topics)
+	}
+	return nil
+}
+
+// stream writes the events of all topics to w. It returns when ctx ends, a write fails, or the Dashboard is closed.
+func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics map[string]topic) {
+	// Other clients use the results too, so a query goes on when its client disconnects.
+	queries, abort := context.WithCancel(context.WithoutCancel(ctx))
+	defer abort()
+	go func() {
+		select {
+		case <-d.closed:
+			abort()
+		case <-queries.Done():
+		}
+	}()
+	var group sync.WaitGroup
+	defer group.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	events, out := make(chan []byte), http.NewResponseController(w)
+	for name, t := range topics {
+		group.Go(func() { t.run(queries, ctx.Done(), name, events) })
+	}
+	for {
+		select {
+		case event := <-events:
+			_ = out.SetWriteDeadline(time.Now().Add(writeTimeout)) // test recorders have no deadlines
+			if _, err := w.Write(event); err != nil || out.Flush() != nil {
+				return
+			}
+		case <-ctx.Done():
+			return
+		case <-d.closed:
+			return
+		}
+	}
+}
+
+// run sends the events of t until done is closed. After a failure, the data has only the field "error".
+func (t topic) run(ctx context.Context, done <-chan struct{}, name string, events chan<- []byte) {
+	for {
+		var raw []byte
+		data, next, err := t(ctx)
+		if err == nil {
+			raw, err = json.Marshal(data)
+		}
+		if err != nil {
+			raw, _ = json.Marshal(map[string]string{"error": err.Error()})
+		}
+		select {
+		case events <- fmt.Appendf(nil, "event: %s\ndata: %s\n\n", name, raw):
+		case <-done:
+			return
+		}
+		select {
+		case <-time.After(next):
+		case <-done:
+			return
+		}
+	}
+}

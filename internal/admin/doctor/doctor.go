@@ -1,0 +1,142 @@
+// Package doctor checks one host and its connections to the farm, and says what to do about each problem.
+//
+// The node probes members and upstreams, because only the node has the keys and the proxy settings. This package judges the
+// results, and checks the engines and the registry as a program of the host sees them.
+package doctor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"oras.land/oras-go/v2/content"
+	"oras.land/oras-go/v2/registry/remote"
+	"oras.land/oras-go/v2/registry/remote/auth"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/engine"
+)
+
+// A Level says how a check has ended.
+type Level string
+
+// The levels.
+const (
+	OK      Level = "ok"
+	Warning Level = "warning"
+	Failed  Level = "failed"
+)
+
+// A Result is the outcome of one check.
+type Result struct {
+	Check string `json:"check"`
+	Level Level  `json:"level"`
+	Text  string `json:"text"`
+	Hint  string `json:"hint"` // what to do; "" for OK
+}
+
+// hostTimeout limits the test pull, and the connections to the node's ports.
+const hostTimeout = time.Minute
+
+// MirrorOf returns the node as a mirror for the engines of its host. It fails when the registry does not listen on loopback.
+func MirrorOf(n adminapi.NodeStatus) (engine.Mirror, error) {
+	for _, address := range n.Addresses.Registry {
+		a, _ := netip.ParseAddrPort(address) // an invalid address is no loopback address
+		if a.Addr().IsUnspecified() {
+			a = netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), a.Port())
+		}
+		if a.Addr().IsLoopback() {
+			return engine.Mirror{Address: a.String(), Upstreams: slices.Sorted(maps.Keys(n.Upstream.Upstreams))}, nil
+		}
+	}
+	return engine.Mirror{}, errors.New("registry.listen of the node has no loopback address")
+}
+
+// Host checks the engines, a test pull of image, and the ports of the node n, which must run on this host. An empty image
+// skips the pull.
+func Host(ctx context.Context, n adminapi.NodeStatus, engines []engine.Engine, image string) []Result {
+	m, err := MirrorOf(n)
+	if err != nil {
+		return []Result{{"ports", Failed, err.Error(), "add 127.0.0.1:5000 to registry.listen"}}
+	}
+	results := checkEngines(ctx, engines, m)
+	if image != "" {
+		r := Result{"test pull", OK, "got the manifest and one blob of " + image + " through " + m.Address, ""}
+		if err := pull(ctx, m.Address+"/"+image); err != nil {
+			r = Result{r.Check, Failed, err.Error(), "see journalctl -u p2pd; --image names another public image"}
+		}
+		results = append(results, r)
+	}
+	return append(results, checkPorts(ctx, m.Address, n.Addresses.Peer, n.Addresses.Gossip))
+}
+
+// checkEngines returns a result for each engine. An engine without the mirror is only a warning when another one has it, because
+// the host may not use both.
+func checkEngines(ctx context.Context, engines []engine.Engine, m engine.Mirror) (results []Result) {
+	if len(engines) == 0 {
+		return []Result{{"engine", Warning, "no container engine is installed", "install one, then run p2pctl setup"}}
+	}
+	level, errs := Failed, make([]error, len(engines))
+	for i, e := range engines {
+		if errs[i] = e.Check(ctx, m); errs[i] == nil {
+			level = Warning
+		}
+	}
+	for i, e := range engines {
+		r := Result{e.Name, OK, "uses the mirror at " + m.Address, ""}
+		if err := errs[i]; errors.Is(err, engine.ErrInactive) {
+			r = Result{e.Name, level, err.Error(), "run sudo p2pctl setup " + e.Name}
+		} else if err != nil {
+			r = Result{e.Name, Warning, err.Error(), "start the engine, and run p2pctl doctor as root; --engine selects other engines"}
+		}
+		results = append(results, r)
+	}
+	return results
+}
+
+// pull fetches a manifest without a login, and follows the first reference of each document down to a blob, which is usually the
+// image's configuration. It fails when a request fails or bytes do not match their digest.
+func pull(ctx context.Context, image string) error {
+	ctx, cancel := context.WithTimeout(ctx, hostTimeout)
+	defer cancel()
+	repo, err := remote.NewRepository(image)
+	if err != nil {
+		return err
+	}
+	client := &auth.Client{}
+	client.SetUserAgent("p2pctl")
+	repo.PlainHTTP, repo.Client = true, client
+	d, err := repo.Resolve(ctx, cmp.Or(repo.Reference.Reference, "latest"))
+	if err != nil {
+		return err
+	}
+	for {
+		next, err := content.Successors(ctx, repo, d)
+		if err != nil {
+			return err
+		}
+		if len(next) == 0 {
+			_, err := content.FetchAll(ctx, repo, d)
+			return err
+		}
+		d = next[0]
+	}
+}
+
+// checkPorts connects to each TCP address, and reports the first one that fails.
+func checkPorts(ctx context.Context, addresses ...string) Result {
+	for _, address := range addresses {
+		c, err := (&net.Dialer{Timeout: hostTimeout}).DialContext(ctx, "tcp", address)
+		if err != nil {
+			return Result{"ports", Failed, err.Error(), "check this host's firewall, peer.advertise and gossip.advertise"}
+		}
+		_ = c.Close()
+	}
+	return Result{"ports", OK, strings.Join(addresses, ", ") + " accept connections", ""}
+}

@@ -1,0 +1,146 @@
+package doctor
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+)
+
+const (
+	maxSkew            = 5 * time.Second    // clocks with time synchronisation differ much less
+	certificateWarning = 5 * 24 * time.Hour // nodes renew their certificates much earlier
+	maxNamed           = 10                 // members in one result
+)
+
+// Farm judges the probes of the node n: members, clocks, quorum, disk, upstreams, certificate, and the way to the internet.
+func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []Result {
+	return slices.Concat(checkMembers(n, p.Members), []Result{checkQuorum(c), checkDisk(n.Store, p.MinFreeBytes)},
+		checkUpstreams(n, p), []Result{checkCertificate(n.Trust), checkInternet(n, p)})
+}
+
+// checkMembers returns one result for each kind of probe, which names the members that have failed it. The checks of the way
+// back and of the clocks cover only members that this node reaches.
+func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (results []Result) {
+	if len(members) == 0 {
+		return []Result{{"members", OK, "this node knows no other member", ""}}
+	}
+	var to, from, unknown, udp, clocks []string
+	for _, m := range members {
+		name := m.ID + " at " + m.PeerAddr
+		switch {
+		case m.Error != "":
+			to = append(to, name+" ("+m.Error+")")
+		case m.ReachesBack == nil:
+			unknown = append(unknown, name)
+		case !*m.ReachesBack:
+			from = append(from, name)
+		}
+		if !m.UDP {
+			udp = append(udp, m.ID+" at "+m.GossipAddr)
+		}
+		if math.Abs(m.ClockOffset) > maxSkew.Seconds() {
+			clocks = append(clocks, fmt.Sprintf("%s (%+.0f s)", m.ID, m.ClockOffset))
+		}
+	}
+	add := func(problem Result, failed []string, asked int, good string) {
+		if len(failed) > 0 {
+			problem.Text = fmt.Sprintf("%d of %d %s: %s", len(failed), asked, problem.Text, strings.Join(failed[:min(len(failed), maxNamed)], ", "))
+			results = append(results, problem)
+		} else if asked > 0 && good != "" {
+			results = append(results, Result{problem.Check, OK, fmt.Sprintf("%d of %[1]d %s", asked, good), ""})
+		}
+	}
+	reached, hint := len(members)-len(to), "start p2pd there and open that TCP port; p2pctl node rm removes a host that is gone for good"
+	if reached == 0 {
+		hint = "check the network of this host first; then " + hint
+	}
+	add(Result{"to members", Failed, "do not answer", hint}, to, len(members), "answer")
+	add(Result{"from members", Failed, "cannot reach this node", "open TCP to " + n.Addresses.Peer + ", or correct peer.advertise"},
+		from, reached-len(unknown), "reach this node")
+	add(Result{"from members", Warning, "did not try to reach this node", "upgrade p2pd there"}, unknown, reached, "")
+	add(Result{"gossip", Failed, "do not answer over UDP", "open the gossip port for UDP, there and here"}, udp, len(members), "answer over UDP")
+	add(Result{"clocks", Warning, "differ from this host's clock", "check the time synchronisation, here and there: timedatectl"},
+		clocks, reached, "are within "+maxSkew.String()+" of this host's clock")
+	return results
+}
+
+// checkQuorum fails when the node cannot use the catalog, and warns when a voter has a problem.
+func checkQuorum(c adminapi.CatalogStatus) Result {
+	hint := cmp.Or(c.Advice, "see p2pctl catalog")
+	switch {
+	case c.State != adminapi.CatalogVoter && c.State != adminapi.CatalogNonVoter:
+		return Result{"quorum", Failed, c.State, hint}
+	case c.Degraded:
+		return Result{"quorum", Warning, cmp.Or(c.Trouble, "a voter of the catalog does not work"), hint}
+	}
+	return Result{"quorum", OK, fmt.Sprintf("the catalog works; %d of its %d voters may fail", c.Tolerance, len(c.Voters)), ""}
+}
+
+// checkDisk warns when less than minFree bytes are free, and fails when the store has an alarm in spite of enough space.
+func checkDisk(s adminapi.Store, minFree int64) Result {
+	const broken = "check the disk of data_dir, and see journalctl -u p2pd"
+	text := fmt.Sprintf("%s free, cache.min_free is %s", humanize.IBytes(uint64(s.FreeBytes)), humanize.IBytes(uint64(minFree)))
+	switch {
+	case s.FreeBytes < 0:
+		return Result{"disk", Failed, cmp.Or(s.Alarm, "the free space is unknown"), broken}
+	case s.FreeBytes < minFree:
+		return Result{"disk", Warning, text, "the node caches little or nothing: free some space, or lower cache.min_free"}
+	case s.Alarm != "":
+		return Result{"disk", Failed, s.Alarm, broken}
+	}
+	return Result{"disk", OK, text, ""}
+}
+
+// checkUpstreams returns a result for each upstream that the node has probed. It warns when less than a tenth of a quota is left.
+func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result) {
+	for _, name := range slices.Sorted(maps.Keys(p.Upstreams)) {
+		r, link := Result{name, OK, "answers; it has reported no quota to this node", ""}, n.Upstream.Upstreams[name]
+		if problem := p.Upstreams[name]; problem != "" {
+			r = Result{name, Failed, problem, "check DNS, and url, proxy and ca_file of the upstream; a host without internet needs egress: no"}
+		} else if link.RateLimit > 0 && link.RateRemaining >= 0 {
+			r.Text = fmt.Sprintf("answers; %d of %d pulls were left at its last report", link.RateRemaining, link.RateLimit)
+			if link.RateRemaining*10 < link.RateLimit {
+				r.Level, r.Hint = Warning, "give the farm credentials for this upstream, or wait until the quota is renewed"
+			}
+		}
+		results = append(results, r)
+	}
+	return results
+}
+
+// checkCertificate fails when the node has no valid certificate, and warns when it expires soon or the farm uses none.
+func checkCertificate(t adminapi.NodeTrust) Result {
+	const hint = "check the clock and the quorum, which a renewal needs; with trust.mode files, replace the certificate"
+	end := t.CertificateEnd.UTC().Format("2006-01-02 15:04 UTC")
+	switch left := time.Until(t.CertificateEnd); {
+	case t.Mode == adminapi.TrustNone:
+		return Result{"certificate", Warning, "members do not authenticate each other", "set trust.mode to auto, unless you trust the whole network"}
+	case t.CertificateEnd.IsZero():
+		return Result{"certificate", Failed, "this node has none", "give the node a join token, or run p2pctl init"}
+	case left <= 0:
+		return Result{"certificate", Failed, "expired " + end, hint}
+	case left < certificateWarning:
+		return Result{"certificate", Warning, "expires " + end, hint}
+	}
+	return Result{"certificate", OK, "valid until " + end, ""}
+}
+
+// checkInternet fails unless a trusted node reaches an upstream: this node by its probes, or a reachable member by its own report.
+func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
+	self := adminapi.MemberProbe{}
+	self.ID, self.Egress = n.ID, slices.Contains(slices.Collect(maps.Values(p.Upstreams)), "")
+	for _, m := range append([]adminapi.MemberProbe{self}, p.Members...) {
+		if m.Egress && m.Error == "" && (len(n.Trust.Trusted) == 0 || slices.Contains(n.Trust.Trusted, m.ID)) {
+			return Result{"internet", OK, "the trusted node " + m.ID + " reaches an upstream", ""}
+		}
+	}
+	return Result{"internet", Failed, "no trusted node reaches an upstream", "trusted nodes resolve the tags: run p2pctl node trust ID for a host with internet"}
+}

@@ -1,0 +1,58 @@
+package doctor_test
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/doctor"
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
+	var (
+		n adminapi.NodeStatus
+		p adminapi.Probes
+		c adminapi.CatalogStatus
+	)
+	for want, fault := range map[string]func(){
+		"":                     func() {},
+		"to members failed":    func() { p.Members[0].Error = "refused" },
+		"from members failed":  func() { p.Members[0].ReachesBack = new(false) },
+		"from members warning": func() { p.Members[0].ReachesBack = nil },
+		"gossip failed":        func() { p.Members[0].UDP = false },
+		"clocks warning":       func() { p.Members[0].ClockOffset = -6 },
+		"quorum failed":        func() { c.State = adminapi.CatalogNoQuorum },
+		"quorum warning":       func() { c.Degraded = true },
+		"disk warning":         func() { p.MinFreeBytes = 1 },
+		"disk failed":          func() { n.Store.Alarm = "read-only" },
+		"docker.io warning": func() {
+			n.Upstream.Upstreams = map[string]adminapi.UpstreamLink{"docker.io": {RateLimit: 100, RateRemaining: 9}}
+		},
+		"docker.io failed":                  func() { p.Upstreams["docker.io"], n.Trust.Trusted = "no route", []string{"b"} },
+		"docker.io failed, internet failed": func() { p.Upstreams["docker.io"] = "no route" },
+		"certificate warning":               func() { n.Trust.CertificateEnd = time.Now().AddDate(0, 0, 1) },
+		"certificate failed":                func() { n.Trust.CertificateEnd = time.Now().AddDate(0, 0, -1) },
+	} {
+		n = adminapi.NodeStatus{ID: "a", Trust: adminapi.NodeTrust{CertificateEnd: time.Now().AddDate(0, 1, 0), Trusted: []string{"a"}}}
+		p = adminapi.Probes{
+			Members:   []adminapi.MemberProbe{{Member: member.Member{ID: "b", Egress: true}, ReachesBack: new(true), UDP: true}},
+			Upstreams: map[string]string{"docker.io": ""},
+		}
+		c.State, c.Degraded = adminapi.CatalogVoter, false
+		fault()
+		var got []string
+		for _, r := range doctor.Farm(n, p, c) {
+			if r.Level != doctor.OK {
+				got = append(got, r.Check+" "+string(r.Level))
+			}
+			if (r.Hint == "") != (r.Level == doctor.OK) {
+				t.Errorf("%+v: want a hint exactly for problems", r)
+			}
+		}
+		if strings.Join(got, ", ") != want {
+			t.Errorf("problems = %q; want %q", got, want)
+		}
+	}
+}

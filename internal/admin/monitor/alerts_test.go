@@ -1,0 +1,58 @@
+package monitor_test
+
+import (
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+)
+
+const alerts, alertTests = "../../../packaging/prometheus/alerts.yaml", "../../../packaging/prometheus/alerts_test.yaml"
+
+// checkMentioned checks that a file contains each match of pattern in text, after the expansion of template.
+func checkMentioned(t *testing.T, text, pattern, file, template string) {
+	t.Helper()
+	re, content := regexp.MustCompile(pattern), read(t, file)
+	if !re.MatchString(text) {
+		t.Errorf("nothing matches %s", pattern)
+	}
+	for _, match := range re.FindAllString(text, -1) {
+		if want := re.ReplaceAllString(match, template); !strings.Contains(content, want) {
+			t.Errorf("%s lacks %q", file, want)
+		}
+	}
+}
+
+func read(t *testing.T, file string) string {
+	t.Helper()
+	raw, err := os.ReadFile(file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(raw)
+}
+
+// Package testfarm checks that docs/metrics.md has the metrics of a running node.
+func TestAlertsAndGrafanaUseOnlyMetricsThatExist(t *testing.T) {
+	checkMentioned(t, read(t, alerts)+read(t, "../../../packaging/grafana/pullonce.json"), `p2pd_\w+`, "../../../docs/metrics.md", "| `$0` |")
+}
+
+func TestTheRunbookHasEachAlertAndWarning(t *testing.T) {
+	checkMentioned(t, read(t, alerts), `runbook.md#(\w+)`, "../../../docs/runbook.md", "\n## $1\n")
+	checkMentioned(t, strings.Join(adminapi.WarningKinds(), " "), `\w+`, "../../../docs/runbook.md", "\n## $0\n")
+}
+
+func TestPromtoolAcceptsTheAlerts(t *testing.T) {
+	checkMentioned(t, read(t, alerts), `alert: (\w+)`, alertTests, `alertname="$1"`)
+	if _, err := exec.LookPath("promtool"); err != nil && os.Getenv("CI") != "true" {
+		t.Skip("promtool is missing: run scripts/setup-test-tools.sh")
+	}
+	for _, args := range [][]string{{"check", "rules", alerts}, {"test", "rules", alertTests}} {
+		if out, err := exec.CommandContext(t.Context(), "promtool", args...).CombinedOutput(); err != nil {
+			t.Errorf("promtool %v: %v\n%s", args, err, out)
+		}
+	}
+}

@@ -1,0 +1,117 @@
+// Package monitor adds history to the status of a node, and exports the status as metrics.
+//
+// The history is what the farm has saved, when an engine last sent a request, and since when each warning exists. The first two are in a
+// file and survive restarts. Package adminapi decides what is a warning. Goroutines may share a Monitor.
+package monitor
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// interval is how often Run looks at the node. A crash loses the counts of so much time.
+const interval = time.Minute
+
+// Parts are the functions with which a Monitor looks at its node.
+type Parts struct {
+	Status  func() adminapi.NodeStatus // without history
+	Members func() []member.Member
+	// ClockSkew returns how far this host's clock is ahead of the catalog's leader. It fails when there is none, or it does not answer.
+	ClockSkew func(context.Context) (time.Duration, error)
+}
+
+// A Monitor keeps the history of one node. It is a prometheus.Collector.
+type Monitor struct {
+	file  string
+	parts Parts
+	log   *slog.Logger
+	skew  atomic.Int64 // the last result of ClockSkew
+	saved []byte       // the content of the file; only Run uses it
+
+	mu      sync.Mutex
+	history history
+	counted adminapi.Traffic     // the part of this process's counters that history has
+	since   map[string]time.Time // by kind of warning
+}
+
+// New returns a Monitor with the history in file. When the file is missing or damaged, counting begins again.
+func New(file string, parts Parts, log *slog.Logger) *Monitor {
+	m := &Monitor{file: file, parts: parts, log: log}
+	var err error
+	if m.saved, err = os.ReadFile(file); err == nil {
+		err = json.Unmarshal(m.saved, &m.history)
+	}
+	if err != nil {
+		m.history = history{Own: adminapi.Savings{Since: time.Now().UTC()}}
+		if !errors.Is(err, fs.ErrNotExist) {
+			log.Warn("savings not read, counting from zero", slog.Any("error", err))
+		}
+	}
+	return m
+}
+
+// Run updates and stores the history in each interval, and once more when ctx ends. Then it returns nil.
+func (m *Monitor) Run(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			m.save()
+			return nil
+		case <-time.After(interval):
+		}
+		m.save()
+		if skew, err := m.parts.ClockSkew(ctx); err == nil {
+			m.skew.Store(int64(skew))
+		}
+	}
+}
+
+// save updates the history and writes it to the file if it has changed. It logs an error; the next call tries again.
+func (m *Monitor) save() {
+	m.Status()
+	m.mu.Lock()
+	raw, err := json.Marshal(m.history)
+	m.mu.Unlock()
+	if err == nil && !bytes.Equal(raw, m.saved) {
+		err = renameio.WriteFile(m.file, raw, 0o644)
+	}
+	if err != nil {
+		m.log.Warn("savings not stored", slog.Any("error", err))
+		return
+	}
+	m.saved = raw
+}
+
+// Status updates the history, and returns the status of the node with it.
+func (m *Monitor) Status() adminapi.NodeStatus {
+	s := m.parts.Status()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	h := &m.history
+	h.startDay()
+	// A concurrent call may have counted more already; add ignores negative numbers.
+	more := adminapi.Traffic{ServedBytes: s.Served.Bytes() - m.counted.ServedBytes, UpstreamBytes: s.Upstream.BytesReceived - m.counted.UpstreamBytes}
+	m.counted, h.Own.Total, h.Own.Today = add(m.counted, more), add(h.Own.Total, more), add(h.Own.Today, more)
+	h.LastEngineRequest = cmp.Or(s.LastEngineRequest, h.LastEngineRequest)
+	s.Savings, s.LastEngineRequest, s.WarningsSince = h.Own, h.LastEngineRequest, map[string]time.Time{}
+	for _, w := range adminapi.OwnWarnings(s) {
+		s.WarningsSince[w.Kind] = cmp.Or(m.since[w.Kind], time.Now().UTC())
+	}
+	m.since = maps.Clone(s.WarningsSince)
+	return s
+}

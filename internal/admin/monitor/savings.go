@@ -1,0 +1,81 @@
+package monitor
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+)
+
+// With these limits, no report of a member makes a sum overflow.
+const (
+	maxOthers = 8000    // members whose savings are remembered
+	maxBytes  = 1 << 50 // that count of one member
+)
+
+// history is the content of the file.
+type history struct {
+	Day               string                      `json:"day"` // the date, in UTC, that all fields Today are about
+	Own               adminapi.Savings            `json:"own"`
+	Others            map[string]adminapi.Savings `json:"others,omitempty"` // the last report of each other member
+	LastEngineRequest time.Time                   `json:"last_engine_request,omitzero"`
+}
+
+// startDay sets the counts of today to zero when the date has changed.
+func (h *history) startDay() {
+	day := time.Now().UTC().Format(time.DateOnly)
+	if day == h.Day {
+		return
+	}
+	h.Day, h.Own.Today = day, adminapi.Traffic{}
+	for id, s := range h.Others {
+		s.Today = adminapi.Traffic{}
+		h.Others[id] = s
+	}
+}
+
+// add returns the sum of a and b. It limits the numbers of b to the range from 0 to maxBytes.
+func add(a, b adminapi.Traffic) adminapi.Traffic {
+	a.ServedBytes += min(max(b.ServedBytes, 0), maxBytes)
+	a.UpstreamBytes += min(max(b.UpstreamBytes, 0), maxBytes)
+	a.SavedBytes = a.ServedBytes - a.UpstreamBytes
+	return a
+}
+
+// FarmSavings remembers the savings that the members in s have reported, and returns the sum of all that it remembers. So the sum does
+// not drop when a host is down or removed. It forgets revoked nodes, which may have lied.
+func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	h := &m.history
+	h.startDay()
+	if h.Others == nil {
+		h.Others = map[string]adminapi.Savings{}
+	}
+	for _, other := range s.Members {
+		if _, known := h.Others[other.ID]; other.Node != nil && other.ID != s.Self && (known || len(h.Others) < maxOthers) {
+			h.Others[other.ID] = reported(other.Node)
+		}
+	}
+	if s.Trust != nil {
+		for _, id := range s.Trust.Revoked {
+			delete(h.Others, id)
+		}
+	}
+	sum := h.Own
+	for _, other := range h.Others {
+		sum.Total, sum.Today = add(sum.Total, other.Total), add(sum.Today, other.Today)
+		if !other.Since.IsZero() && other.Since.Before(sum.Since) {
+			sum.Since = other.Since
+		}
+	}
+	return sum
+}
+
+// reported returns the savings of another member. It drops an impossible start, which JSON might not encode.
+func reported(n *adminapi.NodeStatus) adminapi.Savings {
+	s := adminapi.Savings{Total: n.Traffic(), Today: n.Savings.Today}
+	if since := n.Savings.Since; since.Unix() > 0 && since.Before(time.Now()) {
+		s.Since = since.UTC()
+	}
+	return s
+}

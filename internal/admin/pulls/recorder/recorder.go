@@ -1,0 +1,256 @@
+// Package recorder groups the requests of engines into pulls, keeps the last ones in memory, and logs and counts each.
+//
+// Engines do not say where a pull begins or ends. A pull is a GET of a manifest, and the requests of the same engine for its content
+// until 10 s after the last one. Package registryapi reports the requests. Goroutines may share a Recorder.
+package recorder
+
+import (
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// idleTime is how long after its last request a pull ends.
+const idleTime = 10 * time.Second
+
+// An Engine identifies a client.
+type Engine struct {
+	Address netip.Addr
+	Name    string // the first word of the User-Agent
+}
+
+// A Request is a request for a manifest or blob.
+type Request struct {
+	Engine Engine
+	Name   oci.Image // with the tag or the digest of the URL
+	Head   bool
+	Start  time.Time
+}
+
+// A Response says how a request has ended.
+type Response struct {
+	Result    string // such as pulls.OK
+	Err       error
+	Digest    oci.Digest    // of a manifest
+	Manifest  []byte        // its content, which must not change afterwards
+	Bytes     int64         // of a blob
+	FirstByte time.Duration // of a blob
+
+	unseen bool // the engine had the manifest already
+}
+
+// A Recorder records the pulls of one host. It is a prometheus.Collector.
+type Recorder struct {
+	prometheus.Collector
+	ended  *prometheus.CounterVec
+	origin func(oci.Digest) pulls.Origin
+	log    *slog.Logger
+
+	mu          sync.Mutex
+	records     []*record   // the oldest first
+	heads       [32]Request // the last HEAD requests for tags, with the digests of the answers
+	nextHead    int
+	lastRequest time.Time
+}
+
+// New returns an empty Recorder. origin says from where the node has fetched a blob. The caller calls Close.
+func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
+	ended := prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "p2pd_pulls_total", Help: "Pulls of this host that have ended, by result and by the source of most bytes (none: no layer was sent).",
+	}, []string{"result", "source"})
+	for _, result := range []string{pulls.OK, pulls.Failed, pulls.Refused, pulls.Cancelled} {
+		for _, source := range []string{pulls.None, pulls.Disk, pulls.Peer, pulls.Upstream} {
+			ended.WithLabelValues(result, source)
+		}
+	}
+	return &Recorder{Collector: ended, ended: ended, origin: origin, log: log}
+}
+
+// Manifest records a request for a manifest. Call it before the engine has the answer. A HEAD request begins a pull only when it has
+// failed, because no GET will follow.
+func (r *Recorder) Manifest(q Request, answer Response) {
+	if dropped := r.addManifest(q, answer); dropped != nil {
+		r.end(dropped, true)
+	}
+}
+
+// addManifest adds a request to its pull, or begins one. It returns the pull that had to make room, or nil.
+func (r *Recorder) addManifest(q Request, answer Response) (dropped *record) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.noteRequest(q)
+	if q.Head && answer.Result != pulls.Failed {
+		if q.Name.Tag != "" {
+			q.Name.Digest = answer.Digest
+			r.heads[r.nextHead], r.nextHead = q, (r.nextHead+1)%len(r.heads)
+		}
+		return nil
+	}
+	if answer.unseen && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
+		return nil // the request for another layer has begun the pull
+	}
+	p := r.find(q, (*record).takesManifest)
+	if p == nil {
+		if len(r.records) == pulls.Kept {
+			i := max(0, slices.IndexFunc(r.records, func(p *record) bool { return p.active == 0 }))
+			dropped = r.records[i]
+			r.records = slices.Delete(r.records, i, i+1)
+		}
+		p = r.begin(q)
+	}
+	p.addManifest(q, answer)
+	return dropped
+}
+
+// noteRequest records the time of a request. The test pull of p2pctl does not show that an engine uses this node.
+func (r *Recorder) noteRequest(q Request) {
+	if !strings.HasPrefix(q.Engine.Name, "p2pctl") {
+		r.lastRequest = q.Start
+	}
+}
+
+// begin adds a pull. Docker and containerd resolve a tag with HEAD and then GET the digest, so such a HEAD gives the pull its name and
+// its start. The caller holds r.mu.
+func (r *Recorder) begin(q Request) *record {
+	p := &record{id: fmt.Sprintf("%08x", rand.Uint32()), first: q}
+	for i := range r.heads { // from the oldest to the latest
+		head := &r.heads[(r.nextHead+i)%len(r.heads)]
+		if head.Engine == q.Engine && head.Name.ByDigest() == q.Name && q.Start.Sub(head.Start) < idleTime {
+			p.first.Name, p.first.Start, p.manifestTime = head.Name.ByTag(), head.Start, q.Start.Sub(head.Start)
+			*head = Request{}
+		}
+	}
+	p.timer = time.AfterFunc(idleTime, func() { r.end(p, false) })
+	r.records = append(r.records, p)
+	return p
+}
+
+// find returns the latest open pull of the engine and the repository of q that takes q, or nil. The caller holds r.mu.
+func (r *Recorder) find(q Request, takes func(*record, Request) bool) *record {
+	for _, p := range slices.Backward(r.records) {
+		if !p.ended && p.first.Engine == q.Engine && p.first.Name.Repository == q.Name.Repository && takes(p, q) {
+			return p
+		}
+	}
+	return nil
+}
+
+// Blob records the start of a request for a blob. The caller calls done at its end. done is nil when the request is part of no pull.
+func (r *Recorder) Blob(q Request) (done func(Response)) {
+	if head, ok := r.headWithoutPull(q); ok {
+		r.Manifest(head, Response{Result: pulls.OK, Digest: head.Name.Digest, unseen: true})
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.noteRequest(q)
+	p := r.find(q, (*record).names)
+	if p == nil || q.Head {
+		return nil
+	}
+	l := p.beginLayer(q)
+	return func(answer Response) {
+		origin := r.origin(l.digest)
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		p.endLayer(l, answer, origin)
+	}
+}
+
+// headWithoutPull returns a request for the digest of the latest HEAD that fits the blob request q, unless q is part of a pull. An engine
+// that still has a manifest does not GET it again.
+func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for i := range r.heads {
+		head := r.heads[(r.nextHead+i)%len(r.heads)]
+		if head.Engine == q.Engine && head.Name.Repository == q.Name.Repository && !head.Name.Digest.IsZero() && q.Start.Sub(head.Start) < idleTime {
+			manifest, ok = Request{Engine: q.Engine, Name: head.Name.ByDigest(), Start: q.Start}, true
+		}
+	}
+	return manifest, ok && !q.Head && r.find(q, (*record).names) == nil
+}
+
+// end logs and counts a pull, once. Without force, it only sets the timer again while the pull has not been idle for idleTime.
+func (r *Recorder) end(p *record, force bool) {
+	r.mu.Lock()
+	wait := idleTime - time.Since(p.until())
+	switch {
+	case p.ended:
+		r.mu.Unlock()
+		return
+	case wait > 0 && !force:
+		p.timer.Reset(wait)
+		r.mu.Unlock()
+		return
+	}
+	p.timer.Stop()
+	p.ended, p.manifests = true, nil
+	pull := p.describe()
+	r.mu.Unlock()
+
+	r.ended.WithLabelValues(pull.Result, pull.Bytes.Source()).Inc()
+	layers := make([]string, len(pull.Layers))
+	for i, l := range pull.Layers {
+		layers[i] = fmt.Sprintf("%.19s %s, %d B from %s, %.3f s, %.1f MB/s, waited for %s", l.Digest, l.Result, l.Bytes,
+			strings.Join(append([]string{l.Source}, l.Peers...), " "), l.Seconds, l.Rate(), l.WaitedFor)
+	}
+	r.log.Info("pull ended", slog.String("id", pull.ID), slog.String("image", pull.Image), slog.String("engine", pull.Engine),
+		slog.String("result", pull.Result), slog.String("error", pull.Error), slog.Float64("seconds", pull.Seconds),
+		slog.Int64("disk", pull.Bytes.Disk), slog.Int64("peer", pull.Bytes.Peer), slog.Int64("upstream", pull.Bytes.Upstream),
+		slog.String("layers", strings.Join(layers, "; ")))
+}
+
+// Close ends all pulls, so that the log has them.
+func (r *Recorder) Close() {
+	for _, p := range r.all() {
+		r.end(p, true)
+	}
+}
+
+// all returns the records, the oldest first.
+func (r *Recorder) all() []*record {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.records)
+}
+
+// LastRequest returns when an engine last asked for a manifest or blob, or zero.
+func (r *Recorder) LastRequest() time.Time {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.lastRequest
+}
+
+// List returns the pulls that q selects, the latest first. Without q.Private, only pulls of public repositories have names, digests
+// and error texts, and only these can match q.Image.
+func (r *Recorder) List(q pulls.Query, public func(oci.Repository) bool) []pulls.Pull {
+	var list []pulls.Pull
+	for _, p := range slices.Backward(r.all()) {
+		if q.ID != "" && q.ID != p.id {
+			continue
+		}
+		r.mu.Lock()
+		pull := p.describe()
+		r.mu.Unlock()
+		if q.ID == "" {
+			pull.Layers = nil
+		}
+		if !q.Private && !public(p.first.Name.Repository) {
+			pull.HideImage()
+		}
+		if strings.Contains(pull.Image, q.Image) {
+			list = append(list, pull)
+		}
+	}
+	return list
+}

@@ -1,0 +1,92 @@
+package blobstore
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// A Blob is an open whole blob. It stays readable when the blob is deleted. It may be shared by goroutines. Close it.
+type Blob struct {
+	blobs *blobs
+	entry *entry
+	file  *os.File
+	size  int64
+	close sync.Once
+}
+
+// Digest returns the blob's digest.
+func (b *Blob) Digest() oci.Digest { return b.entry.digest }
+
+// Size returns the blob's size in bytes.
+func (b *Blob) Size() int64 { return b.size }
+
+// File returns the blob's file, opened for this Blob alone. Its bytes are verified only when Checked returns true; a
+// Reader verifies them while it reads.
+func (b *Blob) File() *os.File { return b.file }
+
+// Checked reports whether all bytes were verified since the start and within the scrub interval.
+func (b *Blob) Checked() bool { return b.blobs.checker.verified(b.entry) }
+
+// List returns the blob's complete piece list, and nil when the index has lost it. EnsureList computes it again.
+func (b *Blob) List() *piece.List { return b.blobs.checker.loadList(b.entry) }
+
+// EnsureList returns the blob's complete piece list. When the index has lost it, EnsureList first reads and hashes the
+// whole blob. When the bytes are wrong, the error is an *oci.MismatchError and the blob is deleted. It also fails when
+// ctx ends.
+func (b *Blob) EnsureList(ctx context.Context) (*piece.List, error) {
+	if l := b.List(); l != nil {
+		return l, nil
+	}
+	if err := b.blobs.checker.verificationOf(b.entry).checkAll(ctx, b.file); err != nil {
+		return nil, fmt.Errorf("list pieces of %s: %w", b.Digest(), err)
+	}
+	return b.List(), nil
+}
+
+// ReadPiece reads piece i of the blob's piece list into buf and returns its length. It first verifies the piece if that was
+// not done yet. When the piece is wrong on disk, it fails with an *oci.MismatchError, and the blob becomes a partial one
+// without this piece. It also fails when i is out of range, when buf is too short, when the file cannot be read, and when ctx
+// ends.
+func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
+	l, err := b.EnsureList(ctx)
+	if err != nil {
+		return 0, err
+	}
+	off, n := l.Bounds(i)
+	if i < 0 || i >= l.Count() || int64(len(buf)) < n {
+		return 0, fmt.Errorf("read piece %d of %s into %d bytes", i, b.Digest(), len(buf))
+	}
+	if !b.Checked() {
+		if err := b.blobs.checker.verificationOf(b.entry).check(ctx, b.file, i); err != nil {
+			return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
+		}
+	}
+	if err := b.blobs.dir.ReadAt(b.file, buf[:n], off); err != nil {
+		b.blobs.checker.distrust(b.entry)
+		return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
+	}
+	return int(n), nil
+}
+
+// NewReader returns a reader for one client. The caller closes it. It stays usable after the Blob is closed. NewReader
+// fails when the file cannot be opened again.
+func (b *Blob) NewReader() (*Reader, error) {
+	f, err := disk.Reopen(b.file)
+	if err != nil {
+		return nil, fmt.Errorf("read blob %s: %w", b.Digest(), err)
+	}
+	return &Reader{blob: b, file: f}, nil
+}
+
+// Close closes the blob's file. It may be called twice.
+func (b *Blob) Close() error {
+	var err error
+	b.close.Do(func() { err = b.file.Close() })
+	return err
+}

@@ -1,0 +1,463 @@
+package blobstore
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/eviction"
+	"github.com/pullonce/pullonce/internal/blobstore/index"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// lastUseSeconds is the resolution of last-use times: a popular blob is recorded once in this time.
+const lastUseSeconds = 60
+
+// maxFileClockTick is longer than one tick of any file system's clock. Two versions of a file can get the same stamp within one tick.
+const maxFileClockTick = 3 * time.Second
+
+// blobs holds the whole blobs of a store: their files, the metadata files beside them, and what memory and the index
+// know of them. Whoever changes the files of a blob holds its digest's lock.
+type blobs struct {
+	dir       *disk.Dir
+	index     *index.Index
+	locks     *digestLocks
+	checker   *checker
+	manifests *manifestCache
+	alarm     *alarm
+	log       *slog.Logger
+	committed atomic.Int64 // blobs that became whole since the start
+
+	mu            sync.RWMutex
+	entries       map[oci.Digest]*entry
+	hosted        map[oci.Digest]*entry // the hosted ones of entries
+	hostedChanges uint64                // additions to hosted and removals from it
+	bytes         int64                 // of all entries
+	hostedBytes   int64                 // of hosted
+
+	pendingMu sync.Mutex
+	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
+}
+
+// An entry is what memory knows of a whole blob. A blob that is deleted and stored again gets a new entry.
+type entry struct {
+	digest  oci.Digest
+	lastUse atomic.Int64 // Unix seconds
+
+	mu           sync.Mutex
+	metadata     metadata      // as in the metadata file with its change log
+	stamp        stamp         // of the metadata file; zero when the file may differ from metadata
+	stampedAt    time.Time     // when this process wrote or read the file; zero when it took the metadata from the index
+	logged       int64         // bytes in the change log
+	list         *piece.List   // complete; nil until it is needed, and when the index has lost it
+	verification *verification // the latest one; nil before the first read
+}
+
+// newEntry returns an entry that was used just now.
+func newEntry(d oci.Digest, m metadata) *entry {
+	e := &entry{digest: d, metadata: m}
+	e.lastUse.Store(time.Now().Unix())
+	return e
+}
+
+// snapshot returns the metadata as it is now.
+func (e *entry) snapshot() metadata {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.metadata
+}
+
+func (e *entry) size() int64 { return e.snapshot().Size }
+
+// find returns the entry of a whole blob. The error is oci.ErrNotFound when there is none.
+func (b *blobs) find(d oci.Digest) (*entry, error) {
+	b.mu.RLock()
+	e := b.entries[d]
+	b.mu.RUnlock()
+	if e == nil {
+		return nil, fmt.Errorf("blob %s: %w", d, oci.ErrNotFound)
+	}
+	return e, nil
+}
+
+// metadata returns the metadata of a whole blob, and false when there is none.
+func (b *blobs) metadata(d oci.Digest) (metadata, bool) {
+	e, err := b.find(d)
+	if err != nil {
+		return metadata{}, false
+	}
+	return e.snapshot(), true
+}
+
+// all returns the entries of all whole blobs, in any order.
+func (b *blobs) all() []*entry { return b.list(b.entries) }
+
+// list returns the entries of a map that mu guards.
+func (b *blobs) list(entries map[oci.Digest]*entry) []*entry {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	all := make([]*entry, 0, len(entries))
+	for _, e := range entries {
+		all = append(all, e)
+	}
+	return all
+}
+
+// An Info describes a whole blob.
+type Info struct {
+	Digest    oci.Digest
+	Size      int64
+	MediaType string         // "" when not known
+	Origin    oci.Repository // the repository through which the blob first arrived; zero when not known
+	Hosted    bool           // the blob is never evicted
+	LastUse   time.Time      // to about a minute
+	Checked   bool           // all bytes were verified since the start and within the scrub interval
+}
+
+// Stat returns the size, type, origin and last use of a whole blob. It does not count as a use. It fails with
+// oci.ErrNotFound when there is no such blob.
+func (b *blobs) Stat(d oci.Digest) (Info, error) {
+	e, err := b.find(d)
+	if err != nil {
+		return Info{}, err
+	}
+	m := e.snapshot()
+	return Info{
+		Digest: d, Size: m.Size, MediaType: m.MediaType, Origin: m.Origin, Hosted: m.Hosted,
+		LastUse: time.Unix(e.lastUse.Load(), 0), Checked: b.checker.verified(e),
+	}, nil
+}
+
+// Each calls f with the digest and size of every whole blob until f returns false. Blobs that are stored during the
+// call are left out. F may call the store.
+func (b *blobs) Each(f func(d oci.Digest, size int64) bool) { each(b.all(), f) }
+
+// EachHosted calls f with the digest and size of every hosted blob until f returns false. Blobs that become hosted during
+// the call are left out. F may call the store.
+func (b *blobs) EachHosted(f func(d oci.Digest, size int64) bool) { each(b.list(b.hosted), f) }
+
+// each calls f for each entry until f returns false.
+func each(all []*entry, f func(oci.Digest, int64) bool) {
+	for _, e := range all {
+		if !f(e.digest, e.size()) {
+			return
+		}
+	}
+}
+
+// HostedChanges returns a counter that grows whenever a blob becomes hosted or stops being so. Callers compare it to
+// see whether the result of EachHosted is still current.
+func (b *blobs) HostedChanges() uint64 {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	return b.hostedChanges
+}
+
+// Open opens a whole blob for reading and counts that as a use. It fails with oci.ErrNotFound when there is no such
+// blob, and with another error when its file cannot be opened. The caller must close the Blob.
+func (b *blobs) Open(d oci.Digest) (*Blob, error) {
+	e, err := b.find(d)
+	if err != nil {
+		return nil, err
+	}
+	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
+	if errors.Is(err, fs.ErrNotExist) { // deleted since find, and perhaps stored again
+		e, f, err = b.openLocked(d)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("open blob %s: %w", d, err)
+	}
+	b.touch(e)
+	return &Blob{blobs: b, entry: e, file: f, size: e.size()}, nil
+}
+
+// openLocked opens the file of a whole blob while holding the digest's lock, so that nobody can delete or replace the
+// file meanwhile. It fails with oci.ErrNotFound when there is no such blob. If only the file is missing, because
+// somebody removed it by hand, openLocked also removes the blob from memory and index.
+func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
+	defer b.locks.lock(d)()
+	e, err := b.find(d)
+	if err != nil {
+		return nil, nil, oci.ErrNotFound
+	}
+	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
+	if errors.Is(err, fs.ErrNotExist) {
+		b.forget(d)
+		return nil, nil, oci.ErrNotFound
+	}
+	return e, f, err
+}
+
+// touch sets the last use of e to the current time, in memory only. It ignores further uses within lastUseSeconds.
+// savePending writes the times to the index later.
+func (b *blobs) touch(e *entry) {
+	now := time.Now().Unix()
+	last := e.lastUse.Load()
+	if now-last < lastUseSeconds && now >= last || !e.lastUse.CompareAndSwap(last, now) {
+		return
+	}
+	b.saveLater(e)
+}
+
+// saveLater adds e to the entries that the next call of savePending writes to the index.
+func (b *blobs) saveLater(e *entry) {
+	b.pendingMu.Lock()
+	defer b.pendingMu.Unlock()
+	b.pending[e] = struct{}{}
+}
+
+// savePending queues the entries from saveLater for the index. It skips blobs that were deleted meanwhile.
+func (b *blobs) savePending() {
+	b.pendingMu.Lock()
+	pending := b.pending
+	b.pending = make(map[*entry]struct{})
+	b.pendingMu.Unlock()
+	for e := range pending {
+		unlock := b.locks.lock(e.digest)
+		if current, err := b.find(e.digest); err == nil && current == e {
+			b.saveToIndex(e)
+		}
+		unlock()
+	}
+}
+
+// saveToIndex queues the entry's last use for the index, and its metadata if the stamp identifies it. Otherwise the next start
+// reads the files. It does not wait for the disk. The caller must hold the digest's lock, unless the store is still opening.
+func (b *blobs) saveToIndex(e *entry) {
+	e.mu.Lock()
+	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
+	logged, recent := e.logged > 0, time.Since(e.stampedAt) < maxFileClockTick
+	e.mu.Unlock()
+	if recent {
+		b.saveLater(e)
+	}
+	if recent || logged {
+		k.stamp, k.metadata = stamp{}, metadata{Size: k.metadata.Size}
+	}
+	b.index.Put(blobBucket, e.digest.String(), k.marshal())
+}
+
+// install turns a synced file into a whole blob: it writes the metadata file, renames file to the blob's path, and adds
+// the blob to memory. l is the blob's complete piece list; the caller has verified the bytes. When the disk fails,
+// install returns the error and the file is where it was. The caller must hold the digest's lock.
+func (b *blobs) install(l *piece.List, file string, m metadata) error {
+	d := l.Digest()
+	if err := b.dir.Chmod(file, 0o444); err != nil {
+		return err
+	}
+	m, err := b.move(d, file, m)
+	if err != nil {
+		return errors.Join(err, b.dir.Chmod(file, 0o600))
+	}
+	e := newEntry(d, m)
+	e.stamp, e.stampedAt = b.stampOf(metadataPath(d)), time.Now()
+	b.checker.setVerified(e, l)
+	b.add(e)
+	b.committed.Add(1)
+	return nil
+}
+
+// move writes the metadata file of d and then renames file to the path of the whole blob. Both are on disk, synced,
+// when it returns. It returns the metadata as it is on disk. When the disk fails, it undoes both steps and returns the error.
+func (b *blobs) move(d oci.Digest, file string, m metadata) (metadata, error) {
+	if err := b.dir.MakeDirs(blobDir(d)); err != nil {
+		return m, err
+	}
+	m, err := b.writeMetadata(d, m)
+	if err != nil {
+		return m, err
+	}
+	if err = b.dir.Rename(file, blobPath(d)); err == nil {
+		if err = b.dir.SyncDir(blobDir(d)); err == nil {
+			return m, nil
+		}
+		err = errors.Join(err, b.dir.Rename(blobPath(d), file))
+	}
+	return m, errors.Join(err, b.dir.Remove(metadataPath(d)))
+}
+
+// add adds the entry of a new whole blob to memory and to the index. It replaces an older entry of the same digest.
+func (b *blobs) add(e *entry) {
+	b.mu.Lock()
+	if old := b.entries[e.digest]; old != nil {
+		b.bytes -= old.size()
+	}
+	b.entries[e.digest] = e
+	b.bytes += e.size()
+	b.mu.Unlock()
+	b.updateHosted(e)
+	b.saveToIndex(e)
+}
+
+// updateHosted adds e to the set of hosted blobs, or removes it, according to its metadata. It must be called after
+// each change of the metadata. It does nothing when the blob was deleted or replaced since the caller got e.
+func (b *blobs) updateHosted(e *entry) {
+	hosted := e.snapshot().Hosted
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.entries[e.digest] != e {
+		return
+	}
+	if !hosted {
+		b.removeHosted(e.digest)
+		return
+	}
+	if b.hosted[e.digest] == nil {
+		b.hostedChanges++
+		b.hostedBytes += e.size()
+	}
+	b.hosted[e.digest] = e
+}
+
+// removeHosted removes d from the hosted blobs. The caller holds mu.
+func (b *blobs) removeHosted(d oci.Digest) {
+	if e := b.hosted[d]; e != nil {
+		delete(b.hosted, d)
+		b.hostedChanges++
+		b.hostedBytes -= e.size()
+	}
+}
+
+// remove deletes a whole blob and its metadata; without the blob it does nothing. The metadata file goes last: a crash
+// in between must not leave a blob that has lost its hosted mark. When the disk fails, remove returns the error, and the
+// blob is no longer in memory. The caller must hold the digest's lock.
+func (b *blobs) remove(d oci.Digest) error {
+	if !b.forget(d) {
+		return nil
+	}
+	if err := b.dir.Remove(blobPath(d)); err != nil {
+		return err
+	}
+	return b.removeMetadata(d)
+}
+
+// removeVersion deletes the whole blob e. It reports false, and deletes nothing, when the blob was deleted or replaced
+// since the caller got e. It fails when the disk does.
+func (b *blobs) removeVersion(e *entry) (bool, error) {
+	defer b.locks.lock(e.digest)()
+	if current, err := b.find(e.digest); err != nil || current != e {
+		return false, nil
+	}
+	return true, b.remove(e.digest)
+}
+
+// forget removes a whole blob from memory and from the index. Its files stay on disk. It reports whether the blob was
+// known.
+func (b *blobs) forget(d oci.Digest) bool {
+	b.mu.Lock()
+	e := b.entries[d]
+	if e != nil {
+		delete(b.entries, d)
+		b.bytes -= e.size()
+		b.removeHosted(d)
+	}
+	b.mu.Unlock()
+	b.manifests.remove(d)
+	if e != nil {
+		b.index.Delete(blobBucket, d.String())
+		b.index.Delete(listBucket, d.String())
+	}
+	return e != nil
+}
+
+// changeMetadata replaces the metadata of whole blob d by the result of change. found is false, without an error, when there
+// is no such blob. When the disk fails, the error is ErrNotStored and nothing has changed. If the hosted mark and the notes
+// stay the same, it succeeds nevertheless and keeps the change in memory, so that the pull can continue. The caller must hold
+// the digest's lock.
+func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (found bool, err error) {
+	e, err := b.find(d)
+	if err != nil {
+		return false, nil
+	}
+	before := e.snapshot()
+	after := change(before)
+	if err = b.setMetadata(e, after); err != nil && after.equalHosting(before) {
+		b.rememberMetadata(e, after, stamp{})
+		return true, nil
+	}
+	return true, err
+}
+
+// setMetadata writes the metadata of e to disk, synced, and then changes memory and index. When m is the same as before,
+// it writes nothing. When the disk fails, it raises an alarm and returns ErrNotStored, and nothing has changed. The
+// caller must hold the digest's lock.
+func (b *blobs) setMetadata(e *entry, m metadata) error {
+	if e.snapshot().equal(m) {
+		return nil
+	}
+	logged, err := b.logChange(e, m)
+	if err == nil && !logged {
+		if m, err = b.writeMetadata(e.digest, m); err == nil {
+			err = b.dir.SyncDir(blobDir(e.digest))
+		}
+	}
+	if err != nil {
+		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may be the new one, so no change log may continue the old one
+		b.alarm.raise("metadata not written", err)
+		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
+	}
+	if !logged {
+		e.mu.Lock()
+		e.logged = 0
+		e.mu.Unlock()
+	}
+	b.rememberMetadata(e, m, b.stampOf(metadataPath(e.digest)))
+	return nil
+}
+
+// rememberMetadata changes the metadata of e in memory and index. file is the stamp of the file that has m, or zero.
+func (b *blobs) rememberMetadata(e *entry, m metadata, file stamp) {
+	e.mu.Lock()
+	e.metadata, e.stamp, e.stampedAt = m, file, time.Now()
+	e.mu.Unlock()
+	b.updateHosted(e)
+	b.saveToIndex(e)
+}
+
+// stampOf returns the stamp of a file, and the zero stamp when there is none.
+func (b *blobs) stampOf(name string) stamp {
+	info, err := b.dir.Stat(name)
+	if err != nil {
+		return stamp{}
+	}
+	return stamp{ModTime: info.ModTime().UnixNano(), Size: info.Size()}
+}
+
+// DiskUsage returns the bytes of cached and of hosted blobs, for eviction.Space.
+func (b *blobs) DiskUsage() eviction.Usage {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	return eviction.Usage{Cached: b.bytes - b.hostedBytes, Hosted: b.hostedBytes}
+}
+
+// Candidates returns all whole blobs that may be evicted: those that are not hosted. Package eviction chooses among
+// them.
+func (b *blobs) Candidates() []eviction.Candidate {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	all := make([]eviction.Candidate, 0, len(b.entries))
+	for d, e := range b.entries {
+		if m := e.snapshot(); !m.Hosted {
+			all = append(all, eviction.Candidate{Digest: d, Size: m.Size, LastUse: e.lastUse.Load(), Version: e})
+		}
+	}
+	return all
+}
+
+// Evict deletes a whole blob for eviction.Space. It reports false, and deletes nothing, when the blob became hosted or
+// was replaced since Candidates. It fails when the disk does.
+func (b *blobs) Evict(c eviction.Candidate) (bool, error) {
+	defer b.locks.lock(c.Digest)()
+	e, err := b.find(c.Digest)
+	if err != nil || e != c.Version || e.snapshot().Hosted {
+		return false, nil
+	}
+	return true, b.remove(c.Digest)
+}

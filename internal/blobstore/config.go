@@ -1,0 +1,125 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Config says where a store is and how much it may use.
+type Config struct {
+	Dir    string // directory of the store; created when it is missing
+	Issuer string // id of this node, for the piece lists that the store computes
+
+	MaxBytes      int64   // bytes of cached blobs, whole and partial; 0: no limit
+	MaxHosted     int64   // bytes of hosted blobs and uploads; 0: no limit
+	MinFreeBytes  int64   // free bytes of the file system below which no blob is cached; 0: none
+	Floor         int64   // bytes of cached blobs that may stay below MinFreeBytes, and that a blob larger than MaxBytes may take while it arrives
+	MinFreeFloor  int64   // free bytes of the file system below which Floor has no effect
+	MinFreeHosted int64   // free bytes of the file system below which nothing can be pushed; 0: none
+	HighMark      float64 // share of MaxBytes at which eviction starts; default 0.95
+	LowMark       float64 // share of MaxBytes at which eviction stops; default 0.85
+
+	ScrubInterval time.Duration // how long a verified blob counts as verified; default 7 days
+	ScrubRate     int64         // bytes a second that are verified in the background; default 2 MiB, 0: none
+	SyncInterval  time.Duration // how often partial blobs and the index are written to disk; default 1 s
+	PartialTTL    time.Duration // a partial blob that was not used for this time is deleted; default 24 h
+
+	MemoryWindow int64         // bytes that one partial blob keeps in memory when it cannot use the disk; default 16 MiB
+	MemoryTotal  int64         // bytes that all such partial blobs share, with at least two pieces for each; default 64 MiB
+	MemoryStall  time.Duration // a reader that read nothing for this time no longer holds back others; default 10 s
+
+	ManifestCache  int64 // bytes of recently used manifests in memory; default 8 MiB
+	MaxRecords     int   // number of records in each of two pools, see ClaimRecord; default 20,000
+	MaxRecordBytes int64 // bytes of the records in each pool; default 64 MiB
+
+	MaxUpload    int64         // bytes of the largest blob that can be uploaded; 0: no limit
+	MaxUploads   int           // uploads in progress, with the abandoned ones; default 4096
+	UploadExpiry time.Duration // an upload that was not used for this time is deleted; default 24 h
+
+	// MakeRoom is called when the upload of a client does not fit into the space for hosted blobs. It may free some of
+	// that space, and reports whether it has. It may block while the client waits. Nil frees nothing.
+	MakeRoom func(context.Context) bool
+	// MayEvict returns those of the given blobs that the farm can do without. Run calls it before it evicts. When a new
+	// blob needs space at once, blobs are evicted without a call. Nil allows all.
+	MayEvict func(context.Context, []oci.Digest) []oci.Digest
+	// OnEvict is called after a whole blob was evicted. It must not block. No lock is held.
+	OnEvict func(oci.Digest)
+	// OnCorrupt is called after a piece was found wrong on disk: the blob is partial now, without this piece. Piece is
+	// -1 when the whole blob was deleted. No lock is held, so it may call the store.
+	OnCorrupt func(d oci.Digest, piece int)
+}
+
+// Default returns a Config for the data directory dir with the standard values. It sets no limits for the size of the
+// cache or the free disk space.
+func Default(dir string) Config {
+	return Config{
+		Dir: dir, HighMark: 0.95, LowMark: 0.85,
+		ScrubInterval: 7 * 24 * time.Hour, ScrubRate: 2 << 20,
+		SyncInterval: time.Second, PartialTTL: 24 * time.Hour,
+		MemoryWindow: 16 << 20, MemoryTotal: 64 << 20, MemoryStall: 10 * time.Second,
+		ManifestCache: 8 << 20, MaxRecords: 20_000, MaxRecordBytes: 64 << 20,
+		MaxUploads: 4096, UploadExpiry: 24 * time.Hour,
+	}
+}
+
+// filled returns a copy of c in which fields that are zero have their default, except for those where zero is a valid
+// value.
+func (c Config) filled() Config {
+	d := Default(c.Dir)
+	fill(&c.HighMark, d.HighMark)
+	fill(&c.LowMark, min(d.LowMark, c.HighMark))
+	fill(&c.ScrubInterval, d.ScrubInterval)
+	fill(&c.SyncInterval, d.SyncInterval)
+	fill(&c.PartialTTL, d.PartialTTL)
+	fill(&c.MemoryWindow, d.MemoryWindow)
+	fill(&c.MemoryTotal, d.MemoryTotal)
+	fill(&c.MemoryStall, d.MemoryStall)
+	fill(&c.ManifestCache, d.ManifestCache)
+	fill(&c.MaxRecords, d.MaxRecords)
+	fill(&c.MaxRecordBytes, d.MaxRecordBytes)
+	fill(&c.MaxUploads, d.MaxUploads)
+	fill(&c.UploadExpiry, d.UploadExpiry)
+	return c
+}
+
+// fill sets *field to value if it is zero.
+func fill[T comparable](field *T, value T) {
+	var zero T
+	if *field == zero {
+		*field = value
+	}
+}
+
+// Validate returns an error that lists every invalid field, or nil. A field that is zero counts as its default.
+func (c Config) Validate() error {
+	f := c.filled()
+	var errs []error
+	check := func(ok bool, format string, args ...any) {
+		if !ok {
+			errs = append(errs, fmt.Errorf("blob store: "+format, args...))
+		}
+	}
+	check(c.Dir != "", "no directory")
+	check(c.MaxBytes >= 0, "size limit %d is negative", c.MaxBytes)
+	check(c.MaxHosted >= 0, "size limit %d of hosted blobs is negative", c.MaxHosted)
+	check(c.MinFreeBytes >= 0 && c.MinFreeHosted >= 0, "minimum free space %d, %d is negative", c.MinFreeBytes, c.MinFreeHosted)
+	check(c.Floor >= 0 && c.MinFreeFloor >= 0, "minimum cache %d, %d is negative", c.Floor, c.MinFreeFloor)
+	check(f.HighMark > 0 && f.HighMark <= 1, "high mark %v is not within 0 to 1", f.HighMark)
+	check(f.LowMark > 0 && f.LowMark <= f.HighMark, "low mark %v is not within 0 to the high mark %v", f.LowMark, f.HighMark)
+	check(c.ScrubRate >= 0, "scrub rate %d is negative", c.ScrubRate)
+	for name, v := range map[string]time.Duration{
+		"scrub interval": f.ScrubInterval, "sync interval": f.SyncInterval,
+		"time to keep partial blobs": f.PartialTTL, "memory stall": f.MemoryStall,
+		"time to keep uploads": f.UploadExpiry,
+	} {
+		check(v > 0, "%s %v is negative", name, v)
+	}
+	check(f.MemoryWindow > 0 && f.MemoryTotal > 0, "memory window %d of %d is negative", c.MemoryWindow, c.MemoryTotal)
+	check(f.ManifestCache > 0 && f.MaxRecords > 0 && f.MaxRecordBytes > 0, "a limit of the caches is negative")
+	check(c.MaxUpload >= 0 && f.MaxUploads > 0, "a limit of uploads is negative")
+	return errors.Join(errs...)
+}

@@ -1,0 +1,304 @@
+// Package eviction keeps a blob store within its disk budget. It reserves space before bytes are written, and deletes
+// the blobs that are least worth keeping when space runs out.
+//
+// Cached and hosted blobs have budgets of their own. Hosted blobs are never deleted, and cached ones make way for them.
+// Order.go decides which blob goes first. Which files belong to a blob is left to package blobstore.
+//
+// A Space may be shared by goroutines.
+package eviction
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"math"
+	"slices"
+	"sync/atomic"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	askBatch    = 64       // blobs in one call of MayEvict
+	reliefBytes = 64 << 20 // bytes that are freed when the disk is full although the budget is not
+)
+
+// A Config holds the limits, in bytes, and what to call. The zero of a limit means none.
+type Config struct {
+	MaxCached, MaxHosted         int64
+	MinFreeCached, MinFreeHosted int64   // bytes of the file system that are left to others
+	HighMark, LowMark            float64 // shares of MaxCached at which Evict starts and stops
+	// Floor is the size of a cache that may stay although less than MinFreeCached is free, as long as MinFreeFloor is.
+	// Blobs that are arriving may take as much although MaxCached is less.
+	Floor, MinFreeFloor int64
+
+	Free     func() (int64, error)                            // bytes that the file system has left
+	MayEvict func(context.Context, []oci.Digest) []oci.Digest // returns those that Evict may delete; nil allows all
+	OnEvict  func(oci.Digest)                                 // called after a whole blob was deleted; may be nil
+	Wake     func()                                           // called when Evict should run soon; must not block
+}
+
+// A Usage is the disk space of one Source in bytes.
+type Usage struct {
+	Cached   int64 // of cached blobs, those that are still arriving counted whole
+	Hosted   int64 // of hosted blobs and uploads, with the space reserved for them
+	Promised int64 // part of both that is not written yet
+}
+
+// A Source is a part of the store that has blobs on disk. Its methods are called without locks.
+type Source interface {
+	DiskUsage() Usage
+	// Candidates returns the blobs that may be deleted, in any order. Hosted blobs are not among them.
+	Candidates() []Candidate
+	// Evict deletes a candidate and reports whether it did; it does not when the blob was replaced or became hosted
+	// since.
+	Evict(Candidate) (bool, error)
+}
+
+// A Space accounts for disk space and frees it.
+type Space struct {
+	cfg     Config
+	log     *slog.Logger
+	sources []Source
+
+	kept atomic.Pointer[map[oci.Digest]int64] // see Keep
+
+	cached, hosted atomic.Int64 // bytes that are reserved and that no source counts yet
+	evicted        atomic.Int64 // blobs
+	evictedBytes   atomic.Int64
+}
+
+// New returns a Space without sources.
+func New(cfg Config, log *slog.Logger) *Space { return &Space{cfg: cfg, log: log} }
+
+// Add adds sources. It must be called before all other methods.
+func (s *Space) Add(sources ...Source) { s.sources = append(s.sources, sources...) }
+
+// Evicted returns how many blobs and bytes were deleted since New.
+func (s *Space) Evicted() (blobs, bytes int64) { return s.evicted.Load(), s.evictedBytes.Load() }
+
+// usage returns the sum of the disk space of all sources.
+func (s *Space) usage() (sum Usage) {
+	for _, source := range s.sources {
+		u := source.DiskUsage()
+		sum.Cached += u.Cached
+		sum.Hosted += u.Hosted
+		sum.Promised += u.Promised
+	}
+	return sum
+}
+
+// excess returns how many bytes of cached blobs must go so that they take at most share of their budget and the file
+// system has the free space that is left to others. A share below 1 asks for more free space in proportion.
+func (s *Space) excess(share float64) int64 { return s.excessOver(s.cfg.MaxCached, share) }
+
+// excessOver returns how many bytes of cached blobs must go so that they take at most share of budget, and the file system
+// has the free space that is left to others. A budget of 0 means no limit. Up to share of Config.Floor bytes may stay on a
+// nearly full disk, as long as Config.MinFreeFloor is kept.
+func (s *Space) excessOver(budget int64, share float64) int64 {
+	u := s.usage()
+	cached := u.Cached + s.cached.Load()
+	above := func(limit int64) int64 { return cached - int64(share*float64(limit)) }
+	missing := func(minFree int64) int64 { return s.shortage(u, int64((2-share)*float64(minFree))) }
+	over := missing(s.cfg.MinFreeCached)
+	if s.cfg.Floor > 0 {
+		over = max(min(over, above(s.cfg.Floor)), missing(s.cfg.MinFreeFloor))
+	}
+	if budget > 0 {
+		over = max(over, above(budget))
+	}
+	return max(0, over)
+}
+
+// shortage returns the number of bytes that must be freed so that minFree bytes stay free after all promised and
+// reserved bytes are written. It returns 0 when there is enough space, when minFree is 0, and when the free space
+// cannot be read.
+func (s *Space) shortage(u Usage, minFree int64) int64 {
+	if minFree <= 0 {
+		return 0
+	}
+	free, err := s.cfg.Free()
+	if err != nil {
+		return 0
+	}
+	return max(0, minFree+u.Promised+s.cached.Load()+s.hosted.Load()-free)
+}
+
+// Keep protects the blobs with these digests from eviction, instead of those of the last call. It ignores the values. The caller must
+// not change the map afterwards.
+func (s *Space) Keep(blobs map[oci.Digest]int64) { s.kept.Store(&blobs) }
+
+// isKept reports whether Keep protects a blob.
+func (s *Space) isKept(d oci.Digest) (kept bool) {
+	if blobs := s.kept.Load(); blobs != nil {
+		_, kept = (*blobs)[d]
+	}
+	return kept
+}
+
+// Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.
+func (s *Space) Capacity() int64 {
+	capacity := int64(math.MaxInt64)
+	if free, err := s.cfg.Free(); err == nil {
+		u := s.usage()
+		all := u.Cached + free - u.Promised
+		capacity = all - s.cfg.MinFreeCached
+		if s.cfg.Floor > 0 {
+			capacity = min(max(capacity, s.cfg.Floor), all-s.cfg.MinFreeFloor)
+		}
+	}
+	if s.cfg.MaxCached > 0 {
+		capacity = min(capacity, s.cfg.MaxCached)
+	}
+	return max(0, capacity)
+}
+
+// Full reports whether the store is over its budget or leaves less free space than it should.
+func (s *Space) Full() bool { return s.excess(1) > 0 }
+
+// Reserve reserves need bytes for cached blobs and evicts others at once when there is no space left. It never deletes the
+// blob keep. A blob that is larger than the cache gets space up to Config.Floor; Evict deletes it after it has arrived. The
+// caller calls release once a source counts the bytes. Reserve fails when need exceeds both the cache's limit and
+// Config.Floor, or when eviction cannot free enough; release is then a no-op. No lock of a blob may be held.
+func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error) {
+	budget := s.cfg.MaxCached
+	if budget > 0 {
+		budget = max(budget, s.cfg.Floor)
+	}
+	if budget > 0 && need > budget {
+		return func() {}, fmt.Errorf("a blob of %s does not fit into the cache of %s (cache.max_size, cache.floor)", size(need), size(budget))
+	}
+	release, err = s.reserve(&s.cached, need, keep, func() int64 { return s.excessOver(budget, 1) })
+	if err != nil {
+		return release, fmt.Errorf("%w: the cache has reached its limit (cache.max_size), or the disk is nearly full (cache.min_free, cache.floor)", err)
+	}
+	if budget > s.cfg.MaxCached && s.Full() {
+		s.cfg.Wake()
+	}
+	return release, nil
+}
+
+// ReserveHosted reserves need bytes for hosted blobs and uploads. Cached blobs are evicted when the disk is full.
+// Release and the error are those of Reserve.
+func (s *Space) ReserveHosted(need int64) (release func(), err error) {
+	if limit := s.cfg.MaxHosted; limit > 0 && s.usage().Hosted+s.hosted.Load()+need > limit {
+		return func() {}, fmt.Errorf("%d more bytes do not fit into the %d for hosted blobs", need, limit)
+	}
+	return s.reserve(&s.hosted, need, oci.Digest{}, func() int64 { return s.shortage(s.usage(), s.cfg.MinFreeHosted) })
+}
+
+// reserve adds need bytes to a counter of reserved space, and evicts cached blobs, except keep, until excess returns 0.
+// The caller must call release. When even all candidates together are too small, reserve deletes none, takes the
+// reservation back, and returns an error.
+func (s *Space) reserve(counter *atomic.Int64, need int64, keep oci.Digest, excess func() int64) (release func(), err error) {
+	counter.Add(need)
+	release = func() { counter.Add(-need) }
+	over := excess()
+	if over == 0 {
+		return release, nil
+	}
+	s.cfg.Wake() // Evict creates a margin, so that the next caller need not wait
+	if all := s.candidates(keep); sizeOf(all) >= over {
+		s.free(all, over)
+		over = excess()
+	}
+	if over > 0 {
+		release()
+		return func() {}, fmt.Errorf("%s of disk space are missing for a blob of %s", size(over), size(need))
+	}
+	return release, nil
+}
+
+// size formats a number of bytes for an operator.
+func size(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
+
+// free deletes candidates in the given order until that many bytes are freed or none are left. It returns the number of
+// bytes that it freed.
+func (s *Space) free(all []Candidate, bytes int64) (freed int64) {
+	for _, c := range all {
+		if freed >= bytes {
+			break
+		}
+		if s.evict(c) {
+			freed += c.Size
+		}
+	}
+	return freed
+}
+
+// Relieve is called after a write failed with cause. When the disk is full it deletes some blobs, except keep, and
+// reports whether the caller should try again.
+func (s *Space) Relieve(cause error, keep oci.Digest) (retry bool) {
+	return disk.Full(cause) && s.free(s.candidates(keep), reliefBytes) > 0
+}
+
+// Evict deletes cached blobs when they take more space than the high mark, until they are below the low mark. It also deletes
+// them when the disk has too little free space. It first asks Config.MayEvict, so that the farm keeps its last copy of a
+// blob. Blobs that MayEvict refuses are deleted only if the cache would otherwise exceed its limit. Evict stops early when
+// ctx ends. Blobs that cannot be deleted are logged and skipped.
+func (s *Space) Evict(ctx context.Context) {
+	if s.excess(s.cfg.HighMark) == 0 {
+		return
+	}
+	over := s.excess(s.cfg.LowMark)
+	var refused []Candidate
+	for batch := range slices.Chunk(s.candidates(oci.Digest{}), askBatch) {
+		allowed := s.mayEvict(ctx, batch)
+		for _, c := range batch {
+			switch {
+			case over <= 0 || ctx.Err() != nil:
+				return
+			case !c.Partial && !allowed[c.Digest]:
+				refused = append(refused, c)
+			case s.evict(c):
+				over -= c.Size
+			}
+		}
+	}
+	s.free(refused, s.excess(1))
+}
+
+// mayEvict asks Config.MayEvict which whole blobs of batch may be deleted, and returns them. Without that function all
+// of them may be deleted. The result has no partial blobs.
+func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]bool {
+	ask := make([]oci.Digest, 0, len(batch))
+	for _, c := range batch {
+		if !c.Partial {
+			ask = append(ask, c.Digest)
+		}
+	}
+	if s.cfg.MayEvict != nil && len(ask) > 0 {
+		ask = s.cfg.MayEvict(ctx, ask)
+	}
+	allowed := make(map[oci.Digest]bool, len(ask))
+	for _, d := range ask {
+		allowed[d] = true
+	}
+	return allowed
+}
+
+// evict deletes one candidate, counts it, and calls Config.OnEvict for a whole blob. It reports false when the blob has
+// changed meanwhile. A disk error is only logged, and the blob still counts as deleted. Open readers continue: the kernel
+// keeps the bytes until they close.
+func (s *Space) evict(c Candidate) bool {
+	if s.isKept(c.Digest) {
+		return false
+	}
+	deleted, err := c.source.Evict(c)
+	if err != nil {
+		s.log.Error("blob not evicted", slog.String("digest", c.Digest.String()), slog.Any("error", err))
+	}
+	if !deleted {
+		return false
+	}
+	if s.cfg.OnEvict != nil && !c.Partial {
+		s.cfg.OnEvict(c.Digest)
+	}
+	s.evicted.Add(1)
+	s.evictedBytes.Add(c.Size)
+	s.log.Debug("blob evicted", slog.String("digest", c.Digest.String()), slog.Int64("size", c.Size))
+	return true
+}

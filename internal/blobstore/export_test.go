@@ -1,0 +1,146 @@
+package blobstore
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"os"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+)
+
+// A faultyDisk asks fault before each operation whether it fails.
+type faultyDisk struct {
+	disk.Kernel
+	fault func(op, name string) error
+}
+
+// OpenFaulty opens a store whose disk fails where fault returns an error. The operations are open, create, read, write,
+// truncate, sync and rename.
+func OpenFaulty(cfg Config, log *slog.Logger, fault func(op, name string) error) (*Store, error) {
+	return open(cfg, log, faultyDisk{fault: fault})
+}
+
+// OpenOn opens a store that uses calls for its disk.
+func OpenOn(cfg Config, log *slog.Logger, calls disk.Syscalls) (*Store, error) {
+	return open(cfg, log, calls)
+}
+
+func (d faultyDisk) Open(root *os.Root, name string, flag int) (*os.File, error) {
+	op := "open"
+	if flag&os.O_CREATE != 0 {
+		op = "create"
+	}
+	if err := d.fault(op, name); err != nil {
+		return nil, &os.PathError{Op: "openat", Path: name, Err: err}
+	}
+	return d.Kernel.Open(root, name, flag)
+}
+
+func (d faultyDisk) ReadAt(f *os.File, data []byte, off int64) error {
+	if err := d.fault("read", f.Name()); err != nil {
+		return &os.PathError{Op: "read", Path: f.Name(), Err: err}
+	}
+	return d.Kernel.ReadAt(f, data, off)
+}
+
+func (d faultyDisk) WriteAt(f *os.File, off int64, parts ...[]byte) error {
+	data := slices.Concat(parts...)
+	if err := d.fault("write", f.Name()); err != nil {
+		_ = d.Kernel.WriteAt(f, off, data[:len(data)/2]) // a disk that fails may have written a part
+		return &os.PathError{Op: "write", Path: f.Name(), Err: err}
+	}
+	return d.Kernel.WriteAt(f, off, parts...)
+}
+
+func (d faultyDisk) Truncate(f *os.File, size int64) error {
+	if err := d.fault("truncate", f.Name()); err != nil {
+		return &os.PathError{Op: "truncate", Path: f.Name(), Err: err}
+	}
+	return d.Kernel.Truncate(f, size)
+}
+
+func (d faultyDisk) Sync(f *os.File) error {
+	if err := d.fault("sync", f.Name()); err != nil {
+		return &os.PathError{Op: "fdatasync", Path: f.Name(), Err: err}
+	}
+	return d.Kernel.Sync(f)
+}
+
+func (d faultyDisk) Rename(root *os.Root, from, to string) error {
+	if err := d.fault("rename", to); err != nil {
+		return &os.LinkError{Op: "renameat", Old: from, New: to, Err: err}
+	}
+	return d.Kernel.Rename(root, from, to)
+}
+
+// The Reencode functions decode what the store keeps on disk and encode it again.
+
+func ReencodeMetadata(raw []byte) ([]byte, bool) {
+	m, err := parseMetadata(raw)
+	if err != nil {
+		return nil, false
+	}
+	return m.marshal(), true
+}
+
+func ReencodePartialState(raw []byte) ([]byte, bool) {
+	st, err := parsePartialState(raw)
+	if err != nil {
+		return nil, false
+	}
+	return st.marshal(), true
+}
+
+func ReencodeRecord(raw []byte) ([]byte, bool) {
+	info, value, ok := parseRecord(raw)
+	if !ok {
+		return nil, false
+	}
+	return marshalRecord(info, value), true
+}
+
+func ReencodeIndexedBlob(raw []byte) ([]byte, bool) {
+	k, ok := parseIndexedBlob(raw)
+	if !ok {
+		return nil, false
+	}
+	return k.marshal(), true
+}
+
+// StateOf returns the state file that p would write now.
+func StateOf(p *Partial) []byte {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.state().marshal()
+}
+
+// Send sends bytes of a range that r has found readable before.
+func Send(ctx context.Context, r *PartialReader, w io.Writer, off, end int64) (int64, error) {
+	return r.send(ctx, w, off, end, false)
+}
+
+// Extents is the set of byte ranges that a partial blob uses for unverified bytes.
+type Extents struct{ set extents }
+
+func (e *Extents) Add(from, to int64)    { e.set = e.set.add(from, to) }
+func (e *Extents) Remove(from, to int64) { e.set = e.set.remove(from, to) }
+func (e *Extents) End(off int64) int64   { return e.set.end(off) }
+func (e *Extents) Ranges() (all [][2]int64) {
+	for _, x := range e.set {
+		all = append(all, [2]int64{x.from, x.to})
+	}
+	return all
+}
+
+// ChangeLogEntry returns an entry of a change log that adds to the note.
+func ChangeLogEntry(version uint64, note []byte) []byte {
+	return notesChange{Version: version, Note: note}.marshal()
+}
+
+// ApplyChangeLog returns the note that a change log gives for an empty one, and how many bytes of the log count.
+func ApplyChangeLog(raw []byte, version uint64) (note []byte, end int64) {
+	m, end := metadata{Version: version}.applyLog(raw)
+	return m.Note, end
+}

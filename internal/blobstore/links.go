@@ -1,0 +1,117 @@
+package blobstore
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// MaxNoteBytes is the size of the largest note, and of all claims beside one blob together.
+const MaxNoteBytes = 1 << 20
+
+// Link records that repo has confirmed the blob d, so that clients may read it through repo. The blob may be whole or
+// partial; without it the error is oci.ErrNotFound. When the disk does not take the change, the link holds until the
+// process ends. Link fails with oci.ErrTooLarge when the blob has 1,000 other links.
+func (s *Store) Link(repo oci.Repository, d oci.Digest) error {
+	full := false
+	err := s.changeMetadata(d, func(m metadata) metadata {
+		full = len(m.Links) >= maxLinks && !m.linked(repo)
+		return m.withLink(repo)
+	})
+	if full {
+		return fmt.Errorf("link %s to one more repository: %w", d, oci.ErrTooLarge)
+	}
+	return err
+}
+
+// Unlink removes a link. Without the link or the blob it does nothing.
+func (s *Store) Unlink(repo oci.Repository, d oci.Digest) error {
+	if !s.Linked(repo, d) {
+		return nil
+	}
+	return s.changeMetadata(d, func(m metadata) metadata { return m.withoutLink(repo) })
+}
+
+// Linked reports whether repo has confirmed the blob d. It reads memory only.
+func (s *Store) Linked(repo oci.Repository, d oci.Digest) bool {
+	m, ok := s.metadata(d)
+	return ok && m.linked(repo)
+}
+
+// Links returns the repositories that have confirmed the blob d, and none without the blob.
+func (s *Store) Links(d oci.Digest) []oci.Repository {
+	m, _ := s.metadata(d)
+	return slices.Clone(m.Links)
+}
+
+// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. A change of the mark deletes the notes.
+// For a whole blob, the change is on disk when the result is nil.
+// The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
+// Only a whole blob can become hosted: the piece list of a partial one may be false.
+func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
+	change := func(m metadata) metadata { return m.withHosted(hosted) }
+	if !hosted {
+		return s.changeMetadata(d, change)
+	}
+	defer s.locks.lock(d)()
+	if found, err := s.blobs.changeMetadata(d, change); found {
+		return err
+	}
+	return fmt.Errorf("mark blob %s as hosted: %w", d, oci.ErrNotFound)
+}
+
+// SetNotes replaces the notes beside a blob. They are deleted with the blob. Only the caller knows what they mean: note is
+// what this node is sure of, and claims are notes of other nodes, by node ID. Empty ones are deleted. The notes of a whole
+// blob are on disk, synced, when the result is nil. Those of a partial blob may be only in memory.
+//
+// SetNotes fails with oci.ErrNotFound when there is no such blob, with ErrNotStored when the disk does not store the
+// notes, and with oci.ErrTooLarge when note, or all claims together, have more than MaxNoteBytes. The old notes then stay.
+func (s *Store) SetNotes(d oci.Digest, note []byte, claims map[string][]byte) error {
+	size := 0
+	for _, claim := range claims {
+		size += len(claim)
+	}
+	if size = max(size, len(note)); size > MaxNoteBytes {
+		return fmt.Errorf("notes of %d bytes on blob %s: %w", size, d, oci.ErrTooLarge)
+	}
+	return s.changeMetadata(d, func(m metadata) metadata {
+		m.Note, m.Claims = bytes.Clone(note), maps.Clone(claims)
+		return m
+	})
+}
+
+// Note returns the note of a blob, or nil when there is none. The caller must not change it. It reads memory only.
+func (s *Store) Note(d oci.Digest) []byte {
+	m, _ := s.metadata(d)
+	return m.Note
+}
+
+// Claims returns the notes of other nodes beside a blob, by node ID. The caller must not change them. It reads memory only.
+func (s *Store) Claims(d oci.Digest) map[string][]byte {
+	m, _ := s.metadata(d)
+	return m.Claims
+}
+
+// metadata returns the metadata of a whole or partial blob, and false without the blob.
+func (s *Store) metadata(d oci.Digest) (metadata, bool) {
+	if m, ok := s.blobs.metadata(d); ok {
+		return m, true
+	}
+	if m, ok := s.partials.metadata(d); ok {
+		return m, true
+	}
+	return s.blobs.metadata(d) // it may have become whole between the two look-ups
+}
+
+// changeMetadata applies change to the metadata of a whole or partial blob and writes the result to disk. The errors
+// are those of blobs.changeMetadata, and oci.ErrNotFound without the blob.
+func (s *Store) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
+	defer s.locks.lock(d)()
+	if found, err := s.blobs.changeMetadata(d, change); found {
+		return err
+	}
+	return s.partials.changeMetadata(d, change)
+}

@@ -1,0 +1,220 @@
+package blobstore
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	// maxMetadataBytes bounds a metadata file that is read. The notes and maxLinks links take less than a quarter of that.
+	maxMetadataBytes = 16 << 20
+	// maxLinks bounds the links of one blob. Anybody can add a blob to any number of repositories of a public upstream.
+	maxLinks = 1000
+)
+
+// An Origin describes where a blob came from. The store merges it into the blob's metadata.
+type Origin struct {
+	Repository oci.Repository // the repository that confirmed the blob; the store links it. The zero Repository links none
+	MediaType  string         // "" when not known
+	Hosted     bool           // pushed to the farm itself: it cannot be fetched again, so it is never evicted
+	Note       []byte         // stored when the blob has no note yet (see SetNotes)
+}
+
+// A metadata holds the facts about a blob that cannot be computed from its bytes. It is stored as JSON in a file beside
+// the blob. Copies share Links, Note and Claims, so none of them is ever changed in place.
+type metadata struct {
+	Size      int64             `json:"size"`
+	MediaType string            `json:"media_type,omitempty"`
+	Origin    oci.Repository    `json:"origin,omitzero"`
+	Hosted    bool              `json:"hosted,omitempty"`
+	Links     []oci.Repository  `json:"links,omitempty"` // repositories through which the blob may be read, sorted
+	Note      []byte            `json:"note,omitempty"`
+	Claims    map[string][]byte `json:"claims,omitempty"`
+	Version   uint64            `json:"version,omitempty"` // random, new each time the file is written; see notesChange
+
+	unknown string // the fields that only a later release knows, as members of a JSON object
+}
+
+// marshal returns the content of the metadata file. parseMetadata decodes it.
+func (m metadata) marshal() []byte {
+	raw, err := json.Marshal(m)
+	if err != nil {
+		panic(fmt.Sprintf("blobstore: metadata not encoded: %v", err)) // strings and numbers always can be
+	}
+	if m.unknown != "" {
+		raw = fmt.Appendf(raw[:len(raw)-1], ",%s}", m.unknown)
+	}
+	return append(raw, '\n')
+}
+
+// unknownFields returns the members of the JSON object raw that are no fields of metadata, without the braces.
+func unknownFields(raw []byte) string {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(raw, &fields) != nil || fields == nil {
+		return ""
+	}
+	for field := range reflect.TypeFor[metadata]().Fields() {
+		known, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+		maps.DeleteFunc(fields, func(name string, _ json.RawMessage) bool { return strings.EqualFold(name, known) })
+	}
+	object, _ := json.Marshal(fields) // they were valid JSON
+	return string(object[1 : len(object)-1])
+}
+
+// parseMetadata decodes a metadata file. It sorts the links and removes incomplete and repeated ones. It fails when raw
+// is too long, is no valid JSON, or has a negative size.
+func parseMetadata(raw []byte) (metadata, error) {
+	var m metadata
+	if len(raw) > maxMetadataBytes {
+		return metadata{}, fmt.Errorf("metadata of %d bytes", len(raw))
+	}
+	if err := json.Unmarshal(raw, &m); err != nil {
+		return metadata{}, fmt.Errorf("metadata: %w", err)
+	}
+	if m.Size < 0 {
+		return metadata{}, fmt.Errorf("metadata with size %d", m.Size)
+	}
+	if !bytes.Equal(raw, m.marshal()) { // cheaper than decoding every file twice
+		m.unknown = unknownFields(raw)
+	}
+	m.Links = slices.DeleteFunc(m.Links, func(r oci.Repository) bool { return r.Upstream == "" || r.Path == "" })
+	slices.SortFunc(m.Links, compareRepositories)
+	m.Links = slices.Clip(slices.Compact(m.Links))
+	if len(m.Links) == 0 {
+		m.Links = nil
+	}
+	return m, nil
+}
+
+// compareRepositories orders repositories by path, then by upstream.
+func compareRepositories(a, b oci.Repository) int {
+	if c := strings.Compare(a.Path, b.Path); c != 0 {
+		return c
+	}
+	return strings.Compare(a.Upstream, b.Upstream)
+}
+
+// linked reports whether the blob may be read through repo.
+func (m metadata) linked(repo oci.Repository) bool {
+	_, ok := slices.BinarySearchFunc(m.Links, repo, compareRepositories)
+	return ok
+}
+
+// withLink returns m with repo among its links, unless m has maxLinks others.
+func (m metadata) withLink(repo oci.Repository) metadata {
+	at, ok := slices.BinarySearchFunc(m.Links, repo, compareRepositories)
+	if !ok && len(m.Links) < maxLinks && repo.Upstream != "" && repo.Path != "" {
+		m.Links = slices.Insert(slices.Clone(m.Links), at, repo)
+	}
+	return m
+}
+
+// withoutLink returns m without repo among its links.
+func (m metadata) withoutLink(repo oci.Repository) metadata {
+	if at, ok := slices.BinarySearchFunc(m.Links, repo, compareRepositories); ok {
+		m.Links = slices.Delete(slices.Clone(m.Links), at, at+1)
+	}
+	return m
+}
+
+// equal reports whether m and other hold the same facts. One must have been made from the other by adding or removing
+// links: their links are compared by number alone.
+func (m metadata) equal(other metadata) bool {
+	return len(m.Links) == len(other.Links) && m.MediaType == other.MediaType && m.equalHosting(other)
+}
+
+// equalHosting reports whether m and other agree on the facts that must never be lost: the hosted mark and the notes.
+func (m metadata) equalHosting(other metadata) bool {
+	return m.Hosted == other.Hosted && bytes.Equal(m.Note, other.Note) && maps.EqualFunc(m.Claims, other.Claims, bytes.Equal)
+}
+
+// withHosted returns m with this hosted mark. A change of the mark deletes the notes, because nobody updates those of a cached
+// blob. Release v0.1.0 leaves them there.
+func (m metadata) withHosted(hosted bool) metadata {
+	if m.Hosted != hosted {
+		m.Hosted, m.Note, m.Claims = hosted, nil, nil
+	}
+	return m
+}
+
+// withOrigin returns m with the information in o about a new source of the blob: it adds a link to the repository and
+// sets the media type. It keeps the origin that m has already. A hosted blob stays hosted and keeps its notes.
+func (m metadata) withOrigin(o Origin) metadata {
+	m.MediaType = cmp.Or(o.MediaType, m.MediaType)
+	if m.Origin == (oci.Repository{}) {
+		m.Origin = o.Repository
+	}
+	m = m.withHosted(m.Hosted || o.Hosted)
+	if len(m.Note) == 0 {
+		m.Note = bytes.Clone(o.Note)
+	}
+	return m.withLink(o.Repository)
+}
+
+// merged returns m with the links of both m and other. Type, origin, note, claims and unknown fields come from other if m
+// has none. The result is hosted if either is.
+func (m metadata) merged(other metadata) metadata {
+	m.MediaType = cmp.Or(m.MediaType, other.MediaType)
+	if m.Origin == (oci.Repository{}) {
+		m.Origin = other.Origin
+	}
+	hosted := m.Hosted || other.Hosted
+	m, other = m.withHosted(hosted), other.withHosted(hosted)
+	if len(m.Note) == 0 {
+		m.Note = other.Note
+	}
+	if len(m.Claims) == 0 {
+		m.Claims = other.Claims
+	}
+	if m.unknown == "" {
+		m.unknown = other.unknown
+	}
+	for _, repo := range other.Links {
+		m = m.withLink(repo)
+	}
+	return m
+}
+
+// A stamp identifies one version of a file, so that the index can tell whether its copy of the metadata is current.
+type stamp struct {
+	ModTime int64 // Unix nanoseconds
+	Size    int64
+}
+
+// An indexedBlob is the index's copy of what the store knows about a whole blob.
+type indexedBlob struct {
+	lastUse  int64 // Unix seconds
+	stamp    stamp // of the metadata file
+	metadata metadata
+}
+
+// marshal returns the entry as it is stored in the index. parseIndexedBlob decodes it.
+func (k indexedBlob) marshal() []byte {
+	b := binary.BigEndian.AppendUint64(nil, uint64(k.lastUse))
+	b = binary.BigEndian.AppendUint64(b, uint64(k.stamp.ModTime))
+	b = binary.BigEndian.AppendUint64(b, uint64(k.stamp.Size))
+	return append(b, k.metadata.marshal()...)
+}
+
+// parseIndexedBlob decodes a blob's entry in the index. It returns false when raw is too short or its metadata is
+// invalid.
+func parseIndexedBlob(raw []byte) (indexedBlob, bool) {
+	if len(raw) < 24 {
+		return indexedBlob{}, false
+	}
+	m, err := parseMetadata(raw[24:])
+	return indexedBlob{
+		lastUse:  int64(binary.BigEndian.Uint64(raw)),
+		stamp:    stamp{ModTime: int64(binary.BigEndian.Uint64(raw[8:])), Size: int64(binary.BigEndian.Uint64(raw[16:]))},
+		metadata: m,
+	}, err == nil
+}

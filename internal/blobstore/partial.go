@@ -1,0 +1,482 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// A Partial is a blob that is still arriving: a sparse file and the set of its verified pieces. A process has at most
+// one Partial of a digest. OpenPartial and FindPartial return it to each caller, and each caller closes it. It may be
+// shared by goroutines.
+type Partial struct {
+	store *partials
+	list  *piece.List
+	file  *os.File // nil when the blob was kept in memory from the start
+
+	// writing is read-locked while a piece is written and recorded. Commit, Fail, Drop and WriteUnchecked lock it,
+	// since they need that no piece is half written. It is held during I/O; readers of the blob never wait for it.
+	writing sync.RWMutex
+	saving  sync.Mutex // held by whoever writes the state file
+
+	mu       sync.Mutex
+	set      *pieceSet
+	window   *window
+	metadata metadata
+	dirty    bool // the state file is older than the fields above
+	lastUse  time.Time
+	err      error         // why the blob ended; nil while it grows and when it is whole
+	whole    bool          // committed
+	detached bool          // the files do not belong to this Partial any more: it was committed, failed, dropped or closed
+	doubted  bool          // the pieces are deleted unless the blob is committed, see DiscardPartials
+	changed  chan struct{} // closed at the next change; nil while nobody waits
+	gone     *piece.Bitmap // pieces that will not arrive any more, see GiveUp; nil for none
+	ranges   extents       // all bytes that were ever stored unverified; the state file may still list them
+
+	users  int  // callers that have not closed it; the store's mu guards it
+	closed bool // the last user has closed it; the store's mu guards it
+}
+
+// newPartial returns a partial blob without pieces and without a file.
+func newPartial(ps *partials, l *piece.List) *Partial {
+	set := newPieceSet(l)
+	return &Partial{
+		store: ps, list: l, set: set, window: newWindow(set, ps.cfg.MemoryStall, ps.memoryShare),
+		lastUse: time.Now(), metadata: metadata{Size: l.Size()},
+	}
+}
+
+// memoryShare returns the bytes that one partial blob may keep in memory now.
+func (ps *partials) memoryShare() int64 {
+	return min(ps.cfg.MemoryWindow, ps.cfg.MemoryTotal/max(1, ps.inMemory.Load()))
+}
+
+// List returns the blob's piece list. OpenPartial may add midstates to it later.
+func (p *Partial) List() *piece.List { return p.list }
+
+// Size returns the blob's size in bytes.
+func (p *Partial) Size() int64 { return p.list.Size() }
+
+// File returns the blob's file, or nil for a blob that was kept in memory from the start. Its offset is shared: use
+// ReadAt, and only for bytes that Readable has returned.
+func (p *Partial) File() *os.File { return p.file }
+
+// Bitmap returns a copy of the set of pieces that can be read. A piece that an earlier process left may turn out wrong
+// when it is first read. It then leaves the set, and Config.OnCorrupt is called.
+func (p *Partial) Bitmap() *piece.Bitmap {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.set.available()
+}
+
+// Has reports whether piece i can be read.
+func (p *Partial) Has(i int) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.set.has(i)
+}
+
+// Complete reports whether all pieces have arrived, so that Commit may be called.
+func (p *Partial) Complete() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.set.complete()
+}
+
+// Changed returns a channel that is closed when a piece comes or goes, when the window moves, and when the blob ends.
+func (p *Partial) Changed() <-chan struct{} {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.nextChange()
+}
+
+// nextChange returns a channel that is closed at the next change that Changed describes. The caller holds mu.
+func (p *Partial) nextChange() <-chan struct{} {
+	if p.changed == nil {
+		p.changed = make(chan struct{})
+	}
+	return p.changed
+}
+
+// notify wakes everybody who waits for a change. The caller holds mu.
+func (p *Partial) notify() {
+	if p.changed != nil {
+		close(p.changed)
+		p.changed = nil
+	}
+}
+
+// WritePiece stores piece i, whose bytes may come in several parts. The caller must have verified it against the piece
+// list. Calls for different pieces may run at the same time. A piece that has arrived already is ignored.
+//
+// When the disk cannot store the piece, the blob is kept in memory from then on, and WritePiece succeeds. A piece that
+// no reader needs soon is then refused with ErrOutsideWindow. WritePiece also fails when i or the length is wrong, with
+// the error given to Fail, and with ErrDropped after Drop.
+func (p *Partial) WritePiece(i int, parts ...[]byte) error {
+	off, n := p.list.Bounds(i)
+	if got := disk.TotalSize(parts); i < 0 || i >= p.list.Count() || got != n {
+		return fmt.Errorf("write piece %d of %s: %d bytes", i, p.list.Digest(), got)
+	}
+	p.writing.RLock()
+	defer p.writing.RUnlock()
+	p.mu.Lock()
+	p.lastUse = time.Now()
+	done, inMemory, err := p.whole || p.set.verified.Has(i), p.window.active(), p.err
+	replacesRange := false
+	if !done && !inMemory && i >= p.list.Computed() { // the file gets what another node has sent, which may be forged
+		p.set.unverified = p.set.unverified.remove(off, off+n)
+		replacesRange = !slices.Equal(p.ranges, p.ranges.remove(off, off+n))
+		p.dirty = p.dirty || replacesRange
+	}
+	p.mu.Unlock()
+	switch {
+	case err != nil:
+		return fmt.Errorf("write piece %d of %s: %w", i, p.list.Digest(), err)
+	case done:
+		return nil
+	case replacesRange: // the old state file would say that the piece comes from the upstream
+		if err := errors.Join(p.save(), p.store.dir.SyncDir(partialDir)); err != nil {
+			p.useMemory(err)
+		}
+		inMemory, _ = p.InMemory() // also after a failed sync of a concurrent save
+	}
+	if !inMemory {
+		err := p.store.dir.WriteAt(p.file, off, parts...)
+		if err != nil && p.store.space.Relieve(err, p.list.Digest()) {
+			err = p.store.dir.WriteAt(p.file, off, parts...)
+		}
+		if err == nil {
+			p.recordVerified(i)
+			return nil
+		}
+		p.useMemory(err)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if err := p.window.add(i, parts); err != nil {
+		return err
+	}
+	p.notify()
+	return nil
+}
+
+// recordVerified records that piece i is on disk and verified.
+func (p *Partial) recordVerified(i int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.set.add(i)
+	p.dirty = true
+	p.notify()
+}
+
+// ReadPiece reads piece i into buf and returns its length. It first verifies a piece that an earlier process has written. It
+// fails with oci.ErrNotFound when the piece has not arrived yet, or has left the memory window. It also fails when i is out
+// of range or buf is too short. When the piece cannot be read or is wrong on disk, it returns another error, and the piece is
+// fetched again. Pieces stay readable after Commit, Fail and Drop, until the Partial is closed.
+func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
+	off, n := p.list.Bounds(i)
+	if i < 0 || i >= p.list.Count() || int64(len(buf)) < n {
+		return 0, fmt.Errorf("read piece %d of %s into %d bytes", i, p.list.Digest(), len(buf))
+	}
+	p.mu.Lock()
+	p.lastUse = time.Now()
+	kept, verified, canVerify := p.window.pieces[i], p.set.verified.Has(i), p.set.canVerify(i)
+	p.mu.Unlock()
+	switch {
+	case kept != nil:
+		return copy(buf, kept), nil
+	case canVerify:
+		err := p.readResumed(i, buf[:n])
+		p.recordResumed(i, err)
+		return int(n), err
+	case !verified:
+		return 0, fmt.Errorf("piece %d of partial blob %s: %w", i, p.list.Digest(), oci.ErrNotFound)
+	}
+	if err := p.store.dir.ReadAt(p.file, buf[:n], off); err != nil {
+		if !errors.Is(err, os.ErrClosed) {
+			p.losePiece(i, err)
+		}
+		return 0, fmt.Errorf("read piece %d of %s: %w", i, p.list.Digest(), err)
+	}
+	return int(n), nil
+}
+
+// readResumed reads a piece that an earlier process left into buf and verifies it. The caller passes the error to
+// recordResumed.
+func (p *Partial) readResumed(i int, buf []byte) error {
+	off, _ := p.list.Bounds(i)
+	if err := p.store.dir.ReadAt(p.file, buf, off); err != nil {
+		return err
+	}
+	return p.list.Check(i, buf)
+}
+
+// recordResumed stores the result of verifying a piece that an earlier process has written. If err is nil, the piece counts
+// as verified. Otherwise it is marked as missing, so that it is fetched again, and Config.OnCorrupt is called. os.ErrClosed
+// changes nothing.
+func (p *Partial) recordResumed(i int, err error) {
+	if err == nil {
+		p.recordVerified(i)
+		return
+	}
+	p.mu.Lock()
+	resumed := p.set.resumed.Has(i)
+	p.mu.Unlock()
+	if resumed && !errors.Is(err, os.ErrClosed) { // closed: the last user has left meanwhile
+		p.losePiece(i, err)
+	}
+}
+
+// verifyResumed verifies one piece that an earlier process left.
+func (p *Partial) verifyResumed(i int) {
+	_, n := p.list.Bounds(i)
+	buf, release := p.store.buffers.get(n)
+	err := p.readResumed(i, buf)
+	release() // before OnCorrupt, which may verify pieces itself
+	p.recordResumed(i, err)
+}
+
+// verifyNext verifies one piece that an earlier process has written: the first such piece from number from on. It
+// returns the number after that piece, at which the caller can continue, or -1 when there was none. A wrong piece is
+// marked as missing.
+func (p *Partial) verifyNext(from int) (next int) {
+	p.mu.Lock()
+	i, detached := p.set.nextToVerify(from), p.detached
+	p.mu.Unlock()
+	if i < 0 || detached {
+		return -1
+	}
+	p.verifyResumed(i)
+	return i + 1
+}
+
+// losePiece marks piece i as missing, because the disk returned wrong bytes or an error, so that it is fetched again.
+// It logs the cause and calls Config.OnCorrupt. It does nothing when the piece is missing already or the blob is whole.
+func (p *Partial) losePiece(i int, cause error) {
+	p.mu.Lock()
+	removed := !p.whole && p.set.remove(i)
+	if removed {
+		p.dirty = true
+		p.notify()
+	}
+	p.mu.Unlock()
+	if !removed {
+		return
+	}
+	p.store.corrupted.Add(1)
+	p.store.log.Warn("piece of a partial blob is corrupt", "digest", p.list.Digest().String(), "piece", i, "error", cause)
+	if p.store.cfg.OnCorrupt != nil {
+		p.store.cfg.OnCorrupt(p.list.Digest(), i)
+	}
+}
+
+// Readable blocks until the byte at off can be read, and returns the offset up to which all bytes can. The last piece
+// can be read only when all pieces have been verified. The error is that of ctx, or of Fail or Drop, or a *GoneError when
+// GiveUp was called for the piece.
+func (p *Partial) Readable(ctx context.Context, off int64) (end int64, err error) {
+	at := p.addReader(off)
+	defer p.removeReader(at)
+	return p.waitReadable(ctx, off, false)
+}
+
+// ReadableUnchecked blocks until the byte at off is here, and returns the offset up to which all bytes are. They may not
+// be verified yet: the client must do that. The error is that of ctx, or of Fail or Drop, or a *GoneError when GiveUp was
+// called for the piece.
+func (p *Partial) ReadableUnchecked(ctx context.Context, off int64) (end int64, err error) {
+	at := p.addReader(off)
+	defer p.removeReader(at)
+	return p.waitReadable(ctx, off, true)
+}
+
+// waitReadable blocks until the byte at off can be read, and returns the offset up to which all bytes can be read. If
+// unchecked is true, bytes that are not verified yet count, too. The caller must have stored the reader's position
+// before. waitReadable fails when off is outside the blob, with the error of ctx, with the error given to Fail, with
+// ErrDropped after Drop, and with a *GoneError when GiveUp was called for the piece.
+func (p *Partial) waitReadable(ctx context.Context, off int64, unchecked bool) (int64, error) {
+	if off < 0 || off > p.list.Size() || off == p.list.Size() && off > 0 {
+		return 0, fmt.Errorf("read partial blob %s: offset %d of %d", p.list.Digest(), off, p.list.Size())
+	}
+	for {
+		grown := p.list.Grown() // before the look, so that no new midstate is missed
+		end, verify, changed, err := p.readableNow(off, unchecked)
+		if err != nil || end >= 0 {
+			return end, err
+		}
+		if verify >= 0 {
+			p.verifyResumed(verify)
+			continue
+		}
+		select {
+		case <-changed:
+		case <-grown: // a piece of an earlier process may be verifiable now
+		case <-ctx.Done():
+			return 0, fmt.Errorf("wait for byte %d of %s: %w", off, p.list.Digest(), ctx.Err())
+		}
+	}
+}
+
+// readableNow returns the offset end up to which the bytes from off can be read now. If unchecked is true, bytes that
+// are not verified yet count, too.
+//
+// If no byte can be read, end is -1. The caller must then verify the piece with the number verify, or, if verify is -1, wait
+// until changed is closed. readableNow fails with the error given to Fail, with ErrDropped after Drop, and with a *GoneError
+// when GiveUp was called for the piece.
+func (p *Partial) readableNow(off int64, unchecked bool) (end int64, verify int, changed <-chan struct{}, err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.err != nil {
+		return -1, -1, nil, p.err
+	}
+	i := int(off / p.list.PieceSize())
+	switch {
+	case p.set.verified.Has(i):
+		if end := p.set.readableEnd(i); end > off || end == p.list.Size() {
+			return end, -1, nil, nil
+		}
+		// Only the last piece gets here. It waits until all others are verified.
+		if unchecked {
+			return p.list.Size(), -1, nil, nil
+		}
+		if next := p.set.nextToVerify(0); next >= 0 {
+			return -1, next, nil, nil
+		}
+	case p.set.canVerify(i):
+		return -1, i, nil, nil
+	case unchecked && p.set.unverified.end(off) > off:
+		return p.set.unverified.end(off), -1, nil, nil
+	case p.gone != nil && p.gone.Has(i):
+		return -1, -1, nil, &GoneError{Offset: off}
+	}
+	return -1, -1, p.nextChange(), nil
+}
+
+// WriteUnchecked stores bytes at offset off that the caller has read from the upstream and cannot verify yet, because the
+// midstates before them are not known. They are verified later and need not be fetched again. They never replace a verified
+// piece.
+//
+// It fails with ErrOutsideWindow when the blob is kept in memory, where such bytes are not stored. A disk error has the same
+// result, and further pieces are then kept in memory. It also fails when the range is not within the blob, with the error
+// given to Fail, and with ErrDropped after Drop.
+func (p *Partial) WriteUnchecked(off int64, data []byte) error {
+	end := off + int64(len(data))
+	if off < 0 || end > p.list.Size() {
+		return fmt.Errorf("write unchecked bytes %d to %d of %s, which has %d", off, end, p.list.Digest(), p.list.Size())
+	}
+	p.writing.Lock() // so that no piece becomes verified between the look at the set and the write
+	defer p.writing.Unlock()
+	for at := off; at < end; {
+		i := int(at / p.list.PieceSize())
+		start, n := p.list.Bounds(i)
+		to := min(start+n, end)
+		if err := p.writeUnchecked(i, at, data[at-off:to-off]); err != nil {
+			return err
+		}
+		at = to
+	}
+	return nil
+}
+
+// writeUnchecked writes data, which lies within piece i, at offset at, and marks it as not verified. It writes nothing when
+// the piece has arrived already. It fails with ErrOutsideWindow when the blob is kept in memory or the disk fails, with the
+// error given to Fail, and with ErrDropped after Drop. After a disk error, all further pieces are kept in memory.
+func (p *Partial) writeUnchecked(i int, at int64, data []byte) error {
+	p.mu.Lock()
+	skip, inMemory, err := p.whole || p.set.verified.Has(i) || p.set.resumed.Has(i), p.window.active(), p.err
+	p.mu.Unlock()
+	switch {
+	case err != nil:
+		return fmt.Errorf("write unchecked bytes of %s: %w", p.list.Digest(), err)
+	case skip:
+		return nil
+	case inMemory:
+		return ErrOutsideWindow
+	}
+	if err := p.store.dir.WriteAt(p.file, at, data); err != nil {
+		p.useMemory(err)
+		return ErrOutsideWindow
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.set.unverified = p.set.unverified.add(at, at+int64(len(data)))
+	p.ranges = p.ranges.add(at, at+int64(len(data)))
+	p.dirty = true
+	p.notify()
+	return nil
+}
+
+// HasBytes reports whether all n bytes from off are on disk and come from the upstream: this node has read them there itself, or
+// it has computed the midstates that verify them. It returns false after Fail or Drop: a later Partial may overwrite the file.
+func (p *Partial) HasBytes(off, n int64) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.err == nil && p.set.hasBytes(off, n, func(i int) bool { return p.window.pieces[i] != nil })
+}
+
+// ReadUnchecked reads len(buf) bytes from off, which the caller must verify. It returns false when HasBytes is false for them;
+// buf is useless then. It fails when the file cannot be read.
+func (p *Partial) ReadUnchecked(off int64, buf []byte) (bool, error) {
+	if p.file == nil || off < 0 || off+int64(len(buf)) > p.list.Size() || !p.HasBytes(off, int64(len(buf))) {
+		return false, nil
+	}
+	if err := p.store.dir.ReadAt(p.file, buf, off); err != nil {
+		return false, fmt.Errorf("read unchecked bytes of %s: %w", p.list.Digest(), err)
+	}
+	return p.HasBytes(off, int64(len(buf))), nil // a piece of another node may have replaced them meanwhile
+}
+
+// DropUnchecked forgets unverified bytes that turned out wrong.
+func (p *Partial) DropUnchecked(off, n int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.set.unverified, p.dirty = p.set.unverified.remove(off, off+n), true
+}
+
+// addReader records that a reader needs the bytes from off on. The window follows the recorded positions.
+func (p *Partial) addReader(off int64) *position {
+	at := &position{off: off, moved: time.Now(), waiting: true}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.window.readers[at] = struct{}{}
+	p.windowMoved()
+	return at
+}
+
+// moveReader records that a reader has come to off, and whether it waits there.
+func (p *Partial) moveReader(at *position, off int64, waiting bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	at.off, at.moved, at.waiting = off, time.Now(), waiting
+	p.lastUse = at.moved
+	p.windowMoved()
+}
+
+// removeReader removes a position that addReader has returned. The window then no longer follows it.
+func (p *Partial) removeReader(at *position) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.window.readers, at)
+	p.windowMoved()
+}
+
+// diskBytes returns the number of bytes in the pieces on disk. growing is true while further pieces will be written to
+// disk, not kept in memory.
+func (p *Partial) diskBytes() (bytes int64, growing bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.file == nil {
+		return 0, false
+	}
+	last := p.list.Count() - 1
+	_, lastInMemory := p.window.pieces[last]
+	hasLast := !lastInMemory && (p.set.verified.Has(last) || p.set.resumed.Has(last))
+	pieces := p.set.verified.Count() + p.set.resumed.Count() - len(p.window.pieces)
+	return pieceBytes(p.list, pieces, hasLast), !p.window.active()
+}

@@ -1,0 +1,267 @@
+package blobstore
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Commit turns the partial blob into a whole one: it syncs the file, moves it to its final path, and adds o to the
+// metadata. Open readers can continue. A second Commit does nothing. The caller must still close the Partial.
+//
+// Commit fails with ErrIncomplete when pieces are missing, and with ErrNotStored when the disk does not store the blob;
+// readers can continue even then. It also fails with the error given to Fail, and with ErrDropped after Drop.
+func (p *Partial) Commit(o Origin) error {
+	for i := 0; i >= 0; {
+		i = p.verifyNext(i)
+	}
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	whole, err := p.checkCommit()
+	if err == nil && !whole {
+		err = p.install(o)
+	}
+	if err != nil {
+		return fmt.Errorf("commit blob %s: %w", p.list.Digest(), err)
+	}
+	return nil
+}
+
+// checkCommit reports whether the blob is whole already. Otherwise it returns nil when the blob can be committed, or
+// the reason why it cannot: ErrIncomplete when pieces are missing, ErrNotStored when some are only in memory,
+// ErrClosed, or the error with which the blob has ended.
+func (p *Partial) checkCommit() (whole bool, err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case p.whole:
+		return true, nil
+	case p.err != nil:
+		return false, p.err
+	case p.detached:
+		return false, ErrClosed
+	case p.window.active() && p.set.proven.Full():
+		return false, fmt.Errorf("%w: %w", ErrNotStored, p.window.cause)
+	case p.window.active() || !p.set.verified.Full():
+		return false, ErrIncomplete
+	}
+	return false, nil
+}
+
+// install syncs the file of a complete partial blob and moves it to the whole blobs. It fails with ErrNotStored when
+// the disk does; the Partial can still be read then. The caller must hold p.writing.
+func (p *Partial) install(o Origin) error {
+	ps, d := p.store, p.list.Digest()
+	if err := ps.dir.Sync(p.file); err != nil {
+		p.syncFailed(err)
+		return fmt.Errorf("%w: %w", ErrNotStored, err)
+	}
+	defer ps.locks.lock(d)()
+	p.saving.Lock()
+	defer p.saving.Unlock()
+	p.mu.Lock()
+	m := p.metadata.withOrigin(o)
+	p.mu.Unlock()
+	if old, ok := ps.blobs.metadata(d); ok { // pushed while it was pulled: it must stay hosted
+		m = m.merged(old)
+	}
+	if err := ps.blobs.install(p.list, partialPath(d, dataSuffix), m); err != nil {
+		ps.alarm.raise("blob not committed", err)
+		return fmt.Errorf("%w: %w", ErrNotStored, err)
+	}
+	p.mu.Lock()
+	p.whole, p.detached, p.dirty, p.set.unverified = true, true, false, nil
+	p.notify()
+	p.mu.Unlock()
+	ps.removeOpen(p) // after the blob is listed as whole, so that it can be found at any time
+	p.logNotRemoved(ps.dir.Remove(partialPath(d, stateSuffix)))
+	return nil
+}
+
+// Fail ends the partial blob with err: its readers get err instead of the last piece, and no piece can be written any
+// more. The pieces stay on disk, and OpenPartial can continue with them at once. If err is nil, readers get ErrClosed.
+// Each caller must still close the Partial. After Commit or an earlier Fail it does nothing.
+func (p *Partial) Fail(err error) {
+	if err == nil {
+		err = ErrClosed
+	}
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	defer p.store.locks.lock(p.list.Digest())()
+	_ = p.save() // it raises an alarm
+	if st, ended := p.end(err); ended && p.file != nil {
+		p.keepForLater(st)
+	}
+}
+
+// keepForLater keeps the pieces in last for the next OpenPartial or FindPartial. After DiscardPartials it deletes the
+// files instead. The caller must hold the digest's lock.
+func (p *Partial) keepForLater(last partialState) {
+	p.mu.Lock()
+	doubted := p.doubted
+	p.mu.Unlock()
+	if doubted {
+		p.logNotRemoved(p.store.removeFiles(p.list.Digest()))
+		return
+	}
+	p.store.addClosed(last, time.Now())
+}
+
+// DiscardPartials deletes all partial blobs except damaged replicas of hosted blobs. No digest has proven their piece lists, so
+// a node calls it after a revocation. An open partial blob can still be read and committed, but is deleted if it ends in
+// another way. DiscardPartials fails when a file cannot be deleted; it still tries all others.
+func (ps *partials) DiscardPartials() error {
+	ps.mu.Lock()
+	ps.discardUntil = time.Now().Add(discardLateFor)
+	digests := slices.AppendSeq(slices.Collect(maps.Keys(ps.open)), maps.Keys(ps.closed))
+	ps.mu.Unlock()
+	var errs []error
+	for _, d := range digests {
+		if err := ps.discard(d); err != nil {
+			errs = append(errs, fmt.Errorf("discard partial blob %s: %w", d, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// discardLateFor is how long after DiscardPartials the running downloads of other nodes may still pass on a false piece list.
+const discardLateFor = 10 * time.Minute
+
+// DiscardLatePartial treats the partial blob d as DiscardPartials does, if that was called within discardLateFor. Otherwise it does
+// nothing. Call it when another node has sent the piece list. It fails when a file cannot be deleted.
+func (ps *partials) DiscardLatePartial(d oci.Digest) error {
+	ps.mu.RLock()
+	late := time.Now().Before(ps.discardUntil)
+	ps.mu.RUnlock()
+	if !late {
+		return nil
+	}
+	return ps.discard(d)
+}
+
+// discard does the work of DiscardPartials for one blob. It fails when the disk does.
+func (ps *partials) discard(d oci.Digest) error {
+	defer ps.locks.lock(d)()
+	if m, ok := ps.metadata(d); !ok || m.Hosted {
+		return nil
+	}
+	ps.mu.RLock()
+	p := ps.open[d]
+	ps.mu.RUnlock()
+	if p == nil {
+		return ps.removeClosed(d)
+	}
+	p.saving.Lock()
+	defer p.saving.Unlock()
+	p.mu.Lock()
+	p.doubted = true
+	p.mu.Unlock()
+	return ps.dir.Remove(partialPath(d, stateSuffix)) // after a crash, the next start deletes data without a state
+}
+
+// Drop ends the partial blob and deletes its files, also after Fail. Callers use it when the piece list is wrong, or
+// nobody needs the blob. Readers get ErrDropped, or the error of an earlier Fail. Each caller must still close the
+// Partial. After Commit, Drop does nothing to the whole blob.
+func (p *Partial) Drop() {
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	ps, d := p.store, p.list.Digest()
+	defer ps.locks.lock(d)()
+	p.saving.Lock()
+	defer p.saving.Unlock()
+	if _, ended := p.end(ErrDropped); ended {
+		if p.file != nil {
+			p.logNotRemoved(ps.removeFiles(d))
+		}
+		return
+	}
+	// After Fail the files may belong to a newer Partial, or to another list.
+	ps.mu.RLock()
+	reopened := ps.open[d] != nil
+	ps.mu.RUnlock()
+	if st, err := ps.readState(d); err == nil && !reopened && st.list.ID() == p.list.ID() {
+		p.logNotRemoved(ps.removeClosed(d))
+	}
+}
+
+// end ends the partial blob: readers get err, and the Partial no longer writes to its files. It returns the state of
+// the pieces at that time. ended is false, and nothing changes, when the blob is whole or had ended before.
+func (p *Partial) end(err error) (last partialState, ended bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.whole || p.err != nil {
+		return partialState{}, false
+	}
+	last = p.state()
+	p.err, p.detached, p.lastUse = err, true, time.Now()
+	p.notify()
+	p.store.removeOpen(p)
+	return last, true
+}
+
+// Close ends the use by one caller. After the last one, the pieces stay on disk for the next OpenPartial or
+// FindPartial.
+func (p *Partial) Close() {
+	if p.removeUser() {
+		defer p.store.locks.lock(p.list.Digest())()
+		p.release()
+	}
+}
+
+// removeUser reports whether the last user has left.
+func (p *Partial) removeUser() bool {
+	p.store.mu.Lock()
+	defer p.store.mu.Unlock()
+	p.users--
+	return p.users <= 0
+}
+
+// release saves and closes a Partial that has no users any more. It does nothing when somebody has opened the Partial
+// again meanwhile. It deletes the files of a blob without pieces and links. The caller must hold the digest's lock.
+func (p *Partial) release() {
+	ps := p.store
+	ps.mu.Lock()
+	if p.users > 0 || p.closed {
+		ps.mu.Unlock()
+		return
+	}
+	p.closed = true
+	ended := ps.ended
+	ps.mu.Unlock()
+	ps.removeOpen(p)
+	if !ended {
+		_ = p.save() // it raises an alarm
+	}
+	p.saving.Lock() // Run may be saving it
+	defer p.saving.Unlock()
+	p.mu.Lock()
+	last, keep, inMemory := p.state(), !p.detached && p.file != nil && !ended, p.window.active()
+	p.detached = true
+	clear(p.window.pieces)
+	p.mu.Unlock()
+	if inMemory {
+		ps.inMemory.Add(-1)
+	}
+	if p.file != nil {
+		_ = p.file.Close()
+	}
+	switch {
+	case !keep:
+	case last.has.Count() == 0 && len(last.unverified) == 0 && len(last.metadata.Links) == 0:
+		p.logNotRemoved(ps.removeFiles(p.list.Digest()))
+	default:
+		p.keepForLater(last)
+	}
+}
+
+// logNotRemoved logs that files of the blob could not be deleted. It does nothing when err is nil.
+func (p *Partial) logNotRemoved(err error) {
+	if err != nil {
+		p.store.log.Error("files of a partial blob not removed", slog.String("digest", p.list.Digest().String()), slog.Any("error", err))
+	}
+}

@@ -1,0 +1,463 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/eviction"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// partials holds the partial blobs of a store: the open ones, and those on disk that nobody has open. Whoever changes
+// the files of a blob holds its digest's lock.
+type partials struct {
+	cfg     Config
+	dir     *disk.Dir
+	locks   *digestLocks
+	blobs   *blobs
+	space   *eviction.Space
+	buffers *pieceBuffers
+	alarm   *alarm
+	log     *slog.Logger
+
+	corrupted  *atomic.Int64 // pieces that were wrong on disk since the start
+	memoryOnly atomic.Int64  // partial blobs that could not use the disk since the start
+	inMemory   atomic.Int64  // open partial blobs that cannot use the disk now
+	unverified chan *Partial // partial blobs with pieces of an earlier process, for verifyResumed
+
+	mu           sync.RWMutex // may be locked while a Partial's mu is held, not the other way round
+	open         map[oci.Digest]*Partial
+	closed       map[oci.Digest]*closedPartial
+	ended        bool      // the store is closed
+	discardUntil time.Time // DiscardLatePartial does nothing after this time
+}
+
+// A closedPartial is what memory knows of a partial blob that nobody has open. It is replaced, never changed.
+type closedPartial struct {
+	metadata metadata
+	bytes    int64 // of its pieces
+	lastUse  time.Time
+}
+
+// OpenPartial opens the partial blob of l's digest, or creates it. It may evict other blobs to get the space. All callers
+// share one Partial, and each of them must close it. Pieces that an earlier process has stored are kept if all of them fit l.
+// If the blob is open with the same list, the midstates of l are added to that list.
+//
+// It fails with ErrWhole when the blob is whole already, with ErrOtherList when it is open with another list, and with
+// ErrClosed after the store was closed. When the disk cannot store the blob, OpenPartial succeeds and the blob is kept
+// in memory.
+func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
+	d := l.Digest()
+	release, noSpace := ps.reserve(l) // before the lock, since eviction locks other blobs
+	defer release()
+	defer ps.locks.lock(d)()
+	if p, err := ps.openAgain(d); err != nil || p != nil {
+		if err == nil {
+			err = p.addList(l)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("open partial blob %s: %w", d, err)
+		}
+		return p, nil
+	}
+	if _, err := ps.blobs.find(d); err == nil {
+		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrWhole)
+	}
+	p := newPartial(ps, l)
+	if ps.takeClosed(d) {
+		p.resume()
+	}
+	if noSpace != nil {
+		p.useMemory(noSpace)
+	} else if p.file == nil {
+		p.createFile()
+	}
+	ps.add(p)
+	return p, nil
+}
+
+// reserve reserves disk space for the bytes of l's blob that are not on disk yet. For that it may evict other blobs. It
+// reserves nothing when the blob is whole or open. It fails when there is not enough space. The caller must call
+// release in every case.
+func (ps *partials) reserve(l *piece.List) (release func(), err error) {
+	d := l.Digest()
+	need := l.Size()
+	ps.mu.RLock()
+	isOpen := ps.open[d] != nil
+	if closed := ps.closed[d]; closed != nil {
+		need -= closed.bytes
+	}
+	ps.mu.RUnlock()
+	if _, err := ps.blobs.find(d); isOpen || err == nil {
+		return func() {}, nil
+	}
+	return ps.space.Reserve(need, d)
+}
+
+// FindPartial opens a partial blob with the piece list that it was stored with. A node calls it before it creates a new list,
+// since pieces under the old list need not be fetched again. It fails with oci.ErrNotFound when there is no usable partial
+// blob, and with ErrClosed after the store was closed. It deletes the files of an unusable partial blob. The caller must
+// close the Partial.
+func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
+	defer ps.locks.lock(d)()
+	if p, err := ps.openAgain(d); err != nil || p != nil {
+		return p, err
+	}
+	if ps.takeClosed(d) {
+		if st, err := ps.readState(d); err == nil {
+			p := newPartial(ps, st.list)
+			if p.resume(); p.file != nil {
+				ps.add(p)
+				return p, nil
+			}
+		}
+		_ = ps.removeFiles(d) // unreadable, so of no use
+	}
+	return nil, fmt.Errorf("partial blob %s: %w", d, oci.ErrNotFound)
+}
+
+// openAgain returns the Partial of d if somebody has it open, and counts one more user. Otherwise it returns nil and no
+// error. It fails with ErrClosed after the store was closed.
+func (ps *partials) openAgain(d oci.Digest) (*Partial, error) {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	if ps.ended {
+		return nil, ErrClosed
+	}
+	p := ps.open[d]
+	if p != nil {
+		p.users++
+	}
+	return p, nil
+}
+
+// takeClosed removes d from the closed partial blobs and reports whether it was there.
+func (ps *partials) takeClosed(d oci.Digest) bool {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	_, ok := ps.closed[d]
+	delete(ps.closed, d)
+	return ok
+}
+
+// add registers a new Partial as open, with one user. If it has pieces from an earlier process, add queues them to be
+// verified in the background.
+func (ps *partials) add(p *Partial) {
+	ps.mu.Lock()
+	p.users = 1
+	ps.open[p.list.Digest()] = p
+	ps.mu.Unlock()
+	if p.set.resumed.Count() > 0 {
+		select {
+		case ps.unverified <- p:
+		default: // the queue is full: the pieces are verified when they are read
+		}
+	}
+}
+
+// removeOpen removes p from the open partial blobs.
+func (ps *partials) removeOpen(p *Partial) {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	if d := p.list.Digest(); ps.open[d] == p {
+		delete(ps.open, d)
+	}
+}
+
+// addClosed registers a partial blob on disk that nobody has open.
+func (ps *partials) addClosed(st partialState, lastUse time.Time) {
+	c := &closedPartial{metadata: st.metadata, bytes: pieceBytes(st.list, st.has.Count(), st.has.Has(st.list.Count()-1)), lastUse: lastUse}
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	ps.closed[st.list.Digest()] = c
+}
+
+// adopt turns the file of a whole blob into a partial blob without piece bad, which is then fetched again. The other
+// pieces are verified again before their next use. It fails when the partial blob is open or the disk fails; the file
+// is then where it was. The caller must hold the digest's lock.
+func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error {
+	d := l.Digest()
+	ps.mu.RLock()
+	isOpen := ps.open[d] != nil
+	ps.mu.RUnlock()
+	if isOpen {
+		return errors.New("the partial blob is open")
+	}
+	st := partialState{list: l, has: piece.FullBitmap(l.Count()), metadata: m}
+	st.has.Clear(bad)
+	err := ps.dir.Replace(partialPath(d, stateSuffix), st.marshal(), true)
+	if err == nil {
+		err = ps.dir.Chmod(file, 0o600)
+	}
+	if err == nil {
+		err = ps.dir.Rename(file, partialPath(d, dataSuffix))
+	}
+	if err != nil {
+		return errors.Join(err, ps.dir.Remove(partialPath(d, stateSuffix)))
+	}
+	ps.addClosed(st, time.Now())
+	return nil
+}
+
+// PartialDigests returns the digests of the partial blobs that have pieces on disk and that nobody has open.
+func (ps *partials) PartialDigests() []oci.Digest {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	var out []oci.Digest
+	for d, c := range ps.closed {
+		if c.bytes > 0 {
+			out = append(out, d)
+		}
+	}
+	return out
+}
+
+// HasPartial reports whether a partial blob is open, or on disk with pieces.
+func (ps *partials) HasPartial(d oci.Digest) bool {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	c := ps.closed[d]
+	return ps.open[d] != nil || c != nil && c.bytes > 0
+}
+
+// metadata returns the metadata of a partial blob, and false when there is none.
+func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
+	ps.mu.RLock()
+	p, c := ps.open[d], ps.closed[d]
+	ps.mu.RUnlock()
+	switch {
+	case p != nil:
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return p.metadata, true
+	case c != nil:
+		return c.metadata, true
+	}
+	return metadata{}, false
+}
+
+// changeMetadata replaces the metadata of a partial blob by the result of change. For an open blob, the next save
+// writes it to disk; for a closed one, it is written at once. It fails with oci.ErrNotFound when there is no partial
+// blob, and when the old state cannot be read. If the new state cannot be written, it only raises an alarm. The caller
+// must hold the digest's lock.
+func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
+	ps.mu.Lock()
+	p, c := ps.open[d], ps.closed[d]
+	if c != nil {
+		ps.closed[d] = &closedPartial{metadata: change(c.metadata), bytes: c.bytes, lastUse: c.lastUse}
+	}
+	ps.mu.Unlock()
+	switch {
+	case p != nil:
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.metadata, p.dirty = change(p.metadata), true
+		return nil
+	case c == nil:
+		return fmt.Errorf("change metadata of blob %s: %w", d, oci.ErrNotFound)
+	}
+	st, err := ps.readState(d)
+	if err != nil {
+		return fmt.Errorf("change metadata of partial blob %s: %w", d, err)
+	}
+	st.metadata = change(st.metadata)
+	if err := ps.dir.Replace(partialPath(d, stateSuffix), st.marshal(), true); err != nil {
+		ps.alarm.raise("state of a partial blob not written", err)
+	}
+	return nil
+}
+
+// allOpen returns the open partial blobs.
+func (ps *partials) allOpen() []*Partial {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	all := make([]*Partial, 0, len(ps.open))
+	for _, p := range ps.open {
+		all = append(all, p)
+	}
+	return all
+}
+
+// total returns the number of partial blobs, open or not, and the number of bytes in their pieces on disk.
+func (ps *partials) total() (n int, bytes int64) {
+	ps.mu.RLock()
+	n = len(ps.open) + len(ps.closed)
+	for _, c := range ps.closed {
+		bytes += c.bytes
+	}
+	ps.mu.RUnlock()
+	for _, p := range ps.allOpen() {
+		onDisk, _ := p.diskBytes()
+		bytes += onDisk
+	}
+	return n, bytes
+}
+
+// save writes the state of all open partial blobs that have changed.
+func (ps *partials) save() {
+	for _, p := range ps.allOpen() {
+		_ = p.save() // it raises an alarm
+	}
+}
+
+// close saves the open partial blobs and lets nobody open another one.
+func (ps *partials) close() {
+	ps.mu.Lock()
+	ps.ended = true
+	ps.mu.Unlock()
+	ps.save()
+}
+
+// verifyResumed verifies the pieces that an earlier process has written, so that wrong ones are found before other
+// nodes ask for them. It waits for partial blobs that are opened again until ctx ends, and returns the error of ctx.
+func (ps *partials) verifyResumed(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case p := <-ps.unverified:
+			for i := 0; i >= 0 && ctx.Err() == nil; {
+				i = p.verifyNext(i)
+			}
+		}
+	}
+}
+
+// expire deletes the partial blobs that nobody has used for Config.PartialTTL, except hosted ones. Errors are only
+// logged.
+func (ps *partials) expire() {
+	for _, c := range ps.Candidates() {
+		if time.Since(c.Version.(*closedPartial).lastUse) <= ps.cfg.PartialTTL {
+			continue
+		}
+		if _, err := ps.Evict(c); err != nil {
+			ps.log.Error("expired partial blob not removed", slog.String("digest", c.Digest.String()), slog.Any("error", err))
+		}
+	}
+}
+
+// removeClosed deletes a partial blob that nobody has open; without one it does nothing. It fails when the disk does.
+// The caller must hold the digest's lock.
+func (ps *partials) removeClosed(d oci.Digest) error {
+	if !ps.takeClosed(d) {
+		return nil
+	}
+	return ps.removeFiles(d)
+}
+
+// removeFiles deletes the files of a partial blob. The state goes first, since data without a state is deleted at the
+// next start. It fails when the disk does; a missing file is no error.
+func (ps *partials) removeFiles(d oci.Digest) error {
+	if err := ps.dir.Remove(partialPath(d, stateSuffix)); err != nil {
+		return err
+	}
+	return ps.dir.Remove(partialPath(d, dataSuffix))
+}
+
+// load adds the partial blobs on disk to memory when the store opens. It deletes all other files in their directory,
+// such as those of blobs that are whole by now. It fails when the directory cannot be read.
+func (ps *partials) load() error {
+	files, err := ps.dir.List(partialDir)
+	if err != nil {
+		return err
+	}
+	for _, f := range files {
+		if d, ok := parsePartialName(f.Name(), stateSuffix); ok {
+			ps.loadState(d)
+		}
+	}
+	for _, f := range files {
+		d, isData := parsePartialName(f.Name(), dataSuffix)
+		if !isData {
+			d, _ = parsePartialName(f.Name(), stateSuffix)
+		}
+		if ps.closed[d] == nil {
+			ps.dir.RemoveLeftover(path.Join(partialDir, f.Name()), ps.log)
+		}
+	}
+	return nil
+}
+
+// loadState adds the partial blob d to memory if its state file is valid and its data has the right size. It does
+// nothing otherwise, or when the blob is whole.
+func (ps *partials) loadState(d oci.Digest) {
+	if _, err := ps.blobs.find(d); err == nil {
+		return
+	}
+	st, err := ps.readState(d)
+	if err != nil {
+		return
+	}
+	if info, err := ps.dir.Stat(partialPath(d, dataSuffix)); err == nil && info.Size() == st.list.Size() {
+		ps.addClosed(st, info.ModTime())
+	}
+}
+
+// readState reads the state file of partial blob d. It fails when the file is missing, damaged, or belongs to another
+// blob.
+func (ps *partials) readState(d oci.Digest) (partialState, error) {
+	raw, err := ps.dir.ReadFile(partialPath(d, stateSuffix), maxStateBytes)
+	if err != nil {
+		return partialState{}, err
+	}
+	st, err := parsePartialState(raw)
+	if err == nil && st.list.Digest() != d {
+		err = fmt.Errorf("state of partial blob %s is that of %s", d, st.list.Digest())
+	}
+	return st, err
+}
+
+// DiskUsage returns the disk space that partial blobs take. An open blob counts with its full size in Cached, and its
+// missing bytes also count as Promised, because they will be written soon.
+func (ps *partials) DiskUsage() (u eviction.Usage) {
+	ps.mu.RLock()
+	for _, c := range ps.closed {
+		u.Cached += c.bytes
+	}
+	ps.mu.RUnlock()
+	for _, p := range ps.allOpen() {
+		if p.file == nil {
+			continue
+		}
+		u.Cached += p.Size()
+		if onDisk, growing := p.diskBytes(); growing {
+			u.Promised += p.Size() - onDisk
+		}
+	}
+	return u
+}
+
+// Candidates returns the partial blobs that may be evicted: those that nobody has open and that are not hosted. Package
+// eviction chooses among them.
+func (ps *partials) Candidates() []eviction.Candidate {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	all := make([]eviction.Candidate, 0, len(ps.closed))
+	for d, c := range ps.closed {
+		if !c.metadata.Hosted {
+			all = append(all, eviction.Candidate{Digest: d, Size: c.bytes, LastUse: c.lastUse.Unix(), Partial: true, Version: c})
+		}
+	}
+	return all
+}
+
+// Evict deletes the files of a partial blob. It reports false, and deletes nothing, when the blob was opened or changed
+// since Candidates returned c. It fails when the disk does.
+func (ps *partials) Evict(c eviction.Candidate) (bool, error) {
+	defer ps.locks.lock(c.Digest)()
+	ps.mu.RLock()
+	current := ps.closed[c.Digest]
+	ps.mu.RUnlock()
+	if current == nil || current != c.Version {
+		return false, nil
+	}
+	return true, ps.removeClosed(c.Digest)
+}

@@ -1,0 +1,152 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"syscall"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+)
+
+// copyStep is how many bytes are passed to the kernel before the context is checked again.
+const copyStep = 64 << 20
+
+// checkAhead is how many pieces are verified at most while the pieces before them are sent.
+const checkAhead = 8
+
+// A Reader reads a whole blob for one client, with a file offset of its own. It belongs to one goroutine. Close it.
+type Reader struct {
+	blob *Blob
+	file *os.File
+}
+
+// Size returns the blob's size in bytes.
+func (r *Reader) Size() int64 { return r.blob.size }
+
+// Ready blocks until the piece with the byte at offset off is verified. It returns at once when the whole blob is
+// verified. It fails with an *oci.MismatchError when the piece is wrong on disk, and when ctx ends.
+func (r *Reader) Ready(ctx context.Context, off int64) error {
+	if r.blob.Checked() || r.blob.size == 0 {
+		return nil
+	}
+	v := r.verification()
+	i := min(int(off/v.list.PieceSize()), v.list.Count()-1)
+	if i == v.list.Count()-1 && off == 0 {
+		return v.checkAll(ctx, r.file)
+	}
+	return v.check(ctx, r.file, i)
+}
+
+// verification returns the check of the whole blob that all its readers share.
+func (r *Reader) verification() *verification {
+	return r.blob.blobs.checker.verificationOf(r.blob.entry)
+}
+
+// WriteRange writes n bytes of the blob, starting at offset off, to w. It sends verified bytes by io.Copy, so that a w
+// with ReadFrom (an http.ResponseWriter, a TCP connection) uses sendfile. It verifies other bytes while it sends. A
+// read from offset 0 gets the last piece only after all others were verified.
+//
+// When a piece is wrong on disk, WriteRange sends none of it and fails with an *oci.MismatchError, and the blob becomes
+// a partial one without this piece. It also fails when the range is not within the blob, when w fails, and when ctx
+// ends.
+//
+// If the piece list was lost, damage shows only at the last piece. Wrong bytes may have been sent by then, and the blob is
+// deleted.
+func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
+	if off < 0 || n < 0 || off+n > r.blob.size {
+		return fmt.Errorf("read blob %s: %d bytes at %d of %d", r.blob.Digest(), n, off, r.blob.size)
+	}
+	var err error
+	if r.blob.Checked() {
+		err = copyRange(ctx, w, r.file, off, n)
+	} else {
+		err = r.writeVerifying(ctx, w, off, n)
+	}
+	if err == nil {
+		return nil
+	}
+	if fileFailed(err) {
+		r.blob.blobs.checker.distrust(r.blob.entry)
+	}
+	return fmt.Errorf("read blob %s: %w", r.blob.Digest(), err)
+}
+
+// writeVerifying writes n bytes from offset off to w, and verifies the next pieces on all cores at the same time. It
+// starts with one piece, so that the first byte comes early, and then verifies more pieces at a time. It fails with an
+// *oci.MismatchError when a piece is wrong, before it sends any of that piece, and when w or ctx fails.
+func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) error {
+	v := r.verification()
+	if n == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	size, end, fromStart := v.list.PieceSize(), off+n, off == 0
+	check := func(first, last int) <-chan error {
+		done := make(chan error, 1)
+		go func() {
+			if err := v.checkRange(ctx, r.file, first, last); err != nil || !fromStart || last < v.list.Count()-1 {
+				done <- err
+				return
+			}
+			done <- v.checkAll(ctx, r.file)
+		}()
+		return done
+	}
+	first, final := int(off/size), int((end-1)/size)
+	last := first
+	done := check(first, last)
+	for {
+		if err := <-done; err != nil {
+			return err
+		}
+		sendTo := min(int64(last+1)*size, end)
+		if last == final {
+			return copyRange(ctx, w, r.file, off, sendTo-off)
+		}
+		next := min(last+min(2*(last-first+1), checkAhead), final)
+		done = check(last+1, next)
+		if err := copyRange(ctx, w, r.file, off, sendTo-off); err != nil {
+			cancel()
+			<-done
+			return err
+		}
+		first, last, off = last+1, next, sendTo
+	}
+}
+
+// Close closes the reader's file.
+func (r *Reader) Close() error { return r.file.Close() }
+
+// copyRange copies n bytes of f, starting at offset off, to w. It passes the *os.File itself to w, which sendfile
+// needs. It fails with io.ErrUnexpectedEOF when f is too short, when f or w fails, and when ctx ends.
+func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error {
+	if _, err := f.Seek(off, io.SeekStart); err != nil {
+		return err
+	}
+	for n > 0 {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		step := min(n, copyStep)
+		copied, err := io.CopyN(w, f, step)
+		if err == io.EOF {
+			err = fmt.Errorf("%d bytes missing at %d: %w", n-copied, off+copied, io.ErrUnexpectedEOF)
+		}
+		if err != nil {
+			return err
+		}
+		n -= copied
+		off += copied
+	}
+	return nil
+}
+
+// fileFailed reports whether the error of a copy from a file to a client came from the file.
+func fileFailed(err error) bool {
+	return errors.Is(err, syscall.EIO) || errors.Is(err, syscall.ESTALE) || errors.Is(err, disk.ErrDamaged) ||
+		errors.Is(err, io.ErrUnexpectedEOF)
+}

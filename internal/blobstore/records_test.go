@@ -1,0 +1,123 @@
+package blobstore_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+func TestRecordsSurviveARestartAndExpire(t *testing.T) {
+	dir := t.TempDir()
+	s := openDir(t, dir, nil)
+	if err := errors.Join(
+		s.PutRecord("tag", "nginx:1", []byte("sha256:1"), time.Time{}),
+		s.PutRecord("tag", "nginx:1", []byte("sha256:2"), time.Time{}),
+		s.PutRecord("tag", "old", []byte("x"), time.Now().Add(-time.Second)),
+		s.PutRecord("tags", "empty", nil, time.Now().Add(time.Hour)),
+	); err != nil {
+		t.Fatal(err)
+	}
+	check := func(when string) {
+		t.Helper()
+		got, stored, err := s.Record("tag", "nginx:1")
+		if err != nil || string(got) != "sha256:2" || time.Since(stored) > time.Minute {
+			t.Errorf("%s: Record = %q, %v, %v; want the last value", when, got, stored, err)
+		}
+		if _, _, err := s.Record("tag", "old"); !errors.Is(err, oci.ErrNotFound) {
+			t.Errorf("%s: expired Record = %v; want oci.ErrNotFound", when, err)
+		}
+		if got, _, err := s.Record("tags", "empty"); err != nil || len(got) != 0 {
+			t.Errorf("%s: empty Record = %q, %v; want it", when, got, err)
+		}
+	}
+	check("at once")
+	_ = s.Close()
+	s = openDir(t, dir, nil)
+	check("after a restart")
+	s.DropRecord("tag", "nginx:1")
+	if _, _, err := s.Record("tag", "nginx:1"); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("Record after DropRecord = %v; want oci.ErrNotFound", err)
+	}
+}
+
+func TestRecordsAreBounded(t *testing.T) {
+	s := openStore(t, func(c *blobstore.Config) { c.MaxRecords, c.MaxRecordBytes = 100, 10_000 })
+	for k := range 1000 {
+		if err := s.PutRecord("tag", fmt.Sprint(k), make([]byte, 50), time.Time{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	left := 0
+	for k := range 1000 {
+		if _, _, err := s.Record("tag", fmt.Sprint(k)); err == nil {
+			left++
+		}
+	}
+	if _, _, err := s.Record("tag", "999"); err != nil || left > 100 || left < 80 {
+		t.Errorf("%d records left, the last one: %v; want 80 to 100 with the last", left, err)
+	}
+	if err := s.PutRecord("tag", "large", make([]byte, 9000), time.Time{}); !errors.Is(err, oci.ErrTooLarge) {
+		t.Errorf("PutRecord of a large value = %v; want oci.ErrTooLarge", err)
+	}
+}
+
+func TestAFloodOfOneKindOfRecordsDeletesNoOthers(t *testing.T) {
+	for _, size := range []int{1, 3000} { // too many records, and too many bytes
+		s := openStore(t, func(c *blobstore.Config) { c.MaxRecords, c.MaxRecordBytes = 100, 10_000 })
+		put := func(kind string, n, size int) {
+			for k := range n {
+				if err := s.PutRecord(kind, fmt.Sprint(k), make([]byte, size), time.Time{}); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		put("tag", 20, 50)
+		put("list", 300, size)
+		if left := len(s.RecordKeys("tag")); left != 20 {
+			t.Errorf("%d tags are left after many lists of %d bytes; want 20", left, size)
+		}
+	}
+}
+
+// The farm needs more records than an equal share would hold. Mallory also claims some of them, and restarts the node.
+func TestAMembersRecordsEvictNoneThatOthersNeed(t *testing.T) {
+	dir := t.TempDir()
+	open := func() *blobstore.Store {
+		return openDir(t, dir, func(c *blobstore.Config) { c.MaxRecords = 100 })
+	}
+	s := open()
+	put := func(prefix string, n int, claimants ...string) {
+		for k := range n {
+			key := fmt.Sprint(prefix, k)
+			if err := s.PutRecord("tag", key, nil, time.Time{}); err != nil {
+				t.Fatal(err)
+			}
+			for _, claimant := range claimants {
+				s.ClaimRecord("tag", key, claimant)
+			}
+		}
+	}
+	put("farm", 50, blobstore.Farm, "mallory")
+	put("two", 50, "mallory", "carol")
+	put("one", 20, "carol")
+	put("one", 20) // a new value keeps the claim
+	for round := range 3 {
+		put(fmt.Sprint("claimed", round, "-"), 300, "mallory")
+		put(fmt.Sprint("unclaimed", round, "-"), 300)
+		if err := s.Close(); err != nil {
+			t.Fatal(err)
+		}
+		s = open()
+	}
+	keys := s.RecordKeys("tag")
+	needed := slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return strings.Contains(key, "claimed") })
+	if len(needed) != 120 || len(keys) > 200 {
+		t.Errorf("%d records are left, %d of others; want at most 200, with all 120 of others", len(keys), len(needed))
+	}
+}

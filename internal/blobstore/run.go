@@ -1,0 +1,114 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/blobstore/index"
+)
+
+const (
+	evictInterval   = 10 * time.Second // between two runs of cleanUp when nobody asks for one
+	pendingInterval = time.Minute      // between two calls of savePending
+)
+
+// Run does the store's background work: it writes partial blobs and the index to disk, evicts blobs, deletes expired
+// content, and verifies blobs again. It blocks until ctx ends and all of this has stopped, and returns the error of
+// ctx. Problems with the disk raise an alarm and do not end Run.
+func (s *Store) Run(ctx context.Context) error {
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return every(ctx, s.cfg.SyncInterval, nil, s.save) })
+	g.Go(func() error { return every(ctx, evictInterval, s.evictSoon, func() { s.cleanUp(ctx) }) })
+	g.Go(func() error { return every(ctx, pendingInterval, nil, s.blobs.savePending) })
+	g.Go(func() error { return s.partials.verifyResumed(ctx) })
+	if s.cfg.ScrubRate > 0 {
+		g.Go(func() error { return s.scrubber.run(ctx) })
+	}
+	return g.Wait()
+}
+
+// every calls work once in each interval, and whenever wake receives a value. It blocks until ctx ends and returns the
+// error of ctx. wake may be nil.
+func every(ctx context.Context, interval time.Duration, wake <-chan struct{}, work func()) error {
+	tick := time.NewTicker(interval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-tick.C:
+		case <-wake:
+		}
+		work()
+	}
+}
+
+// wakeEviction makes Run call cleanUp soon. It does not block.
+func (s *Store) wakeEviction() {
+	select {
+	case s.evictSoon <- struct{}{}:
+	default: // a call is due already
+	}
+}
+
+// save writes the changes of partial blobs, private reads and the index to disk. It replaces a damaged index. When the disk
+// fails, it raises an alarm.
+func (s *Store) save() {
+	s.partials.save()
+	s.privateReads.retry()
+	if s.index.Damaged() {
+		if err := s.refillIndex(); err != nil {
+			s.alarm.raise("index not created", err)
+			return
+		}
+	}
+	if err := s.index.Flush(); err != nil && !errors.Is(err, index.ErrUnavailable) { // the alarm for that was raised before
+		s.alarm.raise("index not written", err)
+	}
+}
+
+// refillIndex replaces a damaged index file by a new one, and writes all whole blobs and the piece lists that are in
+// memory to it. All other records are lost. It fails when the new file cannot be created.
+func (s *Store) refillIndex() error {
+	if err := s.index.Recreate(); err != nil {
+		return err
+	}
+	for _, e := range s.blobs.all() {
+		s.blobs.saveLater(e)
+		e.mu.Lock()
+		l := e.list
+		e.mu.Unlock()
+		if l != nil {
+			s.blobs.checker.saveList(l)
+		}
+	}
+	s.blobs.savePending()
+	return nil
+}
+
+// cleanUp deletes expired partial blobs and uploads, evicts, and clears the alarm when the disk takes blobs again.
+func (s *Store) cleanUp(ctx context.Context) {
+	s.partials.expire()
+	s.uploads.Expire()
+	s.space.Evict(ctx)
+	if s.alarm.message() != "" && s.diskWorks() {
+		s.alarm.clear()
+	}
+	s.index.FlushIfFull()
+}
+
+// diskWorks reports whether a new blob could be stored. It checks the free space, writes and deletes a small file, and
+// opens the index again if necessary.
+func (s *Store) diskWorks() bool {
+	if s.space.Full() {
+		return false
+	}
+	name, err := s.dir.WriteTemp(partialDir, make([]byte, 64<<10))
+	if err != nil {
+		return false
+	}
+	return s.dir.Remove(name) == nil && s.index.Reopen()
+}

@@ -1,0 +1,305 @@
+package blobstore
+
+import (
+	"errors"
+	"fmt"
+	"hash/maphash"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/eviction"
+	"github.com/pullonce/pullonce/internal/blobstore/index"
+	"github.com/pullonce/pullonce/internal/blobstore/upload"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// A Store keeps blobs in one directory, which no other process can open until Close. It may be shared by goroutines.
+//
+// The embedded parts own the state. The methods of Store itself are those that need several parts.
+type Store struct {
+	*blobs        // whole blobs
+	*partials     // blobs that are still arriving
+	*records      // small values of other packages
+	*privateReads // repositories with private content
+
+	cfg      Config
+	log      *slog.Logger
+	dir      *disk.Dir
+	index    *index.Index
+	locks    *digestLocks
+	alarm    *alarm
+	uploads  *upload.Store
+	space    *eviction.Space
+	scrubber *scrubber
+
+	corrupted  *atomic.Int64 // pieces that were wrong on disk since the start
+	evictSoon  chan struct{} // wakes the eviction loop of Run
+	closing    sync.Once
+	closeError error
+}
+
+// Open opens the store in cfg.Dir and creates it when it is missing. It finishes or deletes what a crash interrupted,
+// and builds a lost or damaged index again. The error is a *LockedError when another process has the directory open. A
+// disk that cannot be written is no error: the store then raises an alarm. The caller runs Run and calls Close.
+func Open(cfg Config, log *slog.Logger) (*Store, error) { return open(cfg, log, disk.Kernel{}) }
+
+// open opens the store as Open describes. It writes to the disk through calls, which a test can make fail.
+func open(cfg Config, log *slog.Logger, calls disk.Syscalls) (*Store, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	cfg = cfg.filled()
+	dir, err := disk.Open(cfg.Dir, calls)
+	if err != nil {
+		return nil, fmt.Errorf("open blob store: %w", err)
+	}
+	s := newStore(cfg, log, dir)
+	if err := s.load(); err != nil {
+		return nil, errors.Join(fmt.Errorf("open blob store: %w", err), s.Close())
+	}
+	return s, nil
+}
+
+// newStore creates the parts of a store and connects them. It opens the index, but does not read the blobs; load does
+// that. An index that cannot be opened only raises an alarm.
+func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
+	s := &Store{
+		cfg: cfg, log: log, dir: dir, locks: newDigestLocks(), alarm: &alarm{log: log},
+		corrupted: new(atomic.Int64), evictSoon: make(chan struct{}, 1),
+	}
+	x, err := index.Open(dir.Path(indexName), log, s.wakeEviction)
+	if err != nil {
+		s.alarm.raise("index not opened", err)
+	}
+	s.index = x
+	s.space = eviction.New(eviction.Config{
+		MaxCached: cfg.MaxBytes, MaxHosted: cfg.MaxHosted, MinFreeCached: cfg.MinFreeBytes, MinFreeHosted: cfg.MinFreeHosted,
+		HighMark: cfg.HighMark, LowMark: cfg.LowMark, Floor: cfg.Floor, MinFreeFloor: cfg.MinFreeFloor,
+		Free: dir.Free, MayEvict: cfg.MayEvict, OnEvict: cfg.OnEvict, Wake: s.wakeEviction,
+	}, log)
+	buffers := newPieceBuffers()
+	s.blobs = &blobs{
+		dir: dir, index: x, locks: s.locks, alarm: s.alarm, log: log,
+		checker: &checker{
+			dir: dir, index: x, buffers: buffers, issuer: cfg.Issuer, interval: cfg.ScrubInterval, onCorrupt: s.takeOutOfService,
+		},
+		manifests: newManifestCache(cfg.ManifestCache),
+		entries:   make(map[oci.Digest]*entry),
+		hosted:    make(map[oci.Digest]*entry),
+		pending:   make(map[*entry]struct{}),
+	}
+	s.scrubber = &scrubber{blobs: s.blobs, rate: cfg.ScrubRate, log: log}
+	s.partials = &partials{
+		cfg: cfg, dir: dir, locks: s.locks, blobs: s.blobs, space: s.space, buffers: buffers, alarm: s.alarm, log: log, corrupted: s.corrupted,
+		open: make(map[oci.Digest]*Partial), closed: make(map[oci.Digest]*closedPartial), unverified: make(chan *Partial, 64),
+	}
+	s.uploads = upload.New(upload.Config{
+		Issuer: cfg.Issuer, MaxBytes: cfg.MaxUpload, MaxUploads: cfg.MaxUploads, Expiry: cfg.UploadExpiry, SyncInterval: cfg.SyncInterval,
+		MakeRoom: cfg.MakeRoom,
+	}, dir, s.space, s.alarm.raise, log)
+	s.space.Add(s.blobs, s.partials, s.uploads)
+	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes)
+	s.privateReads = &privateReads{dir: dir, index: x}
+	return s
+}
+
+// load adds the private reads, blobs and uploads on disk to memory when the store opens. It fails when a directory cannot be read. If
+// the disk is full or read-only, it only raises an alarm.
+func (s *Store) load() error {
+	for _, dir := range []string{blobsDir, partialDir} {
+		if err := s.dir.MakeDirs(dir); err != nil {
+			if !disk.Failed(err) {
+				return err
+			}
+			s.alarm.raise("directory not created", err)
+		}
+	}
+	if err := s.privateReads.load(s.records); err != nil {
+		return err
+	}
+	if err := s.blobs.load(); err != nil {
+		return err
+	}
+	if err := s.partials.load(); err != nil {
+		return err
+	}
+	return s.uploads.Load()
+}
+
+// Close writes everything to disk and unlocks the directory. Run must have returned. Open blobs and partial blobs stay
+// readable until they are closed themselves. It may be called twice.
+func (s *Store) Close() error {
+	s.closing.Do(func() {
+		s.partials.close()
+		s.blobs.savePending()
+		s.closeError = errors.Join(s.index.Close(), s.dir.Close())
+	})
+	return s.closeError
+}
+
+// Delete deletes a whole blob with its metadata, and a partial blob unless somebody has it open. Open readers can
+// continue. A missing blob is no error. Delete fails when the disk does.
+func (s *Store) Delete(d oci.Digest) error {
+	defer s.locks.lock(d)()
+	return s.deleteLocked(d)
+}
+
+// DeleteCached is Delete, but does nothing for a hosted blob.
+func (s *Store) DeleteCached(d oci.Digest) error {
+	defer s.locks.lock(d)()
+	if m, _ := s.metadata(d); m.Hosted {
+		return nil
+	}
+	return s.deleteLocked(d)
+}
+
+// deleteLocked is Delete for a caller that holds the digest's lock.
+func (s *Store) deleteLocked(d oci.Digest) error {
+	if err := s.partials.removeClosed(d); err != nil {
+		return fmt.Errorf("delete partial blob %s: %w", d, err)
+	}
+	if err := s.blobs.remove(d); err != nil {
+		return fmt.Errorf("delete blob %s: %w", d, err)
+	}
+	return nil
+}
+
+// put stores data as whole blob d. If the blob is whole already, put only adds o to its metadata. It fails with an
+// *oci.MismatchError when data does not have digest d, and with ErrNotStored when the disk does not store it.
+func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
+	size := int64(len(data))
+	l := piece.Issue(d, size, piece.SizeFor(size), s.cfg.Issuer)
+	h := piece.NewHasher(l)
+	for i := range l.Count() {
+		off, n := l.Bounds(i)
+		if err := h.Piece(data[off : off+n]); err != nil {
+			return fmt.Errorf("put blob %s: %w", d, err)
+		}
+	}
+	if found, err := s.addOrigin(d, o); found {
+		return err
+	}
+	if err := s.write(l, data, o); err != nil {
+		s.alarm.raise("blob not stored", err)
+		return fmt.Errorf("put blob %s: %w: %w", d, ErrNotStored, err)
+	}
+	return nil
+}
+
+// addOrigin adds the facts of o to a whole blob and reports whether there is one.
+func (s *Store) addOrigin(d oci.Digest, o Origin) (found bool, err error) {
+	defer s.locks.lock(d)()
+	return s.blobs.changeMetadata(d, func(m metadata) metadata { return m.withOrigin(o) })
+}
+
+// write writes data to a temporary file and turns that into the whole blob of l. It may evict other blobs to get the
+// space. It fails when there is not enough space, or when the disk fails; nothing of data stays on disk then.
+func (s *Store) write(l *piece.List, data []byte, o Origin) error {
+	var release func()
+	var err error
+	if o.Hosted {
+		release, err = s.space.ReserveHosted(l.Size())
+	} else {
+		release, err = s.space.Reserve(l.Size(), l.Digest())
+	}
+	if err != nil {
+		return err
+	}
+	defer release()
+	temp, err := s.dir.WriteTemp(partialDir, data)
+	if err != nil && s.space.Relieve(err, l.Digest()) {
+		temp, err = s.dir.WriteTemp(partialDir, data)
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = s.dir.Remove(temp) }() // a commit that succeeds has moved it
+	return s.commitFile(l, temp, o)
+}
+
+// commitFile turns a synced file into the whole blob of l. The caller must have verified the bytes. The metadata of a
+// partial blob with this digest is kept, and its files are deleted unless somebody has it open. If the blob is whole
+// already, commitFile only adds o to its metadata, and the file stays where it is. It also stays there when the disk
+// fails, which is the only error.
+func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
+	d := l.Digest()
+	defer s.locks.lock(d)()
+	if e, err := s.blobs.find(d); err == nil {
+		return s.blobs.setMetadata(e, e.snapshot().withOrigin(o))
+	}
+	m := metadata{Size: l.Size()}
+	if old, ok := s.partials.metadata(d); ok {
+		m = m.merged(old)
+	}
+	if err := s.blobs.install(l, file, m.withOrigin(o)); err != nil {
+		return err
+	}
+	if err := s.partials.removeClosed(d); err != nil {
+		s.log.Error("partial blob not removed", slog.String("digest", d.String()), slog.Any("error", err))
+	}
+	return nil
+}
+
+// takeOutOfService handles a whole blob whose piece i is wrong on disk. The blob becomes a partial one without this
+// piece, or is deleted if its piece list was lost. takeOutOfService logs that and calls Config.OnCorrupt. cause is the
+// read error, or nil when the bytes differ. Several readers may report the same piece; only the first report has an
+// effect.
+func (s *Store) takeOutOfService(v *verification, i int, cause error) {
+	d := v.list.Digest()
+	if !s.demote(v, i) {
+		return
+	}
+	s.corrupted.Add(1)
+	s.log.Warn("stored blob is corrupt", slog.String("digest", d.String()), slog.Int("piece", i), slog.Any("error", cause))
+	if v.hasher != nil {
+		i = -1
+	}
+	if s.cfg.OnCorrupt != nil {
+		s.cfg.OnCorrupt(d, i)
+	}
+}
+
+// demote handles a corrupt whole blob: it turns the blob into a partial one without piece i. If that fails, or the
+// blob's piece list was lost, it deletes the blob. It reports false, and changes nothing, when the blob was deleted or
+// replaced since the verification v began.
+func (s *Store) demote(v *verification, i int) bool {
+	d := v.list.Digest()
+	defer s.locks.lock(d)()
+	current, err := s.blobs.find(d)
+	if err != nil || current != v.entry {
+		return false
+	}
+	if v.hasher == nil {
+		if err = s.partials.adopt(v.list, i, current.snapshot(), blobPath(d)); err == nil {
+			s.blobs.forget(d)
+			err = s.blobs.removeMetadata(d)
+		} else {
+			err = errors.Join(err, s.blobs.remove(d))
+		}
+	} else {
+		err = s.blobs.remove(d)
+	}
+	if err != nil {
+		s.log.Error("corrupt blob not handled", slog.String("digest", d.String()), slog.Any("error", err))
+	}
+	return true
+}
+
+// digestLocks serializes changes to the files of a blob. Locks are held during I/O. Digests share 64 locks, so nobody
+// may hold two.
+type digestLocks struct {
+	seed  maphash.Seed
+	locks [64]sync.Mutex
+}
+
+func newDigestLocks() *digestLocks { return &digestLocks{seed: maphash.MakeSeed()} }
+
+// lock blocks until nobody else changes the files of blob d. The caller must call unlock.
+func (l *digestLocks) lock(d oci.Digest) (unlock func()) {
+	mu := &l.locks[maphash.String(l.seed, d.String())%uint64(len(l.locks))]
+	mu.Lock()
+	return mu.Unlock
+}

@@ -1,0 +1,349 @@
+package upload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+const (
+	// bufferSize is how many bytes are read before they are written. Each upload that takes bytes has two such buffers.
+	bufferSize = 512 << 10
+	// flushStep is after how many bytes the kernel is asked to start writing, so that the sync at the end is short.
+	flushStep = 8 << 20
+	// The size of an upload is not known before its end, so disk space is reserved in growing steps.
+	minReserve, maxReserve = 1 << 20, 16 << 20
+	// makeRoomTries bounds the calls of Config.MakeRoom for one write. Others may take the space that a call frees.
+	makeRoomTries = 3
+)
+
+// An Upload is a blob that a client or a peer sends. Its size and digest are not known before the end. It belongs to
+// one goroutine, except for Offset. The upload of a client survives a restart with all bytes of each Append that has
+// returned.
+type Upload struct {
+	store   *Store
+	session *session
+	file    *os.File
+	repo    oci.Repository
+	created time.Time
+
+	tally    *piece.Tally // of the bytes before offset
+	offset   atomic.Int64
+	saved    int64     // the offset in the state file
+	savedAt  time.Time // of the last attempt
+	flushed  int64     // the kernel was asked to write all bytes before this offset
+	uncached int64     // the kernel was asked to free its memory for all bytes before this offset
+	durable  bool      // the names of the files have been synced
+	ended    bool      // committed, cancelled or closed
+	broken   error     // after it the offset on disk is unknown, and the upload cannot continue
+}
+
+// ID returns the id of the upload. Whoever knows it can resume the upload.
+func (u *Upload) ID() string { return u.session.id }
+
+// Repository returns the repository that the blob is pushed to.
+func (u *Upload) Repository() oci.Repository { return u.repo }
+
+// Offset returns how many bytes have arrived. It may be called at any time.
+func (u *Upload) Offset() int64 { return u.offset.Load() }
+
+// usable returns ErrClosed after Commit, Cancel and Close, the error that broke the upload, or nil.
+func (u *Upload) usable() error {
+	if u.ended {
+		return ErrClosed
+	}
+	return u.broken
+}
+
+// wrap adds the action and the upload's id to err, and returns nil for nil.
+func (u *Upload) wrap(action string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s upload %s: %w", action, u.ID(), err)
+}
+
+// Append reads r to its end and appends the bytes to the upload. It returns the number of bytes that it has stored;
+// they are on disk, synced. After an error the upload can continue at Offset.
+//
+// It fails when r or ctx does, with oci.ErrTooLarge when the upload exceeds Config.MaxBytes, with disk.ErrNotStored when the
+// disk does not store the bytes, and with ErrTooMany when too many other uploads are appending for ten seconds. After Commit,
+// Cancel or Close it fails with ErrClosed.
+func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
+	if err := u.usable(); err != nil {
+		return 0, u.wrap("append to", err)
+	}
+	if err := u.store.beginAppend(ctx); err != nil {
+		return 0, u.wrap("append to", err)
+	}
+	defer u.store.endAppend()
+	u.store.setDigest(u.session, oci.Digest{}) // in case that a commit has failed before
+	begin := u.Offset()
+	err := errors.Join(u.copyFrom(ctx, r), u.save())
+	u.store.setSize(u.session, u.Offset(), u.Offset())
+	return max(0, u.Offset()-begin), u.wrap("append to", err)
+}
+
+// copyFrom appends the bytes of r to the upload until io.EOF, and hashes them in another goroutine. It saves the state
+// from time to time. It fails when r or ctx does, with oci.ErrTooLarge above the limit, and with disk.ErrNotStored when
+// the disk does not store the bytes.
+func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
+	h := u.startHashing()
+	defer h.stop()
+	for {
+		buf := <-h.free
+		n, readErr := u.fill(ctx, r, buf)
+		if err := u.write(ctx, buf[:n]); err != nil {
+			return err
+		}
+		h.work <- buf[:n]
+		if readErr == io.EOF {
+			return nil
+		}
+		if readErr != nil {
+			return readErr
+		}
+		if time.Since(u.savedAt) >= u.store.cfg.SyncInterval {
+			h.wait() // the state file needs the hash of all bytes
+			if err := u.save(); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// fill reads from r until buf is full or a sync interval has passed, so that many small reads become one write. It
+// returns the number of bytes read, which are valid even with an error. It fails when r (also with io.EOF) or ctx does,
+// and with oci.ErrTooLarge when the upload exceeds its limit; n then counts only the bytes within the limit.
+func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err error) {
+	allowed, limit := int64(len(buf)), u.store.cfg.MaxBytes
+	if limit > 0 {
+		allowed = min(allowed, limit-u.Offset()+1) // one more byte shows that the upload is too large
+	}
+	begin := time.Now()
+	for err == nil && int64(n) < allowed && time.Since(begin) < u.store.cfg.SyncInterval {
+		if err = ctx.Err(); err != nil {
+			break
+		}
+		var k int
+		k, err = r.Read(buf[n:allowed])
+		n += k
+	}
+	if limit > 0 && u.Offset()+int64(n) > limit {
+		return int(limit - u.Offset()), fmt.Errorf("%w: the limit is %d bytes", oci.ErrTooLarge, limit)
+	}
+	return n, err
+}
+
+// write appends the parts to the upload's file and advances Offset. It does not sync. It may block until there is space
+// for the upload of a client (see Config.MakeRoom). When there is no space or the append fails, it returns
+// disk.ErrNotStored, and Offset does not change.
+//
+// For the upload of a peer, write also waits until older bytes are written to disk. If that fails, write returns
+// disk.ErrNotStored with Offset already advanced, and the upload cannot continue.
+func (u *Upload) write(ctx context.Context, parts ...[]byte) error {
+	us, off, n := u.store, u.Offset(), disk.TotalSize(parts)
+	if n == 0 {
+		return nil
+	}
+	err := u.reserve(off + n)
+	for tries := 0; err != nil && tries < makeRoomTries && u.makeRoom(ctx); tries++ {
+		err = u.reserve(off + n)
+	}
+	if err == nil {
+		err = us.dir.WriteAt(u.file, off, parts...)
+		if err != nil && us.space.Relieve(err, oci.Digest{}) {
+			err = us.dir.WriteAt(u.file, off, parts...)
+		}
+	}
+	if err != nil {
+		us.alarm("upload not stored", err)
+		return fmt.Errorf("%w: %w", disk.ErrNotStored, err)
+	}
+	off += n
+	u.offset.Store(off)
+	us.setSize(u.session, off, max(off, u.session.reserved))
+	if off-u.flushed < flushStep {
+		return nil
+	}
+	disk.StartWriting(u.file, u.flushed, off-u.flushed)
+	u.flushed = off
+	if u.session.fromPeer {
+		return u.freePageCache()
+	}
+	return nil
+}
+
+// reserve reserves disk space for the upload up to the offset end, and some more if there is enough. It does nothing when
+// that much is reserved already. It may evict cached blobs. It fails when the disk or the quota for hosted blobs has too
+// little space.
+func (u *Upload) reserve(end int64) error {
+	us, have := u.store, u.session.reserved
+	if end <= have {
+		return nil
+	}
+	need := max(end-have, min(maxReserve, max(minReserve, end/4)))
+	release, err := us.space.ReserveHosted(need)
+	if err != nil && need > end-have {
+		need = end - have
+		release, err = us.space.ReserveHosted(need)
+	}
+	if err != nil {
+		return err
+	}
+	us.setSize(u.session, u.Offset(), have+need)
+	release()
+	return nil
+}
+
+// makeRoom calls Config.MakeRoom for the upload of a client, and reports whether that has freed disk space. For the upload
+// of a peer it returns false.
+func (u *Upload) makeRoom(ctx context.Context) bool {
+	return !u.session.fromPeer && u.store.cfg.MakeRoom != nil && u.store.cfg.MakeRoom(ctx)
+}
+
+// A hashing is the goroutine that hashes the buffers of one Append in their order.
+type hashing struct {
+	free, work chan []byte // buffers to fill, and buffers to hash
+	done       chan struct{}
+}
+
+// startHashing starts a goroutine that hashes the buffers of one Append. The caller must call stop.
+func (u *Upload) startHashing() *hashing {
+	h := &hashing{free: make(chan []byte, 2), work: make(chan []byte, 2), done: make(chan struct{})}
+	for range cap(h.free) {
+		buf, _ := u.store.buffers.Get().(*[]byte)
+		if buf == nil {
+			fresh := make([]byte, bufferSize)
+			buf = &fresh
+		}
+		h.free <- *buf
+	}
+	go func() {
+		defer close(h.done)
+		for data := range h.work {
+			_, _ = u.tally.Write(data)
+			h.free <- data[:cap(data)]
+		}
+		for range len(h.free) {
+			buf := <-h.free
+			u.store.buffers.Put(&buf)
+		}
+	}()
+	return h
+}
+
+// wait blocks until all buffers in work are hashed.
+func (h *hashing) wait() {
+	a, b := <-h.free, <-h.free
+	h.free <- a
+	h.free <- b
+}
+
+// stop hashes the buffers in work and ends the goroutine.
+func (h *hashing) stop() {
+	close(h.work)
+	<-h.done
+}
+
+// Cancel deletes the upload, also after an error. After Commit or Close it does nothing. It fails when the file cannot
+// be closed; the upload is deleted nevertheless.
+func (u *Upload) Cancel() error {
+	if u.ended {
+		return nil
+	}
+	u.ended = true
+	err := u.file.Close()
+	u.store.remove(u.session)
+	return u.wrap("cancel", err)
+}
+
+// Close closes the upload, so that another caller can resume it. The upload of a peer is deleted instead. After Commit
+// or Cancel it does nothing, and it may be called twice. It fails when the file cannot be closed.
+func (u *Upload) Close() error {
+	if u.ended {
+		return nil
+	}
+	if u.session.fromPeer {
+		return u.Cancel()
+	}
+	u.ended = true
+	err := u.file.Close()
+	u.store.release(u.session)
+	return u.wrap("close", err)
+}
+
+// Commit turns the upload into blob d. It verifies the digest, syncs the file, and calls move with the blob's piece
+// list and the name of the file. move must rename the file to its final path, or leave it when the blob exists already.
+//
+// Commit fails with an *oci.MismatchError when the bytes do not have digest d, with oci.ErrTooLarge when the blob would have
+// too many pieces, with disk.ErrNotStored when the disk or move fails, and when ctx ends. After an error the upload can
+// continue, except that of a peer after a failed sync. After success the caller only calls Close.
+func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.List, file string) error) error {
+	if err := u.usable(); err != nil {
+		return u.wrap("commit", err)
+	}
+	l, err := u.listAs(ctx, d)
+	if err != nil {
+		return u.wrap("commit", err)
+	}
+	u.store.setDigest(u.session, d)
+	if err := u.save(); err != nil {
+		return u.wrap("commit", err)
+	}
+	if err := move(l, dataPath(u.ID())); err != nil {
+		u.store.alarm("upload not committed", err)
+		return u.wrap("commit", fmt.Errorf("%w: %w", disk.ErrNotStored, err))
+	}
+	u.ended = true
+	_ = u.file.Close() // all of it was synced
+	u.store.remove(u.session)
+	return nil
+}
+
+// listAs verifies that the upload has digest d, and returns its complete piece list. If d uses another hash algorithm
+// than the upload, it reads all bytes from disk again. It fails with an *oci.MismatchError for another digest, with
+// oci.ErrTooLarge when there are too many pieces, and when the disk cannot be read or ctx ends.
+func (u *Upload) listAs(ctx context.Context, d oci.Digest) (*piece.List, error) {
+	tally := u.tally
+	if d.Algorithm() != tally.Algorithm() {
+		var err error
+		if tally, err = u.hashAgain(ctx, d.Algorithm()); err != nil {
+			return nil, err
+		}
+	}
+	if tally.Digest() != d {
+		return nil, &oci.MismatchError{Digest: d, Piece: -1}
+	}
+	l, err := tally.List(u.store.cfg.Issuer)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", oci.ErrTooLarge, err)
+	}
+	return l, nil
+}
+
+// hashAgain reads the whole upload from disk and hashes it with another algorithm. It fails when the disk cannot be
+// read or ctx ends.
+func (u *Upload) hashAgain(ctx context.Context, algorithm string) (*piece.Tally, error) {
+	tally := piece.NewTally(algorithm)
+	buf := make([]byte, bufferSize)
+	for tally.Size() < u.Offset() {
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		part := buf[:min(int64(len(buf)), u.Offset()-tally.Size())]
+		if err := u.store.dir.ReadAt(u.file, part, tally.Size()); err != nil && !errors.Is(err, io.EOF) {
+			return nil, fmt.Errorf("read it again: %w", err)
+		}
+		_, _ = tally.Write(part)
+	}
+	return tally, nil
+}

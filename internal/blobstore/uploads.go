@@ -1,0 +1,63 @@
+package blobstore
+
+import (
+	"context"
+
+	"github.com/pullonce/pullonce/internal/blobstore/upload"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// An Upload is a blob that a client or a peer sends. It belongs to one goroutine, except for Offset. The caller ends it
+// with Commit, Cancel or Close.
+type Upload struct {
+	*upload.Upload
+	store *Store
+}
+
+// A Chunk is a run of bytes for Upload.AppendChunks.
+type Chunk = upload.Chunk
+
+// A Follower reads an upload while it grows.
+type Follower = upload.Follower
+
+// StartUpload starts an upload into repo. The bytes are hashed as they arrive, by oci.SHA256 or oci.SHA512; when Commit
+// gets a digest of the other algorithm, it has to read them again. The errors are ErrNotStored when the disk does not
+// take the upload, ErrTooManyUploads when Config.MaxUploads are in progress, and oci.ErrDigestInvalid for an unknown
+// algorithm.
+func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, error) {
+	return s.wrapUpload(s.uploads.Start(repo, algorithm))
+}
+
+// StartPeerUpload starts a blob that a peer sends. Nobody can resume it, and a restart deletes it. The caller bounds
+// how many there are. It reserves disk space for size bytes; -1 means that the size is not known. The errors are those
+// of StartUpload.
+func (s *Store) StartPeerUpload(algorithm string, size int64) (*Upload, error) {
+	return s.wrapUpload(s.uploads.StartPeer(algorithm, size))
+}
+
+// ResumeUpload opens an upload that was started before, by this process or an earlier one. It continues at Offset. The
+// errors are oci.ErrNotFound when there is none of this id, and ErrBusy when somebody has it open.
+func (s *Store) ResumeUpload(id string) (*Upload, error) {
+	return s.wrapUpload(s.uploads.Resume(id))
+}
+
+// wrapUpload returns u with the methods that need the whole store, or err if that is not nil.
+func (s *Store) wrapUpload(u *upload.Upload, err error) (*Upload, error) {
+	if err != nil {
+		return nil, err
+	}
+	return &Upload{Upload: u, store: s}, nil
+}
+
+// FollowUpload returns a Follower at the start of an upload. The error is oci.ErrNotFound when no client's upload has
+// this id.
+func (s *Store) FollowUpload(id string) (*Follower, error) { return s.uploads.Follow(id) }
+
+// Commit turns the upload into the whole blob d, with the facts of o. It fails with an *oci.MismatchError when the bytes
+// do not have digest d, with oci.ErrTooLarge when the blob would have too many pieces, and with ErrNotStored when the
+// disk does not store it. After an error the upload can continue, and nobody sees the blob. After success the caller
+// only calls Close.
+func (u *Upload) Commit(ctx context.Context, d oci.Digest, o Origin) error {
+	return u.Upload.Commit(ctx, d, func(l *piece.List, file string) error { return u.store.commitFile(l, file, o) })
+}

@@ -1,0 +1,119 @@
+package blobstore
+
+import (
+	"log/slog"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Usage describes what the store holds at the moment.
+type Usage struct {
+	Blobs        int    // whole blobs
+	Bytes        int64  // of whole blobs
+	Hosted       int    // whole blobs that are hosted
+	HostedBytes  int64  // of hosted blobs; they do not count against MaxBytes
+	Partials     int    // partial blobs, open or not
+	PartialBytes int64  // of the pieces of partial blobs on disk
+	Uploads      int    // uploads of clients in progress
+	UploadBytes  int64  // of all uploads
+	MaxBytes     int64  // Config.MaxBytes
+	FreeBytes    int64  // of the file system; -1 when it cannot be determined
+	InMemory     int    // partial blobs that are kept in memory
+	Alarm        string // why blobs cannot be stored; "" when they can
+}
+
+// Stats counts events since the store was opened.
+type Stats struct {
+	Committed    int64 // blobs that became whole
+	Evicted      int64 // blobs
+	EvictedBytes int64
+	Corrupted    int64 // pieces that were wrong on disk
+	Scrubbed     int64 // bytes that were checked in the background
+	MemoryOnly   int64 // partial blobs that could not use the disk
+}
+
+// Stats returns the present counters.
+func (s *Store) Stats() Stats {
+	evicted, evictedBytes := s.space.Evicted()
+	return Stats{
+		Committed: s.blobs.committed.Load(), Evicted: evicted, EvictedBytes: evictedBytes,
+		Corrupted: s.corrupted.Load(), Scrubbed: s.scrubber.bytes.Load(), MemoryOnly: s.partials.memoryOnly.Load(),
+	}
+}
+
+// Usage returns the number and the size of the blobs and uploads in the store, the free disk space, and the current
+// alarm. FreeBytes is -1 when the free space cannot be read.
+func (s *Store) Usage() Usage {
+	u := Usage{MaxBytes: s.cfg.MaxBytes, InMemory: int(s.partials.inMemory.Load()), Alarm: s.alarm.message()}
+	s.blobs.mu.RLock()
+	u.Blobs, u.Bytes = len(s.blobs.entries), s.blobs.bytes
+	u.Hosted, u.HostedBytes = len(s.blobs.hosted), s.blobs.hostedBytes
+	s.blobs.mu.RUnlock()
+	u.Partials, u.PartialBytes = s.partials.total()
+	u.Uploads, u.UploadBytes, _ = s.uploads.Total()
+	free, err := s.dir.Free()
+	if err != nil {
+		free = -1
+	}
+	u.FreeBytes = free
+	return u
+}
+
+// Keep protects the blobs with these digests from eviction, instead of those of the last call. They need not be stored yet. Keep
+// ignores the values. The caller must not change the map afterwards.
+func (s *Store) Keep(blobs map[oci.Digest]int64) { s.space.Keep(blobs) }
+
+// Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.
+func (s *Store) Capacity() int64 { return s.space.Capacity() }
+
+// ArrivedBytes returns how many bytes of a partial blob are on disk. It returns 0 unless the blob is being fetched.
+func (s *Store) ArrivedBytes(d oci.Digest) int64 {
+	s.partials.mu.RLock()
+	p := s.partials.open[d]
+	s.partials.mu.RUnlock()
+	if p == nil {
+		return 0
+	}
+	onDisk, _ := p.diskBytes()
+	return onDisk
+}
+
+// An alarm holds the reason why the store cannot use the disk as it should.
+type alarm struct {
+	log *slog.Logger
+
+	mu   sync.Mutex
+	text string // "" while all is well
+}
+
+// raise sets the alarm's text to problem and cause. The alarm stays until clear is called. Only the first alarm after
+// clear is logged.
+func (a *alarm) raise(problem string, cause error) {
+	text := problem + ": " + cause.Error()
+	a.mu.Lock()
+	first := a.text == ""
+	a.text = text
+	a.mu.Unlock()
+	if first {
+		a.log.Error("disk cannot be used as it should", slog.String("alarm", text))
+	}
+}
+
+// clear ends the alarm, if there is one, and logs that.
+func (a *alarm) clear() {
+	a.mu.Lock()
+	was := a.text
+	a.text = ""
+	a.mu.Unlock()
+	if was != "" {
+		a.log.Info("disk takes blobs again")
+	}
+}
+
+// message returns the text of the alarm, or "" when there is none.
+func (a *alarm) message() string {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.text
+}

@@ -1,0 +1,235 @@
+package config
+
+import (
+	"bytes"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/node"
+)
+
+const (
+	maxSocketPath = 107 // bytes of a unix socket's path, a limit of the kernel
+	minAdminToken = 16  // bytes of a token that cannot be guessed
+)
+
+// check reports all problems that no key shows by itself: keys that contradict each other, missing keys, and files that cannot be
+// used. It needs the results of derive.
+func (l *loader) check() {
+	l.checkPaths()
+	l.checkTrust()
+	l.checkTLS()
+	l.checkListeners()
+	l.checkUpstreams()
+	l.checkHosted()
+}
+
+// wrong reports a problem with the value of a key, unless a problem with it is known already.
+func (l *loader) wrong(path, format string, args ...any) {
+	if !l.invalid[path] {
+		l.report(path, fmt.Sprintf(format, args...))
+	}
+}
+
+// A setting is the path of a key and its value.
+type setting struct{ path, value string }
+
+// checkMode records a problem in l for each setting that is empty although mode equals needed, or is set although mode differs.
+// key names the mode's key in the messages.
+func (l *loader) checkMode(key, mode, needed string, settings ...setting) {
+	for _, s := range settings {
+		switch {
+		case mode == needed && s.value == "":
+			l.wrong(s.path, "is missing: %s %s needs it", key, needed)
+		case mode != needed && s.value != "":
+			l.wrong(s.path, "is for %s %s, and %s is %s", key, needed, key, mode)
+		}
+	}
+}
+
+// checkReadable returns an error if the file cannot be read.
+func checkReadable(path string) error {
+	if path == "" {
+		return errors.New("is empty")
+	}
+	_, err := os.ReadFile(path)
+	return err
+}
+
+// checkPaths records these problems in l: an empty data directory, a socket path that is too long, and an admin token that
+// cannot be read or is too short.
+func (l *loader) checkPaths() {
+	n := l.settings.Node
+	if strings.TrimSpace(n.DataDir) == "" {
+		l.wrong("data_dir", "is empty")
+	}
+	if len(n.AdminSocket) > maxSocketPath {
+		l.wrong("admin.socket", "%s has %d bytes: a socket's path has at most %d", n.AdminSocket, len(n.AdminSocket), maxSocketPath)
+	}
+	if n.AdminTokenFile == "" {
+		return
+	}
+	if raw, err := os.ReadFile(n.AdminTokenFile); err != nil {
+		l.wrong("admin.token_file", "%v", err)
+	} else if len(bytes.TrimSpace(raw)) < minAdminToken {
+		l.wrong("admin.token_file", "%s has fewer than %d characters: they could be guessed", n.AdminTokenFile, minAdminToken)
+	}
+}
+
+// checkTrust records the problems of the trust settings in l: keys that the mode does not use, and files of mode files that are
+// missing or unreadable. It also refuses trust.token together with trust.token_file, and either of them without join.
+func (l *loader) checkTrust() {
+	t := l.settings.Node.Trust
+	files := []setting{
+		{"trust.ca_file", t.Files.CA}, {"trust.cert_file", t.Files.Cert}, {"trust.key_file", t.Files.Key}, {"trust.gossip_key_file", t.Files.GossipKey},
+	}
+	l.checkMode("trust.mode", string(t.Mode), string(trust.FromFiles), files...)
+	for _, f := range files {
+		if t.Mode == trust.FromFiles && f.value != "" {
+			if err := checkReadable(f.value); err != nil {
+				l.wrong(f.path, "%v", err)
+			}
+		}
+	}
+	if t.Mode != trust.Auto {
+		l.checkMode("trust.mode", string(t.Mode), string(trust.Auto), setting{"trust.token", t.Token}, setting{"trust.token_file", t.TokenFile})
+	}
+	if len(t.Trusted) > 0 && t.Mode != trust.FromFiles {
+		l.wrong("trust.trusted", "is for trust.mode files; with auto, use p2pctl node trust")
+	}
+	if t.Token != "" && t.TokenFile != "" {
+		l.wrong("trust.token_file", "trust.token is set, too: want one of them")
+	}
+	if t.Mode == trust.Auto && len(l.settings.Node.Gossip.Seeds) == 0 && !l.invalid["join"] {
+		for _, s := range []setting{{"trust.token", t.Token}, {"trust.token_file", t.TokenFile}} {
+			if s.value != "" {
+				l.wrong(s.path, "is for joining a farm, and join is empty: say which farm to join, or remove the token to found one")
+			}
+		}
+	}
+}
+
+// checkTLS records the problems of the registry.tls settings in l. Mode files needs a certificate file and a key file
+// that load as a pair; other modes allow neither. Mode farm needs trust.mode auto. registry.tls.mode must be set, if
+// only to off, when the registry listens on a non-loopback address.
+func (l *loader) checkTLS() {
+	n := l.settings.Node
+	t := n.RegistryTLS
+	l.checkMode("registry.tls.mode", string(t.Mode), string(node.TLSFiles),
+		setting{"registry.tls.cert_file", t.CertFile}, setting{"registry.tls.key_file", t.KeyFile})
+	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
+		if _, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile); err != nil {
+			l.wrong("registry.tls.cert_file", "%v", err)
+		}
+	}
+	if t.Mode == node.TLSFarm && n.Trust.Mode != trust.Auto {
+		l.wrong("registry.tls.mode", "farm needs a CA of the farm, and trust.mode is %s: use files", n.Trust.Mode)
+	}
+	if t.Mode != "" || l.invalid["registry.tls.mode"] {
+		return
+	}
+	for _, text := range n.Registry.Listen {
+		if a, err := netip.ParseAddrPort(text); err == nil && !a.Addr().Unmap().IsLoopback() {
+			l.wrong("registry.listen", "%s: other hosts could read and change what passes: set registry.tls.cert_file and key_file, "+
+				"or registry.tls.mode: farm, or say registry.tls.mode: off where the network is trusted", text)
+		}
+	}
+}
+
+// checkListeners records a problem in l when registry.listen is empty, and for each two listeners with the same port and
+// overlapping addresses. Port 0 is never a conflict.
+func (l *loader) checkListeners() {
+	n := l.settings.Node
+	if len(n.Registry.Listen) == 0 {
+		l.wrong("registry.listen", "is empty: want at least one address")
+	}
+	listeners := []setting{{"peer.listen", n.PeerListen}, {"gossip.listen", n.Gossip.Listen}, {"admin.listen", n.AdminListen}, {"metrics.listen", n.MetricsListen}}
+	for _, address := range slices.Backward(n.Registry.Listen) {
+		listeners = slices.Insert(listeners, 0, setting{"registry.listen", address})
+	}
+	for i, later := range listeners {
+		for _, earlier := range listeners[:i] {
+			a, err := netip.ParseAddrPort(earlier.value)
+			b, err2 := netip.ParseAddrPort(later.value)
+			if err != nil || err2 != nil || a.Port() == 0 || a.Port() != b.Port() || !overlap(a.Addr(), b.Addr()) {
+				continue
+			}
+			if l.isSet(earlier.path) && !l.isSet(later.path) { // the user must change the address that the user has set
+				l.wrong(earlier.path, "%s is taken by %s (%s, by default)", a, later.path, b)
+			} else {
+				l.wrong(later.path, "%s is taken by %s (%s)", b, earlier.path, a)
+			}
+		}
+	}
+}
+
+// overlap reports whether two listeners on these addresses and the same port would conflict. [::] includes all IPv4 addresses.
+func overlap(a, b netip.Addr) bool {
+	a, b = a.Unmap(), b.Unmap()
+	switch {
+	case a == b:
+		return true
+	case a.IsUnspecified():
+		return a.Is6() || b.Is4()
+	case b.IsUnspecified():
+		return b.Is6() || a.Is4()
+	}
+	return false
+}
+
+// checkUpstreams records a problem in l when the default upstream is not configured, or has no auth_realm although mirror_auth
+// is on. It also records a username without a password file or the reverse, and password or CA files that cannot be used.
+func (l *loader) checkUpstreams() {
+	n, upstreams := l.settings.Node, l.settings.upstreams
+	defaultUpstream := n.Registry.Names.Default
+	if upstreams[defaultUpstream] == nil {
+		l.wrong("default_upstream", "%s is not among the upstreams", defaultUpstream)
+	} else if n.MirrorAuth && upstreams[defaultUpstream].Client.AuthRealm == "" {
+		l.wrong("mirror_auth", "upstreams.%s.auth_realm is missing: the token service that clients are sent to", defaultUpstream)
+	}
+	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
+		u, prefix := upstreams[name], "upstreams."+name+"."
+		if u.username != "" && u.passwordFile == "" {
+			l.wrong(prefix+"username", "a password_file is missing")
+		}
+		if u.passwordFile != "" {
+			if u.username == "" {
+				l.wrong(prefix+"password_file", "a username is missing")
+			}
+			if err := checkReadable(u.passwordFile); err != nil {
+				l.wrong(prefix+"password_file", "%v", err)
+			}
+		}
+		if u.Client.CAFile == "" {
+			continue
+		}
+		if raw, err := os.ReadFile(u.Client.CAFile); err != nil {
+			l.wrong(prefix+"ca_file", "%v", err)
+		} else if !x509.NewCertPool().AppendCertsFromPEM(raw) {
+			l.wrong(prefix+"ca_file", "%s has no certificate in PEM form", u.Client.CAFile)
+		}
+	}
+}
+
+// checkHosted records a problem in l when hosted.prefix names Docker Hub or a configured upstream, and when hosted.min_copies
+// is above hosted.copies.
+func (l *loader) checkHosted() {
+	n := l.settings.Node
+	switch prefix := n.Hosted.Prefix; {
+	case slices.Contains([]string{dockerHub, "registry-1.docker.io", "index.docker.io", "registry.hub.docker.com"}, prefix):
+		l.wrong("hosted.prefix", "%s is Docker Hub's: pushes would shadow its images", prefix)
+	case l.settings.upstreams[prefix] != nil:
+		l.wrong("hosted.prefix", "%s is an upstream: pushes would shadow its images", prefix)
+	}
+	if c := n.Copies; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
+		l.wrong("hosted.min_copies", "%d is more than hosted.copies, which is %d", c.MinCopies, c.Copies)
+	}
+}

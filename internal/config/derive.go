@@ -1,0 +1,208 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/node"
+)
+
+const (
+	rootDataDir  = "/var/lib/p2pd"
+	userDataDir  = "./.p2pd"
+	runSocketDir = "/run/p2pd"
+	socketName   = "p2pd.sock"
+
+	dockerHub        = "docker.io"
+	dockerHubURL     = "https://registry-1.docker.io"
+	dockerHubRealm   = "https://auth.docker.io/token"
+	dockerHubService = "registry.docker.io"
+)
+
+// derive sets everything that depends on the host or on several keys: paths, addresses, sizes on the disk, and the upstreams. It
+// does not change what a source has set. isRoot reports whether the program runs as root.
+func (l *loader) derive(isRoot bool) {
+	n := &l.settings.Node
+	l.derivePaths(isRoot)
+	l.deriveAddresses()
+	l.deriveSizes()
+	if t := &n.RegistryTLS; t.Mode == "" && (t.CertFile != "" || t.KeyFile != "") {
+		t.Mode = node.TLSFiles
+	}
+	if !l.isSet("hosted.min_copies") {
+		n.Copies.MinCopies = min(n.Copies.MinCopies, n.Copies.Copies)
+	}
+	l.deriveUpstreams()
+	l.settings.SecretFiles = l.secretFiles()
+}
+
+// isSet reports whether a source has set the key.
+func (l *loader) isSet(path string) bool {
+	_, ok := l.origins[path]
+	return ok
+}
+
+// derivePaths sets data_dir and admin.socket, unless a source has set them. The data directory is rootDataDir for root, else
+// userDataDir. The socket is in the data directory; for rootDataDir it is in runSocketDir, if that exists.
+func (l *loader) derivePaths(isRoot bool) {
+	n := &l.settings.Node
+	if !l.isSet("data_dir") {
+		n.DataDir = userDataDir
+		if isRoot {
+			n.DataDir = rootDataDir
+		}
+	}
+	if !l.isSet("admin.socket") {
+		dir := n.DataDir
+		if info, err := os.Stat(runSocketDir); err == nil && info.IsDir() && n.DataDir == rootDataDir {
+			dir = runSocketDir
+		}
+		n.AdminSocket = filepath.Join(dir, socketName)
+	}
+}
+
+// deriveAddresses fills in missing peer and gossip addresses to advertise, from the listener or else from the host's own
+// address. It records a problem when it finds none. Without a network and seeds, it moves both default listeners to loopback.
+// If registry.listen is set, it clears OptionalListen.
+func (l *loader) deriveAddresses() {
+	n := &l.settings.Node
+	if l.isSet("registry.listen") {
+		n.OptionalListen = nil
+	}
+	own, hasNetwork := ownAddress(n.Gossip.Seeds)
+	for _, a := range []struct {
+		listen, advertise       *string
+		listenKey, advertiseKey string
+	}{
+		{&n.PeerListen, &n.PeerAdvertise, "peer.listen", "peer.advertise"},
+		{&n.Gossip.Listen, &n.Gossip.Advertise, "gossip.listen", "gossip.advertise"},
+	} {
+		listen, err := netip.ParseAddrPort(*a.listen)
+		if err != nil {
+			continue // the value was invalid, which is reported already
+		}
+		if !l.isSet(a.listenKey) && !hasNetwork && len(n.Gossip.Seeds) == 0 {
+			listen = netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), listen.Port())
+			*a.listen = listen.String()
+		}
+		switch {
+		case *a.advertise != "":
+		case !listen.Addr().IsUnspecified():
+			*a.advertise = *a.listen
+		case hasNetwork:
+			*a.advertise = netip.AddrPortFrom(own, listen.Port()).String()
+		default:
+			l.wrong(a.advertiseKey, "this host's address is not to be found: set it, such as 10.0.0.5:%d", listen.Port())
+		}
+	}
+}
+
+// ownAddress returns the address at which other hosts probably reach this one: the local address of the route to the first seed
+// that is an IP address, else the first IPv4 address of an interface other than loopback. It sends no packet. ok is false if
+// there is no such address.
+func ownAddress(seeds []string) (own netip.Addr, ok bool) {
+	for _, seed := range seeds {
+		a, err := netip.ParseAddrPort(seed)
+		if err != nil || a.Addr().IsLoopback() {
+			continue
+		}
+		conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(a))
+		if err != nil {
+			continue
+		}
+		local := conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
+		_ = conn.Close()
+		return local, true
+	}
+	addrs, err := net.InterfaceAddrs()
+	if err != nil {
+		return netip.Addr{}, false
+	}
+	for _, a := range addrs {
+		if p, err := netip.ParsePrefix(a.String()); err == nil && p.Addr().Is4() && !p.Addr().IsLoopback() && !p.Addr().IsLinkLocalUnicast() {
+			return p.Addr(), true
+		}
+	}
+	return netip.Addr{}, false
+}
+
+// deriveSizes converts the size limits of the cache and of hosted blobs into bytes. Percentages refer to the disk with the data
+// directory. It reports a problem if the size of the disk cannot be read.
+func (l *loader) deriveSizes() {
+	s := l.settings
+	disk, err := diskSize(s.Node.DataDir)
+	if err != nil {
+		l.wrong("data_dir", "%v", err)
+		return
+	}
+	s.Node.DiskBytes = disk
+	store := &s.Node.Store
+	store.MaxBytes, store.MinFreeBytes = s.cacheMax.of(disk), s.cacheFree.of(disk)
+	store.Floor, store.MinFreeFloor = s.cacheFloor.of(disk), min(disk/10, store.MinFreeBytes)
+	store.MaxHosted, store.MinFreeHosted = s.hostedMax.of(disk), s.hostedFree.of(disk)
+}
+
+// diskSize returns the size in bytes of the file system with a directory, which need not exist yet. It then uses the nearest
+// parent that exists. It fails for other errors, such as missing permission.
+func diskSize(dir string) (int64, error) {
+	at, err := filepath.Abs(dir)
+	if err != nil {
+		return 0, err
+	}
+	for {
+		var s syscall.Statfs_t
+		err := syscall.Statfs(at, &s)
+		if err == nil {
+			return int64(s.Blocks * uint64(s.Bsize)), nil
+		}
+		parent := filepath.Dir(at)
+		if parent == at || !errors.Is(err, syscall.ENOENT) {
+			return 0, fmt.Errorf("size of the disk of %s: %w", dir, err)
+		}
+		at = parent
+	}
+}
+
+// deriveUpstreams gives each upstream its credential rules and the environment's proxies, and stores all in
+// Node.Mirror.Upstreams. It adds docker.io if that is the default upstream. docker.io gets Docker Hub's token service, unless
+// auth_realm or another URL is set.
+func (l *loader) deriveUpstreams() {
+	n := &l.settings.Node
+	if n.Registry.Names.Default == dockerHub {
+		l.addUpstream(origin{kind: fromDefault}, dockerHub)
+	}
+	if hub := l.settings.upstreams[dockerHub]; hub != nil && (hub.Client.URL == "" || hub.Client.URL == dockerHubURL) && !l.isSet("upstreams.docker.io.auth_realm") {
+		hub.Client.AuthRealm = dockerHubRealm
+		if !l.isSet("upstreams.docker.io.auth_service") {
+			hub.Client.AuthService = dockerHubService
+		}
+	}
+	n.Mirror.Upstreams = make(map[string]mirror.Upstream)
+	for name, u := range l.settings.upstreams {
+		u.Client.Credentials, u.Client.EnvironmentProxy = u.rules(), l.proxies
+		n.Mirror.Upstreams[name] = u.Upstream
+	}
+}
+
+// secretFiles returns the paths of the registry's TLS certificate and key, and of the upstreams' password and Docker config
+// files. They are sorted and without duplicates.
+func (l *loader) secretFiles() []string {
+	n := l.settings.Node
+	files := []string{n.RegistryTLS.CertFile, n.RegistryTLS.KeyFile}
+	for _, u := range l.settings.upstreams {
+		files = append(files, u.passwordFile)
+		for _, c := range u.credentials {
+			files = append(files, c.passwordFile, c.dockerConfig)
+		}
+	}
+	files = slices.DeleteFunc(files, func(file string) bool { return file == "" })
+	slices.Sort(files)
+	return slices.Compact(files)
+}

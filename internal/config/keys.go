@@ -1,0 +1,414 @@
+package config
+
+import (
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/node"
+)
+
+// Key is one key of the configuration.
+type Key struct {
+	Path    string // in the file, such as "registry.listen"; <name> stands for the name of an upstream
+	Env     string // variable in the environment, such as "P2PD_REGISTRY_LISTEN"
+	Flag    string // without dashes; "" if the key has no flag
+	Unit    string // syntax of the value
+	Default string // as written in the file, or in words where it depends on the host or on other keys
+	Help    string // meaning, in full sentences
+
+	field field
+}
+
+// Keys returns all keys in the order of the documentation.
+func Keys() []Key {
+	return append(defaults().keys(), newUpstream("<name>").keys("<name>")...)
+}
+
+// keys returns all keys except those of upstreams. Their fields are fields of s. It is long because it is a table.
+func (s *settings) keys() []Key { //nolint:funlen // a table
+	n, r := &s.Node, &s.Node.Registry
+	return complete([]Key{
+		{
+			Path: "data_dir", Flag: "data-dir", field: pathField(&n.DataDir), Default: rootDataDir + " for root, else " + userDataDir,
+			Help: "Directory for blobs, the index and the identity of the node. Two nodes cannot share it.",
+		},
+		{
+			Path: "farm", field: single(&n.Farm, "text", label(true)),
+			Help: "Name of the farm. Nodes with another name are refused.",
+		},
+		{
+			Path: "zone", Flag: "zone", field: single(&n.Zone, "text", label(false)),
+			Help: "Location of the host, such as a rack or a data center. Nodes prefer peers in their own zone.",
+		},
+
+		{
+			Path: "registry.listen", Flag: "registry-listen", field: list(&r.Listen, "ip:port", listenAddress),
+			Help: "Addresses of the registry that container engines pull from. Without IPv6, the default is 127.0.0.1:5000 alone.",
+		},
+		{
+			Path: "registry.hosts", field: list(&r.Hosts, "host name", hostName),
+			Help: "Further names by which clients may address the registry. localhost and the addresses in registry.listen are always allowed. Requests for other names get status 421, which protects against DNS rebinding by web pages.",
+		},
+		{
+			Path: "registry.first_byte_timeout", field: durationField(&r.FirstByteTimeout, 100*time.Millisecond),
+			Help: "Maximum time until the first byte of a response. After it the client gets an error, so that it can use another registry.",
+		},
+		{
+			Path: "registry.stall_timeout", field: durationField(&r.StallTimeout, 100*time.Millisecond),
+			Help: "Time without progress after which a response is aborted.",
+		},
+		{
+			Path: "registry.shutdown_grace", field: durationField(&n.StopGrace, 0),
+			Help: "Time that responses in progress get to finish when the node stops.",
+		},
+		{
+			Path: "registry.tls.mode", field: wordField(&n.RegistryTLS.Mode, node.TLSOff, node.TLSFiles, node.TLSFarm), Default: "none; files if registry.tls.cert_file is set",
+			Help: "Encryption of the registry on addresses other than loopback. It must be set if there are such addresses. files: with the certificate in registry.tls.cert_file. farm: with a certificate of the farm's own CA, which clients must trust; only trusted nodes get one. off: no encryption, for trusted networks only.",
+		},
+		{
+			Path: "registry.tls.cert_file", field: pathField(&n.RegistryTLS.CertFile),
+			Help: "Certificate chain of the registry, PEM. It is read again when it changes.",
+		},
+		{
+			Path: "registry.tls.key_file", field: pathField(&n.RegistryTLS.KeyFile),
+			Help: "Private key of the certificate, PEM.",
+		},
+
+		{
+			Path: "peer.listen", Flag: "peer-listen", field: single(&n.PeerListen, "ip:port", listenAddress),
+			Help: "Address for connections from other nodes. On a host without a network the default is 127.0.0.1:7947.",
+		},
+		{
+			Path: "peer.advertise", Flag: "peer-advertise", field: single(&n.PeerAdvertise, "ip:port", optional(advertiseAddress)), Default: "peer.listen, or the host's own address",
+			Help: "Address at which other nodes reach peer.listen.",
+		},
+
+		{
+			Path: "gossip.listen", Flag: "gossip-listen", field: single(&n.Gossip.Listen, "ip:port", listenAddress),
+			Help: "Address for gossip over UDP and TCP, by which nodes learn about each other. On a host without a network the default is 127.0.0.1:7946.",
+		},
+		{
+			Path: "gossip.advertise", Flag: "gossip-advertise", field: single(&n.Gossip.Advertise, "ip:port", optional(advertiseAddress)), Default: "gossip.listen, or the host's own address",
+			Help: "Address at which other nodes reach gossip.listen.",
+		},
+		{
+			Path: "gossip.hold_down", field: durationField(&n.Gossip.HoldDown, time.Second),
+			Help: "Time for which an absent node keeps its partitions of the ring. A restart within this time moves no blobs.",
+		},
+		{
+			Path: "join", Flag: "join", field: list(&n.Gossip.Seeds, "host:port", seedAddress),
+			Help: "Nodes of the farm to join. They are tried until one answers. The list may include this node. Without it, the node founds a farm of its own.",
+		},
+
+		{
+			Path: "metrics.listen", Flag: "metrics-listen", field: single(&n.MetricsListen, `ip:port, "": none`, optional(listenAddress)),
+			Help: "Address of an HTTP server with /metrics and nothing else, for a Prometheus on another host.",
+		},
+
+		{
+			Path: "admin.listen", Flag: "admin-listen", field: single(&n.AdminListen, `ip:port, "": none`, optional(listenAddress)),
+			Help: "Address of the HTTP server with /livez, /readyz, /metrics and the admin API.",
+		},
+		{
+			Path: "admin.socket", Flag: "admin-socket", field: single(&n.AdminSocket, `path, "": none`, anyText),
+			Default: "<data_dir>/p2pd.sock; /run/p2pd/p2pd.sock for data_dir /var/lib/p2pd where /run/p2pd exists",
+			Help:    "Path of the unix socket with the admin API, which p2pctl uses.",
+		},
+		{
+			Path: "admin.token_file", field: pathField(&n.AdminTokenFile),
+			Help: "File with the token that changes over HTTP need: `Authorization: Bearer TOKEN`. Without it, only the unix socket allows changes. The socket needs no token.",
+		},
+
+		{
+			Path: "trust.mode", Flag: "trust", field: wordField(&n.Trust.Mode, trust.Auto, trust.FromFiles, trust.None),
+			Help: "Authentication of nodes. auto: by certificates of the farm's own CA, which its first node creates. files: by certificates of your PKI. none: no authentication; every host that reaches the peer and gossip addresses can be a node.",
+		},
+		{
+			Path: "trust.token", Flag: "token", field: single(&n.Trust.Token, "token", anyText),
+			Help: "Token that lets this node join a farm, from `p2pctl token create` on any member. It is needed only until the node has its certificate.",
+		},
+		{
+			Path: "trust.token_file", Flag: "token-file", field: pathField(&n.Trust.TokenFile),
+			Help: "File with the token, which keeps it out of the process list. The file can be removed once the node has its certificate.",
+		},
+		{
+			Path: "trust.ca_file", field: pathField(&n.Trust.Files.CA),
+			Help: "For mode files: CA certificates, PEM. Nodes with a certificate of one of these CAs are members.",
+		},
+		{
+			Path: "trust.cert_file", field: pathField(&n.Trust.Files.Cert),
+			Help: "For mode files: certificate chain of this node, PEM, valid for servers and clients. Its common name is the ID of the node. The file is read again when it changes.",
+		},
+		{
+			Path: "trust.key_file", field: pathField(&n.Trust.Files.Key),
+			Help: "For mode files: private key of the certificate, PEM.",
+		},
+		{
+			Path: "trust.gossip_key_file", field: pathField(&n.Trust.Files.GossipKey),
+			Help: "For mode files: key that encrypts gossip, 32 bytes in hex or base64. It must be the same on all nodes.",
+		},
+		{
+			Path: "trust.trusted", field: list(&n.Trust.Trusted, "node ID", anyText), Default: "all nodes",
+			Help: "For mode files: nodes with the right to vote. They can change the farm, and they resolve tags for all hosts. It must be the same on all nodes. Three to seven are enough.",
+		},
+
+		{
+			Path: "ring.partitions", field: intField(&n.Partitions, 1, 1<<20),
+			Help: "Number of partitions of the ring. It must be the same on all nodes and can never change: another number moves every blob.",
+		},
+
+		{
+			Path: "hosted.prefix", field: single(&n.Hosted.Prefix, `name with a dot, "": nothing can be pushed`, optional(hostedPrefix)),
+			Help: "First element of the names of hosted repositories, such as farm.internal/team/app. It must not be the name of an upstream, and must be the same on all nodes.",
+		},
+		{
+			Path: "hosted.copies", field: intField(&n.Copies.Copies, 1, 16),
+			Help: "Number of nodes that keep each pushed blob. Smaller farms keep it on all nodes. It must be the same on all nodes.",
+		},
+		{
+			Path: "hosted.min_copies", field: intField(&n.Copies.MinCopies, 1, 16),
+			Help: "Number of nodes that must have a pushed blob before the push succeeds, while fewer than hosted.copies nodes are up. Repairs keep as many replicas on trusted nodes. The default is 1 if hosted.copies is 1. A farm of one node needs only one copy. It must be the same on all nodes.",
+		},
+		{
+			Path: "hosted.max_size", field: shareField(&s.hostedMax),
+			Help: "Maximum size of hosted blobs and uploads on this node, in addition to the cache. 0: only hosted.min_free limits it. Hosted blobs are never evicted.",
+		},
+		{
+			Path: "hosted.min_free", field: shareField(&s.hostedFree),
+			Help: "Free disk space below which pushes are refused. Cached blobs are evicted first.",
+		},
+		{
+			Path: "hosted.max_upload", field: single(&n.Store.MaxUpload, sizeUnit+", 0: no limit", parseBytes),
+			Help: "Maximum size of a pushed blob.",
+		},
+		{
+			Path: "hosted.max_uploads", field: intField(&n.Store.MaxUploads, 1, 1<<20),
+			Help: "Maximum number of uploads in progress on this node, including abandoned ones.",
+		},
+		{
+			Path: "hosted.upload_expiry", field: durationField(&n.Store.UploadExpiry, time.Minute),
+			Help: "Time without activity after which an unfinished upload is deleted.",
+		},
+		{
+			Path: "hosted.slowest_upload", field: single(&r.SlowestUpload, "bytes a minute, 0: no minimum", parseBytes),
+			Help: "Minimum rate of an upload. A client that is slower for three minutes is disconnected. It can resume the upload later.",
+		},
+		{
+			Path: "hosted.repair_rate", field: rateField(&n.Copies.RepairRate),
+			Help: "Maximum rate at which this node sends hosted blobs to other nodes to replace lost copies.",
+		},
+		{
+			Path: "hosted.compare_interval", field: durationField(&n.Copies.CompareEvery, time.Second),
+			Help: "Time between two comparisons of the hosted blobs of two nodes. Missing copies are then repaired.",
+		},
+		{
+			Path: "hosted.stale_tags", field: single(&n.Hosted.StaleTags, "duration, 0: never", zeroOrDurationFrom(time.Second)),
+			Help: "Time for which hosted tags resolve to their last known digest after the catalog has lost its quorum. Later they get status 503.",
+		},
+		{
+			Path: "hosted.retention", field: rules(&n.Hosted.Retention, "list of rules; JSON in the environment", retentionSyntax()),
+			Help: "Rules for removing old hosted tags and digests, see [retention](hosted.md#retention). Without rules, all stay. It must be the same on all trusted nodes.",
+		},
+		{
+			Path: "hosted.on_push", field: rules(&n.Rollout.OnPush, "list of rules; JSON in the environment", onPushSyntax()),
+			Help: "Hosts to warm and webhooks to call [after a push](hosted.md#after-a-push). It must be the same on all trusted nodes.",
+		},
+		{
+			Path: "hosted.gc_interval", field: single(&n.Hosted.CollectEvery, "duration, 0: never", zeroOrDurationFrom(time.Minute)),
+			Help: "Time between two garbage collections, which remove blobs that no manifest needs. `p2pctl image prune` starts one at once.",
+		},
+		{
+			Path: "hosted.gc_grace", field: durationField(&n.Hosted.Grace, 10*time.Minute),
+			Help: "Time for which garbage collection keeps a pushed blob that no manifest needs. It must be longer than any push takes from its first layer to its manifest. At least 10m.",
+		},
+
+		{
+			Path: "cache.max_size", Flag: "cache-max-size", field: shareField(&s.cacheMax),
+			Help: "Maximum size of the cache. A larger layer may take up to `cache.floor` while it is downloaded.",
+		},
+		{
+			Path: "cache.min_free", field: shareField(&s.cacheFree),
+			Help: "Free disk space below which the cache shrinks to `cache.floor`.",
+		},
+		{
+			Path: "cache.floor", field: shareField(&s.cacheFloor),
+			Help: "Size that the cache may have although less than `cache.min_free` is free, as long as 10% of the disk are free. 0: nothing is cached then, and each layer passes through memory.",
+		},
+		{
+			Path: "cache.scrub_interval", field: durationField(&n.Store.ScrubInterval, time.Minute),
+			Help: "Time after which the checksum of a blob on disk is verified again.",
+		},
+
+		{
+			Path: "limits.upload", field: rateField(&n.Peers.Upload),
+			Help: "Maximum rate at which this node sends to peers.",
+		},
+		{
+			Path: "limits.download", field: rateField(&n.Peers.Download),
+			Help: "Maximum rate at which this node receives from peers.",
+		},
+		{
+			Path: "limits.upstream", field: rateField(&n.Mirror.UpstreamRate),
+			Help: "Maximum rate at which this node downloads from all upstreams together.",
+		},
+		{
+			Path: "limits.memory", field: single(&n.Transfer.Budget, sizeUnit, bytesAtLeast(16<<20)),
+			Help: "Maximum size of the pieces that are being received at the same time. At least 16MiB.",
+		},
+
+		{
+			Path: "default_upstream", field: single(&r.Names.Default, "name of an upstream", upstreamName),
+			Help: "Upstream of image names without a registry. It must be docker.io or one of the upstreams.",
+		},
+		{
+			Path: "egress", field: wordField(&n.Egress, node.EgressAuto, node.EgressYes, node.EgressNo),
+			Help: "Whether this node can reach the upstreams. auto: the node finds out.",
+		},
+		{
+			Path: "upstream_fallback", field: switchField(&n.Tracker.UpstreamFallback, "direct", "never"),
+			Help: "Behavior of a node that reaches no other node. direct: it downloads from the upstream itself. never: the pull fails, for hosts that must not use the internet.",
+		},
+		{
+			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),
+			Help: "Fetch all layers of an image as soon as a client requests the first one.",
+		},
+		{
+			Path: "mirror_auth", field: switchField(&n.MirrorAuth, "bearer", "off"),
+			Help: "Whether container engines must log in for the default upstream. off: they pull private images directly from the upstream. bearer: see the notes.",
+		},
+
+		{
+			Path: "log.level", Flag: "log-level", field: single(&s.Log.Level, "debug, info, warn or error", parseLevel),
+			Help: "Lowest level that is logged.",
+		},
+		{
+			Path: "log.format", field: wordField(&s.Log.Format, "auto", "text", "json"),
+			Help: "Format of the log. auto: text on a terminal, JSON elsewhere.",
+		},
+	})
+}
+
+// keys returns the keys of an upstream with that name. Their fields are fields of u. It is long because it is a table.
+func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
+	c := &u.Client
+	keys := []Key{
+		{
+			Path: "url", field: single(&c.URL, "URL", upstreamURL), Default: "https://<name>; https://registry-1.docker.io for docker.io",
+			Help: "URL of the registry. After `/v2/` it may name a project that all repositories belong to, such as `https://harbor.example.com/v2/proxy`.",
+		},
+		{
+			Path: "tag_ttl", field: durationField(&u.TagTTL, 0),
+			Help: "Time for which the farm uses the digest of a tag before it asks the upstream again. 0s: it always asks.",
+		},
+		{
+			Path: "proxy", field: single(&c.Proxy, "URL", optional(proxyURL)), Default: "the service's HTTPS_PROXY or HTTP_PROXY, without the hosts in NO_PROXY",
+			Help: "Proxy for requests to the upstream: http, https or socks5.",
+		},
+		{
+			Path: "no_proxy", field: list(&c.NoProxy, "hosts", anyText),
+			Help: "Hosts, domains and networks that are reached without a proxy.",
+		},
+		{
+			Path: "private_redirects", field: switchField(&c.PrivateRedirects, "allow", "refuse"),
+			Help: "Whether an upstream with a public address may redirect the node to private addresses.",
+		},
+		{
+			Path: "ca_file", field: pathField(&c.CAFile),
+			Help: "CA certificates for this upstream, PEM, in addition to those of the host.",
+		},
+		{
+			Path: "username", field: textField(&u.username),
+			Help: "User name of the farm at the upstream. Without it, the farm pulls anonymously.",
+		},
+		{
+			Path: "password_file", field: pathField(&u.passwordFile),
+			Help: "File with the password or access token of that user. It is used where no rule in credentials matches.",
+		},
+		{
+			Path: "credentials", field: rules(&u.credentials, "list of rules; JSON in the environment", credentialSyntax()),
+			Help: "Credentials of the farm for different repositories. The first rule that matches applies. See the notes.",
+		},
+		{
+			Path: "shared", field: shared(&u.Shared),
+			Help: "Private repositories that every client of the farm may read. true: all repositories that the farm's credentials can read.",
+		},
+		{
+			Path: "auth_ttl", field: durationField(&u.AuthTTL, 0),
+			Help: "Time for which a client may read a private repository before the upstream is asked again whether it may.",
+		},
+		{
+			Path: "auth_stale", field: durationField(&u.AuthStale, 0),
+			Help: "Additional time for which the last answer is used while the upstream cannot be reached.",
+		},
+		{
+			Path: "auth_realm", field: single(&c.AuthRealm, "URL", optional(realmURL)), Default: "the upstream's answer; " + dockerHubRealm + " for docker.io",
+			Help: "Token service of the upstream. Clients are sent to it, and it may receive the farm's credentials.",
+		},
+		{
+			Path: "auth_service", field: textField(&c.AuthService), Default: "none; " + dockerHubService + " for docker.io",
+			Help: "Name of the upstream at the token service.",
+		},
+		{
+			Path: "max_concurrent", field: intField(&c.MaxConcurrent, 1, 10000),
+			Help: "Maximum number of blobs that this node reads from the upstream at the same time, and separately of other requests.",
+		},
+		{
+			Path: "rate", field: rateField(&c.BytesPerSecond),
+			Help: "Maximum rate at which this node downloads from the upstream.",
+		},
+		{
+			Path: "connections", field: intField(&u.Connections, 1, 64),
+			Help: "Maximum number of connections that download parts of one blob at the same time. More than one is used when one does not fill the link.",
+		},
+	}
+	for i := range keys {
+		keys[i].Path = "upstreams." + name + "." + keys[i].Path
+	}
+	return complete(keys)
+}
+
+// complete sets Env and Unit of each key in place, and returns keys. An empty Default becomes the field's present value, or
+// "none".
+func complete(keys []Key) []Key {
+	for i := range keys {
+		k := &keys[i]
+		k.Env, k.Unit = envName(k.Path), k.field.unit
+		if k.Default == "" {
+			k.Default = k.field.text()
+		}
+		if k.Default == "" {
+			k.Default = "none"
+		}
+	}
+	return keys
+}
+
+// envName returns the variable for a key: P2PD_ and the path in upper case, with _ for all characters but letters and digits.
+func envName(path string) string {
+	return "P2PD_" + strings.Map(func(r rune) rune {
+		if r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '<' || r == '>' {
+			return r
+		}
+		return '_'
+	}, strings.ToUpper(path))
+}
+
+// shared returns a field for a list of patterns that can also be true, for all repositories, or false, for none.
+func shared(target *[]access.Pattern) field {
+	f := list(target, "patterns", access.ParsePattern)
+	f.unit = "true, false or list of patterns such as team/*"
+	set := f.set
+	f.set = func(texts []string) error {
+		if len(texts) == 1 {
+			if all, err := parseBool(texts[0]); err == nil && all {
+				texts = []string{"*"}
+			} else if err == nil {
+				texts = nil
+			}
+		}
+		return set(texts)
+	}
+	return f
+}

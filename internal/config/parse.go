@@ -1,0 +1,349 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"net"
+	"net/netip"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+)
+
+// A parser converts the text of one value. Its errors say which values are accepted.
+type parser[T any] func(text string) (T, error)
+
+var (
+	sizePattern = regexp.MustCompile(`^([0-9]{1,18})(\.[0-9]{1,6})? ?([a-zA-Z]*)$`)
+	// prefixPattern matches one element of a repository name, as in the OCI distribution specification.
+	prefixPattern = regexp.MustCompile(`^[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*$`)
+	hostPattern   = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,250}[a-z0-9])?(:[0-9]{1,5})?$`)
+)
+
+var units = map[string]int64{
+	"": 1, "b": 1,
+	"kb": 1e3, "mb": 1e6, "gb": 1e9, "tb": 1e12,
+	"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
+}
+
+// parseBytes parses a number of bytes, with or without a unit, such as "1.5GiB". Upper and lower case are the same. It fails
+// for negative numbers, unknown units and sizes above 4 EiB.
+func parseBytes(text string) (int64, error) {
+	match := sizePattern.FindStringSubmatch(text)
+	if match != nil {
+		if unit, ok := units[strings.ToLower(match[3])]; ok {
+			number, err := strconv.ParseFloat(match[1]+match[2], 64)
+			if total := number * float64(unit); err == nil && total <= math.MaxInt64/2 {
+				if match[2] == "" { // exact, beyond what a float64 holds
+					whole, _ := strconv.ParseInt(match[1], 10, 64)
+					return whole * unit, nil
+				}
+				return int64(total), nil
+			}
+		}
+	}
+	return 0, fmt.Errorf("%q is no size: want bytes such as 64MiB, 100GB or 1048576", text)
+}
+
+// A diskShare is a number of bytes or a part of the disk. One of its fields is 0.
+type diskShare struct {
+	bytes   int64
+	percent float64
+}
+
+// of returns the share as a number of bytes of a disk with the given size.
+func (s diskShare) of(diskBytes int64) int64 {
+	if s.percent == 0 {
+		return s.bytes
+	}
+	return int64(math.Floor(float64(diskBytes) / 100 * s.percent))
+}
+
+// String returns the share as parseShare accepts it.
+func (s diskShare) String() string {
+	if s.percent != 0 {
+		return strconv.FormatFloat(s.percent, 'g', -1, 64) + "%"
+	}
+	return formatBytes(s.bytes)
+}
+
+// parseShare parses a size as a percentage of the disk, above 0% and at most 100%, or as a number of bytes.
+func parseShare(text string) (diskShare, error) {
+	if number, ok := strings.CutSuffix(text, "%"); ok {
+		percent, err := strconv.ParseFloat(strings.TrimSpace(number), 64)
+		if err != nil || !(percent > 0 && percent <= 100) {
+			return diskShare{}, fmt.Errorf("%q is no part of a disk: want more than 0%% and at most 100%%", text)
+		}
+		return diskShare{percent: percent}, nil
+	}
+	n, err := parseBytes(text)
+	if err != nil {
+		return diskShare{}, fmt.Errorf("%q is no size: want a part of the disk such as 20%%, or bytes such as 100GiB", text)
+	}
+	return diskShare{bytes: n}, nil
+}
+
+// formatBytes returns the shortest exact text that parseBytes accepts, such as "64MiB".
+func formatBytes(n int64) string {
+	for _, unit := range []string{"TiB", "GiB", "MiB", "KiB"} {
+		if size := units[strings.ToLower(unit)]; n >= size && n%size == 0 {
+			return fmt.Sprintf("%d%s", n/size, unit)
+		}
+	}
+	return strconv.FormatInt(n, 10)
+}
+
+// bytesAtLeast returns parseBytes with a minimum.
+func bytesAtLeast(least int64) parser[int64] {
+	return func(text string) (int64, error) {
+		n, err := parseBytes(text)
+		if err == nil && n < least {
+			err = fmt.Errorf("%s is too little: want at least %s", text, formatBytes(least))
+		}
+		return n, err
+	}
+}
+
+// durationFrom returns a parser for durations with a minimum.
+func durationFrom(least time.Duration) parser[time.Duration] {
+	return func(text string) (time.Duration, error) {
+		d, err := time.ParseDuration(text)
+		if err != nil {
+			return 0, fmt.Errorf("%q is no duration: want one such as 500ms, 10s, 5m or 1h30m", text)
+		}
+		if d < least {
+			return 0, fmt.Errorf("%s is too short: want at least %v", text, least)
+		}
+		return d, nil
+	}
+}
+
+// zeroOrDurationFrom returns a parser for durations that are 0 or at least a minimum.
+func zeroOrDurationFrom(least time.Duration) parser[time.Duration] {
+	return func(text string) (time.Duration, error) {
+		if d, err := time.ParseDuration(text); err == nil && d == 0 {
+			return 0, nil
+		}
+		d, err := durationFrom(least)(text)
+		if err != nil {
+			err = fmt.Errorf("%w, or 0 for never", err)
+		}
+		return d, err
+	}
+}
+
+// intFrom returns a parser for whole numbers in a range, both ends included.
+func intFrom(least, most int) parser[int] {
+	return func(text string) (int, error) {
+		n, err := strconv.Atoi(text)
+		if err != nil || n < least || n > most {
+			return 0, fmt.Errorf("%q: want a whole number from %d to %d", text, least, most)
+		}
+		return n, nil
+	}
+}
+
+// oneOf returns a parser that accepts only the given words. If the words include yes, it also reads true and on as yes.
+// Likewise it reads false as no or off, and off as no.
+func oneOf[T ~string](words ...T) parser[T] {
+	return func(text string) (T, error) {
+		if slices.Contains(words, T(text)) {
+			return T(text), nil
+		}
+		for _, synonym := range map[string][]T{"true": {"yes"}, "on": {"yes"}, "false": {"no", "off"}, "off": {"no"}}[text] {
+			if slices.Contains(words, synonym) {
+				return synonym, nil
+			}
+		}
+		texts := make([]string, len(words))
+		for i, word := range words {
+			texts[i] = string(word)
+		}
+		return "", fmt.Errorf("%q: want %s", text, strings.Join(texts, " or "))
+	}
+}
+
+// alternatives returns the words as in "a, b or c".
+func alternatives[T ~string](words []T) string {
+	var text strings.Builder
+	text.WriteString(string(words[0]))
+	for i, word := range words[1:] {
+		if i == len(words)-2 {
+			text.WriteString(" or " + string(word))
+		} else {
+			text.WriteString(", " + string(word))
+		}
+	}
+	return text.String()
+}
+
+// parseBool accepts true, yes, on, false, no and off, in upper or lower case.
+func parseBool(text string) (bool, error) {
+	switch strings.ToLower(text) {
+	case "true", "yes", "on":
+		return true, nil
+	case "false", "no", "off":
+		return false, nil
+	}
+	return false, fmt.Errorf("%q: want true or false", text)
+}
+
+// parseLevel accepts debug, info, warn and error.
+func parseLevel(text string) (slog.Level, error) {
+	var level slog.Level
+	if _, err := oneOf("debug", "info", "warn", "error")(text); err != nil {
+		return level, err
+	}
+	return level, level.UnmarshalText([]byte(text))
+}
+
+// label returns a parser for printable text of at most 64 bytes, the limit of gossip. With required, the parser refuses empty
+// text.
+func label(required bool) parser[string] {
+	return func(text string) (string, error) {
+		switch {
+		case required && text == "":
+			return "", errors.New("is empty")
+		case len(text) > 64:
+			return "", fmt.Errorf("%.20q… is %d bytes long: want at most 64", text, len(text))
+		case strings.ContainsFunc(text, func(r rune) bool { return r < ' ' || r == 0x7f || r == '\uFFFD' }):
+			return "", fmt.Errorf("%q: want printable text", text)
+		}
+		return text, nil
+	}
+}
+
+// anyText accepts all text without a zero byte, which no file name can have.
+func anyText(text string) (string, error) {
+	if strings.ContainsRune(text, 0) {
+		return "", errors.New("contains a zero byte")
+	}
+	return text, nil
+}
+
+// listenAddress parses "ip:port". It accepts localhost for 127.0.0.1, and fails for all other host names.
+func listenAddress(text string) (string, error) {
+	if port, ok := strings.CutPrefix(text, "localhost:"); ok {
+		text = "127.0.0.1:" + port
+	}
+	a, err := netip.ParseAddrPort(text)
+	if err != nil {
+		return "", fmt.Errorf("%q is no address to listen on: want ip:port, such as 127.0.0.1:5000, 0.0.0.0:7946 or [::1]:5000", text)
+	}
+	return a.String(), nil
+}
+
+// hostName parses the name of a host without a port, and returns it in lower case.
+func hostName(text string) (string, error) {
+	strange := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
+	if text == "" || strings.ContainsFunc(text, strange) {
+		return "", fmt.Errorf("%q is no name of a host: it has no port, path or space", text)
+	}
+	return strings.ToLower(text), nil
+}
+
+// optional returns a parser that also accepts the empty text.
+func optional[T any](parse parser[T]) parser[T] {
+	return func(text string) (value T, err error) {
+		if text == "" {
+			return value, nil
+		}
+		return parse(text)
+	}
+}
+
+// advertiseAddress parses an "ip:port" that other hosts can connect to.
+func advertiseAddress(text string) (string, error) {
+	a, err := netip.ParseAddrPort(text)
+	if err != nil || a.Addr().IsUnspecified() || a.Addr().IsMulticast() {
+		return "", fmt.Errorf("%q is no address that others can reach: want ip:port, such as 10.0.0.5:7947", text)
+	}
+	return a.String(), nil
+}
+
+// seedAddress parses "host:port", or a host without a port, which gets the default port of gossip. IPv6 addresses with a port
+// need brackets. It fails for port 0, an invalid port, and an empty or malformed host. It does not resolve names.
+func seedAddress(text string) (string, error) {
+	if ip, err := netip.ParseAddr(text); err == nil {
+		return net.JoinHostPort(ip.String(), strconv.Itoa(gossip.DefaultPort)), nil
+	}
+	host, port, err := net.SplitHostPort(text)
+	if err != nil {
+		host, port, err = net.SplitHostPort(text + ":" + strconv.Itoa(gossip.DefaultPort))
+	}
+	number, badPort := strconv.ParseUint(port, 10, 16)
+	if err != nil || badPort != nil || number == 0 || host == "" || strings.ContainsAny(host, "/\\@%") || strings.ContainsFunc(host, unicode.IsControl) || strings.ContainsFunc(host, unicode.IsSpace) {
+		return "", fmt.Errorf("%q is no seed: want host:port, such as 10.0.0.11:7946", text)
+	}
+	return net.JoinHostPort(host, port), nil
+}
+
+// upstreamURL returns the URL of a registry without a trailing slash. It fails unless text is an http or https URL with
+// a host. It also fails when the URL has a user, a query or a fragment. Errors do not show a password.
+func upstreamURL(text string) (string, error) {
+	u, err := url.Parse(text)
+	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" ||
+		u.User != nil || u.RawQuery != "" || u.Fragment != "" {
+		if strings.Contains(text, "@") {
+			text = "this" // it may hold a password
+		}
+		return "", fmt.Errorf("%q is no upstream: want a URL such as https://registry.example.com, without user or query", text)
+	}
+	return strings.TrimSuffix(u.String(), "/"), nil
+}
+
+// proxyURL parses the URL of an HTTP or SOCKS5 proxy. Errors do not show the URL, which may hold a password.
+func proxyURL(text string) (string, error) {
+	u, err := url.Parse(text)
+	if err != nil || !slices.Contains([]string{"http", "https", "socks5", "socks5h"}, u.Scheme) || u.Host == "" {
+		return "", errors.New("is no proxy: want a URL such as http://proxy.example.com:3128")
+	}
+	return u.String(), nil
+}
+
+// realmURL parses the URL of a token service. Errors do not show the URL, which may hold a password.
+func realmURL(text string) (string, error) {
+	u, err := url.Parse(text)
+	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.Fragment != "" {
+		return "", errors.New("is no token service: want a URL such as https://auth.example.com/token, without user")
+	}
+	return u.String(), nil
+}
+
+// upstreamName parses the name of an upstream: a host with an optional port. It refuses other names of Docker Hub.
+func upstreamName(text string) (string, error) {
+	if !hostPattern.MatchString(text) {
+		return "", fmt.Errorf("%q is no name of an upstream: want a host such as ghcr.io or registry.example.com:5000", text)
+	}
+	if text == "registry-1.docker.io" || text == "index.docker.io" {
+		return "", fmt.Errorf("%s is docker.io by another name: say docker.io", text)
+	}
+	return text, nil
+}
+
+// maxPrefix limits hosted.prefix in bytes. Names of repositories have at most 255.
+const maxPrefix = 64
+
+// hostedPrefix parses the first element of hosted names. It must have a dot: then clients do not look for it on Docker Hub. It
+// also fails for an IP address, for more than maxPrefix bytes, and for text that is no valid element of a repository name.
+func hostedPrefix(text string) (string, error) {
+	const want = "want lower case letters and digits with a dot among them, such as farm.internal"
+	switch {
+	case len(text) > maxPrefix:
+		return "", fmt.Errorf("%.20q… is %d bytes long: want at most %d", text, len(text), maxPrefix)
+	case !prefixPattern.MatchString(text) || !strings.Contains(text, "."):
+		return "", fmt.Errorf("%q cannot begin a name: %s", text, want)
+	}
+	if _, err := netip.ParseAddr(text); err == nil {
+		return "", fmt.Errorf("%q is an address: %s", text, want)
+	}
+	return text, nil
+}

@@ -1,0 +1,231 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/BurntSushi/toml"
+)
+
+const hostsFile = "hosts.toml"
+
+// containerdConfig is the part of config.toml that decides where mirrors are configured.
+type containerdConfig struct {
+	Version  int
+	Imports  []string
+	Disabled []string `toml:"disabled_plugins"`
+	Plugins  map[string]struct {
+		Registry struct {
+			Path    string `toml:"config_path"`
+			Mirrors map[string]any
+		}
+	}
+}
+
+// plugin returns the name of the CRI plugin that pulls images. The name depends on the version of the file.
+func (c containerdConfig) plugin() string {
+	switch c.Version {
+	case 0, 1:
+		return "cri"
+	case 2:
+		return "io.containerd.grpc.v1.cri"
+	}
+	return "io.containerd.cri.v1.images"
+}
+
+// hostsDir returns config_path: one directory, several ones with colons between them, or "".
+func (c containerdConfig) hostsDir() string { return c.Plugins[c.plugin()].Registry.Path }
+
+// checkImports fails when a file that config.toml in dir imports configures the CRI plugin. Such a file may replace all settings of the
+// plugin, or conflict with config_path.
+func (c containerdConfig) checkImports(dir string) error {
+	for _, pattern := range c.Imports {
+		if !filepath.IsAbs(pattern) {
+			pattern = filepath.Join(dir, pattern)
+		}
+		paths, _ := filepath.Glob(pattern)
+		for _, path := range paths {
+			var imported containerdConfig
+			if _, err := toml.DecodeFile(path, &imported); err != nil {
+				return err
+			}
+			if _, found := imported.Plugins[c.plugin()]; found && path != filepath.Join(dir, "config.toml") {
+				return fmt.Errorf("the imported file %s configures the CRI plugin: set config_path there and here by hand first", path)
+			}
+		}
+	}
+	return nil
+}
+
+// planContainerd sets config_path in config.toml if it is empty, and makes m the first host in the hosts.toml of each upstream.
+// It fails when a file is invalid, or has settings that containerd would then refuse or ignore.
+func planContainerd(e Engine, m Mirror) ([]Change, error) {
+	var dir string
+	c, err := edit(filepath.Join(e.Dir, "config.toml"), func(text string) (edited string, err error) {
+		edited, dir, err = withConfigPath(cmp.Or(text, "version = 2\n"), filepath.Join(e.Dir, "certs.d"))
+		return edited, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	changes := []Change{c}
+	for _, name := range m.Upstreams {
+		path := hostsPath(dir, name)
+		c, err := edit(path, func(text string) (string, error) {
+			if certificates, _ := filepath.Glob(filepath.Join(filepath.Dir(path), "*.c*rt")); text == "" && len(certificates) > 0 {
+				return "", fmt.Errorf("with this file, containerd would ignore %s: create the file and name the certificate in it", certificates[0])
+			}
+			return withHost(text, m)
+		})
+		if err != nil {
+			return nil, err
+		}
+		if !slices.Contains(changes, c) {
+			changes = append(changes, c)
+		}
+	}
+	return changes, nil
+}
+
+// hostsPath returns the path of the hosts.toml for a registry. It searches the directories of configPath like containerd, also for
+// _default, because a new directory would hide existing settings.
+func hostsPath(configPath, registry string) string {
+	dirs := strings.Split(configPath, ":")
+	for _, dir := range dirs {
+		for _, name := range []string{registry, "_default"} {
+			if _, err := os.Stat(filepath.Join(dir, name)); err == nil {
+				return filepath.Join(dir, name, hostsFile)
+			}
+		}
+	}
+	return filepath.Join(dirs[0], registry, hostsFile)
+}
+
+var (
+	emptyConfigPath = regexp.MustCompile(`config_path\s*=\s*(""|'')`)
+	registryHeader  = regexp.MustCompile(`(?m)^([ \t]*)\[plugins\..*\.registry\].*\n`)
+	tableHeader     = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
+	criConfigPath   = regexp.MustCompile(`"registry":\{"configPath":"([^"]*)`)
+)
+
+// withConfigPath returns a config.toml that has a config_path, and that path. An empty path becomes dir. All other
+// lines stay. It fails for invalid TOML, inline tables, mirrors of the old form, and imports that configure the plugin.
+func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
+	var c containerdConfig
+	if _, err := toml.Decode(text, &c); err != nil || c.hostsDir() != "" {
+		return text, c.hostsDir(), err
+	}
+	if len(c.Plugins[c.plugin()].Registry.Mirrors) > 0 {
+		return "", "", errors.New("containerd refuses config_path beside registry.mirrors: move those mirrors to hosts.toml files first")
+	}
+	if err := c.checkImports(filepath.Dir(dir)); err != nil {
+		return "", "", err
+	}
+	// Other plugins have keys of the same name. The parser decides which place is the right one.
+	line := fmt.Sprintf("config_path = %q", dir)
+	var candidates []string
+	for _, at := range emptyConfigPath.FindAllStringIndex(text, -1) {
+		candidates = append(candidates, text[:at[0]]+line+text[at[1]:])
+	}
+	for _, at := range registryHeader.FindAllStringSubmatchIndex(text, -1) {
+		candidates = append(candidates, text[:at[1]]+text[at[2]:at[3]]+"  "+line+"\n"+text[at[1]:])
+	}
+	for _, candidate := range append(candidates, fmt.Sprintf("%s\n[plugins.%q.registry]\n  %s\n", text, c.plugin(), line)) {
+		var got containerdConfig
+		if _, err := toml.Decode(candidate, &got); err == nil && got.hostsDir() == dir {
+			return candidate, dir, nil
+		}
+	}
+	return "", "", fmt.Errorf("set %s in plugins.%q.registry by hand first", line, c.plugin())
+}
+
+// hosts returns the URLs of a hosts.toml in the order in which containerd tries them. It fails for invalid TOML.
+func hosts(text string) (urls []string, err error) {
+	meta, err := toml.Decode(text, new(map[string]any))
+	for _, key := range meta.Keys() {
+		if len(key) == 2 && key[0] == "host" {
+			urls = append(urls, key[1])
+		}
+	}
+	return urls, err
+}
+
+// withHost returns a hosts.toml with m as its first host. It fails for invalid TOML, and when m is a later host.
+func withHost(text string, m Mirror) (string, error) {
+	if urls, err := hosts(text); err != nil || startsWith(urls, m) {
+		return text, err
+	}
+	if text != "" && !strings.HasSuffix(text, "\n") {
+		text += "\n"
+	}
+	at := tableHeader.FindStringIndex(text)[0]
+	text = fmt.Sprintf("%s[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n%s", text[:at], m.url(), text[at:])
+	if urls, _ := hosts(text); !startsWith(urls, m) {
+		return "", fmt.Errorf("make %s the first host by hand", m.url())
+	}
+	return text, nil
+}
+
+// checkContainerd fails unless containerd runs, and m is the first host of each upstream in its config_path. The path comes from
+// the running CRI plugin. It comes from config.toml only when the plugin is disabled or does not report it.
+func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
+	status, err := criStatus(ctx, e.Socket)
+	if err != nil {
+		return err
+	}
+	var c containerdConfig
+	file, err := read(filepath.Join(e.Dir, "config.toml"))
+	if err := cmp.Or(err, toml.Unmarshal([]byte(file.Text), &c)); err != nil {
+		return err
+	}
+	dir := c.hostsDir()
+	if found := criConfigPath.FindSubmatch(status); found != nil {
+		dir = string(found[1])
+	} else if len(status) == 0 && !slices.ContainsFunc(c.Disabled, func(name string) bool { return strings.Contains(name, "cri") }) {
+		return errors.New("the CRI plugin of containerd does not run: see journalctl -u containerd")
+	}
+	if dir == "" {
+		return fmt.Errorf("%w: config_path is empty", ErrInactive)
+	}
+	for _, name := range m.Upstreams {
+		file, err := read(hostsPath(dir, name))
+		if urls, _ := hosts(file.Text); !startsWith(urls, m) {
+			return cmp.Or(err, fmt.Errorf("%w for %s", ErrInactive, name))
+		}
+	}
+	return nil
+}
+
+// criStatus returns the encoded answer to the CRI call Status, which contains the active configuration as JSON. The answer is empty
+// when the call is refused. criStatus fails when nothing answers at the socket. One fixed call needs no gRPC library.
+func criStatus(ctx context.Context, socket string) ([]byte, error) {
+	const verbose = "\x00\x00\x00\x00\x02\x08\x01" // a gRPC frame with StatusRequest{verbose: true}
+	transport := &http.Transport{Protocols: new(http.Protocols), DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	}}
+	transport.Protocols.SetUnencryptedHTTP2(true)
+	defer transport.CloseIdleConnections()
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://localhost/runtime.v1.RuntimeService/Status", strings.NewReader(verbose))
+	if err != nil {
+		return nil, err
+	}
+	q.Header.Set("Content-Type", "application/grpc")
+	r, err := transport.RoundTrip(q)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = r.Body.Close() }()
+	return io.ReadAll(io.LimitReader(r.Body, 1<<20))
+}

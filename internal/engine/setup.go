@@ -1,0 +1,225 @@
+// Package engine makes a container engine pull through the node on its host, and undoes that.
+//
+// Engines ignore a bad configuration silently. So a change counts only when the engine itself reports it; otherwise the files
+// are restored. A record beside the engine's configuration keeps the original files for Undo. Only one process may change an
+// engine at a time.
+package engine
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+)
+
+// A Mirror is the node that an engine should use.
+type Mirror struct {
+	Address   string   // host:port of its registry, without TLS
+	Upstreams []string // such as docker.io
+}
+
+func (m Mirror) url() string { return "http://" + m.Address }
+
+// ErrInactive means that the engine answers, but does not use the mirror.
+var ErrInactive = errors.New("the mirror is not in its active configuration")
+
+// An Engine is a container engine of this host.
+type Engine struct {
+	Name   string        // also the name of its program
+	Dir    string        // directory of its configuration
+	Reload string        // shell command that makes it read its configuration; "": none is needed
+	Socket string        // where it answers CRI calls
+	Wait   time.Duration // how long it may take to report a change
+
+	plan  func(Engine, Mirror) ([]Change, error)
+	check func(context.Context, Engine, Mirror) error
+	// beforeUndo runs before Undo writes a file. It may be nil.
+	beforeUndo func(context.Context, Engine, Change) error
+}
+
+// Engines returns all engines that can be set up, with their usual places.
+func Engines() []Engine {
+	return []Engine{
+		{Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker", plan: planDocker, check: checkDocker, beforeUndo: resetDocker},
+		{
+			Name: "containerd", Dir: "/etc/containerd", Reload: "systemctl restart containerd", Socket: "/run/containerd/containerd.sock",
+			plan: planContainerd, check: checkContainerd,
+		},
+		{Name: "podman", Dir: "/etc/containers", plan: planRegistries, check: checkPodman},
+		{Name: "crio", Dir: "/etc/containers", Reload: "systemctl reload crio", Socket: "/run/crio/crio.sock", plan: planRegistries, check: checkCRIO},
+	}
+}
+
+// Plan returns the changes that make the engine use m; none when the files have them already. It writes nothing. It fails
+// when a file is unreadable or invalid, or has settings that the change would break.
+func (e Engine) Plan(m Mirror) ([]Change, error) {
+	changes, err := e.plan(e, m)
+	return slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After }), err
+}
+
+// Check asks the engine whether it uses m. It fails with ErrInactive if not, and with another error when the engine does not answer.
+func (e Engine) Check(ctx context.Context, m Mirror) error { return e.check(ctx, e, m) }
+
+// Apply writes the changes of Plan, reloads the engine if necessary, and waits until the engine uses m. After a failure, or when
+// ctx ends, it restores the files and reloads the engine again.
+func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) error {
+	record, err := e.recorded(changes)
+	if err != nil {
+		return err
+	}
+	// The record goes first, so that Undo also works after a crash.
+	written, err := writeAll(append([]Change{record}, changes...))
+	reloaded := false
+	if err == nil {
+		if !needReload(changes) && e.Check(ctx, m) == nil {
+			return nil
+		}
+		reloaded, err = true, e.reloadUntil(ctx, func(ctx context.Context) error { return e.Check(ctx, m) })
+	}
+	if err == nil || len(written) == 0 {
+		return err
+	}
+	if _, failed := writeAll(reversed(written)); failed != nil {
+		return fmt.Errorf("%w; the files are not restored: %w", err, failed)
+	}
+	if reloaded {
+		if failed := e.reload(context.WithoutCancel(ctx)); failed != nil {
+			return fmt.Errorf("%w; the files are restored, but not reloaded: %w", err, failed)
+		}
+	}
+	return fmt.Errorf("%w; the files are restored", err)
+}
+
+// PlanUndo returns the changes that restore the files as they were before the first Apply. It fails when somebody else has
+// changed one of them since, because that change would be lost.
+func (e Engine) PlanUndo() ([]Change, error) {
+	_, applied, err := e.record()
+	if err != nil {
+		return nil, err
+	}
+	var changes []Change
+	for _, path := range slices.Sorted(maps.Keys(applied)) {
+		switch now, err := read(path); {
+		case err != nil:
+			return nil, err
+		case now == applied[path].After:
+			changes = append(changes, applied[path])
+		case now != applied[path].Before:
+			return nil, fmt.Errorf("%s was edited after the setup: remove the mirror by hand, then delete %s", path, e.recordPath())
+		}
+	}
+	return reversed(changes), nil
+}
+
+// Undo writes the changes of PlanUndo, deletes the record, and reloads the engine if necessary. When the reload fails, Undo fails
+// too, but the files are restored.
+func (e Engine) Undo(ctx context.Context, changes []Change) error {
+	var notReloaded error
+	for _, c := range changes {
+		if e.beforeUndo != nil {
+			notReloaded = e.beforeUndo(ctx, e, c)
+		}
+		if err := c.write(); err != nil {
+			return err
+		}
+	}
+	if err := (Change{Path: e.recordPath()}).write(); err != nil {
+		return err
+	}
+	if e.beforeUndo == nil && needReload(changes) {
+		notReloaded = e.reload(ctx)
+	}
+	if notReloaded != nil {
+		return fmt.Errorf("the files are restored, but %s needs a restart: %w", e.Name, notReloaded)
+	}
+	return nil
+}
+
+const recordFile = "pullonce-undo.json"
+
+func (e Engine) recordPath() string { return filepath.Join(e.Dir, recordFile) }
+
+// record returns the record's file and the changes in it, by path. It fails when the file exists but is unreadable or invalid.
+func (e Engine) record() (Content, map[string]Change, error) {
+	applied := map[string]Change{}
+	file, err := read(e.recordPath())
+	if err == nil {
+		err = inFile(e.recordPath(), json.Unmarshal([]byte(cmp.Or(file.Text, "{}")), &applied))
+	}
+	return file, applied, err
+}
+
+// recorded returns the change that adds changes to the record. A file keeps its first original. If somebody else has edited it, its
+// entry stays as it is, so that PlanUndo still refuses. It fails when the record cannot be read.
+func (e Engine) recorded(changes []Change) (Change, error) {
+	file, applied, err := e.record()
+	if err != nil || len(changes) == 0 {
+		return Change{}, err
+	}
+	for _, c := range changes {
+		if earlier, found := applied[c.Path]; found {
+			if c.Before != earlier.After && c.Before != earlier.Before {
+				continue
+			}
+			c.Before = earlier.Before
+		}
+		applied[c.Path] = c
+	}
+	raw, err := json.MarshalIndent(applied, "", "  ")
+	return Change{e.recordPath(), file, Content{string(raw), true}}, err
+}
+
+// needReload reports whether a change takes effect only after a reload. containerd reads hosts.toml for each pull.
+func needReload(changes []Change) bool {
+	return slices.ContainsFunc(changes, func(c Change) bool { return filepath.Base(c.Path) != hostsFile })
+}
+
+// reload runs e.Reload, and fails when that command fails.
+func (e Engine) reload(ctx context.Context) error {
+	_, err := output(ctx, "sh", "-c", e.Reload)
+	return err
+}
+
+// reloadUntil reloads the engine and repeats check until it succeeds. After e.Wait it fails with the last error of check.
+func (e Engine) reloadUntil(ctx context.Context, check func(context.Context) error) error {
+	if err := e.reload(ctx); err != nil {
+		return err
+	}
+	for deadline := time.Now().Add(e.Wait); ; {
+		if err := check(ctx); err == nil || e.Reload == "" || time.Now().After(deadline) {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(250 * time.Millisecond):
+		}
+	}
+}
+
+// callTimeout limits one question to an engine, and one reload.
+const callTimeout = 2 * time.Minute
+
+// output runs a program and returns its stdout. When the program fails or exceeds callTimeout, the error has its stderr.
+func output(ctx context.Context, args ...string) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	var stderr strings.Builder
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.Stderr, cmd.WaitDelay = &stderr, 10*time.Second
+	out, err := cmd.Output()
+	if err != nil && stderr.Len() == 0 {
+		return nil, fmt.Errorf("%s: %w", strings.Join(args, " "), err)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w: %s", strings.Join(args, " "), err, strings.Join(strings.Fields(stderr.String()), " "))
+	}
+	return out, nil
+}

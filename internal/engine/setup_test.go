@@ -1,0 +1,115 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+)
+
+var mirror = Mirror{"127.0.0.1:5000", []string{"docker.io", "ghcr.io"}}
+
+// engineWith returns an engine in a temporary directory with one file. It needs no reload, and reports every mirror as active.
+func engineWith(t *testing.T, name, file, text string) (e Engine, path string) {
+	t.Helper()
+	e = Engines()[slices.IndexFunc(Engines(), func(e Engine) bool { return e.Name == name })]
+	e.Dir, e.Reload, e.beforeUndo = t.TempDir(), "", nil
+	e.check = func(context.Context, Engine, Mirror) error { return nil }
+	path = filepath.Join(e.Dir, file)
+	must(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(text), 0o644)))
+	return e, path
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func apply(t *testing.T, e Engine, m Mirror) {
+	t.Helper()
+	changes, err := e.Plan(m)
+	must(t, err)
+	must(t, e.Apply(t.Context(), m, changes))
+}
+
+func TestSetupKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
+	const (
+		host = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n"
+		v2   = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n"
+		v3   = "version = 3\n[plugins.other]\nconfig_path = ''\n[plugins.'io.containerd.cri.v1.images'.registry]\n"
+	)
+	for _, c := range []struct{ engine, file, before, after string }{
+		{"docker", "daemon.json", "", "{\n  \"registry-mirrors\": [\"http://127.0.0.1:5000\"]\n}\n"},
+		{"docker", "daemon.json", "{\n\t\"z\": 1e3\n}", "{\n  \"registry-mirrors\": [\"http://127.0.0.1:5000\"],\n\t\"z\": 1e3\n}"},
+		{"docker", "daemon.json", `{"z":1, "registry-mirrors": ["https://a", "http://127.0.0.1:5000/"] }`, `{"z":1, "registry-mirrors": ["http://127.0.0.1:5000","https://a"] }`},
+		{"containerd", "config.toml", v2 + "# note", v2 + "  config_path = \"DIR/certs.d\"\n# note"},
+		{"containerd", "config.toml", v3 + "config_path = ''", v3 + `config_path = "DIR/certs.d"`},
+		{"containerd", "certs.d/ghcr.io/hosts.toml", "server = 'a'\n[host.b]\n", "server = 'a'\n" + host + "[host.b]\n"},
+		{"containerd", "certs.d/_default/hosts.toml", "ca = 'a'", "ca = 'a'\n" + host},
+	} {
+		e, path := engineWith(t, c.engine, c.file, c.before)
+		apply(t, e, mirror)
+		if got, _ := read(path); got.Text != strings.ReplaceAll(c.after, "DIR", e.Dir) {
+			t.Errorf("%q became %q; want %q", c.before, got.Text, c.after)
+		}
+		if again, err := e.Plan(mirror); len(again) > 0 || err != nil {
+			t.Errorf("second Plan = %v, %v; want no change", again, err)
+		}
+		apply(t, e, Mirror{"127.0.0.1:5001", mirror.Upstreams})
+		changes, err := e.PlanUndo()
+		must(t, errors.Join(err, e.Undo(t.Context(), changes)))
+		if got, _ := read(path); got != (Content{c.before, true}) {
+			t.Errorf("after Undo: %v; want %q", got, c.before)
+		}
+	}
+}
+
+func TestPlanRefusesToBreakSettings(t *testing.T) {
+	for _, c := range []struct{ engine, file, text, want string }{
+		{"docker", "daemon.json", `{"a": 1,}`, "invalid character"},
+		{"docker", "daemon.json", "null", "not a JSON object"},
+		{"containerd", "config.toml", "[plugins.cri.registry.mirrors.a]", "registry.mirrors"},
+		{"containerd", "certs.d/ghcr.io/ca.crt", "", "would ignore"},
+		{"containerd", "certs.d/ghcr.io/hosts.toml", "[host.a]\n[host.'http://127.0.0.1:5000']", "first host"},
+		{"podman", "registries.conf", "[registries.block]", "version 2"},
+		{"podman", "registries.conf", "[[registry]]\nprefix = 'docker.io'\nlocation = 'a.test'", "redirected"},
+		{"crio", "registries.conf.d/a.conf", "[[registry]]\nprefix = '*.io'\nblocked = true", "blocked"},
+	} {
+		e, _ := engineWith(t, c.engine, c.file, c.text)
+		if _, err := e.Plan(mirror); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("Plan with %s %q = %v; want %q", c.file, c.text, err, c.want)
+		}
+	}
+}
+
+func TestALinkStaysAndUndoKeepsALaterEdit(t *testing.T) {
+	e, target := engineWith(t, "docker", "target", "{}")
+	must(t, os.Symlink(target, filepath.Join(e.Dir, "daemon.json")))
+	apply(t, e, mirror)
+	must(t, os.WriteFile(target, []byte(`{"debug": true}`), 0o644))
+	if changes, err := e.PlanUndo(); err == nil {
+		t.Errorf("PlanUndo = %v; want an error", changes)
+	}
+	apply(t, e, Mirror{"127.0.0.1:5001", mirror.Upstreams})
+	if changes, err := e.PlanUndo(); err == nil {
+		t.Errorf("PlanUndo after a second setup = %v; want an error", changes)
+	}
+}
+
+func TestPlanFindsContainerdsSettingsInOtherFiles(t *testing.T) {
+	for _, c := range []struct{ config, file, text, want string }{
+		{"imports = ['conf.d/*.toml']", "conf.d/a.toml", "[plugins.cri.registry.mirrors.a]", "imported file"},
+		{"[plugins.cri.registry]\nconfig_path = 'DIR/first:DIR/second'", "second/ghcr.io/ca.crt", "", "would ignore"},
+	} {
+		e, _ := engineWith(t, "containerd", c.file, c.text)
+		must(t, os.WriteFile(filepath.Join(e.Dir, "config.toml"), []byte(strings.ReplaceAll(c.config, "DIR", e.Dir)), 0o644))
+		if _, err := e.Plan(mirror); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("Plan with %q = %v; want %q", c.config, err, c.want)
+		}
+	}
+}

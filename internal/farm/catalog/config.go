@@ -1,0 +1,122 @@
+package catalog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/farm/latency"
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// Config holds the settings of a Catalog. Start from Default.
+type Config struct {
+	// Dir is the directory for raft's log, the snapshots and the replica's identity. No other package may write to it.
+	Dir string
+	// Node is this node's member ID.
+	Node string
+
+	// Heartbeat is how long a voter waits for its leader before it stands for election. Default 2 s. The
+	// leader sends about seven heartbeats in that time, and half as many while all voters answer quickly.
+	Heartbeat time.Duration
+	// Lease is how long a leader stays leader without hearing from a majority. Default 2 s, at most Heartbeat.
+	Lease time.Duration
+	// RPC bounds one exchange of raft. Default 2 s.
+	RPC time.Duration
+	// Ask bounds one call to another node. Default 700 ms. Ask, Patience and VoterGone grow on busy hosts, see Parts.Latency.
+	Ask time.Duration
+	// Patience is how long a read or a write waits while no majority of the voters answers. Default 1.8 s, so that a client
+	// without a quorum has its answer within 2 s.
+	Patience time.Duration
+	// Election is how much longer a read or a write waits while a majority answers: these voters can elect a leader. Default
+	// 6.5 s, so that a pull gets an answer within the registry's 10 s.
+	Election time.Duration
+	// Poll is how often nodes ask each other for their state. Default 1 s.
+	Poll time.Duration
+	// VoterGone is how long a voter may be silent before the leader replaces it. Default 5.5 s, so that the replacement
+	// votes within 10 s.
+	VoterGone time.Duration
+	// Settled is how long a member must be up before a voter is replaced by it to spread the voters over zones. Default 1 min.
+	Settled time.Duration
+	// Tombstones is how long deletions are remembered, for Recover. Default 30 days.
+	Tombstones time.Duration
+	// SnapshotEvery is how often the log's length is checked. Default 30 s. SnapshotAfter is how many entries make a
+	// snapshot worthwhile. Default 8,192. Trailing is how many entries stay in the log for slow voters. Default 10,240.
+	SnapshotEvery           time.Duration
+	SnapshotAfter, Trailing uint64
+	// NoSync leaves out every fsync. For tests only: a power cut may lose acknowledged writes.
+	NoSync bool
+	// BeforeSync is called before entries are written to disk, to simulate a slow disk. If it returns an error, the write fails.
+	// Default nil.
+	BeforeSync func() error
+}
+
+// Default returns the default configuration. The caller must still set Dir and Node.
+func Default() Config {
+	return Config{
+		Heartbeat: 2 * time.Second, Lease: 2 * time.Second, Election: 6500 * time.Millisecond,
+		RPC: 2 * time.Second, Ask: 700 * time.Millisecond, Patience: 1800 * time.Millisecond, Poll: time.Second,
+		VoterGone: 5500 * time.Millisecond, Settled: time.Minute, Tombstones: 30 * 24 * time.Hour,
+		SnapshotEvery: 30 * time.Second, SnapshotAfter: 8192, Trailing: 10240,
+	}
+}
+
+// Validate returns an error that names every field with a wrong value, or nil.
+func (c Config) Validate() error {
+	var errs []error
+	for name, text := range map[string]string{"directory": c.Dir, "node": c.Node} {
+		if text == "" {
+			errs = append(errs, fmt.Errorf("catalog %s is not set", name))
+		}
+	}
+	for name, d := range map[string]time.Duration{
+		"heartbeat": c.Heartbeat, "lease": c.Lease, "rpc": c.RPC, "ask": c.Ask, "patience": c.Patience, "poll": c.Poll,
+		"election": c.Election, "voter gone": c.VoterGone, "settled": c.Settled, "tombstones": c.Tombstones, "snapshot every": c.SnapshotEvery,
+	} {
+		if d < 5*time.Millisecond {
+			errs = append(errs, fmt.Errorf("catalog %s %v: want 5ms or more", name, d))
+		}
+	}
+	if c.Lease > c.Heartbeat {
+		errs = append(errs, fmt.Errorf("catalog lease %v: want at most the heartbeat %v", c.Lease, c.Heartbeat))
+	}
+	return errors.Join(errs...)
+}
+
+// Parts are the services of the node that a Catalog uses. All fields but Observer and Latency are required.
+type Parts struct {
+	Farm Farm
+	// Trusted reports whether the node with that ID has the right to vote. In a farm without trust it returns true for every
+	// ID, and for "". It is called often and must not block.
+	Trusted func(id string) bool
+	// TrustIsCurrent reports whether Trusted is up to date with the trust state in the catalog. setting returns the catalog's value
+	// for a key. While the result is false, this node accepts no writes from other nodes. In a farm without trust it is always true.
+	TrustIsCurrent func(setting func(key string) []byte) bool
+	// Authorizer decides about the clients of nodes. It may use the Catalog, because it is not called before Run.
+	Authorizer Authorizer
+	// Observer learns of pushes and pulls while this node leads. It may be nil.
+	Observer Observer
+	// Drain takes this node out of service, or puts it back with cancel. It returns at once, with what has to happen before the
+	// host can be switched off. It may use the Catalog, because it is not called before Run.
+	Drain func(ctx context.Context, cancel bool) (waiting string, err error)
+	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast trusted nodes answer. Nil means a new Meter.
+	Latency *latency.Meter
+	// Streams accepts the raft streams that other nodes open to this one. Run closes it.
+	Streams net.Listener
+	// Dial opens a raft stream to the node with that peer address.
+	Dial func(ctx context.Context, address string) (net.Conn, error)
+	// Conn returns a connection for calls to the node with that peer address. The caller does not close it.
+	Conn func(address string) (grpc.ClientConnInterface, error)
+}
+
+// Farm lists the farm's members. Its methods are called often and must not block.
+type Farm interface {
+	// Members returns all known members: this node, live members, and members that are gone.
+	Members() []member.Member
+	// Member returns the member with that ID, and whether it is known.
+	Member(id string) (member.Member, bool)
+}

@@ -1,0 +1,313 @@
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// retryPause is the pause between two attempts to find a leader.
+const retryPause = 50 * time.Millisecond
+
+// Apply sends an action to the leader and waits until it is applied. login is that of the client for which this node acts,
+// or "" for an anonymous client and for what the node does by itself. The leader checks it when this node is not trusted.
+//
+// Result.Err says why the catalog refused the action, if it did. The error is state.ErrCommandInvalid or one of package oci
+// for invalid content. It is oci.ErrUnauthorized, oci.ErrDenied or a *access.TooManyLoginsError when the leader refuses the
+// login, or when this node lacks the right. It is ErrTooManyWrites when this node is not trusted and has written too much today.
+// It is ErrNoQuorum when no leader answers in time. If the error also is ErrUncertain, the action may have been
+// applied, or may still be.
+func (c *Catalog) Apply(ctx context.Context, login access.Credential, action Action) (Result, error) {
+	command := state.Command{Do: action}
+	if err := command.Check(); err != nil {
+		return Result{}, err
+	}
+	began := time.Now()
+	var result Result
+	var raw []byte
+	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
+		var err error
+		if result, err = r.applyChecked(ctx, command, c.check); err == nil {
+			c.observeWrite(ctx, c.cfg.Node, login, action, result)
+		}
+		return err
+	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
+		if raw == nil {
+			raw = command.Marshal()
+		}
+		reply, err := client.Apply(ctx, &catalogpb.ApplyRequest{Catalog: catalog, Command: raw, Credential: string(login)})
+		if err != nil {
+			return nil, callError(err, ErrUncertain)
+		}
+		if reply.GetRedirect() == nil {
+			result, err = state.UnmarshalResult(reply.GetResult())
+		}
+		return reply.GetRedirect(), err
+	})
+	c.meters.observe(kindWrite, began, err)
+	return result, err
+}
+
+// A localCall does a request with this node's replica, which leads.
+type localCall func(ctx context.Context, r *replica) error
+
+// A remoteCall calls another node, which may lead the catalog with that ID. The result is a redirect when that node cannot do
+// the request.
+type remoteCall func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error)
+
+// atLeader does one request at the leader. It calls local when this node leads; otherwise it calls remote with a client
+// for the leader and the catalog's ID. It waits for an election while a majority of the voters answers. The error is
+// ErrNoQuorum when no majority has answered for Config.Patience, and from then on at once. It is also ErrNoQuorum after
+// Config.Patience and Config.Election together, and when ctx ends. Other errors are those of local and remote.
+func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCall) error {
+	if c.outage.ongoing() && c.updateOutage() {
+		c.pollVoters()
+		return fmt.Errorf("%w: no majority of the voters answers", ErrNoQuorum)
+	}
+	ctx, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
+		if c.isSilent(ran, c.members.majorityAnswered(c.route())) {
+			c.outage.begin()
+			return true
+		}
+		return ran >= c.cfg.Patience+c.cfg.Election
+	})
+	defer cancel()
+	return c.findLeader(ctx, local, remote)
+}
+
+// isSilent reports whether a request should give up: it has waited for Config.Patience, and the voters have not answered for as
+// long. ran is the request's waiting time, and answered the time of the voters' last answer. Once ran has reached a quarter of
+// Config.Poll, isSilent also calls pollVoters.
+func (c *Catalog) isSilent(ran time.Duration, answered time.Time) bool {
+	if ran >= c.cfg.Poll/4 { // most requests end sooner
+		c.pollVoters()
+	}
+	return min(ran, time.Since(answered)) >= c.parts.Latency.Extend(c.cfg.Patience)
+}
+
+// updateOutage ends an outage when the voters answer again or have a new leader. It reports whether the outage goes on.
+func (c *Catalog) updateOutage() bool {
+	rt := c.route()
+	c.outage.update(rt, c.members.majorityAnswered(rt))
+	return c.outage.ongoing()
+}
+
+// LeaderSeen returns when this node last knew a leader of the catalog. After a restart, the result is up to a minute too early.
+func (c *Catalog) LeaderSeen() time.Time { return c.outage.leaderSeen() }
+
+// findLeader calls local when this node leads, or remote with a client for the node that leads. It follows redirects and
+// tries the voters in turn until one call succeeds or fails with another error than errNotLeader, and returns that
+// result. The error is ErrNoQuorum when ctx ends first.
+func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remoteCall) error {
+	var last error
+	var hint string             // node that a redirect named as the leader
+	failed := map[string]bool{} // nodes that were asked in vain since all were tried
+	for {
+		if r := c.local.current(); r != nil && r.leads() {
+			if err := local(ctx, r); !errors.Is(err, errNotLeader) {
+				return err
+			}
+		}
+		node := c.nextToAsk(hint, failed)
+		hint = ""
+		if node == "" {
+			clear(failed)
+		} else {
+			call, cancel := c.untilReplaced(ctx, node)
+			redirect, err := c.askLeader(call, node, remote)
+			cancel()
+			if err == nil && c.route().leader != node {
+				c.members.askOne(ctx, node) // or the next write would go to the former leader, which may have stopped
+			}
+			if !errors.Is(err, errNotLeader) {
+				return err
+			}
+			failed[node] = true
+			last = err
+			hint = redirect.GetLeader()
+			if hint != "" && !failed[hint] {
+				continue
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return noQuorum(ctx, last)
+		case <-time.After(retryPause):
+		}
+	}
+}
+
+// untilReplaced returns a context that ends when the voters have elected another leader than node. A leader whose host has lost
+// its power never answers a call.
+func (c *Catalog) untilReplaced(ctx context.Context, node string) (context.Context, context.CancelFunc) {
+	term := c.route().term
+	return c.parts.Latency.CancelWhen(ctx, func(time.Duration) bool {
+		rt := c.route()
+		return rt.term > term && rt.leader != "" && rt.leader != node
+	})
+}
+
+// noQuorum returns an error that matches ErrNoQuorum. last is the latest failure, or nil to use the reason why ctx ended.
+func noQuorum(ctx context.Context, last error) error {
+	return fmt.Errorf("%w: %w", ErrNoQuorum, cmp.Or(last, context.Cause(ctx)))
+}
+
+// nextToAsk returns the next node to ask for the leader: the hint, then the known leader, then the other voters. It
+// skips this node and the nodes in failed. A node with a replica asks only the hint and the known leader. The result is
+// "" when no node is left.
+func (c *Catalog) nextToAsk(hint string, failed map[string]bool) string {
+	rt := c.route()
+	r := c.local.current()
+	for _, node := range slices.Concat([]string{hint, rt.leader}, c.votersByProgress(rt)) {
+		if node != "" && node != c.cfg.Node && !failed[node] && (r == nil || node == hint || node == rt.leader) {
+			return node
+		}
+	}
+	return ""
+}
+
+// askLeader calls remote with a client for node, which may be the leader. It returns nil when node has done the
+// request. The error is errNotLeader when node did nothing; the returned redirect may then name the leader. The error
+// is ErrUncertain when node may have done the write, and ErrTwoFarms when it refused because two farms have met.
+// askLeader also wraps and returns any error of remote.
+func (c *Catalog) askLeader(ctx context.Context, node string, remote remoteCall) (*catalogpb.Redirect, error) {
+	client, err := c.members.client(node)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", errNotLeader, err)
+	}
+	redirect, err := remote(ctx, client, c.local.identity().Catalog)
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("ask %s: %w", node, err)
+	case redirect == nil:
+		return nil, nil
+	case redirect.GetAppended():
+		return nil, fmt.Errorf("ask %s: %w: %s", node, ErrUncertain, redirect.GetRefusal())
+	case redirect.GetTwoCatalogs():
+		return nil, fmt.Errorf("ask %s: %w", node, ErrTwoFarms)
+	case redirect.GetLeader() == "" && redirect.GetRefusal() != "":
+		return redirect, fmt.Errorf("%w: %s: %s", errNotLeader, node, redirect.GetRefusal())
+	}
+	return redirect, fmt.Errorf("%w: %s", errNotLeader, node)
+}
+
+// redirectOf returns the reply for a node whose request failed here with err: the error's text, whether the write may
+// have been done, and the leader if this node knows another one.
+func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
+	d := &catalogpb.Redirect{
+		Leader: c.route().leader, Refusal: err.Error(),
+		Appended: errors.Is(err, ErrUncertain), TwoCatalogs: errors.Is(err, ErrTwoFarms),
+	}
+	if d.GetLeader() == c.cfg.Node {
+		d.Leader = ""
+	}
+	return d
+}
+
+// Apply applies a command from another node when this node leads the catalog. Otherwise the reply has a redirect with the reason
+// and the known leader. It fails with a gRPC status when the other node, or the client that it acts for, lacks the right, and
+// when that node has written too much. An invalid or refused command is no error: the reply's result has the reason.
+func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalogpb.ApplyReply, error) {
+	c := s.catalog
+	r, err := c.local.leading(p.GetCatalog())
+	if err != nil {
+		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
+	}
+	// A new leader may not have applied the farm's latest rights yet.
+	if err := r.commitOwnTerm(ctx, r.raft.CurrentTerm()); err != nil {
+		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
+	}
+	if !c.parts.TrustIsCurrent(r.machine.View().Setting) {
+		return &catalogpb.ApplyReply{Redirect: c.redirectOf(errTrustLags)}, nil
+	}
+	command, err := state.UnmarshalCommand(p.GetCommand())
+	if err != nil {
+		return &catalogpb.ApplyReply{Result: Result{Err: err}.Marshal()}, nil
+	}
+	if err := c.authorizeCommand(ctx, p.GetCredential(), command.Do); err != nil {
+		return nil, err
+	}
+	if err := c.limitMember(ctx, len(p.GetCommand())); err != nil {
+		return nil, err
+	}
+	ctx = context.WithoutCancel(ctx) // or a member could keep its write out of the history
+	caller, _ := peerid.From(ctx)
+	check := c.checkOrdinary
+	if c.parts.Trusted(caller) {
+		check = c.check
+	}
+	result, err := r.applyChecked(ctx, command, check)
+	if err != nil {
+		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
+	}
+	if errors.Is(result.Err, errRedefines) {
+		return nil, refusalStatus(result.Err)
+	}
+	login, _ := parseLogin(p.GetCredential())
+	c.observeWrite(ctx, caller, login, command.Do, result)
+	return &catalogpb.ApplyReply{Result: result.Marshal()}, nil
+}
+
+// errTrustLags means that this node accepts no writes of others yet. They try again for some seconds.
+var errTrustLags = errors.New("the leader has just started and does not know yet which nodes were revoked")
+
+// readIndex returns the commit index of the leader, which may be another node, after a majority has confirmed the
+// leader. A replica that has applied this index has every write that was answered before the call. now is the leader's
+// clock. The error is ErrNoQuorum when no leader answers before ctx ends.
+func (c *Catalog) readIndex(ctx context.Context) (index uint64, now time.Time, err error) {
+	began := time.Now()
+	err = c.atLeader(ctx, func(ctx context.Context, r *replica) (err error) {
+		index, err = r.readIndex(ctx)
+		now = time.Now()
+		return err
+	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
+		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Ask)
+		defer cancel()
+		reply, err := client.ReadIndex(ctx, &catalogpb.ReadIndexRequest{Catalog: catalog})
+		if err != nil {
+			return nil, callError(err, errNotLeader) // asking again does no harm
+		}
+		index, now = reply.GetIndex(), time.Unix(0, reply.GetTime())
+		return reply.GetRedirect(), nil
+	})
+	c.meters.observe(kindRead, began, err)
+	return index, now, err
+}
+
+// Now returns the clock of the catalog's leader, for decisions that must not depend on the clock of this host. The error
+// is ErrNoQuorum when no leader answers in time.
+func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
+	_, now, err := c.readIndex(ctx)
+	return now, err
+}
+
+// ReadIndex returns this leader's commit index and clock after a majority of the voters has confirmed the leader. It never
+// returns an error. When this node does not lead or is not confirmed, the reply has a redirect with the reason and the known
+// leader.
+func (s *server) ReadIndex(ctx context.Context, p *catalogpb.ReadIndexRequest) (*catalogpb.ReadIndexReply, error) {
+	r, err := s.catalog.local.leading(p.GetCatalog())
+	var index uint64
+	if err == nil {
+		index, err = r.readIndex(ctx)
+	}
+	if err != nil {
+		return &catalogpb.ReadIndexReply{Redirect: s.catalog.redirectOf(err)}, nil
+	}
+	return &catalogpb.ReadIndexReply{Index: index, Time: time.Now().UnixNano()}, nil
+}
+
+// leaderKnown returns the ID of the node that leads as far as this node knows, or "".
+func (c *Catalog) leaderKnown() string {
+	if r := c.local.current(); r != nil && r.leads() {
+		return c.cfg.Node
+	}
+	return c.route().leader
+}

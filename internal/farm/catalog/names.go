@@ -1,0 +1,43 @@
+package catalog
+
+import "github.com/pullonce/pullonce/internal/farm/catalog/state"
+
+// The types of package state that callers of a Catalog need. Recovery notes are encoded and merged there too.
+type (
+	Command = state.Command
+	Action  = state.Action
+	Result  = state.Result
+
+	PutManifest    = state.PutManifest
+	PutTag         = state.PutTag
+	DeleteTag      = state.DeleteTag
+	DeleteManifest = state.DeleteManifest
+	LinkBlob       = state.LinkBlob
+	UnlinkBlob     = state.UnlinkBlob
+	PutPin         = state.PutPin
+	Unpin          = state.Unpin
+	SetSetting     = state.SetSetting
+	SwapSetting    = state.SwapSetting
+
+	View       = state.View
+	Plan       = state.Plan
+	Pin        = state.Pin
+	Manifest   = state.Manifest
+	Tag        = state.Tag
+	Link       = state.Link
+	LinkCursor = state.LinkCursor
+	UnusedLink = state.UnusedLink
+	Setting    = state.Setting
+
+	NoteEntry    = state.NoteEntry
+	NoteBlob     = state.NoteBlob
+	NoteTag      = state.NoteTag
+	MissingError = state.MissingError
+)
+
+// Why the catalog refuses a command or a backup; see package state.
+var (
+	ErrInUse           = state.ErrInUse
+	ErrChanged         = state.ErrChanged
+	ErrSnapshotInvalid = state.ErrSnapshotInvalid
+)

@@ -1,0 +1,440 @@
+package catalog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"reflect"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/farm/latency"
+)
+
+const (
+	logFile     = "raft.db"
+	snapshotDir = "snapshots"
+)
+
+// A replica is this node's copy of the catalog: raft with its log, its snapshots, and the state machine that raft drives.
+type replica struct {
+	catalog, name string
+	cfg           Config
+	log           *slog.Logger
+	raft          *raft.Raft
+	machine       *state.Machine
+	layer         *layer
+	transport     *raft.NetworkTransport
+	store         *logStore
+	born          time.Time
+	confirm       confirmer
+	latency       *latency.Meter
+
+	ready   atomic.Uint64 // last term in which this replica, as leader, has committed an entry
+	applied atomic.Uint64 // a log index up to which the machine has applied all commands; it may have more
+	saved   uint64        // the index that saveApplied has stored last
+	barrier barrier
+	ctx     context.Context //nolint:containedctx // ends when the replica is closed; raft's futures take no context
+	cancel  context.CancelFunc
+	waiting sync.WaitGroup
+
+	appending sync.RWMutex // Transact holds it alone
+
+	mu     sync.Mutex
+	closed bool // spawn runs nothing any more
+}
+
+// A confirmer reports whether a majority of the voters has seen no later term than the given one.
+type confirmer func(ctx context.Context, r *replica, term uint64) bool
+
+// openReplica starts the replica that id names from the files in cfg.Dir. Without files, the replica is empty and waits
+// until a leader sends it the log. It fails when the files are damaged or in use. The caller closes the replica.
+func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
+	r := &replica{
+		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(), born: time.Now(),
+		layer: newLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm, latency: parts.Latency,
+	}
+	r.ctx, r.cancel = context.WithCancel(closing{r.layer.closed})
+	if err := r.start(); err != nil {
+		return nil, errors.Join(fmt.Errorf("start replica: %w", err), r.close(false))
+	}
+	return r, nil
+}
+
+// start opens the log and the snapshots or creates them, starts raft, and applies the entries known to be committed. A sole voter
+// stands for election at once. It fails when the files are damaged or in use; the caller then calls close.
+func (r *replica) start() error {
+	log := newRaftLog(r.log)
+	var err error
+	if r.store, err = openLogStore(filepath.Join(r.cfg.Dir, logFile), r.cfg); err != nil {
+		return err
+	}
+	dir := filepath.Join(r.cfg.Dir, snapshotDir)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	snapshots, err := raft.NewFileSnapshotStoreWithLogger(dir, 2, log)
+	if err != nil {
+		return err
+	}
+	r.transport = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+		Logger: log, Stream: r.layer, MaxPool: 3, Timeout: r.cfg.RPC,
+		// One in-flight request to each voter; the next one carries all new entries. With more, raft uses a pipeline. When an answer
+		// stops that pipeline, the next send can block for ever, and the leader then neither steps down nor shuts down.
+		MaxRPCsInFlight: 1,
+	})
+	conf := r.config()
+	r.raft, err = raft.NewRaft(conf, r.machine, r.store, retryingStable{r.store, r.layer.closed, r.log}, snapshots, r.transport)
+	if err == nil {
+		err = r.applyCommitted()
+	}
+	if err == nil {
+		r.electAtOnce()
+	}
+	return err
+}
+
+// applyCommitted applies the log up to the index that saveApplied has stored. Raft itself applies the log only when there is a leader, and
+// without a quorum this replica may be all that is left of the catalog. (Its option RestoreCommittedLogs loses changes of the voters.) It
+// fails when the log is damaged.
+func (r *replica) applyCommitted() error {
+	applied, err := r.store.GetUint64(appliedKey)
+	first, err2 := r.store.FirstIndex()
+	if err := errors.Join(err, err2); err != nil {
+		return err
+	}
+	r.saved = applied
+	var entries []*raft.Log
+	for i := max(first, r.machine.View().Index()+1); first > 0 && i <= applied; i++ {
+		entry := &raft.Log{}
+		if err := r.store.GetLog(i, entry); err != nil {
+			return fmt.Errorf("read raft log entry %d: %w", i, err)
+		}
+		if entry.Type == raft.LogCommand || entry.Type == raft.LogConfiguration {
+			entries = append(entries, entry)
+		}
+	}
+	if len(entries) > 0 {
+		r.machine.ApplyBatch(entries)
+	}
+	return nil
+}
+
+// saveApplied stores the index up to which this replica has applied the log, if it has changed. One goroutine calls it now and then. While
+// the disk takes no writes, it does nothing: the next write of raft finds out when that is over.
+func (r *replica) saveApplied() {
+	applied := r.machine.View().Index()
+	if applied != r.saved && r.store.problem() == "" && r.store.SetUint64(appliedKey, applied) == nil {
+		r.saved = applied
+	}
+}
+
+// electAtOnce makes a replica that is the only voter stand for election at once. Raft would first wait for a leader,
+// which cannot exist.
+func (r *replica) electAtOnce() {
+	if servers := r.servers(); len(servers) != 1 || servers[0].ID != raft.ServerID(r.name) {
+		return
+	}
+	conf := r.raft.ReloadableConfig()
+	longer := conf
+	longer.HeartbeatTimeout++
+	longer.ElectionTimeout++
+	// Raft checks for a leader at once when the timeout becomes shorter. Both configurations are valid.
+	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
+}
+
+// setCalm makes a leader send half as many heartbeats, or the usual number again. The other voters keep their timeouts, so they
+// replace a lost leader no later. Raft derives the interval from the leader's own timeout.
+func (r *replica) setCalm(calm bool) {
+	timeout := r.cfg.Heartbeat
+	if calm {
+		timeout *= 2
+	}
+	if conf := r.raft.ReloadableConfig(); conf.HeartbeatTimeout != timeout {
+		conf.HeartbeatTimeout, conf.ElectionTimeout = timeout, timeout
+		_ = r.raft.ReloadConfig(conf) // it is valid
+	}
+}
+
+// config returns the settings for raft.
+func (r *replica) config() *raft.Config {
+	conf := raft.DefaultConfig()
+	conf.LocalID = raft.ServerID(r.name)
+	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = r.cfg.Heartbeat, r.cfg.Heartbeat, r.cfg.Lease
+	conf.SnapshotInterval, conf.SnapshotThreshold, conf.TrailingLogs = r.cfg.SnapshotEvery, r.cfg.SnapshotAfter, r.cfg.Trailing
+	// Followers learn of a commit with the next entry, or after this time. Nobody waits for that: the leader answers reads.
+	conf.CommitTimeout = r.cfg.Heartbeat / 2
+	conf.MaxAppendEntries = 256
+	conf.BatchApplyCh = true
+	conf.ShutdownOnRemove = false // the replica is closed by whoever opened it
+	conf.NoLegacyTelemetry = true
+	conf.Logger = newRaftLog(r.log)
+	return conf
+}
+
+// close stops raft, closes the replica's streams and files, and waits for its goroutines. With handOver, a leader first
+// tries to transfer the leadership to another voter. The files stay. It returns the errors of raft and of closing the
+// files.
+func (r *replica) close(handOver bool) error {
+	var stopped raft.Future
+	if r.raft != nil {
+		if handOver {
+			r.stepDown()
+		}
+		stopped = r.raft.Shutdown()
+	}
+	r.cancel()
+	_ = r.layer.Close()
+	var err error
+	if stopped != nil {
+		err = stopped.Error()
+	}
+	if r.transport != nil {
+		err = errors.Join(err, r.transport.Close())
+	}
+	r.mu.Lock()
+	r.closed = true
+	r.mu.Unlock()
+	r.waiting.Wait()
+	if r.store != nil {
+		err = errors.Join(err, r.store.Close())
+	}
+	return err
+}
+
+// stepDown transfers the leadership to another voter if this replica leads. It blocks until the transfer has ended or failed.
+func (r *replica) stepDown() {
+	if r.leads() && len(r.servers()) > 1 {
+		r.setCalm(false)                                    // raft waits for one election timeout
+		_ = futureError(r.ctx, r.raft.LeadershipTransfer()) // it fails when no other voter answers
+	}
+}
+
+// spawn runs f in a goroutine that close waits for. It reports false, and does not run f, when the replica is closed.
+func (r *replica) spawn(f func()) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.closed {
+		r.waiting.Go(f)
+	}
+	return !r.closed
+}
+
+// leads reports whether this replica believes that it is the leader. Another one may have been elected already; askVoters finds out.
+func (r *replica) leads() bool { return r.raft.State() == raft.Leader }
+
+// leader returns the node and the name of the replica that leads as far as this replica knows, or empty strings.
+func (r *replica) leader() (node, name string) {
+	address, _ := r.raft.LeaderWithID()
+	name, node = parseReplicaAddress(address)
+	return node, name
+}
+
+// servers returns the replicas in raft's latest configuration, with and without a vote.
+func (r *replica) servers() []raft.Server { return r.raft.GetConfiguration().Configuration().Servers }
+
+// apply appends a command to the log and waits until this leader has applied it. Result.Err says why the catalog
+// refused it, if it did. The error is errNotLeader when the command was not appended, and ErrUncertain when it may have
+// been: ctx ended, or the leader changed.
+func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
+	return r.applyChecked(ctx, c, func(View, Action) error { return nil })
+}
+
+// applyChecked calls check with the present content and the command's action. If check fails, its error becomes Result.Err and
+// nothing is appended. Otherwise applyChecked works and fails as apply does. No Transact runs between the check and the append.
+func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, Action) error) (Result, error) {
+	if !r.leads() {
+		return Result{}, errNotLeader
+	}
+	c.Time = time.Now()
+	r.appending.RLock()
+	if refusal := check(r.machine.View(), c.Do); refusal != nil {
+		r.appending.RUnlock()
+		return Result{Err: refusal}, nil
+	}
+	future := r.raft.Apply(c.Marshal(), r.cfg.Ask)
+	r.appending.RUnlock()
+	err, waited := r.await(ctx, future)
+	switch {
+	case !waited:
+		return Result{}, fmt.Errorf("%w: %w", ErrUncertain, context.Cause(ctx))
+	case err == nil:
+		return future.Response().(Result), nil
+	case notAppended(err):
+		return Result{}, errNotLeader
+	}
+	return Result{}, fmt.Errorf("%w: %w", ErrUncertain, err)
+}
+
+// notAppended reports whether an error of raft means that the command never reached the log.
+func notAppended(err error) bool {
+	return errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrEnqueueTimeout) ||
+		errors.Is(err, raft.ErrLeadershipTransferInProgress)
+}
+
+// await waits for a future of raft and returns its error. waited is false, and err nil, when ctx ended first; the
+// future's operation may still succeed then. When the replica is closed, err is raft.ErrRaftShutdown.
+func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited bool) { //nolint:revive // the error is the future's
+	done := make(chan error, 1)
+	if !r.spawn(func() { done <- futureError(r.ctx, f) }) {
+		return raft.ErrRaftShutdown, true
+	}
+	select {
+	case err := <-done:
+		return err, true
+	case <-ctx.Done():
+		return nil, false
+	}
+}
+
+// futureError waits for f and returns its error, or raft.ErrRaftShutdown when ctx ends first. When raft shuts down, it never answers
+// the futures in its queues. Their field ShutdownCh ends the wait, but raft does not set it, and does not export their types.
+func futureError(ctx context.Context, f raft.Future) error {
+	if field := reflect.Indirect(reflect.ValueOf(f)).FieldByName("ShutdownCh"); field.CanSet() {
+		shutdown := make(chan struct{})
+		defer context.AfterFunc(ctx, func() { close(shutdown) })()
+		field.Set(reflect.ValueOf(shutdown))
+	}
+	return f.Error()
+}
+
+// readIndex returns an index that a reader must have applied to see every write that was answered before the call.
+// Concurrent calls share one round of questions to the voters. The error is errNotLeader or ErrNoQuorum.
+func (r *replica) readIndex(ctx context.Context) (uint64, error) {
+	return r.barrier.wait(ctx, r.spawn, r.askVoters)
+}
+
+// askVoters returns the commit index of this leader after a majority of the voters has confirmed that it still leads.
+// The error is errNotLeader when this replica does not lead, or when no majority confirms it within Config.Ask.
+func (r *replica) askVoters() (uint64, error) {
+	ctx, cancel := r.latency.WithTimeout(r.ctx, r.cfg.Ask)
+	defer cancel()
+	if !r.leads() {
+		return 0, errNotLeader
+	}
+	term := r.raft.CurrentTerm()
+	if err := r.commitOwnTerm(ctx, term); err != nil {
+		return 0, err
+	}
+	index := r.raft.CommitIndex()
+	if !r.confirm(ctx, r, term) || !r.leads() || r.raft.CurrentTerm() != term {
+		return 0, errNotLeader
+	}
+	return index, nil
+}
+
+// commitOwnTerm commits an entry in this leader's term, unless that was done before. Until then the leader may not know
+// all entries that an earlier leader has committed. The error is errNotLeader when nothing can be committed, or when
+// ctx ends.
+func (r *replica) commitOwnTerm(ctx context.Context, term uint64) error {
+	if r.ready.Load() == term {
+		return nil
+	}
+	err, waited := r.await(ctx, r.raft.Barrier(r.cfg.Ask))
+	if !waited || err != nil {
+		return errNotLeader
+	}
+	r.ready.Store(term)
+	return nil
+}
+
+// awaitIndex blocks until this replica has applied all log entries up to index. The error is ErrNoQuorum when ctx ends
+// or the replica is closed first. It fails at once when the log has a command of a later release.
+func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
+	const step = 500 * time.Microsecond
+	for !r.hasApplied(index) {
+		if err := r.machine.Health(); err != nil {
+			return err
+		}
+		select {
+		case <-time.After(step):
+		case <-ctx.Done():
+			return fmt.Errorf("%w: this replica lags", ErrNoQuorum)
+		case <-r.layer.closed:
+			return fmt.Errorf("%w: the replica is closed", ErrNoQuorum)
+		}
+	}
+	return nil
+}
+
+// hasApplied reports whether this replica's state has all commands up to index. Raft does not pass all kinds of entries
+// to the state machine, so the machine's own index may stay below index.
+func (r *replica) hasApplied(index uint64) bool {
+	if index <= r.applied.Load() || index <= r.machine.View().Index() {
+		return true
+	}
+	if r.raft.AppliedIndex() < index {
+		return false
+	}
+	for i := index; i > r.machine.View().Index(); i-- {
+		var entry raft.Log
+		if err := r.store.GetLog(i, &entry); err != nil {
+			return errors.Is(err, raft.ErrLogNotFound) // raft has deleted the entry, so the machine has applied it or a snapshot with it
+		}
+		if entry.Type == raft.LogCommand || entry.Type == raft.LogConfiguration {
+			return i <= r.machine.View().Index()
+		}
+	}
+	for old := r.applied.Load(); old < index && !r.applied.CompareAndSwap(old, index); old = r.applied.Load() {
+	}
+	return true
+}
+
+// A barrier combines concurrent calls: all callers that arrive during one round share the next round.
+type barrier struct {
+	mu      sync.Mutex
+	running bool
+	next    *round
+}
+
+type round struct {
+	done  chan struct{}
+	index uint64
+	err   error
+}
+
+// wait returns the result of a call to ask that starts after wait was called. Callers that wait at the same time share
+// one call, which spawn runs in a goroutine. The error is that of ask, or ErrNoQuorum when ctx ends first or spawn
+// refuses.
+func (b *barrier) wait(ctx context.Context, spawn func(func()) bool, ask func() (uint64, error)) (uint64, error) {
+	b.mu.Lock()
+	if b.next == nil {
+		b.next = &round{done: make(chan struct{})}
+	}
+	mine := b.next
+	start := !b.running
+	b.running = true
+	b.mu.Unlock()
+	if start && !spawn(func() { b.drain(ask) }) {
+		b.drain(func() (uint64, error) { return 0, fmt.Errorf("%w: the replica is closed", ErrNoQuorum) })
+	}
+	select {
+	case <-mine.done:
+		return mine.index, mine.err
+	case <-ctx.Done():
+		return 0, fmt.Errorf("%w: %w", ErrNoQuorum, context.Cause(ctx))
+	}
+}
+
+// drain calls ask once for each group of waiting callers, until nobody waits.
+func (b *barrier) drain(ask func() (uint64, error)) {
+	for {
+		b.mu.Lock()
+		r := b.next
+		b.next = nil
+		b.running = r != nil
+		b.mu.Unlock()
+		if r == nil {
+			return
+		}
+		r.index, r.err = ask()
+		close(r.done)
+	}
+}

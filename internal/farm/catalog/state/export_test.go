@@ -1,0 +1,69 @@
+package state
+
+import (
+	"iter"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// TagsOf returns the tags that point to a manifest, sorted.
+func (v View) TagsOf(repository string, d oci.Digest) []string {
+	m, ok := v.s.manifests.get(manifestKey(repository, d))
+	if !ok {
+		return nil
+	}
+	return v.s.tagsOf(m)
+}
+
+// AllManifests yields the manifests of all repositories, with the number of tags that name each.
+func (v View) AllManifests() iter.Seq2[*Manifest, int] {
+	return func(yield func(*Manifest, int) bool) {
+		for m := range v.s.manifests.all() {
+			if !yield(m.Manifest, m.tagged) {
+				return
+			}
+		}
+	}
+}
+
+// Linked reports whether a repository links a blob.
+func (v View) Linked(repository string, d oci.Digest) bool {
+	_, ok := v.Link(repository, d)
+	return ok
+}
+
+// Links yields the blobs that repositories link, with the repository.
+func (v View) Links() iter.Seq2[string, LinkedBlob] {
+	return func(yield func(string, LinkedBlob) bool) {
+		for l := range v.s.links.all() {
+			if l.index > 0 && !yield(l.repository, LinkedBlob{l.digest, l.link()}) {
+				return
+			}
+		}
+	}
+}
+
+// Digests yields every digest that any repository has, as a blob or as a manifest, in order.
+func (v View) Digests() iter.Seq[oci.Digest] {
+	return func(yield func(oci.Digest) bool) {
+		for h := range v.s.holds.all() {
+			if !yield(h.digest) {
+				return
+			}
+		}
+	}
+}
+
+// Empty reports whether no repository has any content.
+func (v View) Empty() bool { return v.s.holds.len() == 0 }
+
+// Tombstones yields the tombstones of all deleted tags and manifests that no Forget has deleted yet.
+func (v View) Tombstones() iter.Seq[Tombstone] {
+	return func(yield func(Tombstone) bool) {
+		for t := range v.s.tombstones.all() {
+			if !yield(Tombstone{t.repository, t.name, t.index, fromNanos(t.time)}) {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,84 @@
+package state
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"iter"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// WarmKeys is the beginning of the keys of the settings that say which images hosts keep in their caches. Unlike other settings,
+// every member may read them. "REPOSITORY@DIGEST", a space and an ID follow.
+const WarmKeys = "warm/"
+
+// A Plan is the part of the catalog that every node follows.
+type Plan struct {
+	Hash  []byte // equal for equal plans
+	Pins  []Pin
+	Warms []Setting // all with WarmKeys
+}
+
+// Plan returns all pins and warm images from the leader. If their hash is known, the result has only that hash. The error is
+// catalog.ErrNoQuorum when no leader answers, and oci.ErrUnsupported when the leader runs v0.1.0.
+func (ask Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
+	// A leader of v0.1.0 answers this kind at once. It would answer a new kind like a node that does not lead.
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_PIN, KnownHash: known}, false)
+	if err != nil {
+		return Plan{}, err
+	}
+	if !a.GetFound() {
+		return Plan{}, fmt.Errorf("%w: the leader of the catalog runs an older release", oci.ErrUnsupported)
+	}
+	plan := Plan{Hash: a.GetValue()}
+	for _, p := range a.GetPins() {
+		d, err := oci.ParseDigest(p.GetDigest())
+		if err != nil {
+			return Plan{}, fmt.Errorf("read pin: %w", err)
+		}
+		plan.Pins = append(plan.Pins, Pin{p.GetName(), d, fromNanos(p.GetUntil())})
+	}
+	for _, s := range a.GetSettings() {
+		plan.Warms = append(plan.Warms, Setting{Key: s.GetKey(), Value: s.GetValue()})
+	}
+	return plan, nil
+}
+
+// answerPin fills in the answer to a question for one pin, or for the Plan when the question has no name.
+func answerPin(v View, q *catalogpb.Question, a *catalogpb.Answer) {
+	if q.GetName() != "" {
+		p, ok := v.Pin(q.GetName())
+		a.Found, a.Pin = ok, p.message()
+		return
+	}
+	plan := &catalogpb.Answer{}
+	for p := range v.Pins() {
+		plan.Pins = append(plan.Pins, p.message())
+	}
+	for s := range v.Settings(WarmKeys, "") {
+		plan.Settings = append(plan.Settings, &catalogpb.Setting{Key: s.Key, Value: s.Value})
+	}
+	hash := sha256.Sum256(marshal(plan))
+	a.Found, a.Value = true, hash[:]
+	if !bytes.Equal(hash[:], q.GetKnownHash()) {
+		a.Pins, a.Settings = plan.GetPins(), plan.GetSettings()
+	}
+}
+
+func (p Pin) message() *catalogpb.Pin {
+	return &catalogpb.Pin{Name: p.Name, Digest: p.Digest.String(), Until: toNanos(p.Until)}
+}
+
+// Pins yields all pins, sorted by name.
+func (v View) Pins() iter.Seq[Pin] {
+	return func(yield func(Pin) bool) {
+		for p := range v.s.pins.all() {
+			if !yield(p.pin()) {
+				return
+			}
+		}
+	}
+}

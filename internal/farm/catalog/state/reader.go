@@ -1,0 +1,291 @@
+package state
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// A Reader sends a question to a node that has the catalog's state, and returns the answer. With stale, any replica may
+// answer, and recent writes may be missing. Otherwise the answer has every write that was acknowledged before the call.
+// Each method asks one question. It fails when the Reader does, and when the answer cannot be decoded.
+type Reader func(ctx context.Context, q *catalogpb.Question, stale bool) (*catalogpb.Answer, error)
+
+// maxPage is the largest number of items in one answer.
+const maxPage = 1000
+
+// Tag returns the manifest that a tag points to, and whether the tag exists. With stale, recent writes may be missing.
+// The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Tag(ctx context.Context, repository, tag string, stale bool) (Tag, bool, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_TAG, Repository: repository, Name: tag}, stale)
+	if err != nil || !a.GetFound() {
+		return Tag{}, false, err
+	}
+	tags, err := readTags(a.GetTags())
+	if err != nil || len(tags) != 1 {
+		return Tag{}, false, err
+	}
+	return tags[0], true, nil
+}
+
+// Tags returns up to n tags (at most 1,000) of a repository that sort after the given name, and whether the repository
+// exists. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Tags(ctx context.Context, repository, after string, n int, stale bool) ([]Tag, bool, error) {
+	a, err := ask(ctx, &catalogpb.Question{
+		Kind: catalogpb.Question_KIND_TAGS, Repository: repository, Name: after, Count: page(n),
+	}, stale)
+	if err != nil {
+		return nil, false, err
+	}
+	tags, err := readTags(a.GetTags())
+	return tags, a.GetFound(), err
+}
+
+// Repositories returns up to n names (at most 1,000) of repositories that have a manifest and sort after the given
+// name. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Repositories(ctx context.Context, after string, n int, stale bool) ([]string, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPOSITORIES, Name: after, Count: page(n)}, stale)
+	return a.GetNames(), err
+}
+
+// Manifest returns a manifest of a repository. With stale, recent writes may be missing.
+// The error is oci.ErrNotFound when the repository does not have the manifest, or catalog.ErrNoQuorum.
+func (ask Reader) Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*Manifest, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_MANIFEST, Repository: repository, Digest: d.String()}, stale)
+	if err != nil {
+		return nil, err
+	}
+	if !a.GetFound() || len(a.GetManifests()) != 1 {
+		return nil, notFound("manifest %s in %s", d, repository)
+	}
+	return readManifest(a.GetManifests()[0])
+}
+
+// Link returns the link of a blob in a repository, and whether there is one. With stale, recent writes may be missing.
+// The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Link(ctx context.Context, repository string, d oci.Digest, stale bool) (Link, bool, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_LINK, Repository: repository, Digest: d.String()}, stale)
+	l := a.GetLink()
+	return Link{Size: l.GetSize(), Index: l.GetIndex(), Since: fromNanos(l.GetTime()), Used: a.GetUsed()}, a.GetFound(), err
+}
+
+// Referrers returns the manifests of a repository whose subject is d. An artifact type other than "" selects the
+// manifests of that type. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Referrers(ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool) ([]*Manifest, error) {
+	a, err := ask(ctx, &catalogpb.Question{
+		Kind: catalogpb.Question_KIND_REFERRERS, Repository: repository, Digest: d.String(), Name: artifactType,
+	}, stale)
+	var found []*Manifest
+	for _, p := range a.GetManifests() {
+		m, err := readManifest(p)
+		if err != nil {
+			return nil, err
+		}
+		found = append(found, m)
+	}
+	return found, err
+}
+
+// Pin returns the pin of a name, and whether there is one. With stale, recent writes may be missing. The error is
+// catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Pin(ctx context.Context, name string, stale bool) (Pin, bool, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_PIN, Name: name}, stale)
+	if err != nil || !a.GetFound() {
+		return Pin{}, false, err
+	}
+	d, err := readDigest(a.GetPin().GetDigest())
+	return Pin{name, d, fromNanos(a.GetPin().GetUntil())}, err == nil, err
+}
+
+// Digests returns up to n digests (at most 1,000) that any repository has, as a blob or as a manifest, sorted, after the
+// given digest. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when nobody answers.
+func (ask Reader) Digests(ctx context.Context, after oci.Digest, n int, stale bool) ([]oci.Digest, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_DIGESTS, Digest: after.String(), Count: page(n)}, stale)
+	var all []oci.Digest
+	for _, name := range a.GetNames() {
+		d, err := oci.ParseDigest(name)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, d)
+	}
+	return all, err
+}
+
+// Holds reports whether any repository has d, as a blob or as a manifest. With stale, recent writes may be missing. The
+// error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Holds(ctx context.Context, d oci.Digest, stale bool) (bool, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_HOLDS, Digest: d.String()}, stale)
+	return a.GetFound(), err
+}
+
+// page returns n as the size of a page, between 0 and 1,000.
+func page(n int) uint32 { return uint32(max(0, min(n, maxPage))) }
+
+// maxNotesBytes is the size of an answer, in bytes, after which no further notes are added.
+const maxNotesBytes = 1 << 20
+
+// maxScannedTags is how many tags one answer with notes may scan. Each note counts with all tags of the catalog.
+const maxScannedTags = 20_000_000
+
+// maxScan is how many links are checked for one page of unused links.
+const maxScan = 50_000
+
+// A LinkCursor is a position in a list of links. The zero value is before the first link.
+type LinkCursor struct {
+	Repository string
+	Digest     oci.Digest
+}
+
+// An UnusedLink is a link to a blob that no manifest of the repository lists.
+type UnusedLink struct {
+	Repository string
+	LinkedBlob
+	Names int // links of all repositories to the digest, plus manifests with it; this link counts
+}
+
+// Notes returns the recovery notes of manifests: for each digest one NoteEntry per repository that has the manifest or a
+// tombstone for it. Digests of no manifest are not in the map. Callers must not change the entries. With stale, recent
+// writes may be missing. The error is oci.ErrTooLarge for more than 1,000 digests, and catalog.ErrNoQuorum when no leader
+// answers.
+func (ask Reader) Notes(ctx context.Context, digests []oci.Digest, stale bool) (map[oci.Digest][]NoteEntry, error) {
+	if err := checkPage(digests); err != nil {
+		return nil, err
+	}
+	found := make(map[oci.Digest][]NoteEntry, len(digests))
+	for len(digests) > 0 {
+		a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_NOTES, Digests: texts(digests)}, stale)
+		if err != nil {
+			return nil, err
+		}
+		notes := a.GetNotes()
+		if len(notes) == 0 || len(notes) > len(digests) {
+			return nil, fmt.Errorf("describe %d digests: %d answers", len(digests), len(notes))
+		}
+		for i, note := range notes {
+			entries, err := DecodeNote(note)
+			if err != nil {
+				return nil, fmt.Errorf("describe %s: %w", digests[i], err)
+			}
+			if len(entries) > 0 {
+				found[digests[i]] = entries
+			}
+		}
+		digests = digests[len(notes):]
+	}
+	return found, nil
+}
+
+// HoldsAll reports for each digest whether any repository has it, as a blob or as a manifest. With stale, the answer may
+// lack recent writes. It fails with oci.ErrTooLarge for more than 1,000 digests, catalog.ErrNoQuorum when no leader answers, and
+// catalog.ErrTwoFarms while members of another farm are here.
+func (ask Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
+	if err := checkPage(digests); err != nil || len(digests) == 0 {
+		return nil, err
+	}
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_HOLDS_ALL, Digests: texts(digests)}, stale)
+	if err == nil && len(a.GetHolds()) != len(digests) {
+		err = fmt.Errorf("ask for %d digests: %d answers", len(digests), len(a.GetHolds()))
+	}
+	return a.GetHolds(), err
+}
+
+// Unused returns up to n links (at most 1,000) to blobs that no manifest of the repository lists, made before the given
+// time. The page starts after the given cursor; next is the cursor for the next page, nil after the last one. A page may
+// be empty although more follow. Pass Link.Index to UnlinkBlob.IfIndex, because the link may change meanwhile. The error
+// is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Unused(ctx context.Context, before time.Time, after LinkCursor, n int) (links []UnusedLink, next *LinkCursor, err error) {
+	a, err := ask(ctx, &catalogpb.Question{
+		Kind: catalogpb.Question_KIND_UNUSED, Before: toNanos(before), Count: page(n),
+		Repository: after.Repository, Digest: after.Digest.String(),
+	}, false)
+	if err != nil {
+		return nil, nil, err
+	}
+	for _, p := range a.GetLinks() {
+		d, err := oci.ParseDigest(p.GetDigest())
+		if err != nil {
+			return nil, nil, fmt.Errorf("read link: %w", err)
+		}
+		link := Link{Size: p.GetSize(), Index: p.GetIndex(), Since: fromNanos(p.GetTime())}
+		links = append(links, UnusedLink{p.GetRepository(), LinkedBlob{d, link}, int(p.GetNames())})
+	}
+	if a.GetNext() == nil {
+		return links, nil, nil
+	}
+	d, err := readDigest(a.GetNext().GetDigest())
+	return links, &LinkCursor{a.GetNext().GetRepository(), d}, err
+}
+
+// checkPage returns oci.ErrTooLarge for more than 1,000 digests.
+func checkPage(digests []oci.Digest) error {
+	if len(digests) > maxPage {
+		return fmt.Errorf("%w: %d digests in one question, the limit is %d", oci.ErrTooLarge, len(digests), maxPage)
+	}
+	return nil
+}
+
+// texts returns the digests as strings.
+func texts(digests []oci.Digest) []string {
+	list := make([]string, len(digests))
+	for i, d := range digests {
+		list[i] = d.String()
+	}
+	return list
+}
+
+// Limits of lists of settings.
+const (
+	maxSettingsPage  = 1 << 20 // bytes in one answer; the last setting may go beyond it
+	maxSettingsBytes = 64 << 20
+)
+
+// Setting returns the value of a setting, or nil when there is none. With stale, recent writes may be missing. The
+// error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Setting(ctx context.Context, key string, stale bool) ([]byte, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: key}, stale)
+	return a.GetValue(), err
+}
+
+// SettingAt returns the value of a setting and the log index of its last change, for SwapSetting.IfIndex; nil and 0
+// when there is none. The error is catalog.ErrNoQuorum when no leader answers, or oci.ErrUnsupported when the node that answers
+// does not report indexes.
+func (ask Reader) SettingAt(ctx context.Context, key string, stale bool) (value []byte, index uint64, err error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: key}, stale)
+	if err == nil && a.GetFound() && a.GetSettingIndex() == 0 {
+		return nil, 0, fmt.Errorf("ask for setting %s: %w: it comes without an index", key, oci.ErrUnsupported)
+	}
+	return a.GetValue(), a.GetSettingIndex(), err
+}
+
+// Settings returns the settings whose keys begin with prefix, sorted by key. More than 1,000 settings or 1 MiB come in several
+// answers, between which settings may change. It fails with catalog.ErrNoQuorum, with oci.ErrDenied on a node that is not
+// trusted, and with oci.ErrTooLarge beyond 64 MiB. It also fails when an answer has a key out of order or without the prefix.
+func (ask Reader) Settings(ctx context.Context, prefix string, stale bool) ([]Setting, error) {
+	var all []Setting
+	for after, size := "", 0; ; {
+		a, err := ask(ctx, &catalogpb.Question{
+			Kind: catalogpb.Question_KIND_SETTINGS, Prefix: prefix, Name: after, Count: maxPage,
+		}, stale)
+		if err != nil {
+			return nil, err
+		}
+		for _, p := range a.GetSettings() {
+			if p.GetKey() <= after && after != "" || !strings.HasPrefix(p.GetKey(), prefix) {
+				return nil, fmt.Errorf("list settings below %s after %s: %s is none", prefix, after, p.GetKey())
+			}
+			all = append(all, Setting{p.GetKey(), p.GetValue(), p.GetIndex()})
+			after, size = p.GetKey(), size+len(p.GetKey())+len(p.GetValue())
+		}
+		if !a.GetMore() || len(a.GetSettings()) == 0 {
+			return all, nil
+		}
+		if size > maxSettingsBytes {
+			return nil, fmt.Errorf("%w: settings below %s with more than %d bytes", oci.ErrTooLarge, prefix, maxSettingsBytes)
+		}
+	}
+}

@@ -1,0 +1,125 @@
+package state
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// Why the catalog refuses a command. Match them with errors.Is; oci.ErrNotFound is another one.
+var (
+	// ErrCommandInvalid means that a name, digest or size in the command is invalid.
+	ErrCommandInvalid = errors.New("invalid command")
+	// ErrInUse means that a manifest of the repository lists the blob.
+	ErrInUse = errors.New("in use")
+	// ErrChanged means that the link or setting has changed since the index that the command names.
+	ErrChanged = errors.New("changed meanwhile")
+)
+
+// A MissingError names the blobs that a manifest lists and its repository does not have.
+type MissingError struct {
+	Repository string
+	Blobs      []oci.Digest
+}
+
+func (e *MissingError) Error() string {
+	return fmt.Sprintf("%d blobs missing in %s, %s first", len(e.Blobs), e.Repository, e.Blobs[0])
+}
+
+// A Result is the outcome of one command. It is the same on every voter.
+type Result struct {
+	Index uint64 // of the command in the log
+	Err   error  // why the command was refused; nil when it was done
+}
+
+// Marshal encodes r for the node that sent the command to the leader.
+func (r Result) Marshal() []byte {
+	p := &catalogpb.Result{Index: r.Index, Failure: failureOf(r.Err)}
+	if r.Err != nil {
+		p.Text = strings.ToValidUTF8(r.Err.Error(), "?")
+	}
+	if missing, ok := errors.AsType[*MissingError](r.Err); ok {
+		p.Repository = missing.Repository
+		for _, d := range missing.Blobs {
+			p.Missing = append(p.Missing, d.String())
+		}
+	}
+	return marshal(p)
+}
+
+// UnmarshalResult decodes what Result.Marshal encoded. Result.Err matches the same conditions with errors.Is and has the same
+// text. UnmarshalResult itself fails only when raw cannot be decoded or has an invalid digest.
+func UnmarshalResult(raw []byte) (Result, error) {
+	p := &catalogpb.Result{}
+	if err := proto.Unmarshal(raw, p); err != nil {
+		return Result{}, fmt.Errorf("read result: %w", err)
+	}
+	r := Result{Index: p.GetIndex()}
+	var err error
+	r.Err, err = errorOf(p)
+	return r, err
+}
+
+// failures returns the conditions that are still recognized after a result went to another node.
+func failures() map[catalogpb.Failure]error {
+	return map[catalogpb.Failure]error{
+		catalogpb.Failure_FAILURE_NOT_FOUND:   oci.ErrNotFound,
+		catalogpb.Failure_FAILURE_IN_USE:      ErrInUse,
+		catalogpb.Failure_FAILURE_CHANGED:     ErrChanged,
+		catalogpb.Failure_FAILURE_UNSUPPORTED: oci.ErrUnsupported,
+		catalogpb.Failure_FAILURE_TOO_LARGE:   oci.ErrTooLarge,
+		catalogpb.Failure_FAILURE_DENIED:      oci.ErrDenied,
+	}
+}
+
+// failureOf returns the code by which another node recognizes the condition of err. The code is UNSPECIFIED for nil, and OTHER
+// for an unknown error.
+func failureOf(err error) catalogpb.Failure {
+	if err == nil {
+		return catalogpb.Failure_FAILURE_UNSPECIFIED
+	}
+	if _, ok := errors.AsType[*MissingError](err); ok {
+		return catalogpb.Failure_FAILURE_MISSING_BLOBS
+	}
+	for f, condition := range failures() {
+		if errors.Is(err, condition) {
+			return f
+		}
+	}
+	return catalogpb.Failure_FAILURE_OTHER
+}
+
+// errorOf returns the error that p stands for, or nil when the command was done. err is set when p has an invalid digest.
+func errorOf(p *catalogpb.Result) (refused, err error) {
+	switch p.GetFailure() {
+	case catalogpb.Failure_FAILURE_UNSPECIFIED:
+		return nil, nil
+	case catalogpb.Failure_FAILURE_MISSING_BLOBS:
+		missing := &MissingError{Repository: p.GetRepository()}
+		for _, text := range p.GetMissing() {
+			d, err := oci.ParseDigest(text)
+			if err != nil {
+				return nil, fmt.Errorf("read result: %w", err)
+			}
+			missing.Blobs = append(missing.Blobs, d)
+		}
+		if len(missing.Blobs) > 0 {
+			return missing, nil
+		}
+	}
+	return &refusedError{failures()[p.GetFailure()], p.GetText()}, nil
+}
+
+// A refusedError is the error of a Result from another node. It has the condition and the text of the original error.
+type refusedError struct {
+	condition error // nil for a condition that callers do not test for
+	text      string
+}
+
+func (e *refusedError) Error() string { return e.text }
+func (e *refusedError) Unwrap() error { return e.condition }

@@ -1,0 +1,304 @@
+package state
+
+import (
+	"iter"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A View is the content of the catalog after one command. It never changes, so that all pages of a list that come from
+// one View fit together. Repositories are named by their path, without the prefix of hosted names.
+type View struct{ s *state }
+
+// NewView returns the content of a new, empty catalog.
+func NewView() View {
+	s := newState()
+	s.index = 1 // raft takes a snapshot of index 0 for none
+	s.seal()
+	return View{s}
+}
+
+// A Tag is a tag and the manifest that it points to.
+type Tag struct {
+	Name   string
+	Digest oci.Digest
+	Index  uint64 // of the command that set it
+}
+
+// A Link says that a repository has a blob.
+type Link struct {
+	Size  int64
+	Index uint64 // of the command that made it
+	Since time.Time
+	Used  bool // a manifest of the repository lists the blob
+}
+
+// A Pin holds a name at one digest.
+type Pin struct {
+	Name   string
+	Digest oci.Digest
+	Until  time.Time // zero: until it is lifted
+}
+
+// A Tombstone records that a tag or a manifest was deleted.
+type Tombstone struct {
+	Repository string
+	Name       string // a tag or a digest
+	Index      uint64 // of the command that deleted it
+	Time       time.Time
+}
+
+// Index returns the log index of the last command in the view.
+func (v View) Index() uint64 { return v.s.index }
+
+// Time returns the leader's clock at the last command.
+func (v View) Time() time.Time { return fromNanos(v.s.clock) }
+
+// Tag returns the manifest that a tag points to.
+func (v View) Tag(repository, tag string) (Tag, bool) {
+	t, ok := v.s.tags.get(tagItem{repository: repository, tag: tag})
+	return Tag{t.tag, t.digest, t.index}, ok
+}
+
+// Tags returns up to n tags of a repository that sort after the given name. The order ignores case.
+func (v View) Tags(repository, after string, n int) []Tag {
+	var tags []Tag
+	for t := range v.s.tags.from(tagItem{repository: repository, tag: after}) {
+		if len(tags) >= n || t.repository != repository {
+			break
+		}
+		if t.tag != after {
+			tags = append(tags, Tag{t.tag, t.digest, t.index})
+		}
+	}
+	return tags
+}
+
+// Repositories returns up to n repositories that have a manifest and sort after the given name, in byte order.
+func (v View) Repositories(after string, n int) []string {
+	var names []string
+	next := after + "\x00" // the least name that comes after
+	for len(names) < n {
+		m, ok := v.s.manifests.first(manifestKey(next, oci.Digest{}))
+		if !ok {
+			break
+		}
+		names = append(names, m.Repository)
+		next = m.Repository + "\x00"
+	}
+	return names
+}
+
+// HasRepository reports whether a repository has at least one manifest or linked blob.
+func (v View) HasRepository(repository string) bool {
+	if m, ok := v.s.manifests.first(manifestKey(repository, oci.Digest{})); ok && m.Repository == repository {
+		return true
+	}
+	for l := range v.s.links.from(linkItem{repository: repository}) {
+		if l.repository != repository {
+			break
+		}
+		if l.index > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// Manifest returns a manifest of a repository.
+func (v View) Manifest(repository string, d oci.Digest) (*Manifest, bool) {
+	m, ok := v.s.manifests.get(manifestKey(repository, d))
+	return m.Manifest, ok
+}
+
+// Manifests yields the manifests of a repository, sorted by digest.
+func (v View) Manifests(repository string) iter.Seq[*Manifest] {
+	return func(yield func(*Manifest) bool) {
+		for m := range v.s.manifests.from(manifestKey(repository, oci.Digest{})) {
+			if m.Repository != repository || !yield(m.Manifest) {
+				return
+			}
+		}
+	}
+}
+
+// Link returns the link of a blob in a repository, and whether there is one.
+func (v View) Link(repository string, d oci.Digest) (Link, bool) {
+	l, ok := v.s.links.get(linkItem{repository: repository, digest: d})
+	return l.link(), ok && l.index > 0
+}
+
+// A LinkedBlob is a blob and its link in a repository.
+type LinkedBlob struct {
+	Digest oci.Digest
+	Link
+}
+
+func (l linkItem) link() Link { return Link{l.size, l.index, fromNanos(l.time), l.uses > 0} }
+
+// Referrers returns the manifests of a repository whose subject is the given digest, sorted by digest. An artifact type
+// other than "" selects the manifests of that type.
+func (v View) Referrers(repository string, subject oci.Digest, artifactType string) []*Manifest {
+	var found []*Manifest
+	for r := range v.s.referrers.from(referrerItem{repository: repository, subject: subject}) {
+		if r.repository != repository || r.subject != subject {
+			break
+		}
+		m, _ := v.s.manifests.get(manifestKey(repository, r.digest))
+		if artifactType == "" || m.Descriptor.ArtifactType == artifactType {
+			found = append(found, m.Manifest)
+		}
+	}
+	return found
+}
+
+// Holds reports whether any repository has d, as a blob or as a manifest.
+func (v View) Holds(d oci.Digest) bool {
+	_, ok := v.s.holds.get(holdItem{digest: d})
+	return ok
+}
+
+// Counts returns the number of tags, of manifests, each counted once in each repository, and of different digests.
+func (v View) Counts() (tags, manifests, digests int) {
+	return v.s.tags.len(), v.s.manifests.len(), v.s.holds.len()
+}
+
+// LastNameChange returns the index of the last command that has put or deleted a tag or a manifest, or 0. A deletion counts only
+// while the view has its tombstone.
+func (v View) LastNameChange() (index uint64) {
+	for t := range v.s.tags.all() {
+		index = max(index, t.index)
+	}
+	for m := range v.s.manifests.all() {
+		index = max(index, m.Index)
+	}
+	for t := range v.s.tombstones.all() {
+		index = max(index, t.index)
+	}
+	return index
+}
+
+// Pin returns the pin of a name. An expired pin stays until the next command, so that all nodes give the same answer.
+func (v View) Pin(name string) (Pin, bool) {
+	p, ok := v.s.pins.get(pinItem{name: name})
+	return p.pin(), ok
+}
+
+func (p pinItem) pin() Pin { return Pin{p.name, p.digest, fromNanos(p.until)} }
+
+// Tombstone returns the tombstone of a deleted tag or manifest in a repository, and whether there is one. name is the tag or
+// the digest.
+func (v View) Tombstone(repository, name string) (Tombstone, bool) {
+	t, ok := v.s.tombstones.get(tombstoneItem{repository: repository, name: name})
+	return Tombstone{t.repository, t.name, t.index, fromNanos(t.time)}, ok
+}
+
+// A Setting is a value that the farm has stored under a key. Callers must not change the value.
+type Setting struct {
+	Key   string
+	Value []byte
+	Index uint64 // of the command that set it, for SwapSetting.IfIndex
+}
+
+// Setting returns the value of a setting, or nil when there is none. Callers must not change the value.
+func (v View) Setting(key string) []byte {
+	s, _ := v.SettingAt(key)
+	return s.Value
+}
+
+// SettingAt returns a setting with the index of its last change, and whether it exists.
+func (v View) SettingAt(key string) (Setting, bool) {
+	s, ok := v.s.settings.get(settingItem{key: key})
+	return s.setting(), ok
+}
+
+// Settings yields the settings whose keys begin with prefix and sort after the given key, sorted by key.
+func (v View) Settings(prefix, after string) iter.Seq[Setting] {
+	return func(yield func(Setting) bool) {
+		for s := range v.s.settings.from(settingItem{key: max(prefix, after)}) {
+			if !strings.HasPrefix(s.key, prefix) {
+				return
+			}
+			if s.key != after && !yield(s.setting()) {
+				return
+			}
+		}
+	}
+}
+
+func (s settingItem) setting() Setting { return Setting{s.key, s.value, s.index} }
+
+// Note returns the recovery note of the manifest d: one NoteEntry for each repository that has the manifest, or that has a
+// tombstone for it.
+func (v View) Note(d oci.Digest) []NoteEntry {
+	var entries []NoteEntry
+	for p := range v.s.byDigest.from(manifestByDigest{&Manifest{Descriptor: oci.Descriptor{Digest: d}}}) {
+		if p.Descriptor.Digest != d {
+			break
+		}
+		entries = append(entries, v.noteEntry(p.Manifest))
+	}
+	for t := range v.s.manifestTombstones.from(tombstoneItem{name: d.String()}) {
+		if t.name != d.String() {
+			break
+		}
+		entries = append(entries, NoteEntry{
+			Repository: t.repository, Descriptor: oci.Descriptor{Digest: d}, Index: t.index, Gone: true, AsOf: t.index,
+		})
+	}
+	return entries
+}
+
+// noteEntry returns the recovery note entry for m, with all its current tags and those of its blobs that the repository has.
+func (v View) noteEntry(m *Manifest) NoteEntry {
+	item, _ := v.s.manifests.get(manifestItem{Manifest: m})
+	c := NoteEntry{
+		Repository: m.Repository, Descriptor: m.Descriptor, Annotations: m.Annotations, Subject: m.Subject,
+		Index: m.Index, AsOf: max(m.Index, item.changed),
+	}
+	for _, d := range m.Blobs {
+		if v.s.has(m.Repository, d) {
+			c.Blobs = append(c.Blobs, NoteBlob{d, v.sizeOf(m.Repository, d)})
+		}
+	}
+	for _, name := range v.s.tagsOf(item) {
+		t, _ := v.s.tags.get(tagItem{repository: m.Repository, tag: name})
+		c.Tags = append(c.Tags, NoteTag{Name: name, Index: t.index})
+	}
+	return c
+}
+
+// sizeOf returns the size in bytes of a blob or manifest in a repository, or 0 when the repository does not have it.
+func (v View) sizeOf(repository string, d oci.Digest) int64 {
+	if l, ok := v.Link(repository, d); ok {
+		return l.Size
+	}
+	if m, ok := v.Manifest(repository, d); ok {
+		return m.Descriptor.Size
+	}
+	return 0
+}
+
+// names returns the number of repositories that link d as a blob, plus the number of those that have it as a manifest.
+func (v View) names(d oci.Digest) int {
+	h, _ := v.s.holds.get(holdItem{digest: d})
+	return h.count
+}
+
+// HasExpired reports whether the view has a pin that ends at now or earlier.
+func (v View) HasExpired(now time.Time) bool {
+	e, ok := v.s.expiries.items.Min()
+	return ok && e.at <= toNanos(now)
+}
+
+// HasTombstoneBefore reports whether the view has a tombstone from before limit.
+func (v View) HasTombstoneBefore(limit time.Time) bool {
+	for t := range v.s.tombstones.all() {
+		if t.time < toNanos(limit) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,327 @@
+package catalog
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+const (
+	streamProtocol  = 1
+	maxPrefaceBytes = 4096
+)
+
+// replicaAddress returns a replica's address in raft's configuration: the replica's name and its node's ID. The network
+// address is looked up for each stream, so that a node may move.
+func replicaAddress(name, node string) raft.ServerAddress {
+	return raft.ServerAddress(name + "@" + node)
+}
+
+// parseReplicaAddress returns the parts of an address that replicaAddress made, or empty strings for "".
+func parseReplicaAddress(a raft.ServerAddress) (name, node string) {
+	name, node, _ = strings.Cut(string(a), "@")
+	return name, node
+}
+
+// A layer is raft's stream layer for one replica. Every stream begins with a handshake that names the catalog and both
+// replicas, so that replicas of different catalogs never talk to each other.
+type layer struct {
+	catalog, name, node string
+	farm                Farm
+	dial                func(ctx context.Context, address string) (net.Conn, error)
+	arrived             chan incoming
+	closed              chan struct{}
+	once                sync.Once
+
+	mu    sync.Mutex
+	conns map[*trackedConn]struct{}
+}
+
+// incoming is a stream that another node has opened.
+type incoming struct {
+	conn net.Conn
+	from string // the node's ID
+}
+
+// newLayer returns the stream layer of the replica with that name. It opens nothing.
+func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
+	return &layer{
+		catalog: catalog, name: name, node: cfg.Node, farm: parts.Farm, dial: parts.Dial,
+		arrived: make(chan incoming), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{},
+	}
+}
+
+// A trackedConn is a stream that Close of its layer closes.
+type trackedConn struct {
+	net.Conn
+	layer *layer
+	from  string // the node that opened the stream; "" for this one
+}
+
+// Close closes the stream and removes it from its layer.
+func (t *trackedConn) Close() error {
+	t.layer.mu.Lock()
+	delete(t.layer.conns, t)
+	t.layer.mu.Unlock()
+	return t.Conn.Close()
+}
+
+// track returns c as a connection that Close of the layer also closes. from is the node that opened it, or "" for this one.
+// It closes c and returns net.ErrClosed when the layer is closed already.
+func (l *layer) track(c net.Conn, from string) (net.Conn, error) {
+	t := &trackedConn{Conn: c, layer: l, from: from}
+	l.mu.Lock()
+	alive := l.conns != nil
+	if alive {
+		l.conns[t] = struct{}{}
+	}
+	l.mu.Unlock()
+	if !alive {
+		_ = c.Close()
+		return nil, net.ErrClosed
+	}
+	return t, nil
+}
+
+// Accept waits for the next raft stream from another replica. The error is net.ErrClosed once the layer is closed.
+func (l *layer) Accept() (net.Conn, error) {
+	select {
+	case s := <-l.arrived:
+		return l.track(s.conn, s.from)
+	case <-l.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+// Close implements net.Listener. It closes all streams, incoming and outgoing.
+func (l *layer) Close() error {
+	l.once.Do(func() { close(l.closed) })
+	l.mu.Lock()
+	conns := l.conns
+	l.conns = nil
+	l.mu.Unlock()
+	for t := range conns {
+		_ = t.Conn.Close()
+	}
+	return nil
+}
+
+// Addr implements net.Listener. It returns the replica's address in raft's configuration.
+func (l *layer) Addr() net.Addr { return netAddress(replicaAddress(l.name, l.node)) }
+
+type netAddress raft.ServerAddress
+
+func (netAddress) Network() string  { return "catalog" }
+func (a netAddress) String() string { return string(a) }
+
+// Dial opens a raft stream to the replica with that address. It fails when the replica's node is not a known member or does not
+// answer within timeout, when another node answers, when the node does not trust this one or no longer has that replica, and when
+// the layer is closed.
+func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	name, node := parseReplicaAddress(address)
+	m, ok := l.farm.Member(node)
+	if !ok || m.PeerAddr == "" {
+		return nil, fmt.Errorf("open stream to %s: no such member", node)
+	}
+	ctx, cancel := l.context(timeout)
+	defer cancel()
+	c, err := l.dial(ctx, m.PeerAddr)
+	if err != nil {
+		return nil, fmt.Errorf("open stream to %s: %w", node, err)
+	}
+	if there, ok := c.(peerid.Holder); ok && there.PeerID() != node {
+		_ = c.Close()
+		return nil, fmt.Errorf("open stream to %s: %.64q is there", node, there.PeerID())
+	}
+	if err := l.handshake(c, name, node, timeout); err != nil {
+		_ = c.Close()
+		return nil, fmt.Errorf("open stream to %s: %w", node, err)
+	}
+	return l.track(c, "")
+}
+
+// closeFrom closes all streams that other nodes have opened and for which distrusted returns true. Raft believes whoever
+// sends it a message, so a node that has lost its trust must not send any more.
+func (l *layer) closeFrom(distrusted func(node string) bool) {
+	l.mu.Lock()
+	var closing []*trackedConn
+	for t := range l.conns {
+		if t.from != "" && distrusted(t.from) {
+			closing = append(closing, t)
+		}
+	}
+	l.mu.Unlock()
+	for _, t := range closing {
+		_ = t.Close()
+	}
+}
+
+// context returns a context that ends after timeout, or when the layer is closed.
+func (l *layer) context(timeout time.Duration) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(closing{l.closed}, timeout)
+	return ctx, cancel
+}
+
+// closing is a context that ends when a channel is closed.
+type closing struct{ done <-chan struct{} }
+
+func (closing) Deadline() (time.Time, bool) { return time.Time{}, false }
+func (c closing) Done() <-chan struct{}     { return c.done }
+func (closing) Value(any) any               { return nil }
+func (c closing) Err() error {
+	select {
+	case <-c.done:
+		return context.Canceled
+	default:
+		return nil
+	}
+}
+
+// handshake tells the other node which replica the stream is for and waits for its answer. It fails when the other node
+// refuses, or does not answer within timeout.
+func (l *layer) handshake(c net.Conn, name, node string, timeout time.Duration) error {
+	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
+		return err
+	}
+	preface := &catalogpb.Preface{
+		Protocol: streamProtocol, Catalog: l.catalog, FromNode: l.node, FromRaft: l.name, ToNode: node, ToRaft: name,
+	}
+	if err := writeFrame(c, preface); err != nil {
+		return err
+	}
+	reply := &catalogpb.PrefaceReply{}
+	if err := readFrame(c, reply); err != nil {
+		return err
+	}
+	if reply.GetRefusal() != "" {
+		return fmt.Errorf("refused: %.200s", reply.GetRefusal())
+	}
+	return c.SetDeadline(time.Time{})
+}
+
+// refusal returns why an incoming stream with this preface is not for this replica, or "" when it is. l may be nil: the
+// node keeps no replica.
+func (l *layer) refusal(p *catalogpb.Preface) string {
+	switch {
+	case p.GetProtocol() != streamProtocol:
+		return fmt.Sprintf("protocol %d is not spoken here", p.GetProtocol())
+	case l == nil:
+		return "no replica is kept here"
+	case p.GetCatalog() != l.catalog:
+		return "replica of another catalog"
+	case p.GetToNode() != l.node || p.GetToRaft() != l.name:
+		return "another replica took its place"
+	}
+	return ""
+}
+
+// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns. It fails when the
+// handshake takes longer than timeout, when the other node is not trusted or gives a false ID, and when the stream is meant for
+// another replica. It blocks until raft accepts the stream, and fails when ctx ends or the replica closes first. The caller
+// closes c after an error.
+func receive(ctx context.Context, c net.Conn, timeout time.Duration, trusted func(id string) bool, find func() *layer) error {
+	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
+		return err
+	}
+	preface := &catalogpb.Preface{}
+	if err := readFrame(c, preface); err != nil {
+		return err
+	}
+	l := find()
+	refusal := l.refusal(preface)
+	if caller, ok := c.(peerid.Holder); ok && caller.PeerID() != preface.GetFromNode() {
+		refusal = fmt.Sprintf("%.64q is another node", preface.GetFromNode())
+	} else if !trusted(preface.GetFromNode()) {
+		refusal = fmt.Sprintf("%.64q is not trusted", preface.GetFromNode())
+	}
+	if err := writeFrame(c, &catalogpb.PrefaceReply{Refusal: refusal}); err != nil {
+		return err
+	}
+	if refusal != "" {
+		return fmt.Errorf("stream of %.64s: %s", preface.GetFromNode(), refusal)
+	}
+	if err := c.SetDeadline(time.Time{}); err != nil {
+		return err
+	}
+	select {
+	case l.arrived <- incoming{c, preface.GetFromNode()}:
+		return nil
+	case <-l.closed:
+		return net.ErrClosed
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// serveStreams accepts raft streams from other nodes and passes them to this node's replica. It closes the listener and returns
+// nil when ctx ends, and returns an error when the listener fails before. If somebody else closes the listener, serveStreams
+// waits for ctx and returns nil.
+func (c *Catalog) serveStreams(ctx context.Context) error {
+	var handshakes sync.WaitGroup
+	defer handshakes.Wait()
+	stop := context.AfterFunc(ctx, func() { _ = c.parts.Streams.Close() })
+	defer stop()
+	for {
+		conn, err := c.parts.Streams.Accept()
+		if ctx.Err() != nil {
+			return nil
+		}
+		if errors.Is(err, net.ErrClosed) {
+			<-ctx.Done()
+			return nil
+		}
+		if err != nil {
+			return fmt.Errorf("accept raft stream: %w", err)
+		}
+		handshakes.Go(func() {
+			if err := receive(ctx, conn, c.cfg.RPC, c.parts.Trusted, c.local.layer); err != nil {
+				c.log.LogAttrs(ctx, slog.LevelDebug, "raft stream refused", slog.Any("error", err))
+				_ = conn.Close()
+			}
+		})
+	}
+}
+
+// writeFrame writes m after its length in two bytes. It fails when m has more than 4 KiB, and when w does.
+func writeFrame(w io.Writer, m proto.Message) error {
+	raw, err := proto.Marshal(m)
+	if err != nil {
+		return err
+	}
+	if len(raw) > maxPrefaceBytes {
+		return fmt.Errorf("preface of %d bytes", len(raw))
+	}
+	_, err = w.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(raw))), raw...))
+	return err
+}
+
+// readFrame reads into m what writeFrame wrote. It fails for more than 4 KiB, for bytes that are no such message, and when r
+// does.
+func readFrame(r io.Reader, m proto.Message) error {
+	var size [2]byte
+	if _, err := io.ReadFull(r, size[:]); err != nil {
+		return err
+	}
+	n := binary.BigEndian.Uint16(size[:])
+	if n > maxPrefaceBytes {
+		return fmt.Errorf("preface of %d bytes", n)
+	}
+	raw := make([]byte, n)
+	if _, err := io.ReadFull(r, raw); err != nil {
+		return err
+	}
+	return proto.Unmarshal(raw, m)
+}

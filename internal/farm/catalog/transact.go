@@ -1,0 +1,131 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// An Observer checks and learns what clients do with hosted manifests. The Catalog calls it only on the leader.
+type Observer interface {
+	// Check is called before each action of Apply. An error refuses the action, and becomes its Result.Err. It must not block.
+	Check(v View, action Action) error
+	// Pushed is called after a manifest was put, and before the client gets its answer. index is that of the command. node
+	// received the push, and user is "" for a client without a login. Pushed may use the Catalog. After a PutTag, put has only the
+	// repository, the digest and the tag.
+	Pushed(ctx context.Context, put PutManifest, index uint64, node, user string)
+	// Pulled is called when a client asks for a manifest that exists, by tag or digest. It must not block.
+	Pulled(repository string, d oci.Digest)
+}
+
+// check returns the Observer's refusal of an action, or nil.
+func (c *Catalog) check(v View, action Action) error {
+	if c.parts.Observer == nil {
+		return nil
+	}
+	return c.parts.Observer.Check(v, action)
+}
+
+// observeWrite tells the Observer about an action that this leader has applied for a client of node, if it has put a manifest
+// or a tag.
+func (c *Catalog) observeWrite(ctx context.Context, node string, login access.Credential, action Action, result Result) {
+	if tag, ok := action.(PutTag); ok {
+		action = PutManifest{Repository: tag.Repository, Descriptor: oci.Descriptor{Digest: tag.Digest}, Tags: []string{tag.Tag}}
+	}
+	put, ok := action.(PutManifest)
+	if !ok || result.Err != nil || c.parts.Observer == nil {
+		return
+	}
+	var g access.Grant
+	if login != "" {
+		g, _ = c.parts.Authorizer.Grant(ctx, node, login) // the push has succeeded; only its user stays unknown
+	}
+	c.parts.Observer.Pushed(ctx, put, result.Index, node, g.User)
+}
+
+// observeRead tells the Observer about a manifest that this leader has found for a client.
+func (c *Catalog) observeRead(q *catalogpb.Question, a *catalogpb.Answer) {
+	if c.parts.Observer == nil || q.GetNoClient() || !a.GetFound() {
+		return
+	}
+	var text string
+	switch q.GetKind() {
+	case catalogpb.Question_KIND_TAG:
+		text = a.GetTags()[0].GetDigest()
+	case catalogpb.Question_KIND_MANIFEST:
+		text = q.GetDigest()
+	default:
+		return
+	}
+	if d, err := oci.ParseDigest(text); err == nil {
+		c.parts.Observer.Pulled(q.GetRepository(), d)
+	}
+}
+
+// Content returns the whole content of the catalog, with every write that was answered before the call. It fails with ErrNoQuorum
+// unless this node leads.
+func (c *Catalog) Content(ctx context.Context) (View, error) {
+	r, err := c.local.leading(c.ID())
+	if err != nil {
+		return View{}, noQuorum(ctx, err)
+	}
+	v, err := r.read(ctx)
+	if err != nil {
+		return View{}, noQuorum(ctx, err)
+	}
+	return v, nil
+}
+
+// Transact calls decide with the content of the catalog, and applies the actions that it returns, in their order. No other write
+// comes in between, so decide must not block. Transact returns a Result for each action.
+//
+// It fails with the error of decide, and with ErrNoQuorum unless this node leads. With ErrUncertain, the first actions or all of them
+// may have been applied.
+func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, error)) ([]Result, error) {
+	r, err := c.local.leading(c.ID())
+	if err != nil {
+		return nil, noQuorum(ctx, err)
+	}
+	r.appending.Lock()
+	defer r.appending.Unlock()
+	futures, err := r.appendAlone(ctx, decide)
+	if err != nil {
+		return nil, err
+	}
+	results := make([]Result, 0, len(futures))
+	for _, f := range futures {
+		if err, waited := r.await(ctx, f); err != nil || !waited {
+			return results, fmt.Errorf("%w: %d of %d changes are done", ErrUncertain, len(results), len(futures))
+		}
+		results = append(results, f.Response().(Result))
+	}
+	return results, nil
+}
+
+// appendAlone waits for earlier writes, calls decide, and passes its actions to raft. It does not wait until they are applied. The
+// caller holds r.appending. It fails with the error of decide, and with ErrNoQuorum when r loses the leadership or ctx ends before
+// decide. It fails with ErrUncertain when the term changes; raft may then have the first actions.
+func (r *replica) appendAlone(ctx context.Context, decide func(View) ([]Action, error)) ([]raft.ApplyFuture, error) {
+	term := r.raft.CurrentTerm()
+	if err, waited := r.await(ctx, r.raft.Barrier(0)); err != nil || !waited { // earlier writes may still be on their way
+		return nil, noQuorum(ctx, err)
+	}
+	actions, err := decide(r.machine.View())
+	if err != nil {
+		return nil, err
+	}
+	futures := make([]raft.ApplyFuture, 0, len(actions))
+	for _, do := range actions {
+		if r.raft.CurrentTerm() != term { // another leader may have written meanwhile
+			return nil, ErrUncertain
+		}
+		futures = append(futures, r.raft.Apply(Command{Time: time.Now(), Do: do}.Marshal(), 0))
+	}
+	return futures, nil
+}

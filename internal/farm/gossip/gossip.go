@@ -1,0 +1,357 @@
+package gossip
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// Gossip takes part in the farm's gossip for this node. Create it with New and start it with Run.
+type Gossip struct {
+	cfg        Config
+	log        *slog.Logger
+	created    time.Time
+	padding    int
+	table      *table
+	claims     *claims
+	ringHashes ringHashes
+	keys       *keys
+	rejections *rejections
+
+	updateMu sync.Mutex // held while this node's own entry changes
+	meta     atomic.Pointer[[]byte]
+	list     atomic.Pointer[memberlist.Memberlist] // nil unless Run is active
+	stopping atomic.Bool                           // Run is about to return
+
+	copy      atomic.Pointer[nodeCopy] // nil until a copy of this node was heard of
+	older     chan struct{}            // closed when the copy has run for longer than this node
+	olderOnce sync.Once
+
+	started     chan struct{}
+	joined      chan struct{}
+	joinedOnce  sync.Once
+	changes     chan struct{}
+	selfChanged chan struct{}
+	changed     chan struct{}
+	discovered  chan string   // addresses of members that only a peer knows
+	confirmed   chan struct{} // an unknown member has answered, so memberlist may list it now
+}
+
+// New returns the Gossip of this node, whose state is Joining. It fails when cfg is invalid. It opens no port and
+// contacts nobody; Run does.
+func New(cfg Config, log *slog.Logger) (*Gossip, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, fmt.Errorf("gossip: %w", err)
+	}
+	keys, err := newKeys(cfg.Keys)
+	if err != nil {
+		return nil, fmt.Errorf("gossip: %w", err)
+	}
+	g := &Gossip{
+		cfg:         cfg,
+		log:         log,
+		created:     time.Now(),
+		padding:     rand.IntN(maxPadding),
+		table:       newTable(cfg.ID, cfg.HoldDown),
+		claims:      newClaims(),
+		older:       make(chan struct{}),
+		ringHashes:  ringHashes{different: make(map[string]hashDifference)},
+		keys:        keys,
+		rejections:  newRejections(log),
+		started:     make(chan struct{}),
+		joined:      make(chan struct{}),
+		changes:     make(chan struct{}, 1),
+		selfChanged: make(chan struct{}, 1),
+		changed:     make(chan struct{}, 1),
+		discovered:  make(chan string, maxContacts),
+		confirmed:   make(chan struct{}, 1),
+	}
+	_, err = g.setSelf(cfg.self())
+	return g, err
+}
+
+// Run opens the gossip port, joins the farm and takes part in gossip until ctx ends. Then it tells the other members
+// that this node stops, closes the port and returns nil. It fails when the port cannot be opened or closed. Call it
+// once.
+//
+// The node stays in the ring for HoldDown, so that a restart moves no blobs. If the node will not come back, call Leave
+// before ctx ends.
+func (g *Gossip) Run(ctx context.Context) error {
+	stopping := make(chan struct{})
+	conf, err := g.memberlistConfig(stopping)
+	if err != nil {
+		return err
+	}
+	list, err := memberlist.Create(conf)
+	if err != nil {
+		_ = conf.Transport.Shutdown()
+		return fmt.Errorf("start gossip on %s: %w", g.cfg.Listen, err)
+	}
+	g.list.Store(list)
+	if err := g.UpdateSelf(func(m *member.Member) { m.GossipAddr = list.LocalNode().Address() }); err != nil {
+		return err
+	}
+	close(g.started)
+
+	var work sync.WaitGroup
+	work.Go(func() { g.runTimers(ctx) })
+	work.Go(func() { g.runChecks(ctx) })
+	work.Go(func() { g.join(ctx, list) })
+	<-ctx.Done()
+	g.stopping.Store(true)
+	close(stopping) // ends a join that waits for a node without an answer
+	work.Wait()
+	g.list.Store(nil)
+	if err := list.Leave(g.cfg.Timings.GoodbyeTimeout); err != nil {
+		g.log.LogAttrs(ctx, slog.LevelDebug, "other members not told that this node stops", slog.Any("error", err))
+	}
+	if err := list.Shutdown(); err != nil {
+		return fmt.Errorf("stop gossip: %w", err)
+	}
+	return nil
+}
+
+// memberlistConfig returns the configuration for memberlist. It also opens the gossip port, unless Config has a
+// transport of its own. Closing stopping aborts outgoing connections. It fails when the address is invalid or cannot be
+// opened.
+func (g *Gossip) memberlistConfig(stopping <-chan struct{}) (*memberlist.Config, error) {
+	t := g.cfg.Timings
+	d := delegate{g}
+	conf := memberlist.DefaultLANConfig()
+	conf.Name, conf.ProtocolVersion = g.cfg.ID, memberlist.ProtocolVersion2Compatible // see hasOwnVersions
+	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
+	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
+	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
+	// A node that comes back may have another address.
+	conf.DeadNodeReclaimTime = time.Millisecond
+	conf.Keyring, conf.GossipVerifyIncoming, conf.GossipVerifyOutgoing = g.keys.ring, true, true
+	conf.Delegate, conf.Events, conf.Conflict, conf.Merge, conf.Alive = d, d, d, d, d
+	conf.EnableCompression = false // it allocates 80 KiB for each packet, and most packets are short
+	conf.Logger = newLibraryLogger(g.log)
+	conf.AdvertiseAddr, conf.AdvertisePort = "", 0
+	if g.cfg.Transport != nil {
+		conf.Transport = newFilterTransport(g, g.cfg.Transport)
+		return conf, nil
+	}
+	listen, advertise, err := g.cfg.addresses()
+	if err != nil {
+		return nil, err
+	}
+	transport, err := newNetTransport(listen, conf.Logger, stopping)
+	if err != nil {
+		return nil, err
+	}
+	conf.Transport = newFilterTransport(g, transport)
+	conf.AdvertiseAddr, conf.AdvertisePort = advertise.Addr().String(), int(advertise.Port())
+	if conf.AdvertisePort == 0 {
+		conf.AdvertisePort = transport.GetAutoBindPort()
+	}
+	return conf, nil
+}
+
+// Started returns a channel that is closed when the port is open and other nodes can connect.
+func (g *Gossip) Started() <-chan struct{} { return g.started }
+
+// Joined returns a channel that is closed when this node has found another member, or has no seeds.
+func (g *Gossip) Joined() <-chan struct{} { return g.joined }
+
+// Changed returns a channel that receives a value after the members or the ring's members have changed. Several
+// changes within a short time give one value. Only one goroutine may receive from it.
+func (g *Gossip) Changed() <-chan struct{} { return g.changed }
+
+// Members returns all members, sorted by ID. It includes this node, and members that left or went away less than
+// HoldDown ago.
+func (g *Gossip) Members() []member.Member { return g.table.members() }
+
+// RingMembers returns the members in the ring, sorted by ID: those that are active, and those that were active and
+// have been absent for less than HoldDown. Zone and Egress have the values from when the member was last active.
+func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
+
+// Member returns the member with this ID. The result is false when there is none.
+func (g *Gossip) Member(id string) (member.Member, bool) { return g.table.member(id) }
+
+// Self returns this node.
+func (g *Gossip) Self() member.Member {
+	m, _ := g.table.member(g.cfg.ID)
+	return m
+}
+
+// UpdateSelf lets change modify this node's own entry, stores the result and announces it to the farm. change must not
+// modify ID, BootID and RingHash. UpdateSelf fails, and changes nothing, when a text is too long, an address is
+// invalid, or the state is not Joining, Active or Draining. It does not wait until other members have received the
+// change.
+func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
+	g.updateMu.Lock()
+	defer g.updateMu.Unlock()
+	m := g.Self()
+	change(&m)
+	m.ID, m.BootID = g.cfg.ID, g.cfg.BootID
+	news, err := g.setSelf(m)
+	if err != nil || !news {
+		return err
+	}
+	if list := g.list.Load(); list != nil {
+		_ = list.UpdateNode(time.Nanosecond) // fails only because the timeout is too short for waiting
+		signal(g.selfChanged)
+	}
+	return nil
+}
+
+// broadcastSelf announces this node's own entry again.
+func (g *Gossip) broadcastSelf() {
+	g.updateMu.Lock()
+	defer g.updateMu.Unlock()
+	if list := g.list.Load(); list != nil {
+		_ = list.UpdateNode(time.Nanosecond)
+	}
+}
+
+// Leave sets this node's state to Draining and announces it, so that all members remove the node from the ring. It blocks
+// until each present member has answered or failed to, for at most GoodbyeTimeout. It fails when ctx ends before that. The
+// node continues to take part in gossip. When Run is not active, Leave still sets the state, but sends nothing and returns
+// nil.
+func (g *Gossip) Leave(ctx context.Context) error {
+	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Draining }); err != nil {
+		return err
+	}
+	if g.list.Load() == nil {
+		return nil
+	}
+	telling, cancel := context.WithTimeout(ctx, g.cfg.Timings.GoodbyeTimeout)
+	defer cancel()
+	g.tellAll(telling)
+	if ctx.Err() != nil {
+		return fmt.Errorf("leave the ring: %w", context.Cause(ctx))
+	}
+	return nil
+}
+
+// Remove marks a member as Left, so that it loses its place in the ring at once instead of after HoldDown. The caller has made
+// sure that the member does not run. Other members believe this only if this node is trusted. Remove blocks until each present
+// member has been told, for at most GoodbyeTimeout. It returns false when the member is unknown or this node itself.
+func (g *Gossip) Remove(ctx context.Context, id string) bool {
+	g.markGone(id)
+	if id == g.cfg.ID || !g.table.markLeft(id) {
+		return false
+	}
+	g.noteChange()
+	telling, cancel := context.WithTimeout(ctx, g.cfg.Timings.GoodbyeTimeout)
+	defer cancel()
+	g.tellAll(telling)
+	return true
+}
+
+// AnswersUDP reports whether a member answers one of five pings over UDP. Gossip itself falls back to TCP, which hides a closed
+// UDP port. It returns false unless Run is active.
+func (g *Gossip) AnswersUDP(ctx context.Context, m member.Member) bool {
+	list := g.list.Load()
+	address, err := netip.ParseAddrPort(m.GossipAddr)
+	if list == nil || err != nil {
+		return false
+	}
+	for try := 0; try < 5 && ctx.Err() == nil; try++ {
+		if _, err := list.Ping(m.ID, net.UDPAddrFromAddrPort(address)); err == nil {
+			return true
+		}
+	}
+	return false
+}
+
+// setSelf encodes this node's own entry and stores it in the table. news is true when the encoded entry differs from
+// the one before. When the entry is invalid or too long, setSelf fails and changes nothing.
+func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
+	meta, err := encodeMeta(m, g.cfg.Farm, g.padding)
+	if err != nil {
+		return false, fmt.Errorf("describe this node: %w", err)
+	}
+	before := g.meta.Swap(&meta)
+	g.table.update(m, meta, time.Now())
+	g.noteChange()
+	return before == nil || !bytes.Equal(*before, meta), nil
+}
+
+// currentMeta returns this node's encoded metadata. The caller must not change it.
+func (g *Gossip) currentMeta() []byte { return *g.meta.Load() }
+
+// noteChange makes Changed receive a value soon. It does not block.
+func (g *Gossip) noteChange() { signal(g.changes) }
+
+// signal sends a value unless the channel's buffer is full.
+func signal(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// memberlist v0.7.0 can lose a queued broadcast: it may replace one message by a later one of the same length. So
+// each node pads its metadata to a different length, and repeats an announcement twice, when the queue is probably
+// empty. The constants are counts of gossip intervals.
+const firstRepeat, later = 5, 25
+
+// runTimers does the periodic work of Run until ctx ends. Shortly after members have changed, it sends one value to the
+// channel Changed. It removes members whose hold-down is over from the ring, and repeats the announcement of this node.
+func (g *Gossip) runTimers(ctx context.Context) {
+	t := g.cfg.Timings
+	settle, expiry, repeat := time.NewTimer(0), time.NewTimer(0), time.NewTimer(jitter(later*t.GossipInterval))
+	defer settle.Stop()
+	defer expiry.Stop()
+	defer repeat.Stop()
+	settle.Stop()
+	repeatedOnce := true
+	var latest time.Time // latest time for the next value on Changed; zero: no change
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-g.changes:
+			if latest.IsZero() {
+				latest = time.Now().Add(t.SettleMax)
+			}
+			settle.Reset(min(t.Settle, time.Until(latest)))
+		case <-settle.C:
+			latest = time.Time{}
+			signal(g.changed)
+		case <-g.selfChanged:
+			repeatedOnce = false
+			repeat.Reset(jitter(firstRepeat * t.GossipInterval))
+		case <-repeat.C:
+			g.broadcastSelf()
+			if !repeatedOnce {
+				repeatedOnce = true
+				repeat.Reset(jitter((later - firstRepeat) * t.GossipInterval))
+			}
+		case <-expiry.C:
+		}
+		g.expireMembers(expiry)
+	}
+}
+
+// jitter returns a random duration from half of d to one and a half of it.
+func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
+
+// expireMembers removes members whose hold-down is over from the ring, and absent ones also from the table. It sets
+// timer to the end of the next hold-down, or stops it when there is none.
+func (g *Gossip) expireMembers(timer *time.Timer) {
+	changed, next := g.table.expire(time.Now())
+	if changed {
+		g.ringHashes.forget(func(id string) bool { _, ok := g.table.member(id); return ok })
+		g.noteChange()
+	}
+	if next.IsZero() {
+		timer.Stop()
+		return
+	}
+	timer.Reset(time.Until(next))
+}

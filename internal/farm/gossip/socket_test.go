@@ -1,0 +1,177 @@
+package gossip_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// patience is how long a test with real sockets waits for an event before it fails. It is long, because the machine may be
+// busy.
+const patience = time.Minute
+
+// runReal runs a node on a free port of 127.0.0.1. The timings are Local, unless cfg has others than the default.
+func runReal(t *testing.T, cfg gossip.Config, log *slog.Logger) (g *gossip.Gossip, stop func()) {
+	t.Helper()
+	cfg.Listen, cfg.BootID = "127.0.0.1:0", "boot"
+	if cfg.Timings == gossip.LAN() {
+		cfg.Timings = gossip.Local()
+	}
+	g, err := gossip.New(cfg, log)
+	if err != nil {
+		t.Fatal(err)
+	}
+	peerPorts.Store(cfg.PeerAddr, g)
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- g.Run(ctx) }()
+	<-g.Started()
+	var once sync.Once
+	stop = func() {
+		once.Do(func() {
+			cancel()
+			if err := <-done; err != nil {
+				t.Errorf("Run = %v; want nil", err)
+			}
+			peerPorts.Delete(cfg.PeerAddr)
+		})
+	}
+	t.Cleanup(stop)
+	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Active }); err != nil {
+		t.Fatal(err)
+	}
+	return g, stop
+}
+
+// waitFor blocks until holds returns true, and fails the test after patience.
+func waitFor(t *testing.T, what string, holds func() bool) {
+	t.Helper()
+	for end := time.Now().Add(patience); !holds(); time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("not within %v: %s", patience, what)
+		}
+	}
+}
+
+// peerPorts are the nodes of runReal by peer address. Nothing listens there: Config.Ask calls the node directly.
+var (
+	peerPorts sync.Map
+	lastPort  atomic.Int32
+)
+
+func realConfig(id string, seeds ...string) gossip.Config {
+	cfg := gossip.Default()
+	cfg.ID, cfg.Seeds, cfg.PeerAddr = id, seeds, fmt.Sprint("127.0.0.1:", 10000+lastPort.Add(1))
+	cfg.Ask = func(_ context.Context, address string, announcement []byte) (string, []byte, error) {
+		g, ok := peerPorts.Load(address)
+		if !ok {
+			return "", nil, errors.New("connection refused")
+		}
+		other := g.(*gossip.Gossip)
+		return other.Self().ID, other.Answer(id, announcement), nil
+	}
+	return cfg
+}
+
+func TestNodesMeetOverRealSocketsWithAKey(t *testing.T) {
+	// The library does not wait for its last goroutines; they end by themselves.
+	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
+	key := bytes.Repeat([]byte{7}, 32)
+	first := realConfig("a")
+	first.Keys = [][]byte{key}
+	a, stopA := runReal(t, first, slog.New(slog.DiscardHandler))
+	_, port, err := net.SplitHostPort(a.Self().GossipAddr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	second := realConfig("b", "localhost:"+port)
+	second.Keys = [][]byte{key}
+	b, stopB := runReal(t, second, slog.New(slog.DiscardHandler))
+	stranger, stopStranger := runReal(t, realConfig("c", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
+	waitFor(t, "a and b know each other", func() bool {
+		return len(a.RingMembers()) == 2 && len(b.RingMembers()) == 2
+	})
+	if got := len(stranger.Members()); got != 1 {
+		t.Errorf("a node without the key knows %d members; want itself alone", got)
+	}
+	stopStranger()
+	stopB()
+	waitFor(t, "b is gone for a", func() bool { m, _ := a.Member("b"); return m.State == member.Gone })
+	stopA()
+}
+
+func TestAPortInUseIsAnErrorWithTheAddress(t *testing.T) {
+	taken, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = taken.Close() }()
+	cfg := realConfig("a")
+	cfg.Listen = taken.Addr().String()
+	g, err := gossip.New(cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := g.Run(t.Context()); err == nil || !strings.Contains(err.Error(), cfg.Listen) {
+		t.Errorf("Run on a port in use = %v; want an error that names %s", err, cfg.Listen)
+	}
+}
+
+func TestStoppingDoesNotWaitForASeedWithoutAnAnswer(t *testing.T) {
+	silent, err := net.Listen("tcp", "127.0.0.1:0") // takes connections, never answers
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = silent.Close() }()
+	cfg := realConfig("a", silent.Addr().String())
+	cfg.Listen, cfg.BootID = "127.0.0.1:0", "boot"
+	cfg.Timings.StreamTimeout = time.Hour
+	g, err := gossip.New(cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- g.Run(ctx) }()
+	conn, err := silent.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = conn.Close() }()
+	cancel()
+	select {
+	case err := <-done:
+		if err != nil {
+			t.Errorf("Run = %v; want nil", err)
+		}
+	case <-time.After(patience):
+		t.Error("a stop waits for a seed that does not answer")
+	}
+}
+
+func TestValidateReturnsAllProblems(t *testing.T) {
+	_, err := gossip.New(gossip.Config{
+		Listen: "0.0.0.0:7946", Seeds: []string{"a:b:c"}, Keys: [][]byte{[]byte("short")},
+	}, slog.New(slog.DiscardHandler))
+	if err == nil {
+		t.Fatal("New of a bad config = nil; want an error")
+	}
+	for _, want := range []string{"node id", "gossip advertise address", `seed "a:b:c"`, "hold down", "key of 5 bytes", "probe interval"} {
+		if !strings.Contains(err.Error(), want) {
+			t.Errorf("New of a bad config = %v; want %q in it", err, want)
+		}
+	}
+}

@@ -1,0 +1,191 @@
+package peers
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/latency"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/recent"
+)
+
+// ErrClosed is returned when a connection is asked for after Close.
+var ErrClosed = fmt.Errorf("connections to peers are closed: %w", oci.ErrUnavailable)
+
+// A Network holds this node's connections to its peers.
+type Network struct {
+	cfg    Config
+	opts   Options
+	log    *slog.Logger
+	dialer *tlsDialer // nil without TLS
+
+	// Upload and Download limit the bytes of pieces and documents. Whoever sends or receives them asks the Limiter.
+	Upload, Download Limiter
+	// Latency extends the timeouts of probes on busy hosts. Other packages use it for their own short calls.
+	Latency latency.Meter
+
+	lost        *recent.Set[string] // ids of nodes that did not answer a probe
+	lostCount   atomic.Int64
+	refusals    refusalLog // incoming connections that were refused
+	tlsFailures refusalLog // outgoing connections whose handshake failed
+
+	mu     sync.Mutex
+	conns  map[string]*Conn // by address
+	closed bool
+}
+
+// New returns a Network without connections. It fails when cfg is invalid.
+func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	if cfg.Dial == nil {
+		d := &net.Dialer{Timeout: 2 * time.Second, Control: SocketOptions}
+		cfg.Dial = func(ctx context.Context, address string) (net.Conn, error) { return d.DialContext(ctx, "tcp", address) }
+	}
+	n := &Network{
+		cfg: cfg, opts: opts, log: log, Upload: NewLimiter(cfg.Upload), Download: NewLimiter(cfg.Download),
+		lost: recent.NewSet[string](cfg.LostFor), conns: make(map[string]*Conn),
+	}
+	if opts.Secure != nil {
+		n.dialer = &tlsDialer{secure: opts.Secure, buffers: newIOBuffers(), onRefused: n.logHandshakeFailure}
+	}
+	return n, nil
+}
+
+// A Conn is the gRPC connection to one peer. gRPC opens it for the first call and opens it again after an error. The
+// Network closes it.
+type Conn struct {
+	*grpc.ClientConn
+	lastByte     atomic.Int64  // when it last brought a byte, in nanoseconds of Unix time
+	swarmStreams chan struct{} // one element for each open bidirectional stream
+}
+
+// NewStream opens a stream, or returns gRPC's error. A bidirectional stream first waits while maxSwarmStreams others are open, and
+// fails when ctx ends. Swarms use such streams, and any member can keep a swarm alive. Questions about tags must not wait for them.
+func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	if !desc.ClientStreams || !desc.ServerStreams {
+		return c.ClientConn.NewStream(ctx, desc, method, opts...)
+	}
+	select {
+	case c.swarmStreams <- struct{}{}:
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+	leave := sync.OnceFunc(func() { <-c.swarmStreams })
+	stream, err := c.ClientConn.NewStream(ctx, desc, method, append(slices.Clip(opts), grpc.OnFinish(func(error) { leave() }))...)
+	if err != nil {
+		leave()
+	}
+	return stream, err
+}
+
+// Silent returns how long the connection has brought no byte. It is very long before the first byte.
+func (c *Conn) Silent() time.Duration { return time.Since(time.Unix(0, c.lastByte.Load())) }
+
+// Conn returns the connection to the peer listener at address. It does not block: the first call to the peer dials. It
+// fails with ErrClosed after Close.
+func (n *Network) Conn(address string) (*Conn, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if c := n.conns[address]; c != nil {
+		return c, nil
+	}
+	if n.closed {
+		return nil, ErrClosed
+	}
+	c := &Conn{swarmStreams: make(chan struct{}, maxSwarmStreams)}
+	var err error
+	c.ClientConn, err = grpc.NewClient("passthrough:///"+address,
+		grpc.WithTransportCredentials(n.credentials(address, c)),
+		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			raw, err := n.cfg.Dial(ctx, address)
+			if err != nil || n.dialer != nil {
+				return raw, err
+			}
+			return newPlainConn(raw, &c.lastByte), nil
+		}),
+		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec()), grpc.MaxCallRecvMsgSize(MaxMessage)),
+		grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window),
+		grpc.WithReadBufferSize(n.readBufferSize()), grpc.WithWriteBufferSize(ioBuffer),
+		grpc.WithIdleTimeout(idleTimeout),
+		grpc.WithConnectParams(reconnect()),
+		grpc.WithDisableServiceConfig(),
+	)
+	if err != nil {
+		return nil, err
+	}
+	n.conns[address] = c
+	return c, nil
+}
+
+// credentials returns the gRPC credentials for the connection c to address.
+func (n *Network) credentials(address string, c *Conn) credentials.TransportCredentials {
+	if n.dialer == nil {
+		return insecure.NewCredentials()
+	}
+	return clientCredentials{n.dialer, address, &c.lastByte}
+}
+
+// reconnect returns how fast gRPC opens a lost connection again. The longest wait stays well below Config.ProbeTimeout, so
+// that a node that has restarted passes a probe. gRPC's ResetConnectBackoff would do the same, but it is not safe beside
+// other calls (v1.85 reads a map that they change).
+func reconnect() grpc.ConnectParams {
+	return grpc.ConnectParams{
+		Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 400 * time.Millisecond},
+		MinConnectTimeout: 2 * time.Second,
+	}
+}
+
+// Connected reports whether Conn was called for address before and the result is not closed. The peer may be unreachable all
+// the same.
+func (n *Network) Connected(address string) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.conns[address] != nil
+}
+
+// CloseUnused closes every connection for whose address keep returns false. keep is called with a lock held: it must not
+// call the Network.
+func (n *Network) CloseUnused(keep func(address string) bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for address, c := range n.conns {
+		if !keep(address) {
+			_ = c.Close()
+			delete(n.conns, address)
+		}
+	}
+}
+
+// Close closes all outgoing connections; calls over them fail. Conn fails from then on. It may be called twice.
+func (n *Network) Close() {
+	n.mu.Lock()
+	n.closed = true
+	n.mu.Unlock()
+	n.CloseUnused(func(string) bool { return false })
+}
+
+// Stats are totals since the start of the node.
+type Stats struct {
+	Lost    int64 // times that a node was found unreachable
+	Refused int64 // incoming connections that were refused
+}
+
+// Stats returns the totals.
+func (n *Network) Stats() Stats {
+	return Stats{Lost: n.lostCount.Load(), Refused: n.refusals.count.Load()}
+}

@@ -1,0 +1,74 @@
+package peers
+
+import (
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+)
+
+// MaxMessage is the largest message in bytes that a peer may send, unless the call allows more. A piece with its head fits.
+const MaxMessage = 5 << 20
+
+const (
+	// window is the HTTP/2 flow control window of a stream and of a connection. Setting only one of them would turn off
+	// gRPC's estimator and leave the other at 64 KiB.
+	window = 16 << 20
+	// ioBuffer is the most that gRPC reads from, or writes to, a socket at once.
+	ioBuffer = 512 << 10
+	// idleTimeout is how long an unused connection stays open.
+	idleTimeout = 2 * time.Minute
+	// handshakeTimeout is how long an incoming connection may take to identify itself.
+	handshakeTimeout = 5 * time.Second
+	// maxStreams limits the calls that one peer may have open at once: a few for each swarm, and its piece requests.
+	maxStreams = 1024
+	// maxSwarmStreams is how many of these calls this node uses for the streams of swarms, see Conn.NewStream.
+	maxSwarmStreams = maxStreams * 3 / 4
+	// maxHeader is the largest header of a call in bytes. Headers of this protocol have some hundred bytes.
+	maxHeader = 16 << 10
+	// serverIdleTimeout is longer than idleTimeout, so that the side that opened a connection closes it.
+	serverIdleTimeout = idleTimeout + time.Minute
+	// A silent connection is checked after keepaliveTime, so that the calls of a peer that vanished end.
+	keepaliveTime, keepaliveTimeout = time.Minute, 20 * time.Second
+	// maxUnsent is how many bytes may wait in the kernel unsent, so that a small message does not queue behind megabytes
+	// of pieces on a slow link.
+	maxUnsent = 256 << 10
+)
+
+// ServerOptions returns the options for the gRPC server on the peer listener: the handshake, the codec, and limits for
+// messages, streams and idle connections. The server must serve Listener(l).
+func (n *Network) ServerOptions() []grpc.ServerOption {
+	return []grpc.ServerOption{
+		grpc.Creds(serverCredentials{insecure.NewCredentials(), n}),
+		grpc.ConnectionTimeout(handshakeTimeout),
+		grpc.ForceServerCodecV2(bulk.NewCodec()),
+		grpc.MaxRecvMsgSize(MaxMessage), grpc.MaxHeaderListSize(maxHeader), grpc.MaxConcurrentStreams(maxStreams),
+		grpc.InitialWindowSize(window), grpc.InitialConnWindowSize(window),
+		grpc.ReadBufferSize(n.readBufferSize()), grpc.WriteBufferSize(ioBuffer),
+		grpc.KeepaliveParams(keepalive.ServerParameters{MaxConnectionIdle: serverIdleTimeout, Time: keepaliveTime, Timeout: keepaliveTimeout}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: keepaliveTime / 4, PermitWithoutStream: true}),
+	}
+}
+
+// readBufferSize returns the size of gRPC's read buffer. A TLS connection reads many records at once itself: another
+// buffer would only add a copy.
+func (n *Network) readBufferSize() int {
+	if n.dialer != nil {
+		return 0
+	}
+	return ioBuffer
+}
+
+// SocketOptions sets the TCP options for connections between peers. Use it as net.Dialer.Control and as
+// net.ListenConfig.Control of the peer listener. Options that the kernel refuses are skipped: they only cost speed.
+func SocketOptions(_, _ string, raw syscall.RawConn) error {
+	return raw.Control(func(fd uintptr) {
+		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, maxUnsent)
+		useBBR(int(fd))
+	})
+}

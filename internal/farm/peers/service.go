@@ -1,0 +1,96 @@
+package peers
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	peerspb "github.com/pullonce/pullonce/proto/peers"
+)
+
+// Register adds the Ping, PingBack and Status calls to the gRPC server of the peer listener.
+func (n *Network) Register(s *grpc.Server) { peerspb.RegisterPeersServer(s, service{n: n}) }
+
+// A service answers Ping, PingBack and Status.
+type service struct {
+	peerspb.UnimplementedPeersServer
+	n *Network
+}
+
+// Ping returns this node's ID and the time of its clock. When the request has an announcement, it passes it to
+// Options.Answer and returns the answer too.
+func (s service) Ping(ctx context.Context, r *peerspb.PingRequest) (*peerspb.PingReply, error) {
+	reply := &peerspb.PingReply{Node: s.n.cfg.Self.ID, TimeNs: time.Now().UnixNano()}
+	if len(r.GetAnnouncement()) > 0 && s.n.opts.Answer != nil {
+		caller, _ := peerid.From(ctx)
+		reply.Announcement = s.n.opts.Answer(caller, r.GetAnnouncement())
+	}
+	return reply, nil
+}
+
+// PingBack pings the caller at the address that gossip has for it, and reports whether it answers. A caller with a certificate
+// cannot name another node.
+func (s service) PingBack(ctx context.Context, r *peerspb.PingBackRequest) (*peerspb.PingBackReply, error) {
+	if s.n.opts.Member == nil {
+		return &peerspb.PingBackReply{}, nil
+	}
+	caller, _ := peerid.From(ctx)
+	m, known := s.n.opts.Member(cmp.Or(caller, r.GetNode()))
+	return &peerspb.PingBackReply{Reached: known && s.n.Reachable(ctx, m)}, nil
+}
+
+// PingBack asks another node whether it reaches this one. It fails when the node cannot be reached or its release lacks the
+// call, and when ctx ends.
+func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, err error) {
+	c, err := n.Conn(m.PeerAddr)
+	if err != nil {
+		return false, err
+	}
+	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).PingBack(ctx, &peerspb.PingBackRequest{Node: n.cfg.Self.ID})
+	return reply.GetReached(), err
+}
+
+// Status returns this node's status as JSON of the admin API. It fails when Options.Status is nil, or with its error.
+func (s service) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb.StatusReply, error) {
+	if s.n.opts.Status == nil {
+		return nil, errors.New("this node has no status")
+	}
+	raw, err := s.n.opts.Status(ctx)
+	return &peerspb.StatusReply{Json: raw}, err
+}
+
+// Status asks another node for its status and returns it as JSON of the admin API. It fails when the node cannot be reached or
+// has no status, when another node answers at its address, and when ctx ends; it has no timeout of its own.
+func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
+	c, err := n.Conn(m.PeerAddr)
+	if err != nil {
+		return nil, err
+	}
+	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).Status(ctx, &peerspb.StatusRequest{})
+	return reply.GetJson(), err
+}
+
+// Pulls implements peerspb.PeersServer.
+func (s service) Pulls(ctx context.Context, q *peerspb.PullsRequest) (*peerspb.PullsReply, error) {
+	if s.n.opts.Pulls == nil {
+		return nil, errors.New("this node records no pulls")
+	}
+	raw, err := s.n.opts.Pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage(), Private: q.GetPrivate()})
+	return &peerspb.PullsReply{Json: raw}, err
+}
+
+// Pulls asks another node for its last pulls and returns them as JSON. It fails as Status does, and when the node's release is too old.
+func (n *Network) Pulls(ctx context.Context, m member.Member, q pulls.Query) ([]byte, error) {
+	c, err := n.Conn(m.PeerAddr)
+	if err != nil {
+		return nil, err
+	}
+	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).Pulls(ctx, &peerspb.PullsRequest{Id: q.ID, Image: q.Image, Private: q.Private})
+	return reply.GetJson(), err
+}

@@ -1,0 +1,163 @@
+package handshake
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/portcheck"
+)
+
+// ErrTimeout is the cause of a handshake that took longer than Handshaker.Timeout.
+var ErrTimeout = errors.New("the handshake took too long")
+
+// A Handshaker does handshakes and counts those that it refuses.
+type Handshaker struct {
+	Timeout  time.Duration // of one handshake
+	Refusals *Refusals
+}
+
+// A Side is what this node shows and wants to see in a handshake.
+type Side struct {
+	Certificate *tls.Certificate // nil: none, for clients only
+	Protocols   []string         // ALPN; a client names exactly one
+	// Verify checks the certificates of the other side, which may have sent none. It is the only check: nothing else is sent
+	// before it has returned nil.
+	Verify func(tls.ConnectionState) error
+}
+
+// Server does the server's side of a TLS handshake on raw. It blocks until the handshake is done, ctx ends, a deadline
+// of raw passes, or Handshaker.Timeout is over. slot is the connection's slot in the Limiter.
+//
+// It fails with a RefusedError, and counts it, when the client does not speak TLS 1.3, asks for none of the protocols
+// in s, does not pass s.Verify, or does not finish the handshake. Server closes raw when it fails. A port check from this
+// host gives io.EOF and is not counted.
+func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Side) (*tls.Conn, error) {
+	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
+	defer stop()
+	var refusal error // HandshakeContext may return another error: it depends on what the client does next
+	config := s.config(func(state tls.ConnectionState) error {
+		refusal = s.Verify(state)
+		return refusal
+	})
+	gotHello := false
+	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		gotHello = true
+		slot.SetActive(true)
+		if !slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
+			refusal = Refuse(OldVersion, errors.New("does not speak TLS 1.3"))
+			return nil, nil //nolint:nilnil // keeps the configuration: TLS refuses by itself, with the right alert
+		}
+		if !slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return slices.Contains(s.Protocols, p) }) {
+			refusal = Refuse(WrongProtocol, errors.New("asks for no protocol that is spoken here"))
+			return nil, refusal
+		}
+		return nil, nil //nolint:nilnil // keeps the configuration
+	}
+	conn := tls.Server(raw, config)
+	if err := conn.HandshakeContext(ctx); err != nil {
+		_ = raw.Close()
+		if !gotHello && portcheck.IsLocal(raw, err) {
+			return nil, io.EOF
+		}
+		err = explain(ctx, err, refusal)
+		h.Refusals.Add(raw.RemoteAddr(), err)
+		return nil, err
+	}
+	return conn, nil
+}
+
+// Client does the client's side of a TLS handshake on raw. It blocks until the handshake is done, ctx ends, a deadline
+// of raw passes, or Handshaker.Timeout is over. It fails with a RefusedError, and counts it, when the server does not
+// speak one of the protocols in s or does not pass s.Verify. It also fails when the connection does. Client closes raw
+// when it fails.
+//
+// The server may still refuse this node after Client has returned. The next Read fails then.
+func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Conn, error) {
+	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
+	defer stop()
+	var refusal error
+	config := s.config(func(state tls.ConnectionState) error {
+		if !slices.Contains(s.Protocols, state.NegotiatedProtocol) {
+			refusal = Refuse(WrongProtocol, fmt.Errorf("does not speak %s", s.Protocols))
+		} else {
+			refusal = s.Verify(state)
+		}
+		return refusal
+	})
+	conn := tls.Client(raw, config)
+	err := conn.HandshakeContext(ctx)
+	if err == nil {
+		return conn, nil
+	}
+	_ = raw.Close()
+	if refusal != nil {
+		h.Refusals.Add(raw.RemoteAddr(), refusal)
+		return nil, refusal
+	}
+	if ctx.Err() != nil {
+		err = context.Cause(ctx)
+	}
+	return nil, fmt.Errorf("handshake with %s: %w", raw.RemoteAddr(), err)
+}
+
+// config returns the TLS configuration for a client or server with the certificate and protocols of s. verify checks
+// the other side's certificate. Session resumption is off: it would skip that check, and so accept revoked nodes.
+func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
+	own := s.Certificate
+	if own == nil {
+		own = new(tls.Certificate)
+	}
+	return &tls.Config{
+		MinVersion:             tls.VersionTLS13,
+		NextProtos:             s.Protocols,
+		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return own, nil },
+		GetClientCertificate:   func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return own, nil },
+		ClientAuth:             tls.RequestClientCert, // verify refuses clients without a certificate, and says why
+		InsecureSkipVerify:     true,                  //nolint:gosec // a node has an id and no host name: verify does the whole check
+		VerifyConnection:       verify,
+		SessionTicketsDisabled: true,
+		// Full records from the start: most connections carry megabytes.
+		DynamicRecordSizingDisabled: true,
+	}
+}
+
+// explain returns the reason for a failed handshake on the server's side. err is the error of the TLS library, and
+// refusal is the error with which this node itself has refused the client, or nil. The result is a RefusedError, unless
+// the context ended for a reason that has nothing to do with the client.
+func explain(ctx context.Context, err, refusal error) error {
+	if refusal != nil {
+		return refusal
+	}
+	if ctx.Err() != nil {
+		return explainCancel(context.Cause(ctx))
+	}
+	switch {
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return Refuse(TimedOut, err)
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, io.ErrClosedPipe), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
+		return Refuse(Disconnected, errors.New("closed the connection during the handshake"))
+	}
+	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
+		return Refuse(NotTLS, errors.New("does not speak TLS"))
+	}
+	return Refuse(Failed, fmt.Errorf("handshake: %w", err))
+}
+
+// explainCancel returns the error of a handshake whose context has ended with that cause.
+func explainCancel(cause error) error {
+	switch {
+	case errors.Is(cause, errNoRoom):
+		return Refuse(NoRoom, cause)
+	case errors.Is(cause, ErrTimeout):
+		return Refuse(TimedOut, cause)
+	}
+	return fmt.Errorf("handshake: %w", cause) // this node stops, or the caller gave up
+}

@@ -1,0 +1,300 @@
+package access
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/crypto/bcrypt"
+	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	// Keys is the beginning of the keys of all settings with users, rights and records of logins.
+	Keys = "access/"
+	// RightsKey is the key of the catalog's setting with the farm's document of rights. While there is none, the farm has no
+	// access control.
+	RightsKey = Keys + "rights"
+	// UserKeys is the beginning of the keys of the settings with the users' password hashes. The user's name follows.
+	UserKeys = Keys + "user/"
+)
+
+const (
+	// loginMemory is how long the password of a successful login is not hashed again.
+	loginMemory = 5 * time.Minute
+	// maxLogins is how many successful logins are remembered.
+	maxLogins = 4096
+	// A member may have this many passwords checked a second, and this many at once. So an attacker on one member cannot try
+	// out passwords quickly.
+	checkRate, checkBurst = 1, 60
+	// maxMembers is how many members are limited separately.
+	maxMembers = 4096
+)
+
+// errWrongLogin says that a user or a password is wrong, and not which.
+var errWrongLogin = errors.New("wrong user or password")
+
+// ErrUnconfirmed means that no voter that answers knows a setting, and that there is no leader to confirm its absence.
+var ErrUnconfirmed = errors.New("no voter that answers has the setting")
+
+// Settings reads and writes the settings of the catalog. All methods fail when no voter can be reached.
+type Settings interface {
+	// Setting returns the value of a setting, or nil when there is none. With stale, the replica of this node answers, and may
+	// lack the latest writes. Without stale, it may fail with ErrUnconfirmed.
+	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
+	// Settings returns the values of all settings whose keys begin with prefix, by key.
+	Settings(ctx context.Context, prefix string, stale bool) (map[string][]byte, error)
+	// SetSetting writes a setting. It removes the setting when value is nil.
+	SetSetting(ctx context.Context, key string, value []byte) error
+}
+
+// An Authority checks logins by the farm's users and rights. It reads them from the catalog for every answer, so a change takes
+// effect at once. It runs on the voters of the catalog, because the users' password hashes must not reach other nodes.
+type Authority struct {
+	prefix   string
+	settings Settings
+	log      *slog.Logger
+	limitLog *rate.Limiter // for warnings about members that send too many logins
+
+	isOpen  atomic.Bool            // the leader has confirmed that the farm has no rights, and none were seen since
+	rights  atomic.Pointer[rights] // the document that was parsed last
+	secret  *Secret
+	logins  *cache[Key, successfulLogin]
+	shown   *cache[memberLogin, successfulLogin] // logins that do not count against their member's limit again
+	members *cache[string, *memberLimit]         // by node ID
+	checks  chan struct{}                        // one element for each password that is being hashed
+	sample  atomic.Pointer[[]byte]               // a user's hash, see hashFor
+
+	recorded *cache[string, struct{}] // keys of logins that need no new record now, see recordLogin
+
+	oldMu sync.Mutex
+	old   []string // keys of records that may be too old, see oldRecords
+	oldAt string   // the day on which old was read
+}
+
+// A successfulLogin is a credential that was right. It is right as long as its user has this password hash.
+type successfulLogin struct{ hash []byte }
+
+// A memberLogin is a credential that a member has sent.
+type memberLogin struct {
+	node       string
+	credential Key
+}
+
+// A memberLimit limits the passwords that one member has checked.
+type memberLimit struct {
+	rate *rate.Limiter
+	busy chan struct{} // has an element while a password of the member is being hashed
+}
+
+// NewAuthority returns an Authority that reads users and rights from settings. prefix is the first element of the names of hosted
+// repositories, such as "farm.internal".
+func NewAuthority(prefix string, settings Settings, log *slog.Logger) *Authority {
+	a := &Authority{
+		prefix: prefix, settings: settings, log: log, limitLog: rate.NewLimiter(rate.Every(time.Minute), 1),
+		secret: NewSecret(), logins: newCache[Key, successfulLogin](maxLogins), members: newCache[string, *memberLimit](maxMembers),
+		// Pulls need the rest of the CPU, however many clients try to log in.
+		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
+		recorded: newCache[string, struct{}](maxLogins), shown: newCache[memberLogin, successfulLogin](maxLogins),
+	}
+	a.sample.Store(&unknownUserHash)
+	return a
+}
+
+// unknownUserHash is the bcrypt hash of a random password, with the default cost.
+var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
+
+// Run asks the leader until it has said whether the farm has rights, and then returns nil. Without that answer, a node that has
+// just started may have to refuse hosted content without a quorum. Run also returns nil when this node is not trusted, and so
+// may not ask. It returns the error of ctx when that ends first.
+func (a *Authority) Run(ctx context.Context) error {
+	for {
+		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) { // a node that is not trusted asks voters
+			return nil
+		}
+		if err := sleep.For(ctx, time.Second); err != nil {
+			return err
+		}
+	}
+}
+
+// Authorize returns nil when the login allows the action on the hosted repository with that path. The leader of the catalog calls it
+// before it executes a command of another member, whose ID is node. It fails with oci.ErrUnauthorized for a missing or wrong
+// login, with oci.ErrDenied when the user lacks the right, and with a TooManyLoginsError when the member has sent too many logins. It also
+// fails when the settings cannot be read or the document of rights is invalid. It may block while a password is hashed.
+func (a *Authority) Authorize(ctx context.Context, node string, login Credential, path string, action Action) error {
+	for { // a member can delay Grant until the rights or the password have changed
+		before, err := a.settingsFor(ctx, login)
+		if err != nil {
+			return err
+		}
+		g, err := a.Grant(ctx, node, login)
+		if err != nil {
+			return err
+		}
+		after, err := a.settingsFor(ctx, login)
+		if err != nil {
+			return err
+		}
+		if after == before {
+			return g.check(path, action)
+		}
+	}
+}
+
+// settingsFor returns the document of rights and the password hash of the login's user, from this node's replica. It fails when
+// the settings cannot be read.
+func (a *Authority) settingsFor(ctx context.Context, login Credential) ([2]string, error) {
+	user, _, _ := login.basic()
+	document, err := a.settings.Setting(ctx, RightsKey, true)
+	hash, hashErr := a.settings.Setting(ctx, UserKeys+user, true)
+	return [2]string{string(document), string(hash)}, errors.Join(err, hashErr)
+}
+
+// Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that has
+// received the login from its client; the number of logins of each member is limited. Grant records a successful password login
+// in the catalog. A wrong login and an exceeded limit are no errors: see Grant.Wrong and Grant.RetryAfter. Grant fails when the
+// settings cannot be read or the document of rights is invalid, and with the error of ctx. It may block while a password is
+// hashed.
+func (a *Authority) Grant(ctx context.Context, node string, login Credential) (Grant, error) {
+	r, err := a.currentRights(ctx)
+	if err != nil && !errors.Is(err, ErrUnconfirmed) { // pulls go on without a quorum
+		return Grant{}, err
+	}
+	if r == nil {
+		return Grant{Open: true}, nil
+	}
+	g := Grant{}
+	if r.tokens != nil {
+		g.Realm, g.Service = r.tokens.service.Realm, r.tokens.service.Service
+	}
+	if _, isToken := login.bearer(); isToken {
+		g.Token, err = r.tokens.check(login, a.prefix)
+	} else if login != "" {
+		g.User, err = a.login(ctx, node, login)
+	}
+	if many, ok := errors.AsType[*TooManyLoginsError](err); ok {
+		g.RetryAfter = many.RetryAfter
+		return g, nil
+	}
+	if errors.Is(err, errWrongLogin) || errors.Is(err, errWrongToken) {
+		g.Wrong = true
+		return g, nil
+	}
+	if err != nil {
+		return Grant{}, err
+	}
+	g.Rules = r.rules.forUser(g.User)
+	return g, nil
+}
+
+// currentRights returns the farm's rights, or nil when it has none. It parses the document only when that has changed. It fails when
+// the setting cannot be read or is invalid.
+func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
+	raw, err := a.settings.Setting(ctx, RightsKey, true)
+	if err == nil && len(raw) == 0 && !a.isOpen.Load() {
+		// After a restart, this node's replica may not have the rights yet. So the leader must confirm that there are none.
+		raw, err = a.settings.Setting(ctx, RightsKey, false)
+	}
+	if err == nil {
+		a.isOpen.Store(len(raw) == 0)
+	}
+	if err != nil || len(raw) == 0 {
+		return nil, err
+	}
+	if r := a.rights.Load(); r != nil && bytes.Equal(r.raw, raw) {
+		return r, nil
+	}
+	r, err := parseRights(raw)
+	if err != nil {
+		return nil, fmt.Errorf("rights of the farm: %w", err)
+	}
+	a.rights.Store(r)
+	return r, nil
+}
+
+// login checks a Basic credential, records that the user has logged in through the member node, and returns the user's name. A
+// successful login is remembered until the user's password changes, but at most for loginMemory. login fails with errWrongLogin, with a
+// TooManyLoginsError when the member has sent too many, when the user's hash cannot be read, and with the error of ctx.
+func (a *Authority) login(ctx context.Context, node string, c Credential) (user string, err error) {
+	user, password, ok := c.basic()
+	if !ok || checkUserName(user) != nil {
+		return "", errWrongLogin
+	}
+	hash, err := a.settings.Setting(ctx, UserKeys+user, true)
+	if err != nil {
+		return "", err
+	}
+	// A login that only other members have sent counts against the limit. Else a member could guess it as fast as it can call.
+	own := memberLogin{node, a.secret.KeyOf(c)}
+	if known, ok := a.shown.get(own, time.Now()); ok && bytes.Equal(known.hash, hash) {
+		a.recordLogin(ctx, node, user)
+		return user, nil
+	}
+	limit := a.limitOf(node)
+	if !limit.rate.Allow() {
+		if a.limitLog.Allow() {
+			a.log.LogAttrs(ctx, slog.LevelWarn, "member sends too many logins", slog.String("member", node))
+		}
+		return "", &TooManyLoginsError{RetryAfter: time.Second}
+	}
+	if known, ok := a.logins.get(own.credential, time.Now()); !ok || !bytes.Equal(known.hash, hash) {
+		matches, err := a.compare(ctx, limit, a.hashFor(hash), password)
+		if err != nil {
+			return "", err
+		}
+		if !matches || len(hash) == 0 {
+			return "", errWrongLogin
+		}
+		a.logins.put(own.credential, successfulLogin{hash}, time.Now().Add(loginMemory))
+	}
+	a.shown.put(own, successfulLogin{hash}, time.Now().Add(loginMemory))
+	a.recordLogin(ctx, node, user)
+	return user, nil
+}
+
+// compare reports whether hash is that of the password. It blocks while other passwords are being hashed: at most one of each member, so
+// that no member can keep the others waiting. It fails with the error of ctx.
+func (a *Authority) compare(ctx context.Context, limit *memberLimit, hash []byte, password string) (bool, error) {
+	for _, slots := range []chan struct{}{limit.busy, a.checks} {
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-ctx.Done():
+			return false, ctx.Err()
+		}
+	}
+	return bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil, nil
+}
+
+// hashFor returns the hash with which a password is compared. For an unknown user, whose hash is empty, it returns that of
+// the user who was looked up last, so that the duration does not tell which users exist.
+func (a *Authority) hashFor(hash []byte) []byte {
+	if len(hash) == 0 {
+		return *a.sample.Load()
+	}
+	a.sample.Store(&hash)
+	return hash
+}
+
+// limitOf returns the limiter for the password checks of a member. It creates a missing one, and keeps it for another hour.
+func (a *Authority) limitOf(node string) *memberLimit {
+	var found *memberLimit
+	now := time.Now()
+	a.members.update(node, now, func(old *memberLimit, ok bool) (*memberLimit, time.Time) {
+		if found = old; !ok {
+			found = &memberLimit{rate.NewLimiter(checkRate, checkBurst), make(chan struct{}, 1)}
+		}
+		return found, now.Add(time.Hour)
+	})
+	return found
+}

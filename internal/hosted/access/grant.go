@@ -1,0 +1,88 @@
+package access
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Grant is the answer of an Authority about one login: what it allows on all hosted repositories. It passes between nodes as
+// JSON.
+type Grant struct {
+	// Open means that the farm has no access control and needs no login. The other fields are then empty.
+	Open bool `json:"open,omitempty"`
+	// Wrong means that the user, the password or the token is wrong. The login then allows nothing.
+	Wrong bool `json:"wrong,omitempty"`
+	// RetryAfter is not zero when the login was not checked, because the node has sent too many. It says when to ask again.
+	RetryAfter time.Duration `json:"retry_after,omitempty"`
+
+	User  string `json:"user,omitempty"`  // "" for anonymous clients and for tokens
+	Rules Rules  `json:"rules,omitempty"` // all rules of the farm, each with what it allows this login
+	Token *token `json:"token,omitempty"` // nil unless the login is a token
+
+	// Realm and Service tell clients where they get a token. They are empty when the farm has no token service.
+	Realm   string `json:"realm,omitempty"`
+	Service string `json:"service,omitempty"`
+
+	// Basis is set by the catalog, which can tell by it whether the Grant is outdated.
+	Basis Basis `json:"basis,omitzero"`
+
+	unconfirmed error // why no voter has answered, if this is the last answer instead of a new one
+}
+
+// A Basis identifies the rights and the password that a Grant follows from.
+type Basis struct {
+	Catalog string   `json:"catalog"`
+	Index   uint64   `json:"index"`            // log index of the voter's state
+	Stamps  []uint32 `json:"stamps,omitempty"` // one for the rights, and one for the password
+}
+
+// isUsableFor reports whether g may decide about the action. A Grant that no voter has confirmed decides only about reads.
+func (g *Grant) isUsableFor(action Action) bool {
+	return g.unconfirmed == nil || action&^(Read|List) == 0
+}
+
+// allowed returns the actions that the login allows on the repository with that path.
+func (g *Grant) allowed(path string) Action {
+	if g.Open {
+		return allActions
+	}
+	if g.Wrong || g.RetryAfter > 0 {
+		return 0
+	}
+	actions := g.Rules.allowed(g.User, path)
+	if g.Token != nil {
+		actions |= g.Token.allowed(path)
+	}
+	return actions
+}
+
+// allowedEverywhere returns the actions that the login allows on every repository. It may leave out actions that only several
+// rules together allow everywhere.
+func (g *Grant) allowedEverywhere() Action {
+	if g.Open {
+		return allActions
+	}
+	if g.Wrong || g.RetryAfter > 0 {
+		return 0
+	}
+	actions := g.Rules.allowedEverywhere(g.User)
+	if g.Token != nil && g.Token.Catalog {
+		actions |= List
+	}
+	return actions
+}
+
+// check returns nil when the login allows the action on the repository with that path. Otherwise it returns a
+// TooManyLoginsError, oci.ErrDenied when the user lacks the right, or oci.ErrUnauthorized when another login could help.
+func (g *Grant) check(path string, action Action) error {
+	switch {
+	case g.RetryAfter > 0:
+		return &TooManyLoginsError{RetryAfter: g.RetryAfter}
+	case g.allowed(path)&action == action:
+		return nil
+	case g.User != "":
+		return oci.ErrDenied
+	}
+	return oci.ErrUnauthorized
+}

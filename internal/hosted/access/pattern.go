@@ -1,0 +1,64 @@
+package access
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Pattern matches the paths of repositories: "library/app" matches only that one, "team/*" matches all paths below team, at
+// any depth, and "*" matches every path. The zero Pattern matches none.
+type Pattern struct {
+	prefix string // with its last slash; "" with all
+	exact  string
+	all    bool
+}
+
+// ParsePattern parses a pattern for repository paths. There are three forms: a path such as team/app matches that
+// repository, team/* matches all repositories below team, and * matches all. It fails for any other form and for
+// invalid paths.
+func ParsePattern(text string) (Pattern, error) {
+	if text == "*" {
+		return Pattern{all: true}, nil
+	}
+	path, below := strings.CutSuffix(text, "/*")
+	if err := oci.CheckPath(path); err != nil {
+		return Pattern{}, fmt.Errorf("pattern %.100q: want a repository, such as team/app, or all below one, such as team/*, or *", text)
+	}
+	if below {
+		return Pattern{prefix: path + "/"}, nil
+	}
+	return Pattern{exact: path}, nil
+}
+
+// Match reports whether the pattern matches the path of a repository.
+func (p Pattern) Match(path string) bool {
+	switch {
+	case p.all:
+		return true
+	case p.prefix != "":
+		return strings.HasPrefix(path, p.prefix)
+	}
+	return p.exact != "" && path == p.exact
+}
+
+// String returns the pattern as ParsePattern takes it.
+func (p Pattern) String() string {
+	switch {
+	case p.all:
+		return "*"
+	case p.prefix != "":
+		return p.prefix + "*"
+	}
+	return p.exact
+}
+
+// MarshalText returns the same as String, for JSON.
+func (p Pattern) MarshalText() ([]byte, error) { return []byte(p.String()), nil }
+
+// UnmarshalText sets p to the pattern in text, such as team/*. It fails when text is no valid pattern.
+func (p *Pattern) UnmarshalText(text []byte) (err error) {
+	*p, err = ParsePattern(string(text))
+	return err
+}

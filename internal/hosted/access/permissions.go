@@ -1,0 +1,93 @@
+package access
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Permission is what an upstream has answered to a credential that wanted to read a repository.
+type Permission uint8
+
+// The permissions. The zero Permission means that the upstream was not asked.
+const (
+	Granted      Permission = iota + 1
+	Unauthorized            // 401: it wants another credential
+	Denied                  // 403
+	NotFound                // 404: many registries say so instead of refusing
+)
+
+// Err converts p into an error: nil for Granted, oci.ErrUnauthorized, oci.ErrDenied or oci.ErrNotFound for the other
+// known values, and oci.ErrUnavailable for the zero Permission.
+func (p Permission) Err() error {
+	switch p {
+	case Granted:
+		return nil
+	case Unauthorized:
+		return oci.ErrUnauthorized
+	case Denied:
+		return oci.ErrDenied
+	case NotFound:
+		return oci.ErrNotFound
+	}
+	return oci.ErrUnavailable
+}
+
+// Permissions remembers for a short time which credential may read which repository of an upstream. Granted and refused
+// permissions are bounded apart, so trying many wrong credentials pushes out no granted one.
+type Permissions struct {
+	granted, refused *cache[permissionKey, timedPermission]
+}
+
+type permissionKey struct {
+	credential Key
+	repo       oci.Repository
+}
+
+type timedPermission struct {
+	permission Permission
+	freshUntil time.Time
+}
+
+// NewPermissions returns Permissions that keep at most limit granted and limit refused ones, at least one of each.
+func NewPermissions(limit int) *Permissions {
+	return &Permissions{granted: newCache[permissionKey, timedPermission](limit), refused: newCache[permissionKey, timedPermission](limit)}
+}
+
+// Get returns what is remembered of a credential and a repository. known is false when nothing is. A permission that is not
+// fresh may only be used while the upstream gives no new answer.
+func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permission, fresh, known bool) {
+	now, key := time.Now(), permissionKey{credential, repo}
+	found, ok := p.granted.get(key, now)
+	if !ok {
+		found, ok = p.refused.get(key, now)
+	}
+	return found.permission, ok && now.Before(found.freshUntil), ok
+}
+
+// Grant remembers that a credential may read repo. The permission is fresh for ttl, and forgotten after ttl and stale.
+func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time.Duration) {
+	now, key := time.Now(), permissionKey{credential, repo}
+	p.granted.put(key, timedPermission{Granted, now.Add(ttl)}, now.Add(ttl+max(0, stale)))
+	p.refused.remove(key)
+}
+
+// Refuse remembers for ttl how the upstream refused a credential for repo. An older permission ends at once. It panics when
+// how is Granted.
+func (p *Permissions) Refuse(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
+	if how == Granted {
+		panic("access: refuse with a granted permission")
+	}
+	until, key := time.Now().Add(ttl), permissionKey{credential, repo}
+	p.granted.remove(key)
+	p.refused.put(key, timedPermission{how, until}, until)
+}
+
+// Forget drops what is remembered of a credential and repo.
+func (p *Permissions) Forget(credential Key, repo oci.Repository) {
+	p.granted.remove(permissionKey{credential, repo})
+	p.refused.remove(permissionKey{credential, repo})
+}
+
+// Len returns the number of permissions in memory.
+func (p *Permissions) Len() int { return p.granted.length() + p.refused.length() }

@@ -1,0 +1,23 @@
+package access
+
+import "github.com/pullonce/pullonce/internal/oci"
+
+// A Request is one thing that a client wants to do with a repository. Whoever answers it decides by the repository, the
+// action and the caller's credential.
+type Request struct {
+	Caller     Caller
+	Repository oci.Repository
+	Action     Action
+	// Target is what the client wants to read. Permissions belong to the whole repository, but an upstream can only be
+	// asked about something in it.
+	Target Target
+	// Subject is the manifest whose referrers the client wants to list. It is zero for other requests.
+	Subject oci.Digest
+}
+
+// A Target names something in a repository. The zero Target stands for the lists of tags and of referrers.
+type Target struct {
+	Manifest oci.Reference // a tag or a digest
+	Accept   []string      // the media types that the client accepts for a tag; nil: any
+	Blob     oci.Digest
+}

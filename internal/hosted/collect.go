@@ -1,0 +1,155 @@
+package hosted
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Collection says what a garbage collection removed, or would remove.
+type Collection struct {
+	// Links are blobs that were removed from a repository because none of its manifests lists them.
+	Links []catalog.UnusedLink
+	// Nodes says for each node ID which blobs were removed from its disk.
+	Nodes map[string]replicas.Collected
+	// Failed are the nodes that could not collect.
+	Failed []*replicas.NodeError
+}
+
+// Collect removes hosted content that no manifest needs. It first removes unused links from the catalog, and then has
+// all nodes delete the blobs that no repository links. Content that was pushed or used within Config.Grace stays, so
+// that unfinished pushes find their blobs. With dryRun it removes nothing and returns the figures of a real run.
+//
+// It fails with catalog.ErrNoQuorum, and with replicas.ErrCatalogReplaced. The result then lists the links that were removed before.
+// Nodes that fail are listed in the result and cause no error.
+func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error) {
+	return r.collect(ctx, dryRun, r.catalog.Status().Catalog)
+}
+
+// collect is Collect for the catalog with that ID.
+func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collection, error) {
+	var out Collection
+	unused, err := r.unusedLinks(ctx)
+	if err != nil {
+		return out, err
+	}
+	for _, l := range unused {
+		if !dryRun {
+			removed, err := r.removeUnused(ctx, l)
+			if err != nil {
+				return out, err
+			}
+			if !removed {
+				continue
+			}
+		}
+		out.Links = append(out.Links, l)
+	}
+	if r.catalog.Status().Catalog != id {
+		return out, replicas.ErrCatalogReplaced
+	}
+	var unlinked []oci.Digest
+	if dryRun {
+		unlinked = withoutOtherLinks(unused)
+	}
+	out.Nodes, err = r.copies.CollectFarm(ctx, dryRun, unlinked...)
+	out.Failed = replicas.NodeErrors(err)
+	return out, nil
+}
+
+// unusedLinks returns the links to blobs that no manifest of the same repository needs and that are older than
+// Config.Grace. It reads them from the catalog page by page, and fails when the catalog has no quorum.
+func (r *Registry) unusedLinks(ctx context.Context) ([]catalog.UnusedLink, error) {
+	before := time.Now().Add(-r.cfg.Grace)
+	var all []catalog.UnusedLink
+	for after := (&catalog.LinkCursor{}); after != nil; {
+		page, next, err := r.catalog.Unused(ctx, before, *after, catalogPage)
+		if err != nil {
+			return nil, err
+		}
+		all, after = append(all, page...), next
+	}
+	return all, nil
+}
+
+// removeUnused removes a link from the catalog. It reports false when the link has changed or a manifest uses it by now.
+func (r *Registry) removeUnused(ctx context.Context, l catalog.UnusedLink) (bool, error) {
+	_, err := r.apply(ctx, catalog.UnlinkBlob{Repository: l.Repository, Digest: l.Digest, IfUnused: true, IfIndex: l.Index})
+	if errors.Is(err, catalog.ErrInUse) || errors.Is(err, catalog.ErrChanged) || errors.Is(err, oci.ErrNotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// withoutOtherLinks returns the blobs whose links are all in unused: after the removal of these links, no repository
+// links the blobs any more.
+func withoutOtherLinks(unused []catalog.UnusedLink) []oci.Digest {
+	left := make(map[oci.Digest]int)
+	var out []oci.Digest
+	for _, l := range unused {
+		if _, seen := left[l.Digest]; !seen {
+			left[l.Digest] = l.Names
+		}
+		if left[l.Digest]--; left[l.Digest] == 0 {
+			out = append(out, l.Digest)
+		}
+	}
+	return out
+}
+
+// collectRegularly runs Retain and Collect every Config.CollectEvery and blocks until ctx ends. It skips a run while another node
+// leads the catalog or collections are paused. Errors are logged. With a CollectEvery of 0 it returns at once.
+func (r *Registry) collectRegularly(ctx context.Context) {
+	if r.cfg.CollectEvery == 0 {
+		return
+	}
+	tick := time.NewTicker(r.cfg.CollectEvery)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		}
+		status := r.catalog.Status()
+		if status.Leader != r.cfg.Node || r.CollectionPaused(ctx) {
+			continue
+		}
+		r.retainOnSchedule(ctx)
+		c, err := r.collect(ctx, false, status.Catalog)
+		if err != nil {
+			r.log.Warn("garbage collection of hosted content ended early", slog.Any("error", err))
+			continue
+		}
+		r.log.Info("garbage collection of hosted content ended", slog.Int("links", len(c.Links)), slog.Int("nodes", len(c.Nodes)))
+	}
+}
+
+const (
+	// collectAfter is the catalog's setting with the time before which nothing is collected by schedule, as RFC 3339.
+	collectAfter = "collect_after"
+	// collectionPause is how long nothing is collected by schedule after a catalog was restored or recovered.
+	collectionPause = 7 * 24 * time.Hour
+)
+
+// CollectionPause returns the setting that stops scheduled collections in the whole farm for a week. A restored or recovered
+// catalog starts with it: blobs that this catalog does not know may be wanted, and somebody needs time to notice. Collect still works.
+func CollectionPause() catalog.Setting {
+	return catalog.Setting{Key: collectAfter, Value: []byte(time.Now().Add(collectionPause).UTC().Format(time.RFC3339))}
+}
+
+// CollectionPaused reports whether scheduled collections are paused. It also returns true when the catalog cannot be
+// asked.
+func (r *Registry) CollectionPaused(ctx context.Context) bool {
+	text, err := r.catalog.Setting(ctx, collectAfter, false)
+	if err != nil || len(text) == 0 {
+		return err != nil
+	}
+	after, err := time.Parse(time.RFC3339, string(text))
+	return err == nil && time.Now().Before(after)
+}

@@ -1,0 +1,61 @@
+package hosted_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// windowsImage returns an image manifest whose layers have URLs, as those of Windows base images do.
+func windowsImage(t *testing.T, config oci.Descriptor, layers ...oci.Descriptor) hosted.PushedManifest {
+	t.Helper()
+	var list strings.Builder
+	for i, l := range layers {
+		list.WriteString(fmt.Sprintf(`%s{"mediaType":"application/vnd.docker.image.rootfs.foreign.diff.tar.gzip","digest":%q,"size":%d,"urls":["https://mcr.example.com/%d"]}`,
+			[]string{"", ","}[min(i, 1)], l.Digest, l.Size, i))
+	}
+	raw := fmt.Appendf(nil, `{"schemaVersion":2,"mediaType":%q,"config":{"mediaType":%q,"digest":%q,"size":%d},"layers":[%s]}`,
+		oci.MediaTypeDockerManifest, config.MediaType, config.Digest, config.Size, list.String())
+	m, err := oci.ParseManifest(oci.MediaTypeDockerManifest, raw)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return hosted.PushedManifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: m.MediaType, Raw: raw, Manifest: m, Tags: []string{"1"}}
+}
+
+func TestCollectKeepsLayersWithURLsThatWerePushed(t *testing.T) {
+	r, f := newRegistry(t)
+	ctx := t.Context()
+	absent := func(text string) oci.Descriptor {
+		return oci.Descriptor{Digest: oci.FromBytes(oci.SHA256, []byte(text)), Size: int64(len(text))}
+	}
+	before, after, never, unlisted := pushBlob(t, r, "before"), absent("after"), absent("never"), pushBlob(t, r, "unlisted")
+	m := windowsImage(t, pushBlob(t, r, "config"), before, after, never, before)
+	if err := r.PutManifest(ctx, app, m); err != nil {
+		t.Fatalf("PutManifest without some layers that have URLs = %v; want nil", err)
+	}
+	notes, err := state.DecodeNote(f.store.Note(m.Digest))
+	if err != nil || len(notes) != 1 || len(notes[0].Blobs) != 2 || !slices.ContainsFunc(notes[0].Blobs, func(b catalog.NoteBlob) bool { return b.Digest == before.Digest }) {
+		t.Errorf("recovery note = %+v, %v; want the config and the layer that was pushed", notes, err)
+	}
+	pushBlob(t, r, "after")
+	collected, err := r.Collect(ctx, false)
+	if err != nil || len(collected.Links) != 1 || collected.Links[0].Digest != unlisted.Digest {
+		t.Errorf("Collect = %+v, %v; want only the link to the blob that no manifest lists removed", collected.Links, err)
+	}
+	for _, layer := range []oci.Descriptor{before, after} {
+		if size, err := r.ResolveBlob(ctx, app, layer.Digest); err != nil || size != layer.Size {
+			t.Errorf("ResolveBlob of a pushed layer = %d, %v; want %d", size, err, layer.Size)
+		}
+	}
+	if _, err := r.ResolveBlob(ctx, app, never.Digest); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("ResolveBlob of a layer that nobody pushed = %v; want ErrNotFound", err)
+	}
+}

@@ -1,0 +1,144 @@
+package hosted
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A graph has the manifests of one repository and what keeps them. Whoever removes manifests first calls keep for those that must stay.
+type graph struct {
+	repo      oci.Repository
+	manifests []*catalog.Manifest // the one that was put last comes first
+	byDigest  map[oci.Digest]*catalog.Manifest
+	tags      []catalog.Tag // the one that was set last comes first
+	// parts has for each manifest those that stay with it: the manifests of an index, and signatures and other referrers.
+	parts  map[oci.Digest][]oci.Digest
+	isPart map[oci.Digest]bool
+	pins   map[string]oci.Digest // by tag
+	warm   []oci.Digest
+
+	kept map[oci.Digest]string // the reason, for operators
+}
+
+// newGraph returns the graph of a repository in which nothing is kept yet.
+func newGraph(v catalog.View, repo oci.Repository) *graph {
+	g := &graph{
+		repo: repo, manifests: slices.Collect(v.Manifests(repo.Path)), tags: v.Tags(repo.Path, "", math.MaxInt),
+		byDigest: map[oci.Digest]*catalog.Manifest{}, parts: map[oci.Digest][]oci.Digest{}, isPart: map[oci.Digest]bool{},
+		pins: map[string]oci.Digest{}, kept: map[oci.Digest]string{},
+	}
+	slices.SortStableFunc(g.manifests, func(a, b *catalog.Manifest) int { return cmp.Compare(b.Index, a.Index) })
+	slices.SortStableFunc(g.tags, func(a, b catalog.Tag) int { return cmp.Compare(b.Index, a.Index) })
+	for _, m := range g.manifests {
+		g.byDigest[m.Descriptor.Digest] = m
+	}
+	for _, m := range g.manifests {
+		g.addPart(m.Subject, m.Descriptor.Digest)
+		for _, d := range m.Blobs {
+			g.addPart(m.Descriptor.Digest, d)
+		}
+	}
+	for _, t := range g.tags {
+		g.addPart(subjectOfTag(t), t.Digest)
+	}
+	g.breakCycles()
+	for p := range v.Pins() {
+		if tag, ok := strings.CutPrefix(p.Name, repo.String()+":"); ok {
+			g.pins[tag] = p.Digest
+		}
+	}
+	for s := range v.Settings(state.WarmKeys+repo.String()+"@", "") {
+		name, _, _ := strings.Cut(strings.TrimPrefix(s.Key, state.WarmKeys), " ")
+		if image, err := oci.ParseImage(name); err == nil {
+			g.warm = append(g.warm, image.Digest)
+		}
+	}
+	return g
+}
+
+// addPart records that part stays with whole. It does nothing unless they are two manifests of the repository.
+func (g *graph) addPart(whole, part oci.Digest) {
+	if whole != part && g.byDigest[whole] != nil && g.byDigest[part] != nil {
+		g.parts[whole], g.isPart[part] = append(g.parts[whole], part), true
+	}
+}
+
+// breakCycles makes images of all parts that no image leads to. False descriptions of manifests can list each other.
+func (g *graph) breakCycles() {
+	reached := map[oci.Digest]bool{}
+	for d := range g.byDigest {
+		if !g.isPart[d] {
+			g.below(d, reached)
+		}
+	}
+	maps.DeleteFunc(g.isPart, func(d oci.Digest, _ bool) bool { return !reached[d] })
+}
+
+// subjectOfTag returns the digest in a tag such as "sha256-HEX.sig", and zero for other tags. Cosign stores signatures under such tags,
+// and clients without the referrers API their lists (OCI distribution specification, "Referrers Tag Schema").
+func subjectOfTag(t catalog.Tag) oci.Digest {
+	name, _, _ := strings.Cut(t.Name, ".")
+	d, _ := oci.ParseDigest(strings.Replace(name, "-", ":", 1))
+	if d == t.Digest { // some tools tag an image with its own digest
+		return oci.Digest{}
+	}
+	return d
+}
+
+// keep marks a manifest and all its parts as staying. The first reason for a manifest counts.
+func (g *graph) keep(d oci.Digest, reason string) {
+	if g.kept[d] != "" || g.byDigest[d] == nil {
+		return
+	}
+	g.kept[d] = reason
+	for _, part := range g.parts[d] {
+		g.keep(part, "belongs to "+d.Hex()[:12])
+	}
+}
+
+// keepPinned keeps the manifests that pins name, and those that pinned tags return to when their pins end.
+func (g *graph) keepPinned() {
+	for _, t := range g.tags {
+		if d, ok := g.pins[t.Name]; ok {
+			g.keep(d, "pinned as "+t.Name)
+			g.keep(t.Digest, "has the tag "+t.Name)
+		}
+	}
+	for tag, d := range g.pins { // the tag need not exist
+		g.keep(d, "pinned as "+tag)
+	}
+}
+
+// below adds d to seen, together with all manifests that stay with it.
+func (g *graph) below(d oci.Digest, seen map[oci.Digest]bool) {
+	if !seen[d] {
+		seen[d] = true
+		for _, part := range g.parts[d] {
+			g.below(part, seen)
+		}
+	}
+}
+
+// removals returns the actions that delete these tags, and all manifests that are not kept. Indexes go before images, so that no
+// client gets half an index.
+func (g *graph) removals(tags []catalog.Tag) []catalog.Action {
+	var actions []catalog.Action
+	for _, t := range tags {
+		actions = append(actions, catalog.DeleteTag{Repository: g.repo.Path, Tag: t.Name})
+	}
+	for _, indexes := range []bool{true, false} {
+		for _, m := range g.manifests {
+			if d := m.Descriptor; g.kept[d.Digest] == "" && oci.IsIndexType(d.MediaType) == indexes {
+				actions = append(actions, catalog.DeleteManifest{Repository: g.repo.Path, Digest: d.Digest})
+			}
+		}
+	}
+	return actions
+}

@@ -1,0 +1,175 @@
+package hosted
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+const (
+	// maxRecordedPulls is how many records of pulls the leader remembers.
+	maxRecordedPulls = 65_536
+	// maxPullPrecision is the longest time between two records of pulls of one manifest.
+	maxPullPrecision = time.Hour
+
+	// pushKeys and pullKeys begin the keys of the settings with the records. The repository, "@", and an ID follow.
+	pushKeys, pullKeys = "push/", "pull/"
+)
+
+// A pushRecord says who has put a manifest or moved a tag. The leader stores it as a setting of the catalog.
+type pushRecord struct {
+	imageapi.Push
+	Tags []string `json:"tags,omitempty"`
+
+	key   string
+	index uint64 // of the setting
+}
+
+// pushesOf returns the beginning of the keys of a repository's push records. The keys sort in the order of the pushes.
+func pushesOf(repository string) string { return pushKeys + repository + "@" }
+
+// pullKey returns the key of the setting with the time at which a manifest was pulled last.
+func pullKey(repository string, d oci.Digest) string { return pullKeys + repository + "@" + d.String() }
+
+// store returns the action that stores the record of the command with this log index.
+func (p pushRecord) store(repository string, index uint64) catalog.SetSetting {
+	raw, _ := json.Marshal(p) //nolint:errchkjson // it has only texts and the present time
+	return catalog.SetSetting{Key: fmt.Sprintf("%s%016x", pushesOf(repository), index), Value: raw}
+}
+
+// readPushes decodes push records, and returns the latest first. It skips damaged ones.
+func readPushes(settings []catalog.Setting) []pushRecord {
+	var pushes []pushRecord
+	for _, s := range slices.Backward(settings) {
+		if p := (pushRecord{key: s.Key, index: s.Index}); json.Unmarshal(s.Value, &p) == nil {
+			pushes = append(pushes, p)
+		}
+	}
+	return pushes
+}
+
+// RecordPush stores who has pushed a manifest, and when. Call it on the leader, see catalog.Observer. It logs errors: the history
+// then lacks this push.
+func (r *Registry) RecordPush(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {
+	p := pushRecord{Push: imageapi.Push{Digest: put.Descriptor.Digest, Time: time.Now().UTC(), User: user, Node: node}, Tags: put.Tags}
+	if _, err := r.apply(ctx, p.store(put.Repository, index)); err != nil {
+		r.log.Warn("push not recorded in the history", slog.String("repository", put.Repository), slog.Any("error", err))
+	}
+}
+
+// RecordPull has Run store that a manifest was pulled now, unless it has done so lately. Call it on the leader, see catalog.Observer.
+// It does not block.
+func (r *Registry) RecordPull(repository string, d oci.Digest) {
+	key := pullKey(repository, d)
+	if at, ok := r.pulled.Get(key); ok && time.Since(at) < r.cfg.pullPrecision() {
+		return
+	}
+	r.pulled.Set(key, time.Now())
+	r.pendingPulls.Store(key, time.Now())
+	select {
+	case r.newPulls <- struct{}{}:
+	default:
+	}
+}
+
+// storePulls writes the records that RecordPull has queued. It blocks until ctx ends.
+func (r *Registry) storePulls(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-r.newPulls:
+		}
+		r.pendingPulls.Range(func(key, _ any) bool {
+			if _, err := r.apply(ctx, pulledNow(key.(string))); err != nil {
+				r.pulled.Remove(key.(string)) // the next pull tries again
+			}
+			r.pendingPulls.Delete(key)
+			return ctx.Err() == nil
+		})
+	}
+}
+
+// pulledNow returns the action that stores the present time under a pullKey.
+func pulledNow(key string) catalog.SetSetting {
+	return catalog.SetSetting{Key: key, Value: []byte(time.Now().UTC().Format(time.RFC3339Nano))}
+}
+
+// lastPull returns when a manifest was pulled last, up to Config.pullPrecision too early. It is zero when there is no record.
+func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) time.Time {
+	key := pullKey(repository, d)
+	if at, pending := r.pendingPulls.Load(key); pending { // r.pulled may have evicted it
+		return at.(time.Time)
+	}
+	stored, _ := time.Parse(time.RFC3339Nano, string(v.Setting(key)))
+	if queued, _ := r.pulled.Get(key); queued.After(stored) {
+		return queued
+	}
+	return stored
+}
+
+// History returns the digests that a tag has had, the latest first. It fails with oci.ErrNotFound when the tag has had none, with
+// oci.ErrDenied on an ordinary member, and with catalog.ErrNoQuorum.
+func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Push, error) {
+	path := image.Repository.Path
+	settings, err := r.catalog.Settings(ctx, pushesOf(path), false)
+	if err != nil {
+		return nil, err
+	}
+	var history []imageapi.Push
+	for _, p := range readPushes(settings) {
+		if !slices.Contains(p.Tags, image.Tag) || len(history) == imageapi.MaxListed {
+			continue
+		}
+		_, err := r.catalog.Manifest(ctx, path, p.Digest, false)
+		if p.Removed = errors.Is(err, oci.ErrNotFound); err != nil && !p.Removed {
+			return nil, err
+		}
+		history = append(history, p.Push)
+	}
+	tag, found, err := r.catalog.Tag(ctx, path, image.Tag, false)
+	switch {
+	case err != nil:
+		return nil, err
+	case found && (len(history) == 0 || history[0].Digest != tag.Digest):
+		history = slices.Insert(history, 0, imageapi.Push{Digest: tag.Digest})
+	case len(history) == 0:
+		return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
+	}
+	history[0].Current = found
+	return history, nil
+}
+
+// historyFor is how long a push stays in the history after its manifest was removed or pushed again with the same tags.
+const historyFor = 90 * 24 * time.Hour
+
+// oldRecords returns actions that delete the records which neither the history nor retention needs any more.
+func oldRecords(v catalog.View) []catalog.Action {
+	var actions []catalog.Action
+	seen := map[string]bool{}
+	for _, p := range readPushes(slices.Collect(v.Settings(pushKeys, ""))) {
+		repository, _, _ := strings.Cut(strings.TrimPrefix(p.key, pushKeys), "@")
+		same := fmt.Sprint(repository, p.Digest, p.Tags)
+		if _, exists := v.Manifest(repository, p.Digest); (seen[same] || !exists) && time.Since(p.Time) > historyFor {
+			actions = append(actions, catalog.SetSetting{Key: p.key})
+		}
+		seen[same] = true
+	}
+	for s := range v.Settings(pullKeys, "") {
+		repository, text, _ := strings.Cut(strings.TrimPrefix(s.Key, pullKeys), "@")
+		d, _ := oci.ParseDigest(text)
+		if _, exists := v.Manifest(repository, d); !exists {
+			actions = append(actions, catalog.SetSetting{Key: s.Key})
+		}
+	}
+	return actions
+}

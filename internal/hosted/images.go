@@ -1,0 +1,212 @@
+package hosted
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// repository returns the hosted repository with this path.
+func (r *Registry) repository(path string) oci.Repository {
+	return oci.Repository{Upstream: r.cfg.Prefix, Path: path}
+}
+
+// transact runs catalog.Transact, and writes new recovery notes for the manifests that the actions change. It fails like Transact,
+// and when the catalog refuses an action.
+func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
+	changed, deleted := map[oci.Digest]bool{}, map[oci.Digest][]catalog.DeleteTag{}
+	results, err := r.catalog.Transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+		actions, err := decide(v)
+		for _, do := range actions {
+			switch do := do.(type) {
+			case catalog.PutTag:
+				changed[do.Digest] = true
+			case catalog.DeleteManifest:
+				changed[do.Digest] = true
+			case catalog.DeleteTag:
+				old, _ := v.Tag(do.Repository, do.Tag)
+				changed[old.Digest], deleted[old.Digest] = true, append(deleted[old.Digest], do)
+			}
+		}
+		return actions, err
+	})
+	for _, result := range results {
+		err = errors.Join(err, result.Err)
+	}
+	if v, err := r.catalog.Content(ctx); err == nil {
+		var updates []noteUpdate
+		for d := range changed {
+			entries := v.Note(d)
+			for _, do := range deleted[d] {
+				if gone, ok := v.Tombstone(do.Repository, do.Tag); ok {
+					entries = append(entries, tagRemoval(do.Repository, d, do.Tag, gone.Index).entries...)
+				}
+			}
+			updates = append(updates, noteUpdate{d, entries})
+		}
+		r.writeNotes(ctx, updates...)
+	}
+	return err
+}
+
+// Retag moves the tag of image to its digest, and the tag's pin too. The history names node. It fails with oci.ErrNotFound when the
+// repository lacks the manifest, and with catalog.ErrNoQuorum unless this node leads the catalog.
+func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) error {
+	path := image.Repository.Path
+	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+		if _, ok := v.Manifest(path, image.Digest); !ok {
+			return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
+		}
+		if pin, ok := v.Pin(image.ByTag().String()); ok {
+			actions = append(actions, catalog.PutPin{Name: pin.Name, Digest: image.Digest, Until: pin.Until})
+		}
+		record := pushRecord{Push: imageapi.Push{Digest: image.Digest, Time: time.Now().UTC(), Node: node, Retag: true}, Tags: []string{image.Tag}}
+		return append(actions, catalog.PutTag{Repository: path, Tag: image.Tag, Digest: image.Digest}, record.store(path, v.Index()+1)), nil
+	})
+}
+
+// Remove deletes a tag, or without a tag all tags of the digest. It also deletes the manifest and its parts, unless other images need
+// them. A part that was pushed with a tag of its own stays. Remove returns the deleted tags and manifests. Their blobs stay until Collect.
+//
+// It fails with oci.ErrNotFound, with imageapi.ErrRefused when the image is pinned or an index lists the digest, and with
+// catalog.ErrNoQuorum unless this node leads the catalog.
+func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
+	err = r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+		g := newGraph(v, image.Repository)
+		if t, _ := v.Tag(image.Repository.Path, image.Tag); image.Tag != "" && image.Digest.IsZero() {
+			image.Digest = t.Digest
+		}
+		tags := g.keepAllBut(image)
+		g.keepFormerImages(image.Digest, readPushes(slices.Collect(v.Settings(pushesOf(image.Repository.Path), ""))))
+		if g.byDigest[image.Digest] == nil || image.Tag != "" && len(tags) == 0 {
+			return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
+		}
+		for _, t := range tags {
+			tag := oci.Image{Repository: g.repo, Tag: t.Name, Digest: t.Digest}
+			if _, pinned := g.pins[t.Name]; pinned {
+				return nil, fmt.Errorf("%w: %s is pinned: run p2pctl unpin first", imageapi.ErrRefused, tag.ByTag())
+			}
+			removed = append(removed, tag)
+		}
+		if reason := g.kept[image.Digest]; reason == "" {
+			removed = append(removed, image.ByDigest())
+		} else if image.Tag == "" {
+			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
+		}
+		return g.removals(tags), nil
+	})
+	return removed, err
+}
+
+// keepFormerImages keeps the manifests that were pushed with a tag, except signatures and the manifest removed. The right to push is
+// enough to take their tags and to list them in an index. The removal of that index must not delete them. Call it after keepAllBut.
+func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
+	if g.kept[removed] == "" { // it can be a part of its own parts, which must not keep it
+		g.kept[removed] = "is being removed"
+		defer delete(g.kept, removed)
+	}
+	for _, p := range pushes {
+		for _, tag := range p.Tags {
+			if subjectOfTag(catalog.Tag{Name: tag, Digest: p.Digest}).IsZero() {
+				g.keep(p.Digest, "had the tag "+tag)
+			}
+		}
+	}
+}
+
+// keepAllBut keeps everything except image and the parts that only it needs. It returns the tags that go: the tag of image, or all tags
+// of its digest when it has none.
+func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
+	own := map[oci.Digest]bool{}
+	g.below(image.Digest, own)
+	g.keepPinned()
+	for _, t := range g.tags {
+		if t.Digest == image.Digest && (image.Tag == "" || t.Name == image.Tag) {
+			tags = append(tags, t)
+		} else if !own[subjectOfTag(t)] {
+			g.keep(t.Digest, "has the tag "+t.Name)
+		}
+	}
+	for d := range g.byDigest {
+		if !own[d] {
+			g.keep(d, "is another image")
+		}
+	}
+	return tags
+}
+
+// maxRecounted is how many blobs Images counts again for further indexes that list the same manifests. A member can add many
+// indexes of one huge manifest with few bytes.
+const maxRecounted = 1 << 19
+
+// Images returns each hosted tag, and each manifest that has no tag and is no part of another one, with their sizes. Beyond
+// maxRecounted, a size lacks the blobs of manifests that earlier images list too. Images fails with catalog.ErrNoQuorum unless this
+// node leads the catalog.
+func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
+	v, err := r.catalog.Content(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var images []imageapi.Image
+	contents, counted, recounted := imageapi.Contents{}, map[*catalog.Manifest]bool{}, 0
+	follow := func(m *catalog.Manifest) bool {
+		if !counted[m] {
+			counted[m] = true
+			return true
+		}
+		recounted += len(m.Blobs)
+		return recounted <= maxRecounted
+	}
+	for _, path := range v.Repositories("", math.MaxInt) {
+		for _, name := range newGraph(v, r.repository(path)).names() {
+			if contents[name.Digest] == nil {
+				contents[name.Digest] = map[oci.Digest]int64{}
+				addContent(v, path, name.Digest, contents[name.Digest], follow)
+			}
+			images = append(images, imageapi.Image{Name: name, Kind: imageapi.Hosted})
+		}
+	}
+	contents.SetSizes(images)
+	return images, nil
+}
+
+// names returns all tags, and the manifests that have no tag and are no part of another one.
+func (g *graph) names() []oci.Image {
+	var names []oci.Image
+	tagged := map[oci.Digest]bool{}
+	for _, t := range g.tags {
+		tagged[t.Digest], names = true, append(names, oci.Image{Repository: g.repo, Tag: t.Name, Digest: t.Digest})
+	}
+	for _, m := range g.manifests {
+		if d := m.Descriptor.Digest; !tagged[d] && !g.isPart[d] {
+			names = append(names, oci.Image{Repository: g.repo, Digest: d})
+		}
+	}
+	return names
+}
+
+// addContent adds the size of the blob or manifest d to sizes, and the sizes of everything that it lists. It skips the list of a
+// manifest for which follow returns false.
+func addContent(v catalog.View, repository string, d oci.Digest, sizes map[oci.Digest]int64, follow func(*catalog.Manifest) bool) {
+	if _, seen := sizes[d]; seen {
+		return
+	}
+	link, _ := v.Link(repository, d)
+	sizes[d] = link.Size
+	m, ok := v.Manifest(repository, d)
+	if !ok {
+		return
+	}
+	if sizes[d] = m.Descriptor.Size; follow(m) {
+		for _, listed := range m.Blobs {
+			addContent(v, repository, listed, sizes, follow)
+		}
+	}
+}

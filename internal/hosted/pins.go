@@ -1,0 +1,80 @@
+package hosted
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// checkTagsFree returns an *access.DeniedError when a pin holds one of the tags at another digest than d. It also fails with
+// catalog.ErrNoQuorum. It spares a push the copies and recovery notes that CheckPins would make useless.
+func (r *Registry) checkTagsFree(ctx context.Context, repo oci.Repository, d oci.Digest, tags ...string) error {
+	for _, tag := range tags {
+		pin, pinned, err := r.catalog.Pin(ctx, oci.Image{Repository: repo, Tag: tag}.String(), false)
+		if err != nil {
+			return err
+		}
+		if pinned && pin.Digest != d {
+			return pinnedError(pin)
+		}
+	}
+	return nil
+}
+
+// CheckPins returns an error that matches oci.ErrDenied when an action would change a pinned tag, or delete a part of a pinned image.
+// Call it on the leader, see catalog.Observer.
+func (r *Registry) CheckPins(v catalog.View, action catalog.Action) error {
+	switch do := action.(type) {
+	case catalog.PutManifest:
+		return r.checkTags(v, do.Repository, do.Descriptor.Digest, do.Tags...)
+	case catalog.PutTag:
+		return r.checkTags(v, do.Repository, do.Digest, do.Tag)
+	case catalog.DeleteTag:
+		return r.checkTags(v, do.Repository, oci.Digest{}, do.Tag)
+	case catalog.DeleteManifest:
+		return r.checkContent(v, do.Repository, do.Digest)
+	case catalog.UnlinkBlob:
+		if !do.IfUnused {
+			return r.checkContent(v, do.Repository, do.Digest)
+		}
+	}
+	return nil
+}
+
+// checkTags fails when a pin holds one of the tags at another digest than d.
+func (r *Registry) checkTags(v catalog.View, path string, d oci.Digest, tags ...string) error {
+	for _, tag := range tags {
+		if pin, pinned := v.Pin(r.repository(path).String() + ":" + tag); pinned && pin.Digest != d {
+			return pinnedError(pin)
+		}
+	}
+	return nil
+}
+
+// checkContent fails when a pinned image of the repository needs the manifest or blob d.
+func (r *Registry) checkContent(v catalog.View, path string, d oci.Digest) error {
+	prefix := r.repository(path).String() + ":"
+	for pin := range v.Pins() {
+		if content := (map[oci.Digest]int64{}); strings.HasPrefix(pin.Name, prefix) {
+			addContent(v, path, pin.Digest, content, func(*catalog.Manifest) bool { return true })
+			if _, needed := content[d]; needed {
+				return pinnedError(pin)
+			}
+		}
+	}
+	return nil
+}
+
+// pinnedError returns the refusal for a client that would change a pinned image.
+func pinnedError(pin catalog.Pin) error {
+	until := ""
+	if !pin.Until.IsZero() {
+		until = " until " + pin.Until.Format(time.RFC3339)
+	}
+	return &access.DeniedError{Message: fmt.Sprintf("%s is pinned at %s%s: p2pctl unpin ends the pin", pin.Name, pin.Digest, until)}
+}

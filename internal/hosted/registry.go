@@ -1,0 +1,199 @@
+package hosted
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/lru"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Config says which repositories are hosted and when unused content is removed.
+type Config struct {
+	// Node is the ID of this node.
+	Node string
+	// Prefix is the upstream name of all hosted repositories. Default "farm.internal".
+	Prefix string
+	// CollectEvery is the time between garbage collections; 0 means never. Default 24 h.
+	CollectEvery time.Duration
+	// Grace is how long a blob is kept that no manifest needs. A push must take less time from its first blob to its
+	// manifest. Default 1 h.
+	Grace time.Duration
+	// StaleTags is how long tags resolve to their last known digest after the catalog has lost its quorum; 0 means never.
+	// Default 1 h.
+	StaleTags time.Duration
+	// Retention says which tags and manifests are removed before each garbage collection. Default: none.
+	Retention []Rule
+}
+
+// Default returns the default configuration. Node is missing.
+func Default() Config {
+	return Config{Prefix: "farm.internal", CollectEvery: 24 * time.Hour, Grace: time.Hour, StaleTags: time.Hour}
+}
+
+// Catalog is the replicated state of the farm. Its reads are linearizable unless stale is true. Reads and writes fail
+// with catalog.ErrNoQuorum when no leader can be reached.
+type Catalog interface {
+	writer
+	resolver
+	lister
+	collector
+	pinReader
+	leader
+}
+
+type writer interface {
+	Apply(ctx context.Context, login access.Credential, action catalog.Action) (catalog.Result, error)
+	Index(ctx context.Context) (uint64, error)
+	Notes(ctx context.Context, digests []oci.Digest, stale bool) (map[oci.Digest][]catalog.NoteEntry, error)
+}
+
+type resolver interface {
+	LeaderSeen() time.Time
+	Tag(ctx context.Context, repository, tag string, stale bool) (catalog.Tag, bool, error)
+	Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*catalog.Manifest, error)
+	Link(ctx context.Context, repository string, d oci.Digest, stale bool) (catalog.Link, bool, error)
+	Holds(ctx context.Context, d oci.Digest, stale bool) (bool, error)
+}
+
+type lister interface {
+	Repositories(ctx context.Context, after string, n int, stale bool) ([]string, error)
+	Tags(ctx context.Context, repository, after string, n int, stale bool) ([]catalog.Tag, bool, error)
+	Referrers(ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool) ([]*catalog.Manifest, error)
+}
+
+type pinReader interface {
+	Pin(ctx context.Context, name string, stale bool) (catalog.Pin, bool, error)
+}
+
+type leader interface {
+	Content(ctx context.Context) (catalog.View, error)
+	Transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) ([]catalog.Result, error)
+}
+
+type collector interface {
+	Settings(ctx context.Context, prefix string, stale bool) ([]catalog.Setting, error)
+	Status() catalog.Status
+	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
+	Unused(ctx context.Context, before time.Time, after catalog.LinkCursor, n int) ([]catalog.UnusedLink, *catalog.LinkCursor, error)
+}
+
+// Links remembers on this node which repository contains which blob, so that pulls by digest work while the catalog
+// cannot be asked.
+type Links interface {
+	// Add remembers a link. size is the size of the blob in bytes, or -1.
+	Add(repo oci.Repository, d oci.Digest, size int64)
+	// Remove forgets a link.
+	Remove(repo oci.Repository, d oci.Digest)
+	// Find looks for a link on this node and then on all other nodes. size is -1 when nobody knows it.
+	Find(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, found bool)
+}
+
+// Parts are what a Registry works with. All are needed.
+type Parts struct {
+	Store   *blobstore.Store
+	Catalog Catalog
+	Copies  *replicas.Replicator
+	Links   Links
+	// Ready blocks until this node knows the ring, or until ctx ends.
+	Ready func(ctx context.Context) error
+}
+
+// A Registry handles pushes, pulls, lists and deletions of hosted repositories. Run must be running meanwhile.
+//
+// The catalog checks the login of the client for whom a method works (access.CallerOf) before it changes anything for a node that is
+// not trusted. All methods that change names therefore also fail with oci.ErrUnauthorized and oci.ErrDenied.
+type Registry struct {
+	cfg     Config
+	store   *blobstore.Store
+	catalog Catalog
+	copies  *replicas.Replicator
+	links   Links
+	ready   func(ctx context.Context) error
+	log     *slog.Logger
+
+	unpublished *lru.Cache[string, receivedBlob] // by upload ID
+	notes       chan noteUpdate
+	pulled      *lru.Cache[string, time.Time] // when each pullKey was queued last
+	// pendingPulls has the times of the pulls that wait for their record, by pullKey. It drops none: a member could
+	// fill a bounded queue, and retention would then remove images that are in use.
+	pendingPulls sync.Map
+	newPulls     chan struct{} // wakes storePulls
+}
+
+// New returns a Registry. It starts nothing.
+func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
+	return &Registry{
+		cfg: cfg, store: parts.Store, catalog: parts.Catalog, copies: parts.Copies, links: parts.Links, ready: parts.Ready, log: log,
+		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedFor),
+		notes:       make(chan noteUpdate, noteQueue),
+		newPulls:    make(chan struct{}, 1), pulled: lru.New[string, time.Time](maxRecordedPulls, 0),
+	}
+}
+
+// Run collects garbage at the configured interval, records pulls, and updates recovery notes after pushes, until ctx ends. It returns
+// nil when all of that has stopped.
+func (r *Registry) Run(ctx context.Context) error {
+	var g errgroup.Group
+	g.Go(func() error { r.collectRegularly(ctx); return nil })
+	g.Go(func() error { r.storePulls(ctx); return nil })
+	for range noteWorkers {
+		g.Go(func() error { r.sendNotes(ctx); return nil })
+	}
+	return g.Wait()
+}
+
+// Prefix returns the upstream name that all hosted repositories have.
+func (r *Registry) Prefix() string { return r.cfg.Prefix }
+
+// Hosts reports whether repo belongs to the farm itself.
+func (r *Registry) Hosts(repo oci.Repository) bool {
+	return r.cfg.Prefix != "" && repo.Upstream == r.cfg.Prefix
+}
+
+// maxRepeats is how often a write is repeated whose answer was lost.
+const maxRepeats = 3
+
+// apply has the catalog execute one action for the client that ctx belongs to (access.CallerOf). The error is also non-nil
+// when the catalog refused the action; the result then still has the index at which it did.
+func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Result, error) {
+	result, err := r.catalog.Apply(ctx, access.CallerOf(ctx).Authorization, action)
+	if errors.Is(result.Err, oci.ErrDenied) { // by CheckPins
+		return result, &access.DeniedError{Message: result.Err.Error()}
+	}
+	if err == nil {
+		err = result.Err
+	}
+	return result, err
+}
+
+// applyRepeating has the catalog execute a step of a push, and fails when the catalog refuses it or has no quorum. When the leader
+// changes before it has answered, the step may have been done or not. applyRepeating then waits for the next leader, and repeats
+// the step if isSafe returns true.
+func (r *Registry) applyRepeating(ctx context.Context, action catalog.Action, isSafe func() bool) (catalog.Result, error) {
+	for repeats := 0; ; repeats++ {
+		result, err := r.apply(ctx, action)
+		if !errors.Is(err, catalog.ErrUncertain) || repeats == maxRepeats || r.writable(ctx) != nil || !isSafe() {
+			return result, err
+		}
+	}
+}
+
+// writable returns nil when this node knows the ring and the catalog has a quorum. Otherwise it returns the error of
+// ctx, or catalog.ErrNoQuorum.
+func (r *Registry) writable(ctx context.Context) error {
+	if err := r.ready(ctx); err != nil {
+		return err
+	}
+	_, err := r.catalog.Index(ctx)
+	return err
+}

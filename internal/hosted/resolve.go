@@ -1,0 +1,116 @@
+package hosted
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// ResolveTag returns the digest of a tag in repo. It fails with oci.ErrNotFound when there is no such tag.
+//
+// While the catalog has no quorum, it returns the last digest that a reachable voter knows, and stale is true. It fails with
+// catalog.ErrNoQuorum when no such voter knows the tag, and when Config.StaleTags is over.
+func (r *Registry) ResolveTag(ctx context.Context, repo oci.Repository, name string) (d oci.Digest, stale bool, err error) {
+	tag, found, err := r.catalog.Tag(ctx, repo.Path, name, false)
+	if errors.Is(err, catalog.ErrNoQuorum) && r.StaleTagsLeft() > 0 {
+		if tag, found, _ := r.catalog.Tag(ctx, repo.Path, name, true); found {
+			return tag.Digest, true, nil
+		}
+	}
+	if err == nil && !found {
+		err = fmt.Errorf("tag %s of %s: %w", name, repo, oci.ErrNotFound)
+	}
+	return tag.Digest, false, err
+}
+
+// StaleTagsLeft returns for how much longer tags resolve without a quorum of the catalog. It is 0 when they no longer do.
+func (r *Registry) StaleTagsLeft() time.Duration {
+	return max(0, r.cfg.StaleTags-time.Since(r.catalog.LeaderSeen()))
+}
+
+// ResolveManifest returns the media type of manifest d in repo. Without a quorum of the catalog it uses the last known state. It
+// returns "" when only another node remembers that repo has d. It fails with oci.ErrNotFound when repo does not have d, and with
+// catalog.ErrNoQuorum when there is no quorum and no node knows d. With oci.ErrNotFound it also removes d from this node's cache
+// of links.
+func (r *Registry) ResolveManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, err error) {
+	m, err := r.catalog.Manifest(ctx, repo.Path, d, false)
+	if errors.Is(err, catalog.ErrNoQuorum) {
+		noQuorum := err
+		if m, err = r.catalog.Manifest(ctx, repo.Path, d, true); err != nil {
+			if _, found := r.links.Find(ctx, repo, d); found {
+				return "", nil
+			}
+			err = noQuorum // the local replica may lag, so "not found" proves nothing
+		}
+	}
+	if errors.Is(err, oci.ErrNotFound) {
+		r.links.Remove(repo, d)
+	}
+	if err != nil {
+		return "", err
+	}
+	return m.Descriptor.MediaType, nil
+}
+
+// ResolveBlob returns the size of blob d in bytes. It fails with oci.ErrNotFound when repo does not link d. Without a
+// quorum of the catalog the last known state decides; when there is none, it fails with catalog.ErrNoQuorum.
+func (r *Registry) ResolveBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
+	link, err := r.findLink(ctx, repo, d)
+	if err != nil {
+		return 0, err
+	}
+	r.links.Add(repo, d, link.Size)
+	return link.Size, nil
+}
+
+// StatBlob returns the size of blob d in bytes. The client may be about to push a manifest with d, and does not upload
+// d again. So if no manifest uses d yet, StatBlob renews its copies and its link, and no garbage collection removes
+// them before the manifest arrives.
+//
+// It fails with oci.ErrNotFound when repo does not link d or too few copies are left, and with catalog.ErrNoQuorum.
+func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
+	link, err := r.findLink(ctx, repo, d)
+	if err != nil || link.Used || time.Since(link.Since) < r.cfg.Grace/2 {
+		return link.Size, err
+	}
+	if err := r.copies.Renew(ctx, d); err != nil {
+		return 0, fmt.Errorf("blob %s in %s has too few copies left: %w", d, repo, oci.ErrNotFound)
+	}
+	// A member can delay Renew. The client may only read, so the new link must not undo a deletion from that time.
+	if link, err = r.findLink(ctx, repo, d); err != nil {
+		return 0, err
+	}
+	err = r.link(ctx, repo, d, link.Size)
+	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) { // a client that may not push needs no new link
+		err = nil
+	}
+	return link.Size, err
+}
+
+// findLink returns the link of blob d in repo. Without a quorum of the catalog it uses any replica of the catalog, and then the
+// links that nodes have cached. When the catalog has no such link, findLink removes it from this node's cache. It fails with
+// oci.ErrNotFound when repo does not link d, and with catalog.ErrNoQuorum when there is no quorum and no node knows the link.
+func (r *Registry) findLink(ctx context.Context, repo oci.Repository, d oci.Digest) (catalog.Link, error) {
+	link, found, err := r.catalog.Link(ctx, repo.Path, d, false)
+	if errors.Is(err, catalog.ErrNoQuorum) {
+		noQuorum := err
+		if link, found, err = r.catalog.Link(ctx, repo.Path, d, true); err != nil || !found {
+			if size, remembered := r.links.Find(ctx, repo, d); remembered && size >= 0 {
+				return catalog.Link{Size: size, Used: true}, nil
+			}
+			err = noQuorum // the local replica may lag, so "not found" proves nothing
+		}
+	}
+	if err != nil {
+		return catalog.Link{}, err
+	}
+	if !found {
+		r.links.Remove(repo, d)
+		return catalog.Link{}, fmt.Errorf("blob %s in %s: %w", d, repo, oci.ErrNotFound)
+	}
+	return link, nil
+}

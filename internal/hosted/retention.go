@@ -1,0 +1,310 @@
+package hosted
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"math"
+	"path"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// KeepAll is the value of Rule.KeepTags and Rule.KeepDigests that removes nothing.
+const KeepAll = math.MaxInt
+
+// A Rule says how long tags and their former digests stay. The first rule that matches a tag applies. What no rule matches stays.
+type Rule struct {
+	Match access.Pattern // of repositories, without the prefix
+	// Tags is a pattern for path.Match. Default "*", which also matches images that have no recorded tag.
+	Tags string
+	// KeepTags is how many matching tags stay in each repository: those that were set last. Default KeepAll.
+	KeepTags int
+	// KeepDigests is how many digests of each matching tag stay, with the present one. Default KeepAll.
+	KeepDigests int
+	// KeepPushed and KeepPulled keep more: what was pushed or pulled within that time. Default 0 and 7 days.
+	KeepPushed, KeepPulled time.Duration
+}
+
+// DefaultRule returns a rule that keeps everything. Match is missing.
+func DefaultRule() Rule {
+	return Rule{Tags: "*", KeepTags: KeepAll, KeepDigests: KeepAll, KeepPulled: 7 * 24 * time.Hour}
+}
+
+// pullPrecision returns the time between two records of pulls of one manifest.
+func (c Config) pullPrecision() time.Duration {
+	precision := maxPullPrecision
+	for _, rule := range c.Retention {
+		if rule.KeepPulled > 0 {
+			precision = min(precision, rule.KeepPulled/10)
+		}
+	}
+	return precision
+}
+
+// Retain removes the tags and manifests that Config.Retention does not keep, and reports why the others stay. Their blobs stay until
+// Collect. With dryRun it changes nothing. No push or pin can come between a decision and its removal. Retain fails with
+// catalog.ErrNoQuorum unless this node leads the catalog; it may then have removed a part.
+func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retention, err error) {
+	v, err := r.catalog.Content(ctx)
+	if err != nil {
+		return out, err
+	}
+	var decisions []imageapi.Decision
+	for _, name := range v.Repositories("", math.MaxInt) {
+		if !slices.ContainsFunc(r.cfg.Retention, func(rule Rule) bool { return rule.Match.Match(name) }) {
+			continue
+		}
+		s := r.selectKept(v, name)
+		if !dryRun && len(s.actions()) > 0 {
+			if err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
+				s = r.selectKept(v, name)
+				return s.actions(), nil
+			}); err != nil {
+				return out, err
+			}
+		}
+		decisions = append(decisions, s.decisions...)
+	}
+	if !dryRun && len(oldRecords(v)) > 0 {
+		err = r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) { return oldRecords(v), nil })
+	}
+	return summarize(decisions), err
+}
+
+// retainOnSchedule runs Retain and logs its result.
+func (r *Registry) retainOnSchedule(ctx context.Context) {
+	if done, err := r.Retain(ctx, false); err != nil {
+		r.log.Warn("retention ended early", slog.Any("error", err))
+	} else if done.Tags+done.Manifests > 0 {
+		r.log.Info("retention removed hosted images", slog.Int("tags", done.Tags), slog.Int("manifests", done.Manifests))
+	}
+}
+
+// summarize counts decisions, and lists the first ones.
+func summarize(decisions []imageapi.Decision) (out imageapi.Retention) {
+	var removed, kept []imageapi.Decision
+	for _, d := range decisions {
+		switch {
+		case !d.Remove:
+			out.Kept, kept = out.Kept+1, append(kept, d)
+		case d.Name.Tag != "":
+			out.Tags, removed = out.Tags+1, append(removed, d)
+		default:
+			out.Manifests, removed = out.Manifests+1, append(removed, d)
+		}
+	}
+	out.Decisions = slices.Concat(removed, kept)[:min(len(decisions), imageapi.MaxListed)]
+	return out
+}
+
+// A selection applies the rules of retention to one repository.
+type selection struct {
+	*graph
+	cfg            Config
+	pushes         []pushRecord // the latest first
+	pushed, pulled map[oci.Digest]time.Time
+
+	keptTags    map[string]string // the reason
+	removedTags []catalog.Tag
+	decisions   []imageapi.Decision
+}
+
+// selectKept decides which tags and manifests of a repository stay. It changes nothing.
+func (r *Registry) selectKept(v catalog.View, repository string) *selection {
+	s := &selection{
+		graph: newGraph(v, r.repository(repository)), cfg: r.cfg, pushes: readPushes(slices.Collect(v.Settings(pushesOf(repository), ""))),
+		pushed: map[oci.Digest]time.Time{}, pulled: map[oci.Digest]time.Time{}, keptTags: map[string]string{},
+	}
+	// Records are separate writes. Those from before the last change of a manifest or its tags would make it look too old.
+	changed := map[oci.Digest]uint64{}
+	for _, t := range slices.Backward(s.tags) {
+		changed[t.Digest] = t.Index
+	}
+	for d, m := range s.byDigest {
+		changed[d] = max(changed[d], m.Index)
+	}
+	for _, p := range slices.Backward(s.pushes) {
+		if p.index > changed[p.Digest] {
+			s.pushed[p.Digest] = p.Time
+		}
+	}
+	for d := range s.byDigest {
+		if pull, _ := v.SettingAt(pullKey(repository, d)); pull.Index > changed[d] || !s.pushed[d].IsZero() {
+			s.pulled[d] = r.lastPull(v, repository, d)
+		}
+	}
+	s.keepPinned()
+	s.keepTags()
+	for _, d := range s.warm {
+		s.keep(d, "is kept warm")
+	}
+	s.keepDigests()
+	s.keepParts()
+	s.explain()
+	return s
+}
+
+// ruleFor returns the rule for a tag, or for images without a tag if tag is "". It returns nil when none matches.
+func (s *selection) ruleFor(tag string) *Rule {
+	for i, rule := range s.cfg.Retention {
+		if ok, _ := path.Match(rule.Tags, tag); ok && rule.Match.Match(s.repo.Path) {
+			return &s.cfg.Retention[i]
+		}
+	}
+	return nil
+}
+
+// inUse returns why a manifest stays however many newer ones there are, or "". rule may be nil.
+func (s *selection) inUse(rule *Rule, d oci.Digest) string {
+	pushed, pulled := s.pushed[d], s.pulled[d]
+	switch {
+	case rule == nil:
+		return "no rule matches"
+	case slices.Contains(s.warm, d):
+		return "is kept warm"
+	case pushed.IsZero() && pulled.IsZero():
+		return "its age is not known, and counts from the first prune"
+	case time.Since(cmp.Or(pushed, pulled)) < rule.KeepPushed:
+		return "pushed lately"
+	case rule.KeepPulled > 0 && time.Since(pulled) < rule.KeepPulled+s.cfg.pullPrecision():
+		return "pulled lately"
+	}
+	return ""
+}
+
+// keepTags decides which tags stay, and keeps their manifests. It leaves out tags of signatures, which follow their subjects.
+func (s *selection) keepTags() {
+	newer := map[*Rule]int{}
+	for _, t := range s.tags {
+		if s.byDigest[subjectOfTag(t)] != nil {
+			continue
+		}
+		rule := s.ruleFor(t.Name)
+		reason := s.inUse(rule, t.Digest)
+		switch _, pinned := s.pins[t.Name]; {
+		case pinned:
+			reason = "pinned"
+		case !subjectOfTag(t).IsZero():
+			reason, rule = "may belong to an image in another repository", nil
+		case rule != nil && rule.KeepTags == KeepAll:
+			reason = "the rule has no keep_tags"
+		case rule != nil && newer[rule] < rule.KeepTags:
+			reason = fmt.Sprintf("one of the last %d tags", rule.KeepTags)
+		}
+		newer[rule]++
+		if reason != "" {
+			s.keptTags[t.Name] = reason
+			s.keep(t.Digest, "has the tag "+t.Name)
+		}
+	}
+}
+
+// keepDigests keeps the last digests of each tag, and older ones that are in use.
+func (s *selection) keepDigests() {
+	newer := map[string]int{}
+	for _, image := range s.versions() {
+		rule, of := s.ruleFor(image.Tag), cmp.Or(image.Tag, "images without a tag")
+		reason := s.inUse(rule, image.Digest)
+		switch {
+		case rule == nil:
+		case image.Tag != "" && s.keptTags[image.Tag] == "" && rule.KeepTags != KeepAll: // they go with their tag
+		case rule.KeepDigests == KeepAll:
+			reason = "the rule for " + of + " has no keep_digests"
+		case newer[image.Tag] < rule.KeepDigests:
+			reason = fmt.Sprintf("one of the last %d digests of %s", rule.KeepDigests, of)
+		}
+		newer[image.Tag]++
+		if reason != "" {
+			s.keep(image.Digest, reason)
+		}
+	}
+}
+
+// versions returns each manifest once for each tag that it has or had, the latest first. A manifest without a recorded tag has the tag
+// "", unless it is a part of another one.
+func (s *selection) versions() []oci.Image {
+	var all []oci.Image
+	seen, tagged := map[oci.Image]bool{}, map[oci.Digest]bool{}
+	add := func(tag string, d oci.Digest) {
+		if image := (oci.Image{Tag: tag, Digest: d}); !seen[image] && s.byDigest[d] != nil && subjectOfTag(catalog.Tag{Name: tag, Digest: d}).IsZero() {
+			seen[image], tagged[d], all = true, true, append(all, image)
+		}
+	}
+	for _, t := range s.tags {
+		add(t.Name, t.Digest)
+	}
+	for _, p := range s.pushes {
+		for _, tag := range p.Tags {
+			add(tag, p.Digest)
+		}
+	}
+	for _, m := range s.manifests {
+		if d := m.Descriptor.Digest; !tagged[d] && !s.isPart[d] {
+			add("", d)
+		}
+	}
+	return all
+}
+
+// keepParts keeps parts that clients pull by their own digests, and manifests whose index may not have been pushed yet.
+func (s *selection) keepParts() {
+	longest := &Rule{}
+	for _, rule := range s.cfg.Retention {
+		if rule.Match.Match(s.repo.Path) {
+			longest.KeepPulled = max(longest.KeepPulled, rule.KeepPulled)
+		}
+	}
+	for _, m := range s.manifests {
+		d := m.Descriptor.Digest
+		if reason := s.inUse(longest, d); s.isPart[d] && reason != "" {
+			s.keep(d, reason)
+		}
+	}
+	for _, p := range s.pushes {
+		if len(p.Tags) == 0 && time.Since(p.Time) < s.cfg.Grace {
+			s.keep(p.Digest, "pushed without a tag within hosted.gc_grace")
+		}
+	}
+}
+
+// explain fills in s.removedTags and s.decisions.
+func (s *selection) explain() {
+	for _, t := range s.tags {
+		reason := s.keptTags[t.Name]
+		if subject := subjectOfTag(t); reason == "" && !subject.IsZero() {
+			reason = s.kept[t.Digest]
+		}
+		if reason == "" {
+			s.removedTags = append(s.removedTags, t)
+		}
+		s.decide(t.Name, t.Digest, reason)
+	}
+	for _, m := range s.manifests {
+		s.decide("", m.Descriptor.Digest, s.kept[m.Descriptor.Digest])
+	}
+}
+
+// decide adds a decision about a tag or manifest. Without a reason to keep it, it is removed.
+func (s *selection) decide(tag string, d oci.Digest, reason string) {
+	s.decisions = append(s.decisions, imageapi.Decision{
+		Name: oci.Image{Repository: s.repo, Tag: tag, Digest: d}, Remove: reason == "", Reason: cmp.Or(reason, "older than what the rule keeps"),
+	})
+}
+
+// actions returns the removals. It adds a record of a pull for each manifest of unknown age, from which that age counts.
+func (s *selection) actions() []catalog.Action {
+	actions := s.removals(s.removedTags)
+	for d := range s.kept {
+		if s.pushed[d].IsZero() && s.pulled[d].IsZero() {
+			actions = append(actions, pulledNow(pullKey(s.repo.Path, d)))
+		}
+	}
+	return actions
+}

@@ -1,0 +1,221 @@
+package hosted
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	// unpublishedFor is how long an upload can be committed again after all its bytes arrived but other nodes could not
+	// take their copies.
+	unpublishedFor = 10 * time.Minute
+	maxUnpublished = 4096
+)
+
+// An Upload is a blob that a client sends in one or more requests. One goroutine uses it; others may call Offset
+// meanwhile.
+type Upload interface {
+	// ID returns the name under which OpenUpload finds the upload again.
+	ID() string
+	// Offset returns the number of bytes that have arrived.
+	Offset() int64
+	// Append adds all bytes of r and returns how many were kept, also with an error. It fails with oci.ErrTooLarge, with
+	// blobstore.ErrNotStored when the disk is full, and with the error of r.
+	Append(ctx context.Context, r io.Reader) (int64, error)
+	// Commit turns the upload into blob d of its repository. It returns when enough nodes have the blob on disk and the
+	// catalog links it. It fails with an *oci.MismatchError when the bytes do not have that digest, with copies.ErrTooFew,
+	// and with catalog.ErrNoQuorum. After an error Commit may be called again.
+	Commit(ctx context.Context, d oci.Digest) error
+	// Cancel removes the upload and its bytes. It fails when the disk does.
+	Cancel() error
+	// Close ends the use of the upload by this caller; OpenUpload opens it again. After Commit or Cancel it does nothing.
+	Close() error
+}
+
+// StartUpload starts an upload into repo. algorithm, oci.SHA256 or oci.SHA512, is used to hash the bytes while they
+// arrive. The bytes are also forwarded to other nodes if the farm is small. StartUpload fails with catalog.ErrNoQuorum,
+// before the client sends anything, and with blobstore.ErrTooManyUploads.
+func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (Upload, error) {
+	if err := r.writable(ctx); err != nil {
+		return nil, err
+	}
+	u, err := r.store.StartUpload(repo, algorithm)
+	if err != nil {
+		return nil, err
+	}
+	r.copies.StreamUpload(ctx, u.ID())
+	return &receivingUpload{u, r}, nil
+}
+
+// OpenUpload opens an unfinished upload into repo, to continue it in another request. It also finds an upload whose
+// bytes are complete but whose Commit failed. It fails with oci.ErrNotFound when repo has no such upload, and with
+// blobstore.ErrBusy while another request uses it.
+func (r *Registry) OpenUpload(_ context.Context, repo oci.Repository, id string) (Upload, error) {
+	if b, ok := r.unpublished.Get(id); ok && b.repo == repo {
+		return &receivedUpload{r, id, b}, nil
+	}
+	u, err := r.store.ResumeUpload(id)
+	if err != nil {
+		return nil, err
+	}
+	if u.Repository() != repo {
+		return nil, errors.Join(oci.ErrNotFound, u.Close())
+	}
+	return &receivingUpload{u, r}, nil
+}
+
+// A receivingUpload is an upload whose bytes are still arriving.
+type receivingUpload struct {
+	*blobstore.Upload
+	registry *Registry
+}
+
+// Commit checks that the received bytes have digest d, stores them as a blob, copies it to the nodes that must keep it,
+// and links it to the upload's repository. It fails with an *oci.MismatchError for another digest, with
+// copies.ErrTooFew, and with catalog.ErrNoQuorum. After the last two errors the bytes stay on this node: the client can
+// repeat the commit through OpenUpload.
+func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
+	r, id, b := u.registry, u.ID(), receivedBlob{u.Repository(), d, u.Offset()}
+	r.copies.MarkUsed(d) // an older copy of d must not be collected now
+	if err := u.Upload.Commit(ctx, d, blobstore.Origin{Hosted: true}); err != nil {
+		return err
+	}
+	r.copies.UploadCommitted(id, d)
+	r.unpublished.Set(id, b)
+	return r.publish(ctx, id, b)
+}
+
+// Cancel implements Upload.
+func (u *receivingUpload) Cancel() error {
+	u.registry.copies.UploadCancelled(u.ID())
+	return u.Upload.Cancel()
+}
+
+// A receivedBlob is a blob that is complete on this node, and the repository that it was pushed to.
+type receivedBlob struct {
+	repo   oci.Repository
+	digest oci.Digest
+	size   int64
+}
+
+// A receivedUpload is an upload whose bytes are all on this node, while other nodes could not take their copies or the
+// catalog could not link the blob. The client may commit it again, with or without the bytes of its last request.
+type receivedUpload struct {
+	registry *Registry
+	id       string
+	receivedBlob
+}
+
+// ID implements Upload.
+func (u *receivedUpload) ID() string { return u.id }
+
+// Offset implements Upload.
+func (u *receivedUpload) Offset() int64 { return u.size }
+
+// Append implements Upload. It drops the bytes of r: a client that got an error for its last request sends the same body
+// again. The digest of the blob has been checked, so the repeated bytes need no check. It fails with oci.ErrTooLarge when r has
+// more bytes than the blob.
+func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
+	n, err := io.Copy(io.Discard, io.LimitReader(r, u.size+1))
+	if err == nil && n > u.size {
+		err = fmt.Errorf("upload %s is complete: %w", u.id, oci.ErrTooLarge)
+	}
+	return n, err
+}
+
+// Commit replicates the blob that this node has already stored, and links it to the repository. It fails with an
+// *oci.MismatchError when d is not that blob's digest, and otherwise as Upload.Commit does.
+func (u *receivedUpload) Commit(ctx context.Context, d oci.Digest) error {
+	if d != u.digest {
+		return &oci.MismatchError{Digest: d, Piece: -1}
+	}
+	return u.registry.publish(ctx, u.id, u.receivedBlob)
+}
+
+// Cancel implements Upload. The blob stays on disk until it is collected.
+func (u *receivedUpload) Cancel() error {
+	u.registry.unpublished.Remove(u.id)
+	return nil
+}
+
+// Close implements Upload.
+func (u *receivedUpload) Close() error { return nil }
+
+// publish copies a blob from this node to the nodes that must keep it, and then links it to its repository. It fails
+// with copies.ErrTooFew and catalog.ErrNoQuorum. After an error the upload uploadID can still be opened and committed
+// again.
+func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob) error {
+	if err := r.copies.Replicate(ctx, b.digest, nil); err != nil {
+		return err
+	}
+	if err := r.link(ctx, b.repo, b.digest, b.size); err != nil {
+		return err
+	}
+	r.unpublished.Remove(uploadID)
+	return nil
+}
+
+// link makes a blob visible in repo. It fails with catalog.ErrNoQuorum.
+func (r *Registry) link(ctx context.Context, repo oci.Repository, d oci.Digest, size int64) error {
+	link := catalog.LinkBlob{Repository: repo.Path, Digest: d, Size: size}
+	if _, err := r.applyRepeating(ctx, link, func() bool { return true }); err != nil {
+		return err
+	}
+	r.links.Add(repo, d, size)
+	return nil
+}
+
+// Mount links blob d of repository from in repo as well, so that the client need not upload it. If from is zero, any repository
+// counts, but only for blobs on this node's disk. Mount reports false without an error when the client has to upload the blob,
+// because from is not hosted or does not have it, too few copies are left, or the copies do not confirm its size.
+// It fails with catalog.ErrNoQuorum.
+func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
+	if err := r.writable(ctx); err != nil {
+		return false, err
+	}
+	if from != (oci.Repository{}) && !r.Hosts(from) {
+		return false, nil
+	}
+	size, found, err := r.sizeIn(ctx, from, d)
+	if err != nil || !found {
+		return false, err
+	}
+	// An ordinary member may have linked d in from with a false size.
+	renew := func(ctx context.Context, d oci.Digest) error { return r.copies.RenewWithSize(ctx, d, size) }
+	if info, err := r.store.Stat(d); err == nil {
+		// This copy may be a cached one, and the only real one.
+		size, renew = info.Size, func(ctx context.Context, d oci.Digest) error { return r.copies.Replicate(ctx, d, nil) }
+	}
+	if known, linked, err := r.sizeIn(ctx, repo, d); err != nil || linked && known != size { // an upload shows the true size
+		return false, err
+	}
+	if err := renew(ctx, d); err != nil { // before the link, so that no collection removes the blob in between
+		return false, nil
+	}
+	if err := r.link(ctx, repo, d, size); err != nil {
+		return false, err
+	}
+	return true, nil
+}
+
+// sizeIn returns the size of blob d in bytes if repository from links it; found is false otherwise. If from is zero, a
+// link of any repository counts, but the blob must be on this node's disk. It fails when the catalog has no quorum.
+func (r *Registry) sizeIn(ctx context.Context, from oci.Repository, d oci.Digest) (size int64, found bool, err error) {
+	if from != (oci.Repository{}) {
+		link, found, err := r.catalog.Link(ctx, from.Path, d, false)
+		return link.Size, found, err
+	}
+	info, err := r.store.Stat(d)
+	if err != nil {
+		return 0, false, nil
+	}
+	found, err = r.catalog.Holds(ctx, d, false)
+	return info.Size, found, err
+}

@@ -1,0 +1,49 @@
+package mirror
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+)
+
+// A Config says which registries are mirrored and how.
+type Config struct {
+	// Upstreams are the registries outside the farm, by the name that clients use, such as "docker.io". No others are asked.
+	Upstreams map[string]Upstream
+	// UpstreamRate limits what this node reads from all upstreams together, in bytes a second. Default 0: no limit.
+	UpstreamRate int64
+	// Prefetch fetches all layers of an image as soon as a client asks for the first one. Default true.
+	Prefetch bool
+	// PrefetchMin is a size in bytes. Layers of this size or less are not prefetched, because that would save no time.
+	PrefetchMin int64
+	// HostedPrefix is the upstream name of the repositories that belong to the farm itself; "" means that there are none.
+	HostedPrefix string
+}
+
+// An Upstream is the configuration of one registry outside the farm.
+type Upstream struct {
+	Client upstream.Config
+	// TagTTL is how long the digest of a tag is used before the upstream is asked again. Default 1 min.
+	TagTTL time.Duration
+	// Connections is how many ranges of one blob are read at once when one connection does not fill the link. Default 4.
+	Connections int
+	// Shared lists the repositories that every client of the farm may read if the farm's own credential can read them.
+	Shared []access.Pattern
+	// AuthTTL is how long a client may go on reading a private repository before the upstream is asked about its
+	// credential again. Default 5 min. AuthStale is how much longer that lasts while the upstream cannot be asked. Default 1 h.
+	AuthTTL, AuthStale time.Duration
+}
+
+// Default returns the configuration of a mirror of Docker Hub.
+func Default() Config {
+	return Config{Prefetch: true, Upstreams: map[string]Upstream{oci.DockerHub: DefaultUpstream(oci.DockerHub)}}
+}
+
+// DefaultUpstream returns the configuration of the upstream with that name, without credentials.
+func DefaultUpstream(name string) Upstream {
+	client := upstream.Default()
+	client.Name = name
+	return Upstream{Client: client, TagTTL: time.Minute, Connections: 4, AuthTTL: 5 * time.Minute, AuthStale: time.Hour}
+}

@@ -1,0 +1,226 @@
+package mirror
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/lru"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+const (
+	// prefetchWithin is how long after a client has got a manifest the request for one of its layers still starts a prefetch.
+	prefetchWithin = time.Minute
+	// prefetchTimeout ends the prefetch of a layer that no client has requested. It is also how long a manifest is remembered.
+	prefetchTimeout = 3 * time.Minute
+	// maxRecentRepositories bounds the repositories whose latest manifests are remembered, and maxRecentManifests those of
+	// one repository.
+	maxRecentRepositories, maxRecentManifests = 1024, 16
+	// maxNamedBlobs bounds what is remembered of one manifest, and so the layers that are prefetched for it.
+	maxNamedBlobs = 128
+	// maxServed bounds the digests that are remembered as served to this host's container engine.
+	maxServed = 65_536
+	// maxPrefetches bounds the layers that are prefetched at the same time. Others are fetched when a client asks for them.
+	maxPrefetches = 256
+)
+
+// A prefetcher fetches the layers of an image before the client asks for them. Container engines fetch only three layers at
+// a time, which leaves links idle. The prefetcher remembers the manifests that clients have got lately. When a client asks for
+// the first layer of one, the prefetcher joins the swarms of all others.
+type prefetcher struct {
+	cfg    Config
+	store  *blobstore.Store
+	links  *links
+	swarms Swarms
+	joined <-chan struct{} // closed when this node knows the ring
+	log    *slog.Logger
+
+	engineHas *lru.Cache[oci.Digest, struct{}] // blobs that this host's container engine has got
+	slots     chan struct{}                    // one element for each layer that is being prefetched
+	fetches   sharedRequests                   // by digest
+
+	mu     sync.Mutex // makes an update of recent atomic
+	recent *lru.Cache[oci.Repository, []recentManifest]
+}
+
+// A recentManifest is a manifest that a client has got a moment ago.
+type recentManifest struct {
+	digest     oci.Digest
+	named      []namedBlob // its config and layers, or the manifests of an index
+	config     oci.Digest
+	at         time.Time
+	prefetched bool // its layers have been started, or it has none
+}
+
+// A namedBlob holds the fields of a descriptor that have a fixed length. The author of a manifest can make the others very long.
+type namedBlob struct {
+	Digest   oci.Digest
+	Size     int64 // bytes
+	External bool  // the descriptor has URLs, so clients get the blob elsewhere
+}
+
+func newPrefetcher(cfg Config, store *blobstore.Store, links *links, swarms Swarms, joined <-chan struct{}, log *slog.Logger) *prefetcher {
+	return &prefetcher{
+		cfg: cfg, store: store, links: links, swarms: swarms, joined: joined, log: log,
+		engineHas: lru.New[oci.Digest, struct{}](maxServed, 0),
+		slots:     make(chan struct{}, maxPrefetches),
+		fetches:   sharedRequests{timeout: prefetchTimeout},
+		recent:    lru.New[oci.Repository, []recentManifest](maxRecentRepositories, prefetchTimeout),
+	}
+}
+
+// remember stores in memory which blobs a manifest of repo names, after a client has got the manifest. start uses that
+// to prefetch the other layers. It ignores a manifest that cannot be parsed, and one that was stored within
+// prefetchWithin.
+func (p *prefetcher) remember(repo oci.Repository, d oci.Digest, mediaType string, raw []byte) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	list, _ := p.recent.Get(repo)
+	now := time.Now()
+	kept := make([]recentManifest, 0, len(list)+1)
+	for _, one := range list {
+		if one.digest == d && now.Sub(one.at) < prefetchWithin {
+			return
+		}
+		if one.digest != d && now.Sub(one.at) < prefetchTimeout {
+			kept = append(kept, one)
+		}
+	}
+	m, err := oci.ParseManifest(mediaType, raw)
+	if err != nil {
+		return
+	}
+	named := m.Blobs()
+	if m.Index() {
+		named = m.Manifests
+	}
+	one := recentManifest{digest: d, at: now, prefetched: m.Index()}
+	for _, b := range named[:min(len(named), maxNamedBlobs)] { // the largest manifests name thousands
+		one.named = append(one.named, namedBlob{Digest: b.Digest, Size: b.Size, External: len(b.URLs) > 0})
+	}
+	if m.Config != nil {
+		one.config = m.Config.Digest
+	}
+	kept = append(kept, one)
+	p.recent.Set(repo, kept[max(0, len(kept)-maxRecentManifests):])
+}
+
+// find returns the description of the blob or manifest d from a manifest that clients got from
+// repo recently. It returns false when none of them names d.
+func (p *prefetcher) find(repo oci.Repository, d oci.Digest) (namedBlob, bool) {
+	list, _ := p.recent.Get(repo)
+	for _, one := range list {
+		for _, named := range one.named {
+			if named.Digest == d {
+				return named, true
+			}
+		}
+	}
+	return namedBlob{}, false
+}
+
+// isNamed reports whether a recent manifest of repo names d.
+func (p *prefetcher) isNamed(repo oci.Repository, d oci.Digest) bool {
+	_, found := p.find(repo, d)
+	return found
+}
+
+// sizeOf returns the size in bytes that a recent manifest of repo claims for d, or 0 when none names d.
+func (p *prefetcher) sizeOf(repo oci.Repository, d oci.Digest) int64 {
+	named, _ := p.find(repo, d)
+	return named.Size
+}
+
+// start begins to fetch the other layers of the image when a client requests the layer d. It finds them through the manifests that
+// clients got from repo recently. It skips layers that are small, that are on disk, or that the client's engine already has. It does not
+// block, and does nothing when Config.Prefetch is false. It also does nothing when d is the image's config: clients that never read whole
+// layers request the config too.
+func (p *prefetcher) start(ctx context.Context, repo oci.Repository, d oci.Digest) {
+	if !p.cfg.Prefetch {
+		return
+	}
+	for _, layer := range p.takeLayers(repo, d) {
+		if layer.Digest == d || layer.External || layer.Size <= p.cfg.PrefetchMin {
+			continue
+		}
+		if _, has := p.engineHas.Get(layer.Digest); has {
+			continue
+		}
+		if _, err := p.store.Stat(layer.Digest); err != nil {
+			p.fetch(ctx, repo, layer)
+		}
+	}
+}
+
+// takeLayers returns all blobs of the recent manifests of repo that name d as a layer, and marks these manifests as prefetched. So
+// later calls do not return the same blobs again.
+func (p *prefetcher) takeLayers(repo oci.Repository, d oci.Digest) []namedBlob {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	list, _ := p.recent.Get(repo)
+	list = slices.Clone(list) // readers of the cache take no lock
+	var layers []namedBlob
+	for i, one := range list {
+		names := slices.ContainsFunc(one.named, func(l namedBlob) bool { return l.Digest == d })
+		if names && d != one.config && !one.prefetched && time.Since(one.at) <= prefetchWithin {
+			list[i].prefetched = true
+			layers = append(layers, one.named...)
+		}
+	}
+	if len(layers) > 0 {
+		p.recent.Set(repo, list)
+	}
+	return layers
+}
+
+// fetch starts to fetch a layer in the background. It does nothing while this node does not know the ring: it would
+// read blobs from the upstream that other nodes have. The fetch is cancelled after prefetchTimeout if no client has
+// joined it.
+func (p *prefetcher) fetch(ctx context.Context, repo oci.Repository, layer namedBlob) {
+	select {
+	case <-p.joined:
+	default:
+		return
+	}
+	_ = start(ctx, &p.fetches, repo.String()+"@"+layer.Digest.String(), func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, p.fetchLayer(ctx, repo, layer)
+	}) // it fails only while this node stops
+}
+
+// fetchLayer fetches a layer to this node's disk and blocks until it is complete. It stores the link as soon as the upstream or a trusted
+// node has confirmed that repo has the layer. It returns nil at once, without fetching, when maxPrefetches layers are being fetched
+// already. It fails when the fetch fails or ctx ends.
+func (p *prefetcher) fetchLayer(ctx context.Context, repo oci.Repository, layer namedBlob) error {
+	select {
+	case p.slots <- struct{}{}:
+		defer func() { <-p.slots }()
+	default:
+		return nil
+	}
+	h, err := p.swarms.Get(transfer.Want{Repository: repo, Digest: layer.Digest, Size: layer.Size, Ahead: true})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = h.Close() }()
+	if ok, err := h.Confirmed(ctx); err == nil && ok && h.Repository() == repo {
+		p.links.addFrom(repo, layer.Digest, layer.Size, h.ConfirmedBy())
+	}
+	if err = h.Done(ctx); err != nil {
+		p.log.Debug("layer not prefetched", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
+	}
+	return err
+}
+
+// served remembers that this host's container engine gets a blob now. It will not ask for it again, so the blob is not
+// prefetched for another image.
+func (p *prefetcher) served(d oci.Digest) { p.engineHas.Set(d, struct{}{}) }
+
+// stop cancels all prefetches and blocks until they have ended.
+func (p *prefetcher) stop() {
+	p.fetches.stop()
+}

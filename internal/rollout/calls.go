@@ -1,0 +1,241 @@
+package rollout
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/sleep"
+	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
+)
+
+// A request has the parameters of a call between nodes. Each call uses some of the fields.
+type request struct {
+	Images    []oci.Image   `json:"images,omitempty"`
+	Platforms []string      `json:"platforms,omitempty"`
+	Digests   []oci.Digest  `json:"digests,omitempty"` // RemoveCached, Watch: the manifests and blobs of the images
+	ForAll    bool          `json:"for_all,omitempty"` // LastKnown: only digests that suit all platforms
+	Extend    bool          `json:"extend,omitempty"`  // Change: shorten no warm
+	DryRun    bool          `json:"dry_run,omitempty"` // Retain
+	Change    change        `json:"change,omitempty"`  // Change: what to do with Images
+	For       time.Duration `json:"for,omitempty"`     // Change: how long it lasts; 0 means no limit
+	Hosts     selector      `json:"hosts,omitzero"`    // Change: the hosts to warm
+	IfPinned  []oci.Image   `json:"if_pinned,omitempty"`
+
+	caller string // ID of the node
+}
+
+// A reply is the answer to a call between nodes. Each call sets some of the fields.
+type reply struct {
+	Host      imageapi.Host      `json:"host,omitzero"` // Progress
+	Images    []imageapi.Image   `json:"images,omitempty"`
+	Digest    oci.Digest         `json:"digest,omitzero"` // Resolve, LastKnown
+	Age       time.Duration      `json:"age,omitempty"`   // LastKnown: time since the upstream gave Digest
+	Retention imageapi.Retention `json:"retention,omitzero"`
+	Swarm     imageapi.SwarmHost `json:"swarm,omitzero"` // Watch
+}
+
+// A call is a method of the service Rollout.
+type call struct {
+	name    string
+	answer  func(*Agent, context.Context, request) (reply, error)
+	timeout time.Duration
+	open    bool // ordinary members may make it
+}
+
+// quickCall is the longest timeout of a call that must not wait for a list of images.
+const quickCall = 5 * time.Second
+
+// The calls; rollout.proto describes them.
+var (
+	callCheck        = call{name: "Check", answer: (*Agent).check, timeout: time.Minute}
+	callProgress     = call{name: "Progress", answer: (*Agent).report, timeout: 5 * time.Second}
+	callSync         = call{name: "Sync", answer: (*Agent).sync, timeout: time.Minute}
+	callResolve      = call{name: "Resolve", answer: (*Agent).resolve, timeout: time.Minute}
+	callLastKnown    = call{name: "LastKnown", answer: (*Agent).lastKnown, timeout: 5 * time.Second, open: true}
+	callListStored   = call{name: "ListStored", answer: (*Agent).listStored, timeout: 30 * time.Second, open: true}
+	callWatch        = call{name: "Watch", answer: (*Agent).watch, timeout: 2 * time.Second, open: true}
+	callRemoveCached = call{name: "RemoveCached", answer: (*Agent).removeCached, timeout: time.Minute}
+	callChange       = call{name: "Change", answer: (*Agent).change, timeout: time.Minute}
+	callListHosted   = call{name: "ListHosted", answer: (*Agent).listHosted, timeout: time.Minute, open: true}
+	callRetain       = call{name: "Retain", answer: (*Agent).retain, timeout: 10 * time.Minute}
+)
+
+// errorCodes lists the errors that errors.Is still matches after they have come from another node.
+var errorCodes = []struct {
+	err  error
+	code codes.Code
+}{
+	{imageapi.ErrNotTrusted, codes.PermissionDenied},
+	{imageapi.ErrRefused, codes.FailedPrecondition},
+	{oci.ErrDenied, codes.FailedPrecondition},
+	{oci.ErrNotFound, codes.NotFound},
+	{catalog.ErrNoQuorum, codes.Aborted},
+}
+
+// Register adds the calls of other nodes to a server.
+func (a *Agent) Register(s grpc.ServiceRegistrar) {
+	rolloutpb.RegisterRolloutServer(s, &server{agent: a})
+}
+
+// serve answers a call of another node. It fails with a gRPC status when the caller lacks the right, the request is no JSON, or the
+// answer fails. It answers one quick and one slow call of ordinary members at a time, so that they cannot use up the processors.
+func (s *server) serve(ctx context.Context, c call, d *document) (*document, error) {
+	var q request
+	q.caller, _ = peerid.From(ctx)
+	if !s.agent.parts.Trusted(q.caller) {
+		if !c.open {
+			return nil, status.Error(codes.PermissionDenied, imageapi.ErrNotTrusted.Error())
+		}
+		turn := &s.ordinary
+		if c.timeout <= quickCall {
+			turn = &s.ordinaryQuick
+		}
+		turn.Lock()
+		defer turn.Unlock()
+	}
+	if err := errors.Join(ctx.Err(), json.Unmarshal(d.GetJson(), &q)); err != nil {
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	r, err := c.answer(s.agent, ctx, q)
+	for _, known := range errorCodes {
+		if errors.Is(err, known.err) {
+			return nil, status.Error(known.code, err.Error())
+		}
+	}
+	if err != nil {
+		return nil, status.Error(codes.Unknown, err.Error())
+	}
+	raw, err := json.Marshal(r)
+	return &document{Json: raw}, err
+}
+
+// A remoteError has the text of another node's error, and its kind if errorCodes has that.
+type remoteError struct {
+	kind error
+	text string
+}
+
+func (e *remoteError) Error() string { return e.text }
+func (e *remoteError) Unwrap() error { return e.kind }
+
+var (
+	errGone       = errors.New("is gone")
+	errOldRelease = errors.New("runs an older release")
+	errNoAnswer   = errors.New("does not answer")
+)
+
+// ask makes a call to a member, which may be this node. It fails with the member's error, with errGone and with errNoAnswer.
+func (a *Agent) ask(ctx context.Context, m member.Member, c call, q request) (r reply, err error) {
+	ctx, cancel := a.parts.Peers.Latency.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	if q.caller = a.parts.Members.Self().ID; m.ID == q.caller {
+		return c.answer(a, ctx, q)
+	}
+	if !m.Alive() {
+		return r, errGone
+	}
+	conn, err := a.parts.Peers.Conn(m.PeerAddr)
+	if err != nil {
+		return r, err
+	}
+	raw, err := json.Marshal(q)
+	if err != nil {
+		return r, err
+	}
+	answer, method := &document{}, "/"+rolloutpb.Rollout_ServiceDesc.ServiceName+"/"+c.name
+	if err := a.parts.Peers.Watch(ctx, m, func(ctx context.Context) error { // the member may have restarted a moment ago
+		return peerid.Bind(conn, m.ID).Invoke(ctx, method, &document{Json: raw}, answer, grpc.WaitForReady(true))
+	}); err != nil {
+		return r, callError(err)
+	}
+	err = peers.DecodeReport(answer.GetJson(), &r)
+	return r, err
+}
+
+// callError converts the gRPC error of a call into an error that operators can read.
+func callError(err error) error {
+	s := status.Convert(err)
+	if errors.Is(err, peers.ErrSilent) || slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled}, s.Code()) {
+		return errNoAnswer
+	}
+	if s.Code() == codes.Unimplemented {
+		return errOldRelease
+	}
+	e := &remoteError{text: fmt.Sprintf("%.500s", s.Message())}
+	for _, known := range slices.Backward(errorCodes) {
+		if known.code == s.Code() {
+			e.kind = known.err
+		}
+	}
+	return e
+}
+
+// An outcome is the reply or the error of one member.
+type outcome struct {
+	reply
+	id  string
+	err error
+}
+
+// askAll makes the same call to all these members, and returns their outcomes in the same order.
+func (a *Agent) askAll(ctx context.Context, members []member.Member, c call, q request) []outcome {
+	outcomes := make([]outcome, len(members))
+	var g errgroup.Group
+	g.SetLimit(peers.MaxParallel)
+	for i, m := range members {
+		g.Go(func() error {
+			r, err := a.ask(ctx, m, c, q)
+			outcomes[i] = outcome{r, m.ID, err}
+			return nil
+		})
+	}
+	_ = g.Wait() // none fails
+	return outcomes
+}
+
+// failures returns the members whose calls have failed, with the reasons.
+func failures(outcomes []outcome) (failed []imageapi.Host) {
+	for _, o := range outcomes {
+		if o.err != nil {
+			failed = append(failed, imageapi.Host{ID: o.id, Error: o.err.Error()})
+		}
+	}
+	return failed
+}
+
+// askLeader makes a call to the leader of the catalog. It repeats the call twice while the leader changes. It fails with the leader's
+// error, and with catalog.ErrNoQuorum.
+func (a *Agent) askLeader(ctx context.Context, c call, q request) (r reply, err error) {
+	for attempt := 1; ; attempt++ {
+		// This waits for an election, and fails for a leader of an older release.
+		if err := a.follower.since(ctx, time.Now()).err; err != nil {
+			return r, err
+		}
+		leader, members := a.parts.Catalog.Status().Leader, a.parts.Members.Members()
+		err = errGone
+		if i := slices.IndexFunc(members, func(m member.Member) bool { return m.ID == leader }); i >= 0 && a.parts.Trusted(leader) {
+			r, err = a.ask(ctx, members[i], c, q)
+		}
+		if errors.Is(err, errGone) || errors.Is(err, errNoAnswer) {
+			err = fmt.Errorf("%w: its leader %w", catalog.ErrNoQuorum, err)
+		}
+		if !errors.Is(err, catalog.ErrNoQuorum) || attempt == 3 || sleep.For(ctx, time.Second) != nil {
+			return r, err
+		}
+	}
+}

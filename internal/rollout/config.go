@@ -1,0 +1,70 @@
+package rollout
+
+import (
+	"runtime"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+// A Config holds this node's settings for pins, warm images, and actions after pushes.
+type Config struct {
+	// DownloadLimit is this node's limit for downloads from peers, in bytes a second. It is only shown in reports. 0 means none.
+	DownloadLimit int64
+	// File stores this node's copy of the plan.
+	File string
+	// Names parses the names that operators give. Registry is the "host:port" by which engines reach their node.
+	Names    oci.Names
+	Registry string
+	// Platform is that of this host, as "os/architecture[/variant]". Default: Linux on this program's architecture.
+	Platform string
+	// Copies is the number of nodes that fetch the layers of a pinned image.
+	Copies int
+	// Patience is how long a request for a tag waits for the plan. Then this node's copy counts. Default 2 s.
+	Patience time.Duration
+	// Poll is the time after which an idle node reads the plan again. Default 1 min.
+	Poll time.Duration
+	// OnPush lists the actions after the push of a tag. All rules that match apply. Default: none.
+	OnPush []PushRule
+}
+
+// A PushRule describes the actions after a tag was pushed to a matching hosted repository.
+type PushRule struct {
+	Match   access.Pattern // of repositories, without the prefix
+	Warm    string         // hosts, as in imageapi.Request.Hosts; "" for none
+	Webhook string         // URL that gets a POST request after the hosts are warm; "" for none
+}
+
+// Default returns the default configuration. File, Names, Registry and Copies are missing.
+func Default() Config {
+	return Config{Platform: "linux/" + runtime.GOARCH, Patience: 2 * time.Second, Poll: time.Minute}
+}
+
+// Members knows the nodes of the farm. *gossip.Gossip implements it.
+type Members interface {
+	Self() member.Member
+	Members() []member.Member
+}
+
+// Parts holds the dependencies of an Agent and an Operator. All are needed.
+type Parts struct {
+	Store     *blobstore.Store
+	Catalog   *catalog.Catalog
+	Hosted    *hosted.Registry
+	Images    mirror.Images
+	Peers     *peers.Network
+	Transfers *transfer.Engine
+	Members   Members
+	Ring      func() *ring.View
+	// Trusted reports whether a node has the right to vote.
+	Trusted func(id string) bool
+}

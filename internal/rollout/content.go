@@ -1,0 +1,141 @@
+package rollout
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// maxManifests limits the manifests of one image.
+const maxManifests = 1024
+
+// errNoPlatform means that an index has no image for a platform.
+var errNoPlatform = errors.New("the image has no platform")
+
+// The content of an image is its manifests and blobs, for some platforms.
+type content struct {
+	sizes map[oci.Digest]int64 // of manifests and blobs, in bytes
+	blobs []oci.Descriptor     // configs and layers, each once, with digest and size only
+	// images has the blobs of each platform.
+	images [][]oci.Descriptor
+}
+
+// A manifestReader returns a manifest by its digest.
+type manifestReader func(d oci.Digest) (mediaType string, raw []byte, err error)
+
+// readContent returns the content of the image d for these platforms, or for all of them when there are none. It leaves out layers
+// that clients get from other URLs. When read fails or an index lacks a platform, it returns the rest of the content with the errors.
+func readContent(read manifestReader, d oci.Digest, platforms []string) (content, error) {
+	c := content{sizes: map[oci.Digest]int64{}}
+	var errs []error
+	queue := []oci.Digest{d}
+	for i := 0; i < len(queue); i++ {
+		if i == maxManifests {
+			return c, fmt.Errorf("%w: image with more than %d manifests", oci.ErrTooLarge, maxManifests)
+		}
+		if _, seen := c.sizes[queue[i]]; !seen {
+			children, err := c.add(read, queue[i], platforms)
+			queue, errs = append(queue, children...), append(errs, err)
+		}
+	}
+	return c, errors.Join(errs...)
+}
+
+// add adds one manifest with its blobs. If it is an index, add returns the manifests for the platforms. It fails when read does, for an
+// invalid manifest, and with errNoPlatform.
+func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]oci.Digest, error) {
+	mediaType, raw, err := read(d)
+	if err != nil {
+		return nil, err
+	}
+	m, err := oci.ParseManifest(mediaType, raw)
+	if err != nil {
+		return nil, err
+	}
+	if c.sizes[d] = int64(len(raw)); m.Index() {
+		return choosePlatforms(raw, platforms)
+	}
+	var blobs []oci.Descriptor
+	for _, b := range m.Blobs() {
+		if len(b.URLs) == 0 {
+			blobs = append(blobs, oci.Descriptor{Digest: b.Digest, Size: b.Size}) // the other fields can have any length
+		}
+	}
+	c.images = append(c.images, blobs)
+	for _, b := range blobs {
+		if _, seen := c.sizes[b.Digest]; !seen {
+			const petabyte = 1 << 50 // sums of false sizes must not overflow
+			c.sizes[b.Digest], c.blobs = min(b.Size, petabyte), append(c.blobs, b)
+		}
+	}
+	return nil, nil
+}
+
+// An indexEntry is a manifest in an index (OCI image specification, "Image Index Property Descriptions").
+type indexEntry struct {
+	Digest   oci.Digest
+	Platform *struct{ OS, Architecture, Variant string }
+}
+
+// usualVariants has the variant that engines assume for an architecture without one.
+var usualVariants = map[string]string{"amd64": "v1", "arm": "v7", "arm64": "v8"}
+
+// fit returns 2 when the entry is for the platform, 1 when it is a second choice, and 0 otherwise.
+func (e indexEntry) fit(platform string) int {
+	os, rest, _ := strings.Cut(platform, "/")
+	architecture, variant, _ := strings.Cut(rest, "/")
+	isUsual := func(v string) bool { return v == "" || v == usualVariants[architecture] }
+	switch p := e.Platform; {
+	case p == nil:
+		return 1
+	case p.OS != os || p.Architecture != architecture:
+		return 0
+	case p.Variant == variant || isUsual(p.Variant) && isUsual(variant):
+		return 2
+	case variant == "":
+		return 1
+	}
+	return 0
+}
+
+// choosePlatforms returns the first manifest of an index that fits best for each platform. If platforms is empty, it returns all. It
+// fails with errNoPlatform and oci.ErrManifestInvalid.
+func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err error) {
+	var index struct{ Manifests []indexEntry }
+	if err := json.Unmarshal(raw, &index); err != nil {
+		return nil, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
+	}
+	if len(platforms) == 0 {
+		for _, e := range index.Manifests {
+			chosen = append(chosen, e.Digest)
+		}
+	}
+	for _, platform := range platforms {
+		best, fit := oci.Digest{}, 0
+		for _, e := range index.Manifests {
+			if e.fit(platform) > fit {
+				best, fit = e.Digest, e.fit(platform)
+			}
+		}
+		if fit == 0 {
+			return chosen, fmt.Errorf("%w %s", errNoPlatform, platform)
+		}
+		chosen = append(chosen, best)
+	}
+	return chosen, nil
+}
+
+// checkPlatforms returns imageapi.ErrInvalid unless each platform has the form os/architecture[/variant].
+func checkPlatforms(platforms []string) error {
+	for _, p := range platforms {
+		if parts := strings.Split(p, "/"); len(parts) < 2 || len(parts) > 3 || slices.Contains(parts, "") || strings.ContainsAny(p, ", ") {
+			return fmt.Errorf("%w platform %.80q: want one such as linux/arm64", imageapi.ErrInvalid, p)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,225 @@
+package rollout
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	// planFresh is how old the plan may be for a tag that it does not pin. So a node that has missed a pin finds it within this time.
+	planFresh = time.Second
+	// quickRead is how long a request for a tag without a pin waits for the plan, after a read has failed.
+	quickRead = 250 * time.Millisecond
+	// retryRead is the least time between a failed read of the plan and the next one.
+	retryRead = 100 * time.Millisecond
+)
+
+// A follower has this node's copy of the plan. It reads the plan from the catalog when somebody needs a newer one. Callers at the
+// same time share one read.
+type follower struct {
+	cfg     Config
+	read    func(ctx context.Context, known []byte) (catalog.Plan, error)
+	changed func(old, now *plan) // called before anybody gets the new plan
+	wanted  chan struct{}        // has a value while somebody waits for a new read
+	renewed chan struct{}        // has a value when there is a new plan
+
+	saving sync.Mutex
+	saved  *plan // in Config.File
+
+	mu   sync.Mutex
+	last reading
+	// patientUntil is zero while reads succeed. After this time, requests for tags without a pin wait only for quickRead.
+	patientUntil time.Time
+	running      time.Time // when the read in progress began; zero without one
+}
+
+// A reading is the result of one read of the plan.
+type reading struct {
+	plan  *plan // after an error, the plan from before
+	began time.Time
+	err   error
+	next  chan struct{} // closed when the next read has ended
+}
+
+var errNotRead = errors.New("the catalog was not asked yet")
+
+// newFollower returns a follower with the plan from cfg.File. If that is missing or damaged, the plan is empty until the first read.
+func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, error), changed func(old, now *plan)) *follower {
+	stored := &plan{}
+	if raw, err := os.ReadFile(cfg.File); err != nil || json.Unmarshal(raw, stored) != nil {
+		stored = &plan{}
+	}
+	return &follower{
+		cfg: cfg, read: read, changed: changed, wanted: make(chan struct{}, 1), renewed: make(chan struct{}, 1),
+		saved: stored, patientUntil: time.Now().Add(cfg.Patience),
+		last: reading{plan: stored, err: errNotRead, next: make(chan struct{})},
+	}
+}
+
+// run reads the plan whenever a caller requests a newer one, until ctx ends.
+func (f *follower) run(ctx context.Context) {
+	f.expectFarm()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-f.wanted:
+		}
+		if f.readOnce(ctx) != nil {
+			_ = sleep.For(ctx, retryRead)
+		}
+	}
+}
+
+// readOnce reads the plan, wakes all waiting callers, and returns the catalog's error.
+func (f *follower) readOnce(ctx context.Context) error {
+	f.mu.Lock()
+	old := f.last
+	now := reading{plan: old.plan, began: time.Now(), next: make(chan struct{})}
+	f.running = now.began
+	f.mu.Unlock()
+
+	found, err := f.read(ctx, old.plan.Hash)
+	if now.err = err; err != nil { // else the leader's clock decides
+		now.plan = old.plan.withoutExpired()
+	} else if !bytes.Equal(found.Hash, old.plan.Hash) {
+		now.plan = parsePlan(found)
+	}
+	if now.plan != old.plan {
+		f.changed(old.plan, now.plan)
+		defer notify(f.renewed)
+	}
+
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if now.answered() {
+		f.patientUntil = time.Time{}
+	} else if f.patientUntil.IsZero() {
+		f.patientUntil = now.began
+	}
+	f.last, f.running = now, time.Time{}
+	close(old.next)
+	return err
+}
+
+// answered reports whether the leader has answered, so that another read would give no better plan.
+func (r reading) answered() bool { return r.err == nil || errors.Is(r.err, oci.ErrUnsupported) }
+
+// expectFarm makes requests for tags wait for the plan again, if the last read has failed. Call it when the farm may be back.
+func (f *follower) expectFarm() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !f.last.answered() {
+		f.patientUntil = time.Now().Add(f.cfg.Patience)
+	}
+}
+
+// latest returns the result of the last read. It does not block.
+func (f *follower) latest() reading {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.last
+}
+
+// since returns the result of a read that began at that time or later. When ctx ends first, it returns the last plan with the error
+// of ctx.
+func (f *follower) since(ctx context.Context, t time.Time) reading {
+	for {
+		f.mu.Lock()
+		r, running := f.last, f.running
+		f.mu.Unlock()
+		if !r.began.Before(t) {
+			return r
+		}
+		if running.Before(t) {
+			notify(f.wanted)
+		}
+		select {
+		case <-r.next:
+		case <-ctx.Done():
+			r.err = context.Cause(ctx)
+			return r
+		}
+	}
+}
+
+// pinned returns the digest at which a tag is pinned, for a request that arrived at that time. For a tag that was pinned, it always
+// asks the leader. It blocks until Config.Patience after the arrival at most, and then answers from the last plan.
+func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time) (oci.Digest, bool) {
+	f.mu.Lock()
+	r, patientUntil := f.last, f.waitLimit(arrived)
+	f.mu.Unlock()
+	from, deadline := arrived, arrived.Add(f.cfg.Patience)
+	_, wasPinned := r.plan.Pins[tag]
+	if !wasPinned {
+		if from = arrived.Add(-planFresh); r.answered() && !r.began.Before(from) {
+			return oci.Digest{}, false
+		}
+		if patientUntil.Before(deadline) {
+			deadline = patientUntil
+		}
+	}
+	ctx, cancel := context.WithDeadline(ctx, deadline)
+	defer cancel()
+	for r = f.since(ctx, from); !r.answered() && ctx.Err() == nil && (wasPinned || f.isPatient()); {
+		r = f.since(ctx, r.began.Add(1))
+	}
+	pin, ok := r.plan.Pins[tag]
+	return pin.Name.Digest, ok && (r.err == nil || !expired(pin.Until))
+}
+
+// waitLimit returns until when a request for a tag without a pin waits for the plan. The caller holds f.mu.
+func (f *follower) waitLimit(arrived time.Time) time.Time {
+	began := cmp.Or(f.running, arrived)
+	if f.patientUntil.IsZero() {
+		return began.Add(f.cfg.Patience)
+	}
+	return began.Add(max(quickRead, f.patientUntil.Sub(began)))
+}
+
+// isPatient reports whether tags without a pin wait for another read after a failed one.
+func (f *follower) isPatient() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.patientUntil.IsZero() || time.Now().Before(f.patientUntil)
+}
+
+// save writes the last plan to Config.File, unless the file has it already. It fails when the write fails.
+func (f *follower) save() error {
+	f.saving.Lock()
+	defer f.saving.Unlock()
+	p := f.latest().plan
+	if p == f.saved || len(p.Pins)+len(p.Warms)+len(f.saved.Pins)+len(f.saved.Warms) == 0 {
+		return nil
+	}
+	raw, err := json.Marshal(p)
+	if err == nil {
+		err = renameio.WriteFile(f.cfg.File, raw, 0o600)
+	}
+	if err != nil {
+		return fmt.Errorf("store pins: %w", err)
+	}
+	f.saved = p
+	return nil
+}
+
+// notify puts a value into c, unless it is full.
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}

@@ -1,0 +1,149 @@
+package rollout
+
+import (
+	"context"
+	"path/filepath"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+var (
+	stable       = oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: "team/web"}, Tag: "stable"}
+	v1, v2, none = oci.FromBytes(oci.SHA256, []byte("1")), oci.FromBytes(oci.SHA256, []byte("2")), oci.Digest{}
+)
+
+// A leader has one pin or none. It is a millisecond away.
+type leader struct {
+	mu       sync.Mutex
+	digest   oci.Digest
+	until    time.Time
+	failsIn  time.Duration // not 0: reads fail after this time
+	requests int
+}
+
+func (l *leader) set(d oci.Digest, failsIn time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.digest, l.failsIn = d, failsIn
+}
+
+func (l *leader) read(ctx context.Context, _ []byte) (catalog.Plan, error) {
+	l.mu.Lock()
+	p, failsIn := catalog.Plan{Hash: []byte("of " + l.digest.String())}, l.failsIn
+	if l.requests++; l.digest != none {
+		p.Pins = []catalog.Pin{{Name: stable.String(), Digest: l.digest, Until: l.until}}
+	}
+	l.mu.Unlock()
+	if _ = sleep.For(ctx, max(failsIn, time.Millisecond)); failsIn > 0 {
+		return catalog.Plan{}, catalog.ErrNoQuorum
+	}
+	return p, nil
+}
+
+// follow starts a follower of l with its file in dir.
+func follow(t *testing.T, l *leader, dir string) *follower {
+	cfg := Default()
+	cfg.File = filepath.Join(dir, "plan")
+	f := newFollower(cfg, l.read, func(_, _ *plan) {})
+	go f.run(t.Context())
+	return f
+}
+
+// wantPin fails the test unless a request for the tag gets this digest within the limit.
+func wantPin(t *testing.T, f *follower, want oci.Digest, limit time.Duration) {
+	t.Helper()
+	began := time.Now()
+	got, ok := f.pinned(t.Context(), stable, began)
+	if took := time.Since(began); ok != (want != none) || ok && got != want || took > limit {
+		t.Errorf("pinned = %s, %v after %v; want %q within %v", got, ok, took, want, limit)
+	}
+}
+
+func TestAPinThatMovesCountsForTheNextRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := &leader{digest: v1}
+		f := follow(t, l, t.TempDir())
+		go f.since(t.Context(), time.Now())
+		time.Sleep(time.Millisecond / 2) // that read has the old digest, and has not ended
+		l.set(v2, 0)
+		f.since(t.Context(), time.Now().Add(-time.Second))
+		for _, d := range []oci.Digest{v2, v1, none} {
+			l.set(d, 0)
+			wantPin(t, f, d, 2*time.Millisecond)
+		}
+	})
+}
+
+func TestTagsWithoutAPinCostOneReadASecond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := &leader{}
+		f := follow(t, l, t.TempDir())
+		for range 900 {
+			wantPin(t, f, none, time.Millisecond)
+			time.Sleep(10 * time.Millisecond)
+		}
+		if l.requests > 10 {
+			t.Errorf("900 requests in 9 s cost %d reads; want at most 10", l.requests)
+		}
+		l.set(v1, 0) // nobody tells the follower
+		time.Sleep(planFresh)
+		wantPin(t, f, v1, time.Millisecond)
+	})
+}
+
+func TestAPinHoldsWithoutTheFarmAndOverARestartUntilItEnds(t *testing.T) {
+	for _, failsIn := range []time.Duration{time.Millisecond, time.Minute} {
+		synctest.Test(t, func(t *testing.T) {
+			l, dir := &leader{digest: v1, until: time.Now().Add(time.Hour)}, t.TempDir()
+			f := follow(t, l, dir)
+			wantPin(t, f, v1, time.Millisecond)
+			if err := f.save(); err != nil {
+				t.Fatal(err)
+			}
+			l.set(v2, failsIn)
+			wantPin(t, f, v1, 2*time.Second)
+			f = follow(t, l, dir)
+			wantPin(t, f, v1, 2*time.Second)
+			time.Sleep(time.Hour)
+			wantPin(t, f, none, 2*time.Second)
+		})
+	}
+}
+
+func TestAHostWhoseClockIsAheadFollowsThePinsOfTheLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		wantPin(t, follow(t, &leader{digest: v1, until: time.Now().Add(-time.Hour)}, t.TempDir()), v1, time.Millisecond)
+	})
+}
+
+func TestAnOutageDelaysOtherTagsOnlyAtItsStartAndItsEnd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := &leader{}
+		f := follow(t, l, t.TempDir())
+		wantPin(t, f, none, time.Millisecond)
+		time.Sleep(time.Minute)
+		l.set(v1, 8500*time.Millisecond) // ends between two requests: one just after it would wait for retryRead
+		wantPin(t, f, none, 2*time.Second)
+		l.set(v1, time.Millisecond)
+		for range 30 {
+			wantPin(t, f, none, time.Millisecond)
+			time.Sleep(time.Second)
+		}
+		time.Sleep(time.Second)
+		l.set(v1, 0) // the farm is back, and gossip has not noticed
+		wantPin(t, f, v1, time.Millisecond)
+
+		l.set(v1, time.Millisecond)
+		f = follow(t, l, t.TempDir())
+		time.Sleep(time.Minute)
+		f.expectFarm()
+		time.AfterFunc(time.Second, func() { l.set(v1, 0) })
+		wantPin(t, f, v1, time.Second+2*retryRead)
+	})
+}

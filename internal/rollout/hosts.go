@@ -1,0 +1,87 @@
+package rollout
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// allHosts is the text of the selector for all hosts.
+const allHosts = "all"
+
+// A selector says which hosts are warmed. Each node decides about itself, also one that joins later.
+type selector struct {
+	Text string `json:"text"` // as imageapi.Request.Hosts
+	// MaxHash selects the nodes whose IDs have at most this hash. So 10% of the hosts are always among 50% of them.
+	MaxHash uint64 `json:"max_hash,omitempty"`
+}
+
+// CheckHosts returns an error unless text has a form that imageapi.Request.Hosts allows.
+func CheckHosts(text string) error {
+	_, err := shareIn(text)
+	return err
+}
+
+// shareIn returns the share of hosts that text selects, above 0 and up to 1, or 0 for a list of names. It fails for an invalid text.
+func shareIn(text string) (float64, error) {
+	if text == "" || text == allHosts {
+		return 1, nil
+	}
+	number, isShare := strings.CutSuffix(text, "%")
+	if percent, err := strconv.ParseFloat(number, 64); isShare && err == nil && percent > 0 && percent <= 100 {
+		return percent / 100, nil
+	}
+	if strings.ContainsAny(text, "% ") || slices.Contains(strings.Split(text, ","), "") {
+		return 0, fmt.Errorf("%w hosts %.80q: want all, 50%%, zone=NAME, or names with commas", imageapi.ErrInvalid, text)
+	}
+	return 0, nil
+}
+
+// newSelector returns the selector for text in a farm of these members. It rounds a share of the live members up. It fails with
+// imageapi.ErrInvalid for an invalid text, and for a name or zone that no member has.
+func newSelector(text string, members []member.Member) (selector, error) {
+	share, err := shareIn(text)
+	switch {
+	case err != nil:
+		return selector{}, err
+	case share == 1:
+		return selector{allHosts, math.MaxUint64}, nil
+	case share > 0:
+		hashes := []uint64{0}
+		for _, m := range members {
+			if m.Alive() {
+				hashes = append(hashes, xxhash.Sum64String(m.ID))
+			}
+		}
+		slices.Sort(hashes)
+		const roundingError = 1e-9
+		return selector{text, hashes[int(math.Ceil(share*float64(len(hashes)-1)-roundingError))]}, nil
+	}
+	for name := range strings.SplitSeq(text, ",") {
+		if !slices.ContainsFunc(members, selector{Text: name}.selects) {
+			return selector{}, fmt.Errorf("%w hosts: no member matches %.80q, see p2pctl members", imageapi.ErrInvalid, name)
+		}
+	}
+	return selector{Text: text}, nil
+}
+
+// selects reports whether m is one of the hosts.
+func (s selector) selects(m member.Member) bool {
+	if s.MaxHash > 0 {
+		return xxhash.Sum64String(m.ID) <= s.MaxHash
+	}
+	return s.names(m) || slices.Contains(strings.Split(s.Text, ","), "zone="+m.Zone)
+}
+
+// names reports whether the selector has the ID of m, or the host name with which the ID begins.
+func (s selector) names(m member.Member) bool {
+	names := strings.Split(s.Text, ",")
+	return slices.Contains(names, m.ID) || slices.Contains(names, m.ID[:max(0, strings.LastIndex(m.ID, "-"))])
+}

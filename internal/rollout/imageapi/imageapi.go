@@ -1,0 +1,186 @@
+// Package imageapi defines the requests and results of an operator's commands for images: warm, pin, and those of p2pctl image.
+//
+// The same types pass as JSON through the admin API and between nodes. Packages rollout and hosted do the work. All types are
+// plain values.
+package imageapi
+
+import (
+	"errors"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Errors of the commands, beside oci.ErrNotFound for an unknown image. Match them with errors.Is.
+var (
+	// ErrInvalid means that a name or an option of the request is wrong.
+	ErrInvalid = errors.New("invalid")
+	// ErrRefused means that the state of the farm or of the upstream does not allow the request. The text says why.
+	ErrRefused = errors.New("refused")
+	// ErrNotTrusted means that the node is an ordinary member.
+	ErrNotTrusted = errors.New("only trusted nodes may do this")
+)
+
+// A Command is the last element of a path of the admin API. Package rollout describes each at the method of Operator with that name.
+type Command string
+
+// The commands.
+const (
+	Warm     Command = "warm"
+	Progress Command = "progress"
+	SetPin   Command = "pin"
+	Unpin    Command = "unpin"
+	List     Command = "list"
+	Inspect  Command = "inspect"
+	History  Command = "history"
+	Retag    Command = "retag"
+	Remove   Command = "remove"
+)
+
+// A Request has the parameters of a command. Each command uses some of the fields.
+type Request struct {
+	// Images are names as oci.Names.Image parses them.
+	Images []string `json:"images,omitempty"`
+	// Hosts selects the hosts to warm: "all" or "", "50%", "zone=a", or a list of node IDs, host names and zones with commas.
+	Hosts string `json:"hosts,omitempty"`
+	// Platforms are fetched instead of each host's own, such as "linux/arm64".
+	Platforms []string `json:"platforms,omitempty"`
+	// Percent is the share of the selected hosts, from 0 to 100, that must be able to store the images.
+	Percent float64 `json:"percent,omitempty"`
+	// Seconds is how long the images stay warm or pinned. For a pin, 0 means until it is lifted.
+	Seconds float64 `json:"seconds,omitempty"`
+	// Extend keeps the end of an earlier warm of the same images and hosts, if that is later.
+	Extend bool `json:"extend,omitempty"`
+	// HoldSeconds pins the tags at their old digests for at least so long before the hosts are warmed. 0 means no pin.
+	HoldSeconds float64 `json:"hold_seconds,omitempty"`
+	// IfPinned are pins that must be unchanged. Otherwise the command is refused.
+	IfPinned []oci.Image `json:"if_pinned,omitempty"`
+	// Kind limits a list to Hosted or to Cached images. "" means both.
+	Kind string `json:"kind,omitempty"`
+}
+
+// The kinds of images.
+const (
+	Hosted = "hosted" // pushed to the farm
+	Cached = "cached" // from an upstream
+)
+
+// A Result is the answer to a command. Each command sets some of the fields.
+type Result struct {
+	Images  []Image `json:"images,omitempty"`
+	Pins    []Pin   `json:"pins,omitempty"`
+	History []Push  `json:"history,omitempty"` // the latest first
+	// Started says that the hosts are being warmed. It is false when too few of them can take the images.
+	Started bool `json:"started,omitempty"`
+	// Hosts is the progress of the hosts that are warmed, sorted by ID.
+	Hosts []Host `json:"hosts,omitempty"`
+	// Failed are the members that did not answer, or could not do their part.
+	Failed []Host `json:"failed,omitempty"`
+	// Truncated says that there are more images than an answer can have.
+	Truncated bool `json:"truncated,omitempty"`
+}
+
+// An Image describes a tag, or a manifest without a tag.
+type Image struct {
+	Name oci.Image `json:"name"` // with its digest
+	Kind string    `json:"kind,omitempty"`
+	// Pull is the argument for docker pull on a host of the farm. It names the digest.
+	Pull string `json:"pull,omitempty"`
+	// Bytes is the size of the manifests, configs and layers. Of a cached image, only platforms on the same host count.
+	Bytes int64 `json:"bytes,omitempty"`
+	// SharedBytes is the part of Bytes that other images need too.
+	SharedBytes int64 `json:"shared_bytes,omitempty"`
+	// Hosts are the IDs of the nodes that have all layers of at least one platform.
+	Hosts     []string  `json:"hosts,omitempty"`
+	WarmUntil time.Time `json:"warm_until,omitzero"`
+	// Receiving is the number of nodes that download one of the layers now.
+	Receiving int `json:"receiving,omitempty"`
+	// Unconfirmed reports that only other nodes that are not trusted list the image. They may have invented it.
+	Unconfirmed bool `json:"-"`
+}
+
+// A Pin holds a tag at one digest.
+type Pin struct {
+	Name  oci.Image `json:"name"`           // with tag and digest
+	Until time.Time `json:"until,omitzero"` // by the clock of the catalog's leader; zero: until it is lifted
+}
+
+// A Push is an entry in the history of a hosted tag.
+type Push struct {
+	Digest  oci.Digest `json:"digest"`
+	Time    time.Time  `json:"time,omitzero"`     // zero when it was not recorded
+	User    string     `json:"user,omitempty"`    // "" for a client without a login
+	Node    string     `json:"node,omitempty"`    // that received the push or the command
+	Retag   bool       `json:"retag,omitempty"`   // an operator moved the tag
+	Current bool       `json:"current,omitempty"` // the tag has this digest now
+	Removed bool       `json:"removed,omitempty"` // the repository no longer has the manifest
+}
+
+// A Host says how far one node is.
+type Host struct {
+	ID    string `json:"id"`
+	Ready bool   `json:"ready"` // everything is on its disk
+	Bytes int64  `json:"bytes"` // on its disk
+	Total int64  `json:"total"` // 0 while it does not have the manifests
+	Error string `json:"error,omitempty"`
+}
+
+// Enough reports whether count is at least percent of all. It is false when all is 0.
+func Enough(count, all int, percent float64) bool {
+	return all > 0 && float64(count)*100 >= percent*float64(all)
+}
+
+// Ready returns the number of r.Hosts that are ready.
+func (r Result) Ready() int {
+	n := 0
+	for _, h := range r.Hosts {
+		if h.Ready {
+			n++
+		}
+	}
+	return n
+}
+
+// A Decision says what the rules of retention do with a hosted tag, or with a manifest if Name has no tag.
+type Decision struct {
+	Name   oci.Image `json:"name"`
+	Remove bool      `json:"remove"`
+	Reason string    `json:"reason"`
+}
+
+// A Retention is the result of the rules of retention.
+type Retention struct {
+	Tags      int `json:"tags"`      // removed
+	Manifests int `json:"manifests"` // removed
+	Kept      int `json:"kept"`      // tags and manifests in repositories that have a rule
+	// Decisions has the first MaxListed of them, removals first.
+	Decisions []Decision `json:"decisions,omitempty"`
+}
+
+// MaxListed is the largest number of images or decisions in the answer of one node.
+const MaxListed = 5000
+
+// Contents has for the digest of each image the sizes of its manifests and blobs, in bytes.
+type Contents map[oci.Digest]map[oci.Digest]int64
+
+// SetSizes sets Bytes and SharedBytes of images, by their digests. Two tags of one digest count as one image.
+func (c Contents) SetSizes(images []Image) {
+	users := map[oci.Digest]int{}
+	for _, content := range c {
+		for d := range content {
+			users[d]++
+		}
+	}
+	bytes, shared := map[oci.Digest]int64{}, map[oci.Digest]int64{} // one digest may have very many tags
+	for image, content := range c {
+		for d, size := range content {
+			bytes[image] += size
+			if users[d] > 1 {
+				shared[image] += size
+			}
+		}
+	}
+	for i, image := range images {
+		images[i].Bytes, images[i].SharedBytes = bytes[image.Name.Digest], shared[image.Name.Digest]
+	}
+}

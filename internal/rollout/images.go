@@ -1,0 +1,214 @@
+package rollout
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// List returns the images of q.Kind in the whole farm, sorted by name, and their pins. Cached images need no quorum.
+func (o *Operator) List(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
+	if !slices.Contains([]string{"", imageapi.Hosted, imageapi.Cached}, q.Kind) {
+		return imageapi.Result{}, fmt.Errorf("%w kind %.40q", imageapi.ErrInvalid, q.Kind)
+	}
+	return o.list(ctx, o.agent.follower.since(ctx, time.Now()).plan, q.Kind, request{})
+}
+
+// Inspect returns the first image in q.Images, once for each tag of its digest, and its pins.
+func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	images, err := o.parse(q)
+	if err != nil {
+		return out, err
+	}
+	p := o.agent.follower.since(ctx, time.Now()).plan
+	image, err := o.served(ctx, p, images[0], true)
+	if errors.Is(err, oci.ErrNotFound) { // a digest that may suit only one platform is shown without the tag
+		image, err = o.served(ctx, p, images[0], false)
+		image.Tag = ""
+	}
+	if err != nil {
+		return out, err
+	}
+	if out, err = o.list(ctx, p, o.kindOf(image), request{Images: []oci.Image{image}}); err == nil && len(out.Images) == 0 {
+		err = fmt.Errorf("%s: %w", images[0], oci.ErrNotFound)
+	}
+	return out, err
+}
+
+// kindOf returns imageapi.Hosted or imageapi.Cached.
+func (o *Operator) kindOf(image oci.Image) string {
+	if o.agent.parts.Hosted.Hosts(image.Repository) {
+		return imageapi.Hosted
+	}
+	return imageapi.Cached
+}
+
+// list asks the leader for hosted images, and all members for what they have. kind and q select among the images; see listReply.
+func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (imageapi.Result, error) {
+	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+	all.self = o.agent.parts.Members.Self().ID
+	outcomes := o.agent.askAll(ctx, o.members(nil), callListStored, q)
+	for _, r := range outcomes {
+		all.add(r.id, listReply(r.Images, q).Images, o.agent.parts.Trusted(r.id)) // a hostile member ignores q
+	}
+	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted }) // only the catalog knows them
+	if kind != imageapi.Cached {
+		r, err := o.agent.askLeader(ctx, callListHosted, q)
+		if err != nil {
+			return imageapi.Result{}, err
+		}
+		all.add("", r.Images, true)
+	}
+	for _, pin := range p.Pins {
+		all.pinned[pin.Name] = true
+		all.add("", listReply([]imageapi.Image{{Name: pin.Name}}, q).Images, true)
+	}
+	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return kind != "" && o.kindOf(name) != kind })
+	out := o.describe(all.images()...)
+	out.Failed, out.Truncated = failures(outcomes), all.truncated
+	return out, nil
+}
+
+// An inventory combines the lists of several nodes.
+type inventory struct {
+	self      string             // the ID of this node
+	names     map[oci.Image]bool // true when this node or a trusted one lists the name
+	facts     map[oci.Digest]imageapi.Image
+	pinned    map[oci.Image]bool
+	truncated bool
+}
+
+// add adds the list of a node. The largest size of an image counts. Only trusted nodes say what tags mean: an operator may pin that.
+func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
+	v.truncated = v.truncated || len(images) >= imageapi.MaxListed
+	receives := map[oci.Digest]bool{}
+	for _, i := range images[:min(len(images), imageapi.MaxListed)] {
+		if i.Name.Digest.IsZero() {
+			continue
+		}
+		f := v.facts[i.Name.Digest]
+		if !trusted {
+			i.Name.Tag = ""
+		}
+		if cmp.Or(cmp.Compare(i.Bytes, f.Bytes), cmp.Compare(i.SharedBytes, f.SharedBytes)) > 0 || node == "" && i.Bytes > 0 {
+			f.Bytes, f.SharedBytes = i.Bytes, i.SharedBytes
+		}
+		if len(i.Hosts) > 0 && (len(f.Hosts) == 0 || f.Hosts[len(f.Hosts)-1] != node) { // a node speaks only for itself
+			f.Hosts = append(f.Hosts, node)
+		}
+		if i.Receiving > 0 && !receives[i.Name.Digest] {
+			receives[i.Name.Digest] = true
+			f.Receiving++
+		}
+		v.names[i.Name], v.facts[i.Name.Digest] = v.names[i.Name] || trusted || node == v.self, f
+	}
+}
+
+// images returns the images, sorted by name. It lists a digest without a tag only when no node knows a tag of it.
+func (v *inventory) images() []imageapi.Image {
+	for name := range v.names {
+		if name.Tag != "" {
+			delete(v.names, name.ByDigest())
+		}
+	}
+	var images []imageapi.Image
+	for name, confirmed := range v.names {
+		i := v.facts[name.Digest]
+		if i.Name, i.Unconfirmed = name, !confirmed; i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
+			images = append(images, i)
+		}
+	}
+	slices.SortFunc(images, func(a, b imageapi.Image) int { return cmp.Compare(a.Name.String(), b.Name.String()) })
+	return images
+}
+
+// beginHosted starts a command for the first tag in q.Images. It fails like begin, and with imageapi.ErrRefused when the tag is not hosted.
+func (o *Operator) beginHosted(ctx context.Context, q imageapi.Request) (oci.Image, error) {
+	images, _, err := o.begin(ctx, q, true)
+	if err != nil {
+		return oci.Image{}, err
+	}
+	if o.kindOf(images[0]) != imageapi.Hosted {
+		return oci.Image{}, fmt.Errorf("%w: %s belongs to an upstream: p2pctl image ls shows its cached digests, and p2pctl pin --digest goes back to one",
+			imageapi.ErrRefused, images[0].ByTag())
+	}
+	return images[0], nil
+}
+
+// History returns the earlier and present digests of the first tag in q.Images, and the tag's pin. It fails as beginHosted does,
+// and when the catalog does not answer.
+func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	image, err := o.beginHosted(ctx, q)
+	if err != nil {
+		return out, err
+	}
+	out.Pins = o.describe(imageapi.Image{Name: image.ByTag()}).Pins
+	out.History, err = o.agent.parts.Hosted.History(ctx, image.ByTag())
+	return out, err
+}
+
+// Retag moves the first tag in q.Images to the digest in that name, together with its pin. The tag must be hosted.
+func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
+	image, err := o.beginHosted(ctx, q)
+	if err != nil {
+		return imageapi.Result{}, err
+	}
+	return o.publish(ctx, request{Change: changeRetag, Images: []oci.Image{image}})
+}
+
+// Remove removes the first image in q.Images: a hosted one from the catalog, a cached one from all reachable members. The result has the
+// names that are gone. It fails with imageapi.ErrRefused for a pinned image.
+func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	images, p, err := o.begin(ctx, q, false)
+	if err != nil {
+		return out, err
+	}
+	a, image := o.agent, images[0]
+	if o.kindOf(image) == imageapi.Hosted {
+		r, err := a.askLeader(ctx, callChange, request{Change: changeRemove, Images: images[:1]})
+		return o.describe(r.Images...), err
+	}
+	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) { // a member can make one platform the latest digest
+		image, err = o.served(ctx, p, images[0], false)
+	}
+	if err != nil {
+		return out, err
+	}
+	if pins := o.describe(imageapi.Image{Name: image}).Pins; len(pins) > 0 {
+		return out, fmt.Errorf("%w: %s is pinned: run p2pctl unpin first", imageapi.ErrRefused, pins[0].Name.ByTag())
+	}
+	// The owner of a layer may have it without the manifest, so this node sends all members the digests of the image.
+	c, _ := readContent(func(d oci.Digest) (string, []byte, error) {
+		return a.parts.Images.HeldManifest(ctx, image.Repository, d)
+	}, image.Digest, nil)
+	if len(c.sizes) == 0 && image.Tag == "" {
+		return out, fmt.Errorf("%s in the cache: %w", image, oci.ErrNotFound)
+	}
+	removal := request{Change: changeRemove, Images: []oci.Image{image}, Digests: slices.Collect(maps.Keys(c.sizes))}
+	if _, err := a.askLeader(ctx, callChange, removal); err != nil {
+		return out, err
+	}
+	failed := failures(a.askAll(ctx, o.members(nil), callRemoveCached, removal))
+	out = o.describe(imageapi.Image{Name: image})
+	out.Failed = failed
+	return out, nil
+}
+
+// Retain asks the leader of the catalog to apply its retention rules; see hosted.Registry.Retain. A leader of v0.1.0 has none.
+func (o *Operator) Retain(ctx context.Context, dryRun bool) (imageapi.Retention, error) {
+	if err := o.checkTrusted(); err != nil {
+		return imageapi.Retention{}, err
+	}
+	r, err := o.agent.askLeader(ctx, callRetain, request{DryRun: dryRun})
+	if errors.Is(err, oci.ErrUnsupported) {
+		err = nil
+	}
+	return r.Retention, err
+}

@@ -1,0 +1,163 @@
+package rollout
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// A change names an operation on images that only the leader of the catalog carries out.
+type change string
+
+const (
+	changePin    change = "pin"
+	changeHold   change = "hold" // pins a tag that has no pin, and only extends the pins of others
+	changeUnpin  change = "unpin"
+	changeWarm   change = "warm"
+	changeRetag  change = "retag"
+	changeRemove change = "remove" // ends the warms of an image, and deletes it if it is hosted
+)
+
+// maxPlanBytes limits the size of all pins. The warms have the same limit separately. Every node gets the whole plan in one message.
+const maxPlanBytes = 1 << 20
+
+// change answers Change. It fails with catalog.ErrNoQuorum unless this node leads, with oci.ErrNotFound for a hosted image or a pin that
+// does not exist, and with imageapi.ErrRefused. A refusal of one pin or warm refuses all.
+func (a *Agent) change(ctx context.Context, q request) (reply, error) {
+	switch {
+	case q.Change == changeRetag && len(q.Images) == 1:
+		return reply{}, a.parts.Hosted.Retag(ctx, q.Images[0], q.caller)
+	case q.Change == changeRemove && len(q.Images) == 1:
+		return a.remove(ctx, q.Images[0])
+	}
+	return reply{}, a.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+		for _, image := range q.Images {
+			do, err := a.decide(v, q, image)
+			if err == nil {
+				err = catalog.Command{Do: do}.Check()
+			}
+			if err != nil {
+				return nil, err
+			}
+			actions = append(actions, do)
+		}
+		return actions, nil
+	})
+}
+
+// transact runs catalog.Transact, and also fails when the catalog refuses an action.
+func (a *Agent) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
+	results, err := a.parts.Catalog.Transact(ctx, decide)
+	for _, r := range results {
+		err = errors.Join(err, r.Err)
+	}
+	return err
+}
+
+// decide returns the action that pins, unpins or warms one image, as q asks. It fails like change.
+func (a *Agent) decide(v catalog.View, q request, image oci.Image) (catalog.Action, error) {
+	put := catalog.PutPin{Name: image.ByTag().String(), Digest: image.Digest}
+	if q.For > 0 {
+		put.Until = time.Now().Add(q.For).UTC()
+	}
+	old, pinned := v.Pin(put.Name)
+	_, exists := v.Manifest(image.Repository.Path, image.Digest)
+	moved := slices.ContainsFunc(q.IfPinned, func(was oci.Image) bool { return was.ByTag() == image.ByTag() && was.Digest != old.Digest })
+	switch {
+	case q.Change == changeUnpin && !pinned:
+		return nil, fmt.Errorf("pin of %s: %w", put.Name, oci.ErrNotFound)
+	case q.Change == changeUnpin:
+		return catalog.Unpin{Name: put.Name}, nil
+	case !exists && a.parts.Hosted.Hosts(image.Repository):
+		return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
+	case q.Change == changeWarm:
+		return decideWarm(v, warm{Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: put.Until}, q.Extend)
+	case q.Change != changePin && q.Change != changeHold:
+		return nil, fmt.Errorf("%w: the leader does not know the change %.40q", imageapi.ErrRefused, q.Change)
+	case moved && old.Digest != image.Digest:
+		return nil, fmt.Errorf("%w: somebody else has changed the pin of %s meanwhile", imageapi.ErrRefused, put.Name)
+	case !pinned:
+		return put, checkPinSpace(v)
+	case q.Change == changeHold:
+		if put.Digest = old.Digest; old.Until.IsZero() || old.Until.After(put.Until) {
+			put.Until = old.Until
+		}
+	}
+	return put, nil
+}
+
+// checkPinSpace returns imageapi.ErrRefused when the plan has no space for another pin.
+func checkPinSpace(v catalog.View) error {
+	size := 0
+	for pin := range v.Pins() {
+		size += len(pin.Name) + len(pin.Digest.String())
+	}
+	if size > maxPlanBytes {
+		return fmt.Errorf("%w: too many tags are pinned", imageapi.ErrRefused)
+	}
+	return nil
+}
+
+// decideWarm returns the action that stores w. With extend, it keeps an equal warm that lasts longer. It
+// fails with imageapi.ErrRefused when the plan has no space for it.
+func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
+	if old := (warm{}); extend && json.Unmarshal(v.Setting(w.key()), &old) == nil && old.Until.After(w.Until) {
+		w = old
+	}
+	size := 0
+	for s := range v.Settings(state.WarmKeys, "") {
+		size += len(s.Key) + len(s.Value)
+	}
+	if size > maxPlanBytes {
+		return nil, fmt.Errorf("%w: too many images are kept warm", imageapi.ErrRefused)
+	}
+	raw, err := json.Marshal(w)
+	return catalog.SetSetting{Key: w.key(), Value: raw}, err
+}
+
+// deleteWarms deletes the warms for which match returns true. It fails with catalog.ErrNoQuorum unless this node leads.
+func (a *Agent) deleteWarms(ctx context.Context, match func(warm) bool) error {
+	return a.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+		for s := range v.Settings(state.WarmKeys, "") {
+			if w := (warm{}); json.Unmarshal(s.Value, &w) == nil && match(w) {
+				actions = append(actions, catalog.SetSetting{Key: s.Key})
+			}
+		}
+		return actions, nil
+	})
+}
+
+// remove deletes an image if it is hosted, and ends its warms unless another tag keeps it. The reply has the names that are gone. It fails
+// like hosted.Registry.Remove.
+func (a *Agent) remove(ctx context.Context, image oci.Image) (r reply, err error) {
+	removed := []oci.Image{image.ByDigest()}
+	if a.parts.Hosted.Hosts(image.Repository) {
+		if removed, err = a.parts.Hosted.Remove(ctx, image); err != nil {
+			return r, err
+		}
+	}
+	for _, name := range removed {
+		r.Images = append(r.Images, imageapi.Image{Name: name})
+	}
+	return r, a.deleteWarms(ctx, func(w warm) bool { return slices.Contains(removed, w.Image.ByDigest()) })
+}
+
+// listHosted answers ListHosted. It fails with catalog.ErrNoQuorum unless this node leads.
+func (a *Agent) listHosted(ctx context.Context, q request) (reply, error) {
+	images, err := a.parts.Hosted.Images(ctx)
+	return listReply(images, q), err
+}
+
+// retain answers Retain. It fails with catalog.ErrNoQuorum unless this node leads.
+func (a *Agent) retain(ctx context.Context, q request) (r reply, err error) {
+	r.Retention, err = a.parts.Hosted.Retain(ctx, q.DryRun)
+	return r, err
+}

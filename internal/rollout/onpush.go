@@ -1,0 +1,172 @@
+package rollout
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"net/url"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	maxPushes   = 1024 // that wait for a worker
+	pushWorkers = 16
+	// maxPushParts limits the manifests, configs and layers of an image that is warmed after its push, for all platforms together.
+	// Each host keeps their list in memory, and a member with a login can push thousands of such images.
+	maxPushParts = 512
+	// maxPushBytes limits the manifests of such an image together. After a restart, a host reads those of all warm images at once.
+	maxPushBytes = 256 << 10
+
+	pushWarmFor    = 2 * time.Hour    // how long a pushed image stays warm
+	pushWait       = 10 * time.Minute // how long a webhook waits for the hosts
+	failedWait     = 30 * time.Second // how long it waits for hosts that report errors
+	webhookTimeout = 10 * time.Second // of one attempt
+	webhookTries   = 5
+)
+
+// A push is the body of a request to a webhook.
+type push struct {
+	Repository string     `json:"repository"`
+	Tags       []string   `json:"tags"`
+	Digest     oci.Digest `json:"digest"`
+	User       string     `json:"user"`
+	Time       time.Time  `json:"time"`
+	Hosts      int        `json:"hosts"` // that the rule selects
+	Ready      int        `json:"ready"` // hosts that have the image
+
+	repo oci.Repository
+	rule PushRule
+}
+
+// Pushed queues a manifest that has got these tags. Run then applies Config.OnPush to it. It does not block. Call it on one node only.
+func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user string) {
+	for _, rule := range o.agent.cfg.OnPush {
+		if len(tags) == 0 || !rule.Match.Match(repo.Path) {
+			continue
+		}
+		select {
+		case o.pushes <- push{Repository: repo.String(), Tags: tags, Digest: d, User: user, Time: time.Now().UTC(), repo: repo, rule: rule}:
+		default:
+			o.agent.log.Warn("hosted.on_push skipped, too many pushes are waiting", slog.String("repository", repo.String()))
+		}
+	}
+}
+
+// Run warms hosts and calls webhooks after pushes, until ctx ends. It logs errors, and returns nil.
+func (o *Operator) Run(ctx context.Context) error {
+	var workers sync.WaitGroup
+	for range pushWorkers {
+		workers.Go(func() {
+			for {
+				select {
+				case <-ctx.Done():
+					return
+				case p := <-o.pushes:
+					err := o.warmPushed(ctx, &p)
+					if err = errors.Join(err, callWebhook(ctx, p)); err != nil && ctx.Err() == nil {
+						o.agent.log.Warn("hosted.on_push failed", slog.String("repository", p.Repository), slog.Any("error", err))
+					}
+				}
+			}
+		})
+	}
+	workers.Wait()
+	return nil
+}
+
+// warmPushed warms the hosts of the rule, if it has any. If the rule has a webhook, it waits until each host is ready or has failed, for
+// pushWait at most, and counts them in p. It fails like Warm and checkParts.
+func (o *Operator) warmPushed(ctx context.Context, p *push) error {
+	if p.rule.Warm == "" {
+		return nil
+	}
+	if err := o.checkParts(ctx, p.repo, p.Digest); err != nil {
+		return err
+	}
+	q := imageapi.Request{Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, Seconds: pushWarmFor.Seconds(), Extend: true}
+	r, err := o.Warm(ctx, q)
+	began, lastBusy := time.Now(), time.Now()
+	for err == nil && p.rule.Webhook != "" && r.Ready() < len(r.Hosts) {
+		if slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" }) {
+			lastBusy = time.Now()
+		}
+		if time.Since(began) > pushWait || time.Since(lastBusy) > failedWait || sleep.For(ctx, time.Second) != nil {
+			break
+		}
+		r, err = o.Progress(ctx, q)
+	}
+	p.Hosts, p.Ready = len(r.Hosts), r.Ready()
+	return err
+}
+
+// checkParts fails with oci.ErrTooLarge when the image d exceeds maxPushParts or maxPushBytes. It also fails when one of its
+// manifests is invalid or cannot be fetched.
+func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Digest) error {
+	parts, size := 1, 0
+	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {
+		mediaType, raw, err := o.agent.parts.Images.Manifest(ctx, repo, queue[0])
+		if err != nil {
+			return err
+		}
+		if size += len(raw); size > maxPushBytes {
+			return fmt.Errorf("%w: image with more than %d bytes of manifests", oci.ErrTooLarge, maxPushBytes)
+		}
+		m, err := oci.ParseManifest(mediaType, raw)
+		if err != nil {
+			return err
+		}
+		if parts += len(m.Manifests) + len(m.Layers) + 1; parts > maxPushParts {
+			return fmt.Errorf("%w: image with more than %d manifests and layers", oci.ErrTooLarge, maxPushParts)
+		}
+		for _, child := range m.Manifests {
+			queue = append(queue, child.Digest)
+		}
+	}
+	return nil
+}
+
+// callWebhook posts p to the webhook of its rule, if that has one. It fails when webhookTries attempts get no status from 200 to 299. The
+// error does not contain the URL, which may have a secret.
+func callWebhook(ctx context.Context, p push) error {
+	if p.rule.Webhook == "" {
+		return nil
+	}
+	body, err := json.Marshal(p)
+	if err != nil {
+		return err
+	}
+	client := &http.Client{Timeout: webhookTimeout, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
+	_, err = backoff.Retry(ctx, func() (int, error) {
+		q, err := http.NewRequestWithContext(ctx, http.MethodPost, p.rule.Webhook, bytes.NewReader(body))
+		if err != nil {
+			return 0, err
+		}
+		q.Close = true
+		q.Header.Set("Content-Type", "application/json")
+		r, err := client.Do(q)
+		if err != nil {
+			return 0, err
+		}
+		_ = r.Body.Close()
+		if r.StatusCode/100 != 2 {
+			err = fmt.Errorf("the webhook answers with status %d", r.StatusCode)
+		}
+		return r.StatusCode, err
+	}, backoff.WithMaxTries(webhookTries))
+	if failed, ok := errors.AsType[*url.Error](err); ok {
+		return fmt.Errorf("call the webhook: %w", failed.Err)
+	}
+	return err
+}

@@ -1,0 +1,66 @@
+package rollout
+
+import (
+	"crypto/sha256"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// A plan has the pins and the warm images of the farm. It never changes. Config.File has it as JSON.
+type plan struct {
+	Hash  []byte                     `json:"hash"` // from the catalog; nil when this node has removed expired entries
+	Pins  map[oci.Image]imageapi.Pin `json:"pins"` // by name without digest
+	Warms []warm                     `json:"warms"`
+}
+
+// A warm is an order for some hosts to fetch an image and keep it cached. The catalog stores it as a setting, in JSON.
+type warm struct {
+	Image     oci.Image `json:"image"` // with a digest, and with a tag if that had the digest
+	Hosts     selector  `json:"hosts"`
+	Platforms []string  `json:"platforms,omitempty"` // none: each host's own
+	Since     time.Time `json:"since"`
+	Until     time.Time `json:"until"`
+}
+
+// key returns the key of the setting. A warm replaces an earlier one with the same digest, hosts and platforms.
+func (w warm) key() string {
+	id := sha256.Sum256(fmt.Append(nil, w.Hosts.Text, w.Platforms))
+	return fmt.Sprintf("%s%s %x", state.WarmKeys, w.Image.ByDigest(), id[:8])
+}
+
+// parsePlan decodes the catalog's plan. It skips entries that this release cannot read.
+func parsePlan(from catalog.Plan) *plan {
+	p := &plan{Hash: from.Hash, Pins: map[oci.Image]imageapi.Pin{}}
+	for _, pin := range from.Pins {
+		if name, err := oci.ParseImage(pin.Name); err == nil {
+			p.Pins[name] = imageapi.Pin{Name: name.At(pin.Digest), Until: pin.Until}
+		}
+	}
+	for _, s := range from.Warms {
+		if w := (warm{}); json.Unmarshal(s.Value, &w) == nil {
+			p.Warms = append(p.Warms, w)
+		}
+	}
+	return p
+}
+
+// withoutExpired returns the entries that have not ended by this host's clock, or p itself when that is all of them.
+func (p *plan) withoutExpired() *plan {
+	rest := &plan{Pins: maps.Clone(p.Pins), Warms: slices.DeleteFunc(slices.Clone(p.Warms), func(w warm) bool { return expired(w.Until) })}
+	maps.DeleteFunc(rest.Pins, func(_ oci.Image, pin imageapi.Pin) bool { return expired(pin.Until) })
+	if len(rest.Pins) == len(p.Pins) && len(rest.Warms) == len(p.Warms) {
+		return p
+	}
+	return rest
+}
+
+// expired reports whether until has passed. The zero time never does.
+func expired(until time.Time) bool { return !until.IsZero() && time.Now().After(until) }

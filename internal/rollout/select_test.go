@@ -1,0 +1,86 @@
+package rollout
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+func TestHostsAreSelectedByShareZoneOrName(t *testing.T) {
+	var members []member.Member
+	for i := range 100 {
+		members = append(members, member.Member{ID: fmt.Sprintf("web-%d-0a1b2c3d", i), Zone: "abcd"[i%4:][:1], State: member.Active})
+	}
+	for text, want := range map[string]int{
+		"": 100, "all": 100, "7%": 7, "0.1%": 1, "zone=a": 25, "web-1,web-2-0a1b2c3d,zone=a": 27,
+		"0%": 0, "101%": 0, "zone=x": 0, "web-1,web": 0, "web-1,": 0,
+	} {
+		s, err := newSelector(text, members)
+		got := len(members) - len(slices.DeleteFunc(slices.Clone(members), s.selects))
+		if got != want || errors.Is(err, imageapi.ErrInvalid) != (want == 0) {
+			t.Errorf("hosts %q are %d, %v; want %d", text, got, err, want)
+		}
+	}
+}
+
+func TestAPlatformGetsTheVariantThatEnginesPull(t *testing.T) {
+	const entry = `{"digest":%q,"platform":{"os":"linux","architecture":%q,"variant":%q}}`
+	index := fmt.Appendf(nil, `{"manifests":[`+entry+","+entry+","+entry+"]}", v1, "amd64", "v3", v2, "amd64", "", v1, "arm64", "v8")
+	for platform, want := range map[string][]oci.Digest{
+		"linux/amd64": {v2}, "linux/amd64/v3": {v1}, "linux/arm64": {v1}, "linux/amd64/v2": nil, "windows/amd64": nil,
+	} {
+		if got, err := choosePlatforms(index, []string{platform}); !slices.Equal(got, want) || errors.Is(err, errNoPlatform) != (want == nil) {
+			t.Errorf("choosePlatforms(%s) = %v, %v; want %v", platform, got, err, want)
+		}
+	}
+}
+
+// Whatever a member answers, it speaks only for itself, and p2pctl can read the result.
+func FuzzRepliesOfAMember(f *testing.F) {
+	f.Add(fmt.Appendf(nil, `{"images":[{"name":%q,"hosts":["other"],"bytes":1},{}],"host":{"id":"other"}}`, stable.At(v1)))
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		var r reply
+		if json.Unmarshal(raw, &r) != nil {
+			return
+		}
+		all := inventory{names: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+		all.add("member", r.Images, false)
+		for _, i := range all.images() {
+			if _, err := oci.ParseImage(i.Name.String()); err != nil || i.Name.Tag != "" || len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"}) {
+				t.Errorf("the list has %+v: %v", i, err)
+			}
+		}
+	})
+}
+
+// A member's request for a list gives no image of another repository.
+func FuzzRequestsOfAMember(f *testing.F) {
+	f.Add(fmt.Appendf(nil, `{"images":[%q,null]}`, stable.At(v1)))
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		var q request
+		if json.Unmarshal(raw, &q) != nil || len(q.Images) == 0 {
+			return
+		}
+		if r := listReply([]imageapi.Image{{Name: stable.At(v1)}}, q); len(r.Images) > 0 && q.Images[0].Repository != stable.Repository {
+			t.Errorf("the list for %v has %v", q.Images, r.Images)
+		}
+	})
+}
+
+func TestAnImageThatOnlyOtherOrdinaryMembersListIsUnconfirmed(t *testing.T) {
+	image := imageapi.Image{Name: oci.Image{Digest: oci.FromBytes(oci.SHA256, nil)}, Bytes: 1}
+	for node, want := range map[string]bool{"self": false, "trusted": false, "other": true} {
+		all := inventory{self: "self", names: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+		all.add(node, []imageapi.Image{image}, node == "trusted")
+		all.add("mallory", []imageapi.Image{image}, false)
+		if got := all.images(); len(got) != 1 || got[0].Unconfirmed != want {
+			t.Errorf("images() with the list of %s = %+v; want Unconfirmed: %v", node, got, want)
+		}
+	}
+}

@@ -1,0 +1,228 @@
+package rollout
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// A goal is an image that this node must have. Goals are comparable.
+type goal struct {
+	image     oci.Image // without a tag
+	platforms string    // with commas
+	layers    bool      // false: only the manifests. Layers that a client pulls stay too
+	pinned    bool
+}
+
+func (g goal) platformList() []string { return strings.Split(g.platforms, ",") }
+
+// A task works for one goal, for as long as the plan has it.
+type task struct {
+	goal  goal
+	ended chan struct{} // closed when the plan no longer has the goal
+	retry chan struct{} // has a value when an operator wants the next attempt now
+
+	mu      sync.Mutex
+	started bool
+	now     taskState
+}
+
+// A taskState says how far a task is.
+type taskState struct {
+	content  content // as far as the manifests are known
+	reserved bool    // the cache has space for all of it; false after a failed attempt
+	done     bool
+	err      error // of the last attempt
+}
+
+func newTask(g goal, stored content) *task {
+	return &task{goal: g, ended: make(chan struct{}), retry: make(chan struct{}, 1), now: taskState{content: stored}}
+}
+
+// start reports whether this is its first call. The caller then runs the task.
+func (t *task) start() (first bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	first, t.started = !t.started, true
+	return first
+}
+
+func (t *task) state() taskState {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.now
+}
+
+func (t *task) change(f func(*taskState)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	f(&t.now)
+}
+
+// runTask fetches the image of t, again after an error or when a part of it is lost. It blocks until t or ctx ends.
+func (a *Agent) runTask(ctx context.Context, t *task) {
+	ctx, cancel := context.WithCancel(ctx)
+	var work sync.WaitGroup
+	work.Go(func() {
+		for backoff := time.Second; ctx.Err() == nil; backoff = min(2*backoff, a.cfg.Poll) {
+			if a.progress(t).Ready || a.attempt(ctx, t) {
+				backoff = a.cfg.Poll
+			}
+			select {
+			case <-ctx.Done():
+			case <-t.retry:
+			case <-time.After(backoff):
+			}
+		}
+	})
+	select {
+	case <-ctx.Done():
+	case <-t.ended:
+	}
+	cancel()
+	work.Wait()
+}
+
+// attempt fetches what t lacks, stores the result in t, and reports whether it succeeded. It logs the first error.
+func (a *Agent) attempt(ctx context.Context, t *task) bool {
+	c, err := a.fetchManifests(ctx, t.goal)
+	if err == nil {
+		err = a.reserve(t, c)
+	}
+	if err == nil && t.goal.layers {
+		err = a.fetchBlobs(ctx, t.goal.image.Repository, c.blobs)
+	}
+	if ctx.Err() != nil {
+		return false
+	}
+	if err != nil && t.state().err == nil {
+		a.log.Warn("image not fetched, trying again", slog.String("image", t.goal.image.String()), slog.Any("error", err))
+	}
+	t.change(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err }) // a layer may not exist
+	return err == nil
+}
+
+// fetchManifests stores the manifests of a goal on this node, and returns their content. It fails when the farm may not read the image,
+// and when a manifest cannot be fetched or stored. It fails with errNoPlatform unless the goal is a pin.
+func (a *Agent) fetchManifests(ctx context.Context, g goal) (content, error) {
+	repo := g.image.Repository
+	if err := a.parts.Images.Allow(ctx, repo, g.image.Digest); err != nil {
+		return content{}, err
+	}
+	c, err := readContent(func(d oci.Digest) (string, []byte, error) {
+		mediaType, raw, err := a.parts.Images.Manifest(ctx, repo, d)
+		if err == nil {
+			err = a.checkStored(d)
+		}
+		return mediaType, raw, err
+	}, g.image.Digest, g.platformList())
+	if g.pinned && errors.Is(err, errNoPlatform) {
+		err = nil
+	}
+	return c, err
+}
+
+// checkStored returns an error, with the store's alarm, when a blob that has arrived is not on the disk.
+func (a *Agent) checkStored(d oci.Digest) error {
+	if _, err := a.parts.Store.Stat(d); err != nil {
+		return fmt.Errorf("not enough space, or the disk fails: %s", a.parts.Store.Usage().Alarm)
+	}
+	return nil
+}
+
+// reserve makes c the content of t, and protects it from eviction. It fails when the cache has no space for the layers.
+func (a *Agent) reserve(t *task, c content) (err error) {
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	if t.goal.layers {
+		err = a.checkSpace(c.sizes)
+	}
+	t.change(func(s *taskState) { s.content, s.reserved = c, t.goal.layers && err == nil })
+	a.protect()
+	return err
+}
+
+// checkSpace returns an error when the missing ones of these blobs do not fit into the cache, beside those of all tasks.
+func (a *Agent) checkSpace(wanted map[oci.Digest]int64) error {
+	sizes := maps.Clone(wanted)
+	for _, t := range a.currentTasks() {
+		s := t.state()
+		for d, size := range s.content.sizes {
+			if _, err := a.parts.Store.Stat(d); err == nil || s.reserved {
+				sizes[d] = size
+			}
+		}
+	}
+	missing, free := int64(0), a.parts.Store.Capacity()
+	for d, size := range sizes {
+		info, err := a.parts.Store.Stat(d)
+		if _, isWanted := wanted[d]; isWanted && err != nil {
+			missing += size
+		} else if err != nil {
+			free -= size
+		} else if !info.Hosted {
+			free -= info.Size // the size in a manifest may be false
+		}
+	}
+	if free = max(0, free); missing > free {
+		return fmt.Errorf("not enough space: %s are needed, and the cache has %s beside pinned and warm images (cache.max_size, cache.min_free)",
+			humanize.IBytes(uint64(missing)), humanize.IBytes(uint64(free)))
+	}
+	return nil
+}
+
+// fetchBlobs stores blobs of repo on this node. It blocks until all fetches have ended, and returns the first error.
+func (a *Agent) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []oci.Descriptor) error {
+	var g errgroup.Group
+	for _, blob := range blobs {
+		select {
+		case a.fetches <- struct{}{}:
+		case <-ctx.Done():
+			return errors.Join(context.Cause(ctx), g.Wait())
+		}
+		g.Go(func() error {
+			defer func() { <-a.fetches }()
+			if err := a.parts.Images.Fetch(ctx, repo, blob); err != nil {
+				return err
+			}
+			return a.checkStored(blob.Digest)
+		})
+	}
+	return g.Wait()
+}
+
+// progress returns how much of the images of tasks is on this node's disk now.
+func (a *Agent) progress(tasks ...*task) imageapi.Host {
+	h, sizes := imageapi.Host{Ready: true}, map[oci.Digest]int64{}
+	for _, t := range tasks {
+		s := t.state()
+		if h.Ready = h.Ready && s.done; s.err != nil {
+			h.Error = s.err.Error()
+		}
+		maps.Copy(sizes, s.content.sizes)
+		for _, blob := range s.content.blobs {
+			if !t.goal.layers {
+				delete(sizes, blob.Digest)
+			}
+		}
+	}
+	for d, size := range sizes {
+		h.Total += size
+		if _, err := a.parts.Store.Stat(d); err != nil {
+			h.Ready, size = false, min(size, a.parts.Store.ArrivedBytes(d))
+		}
+		h.Bytes += size
+	}
+	return h
+}

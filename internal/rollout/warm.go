@@ -1,0 +1,120 @@
+package rollout
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// Warm makes the hosts in q.Hosts fetch q.Images, and keep them for q.Seconds. It asks the upstream for the digests of tags. It returns
+// when the hosts have begun; pass the names in the result to Progress.
+//
+// First the hosts check their space. When fewer than q.Percent of them can take the images, Warm changes nothing, and the result is not
+// Started. With q.HoldSeconds, the tags are pinned at their old digests before any layer is fetched.
+func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	asked, p, err := o.begin(ctx, q, q.HoldSeconds > 0)
+	if err != nil {
+		return out, err
+	}
+	hosts, err := newSelector(q.Hosts, o.members(nil))
+	if err != nil {
+		return out, err
+	}
+	if q.Seconds <= 0 {
+		return out, fmt.Errorf("%w: an image cannot stay warm for ever", imageapi.ErrInvalid)
+	}
+	images := make([]oci.Image, len(asked))
+	for i := range asked {
+		if images[i], err = o.current(ctx, asked[i]); err != nil {
+			return out, err
+		}
+	}
+	checked := o.askHosts(ctx, hosts, callCheck, request{Images: images, Platforms: q.Platforms})
+	// A host that does not answer comes back soon, or gossip finds it gone.
+	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool { return h.Error != "" && h.Error != errNoAnswer.Error() }))
+	if !imageapi.Enough(able, len(checked.Hosts), q.Percent) {
+		return checked, nil
+	}
+	if q.HoldSeconds > 0 {
+		if err := o.hold(ctx, p, images, q); err != nil {
+			return out, err
+		}
+	}
+	warms := slices.Clone(images)
+	for i := range warms {
+		if !asked[i].Digest.IsZero() { // the upstream has not said that the tag has this digest
+			warms[i].Tag = ""
+		}
+	}
+	if _, err := o.publish(ctx, request{Change: changeWarm, Images: warms, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds), Extend: q.Extend}); err != nil {
+		return out, err
+	}
+	out = o.describe(withNames(images)...)
+	out.Started, out.Hosts, out.Failed = true, checked.Hosts, checked.Failed
+	return out, nil
+}
+
+// hold pins the tags of images where the farm has resolved them last, for q.HoldSeconds. It skips a tag that the farm does not know, or whose
+// old manifest no longer exists.
+func (o *Operator) hold(ctx context.Context, p *plan, images []oci.Image, q imageapi.Request) error {
+	var held []oci.Image
+	for _, image := range images {
+		old, err := o.served(ctx, p, image.ByTag(), true)
+		if err == nil {
+			_, err = o.current(ctx, old)
+		}
+		if err == nil {
+			held = append(held, old)
+		} else if !errors.Is(err, oci.ErrNotFound) {
+			return err
+		}
+	}
+	if len(held) == 0 {
+		return nil
+	}
+	_, err := o.publish(ctx, request{Change: changeHold, Images: held, For: seconds(q.HoldSeconds)})
+	return err
+}
+
+// Progress returns how far the hosts are. q.Images are the names in the result of Warm; q.Hosts and q.Platforms are the same as there.
+// It fails with oci.ErrNotFound when the images are no longer kept warm. It also fails when q is invalid, and when this node
+// is not trusted. It needs no quorum.
+func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	images, err := o.parse(q)
+	if err = errors.Join(err, o.checkTrusted()); err != nil {
+		return out, err
+	}
+	wanted := warm{Image: images[0], Hosts: selector{Text: q.Hosts}, Platforms: q.Platforms}
+	if share, _ := shareIn(q.Hosts); share == 1 {
+		wanted.Hosts.Text = allHosts
+	}
+	for _, w := range o.agent.follower.latest().plan.Warms {
+		if w.Image.Digest == wanted.Image.Digest && w.key() == wanted.key() {
+			return o.askHosts(ctx, w.Hosts, callProgress, request{Images: images, Platforms: q.Platforms}), nil
+		}
+	}
+	return out, fmt.Errorf("%s among the warm images: %w", images[0], oci.ErrNotFound)
+}
+
+// askHosts makes a call to the selected hosts, and returns their answers as Result.Hosts. A member that is gone is in Result.Failed instead,
+// unless the selector names it. So a host that is switched off holds up no deployment.
+func (o *Operator) askHosts(ctx context.Context, hosts selector, c call, q request) imageapi.Result {
+	out := o.describe(withNames(q.Images)...)
+	for _, r := range o.agent.askAll(ctx, o.members(hosts.selects), c, q) {
+		h := r.Host
+		if h.ID = r.id; r.err != nil {
+			h = imageapi.Host{ID: r.id, Error: r.err.Error()}
+		}
+		if h.Error = fmt.Sprintf("%.500s", h.Error); errors.Is(r.err, errGone) && !hosts.names(member.Member{ID: r.id}) {
+			out.Failed = append(out.Failed, h)
+		} else {
+			out.Hosts = append(out.Hosts, h)
+		}
+	}
+	return out
+}

@@ -1,0 +1,37 @@
+package rollout
+
+import (
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+func TestAMemberReportsProgressOnlyForItselfAndWithinLimits(t *testing.T) {
+	r := outcome{id: "a", reply: reply{Swarm: imageapi.SwarmHost{
+		ID: "b", FromUpstream: -1, FromPeers: map[string]int64{"a": 1, "b": 2, "stranger": 3},
+		Layers: []imageapi.LayerProgress{{Bytes: 99, Pieces: strings.Repeat("9", 1000)}},
+	}}}
+	want := imageapi.SwarmHost{
+		ID: "a", FromPeers: map[string]int64{"b": 2},
+		Layers: []imageapi.LayerProgress{{Bytes: 10, Pieces: strings.Repeat("9", imageapi.MaxSections)}},
+	}
+	if got := checkedReport(r, []imageapi.Layer{{Size: 10}}, map[string]bool{"a": true, "b": true}); !reflect.DeepEqual(got, want) {
+		t.Errorf("report = %+v; want %+v", got, want)
+	}
+	if got := checkedReport(r, nil, nil); got.Error == "" || got.Layers != nil {
+		t.Errorf("report with too many layers = %+v; want only an error", got)
+	}
+}
+
+func TestSectionsShowWhereThePiecesAre(t *testing.T) {
+	have := piece.NewBitmap(2 * imageapi.MaxSections)
+	for _, i := range []int{0, 1, 5} {
+		have.Set(i)
+	}
+	if got, want := sections(have), "904"+strings.Repeat("0", imageapi.MaxSections-3); got != want {
+		t.Errorf("sections = %s; want %s", got, want)
+	}
+}

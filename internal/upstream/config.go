@@ -1,0 +1,220 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"strings"
+	"time"
+
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Config describes an upstream and the limits for its use. Start from Default and change fields.
+type Config struct {
+	// Name is the first element of the upstream's repository names, such as "docker.io".
+	Name string
+	// URL is the registry's base URL. Default "": https:// and Name, or https://registry-1.docker.io for docker.io. With a path
+	// after /v2/, such as https://harbor.example.com/v2/proxy, all repositories are below that one.
+	URL string
+	// Proxy is the URL of an HTTP, HTTPS or SOCKS5 proxy for all requests, including those to token services and CDNs.
+	// Requests to loopback addresses never use it. Default "": EnvironmentProxy.
+	Proxy string
+	// NoProxy lists hosts, domains and networks that are reached without a proxy, as in $NO_PROXY.
+	NoProxy []string
+	// EnvironmentProxy has the proxies from the environment of the service, for upstreams without Proxy. Default: none.
+	EnvironmentProxy httpproxy.Config
+	// CAFile is a file of PEM certificates that are trusted in addition to the system's. Default "": none.
+	CAFile string
+
+	// Credentials are the farm's own credentials by repository. The first rule that matches applies. Default none:
+	// requests are anonymous.
+	Credentials []Rule
+	// Username and Password are used for repositories that no rule in Credentials matches. Default "": anonymous.
+	Username string
+	Password Secret
+	// AuthRealm is the token service URL in the result of Client.Challenge, and AuthService the service name. The farm's
+	// credentials may be sent to AuthRealm's host, to the upstream's own host, and to hosts of the same registrable domain
+	// (auth.docker.io for registry-1.docker.io). Default "": the values that the upstream sent.
+	AuthRealm, AuthService string
+
+	// PrivateRedirects lets an upstream with a public address redirect to private ones. Default false: the addresses of
+	// redirects and token services may only be as near to this host as the registry's own (public, private, link-local,
+	// loopback).
+	PrivateRedirects bool
+
+	// MaxConcurrent limits the blobs that are read at the same time, and separately all other requests. Further
+	// requests wait. Default 128.
+	MaxConcurrent int
+	// BytesPerSecond limits the total download rate from this upstream. Default 0: no limit.
+	BytesPerSecond int64
+	// Shared is a rate limit for all upstreams with the same Limit together. Default nil: none.
+	Shared *Limit
+	// FirstByteTimeout limits the time from the start of a request to the response headers. It includes connecting,
+	// token requests, redirects and retries. Default 8 s, because the registry API answers its clients within 10 s.
+	FirstByteTimeout time.Duration
+	// StallTimeout limits the time between two bytes of a body. Default 15 s.
+	StallTimeout time.Duration
+	// MinBytesPerSecond is the lowest accepted average rate of a body, measured over two StallTimeouts. A slower body
+	// counts as stalled. Default 1024; 0: no minimum.
+	MinBytesPerSecond int64
+	// DialTimeout limits the time to open a TCP connection. Default 3 s.
+	DialTimeout time.Duration
+	// TLSTimeout limits the time of a TLS handshake. Default 5 s.
+	TLSTimeout time.Duration
+	// IdleTimeout is the time after which an unused connection is closed. Default 90 s.
+	IdleTimeout time.Duration
+	// Retries is the maximum number of retries of one request after a connection error, a 5xx status or a short
+	// Retry-After. All of them must fit into FirstByteTimeout. Default 3.
+	Retries int
+	// Resumes is the maximum number of times in a row that a Stream resumes without progress. Default 6.
+	Resumes int
+	// RetryWait is the mean wait before the first retry. It doubles with each further retry. Default 100 ms.
+	RetryWait time.Duration
+	// RedirectTTL is the time for which the redirect target of a blob is reused without a request to the registry.
+	// Default 60 s; 0: never.
+	RedirectTTL time.Duration
+	// BreakerFailures is the number of failures in a row that opens a host's circuit breaker. Default 8.
+	BreakerFailures int
+	// BreakerWait is the time before an open circuit breaker lets one request through as a probe. It doubles with each
+	// failed probe, up to 16 times. Default 2 s.
+	BreakerWait time.Duration
+
+	// UserAgent is the User-Agent header of every request. Default "pullonce".
+	UserAgent string
+	// ReadBuffer is the size of a connection's read buffer in bytes. Larger reads bypass the buffer. Default 16 KiB.
+	ReadBuffer int
+	// Dial opens connections. Default nil: a net.Dialer with DialTimeout that also applies PrivateRedirects.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
+}
+
+// Default returns the configuration for anonymous access to Docker Hub without a rate limit. For other upstreams set
+// at least Name.
+func Default() Config {
+	return Config{
+		Name:              oci.DockerHub,
+		MaxConcurrent:     128,
+		FirstByteTimeout:  8 * time.Second,
+		StallTimeout:      15 * time.Second,
+		MinBytesPerSecond: 1024,
+		DialTimeout:       3 * time.Second,
+		TLSTimeout:        5 * time.Second,
+		IdleTimeout:       90 * time.Second,
+		Retries:           3,
+		Resumes:           6,
+		RetryWait:         100 * time.Millisecond,
+		RedirectTTL:       time.Minute,
+		BreakerFailures:   8,
+		BreakerWait:       2 * time.Second,
+		UserAgent:         "pullonce",
+		ReadBuffer:        16 << 10,
+	}
+}
+
+// Validate checks the URL, the proxy, the credentials and the ranges of all numbers and durations in c. It returns all
+// errors, joined, or nil. It opens no file and sends no request.
+func (c Config) Validate() error {
+	var errs []error
+	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	if c.Name == "" {
+		bad("name: must not be empty")
+	}
+	if _, _, err := parseBase(c.address()); err != nil && c.Name != "" {
+		errs = append(errs, err)
+	}
+	if err := checkProxy(c.Proxy); err != nil {
+		errs = append(errs, err)
+	}
+	if c.Username == "" && c.Password != "" {
+		bad("username: must be set when a password is")
+	}
+	if strings.Contains(c.Username, ":") {
+		bad("username: must not contain a colon")
+	}
+	for i, rule := range c.Credentials {
+		if rule.Source == nil || rule.Match == (access.Pattern{}) {
+			bad("credentials: rule %d lacks a pattern or a source", i+1)
+		}
+	}
+	for key, value := range map[string]int64{
+		"max_concurrent": int64(c.MaxConcurrent), "breaker_failures": int64(c.BreakerFailures), "read_buffer": int64(c.ReadBuffer),
+	} {
+		if value < 1 {
+			bad("%s: is %d, must be at least 1", key, value)
+		}
+	}
+	for key, value := range map[string]int64{
+		"bytes_per_second": c.BytesPerSecond, "min_bytes_per_second": c.MinBytesPerSecond,
+		"retries": int64(c.Retries), "resumes": int64(c.Resumes), "redirect_ttl": int64(c.RedirectTTL),
+	} {
+		if value < 0 {
+			bad("%s: is %d, must not be negative", key, value)
+		}
+	}
+	for key, value := range map[string]time.Duration{
+		"first_byte_timeout": c.FirstByteTimeout, "stall_timeout": c.StallTimeout, "dial_timeout": c.DialTimeout,
+		"tls_timeout": c.TLSTimeout, "idle_timeout": c.IdleTimeout, "retry_wait": c.RetryWait, "breaker_wait": c.BreakerWait,
+	} {
+		if value <= 0 {
+			bad("%s: is %v, must be positive", key, value)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// address returns URL, or the default URL for Name.
+func (c Config) address() string {
+	switch {
+	case c.URL != "":
+		return c.URL
+	case c.Name == oci.DockerHub:
+		return "https://registry-1.docker.io"
+	}
+	return "https://" + c.Name
+}
+
+// parseBase parses an upstream's URL. base is the part before /v2. prefix is the part after /v2/ with a slash at its end, which
+// all names of repositories begin with, or "". It fails for other schemes than http and https, for a URL with credentials,
+// query or fragment, and when prefix cannot begin a name. Errors do not contain the text, because it may include a password.
+func parseBase(text string) (base *url.URL, prefix string, err error) {
+	u, err := url.Parse(text)
+	switch {
+	case err != nil:
+		return nil, "", errors.New("url: is not a URL")
+	case u.Scheme != "http" && u.Scheme != "https" || u.Host == "":
+		return nil, "", errors.New("url: must be http:// or https:// and a host")
+	case u.User != nil:
+		return nil, "", errors.New("url: must not carry credentials, set username and password")
+	case u.RawQuery != "" || u.Fragment != "":
+		return nil, "", errors.New("url: must have no query and no fragment")
+	}
+	path, project, _ := strings.Cut(strings.TrimRight(u.Path, "/")+"/", "/v2/")
+	if u.Path, u.RawPath = strings.TrimRight(path, "/"), ""; project == "" {
+		return u, "", nil
+	}
+	if err := oci.CheckPath(strings.TrimSuffix(project, "/")); err != nil {
+		return nil, "", errors.New("url: what follows /v2/ is not the name of a project or repository")
+	}
+	return u, project, nil
+}
+
+// checkProxy returns an error unless text is empty or the URL of an HTTP, HTTPS or SOCKS5 proxy. It does not connect.
+func checkProxy(text string) error {
+	if text == "" {
+		return nil
+	}
+	u, err := url.Parse(text)
+	if err != nil || u.Host == "" {
+		return errors.New("proxy: is not a URL with a host")
+	}
+	switch u.Scheme {
+	case "http", "https", "socks5", "socks5h":
+		return nil
+	}
+	return fmt.Errorf("proxy: scheme %.20q is not one of http, https, socks5, socks5h", u.Scheme)
+}

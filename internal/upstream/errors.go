@@ -1,0 +1,129 @@
+package upstream
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// ErrNoRange is returned when the blob does not have the requested range. It is also an oci.ErrUnavailable.
+var ErrNoRange = fmt.Errorf("upstream does not serve the range: %w", oci.ErrUnavailable)
+
+var (
+	errNoFirstByte = errors.New("no answer within the first-byte timeout")
+	errStalled     = errors.New("stalled")
+	errClosed      = errors.New("body closed")
+	errBreaker     = errors.New("circuit breaker is open")
+	errNoToken     = errors.New("get token")
+	// errServer is in errors about a response with a status of 500 or above, and errRequest about any other that has no error of
+	// its own in package oci.
+	errServer  = errors.New("status")
+	errRequest = errors.New("request refused with status")
+	// errPage is returned for something else than content of a registry, such as the login page of a proxy.
+	errPage = fmt.Errorf("%w: response is not from a registry, but perhaps a login page", oci.ErrUnavailable)
+)
+
+// ErrStorage is returned when a redirect target refuses a request that the registry allowed. It is also an
+// oci.ErrUnavailable. Another attempt gets the same answer.
+var ErrStorage = errors.New("redirect target refuses")
+
+const (
+	// maxRetryWait is the longest Retry-After that a request waits for. A client is waiting meanwhile.
+	maxRetryWait = time.Second
+	// maxErrorBytes limits the bytes that are read from the body of an error response.
+	maxErrorBytes = 8 << 10
+)
+
+// statusError converts the status of a response to an error: nil for 200 and 206, and otherwise one such as
+// oci.ErrUnauthorized, ErrDenied, ErrNotFound or ErrUnavailable. Status 416 gives ErrNoRange, and 429 an
+// *oci.TooManyRequestsError. statusError may read up to maxErrorBytes of the body, but does not close it.
+func statusError(resp *http.Response) error {
+	switch status := resp.StatusCode; {
+	case status == http.StatusOK || status == http.StatusPartialContent:
+		return nil
+	case status == http.StatusUnauthorized:
+		return oci.ErrUnauthorized
+	case status == http.StatusForbidden:
+		return oci.ErrDenied
+	case status == http.StatusNotFound || status == http.StatusGone:
+		return notFoundError(resp)
+	case status == http.StatusMethodNotAllowed || status == http.StatusNotImplemented:
+		return fmt.Errorf("%w: status %d", oci.ErrUnsupported, status)
+	case status == http.StatusRequestedRangeNotSatisfiable:
+		return ErrNoRange
+	case status == http.StatusTooManyRequests:
+		return tooManyRequestsError(resp)
+	case status >= 500 || status == http.StatusRequestTimeout:
+		return serverError(resp)
+	default:
+		return fmt.Errorf("%w: %w %d", oci.ErrUnavailable, errRequest, status)
+	}
+}
+
+// mayAllowGet reports whether a GET request may succeed although the upstream has answered HEAD with err. Some registries
+// refuse HEAD with any status, and some storage URLs are signed for GET only. So it returns true even for 401, 403, 404 and
+// 5xx. It returns false when the upstream gave no answer, wants fewer requests, or gives no token.
+func mayAllowGet(err error) bool {
+	if errors.Is(err, errNoToken) {
+		return false
+	}
+	for _, answer := range []error{
+		oci.ErrUnauthorized, oci.ErrDenied, oci.ErrNotFound, oci.ErrNameUnknown, oci.ErrUnsupported, ErrStorage, errServer, errRequest,
+	} {
+		if errors.Is(err, answer) {
+			return true
+		}
+	}
+	return false
+}
+
+// tooManyRequestsError returns the *oci.TooManyRequestsError for a 429 response. It is transient when the upstream
+// asks for a wait of at most maxRetryWait.
+func tooManyRequestsError(resp *http.Response) error {
+	wait, ok := parseRetryAfter(resp.Header.Get("Retry-After"), time.Now())
+	err := &oci.TooManyRequestsError{RetryAfter: wait}
+	if ok && wait <= maxRetryWait {
+		return &transient{err, wait}
+	}
+	return err
+}
+
+// serverError returns an oci.ErrUnavailable for a 5xx response. It is transient unless the upstream asks for a wait
+// above maxRetryWait.
+func serverError(resp *http.Response) error {
+	err := fmt.Errorf("%w: %w %d", oci.ErrUnavailable, errServer, resp.StatusCode)
+	wait, _ := parseRetryAfter(resp.Header.Get("Retry-After"), time.Now())
+	if wait > maxRetryWait {
+		return err
+	}
+	return &transient{err, wait}
+}
+
+// notFoundError returns the error for a response with status 404: oci.ErrNameUnknown when its body contains the code
+// NAME_UNKNOWN, and oci.ErrNotFound otherwise. It reads the body up to maxErrorBytes. The error contains no text from
+// the upstream, because a hostile one could repeat a secret from the request.
+func notFoundError(resp *http.Response) error {
+	var body struct {
+		Errors []struct{ Code string }
+	}
+	raw, err := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
+	if err == nil && json.Unmarshal(raw, &body) == nil {
+		for _, e := range body.Errors {
+			if e.Code == "NAME_UNKNOWN" {
+				return oci.ErrNameUnknown
+			}
+		}
+	}
+	return oci.ErrNotFound
+}
+
+// discard reads the rest of a short response and closes it, so that the connection can be reused.
+func discard(resp *http.Response) {
+	_, _ = io.CopyN(io.Discard, resp.Body, maxErrorBytes)
+	_ = resp.Body.Close()
+}

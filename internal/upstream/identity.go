@@ -1,0 +1,228 @@
+package upstream
+
+import (
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Identity is the party that an upstream request is authenticated as: the farm, one client, or nobody (anonymous).
+// The zero Identity is the farm.
+type Identity struct {
+	kind          identityKind
+	authorization Secret // of a client
+}
+
+type identityKind int
+
+const (
+	identityFarm identityKind = iota
+	identityAnonymous
+	identityClient
+)
+
+// Anonymous returns the identity that sends no credentials, whatever is configured.
+func Anonymous() Identity { return Identity{kind: identityAnonymous} }
+
+// Farm returns the farm's own identity. It uses the first rule in Config.Credentials that matches the repository, and
+// is anonymous when none does.
+func Farm() Identity { return Identity{} }
+
+// ClientIdentity returns the identity of a client that sent this Authorization header. "" gives Anonymous.
+//
+// A Bearer token is sent to the registry unchanged. Basic credentials are sent to the registry's token service, or to
+// the registry itself if it asks for them. For any other scheme every request fails with oci.ErrUnauthorized before
+// it is sent.
+func ClientIdentity(authorization Secret) Identity {
+	if strings.TrimSpace(string(authorization)) == "" {
+		return Anonymous()
+	}
+	return Identity{kind: identityClient, authorization: authorization}
+}
+
+// String returns the kind of identity: "farm", "client" or "anonymous". It contains no credential.
+func (i Identity) String() string {
+	switch i.kind {
+	case identityAnonymous:
+		return "anonymous"
+	case identityClient:
+		return "client"
+	}
+	return "farm"
+}
+
+// GoString returns String, so that %#v shows no credential.
+func (i Identity) GoString() string { return i.String() }
+
+// LogValue returns String, so that logs show no credential.
+func (i Identity) LogValue() slog.Value { return slog.StringValue(i.String()) }
+
+// As returns a Client that sends requests to the same upstream as identity i. Both share connections, limits, circuit
+// breakers and counters. Tokens and redirects belong to i alone. As is cheap, and the result needs no Close.
+func (c *Client) As(i Identity) *Client {
+	view := &Client{registry: c.registry, identity: i.kind}
+	if i.kind == identityClient {
+		view.clientAuthorizer = c.clientAuthorizers.get(c.registry, i.authorization)
+	}
+	return view
+}
+
+// authorizer returns the authorizer for c's requests to the repository at path. With a client's identity, it is that client's.
+// With the farm's identity, it is that of the farm's credentials for the repository. Otherwise, or if there are none, it is
+// the anonymous one.
+func (c *Client) authorizer(path string) *authorizer {
+	if c.clientAuthorizer != nil {
+		return c.clientAuthorizer
+	}
+	k := c.farmAuthorizers.Load()
+	if c.identity == identityFarm {
+		if a := k.forRepository(path); a != nil {
+			return a
+		}
+	}
+	return k.anonymous
+}
+
+// HasCredentials reports whether requests for the repository at path can carry credentials.
+func (c *Client) HasCredentials(path string) bool {
+	a := c.authorizer(path)
+	return a.source != nil || a.clientToken != ""
+}
+
+// Forget drops all cached credentials, tokens and redirects of all identities. Call it after credentials have
+// changed. Requests that are in flight are not affected.
+func (c *Client) Forget() {
+	c.farmAuthorizers.Store(newFarmAuthorizers(c.registry))
+	c.clientAuthorizers.forget()
+}
+
+const (
+	maxClients         = 256              // client identities with cached tokens
+	clientTTL          = 30 * time.Minute // since the client's last request
+	maxClientTokens    = 16               // cached for one client
+	maxClientRedirects = 64               // cached for one client
+)
+
+// farmAuthorizers holds the authorizer of each rule in Config.Credentials and the anonymous one.
+type farmAuthorizers struct {
+	rules     []ruleAuthorizer
+	anonymous *authorizer
+}
+
+type ruleAuthorizer struct {
+	match     access.Pattern
+	authority *authorizer
+}
+
+// newFarmAuthorizers creates the authorizers for the rules in r.cfg. It reads no credentials yet.
+func newFarmAuthorizers(r *registry) *farmAuthorizers {
+	k := &farmAuthorizers{anonymous: newAuthorizer(r, maxTokens, maxRedirectTargets)}
+	for _, rule := range r.cfg.rules() {
+		a := newAuthorizer(r, maxTokens, maxRedirectTargets)
+		a.source = &cachedSource{source: rule.Source}
+		k.rules = append(k.rules, ruleAuthorizer{rule.Match, a})
+	}
+	return k
+}
+
+// forRepository returns the authorizer of the first rule that matches path, or nil.
+func (k *farmAuthorizers) forRepository(path string) *authorizer {
+	for _, r := range k.rules {
+		if r.match.Match(path) {
+			return r.authority
+		}
+	}
+	return nil
+}
+
+// clientAuthorizers caches the authorizers of clients with their own credentials. The key is an HMAC of the
+// Authorization header, so that the map holds no secret.
+type clientAuthorizers struct {
+	key          []byte
+	byCredential *cache[[sha256.Size]byte, *authorizer]
+}
+
+func newClientAuthorizers() *clientAuthorizers {
+	g := &clientAuthorizers{key: make([]byte, sha256.Size), byCredential: newCache[[sha256.Size]byte, *authorizer](maxClients)}
+	_, _ = rand.Read(g.key) // never fails
+	return g
+}
+
+// get returns the cached authorizer for an Authorization header. If there is none it creates and caches one.
+func (g *clientAuthorizers) get(r *registry, authorization Secret) *authorizer {
+	mac := hmac.New(sha256.New, g.key)
+	_, _ = mac.Write([]byte(authorization))
+	key := [sha256.Size]byte(mac.Sum(nil))
+	if a, ok := g.byCredential.getAndExtend(key, clientTTL); ok {
+		return a
+	}
+	return g.byCredential.putIfAbsent(key, newClientAuthorizer(r, string(authorization)), clientTTL)
+}
+
+func (g *clientAuthorizers) forget() { g.byCredential.clear() }
+
+// newClientAuthorizer returns an authorizer that authenticates requests as the client that sent this Authorization
+// header. If the header contains neither a valid Bearer token nor valid Basic credentials, every request of the
+// authorizer fails with oci.ErrUnauthorized.
+func newClientAuthorizer(r *registry, authorization string) *authorizer {
+	a := newAuthorizer(r, maxClientTokens, maxClientRedirects)
+	scheme, value, _ := strings.Cut(strings.TrimSpace(authorization), " ")
+	value = strings.TrimSpace(value)
+	switch strings.ToLower(scheme) {
+	case schemeBearer:
+		if a.malformed = !validToken(value); !a.malformed {
+			a.clientToken = strings.Clone(value) // the header may have megabytes of spaces, and the authorizer is cached
+		}
+	case schemeBasic:
+		creds, err := parseBasic(value)
+		a.source = &cachedSource{source: creds}
+		a.malformed = err != nil
+	default:
+		a.malformed = true
+	}
+	return a
+}
+
+// errBasic contains nothing of the header, which may hold a password.
+var errBasic = errors.New("no Basic credentials")
+
+// parseBasic decodes the part of an Authorization header after "Basic ". It fails with errBasic when that is not the base64
+// encoding of a user name, a colon and a password. An empty user name, invalid characters and too many bytes are the same
+// error.
+func parseBasic(value string) (Credentials, error) {
+	if len(value) > oci.MaxTokenBytes {
+		return Credentials{}, errBasic
+	}
+	raw, err := base64.StdEncoding.DecodeString(value)
+	if err != nil {
+		return Credentials{}, errBasic
+	}
+	name, password, ok := strings.Cut(string(raw), ":")
+	creds := Credentials{Username: name, Password: Secret(password)}
+	if !ok || name == "" || creds.validate() != nil {
+		return Credentials{}, errBasic
+	}
+	return creds, nil
+}
+
+// rules returns the rules in Credentials, followed by a rule for Username and Password that matches every repository.
+func (c Config) rules() []Rule {
+	rules := c.Credentials
+	if c.Username != "" {
+		all, err := access.ParsePattern("*")
+		if err != nil {
+			panic(fmt.Sprintf("parse pattern *: %v", err)) // the pattern is constant and valid
+		}
+		rules = append(rules[:len(rules):len(rules)], Rule{all, Credentials{Username: c.Username, Password: c.Password}})
+	}
+	return rules
+}

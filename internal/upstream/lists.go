@@ -1,0 +1,260 @@
+package upstream
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	maxTagsBytes      = 16 << 20 // some registries send all tags in one page
+	minPageBytes      = 16 << 10 // smaller pages of tags count as this, so that Tags ends when the links form a cycle
+	minCursorPage     = 100      // tags that Tags requests at least for each page when it must read all pages
+	maxReferrersPages = 64
+)
+
+// Tags returns one page of a repository's tags as JSON. n is the requested page size (0: the upstream's default), and the
+// page starts after the tag last. link is the Link header of the next page, `<…>; rel="next"`, or "" on the last page.
+//
+// The parameters of link are n and last, as the OCI distribution specification defines them. An upstream may use others, whose
+// meaning only it knows. Then Tags reads all following pages too, and returns them as one.
+//
+// It fails with oci.ErrNotFound, ErrNameUnknown, ErrUnauthorized, ErrDenied, ErrUnavailable, ErrTooLarge, ErrUnsupported or
+// *oci.TooManyRequestsError.
+func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw []byte, link string, err error) {
+	query := url.Values{}
+	if n > 0 {
+		query.Set("n", strconv.Itoa(n))
+	}
+	if last != "" {
+		query.Set("last", last)
+	}
+	all := tagList{Tags: []string{}}
+	for size := 0; ; {
+		raw, next, err := c.tagsPage(ctx, path, query)
+		if err != nil {
+			return nil, "", err
+		}
+		var page tagList
+		switch err := json.Unmarshal(raw, &page); {
+		case err != nil || page.Name == "" && page.Tags == nil:
+			return nil, "", c.wrapError(ctx, "list tags of "+path, fmt.Errorf("%w: response is no list of tags", oci.ErrUnavailable))
+		case size == 0 && (next == "" || isTagLink(next)):
+			return raw, linkHeader(next), nil
+		case n > 0 && n < minCursorPage:
+			return c.Tags(ctx, path, minCursorPage, last)
+		}
+		all.Name, all.Tags = page.Name, append(all.Tags, page.Tags...)
+		if next == "" || isTagLink(next) {
+			raw, err = json.Marshal(all)
+			return raw, linkHeader(next), err
+		}
+		if size += max(len(raw), minPageBytes); size > maxTagsBytes {
+			return nil, "", c.wrapError(ctx, "list tags of "+path, fmt.Errorf("%w: the limit is %d bytes", oci.ErrTooLarge, maxTagsBytes))
+		}
+		if query, err = nextQuery(next); err != nil {
+			return nil, "", c.wrapError(ctx, "list tags of "+path, err)
+		}
+	}
+}
+
+// tagList is the JSON object with a page of tags.
+type tagList struct {
+	Name string   `json:"name"`
+	Tags []string `json:"tags"`
+}
+
+// tagsPage requests one page of tags. It returns the response and the URL of the next page, or "" on the last one. It fails as
+// Tags does.
+func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (raw []byte, next string, err error) {
+	a, err := c.open(ctx, request{
+		kind: kindTags, method: http.MethodGet, repository: path, path: "tags/list", query: query,
+		accept: "application/json", operation: "list tags of " + path,
+	})
+	if err != nil {
+		return nil, "", err
+	}
+	raw, err = a.readAll(maxTagsBytes)
+	return raw, nextLink(a.header.Values("Link")), err
+}
+
+// isTagLink reports whether the URL of a next page has the parameters of the OCI distribution specification and no others: a
+// number n, which may be missing, and a tag last.
+func isTagLink(next string) bool {
+	u, err := url.Parse(next)
+	if err != nil {
+		return false
+	}
+	query := u.Query()
+	last := query.Get("last")
+	query.Del("last")
+	query.Del("n")
+	return len(query) == 0 && oci.CheckTag(last) == nil
+}
+
+// linkHeader returns the Link header for the URL of a next page, or "" for "".
+func linkHeader(next string) string {
+	if next == "" {
+		return ""
+	}
+	return "<" + next + `>; rel="next"`
+}
+
+// Referrers returns an OCI index of the manifests whose subject is d, with all pages merged into one. artifactType
+// selects one type; "" means all. filtered reports whether the upstream has applied that filter.
+//
+// If the upstream does not have the referrers API, the result is the index under the fallback tag of the OCI
+// distribution specification, or an empty index. It fails with oci.ErrNotFound or ErrNameUnknown when the upstream does not
+// show the repository to this identity. It fails with oci.ErrTooLarge for too many pages or bytes, and with oci.ErrUnauthorized,
+// ErrDenied, ErrUnavailable or *oci.TooManyRequestsError.
+func (c *Client) Referrers(ctx context.Context, path string, d oci.Digest, artifactType string) (raw []byte, filtered bool, err error) {
+	query := url.Values{}
+	if artifactType != "" {
+		query.Set("artifactType", artifactType)
+	}
+	var all referrersIndex
+	for range maxReferrersPages {
+		page, header, err := c.referrersPage(ctx, path, d, query)
+		if err != nil {
+			return nil, false, err
+		}
+		if page == nil {
+			raw, err := c.referrersTag(ctx, path, d)
+			return raw, false, err
+		}
+		filtered = artifactType != "" && header.Get("OCI-Filters-Applied") != ""
+		next := nextLink(header.Values("Link"))
+		if raw, err = all.add(page, next == ""); err != nil || raw != nil {
+			return raw, filtered, c.wrapReferrersError(ctx, path, d, err)
+		}
+		if query, err = nextQuery(next); err != nil {
+			return nil, false, c.wrapReferrersError(ctx, path, d, err)
+		}
+	}
+	return nil, false, c.wrapReferrersError(ctx, path, d, fmt.Errorf("%w: more than %d pages", oci.ErrTooLarge, maxReferrersPages))
+}
+
+// wrapReferrersError adds the operation and the upstream's name to err. It returns nil for nil.
+func (c *Client) wrapReferrersError(ctx context.Context, path string, d oci.Digest, err error) error {
+	if err == nil {
+		return nil
+	}
+	return c.wrapError(ctx, "list referrers of "+d.String()+" in "+path, err)
+}
+
+// referrersPage requests one page of referrers and returns it with the response headers. When the upstream does not have the
+// referrers API, the page and the error are nil. Statuses such as 400, 404 and 405 count as that, and so does a wrong
+// Content-Type. It fails when the upstream refuses the request or does not answer, and for a page above oci.MaxManifestBytes.
+func (c *Client) referrersPage(ctx context.Context, path string, d oci.Digest, query url.Values) ([]byte, http.Header, error) {
+	a, err := c.open(ctx, request{
+		kind: kindReferrers, method: http.MethodGet, repository: path, path: "referrers/" + d.String(), query: query,
+		accept: oci.MediaTypeOCIIndex, operation: "list referrers of " + d.String() + " in " + path,
+	})
+	switch {
+	case errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown), errors.Is(err, oci.ErrUnsupported),
+		errors.Is(err, ErrStorage), errors.Is(err, errRequest): // some registries redirect to a page that does not exist
+		return nil, nil, nil
+	case err != nil:
+		return nil, nil, err
+	}
+	if t := mediaType(a.header.Get("Content-Type")); t != oci.MediaTypeOCIIndex && !isGenericType(t) || t == "text/html" {
+		_ = a.Close()
+		return nil, nil, nil
+	}
+	raw, err := a.readAll(oci.MaxManifestBytes)
+	return raw, a.header, err
+}
+
+// referrersTag returns the index of referrers under the fallback tag, for registries without the referrers API. The tag
+// is the algorithm, a dash and up to 64 hex digits of the digest. It returns an empty index when the tag does not exist
+// or is no index. It fails when the upstream refuses the request, does not answer, or hides the repository.
+func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([]byte, error) {
+	tag := d.Algorithm() + "-" + d.Hex()[:min(len(d.Hex()), 64)]
+	mediaType, raw, _, err := c.Manifest(ctx, path, tag, []string{oci.MediaTypeOCIIndex})
+	switch {
+	case errors.Is(err, oci.ErrNotFound):
+		if err := c.checkVisible(ctx, path, d); err != nil {
+			return nil, err
+		}
+		return json.Marshal(newReferrersIndex())
+	case err != nil:
+		return nil, err
+	case mediaType != oci.MediaTypeOCIIndex:
+		return json.Marshal(newReferrersIndex())
+	}
+	return raw, nil
+}
+
+// checkVisible returns nil if the upstream shows this identity the manifest d, or else the repository's first tag. Otherwise it returns
+// the error for the manifest. Some upstreams answer 404 to every request without the right to read, also to an expired token.
+// For a client's credential, only d counts.
+func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
+	_, _, err := c.Resolve(ctx, path, d.String(), nil)
+	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.showsFirstTag(ctx, path) {
+		return nil
+	}
+	return err
+}
+
+// showsFirstTag reports whether this identity gets the repository's list of tags, and the manifest of the first tag if there is one.
+// The list alone proves nothing: an upstream may allow lists and no pulls.
+func (c *Client) showsFirstTag(ctx context.Context, path string) bool {
+	raw, _, err := c.tagsPage(ctx, path, url.Values{"n": {"1"}})
+	var page tagList
+	if err == nil && json.Unmarshal(raw, &page) == nil && len(page.Tags) > 0 {
+		_, _, err = c.Resolve(ctx, path, page.Tags[0], nil)
+	}
+	return err == nil
+}
+
+// referrersIndex is an OCI image index with unparsed entries.
+type referrersIndex struct {
+	SchemaVersion int               `json:"schemaVersion"`
+	MediaType     string            `json:"mediaType"`
+	Manifests     []json.RawMessage `json:"manifests"`
+	pages, bytes  int
+}
+
+// newReferrersIndex returns an OCI index without entries.
+func newReferrersIndex() referrersIndex {
+	return referrersIndex{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: []json.RawMessage{}}
+}
+
+// add appends the manifests of a page to the index. After the last page it returns the merged index, and before that
+// nil. A single page is returned unchanged. It fails with oci.ErrUnavailable when a page is no index, and with
+// oci.ErrTooLarge when all pages exceed oci.MaxManifestBytes.
+func (i *referrersIndex) add(page []byte, last bool) (raw []byte, err error) {
+	var read referrersIndex
+	if err := json.Unmarshal(page, &read); err != nil || read.SchemaVersion == 0 && read.Manifests == nil {
+		return nil, fmt.Errorf("%w: referrers response is not an index", oci.ErrUnavailable)
+	}
+	if i.pages++; i.pages == 1 && last {
+		return page, nil
+	}
+	if i.bytes += len(page); i.bytes > oci.MaxManifestBytes {
+		return nil, fmt.Errorf("%w: referrers of more than %d bytes", oci.ErrTooLarge, oci.MaxManifestBytes)
+	}
+	i.Manifests = append(i.Manifests, read.Manifests...)
+	if !last {
+		return nil, nil
+	}
+	whole := newReferrersIndex()
+	whole.Manifests = append(whole.Manifests, i.Manifests...)
+	return json.Marshal(whole)
+}
+
+// nextQuery returns the query of the link to the next page. The rest of the link is ignored: the path is known, and
+// the host must not change.
+func nextQuery(link string) (url.Values, error) {
+	u, err := url.Parse(link)
+	if err != nil || u.RawQuery == "" {
+		return nil, fmt.Errorf("%w: the link leads to no next page", oci.ErrUnavailable)
+	}
+	return u.Query(), nil
+}

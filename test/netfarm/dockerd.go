@@ -1,0 +1,87 @@
+package netfarm
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/pullonce/pullonce/test/process"
+)
+
+// A Docker is a running dockerd with its own images, and a client for it.
+type Docker struct {
+	*process.Process
+	host   *Host
+	socket string
+	config string // directory with the user's logins, "" for none
+}
+
+// StartDockerd starts dockerd with config as its daemon.json, and waits until docker can use it. It fails after 3 minutes.
+// Containers have no network unless one is created for them.
+func (h *Host) StartDockerd(ctx context.Context, config map[string]any) (*Docker, error) {
+	dir := filepath.Join(h.dir, "docker")
+	d := &Docker{host: h, socket: filepath.Join(dir, "docker.sock")}
+	file := filepath.Join(dir, "daemon.json")
+	if config == nil {
+		config = map[string]any{}
+	}
+	text, err := json.Marshal(config)
+	if err == nil {
+		err = os.MkdirAll(dir, 0o755)
+	}
+	if err == nil {
+		err = os.WriteFile(file, text, 0o644)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("configure dockerd on %s: %w", h.name, err)
+	}
+	args := []string{
+		"dockerd", "--config-file", file, "--data-root", filepath.Join(dir, "data"), "--exec-root", filepath.Join(dir, "exec"),
+		"--host", "unix://" + d.socket, "--pidfile", filepath.Join(dir, "pid"),
+		"--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-forward=false",
+	}
+	d.Process, err = h.Start(ctx, Spec{
+		Args: args, OwnPIDs: true,
+		Ready: func(ctx context.Context) error {
+			_, err := d.CLI(ctx, "version", "--format", "{{.Server.Version}}")
+			return err
+		},
+	})
+	return d, err
+}
+
+// CLI runs docker against this daemon and returns its stdout.
+func (d *Docker) CLI(ctx context.Context, args ...string) (string, error) {
+	own := []string{dockerCLI(), "--host", "unix://" + d.socket}
+	if d.config != "" {
+		own = append(own, "--config", d.config)
+	}
+	out, err := d.host.Run(ctx, Spec{Args: append(own, args...)})
+	return strings.TrimSpace(out), err
+}
+
+// Socket returns the path of the daemon's unix socket.
+func (d *Docker) Socket() string { return d.socket }
+
+// Pull pulls an image.
+func (d *Docker) Pull(ctx context.Context, image string) error {
+	_, err := d.CLI(ctx, "pull", image)
+	return err
+}
+
+// ImageID returns the id of an image that was pulled, which is the digest of its configuration.
+func (d *Docker) ImageID(ctx context.Context, image string) (string, error) {
+	return d.CLI(ctx, "image", "inspect", "--format", "{{.Id}}", image)
+}
+
+// dockerCLI returns the client that belongs to the installed daemon, because newer clients refuse old daemons.
+func dockerCLI() string {
+	const packaged = "/usr/bin/docker"
+	if _, err := os.Stat(packaged); err == nil {
+		return packaged
+	}
+	return "docker"
+}

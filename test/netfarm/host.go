@@ -1,0 +1,95 @@
+package netfarm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+// A Host is a network namespace of a farm, with a directory. Farm.AddHost creates it, Farm.Close removes it.
+type Host struct {
+	farm      *Farm
+	name      string
+	addr      netip.Addr
+	namespace string
+	port      string // the bridge's end of the link
+	dir       string
+	file      *os.File // of the namespace
+	admin     func() (*adminapi.Client, error)
+
+	mu        sync.Mutex
+	closed    bool
+	processes []*process.Process
+	onClose   []func() error
+}
+
+func (h *Host) open(ctx context.Context, link Link) error {
+	if err := os.Mkdir(h.dir, 0o755); err != nil {
+		return err
+	}
+	if err := addNamespace(ctx, h.namespace); err != nil {
+		return err
+	}
+	file, err := os.Open(filepath.Join(namespaceDir, h.namespace))
+	if err != nil {
+		return err
+	}
+	h.file = file
+	return errors.Join(h.connect(ctx, link), h.Resolve(nil))
+}
+
+// Name returns the host's name.
+func (h *Host) Name() string { return h.name }
+
+// Addr returns the host's address.
+func (h *Host) Addr() netip.Addr { return h.addr }
+
+// Dir returns the directory with the host's files.
+func (h *Host) Dir() string { return h.dir }
+
+// Resolve replaces the names that programs on the host can resolve, besides localhost and the host's own name. Running
+// programs see the change.
+func (h *Host) Resolve(names map[string]netip.Addr) error {
+	lines := make([]string, 0, len(names))
+	for name, addr := range names {
+		lines = append(lines, fmt.Sprintf("%s %s\n", addr, name))
+	}
+	slices.Sort(lines)
+	text := fmt.Sprintf("127.0.0.1 localhost\n::1 localhost\n%s %s\n%s", h.addr, h.name, strings.Join(lines, ""))
+	// Programs have this file mounted over /etc/hosts, so it must not be replaced by a new one.
+	if err := os.WriteFile(h.hostsFile(), []byte(text), 0o644); err != nil {
+		return fmt.Errorf("set the names that host %s resolves: %w", h.name, err)
+	}
+	return nil
+}
+
+func (h *Host) hostsFile() string { return filepath.Join(h.dir, "hosts") }
+
+func (h *Host) close(ctx context.Context) error {
+	h.mu.Lock()
+	h.closed = true
+	processes, onClose := h.processes, h.onClose
+	h.mu.Unlock()
+	var errs []error
+	for _, p := range processes {
+		p.Kill()
+	}
+	for _, do := range onClose {
+		errs = append(errs, do())
+	}
+	errs = append(errs, removeNamespace(ctx, h.namespace))
+	errs = append(errs, removeCgroups(ctx, h.namespace)) // a machine's, which has no process any more
+	if h.file != nil {
+		_ = h.file.Close()
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,122 @@
+package netfarm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/pullonce/pullonce/test/process"
+)
+
+// cgroupDirs are the places of the cgroups that systemd in a machine needs, where the kernel has them: with cgroup v2 alone the first
+// one, and otherwise the others.
+var cgroupDirs = []string{"/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"}
+
+// machineScript boots the system in directory $2. What the system writes is in memory below $1, and is gone when it ends. The other
+// arguments are its cgroups, and then those of systemd-nspawn.
+const machineScript = `set -e
+dir=$1 system=$2
+shift 2
+mount -t tmpfs tmpfs "$dir"
+mkdir "$dir/new" "$dir/work" "$dir/root" "$dir/run"
+mount -t overlay -o "lowerdir=$system,upperdir=$dir/new,workdir=$dir/work" overlay "$dir/root"
+mount --bind "$dir/run" /run
+while [ "$1" != -- ]; do mkdir "$1"; echo $$ >"$1/cgroup.procs"; shift; done
+shift
+exec systemd-nspawn --directory="$dir/root" "$@"`
+
+// A Machine is a Linux system with a running systemd on a host.
+type Machine struct {
+	*process.Process
+
+	host *Host
+}
+
+// StartMachine boots the system in a directory, which debootstrap has made, and waits until systemd has started all services. The
+// machine has the network of the host. The directory itself does not change. binds maps paths in the machine to directories of this
+// machine, which it can read. It needs systemd-nspawn and nsenter.
+func (h *Host) StartMachine(ctx context.Context, system string, binds map[string]string) (*Machine, error) {
+	dir := filepath.Join(h.dir, "machine")
+	if err := os.Mkdir(dir, 0o755); err != nil {
+		return nil, err
+	}
+	args := []string{"sh", "-c", machineScript, "machine", dir, system}
+	for _, parent := range cgroupDirs {
+		if _, err := os.Stat(filepath.Join(parent, "cgroup.procs")); err == nil {
+			args = append(args, filepath.Join(parent, h.namespace))
+		}
+	}
+	args = append(args, "--", "--boot", "--quiet", "--console=pipe", "--register=no", "--keep-unit", "--resolv-conf=off", "--machine="+h.name)
+	for to, from := range binds {
+		args = append(args, "--bind-ro="+from+":"+to)
+	}
+	m := &Machine{host: h}
+	var err error
+	m.Process, err = h.start(Spec{Name: "machine", Args: args}, nil)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	defer cancel()
+	if err := m.Poll(ctx, func(ctx context.Context) error {
+		state, err := m.Run(ctx, "systemctl is-system-running --wait || true")
+		if err == nil && !slices.Contains([]string{"running", "degraded"}, strings.TrimSpace(state)) {
+			err = fmt.Errorf("systemd is %s", state)
+		}
+		return err
+	}); err != nil {
+		m.Kill()
+		return nil, fmt.Errorf("boot a machine on %s: %w\n%s", h.name, err, m.Log())
+	}
+	return m, nil
+}
+
+// Run runs a shell script as root in the machine, and returns its stdout. The error has its stderr.
+func (m *Machine) Run(ctx context.Context, script string) (string, error) {
+	pid, err := m.firstProcess()
+	if err != nil {
+		return "", err
+	}
+	return m.host.Run(ctx, Spec{Name: "run", Args: []string{
+		"nsenter", "--target", strconv.Itoa(pid), "--mount", "--uts", "--ipc", "--pid", "--root", "--wd",
+		"env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "DEBIAN_FRONTEND=noninteractive", "sh", "-c", script,
+	}})
+}
+
+// firstProcess returns the ID that the machine's systemd has outside of the machine.
+func (m *Machine) firstProcess() (int, error) {
+	raw, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", m.PID()))
+	if err != nil {
+		return 0, err
+	}
+	children := strings.Fields(string(raw))
+	if len(children) != 1 {
+		return 0, errors.New("systemd has not started yet")
+	}
+	return strconv.Atoi(children[0])
+}
+
+// removeCgroups removes the cgroups with a name, as soon as they have no processes.
+func removeCgroups(ctx context.Context, name string) error {
+	return process.Poll(ctx, func(context.Context) error {
+		var errs []error
+		for _, parent := range cgroupDirs {
+			var dirs []string
+			_ = filepath.WalkDir(filepath.Join(parent, name), func(path string, entry os.DirEntry, err error) error {
+				if err == nil && entry.IsDir() {
+					dirs = append(dirs, path)
+				}
+				return nil
+			})
+			for _, dir := range slices.Backward(dirs) { // the inner ones first
+				errs = append(errs, os.Remove(dir))
+			}
+		}
+		return errors.Join(errs...)
+	})
+}

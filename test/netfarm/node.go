@@ -1,0 +1,189 @@
+package netfarm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+const (
+	gossipPort = 7946
+	peerPort   = 7947
+	askTimeout = 5 * time.Second
+)
+
+// A Node is a p2pd on a host.
+type Node struct {
+	*process.Process
+	admin *adminapi.Client
+}
+
+// A NodeSpec describes a p2pd.
+type NodeSpec struct {
+	Program string // path of p2pd
+	// Seeds are the hosts whose nodes the node joins; they may include its own host. The node of the first seed founds the
+	// farm. Without seeds the node founds a farm of its own.
+	Seeds  []*Host
+	Config string   // YAML that is added to the configuration file
+	Env    []string // added to the environment
+	// Token is the join token of a new node. With it, the node neither founds the farm nor asks the founder for a token.
+	Token string
+	// NoTrust runs the node without certificates. All nodes of a farm must agree in this.
+	NoTrust bool
+}
+
+// StartNode starts p2pd on the host and waits until its admin API answers. When the node is new and others found the farm,
+// StartNode first waits until the founder creates a join token. It fails when one of these takes longer than 3 minutes.
+func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
+	file, err := h.WriteNodeConfig(spec)
+	if err != nil {
+		return nil, err
+	}
+	admin, err := h.Admin()
+	if err != nil {
+		return nil, err
+	}
+	join, err := h.joinEnv(ctx, spec)
+	if err != nil {
+		return nil, fmt.Errorf("get a join token for %s: %w", h.name, err)
+	}
+	n := &Node{admin: admin}
+	n.Process, err = h.Start(ctx, Spec{
+		Name: "p2pd",
+		Args: []string{spec.Program, "--config", file},
+		// The disk of this machine may be nearly full.
+		Env: append(append([]string{"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB"}, join...), spec.Env...),
+		Ready: func(ctx context.Context) error {
+			_, err := n.Status(ctx)
+			return err
+		},
+	})
+	return n, err
+}
+
+// joinEnv returns the variables that make a new node found the farm or join it.
+func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
+	if spec.NoTrust || len(spec.Seeds) == 0 {
+		return nil, nil
+	}
+	if _, err := os.Stat(filepath.Join(h.dataDir(), "trust", "node.crt")); err == nil {
+		return nil, nil // the node is a member already
+	}
+	if spec.Token != "" {
+		return []string{"P2PD_TRUST_TOKEN=" + spec.Token}, nil
+	}
+	founder := spec.Seeds[0]
+	if founder == h {
+		return []string{"P2PD_JOIN="}, nil
+	}
+	token, err := founder.JoinToken(ctx, false)
+	return []string{"P2PD_TRUST_TOKEN=" + token}, err
+}
+
+// JoinToken waits until the node on this host creates a token with which one node can join, as a trusted node or an
+// ordinary one. It fails after 3 minutes.
+func (h *Host) JoinToken(ctx context.Context, trusted bool) (string, error) {
+	admin, err := h.Admin()
+	if err != nil {
+		return "", err
+	}
+	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	defer cancel()
+	token := ""
+	err = process.Poll(ctx, func(ctx context.Context) error {
+		t, err := admin.CreateToken(ctx, time.Hour, 1, trusted)
+		token = t.Token
+		return err
+	})
+	return token, err
+}
+
+// WriteNodeConfig writes the configuration file of a p2pd on the host, and returns its path.
+func (h *Host) WriteNodeConfig(spec NodeSpec) (string, error) {
+	seeds := make([]string, len(spec.Seeds))
+	for i, seed := range spec.Seeds {
+		seeds[i] = fmt.Sprintf(`"%s:%d"`, seed.addr, gossipPort)
+	}
+	mode := "auto"
+	if spec.NoTrust {
+		mode = "none"
+	}
+	file := filepath.Join(h.dir, "p2pd.yaml")
+	err := writeFile(file, fmt.Sprintf(`data_dir: %s
+registry: {listen: "127.0.0.1:5000"}
+peer: {listen: "0.0.0.0:%d", advertise: "%s:%d"}
+gossip: {listen: "0.0.0.0:%d", advertise: "%s:%d"}
+admin: {listen: "127.0.0.1:5080", socket: %s}
+join: [%s]
+trust: {mode: %s}
+%s`, h.dataDir(), peerPort, h.addr, peerPort, gossipPort, h.addr, gossipPort, h.adminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
+	if err != nil {
+		return "", fmt.Errorf("configure the node on %s: %w", h.name, err)
+	}
+	return file, nil
+}
+
+func (h *Host) dataDir() string { return filepath.Join(h.dir, "p2pd") }
+
+func (h *Host) adminSocket() string { return filepath.Join(h.dir, "p2pd.sock") }
+
+// Admin returns the client for the admin API of the host's node, which does not have to run yet. All callers share one client,
+// so that a test that polls stays below the node's limit of connections.
+func (h *Host) Admin() (*adminapi.Client, error) { return h.admin() }
+
+func (h *Host) newAdmin() (*adminapi.Client, error) {
+	return adminapi.NewClient("unix://" + h.adminSocket())
+}
+
+// RemoveNodeData deletes the data of the host's node, which must not run.
+func (h *Host) RemoveNodeData() error { return os.RemoveAll(h.dataDir()) }
+
+// Status returns the farm's status as this node sees it.
+func (n *Node) Status(ctx context.Context) (adminapi.FarmStatus, error) {
+	return n.admin.Status(ctx, askTimeout)
+}
+
+// WaitFarm waits until each of the nodes sees a farm of exactly these nodes, in which all have the same ring. It fails
+// after 3 minutes, or when a node has ended.
+func WaitFarm(ctx context.Context, nodes ...*Node) error {
+	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	defer cancel()
+	var errs []error
+	for _, n := range nodes {
+		errs = append(errs, n.Poll(ctx, func(ctx context.Context) error {
+			status, err := n.Status(ctx)
+			if err != nil {
+				return err
+			}
+			return CheckFarm(status, len(nodes))
+		}))
+	}
+	if err := errors.Join(errs...); err != nil {
+		return fmt.Errorf("wait for a farm of %d: %w", len(nodes), err)
+	}
+	return nil
+}
+
+// CheckFarm returns an error unless so many members answered, have the same ring, and each own a part of it. Nodes that have
+// not found each other yet own the whole ring each.
+func CheckFarm(status adminapi.FarmStatus, members int) error {
+	owned, partitions := 0, 0
+	for _, m := range status.Members {
+		if m.Node == nil || m.Node.Ring.OwnedPartitions == 0 {
+			return fmt.Errorf("member %s owns nothing in the ring yet", m.ID)
+		}
+		owned, partitions = owned+m.Node.Ring.OwnedPartitions, m.Node.Ring.Partitions
+	}
+	if status.Totals.Answered != members || !status.Ring.Agree || owned != partitions {
+		return fmt.Errorf("%d of %d members answered; want %d; same ring: %t; they own %d of %d partitions",
+			status.Totals.Answered, status.Totals.Members, members, status.Ring.Agree, owned, partitions)
+	}
+	return nil
+}

@@ -1,0 +1,60 @@
+package process_test
+
+import (
+	"context"
+	"errors"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/process"
+)
+
+func start(t *testing.T, script string) *process.Process {
+	t.Helper()
+	p, err := process.Start(exec.Command("sh", "-c", script), "script", filepath.Join(t.TempDir(), "log"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(p.Kill)
+	return p
+}
+
+func TestPollReturnsTheLogOfAProgramThatEnded(t *testing.T) {
+	p := start(t, "echo out of luck >&2; exit 7")
+	err := p.Poll(t.Context(), func(context.Context) error { return errors.New("not ready") })
+	ended, ok := errors.AsType[*process.EndedError](err)
+	if !ok || !strings.Contains(err.Error(), "exit status 7") || !strings.Contains(ended.Log, "out of luck") {
+		t.Errorf("Poll = %v; want an EndedError with the exit status and the log", err)
+	}
+}
+
+func TestStopKillsAProgramThatIgnoresSIGTERM(t *testing.T) {
+	p := start(t, "trap '' TERM; echo ready; while :; do sleep 0.01; done")
+	err := p.Poll(t.Context(), func(context.Context) error {
+		if !strings.Contains(p.Log(), "ready") {
+			return errors.New("SIGTERM is not ignored yet")
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := p.Stop(10 * time.Millisecond); err == nil || p.Ended() == nil {
+		t.Errorf("Stop = %v, and Ended = %v; want an error from both", err, p.Ended())
+	}
+}
+
+func TestPollReturnsTheLastErrorWhenTheContextEnds(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	reason := errors.New("not ready")
+	err := process.Poll(ctx, func(context.Context) error {
+		cancel()
+		return reason
+	})
+	if !errors.Is(err, reason) || !errors.Is(err, context.Canceled) {
+		t.Errorf("Poll = %v; want both %v and %v", err, reason, context.Canceled)
+	}
+}

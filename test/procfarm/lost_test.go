@@ -1,0 +1,132 @@
+package procfarm_test
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/procfarm"
+)
+
+const hostedRepo = "farm.internal/team/app"
+
+// awaitVoters waits until all nodes know three voters, and each voter has applied the whole log. It returns the catalog's term.
+func awaitVoters(t *testing.T, f *procfarm.Farm) (term uint64) {
+	t.Helper()
+	err := f.Await(t.Context(), func(ctx context.Context) error {
+		commits := map[uint64]bool{}
+		for _, n := range f.Nodes {
+			var s adminapi.CatalogStatus
+			out, err := n.Control(ctx, p2pctl, "catalog", "-o", "json").Output()
+			if err != nil || json.Unmarshal(out, &s) != nil || len(s.Voters) != 3 {
+				return fmt.Errorf("p2pctl catalog on %s: %s", n.Name, out)
+			}
+			if term = s.Term; s.State == adminapi.CatalogVoter {
+				commits[s.Applied] = true
+			}
+		}
+		if len(commits) != 1 {
+			return fmt.Errorf("the voters have applied the log up to %v", commits)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return term
+}
+
+// pullOnce reads an image by its tag, and repeats no request. It fails unless it gets the image's manifest and blobs.
+func pullOnce(ctx context.Context, n *procfarm.Node, repo, tag string, i *images.Image) error {
+	get := func(path, want string) error {
+		status, digest, err := send(ctx, http.MethodGet, n.Registry+"/v2/"+repo+path, "", "", nil)
+		if err == nil && digest != want {
+			err = fmt.Errorf("GET %s%s at %s = %d, %s; want %s", repo, path, n.Name, status, digest, want)
+		}
+		return err
+	}
+	err := get("/manifests/"+tag, i.Digest.String())
+	for _, b := range i.Blobs() {
+		err = errors.Join(err, get("/blobs/"+b.Digest.String(), b.Digest.String()))
+	}
+	return err
+}
+
+// documentedCommands returns the lines of the first shell block that follows heading in docs/hosted.md, without comments.
+func documentedCommands(t *testing.T, heading string) (commands []string) {
+	t.Helper()
+	page, err := os.ReadFile("../../docs/hosted.md")
+	_, text, _ := strings.Cut(string(page), heading)
+	_, text, _ = strings.Cut(text, "```sh\n")
+	text, _, found := strings.Cut(text, "```")
+	if !found {
+		t.Fatalf("docs/hosted.md has no commands after %q: %v", heading, err)
+	}
+	for line := range strings.Lines(text) {
+		command, _, _ := strings.Cut(line, "#")
+		commands = append(commands, command)
+	}
+	return commands
+}
+
+// P3, P5.
+func TestTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T) {
+	t.Parallel()
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	_, f, _ := start(t, 3, 32, 1, 0)
+	ctx, left := t.Context(), f.Nodes[2]
+	old, err := images.Random(t.TempDir(), 1, 300<<10)
+	must(err)
+	next, err := images.Random(t.TempDir(), 2, 300<<10)
+	must(err)
+	awaitVoters(t, f)
+	must(images.Push(ctx, old, left.Registry, hostedRepo, "old", images.Auth{}))
+	awaitVoters(t, f)
+	var lost []string
+	for _, n := range f.Nodes[:2] {
+		s, err := n.Status(ctx)
+		must(err)
+		lost = append(lost, s.ID)
+	}
+	f.Remove(f.Nodes[0])
+	f.Remove(f.Nodes[0])
+
+	must(pullOnce(ctx, left, hostedRepo, "old", old))
+	if err := images.Push(ctx, next, left.Registry, hostedRepo, "new", images.Auth{}); err == nil || !strings.Contains(err.Error(), "503") {
+		t.Errorf("push without a quorum = %v; want status 503", err)
+	}
+	must(f.Await(ctx, func(ctx context.Context) error {
+		out, _ := left.Control(ctx, p2pctl, "status").Output()
+		if !strings.Contains(strings.Join(strings.Fields(string(out)), " "), "hosted tags may be out of date (hosted.stale_tags); start p2pd on") {
+			return fmt.Errorf("p2pctl status does not say what is missing:\n%s", out)
+		}
+		return nil
+	}))
+	for _, command := range documentedCommands(t, "When most voters never come back") {
+		for _, id := range lost {
+			args := strings.Fields(strings.NewReplacer("NODE", id, "ID,ID", strings.Join(lost, ",")).Replace(command))
+			if out, err := left.Control(ctx, p2pctl, args[1:]...).CombinedOutput(); err != nil {
+				t.Fatalf("%s: %v\n%s", args, err, out)
+			}
+			if !strings.Contains(command, "NODE") {
+				break
+			}
+		}
+	}
+	must(f.Await(ctx, func(ctx context.Context) error { // the ring changes a moment later
+		return images.Push(ctx, next, left.Registry, hostedRepo, "new", images.Auth{})
+	}))
+	must(errors.Join(pullOnce(ctx, left, hostedRepo, "old", old), pullOnce(ctx, left, hostedRepo, "new", next)))
+}

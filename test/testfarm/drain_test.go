@@ -1,0 +1,235 @@
+package testfarm_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// An engine pulls and pushes through its node without a pause, as the container engine of a busy host does. Any failure fails the
+// test.
+type engine struct {
+	h    hosted
+	up   *images.Image // in library/rolling of the upstream
+	next atomic.Uint64 // seed of the next image to push
+
+	stop chan struct{}
+	done sync.WaitGroup
+}
+
+// work starts an engine at a node.
+func work(h hosted, up *images.Image, seed uint64) *engine {
+	e := &engine{h: h, up: up}
+	e.next.Store(seed)
+	e.start()
+	return e
+}
+
+// start lets the engine work until end is called.
+func (e *engine) start() {
+	e.stop = make(chan struct{})
+	e.done.Go(func() {
+		for {
+			select {
+			case <-e.stop:
+				return
+			default:
+				if err := e.once(); err != nil {
+					e.h.t.Error(err)
+					return
+				}
+			}
+		}
+	})
+}
+
+// end lets the engine finish what it does now.
+func (e *engine) end() {
+	close(e.stop)
+	e.done.Wait()
+}
+
+// once pushes an image, and pulls it, an older hosted one, and one of the upstream.
+func (e *engine) once() error {
+	ctx, n := e.h.t.Context(), e.h.node
+	seed := e.next.Add(1)
+	i, err := images.Random(e.h.t.TempDir(), seed, 100<<10)
+	if err != nil {
+		return err
+	}
+	tag := fmt.Sprintf("t%d", seed)
+	if err := images.Push(ctx, i, n.URL(), e.h.name, tag, images.Auth{}); err != nil {
+		return fmt.Errorf("push at %s: %w", n.ID(), err)
+	}
+	return errors.Join(
+		pullImageOnce(ctx, n, e.h.name, tag),
+		pullImageOnce(ctx, n, "farm.internal/rolling/base", "latest"),
+		pullImageOnce(ctx, n, "library/rolling", "latest"),
+	)
+}
+
+// rolling starts a farm with an image in its own registry and one in the upstream, and an engine on each host. The caller calls end.
+func rolling(t *testing.T, nodes int, seed uint64) (f *testfarm.Farm, engines map[*testfarm.Node]*engine, end func()) {
+	t.Helper()
+	f = testfarm.StartHosting(t, testfarm.Options{Nodes: nodes, Change: testfarm.WaitForQuorum})
+	up := image(t, f, seed, "library/rolling", "latest", 2*mib)
+	hostedAt(t, f.Nodes[0], "rolling/base").pushImage("latest", seed+1, mib, 300<<10)
+	engines = make(map[*testfarm.Node]*engine)
+	for i, n := range f.Nodes {
+		engines[n] = work(hostedAt(t, n, "rolling/app"), up, seed+uint64(i+1)*10_000)
+	}
+	return f, engines, func() {
+		for _, e := range engines {
+			e.end()
+		}
+	}
+}
+
+// drain drains a node and waits until its host can be switched off. by is the node whose admin API is asked.
+func drain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) {
+	t.Helper()
+	d, err := by.Admin().DrainNode(t.Context(), n.ID(), false)
+	if err != nil {
+		t.Fatalf("drain of %s = %v", n.ID(), err)
+	}
+	f.Eventually("the end of the drain of "+n.ID(), func() bool {
+		if next, err := by.Admin().Drained(t.Context(), n.ID(), time.Minute); err == nil && next.Waiting != d.Waiting {
+			t.Logf("%s waits until %q", n.ID(), next.Waiting)
+			d = next
+		}
+		return d.Drained
+	})
+	if voters, _ := by.Voters(); len(voters) > 0 {
+		for _, v := range voters {
+			if v == n && by != n {
+				t.Errorf("%s still votes after its drain", n.ID())
+			}
+		}
+	}
+}
+
+// wantRefused fails the test unless err is an error of the admin API with that code, whose message contains text.
+func wantRefused(t *testing.T, what string, err error, code, text string) {
+	t.Helper()
+	refused, ok := errors.AsType[*adminapi.Error](err)
+	if !ok || refused.Code != code || !strings.Contains(refused.Message, text) {
+		t.Errorf("%s = %v; want the error %s about %q", what, err, code, text)
+	}
+}
+
+func TestAFarmIsRestartedHostByHostWithoutAFailedPullOrPush(t *testing.T) {
+	t.Parallel()
+	f, engines, end := rolling(t, 4, 810_000)
+	defer end()
+	order := append(f.Others(f.Nodes[0].Leader()), f.Nodes[0].Leader())
+	for i, n := range order {
+		next := order[(i+1)%len(order)]
+		drain(t, f, n, n)
+		_, err := next.Admin().DrainNode(t.Context(), "", false)
+		wantRefused(t, "drain of a second node", err, "drain_limit", n.ID())
+		if err := pullImageOnce(t.Context(), n, "farm.internal/rolling/base", "latest"); err != nil {
+			t.Errorf("a drained node does not serve its own engine: %v", err)
+		}
+		engines[n].end()
+		n.Stop()
+		_, err = next.Admin().DrainNode(t.Context(), "", false)
+		wantRefused(t, "drain while another host is off", err, "drain_limit", n.ID())
+		n.Start()
+		f.Settle()
+		engines[n].start()
+	}
+	if below := belowCopies(t, f.Nodes); below > 0 {
+		f.Eventually("all copies", func() bool { return belowCopies(t, f.Nodes) == 0 })
+	}
+}
+
+func TestTwoHostsAreDrainedAtOnceWhenTheFarmAllowsIt(t *testing.T) {
+	t.Parallel()
+	f, engines, end := rolling(t, 4, 820_000)
+	defer end()
+	if _, err := f.Nodes[0].Admin().SetMaxUnavailable(t.Context(), 2); err != nil {
+		t.Fatal(err)
+	}
+	leader := f.Nodes[0].Leader()
+	pair, rest := []*testfarm.Node{leader, f.Others(leader)[0]}, f.Others(leader)[1:]
+	for range 2 {
+		atOnce(t, func() error { drain(t, f, rest[0], pair[0]); return nil }, func() error { drain(t, f, pair[1], pair[1]); return nil })
+		_, err := rest[0].Admin().DrainNode(t.Context(), "", false)
+		wantRefused(t, "drain of a third node", err, "drain_limit", "2 at a time")
+		for _, n := range pair {
+			engines[n].end()
+			n.Stop()
+		}
+		for _, n := range rest {
+			if err := pullImageOnce(t.Context(), n, "farm.internal/rolling/base", "latest"); err != nil {
+				t.Errorf("hosted pull while two hosts are off: %v", err)
+			}
+		}
+		for _, n := range pair {
+			n.Start()
+		}
+		f.Settle()
+		for _, n := range pair {
+			engines[n].start()
+		}
+		pair, rest = rest, pair
+	}
+}
+
+// All copies of the image are on one host, as after an accident. Its drain must make others.
+func TestADrainCopiesWhatNobodyElseHas(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: func(i int, c *node.Config) {
+		testfarm.WaitForQuorum(i, c)
+		c.Copies.Copies, c.Copies.MinCopies, c.Copies.RepairRate = 1, 1, 1 // only the drain can copy it in time
+	}})
+	h := hostedAt(t, f.Nodes[0], "drained/app")
+	i := h.pushImage("1", 830, 3*mib)
+	keeper := f.Owner(oci.MustDigest(i.Layers[0].Digest.String()))
+	drain(t, f, keeper, keeper)
+	keeper.Stop()
+	for _, n := range f.Others(keeper) {
+		if err := h.at(n).pull("1"); err != nil {
+			t.Errorf("pull after the only host with the layer was drained and switched off: %v", err)
+		}
+	}
+}
+
+func TestACancelledDrainPutsTheNodeBackIntoService(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: testfarm.WaitForQuorum})
+	n, other := f.Nodes[1], f.Nodes[2]
+	drain(t, f, other, n)
+	f.Eventually("a ring without the node", func() bool { _, members := other.Ring(); return members == 2 })
+	if d, err := other.Admin().DrainNode(t.Context(), n.ID(), true); err != nil || d.Drained {
+		t.Fatalf("cancel = %+v, %v; want the node in service", d, err)
+	}
+	f.Settle()
+	f.SettleCatalog(f.Nodes...)
+	drain(t, f, other, other) // the slot is free
+}
+
+func TestWithoutAQuorumNothingIsDrained(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3})
+	stays := f.Nodes[0]
+	for _, n := range f.Others(stays) {
+		n.Stop()
+	}
+	_, err := stays.Admin().DrainNode(context.WithoutCancel(t.Context()), "", false)
+	wantRefused(t, "drain without a quorum", err, "no_quorum", "quorum")
+	if s := stays.MustStatus(); s.State != "active" || s.Drain != nil {
+		t.Errorf("after a refused drain the node is %s, %+v; want it active", s.State, s.Drain)
+	}
+}

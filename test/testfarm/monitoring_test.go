@@ -1,0 +1,154 @@
+package testfarm_test
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/loopback"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+var updateMetrics = flag.Bool("update-metrics", false, "write docs/metrics.md anew")
+
+// lastPull waits until one node says that the last pull of another has that result and number of layers, and returns the pull.
+func lastPull(t *testing.T, f *testfarm.Farm, asked, of *testfarm.Node, result string, layers int) pulls.Pull {
+	t.Helper()
+	var list adminapi.PullList
+	f.Eventually("a pull that is "+result, func() bool {
+		if list, _ = asked.Admin().Pulls(t.Context(), of.ID(), pulls.Query{}, time.Minute); len(list.Pulls) > 0 {
+			list, _ = asked.Admin().Pulls(t.Context(), of.ID(), pulls.Query{ID: list.Pulls[0].ID}, time.Minute)
+		}
+		return len(list.Pulls) == 1 && list.Pulls[0].Result == result && len(list.Pulls[0].Layers) == layers
+	})
+	return list.Pulls[0]
+}
+
+func TestPullsNameTheirSourcesAndSavingsSurviveARestart(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 2})
+	d := image(t, f, 1500, "library/seen", "v1", mib).Layers[0]
+	first := f.Owner(oci.MustDigest(d.Digest.String()))
+	second := f.Others(first)[0]
+	for i, n := range []*testfarm.Node{first, second, second} {
+		manifest(t, n, "library/seen/manifests/v1")
+		if err := n.Pull(t.Context(), "library/seen", d.Digest); err != nil {
+			t.Fatal(err)
+		}
+		p, want := lastPull(t, f, first, n, pulls.OK, 1), []string{"upstream[]", "peer[" + first.ID() + "]", "disk[]"}[i]
+		if l := p.Layers[0]; p.Image != "docker.io/library/seen:v1" || fmt.Sprint(l.Source, l.Peers) != want || l.Bytes != d.Size {
+			t.Errorf("pull %d = %+v; want %d bytes of seen:v1 from %s", i, p, d.Size, want)
+		}
+	}
+	second.Restart()
+	f.Eventually("three served layers and one fetched", func() bool {
+		s, err := second.Admin().Status(t.Context(), 20*time.Second)
+		return err == nil && s.Savings.Total.ServedBytes == 3*d.Size && s.Savings.Total.UpstreamBytes/d.Size == 1
+	})
+}
+
+func TestOnlyTrustedNodesLearnThePrivatePullsOfOthers(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 2)
+	voter, ordinary := f.Nodes[0], f.Nodes[1]
+	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
+		return voter.Admin().SetTrusted(ctx, ordinary.ID(), false)
+	})
+	f.Eventually("an ordinary member", func() bool { return !slices.Contains(voter.MustStatus().Trust.Trusted, ordinary.ID()) })
+	for _, n := range f.Nodes {
+		f.Eventually("a refusal", func() bool { return n.Ask(t.Context(), http.MethodGet, "team/secret/manifests/v1").Status/100 == 4 })
+	}
+	if p := lastPull(t, f, ordinary, voter, pulls.Refused, 0); p.Image != "" || p.Error != "" {
+		t.Errorf("an ordinary member got %+v; want no name", p)
+	}
+	if p := lastPull(t, f, voter, ordinary, pulls.Refused, 0); p.Image != "docker.io/team/secret:v1" {
+		t.Errorf("a trusted node got %+v; want the name", p)
+	}
+}
+
+// scrapedFarm starts a node with a certificate and metrics.listen. scrape returns its metrics.
+func scrapedFarm(t *testing.T) (f *testfarm.Farm, scrape func() string) {
+	t.Helper()
+	address := loopback.Host() + ":5081"
+	f = testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { c.MetricsListen, c.Trust.Mode = address, trust.Auto }})
+	return f, func() string {
+		r, err := http.Get("http://" + address + "/metrics")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() { _ = r.Body.Close() }()
+		body, err := io.ReadAll(r.Body)
+		if err != nil || r.StatusCode != http.StatusOK {
+			t.Fatalf("GET /metrics = %s, %v: %s", r.Status, err, body)
+		}
+		return string(body)
+	}
+}
+
+func TestTheDocumentListsAllMetrics(t *testing.T) {
+	t.Parallel()
+	const file, command = "../../docs/metrics.md", "go test ./test/testfarm -run ListsAllMetrics -update-metrics"
+	_, scrape := scrapedFarm(t)
+	want := []byte("# Metrics\n\nEach node exports these metrics about itself, beside `go_*` and `process_*`. See [monitoring](monitoring.md).\n`" +
+		command + "` generates this file.\n\n| name | type | labels | meaning |\n| --- | --- | --- | --- |\n")
+	label := regexp.MustCompile(`(\w+)="`)
+	for _, m := range regexp.MustCompile(`# HELP (p2pd_\w+) (.*)\n# TYPE \w+ (\w+)\n(.*)`).FindAllStringSubmatch(scrape(), -1) {
+		var labels []string
+		for _, l := range label.FindAllStringSubmatch(m[4], -1) {
+			labels = append(labels, l[1])
+		}
+		want = fmt.Appendf(want, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
+	}
+	if *updateMetrics {
+		if err := os.WriteFile(file, want, 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got, err := os.ReadFile(file); err != nil || string(got) != string(want) {
+		t.Errorf("%s is out of date (%v): run %s", file, err, command)
+	}
+}
+
+func TestMetricsStaySmallWithAThousandBlobs(t *testing.T) {
+	t.Parallel()
+	f, scrape := scrapedFarm(t)
+	n := f.Nodes[0]
+	for i := range uint64(1000) {
+		pullAt(t, "library/many", put(t, f, 150_000+i, 64, "library/many"), n)
+	}
+	f.Eventually("1,000 cached blobs", func() bool { return n.MustStatus().Store.Blobs >= 1000 })
+	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: 1})
+	ctx, cancel := context.WithCancel(t.Context())
+	var clients sync.WaitGroup
+	defer clients.Wait()
+	defer cancel()
+	for i := range uint64(100) {
+		d := put(t, f, 160_000+i, 64, "library/many")
+		clients.Go(func() {
+			for ctx.Err() == nil {
+				_ = n.Pull(ctx, "library/many", d) // it only keeps the swarm open
+			}
+		})
+	}
+	var text string
+	f.Eventually("100 swarms", func() bool { text = scrape(); return strings.Contains(text, "\np2pd_transfer_fetching_blobs 100\n") })
+	t.Logf("/metrics with 1,000 cached blobs and 100 swarms: %.1f KiB", float64(len(text))/1024)
+	if len(text) >= 100<<10 {
+		t.Errorf("/metrics has %d bytes; want less than 100 KiB", len(text))
+	}
+}

@@ -1,0 +1,111 @@
+package testfarm_test
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"mime"
+	"mime/multipart"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+// askParts requests parts of a blob at once, and reports an error unless each of them comes, in the same order.
+func askParts(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted ...mirror.Span) error {
+	t.Helper()
+	d := oci.FromBytes(oci.SHA256, data)
+	var ranges []string
+	for _, p := range wanted {
+		ranges = append(ranges, fmt.Sprintf("%d-%d", p.Off, p.Off+p.N-1))
+	}
+	r, body, err := n.Get(repo+"/blobs/"+d.String(), "Range", "bytes="+strings.Join(ranges, ","))
+	if err != nil {
+		return err
+	}
+	_, parameters, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
+	if err != nil || r.StatusCode != http.StatusPartialContent {
+		return fmt.Errorf("GET of %d ranges at %s = %d, %v, %d bytes", len(wanted), n.ID(), r.StatusCode, r.Header, len(body))
+	}
+	parts := multipart.NewReader(bytes.NewReader(body), parameters["boundary"])
+	for i, p := range wanted {
+		part, err := parts.NextRawPart()
+		if err != nil {
+			return fmt.Errorf("part %d at %s: %w", i, n.ID(), err)
+		}
+		got, err := io.ReadAll(part)
+		if err != nil {
+			return fmt.Errorf("part %d at %s: %w", i, n.ID(), err)
+		}
+		if !bytes.Equal(got, data[p.Off:p.Off+p.N]) {
+			return fmt.Errorf("part %d at %s has %d wrong bytes; want the %d from %d", i, n.ID(), len(got), p.N, p.Off)
+		}
+	}
+	if _, err := parts.NextRawPart(); err != io.EOF {
+		return fmt.Errorf("after %d parts at %s: %w", len(wanted), n.ID(), err)
+	}
+	return nil
+}
+
+func TestSeveralRangesOfAnUncachedBlobCostTheUpstreamOnlyThese(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
+	const size = 40*mib + 77
+	data := randomBytes(7310, size)
+	d := put(t, f, 7310, size, "library/parts")
+	wanted := []mirror.Span{
+		{Off: 30 * mib, N: 100},
+		{Off: 3 * mib, N: 1000},
+		{Off: 3*mib + 2000, N: 1000},
+		{Off: 3*mib + 90_000, N: 10}, // one request
+		{Off: size - 10, N: 10},
+		{Off: 30 * mib, N: 2000},
+	}
+	for range 2 {
+		for _, n := range f.Nodes {
+			if err := askParts(t, n, "library/parts", data, wanted...); err != nil {
+				t.Error(err)
+			}
+		}
+	}
+	blob := f.Hub.Stats().Blobs[d.String()]
+	if blob.Gets != 3 || blob.Bytes > 4*transfer.BlockUnit {
+		t.Errorf("upstream got %d requests and sent %d bytes; want one for each of three places, and few bytes", blob.Gets, blob.Bytes)
+	}
+	// What was read for the ranges is no piece: the whole blob still arrives, and is checked.
+	pullAt(t, "library/parts", d, f.Nodes[0])
+	before := crossed(f, d)
+	for _, n := range f.Nodes { // from the disk and from peers
+		if err := askParts(t, n, "library/parts", data, wanted...); err != nil {
+			t.Error(err)
+		}
+	}
+	if got := crossed(f, d); got != before {
+		t.Errorf("upstream sent %d bytes more after the farm had the blob; want none", got-before)
+	}
+}
+
+func TestManyRangesOfAnUncachedBlobAreReadAtOnce(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 2})
+	const size = 64 * mib
+	data := randomBytes(7311, size)
+	d := put(t, f, 7311, size, "library/scattered")
+	var wanted []mirror.Span
+	for off := int64(0); off < size; off += mib / 2 {
+		wanted = append(wanted, mirror.Span{Off: off + 7, N: 300})
+	}
+	var asks []func() error
+	for _, n := range f.Nodes {
+		asks = append(asks, func() error { return askParts(t, n, "library/scattered", data, wanted...) })
+	}
+	atOnce(t, asks...)
+	if got := crossed(f, d); got != int64(len(wanted))*transfer.BlockUnit {
+		t.Errorf("upstream sent %d bytes for %d ranges; want %d, each once", got, len(wanted), len(wanted)*transfer.BlockUnit)
+	}
+}

@@ -1,0 +1,46 @@
+package testfarm_test
+
+import (
+	"context"
+	"slices"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+)
+
+// Members that are not trusted read blobs from the upstream for all others. Their word that the repository has a blob does not
+// count, so a trusted node may ask the upstream for that.
+func TestMembersThatAreNotTrustedCostTheUpstreamNoSecondPull(t *testing.T) {
+	t.Parallel()
+	f := trusted(t, 4)
+	for _, n := range f.Nodes[2:] {
+		withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
+			return f.Nodes[0].Admin().SetTrusted(ctx, n.ID(), false)
+		})
+	}
+	for _, n := range f.Nodes {
+		f.Eventually("the new list of trusted nodes at "+n.ID(), func() bool {
+			now := n.MustStatus().Trust.Trusted
+			return len(now) == 2 && !slices.Contains(now, f.Nodes[2].ID()) && !slices.Contains(now, f.Nodes[3].ID())
+		})
+	}
+	i := image(t, f, 6000, "library/shared", "latest", mib, mib, mib, mib, mib, mib, mib, mib)
+	before := f.Hub.Stats()
+	var pulls []func() error
+	for _, n := range f.Nodes {
+		pulls = append(pulls, func() error { return pullImage(t.Context(), n, "library/shared", "latest") })
+	}
+	atOnce(t, pulls...)
+	after := f.Hub.Stats()
+	if gets, heads := after.ManifestGets-before.ManifestGets, after.ManifestHeads-before.ManifestHeads; gets != 1 || heads > 1 {
+		t.Errorf("4 nodes pulling an image at once cost %d manifest GETs and %d HEADs; want 1 and at most 1", gets, heads)
+	}
+	for _, layer := range i.Layers {
+		if got := crossed(f, layer.Digest); got != layer.Size {
+			t.Errorf("%d bytes of a layer of %d crossed; want each once", got, layer.Size)
+		}
+		if got := after.Blobs[layer.Digest.String()].Heads; got > 1 {
+			t.Errorf("the upstream was asked %d times whether it has a layer; want once at most", got)
+		}
+	}
+}

@@ -1,0 +1,143 @@
+package testfarm_test
+
+import (
+	"net/http"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+// sharingFarm starts a trusted node and two ordinary members. All have the farm's credential, and share secretRepo.
+func sharingFarm(t *testing.T) *testfarm.Farm {
+	t.Helper()
+	configure := func(c *node.Config) {
+		u := c.Mirror.Upstreams[oci.DockerHub]
+		u.TagTTL, u.Client.Username, u.Client.Password = time.Millisecond, farmUser, "f-pass"
+		c.Mirror.Upstreams[oci.DockerHub], c.Trust.Mode = u, trust.Auto
+		share(t, c, "team/*")
+	}
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { configure(c) }, Hub: hub.Config{
+		Users: map[string]string{"alice": "a-pass", farmUser: "f-pass"}, Private: map[string][]string{secretRepo: {"alice", farmUser}},
+	}})
+	invitation, err := f.Nodes[0].InitFarm(t.Context(), 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 2 {
+		f.Add(func(c *node.Config) { configure(c); c.Trust.Token = invitation.Token })
+	}
+	f.Settle()
+	for _, n := range f.Nodes {
+		f.Eventually("one trusted node", func() bool { return slices.Equal(n.MustStatus().Trust.Trusted, []string{f.Nodes[0].ID()}) })
+	}
+	return f
+}
+
+// The member reads the layers that it owns from the upstream itself. No other node believes its word that the repository has them.
+func TestAnImageThatOneOrdinaryMemberHasPulledIsServedWithoutTheUpstream(t *testing.T) {
+	t.Parallel()
+	for _, repo := range []string{"library/app", secretRepo} {
+		t.Run(repo, func(t *testing.T) {
+			t.Parallel()
+			f := sharingFarm(t)
+			trusted, member := f.Nodes[0], f.Nodes[2]
+			var pulled *images.Image
+			ownsLayer := func(l images.Blob) bool { return f.Owner(oci.MustDigest(l.Digest.String())) == member }
+			for seed := uint64(6110); pulled == nil || !slices.ContainsFunc(pulled.Layers, ownsLayer); seed++ {
+				pulled = image(t, f, seed, repo, "latest", mib, mib, mib, 3000)
+			}
+			if err := pullImage(t.Context(), member, repo, "latest"); err != nil {
+				t.Fatalf("pull at an ordinary member = %v; want nil", err)
+			}
+			awaitLinks(t, f, member, trusted, repo, pulled)
+			trusted.Restart()
+			f.Settle()
+			f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+			for i, n := range f.Nodes {
+				if err := pullImage(t.Context(), n, repo, "latest"); err != nil {
+					t.Errorf("pull at node %d while the upstream is down = %v; want nil", i, err)
+				}
+			}
+		})
+	}
+}
+
+// awaitLinks blocks until the node at tells the node from that repo has all blobs of the image. The questions cause no request to the
+// upstream.
+func awaitLinks(t *testing.T, f *testfarm.Farm, from, at *testfarm.Node, repo string, i *images.Image) {
+	t.Helper()
+	target := at.Attacked(from.Steal())
+	for _, b := range i.Blobs() {
+		f.Eventually("the link to "+b.Digest.String(), func() bool {
+			reply, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
+				Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo, Reference: b.Digest.String(), CachedOnly: true,
+			})
+			return err == nil && reply.GetError() == nil
+		})
+	}
+}
+
+func TestLayersThatTheFarmCannotReadAreNotShared(t *testing.T) {
+	t.Parallel()
+	f := sharingFarm(t)
+	image(t, f, 6101, secretRepo, "latest", 3000)
+	for i, n := range f.Nodes {
+		if err := pullImage(t.Context(), n, secretRepo, "latest"); err != nil {
+			t.Fatalf("pull at node %d = %v; want nil", i, err)
+		}
+	}
+	f.Hub.SetReaders(secretRepo, "alice")
+	f.Hub.RevokeTokens()
+	for _, l := range image(t, f, 6102, secretRepo, "next", mib, mib, mib).Layers {
+		path := secretRepo + "/blobs/" + l.Digest.String()
+		if r := f.Nodes[2].Ask(t.Context(), http.MethodGet, path, bearer(t, f.Hub, "alice", secretRepo)...); r.Status != http.StatusOK {
+			t.Fatalf("GET of alice = %d; want 200", r.Status)
+		}
+		for i, n := range f.Nodes {
+			for _, header := range [][]string{nil, {"Range", "bytes=5-20"}} {
+				if r := n.Ask(t.Context(), http.MethodGet, path, header...); r.Status != http.StatusUnauthorized {
+					t.Errorf("anonymous GET at node %d with %q = %d; want 401", i, header, r.Status)
+				}
+			}
+		}
+	}
+}
+
+// Trusted nodes limit the questions of each ordinary member. A node that has used up its limit for mallory would serve old tags.
+func TestAMemberCannotMakeANodeReportLayersToTrustedNodes(t *testing.T) {
+	t.Parallel()
+	const repo = "library/app"
+	f := sharingFarm(t)
+	trusted, member, mallory := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+	thief := mallory.Steal()
+	layer := image(t, f, 6200, repo, "other", mib).Layers[0]
+	read, err := member.Attacked(thief).Transfer.Range(t.Context(), &transferpb.RangeRequest{
+		Node: mallory.ID(), Upstream: oci.DockerHub, Repository: repo, Digest: layer.Digest.String(), Size: layer.Size, Length: transfer.BlockUnit,
+	})
+	if err != nil || read.GetStatus() != transferpb.PieceReply_STATUS_OK {
+		t.Fatalf("Range = %v, %v, %v; want the block", read.GetStatus(), read.GetError(), err)
+	}
+
+	// A report of mallory's layer would arrive before those of this later pull.
+	pulled := image(t, f, 6201, repo, "latest", mib, mib)
+	if err := pullImage(t.Context(), member, repo, "latest"); err != nil {
+		t.Fatalf("pull at an ordinary member = %v; want nil", err)
+	}
+	awaitLinks(t, f, mallory, trusted, repo, pulled)
+	reply, err := trusted.Attacked(thief).Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
+		Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo, Reference: layer.Digest.String(), CachedOnly: true,
+	})
+	if err != nil || reply.GetLinked() {
+		t.Errorf("the trusted node about mallory's layer = %v, %v; want that nobody has asked for it", reply, err)
+	}
+}

@@ -1,0 +1,47 @@
+package testfarm_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/rollout"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/node"
+)
+
+func TestAPushedImageIsWarmForTwoHoursOrUntilItIsRemoved(t *testing.T) {
+	t.Parallel()
+	stolen, _ := access.ParsePattern("stolen")
+	f := rolloutFarm(t, 1, func(_ int, c *node.Config) {
+		c.Rollout.OnPush = []rollout.PushRule{{Match: stolen, Warm: "all"}}
+	})
+	repo := hostedAt(t, f.Nodes[0], "stolen")
+	pushed := repo.small(1495, "1")
+	var until time.Time
+	f.Eventually("the warm of the push", func() bool {
+		until = operate(t, f, imageapi.Inspect, repo.name+":1", imageapi.Request{}).Images[0].WarmUntil
+		return !until.IsZero()
+	})
+	if left := time.Until(until); left > 2*time.Hour {
+		t.Errorf("the image is warm for %v; want two hours at most", left)
+	}
+	operate(t, f, imageapi.Remove, repo.name+":1", imageapi.Request{})
+	repo.small(1495, "") // only an existing image can be inspected, and a push without a tag warms nothing
+	f.Eventually("the end of the warm", func() bool {
+		return operate(t, f, imageapi.Inspect, repo.name+"@"+pushed.digest.String(), imageapi.Request{}).Images[0].WarmUntil.IsZero()
+	})
+}
+
+// The member refuses to check the image.
+func TestAWarmOfChosenHostsDoesNotDependOnAMember(t *testing.T) {
+	t.Parallel()
+	a := stealMember(t)
+	image(t, a.farm, 1496, web, "stable", 2048)
+	q := imageapi.Request{Seconds: hour, Percent: 100}
+	if r := operate(t, a.farm, imageapi.Warm, webStable, q); r.Started {
+		t.Fatalf("warm of all hosts = %+v; want that the member blocks it", r)
+	}
+	q.Hosts = a.honest[0].ID() + "," + a.honest[1].ID()
+	a.farm.Eventually("the warm of two honest hosts", func() bool { return operate(t, a.farm, imageapi.Warm, webStable, q).Started })
+}

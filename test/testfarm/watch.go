@@ -1,0 +1,143 @@
+package testfarm
+
+import (
+	"bufio"
+	"context"
+	"net"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/ring"
+)
+
+// Status returns the node's status from its admin API.
+func (n *Node) Status() (adminapi.NodeStatus, error) {
+	n.farm.t.Helper()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(n.farm.t.Context()), statusTimeout)
+	defer cancel()
+	return n.Admin().Node(ctx, statusTimeout)
+}
+
+// MustStatus is like Status, and fails the test on an error.
+func (n *Node) MustStatus() adminapi.NodeStatus {
+	n.farm.t.Helper()
+	s, err := n.Status()
+	if err != nil {
+		n.farm.t.Fatalf("status of %s: %v", n.ID(), err)
+	}
+	return s
+}
+
+// Metric returns the value of a metric, summed over all labels. It fails the test when the node has no such metric.
+func (n *Node) Metric(name string) float64 {
+	n.farm.t.Helper()
+	client := &http.Client{Transport: &http.Transport{
+		DisableKeepAlives: true,
+		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", n.Config.AdminSocket)
+		},
+	}}
+	q, err := http.NewRequestWithContext(n.farm.t.Context(), http.MethodGet, "http://localhost/metrics", nil)
+	if err != nil {
+		n.farm.t.Fatal(err)
+	}
+	r, err := client.Do(q)
+	if err != nil {
+		n.farm.t.Fatalf("metrics of %s: %v", n.ID(), err)
+	}
+	defer func() { _ = r.Body.Close() }()
+	sum, found := 0.0, false
+	for lines := bufio.NewScanner(r.Body); lines.Scan(); {
+		rest, ok := strings.CutPrefix(lines.Text(), name)
+		if !ok || !strings.HasPrefix(rest, " ") && !strings.HasPrefix(rest, "{") {
+			continue
+		}
+		v, err := strconv.ParseFloat(rest[strings.LastIndexByte(rest, ' ')+1:], 64)
+		if err != nil {
+			n.farm.t.Fatalf("metric %s of %s: %v", name, n.ID(), err)
+		}
+		sum, found = sum+v, true
+	}
+	if !found {
+		n.farm.t.Fatalf("node %s has no metric %s", n.ID(), name)
+	}
+	return sum
+}
+
+// Sum returns the sum of a metric over all nodes.
+func (f *Farm) Sum(name string) float64 {
+	f.t.Helper()
+	sum := 0.0
+	for _, n := range f.Nodes {
+		sum += n.Metric(name)
+	}
+	return sum
+}
+
+// view returns the ring that the nodes have when the farm is settled.
+func (f *Farm) view() *ring.View {
+	members := make([]member.Member, 0, len(f.Nodes))
+	for _, n := range f.Nodes {
+		members = append(members, member.Member{ID: n.ID(), Zone: n.Config.Zone, Egress: true})
+	}
+	return ring.NewBuilder(f.Nodes[0].Config.Partitions).Update(members)
+}
+
+// Owner returns the node that owns a blob.
+func (f *Farm) Owner(d oci.Digest) *Node { return f.byID(f.view().Owner(d)) }
+
+// OwnerOfTag returns the node that owns a tag.
+func (f *Farm) OwnerOfTag(repo oci.Repository, tag string) *Node {
+	return f.byID(f.view().OwnerOf(repo.String() + ":" + tag))
+}
+
+// LastOwner returns the node that owns a blob only when all other nodes are lost.
+func (f *Farm) LastOwner(d oci.Digest) *Node {
+	view, lost := f.view(), []string{}
+	for len(lost) < len(f.Nodes)-1 {
+		lost = append(lost, view.OwnerWithout(d, lost...))
+	}
+	return f.byID(view.OwnerWithout(d, lost...))
+}
+
+// byID returns a node of f.Nodes. It fails the test when there is none with that id.
+func (f *Farm) byID(id string) *Node {
+	f.t.Helper()
+	for _, n := range f.Nodes {
+		if n.ID() == id {
+			return n
+		}
+	}
+	f.t.Fatalf("no node of the farm is %q", id)
+	return nil
+}
+
+// Others returns all nodes of the farm except those in but.
+func (f *Farm) Others(but ...*Node) []*Node {
+	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return slices.Contains(but, n) })
+}
+
+const (
+	// eventLimit bounds each wait for an event. Only a broken node reaches it: a busy machine may need a minute for what takes a
+	// second elsewhere.
+	eventLimit    = 3 * time.Minute
+	statusTimeout = 30 * time.Second
+)
+
+// Eventually waits until ok returns true, and fails the test when that takes more than three minutes.
+func (f *Farm) Eventually(what string, ok func() bool) {
+	f.t.Helper()
+	deadline := time.Now().Add(eventLimit)
+	for !ok() {
+		if time.Now().After(deadline) {
+			f.t.Fatalf("waited in vain for %s for %v", what, eventLimit)
+		}
+		time.Sleep(5 * time.Millisecond)
+	}
+}

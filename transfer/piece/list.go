@@ -1,0 +1,345 @@
+package piece
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"sync"
+	"unicode/utf8"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Bounds of a list that is accepted from outside.
+const (
+	MinSize  = 1 << 10 // bytes of the smallest piece
+	MaxSize  = 4 << 20 // bytes of the largest piece
+	MaxCount = 1 << 18 // pieces of one blob: 1 TiB at the largest piece
+
+	maxIssuer      = 255     // bytes
+	maxSmallPieces = 1 << 15 // pieces of one blob, if they are smaller than SizeFor says
+)
+
+// SizeFor returns the piece size in bytes for a blob of blobSize bytes: enough pieces to spread over a swarm, and few
+// enough to keep the list small. Only the issuer of a list calls it. All other nodes take the size from the list.
+func SizeFor(blobSize int64) int64 {
+	switch {
+	case blobSize <= 4<<30:
+		return 1 << 20
+	case blobSize <= 16<<30:
+		return 2 << 20
+	default:
+		return MaxSize
+	}
+}
+
+// An ID identifies a piece list. Nodes send it with pieces and announcements, so that two lists of one digest never
+// mix.
+type ID [16]byte
+
+// String returns the id in hex digits.
+func (id ID) String() string { return hex.EncodeToString(id[:]) }
+
+// A Header holds the properties of a list that are fixed when it is issued.
+type Header struct {
+	Digest    oci.Digest
+	Size      int64  // bytes of the blob
+	PieceSize int64  // bytes of every piece but the last
+	Issuer    string // node id of the issuer
+	Nonce     [8]byte
+}
+
+// ID returns the id of the list with this header. Lists with different headers have different ids.
+func (h Header) ID() ID {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%s\n%d\n%d\n%q\n%x", h.Digest, h.Size, h.PieceSize, h.Issuer, h.Nonce))
+	return ID(sum[:16])
+}
+
+// Count returns the number of pieces. An empty blob has one empty piece.
+func (h Header) Count() int {
+	if h.Size == 0 {
+		return 1
+	}
+	return int((h.Size + h.PieceSize - 1) / h.PieceSize)
+}
+
+// Validate checks a header from another node. It returns an error when the digest is missing, when the piece size is
+// not a multiple of MinSize or is above MaxSize, and when the blob's size is negative or would need more than MaxCount
+// pieces. Only the digest of the empty blob may have the size 0: a response without bytes cannot be aborted.
+//
+// A list stays with its blob, so Validate also refuses what a node could not store or send again: an issuer that is too long or
+// not UTF-8, and too many small pieces.
+func (h Header) Validate() error {
+	switch {
+	case h.Digest.IsZero():
+		return fmt.Errorf("piece list without a digest")
+	case h.PieceSize < MinSize || h.PieceSize > MaxSize || h.PieceSize%MinSize != 0:
+		return fmt.Errorf("piece size %d of %s", h.PieceSize, h.Digest)
+	case h.Size < 0 || h.Size > MaxCount*h.PieceSize, h.Size == 0 && h.Digest != oci.FromBytes(h.Digest.Algorithm(), nil):
+		return fmt.Errorf("size %d of %s", h.Size, h.Digest)
+	case h.Count() > maxSmallPieces && h.PieceSize < SizeFor(h.Size):
+		return fmt.Errorf("%d pieces of only %d bytes of %s", h.Count(), h.PieceSize, h.Digest)
+	case len(h.Issuer) > maxIssuer || !utf8.ValidString(h.Issuer):
+		return fmt.Errorf("issuer %.64q of %s", h.Issuer, h.Digest)
+	}
+	return nil
+}
+
+// A List holds the size, the piece size and the midstates of a blob, as one node has issued them. It grows while the
+// issuer hashes the blob. It may be shared by goroutines.
+type List struct {
+	header Header
+	id     ID
+	alg    algorithm
+
+	mu       sync.RWMutex
+	states   []byte // midstates 1, 2, … one after the other; midstate 0 is the standard's constant
+	computed int    // how many of them, from the first, this node has computed
+	grown    chan struct{}
+}
+
+// Issue returns a new list without midstates. Issuer is the id of this node. Two lists of the same blob get different
+// ids. Size and pieceSize must be valid, see Header.Validate.
+func Issue(d oci.Digest, size, pieceSize int64, issuer string) *List {
+	h := Header{Digest: d, Size: size, PieceSize: pieceSize, Issuer: issuer}
+	_, _ = rand.Read(h.Nonce[:])
+	return newList(h)
+}
+
+// FromHeader returns the list that another node has issued, without midstates; Extend adds them. The error is that of
+// Header.Validate.
+func FromHeader(h Header) (*List, error) {
+	if err := h.Validate(); err != nil {
+		return nil, err
+	}
+	return newList(h), nil
+}
+
+// newList returns the list with a valid header, without midstates.
+func newList(h Header) *List {
+	return &List{header: h, id: h.ID(), alg: algorithmOf(h.Digest), grown: make(chan struct{})}
+}
+
+// Header returns the properties that were fixed when the list was issued.
+func (l *List) Header() Header { return l.header }
+
+// ID returns the id of the list.
+func (l *List) ID() ID { return l.id }
+
+// Digest returns the blob's digest.
+func (l *List) Digest() oci.Digest { return l.header.Digest }
+
+// Size returns the blob's size in bytes.
+func (l *List) Size() int64 { return l.header.Size }
+
+// PieceSize returns the size in bytes of every piece but the last.
+func (l *List) PieceSize() int64 { return l.header.PieceSize }
+
+// Count returns the number of pieces, which is at least one.
+func (l *List) Count() int { return l.header.Count() }
+
+// Issuer returns the id of the node that has issued the list.
+func (l *List) Issuer() string { return l.header.Issuer }
+
+// Bounds returns the offset and the length of piece i in bytes. The blob must have a piece i.
+func (l *List) Bounds(i int) (off, n int64) {
+	off = int64(i) * l.header.PieceSize
+	return off, min(l.header.PieceSize, l.header.Size-off)
+}
+
+// Known returns how many pieces, counted from the first, can be verified now. It returns Count when the midstates of all
+// pieces but the last are known: the digest verifies the last one.
+func (l *List) Known() int {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.known()
+}
+
+// known returns how many pieces, counted from the first, can be verified now. The caller holds mu.
+func (l *List) known() int { return l.verifiable(len(l.states) / l.alg.stateSize) }
+
+// verifiable returns how many pieces, counted from the first, the first n midstates can verify.
+func (l *List) verifiable(n int) int {
+	if n < l.Count()-1 {
+		return n
+	}
+	return l.Count()
+}
+
+// Computed returns how many pieces, counted from the first, can be verified with midstates that this node has computed. Later
+// pieces may match the list and still be wrong: the node that has sent their midstates may have forged both.
+func (l *List) Computed() int {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.verifiable(l.computed)
+}
+
+// SetComputed says that this node has computed the known midstates of the first n pieces before, or that the digest of the whole
+// blob has proven them.
+func (l *List) SetComputed(n int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.computed = max(l.computed, min(n, len(l.states)/l.alg.stateSize))
+}
+
+// Grown returns a channel that is closed when the list gets new midstates.
+func (l *List) Grown() <-chan struct{} {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.grown
+}
+
+// Midstates returns the known midstates after from, from+1, … pieces, one after the other. It returns nil when none of them
+// is known, and when from is less than 1.
+func (l *List) Midstates(from int) []byte {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	at := (from - 1) * l.alg.stateSize
+	if from < 1 || at >= len(l.states) {
+		return nil
+	}
+	return bytes.Clone(l.states[at:])
+}
+
+// Extend appends midstates to the list and wakes those who wait for more. states contains, one after another, the
+// midstates after first, first+1, … pieces; it may repeat known ones. It fails, and changes nothing, when there is a
+// gap to the known midstates, when one differs from a known one, or when there are more than the blob has pieces.
+func (l *List) Extend(first int, states []byte) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.extend(first, states)
+}
+
+// addComputed adds the midstate after n pieces, which this node has computed from the one before it. It fails when the list has
+// another midstate there.
+func (l *List) addComputed(n int, state []byte) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	err := l.extend(n, state)
+	if err == nil && l.computed == n-1 {
+		l.computed = n
+	}
+	return err
+}
+
+// extend appends the midstates after first, first+1, … pieces and wakes those who wait for more. It fails, and changes
+// nothing, on a gap, a conflict with a known midstate, or too many midstates. The caller holds mu.
+func (l *List) extend(first int, states []byte) error {
+	size := l.alg.stateSize
+	at := (first - 1) * size
+	if first < 1 || len(states)%size != 0 || at > len(l.states) {
+		return fmt.Errorf("piece list of %s: midstates from %d do not continue %d known", l.header.Digest, first, len(l.states)/size)
+	}
+	if at+len(states) > (l.Count()-1)*size {
+		return fmt.Errorf("piece list of %s: more midstates than pieces", l.header.Digest)
+	}
+	both := min(len(l.states)-at, len(states))
+	if !bytes.Equal(l.states[at:at+both], states[:both]) {
+		return fmt.Errorf("piece list of %s: issuer %s gave two midstates for one piece", l.header.Digest, l.header.Issuer)
+	}
+	if both < len(states) {
+		l.states = append(l.states, states[both:]...)
+		close(l.grown)
+		l.grown = make(chan struct{})
+	}
+	return nil
+}
+
+// Check hashes data, which may come in several parts, and returns nil if it is piece i. It returns an
+// *oci.MismatchError when the bytes or their number are wrong. For the last piece it compares the digest of the whole
+// blob. It panics when i is not below Known.
+func (l *List) Check(i int, parts ...[]byte) error {
+	off, n := l.Bounds(i)
+	for _, part := range parts {
+		n -= int64(len(part))
+	}
+	if n != 0 {
+		return &oci.MismatchError{Digest: l.header.Digest, Piece: i}
+	}
+	start, end := l.ends(i)
+	h := l.alg.resume(start, off)
+	for _, part := range parts {
+		_, _ = h.Write(part)
+	}
+	if end != nil && bytes.Equal(l.alg.state(h), end) {
+		return nil
+	}
+	if i == l.Count()-1 && oci.FromHash(l.header.Digest.Algorithm(), h) == l.header.Digest {
+		return nil
+	}
+	return &oci.MismatchError{Digest: l.header.Digest, Piece: i}
+}
+
+// ends returns the midstates before and after piece i. start is nil for the first piece, and end is nil for the last
+// one. It panics when the midstate after piece i is not known yet.
+func (l *List) ends(i int) (start, end []byte) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	if i >= l.known() {
+		panic(fmt.Sprintf("piece: check of piece %d, %d are known", i, l.known()))
+	}
+	size := l.alg.stateSize
+	if i > 0 {
+		start = l.states[(i-1)*size : i*size]
+	}
+	if i < l.Count()-1 {
+		end = l.states[i*size : (i+1)*size]
+	}
+	return start, end
+}
+
+// MarshalBinary encodes the header and the known midstates, for disk and network, but not which ones this node has computed.
+// It never fails.
+func (l *List) MarshalBinary() ([]byte, error) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	b := appendText(nil, l.header.Digest.String())
+	b = appendText(b, l.header.Issuer)
+	b = binary.BigEndian.AppendUint64(b, uint64(l.header.Size))
+	b = binary.BigEndian.AppendUint64(b, uint64(l.header.PieceSize))
+	b = append(b, l.header.Nonce[:]...)
+	return append(b, l.states...), nil
+}
+
+// UnmarshalList decodes the output of MarshalBinary. The bytes may come from another node: it fails when they are cut
+// short, when the header is invalid, and when there are more midstates than the blob has pieces.
+func UnmarshalList(raw []byte) (*List, error) {
+	digest, raw, ok1 := cutText(raw)
+	issuer, raw, ok2 := cutText(raw)
+	if !ok1 || !ok2 || len(raw) < 24 {
+		return nil, fmt.Errorf("piece list cut short")
+	}
+	d, err := oci.ParseDigest(digest)
+	if err != nil {
+		return nil, fmt.Errorf("piece list: %w", err)
+	}
+	h := Header{Digest: d, Issuer: issuer, Nonce: [8]byte(raw[16:24])}
+	h.Size = int64(binary.BigEndian.Uint64(raw))
+	h.PieceSize = int64(binary.BigEndian.Uint64(raw[8:]))
+	l, err := FromHeader(h)
+	if err != nil {
+		return nil, err
+	}
+	return l, l.Extend(1, raw[24:])
+}
+
+// appendText appends s to b, with its length in front. s must be shorter than 64 KiB.
+func appendText(b []byte, s string) []byte {
+	return append(binary.BigEndian.AppendUint16(b, uint16(len(s))), s...)
+}
+
+// cutText returns the string that appendText has written at the start of b, and the bytes behind it. ok is false when b is
+// too short.
+func cutText(b []byte) (s string, rest []byte, ok bool) {
+	if len(b) < 2 {
+		return "", nil, false
+	}
+	n := int(binary.BigEndian.Uint16(b))
+	if len(b) < 2+n {
+		return "", nil, false
+	}
+	return string(b[2 : 2+n]), b[2+n:], true
+}

@@ -1,0 +1,243 @@
+package swarm
+
+import (
+	"math/bits"
+	"math/rand/v2"
+	"time"
+
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// A PeerInfo describes a neighbour.
+type PeerInfo struct {
+	// SameZone prefers the peer to others that are equally good.
+	SameZone bool
+	// Seeding says that the peer still hands out pieces that never left it. It is asked only when no other neighbour
+	// could help for Config.Patience.
+	Seeding bool
+}
+
+// A Request asks a peer for a piece.
+type Request struct {
+	Peer  Peer
+	Piece int
+	// Duplicate says that the piece is already on its way from another peer.
+	Duplicate bool
+	// LastResort says that no other neighbour can help. A seeding peer then answers, although it would rather send
+	// pieces that never left it.
+	LastResort bool
+}
+
+// Urgent reports whether the request may take a peer's last upload slot, which Uploads reserves.
+func (r Request) Urgent() bool { return r.Duplicate || r.LastResort }
+
+// A Reason says why a request failed.
+type Reason uint8
+
+// Why a request failed.
+const (
+	Broken   Reason = iota // the connection or the peer reported an error
+	Stalled                // no byte came in time
+	Mismatch               // the bytes did not match the piece list; the peer is never asked again
+	Gone                   // the peer does not have the piece any more
+)
+
+// A Fetcher decides for one node which pieces of a blob it requests, and of which neighbours.
+type Fetcher struct {
+	cfg Config
+	rng *rand.Rand
+
+	has         *piece.Bitmap // pieces that this node has
+	known       int           // pieces below this number can be verified, and so requested
+	window      span          // pieces that may be requested
+	wanted      span          // pieces that the local client waits for
+	wantedSince time.Duration // when it began to wait for the first of them
+	order       *order        // pieces that can be requested now, by how many neighbours have them
+
+	// Neighbours have a slot each. A set of neighbours is a mask with one bit for each slot.
+	slots   [MaxNeighbours]neighbour
+	slotOf  map[Peer]int8
+	present uint64   // slots in use
+	seeding uint64   // neighbours that still hand out pieces that never left them
+	useless uint64   // neighbours without a piece that can be requested now
+	holders []uint64 // for each piece the neighbours that have it
+	blocked map[Peer]struct{}
+
+	pending     pending
+	usual       estimate      // time from request to arrival
+	idleSince   time.Duration // since when another request could be sent and no neighbour has a piece for it, or never
+	lastArrival time.Duration
+	search      search
+	news        news
+	requests    []Request // result of Next
+	cancel      []Request // result of Cancels
+}
+
+// span is a range of pieces, to excluded.
+type span struct{ from, to int }
+
+func (s span) has(i int) bool { return i >= s.from && i < s.to }
+
+const never = time.Duration(1<<63 - 1)
+
+// NewFetcher returns a Fetcher for a node that has the given pieces; nil means none. It copies them. No piece is
+// requested before SetKnown. It panics when the Config is not valid.
+func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
+	if err := cfg.Validate(); err != nil {
+		panic(err)
+	}
+	f := &Fetcher{
+		cfg: cfg, rng: rng, window: span{0, cfg.Pieces},
+		holders: make([]uint64, cfg.Pieces), pending: pending{ways: make([]uint8, cfg.Pieces)},
+		order: newOrder(cfg.Pieces), slotOf: map[Peer]int8{}, blocked: map[Peer]struct{}{},
+		news: news{due: never}, idleSince: never, wantedSince: never,
+	}
+	if has == nil {
+		f.has = piece.NewBitmap(cfg.Pieces)
+	} else {
+		f.has = has.Clone()
+	}
+	return f
+}
+
+// SetKnown says that pieces below n can be verified now. Only these are requested. A smaller n than before has no
+// effect.
+func (f *Fetcher) SetKnown(n int) {
+	n = min(n, f.cfg.Pieces)
+	for i := f.known; i < n; i++ {
+		f.known = i + 1
+		f.updateOrder(int32(i))
+	}
+}
+
+// SetWanted says that the local client waits for the pieces from up to to, without to. They are requested first and in
+// order. When the client has waited for Config.Patience and only a seeding peer has the first of them, that peer is
+// asked. Two equal numbers mean that the client waits for nothing.
+func (f *Fetcher) SetWanted(from, to int) {
+	if from != f.wanted.from {
+		f.wantedSince = never // Next sets it
+	}
+	f.wanted = span{max(from, 0), min(to, f.cfg.Pieces)}
+}
+
+// SetWindow limits requests to the pieces from up to to, without to. A node without disk space sets it to the pieces
+// that its client reads next.
+func (f *Fetcher) SetWindow(from, to int) {
+	f.window = span{max(from, 0), min(to, f.cfg.Pieces)}
+	for i := range f.holders {
+		f.updateOrder(int32(i))
+	}
+}
+
+// Has reports whether the node has piece i.
+func (f *Fetcher) Has(i int) bool { return f.has.Has(i) }
+
+// Count returns the number of pieces that the node has.
+func (f *Fetcher) Count() int { return f.has.Count() }
+
+// Complete reports whether the node has all pieces.
+func (f *Fetcher) Complete() bool { return f.has.Full() }
+
+// Bitmap returns a copy of the set of pieces that the node has. It is sent at the first contact with a peer.
+func (f *Fetcher) Bitmap() *piece.Bitmap { return f.has.Clone() }
+
+// Outstanding returns the number of pieces on their way that are not overdue.
+func (f *Fetcher) Outstanding() int { return len(f.pending.all) - f.pending.overdue }
+
+// Expect says that a piece arrives without a request: a peer pushes it, or the upstream sends it. The blob must have such a
+// piece. It counts as outstanding and is not requested until it is overdue. Expect returns false and changes nothing when
+// the node has the piece or already waits for it; the push should then be refused.
+func (f *Fetcher) Expect(piece int, now time.Duration) bool {
+	if f.has.Has(piece) || f.pending.ways[piece] > 0 {
+		return false
+	}
+	f.addPending(pendingPiece{piece: int32(piece), slot: notRequested, sent: now, touched: now})
+	return true
+}
+
+// Unexpect says that a piece will not arrive that Expect has announced. It does nothing for other pieces.
+func (f *Fetcher) Unexpect(piece int) {
+	if i := f.pending.find(piece, notRequested); i >= 0 {
+		f.removePending(i)
+	}
+}
+
+// Stored says that the node has a new, verified piece that it did not request: it was pushed, or came from the upstream
+// or the disk. It returns false when the node had the piece already. Requests for the piece are added to Cancels.
+func (f *Fetcher) Stored(piece int, now time.Duration) bool {
+	return f.store(int32(piece), notRequested, now)
+}
+
+// Received says that a piece that was requested of p has arrived and is verified and stored. It returns false when the
+// node had the piece already. Other requests for the piece are added to Cancels.
+func (f *Fetcher) Received(p Peer, piece int, now time.Duration) bool {
+	s, ok := f.slotOf[p]
+	if !ok {
+		s = notRequested
+	}
+	return f.store(int32(piece), s, now)
+}
+
+// Drop says that the node has lost a piece, for example to a bad disk. The piece is requested again. It does nothing when
+// the node does not have the piece.
+func (f *Fetcher) Drop(piece int) {
+	if f.has.Clear(piece) {
+		f.updateOrder(int32(piece))
+	}
+}
+
+// Skip says that the node does not need a piece any more, although others cannot get it from here.
+func (f *Fetcher) Skip(piece int) {
+	f.has.Set(piece)
+	f.updateOrder(int32(piece))
+}
+
+// Missing returns the first piece that the node does not have, or the number of pieces when it has all.
+func (f *Fetcher) Missing() int {
+	if i := f.has.NextClear(0); i >= 0 {
+		return i
+	}
+	return f.cfg.Pieces
+}
+
+// store marks a piece as present, after it has arrived from the neighbour in slot. It ends all requests for the piece;
+// those to other neighbours are added to Cancels. The piece is announced with the next Haves. It returns false when the
+// node had the piece already.
+func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
+	for i := len(f.pending.all) - 1; i >= 0; i-- {
+		pd := f.pending.all[i]
+		if pd.piece != piece {
+			continue
+		}
+		if pd.slot != slot && pd.slot != notRequested {
+			f.cancelPending(i)
+		} else {
+			f.removePending(i)
+		}
+		f.recordTime(pd, slot, now)
+	}
+	if !f.has.Set(int(piece)) {
+		return false
+	}
+	f.lastArrival = now
+	f.updateOrder(piece)
+	f.announce(piece, now)
+	return true
+}
+
+// updateOrder updates the position of piece p in f.order, the list of the pieces that can be requested, sorted by
+// rarity. It removes p when p cannot be requested now. Call it after anything about the piece has changed. When it adds
+// p, the nodes that have p no longer count as useless.
+func (f *Fetcher) updateOrder(p int32) {
+	i := int(p)
+	may := i < f.known && f.pending.ways[p] == 0 && f.holders[p] != 0 && !f.has.Has(i) && f.window.has(i)
+	switch {
+	case may && f.order.has(p):
+		f.order.move(p, bits.OnesCount64(f.holders[p]))
+	case may:
+		f.order.add(p, bits.OnesCount64(f.holders[p]))
+		f.useless &^= f.holders[p]
+	case f.order.has(p):
+		f.order.remove(p)
+	}
+}

@@ -1,0 +1,281 @@
+package swarm
+
+import (
+	"math/bits"
+	"time"
+
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// A neighbour is the state of one peer that a Fetcher can send requests to.
+type neighbour struct {
+	id        Peer
+	sameZone  bool
+	load      int           // upload slots that the peer has in use
+	asked     int           // requests that are not overdue
+	late      int           // requests that are overdue
+	busyUntil time.Duration // it gets no request before
+	refusals  int           // busy answers and failures in a row
+	stalled   bool          // its last request got no byte in time
+	usual     estimate
+	announced int // how many elements of news.log it was told
+}
+
+// AddPeer adds p as a neighbour that has the given pieces; nil means none. The caller must tell p which pieces this
+// node has. For a known neighbour it updates the info and adds the pieces. It returns false, and adds nothing, when p
+// has sent a wrong piece or was removed by BlockRefusers, and when there are MaxNeighbours already.
+func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
+	if _, lied := f.blocked[p]; lied {
+		return false
+	}
+	s, ok := f.slotOf[p]
+	if !ok {
+		if f.present == ^uint64(0) {
+			return false
+		}
+		s = int8(bits.TrailingZeros64(^f.present))
+		f.slotOf[p] = s
+		f.present |= 1 << s
+		f.slots[s] = neighbour{id: p, announced: len(f.news.log)}
+	}
+	f.slots[s].sameZone = info.SameZone
+	f.setSeeding(s, info.Seeding)
+	if have != nil {
+		for i := have.Next(0); i >= 0 && i < f.cfg.Pieces; i = have.Next(i + 1) {
+			f.addHolder(s, int32(i))
+		}
+	}
+	return true
+}
+
+// RemovePeer removes a neighbour and adds all requests to it to Cancels, so that the pieces can be requested from others.
+// It does nothing when p is not a neighbour.
+func (f *Fetcher) RemovePeer(p Peer) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	for i := len(f.pending.all) - 1; i >= 0; i-- {
+		if f.pending.all[i].slot == s {
+			f.cancelPending(i)
+		}
+	}
+	delete(f.slotOf, p)
+	bit := uint64(1) << s
+	f.present &^= bit
+	f.seeding &^= bit
+	f.useless &^= bit
+	for i, h := range f.holders {
+		if h&bit != 0 {
+			f.holders[i] = h &^ bit
+			f.updateOrder(int32(i))
+		}
+	}
+}
+
+// Peers returns the number of neighbours.
+func (f *Fetcher) Peers() int { return bits.OnesCount64(f.present) }
+
+// HasPeer reports whether p is a neighbour.
+func (f *Fetcher) HasPeer(p Peer) bool { _, ok := f.slotOf[p]; return ok }
+
+// Lied reports whether p has sent a piece that did not match the piece list, or was removed by BlockRefusers.
+func (f *Fetcher) Lied(p Peer) bool { _, ok := f.blocked[p]; return ok }
+
+// Have stores that neighbour p has these pieces, so that they can be requested from it. It ignores unknown neighbours
+// and pieces beyond the end of the blob.
+func (f *Fetcher) Have(p Peer, pieces []uint32) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	for _, i := range pieces {
+		if int64(i) < int64(f.cfg.Pieces) {
+			f.addHolder(s, int32(i))
+		}
+	}
+}
+
+// Dropped stores that neighbour p does not have a piece any more. A request to p for the piece is added to Cancels and counts
+// as refused. It ignores unknown neighbours.
+func (f *Fetcher) Dropped(p Peer, piece int) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	if i := f.pending.find(piece, s); i >= 0 {
+		f.cancelPending(i)
+		f.slots[s].refusals++
+	}
+	f.removeHolder(s, int32(piece))
+}
+
+// Held reports whether a neighbour has announced a piece.
+func (f *Fetcher) Held(piece int) bool { return f.holders[piece] != 0 }
+
+// SetSeeding changes PeerInfo.Seeding of a neighbour. It does nothing for other nodes.
+func (f *Fetcher) SetSeeding(p Peer, seeding bool) {
+	if s, ok := f.slotOf[p]; ok {
+		f.setSeeding(s, seeding)
+	}
+}
+
+// setSeeding changes PeerInfo.Seeding of the neighbour in slot s.
+func (f *Fetcher) setSeeding(s int8, seeding bool) {
+	f.seeding &^= 1 << s
+	if seeding {
+		f.seeding |= 1 << s
+	}
+}
+
+// addHolder records that the neighbour in slot s has a piece.
+func (f *Fetcher) addHolder(s int8, piece int32) {
+	bit := uint64(1) << s
+	if f.holders[piece]&bit != 0 {
+		return
+	}
+	f.holders[piece] |= bit
+	f.updateOrder(piece)
+	f.useless &^= bit
+}
+
+// removeHolder records that the neighbour in slot s does not have a piece any more.
+func (f *Fetcher) removeHolder(s int8, piece int32) {
+	f.holders[piece] &^= 1 << s
+	f.updateOrder(piece)
+}
+
+// Load sets how many upload slots p has in use. Peers send this number with their messages. A negative one counts as 0: it
+// would attract all requests.
+func (f *Fetcher) Load(p Peer, load int) {
+	if s, ok := f.slotOf[p]; ok {
+		f.slots[s].load = max(0, load)
+	}
+}
+
+// mostRetry bounds the pause after repeated refusals, unless pieces take more than twice as long.
+const mostRetry = 250 * time.Millisecond
+
+// Busy ends a request that neighbour p has refused because all its upload slots are in use. The piece can be requested
+// from others at once. p gets no new requests for the time retryAfter; with 0 the Fetcher chooses a time that grows
+// with each refusal. It ignores unknown neighbours.
+func (f *Fetcher) Busy(p Peer, piece int, now, retryAfter time.Duration) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	if i := f.pending.find(piece, s); i >= 0 {
+		f.removePending(i)
+	}
+	n := &f.slots[s]
+	if retryAfter <= 0 {
+		retryAfter = max(f.cfg.BusyRetry, f.usual.mean/4) << min(n.refusals, 3)
+		retryAfter = min(retryAfter, max(mostRetry, f.usual.mean/2))
+		retryAfter += time.Duration(f.rng.Int64N(int64(retryAfter)/2 + 1))
+	}
+	n.refusals++
+	n.busyUntil = max(n.busyUntil, now+retryAfter)
+}
+
+// Progress marks the request for a piece as active, because bytes are arriving from neighbour p. Without progress for
+// Config.StallAfter, a request is cancelled, so callers must call Progress for pieces that take longer.
+func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	for i := range f.pending.all {
+		if pd := &f.pending.all[i]; pd.piece == int32(piece) && (pd.slot == s || pd.slot == notRequested) {
+			pd.touched = now
+		}
+	}
+}
+
+// Failed ends a request that neighbour p did not fulfil; the piece can be requested from others at once. why decides
+// about p. After Mismatch, p is removed and never added again. After Gone, only this piece is no longer requested from
+// p. For all other reasons, p gets no requests for a time that grows with each failure in a row. It ignores unknown
+// neighbours.
+func (f *Fetcher) Failed(p Peer, piece int, why Reason, now time.Duration) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	if i := f.pending.find(piece, s); i >= 0 {
+		f.removePending(i)
+	}
+	n := &f.slots[s]
+	switch why {
+	case Mismatch:
+		f.block(p)
+		return
+	case Gone:
+		f.removeHolder(s, int32(piece))
+		return
+	case Stalled:
+		n.stalled = true
+	}
+	n.busyUntil = max(n.busyUntil, now+(100*time.Millisecond)<<min(n.refusals, 6))
+	n.refusals++
+}
+
+// block removes a neighbour. AddPeer refuses it from then on.
+func (f *Fetcher) block(p Peer) {
+	f.blocked[p] = struct{}{}
+	f.RemovePeer(p)
+}
+
+// BlockRefusers removes the neighbours that have not fulfilled a request since they last sent a piece, although they were
+// asked. They are never added again. Call it when no piece has arrived for very long: otherwise a node that announces pieces and
+// never sends them would keep this node from looking elsewhere.
+func (f *Fetcher) BlockRefusers() {
+	for m := f.present; m != 0; m &= m - 1 {
+		if n := &f.slots[bits.TrailingZeros64(m)]; n.refusals > 0 {
+			f.block(n.id)
+		}
+	}
+}
+
+// Idle returns how long no piece has arrived. It is 0 when the node has all pieces.
+func (f *Fetcher) Idle(now time.Duration) time.Duration {
+	if f.has.Full() {
+		return 0
+	}
+	return now - f.lastArrival
+}
+
+// Begin sets the time at which the node started to fetch. Starving counts from there until a piece arrives.
+func (f *Fetcher) Begin(now time.Duration) { f.lastArrival = now }
+
+// Starving reports whether pieces are missing and none has arrived for Config.StallAfter. The node then asks the owner
+// for neighbours of any zone.
+func (f *Fetcher) Starving(now time.Duration) bool {
+	return f.Idle(now) >= f.cfg.StallAfter
+}
+
+// firstMore and mostMore are the shortest and the longest time between two requests for more neighbours.
+const (
+	firstMore = 50 * time.Millisecond
+	mostMore  = 10 * time.Second
+)
+
+// A search bounds how often a node asks for more neighbours.
+type search struct {
+	at   time.Duration // when it may ask again
+	wait time.Duration // between the last two times
+}
+
+// NeedsPeers reports whether to ask the owner for more neighbours now: pieces are missing, and the node has fewer than
+// Config.FewPeers neighbours or has received nothing for a while. The first call returns false, because the first
+// neighbours may still be joining. After each true result, it returns false for a time that grows.
+func (f *Fetcher) NeedsPeers(now time.Duration) bool {
+	if now < f.search.at || f.has.Full() || f.Peers() >= f.cfg.FewPeers && !f.Starving(now) {
+		return false
+	}
+	if f.search.at == 0 { // the first neighbours may still be joining
+		f.search.at, f.search.wait = now+firstMore, firstMore
+		return false
+	}
+	f.search.wait = min(2*f.search.wait, mostMore)
+	f.search.at = now + f.search.wait
+	return true
+}

@@ -1,0 +1,336 @@
+package swarm
+
+import (
+	"math/rand/v2"
+	"time"
+
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// A SeederConfig says how a source hands out its pieces.
+type SeederConfig struct {
+	// Pieces is the number of pieces of the blob; it has no default.
+	Pieces int
+	// Slots is how many pushes run at once, default 8.
+	Slots int
+	// PerPeer is how many of these go to one peer, default 4. It is more when there are too few peers to use all slots.
+	PerPeer int
+	// StallAfter is how long a push may make no progress while fewer than four pushes were measured, default 10 s.
+	// Later it is four times the usual time, and at least 50 ms.
+	StallAfter time.Duration
+}
+
+// DefaultSeeder returns the default configuration for a blob of so many pieces.
+func DefaultSeeder(pieces int) SeederConfig {
+	return SeederConfig{Pieces: pieces, Slots: 8, PerPeer: 4, StallAfter: 10 * time.Second}
+}
+
+// A Push is a piece that is sent to a peer without a request.
+type Push struct {
+	Peer  Peer
+	Piece int
+}
+
+// A Seeder hands out pieces that no other node has. It pushes each piece to one peer, which passes it on. No piece
+// leaves a second time before all have left once, unless a push fails. The owner of a blob has a Seeder for the nodes
+// in its Register; the importer of a zone and a lone holder have one for their neighbours.
+type Seeder struct {
+	cfg     SeederConfig
+	rng     *rand.Rand
+	mine    *piece.Bitmap // pieces that are here
+	out     *piece.Bitmap // pieces that were pushed or that others have
+	heard   *piece.Bitmap // pieces that others have announced
+	to      []Peer        // for each piece the peer that it was pushed to, or none
+	again   *piece.Bitmap // pieces whose push failed; they are pushed next
+	queue   []int32       // pieces in the order of Add
+	head    int           // all pieces before this index of queue are in out
+	targets []target
+	indexOf map[Peer]int
+	paced   map[Peer]int // see Pace
+	turn    int          // index in targets at which the search for the next target starts
+	pushes  []push
+	result  []Push // of Next
+	lost    []Push // result of Overdue
+	usual   estimate
+}
+
+type push struct {
+	Push
+	sent, touched time.Duration
+}
+
+// NewSeeder returns a Seeder that has no pieces to push and no targets. Add and AddTarget add them.
+func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
+	s := &Seeder{
+		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, paced: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
+		mine: piece.NewBitmap(cfg.Pieces), out: piece.NewBitmap(cfg.Pieces), heard: piece.NewBitmap(cfg.Pieces),
+		again: piece.NewBitmap(cfg.Pieces),
+	}
+	for i := range s.to {
+		s.to[i] = none
+	}
+	return s
+}
+
+// Add says that this node has a new, verified piece. Pieces are pushed in the order in which they were added.
+func (s *Seeder) Add(piece int) {
+	if s.mine.Set(piece) {
+		s.queue = append(s.queue, int32(piece))
+	}
+}
+
+// requeue makes Next push piece i again, unless another node is known to have it.
+func (s *Seeder) requeue(i int) {
+	s.to[i] = none
+	if !s.heard.Has(i) {
+		s.again.Set(i)
+	}
+}
+
+// forgotten tells the seeder that no other node has piece i any more. The piece is pushed again, or as soon as this
+// node has it. It does nothing if no other node was known to have the piece.
+func (s *Seeder) forgotten(i int) {
+	if !s.out.Has(i) || !s.heard.Clear(i) {
+		return
+	}
+	if s.mine.Has(i) {
+		s.requeue(i)
+	} else {
+		s.out.Clear(i)
+	}
+}
+
+// Elsewhere says that another node has these pieces, so they need not be pushed.
+func (s *Seeder) Elsewhere(pieces []uint32) {
+	for _, i := range pieces {
+		if int64(i) < int64(s.cfg.Pieces) {
+			s.out.Set(int(i))
+			s.heard.Set(int(i))
+			s.again.Clear(int(i))
+		}
+	}
+}
+
+// MarkOut marks pieces that another node is known to have, so that they are not pushed. It is the same as Elsewhere,
+// for a bitmap. A nil bitmap contains no pieces.
+func (s *Seeder) MarkOut(pieces *piece.Bitmap) {
+	if pieces == nil {
+		return
+	}
+	for i := pieces.Next(0); i >= 0 && i < s.cfg.Pieces; i = pieces.Next(i + 1) {
+		s.out.Set(i)
+		s.heard.Set(i)
+		s.again.Clear(i)
+	}
+}
+
+// Next returns the pushes to start now, at most slots, and counts them as running: the caller must start all of them.
+// It returns none when no piece waits or no target can accept one. It also gives up pushes that have stalled, see
+// Overdue. The slice is valid until the next call.
+func (s *Seeder) Next(now time.Duration, slots int) []Push {
+	s.result = s.result[:0]
+	s.expire(now)
+	slots = min(slots, s.cfg.Slots-len(s.pushes))
+	for len(s.result) < slots {
+		p, again, ok := s.waiting()
+		if !ok {
+			break
+		}
+		t := s.target(now)
+		if t == nil {
+			break
+		}
+		if again {
+			s.again.Clear(p)
+		}
+		s.out.Set(p)
+		s.to[p] = t.id
+		t.unacked++
+		s.pushes = append(s.pushes, push{Push{t.id, p}, now, now})
+		s.result = append(s.result, Push{t.id, p})
+	}
+	return s.result
+}
+
+// Overdue returns the pushes that were given up since the last call, because nobody has acknowledged them in time. The
+// driver stops sending them. The slice is valid until the next call of Next.
+func (s *Seeder) Overdue() []Push {
+	l := s.lost
+	s.lost = s.lost[:0]
+	return l
+}
+
+// waiting returns the number of the piece to push next. again is true when the piece was pushed before and must be sent
+// once more. ok is false when no piece waits.
+func (s *Seeder) waiting() (i int, again, ok bool) {
+	if i := s.again.Next(0); i >= 0 {
+		return i, true, true
+	}
+	for s.head < len(s.queue) && s.out.Has(int(s.queue[s.head])) {
+		s.head++
+	}
+	if s.head == len(s.queue) {
+		return 0, false, false
+	}
+	return int(s.queue[s.head]), false, true
+}
+
+// Acked says that p has received and verified a pushed piece.
+func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
+	if j := s.find(p, piece); j >= 0 {
+		s.measure(s.pushes[j], now)
+		s.drop(j)
+	}
+	if i, ok := s.indexOf[p]; ok {
+		s.targets[i].failures = 0
+	}
+}
+
+// Refused ends a push that p did not accept. If had is true, p has the piece or is receiving it already. Otherwise p
+// has no capacity now: the piece is pushed to another peer, and p gets no push for a short time. It does nothing when
+// there is no such push.
+func (s *Seeder) Refused(p Peer, piece int, had bool, now time.Duration) {
+	j := s.find(p, piece)
+	if j < 0 {
+		return
+	}
+	s.drop(j)
+	if had {
+		return
+	}
+	s.requeue(piece)
+	if i, ok := s.indexOf[p]; ok {
+		s.targets[i].blockedUntil = now + max(5*time.Millisecond, s.usual.mean/2)
+	}
+}
+
+// Failed says that a push was interrupted. The piece goes to another peer, and p gets no push for a time that grows
+// with each failure in a row.
+func (s *Seeder) Failed(p Peer, piece int, now time.Duration) {
+	if j := s.find(p, piece); j >= 0 {
+		s.requeue(piece)
+		s.drop(j)
+	}
+	s.block(p, now)
+}
+
+func (s *Seeder) block(p Peer, now time.Duration) {
+	if i, ok := s.indexOf[p]; ok {
+		t := &s.targets[i]
+		t.blockedUntil = now + (100*time.Millisecond)<<min(t.failures, 6)
+		t.failures++
+	}
+}
+
+// Progress says that bytes of a push are leaving, so it has not stalled. Drivers must call it when a piece can take
+// longer than SeederConfig.StallAfter.
+func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
+	if j := s.find(p, piece); j >= 0 {
+		s.pushes[j].touched = now
+	}
+}
+
+// expire gives up pushes that have made no progress for stallAfter. Overdue returns them, and the pieces are pushed again.
+// Their peers get no push for a while, as after Failed.
+func (s *Seeder) expire(now time.Duration) {
+	after := s.stallAfter()
+	for j := len(s.pushes) - 1; j >= 0; j-- {
+		if p := s.pushes[j]; now >= s.deadline(p, after) {
+			s.lost = append(s.lost, p.Push)
+			s.measure(p, now)
+			s.Failed(p.Peer, p.Piece, now)
+		}
+	}
+}
+
+// measure adds the duration of a push to the usual time. It ignores pushes to paced peers.
+func (s *Seeder) measure(p push, now time.Duration) {
+	if s.paced[p.Peer] == 0 {
+		s.usual.add(now - p.sent)
+	}
+}
+
+// deadline returns the time at which a push has stalled. after is the result of stallAfter.
+func (s *Seeder) deadline(p push, after time.Duration) time.Duration {
+	if s.paced[p.Peer] > 0 {
+		after = max(after, s.cfg.StallAfter)
+	}
+	return p.touched + after
+}
+
+// stallAfter returns how long a push may make no progress. It grows with each push that is given up, since the time
+// until then counts as its duration.
+func (s *Seeder) stallAfter() time.Duration {
+	if s.usual.n < 4 {
+		return s.cfg.StallAfter
+	}
+	return max(4*s.usual.mean, s.usual.limit(), 50*time.Millisecond)
+}
+
+// NextWake returns the time at which to call Next again if nothing happens until then. It returns false when no such
+// call is necessary.
+func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
+	at := never
+	after := s.stallAfter()
+	for _, p := range s.pushes {
+		at = min(at, s.deadline(p, after))
+	}
+	if _, _, ok := s.waiting(); ok && len(s.pushes) < s.cfg.Slots {
+		for i := range s.targets {
+			if b := s.targets[i].blockedUntil; b > now {
+				at = min(at, b)
+			}
+		}
+	}
+	return at, at != never
+}
+
+// Admit reports whether the seeder permits an answer to p's request for a piece; the caller must also ask Uploads. A target
+// may always have a piece that was never sent, which then counts as pushed to it. While there are targets and a push runs or
+// waits, all other requests are refused, unless lastResort is true: p then has no other source. A paced target may also
+// have a piece that waits for a second push.
+func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
+	again := s.paced[p] > 0 && s.again.Has(piece) // a later push of the same piece would waste p's download limit
+	if _, ok := s.indexOf[p]; ok && (again || !s.out.Has(piece)) {
+		if again {
+			s.again.Clear(piece)
+		}
+		s.out.Set(piece)
+		s.to[piece] = p
+		return true
+	}
+	if lastResort || s.Done() || len(s.targets) == 0 {
+		return true
+	}
+	_, _, waiting := s.waiting()
+	return !waiting && len(s.pushes) == 0
+}
+
+// Done reports whether every piece of the blob has left once and arrived. The node is then a peer like any other.
+func (s *Seeder) Done() bool {
+	if len(s.pushes) > 0 || !s.out.Full() {
+		return false
+	}
+	_, _, waiting := s.waiting()
+	return !waiting
+}
+
+// find returns the index in s.pushes of the push of a piece to p, and -1 when there is none.
+func (s *Seeder) find(p Peer, piece int) int {
+	for j := range s.pushes {
+		if s.pushes[j].Peer == p && s.pushes[j].Piece == piece {
+			return j
+		}
+	}
+	return -1
+}
+
+// drop removes the push with index j from s.pushes. Another one takes its index.
+func (s *Seeder) drop(j int) {
+	if i, ok := s.indexOf[s.pushes[j].Peer]; ok {
+		s.targets[i].unacked--
+	}
+	last := len(s.pushes) - 1
+	s.pushes[j] = s.pushes[last]
+	s.pushes = s.pushes[:last]
+}

@@ -1,0 +1,113 @@
+package swarm
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// A target is a peer that accepts pushes.
+type target struct {
+	id           Peer
+	unacked      int
+	failures     int
+	blockedUntil time.Duration
+}
+
+// AddTarget adds a peer that accepts pushes. have contains the pieces that it has already; nil means none. Those pieces
+// are not pushed to anybody any more. For a known target, only the pieces are marked.
+func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
+	s.MarkOut(have)
+	if _, ok := s.indexOf[p]; ok {
+		return
+	}
+	s.indexOf[p] = len(s.targets)
+	s.targets = append(s.targets, target{id: p})
+	// At a random index, so that nodes that joined together do not get pieces in that order.
+	last, other := len(s.targets)-1, s.rng.IntN(len(s.targets))
+	s.swap(last, other)
+}
+
+// Pace says that p delays its acknowledgements to keep a download limit. p gets at most n pushes at once, and each may take
+// SeederConfig.StallAfter. p need not be a target yet. An n of 0 ends the pacing.
+func (s *Seeder) Pace(p Peer, n int) {
+	delete(s.paced, p)
+	if n > 0 {
+		s.paced[p] = n
+	}
+}
+
+// Target reports whether p is a target.
+func (s *Seeder) Target(p Peer) bool { _, ok := s.indexOf[p]; return ok }
+
+// RemoveTarget stops all pushes to a peer that is gone, slow or has sent wrong pieces. Pieces that were pushed to it
+// are pushed again to others, unless another node is known to have them. It does nothing when p is not a target.
+func (s *Seeder) RemoveTarget(p Peer) {
+	if !s.Target(p) {
+		return
+	}
+	for j := len(s.pushes) - 1; j >= 0; j-- {
+		if s.pushes[j].Peer == p {
+			s.drop(j)
+		}
+	}
+	for i, q := range s.to {
+		if q == p {
+			s.requeue(i)
+		}
+	}
+	s.unlist(p)
+}
+
+// RetireTarget stops new pushes to a peer that works well. Pieces that were pushed to it are not pushed again. It does
+// nothing when p is not a target.
+func (s *Seeder) RetireTarget(p Peer) {
+	if !s.Target(p) {
+		return
+	}
+	for i, q := range s.to {
+		if q == p {
+			s.to[i] = none
+		}
+	}
+	s.unlist(p)
+}
+
+func (s *Seeder) unlist(p Peer) {
+	i := s.indexOf[p]
+	last := len(s.targets) - 1
+	s.swap(i, last)
+	s.targets = s.targets[:last]
+	delete(s.indexOf, p)
+}
+
+func (s *Seeder) swap(i, j int) {
+	s.targets[i], s.targets[j] = s.targets[j], s.targets[i]
+	s.indexOf[s.targets[i].id], s.indexOf[s.targets[j].id] = i, j
+}
+
+// target returns the peer for the next push: the one with the fewest unacknowledged pushes, in turn among equals. It
+// returns nil when all peers are blocked or have too many unacknowledged pushes.
+func (s *Seeder) target(now time.Duration) *target {
+	found := -1
+	for k := range s.targets {
+		i := (s.turn + k) % len(s.targets)
+		t := &s.targets[i]
+		if n := s.paced[t.id]; t.blockedUntil > now || t.unacked >= s.perPeer() || n > 0 && t.unacked >= n {
+			continue
+		}
+		if found < 0 || t.unacked < s.targets[found].unacked {
+			found = i
+		}
+		if t.unacked == 0 {
+			break
+		}
+	}
+	if found < 0 {
+		return nil
+	}
+	s.turn = (found + 1) % len(s.targets)
+	return &s.targets[found]
+}
+
+func (s *Seeder) perPeer() int { return max(s.cfg.PerPeer, s.cfg.Slots/max(len(s.targets), 1)) }

@@ -1,0 +1,331 @@
+package tracker
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// claimFor is how long a node remembers that another one is about to read a blob, and how long a finished read still counts.
+const claimFor = 10 * time.Second
+
+// maxClaimed is for how many blobs the claims of other nodes are remembered.
+const maxClaimed = 1 << 14
+
+// A ClaimRequest says what for, and under which conditions, a node wants to read a blob from the upstream.
+type ClaimRequest struct {
+	Digest    oci.Digest
+	HasPieces bool     // this node has pieces of the blob already
+	Without   []string // holders that the search for the blob has passed over
+	Distrust  []string // nodes whose answers do not count
+	Everybody bool     // ask all members in any case: the blob is hosted, or another node is ahead of this one
+	Final     bool     // no other node could serve: read the upstream whatever others say
+	Lasting   bool     // a claim that has ended within claimFor is as good as a new one: for ranges, which are many
+}
+
+// A Claim is this node's permission to read a blob from the upstream.
+type Claim struct {
+	Found   []Holding // nodes that have a part of the blob
+	tracker *Tracker
+	of      oci.Digest
+	once    sync.Once
+}
+
+// Release ends the claim. ok tells whether the read was successful: then other nodes are sent here for a while.
+func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.of, ok) }) }
+
+// Claim asks whether this node may read a blob from the upstream. It fails with a MovedError that names the node which has the
+// whole blob, reads it, or goes first, and when ctx ends. An owner that knows all holders gets the claim at once. Otherwise
+// Claim asks other nodes, which takes Config.AskTimeout at most. The caller releases the claim. Claim ignores ordinary members
+// that lately offered a blob and did not deliver it. With q.Final it asks nobody and always succeeds.
+//
+// Two nodes may both think that they own the blob, while their rings differ. Each learns the other from a member with the
+// other ring, and announces its claim to it before it decides. Of two nodes that are about to read, the one that has pieces
+// continues, otherwise the one with the lower id. There is no consensus: nodes that cannot reach each other both read the
+// blob.
+func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
+	t.checkPromises(q.Digest, q.Without)
+	q.Distrust = slices.Concat(q.Distrust, t.unreliable.Keys())
+	if !q.Final {
+		if holder := t.Holder(q.Digest, slices.Concat(q.Without, q.Distrust)); holder != "" {
+			return nil, t.moveTo(q.Digest, holder)
+		}
+	}
+	c := &Claim{tracker: t, of: q.Digest}
+	if reads := t.claims.begin(q.Digest, q.HasPieces, q.Lasting); (!reads || q.Everybody) && !q.Final {
+		var err error
+		if c.Found, err = t.askRivals(ctx, q); err != nil {
+			c.Release(false)
+			return nil, err
+		}
+	}
+	if rival := t.claims.start(q.Digest, slices.Concat(q.Without, q.Distrust), q.Final); rival != "" {
+		c.Release(false)
+		return nil, t.moveTo(q.Digest, rival)
+	}
+	return c, nil
+}
+
+// overtakenCheck is how often a node that reads a blob from the upstream looks whether another one is ahead.
+const overtakenCheck = 2 * time.Second
+
+// Overtaken blocks until another node has come further with the blob than this one, and returns its id. It asks the node that
+// takes over when this one is lost. That has happened when this node was frozen, or cut off from the others, for some seconds.
+// Nodes in without are not asked. Overtaken returns "" when ctx ends.
+func (c *Claim) Overtaken(ctx context.Context, without []string) string {
+	t := c.tracker
+	tick := time.NewTicker(overtakenCheck)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return ""
+		case <-tick.C:
+		}
+		next := t.parts.Members.View().OwnerWithout(c.of, slices.Concat(without, t.parts.Peers.Lost(), []string{t.cfg.Self.ID})...)
+		m, ok := t.parts.Members.Lookup(next)
+		if !ok {
+			continue
+		}
+		for _, h := range t.locate(ctx, c.of, []member.Member{m}, nil) {
+			if h.Whole || h.List != nil && h.List.Known() > t.knownPieces(c.of) {
+				return next
+			}
+		}
+	}
+}
+
+// knownPieces returns how many pieces of a blob this node can verify, counted from the first. All before the last of them have
+// been read from the upstream.
+func (t *Tracker) knownPieces(d oci.Digest) int {
+	if list, _, ok := t.swarms.Pieces(d); ok {
+		return list.Known()
+	}
+	return 0
+}
+
+// askRivals announces this node's claim to the nodes that may know of the blob. It returns those that have a part, and records
+// those with the whole blob as holders. It ignores the nodes in q.Distrust. It fails with a MovedError when a node has the
+// whole blob, reads it, or has a claim that goes first, and when ctx ends.
+func (t *Tracker) askRivals(ctx context.Context, q ClaimRequest) ([]Holding, error) {
+	mine := &rivalClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
+	nodes := t.whoMayKnow(q.Digest, q.Everybody)
+	found := t.locate(ctx, q.Digest, nodes, mine)
+	if q.Everybody && len(found) < len(nodes) && !slices.ContainsFunc(found, Holding.hasAny) {
+		found = t.locate(ctx, q.Digest, nodes, mine) // the blob is nowhere else, and some nodes have not answered
+	}
+	found = append(found, t.locate(ctx, q.Digest, t.rivalsNamedBy(found, nodes), mine)...)
+	if ctx.Err() != nil {
+		return nil, context.Cause(ctx)
+	}
+	found = slices.DeleteFunc(found, func(h Holding) bool { return slices.Contains(q.Distrust, h.Node.ID) })
+	for _, h := range found {
+		if h.Whole {
+			t.AddHolder(q.Digest, h.Node.ID)
+		}
+	}
+	for _, is := range []func(h Holding) bool{
+		func(h Holding) bool { return h.Whole },
+		func(h Holding) bool { return h.reading },
+		func(h Holding) bool {
+			return h.claim != nil && h.claim.goesBefore(mine)
+		},
+	} {
+		if i := slices.IndexFunc(found, is); i >= 0 {
+			return nil, t.moveTo(q.Digest, found[i].Node.ID)
+		}
+	}
+	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
+}
+
+// rivalsNamedBy returns the nodes that the answers name as rivals or as the blob's owner, without those that were asked
+// already.
+func (t *Tracker) rivalsNamedBy(found []Holding, asked []member.Member) []member.Member {
+	seen := []string{t.cfg.Self.ID}
+	for _, m := range asked {
+		seen = append(seen, m.ID)
+	}
+	var more []member.Member
+	for _, h := range found {
+		for _, id := range append(h.claims, h.owner) {
+			if m, ok := t.parts.Members.Lookup(id); ok && !slices.Contains(seen, id) {
+				seen, more = append(seen, id), append(more, m)
+			}
+		}
+	}
+	return more
+}
+
+// claims holds this node's claims, and those that other nodes have announced lately.
+type claims struct {
+	self string // this node's id
+
+	mu   sync.Mutex
+	mine map[oci.Digest]*ownClaim
+	all  map[oci.Digest][]rivalClaim // of other nodes
+}
+
+// An ownClaim is this node's claim of one blob.
+type ownClaim struct {
+	users     int  // a whole fetch and ranges may share a claim
+	reading   bool // the decision has been made: this node reads the upstream
+	hasPieces bool
+	until     time.Time // without users: how long the claim still counts
+}
+
+// A rivalClaim is a node's announcement that it is about to read a blob.
+type rivalClaim struct {
+	node      string
+	hasPieces bool
+	until     time.Time // how long it counts
+}
+
+// goesBefore reports whether the node of r may read the blob rather than the node of other.
+func (r *rivalClaim) goesBefore(other *rivalClaim) bool {
+	if r.hasPieces != other.hasPieces {
+		return r.hasPieces
+	}
+	return r.node < other.node
+}
+
+func newClaims(self string) *claims {
+	return &claims{
+		self: self,
+		mine: make(map[oci.Digest]*ownClaim), all: make(map[oci.Digest][]rivalClaim),
+	}
+}
+
+// begin adds a user to this node's claim of a blob, which it creates if necessary. The caller ends that with release. begin
+// returns true when the upstream may be read without asking others again. That is so while this node reads the blob and, if
+// lasting is true, for claimFor after that.
+func (c *claims) begin(d oci.Digest, hasPieces, lasting bool) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m := c.mine[d]
+	if m == nil || m.users == 0 && (!lasting || time.Now().After(m.until)) {
+		m = &ownClaim{}
+		c.mine[d] = m
+	}
+	m.users++
+	m.hasPieces = m.hasPieces || hasPieces
+	return m.reading
+}
+
+// start marks a blob as being read by this node and returns "". When another node's claim goes first, it returns that node
+// instead and marks nothing. Claims of nodes in without do not count; with final none counts. begin must have been called
+// before.
+func (c *claims) start(d oci.Digest, without []string, final bool) (rival string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m := c.mine[d]
+	if !m.reading && !final {
+		mine := &rivalClaim{node: c.self, hasPieces: m.hasPieces}
+		for _, r := range c.rivals(d) {
+			if r.goesBefore(mine) && !slices.Contains(without, r.node) {
+				return r.node
+			}
+		}
+	}
+	m.reading = true
+	return ""
+}
+
+// release removes a user from this node's claim to read a blob from the upstream. The claim ends with its last user. If
+// the blob was read, which ok says, other nodes still see the claim for claimFor, until they know that this node has
+// the blob.
+func (c *claims) release(d oci.Digest, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m := c.mine[d]
+	if m.users--; m.users > 0 {
+		return
+	}
+	m.until = time.Now().Add(claimFor)
+	if !ok || !m.reading {
+		delete(c.mine, d)
+	}
+	for d, m := range c.mine {
+		if m.users == 0 && time.Now().After(m.until) {
+			delete(c.mine, d)
+		}
+	}
+}
+
+// compare returns what another node, asker, must know about the claims of a blob. reading reports that this node reads the
+// blob. about is this node's claim while it is only about to read, and nil otherwise. others are the other nodes with
+// claims. compare stores the asker's own claim for claimFor, unless it is nil, this node reads the blob, or there are
+// claims for maxClaimed other blobs.
+func (c *claims) compare(d oci.Digest, asker string, claim *rivalClaim) (reading bool, about *rivalClaim, others []string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if m := c.mine[d]; m != nil && (m.users > 0 || time.Now().Before(m.until)) {
+		if reading = m.reading; !reading {
+			about = &rivalClaim{node: c.self, hasPieces: m.hasPieces}
+		}
+	}
+	for _, r := range c.rivals(d) {
+		if r.node != asker {
+			others = append(others, r.node)
+		}
+	}
+	if claim != nil && !reading && (len(c.all) < maxClaimed || c.all[d] != nil) {
+		c.drop(d, asker)
+		claim.until = time.Now().Add(claimFor)
+		c.all[d] = append(c.all[d], *claim)
+	}
+	return reading, about, others
+}
+
+// isReading reports whether this node reads a blob from the upstream, or has done so a moment ago.
+func (c *claims) isReading(d oci.Digest) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m := c.mine[d]
+	return m != nil && m.reading && (m.users > 0 || time.Now().Before(m.until))
+}
+
+// IsReading reports whether this node reads a blob from the upstream, or has done so within the last 10 s. It then serves the
+// blob to others, whoever owns it by the ring.
+func (t *Tracker) IsReading(d oci.Digest) bool { return t.claims.isReading(d) }
+
+// rivals returns the claims that other nodes have on a blob, and deletes those that have expired. The caller holds mu.
+func (c *claims) rivals(d oci.Digest) []rivalClaim {
+	now := time.Now()
+	left := slices.DeleteFunc(c.all[d], func(r rivalClaim) bool { return now.After(r.until) })
+	if len(left) == 0 {
+		delete(c.all, d)
+		return nil
+	}
+	c.all[d] = left
+	return left
+}
+
+// expire forgets all claims of other nodes that no longer count.
+func (c *claims) expire() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for d := range c.all {
+		c.rivals(d)
+	}
+}
+
+// forget removes the claims of other nodes that turned out not to fetch a blob.
+func (c *claims) forget(d oci.Digest, ids ...string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, id := range ids {
+		c.drop(d, id)
+	}
+}
+
+// drop removes the claim of one other node. The caller holds mu.
+func (c *claims) drop(d oci.Digest, id string) {
+	c.all[d] = slices.DeleteFunc(c.all[d], func(r rivalClaim) bool { return r.node == id })
+	if len(c.all[d]) == 0 {
+		delete(c.all, d)
+	}
+}

@@ -1,0 +1,127 @@
+package tracker
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+)
+
+func claimed(n *testNode, ctx context.Context, q ClaimRequest) (*Claim, string) { //nolint:revive // n reads better first
+	c, err := n.Claim(ctx, q)
+	if moved, ok := errors.AsType[*MovedError](err); ok {
+		return nil, moved.Node
+	}
+	return c, ""
+}
+
+func TestASettledOwnerReadsWithoutAQuestion(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTestFarm(t)
+		all := f.nodes("a", "b", "c")
+		a := all[0]
+		time.Sleep(time.Minute)
+		all[2].stop()
+		f.cutOff("c", true) // a question to it takes a second
+		_, d := ownedBy(t, a.known.View(), "a", "settled")
+		began := time.Now()
+		c, moved := claimed(a, t.Context(), ClaimRequest{Digest: d})
+		if c == nil || moved != "" || time.Since(began) > 0 {
+			t.Fatalf("Claim = %v, moved to %q after %v; want the claim at once", c, moved, time.Since(began))
+		}
+		c.Release(true)
+		began = time.Now()
+		_, other := ownedBy(t, a.known.View(), "b", "another's")
+		if c, _ := claimed(a, t.Context(), ClaimRequest{Digest: other}); c == nil || time.Since(began) < time.Second {
+			t.Errorf("Claim of another's blob = %v after %v; want all members asked first", c, time.Since(began))
+		}
+	})
+}
+
+func TestOfTwoClaimsOneIsGranted(t *testing.T) {
+	for name, c := range map[string]struct {
+		pieces string // the node that has pieces
+		delay  time.Duration
+		want   string
+	}{
+		"both at once":                         {"", 0, "a"},
+		"both at once, one with pieces":        {"b", 0, "b"},
+		"one has begun to read":                {"", -time.Second, "b"},
+		"one has begun, the other with pieces": {"a", -time.Second, "b"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newTestFarm(t)
+				f.locateTime = time.Millisecond // else one claim can end before the other one begins
+				all := f.nodes("a", "b")
+				time.Sleep(time.Minute)
+				for i, n := range all { // each owns every blob by its own ring
+					n.known.set(all[i:i+1], all...)
+					n.known.other = []string{all[1-i].id}
+				}
+				time.Sleep(time.Minute)
+				_, d := ownedBy(t, all[0].known.View(), "a", "rivals")
+				type result struct{ node, moved string }
+				results := make(chan result, 2)
+				for _, n := range all {
+					go func() {
+						if n.id == "a" {
+							time.Sleep(-c.delay)
+						}
+						_, moved := claimed(n, t.Context(), ClaimRequest{Digest: d, HasPieces: n.id == c.pieces})
+						results <- result{n.id, moved}
+					}()
+				}
+				for range 2 {
+					if r := <-results; (r.node == c.want) != (r.moved == "") || r.moved != "" && r.moved != c.want {
+						t.Errorf("Claim of %s was moved to %q; want %s to read", r.node, r.moved, c.want)
+					}
+				}
+			})
+		})
+	}
+}
+
+func TestAClaimFindsAHolderThatHasNotAnnouncedItself(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTestFarm(t)
+		all := f.nodes("a", "b", "c")
+		data, d := ownedBy(t, all[0].known.View(), "a", "unknown holder")
+		if err := all[1].store.Put(t.Context(), d, data, blobstore.Origin{}); err != nil { // not announced
+			t.Fatal(err)
+		}
+		if _, moved := claimed(all[2], t.Context(), ClaimRequest{Digest: d}); moved != "b" {
+			t.Errorf("Claim of a node that is not the owner was moved to %q; want b, which has the blob", moved)
+		}
+		if c, moved := claimed(all[2], t.Context(), ClaimRequest{Digest: d, Final: true}); c == nil {
+			t.Errorf("a final Claim was moved to %q; want it granted", moved)
+		}
+	})
+}
+
+func TestAnotherNodesClaimExpires(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newClaims("b")
+		_, d := ownedBy(t, (&testMembers{}).View(), "", "expires")
+		c.compare(d, "a", &rivalClaim{node: "a"})
+		c.begin(d, false, false)
+		if rival := c.start(d, nil, false); rival != "a" {
+			t.Errorf("start = %q; want a, which goes first", rival)
+		}
+		time.Sleep(claimFor + time.Second)
+		if rival := c.start(d, nil, false); rival != "" {
+			t.Errorf("start after %v = %q; want the old claim forgotten", claimFor, rival)
+		}
+		c.release(d, true)
+		if !c.isReading(d) {
+			t.Error("a finished read does not count any more; want it to for a while")
+		}
+		time.Sleep(claimFor + time.Second)
+		if c.expire(); c.isReading(d) || len(c.all) > 0 {
+			t.Error("a finished read counts for ever")
+		}
+	})
+}

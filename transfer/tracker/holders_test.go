@@ -1,0 +1,268 @@
+package tracker
+
+import (
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+)
+
+// entries is how many digests a node remembers holders of.
+func (h *holders) entries() int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return len(h.byDigest)
+}
+
+func TestAnOwnerLearnsWhatIsStoredAndDeleted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestFarm(t)
+		h := w.nodes("a", "b", "c")
+		a, b := h[0], h[1]
+		time.Sleep(time.Second)
+		data, d := ownedBy(t, a.known.View(), "a", "come")
+		b.keep(t, data)
+		time.Sleep(announceEvery)
+		synctest.Wait()
+		if got := a.Holder(d, nil); got != "b" {
+			t.Errorf("holder of a blob that b stored = %q; want b", got)
+		}
+		if err := b.store.Delete(d); err != nil {
+			t.Fatal(err)
+		}
+		b.BlobChanged(d)
+		time.Sleep(announceEvery)
+		synctest.Wait()
+		if got := a.Holder(d, nil); got != "" {
+			t.Errorf("holder of a blob that b dropped = %q; want none", got)
+		}
+	})
+}
+
+func TestAFullAnnouncementReplacesEarlierOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestFarm(t)
+		h := w.nodes("a", "b")
+		a := h[0]
+		time.Sleep(time.Second)
+		hash := a.known.View().Hash()
+		_, gone := ownedBy(t, a.known.View(), "a", "gone")
+		_, kept := ownedBy(t, a.known.View(), "a", "kept")
+		_, late := ownedBy(t, a.known.View(), "a", "late")
+		_, part := ownedBy(t, a.known.View(), "a", "part")
+		say := func(q *trackerpb.AnnounceRequest) {
+			t.Helper()
+			q.Node, q.Boot, q.RingHash = "b", "boot of b", hash
+			if r, err := (&service{t: a.Tracker}).Announce(t.Context(), q); err != nil || r.GetRingHash() != hash {
+				t.Fatalf("Announce = %v, %v; want this ring's hash", r, err)
+			}
+		}
+		say(&trackerpb.AnnounceRequest{
+			First: true, Last: true, Digests: []string{gone.String(), kept.String()}, Partial: []string{part.String()},
+		})
+		if a.Holder(gone, nil) != "b" || len(a.holders.withPart(part)) == 0 {
+			t.Error("what b said is not known")
+		}
+		say(&trackerpb.AnnounceRequest{First: true, Digests: []string{kept.String()}})
+		say(&trackerpb.AnnounceRequest{Digests: []string{late.String()}})
+		say(&trackerpb.AnnounceRequest{Last: true})
+		for d, want := range map[oci.Digest]string{gone: "", kept: "b", late: "b"} {
+			if got := a.Holder(d, nil); got != want {
+				t.Errorf("holder after the second round = %q; want %q", got, want)
+			}
+		}
+		if len(a.holders.withPart(part)) > 0 {
+			t.Error("a part that the second round left out is still on its way")
+		}
+	})
+}
+
+func TestAMemberThatLeavesIsForgotten(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestFarm(t)
+		h := w.nodes("a", "b", "c")
+		a, b, c := h[0], h[1], h[2]
+		for i := range 50 {
+			data, _ := ownedBy(t, a.known.View(), "a", fmt.Sprint("left", i))
+			b.keep(t, data)
+		}
+		time.Sleep(time.Second)
+		if got := a.holders.entries(); got != 50 {
+			t.Fatalf("a knows of %d blobs; want 50", got)
+		}
+		b.stop()
+		a.known.set([]*testNode{a, c}, a, c)
+		c.known.set([]*testNode{a, c}, a, c)
+		time.Sleep(2 * pruneEvery)
+		if got := a.holders.entries(); got != 0 {
+			t.Errorf("a remembers %d blobs of a member that has left; want none", got)
+		}
+	})
+}
+
+func TestBlobsOfAnotherOwnerAreForgottenOnceTheRingIsStable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestFarm(t)
+		h := w.nodes("a", "b", "c")
+		a, b, c := h[0], h[1], h[2]
+		a.known.set([]*testNode{a, b}, a, b)
+		b.known.set([]*testNode{a, b}, a, b)
+		want := 0
+		for i := range 60 {
+			data, _ := ownedBy(t, a.known.View(), "a", fmt.Sprint("moved", i))
+			d := b.keep(t, data)
+			if c.known.View().Owner(d) == "a" {
+				want++
+			}
+		}
+		time.Sleep(time.Second)
+		if got := a.holders.entries(); got != 60 {
+			t.Fatalf("a knows of %d blobs; want 60", got)
+		}
+		for _, n := range h {
+			n.known.set(h, h...)
+		}
+		time.Sleep(slowestRetry + time.Second) // all have announced by the new ring
+		_, standIn := ownedBy(t, a.known.View(), "b", "stand-in")
+		a.AddHolder(standIn, "c")
+		time.Sleep(time.Second)
+		if got := a.Holder(standIn, nil); got != "c" {
+			t.Errorf("holder of what another node owns = %q; want c while the ring may still change", got)
+		}
+		time.Sleep(settleWithin + 2*pruneEvery)
+		if got := a.holders.entries(); got != want {
+			t.Errorf("a knows of %d blobs in the new ring; want %d, its own", got, want)
+		}
+		if got := c.holders.entries(); got == 0 {
+			t.Error("c has not heard of what it owns now")
+		}
+	})
+}
+
+func TestAnAnnouncementIsRepeatedWhenTheRingsAgree(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestFarm(t)
+		h := w.nodes("a", "b", "c")
+		a, b, c := h[0], h[1], h[2]
+		data, d := ownedBy(t, a.known.View(), "a", "early")
+		for _, x := range h {
+			x.known.set([]*testNode{x}, x) // nobody knows anybody
+		}
+		b.known.set([]*testNode{a, b, c}, a, b, c)
+		b.keep(t, data)
+		time.Sleep(20 * time.Second) // b tells a, who does not know it yet
+		a.known.set([]*testNode{a, b}, a, b, c)
+		c.known.set([]*testNode{a, b, c}, a, b, c)
+		time.Sleep(time.Second)
+		if a.holders.isSettled(a.known.Others(), a.known.View().Hash()) {
+			t.Error("a is settled although b goes by another ring")
+		}
+		a.known.set([]*testNode{a, b, c}, a, b, c)
+		time.Sleep(slowestRetry + time.Second)
+		if got := a.Holder(d, nil); got != "b" {
+			t.Errorf("holder = %q; want b, once the rings agree", got)
+		}
+		if !a.holders.isSettled(a.known.Others(), a.known.View().Hash()) {
+			t.Error("a is not settled although all have announced")
+		}
+		a.holders.mu.Lock()
+		defer a.holders.mu.Unlock()
+		if time.Since(a.holders.since) >= settleWithin {
+			t.Error("a is settled because time is up, which proves nothing")
+		}
+	})
+}
+
+func TestAMemberThatDoesNotAnswerDelaysNoOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newTestFarm(t)
+		ids := []string{"a", "b"}
+		for i := range 3 * maxAnnouncing / 2 {
+			ids = append(ids, fmt.Sprintf("x%02d", i))
+		}
+		for _, id := range ids[2:] {
+			w.cutOff(id, true)
+		}
+		var all []*testNode
+		for _, id := range ids[:2] {
+			all = append(all, w.add(id))
+		}
+		for _, id := range ids[2:] {
+			all = append(all, &testNode{id: id, known: &testMembers{self: member.Member{ID: id, BootID: "x", PeerAddr: id}}})
+		}
+		for _, n := range all[:2] {
+			n.known.set(all, all...)
+		}
+		a, b := all[0], all[1]
+		time.Sleep(5 * time.Second)
+		data, d := ownedBy(t, a.known.View(), "a", "slow")
+		b.keep(t, data)
+		time.Sleep(announceEvery)
+		synctest.Wait()
+		if got := a.Holder(d, nil); got != "b" {
+			t.Errorf("holder = %q; want b, who has members to tell that do not answer", got)
+		}
+	})
+}
+
+func TestPartsAreKeptOnceAndForADay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newTestFarm(t).nodes("a", "b")[0]
+		time.Sleep(time.Minute)
+		_, d := ownedBy(t, a.known.View(), "a", "part")
+		for range 3 {
+			a.AddPart(d, "b")
+		}
+		parts := func() (int, int) {
+			a.holders.mu.Lock()
+			defer a.holders.mu.Unlock()
+			return len(a.holders.parts), len(a.holders.inventory("b").parts)
+		}
+		if all, ofB := parts(); all != 1 || ofB != 1 {
+			t.Errorf("a part that was added three times is kept %d and %d times; want once", all, ofB)
+		}
+		for i := range 2 * maxAnnounced {
+			a.AddPart(oci.FromBytes(oci.SHA256, []byte{byte(i), byte(i >> 8)}), "b")
+		}
+		if all, ofB := parts(); all != maxAnnounced || ofB != maxAnnounced {
+			t.Errorf("%d and %d parts are kept; want %d at most", all, ofB, maxAnnounced)
+		}
+		a.stop() // the announcer would look every half second for a day
+		time.Sleep(partFor + time.Minute)
+		a.holders.prune(a.known.View())
+		if all, ofB := parts(); all != 0 || ofB != 0 {
+			t.Errorf("%d and %d parts are kept after a day; want none", all, ofB)
+		}
+	})
+}
+
+func TestTwoHoldersNeverDropTheLastCopiesTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTestFarm(t).nodes("a", "b", "c")
+		time.Sleep(time.Second)
+		data, d := ownedBy(t, all[0].known.View(), "a", "last copies")
+		all[1].keep(t, data)
+		all[2].keep(t, data)
+		time.Sleep(time.Second)
+		first, second := all[1].MayDrop(t.Context(), []oci.Digest{d}), all[2].MayDrop(t.Context(), []oci.Digest{d})
+		if len(first) != 1 || len(second) != 0 {
+			t.Errorf("MayDrop = %v at one holder and %v at the other; want only the first to drop", first, second)
+		}
+	})
+}
+
+func TestADeadHolderDoesNotAllowAnEviction(t *testing.T) {
+	d := oci.FromBytes(oci.SHA256, nil)
+	for state, want := range map[member.State]int{member.Active: 1, member.Gone: 0, member.Left: 0} {
+		members := &testMembers{alive: []member.Member{{ID: "b", State: state}}}
+		h := newHolders(member.Member{ID: "a"}, members, nil, func(string) bool { return true })
+		h.add(d, "b")
+		if got := h.release("a", []oci.Digest{d}); len(got) != want {
+			t.Errorf("release while the other holder is %s = %v; want %d blobs", state, got, want)
+		}
+	}
+}

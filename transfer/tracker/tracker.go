@@ -1,0 +1,237 @@
+package tracker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/recent"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// Config holds the settings of a Tracker.
+type Config struct {
+	Self member.Member // this node, with its boot id
+
+	// AskTimeout is how long all members are asked for a blob. Default: 1 s. Usually all answer at once.
+	AskTimeout time.Duration
+	// HolderTimeout is how long one holder of a manifest is asked for it. Default: 2 s.
+	HolderTimeout time.Duration
+	// UpstreamFallback lets this node read the upstream itself when no owner can be asked. Default: true.
+	UpstreamFallback bool
+}
+
+// Default returns the default settings. Self is empty.
+func Default() Config {
+	return Config{AskTimeout: time.Second, HolderTimeout: 2 * time.Second, UpstreamFallback: true}
+}
+
+// Validate returns one error with all invalid settings, or nil. Self needs an id, and the timeouts must be positive.
+func (c Config) Validate() error {
+	var errs []error
+	if c.Self.ID == "" {
+		errs = append(errs, errors.New("tracker: this node has no id"))
+	}
+	for name, d := range map[string]time.Duration{"AskTimeout": c.AskTimeout, "HolderTimeout": c.HolderTimeout} {
+		if d <= 0 {
+			errs = append(errs, fmt.Errorf("tracker: %s is %v; it must be positive", name, d))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// Members knows the members of the farm.
+type Members interface {
+	// View returns the ring as this node sees it now.
+	View() *ring.View
+	// Lookup returns the member with an id, whether it is alive or not.
+	Lookup(id string) (member.Member, bool)
+	// Others returns the members that are alive, without this node.
+	Others() []member.Member
+}
+
+// Rings compares the rings of the members.
+type Rings interface {
+	// OtherRings returns one live member of each ring that differs from this node's. It returns nothing when all rings are
+	// the same.
+	OtherRings() []string
+	// ObserveRingHash notes the hash of another member's ring.
+	ObserveRingHash(id string, hash uint64)
+}
+
+// Credentials lets other nodes read private repositories from the upstream for this node's clients.
+type Credentials interface {
+	// PullToken returns a token for pulls from one repository, to be sent to another node together with a request. It
+	// returns "" when none is needed. It fails when a client's login is needed and the upstream gives no token for it: then
+	// only this node can read the repository from the upstream. It may block until the upstream's token service answers.
+	PullToken(ctx context.Context, repo oci.Repository) (string, error)
+}
+
+// Parts are the packages that a Tracker works with.
+type Parts struct {
+	Peers       *peers.Network
+	Store       *blobstore.Store
+	Members     Members
+	Rings       Rings
+	Credentials Credentials // nil means that there are none
+	// Trusted reports whether a node may vote in this farm. Only such nodes are asked what an upstream says. nil means that
+	// all may.
+	Trusted func(id string) bool
+}
+
+// A Tracker knows which node owns a name and which nodes have a blob.
+type Tracker struct {
+	cfg       Config
+	parts     Parts
+	log       *slog.Logger
+	holders   *holders
+	announcer *announcer
+	claims    *claims
+	liars     *recent.Set[liar]
+	promises  *recent.Set[promise]
+	// unreliable and silent are ordinary members that lately did not deliver a blob, or did not answer in time.
+	unreliable, silent *recent.Set[string]
+	documents          *FallbackLimit
+	fallbacks          atomic.Int64
+	swarms             Swarms // set by Register; nil before
+}
+
+// A liar is a node that has sent something else than the document with that digest, or does not have a blob that it has
+// announced.
+type liar struct {
+	digest oci.Digest
+	node   string
+}
+
+// distrustFor is how long a liar is not asked for that digest again.
+const distrustFor = 10 * time.Minute
+
+// New returns a Tracker. It fails when cfg is invalid.
+func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	t := &Tracker{
+		cfg: cfg, parts: parts, log: log, claims: newClaims(cfg.Self.ID), liars: recent.NewSet[liar](distrustFor),
+		promises: recent.NewSet[promise](distrustFor), unreliable: recent.NewSet[string](unreliableFor),
+		silent:    recent.NewSet[string](silentFor),
+		documents: newDocumentLimit(),
+	}
+	t.holders = newHolders(cfg.Self, parts.Members, parts.Store, t.IsTrusted)
+	t.announcer = newAnnouncer(t)
+	return t, nil
+}
+
+// Run announces this node's blobs to their owners until ctx is done. It returns when all announcements have ended.
+func (t *Tracker) Run(ctx context.Context) error {
+	t.announcer.run(ctx)
+	return ctx.Err()
+}
+
+// Documents answers the questions of other nodes. This node owns the document or has a copy of it.
+type Documents interface {
+	Document(ctx context.Context, q Question) (Answer, error)
+}
+
+// Swarms knows the blobs that this node is fetching or serving now.
+type Swarms interface {
+	// Pieces returns the piece list of a blob and the pieces that this node has. ok is false when the blob is not in use or
+	// has no piece list yet.
+	Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, ok bool)
+	// Unfinished returns the blobs that are in use and not whole on this node.
+	Unfinished() []oci.Digest
+}
+
+// Register adds the tracker's calls to the gRPC server of the peer listener. Call it once, before Run.
+func (t *Tracker) Register(s *grpc.Server, documents Documents, swarms Swarms) {
+	t.swarms = swarms
+	trackerpb.RegisterTrackerServer(s, &service{t: t, documents: documents, swarms: swarms})
+}
+
+// BlobChanged makes Run announce to a blob's owner that this node has stored or deleted the blob. It does not block.
+func (t *Tracker) BlobChanged(d oci.Digest) { t.announcer.blobChanged(d) }
+
+// Holder returns a live node that has the whole blob, or "" when this node knows of none. Nodes in without are left out. An
+// owner knows the holders that have announced themselves; other nodes know few.
+func (t *Tracker) Holder(d oci.Digest, without []string) string {
+	if ids := t.Holders(d, without, 1); len(ids) > 0 {
+		return ids[0]
+	}
+	return ""
+}
+
+// Holders returns at most limit live nodes that have the whole blob, as far as this node knows. Nodes in without are left out.
+func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
+	return t.holders.find(d, slices.Concat(without, t.liarsAbout(d)), limit)
+}
+
+// AddHolder records that a node has the whole blob, as if the node had announced it.
+func (t *Tracker) AddHolder(d oci.Digest, id string) { t.holders.add(d, id) }
+
+// AddPart records that a member has a part of a blob. It ignores a node that is no member.
+func (t *Tracker) AddPart(d oci.Digest, id string) {
+	if _, ok := t.parts.Members.Lookup(id); ok {
+		t.holders.addPart(d, id)
+	}
+}
+
+// Forget removes nodes from the holders of a blob, and their claims to read it: they turned out to have nothing of it.
+func (t *Tracker) Forget(d oci.Digest, ids ...string) {
+	t.holders.remove(d, ids...)
+	t.claims.forget(d, ids...)
+}
+
+// Doubt records that, according to the node by, other nodes do not have a blob. If by is trusted, they no longer count as
+// holders, as after Forget. If by is an ordinary member, a second member must say the same first: one member alone could hide
+// every blob. An ordinary holder that was removed in this way does not count for distrustFor, even if it announces the blob
+// again.
+func (t *Tracker) Doubt(by string, d oci.Digest, ids ...string) {
+	if t.IsTrusted(by) {
+		t.Forget(d, ids...)
+		return
+	}
+	for _, id := range ids {
+		if t.holders.doubt(d, id, by) && !t.IsTrusted(id) {
+			t.liars.Add(liar{d, id})
+		}
+	}
+}
+
+// Heard records that another node has sent a message: it is reachable, and its ring has this hash.
+func (t *Tracker) Heard(id string, ringHash uint64) {
+	t.parts.Peers.MarkAlive(id)
+	t.parts.Rings.ObserveRingHash(id, ringHash)
+}
+
+// Fallbacks returns how often this node has read the upstream because no owner could be asked.
+func (t *Tracker) Fallbacks() int64 { return t.fallbacks.Load() }
+
+// pullToken returns the token that accompanies a question about a repository, or "" when none is needed. It fails when only
+// this node can read the repository from the upstream.
+func (t *Tracker) pullToken(ctx context.Context, repo oci.Repository) (string, error) {
+	if t.parts.Credentials == nil || repo == (oci.Repository{}) {
+		return "", nil
+	}
+	return t.parts.Credentials.PullToken(ctx, repo)
+}
+
+// partialBlobs returns the blobs of which this node has a part, or which it is fetching.
+func (t *Tracker) partialBlobs() []oci.Digest {
+	stored := t.parts.Store.PartialDigests()
+	if t.swarms == nil {
+		return stored
+	}
+	return append(t.swarms.Unfinished(), stored...)
+}
