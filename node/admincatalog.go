@@ -70,7 +70,7 @@ func quorumTrouble(voters []catalog.VoterStatus, staleTags bool) string {
 // hostedStatus returns counters of the hosted content on this node.
 func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	n := o.n
-	s := n.copies.Stats()
+	s := n.replicas.Stats()
 	return &adminapi.Hosted{
 		Prefix: n.cfg.Hosted.Prefix, Blobs: s.Hosted, Bytes: s.HostedBytes, BelowCopies: s.BelowCopies,
 		Repairing: s.Repairing, Uploads: n.store.Usage().Uploads, Copies: n.cfg.Copies.Copies,
@@ -153,7 +153,7 @@ func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery)
 		return adminapi.RecoveryReport{}, err
 	}
 	old, version := o.n.catalog.Names(ctx)
-	gathered, answered, err := o.n.copies.ManifestNotes(ctx)
+	gathered, answered, err := o.n.replicas.ManifestNotes(ctx)
 	silent := replicas.NodeErrors(err)
 	notes, incomplete := o.n.believedNotes(gathered, how.Accept)
 	rebuilt, r := state.Rebuild(append(notes, old.NotesAbout(notes, version != 0)), time.Now())

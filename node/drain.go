@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"slices"
 	"sync"
@@ -143,8 +142,8 @@ func (d *drainer) handOver(ctx context.Context) {
 	})
 	d.setWaiting(ctx, "hosted content is copied to other nodes")
 	d.await(ctx, func() string {
-		if left, err := n.copies.HandOver(ctx); left > 0 {
-			return fmt.Sprintf("%d hosted blobs have too few copies on other nodes: %v", left, err)
+		if err := n.replicas.HandOver(ctx); err != nil {
+			return err.Error()
 		}
 		return ""
 	})

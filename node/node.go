@@ -56,7 +56,7 @@ type Node struct {
 	membership *membership
 	tracker    *tracker.Tracker
 	engine     *transfer.Engine
-	copies     *replicas.Replicator
+	replicas   *replicas.Replicator
 	hosted     *hosted.Registry
 	authority  *access.Authority
 	mirror     *mirror.Mirror
@@ -127,7 +127,7 @@ func (n *Node) openStore(context.Context) error {
 		}
 		return n.tracker.MayDrop(ctx, digests)
 	}
-	store.MakeRoom = func(ctx context.Context) bool { return n.copies != nil && n.copies.MakeRoom(ctx) }
+	store.MakeRoom = func(ctx context.Context) bool { return n.replicas != nil && n.replicas.MakeRoom(ctx) }
 	if n.store, err = blobstore.Open(store, n.log); err != nil {
 		return err
 	}
@@ -277,14 +277,14 @@ func (n *Node) openBlobs(context.Context) error {
 	}, n.log); err != nil {
 		return err
 	}
-	if n.copies, err = replicas.New(n.cfg.Copies, replicas.Parts{
+	if n.replicas, err = replicas.New(n.cfg.Copies, replicas.Parts{
 		Store: n.store, Farm: n.directory, Catalog: copiesCatalog{n.catalog, n.guard}, Conn: n.conn, Reachable: n.network.Reachable,
 		Trusted: n.isTrusted, Stored: n.tracker.BlobChanged, Removed: n.tracker.BlobChanged,
 	}, n.log); err != nil {
 		return err
 	}
 	n.hosted = hosted.New(n.cfg.Hosted, hosted.Parts{
-		Store: n.store, Catalog: n.catalog, Copies: n.copies, Links: lateMirror{n}, Ready: n.directory.waitJoined,
+		Store: n.store, Catalog: n.catalog, Copies: n.replicas, Links: lateMirror{n}, Ready: n.directory.waitJoined,
 	}, n.log)
 	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
 		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.engine, Hosted: n.hosted, Joined: n.directory.joined,
@@ -323,10 +323,10 @@ func (n *Node) openPeerServer() {
 	n.tracker.Register(n.peers, lateMirror{n}, n.engine)
 	n.engine.RegisterService(n.peers)
 	n.catalog.Register(n.peers)
-	n.copies.Register(n.peers)
+	n.replicas.Register(n.peers)
 	n.agent.Register(n.peers)
 	n.metrics.MustRegister(
-		transferCollector(n.engine), upstreamCollector{n.upstreams}, copiesCollector(n.copies), n.catalog.Collector(), n.gossip.Collector(),
+		transferCollector(n.engine), upstreamCollector{n.upstreams}, copiesCollector(n.replicas), n.catalog.Collector(), n.gossip.Collector(),
 	)
 	if n.trust != nil {
 		n.trust.Register(n.peers)

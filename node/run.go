@@ -44,7 +44,7 @@ func (n *Node) Run(ctx context.Context) error {
 	}
 	if inFarm {
 		runFarm(func(ctx context.Context) error { return n.whileUnique(ctx, n.catalog.Run) })
-		runFarm(n.copies.Run)
+		runFarm(n.replicas.Run)
 		runFarm(n.drainer.run)
 		if n.trust != nil {
 			runFarm(n.trust.Run)

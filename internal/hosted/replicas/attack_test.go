@@ -446,7 +446,7 @@ func TestADrainLeavesNoBlobToLyingMembersAlone(t *testing.T) {
 			for i := range uint64(12) {
 				blobs = append(blobs, f.put(data(i, 1000), honest["a"]))
 			}
-			if left, err := honest["a"].HandOver(t.Context()); left > 0 {
+			if left, err := honest["a"].handOver(t.Context()); left > 0 {
 				t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
 			}
 			time.Sleep(10 * time.Minute)
@@ -506,7 +506,7 @@ func TestAMemberHidesNoBlobFromADrain(t *testing.T) {
 				f.catalog.setLinked(d, false)
 				f.catalog.setSilent(how == "the catalog is silent")
 				f.setRing("b")
-				if left, err := all["a"].HandOver(t.Context()); left != 0 || err != nil || !all["b"].has(d) {
+				if left, err := all["a"].handOver(t.Context()); left != 0 || err != nil || !all["b"].has(d) {
 					t.Errorf("HandOver() = %d, %v, and the other node has the blob: %t; want it there", left, err, all["b"].has(d))
 				}
 			})
@@ -554,7 +554,7 @@ func TestManyLyingMembersDestroyNoBlob(t *testing.T) {
 				blobs = append(blobs, f.put(data(i, 1000), honest["old"]))
 			}
 			if drain {
-				if left, err := honest["old"].HandOver(t.Context()); left > 0 {
+				if left, err := honest["old"].handOver(t.Context()); left > 0 {
 					t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
 				}
 				honest["old"].stop()
@@ -582,7 +582,7 @@ func TestADrainEndsWhenNoTrustedNodeTakesABlob(t *testing.T) {
 			seed++
 		}
 		d := f.put(data(seed, 1000), all["old"])
-		if left, err := all["old"].HandOver(t.Context()); left > 0 {
+		if left, err := all["old"].handOver(t.Context()); left > 0 {
 			t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
 		}
 		time.Sleep(10 * time.Minute)
@@ -679,7 +679,7 @@ func TestAMemberCannotMakeADrainSkipAManifest(t *testing.T) {
 		if err := a.store.Put(t.Context(), oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{Hosted: true, Note: []byte("true")}); err != nil {
 			t.Fatal(err)
 		}
-		if left, err := a.HandOver(t.Context()); left != 1 {
+		if left, err := a.handOver(t.Context()); left != 1 {
 			t.Errorf("HandOver = %d, %v; want 1 left, because no other node has the manifest", left, err)
 		}
 	})

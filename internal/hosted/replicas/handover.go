@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -20,13 +21,29 @@ const handOverAtOnce = 4
 // disks on the few trusted nodes would block all drains.
 const enoughOrdinary = 3
 
-// HandOver copies the hosted blobs on this node to the nodes that must keep them, so that its host can be switched off. Call it
+// Ready returns nil when this server has the replicas that belong on it.
+func (r *Replicator) Ready() error {
+	if r.repairer.layout.Load() == nil {
+		return errors.New("the replicas are not checked yet")
+	}
+	return nil
+}
+
+// HandOver blocks until the other servers have the hosted blobs of this one. Its error says why they do not.
+func (r *Replicator) HandOver(ctx context.Context) error {
+	if left, err := r.handOver(ctx); left > 0 {
+		return fmt.Errorf("%d hosted blobs have too few replicas on other servers: %w", left, err)
+	}
+	return nil
+}
+
+// handOver copies the hosted blobs on this node to the nodes that must keep them, so that its host can be switched off. Call it
 // when the node has left the ring. It checks all blobs and sends those that a node lacks, without the limit Config.RepairRate:
 // an operator waits for it. It skips a blob that no repository links, unless its push may still be going on.
 //
 // left is the number of blobs that are on too few other nodes afterwards, and err the reason for one of them, or the cause of
 // ctx. Call HandOver again then: what was copied is not sent twice. Only one call may run at a time.
-func (r *Replicator) HandOver(ctx context.Context) (left int, err error) {
+func (r *Replicator) handOver(ctx context.Context) (left int, err error) {
 	// A node receives a blob only once at a time, so HandOver has to wait for the repairs that have begun.
 	pace := r.repairer.pace
 	defer pace.SetLimit(pace.Limit())

@@ -192,7 +192,7 @@ func TestAMemberThatFillsTheDisksLeavesNoBlobOnOneHost(t *testing.T) {
 				} else {
 					old := f.open("old", tempDir(t))
 					f.put(data(1, 1000), old)
-					_, err = old.HandOver(ctx)
+					_, err = old.handOver(ctx)
 				}
 				if got := holders(values(honest), d); err == nil && len(got) < 2 {
 					t.Errorf("the %s succeeds with the blob on %v; want an error or two real copies", how, got)
@@ -406,7 +406,7 @@ func TestADrainLeavesMinCopiesOnTrustedNodes(t *testing.T) {
 		for _, n := range honest {
 			n.seeAlso(liars...)
 		}
-		if left, err := old.HandOver(t.Context()); left > 0 {
+		if left, err := old.handOver(t.Context()); left > 0 {
 			t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
 		}
 		old.stop()
@@ -459,7 +459,7 @@ func TestTwoLyingMembersThatFillTrustedNodesLeaveADrainedBlobOneRealCopy(t *test
 		f.fill(ctx, t, "b", mebi)
 		f.fill(ctx, t, "c", mebi)
 		blobs := f.putMany(func(oci.Digest) []*node { return []*node{old} })
-		if left, err := old.HandOver(ctx); left > 0 {
+		if left, err := old.handOver(ctx); left > 0 {
 			t.Fatalf("HandOver = %d, %v; want no blob left", left, err)
 		}
 		for _, d := range blobs {

@@ -191,7 +191,7 @@ func TestASlowRepairDoesNotDelayAHandOver(t *testing.T) {
 		}
 		synctest.Wait()
 		began := time.Now()
-		if left, err := all["a"].HandOver(t.Context()); left != 0 || time.Since(began) > 5*time.Second {
+		if left, err := all["a"].handOver(t.Context()); left != 0 || time.Since(began) > 5*time.Second {
 			t.Errorf("HandOver() = %d, %v after %v; want 0 within 5 s", left, err, time.Since(began))
 		}
 		if got := all["a"].repairer.pace.Limit(); got != rate {
