@@ -171,6 +171,8 @@ func (n *Node) openFarm(ctx context.Context) error {
 	g := n.cfg.Gossip
 	g.ID, g.BootID, g.Farm, g.Zone, g.Version = n.id, n.boot, n.cfg.Farm, n.cfg.Zone, n.cfg.Version
 	g.PeerAddr, g.Egress = self.PeerAddr, n.cfg.Egress != EgressNo
+	g.Name, _ = os.Hostname() // a node without a name is shown by its id
+	g.Server = true
 	g.KnownPeers = readKnownAddresses(n.cfg.DataDir)
 	g.Ask = func(ctx context.Context, address string, announcement []byte) (string, []byte, error) {
 		return n.network.Introduce(ctx, address, announcement)

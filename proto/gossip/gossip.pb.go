@@ -90,7 +90,10 @@ type Meta struct {
 	PeerIpv4Port uint32                 `protobuf:"varint,10,opt,name=peer_ipv4_port,json=peerIpv4Port,proto3" json:"peer_ipv4_port,omitempty"`
 	PeerIpv6     []byte                 `protobuf:"bytes,11,opt,name=peer_ipv6,json=peerIpv6,proto3" json:"peer_ipv6,omitempty"` // 16 bytes, or empty
 	PeerIpv6Port uint32                 `protobuf:"varint,12,opt,name=peer_ipv6_port,json=peerIpv6Port,proto3" json:"peer_ipv6_port,omitempty"`
-	Epoch        uint64                 `protobuf:"varint,13,opt,name=epoch,proto3" json:"epoch,omitempty"` // of the farm's trust state that the node has
+	Epoch        uint64                 `protobuf:"varint,13,opt,name=epoch,proto3" json:"epoch,omitempty"`              // of the farm's trust state that the node has
+	Revocations  uint64                 `protobuf:"fixed64,14,opt,name=revocations,proto3" json:"revocations,omitempty"` // a hash of the node's set of revocations
+	Name         string                 `protobuf:"bytes,16,opt,name=name,proto3" json:"name,omitempty"`
+	Server       bool                   `protobuf:"varint,17,opt,name=server,proto3" json:"server,omitempty"`
 	// Padding of random length, so that the messages of few nodes have the same length: memberlist v0.7.0 may drop one of
 	// two queued messages of equal length.
 	Padding       []byte `protobuf:"bytes,15,opt,name=padding,proto3" json:"padding,omitempty"`
@@ -217,6 +220,27 @@ func (x *Meta) GetEpoch() uint64 {
 		return x.Epoch
 	}
 	return 0
+}
+
+func (x *Meta) GetRevocations() uint64 {
+	if x != nil {
+		return x.Revocations
+	}
+	return 0
+}
+
+func (x *Meta) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Meta) GetServer() bool {
+	if x != nil {
+		return x.Server
+	}
+	return false
 }
 
 func (x *Meta) GetPadding() []byte {
@@ -566,7 +590,7 @@ var File_proto_gossip_gossip_proto protoreflect.FileDescriptor
 
 const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xa6\x03\n" +
+	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xf4\x03\n" +
 	"\x04Meta\x12\x12\n" +
 	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\x17\n" +
 	"\aboot_id\x18\x02 \x01(\tR\x06bootId\x12\x12\n" +
@@ -581,7 +605,10 @@ const file_proto_gossip_gossip_proto_rawDesc = "" +
 	" \x01(\rR\fpeerIpv4Port\x12\x1b\n" +
 	"\tpeer_ipv6\x18\v \x01(\fR\bpeerIpv6\x12$\n" +
 	"\x0epeer_ipv6_port\x18\f \x01(\rR\fpeerIpv6Port\x12\x14\n" +
-	"\x05epoch\x18\r \x01(\x04R\x05epoch\x12\x18\n" +
+	"\x05epoch\x18\r \x01(\x04R\x05epoch\x12 \n" +
+	"\vrevocations\x18\x0e \x01(\x06R\vrevocations\x12\x12\n" +
+	"\x04name\x18\x10 \x01(\tR\x04name\x12\x16\n" +
+	"\x06server\x18\x11 \x01(\bR\x06server\x12\x18\n" +
 	"\apadding\x18\x0f \x01(\fR\apadding\"M\n" +
 	"\n" +
 	"LocalState\x12\x0e\n" +

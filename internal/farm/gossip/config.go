@@ -22,6 +22,9 @@ const DefaultPort = 7946
 type Config struct {
 	// ID identifies the node for its whole life, in at most 64 bytes. It must be unique; a duplicate is logged as an error.
 	ID string
+	// Name is what people call the node, in at most 64 bytes. Server is its role.
+	Name   string
+	Server bool
 	// BootID is different for every start of the node. At most 64 bytes.
 	BootID string
 	// Farm is the name of the farm. Nodes with another name are refused. At most 64 bytes.
@@ -193,7 +196,7 @@ func (t Timings) validate() error {
 // self returns this node's entry at its start.
 func (c Config) self() member.Member {
 	return member.Member{
-		ID: c.ID, BootID: c.BootID, Zone: c.Zone, Version: c.Version,
+		ID: c.ID, Name: c.Name, Server: c.Server, BootID: c.BootID, Zone: c.Zone, Version: c.Version,
 		PeerAddr: c.PeerAddr, PeerAddr6: c.PeerAddr6, State: member.Joining,
 		Egress: c.Egress, ProtoMin: c.ProtoMin, ProtoMax: c.ProtoMax,
 	}

@@ -24,7 +24,7 @@ const (
 // fails when a text or the whole result is too long, an address is invalid, or the state is one that a member cannot
 // announce, such as Gone.
 func encodeMeta(m member.Member, farm string, padding int) ([]byte, error) {
-	if err := validateTexts(m.ID, farm, m.BootID, m.Zone, m.Version); err != nil {
+	if err := validateTexts(m.ID, farm, m.Name, m.BootID, m.Zone, m.Version); err != nil {
 		return nil, err
 	}
 	state, ok := stateToWire[m.State]
@@ -34,6 +34,7 @@ func encodeMeta(m member.Member, farm string, padding int) ([]byte, error) {
 	meta := &gossippb.Meta{
 		Farm: farm, BootId: m.BootID, Zone: m.Zone, Version: m.Version, State: state,
 		Egress: m.Egress, ProtocolMin: m.ProtoMin, ProtocolMax: m.ProtoMax, Epoch: m.Epoch,
+		Name: m.Name, Server: m.Server, Revocations: m.Revocations,
 		Padding: make([]byte, padding),
 	}
 	for _, address := range []string{m.PeerAddr, m.PeerAddr6} {
@@ -94,11 +95,12 @@ func decodeMeta(id, gossipAddr string, raw []byte) (member.Member, string, error
 	if err := proto.Unmarshal(raw, &meta); err != nil {
 		return member.Member{}, "", errors.New("metadata that is not Pullonce's")
 	}
-	if err := validateTexts(id, meta.Farm, meta.BootId, meta.Zone, meta.Version); err != nil {
+	if err := validateTexts(id, meta.Farm, meta.Name, meta.BootId, meta.Zone, meta.Version); err != nil {
 		return member.Member{}, "", err
 	}
 	m := member.Member{
 		ID: id, BootID: meta.BootId, Zone: meta.Zone, Version: meta.Version, GossipAddr: gossipAddr,
+		Name: meta.Name, Server: meta.Server, Revocations: meta.Revocations,
 		// The default is for states that only later releases know.
 		State: member.Joining, Egress: meta.Egress, ProtoMin: meta.ProtocolMin, ProtoMax: meta.ProtocolMax, Epoch: meta.Epoch,
 	}

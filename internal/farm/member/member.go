@@ -27,6 +27,11 @@ const (
 type Member struct {
 	// ID stays the same for as long as the node's data directory exists.
 	ID string `json:"id"`
+	// Name is what people call the node: its host name, unless another one is configured. It need not be unique.
+	Name string `json:"name"`
+	// Server reports whether the node says that it is a server. It helps to choose whom to ask, and is never a permission: only
+	// a certificate proves the role.
+	Server bool `json:"server"`
 	// BootID changes with every start of the node.
 	BootID string `json:"boot_id"`
 	// Zone is the node's zone as its own configuration states it; "" when none is configured.
@@ -50,6 +55,8 @@ type Member struct {
 	ProtoMax uint32 `json:"protocol_max"`
 	// Epoch is the epoch of the node's trust state, which grows with each change.
 	Epoch uint64 `json:"trust_epoch"`
+	// Revocations is a hash of the node's set of revocations. Nodes with different hashes exchange their sets.
+	Revocations uint64 `json:"-"`
 	// RingHash identifies the ring that the node uses, as this node last heard; 0 when it has not heard yet.
 	RingHash uint64 `json:"-"`
 }
