@@ -25,7 +25,7 @@ x-node: &node
     P2PD_ADMIN_LISTEN: 0.0.0.0:5080
     P2PD_TRUST_MODE: none
     P2PD_CACHE_MIN_FREE: 1MiB # the disk may be nearly full
-    P2PD_JOIN: node1:7946,node2:7946,node3:7946
+    P2PD_JOIN: node1:5946,node2:5946,node3:5946
     P2PD_UPSTREAMS_DOCKER_IO_URL: http://hub:5000
 
 services:

@@ -40,7 +40,7 @@ type Config struct {
 	// clients have connected to already. Default nil: net.Listen.
 	ListenRegistry func(network, address string) (net.Listener, error)
 
-	PeerListen     string // "ip:port" for connections from other nodes. Default "0.0.0.0:7947"
+	PeerListen     string // "ip:port" for connections from other nodes. Default "0.0.0.0:5947"
 	PeerAdvertise  string // "ip:port" at which other nodes reach PeerListen. Required. Port 0 stands for the port of PeerListen
 	DiskBytes      int64  // size of the file system with DataDir, for the status; 0: unknown
 	MetricsListen  string // "ip:port" of a server that has only /metrics. Default "": none
@@ -107,7 +107,7 @@ func Default(dir string) Config {
 	return Config{
 		DataDir: dir, Farm: "pullonce", Version: "dev",
 		Registry: registry, OptionalListen: []string{"[::1]:5000"},
-		PeerListen: "0.0.0.0:7947", AdminListen: "127.0.0.1:5080",
+		PeerListen: "0.0.0.0:5947", AdminListen: "127.0.0.1:5080",
 		Partitions: 16384, Trust: Trust{Mode: trust.Auto}, Gossip: gossip.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
 		Mirror: mirror.Default(), Hosted: hosted.Default(), Copies: replicas.Default(""), Catalog: catalog.Default(),

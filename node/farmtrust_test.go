@@ -12,7 +12,7 @@ import (
 
 func TestAMemberThatClaimsAnAddressSeparatesNobody(t *testing.T) {
 	t.Parallel()
-	const shared = "10.0.0.2:7947"
+	const shared = "10.0.0.2:5947"
 	// open returns the gossip of a node that is not running.
 	open := func(id, address string) *gossip.Gossip {
 		cfg := gossip.Default()
@@ -24,12 +24,12 @@ func TestAMemberThatClaimsAnAddressSeparatesNobody(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := g.UpdateSelf(func(m *member.Member) { m.GossipAddr = "10.0.0.2:7946" }); err != nil {
+		if err := g.UpdateSelf(func(m *member.Member) { m.GossipAddr = "10.0.0.2:5946" }); err != nil {
 			t.Fatal(err)
 		}
 		return g
 	}
-	f := &farmTrust{gossip: open("self", "10.0.0.1:7947")}
+	f := &farmTrust{gossip: open("self", "10.0.0.1:5947")}
 	f.gossip.Answer("victim", open("victim", shared).Answer("", nil))
 	if id, ok := f.nodeAt(shared); id != "victim" || !ok {
 		t.Fatalf("nodeAt = %q, %v; want the victim", id, ok)

@@ -18,7 +18,7 @@ func TestTheAddressOfAMemberKeepsNoNodeFromStarting(t *testing.T) {
 	t.Parallel()
 	log := slog.New(slog.DiscardHandler)
 	cfg := gossip.Default()
-	cfg.ID, cfg.BootID, cfg.PeerAddr, cfg.Listen = "self", "boot", "10.0.0.1:7947", "127.0.0.1:0"
+	cfg.ID, cfg.BootID, cfg.PeerAddr, cfg.Listen = "self", "boot", "10.0.0.1:5947", "127.0.0.1:0"
 	cfg.Ask = func(context.Context, string, []byte) (string, []byte, error) {
 		return "", nil, errors.New("nobody answers")
 	}
@@ -31,7 +31,7 @@ func TestTheAddressOfAMemberKeepsNoNodeFromStarting(t *testing.T) {
 		}
 		return g
 	}
-	for _, address := range []string{"[fe80::1%a 10.0.0.2:0 b]:7946", "[fe80::1%a]b]:7946"} { // the zone of an address can be any text
+	for _, address := range []string{"[fe80::1%a 10.0.0.2:0 b]:5946", "[fe80::1%a]b]:5946"} { // the zone of an address can be any text
 		g, attacker := open("self"), open("attacker")
 		if err := attacker.UpdateSelf(func(m *member.Member) { m.GossipAddr = address }); err != nil {
 			t.Fatal(err)
@@ -53,9 +53,9 @@ func TestMembersOfAStolenTokenCannotReplaceTheAddressesOfTrustedNodes(t *testing
 	t.Parallel()
 	var members []member.Member
 	for i := range maxKnownAddresses {
-		members = append(members, member.Member{ID: fmt.Sprintf("0-%08x", i), State: member.Active, GossipAddr: fmt.Sprintf("10.0.1.%d:7946", i)})
+		members = append(members, member.Member{ID: fmt.Sprintf("0-%08x", i), State: member.Active, GossipAddr: fmt.Sprintf("10.0.1.%d:5946", i)})
 	}
-	voter := member.Member{ID: "voter", State: member.Active, GossipAddr: "10.0.0.2:7946"}
+	voter := member.Member{ID: "voter", State: member.Active, GossipAddr: "10.0.0.2:5946"}
 	k := knownAddresses{
 		dir: t.TempDir(), log: slog.New(slog.DiscardHandler),
 		isFarm: func([]string) bool { return true }, isTrusted: func(id string) bool { return id == voter.ID },
@@ -70,17 +70,17 @@ func TestMembersOfAStolenTokenCannotReplaceTheAddressesOfTrustedNodes(t *testing
 func TestSilentMembersCannotGetBeforeTheSeeds(t *testing.T) {
 	t.Parallel()
 	cfg := gossip.Default()
-	cfg.ID, cfg.BootID, cfg.PeerAddr, cfg.Listen = "self", "boot", "10.0.0.1:7947", "127.0.0.1:0"
+	cfg.ID, cfg.BootID, cfg.PeerAddr, cfg.Listen = "self", "boot", "10.0.0.1:5947", "127.0.0.1:0"
 	cfg.Ask = func(context.Context, string, []byte) (string, []byte, error) {
 		return "", nil, errors.New("nobody answers")
 	}
 	g, err := gossip.New(cfg, slog.New(slog.DiscardHandler))
 	dir := t.TempDir()
-	if err := errors.Join(err, os.WriteFile(filepath.Join(dir, addressesFile), []byte("10.0.0.8:7946\n10.0.0.9:7946\n10.0.0.2:7946\n"), 0o600)); err != nil {
+	if err := errors.Join(err, os.WriteFile(filepath.Join(dir, addressesFile), []byte("10.0.0.8:5946\n10.0.0.9:5946\n10.0.0.2:5946\n"), 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	own := &farmTrust{seeds: []string{"10.0.0.9:7946"}, dir: dir, gossip: g}
-	if got, want := own.joinAddresses(), []string{"10.0.0.9:7946", "10.0.0.8:7946", "10.0.0.2:7946"}; !slices.Equal(got, want) {
+	own := &farmTrust{seeds: []string{"10.0.0.9:5946"}, dir: dir, gossip: g}
+	if got, want := own.joinAddresses(), []string{"10.0.0.9:5946", "10.0.0.8:5946", "10.0.0.2:5946"}; !slices.Equal(got, want) {
 		t.Errorf("joinAddresses() = %v; want %v: the seeds, and then the stored addresses in their order", got, want)
 	}
 }

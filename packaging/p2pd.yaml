@@ -4,7 +4,7 @@
 # All keys: https://github.com/pullonce/pullonce/blob/main/docs/configuration.md
 
 # The farm to join: some of its hosts. They may be down, and a host may name itself, so that all hosts can have the same file.
-#join: ["10.0.0.11:7946", "10.0.0.12:7946"]
+#join: ["10.0.0.11:5946", "10.0.0.12:5946"]
 
 # The join token of `p2pctl token create`. p2pd reads the file within seconds after you have written it.
 #trust: {token_file: /etc/p2pd/token}

@@ -107,7 +107,7 @@ func findP2pd() (string, error) {
 func invitationText(first string, i adminapi.Invitation) string {
 	host := i.Join
 	if host == "" {
-		host = "HOST:7946"
+		host = "HOST:5946"
 	}
 	var out strings.Builder
 	out.WriteString(printable(first) + "\n\nTo add a node to the farm, run on its host:\n\n")

@@ -133,7 +133,7 @@ func (n fileNode) StatusOf(context.Context, string) (adminapi.NodeStatus, error)
 
 func (n fileNode) InitFarm(_ context.Context, trusted int) (i adminapi.Invitation, err error) {
 	if n.has("farm") {
-		return i, fmt.Errorf("%w: 10.0.0.2:7946 in join belongs to it", adminapi.ErrFarmExists)
+		return i, fmt.Errorf("%w: 10.0.0.2:5946 in join belongs to it", adminapi.ErrFarmExists)
 	}
 	err = errors.Join(n.change("init %d", trusted), n.read("invitation.json", &i))
 	return i, err

@@ -112,8 +112,8 @@ func TestMembersWithoutAnAnswerAreMarked(t *testing.T) {
 			t.Errorf("stateWithoutAnswer(%s) = %q; want %q", state, got, want)
 		}
 	}
-	w := adminapi.Warning{Kind: adminapi.WarnUnreachable, Member: "vm-1", Text: "does not answer: 10.0.0.3:7947: connection refused"}
-	if got, want := w.String(), "vm-1 does not answer: 10.0.0.3:7947: connection refused"; got != want {
+	w := adminapi.Warning{Kind: adminapi.WarnUnreachable, Member: "vm-1", Text: "does not answer: 10.0.0.3:5947: connection refused"}
+	if got, want := w.String(), "vm-1 does not answer: 10.0.0.3:5947: connection refused"; got != want {
 		t.Errorf("String() = %q; want %q", got, want)
 	}
 }

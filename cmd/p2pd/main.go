@@ -78,7 +78,7 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 			}
 			return nil
 		},
-		Example:       "  p2pd --data-dir ./.p2pd\n  p2pd --join 10.0.0.11:7946 --token-file /etc/p2pd/token",
+		Example:       "  p2pd --data-dir ./.p2pd\n  p2pd --join 10.0.0.11:5946 --token-file /etc/p2pd/token",
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		Version:       version.String(),

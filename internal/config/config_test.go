@@ -56,7 +56,7 @@ func TestWithoutAConfigurationTheNodeMirrorsDockerHub(t *testing.T) {
 	want.PeerAdvertise, want.Gossip.Advertise = got.Node.PeerAdvertise, got.Node.Gossip.Advertise
 	want.Store, want.DiskBytes = got.Node.Store, got.Node.DiskBytes
 	if strings.HasPrefix(got.Node.PeerAdvertise, "127.") { // a host without a network
-		want.PeerListen, want.Gossip.Listen = "127.0.0.1:7947", "127.0.0.1:7946"
+		want.PeerListen, want.Gossip.Listen = "127.0.0.1:5947", "127.0.0.1:5946"
 	}
 	if !reflect.DeepEqual(got.Node, want) || got.Log != (config.Log{Level: slog.LevelInfo, Format: "auto"}) || len(got.SecretFiles) > 0 {
 		t.Errorf("Load without sources = %+v; want node\n%+v", got, want)
@@ -71,8 +71,8 @@ func TestWithoutAConfigurationTheNodeMirrorsDockerHub(t *testing.T) {
 func TestTheExampleFileIsValid(t *testing.T) {
 	c := load(t, config.Sources{File: "testdata/farm.yaml"}).Node
 	if c.Zone != "rack-12" || len(c.OptionalListen) > 0 || len(c.Registry.Listen) != 1 || !reflect.DeepEqual(c.Trust, node.Trust{Mode: trust.Auto, TokenFile: "/etc/p2pd/token"}) ||
-		c.PeerListen != "0.0.0.0:7947" || c.PeerAdvertise != "10.0.0.5:7947" || c.Gossip.Advertise != "10.0.0.5:7946" ||
-		c.AdminSocket != "/run/p2pd/p2pd.sock" || len(c.Gossip.Seeds) != 2 || c.Gossip.Seeds[1] != "10.0.0.12:7946" {
+		c.PeerListen != "0.0.0.0:5947" || c.PeerAdvertise != "10.0.0.5:5947" || c.Gossip.Advertise != "10.0.0.5:5946" ||
+		c.AdminSocket != "/run/p2pd/p2pd.sock" || len(c.Gossip.Seeds) != 2 || c.Gossip.Seeds[1] != "10.0.0.12:5946" {
 		t.Errorf("Load(farm.yaml) = %+v", c)
 	}
 	if u := c.Mirror.Upstreams["ghcr.io"]; !reflect.DeepEqual(u, mirror.DefaultUpstream("ghcr.io")) {
@@ -88,10 +88,10 @@ func TestAllProblemsAreReportedAtOnce(t *testing.T) {
 		File: "testdata/bad.yaml",
 		Environ: []string{
 			"HOME=/root", "P2PD_ZONES=a", "P2PD_TRUST_MODE=all", "P2PD_RING_PARTITIONS=many", "P2PD_SERVICE_HOST=10.1.1.1",
-			"P2PD_PORT=tcp://10.1.1.1:7947", "P2PD_PORT_7947_TCP=tcp://10.1.1.1:7947", "P2PD_UPSTREAMS_QUAY_IO_RATE=fast",
+			"P2PD_PORT=tcp://10.1.1.1:5947", "P2PD_PORT_5947_TCP=tcp://10.1.1.1:5947", "P2PD_UPSTREAMS_QUAY_IO_RATE=fast",
 			"P2PD_UPSTREAMS_QUAY_IO_COLOUR=red", "P2PD_UPSTREAMS_QUAY_IO_PROXY=user:secret@nowhere",
 		},
-		Flags: map[string]string{"peer-advertise": "0.0.0.0:7947", "no-such": "1", "log-level": "loud"},
+		Flags: map[string]string{"peer-advertise": "0.0.0.0:5947", "no-such": "1", "log-level": "loud"},
 	})
 	bad, ok := errors.AsType[*config.Error](err)
 	if !ok {
@@ -195,7 +195,7 @@ func TestEveryFlagIsRead(t *testing.T) {
 	all := load(t, config.Sources{}.FromFlags(flags))
 	c := all.Node
 	if c.DataDir != "/srv/p2pd" || c.Zone != "z" || len(c.Registry.Listen) != 2 || c.PeerAdvertise != "127.0.0.2:2" ||
-		c.Gossip.Listen != "127.0.0.2:3" || c.AdminSocket != "/tmp/s" || !reflect.DeepEqual(c.Gossip.Seeds, []string{"127.0.0.1:7946", "127.0.0.3:9"}) ||
+		c.Gossip.Listen != "127.0.0.2:3" || c.AdminSocket != "/tmp/s" || !reflect.DeepEqual(c.Gossip.Seeds, []string{"127.0.0.1:5946", "127.0.0.3:9"}) ||
 		c.Store.MaxBytes != 10<<30 || all.Log.Level != slog.LevelWarn || !reflect.DeepEqual(c.Trust, node.Trust{Mode: trust.Auto, Token: "p2p1.x"}) {
 		t.Errorf("Load of all flags = %+v", all)
 	}
@@ -212,7 +212,7 @@ func TestTheDefaultAddressToAdvertiseIsTheListenAddress(t *testing.T) {
 
 func TestNodesUseCertificatesByDefault(t *testing.T) {
 	s := empty(t)
-	s.Flags = map[string]string{"peer-listen": "0.0.0.0:7947", "peer-advertise": "10.0.0.1:7947", "join": "10.0.0.2,seed.example.com", "token": "t"}
+	s.Flags = map[string]string{"peer-listen": "0.0.0.0:5947", "peer-advertise": "10.0.0.1:5947", "join": "10.0.0.2,seed.example.com", "token": "t"}
 	if c := load(t, s).Node; c.Trust.Mode != trust.Auto || c.Trust.Token != "t" {
 		t.Errorf("Load gives trust %+v; want mode auto and the token", c.Trust)
 	}

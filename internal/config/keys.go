@@ -78,7 +78,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "peer.listen", Flag: "peer-listen", field: single(&n.PeerListen, "ip:port", listenAddress),
-			Help: "Address for connections from other nodes. On a host without a network the default is 127.0.0.1:7947.",
+			Help: "Address for connections from other nodes. On a host without a network the default is 127.0.0.1:5947.",
 		},
 		{
 			Path: "peer.advertise", Flag: "peer-advertise", field: single(&n.PeerAdvertise, "ip:port", optional(advertiseAddress)), Default: "peer.listen, or the host's own address",
@@ -87,7 +87,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "gossip.listen", Flag: "gossip-listen", field: single(&n.Gossip.Listen, "ip:port", listenAddress),
-			Help: "Address for gossip over UDP and TCP, by which nodes learn about each other. On a host without a network the default is 127.0.0.1:7946.",
+			Help: "Address for gossip over UDP and TCP, by which nodes learn about each other. On a host without a network the default is 127.0.0.1:5946.",
 		},
 		{
 			Path: "gossip.advertise", Flag: "gossip-advertise", field: single(&n.Gossip.Advertise, "ip:port", optional(advertiseAddress)), Default: "gossip.listen, or the host's own address",

@@ -236,7 +236,7 @@ func listenAddress(text string) (string, error) {
 	}
 	a, err := netip.ParseAddrPort(text)
 	if err != nil {
-		return "", fmt.Errorf("%q is no address to listen on: want ip:port, such as 127.0.0.1:5000, 0.0.0.0:7946 or [::1]:5000", text)
+		return "", fmt.Errorf("%q is no address to listen on: want ip:port, such as 127.0.0.1:5000, 0.0.0.0:5946 or [::1]:5000", text)
 	}
 	return a.String(), nil
 }
@@ -264,7 +264,7 @@ func optional[T any](parse parser[T]) parser[T] {
 func advertiseAddress(text string) (string, error) {
 	a, err := netip.ParseAddrPort(text)
 	if err != nil || a.Addr().IsUnspecified() || a.Addr().IsMulticast() {
-		return "", fmt.Errorf("%q is no address that others can reach: want ip:port, such as 10.0.0.5:7947", text)
+		return "", fmt.Errorf("%q is no address that others can reach: want ip:port, such as 10.0.0.5:5947", text)
 	}
 	return a.String(), nil
 }
@@ -281,7 +281,7 @@ func seedAddress(text string) (string, error) {
 	}
 	number, badPort := strconv.ParseUint(port, 10, 16)
 	if err != nil || badPort != nil || number == 0 || host == "" || strings.ContainsAny(host, "/\\@%") || strings.ContainsFunc(host, unicode.IsControl) || strings.ContainsFunc(host, unicode.IsSpace) {
-		return "", fmt.Errorf("%q is no seed: want host:port, such as 10.0.0.11:7946", text)
+		return "", fmt.Errorf("%q is no seed: want host:port, such as 10.0.0.11:5946", text)
 	}
 	return net.JoinHostPort(host, port), nil
 }

@@ -69,7 +69,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.BoolVar(&o.push, "push", false, "push an image to the farm, and lose the host that it was pushed to")
 	set.StringVar(&name, "image", "", "`name` of the image at Docker Hub, with -hub (default "+hubImage+")")
 	set.StringVar(&o.jsonFile, "json", "", "`file` for the report as JSON")
-	set.BoolVar(&o.anyPorts, "any-ports", false, "free ports instead of 5000, 5080, 7946 and 7947")
+	set.BoolVar(&o.anyPorts, "any-ports", false, "free ports instead of 5000, 5080, 5946 and 5947")
 	set.BoolVar(&o.oneIP, "one-address", runtime.GOOS != "linux", "all nodes on free ports of 127.0.0.1; macOS has no other loopback address")
 	set.BoolVar(&o.keep, "keep", false, "keep the temporary directory with the nodes' data and logs")
 	if err := set.Parse(args); err != nil {

@@ -224,7 +224,7 @@ func TestThePackage(t *testing.T) {
 		{"hosts join a farm as the README says", func(*testing.T) {
 			for _, h := range hosts {
 				h.write("/etc/p2pd/p2pd.yaml", fmt.Sprintf("join: [%q, %q]\ntrust: {token_file: /etc/p2pd/token}\nupstreams: {ghcr.io: {}}",
-					first.Addr().String()+":7946", second.Addr().String()+":7946"))
+					first.Addr().String()+":5946", second.Addr().String()+":5946"))
 				h.run("systemctl enable --now p2pd")
 			}
 			token := strings.TrimSpace(first.run("p2pctl init | grep -o 'p2p1[.][^ ]*'"))

@@ -211,7 +211,7 @@ func TestDoctorFindsClosedPorts(t *testing.T) {
 	s, other := newShell(t, w, hosts[0], "containers"), newShell(t, w, hosts[1], "containers")
 	const doctor = `p2pctl doctor --image "" || echo exit $?`
 	s.until(doctor, "^‼ engine", "^√ to members", "^√ from members", "^√ gossip", "^√ clocks", "^√ internet", "^exit 3$")
-	s.run("PATH=$REAL; iptables -A INPUT -p udp --dport 7946 -j DROP; iptables -A INPUT ! -i lo -p tcp --dport 7947 -j DROP")
+	s.run("PATH=$REAL; iptables -A INPUT -p udp --dport 5946 -j DROP; iptables -A INPUT ! -i lo -p tcp --dport 5947 -j DROP")
 	s.until(doctor, "^√ to members", "^× from members", "^× gossip", "^exit 1$")
 	other.until(doctor, "^× to members")
 }

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	gossipPort = 7946
-	peerPort   = 7947
+	gossipPort = 5946
+	peerPort   = 5947
 	askTimeout = 5 * time.Second
 )
 

@@ -73,7 +73,7 @@ func freeAddresses(host string, anyPorts bool) (a addresses, err error) {
 	for _, want := range []struct {
 		address *string
 		port    string
-	}{{&a.registry, "5000"}, {&a.admin, "5080"}, {&a.gossip, "7946"}, {&a.peer, "7947"}} {
+	}{{&a.registry, "5000"}, {&a.admin, "5080"}, {&a.gossip, "5946"}, {&a.peer, "5947"}} {
 		var l net.Listener
 		if !anyPorts {
 			l, err = net.Listen("tcp", net.JoinHostPort(host, want.port))

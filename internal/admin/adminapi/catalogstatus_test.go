@@ -45,7 +45,7 @@ func (f *catalogFarm) do(ctx context.Context, what string) error {
 }
 
 func (f *catalogFarm) InitFarm(ctx context.Context, _ int) (adminapi.Invitation, error) {
-	i := adminapi.Invitation{Join: "10.0.0.1:7946", NewToken: adminapi.NewToken{Token: secret}}
+	i := adminapi.Invitation{Join: "10.0.0.1:5946", NewToken: adminapi.NewToken{Token: secret}}
 	return i, f.do(ctx, "init")
 }
 
@@ -154,7 +154,7 @@ func TestClientChangesTheCatalog(t *testing.T) {
 	if err != nil || !d.DryRun || d.Blobs != 3 || d.Bytes != 15 {
 		t.Errorf("CollectGarbage(dry run) = %+v, %v; want 3 blobs of 15 bytes", d, err)
 	}
-	if i, err := c.InitFarm(t.Context(), 0); err != nil || i.Join != "10.0.0.1:7946" || i.Token != secret {
+	if i, err := c.InitFarm(t.Context(), 0); err != nil || i.Join != "10.0.0.1:5946" || i.Token != secret {
 		t.Errorf("InitFarm() = %v, %v; want the address and the token", i, err)
 	}
 	if err := c.LeaveFarm(t.Context(), true); err != nil {

@@ -200,11 +200,11 @@ func TestWarningNamesTheAddressOfAnUnreachableMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(testMember{id: "a"}, testMember{id: "b", state: member.Gone, err: errors.New("is gone")},
 			testMember{id: "c", err: errors.New("connection refused")}, testMember{id: "d", state: member.Gone, err: errors.New("is gone")})
-		f.members[1].peer, f.members[2].peer = "10.0.0.2:7947", "10.0.0.3:7947"
+		f.members[1].peer, f.members[2].peer = "10.0.0.2:5947", "10.0.0.3:5947"
 		s, _ := queryFarm(t, f)
 		want := []adminapi.Warning{
-			{Kind: adminapi.WarnUnreachable, Member: "b", Text: "is gone (10.0.0.2:7947)"},
-			{Kind: adminapi.WarnUnreachable, Member: "c", Text: "does not answer: 10.0.0.3:7947: connection refused"},
+			{Kind: adminapi.WarnUnreachable, Member: "b", Text: "is gone (10.0.0.2:5947)"},
+			{Kind: adminapi.WarnUnreachable, Member: "c", Text: "does not answer: 10.0.0.3:5947: connection refused"},
 			{Kind: adminapi.WarnUnreachable, Member: "d", Text: "is gone"},
 		}
 		if !s.Degraded || !sameWarnings(s.Warnings, want) {

@@ -3,9 +3,9 @@ zone: rack-12
 registry:
   listen: ["127.0.0.1:5000", "localhost"]
   stall_timeout: 20
-peer: {listen: "0.0.0.0:7946"}
-gossip: {listen: "0.0.0.0:7946", hold_down: soon}
-admin: {listen: "127.0.0.1:7946", socket: }
+peer: {listen: "0.0.0.0:5946"}
+gossip: {listen: "0.0.0.0:5946", hold_down: soon}
+admin: {listen: "127.0.0.1:5946", socket: }
 join: 10.0.0.11:99999
 cache: {max_size: 200%, min_free: 5XB}
 limits: {memory: 1MiB, uploads: 7}

@@ -1,10 +1,10 @@
 data_dir: /var/lib/p2pd
 zone: rack-12
 registry: {listen: "127.0.0.1:5000"}
-peer:     {listen: "0.0.0.0:7947", advertise: "10.0.0.5:7947"}
-gossip:   {listen: "0.0.0.0:7946", advertise: "10.0.0.5:7946"}
+peer:     {listen: "0.0.0.0:5947", advertise: "10.0.0.5:5947"}
+gossip:   {listen: "0.0.0.0:5946", advertise: "10.0.0.5:5946"}
 admin:    {listen: "127.0.0.1:5080", socket: /run/p2pd/p2pd.sock}   # /livez /readyz /metrics, API for p2pctl
-join: ["10.0.0.11:7946", "10.0.0.12:7946"]
+join: ["10.0.0.11:5946", "10.0.0.12:5946"]
 trust: {token_file: /etc/p2pd/token}                                # p2pctl token create; needed once
 cache: {max_size: 20%, min_free: 20%}
 limits: {upload: 0, download: 0, upstream: 0, memory: 64MiB}        # bytes per second; 0 = no limit

@@ -20,12 +20,12 @@ func TestGossipThatArrivesWhileAMemberIsBlockedDoesNotBringItBack(t *testing.T) 
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := member.Member{ID: "stolen", State: member.Active, PeerAddr: "192.0.2.1:7947", GossipAddr: "192.0.2.1:7946"}
+	m := member.Member{ID: "stolen", State: member.Active, PeerAddr: "192.0.2.1:5947", GossipAddr: "192.0.2.1:5946"}
 	meta, err := encodeMeta(m, cfg.Farm, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	node := &memberlist.Node{Name: m.ID, Addr: net.IP{192, 0, 2, 1}, Port: 7946, Meta: meta}
+	node := &memberlist.Node{Name: m.ID, Addr: net.IP{192, 0, 2, 1}, Port: 5946, Meta: meta}
 	for round := range 2000 {
 		blocked.Store(false)
 		g.table.update(m, meta, time.Now())

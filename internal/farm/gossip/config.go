@@ -16,7 +16,7 @@ import (
 )
 
 // DefaultPort is the port for seeds without one.
-const DefaultPort = 7946
+const DefaultPort = 5946
 
 // Config sets this node's identity and how it gossips. Start from Default.
 type Config struct {
@@ -35,7 +35,7 @@ type Config struct {
 	Egress              bool
 	ProtoMin, ProtoMax  uint32
 
-	// Listen is the UDP and TCP address for gossip, "ip:port". Default 0.0.0.0:7946.
+	// Listen is the UDP and TCP address for gossip, "ip:port". Default 0.0.0.0:5946.
 	Listen string
 	// Advertise is the "ip:port" that other nodes connect to. Port 0 means the port of Listen. Default "": the address in
 	// Listen, which must then be a specific one.

@@ -105,7 +105,7 @@ func meta(address string, state gossippb.State) *gossippb.Meta {
 	a := netip.MustParseAddrPort(address)
 	return &gossippb.Meta{
 		Farm: "pullonce", BootId: "boot-1", State: state, Egress: true, ProtocolMin: 1, ProtocolMax: 1,
-		PeerIpv4: a.Addr().AsSlice(), PeerIpv4Port: 7947,
+		PeerIpv4: a.Addr().AsSlice(), PeerIpv4Port: 5947,
 	}
 }
 
@@ -150,7 +150,7 @@ func TestForgedGossipRemovesNobodyFromTheRing(t *testing.T) {
 					}
 					for _, nd := range nodes {
 						m, _ := nd.Member(victim)
-						if len(ringOf(nd)) != 5 || m.State != member.Active || m.PeerAddr != "10.0.0.3:7947" {
+						if len(ringOf(nd)) != 5 || m.State != member.Active || m.PeerAddr != "10.0.0.3:5947" {
 							t.Fatalf("%s sees %+v and the ring %v; want the member as it is", nd.Self().ID, m, ringOf(nd))
 						}
 					}
@@ -310,16 +310,16 @@ func TestTheNewerOfTwoNodesWithOneIdentityIsToldToGo(t *testing.T) {
 		case <-time.After(5 * time.Second):
 			t.Fatal("the newer node does not notice within 5 s")
 		}
-		if got, want := newer.Copy(), "10.0.0.2:7947"; got != want {
+		if got, want := newer.Copy(), "10.0.0.2:5947"; got != want {
 			t.Errorf("the newer node sees a copy at %q; want %q", got, want)
 		}
-		if got, want := nodes[1].Copy(), "10.0.0.8:7947"; got != want {
+		if got, want := nodes[1].Copy(), "10.0.0.8:5947"; got != want {
 			t.Errorf("the older node sees a copy at %q; want %q", got, want)
 		}
 		newer.stop()
 		always(t, 2*time.Minute, "the older node keeps its place", func() bool {
 			m, _ := nodes[0].Member("node-001")
-			return m.PeerAddr == "10.0.0.2:7947" && m.Alive() && len(ringOf(nodes[0])) == 4
+			return m.PeerAddr == "10.0.0.2:5947" && m.Alive() && len(ringOf(nodes[0])) == 4
 		})
 		select {
 		case <-nodes[1].Older():
@@ -515,7 +515,7 @@ func TestInventedMembersDoNotMakeTheListTooLongForJoining(t *testing.T) {
 				}
 				invent := func(id string, incarnation uint32, addressBytes int) {
 					net.inject(net.address(0), forge(t, aliveMessage, field{"Incarnation", incarnation}, field{"Node", id},
-						field{"Addr", bytes.Repeat([]byte{11}, addressBytes)}, field{"Port", uint16(7946)}, field{"Meta", raw},
+						field{"Addr", bytes.Repeat([]byte{11}, addressBytes)}, field{"Port", uint16(5946)}, field{"Meta", raw},
 						field{"Vsn", []byte{1, 5, 2, 0, 0, 0}}))
 					synctest.Wait()
 				}
@@ -557,7 +557,7 @@ func TestANodeKeepsNoHugeEntryOfAnExchange(t *testing.T) {
 		"many versions": func(id string, meta []byte) any {
 			return pairs{"Name", id, "Addr", address, "Meta", meta, "Incarnation", 1, "Vsn", huge}
 		},
-		"fields without names": func(id string, meta []byte) any { return []any{id, address, 7946, meta, 1, 0, huge} },
+		"fields without names": func(id string, meta []byte) any { return []any{id, address, 5946, meta, 1, 0, huge} },
 		"repeated field": func(id string, meta []byte) any {
 			return pairs{"Name", id, "Addr", address, "Meta", huge, "Meta", meta, "Incarnation", 1, "Vsn", versions}
 		},
@@ -629,7 +629,7 @@ func TestAMemberCannotMakeNodesRefuseEachOthersGossip(t *testing.T) {
 		for extra := 0; extra < 1200; extra += 20 {
 			versions := append([]byte{1, 5, 2, 0, 0, 0}, make([]byte, extra)...)
 			plain := bytes.NewBuffer([]byte{aliveMessage})
-			codec.NewEncoder(plain, new(codec.MsgpackHandle)).MustEncode([]any{1, fmt.Sprint("invented-", extra), []byte{11, 0, 0, 1}, 7946, raw, versions})
+			codec.NewEncoder(plain, new(codec.MsgpackHandle)).MustEncode([]any{1, fmt.Sprint("invented-", extra), []byte{11, 0, 0, 1}, 5946, raw, versions})
 			net.inject(net.address(0), encrypt(t, 1, plain.Bytes(), nil))
 			synctest.Wait()
 		}

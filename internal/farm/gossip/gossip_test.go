@@ -52,7 +52,7 @@ func TestNodesJoinThroughSeedsInAnyOrder(t *testing.T) {
 				<-nd.Joined()
 			}
 			m, _ := nodes[0].Member("node-001")
-			if m.PeerAddr != "10.0.0.2:7947" || m.GossipAddr != "10.0.0.2:7946" || m.Zone != "zone-1" || !m.Egress {
+			if m.PeerAddr != "10.0.0.2:5947" || m.GossipAddr != "10.0.0.2:5946" || m.Zone != "zone-1" || !m.Egress {
 				t.Errorf("Member(node-001) = %+v; want what node-001 says of itself", m)
 			}
 		})

@@ -25,7 +25,7 @@ func TestMetadataAlwaysFits(t *testing.T) {
 	if len(raw) > maxMetaBytes {
 		t.Errorf("encodeMeta of the longest member: %d bytes; want at most %d", len(raw), maxMetaBytes)
 	}
-	m.GossipAddr = "10.0.0.1:7946"
+	m.GossipAddr = "10.0.0.1:5946"
 	got, farm, err := decodeMeta(long, m.GossipAddr, raw)
 	if err != nil || farm != long || got != m {
 		t.Errorf("decodeMeta = %+v, %q, %v; want %+v", got, farm, err, m)
@@ -41,7 +41,7 @@ func TestInvalidMetadataIsRefused(t *testing.T) {
 		"no text":            func(m *member.Member) { m.Version = "\xff" },
 		"no state":           func(m *member.Member) { m.State = "" },
 		"gone":               func(m *member.Member) { m.State = member.Gone },
-		"a name as address":  func(m *member.Member) { m.PeerAddr = "localhost:7947" },
+		"a name as address":  func(m *member.Member) { m.PeerAddr = "localhost:5947" },
 		"two IPv4 addresses": func(m *member.Member) { m.PeerAddr, m.PeerAddr6 = "10.0.0.1:1", "10.0.0.2:1" },
 		"a zoned address":    func(m *member.Member) { m.PeerAddr = "[fe80::1%eth0]:1" },
 	} {
@@ -61,7 +61,7 @@ func FuzzMeta(f *testing.F) {
 	f.Add("node", raw)
 	f.Add("node", []byte{})
 	f.Fuzz(func(t *testing.T, id string, raw []byte) {
-		m, farm, err := decodeMeta(id, "10.0.0.1:7946", raw)
+		m, farm, err := decodeMeta(id, "10.0.0.1:5946", raw)
 		if err != nil {
 			return
 		}
@@ -69,7 +69,7 @@ func FuzzMeta(f *testing.F) {
 		if err != nil {
 			t.Fatalf("encodeMeta(%+v) = %v after it was decoded", m, err)
 		}
-		if got, _, err := decodeMeta(id, "10.0.0.1:7946", again); err != nil || got != m {
+		if got, _, err := decodeMeta(id, "10.0.0.1:5946", again); err != nil || got != m {
 			t.Fatalf("a round trip made %+v of %+v (%v)", got, m, err)
 		}
 	})
@@ -82,7 +82,7 @@ func FuzzExchange(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
-	if _, err := g.setSelf(member.Member{ID: "self", State: member.Active, GossipAddr: "10.0.0.1:7946"}); err != nil {
+	if _, err := g.setSelf(member.Member{ID: "self", State: member.Active, GossipAddr: "10.0.0.1:5946"}); err != nil {
 		f.Fatal(err)
 	}
 	f.Add(g.Snapshot())
@@ -93,9 +93,9 @@ func FuzzExchange(f *testing.F) {
 		if err != nil {
 			f.Fatal(err)
 		}
-		raw, err := proto.Marshal(&gossippb.Announcement{Id: id, Meta: meta, GossipAddress: "10.0.0.2:7946", RingHash: 7, Absent: []*gossippb.AbsentMember{
-			{Id: "b", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.3:7946"},
-			{Id: "refused2", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.4:7946"},
+		raw, err := proto.Marshal(&gossippb.Announcement{Id: id, Meta: meta, GossipAddress: "10.0.0.2:5946", RingHash: 7, Absent: []*gossippb.AbsentMember{
+			{Id: "b", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.3:5946"},
+			{Id: "refused2", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.4:5946"},
 		}})
 		if err != nil {
 			f.Fatal(err)

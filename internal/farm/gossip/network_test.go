@@ -166,14 +166,14 @@ type node struct {
 	done    chan error
 }
 
-func (n *network) address(i int) string { return fmt.Sprintf("10.0.%d.%d:7946", i/250, i%250+1) }
+func (n *network) address(i int) string { return fmt.Sprintf("10.0.%d.%d:5946", i/250, i%250+1) }
 
 func (n *network) config(i int, seeds ...string) gossip.Config {
 	cfg := gossip.Default()
 	cfg.ID = fmt.Sprintf("node-%03d", i)
 	cfg.BootID = "boot-1"
 	cfg.Zone = fmt.Sprintf("zone-%d", i%3)
-	cfg.PeerAddr = fmt.Sprintf("10.0.%d.%d:7947", i/250, i%250+1)
+	cfg.PeerAddr = fmt.Sprintf("10.0.%d.%d:5947", i/250, i%250+1)
 	cfg.Seeds = seeds
 	return cfg
 }

@@ -164,7 +164,7 @@ func TestStoppingDoesNotWaitForASeedWithoutAnAnswer(t *testing.T) {
 
 func TestValidateReturnsAllProblems(t *testing.T) {
 	_, err := gossip.New(gossip.Config{
-		Listen: "0.0.0.0:7946", Seeds: []string{"a:b:c"}, Keys: [][]byte{[]byte("short")},
+		Listen: "0.0.0.0:5946", Seeds: []string{"a:b:c"}, Keys: [][]byte{[]byte("short")},
 	}, slog.New(slog.DiscardHandler))
 	if err == nil {
 		t.Fatal("New of a bad config = nil; want an error")

@@ -14,7 +14,7 @@ func discard() *slog.Logger { return slog.New(slog.DiscardHandler) }
 
 func testConfig() Config {
 	cfg := Default()
-	cfg.ID, cfg.Advertise = "self", "10.0.0.1:7946"
+	cfg.ID, cfg.Advertise = "self", "10.0.0.1:5946"
 	cfg.Ask = func(context.Context, string, []byte) (string, []byte, error) {
 		return "", nil, errors.New("no network")
 	}
