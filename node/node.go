@@ -268,7 +268,7 @@ func (n *Node) openBlobs(context.Context) error {
 	search.Self, engine.Self = self, self
 	if n.tracker, err = tracker.New(search, tracker.Parts{
 		Peers: n.network, Store: n.store, Members: n.directory, Rings: n.directory, Credentials: n.upstreams.Credentials(),
-		Trusted: n.isTrusted,
+		IsServer: n.isTrusted,
 	}, n.log); err != nil {
 		return err
 	}

@@ -249,7 +249,7 @@ func (f *testFarm) open(id, dir string) *testNode {
 		f.t.Fatal(err)
 	}
 	c.parts.Peers = n.network
-	if n.tracker, err = tracker.New(c.tracker, tracker.Parts{Peers: n.network, Store: store, Members: n.known, Rings: n.known, Trusted: c.trusted}, log); err != nil {
+	if n.tracker, err = tracker.New(c.tracker, tracker.Parts{Peers: n.network, Store: store, Members: n.known, Rings: n.known, IsServer: c.trusted}, log); err != nil {
 		f.t.Fatal(err)
 	}
 	c.parts.Tracker = n.tracker

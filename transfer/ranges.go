@@ -64,7 +64,7 @@ func (e *Engine) Block(ctx context.Context, w Want, size, off, n int64) (data []
 			if tokenErr != nil {
 				return e.cfg.Self.ID // only this node can read the repository
 			}
-			return e.tracker.TrustedOwner(view, w.Digest.String(), without)
+			return e.tracker.ServerOwner(view, w.Digest.String(), without)
 		},
 		Limit: e.rangeLimit, Hosted: e.isHosted(w.Repository),
 		Ask: func(ctx context.Context, m member.Member, _ []string) (err error) {

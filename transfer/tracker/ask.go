@@ -32,7 +32,7 @@ const maxDocument = 17 << 20
 func (t *Tracker) Ask(ctx context.Context, key string, q Question, here func(context.Context) (Answer, error)) (Answer, error) {
 	var answer Answer
 	err := t.AskOwner(ctx, Search{
-		Owner:   func(view *ring.View, without []string) string { return t.TrustedOwner(view, key, without) },
+		Owner:   func(view *ring.View, without []string) string { return t.ServerOwner(view, key, without) },
 		Without: t.liarsAbout(manifestIn(q)), Limit: t.documents,
 		Ask: func(ctx context.Context, m member.Member, _ []string) (err error) {
 			if q.Token == "" && q.Kind != GetVisibility { // the upstream is asked for that without a credential
@@ -41,7 +41,7 @@ func (t *Tracker) Ask(ctx context.Context, key string, q Question, here func(con
 				}
 			}
 			answer, err = t.askNode(ctx, m, q)
-			if q.Token == "" && errors.Is(err, oci.ErrUnauthorized) && !t.isTrustedByFarm(t.cfg.Self.ID) {
+			if q.Token == "" && errors.Is(err, oci.ErrUnauthorized) && !t.IsServer(t.cfg.Self.ID) {
 				return &MovedError{t.cfg.Self.ID} // the other node has read nothing for an ordinary member with the farm's credential
 			}
 			return err

@@ -100,7 +100,7 @@ func (f *testFarm) add(id string) *testNode {
 	}
 	cfg := Default()
 	cfg.Self = self
-	if n.Tracker, err = New(cfg, Parts{Peers: n.network, Store: n.store, Members: n.known, Rings: n.known, Trusted: f.isTrusted}, log); err != nil {
+	if n.Tracker, err = New(cfg, Parts{Peers: n.network, Store: n.store, Members: n.known, Rings: n.known, IsServer: f.isTrusted}, log); err != nil {
 		f.t.Fatal(err)
 	}
 	s, l := grpc.NewServer(append(n.network.ServerOptions(), grpc.WaitForHandlers(true))...), bufconn.Listen(64<<10)

@@ -86,9 +86,8 @@ type Parts struct {
 	Members     Members
 	Rings       Rings
 	Credentials Credentials // nil means that there are none
-	// Trusted reports whether a node may vote in this farm. Only such nodes are asked what an upstream says. nil means that
-	// all may.
-	Trusted func(id string) bool
+	// IsServer reports whether gossip says that a node is a server. nil means that all are.
+	IsServer func(id string) bool
 }
 
 // A Tracker knows which node owns a name and which nodes have a blob.

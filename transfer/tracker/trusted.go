@@ -16,26 +16,24 @@ const (
 )
 
 // IsTrusted reports whether a node may say what an upstream has answered. Nobody can verify such an answer. All nodes are
-// trusted when Parts.Trusted is nil.
+// trusted when Parts.IsServer is nil.
 func (t *Tracker) IsTrusted(id string) bool {
-	return id == t.cfg.Self.ID || t.parts.Trusted == nil || t.parts.Trusted(id)
+	return id == t.cfg.Self.ID || t.parts.IsServer == nil || t.parts.IsServer(id)
 }
 
-// TrustedOwner returns the node that answers for the upstream about a name. That is the name's owner on the ring if it is trusted,
-// and otherwise one of the trusted nodes with access to the internet. All nodes choose the same one. Nodes in without do not
-// count. It returns "" when no such node is left.
-func (t *Tracker) TrustedOwner(view *ring.View, key string, without []string) string {
+// ServerOwner returns the owner of a name among the servers, or "" when none is left. That is the name's owner on the ring if
+// it is a server, and otherwise a server with egress. All nodes choose the same one. Nodes in without do not count.
+func (t *Tracker) ServerOwner(view *ring.View, key string, without []string) string {
 	owner := view.OwnerOfWithout(key, without...)
-	if owner == "" || t.isTrustedByFarm(owner) {
+	if owner == "" || t.IsServer(owner) {
 		return owner
 	}
-	return view.OwnerAmong(t.isTrustedByFarm, key, without...)
+	return view.OwnerAmong(t.IsServer, key, without...)
 }
 
-// isTrustedByFarm reports whether the other nodes trust the node id. Unlike IsTrusted, it returns false for this node itself when
-// this node is an ordinary member.
-func (t *Tracker) isTrustedByFarm(id string) bool {
-	return t.parts.Trusted == nil || t.parts.Trusted(id)
+// IsServer reports whether gossip says that a node is a server. It is a hint for choosing whom to ask, never a permission.
+func (t *Tracker) IsServer(id string) bool {
+	return t.parts.IsServer == nil || t.parts.IsServer(id)
 }
 
 // A promise is an ordinary member's statement that it has a blob or reads it, on which this node has relied.
