@@ -249,19 +249,6 @@ func TestNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
 	}
 }
 
-func TestARevokedNodeKeepsNobodyFromDraining(t *testing.T) {
-	n := runNodeWith(t, trust.Auto)
-	if err := n.catalog.ReserveDrain(t.Context(), "mallory", "1"); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := (adminBackend{n: n}).RevokeNode(t.Context(), "mallory"); err != nil {
-		t.Fatal(err)
-	}
-	if err := n.catalog.ReserveDrain(t.Context(), n.id, n.boot); err != nil {
-		t.Errorf("ReserveDrain after the revocation = %v; want the slot that mallory had", err)
-	}
-}
-
 // The backup has the token, but not the nodes that have joined with it. So a revocation cannot find the token, and the IDs are free.
 func TestARestoreBringsBackNoTokenThatWasUsedAfterTheBackup(t *testing.T) {
 	n := runNodeWith(t, trust.Auto)

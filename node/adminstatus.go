@@ -63,8 +63,8 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 		Catalog:           o.nodeCatalog(n.catalog.Status()),
 		Hosted:            o.hostedStatus(),
 	}
-	if active, waiting := n.drainer.status(); active {
-		s.Drain = &adminapi.Drain{Drained: waiting == "", Waiting: waiting}
+	if p := n.drainer.Progress(); p.OutOfService() {
+		s.Drain = new(adminapi.Drain(p))
 	}
 	if usage.Alarm != "" {
 		s.Alarms = append(s.Alarms, usage.Alarm)

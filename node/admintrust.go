@@ -150,9 +150,6 @@ func (o adminBackend) RevokeNode(ctx context.Context, id string) (adminapi.NodeR
 	for _, n := range report.Invited {
 		r.Invited = append(r.Invited, adminapi.InvitedNode{ID: n.ID, Joined: n.Joined})
 	}
-	if err == nil {
-		return r, drainError(o.n.catalog.ReleaseDrain(ctx, id)) // its slot would keep other nodes from draining
-	}
 	return r, trustError(err)
 }
 

@@ -2,180 +2,80 @@ package node
 
 import (
 	"context"
-	"errors"
-	"log/slog"
-	"slices"
-	"sync"
-	"time"
+	"fmt"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/drain"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
-// ErrOnlyTrusted means that a node cannot drain because no other trusted node runs, which could take over its vote.
-var ErrOnlyTrusted = errors.New("no other trusted node runs: make another node trusted first, with p2pctl node trust")
-
-// drainPause is the time between two checks of what a drain waits for.
-const drainPause = 200 * time.Millisecond
-
-// A drainer takes this node out of service, so that its host can be switched off without a failed pull. The node stays in
-// gossip as draining, and serves its own engine. It is active again after cancel, and after its next start.
-type drainer struct {
-	n     *Node
-	begin chan struct{} // receives a value when run has to hand over what the node has
-
-	changing sync.Mutex // held by start and cancel
-
-	mu      sync.Mutex
-	active  bool               // the node drains, or has drained
-	waiting string             // what has to happen before the host can be switched off; "" for nothing
-	stop    context.CancelFunc // ends the work of run; nil while there is none
-}
-
-func newDrainer(n *Node) *drainer { return &drainer{n: n, begin: make(chan struct{}, 1)} }
-
-// change starts a drain of this node or, with cancel, ends it. It does not wait for the drain to finish. waiting says what
-// must happen before the host can be switched off; "" means nothing. It fails as start and cancel do.
-func (d *drainer) change(ctx context.Context, cancel bool) (waiting string, err error) {
-	d.changing.Lock()
-	defer d.changing.Unlock()
-	if cancel {
-		return "", d.cancel(ctx)
+// openDrain creates the node's drainer.
+func (n *Node) openDrain(context.Context) error {
+	parts := drain.Parts{Leave: n.leaveRing, Return: n.returnToRing, Idle: n.engine.Idle, Grace: n.cfg.StopGrace}
+	if n.server {
+		parts.CanLose, parts.HandOver = n.catalogCanLoseThisNode, n.replicas.HandOver
 	}
-	err = d.start(ctx)
-	_, waiting = d.status()
-	return waiting, err
-}
-
-// status reports whether the node drains, and what has to happen before its host can be switched off; "" means nothing.
-func (d *drainer) status() (active bool, waiting string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.active, d.waiting
-}
-
-// start reserves one of the farm's drain slots in the catalog, announces that the node drains, and lets run do the rest. It
-// does nothing when the node drains already. It fails with ErrOnlyCopy or ErrOnlyTrusted when no other node can take over,
-// and as catalog.ReserveDrain does. After an error the node is as before.
-func (d *drainer) start(ctx context.Context) error {
-	if active, _ := d.status(); active {
-		return nil
-	}
-	n := d.n
-	others := n.directory.Others()
-	switch {
-	case len(others) == 0 && n.store.Usage().Hosted > 0:
-		return ErrOnlyCopy
-	case len(others) > 0 && n.catalog.IsVoter() && !slices.ContainsFunc(others, func(m member.Member) bool { return n.isTrusted(m.ID) }):
-		return ErrOnlyTrusted
-	}
-	if err := n.catalog.ReserveDrain(ctx, n.id, n.boot); err != nil {
-		return err
-	}
-	if err := n.gossip.Leave(ctx); err != nil {
-		return errors.Join(err, d.cancel(context.WithoutCancel(ctx)))
-	}
-	n.directory.update() // the copies go by the ring without this node
-	n.log.Info("node drains")
-	d.mu.Lock()
-	d.active, d.waiting = true, "the drain begins"
-	d.mu.Unlock()
-	d.begin <- struct{}{}
+	n.drainer = drain.New(parts, n.log)
 	return nil
 }
 
-// cancel releases this node's drain slot in the catalog, stops the handover, and makes the node active again. It fails, and
-// changes nothing, when the slot cannot be released.
-func (d *drainer) cancel(ctx context.Context) error {
-	n := d.n
-	if err := n.catalog.ReleaseDrain(ctx, n.id); err != nil {
-		return err
-	}
-	d.mu.Lock()
-	d.active, d.waiting = false, ""
-	if d.stop != nil {
-		d.stop()
-	}
-	d.mu.Unlock()
-	select {
-	case <-d.begin: // run has not seen it yet
-	default:
-	}
-	if n.gossip.Self().State != member.Draining {
+func (n *Node) leaveRing(ctx context.Context) error {
+	defer n.directory.update()
+	return n.gossip.Leave(ctx)
+}
+
+func (n *Node) returnToRing() error {
+	defer n.directory.update()
+	return n.gossip.UpdateSelf(func(m *member.Member) { m.State = member.Active })
+}
+
+// catalogCanLoseThisNode returns nil when the other voters are a quorum, or when no other host needs the catalog.
+func (n *Node) catalogCanLoseThisNode() error {
+	if len(n.catalog.Servers()) <= 1 && len(n.directory.Others()) == 0 {
 		return nil
 	}
-	err := n.gossip.UpdateSelf(func(m *member.Member) { m.State = member.Active })
-	n.directory.update()
-	n.log.Info("node is active again")
-	return err
+	return n.catalog.CanLose(n.id)
 }
 
-// run hands over what this node has each time when a drain begins, until ctx ends.
-func (d *drainer) run(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-d.begin:
-		}
-		working, stop := context.WithCancel(ctx)
-		d.mu.Lock()
-		d.stop = stop
-		active := d.active
-		d.mu.Unlock()
-		if active {
-			d.handOver(working)
-		}
-		stop()
+// DrainNode implements adminapi.Maintenance.
+func (o adminBackend) DrainNode(ctx context.Context, id string, cancel bool) (adminapi.Drain, error) {
+	action := drain.Start
+	if cancel {
+		action = drain.Cancel
 	}
+	p, err := o.n.drainAt(ctx, id, action)
+	return adminapi.Drain(p), err
 }
 
-// handOver blocks until another node has this node's vote, other nodes have copies of its hosted blobs, and transfers have
-// ended. It waits for transfers for at most Config.StopGrace, and then marks the node as drained. It returns early when ctx
-// ends. The vote goes first: a host that fails during the copying then does not cost the quorum.
-func (d *drainer) handOver(ctx context.Context) {
-	n, began := d.n, time.Now()
-	d.await(ctx, func() string {
-		if n.catalog.IsVoter() && len(n.directory.Others()) > 0 {
-			return "another node takes over the vote in the catalog"
-		}
-		return ""
-	})
-	d.setWaiting(ctx, "hosted content is copied to other nodes")
-	d.await(ctx, func() string {
-		if err := n.replicas.HandOver(ctx); err != nil {
-			return err.Error()
-		}
-		return ""
-	})
-	copied := time.Now()
-	d.await(ctx, func() string {
-		if !n.engine.Idle() && time.Since(copied) < n.cfg.StopGrace { // other nodes continue without this one
-			return "transfers end"
-		}
-		return ""
-	})
-	if ctx.Err() == nil {
-		d.setWaiting(ctx, "")
-		n.log.Info("node has drained: its host can be switched off", slog.Duration("took", time.Since(began)))
-	}
+// DrainProgress implements adminapi.Maintenance.
+func (o adminBackend) DrainProgress(ctx context.Context, id string) (adminapi.Drain, error) {
+	p, err := o.n.drainAt(ctx, id, drain.Watch)
+	return adminapi.Drain(p), err
 }
 
-// await calls check until it returns "" or ctx ends. Until then, status returns the latest result of check.
-func (d *drainer) await(ctx context.Context, check func() string) {
-	for waiting := check(); waiting != "" && ctx.Err() == nil; waiting = check() {
-		d.setWaiting(ctx, waiting)
-		select {
-		case <-ctx.Done():
-		case <-time.After(drainPause):
-		}
+// drainAt passes an action to the drainer of the node id. Its errors are those of the admin API.
+func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (drain.Progress, error) {
+	if id == n.id {
+		return n.drainer.Do(ctx, action)
 	}
-}
-
-// setWaiting changes the result of status, unless the drain was cancelled.
-func (d *drainer) setWaiting(ctx context.Context, waiting string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if ctx.Err() == nil {
-		d.waiting = waiting
+	if !n.server {
+		return drain.Progress{}, adminapi.ErrNotTrusted
 	}
+	m, known := n.gossip.Member(id)
+	if !known {
+		return drain.Progress{}, adminapi.ErrUnknownID
+	}
+	if !m.Alive() {
+		return drain.Progress{}, fmt.Errorf("%w: node %s does not run: if its host is gone for good, use p2pctl node rm", adminapi.ErrRefused, m.Name)
+	}
+	conn, err := n.conn(m.PeerAddr)
+	if err != nil {
+		return drain.Progress{}, err
+	}
+	p, err := drain.DoRemote(ctx, peerid.Bind(conn, id), action)
+	if err != nil {
+		return p, fmt.Errorf("%w: node %s: %w", adminapi.ErrRefused, m.Name, shortError(ctx, m.PeerAddr, err))
+	}
+	return p, nil
 }

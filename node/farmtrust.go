@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"net"
 	"os"
 	"slices"
 	"strings"
@@ -20,6 +21,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/trust"
 )
@@ -253,4 +255,17 @@ func (f trustMembership) Members() []member.Member {
 // IsVoter reports whether a node is a voter of the catalog.
 func (f trustMembership) IsVoter(id string) bool {
 	return slices.ContainsFunc(f.t.catalog.Status().Voters, func(v catalog.VoterStatus) bool { return v.Node == id })
+}
+
+// withRoles implements peers.Secure. Trusted nodes are the servers.
+type withRoles struct{ t *farmTrust }
+
+func (r withRoles) Client(ctx context.Context, raw net.Conn, address, protocol string) (net.Conn, peerid.Peer, error) {
+	c, id, err := r.t.Client(ctx, raw, address, protocol)
+	return c, peerid.Peer{ID: id, Server: r.t.IsTrusted(id)}, err
+}
+
+func (r withRoles) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer, string, error) {
+	c, id, protocol, err := r.t.Server(ctx, raw)
+	return c, peerid.Peer{ID: id, Server: r.t.IsTrusted(id)}, protocol, err
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/drain"
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
@@ -40,6 +41,7 @@ const catalogDir = "catalog"
 type Node struct {
 	cfg     Config
 	id      string
+	server  bool // the node's role; false for an agent
 	boot    string
 	started time.Time
 	log     *slog.Logger
@@ -62,7 +64,7 @@ type Node struct {
 	mirror     *mirror.Mirror
 	agent      *rollout.Agent
 	operator   *rollout.Operator
-	drainer    *drainer
+	drainer    *drain.Drainer
 	pulls      *recorder.Recorder
 	monitor    *monitor.Monitor
 
@@ -80,9 +82,8 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg.complete(), boot: randomID(8), started: time.Now(), log: log, metrics: newMetrics(), ready: make(chan struct{})}
-	n.drainer = newDrainer(n)
-	for _, open := range []func(context.Context) error{n.openStore, n.openTrust, n.openFarm, n.openBlobs, n.openRollout, n.openMonitor, n.openServers, n.openMetrics} {
+	n := &Node{cfg: cfg.complete(), server: true, boot: randomID(8), started: time.Now(), log: log, metrics: newMetrics(), ready: make(chan struct{})}
+	for _, open := range []func(context.Context) error{n.openStore, n.openTrust, n.openFarm, n.openBlobs, n.openRollout, n.openDrain, n.openMonitor, n.openServers, n.openMetrics} {
 		if err := open(ctx); err != nil {
 			return nil, errors.Join(err, n.Close())
 		}
@@ -195,7 +196,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 	}
 	connections.Self = self
 	if n.trust != nil {
-		options.Secure = n.trust
+		options.Secure = withRoles{n.trust}
 	}
 	if n.network, err = peers.New(connections, options, n.log); err != nil {
 		return err
@@ -204,7 +205,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 	cfg := n.cfg.Catalog
 	cfg.Dir, cfg.Node = filepath.Join(n.cfg.DataDir, catalogDir), n.id
 	if n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, Trusted: n.isTrusted, TrustIsCurrent: n.trustIsCurrent, Authorizer: n.authority, Drain: n.drainer.change,
+		Farm: n.gossip, Trusted: n.isTrusted, TrustIsCurrent: n.trustIsCurrent, Authorizer: n.authority,
 		Observer: lateRollout{n}, Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log); err != nil {
 		return err
@@ -327,6 +328,7 @@ func (n *Node) openPeerServer() {
 	n.catalog.Register(n.peers)
 	n.replicas.Register(n.peers)
 	n.agent.Register(n.peers)
+	n.drainer.Register(n.peers)
 	n.metrics.MustRegister(
 		transferCollector(n.engine), upstreamCollector{n.upstreams}, copiesCollector(n.replicas), n.catalog.Collector(), n.gossip.Collector(),
 	)

@@ -45,7 +45,6 @@ func (n *Node) Run(ctx context.Context) error {
 	if inFarm {
 		runFarm(func(ctx context.Context) error { return n.whileUnique(ctx, n.catalog.Run) })
 		runFarm(n.replicas.Run)
-		runFarm(n.drainer.run)
 		if n.trust != nil {
 			runFarm(n.trust.Run)
 		}
@@ -65,6 +64,7 @@ func (n *Node) Run(ctx context.Context) error {
 
 	// The order of shutdown: each part stops when nothing uses it any more.
 	err := servers.Wait()                  // first the servers, so that no new request arrives; gossip tells the farm at once
+	n.drainer.Close()                      // a drain uses all that follows
 	n.pulls.Close()                        // no pull continues
 	n.mirror.Stop()                        // no client waits for its questions any more
 	err = errors.Join(err, stopFarm())     // the catalog and the copies talk over the connections of transfer

@@ -30,7 +30,6 @@ var examples = []string{
 	"user rm alice",
 	"node ls",
 	"node trust $NODE", "node trust $NODE --remove",
-	"node max-unavailable 2",
 	"node drain --wait", "node drain --cancel",
 	"node rm $NODE",
 	"node revoke $NODE",

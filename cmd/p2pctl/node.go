@@ -17,7 +17,7 @@ import (
 
 func newNode(a *app) *cobra.Command {
 	return newGroup("node", "List nodes; drain, remove, trust, revoke and readmit them", "",
-		newNodeList(a), newNodeDrain(a), newNodeUnavailable(a), newNodeRemove(a), newNodeTrust(a), newNodeRevoke(a), newNodeReadmit(a))
+		newNodeList(a), newNodeDrain(a), newNodeRemove(a), newNodeTrust(a), newNodeRevoke(a), newNodeReadmit(a))
 }
 
 // nodeList is the result of node ls.

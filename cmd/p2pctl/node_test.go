@@ -258,11 +258,14 @@ func (n fileNode) SetTrusted(_ context.Context, id string, trusted bool) error {
 
 func (n fileNode) ReadmitNode(_ context.Context, id string) error { return n.change("readmit %s", id) }
 
-// DrainNode reads what another node drains for from the file full, and what this one waits for from waiting.
+// DrainProgress reads the file progress.json.
+func (n fileNode) DrainProgress(context.Context, string) (d adminapi.Drain, err error) {
+	err = n.read("progress.json", &d)
+	return d, err
+}
+
+// DrainNode reads the first progress from the file drain.json. Without that file the drain ends at once.
 func (n fileNode) DrainNode(_ context.Context, id string, cancel bool) (d adminapi.Drain, err error) {
-	if full, err := os.ReadFile(filepath.Join(n.dir, "full")); err == nil {
-		return d, fmt.Errorf("%w: out of service already: %s", adminapi.ErrDrainLimit, strings.TrimSpace(string(full)))
-	}
 	d.Drained = !cancel && !n.has("drain.json")
 	return d, errors.Join(n.change("drain %s %v", id, cancel), n.read("drain.json", &d))
 }
@@ -272,14 +275,6 @@ func (n fileNode) RemoveNode(_ context.Context, id string) error { return n.chan
 func (n fileNode) JoinedNodes(context.Context) (ids []string, err error) {
 	err = n.read("joined.json", &ids)
 	return ids, err
-}
-
-func (n fileNode) MaxUnavailable(context.Context) (int, error) {
-	return 1, n.change("ask for the limit")
-}
-
-func (n fileNode) SetMaxUnavailable(_ context.Context, nodes int) error {
-	return n.change("limit %d", nodes)
 }
 
 func (n fileNode) Users(context.Context) (names []string, err error) {

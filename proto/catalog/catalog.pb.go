@@ -1756,365 +1756,6 @@ func (x *BackupReply) GetData() []byte {
 	return nil
 }
 
-type DrainRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Cancel        bool                   `protobuf:"varint,1,opt,name=cancel,proto3" json:"cancel,omitempty"` // the node is to be active again
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DrainRequest) Reset() {
-	*x = DrainRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[25]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DrainRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DrainRequest) ProtoMessage() {}
-
-func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[25]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
-func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{25}
-}
-
-func (x *DrainRequest) GetCancel() bool {
-	if x != nil {
-		return x.Cancel
-	}
-	return false
-}
-
-type DrainReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Waiting       string                 `protobuf:"bytes,1,opt,name=waiting,proto3" json:"waiting,omitempty"` // what has to happen before the host can be switched off; empty: nothing
-	Limit         *DrainLimit            `protobuf:"bytes,2,opt,name=limit,proto3" json:"limit,omitempty"`     // set when no slot is free; nothing was changed then
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DrainReply) Reset() {
-	*x = DrainReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[26]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DrainReply) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DrainReply) ProtoMessage() {}
-
-func (x *DrainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[26]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DrainReply.ProtoReflect.Descriptor instead.
-func (*DrainReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{26}
-}
-
-func (x *DrainReply) GetWaiting() string {
-	if x != nil {
-		return x.Waiting
-	}
-	return ""
-}
-
-func (x *DrainReply) GetLimit() *DrainLimit {
-	if x != nil {
-		return x.Limit
-	}
-	return nil
-}
-
-// DrainLimit says which nodes have all slots.
-type DrainLimit struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Nodes         []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Limit         uint32                 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DrainLimit) Reset() {
-	*x = DrainLimit{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[27]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DrainLimit) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DrainLimit) ProtoMessage() {}
-
-func (x *DrainLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[27]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DrainLimit.ProtoReflect.Descriptor instead.
-func (*DrainLimit) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{27}
-}
-
-func (x *DrainLimit) GetNodes() []string {
-	if x != nil {
-		return x.Nodes
-	}
-	return nil
-}
-
-func (x *DrainLimit) GetLimit() uint32 {
-	if x != nil {
-		return x.Limit
-	}
-	return 0
-}
-
-type ReserveDrainRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Boot          string                 `protobuf:"bytes,2,opt,name=boot,proto3" json:"boot,omitempty"` // the node's boot id; empty releases the slot
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReserveDrainRequest) Reset() {
-	*x = ReserveDrainRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReserveDrainRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReserveDrainRequest) ProtoMessage() {}
-
-func (x *ReserveDrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReserveDrainRequest.ProtoReflect.Descriptor instead.
-func (*ReserveDrainRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *ReserveDrainRequest) GetNode() string {
-	if x != nil {
-		return x.Node
-	}
-	return ""
-}
-
-func (x *ReserveDrainRequest) GetBoot() string {
-	if x != nil {
-		return x.Boot
-	}
-	return ""
-}
-
-type ReserveDrainReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Limit         *DrainLimit            `protobuf:"bytes,1,opt,name=limit,proto3" json:"limit,omitempty"` // set when no slot is free
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReserveDrainReply) Reset() {
-	*x = ReserveDrainReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[29]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReserveDrainReply) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReserveDrainReply) ProtoMessage() {}
-
-func (x *ReserveDrainReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[29]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReserveDrainReply.ProtoReflect.Descriptor instead.
-func (*ReserveDrainReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{29}
-}
-
-func (x *ReserveDrainReply) GetLimit() *DrainLimit {
-	if x != nil {
-		return x.Limit
-	}
-	return nil
-}
-
-// Drains is the setting of the catalog that has the slots.
-type Drains struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Limit         uint32                 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"` // how many nodes may drain at the same time; 0 means 1
-	Slots         []*DrainSlot           `protobuf:"bytes,2,rep,name=slots,proto3" json:"slots,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Drains) Reset() {
-	*x = Drains{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[30]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Drains) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Drains) ProtoMessage() {}
-
-func (x *Drains) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[30]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Drains.ProtoReflect.Descriptor instead.
-func (*Drains) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{30}
-}
-
-func (x *Drains) GetLimit() uint32 {
-	if x != nil {
-		return x.Limit
-	}
-	return 0
-}
-
-func (x *Drains) GetSlots() []*DrainSlot {
-	if x != nil {
-		return x.Slots
-	}
-	return nil
-}
-
-// DrainSlot belongs to a node until the node is active again with another boot id.
-type DrainSlot struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Boot          string                 `protobuf:"bytes,2,opt,name=boot,proto3" json:"boot,omitempty"`
-	Since         int64                  `protobuf:"varint,3,opt,name=since,proto3" json:"since,omitempty"` // the leader's clock, in nanoseconds since 1970
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DrainSlot) Reset() {
-	*x = DrainSlot{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[31]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DrainSlot) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DrainSlot) ProtoMessage() {}
-
-func (x *DrainSlot) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[31]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DrainSlot.ProtoReflect.Descriptor instead.
-func (*DrainSlot) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{31}
-}
-
-func (x *DrainSlot) GetNode() string {
-	if x != nil {
-		return x.Node
-	}
-	return ""
-}
-
-func (x *DrainSlot) GetBoot() string {
-	if x != nil {
-		return x.Boot
-	}
-	return ""
-}
-
-func (x *DrainSlot) GetSince() int64 {
-	if x != nil {
-		return x.Since
-	}
-	return 0
-}
-
 var File_proto_catalog_catalog_proto protoreflect.FileDescriptor
 
 const file_proto_catalog_catalog_proto_rawDesc = "" +
@@ -2270,29 +1911,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\rBackupRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\"!\n" +
 	"\vBackupReply\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\"&\n" +
-	"\fDrainRequest\x12\x16\n" +
-	"\x06cancel\x18\x01 \x01(\bR\x06cancel\"Z\n" +
-	"\n" +
-	"DrainReply\x12\x18\n" +
-	"\awaiting\x18\x01 \x01(\tR\awaiting\x122\n" +
-	"\x05limit\x18\x02 \x01(\v2\x1c.pullonce.catalog.DrainLimitR\x05limit\"8\n" +
-	"\n" +
-	"DrainLimit\x12\x14\n" +
-	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"=\n" +
-	"\x13ReserveDrainRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
-	"\x04boot\x18\x02 \x01(\tR\x04boot\"G\n" +
-	"\x11ReserveDrainReply\x122\n" +
-	"\x05limit\x18\x01 \x01(\v2\x1c.pullonce.catalog.DrainLimitR\x05limit\"Q\n" +
-	"\x06Drains\x12\x14\n" +
-	"\x05limit\x18\x01 \x01(\rR\x05limit\x121\n" +
-	"\x05slots\x18\x02 \x03(\v2\x1b.pullonce.catalog.DrainSlotR\x05slots\"I\n" +
-	"\tDrainSlot\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
-	"\x04boot\x18\x02 \x01(\tR\x04boot\x12\x14\n" +
-	"\x05since\x18\x03 \x01(\x03R\x05since2\xc2\x06\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data2\x9f\x05\n" +
 	"\aCatalog\x12E\n" +
 	"\x05Hello\x12\x1e.pullonce.catalog.HelloRequest\x1a\x1c.pullonce.catalog.HelloReply\x12B\n" +
 	"\x04Join\x12\x1d.pullonce.catalog.JoinRequest\x1a\x1b.pullonce.catalog.JoinReply\x12H\n" +
@@ -2302,9 +1921,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x05Apply\x12\x1e.pullonce.catalog.ApplyRequest\x1a\x1c.pullonce.catalog.ApplyReply\x12E\n" +
 	"\x05Query\x12\x1e.pullonce.catalog.QueryRequest\x1a\x1c.pullonce.catalog.QueryReply\x12E\n" +
 	"\x05Grant\x12\x1e.pullonce.catalog.GrantRequest\x1a\x1c.pullonce.catalog.GrantReply\x12J\n" +
-	"\x06Backup\x12\x1f.pullonce.catalog.BackupRequest\x1a\x1d.pullonce.catalog.BackupReply0\x01\x12E\n" +
-	"\x05Drain\x12\x1e.pullonce.catalog.DrainRequest\x1a\x1c.pullonce.catalog.DrainReply\x12Z\n" +
-	"\fReserveDrain\x12%.pullonce.catalog.ReserveDrainRequest\x1a#.pullonce.catalog.ReserveDrainReplyB6Z4github.com/pullonce/pullonce/proto/catalog;catalogpbb\x06proto3"
+	"\x06Backup\x12\x1f.pullonce.catalog.BackupRequest\x1a\x1d.pullonce.catalog.BackupReply0\x01B6Z4github.com/pullonce/pullonce/proto/catalog;catalogpbb\x06proto3"
 
 var (
 	file_proto_catalog_catalog_proto_rawDescOnce sync.Once
@@ -2319,46 +1936,39 @@ func file_proto_catalog_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_catalog_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_proto_catalog_catalog_proto_goTypes = []any{
-	(Question_Kind)(0),          // 0: pullonce.catalog.Question.Kind
-	(*Preface)(nil),             // 1: pullonce.catalog.Preface
-	(*PrefaceReply)(nil),        // 2: pullonce.catalog.PrefaceReply
-	(*Server)(nil),              // 3: pullonce.catalog.Server
-	(*HelloRequest)(nil),        // 4: pullonce.catalog.HelloRequest
-	(*HelloReply)(nil),          // 5: pullonce.catalog.HelloReply
-	(*Stamps)(nil),              // 6: pullonce.catalog.Stamps
-	(*JoinRequest)(nil),         // 7: pullonce.catalog.JoinRequest
-	(*JoinReply)(nil),           // 8: pullonce.catalog.JoinReply
-	(*RetireRequest)(nil),       // 9: pullonce.catalog.RetireRequest
-	(*RetireReply)(nil),         // 10: pullonce.catalog.RetireReply
-	(*ConfirmRequest)(nil),      // 11: pullonce.catalog.ConfirmRequest
-	(*ConfirmReply)(nil),        // 12: pullonce.catalog.ConfirmReply
-	(*Redirect)(nil),            // 13: pullonce.catalog.Redirect
-	(*ReadIndexRequest)(nil),    // 14: pullonce.catalog.ReadIndexRequest
-	(*ReadIndexReply)(nil),      // 15: pullonce.catalog.ReadIndexReply
-	(*ApplyRequest)(nil),        // 16: pullonce.catalog.ApplyRequest
-	(*ApplyReply)(nil),          // 17: pullonce.catalog.ApplyReply
-	(*GrantRequest)(nil),        // 18: pullonce.catalog.GrantRequest
-	(*GrantReply)(nil),          // 19: pullonce.catalog.GrantReply
-	(*QueryRequest)(nil),        // 20: pullonce.catalog.QueryRequest
-	(*Question)(nil),            // 21: pullonce.catalog.Question
-	(*Answer)(nil),              // 22: pullonce.catalog.Answer
-	(*QueryReply)(nil),          // 23: pullonce.catalog.QueryReply
-	(*BackupRequest)(nil),       // 24: pullonce.catalog.BackupRequest
-	(*BackupReply)(nil),         // 25: pullonce.catalog.BackupReply
-	(*DrainRequest)(nil),        // 26: pullonce.catalog.DrainRequest
-	(*DrainReply)(nil),          // 27: pullonce.catalog.DrainReply
-	(*DrainLimit)(nil),          // 28: pullonce.catalog.DrainLimit
-	(*ReserveDrainRequest)(nil), // 29: pullonce.catalog.ReserveDrainRequest
-	(*ReserveDrainReply)(nil),   // 30: pullonce.catalog.ReserveDrainReply
-	(*Drains)(nil),              // 31: pullonce.catalog.Drains
-	(*DrainSlot)(nil),           // 32: pullonce.catalog.DrainSlot
-	(*Tag)(nil),                 // 33: pullonce.catalog.Tag
-	(*Manifest)(nil),            // 34: pullonce.catalog.Manifest
-	(*Link)(nil),                // 35: pullonce.catalog.Link
-	(*Pin)(nil),                 // 36: pullonce.catalog.Pin
-	(*Setting)(nil),             // 37: pullonce.catalog.Setting
+	(Question_Kind)(0),       // 0: pullonce.catalog.Question.Kind
+	(*Preface)(nil),          // 1: pullonce.catalog.Preface
+	(*PrefaceReply)(nil),     // 2: pullonce.catalog.PrefaceReply
+	(*Server)(nil),           // 3: pullonce.catalog.Server
+	(*HelloRequest)(nil),     // 4: pullonce.catalog.HelloRequest
+	(*HelloReply)(nil),       // 5: pullonce.catalog.HelloReply
+	(*Stamps)(nil),           // 6: pullonce.catalog.Stamps
+	(*JoinRequest)(nil),      // 7: pullonce.catalog.JoinRequest
+	(*JoinReply)(nil),        // 8: pullonce.catalog.JoinReply
+	(*RetireRequest)(nil),    // 9: pullonce.catalog.RetireRequest
+	(*RetireReply)(nil),      // 10: pullonce.catalog.RetireReply
+	(*ConfirmRequest)(nil),   // 11: pullonce.catalog.ConfirmRequest
+	(*ConfirmReply)(nil),     // 12: pullonce.catalog.ConfirmReply
+	(*Redirect)(nil),         // 13: pullonce.catalog.Redirect
+	(*ReadIndexRequest)(nil), // 14: pullonce.catalog.ReadIndexRequest
+	(*ReadIndexReply)(nil),   // 15: pullonce.catalog.ReadIndexReply
+	(*ApplyRequest)(nil),     // 16: pullonce.catalog.ApplyRequest
+	(*ApplyReply)(nil),       // 17: pullonce.catalog.ApplyReply
+	(*GrantRequest)(nil),     // 18: pullonce.catalog.GrantRequest
+	(*GrantReply)(nil),       // 19: pullonce.catalog.GrantReply
+	(*QueryRequest)(nil),     // 20: pullonce.catalog.QueryRequest
+	(*Question)(nil),         // 21: pullonce.catalog.Question
+	(*Answer)(nil),           // 22: pullonce.catalog.Answer
+	(*QueryReply)(nil),       // 23: pullonce.catalog.QueryReply
+	(*BackupRequest)(nil),    // 24: pullonce.catalog.BackupRequest
+	(*BackupReply)(nil),      // 25: pullonce.catalog.BackupReply
+	(*Tag)(nil),              // 26: pullonce.catalog.Tag
+	(*Manifest)(nil),         // 27: pullonce.catalog.Manifest
+	(*Link)(nil),             // 28: pullonce.catalog.Link
+	(*Pin)(nil),              // 29: pullonce.catalog.Pin
+	(*Setting)(nil),          // 30: pullonce.catalog.Setting
 }
 var file_proto_catalog_catalog_proto_depIdxs = []int32{
 	3,  // 0: pullonce.catalog.HelloReply.servers:type_name -> pullonce.catalog.Server
@@ -2368,46 +1978,39 @@ var file_proto_catalog_catalog_proto_depIdxs = []int32{
 	13, // 4: pullonce.catalog.GrantReply.redirect:type_name -> pullonce.catalog.Redirect
 	21, // 5: pullonce.catalog.QueryRequest.question:type_name -> pullonce.catalog.Question
 	0,  // 6: pullonce.catalog.Question.kind:type_name -> pullonce.catalog.Question.Kind
-	33, // 7: pullonce.catalog.Answer.tags:type_name -> pullonce.catalog.Tag
-	34, // 8: pullonce.catalog.Answer.manifests:type_name -> pullonce.catalog.Manifest
-	35, // 9: pullonce.catalog.Answer.link:type_name -> pullonce.catalog.Link
-	36, // 10: pullonce.catalog.Answer.pin:type_name -> pullonce.catalog.Pin
-	35, // 11: pullonce.catalog.Answer.links:type_name -> pullonce.catalog.Link
-	35, // 12: pullonce.catalog.Answer.next:type_name -> pullonce.catalog.Link
-	37, // 13: pullonce.catalog.Answer.settings:type_name -> pullonce.catalog.Setting
-	36, // 14: pullonce.catalog.Answer.pins:type_name -> pullonce.catalog.Pin
+	26, // 7: pullonce.catalog.Answer.tags:type_name -> pullonce.catalog.Tag
+	27, // 8: pullonce.catalog.Answer.manifests:type_name -> pullonce.catalog.Manifest
+	28, // 9: pullonce.catalog.Answer.link:type_name -> pullonce.catalog.Link
+	29, // 10: pullonce.catalog.Answer.pin:type_name -> pullonce.catalog.Pin
+	28, // 11: pullonce.catalog.Answer.links:type_name -> pullonce.catalog.Link
+	28, // 12: pullonce.catalog.Answer.next:type_name -> pullonce.catalog.Link
+	30, // 13: pullonce.catalog.Answer.settings:type_name -> pullonce.catalog.Setting
+	29, // 14: pullonce.catalog.Answer.pins:type_name -> pullonce.catalog.Pin
 	13, // 15: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
 	22, // 16: pullonce.catalog.QueryReply.answer:type_name -> pullonce.catalog.Answer
-	28, // 17: pullonce.catalog.DrainReply.limit:type_name -> pullonce.catalog.DrainLimit
-	28, // 18: pullonce.catalog.ReserveDrainReply.limit:type_name -> pullonce.catalog.DrainLimit
-	32, // 19: pullonce.catalog.Drains.slots:type_name -> pullonce.catalog.DrainSlot
-	4,  // 20: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
-	7,  // 21: pullonce.catalog.Catalog.Join:input_type -> pullonce.catalog.JoinRequest
-	9,  // 22: pullonce.catalog.Catalog.Retire:input_type -> pullonce.catalog.RetireRequest
-	11, // 23: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
-	14, // 24: pullonce.catalog.Catalog.ReadIndex:input_type -> pullonce.catalog.ReadIndexRequest
-	16, // 25: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
-	20, // 26: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
-	18, // 27: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
-	24, // 28: pullonce.catalog.Catalog.Backup:input_type -> pullonce.catalog.BackupRequest
-	26, // 29: pullonce.catalog.Catalog.Drain:input_type -> pullonce.catalog.DrainRequest
-	29, // 30: pullonce.catalog.Catalog.ReserveDrain:input_type -> pullonce.catalog.ReserveDrainRequest
-	5,  // 31: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
-	8,  // 32: pullonce.catalog.Catalog.Join:output_type -> pullonce.catalog.JoinReply
-	10, // 33: pullonce.catalog.Catalog.Retire:output_type -> pullonce.catalog.RetireReply
-	12, // 34: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
-	15, // 35: pullonce.catalog.Catalog.ReadIndex:output_type -> pullonce.catalog.ReadIndexReply
-	17, // 36: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
-	23, // 37: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
-	19, // 38: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
-	25, // 39: pullonce.catalog.Catalog.Backup:output_type -> pullonce.catalog.BackupReply
-	27, // 40: pullonce.catalog.Catalog.Drain:output_type -> pullonce.catalog.DrainReply
-	30, // 41: pullonce.catalog.Catalog.ReserveDrain:output_type -> pullonce.catalog.ReserveDrainReply
-	31, // [31:42] is the sub-list for method output_type
-	20, // [20:31] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	4,  // 17: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
+	7,  // 18: pullonce.catalog.Catalog.Join:input_type -> pullonce.catalog.JoinRequest
+	9,  // 19: pullonce.catalog.Catalog.Retire:input_type -> pullonce.catalog.RetireRequest
+	11, // 20: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
+	14, // 21: pullonce.catalog.Catalog.ReadIndex:input_type -> pullonce.catalog.ReadIndexRequest
+	16, // 22: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
+	20, // 23: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
+	18, // 24: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
+	24, // 25: pullonce.catalog.Catalog.Backup:input_type -> pullonce.catalog.BackupRequest
+	5,  // 26: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
+	8,  // 27: pullonce.catalog.Catalog.Join:output_type -> pullonce.catalog.JoinReply
+	10, // 28: pullonce.catalog.Catalog.Retire:output_type -> pullonce.catalog.RetireReply
+	12, // 29: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
+	15, // 30: pullonce.catalog.Catalog.ReadIndex:output_type -> pullonce.catalog.ReadIndexReply
+	17, // 31: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
+	23, // 32: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
+	19, // 33: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
+	25, // 34: pullonce.catalog.Catalog.Backup:output_type -> pullonce.catalog.BackupReply
+	26, // [26:35] is the sub-list for method output_type
+	17, // [17:26] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_proto_catalog_catalog_proto_init() }
@@ -2422,7 +2025,7 @@ func file_proto_catalog_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_catalog_catalog_proto_rawDesc), len(file_proto_catalog_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   32,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

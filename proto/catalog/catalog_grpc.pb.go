@@ -24,17 +24,15 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Catalog_Hello_FullMethodName        = "/pullonce.catalog.Catalog/Hello"
-	Catalog_Join_FullMethodName         = "/pullonce.catalog.Catalog/Join"
-	Catalog_Retire_FullMethodName       = "/pullonce.catalog.Catalog/Retire"
-	Catalog_Confirm_FullMethodName      = "/pullonce.catalog.Catalog/Confirm"
-	Catalog_ReadIndex_FullMethodName    = "/pullonce.catalog.Catalog/ReadIndex"
-	Catalog_Apply_FullMethodName        = "/pullonce.catalog.Catalog/Apply"
-	Catalog_Query_FullMethodName        = "/pullonce.catalog.Catalog/Query"
-	Catalog_Grant_FullMethodName        = "/pullonce.catalog.Catalog/Grant"
-	Catalog_Backup_FullMethodName       = "/pullonce.catalog.Catalog/Backup"
-	Catalog_Drain_FullMethodName        = "/pullonce.catalog.Catalog/Drain"
-	Catalog_ReserveDrain_FullMethodName = "/pullonce.catalog.Catalog/ReserveDrain"
+	Catalog_Hello_FullMethodName     = "/pullonce.catalog.Catalog/Hello"
+	Catalog_Join_FullMethodName      = "/pullonce.catalog.Catalog/Join"
+	Catalog_Retire_FullMethodName    = "/pullonce.catalog.Catalog/Retire"
+	Catalog_Confirm_FullMethodName   = "/pullonce.catalog.Catalog/Confirm"
+	Catalog_ReadIndex_FullMethodName = "/pullonce.catalog.Catalog/ReadIndex"
+	Catalog_Apply_FullMethodName     = "/pullonce.catalog.Catalog/Apply"
+	Catalog_Query_FullMethodName     = "/pullonce.catalog.Catalog/Query"
+	Catalog_Grant_FullMethodName     = "/pullonce.catalog.Catalog/Grant"
+	Catalog_Backup_FullMethodName    = "/pullonce.catalog.Catalog/Backup"
 )
 
 // CatalogClient is the client API for Catalog service.
@@ -59,11 +57,6 @@ type CatalogClient interface {
 	Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantReply, error)
 	// Backup streams the whole catalog. Only trusted nodes may call it.
 	Backup(ctx context.Context, in *BackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupReply], error)
-	// Drain takes a node out of service, so that its host can be switched off, or puts it back. Only trusted nodes may call it.
-	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainReply, error)
-	// ReserveDrain reserves or releases the slot that a node needs to drain. Members that are not trusted may call it for
-	// themselves only.
-	ReserveDrain(ctx context.Context, in *ReserveDrainRequest, opts ...grpc.CallOption) (*ReserveDrainReply, error)
 }
 
 type catalogClient struct {
@@ -173,26 +166,6 @@ func (c *catalogClient) Backup(ctx context.Context, in *BackupRequest, opts ...g
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Catalog_BackupClient = grpc.ServerStreamingClient[BackupReply]
 
-func (c *catalogClient) Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*DrainReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DrainReply)
-	err := c.cc.Invoke(ctx, Catalog_Drain_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *catalogClient) ReserveDrain(ctx context.Context, in *ReserveDrainRequest, opts ...grpc.CallOption) (*ReserveDrainReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReserveDrainReply)
-	err := c.cc.Invoke(ctx, Catalog_ReserveDrain_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // CatalogServer is the server API for Catalog service.
 // All implementations must embed UnimplementedCatalogServer
 // for forward compatibility.
@@ -215,11 +188,6 @@ type CatalogServer interface {
 	Grant(context.Context, *GrantRequest) (*GrantReply, error)
 	// Backup streams the whole catalog. Only trusted nodes may call it.
 	Backup(*BackupRequest, grpc.ServerStreamingServer[BackupReply]) error
-	// Drain takes a node out of service, so that its host can be switched off, or puts it back. Only trusted nodes may call it.
-	Drain(context.Context, *DrainRequest) (*DrainReply, error)
-	// ReserveDrain reserves or releases the slot that a node needs to drain. Members that are not trusted may call it for
-	// themselves only.
-	ReserveDrain(context.Context, *ReserveDrainRequest) (*ReserveDrainReply, error)
 	mustEmbedUnimplementedCatalogServer()
 }
 
@@ -256,12 +224,6 @@ func (UnimplementedCatalogServer) Grant(context.Context, *GrantRequest) (*GrantR
 }
 func (UnimplementedCatalogServer) Backup(*BackupRequest, grpc.ServerStreamingServer[BackupReply]) error {
 	return status.Error(codes.Unimplemented, "method Backup not implemented")
-}
-func (UnimplementedCatalogServer) Drain(context.Context, *DrainRequest) (*DrainReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Drain not implemented")
-}
-func (UnimplementedCatalogServer) ReserveDrain(context.Context, *ReserveDrainRequest) (*ReserveDrainReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReserveDrain not implemented")
 }
 func (UnimplementedCatalogServer) mustEmbedUnimplementedCatalogServer() {}
 func (UnimplementedCatalogServer) testEmbeddedByValue()                 {}
@@ -439,42 +401,6 @@ func _Catalog_Backup_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Catalog_BackupServer = grpc.ServerStreamingServer[BackupReply]
 
-func _Catalog_Drain_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DrainRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CatalogServer).Drain(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Catalog_Drain_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CatalogServer).Drain(ctx, req.(*DrainRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Catalog_ReserveDrain_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReserveDrainRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CatalogServer).ReserveDrain(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Catalog_ReserveDrain_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CatalogServer).ReserveDrain(ctx, req.(*ReserveDrainRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // Catalog_ServiceDesc is the grpc.ServiceDesc for Catalog service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -513,14 +439,6 @@ var Catalog_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Grant",
 			Handler:    _Catalog_Grant_Handler,
-		},
-		{
-			MethodName: "Drain",
-			Handler:    _Catalog_Drain_Handler,
-		},
-		{
-			MethodName: "ReserveDrain",
-			Handler:    _Catalog_ReserveDrain_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

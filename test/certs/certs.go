@@ -15,7 +15,10 @@ import (
 	"fmt"
 	"math/big"
 	"net"
+	"strings"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
 // lifetime is how long certificates are valid, before and after their issue: some tests run in another year.
@@ -103,25 +106,31 @@ type Identity struct{ config tls.Config }
 
 // Client does the client's side of a handshake for one ALPN protocol. It returns the TLS connection and the id in the server's
 // certificate. It fails when the CA has not issued that certificate, and when ctx ends.
-func (i *Identity) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, string, error) {
+func (i *Identity) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, peerid.Peer, error) {
 	cfg := i.config.Clone()
 	cfg.NextProtos = []string{protocol}
 	c := tls.Client(raw, cfg)
 	if err := c.HandshakeContext(ctx); err != nil {
-		return nil, "", err
+		return nil, peerid.Peer{}, err
 	}
-	return c, c.ConnectionState().PeerCertificates[0].Subject.CommonName, nil
+	return c, peerOf(c.ConnectionState()), nil
 }
 
 // Server does the server's side of a handshake. It returns the TLS connection, the id in the client's certificate and the ALPN protocol.
 // It fails as Client does.
-func (i *Identity) Server(ctx context.Context, raw net.Conn) (c net.Conn, id, protocol string, err error) {
+func (i *Identity) Server(ctx context.Context, raw net.Conn) (c net.Conn, peer peerid.Peer, protocol string, err error) {
 	conn := tls.Server(raw, i.config.Clone())
 	if err := conn.HandshakeContext(ctx); err != nil {
-		return nil, "", "", err
+		return nil, peerid.Peer{}, "", err
 	}
 	state := conn.ConnectionState()
-	return conn, state.PeerCertificates[0].Subject.CommonName, state.NegotiatedProtocol, nil
+	return conn, peerOf(state), state.NegotiatedProtocol, nil
+}
+
+// peerOf returns the node at the other end of a connection. Nodes whose id begins with "agent" are agents, all others are servers.
+func peerOf(s tls.ConnectionState) peerid.Peer {
+	id := s.PeerCertificates[0].Subject.CommonName
+	return peerid.Peer{ID: id, Server: !strings.HasPrefix(id, "agent")}
 }
 
 // Config returns a copy of the TLS configuration, for tests of nodes that misbehave.

@@ -91,7 +91,7 @@ type dayHost struct {
 	off    atomic.Bool // the load has stopped, and the node may have stopped too
 }
 
-// newDay starts hosts with idle engines, and on so many of them a node of that program. Two nodes may drain at the same time.
+// newDay starts hosts with idle engines, and on so many of them a node of that program.
 func newDay(t *testing.T, program string, nodes int) *day {
 	t.Helper()
 	w := newWorldFor(t, dayLimit, "dockerd", "docker", "containerd", "ctr")
@@ -119,7 +119,6 @@ func newDay(t *testing.T, program string, nodes int) *day {
 	}
 	d.switchOn(d.all[1:nodes]...)
 	d.awaitHealthy()
-	d.operate("node", "max-unavailable", "2")
 	return d
 }
 

@@ -1,7 +1,6 @@
 package testfarm_test
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -96,26 +95,27 @@ func rolling(t *testing.T, nodes int, seed uint64) (f *testfarm.Farm, engines ma
 	}
 }
 
-// drain drains a node and waits until its host can be switched off. by is the node whose admin API is asked.
-func drain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) {
+// tryDrain drains a node and returns the result. by is the node whose admin API is asked.
+func tryDrain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) adminapi.Drain {
 	t.Helper()
 	d, err := by.Admin().DrainNode(t.Context(), n.ID(), false)
 	if err != nil {
 		t.Fatalf("drain of %s = %v", n.ID(), err)
 	}
 	f.Eventually("the end of the drain of "+n.ID(), func() bool {
-		if next, err := by.Admin().Drained(t.Context(), n.ID(), time.Minute); err == nil && next.Waiting != d.Waiting {
-			t.Logf("%s waits until %q", n.ID(), next.Waiting)
+		if next, err := by.Admin().Drained(t.Context(), n.ID(), time.Minute); err == nil {
 			d = next
 		}
-		return d.Drained
+		return d.Waiting == ""
 	})
-	if voters, _ := by.Voters(); len(voters) > 0 {
-		for _, v := range voters {
-			if v == n && by != n {
-				t.Errorf("%s still votes after its drain", n.ID())
-			}
-		}
+	return d.Drain
+}
+
+// drain drains a node and waits until its host can be switched off.
+func drain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) {
+	t.Helper()
+	if d := tryDrain(t, f, by, n); !d.Drained {
+		t.Fatalf("drain of %s = %+v; want it drained", n.ID(), d)
 	}
 }
 
@@ -133,57 +133,19 @@ func TestAFarmIsRestartedHostByHostWithoutAFailedPullOrPush(t *testing.T) {
 	f, engines, end := rolling(t, 4, 810_000)
 	defer end()
 	order := append(f.Others(f.Nodes[0].Leader()), f.Nodes[0].Leader())
-	for i, n := range order {
-		next := order[(i+1)%len(order)]
+	for _, n := range order {
 		drain(t, f, n, n)
-		_, err := next.Admin().DrainNode(t.Context(), "", false)
-		wantRefused(t, "drain of a second node", err, "drain_limit", n.ID())
 		if err := pullImageOnce(t.Context(), n, "farm.internal/rolling/base", "latest"); err != nil {
 			t.Errorf("a drained node does not serve its own engine: %v", err)
 		}
 		engines[n].end()
 		n.Stop()
-		_, err = next.Admin().DrainNode(t.Context(), "", false)
-		wantRefused(t, "drain while another host is off", err, "drain_limit", n.ID())
 		n.Start()
 		f.Settle()
 		engines[n].start()
 	}
 	if below := belowCopies(t, f.Nodes); below > 0 {
 		f.Eventually("all copies", func() bool { return belowCopies(t, f.Nodes) == 0 })
-	}
-}
-
-func TestTwoHostsAreDrainedAtOnceWhenTheFarmAllowsIt(t *testing.T) {
-	t.Parallel()
-	f, engines, end := rolling(t, 4, 820_000)
-	defer end()
-	if _, err := f.Nodes[0].Admin().SetMaxUnavailable(t.Context(), 2); err != nil {
-		t.Fatal(err)
-	}
-	leader := f.Nodes[0].Leader()
-	pair, rest := []*testfarm.Node{leader, f.Others(leader)[0]}, f.Others(leader)[1:]
-	for range 2 {
-		atOnce(t, func() error { drain(t, f, rest[0], pair[0]); return nil }, func() error { drain(t, f, pair[1], pair[1]); return nil })
-		_, err := rest[0].Admin().DrainNode(t.Context(), "", false)
-		wantRefused(t, "drain of a third node", err, "drain_limit", "2 at a time")
-		for _, n := range pair {
-			engines[n].end()
-			n.Stop()
-		}
-		for _, n := range rest {
-			if err := pullImageOnce(t.Context(), n, "farm.internal/rolling/base", "latest"); err != nil {
-				t.Errorf("hosted pull while two hosts are off: %v", err)
-			}
-		}
-		for _, n := range pair {
-			n.Start()
-		}
-		f.Settle()
-		for _, n := range pair {
-			engines[n].start()
-		}
-		pair, rest = rest, pair
 	}
 }
 
@@ -217,19 +179,20 @@ func TestACancelledDrainPutsTheNodeBackIntoService(t *testing.T) {
 	}
 	f.Settle()
 	f.SettleCatalog(f.Nodes...)
-	drain(t, f, other, other) // the slot is free
+	drain(t, f, other, other)
 }
 
-func TestWithoutAQuorumNothingIsDrained(t *testing.T) {
+func TestTheLastLiveServerIsNotDrained(t *testing.T) {
 	t.Parallel()
 	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3})
 	stays := f.Nodes[0]
 	for _, n := range f.Others(stays) {
 		n.Stop()
 	}
-	_, err := stays.Admin().DrainNode(context.WithoutCancel(t.Context()), "", false)
-	wantRefused(t, "drain without a quorum", err, "no_quorum", "quorum")
+	if d := tryDrain(t, f, stays, stays); !strings.Contains(d.Failed, "the catalog needs this server") {
+		t.Errorf("drain without a quorum = %+v; want a failure that names the catalog", d)
+	}
 	if s := stays.MustStatus(); s.State != "active" || s.Drain != nil {
-		t.Errorf("after a refused drain the node is %s, %+v; want it active", s.State, s.Drain)
+		t.Errorf("after a failed drain the node is %s, %+v; want it active", s.State, s.Drain)
 	}
 }

@@ -20,6 +20,7 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout"
@@ -27,7 +28,6 @@ import (
 	"github.com/pullonce/pullonce/node"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
-	"github.com/pullonce/pullonce/test/attacker"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -388,9 +388,8 @@ func TestAMemberNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 	if _, err := stolen.Admin().RunImageCommand(t.Context(), imageapi.SetPin, imageapi.Request{Images: []string{name}}); !strings.Contains(fmt.Sprint(err), "not_trusted") {
 		t.Errorf("pin on an ordinary member = %v; want not_trusted", err)
 	}
-	callers := documentedCalls(t)
-	for _, call := range attacker.Calls() {
-		if !strings.HasPrefix(nameInTable(call), "Rollout/") {
+	for _, call := range peers.Calls() {
+		if !strings.Contains(call, ".Rollout/") {
 			continue
 		}
 		var code codes.Code
@@ -399,8 +398,8 @@ func TestAMemberNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 			code = grpcstatus.Code(victim.Attacked(stolen.Steal()).Invoke(t.Context(), call, q, &rolloutpb.Document{}))
 			return code != codes.Unavailable
 		})
-		if want := callers[nameInTable(call)]; (code == codes.PermissionDenied) != (want == "trusted nodes") {
-			t.Errorf("%s by an ordinary member ends with %v; it is for %s", call, code, want)
+		if rule, _ := peers.RuleOf(call); (code == codes.PermissionDenied) != rule.FromServer {
+			t.Errorf("%s by an ordinary member ends with %v; its rule is %+v", call, code, rule)
 		}
 	}
 }

@@ -180,8 +180,6 @@ var (
 	ErrNotTrusted = imageapi.ErrNotTrusted
 	// ErrInvalid means that the data of a request has an error, which the text describes.
 	ErrInvalid = imageapi.ErrInvalid
-	// ErrDrainLimit means that so many nodes are out of service that no further one may drain. The text names them.
-	ErrDrainLimit = errors.New("no other node may be drained now")
 	// ErrUnknownID means that no token, node or user has the given id.
 	ErrUnknownID = errors.New("unknown")
 )

@@ -15,7 +15,6 @@ const (
 	codeBadBackup     = "bad_backup"
 	codeBadRequest    = "bad_request"
 	codeBusy          = "busy"
-	codeDrainLimit    = "drain_limit"
 	codeFailed        = "failed"
 	codeFarmExists    = "farm_exists"
 	codeForbidden     = "forbidden"
@@ -77,7 +76,6 @@ var backendErrors = []struct {
 	{ErrNotTrusted, http.StatusForbidden, codeNotTrusted},
 	{ErrUsersUnknown, http.StatusPreconditionFailed, codeUsersUnknown},
 	{ErrTrustedSilent, http.StatusFailedDependency, codeTrustedSilent},
-	{ErrDrainLimit, http.StatusConflict, codeDrainLimit},
 	{ErrRefused, http.StatusConflict, codeRefused},
 	{ErrInvalid, http.StatusBadRequest, codeBadRequest},
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},

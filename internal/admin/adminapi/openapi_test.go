@@ -60,8 +60,6 @@ var operations = []struct {
 	{"GET /v1/nodes/drain?id=ID", "The progress of a drain", nil, NodeDrain{}},
 	{"POST /v1/nodes/drain?id=ID&cancel=false", "Take a node out of service, or put it back", nil, NodeDrain{}},
 	{"POST /v1/nodes/remove?id!=ID", "Remove a node whose host is gone", nil, MemberList{}},
-	{"GET /v1/nodes/max-unavailable", "How many nodes may drain at the same time", nil, Unavailable{}},
-	{"POST /v1/nodes/max-unavailable?count=1", "Set how many nodes may drain at the same time", nil, Unavailable{}},
 	{"GET /v1/users?node=ID", "The users of hosted content", nil, UserList{}},
 	{"POST /v1/users", "Add users from lines of user:hash", "text/plain", UserList{}},
 	{"POST /v1/users/remove?id!=NAME", "Remove a user", nil, UserList{}},

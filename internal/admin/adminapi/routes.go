@@ -39,7 +39,6 @@ const (
 	nodeIDsPath     = "/v1/nodes/ids"
 	drainPath       = "/v1/nodes/drain"
 	removeNodePath  = "/v1/nodes/remove"
-	unavailablePath = "/v1/nodes/max-unavailable"
 	usersPath       = "/v1/users"
 	removeUserPath  = "/v1/users/remove"
 	rightsPath      = "/v1/users/rights"
@@ -88,12 +87,10 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST " + readmitNodePath: h.change(h.trustChanges, h.readmitNode),
 		"POST " + trustNodePath:   h.change(h.trustChanges, h.trustNode),
 
-		"GET " + nodeIDsPath:      nodeIDs,
-		"GET " + drainPath:        h.read(h.drained),
-		"POST " + drainPath:       h.change(h.trustChanges, h.drainNode),
-		"POST " + removeNodePath:  h.change(h.trustChanges, h.removeNode),
-		"GET " + unavailablePath:  h.read(h.unavailable),
-		"POST " + unavailablePath: h.change(h.trustChanges, h.setUnavailable),
+		"GET " + nodeIDsPath:     nodeIDs,
+		"GET " + drainPath:       h.read(h.drained),
+		"POST " + drainPath:      h.change(h.trustChanges, h.drainNode),
+		"POST " + removeNodePath: h.change(h.trustChanges, h.removeNode),
 
 		"GET " + usersPath:       users,
 		"POST " + usersPath:      setUsers,

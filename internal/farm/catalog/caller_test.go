@@ -42,7 +42,7 @@ var callsOfNodes = map[string]func(ctx context.Context, s *server, node string) 
 		_, err := s.Join(ctx, &catalogpb.JoinRequest{Leader: node})
 		return err
 	},
-	"Drain": nil, "ReserveDrain": nil, "Apply": nil, "Retire": nil, "Confirm": nil, "ReadIndex": nil, "Query": nil, "Grant": nil, "Backup": nil,
+	"Apply": nil, "Retire": nil, "Confirm": nil, "ReadIndex": nil, "Query": nil, "Grant": nil, "Backup": nil,
 }
 
 func TestANodeThatSpeaksInAnothersNameIsRefusedInEveryCall(t *testing.T) {

@@ -100,9 +100,6 @@ type Parts struct {
 	Authorizer Authorizer
 	// Observer learns of pushes and pulls while this node leads. It may be nil.
 	Observer Observer
-	// Drain takes this node out of service, or puts it back with cancel. It returns at once, with what has to happen before the
-	// host can be switched off. It may use the Catalog, because it is not called before Run.
-	Drain func(ctx context.Context, cancel bool) (waiting string, err error)
 	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast trusted nodes answer. Nil means a new Meter.
 	Latency *latency.Meter
 	// Streams accepts the raft streams that other nodes open to this one. Run closes it.

@@ -45,7 +45,6 @@ func FuzzCallsOfMembers(f *testing.F) {
 		&catalogpb.ApplyRequest{Catalog: id.Catalog, Command: Command{Do: PutTag{Repository: "app", Tag: "latest", Digest: digestOf("good")}}.Marshal(), Credential: "Bearer x"},
 		&catalogpb.QueryRequest{Catalog: id.Catalog, Question: &catalogpb.Question{Kind: catalogpb.Question_KIND_UNUSED, Count: 1 << 31, Before: 1 << 62}},
 		&catalogpb.GrantRequest{Catalog: id.Catalog, Credential: "Basic eDp5"},
-		&catalogpb.DrainRequest{}, &catalogpb.ReserveDrainRequest{Node: "a", Boot: "1"},
 	} {
 		raw, err := proto.Marshal(m)
 		if err != nil {
@@ -69,58 +68,4 @@ func FuzzCallsOfMembers(f *testing.F) {
 			t.Errorf("%s with %x changed the node's replica from %+v to %+v", m.MethodName, raw, id, now)
 		}
 	})
-}
-
-// FuzzRepliesOfMembers has a member that is not trusted answer Hello and Drain with any content. No answer may replace the
-// catalog, make the member a voter, or end the process.
-func FuzzRepliesOfMembers(f *testing.F) {
-	forged, _ := liar{}.Hello(f.Context(), nil)
-	for _, m := range []proto.Message{forged, &catalogpb.DrainReply{Waiting: "x", Limit: &catalogpb.DrainLimit{Nodes: []string{"a", ""}, Limit: 1 << 31}}} {
-		raw, err := proto.Marshal(m)
-		if err != nil {
-			f.Fatal(err)
-		}
-		f.Add(raw)
-	}
-	f.Fuzz(func(t *testing.T, raw []byte) {
-		bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
-			n.distrust("mallory")
-			a, mallory := n.farmOf(1)[0], n.add("mallory", "")
-			a.start()
-			mallory.start()
-			n.until(time.Minute, "a write", func() bool { return a.set("k", "before") == nil })
-			id := a.catalog.ID()
-			n.mu.Lock()
-			mallory.impl = hostileServer{reply: raw}
-			n.mu.Unlock()
-			sent := &catalogpb.DrainReply{}
-			refused := proto.Unmarshal(raw, sent) != nil || sent.GetLimit() != nil
-			if _, err := a.catalog.DrainNode(t.Context(), "mallory", false); (err != nil) != refused {
-				t.Errorf("DrainNode = %v for the reply %x; want an error: %t", err, raw, refused)
-			}
-			if reply := a.catalog.members.askOne(t.Context(), "mallory"); reply != nil {
-				t.Errorf("askOne = %v; want no answer of an ordinary member", reply)
-			}
-			time.Sleep(10 * time.Second)
-			if err := a.set("k", "after"); err != nil || a.catalog.ID() != id || len(n.leaderStatus().Voters) != 1 {
-				t.Errorf("a write = %v in the catalog %+v; want nil in %s with one voter", err, n.leaderStatus(), id)
-			}
-		})
-	})
-}
-
-// A hostileServer answers calls with the same bytes.
-type hostileServer struct {
-	catalogpb.UnimplementedCatalogServer
-	reply []byte
-}
-
-func (h hostileServer) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
-	r := &catalogpb.HelloReply{}
-	return r, proto.Unmarshal(h.reply, r)
-}
-
-func (h hostileServer) Drain(context.Context, *catalogpb.DrainRequest) (*catalogpb.DrainReply, error) {
-	r := &catalogpb.DrainReply{}
-	return r, proto.Unmarshal(h.reply, r)
 }

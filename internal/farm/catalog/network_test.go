@@ -256,7 +256,7 @@ func (f *fakeNode) start() {
 	}
 	listener := &fakeListener{id: f.id, arrived: make(chan net.Conn), closed: make(chan struct{})}
 	c, err := Open(cfg, Parts{
-		Farm: f, Trusted: f.net.trusts, TrustIsCurrent: f.net.knowsRevoked, Authorizer: f.net.users, Drain: drainForTest, Streams: listener, Dial: f.dialStream, Conn: f.conn,
+		Farm: f, Trusted: f.net.trusts, TrustIsCurrent: f.net.knowsRevoked, Authorizer: f.net.users, Streams: listener, Dial: f.dialStream, Conn: f.conn,
 		Observer: f.net.observer,
 	}, log)
 	if err != nil {

@@ -12,6 +12,12 @@ import (
 	"google.golang.org/grpc/status"
 )
 
+// A Peer is what the certificate at the other end of a connection proves.
+type Peer struct {
+	ID     string
+	Server bool // false for an agent
+}
+
 // A Holder knows the id in the certificate of the other node. Connections implement it, and so does the credentials.AuthInfo of a call.
 type Holder interface {
 	PeerID() string // "" when there is no certificate

@@ -12,6 +12,8 @@ import (
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc/credentials"
 	grpcpeer "google.golang.org/grpc/peer"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
 // serverCredentials do the handshake of incoming connections. They refuse every connection that is not from a member, and
@@ -62,7 +64,9 @@ func (s serverCredentials) tlsHandshake(raw net.Conn) (net.Conn, credentials.Aut
 	case err != nil && !sentBytes && errors.Is(err, io.EOF):
 		return nil, nil, io.EOF // a port check: it is not logged
 	case err == nil && protocol == ProtocolCalls:
-		return c, connInfo{AuthInfo: tlsInfo{}, open: c.open, id: c.id}, nil
+		return c, connInfo{AuthInfo: tlsInfo{}, open: c.open, peer: c.peer}, nil
+	case err == nil && protocol == ProtocolStream && !c.peer.Server:
+		err = errStreamWithAgent
 	case err == nil && protocol == ProtocolStream && s.n.opts.Streams != nil:
 		if err = handOver(raw, c, s.n.opts.Streams); err == nil {
 			return nil, nil, credentials.ErrConnDispatched
@@ -93,11 +97,11 @@ func (noContext) Value(any) any { return nil }
 type connInfo struct {
 	credentials.AuthInfo
 	open context.Context //nolint:containedctx // it lives as long as the connection
-	id   string          // the node id in the peer's certificate; "" without TLS
+	peer peerid.Peer     // empty without TLS
 }
 
 // PeerID implements peerid.Holder.
-func (i connInfo) PeerID() string { return i.id }
+func (i connInfo) PeerID() string { return i.peer.ID }
 
 // AfterDisconnect arranges to call f when the peer's connection closes. ctx is the context of a call that the peer has made
 // over that connection. f runs in its own goroutine. stop cancels this; it returns false when f was started or stopped

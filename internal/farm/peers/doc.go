@@ -4,6 +4,8 @@
 // gRPC server that accepts the connections of other nodes on the peer listener. Connections use TLS unless the farm has no
 // trust. Raft shares the listener: its connections are recognised in the handshake and handed to Options.Streams.
 //
+// One table (roles.go) says for each call which of its ends must be a server. The certificate of the connection proves the role.
+//
 // A Network also knows which nodes could not be reached lately, so that a dead node is found once and not by every call.
 // The package knows nothing of blobs. All its types may be shared by goroutines, unless their comment says otherwise.
 package peers

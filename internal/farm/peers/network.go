@@ -111,6 +111,7 @@ func (n *Network) Conn(address string) (*Conn, error) {
 	var err error
 	c.ClientConn, err = grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(n.credentials(address, c)),
+		grpc.WithPerRPCCredentials(checkCallee{tls: n.dialer != nil}),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			raw, err := n.cfg.Dial(ctx, address)
 			if err != nil || n.dialer != nil {

@@ -40,10 +40,10 @@ const (
 	maxUnsent = 256 << 10
 )
 
-// ServerOptions returns the options for the gRPC server on the peer listener: the handshake, the codec, and limits for
+// ServerOptions returns the options for the gRPC server on the peer listener: the handshake, the check of roles, the codec, and limits for
 // messages, streams and idle connections. The server must serve Listener(l).
 func (n *Network) ServerOptions() []grpc.ServerOption {
-	return []grpc.ServerOption{
+	return append(n.checkCallers(),
 		grpc.Creds(serverCredentials{insecure.NewCredentials(), n}),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.ForceServerCodecV2(bulk.NewCodec()),
@@ -52,7 +52,7 @@ func (n *Network) ServerOptions() []grpc.ServerOption {
 		grpc.ReadBufferSize(n.readBufferSize()), grpc.WriteBufferSize(ioBuffer),
 		grpc.KeepaliveParams(keepalive.ServerParameters{MaxConnectionIdle: serverIdleTimeout, Time: keepaliveTime, Timeout: keepaliveTimeout}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: keepaliveTime / 4, PermitWithoutStream: true}),
-	}
+	)
 }
 
 // readBufferSize returns the size of gRPC's read buffer. A TLS connection reads many records at once itself: another

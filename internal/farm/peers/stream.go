@@ -24,6 +24,10 @@ func (n *Network) DialStream(ctx context.Context, address string) (net.Conn, err
 		if err != nil {
 			return nil, err
 		}
+		if !secured.peer.Server {
+			_ = secured.Close()
+			return nil, fmt.Errorf("open a stream to %s: %w", address, errStreamWithAgent)
+		}
 		return secured, nil
 	}
 	_ = c.SetWriteDeadline(time.Now().Add(handshakeTimeout)) // only pipes of tests have no deadlines

@@ -11,6 +11,8 @@ import (
 	"syscall"
 
 	"google.golang.org/grpc/credentials"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
 // The ALPN protocols of connections between members.
@@ -23,10 +25,10 @@ const (
 // On an error the caller closes raw. The returned connection must pass every Read, Write and Close on to raw and return its
 // errors, wrapped or not. Both methods may be called by several goroutines at once.
 type Secure interface {
-	// Client does the handshake of an outgoing connection to the peer listener at address. It returns the peer's node id.
-	Client(ctx context.Context, raw net.Conn, address, protocol string) (c net.Conn, id string, err error)
-	// Server does the handshake of an incoming connection. It returns the peer's node id and the protocol that it asks for.
-	Server(ctx context.Context, raw net.Conn) (c net.Conn, id, protocol string, err error)
+	// Client does the handshake of an outgoing connection to the peer listener at address. It returns what the peer's certificate proves.
+	Client(ctx context.Context, raw net.Conn, address, protocol string) (c net.Conn, peer peerid.Peer, err error)
+	// Server does the handshake of an incoming connection. It also returns the protocol that the peer asks for.
+	Server(ctx context.Context, raw net.Conn) (c net.Conn, peer peerid.Peer, protocol string, err error)
 }
 
 // A tlsDialer does TLS handshakes by Secure and shares I/O buffers between the connections.
@@ -43,13 +45,13 @@ type tlsDialer struct {
 // refusal unless the connection was only lost.
 func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol string, lastByte *atomic.Int64) (*tlsConn, error) {
 	records := newRecordConn(raw, d.buffers, lastByte)
-	c, id, err := d.secure.Client(ctx, records, address, protocol)
+	c, peer, err := d.secure.Client(ctx, records, address, protocol)
 	if err != nil {
 		_ = raw.Close()
 		d.reportRefusal(ctx, address, err)
 		return nil, fmt.Errorf("TLS handshake with %s: %w", address, err)
 	}
-	secured := newTLSConn(c, records, id)
+	secured := newTLSConn(c, records, peer)
 	// With TLS 1.3 a server that refuses this node's certificate says so only after the client's handshake is over.
 	secured.firstReadFailed = func(err error) { d.reportRefusal(ctx, address, err) }
 	return secured, nil
@@ -59,11 +61,11 @@ func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol 
 // whether the peer has sent anything at all.
 func (d *tlsDialer) server(ctx context.Context, raw net.Conn) (c *tlsConn, protocol string, sentBytes bool, err error) {
 	records := newRecordConn(raw, d.buffers, nil)
-	secured, id, protocol, err := d.secure.Server(ctx, records)
+	secured, peer, protocol, err := d.secure.Server(ctx, records)
 	if err != nil {
 		return nil, "", records.gotBytes, err
 	}
-	return newTLSConn(secured, records, id), protocol, true, nil
+	return newTLSConn(secured, records, peer), protocol, true, nil
 }
 
 // reportRefusal passes a failed handshake to onRefused. It does nothing when err only says that the connection was lost, or
@@ -110,7 +112,7 @@ func (c clientCredentials) ClientHandshake(ctx context.Context, _ string, raw ne
 	if err != nil {
 		return nil, nil, err
 	}
-	return conn, connInfo{AuthInfo: tlsInfo{}, open: conn.open, id: conn.id}, nil
+	return conn, connInfo{AuthInfo: tlsInfo{}, open: conn.open, peer: conn.peer}, nil
 }
 
 // ServerHandshake implements credentials.TransportCredentials.

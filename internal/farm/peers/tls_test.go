@@ -266,11 +266,11 @@ func TestAPeerWhoseCertificateIsRefusedIsUnreachable(t *testing.T) {
 // gullible takes everybody at the other end for a member.
 type gullible struct{ *certs.Identity }
 
-func (g gullible) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, string, error) {
+func (g gullible) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, peerid.Peer, error) {
 	cfg := g.Config()
 	cfg.NextProtos, cfg.VerifyConnection = []string{protocol}, nil
 	c := tls.Client(raw, cfg)
-	return c, "whoever", c.HandshakeContext(ctx)
+	return c, peerid.Peer{ID: "whoever", Server: true}, c.HandshakeContext(ctx)
 }
 
 func TestALiveMemberIsReachable(t *testing.T) {

@@ -3,26 +3,28 @@ package peers
 import (
 	"context"
 	"net"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
 // A tlsConn is a TLS connection to or from a peer whose id is known. Only one goroutine may read at a time.
 type tlsConn struct {
 	net.Conn        // the decrypted side
 	records         *recordConn
-	id              string          // the peer's node id
+	peer            peerid.Peer
 	open            context.Context //nolint:containedctx // ends when the connection closes
 	closed          context.CancelFunc
 	firstReadFailed func(error) // called when the first Read fails without a byte; may be nil
 }
 
-func newTLSConn(c net.Conn, records *recordConn, id string) *tlsConn {
-	t := &tlsConn{Conn: c, records: records, id: id}
+func newTLSConn(c net.Conn, records *recordConn, peer peerid.Peer) *tlsConn {
+	t := &tlsConn{Conn: c, records: records, peer: peer}
 	t.open, t.closed = context.WithCancel(noContext{})
 	return t
 }
 
 // PeerID implements peerid.Holder.
-func (c *tlsConn) PeerID() string { return c.id }
+func (c *tlsConn) PeerID() string { return c.peer.ID }
 
 // Close implements net.Conn. It also runs the functions of AfterDisconnect.
 func (c *tlsConn) Close() error {

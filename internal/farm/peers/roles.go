@@ -1,0 +1,156 @@
+package peers
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+)
+
+// A Rule says which ends of a call between nodes must have a server's certificate.
+type Rule struct {
+	// FromServer is for calls that change the farm or reveal its secrets.
+	FromServer bool
+	// ToServer is for calls whose answer the caller cannot verify, or that carry a login.
+	ToServer bool
+}
+
+var (
+	anyToAny       = Rule{}
+	anyToServer    = Rule{ToServer: true}
+	serverToAny    = Rule{FromServer: true}
+	serverToServer = Rule{FromServer: true, ToServer: true}
+)
+
+// rules has every call between nodes. A call that is missing here is refused. Handlers and callers check no roles themselves.
+var rules = map[string]Rule{
+	"/pullonce.peers.Peers/Ping":     anyToAny,
+	"/pullonce.peers.Peers/PingBack": anyToAny,
+	"/pullonce.peers.Peers/Status":   anyToAny,
+	"/pullonce.peers.Peers/Pulls":    anyToAny,
+
+	"/pullonce.drain.Drain/Change": serverToAny,
+
+	"/pullonce.trust.Trust/Certify":    anyToAny,
+	"/pullonce.trust.Trust/GetState":   anyToAny,
+	"/pullonce.trust.Trust/GetSealKey": anyToAny,
+	"/pullonce.trust.Trust/PutState":   anyToAny,
+
+	"/pullonce.tracker.Tracker/Locate":   anyToAny,
+	"/pullonce.tracker.Tracker/Announce": anyToAny,
+	"/pullonce.tracker.Tracker/MayDrop":  anyToAny,
+	"/pullonce.tracker.Tracker/Document": anyToServer,
+
+	"/pullonce.transfer.Transfer/Register": anyToAny,
+	"/pullonce.transfer.Transfer/Exchange": anyToAny,
+	"/pullonce.transfer.Transfer/Piece":    anyToAny,
+	"/pullonce.transfer.Transfer/Range":    anyToAny,
+	"/pullonce.transfer.Transfer/Push":     anyToAny,
+
+	"/pullonce.catalog.Catalog/Hello":     anyToServer,
+	"/pullonce.catalog.Catalog/Query":     anyToServer,
+	"/pullonce.catalog.Catalog/Grant":     anyToServer,
+	"/pullonce.catalog.Catalog/ReadIndex": anyToServer,
+	"/pullonce.catalog.Catalog/Join":      serverToServer,
+	"/pullonce.catalog.Catalog/Retire":    serverToServer,
+	"/pullonce.catalog.Catalog/Confirm":   serverToServer,
+	"/pullonce.catalog.Catalog/Apply":     serverToServer,
+	"/pullonce.catalog.Catalog/Backup":    serverToServer,
+
+	"/pullonce.copies.Copies/Offer":     serverToServer,
+	"/pullonce.copies.Copies/Store":     serverToServer,
+	"/pullonce.copies.Copies/AddNotes":  serverToServer,
+	"/pullonce.copies.Copies/Compare":   serverToServer,
+	"/pullonce.copies.Copies/ListNotes": serverToServer,
+	"/pullonce.copies.Copies/Collect":   serverToServer,
+
+	"/pullonce.rollout.Rollout/Check":        serverToAny,
+	"/pullonce.rollout.Rollout/Progress":     serverToAny,
+	"/pullonce.rollout.Rollout/Sync":         serverToAny,
+	"/pullonce.rollout.Rollout/RemoveCached": serverToAny,
+	"/pullonce.rollout.Rollout/ListStored":   anyToAny,
+	"/pullonce.rollout.Rollout/Watch":        anyToAny,
+	"/pullonce.rollout.Rollout/LastKnown":    anyToServer,
+	"/pullonce.rollout.Rollout/ListHosted":   anyToServer,
+	"/pullonce.rollout.Rollout/Resolve":      serverToServer,
+	"/pullonce.rollout.Rollout/Change":       serverToServer,
+	"/pullonce.rollout.Rollout/Retain":       serverToServer,
+}
+
+// errStreamWithAgent refuses a stream. Streams carry Raft, so both ends must be servers.
+var errStreamWithAgent = errors.New("only servers take part in Raft")
+
+// Calls returns the gRPC names of all calls between nodes, such as "/pullonce.peers.Peers/Ping", sorted.
+func Calls() []string { return slices.Sorted(maps.Keys(rules)) }
+
+// RuleOf returns the rule of a call, and whether there is such a call.
+func RuleOf(call string) (Rule, bool) {
+	rule, ok := rules[call]
+	return rule, ok
+}
+
+// isServer reports whether the certificate at the other end of a connection is a server's.
+func isServer(info credentials.AuthInfo) bool {
+	conn, ok := info.(connInfo)
+	return ok && conn.peer.Server
+}
+
+// authorize refuses an incoming call that the caller's role does not allow.
+func authorize(ctx context.Context, call string) error {
+	rule, known := rules[call]
+	if !known {
+		return status.Errorf(codes.PermissionDenied, "%s is not in the table of roles", call)
+	}
+	if !rule.FromServer {
+		return nil
+	}
+	if caller, ok := peer.FromContext(ctx); ok && isServer(caller.AuthInfo) {
+		return nil
+	}
+	return status.Errorf(codes.PermissionDenied, "only servers may call %s", call)
+}
+
+// checkCallers returns the interceptors that apply Rule.FromServer. Without TLS every node is a server.
+func (n *Network) checkCallers() []grpc.ServerOption {
+	if n.dialer == nil {
+		return nil
+	}
+	unary := func(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		if err := authorize(ctx, info.FullMethod); err != nil {
+			return nil, err
+		}
+		return handle(ctx, request)
+	}
+	stream := func(service any, s grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		if err := authorize(s.Context(), info.FullMethod); err != nil {
+			return err
+		}
+		return handle(service, s)
+	}
+	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
+}
+
+// checkCallee applies Rule.ToServer. It implements credentials.PerRPCCredentials, because gRPC asks those after it has chosen
+// the connection and before it sends a byte.
+type checkCallee struct{ tls bool }
+
+// GetRequestMetadata adds nothing to the call. Its error has code Unavailable, so that the caller tries the next server.
+func (c checkCallee) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+	if !c.tls {
+		return nil, nil
+	}
+	request, _ := credentials.RequestInfoFromContext(ctx)
+	if rules[request.Method].ToServer && !isServer(request.AuthInfo) {
+		return nil, status.Errorf(codes.Unavailable, "%s is for a server, and an agent answers", request.Method)
+	}
+	return nil, nil
+}
+
+// RequireTransportSecurity returns false, because trust.mode none has no TLS.
+func (checkCallee) RequireTransportSecurity() bool { return false }

@@ -1,0 +1,93 @@
+package peers
+
+import (
+	"context"
+	"io"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/pullonce/pullonce/test/certs"
+)
+
+// answerAll starts a node that answers every call, and counts the calls that reach its handler.
+func answerAll(t *testing.T, a *certs.Authority, id string) (address string, handled *atomic.Int64) {
+	t.Helper()
+	handled = &atomic.Int64{}
+	answer := grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+		handled.Add(1)
+		return s.SendMsg(&emptypb.Empty{})
+	})
+	l, server := listenTCP(t), grpc.NewServer(append(tlsNetwork(t, a, id, nil).ServerOptions(), answer)...)
+	go func() { _ = server.Serve(Listener(l)) }()
+	t.Cleanup(server.Stop)
+	return l.Addr().String(), handled
+}
+
+func invoke(ctx context.Context, from *Network, address, call string) error {
+	c, err := from.Conn(address)
+	if err != nil {
+		return err
+	}
+	return c.Invoke(ctx, call, &emptypb.Empty{}, &emptypb.Empty{})
+}
+
+func TestACallReachesItsHandlerOnlyBetweenTheRolesOfItsRule(t *testing.T) {
+	a := authority(t)
+	for _, caller := range []string{"agent-1", "server-1"} {
+		for _, callee := range []string{"agent-2", "server-2"} {
+			from := tlsNetwork(t, a, caller, nil)
+			address, handled := answerAll(t, a, callee)
+			for call, rule := range rules {
+				want := codes.OK
+				if rule.ToServer && strings.HasPrefix(callee, "agent") {
+					want = codes.Unavailable
+				} else if rule.FromServer && strings.HasPrefix(caller, "agent") {
+					want = codes.PermissionDenied
+				}
+				err := invoke(t.Context(), from, address, call)
+				reached := handled.Swap(0) > 0
+				if status.Code(err) != want || reached != (want == codes.OK) {
+					t.Errorf("%s from %s to %s = %v, handled: %t; want %v", call, caller, callee, err, reached, want)
+				}
+			}
+		}
+	}
+}
+
+func TestACallWithoutARuleIsRefused(t *testing.T) {
+	a := authority(t)
+	address, _ := answerAll(t, a, "server-2")
+	err := invoke(t.Context(), tlsNetwork(t, a, "server-1", nil), address, "/pullonce.peers.Peers/New")
+	if status.Code(err) != codes.PermissionDenied {
+		t.Errorf("call without a rule = %v; want PermissionDenied", err)
+	}
+}
+
+func TestAgentsTakeNoPartInRaft(t *testing.T) {
+	a := authority(t)
+	server, agent := listenTCP(t), listenTCP(t)
+	openTLS(t, a, server, io.Discard, func(c net.Conn) {
+		t.Error("a server took a stream of an agent")
+		_ = c.Close()
+	})
+	serve(t, agent, io.Discard, Options{Secure: memberOf(t, a, "agent-2"), Streams: func(c net.Conn) { _ = c.Close() }})
+
+	if _, err := tlsNetwork(t, a, "server-1", nil).DialStream(t.Context(), agent.Addr().String()); err == nil {
+		t.Error("DialStream from a server to an agent = nil; want an error")
+	}
+	c, err := tlsNetwork(t, a, "agent-1", nil).DialStream(t.Context(), server.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	if _, err := c.Read(make([]byte, 1)); err == nil {
+		t.Error("Read of an agent's stream = nil; want it closed")
+	}
+}
