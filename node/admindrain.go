@@ -36,7 +36,7 @@ func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	} else if !known {
 		return adminapi.ErrUnknownID
 	}
-	n.gossip.Remove(ctx, id)
+	n.gossip.Remove(id)
 	return nil
 }
 

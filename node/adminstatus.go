@@ -74,7 +74,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	}
 	s.Alarms = append(s.Alarms, n.membership.alarms()...)
 	s.Alarms = append(s.Alarms, n.agent.Alarms()...)
-	if alarm := n.copyAlarm(); alarm != "" {
+	if alarm := n.gossip.Conflict(); alarm != "" {
 		s.Alarms = append(s.Alarms, alarm)
 	}
 	if id := n.catalog.ID(); id != "" {

@@ -28,18 +28,13 @@ type directory struct {
 	joined    chan struct{} // closed when the ring is known, or after joinTimeout
 	closeOnce sync.Once     // closes joined
 
-	updating  sync.Mutex // one update at a time; the first one of a large farm takes seconds
-	builder   *ring.Builder
-	addresses knownAddresses
+	updating sync.Mutex // one update at a time; the first one of a large farm takes seconds
+	builder  *ring.Builder
 }
 
-// newDirectory returns a directory with the ring of the members that g knows now. dir is the data directory. isFarm and
-// isTrusted are for knownAddresses.
-func newDirectory(g *gossip.Gossip, partitions int, dir string, isFarm func(live []string) bool, isTrusted func(id string) bool, log *slog.Logger) *directory {
-	d := &directory{
-		gossip: g, log: log, joined: make(chan struct{}),
-		builder: ring.NewBuilder(partitions), addresses: knownAddresses{dir: dir, stored: readKnownAddresses(dir), isFarm: isFarm, isTrusted: isTrusted, log: log},
-	}
+// newDirectory returns a directory with the ring of the members that g knows now.
+func newDirectory(g *gossip.Gossip, partitions int, log *slog.Logger) *directory {
+	d := &directory{gossip: g, log: log, joined: make(chan struct{}), builder: ring.NewBuilder(partitions)}
 	d.update()
 	return d
 }
@@ -96,7 +91,7 @@ func (d *directory) waitJoined(ctx context.Context) error {
 	}
 }
 
-// update computes the ring from the present members, announces its hash, and stores the members' addresses on disk.
+// update computes the ring from the present members, and announces its hash.
 func (d *directory) update() {
 	d.updating.Lock()
 	defer d.updating.Unlock()
@@ -109,7 +104,6 @@ func (d *directory) update() {
 	view := d.builder.Update(onRing)
 	d.view.Store(view)
 	d.gossip.SetRingHash(view.Hash())
-	d.addresses.store(d.gossip.Members(), d.gossip.Self().ID)
 	if old != nil && old.Hash() != view.Hash() {
 		d.log.Info("ring changed", slog.Int("members", len(members)), slog.Uint64("epoch", view.Epoch()))
 	}

@@ -115,9 +115,10 @@ func openTrust(cfg Config, node string, log *slog.Logger) (*farmTrust, error) {
 // secureGossip makes gossip encrypted, and makes it refuse revoked nodes. A node that is no member yet gets a random key, so that it
 // exchanges nothing with other nodes.
 func (t *farmTrust) secureGossip(g *gossip.Config) {
-	g.TLSHandler, g.Blocked = t.ServeJoin, t.IsRevoked
-	if g.Keys = t.GossipKeys(); len(g.Keys) == 0 {
-		g.Keys = [][]byte{randomKey()}
+	g.TLSHandler, g.Blocked = t.ServeJoin, func(m member.Member) bool { return t.IsRevoked(m.ID) }
+	g.Key = randomKey()
+	if keys := t.GossipKeys(); len(keys) > 0 {
+		g.Key = keys[0]
 	}
 }
 
@@ -132,7 +133,7 @@ func randomKey() []byte {
 // logs errors.
 func (t *farmTrust) apply(s trust.State) {
 	if keys := t.GossipKeys(); len(keys) > 0 {
-		if err := t.gossip.SetKeys(keys); err != nil {
+		if err := t.gossip.SetKey(keys[0]); err != nil {
 			t.log.Error("gossip keys not changed", slog.Any("error", err))
 		}
 	}

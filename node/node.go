@@ -8,7 +8,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -174,25 +173,18 @@ func (n *Node) openFarm(ctx context.Context) error {
 	g.PeerAddr, g.Egress = self.PeerAddr, n.cfg.Egress != EgressNo
 	g.Name, _ = os.Hostname() // a node without a name is shown by its id
 	g.Server = true
-	g.KnownPeers = readKnownAddresses(n.cfg.DataDir)
-	g.Ask = func(ctx context.Context, address string, announcement []byte) (string, []byte, error) {
-		return n.network.Introduce(ctx, address, announcement)
-	}
-	g.Trusted = n.isTrusted
+	g.AddressFile = filepath.Join(n.cfg.DataDir, addressesFile)
 	if n.trust != nil {
 		n.trust.secureGossip(&g)
-	}
-	if n.cfg.OlderCopy != "" {
-		g.Seeds, g.KnownPeers, g.Keys, g.TLSHandler = nil, nil, [][]byte{randomKey()}, nil
 	}
 	if n.gossip, err = gossip.New(g, n.log); err != nil {
 		return err
 	}
-	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.cfg.DataDir, n.isFarm, n.isTrusted, n.log)
+	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.log)
 
 	streams := peers.NewStreamListener(n.peer.Addr())
 	connections, options := n.cfg.Peers, peers.Options{
-		Streams: streams.Add, Answer: n.gossip.Answer, Member: n.gossip.Member, Status: adminBackend{n}.statusJSON, Pulls: adminBackend{n}.pullsJSON,
+		Streams: streams.Add, Member: n.gossip.Member, Status: adminBackend{n}.statusJSON, Pulls: adminBackend{n}.pullsJSON,
 	}
 	connections.Self = self
 	if n.trust != nil {
@@ -236,21 +228,6 @@ func (n *Node) trustIsCurrent(setting func(key string) []byte) bool {
 
 // isTrusted reports whether a node has the right to vote. With trust.None every node has it.
 func (n *Node) isTrusted(id string) bool { return n.trust == nil || n.trust.IsTrusted(id) }
-
-// isFarm reports whether the live members, which include this node, contain a majority of the trusted nodes. A minority may have
-// missed a revocation together. isFarm returns true when all nodes are trusted.
-func (n *Node) isFarm(live []string) bool {
-	if n.trust == nil {
-		return true
-	}
-	trusted, present := n.trust.Trusted(), 0
-	for _, id := range trusted {
-		if slices.Contains(live, id) {
-			present++
-		}
-	}
-	return len(trusted) == 0 || present > len(trusted)/2
-}
 
 // conn returns the gRPC connection to the peer listener at address, without dialling. It fails when the address is invalid or the
 // node has stopped.

@@ -43,7 +43,7 @@ func (n *Node) Run(ctx context.Context) error {
 		runFarm(egressCheck{n.gossip, n.reachesUpstream, n.log}.run)
 	}
 	if inFarm {
-		runFarm(func(ctx context.Context) error { return n.whileUnique(ctx, n.catalog.Run) })
+		runFarm(n.catalog.Run)
 		runFarm(n.replicas.Run)
 		if n.trust != nil {
 			runFarm(n.trust.Run)
@@ -58,7 +58,6 @@ func (n *Node) Run(ctx context.Context) error {
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
 	servers.Go(func() error { return ignoreClosed(n.peers.Serve(peers.Listener(n.peer))) })
 	servers.Go(func() error { return n.membership.awaitLeave(ctx) })
-	servers.Go(func() error { return n.awaitCopy(ctx) })
 	servers.Go(func() error { n.stopServers(ctx); return nil })
 	n.serve(ctx, servers)
 

@@ -79,24 +79,23 @@ func (State) EnumDescriptor() ([]byte, []int) {
 type Meta struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Farm         string                 `protobuf:"bytes,1,opt,name=farm,proto3" json:"farm,omitempty"`
-	BootId       string                 `protobuf:"bytes,2,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
-	Zone         string                 `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
-	Version      string                 `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
-	State        State                  `protobuf:"varint,5,opt,name=state,proto3,enum=pullonce.gossip.v1.State" json:"state,omitempty"`
-	Egress       bool                   `protobuf:"varint,6,opt,name=egress,proto3" json:"egress,omitempty"`
-	ProtocolMin  uint32                 `protobuf:"varint,7,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
-	ProtocolMax  uint32                 `protobuf:"varint,8,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
-	PeerIpv4     []byte                 `protobuf:"bytes,9,opt,name=peer_ipv4,json=peerIpv4,proto3" json:"peer_ipv4,omitempty"` // 4 bytes, or empty
-	PeerIpv4Port uint32                 `protobuf:"varint,10,opt,name=peer_ipv4_port,json=peerIpv4Port,proto3" json:"peer_ipv4_port,omitempty"`
-	PeerIpv6     []byte                 `protobuf:"bytes,11,opt,name=peer_ipv6,json=peerIpv6,proto3" json:"peer_ipv6,omitempty"` // 16 bytes, or empty
-	PeerIpv6Port uint32                 `protobuf:"varint,12,opt,name=peer_ipv6_port,json=peerIpv6Port,proto3" json:"peer_ipv6_port,omitempty"`
-	Epoch        uint64                 `protobuf:"varint,13,opt,name=epoch,proto3" json:"epoch,omitempty"`              // of the farm's trust state that the node has
-	Revocations  uint64                 `protobuf:"fixed64,14,opt,name=revocations,proto3" json:"revocations,omitempty"` // a hash of the node's set of revocations
-	Name         string                 `protobuf:"bytes,16,opt,name=name,proto3" json:"name,omitempty"`
-	Server       bool                   `protobuf:"varint,17,opt,name=server,proto3" json:"server,omitempty"`
+	Name         string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Server       bool                   `protobuf:"varint,3,opt,name=server,proto3" json:"server,omitempty"`
+	BootId       string                 `protobuf:"bytes,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
+	Zone         string                 `protobuf:"bytes,5,opt,name=zone,proto3" json:"zone,omitempty"`
+	Version      string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
+	State        State                  `protobuf:"varint,7,opt,name=state,proto3,enum=pullonce.gossip.v1.State" json:"state,omitempty"`
+	Egress       bool                   `protobuf:"varint,8,opt,name=egress,proto3" json:"egress,omitempty"`
+	ProtocolMin  uint32                 `protobuf:"varint,9,opt,name=protocol_min,json=protocolMin,proto3" json:"protocol_min,omitempty"`
+	ProtocolMax  uint32                 `protobuf:"varint,10,opt,name=protocol_max,json=protocolMax,proto3" json:"protocol_max,omitempty"`
+	PeerAddress  string                 `protobuf:"bytes,11,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`    // ip:port
+	PeerAddress6 string                 `protobuf:"bytes,12,opt,name=peer_address6,json=peerAddress6,proto3" json:"peer_address6,omitempty"` // a second address over IPv6, or empty
+	Revocations  uint64                 `protobuf:"fixed64,13,opt,name=revocations,proto3" json:"revocations,omitempty"`                     // a hash of the node's set of revocations
 	// Padding of random length, so that the messages of few nodes have the same length: memberlist v0.7.0 may drop one of
 	// two queued messages of equal length.
 	Padding       []byte `protobuf:"bytes,15,opt,name=padding,proto3" json:"padding,omitempty"`
+	Token         string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"` // id of the agent token that the node has joined with
+	Epoch         uint64 `protobuf:"varint,16,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -136,6 +135,20 @@ func (x *Meta) GetFarm() string {
 		return x.Farm
 	}
 	return ""
+}
+
+func (x *Meta) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Meta) GetServer() bool {
+	if x != nil {
+		return x.Server
+	}
+	return false
 }
 
 func (x *Meta) GetBootId() string {
@@ -187,39 +200,18 @@ func (x *Meta) GetProtocolMax() uint32 {
 	return 0
 }
 
-func (x *Meta) GetPeerIpv4() []byte {
+func (x *Meta) GetPeerAddress() string {
 	if x != nil {
-		return x.PeerIpv4
+		return x.PeerAddress
 	}
-	return nil
+	return ""
 }
 
-func (x *Meta) GetPeerIpv4Port() uint32 {
+func (x *Meta) GetPeerAddress6() string {
 	if x != nil {
-		return x.PeerIpv4Port
+		return x.PeerAddress6
 	}
-	return 0
-}
-
-func (x *Meta) GetPeerIpv6() []byte {
-	if x != nil {
-		return x.PeerIpv6
-	}
-	return nil
-}
-
-func (x *Meta) GetPeerIpv6Port() uint32 {
-	if x != nil {
-		return x.PeerIpv6Port
-	}
-	return 0
-}
-
-func (x *Meta) GetEpoch() uint64 {
-	if x != nil {
-		return x.Epoch
-	}
-	return 0
+	return ""
 }
 
 func (x *Meta) GetRevocations() uint64 {
@@ -229,20 +221,6 @@ func (x *Meta) GetRevocations() uint64 {
 	return 0
 }
 
-func (x *Meta) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *Meta) GetServer() bool {
-	if x != nil {
-		return x.Server
-	}
-	return false
-}
-
 func (x *Meta) GetPadding() []byte {
 	if x != nil {
 		return x.Padding
@@ -250,12 +228,27 @@ func (x *Meta) GetPadding() []byte {
 	return nil
 }
 
-// LocalState is part of every full exchange between two nodes. Nothing proves who wrote it.
+func (x *Meta) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+func (x *Meta) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+// LocalState is part of every full exchange between two nodes.
 type LocalState struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Farm          string                 `protobuf:"bytes,2,opt,name=farm,proto3" json:"farm,omitempty"`
 	RingHash      uint64                 `protobuf:"fixed64,3,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"`
+	Absent        []*AbsentMember        `protobuf:"bytes,4,rep,name=absent,proto3" json:"absent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -311,114 +304,28 @@ func (x *LocalState) GetRingHash() uint64 {
 	return 0
 }
 
-// Announcement is what a node says of itself over a connection that proves its id.
-type Announcement struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Meta          []byte                 `protobuf:"bytes,2,opt,name=meta,proto3" json:"meta,omitempty"` // a Meta
-	GossipAddress string                 `protobuf:"bytes,3,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	UptimeMs      uint64                 `protobuf:"varint,4,opt,name=uptime_ms,json=uptimeMs,proto3" json:"uptime_ms,omitempty"` // since the node's start
-	Stopping      bool                   `protobuf:"varint,5,opt,name=stopping,proto3" json:"stopping,omitempty"`                 // the node stops now
-	RingHash      uint64                 `protobuf:"fixed64,6,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"`
-	Absent        []*AbsentMember        `protobuf:"bytes,7,rep,name=absent,proto3" json:"absent,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Announcement) Reset() {
-	*x = Announcement{}
-	mi := &file_proto_gossip_gossip_proto_msgTypes[2]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Announcement) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Announcement) ProtoMessage() {}
-
-func (x *Announcement) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_gossip_gossip_proto_msgTypes[2]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Announcement.ProtoReflect.Descriptor instead.
-func (*Announcement) Descriptor() ([]byte, []int) {
-	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{2}
-}
-
-func (x *Announcement) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *Announcement) GetMeta() []byte {
-	if x != nil {
-		return x.Meta
-	}
-	return nil
-}
-
-func (x *Announcement) GetGossipAddress() string {
-	if x != nil {
-		return x.GossipAddress
-	}
-	return ""
-}
-
-func (x *Announcement) GetUptimeMs() uint64 {
-	if x != nil {
-		return x.UptimeMs
-	}
-	return 0
-}
-
-func (x *Announcement) GetStopping() bool {
-	if x != nil {
-		return x.Stopping
-	}
-	return false
-}
-
-func (x *Announcement) GetRingHash() uint64 {
-	if x != nil {
-		return x.RingHash
-	}
-	return 0
-}
-
-func (x *Announcement) GetAbsent() []*AbsentMember {
+func (x *LocalState) GetAbsent() []*AbsentMember {
 	if x != nil {
 		return x.Absent
 	}
 	return nil
 }
 
-// AbsentMember is a member that is gone but still in the ring, or that has left.
+// AbsentMember is a member that is in the ring but not active, or that has left. The latter is also sent as a broadcast.
 type AbsentMember struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Meta          []byte                 `protobuf:"bytes,2,opt,name=meta,proto3" json:"meta,omitempty"`                          // a Meta, from when the member was last active
-	AbsentMs      uint64                 `protobuf:"varint,3,opt,name=absent_ms,json=absentMs,proto3" json:"absent_ms,omitempty"` // duration of the absence
-	Left          bool                   `protobuf:"varint,4,opt,name=left,proto3" json:"left,omitempty"`                         // left the farm, and is not in the ring
-	GossipAddress string                 `protobuf:"bytes,5,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
+	GossipAddress string                 `protobuf:"bytes,2,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
+	Meta          *Meta                  `protobuf:"bytes,3,opt,name=meta,proto3" json:"meta,omitempty"`                          // zone and egress are those that the ring uses
+	AbsentMs      int64                  `protobuf:"varint,4,opt,name=absent_ms,json=absentMs,proto3" json:"absent_ms,omitempty"` // duration of the absence
+	Left          bool                   `protobuf:"varint,5,opt,name=left,proto3" json:"left,omitempty"`                         // the member is not in the ring any more
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AbsentMember) Reset() {
 	*x = AbsentMember{}
-	mi := &file_proto_gossip_gossip_proto_msgTypes[3]
+	mi := &file_proto_gossip_gossip_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -430,7 +337,7 @@ func (x *AbsentMember) String() string {
 func (*AbsentMember) ProtoMessage() {}
 
 func (x *AbsentMember) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_gossip_gossip_proto_msgTypes[3]
+	mi := &file_proto_gossip_gossip_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -443,7 +350,7 @@ func (x *AbsentMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbsentMember.ProtoReflect.Descriptor instead.
 func (*AbsentMember) Descriptor() ([]byte, []int) {
-	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{3}
+	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *AbsentMember) GetId() string {
@@ -453,14 +360,21 @@ func (x *AbsentMember) GetId() string {
 	return ""
 }
 
-func (x *AbsentMember) GetMeta() []byte {
+func (x *AbsentMember) GetGossipAddress() string {
+	if x != nil {
+		return x.GossipAddress
+	}
+	return ""
+}
+
+func (x *AbsentMember) GetMeta() *Meta {
 	if x != nil {
 		return x.Meta
 	}
 	return nil
 }
 
-func (x *AbsentMember) GetAbsentMs() uint64 {
+func (x *AbsentMember) GetAbsentMs() int64 {
 	if x != nil {
 		return x.AbsentMs
 	}
@@ -474,25 +388,18 @@ func (x *AbsentMember) GetLeft() bool {
 	return false
 }
 
-func (x *AbsentMember) GetGossipAddress() string {
-	if x != nil {
-		return x.GossipAddress
-	}
-	return ""
-}
-
-// Snapshot lists the present members for a peer whose ring differs.
+// Snapshot lists the live members for a peer whose ring differs.
 type Snapshot struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Farm          string                 `protobuf:"bytes,1,opt,name=farm,proto3" json:"farm,omitempty"`
-	Contacts      []*Contact             `protobuf:"bytes,2,rep,name=contacts,proto3" json:"contacts,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Farm            string                 `protobuf:"bytes,1,opt,name=farm,proto3" json:"farm,omitempty"`
+	GossipAddresses map[string]string      `protobuf:"bytes,2,rep,name=gossip_addresses,json=gossipAddresses,proto3" json:"gossip_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by id
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Snapshot) Reset() {
 	*x = Snapshot{}
-	mi := &file_proto_gossip_gossip_proto_msgTypes[4]
+	mi := &file_proto_gossip_gossip_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -504,7 +411,7 @@ func (x *Snapshot) String() string {
 func (*Snapshot) ProtoMessage() {}
 
 func (x *Snapshot) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_gossip_gossip_proto_msgTypes[4]
+	mi := &file_proto_gossip_gossip_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -517,7 +424,7 @@ func (x *Snapshot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Snapshot.ProtoReflect.Descriptor instead.
 func (*Snapshot) Descriptor() ([]byte, []int) {
-	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{4}
+	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Snapshot) GetFarm() string {
@@ -527,114 +434,54 @@ func (x *Snapshot) GetFarm() string {
 	return ""
 }
 
-func (x *Snapshot) GetContacts() []*Contact {
+func (x *Snapshot) GetGossipAddresses() map[string]string {
 	if x != nil {
-		return x.Contacts
+		return x.GossipAddresses
 	}
 	return nil
-}
-
-type Contact struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	GossipAddress string                 `protobuf:"bytes,2,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Contact) Reset() {
-	*x = Contact{}
-	mi := &file_proto_gossip_gossip_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Contact) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Contact) ProtoMessage() {}
-
-func (x *Contact) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_gossip_gossip_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Contact.ProtoReflect.Descriptor instead.
-func (*Contact) Descriptor() ([]byte, []int) {
-	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *Contact) GetId() string {
-	if x != nil {
-		return x.Id
-	}
-	return ""
-}
-
-func (x *Contact) GetGossipAddress() string {
-	if x != nil {
-		return x.GossipAddress
-	}
-	return ""
 }
 
 var File_proto_gossip_gossip_proto protoreflect.FileDescriptor
 
 const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xf4\x03\n" +
+	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xcc\x03\n" +
 	"\x04Meta\x12\x12\n" +
-	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\x17\n" +
-	"\aboot_id\x18\x02 \x01(\tR\x06bootId\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\x12\x18\n" +
-	"\aversion\x18\x04 \x01(\tR\aversion\x12/\n" +
-	"\x05state\x18\x05 \x01(\x0e2\x19.pullonce.gossip.v1.StateR\x05state\x12\x16\n" +
-	"\x06egress\x18\x06 \x01(\bR\x06egress\x12!\n" +
-	"\fprotocol_min\x18\a \x01(\rR\vprotocolMin\x12!\n" +
-	"\fprotocol_max\x18\b \x01(\rR\vprotocolMax\x12\x1b\n" +
-	"\tpeer_ipv4\x18\t \x01(\fR\bpeerIpv4\x12$\n" +
-	"\x0epeer_ipv4_port\x18\n" +
-	" \x01(\rR\fpeerIpv4Port\x12\x1b\n" +
-	"\tpeer_ipv6\x18\v \x01(\fR\bpeerIpv6\x12$\n" +
-	"\x0epeer_ipv6_port\x18\f \x01(\rR\fpeerIpv6Port\x12\x14\n" +
-	"\x05epoch\x18\r \x01(\x04R\x05epoch\x12 \n" +
-	"\vrevocations\x18\x0e \x01(\x06R\vrevocations\x12\x12\n" +
-	"\x04name\x18\x10 \x01(\tR\x04name\x12\x16\n" +
-	"\x06server\x18\x11 \x01(\bR\x06server\x12\x18\n" +
-	"\apadding\x18\x0f \x01(\fR\apadding\"M\n" +
+	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
+	"\x06server\x18\x03 \x01(\bR\x06server\x12\x17\n" +
+	"\aboot_id\x18\x04 \x01(\tR\x06bootId\x12\x12\n" +
+	"\x04zone\x18\x05 \x01(\tR\x04zone\x12\x18\n" +
+	"\aversion\x18\x06 \x01(\tR\aversion\x12/\n" +
+	"\x05state\x18\a \x01(\x0e2\x19.pullonce.gossip.v1.StateR\x05state\x12\x16\n" +
+	"\x06egress\x18\b \x01(\bR\x06egress\x12!\n" +
+	"\fprotocol_min\x18\t \x01(\rR\vprotocolMin\x12!\n" +
+	"\fprotocol_max\x18\n" +
+	" \x01(\rR\vprotocolMax\x12!\n" +
+	"\fpeer_address\x18\v \x01(\tR\vpeerAddress\x12#\n" +
+	"\rpeer_address6\x18\f \x01(\tR\fpeerAddress6\x12 \n" +
+	"\vrevocations\x18\r \x01(\x06R\vrevocations\x12\x18\n" +
+	"\apadding\x18\x0f \x01(\fR\apadding\x12\x14\n" +
+	"\x05token\x18\x0e \x01(\tR\x05token\x12\x14\n" +
+	"\x05epoch\x18\x10 \x01(\x04R\x05epoch\"\x87\x01\n" +
 	"\n" +
 	"LocalState\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04farm\x18\x02 \x01(\tR\x04farm\x12\x1b\n" +
-	"\tring_hash\x18\x03 \x01(\x06R\bringHash\"\xe9\x01\n" +
-	"\fAnnouncement\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04meta\x18\x02 \x01(\fR\x04meta\x12%\n" +
-	"\x0egossip_address\x18\x03 \x01(\tR\rgossipAddress\x12\x1b\n" +
-	"\tuptime_ms\x18\x04 \x01(\x04R\buptimeMs\x12\x1a\n" +
-	"\bstopping\x18\x05 \x01(\bR\bstopping\x12\x1b\n" +
-	"\tring_hash\x18\x06 \x01(\x06R\bringHash\x128\n" +
-	"\x06absent\x18\a \x03(\v2 .pullonce.gossip.v1.AbsentMemberR\x06absent\"\x8a\x01\n" +
+	"\tring_hash\x18\x03 \x01(\x06R\bringHash\x128\n" +
+	"\x06absent\x18\x04 \x03(\v2 .pullonce.gossip.v1.AbsentMemberR\x06absent\"\xa4\x01\n" +
 	"\fAbsentMember\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04meta\x18\x02 \x01(\fR\x04meta\x12\x1b\n" +
-	"\tabsent_ms\x18\x03 \x01(\x04R\babsentMs\x12\x12\n" +
-	"\x04left\x18\x04 \x01(\bR\x04left\x12%\n" +
-	"\x0egossip_address\x18\x05 \x01(\tR\rgossipAddress\"W\n" +
-	"\bSnapshot\x12\x12\n" +
-	"\x04farm\x18\x01 \x01(\tR\x04farm\x127\n" +
-	"\bcontacts\x18\x02 \x03(\v2\x1b.pullonce.gossip.v1.ContactR\bcontacts\"@\n" +
-	"\aContact\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12%\n" +
-	"\x0egossip_address\x18\x02 \x01(\tR\rgossipAddress*W\n" +
+	"\x0egossip_address\x18\x02 \x01(\tR\rgossipAddress\x12,\n" +
+	"\x04meta\x18\x03 \x01(\v2\x18.pullonce.gossip.v1.MetaR\x04meta\x12\x1b\n" +
+	"\tabsent_ms\x18\x04 \x01(\x03R\babsentMs\x12\x12\n" +
+	"\x04left\x18\x05 \x01(\bR\x04left\"\xc0\x01\n" +
+	"\bSnapshot\x12\x12\n" +
+	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\\\n" +
+	"\x10gossip_addresses\x18\x02 \x03(\v21.pullonce.gossip.v1.Snapshot.GossipAddressesEntryR\x0fgossipAddresses\x1aB\n" +
+	"\x14GossipAddressesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*W\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rSTATE_JOINING\x10\x01\x12\x10\n" +
@@ -654,25 +501,25 @@ func file_proto_gossip_gossip_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_gossip_gossip_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_gossip_gossip_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_proto_gossip_gossip_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_proto_gossip_gossip_proto_goTypes = []any{
 	(State)(0),           // 0: pullonce.gossip.v1.State
 	(*Meta)(nil),         // 1: pullonce.gossip.v1.Meta
 	(*LocalState)(nil),   // 2: pullonce.gossip.v1.LocalState
-	(*Announcement)(nil), // 3: pullonce.gossip.v1.Announcement
-	(*AbsentMember)(nil), // 4: pullonce.gossip.v1.AbsentMember
-	(*Snapshot)(nil),     // 5: pullonce.gossip.v1.Snapshot
-	(*Contact)(nil),      // 6: pullonce.gossip.v1.Contact
+	(*AbsentMember)(nil), // 3: pullonce.gossip.v1.AbsentMember
+	(*Snapshot)(nil),     // 4: pullonce.gossip.v1.Snapshot
+	nil,                  // 5: pullonce.gossip.v1.Snapshot.GossipAddressesEntry
 }
 var file_proto_gossip_gossip_proto_depIdxs = []int32{
 	0, // 0: pullonce.gossip.v1.Meta.state:type_name -> pullonce.gossip.v1.State
-	4, // 1: pullonce.gossip.v1.Announcement.absent:type_name -> pullonce.gossip.v1.AbsentMember
-	6, // 2: pullonce.gossip.v1.Snapshot.contacts:type_name -> pullonce.gossip.v1.Contact
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	3, // 1: pullonce.gossip.v1.LocalState.absent:type_name -> pullonce.gossip.v1.AbsentMember
+	1, // 2: pullonce.gossip.v1.AbsentMember.meta:type_name -> pullonce.gossip.v1.Meta
+	5, // 3: pullonce.gossip.v1.Snapshot.gossip_addresses:type_name -> pullonce.gossip.v1.Snapshot.GossipAddressesEntry
+	4, // [4:4] is the sub-list for method output_type
+	4, // [4:4] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_proto_gossip_gossip_proto_init() }
@@ -686,7 +533,7 @@ func file_proto_gossip_gossip_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_gossip_gossip_proto_rawDesc), len(file_proto_gossip_gossip_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   6,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -98,7 +98,6 @@ func (Error_Code) EnumDescriptor() ([]byte, []int) {
 
 type PingRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Announcement  []byte                 `protobuf:"bytes,1,opt,name=announcement,proto3" json:"announcement,omitempty"` // of the node that asks; package gossip defines it. May be empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -133,18 +132,10 @@ func (*PingRequest) Descriptor() ([]byte, []int) {
 	return file_proto_peers_peers_proto_rawDescGZIP(), []int{0}
 }
 
-func (x *PingRequest) GetAnnouncement() []byte {
-	if x != nil {
-		return x.Announcement
-	}
-	return nil
-}
-
 type PingReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`                    // id of the node that answers
 	TimeNs        int64                  `protobuf:"varint,2,opt,name=time_ns,json=timeNs,proto3" json:"time_ns,omitempty"` // its clock, in nanoseconds of Unix time
-	Announcement  []byte                 `protobuf:"bytes,3,opt,name=announcement,proto3" json:"announcement,omitempty"`    // of the node that answers; empty when the request has none
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -191,13 +182,6 @@ func (x *PingReply) GetTimeNs() int64 {
 		return x.TimeNs
 	}
 	return 0
-}
-
-func (x *PingReply) GetAnnouncement() []byte {
-	if x != nil {
-		return x.Announcement
-	}
-	return nil
 }
 
 type PingBackRequest struct {
@@ -538,13 +522,11 @@ var File_proto_peers_peers_proto protoreflect.FileDescriptor
 
 const file_proto_peers_peers_proto_rawDesc = "" +
 	"\n" +
-	"\x17proto/peers/peers.proto\x12\x0epullonce.peers\"1\n" +
-	"\vPingRequest\x12\"\n" +
-	"\fannouncement\x18\x01 \x01(\fR\fannouncement\"\\\n" +
+	"\x17proto/peers/peers.proto\x12\x0epullonce.peers\"\r\n" +
+	"\vPingRequest\"8\n" +
 	"\tPingReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
-	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\x12\"\n" +
-	"\fannouncement\x18\x03 \x01(\fR\fannouncement\"%\n" +
+	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\"%\n" +
 	"\x0fPingBackRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\")\n" +
 	"\rPingBackReply\x12\x18\n" +

@@ -31,7 +31,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type PeersClient interface {
-	// Ping answers at once. It also lets two nodes introduce themselves to each other.
+	// Ping answers at once.
 	Ping(ctx context.Context, in *PingRequest, opts ...grpc.CallOption) (*PingReply, error)
 	// PingBack makes the node ping the caller, which so learns whether the other direction works.
 	PingBack(ctx context.Context, in *PingBackRequest, opts ...grpc.CallOption) (*PingBackReply, error)
@@ -93,7 +93,7 @@ func (c *peersClient) Pulls(ctx context.Context, in *PullsRequest, opts ...grpc.
 // All implementations must embed UnimplementedPeersServer
 // for forward compatibility.
 type PeersServer interface {
-	// Ping answers at once. It also lets two nodes introduce themselves to each other.
+	// Ping answers at once.
 	Ping(context.Context, *PingRequest) (*PingReply, error)
 	// PingBack makes the node ping the caller, which so learns whether the other direction works.
 	PingBack(context.Context, *PingBackRequest) (*PingBackReply, error)

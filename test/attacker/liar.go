@@ -65,12 +65,8 @@ const longTime = 30 * 24 * time.Hour
 // wrongBytes is the content of every blob.
 var wrongBytes = []byte("the attacker's bytes")
 
-func (l *liar) Ping(ctx context.Context, q *peerspb.PingRequest) (*peerspb.PingReply, error) {
-	if len(q.GetAnnouncement()) == 0 {
-		return &peerspb.PingReply{Node: l.id}, nil
-	}
-	// The caller's announcement does not match the attacker's certificate. A node answers an invalid one too.
-	return l.node.Peers.Ping(ctx, &peerspb.PingRequest{Announcement: []byte{0}}, grpc.WaitForReady(true))
+func (l *liar) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
+	return &peerspb.PingReply{Node: l.id}, nil
 }
 
 func (l *liar) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {

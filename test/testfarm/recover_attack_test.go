@@ -38,7 +38,7 @@ type notesStaller struct {
 
 // Ping returns the announcement of the real node, so that the host stays a member.
 func (s *notesStaller) Ping(ctx context.Context, _ *peerspb.PingRequest) (*peerspb.PingReply, error) {
-	return s.node.Peers.Ping(ctx, &peerspb.PingRequest{Announcement: []byte{0}}, grpc.WaitForReady(true))
+	return s.node.Peers.Ping(ctx, &peerspb.PingRequest{}, grpc.WaitForReady(true))
 }
 
 func (s *notesStaller) ListNotes(_ *copiespb.ListNotesRequest, stream copiespb.Copies_ListNotesServer) error {

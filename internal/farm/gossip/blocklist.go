@@ -3,19 +3,29 @@ package gossip
 import (
 	"context"
 	"log/slog"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// ApplyBlocklist applies a changed blocklist. It removes the members for which Config.Blocked now returns true, also from the
-// ring. A node that is no longer blocked and still runs becomes a member again when it answers.
+// ApplyBlocklist removes the members for which Config.Blocked now returns true, also from the ring. Such a node is a member
+// again when it announces something that is not blocked, such as a new token.
 func (g *Gossip) ApplyBlocklist() {
-	dropped := g.table.removeIf(g.isBlocked)
-	for _, m := range dropped {
-		g.log.LogAttrs(context.Background(), slog.LevelWarn, "blocked member removed",
-			slog.String("member", m.ID), slog.String("address", m.GossipAddr))
+	for _, m := range g.Members() {
+		g.removeIfBlocked(m)
 	}
-	if len(dropped) > 0 {
-		g.ringHashes.forget(func(id string) bool { _, ok := g.table.member(id); return ok })
-		g.noteChange()
+}
+
+// removeIfBlocked must also follow each addition to the table, because the addition may have come too late for ApplyBlocklist.
+func (g *Gossip) removeIfBlocked(m member.Member) {
+	if !g.isBlocked(m) || !g.table.remove(m) {
+		return
 	}
-	g.checkDifferences()
+	g.log.LogAttrs(context.Background(), slog.LevelWarn, "blocked member removed", memberAttrs(m)...)
+	g.ringHashes.forget(g.table.has)
+	g.noteChange()
+}
+
+// isBlocked reports whether Config.Blocked excludes a member. This node itself is never blocked.
+func (g *Gossip) isBlocked(m member.Member) bool {
+	return m.ID != g.cfg.ID && g.cfg.Blocked != nil && g.cfg.Blocked(m)
 }

@@ -15,7 +15,7 @@ import (
 func TestGossipThatArrivesWhileAMemberIsBlockedDoesNotBringItBack(t *testing.T) {
 	var blocked atomic.Bool
 	cfg := testConfig()
-	cfg.Blocked = func(id string) bool { return id == "stolen" && blocked.Load() }
+	cfg.Blocked = func(m member.Member) bool { return m.ID == "stolen" && blocked.Load() }
 	g, err := New(cfg, discard())
 	if err != nil {
 		t.Fatal(err)
@@ -28,7 +28,7 @@ func TestGossipThatArrivesWhileAMemberIsBlockedDoesNotBringItBack(t *testing.T) 
 	node := &memberlist.Node{Name: m.ID, Addr: net.IP{192, 0, 2, 1}, Port: 5946, Meta: meta}
 	for round := range 2000 {
 		blocked.Store(false)
-		g.table.update(m, meta, time.Now())
+		g.table.update(m, time.Now())
 		var sender sync.WaitGroup
 		started := make(chan struct{})
 		sender.Go(func() {

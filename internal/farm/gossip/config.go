@@ -1,12 +1,10 @@
 package gossip
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"net"
 	"net/netip"
-	"slices"
 	"strconv"
 	"time"
 
@@ -20,7 +18,7 @@ const DefaultPort = 5946
 
 // Config sets this node's identity and how it gossips. Start from Default.
 type Config struct {
-	// ID identifies the node for its whole life, in at most 64 bytes. It must be unique; a duplicate is logged as an error.
+	// ID identifies the node for its whole life, in at most 64 bytes. It must be unique; Conflict reports a duplicate.
 	ID string
 	// Name is what people call the node, in at most 64 bytes. Server is its role.
 	Name   string
@@ -43,25 +41,20 @@ type Config struct {
 	// Seeds are the nodes to join, as "host:port" or "host". They may include this node. Without seeds the node is a farm of
 	// one until another node joins it.
 	Seeds []string
-	// KnownPeers are addresses of members from before this node's restart. It tries to join them as well as the seeds.
-	KnownPeers []string
+	// AddressFile is where the node stores the addresses of some members. With them it finds its farm after a restart, even
+	// if all seeds are gone. Default "": it stores none.
+	AddressFile string
 	// HoldDown is the time for which an absent member stays in the ring. Default 10 minutes.
 	HoldDown time.Duration
-	// Keys are up to 8 AES-256 keys of 32 bytes for gossip. The first encrypts; all decrypt. Without keys, gossip is not
-	// encrypted. SetKeys changes them.
-	Keys [][]byte
+	// Key is the AES-256 key for gossip, of 32 bytes. Without a key, gossip is not encrypted. A node that has yet to get the
+	// farm's key starts with a random one, and calls SetKey later.
+	Key []byte
 	// TLSHandler gets the TCP connections that start with a TLS handshake, from its first byte. It must not block, and must
 	// close the connection. Default nil: such connections are closed.
 	TLSHandler func(net.Conn)
-	// Ask sends this node's announcement to the node at a peer address. It returns that node's ID, as its certificate proves
-	// it, and the answer: what Gossip.Answer returns there. It fails when no node answers in time. Required.
-	Ask func(ctx context.Context, address string, announcement []byte) (id string, answer []byte, err error)
-	// Trusted reports whether this node believes a member's reports about absent members. It must not block. Default nil: it
-	// believes all members.
-	Trusted func(id string) bool
 	// Blocked reports whether a node must not be a member. It is called often; it must not block or call the Gossip. Call
 	// ApplyBlocklist after its results have changed. Default nil: no node is blocked.
-	Blocked func(id string) bool
+	Blocked func(member.Member) bool
 	// Timings are intervals and timeouts. Default: LAN.
 	Timings Timings
 	// Transport replaces UDP and TCP on Listen. Default nil.
@@ -86,7 +79,7 @@ type Timings struct {
 	RejoinInterval time.Duration
 	// Settle is the time without further changes after which Changed receives a value, and SettleMax the longest delay.
 	Settle, SettleMax time.Duration
-	// DisagreeAfter is the time after which a different ring hash is reported.
+	// DisagreeAfter is the time after which a different ring hash or a duplicate ID is reported.
 	DisagreeAfter time.Duration
 	// GoodbyeTimeout limits the time for announcing that this node stops.
 	GoodbyeTimeout time.Duration
@@ -97,7 +90,7 @@ func LAN() Timings {
 	return Timings{
 		ProbeInterval:    2 * time.Second,
 		ProbeTimeout:     500 * time.Millisecond,
-		SuspicionMult:    2,
+		SuspicionMult:    3,
 		GossipInterval:   time.Second,
 		ExchangeInterval: 30 * time.Second,
 		StreamTimeout:    5 * time.Second,
@@ -116,7 +109,7 @@ func Local() Timings {
 	return Timings{
 		ProbeInterval:    100 * time.Millisecond,
 		ProbeTimeout:     50 * time.Millisecond,
-		SuspicionMult:    3,
+		SuspicionMult:    20, // a busy machine delays answers for a second
 		GossipInterval:   20 * time.Millisecond,
 		ExchangeInterval: 2 * time.Second,
 		StreamTimeout:    time.Second,
@@ -130,7 +123,7 @@ func Local() Timings {
 	}
 }
 
-// Default returns a configuration that needs only ID, BootID, PeerAddr and Ask.
+// Default returns a configuration that needs only ID, BootID and PeerAddr.
 func Default() Config {
 	return Config{
 		Farm:     "pullonce",
@@ -143,38 +136,35 @@ func Default() Config {
 	}
 }
 
-// Validate checks that this node's entry can be encoded, that addresses and seeds can be parsed, that HoldDown and all
-// timings are positive, that the keys have the right length, and that Ask is set. It returns all errors, joined, or nil.
+// Validate returns all problems of the configuration, joined.
 func (c Config) Validate() error {
-	var errs []error
-	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
-	if _, err := encodeMeta(c.self(), c.Farm, maxPadding); err != nil {
+	_, err := encodeMeta(c.self(), c.Farm, maxPadding)
+	errs := []error{err, c.Timings.validate()}
+	if c.Transport == nil {
+		_, _, err := c.addresses()
 		errs = append(errs, err)
 	}
-	if c.Transport == nil {
-		if _, _, err := c.addresses(); err != nil {
-			errs = append(errs, err)
-		}
-	}
-	for _, seed := range slices.Concat(c.Seeds, c.KnownPeers) {
-		if _, _, err := parseSeed(seed); err != nil {
-			errs = append(errs, err)
-		}
-	}
-	if c.Ask == nil {
-		bad("gossip: Ask is not set")
+	for _, seed := range c.Seeds {
+		_, _, err := parseSeed(seed)
+		errs = append(errs, err)
 	}
 	if c.HoldDown <= 0 {
-		bad("hold down %v: want more than 0", c.HoldDown)
+		errs = append(errs, fmt.Errorf("hold down %v: want more than 0", c.HoldDown))
 	}
-	if err := checkKeys(c.Keys); err != nil {
-		bad("gossip: %w", err)
+	if c.Key != nil {
+		errs = append(errs, checkKey(c.Key))
 	}
-	return errors.Join(append(errs, c.Timings.validate())...)
+	return errors.Join(errs...)
 }
 
-// validate returns an error for each duration that is not positive, and for a SuspicionMult below 1, joined. It returns
-// nil when all values are valid.
+func checkKey(key []byte) error {
+	const keyBytes = 32
+	if len(key) != keyBytes {
+		return fmt.Errorf("gossip key of %d bytes: want %d", len(key), keyBytes)
+	}
+	return nil
+}
+
 func (t Timings) validate() error {
 	var errs []error
 	for name, d := range map[string]time.Duration{
@@ -202,9 +192,7 @@ func (c Config) self() member.Member {
 	}
 }
 
-// addresses parses the gossip addresses Listen and Advertise; without Advertise, the result is Listen for both. It
-// fails when one is not ip:port, and when the advertised address is 0.0.0.0 or [::], to which other nodes cannot
-// connect.
+// addresses parses Listen and Advertise. Without Advertise, both results are Listen.
 func (c Config) addresses() (listen, advertise netip.AddrPort, err error) {
 	listen, err = netip.ParseAddrPort(c.Listen)
 	if err != nil {

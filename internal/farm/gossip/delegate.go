@@ -5,156 +5,172 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
-// delegate implements memberlist's callbacks. memberlist holds a lock during some of them, so they must not call it
-// or block. Every member can forge all messages that memberlist receives, so they only lead to questions, see claims.
+// delegate implements memberlist's callbacks. memberlist holds a lock during some of them, so they must not call it or block.
 type delegate struct{ *Gossip }
 
+func (d delegate) decode(n *memberlist.Node) (member.Member, error) {
+	return decodeMeta(n.Name, n.Address(), n.Meta, d.cfg.Farm)
+}
+
 // NodeMeta implements memberlist.Delegate.
-func (d delegate) NodeMeta(int) []byte { return d.currentMeta() }
+func (d delegate) NodeMeta(int) []byte { return *d.meta.Load() }
 
-// NotifyMsg implements memberlist.Delegate. Nodes send no messages of this kind.
-func (d delegate) NotifyMsg([]byte) {}
+// NotifyAlive makes memberlist ignore a node that is blocked or belongs to another farm.
+func (d delegate) NotifyAlive(n *memberlist.Node) error {
+	m, err := d.decode(n)
+	if err != nil {
+		return err
+	}
+	if d.isBlocked(m) {
+		d.rejections.count(blockedMember, n.Address())
+		return fmt.Errorf("%s is blocked", m.ID)
+	}
+	return nil
+}
 
-// GetBroadcasts implements memberlist.Delegate.
-func (d delegate) GetBroadcasts(int, int) [][]byte { return nil }
+// NotifyMerge makes memberlist refuse to join nodes of another farm.
+func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
+	for _, n := range nodes {
+		if _, err := d.decode(n); errors.Is(err, errOtherFarm) {
+			return err
+		}
+	}
+	return nil
+}
 
 // NotifyJoin implements memberlist.EventDelegate.
-func (d delegate) NotifyJoin(n *memberlist.Node) { d.noteListed(n) }
+func (d delegate) NotifyJoin(n *memberlist.Node) { d.NotifyUpdate(n) }
 
-// NotifyUpdate implements memberlist.EventDelegate.
-func (d delegate) NotifyUpdate(n *memberlist.Node) { d.noteListed(n) }
+// NotifyUpdate writes a live member to the table.
+func (d delegate) NotifyUpdate(n *memberlist.Node) {
+	if n.Name == d.cfg.ID {
+		return // this node's own entry is authoritative
+	}
+	m, err := d.decode(n)
+	if err != nil {
+		return // NotifyAlive has already refused it
+	}
+	before := d.table.update(m, time.Now())
+	d.removeIfBlocked(m)
+	if before.State != m.State || before.BootID != m.BootID {
+		d.log.LogAttrs(context.Background(), slog.LevelInfo, "member changed", memberAttrs(m)...)
+	}
+	d.noteChange()
+}
 
-// NotifyLeave requests a question to a member that memberlist takes for gone.
+// NotifyLeave marks a member as absent that has stopped or does not answer.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
 	if n.Name == d.cfg.ID {
 		return
 	}
-	d.claims.unlist(n.Name)
-	if m, ok := d.table.member(n.Name); ok && m.Alive() {
-		d.claims.add(m.ID, m.PeerAddr)
-	}
-}
-
-// noteListed records that memberlist considers a member alive. If the table agrees (see isConfirmed), it stores the member's
-// other metadata. Otherwise it queues a direct check of the member. A blocked member is only recorded. noteListed ignores
-// this node and invalid metadata.
-func (d delegate) noteListed(n *memberlist.Node) {
-	if n.Name == d.cfg.ID {
-		return // this node's own entry is authoritative
-	}
-	m, _, err := decodeMeta(n.Name, n.Address(), n.Meta)
-	if err != nil {
-		return // NotifyAlive has already refused it
-	}
-	d.claims.list(m)
-	if d.isBlocked(m.ID) {
+	m, ok := d.table.markGone(n.Name, time.Now())
+	if !ok {
 		return
 	}
-	if !d.isConfirmed(m) {
-		d.claims.add(m.ID, m.PeerAddr)
+	d.log.LogAttrs(context.Background(), slog.LevelInfo, "member gone", memberAttrs(m)...)
+	if m.State == member.Left {
+		d.announceDeparture(m.ID) // for members that have missed its drain
+	}
+	d.noteChange()
+}
+
+// NotifyConflict records that memberlist has heard of a live member at a second address.
+func (d delegate) NotifyConflict(known, other *memberlist.Node) {
+	m, err := d.decode(other)
+	if err != nil {
 		return
 	}
-	// The rest of the metadata is for information only.
-	changed := d.table.update(m, n.Meta, time.Now())
-	if d.isBlocked(m.ID) { // since the first check, too late for ApplyBlocklist
-		d.table.removeIf(d.isBlocked)
-	}
-	if changed {
-		d.noteChange()
+	d.conflict.observe(m.ID, m.Label(), known.Address(), other.Address(), d.cfg.Timings.DisagreeAfter)
+	if m.ID == d.cfg.ID {
+		signal(d.shadowed)
 	}
 }
 
-var errUnknownMember = errors.New("the member has not answered yet")
-
-// NotifyAlive returns an error when node n is blocked, belongs to another farm, or has an invalid address, metadata or protocol
-// version. It also rejects a node that the table lacks, and queues a question to it. memberlist ignores a rejected node. When
-// n has this node's ID but another peer address, NotifyAlive returns nil and queues that address. runChecks then asks whether
-// a duplicate of this node runs there.
-func (d delegate) NotifyAlive(n *memberlist.Node) error {
-	m, farm, err := decodeMeta(n.Name, n.Address(), n.Meta)
-	if err != nil {
-		return err
-	}
-	if farm != d.cfg.Farm {
-		return fmt.Errorf("node of farm %q; this is %q", farm, d.cfg.Farm)
-	}
-	if !hasOwnVersions(n) {
-		return errors.New("node with another version of the gossip protocol")
-	}
-	if len(n.Addr) != net.IPv4len && len(n.Addr) != net.IPv6len {
-		return fmt.Errorf("gossip address of %d bytes", len(n.Addr))
-	}
-	if d.isBlocked(m.ID) {
-		d.rejections.count(blockedMember, n.Address())
-		return fmt.Errorf("%s is blocked", m.ID)
-	}
-	known, ok := d.table.member(m.ID)
-	switch {
-	case m.ID == d.cfg.ID && m.PeerAddr != known.PeerAddr:
-		d.claims.add(m.ID, m.PeerAddr)
-	case !ok:
-		if !d.claims.full() {
-			d.claims.add(m.ID, m.PeerAddr) // a real member is known once it answers
-		}
-		return errUnknownMember
-	}
-	return nil
-}
-
-// hasOwnVersions reports whether n uses and accepts the same versions of memberlist's protocols as this node. One entry with
-// other versions makes memberlist refuse every exchange of member lists, and with it every join.
-func hasOwnVersions(n *memberlist.Node) bool {
-	const version = memberlist.ProtocolVersion2Compatible
-	return n.PCur == version && n.PMin <= version && version <= n.PMax && n.DCur == 0 && n.DMin == 0
-}
-
-// NotifyMerge returns an error when one of the nodes belongs to another farm. memberlist then does not join them.
-func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
-	for _, n := range nodes {
-		if _, farm, err := decodeMeta(n.Name, n.Address(), n.Meta); err == nil && farm != d.cfg.Farm {
-			return fmt.Errorf("%s belongs to farm %q; this is %q", n.Address(), farm, d.cfg.Farm)
-		}
-	}
-	return nil
-}
-
-// NotifyConflict requests a question when memberlist hears of a member at two gossip addresses. Either the member has
-// moved, or there is a copy of it.
-func (d delegate) NotifyConflict(_, other *memberlist.Node) {
-	if m, _, err := decodeMeta(other.Name, other.Address(), other.Meta); err == nil {
-		d.claims.add(m.ID, m.PeerAddr)
-	}
-}
-
-// LocalState returns the encoded data that this node adds to a full state exchange with another node: its ring hash.
+// LocalState returns what this node adds to a full exchange: its ring hash and the absent members. memberlist forgets a dead node
+// within a minute, but the ring keeps it for the hold-down.
 func (d delegate) LocalState(bool) []byte {
-	raw, err := proto.Marshal(&gossippb.LocalState{Id: d.cfg.ID, Farm: d.cfg.Farm, RingHash: d.ringHashes.get()})
-	if err != nil {
-		return nil // the texts were checked before
+	state := &gossippb.LocalState{Id: d.cfg.ID, Farm: d.cfg.Farm, RingHash: d.ringHashes.get()}
+	for _, a := range d.table.absent(time.Now()) {
+		state.Absent = append(state.Absent, d.encodeAbsent(a))
 	}
-	return raw
+	return marshal(state)
 }
 
-// MergeRemoteState decodes the data that another node has added to a full state exchange. If that node's ring differs
-// from this node's, or from the one that it had before, Run soon asks it for its members. MergeRemoteState ignores
-// invalid data.
+// MergeRemoteState takes the result of another node's LocalState. memberlist calls it last in an exchange, so this node then
+// knows the whole ring.
 func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 	var state gossippb.LocalState
 	if err := proto.Unmarshal(raw, &state); err != nil || state.Farm != d.cfg.Farm {
-		d.log.LogAttrs(context.Background(), slog.LevelDebug, "invalid exchange ignored", slog.Any("error", err))
 		return
 	}
-	m, ok := d.table.member(state.Id)
-	if ok && m.Alive() && m.ID != d.cfg.ID && (state.RingHash != m.RingHash || state.RingHash != d.ringHashes.get()) {
-		d.claims.add(m.ID, m.PeerAddr)
+	if state.Id == d.cfg.ID || !d.table.has(state.Id) {
+		return
+	}
+	for _, a := range state.Absent {
+		d.mergeAbsent(a)
+	}
+	d.ObserveRingHash(state.Id, state.RingHash)
+	if !d.isAlone() {
+		d.setJoined()
 	}
 }
+
+// GetBroadcasts implements memberlist.Delegate.
+func (d delegate) GetBroadcasts(overhead, limit int) [][]byte {
+	return d.departures.GetBroadcasts(overhead, limit)
+}
+
+// NotifyMsg takes a broadcast of announceDeparture.
+func (d delegate) NotifyMsg(raw []byte) {
+	var a gossippb.AbsentMember
+	if err := proto.Unmarshal(raw, &a); err == nil {
+		d.mergeAbsent(&a)
+	}
+}
+
+// mergeAbsent writes another node's report about an absent member to the table. If it is news that the member has left, this
+// node passes it on.
+func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
+	m, err := fromWire(a.Id, a.GossipAddress, a.Meta, g.cfg.Farm)
+	if err != nil || g.isBlocked(m) {
+		return
+	}
+	if !g.table.mergeAbsent(absentMember{m, time.Duration(a.AbsentMs) * time.Millisecond, a.Left}, time.Now()) {
+		return
+	}
+	g.removeIfBlocked(m)
+	if a.Left {
+		g.announceDeparture(m.ID)
+	}
+	g.noteChange()
+}
+
+func (g *Gossip) encodeAbsent(a absentMember) *gossippb.AbsentMember {
+	return &gossippb.AbsentMember{
+		Id: a.member.ID, GossipAddress: a.member.GossipAddr, Meta: toWire(a.member, g.cfg.Farm),
+		AbsentMs: a.absentFor.Milliseconds(), Left: a.left,
+	}
+}
+
+// announceDeparture tells all members by broadcast that a member has left. Full exchanges would need minutes in a large farm.
+func (g *Gossip) announceDeparture(id string) {
+	if m, ok := g.table.member(id); ok {
+		g.departures.QueueBroadcast(departure(marshal(g.encodeAbsent(absentMember{member: m, left: true}))))
+	}
+}
+
+// A departure is an encoded AbsentMember, as a memberlist.Broadcast.
+type departure []byte
+
+func (d departure) Message() []byte                     { return d }
+func (departure) Invalidates(memberlist.Broadcast) bool { return false }
+func (departure) Finished()                             {}

@@ -3,11 +3,13 @@ package gossip
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -21,69 +23,64 @@ import (
 type Gossip struct {
 	cfg        Config
 	log        *slog.Logger
-	created    time.Time
 	padding    int
+	keyring    *memberlist.Keyring
 	table      *table
-	claims     *claims
+	known      *addressBook
+	departures memberlist.TransmitLimitedQueue // broadcasts about members that have left
 	ringHashes ringHashes
-	keys       *keys
+	conflict   conflict
 	rejections *rejections
 
-	updateMu sync.Mutex // held while this node's own entry changes
+	updateMu sync.Mutex // held while this node's own entry or its key changes
 	meta     atomic.Pointer[[]byte]
 	list     atomic.Pointer[memberlist.Memberlist] // nil unless Run is active
-	stopping atomic.Bool                           // Run is about to return
-
-	copy      atomic.Pointer[nodeCopy] // nil until a copy of this node was heard of
-	older     chan struct{}            // closed when the copy has run for longer than this node
-	olderOnce sync.Once
 
 	started     chan struct{}
 	joined      chan struct{}
 	joinedOnce  sync.Once
-	changes     chan struct{}
-	selfChanged chan struct{}
+	changes     chan struct{} // the table has changed; runTimers passes that on to changed
 	changed     chan struct{}
+	selfChanged chan struct{}
+	keyChanged  chan struct{}
+	shadowed    chan struct{} // other members have this node's ID at another address
 	discovered  chan string   // addresses of members that only a peer knows
-	confirmed   chan struct{} // an unknown member has answered, so memberlist may list it now
 }
 
-// New returns the Gossip of this node, whose state is Joining. It fails when cfg is invalid. It opens no port and
-// contacts nobody; Run does.
+// New returns the Gossip of this node, whose state is Joining. It opens no port and contacts nobody; Run does.
 func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
-	keys, err := newKeys(cfg.Keys)
+	keyring, err := memberlist.NewKeyring(nil, cfg.Key)
 	if err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
 	g := &Gossip{
 		cfg:         cfg,
 		log:         log,
-		created:     time.Now(),
 		padding:     rand.IntN(maxPadding),
-		table:       newTable(cfg.ID, cfg.HoldDown),
-		claims:      newClaims(),
-		older:       make(chan struct{}),
+		keyring:     keyring,
+		table:       newTable(cfg.HoldDown),
+		known:       openAddressBook(cfg.AddressFile),
 		ringHashes:  ringHashes{different: make(map[string]hashDifference)},
-		keys:        keys,
 		rejections:  newRejections(log),
 		started:     make(chan struct{}),
 		joined:      make(chan struct{}),
 		changes:     make(chan struct{}, 1),
-		selfChanged: make(chan struct{}, 1),
 		changed:     make(chan struct{}, 1),
-		discovered:  make(chan string, maxContacts),
-		confirmed:   make(chan struct{}, 1),
+		selfChanged: make(chan struct{}, 1),
+		keyChanged:  make(chan struct{}, 1),
+		shadowed:    make(chan struct{}, 1),
+		discovered:  make(chan string, maxSeeds),
 	}
+	g.departures.NumNodes, g.departures.RetransmitMult = g.table.size, memberlist.DefaultLANConfig().RetransmitMult
 	_, err = g.setSelf(cfg.self())
 	return g, err
 }
 
 // Run opens the gossip port, joins the farm and takes part in gossip until ctx ends. Then it tells the other members
-// that this node stops, closes the port and returns nil. It fails when the port cannot be opened or closed. Call it
-// once.
+// that this node stops, closes the port and returns nil. Call it once.
 //
 // The node stays in the ring for HoldDown, so that a restart moves no blobs. If the node will not come back, call Leave
 // before ctx ends.
@@ -106,10 +103,8 @@ func (g *Gossip) Run(ctx context.Context) error {
 
 	var work sync.WaitGroup
 	work.Go(func() { g.runTimers(ctx) })
-	work.Go(func() { g.runChecks(ctx) })
 	work.Go(func() { g.join(ctx, list) })
 	<-ctx.Done()
-	g.stopping.Store(true)
 	close(stopping) // ends a join that waits for a node without an answer
 	work.Wait()
 	g.list.Store(nil)
@@ -123,25 +118,25 @@ func (g *Gossip) Run(ctx context.Context) error {
 }
 
 // memberlistConfig returns the configuration for memberlist. It also opens the gossip port, unless Config has a
-// transport of its own. Closing stopping aborts outgoing connections. It fails when the address is invalid or cannot be
-// opened.
+// transport of its own. Closing stopping aborts outgoing connections.
 func (g *Gossip) memberlistConfig(stopping <-chan struct{}) (*memberlist.Config, error) {
 	t := g.cfg.Timings
 	d := delegate{g}
 	conf := memberlist.DefaultLANConfig()
-	conf.Name, conf.ProtocolVersion = g.cfg.ID, memberlist.ProtocolVersion2Compatible // see hasOwnVersions
+	conf.Name = g.cfg.ID
 	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
+	conf.SuspicionMaxTimeoutMult = 2 // the wait when no other member confirms a suspicion, as after the loss of many
 	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
 	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
 	// A node that comes back may have another address.
 	conf.DeadNodeReclaimTime = time.Millisecond
-	conf.Keyring, conf.GossipVerifyIncoming, conf.GossipVerifyOutgoing = g.keys.ring, true, true
+	conf.Keyring = g.keyring
 	conf.Delegate, conf.Events, conf.Conflict, conf.Merge, conf.Alive = d, d, d, d, d
 	conf.EnableCompression = false // it allocates 80 KiB for each packet, and most packets are short
-	conf.Logger = newLibraryLogger(g.log)
+	conf.Logger = newLibraryLogger(g.log, g.rejections)
 	conf.AdvertiseAddr, conf.AdvertisePort = "", 0
 	if g.cfg.Transport != nil {
-		conf.Transport = newFilterTransport(g, g.cfg.Transport)
+		conf.Transport = newPort(g, g.cfg.Transport)
 		return conf, nil
 	}
 	listen, advertise, err := g.cfg.addresses()
@@ -152,7 +147,7 @@ func (g *Gossip) memberlistConfig(stopping <-chan struct{}) (*memberlist.Config,
 	if err != nil {
 		return nil, err
 	}
-	conf.Transport = newFilterTransport(g, transport)
+	conf.Transport = newPort(g, transport)
 	conf.AdvertiseAddr, conf.AdvertisePort = advertise.Addr().String(), int(advertise.Port())
 	if conf.AdvertisePort == 0 {
 		conf.AdvertisePort = transport.GetAutoBindPort()
@@ -163,7 +158,7 @@ func (g *Gossip) memberlistConfig(stopping <-chan struct{}) (*memberlist.Config,
 // Started returns a channel that is closed when the port is open and other nodes can connect.
 func (g *Gossip) Started() <-chan struct{} { return g.started }
 
-// Joined returns a channel that is closed when this node has found another member, or has no seeds.
+// Joined returns a channel that is closed when this node has found another member, or has no seed but itself.
 func (g *Gossip) Joined() <-chan struct{} { return g.joined }
 
 // Changed returns a channel that receives a value after the members or the ring's members have changed. Several
@@ -181,16 +176,40 @@ func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
 // Member returns the member with this ID. The result is false when there is none.
 func (g *Gossip) Member(id string) (member.Member, bool) { return g.table.member(id) }
 
+// others returns the live members other than this node.
+func (g *Gossip) others() []member.Member {
+	return slices.DeleteFunc(g.Members(), func(m member.Member) bool { return !m.Alive() || m.ID == g.cfg.ID })
+}
+
 // Self returns this node.
 func (g *Gossip) Self() member.Member {
 	m, _ := g.table.member(g.cfg.ID)
 	return m
 }
 
-// UpdateSelf lets change modify this node's own entry, stores the result and announces it to the farm. change must not
-// modify ID, BootID and RingHash. UpdateSelf fails, and changes nothing, when a text is too long, an address is
-// invalid, or the state is not Joining, Active or Draining. It does not wait until other members have received the
-// change.
+// SetKey replaces the key that encrypts gossip, and contacts the seeds at once. It is for a node that gets the farm's key
+// after its start.
+func (g *Gossip) SetKey(key []byte) error {
+	if err := checkKey(key); err != nil {
+		return err
+	}
+	g.updateMu.Lock()
+	defer g.updateMu.Unlock()
+	old := g.keyring.GetPrimaryKey()
+	if bytes.Equal(old, key) {
+		return nil
+	}
+	if err := errors.Join(g.keyring.AddKey(key), g.keyring.UseKey(key), g.keyring.RemoveKey(old)); err != nil {
+		return fmt.Errorf("set gossip key: %w", err)
+	}
+	signal(g.keyChanged)
+	return nil
+}
+
+func (g *Gossip) isEncrypted() bool { return g.keyring.GetPrimaryKey() != nil }
+
+// UpdateSelf lets change modify this node's own entry, and announces the result to the farm. It does not wait until other
+// members have received it. ID, BootID and RingHash cannot be changed, and the state must be Joining, Active or Draining.
 func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()
@@ -217,39 +236,29 @@ func (g *Gossip) broadcastSelf() {
 	}
 }
 
-// Leave sets this node's state to Draining and announces it, so that all members remove the node from the ring. It blocks
-// until each present member has answered or failed to, for at most GoodbyeTimeout. It fails when ctx ends before that. The
-// node continues to take part in gossip. When Run is not active, Leave still sets the state, but sends nothing and returns
-// nil.
+// Leave sets this node's state to Draining, so that all members remove the node from the ring. It blocks until the
+// announcement has been sent, for at most GoodbyeTimeout. The node continues to take part in gossip.
 func (g *Gossip) Leave(ctx context.Context) error {
 	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Draining }); err != nil {
 		return err
 	}
-	if g.list.Load() == nil {
-		return nil
+	// The goodbye of a node that stops replaces its announcements that are still in the queue.
+	if list := g.list.Load(); list != nil && ctx.Err() == nil {
+		_ = list.UpdateNode(g.cfg.Timings.GoodbyeTimeout) // after a timeout the announcement stays in the queue
 	}
-	telling, cancel := context.WithTimeout(ctx, g.cfg.Timings.GoodbyeTimeout)
-	defer cancel()
-	g.tellAll(telling)
 	if ctx.Err() != nil {
 		return fmt.Errorf("leave the ring: %w", context.Cause(ctx))
 	}
 	return nil
 }
 
-// Remove marks a member as Left, so that it loses its place in the ring at once instead of after HoldDown. The caller has made
-// sure that the member does not run. Other members believe this only if this node is trusted. Remove blocks until each present
-// member has been told, for at most GoodbyeTimeout. It returns false when the member is unknown or this node itself.
-func (g *Gossip) Remove(ctx context.Context, id string) bool {
-	g.markGone(id)
-	if id == g.cfg.ID || !g.table.markLeft(id) {
-		return false
+// Remove marks a member that is Gone as Left, so that it loses its place in the ring at once instead of after HoldDown. All
+// members learn of it by gossip. Remove does nothing for other members. A removed node that starts again is a member again.
+func (g *Gossip) Remove(id string) {
+	if g.table.markLeft(id) {
+		g.announceDeparture(id)
+		g.noteChange()
 	}
-	g.noteChange()
-	telling, cancel := context.WithTimeout(ctx, g.cfg.Timings.GoodbyeTimeout)
-	defer cancel()
-	g.tellAll(telling)
-	return true
 }
 
 // AnswersUDP reports whether a member answers one of five pings over UDP. Gossip itself falls back to TCP, which hides a closed
@@ -268,21 +277,17 @@ func (g *Gossip) AnswersUDP(ctx context.Context, m member.Member) bool {
 	return false
 }
 
-// setSelf encodes this node's own entry and stores it in the table. news is true when the encoded entry differs from
-// the one before. When the entry is invalid or too long, setSelf fails and changes nothing.
+// setSelf stores this node's own entry. news is true when the encoded entry differs from the one before.
 func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
 	meta, err := encodeMeta(m, g.cfg.Farm, g.padding)
 	if err != nil {
 		return false, fmt.Errorf("describe this node: %w", err)
 	}
 	before := g.meta.Swap(&meta)
-	g.table.update(m, meta, time.Now())
+	g.table.update(m, time.Now())
 	g.noteChange()
 	return before == nil || !bytes.Equal(*before, meta), nil
 }
-
-// currentMeta returns this node's encoded metadata. The caller must not change it.
-func (g *Gossip) currentMeta() []byte { return *g.meta.Load() }
 
 // noteChange makes Changed receive a value soon. It does not block.
 func (g *Gossip) noteChange() { signal(g.changes) }
@@ -323,6 +328,9 @@ func (g *Gossip) runTimers(ctx context.Context) {
 		case <-settle.C:
 			latest = time.Time{}
 			signal(g.changed)
+			if err := g.known.update(g.others()); err != nil {
+				g.log.LogAttrs(ctx, slog.LevelWarn, "addresses of members not stored", slog.Any("error", err))
+			}
 		case <-g.selfChanged:
 			repeatedOnce = false
 			repeat.Reset(jitter(firstRepeat * t.GossipInterval))
@@ -346,7 +354,7 @@ func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
 func (g *Gossip) expireMembers(timer *time.Timer) {
 	changed, next := g.table.expire(time.Now())
 	if changed {
-		g.ringHashes.forget(func(id string) bool { _, ok := g.table.member(id); return ok })
+		g.ringHashes.forget(g.table.has)
 		g.noteChange()
 	}
 	if next.IsZero() {

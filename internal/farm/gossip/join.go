@@ -9,30 +9,24 @@ import (
 	"net/netip"
 	"slices"
 	"strconv"
+	"sync"
 	"time"
 
 	"github.com/cenkalti/backoff/v5"
 	"github.com/hashicorp/memberlist"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
+// Limits for the addresses that one round of join contacts. They keep the cost of a round the same in a farm of any size.
 const (
-	// maxConcurrentJoins limits the nodes that are contacted at the same time.
-	maxConcurrentJoins = 4
-	// maxRejoins limits the absent members that one attempt contacts.
-	maxRejoins = 3
-	// maxContacts limits the queued addresses of members that only peers know.
-	maxContacts = 16
-	// maxSnapshot limits the members in a snapshot.
-	maxSnapshot = 4096
+	maxSeeds   = 8 // a DNS name can stand for all hosts
+	maxRejoins = 3 // of members that are gone, and of those with another ring
 )
 
-// parseSeed parses "host:port", "host", "ip", "[ip6]" or "[ip6]:port". Without a port it returns DefaultPort. It
-// fails for other text.
+// parseSeed parses "host:port", "host", "ip", "[ip6]" or "[ip6]:port". Without a port it returns DefaultPort.
 func parseSeed(seed string) (host string, port uint16, err error) {
 	if ip, err := netip.ParseAddr(seed); err == nil {
 		return ip.String(), DefaultPort, nil
@@ -48,115 +42,117 @@ func parseSeed(seed string) (host string, port uint16, err error) {
 	return host, uint16(number), nil
 }
 
-// join contacts the seeds with exponential backoff until this node has joined other members. Then it contacts absent
-// members and missing seeds every RejoinInterval, until ctx ends. When there is no seed to contact, the node counts as
-// joined at once.
+// join looks for other members until ctx ends: with exponential backoff while this node is alone, and then every
+// RejoinInterval, to heal a divided farm.
 func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
+	t := g.cfg.Timings
 	retry := backoff.NewExponentialBackOff()
-	retry.InitialInterval, retry.MaxInterval = g.cfg.Timings.RetryMin, g.cfg.Timings.RetryMax
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-	for rounds := 1; ; {
+	retry.InitialInterval, retry.MaxInterval = t.RetryMin, t.RetryMax
+	warn := sync.OnceFunc(func() {
+		g.log.LogAttrs(ctx, slog.LevelWarn, "no seed answers: serving as a farm of one, still trying to join")
+	})
+	round := time.NewTimer(0)
+	defer round.Stop()
+	var reintroduce <-chan time.Time
+	for {
 		select {
 		case <-ctx.Done():
 			return
 		case address := <-g.discovered:
 			g.contact(ctx, list, []string{address})
-		case <-g.confirmed:
-			g.contact(ctx, list, g.sampleUnlisted())
-		case <-timer.C:
-			targets := g.joinTargets(ctx)
-			g.contact(ctx, list, targets)
-			wait := g.cfg.Timings.RejoinInterval
-			if g.isAlone() && len(targets) > 0 {
-				wait = retry.NextBackOff()
-				if rounds == 1 {
-					g.log.LogAttrs(ctx, slog.LevelWarn, "no seed answers: serving as a farm of one, still trying to join")
-				}
-			} else {
-				retry.Reset()
-				g.setJoined()
+		case <-g.keyChanged:
+			retry.Reset()
+			round.Reset(0)
+		case <-g.shadowed:
+			// After a crash this node has come back at a new address. Members accept it once they have given up the old one.
+			if reintroduce == nil {
+				reintroduce = time.After(t.ProbeInterval)
 			}
-			rounds++
-			timer.Reset(wait)
-		}
-		if !g.isAlone() {
-			g.setJoined()
+		case <-reintroduce:
+			reintroduce = nil
+			g.contact(ctx, list, sample(gossipAddresses(g.others()), 1))
+		case <-round.C:
+			seeds := g.otherSeeds(ctx)
+			g.contact(ctx, list, g.joinTargets(seeds))
+			if !g.isAlone() {
+				retry.Reset()
+				round.Reset(t.RejoinInterval)
+				continue
+			}
+			if len(seeds) == 0 {
+				g.setJoined()
+			} else {
+				warn()
+			}
+			round.Reset(retry.NextBackOff())
 		}
 	}
 }
 
-// sampleUnlisted picks maxRejoins other present members at random, and returns the gossip addresses of those that memberlist does
-// not list. NotifyAlive refuses a member until it has answered, so memberlist needs its entry once more.
-//
-// A node that lists nobody gets maxRejoins addresses. A node that lacks one member of many rarely gets one, and waits for gossip.
-// Otherwise every node of a large farm would exchange its whole list with each new member.
-func (g *Gossip) sampleUnlisted() (addresses []string) {
-	others := slices.DeleteFunc(g.Members(), func(m member.Member) bool { return !m.Alive() || m.ID == g.cfg.ID })
-	for _, m := range sample(others, maxRejoins) {
-		if !g.claims.lists(m.ID) {
-			addresses = append(addresses, m.GossipAddr)
-		}
-	}
-	return addresses
-}
-
-// setJoined closes the channel of Joined.
 func (g *Gossip) setJoined() { g.joinedOnce.Do(func() { close(g.joined) }) }
 
-// contact exchanges member lists with the nodes at these addresses (ip:port), several at a time. It blocks until each node
-// has answered or timed out. It then waits at most StreamTimeout until runChecks has asked each newly reported member for
-// its announcement. contact only logs nodes that do not answer, and skips addresses that are still host names.
+func (g *Gossip) isAlone() bool { return len(g.others()) == 0 }
+
+// contact exchanges member lists with the nodes at these addresses. It blocks until each has answered or timed out.
 func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addresses []string) {
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentJoins)
+	var exchanges sync.WaitGroup
 	for _, address := range addresses {
-		group.Go(func() error {
-			if _, err := netip.ParseAddrPort(address); err != nil || ctx.Err() != nil {
-				return nil // a host name without an address yet
-			}
+		if _, err := netip.ParseAddrPort(address); err != nil {
+			continue // a host name without an address yet
+		}
+		exchanges.Go(func() {
 			if _, err := list.Join([]string{address}); err != nil {
 				g.log.LogAttrs(ctx, slog.LevelDebug, "node does not answer", slog.String("address", address), slog.Any("error", err))
 			}
-			return nil
 		})
 	}
-	_ = group.Wait()
-	ctx, cancel := context.WithTimeout(ctx, g.cfg.Timings.StreamTimeout)
-	defer cancel()
-	g.claims.wait(ctx)
+	exchanges.Wait()
 }
 
-// joinTargets returns the addresses that join contacts next: seeds and known peers that are not present members, some
-// absent members (another part of a divided farm may have them), some members that memberlist lacks, and some members
-// whose last reported ring differed from this node's.
-func (g *Gossip) joinTargets(ctx context.Context) []string {
-	here := make(map[string]bool)
-	var gone, out []string
+// otherSeeds returns the present addresses of the seeds, without those of this node.
+func (g *Gossip) otherSeeds(ctx context.Context) []string {
+	var addresses []string
+	for _, seed := range g.cfg.Seeds {
+		addresses = append(addresses, g.resolve(ctx, seed)...)
+	}
+	return slices.DeleteFunc(addresses, g.isOwnAddress)
+}
+
+// joinTargets returns the addresses for one round of join: those where another part of the farm may be, and those of members
+// whose ring differed when this node last heard from them.
+func (g *Gossip) joinTargets(seeds []string) []string {
+	live := make(map[string]bool)
+	var gone []string
 	for _, m := range g.Members() {
-		switch {
-		case m.Alive():
-			here[m.GossipAddr] = true
-		case m.State == member.Gone:
+		if m.Alive() {
+			live[m.GossipAddr] = true
+		} else if m.State == member.Gone {
 			gone = append(gone, m.GossipAddr)
 		}
 	}
-	for _, seed := range g.cfg.Seeds {
-		out = append(out, g.resolve(ctx, seed)...)
+	missing := func(addresses []string, limit int) []string {
+		return sample(slices.DeleteFunc(slices.Clone(addresses), func(a string) bool { return live[a] }), limit)
 	}
-	for _, address := range g.cfg.KnownPeers {
-		out = append(out, g.resolve(ctx, address)...)
+	known := 1 // most of them belong to hosts that were replaced
+	if g.isAlone() {
+		known = maxKnownAddresses
 	}
-	out = slices.DeleteFunc(out, func(address string) bool { return here[address] })
-	out = append(out, sample(gone, maxRejoins)...) // even if a present member claims the same address
-	out = append(out, g.sampleUnlisted()...)
+	targets := slices.Concat(missing(seeds, maxSeeds), missing(gone, maxRejoins), missing(g.known.list(), known))
 	for _, id := range sample(g.ringHashes.stale(time.Now(), g.cfg.Timings.DisagreeAfter), maxRejoins) {
 		if m, ok := g.Member(id); ok && m.Alive() {
-			out = append(out, m.GossipAddr)
+			targets = append(targets, m.GossipAddr)
 		}
 	}
-	slices.Sort(out)
-	return slices.Compact(out)
+	slices.Sort(targets)
+	return slices.Compact(targets)
+}
+
+func gossipAddresses(members []member.Member) []string {
+	addresses := make([]string, len(members))
+	for i, m := range members {
+		addresses[i] = m.GossipAddr
+	}
+	return addresses
 }
 
 // sample returns up to n random elements of all. It changes the order of all.
@@ -190,66 +186,65 @@ func (g *Gossip) resolve(ctx context.Context, seed string) []string {
 }
 
 // IsSelf reports whether a seed is the gossip address of this node. It looks up the seed's name, which may block for
-// some seconds, and returns false when the name has no address. Call it only after Started.
+// some seconds. Call it only after Started.
 func (g *Gossip) IsSelf(ctx context.Context, seed string) bool {
-	self, err := netip.ParseAddrPort(g.Self().GossipAddr)
-	if err != nil {
+	return slices.ContainsFunc(g.resolve(ctx, seed), g.isOwnAddress)
+}
+
+// isOwnAddress reports whether a connection to address reaches this node.
+func (g *Gossip) isOwnAddress(address string) bool {
+	if address == g.Self().GossipAddr {
+		return true
+	}
+	a, err := netip.ParseAddrPort(address)
+	if err != nil || g.cfg.Transport != nil {
 		return false
 	}
 	listen, _, err := g.cfg.addresses()
-	everywhere := err == nil && g.cfg.Transport == nil && listen.Addr().IsUnspecified()
-	return slices.ContainsFunc(g.resolve(ctx, seed), func(text string) bool {
-		a, err := netip.ParseAddrPort(text)
-		return err == nil && a.Port() == self.Port() && (a.Addr() == self.Addr() || everywhere && isHostAddress(a.Addr()))
-	})
+	if err != nil || a.Port() != listen.Port() {
+		return false
+	}
+	if listen.Addr().IsUnspecified() {
+		return isHostAddress(a.Addr())
+	}
+	return a.Addr() == listen.Addr()
 }
 
-// isHostAddress reports whether an IP address belongs to this host.
 func isHostAddress(ip netip.Addr) bool {
-	all, err := net.InterfaceAddrs()
-	return ip.IsLoopback() || err == nil && slices.ContainsFunc(all, func(a net.Addr) bool {
+	if ip.IsLoopback() {
+		return true
+	}
+	all, _ := net.InterfaceAddrs() // without the list, the node contacts itself in vain
+	return slices.ContainsFunc(all, func(a net.Addr) bool {
 		n, ok := a.(*net.IPNet)
 		return ok && n.IP.Equal(net.IP(ip.AsSlice()))
 	})
 }
 
-// isAlone reports whether no other member is present.
-func (g *Gossip) isAlone() bool {
-	for _, m := range g.Members() {
-		if m.Alive() && m.ID != g.cfg.ID {
-			return false
-		}
-	}
-	return true
-}
-
-// Snapshot returns an encoded list of the IDs and gossip addresses of at most maxSnapshot present members. Blocked
-// members are left out. A peer passes the result to Merge.
+// Snapshot returns the IDs and gossip addresses of the live members, encoded. A peer passes the result to Merge.
 func (g *Gossip) Snapshot() []byte {
-	s := &gossippb.Snapshot{Farm: g.cfg.Farm}
+	s := &gossippb.Snapshot{Farm: g.cfg.Farm, GossipAddresses: make(map[string]string)}
 	for _, m := range g.Members() {
-		if m.Alive() && m.GossipAddr != "" && len(s.Contacts) < maxSnapshot && !g.isBlocked(m.ID) {
-			s.Contacts = append(s.Contacts, &gossippb.Contact{Id: m.ID, GossipAddress: m.GossipAddr})
+		if m.Alive() {
+			s.GossipAddresses[m.ID] = m.GossipAddr
 		}
 	}
-	raw, err := proto.Marshal(s)
-	if err != nil {
-		return nil
-	}
-	return raw
+	return marshal(s)
 }
 
-// Merge decodes a peer's Snapshot and queues the addresses of some members that this node does not know or believes
-// absent. Run contacts them later; Merge does not wait for that. It fails when snapshot is invalid or belongs to
-// another farm.
+// Merge makes this node contact some members of a peer's Snapshot that it does not know or believes absent. It does not
+// wait for that.
 func (g *Gossip) Merge(snapshot []byte) error {
-	contacts, err := decodeSnapshot(snapshot, g.cfg.Farm)
-	if err != nil {
+	var s gossippb.Snapshot
+	if err := proto.Unmarshal(snapshot, &s); err != nil {
 		return fmt.Errorf("merge a peer's members: %w", err)
 	}
+	if s.Farm != g.cfg.Farm {
+		return fmt.Errorf("merge a peer's members: they belong to farm %.64q", s.Farm)
+	}
 	var unknown []string
-	for id, address := range contacts {
-		if m, ok := g.Member(id); (!ok || !m.Alive()) && !g.isBlocked(id) {
+	for id, address := range s.GossipAddresses {
+		if m, _ := g.Member(id); !m.Alive() {
 			unknown = append(unknown, address)
 		}
 	}
@@ -260,38 +255,4 @@ func (g *Gossip) Merge(snapshot []byte) error {
 		}
 	}
 	return nil
-}
-
-// decodeSnapshot returns the gossip addresses in a snapshot by member ID. It fails when raw or one of its members is
-// invalid, when there are more than maxSnapshot members, or when the snapshot belongs to another farm.
-func decodeSnapshot(raw []byte, farm string) (map[string]string, error) {
-	var s gossippb.Snapshot
-	if err := proto.Unmarshal(raw, &s); err != nil {
-		return nil, fmt.Errorf("invalid snapshot: %w", err)
-	}
-	if s.Farm != farm || len(s.Contacts) > maxSnapshot {
-		return nil, fmt.Errorf("snapshot of farm %.64q with %d members", s.Farm, len(s.Contacts))
-	}
-	contacts := make(map[string]string, len(s.Contacts))
-	for _, c := range s.Contacts {
-		if err := validateTexts(c.Id); err != nil {
-			return nil, err
-		}
-		address, err := parseAddress(c.GossipAddress)
-		if err != nil {
-			return nil, err
-		}
-		contacts[c.Id] = address
-	}
-	return contacts, nil
-}
-
-// parseAddress parses the gossip address of a member that another node sent. It fails when nobody can connect to it, and
-// when it has an IPv6 zone. A zone can be any text of any length, which this node would store and pass on.
-func parseAddress(text string) (string, error) {
-	a, err := netip.ParseAddrPort(text)
-	if err != nil || a.Addr().IsUnspecified() || a.Addr().IsMulticast() || a.Addr().Zone() != "" || a.Port() == 0 {
-		return "", fmt.Errorf("gossip address %.80q", text)
-	}
-	return a.String(), nil
 }

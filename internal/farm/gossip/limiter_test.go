@@ -1,14 +1,13 @@
 package gossip
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
 	"net/netip"
 	"os"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -20,8 +19,9 @@ import (
 type crowd struct {
 	t    *testing.T
 	g    *Gossip
-	gate *filterTransport
+	gate *port
 	in   chan net.Conn
+	read atomic.Int64 // bytes that have reached the library
 }
 
 // wire is a transport of which connections come alone.
@@ -43,16 +43,39 @@ type remote struct {
 func (r remote) RemoteAddr() net.Addr { return r.from }
 
 func newCrowd(t *testing.T) *crowd {
-	k, err := newKeys([][]byte{key(1)})
+	cfg := testConfig()
+	cfg.Key = make([]byte, 32)
+	g, err := New(cfg, discard())
 	if err != nil {
 		t.Fatal(err)
 	}
-	g := &Gossip{cfg: Config{Timings: LAN()}, keys: k, rejections: newRejections(slog.New(slog.DiscardHandler)), started: make(chan struct{})}
 	c := &crowd{t: t, g: g, in: make(chan net.Conn)}
 	close(g.started)
-	c.gate = newFilterTransport(g, wire{in: c.in})
+	c.gate = newPort(g, wire{in: c.in})
 	t.Cleanup(func() { _ = c.gate.Shutdown() })
+	go func() {
+		for {
+			select {
+			case conn := <-c.gate.StreamCh():
+				go func() { _, _ = io.Copy(c, conn) }()
+			case <-t.Context().Done():
+				return
+			}
+		}
+	}()
 	return c
+}
+
+func (c *crowd) Write(b []byte) (int, error) {
+	c.read.Add(int64(len(b)))
+	return len(b), nil
+}
+
+// message returns the start of an encrypted message, with size bytes in all.
+func message(size int) []byte {
+	b := make([]byte, size)
+	b[0], b[versionOffset] = encryptedMessage, encryptionVersion
+	return b
 }
 
 // dial comes from an address and says something.
@@ -72,22 +95,14 @@ func (c *crowd) dial(from string, says []byte) net.Conn {
 // admits dials as a member does, and fails when the library does not get the connection at once.
 func (c *crowd) admits(from string, meanwhile func()) {
 	c.t.Helper()
-	begin, text := []byte{encryptedMessage}, []byte(emptyPing)
-	begin = binary.BigEndian.AppendUint32(begin, uint32(1+nonceBytes+len(text)+16))
 	conn := c.dial(from, nil)
+	defer func() { _ = conn.Close() }()
 	meanwhile()
-	if err := conn.SetWriteDeadline(time.Now().Add(time.Millisecond)); err != nil {
-		c.t.Fatal(err)
-	}
-	if _, err := conn.Write(append(begin, seal(c.t, key(1), text, begin)...)); err != nil {
-		c.t.Fatalf("a member from %s cannot speak: %v", from, err)
-	}
+	before := c.read.Load()
+	_, err := conn.Write(message(1000))
 	synctest.Wait()
-	select {
-	case got := <-c.gate.StreamCh():
-		_ = got.Close()
-	default:
-		c.t.Fatalf("a member from %s is not let in at once", from)
+	if got := c.read.Load() - before; err != nil || got != 1000 {
+		c.t.Fatalf("%d bytes of a member from %s have arrived, %v; want 1000", got, from, err)
 	}
 }
 
@@ -105,7 +120,7 @@ func open(t *testing.T, conn net.Conn) bool {
 }
 
 func TestUnknownHostsFromManyAddressesDoNotLockOutMembers(t *testing.T) {
-	for name, says := range map[string][]byte{"silence": nil, "a little": {encryptedMessage, 0, 0, 1, 0, 7}} {
+	for name, says := range map[string][]byte{"silence": nil, "a little": {encryptedMessage, 0, 0, 1, 0, encryptionVersion}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c, n := newCrowd(t), 0
@@ -128,18 +143,24 @@ func TestUnknownHostsFromManyAddressesDoNotLockOutMembers(t *testing.T) {
 	}
 }
 
-func TestUnknownHostsThatAnnounceMuchDoNotLockOutMembers(t *testing.T) {
+func TestUnknownHostsThatSendMuchTakeLimitedMemoryAndDoNotLockOutMembers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCrowd(t)
-		promise := binary.BigEndian.AppendUint32([]byte{encryptedMessage}, maxFrameBytes)
-		for i := range 100 {
-			c.dial(fmt.Sprintf("192.0.2.%d", i), promise)
+		c, much := newCrowd(t), message(4<<20)
+		var conns []net.Conn
+		c.admits("10.0.0.1", func() {
+			for i := range 20 {
+				conns = append(conns, c.dial(fmt.Sprintf("192.0.2.%d", i), much))
+			}
+		})
+		held := 0
+		for _, conn := range conns {
+			if open(t, conn) {
+				held += len(much)
+			}
 		}
-		c.admits("10.0.0.1", func() {})
-		for range 10 {
-			c.dial("10.0.0.1", promise)
+		if held > maxReceivedBytes {
+			t.Errorf("open connections hold %d bytes; want at most %d", held, maxReceivedBytes)
 		}
-		c.admits("10.0.0.1", func() {})
 	})
 }
 
@@ -148,7 +169,7 @@ func TestSilentConnectionsAreEvictedFirst(t *testing.T) {
 		c := newCrowd(t)
 		first := c.dial("10.0.0.1", []byte{encryptedMessage})
 		second := c.dial("10.0.0.1", nil)
-		for range maxConnsPerAddress - 2 {
+		for range maxConnsPerNetwork - 2 {
 			c.dial("10.0.0.1", nil)
 		}
 		time.Sleep(time.Second)
@@ -166,7 +187,7 @@ func TestAnIPv6NetworkCountsAsOneAddress(t *testing.T) {
 		for i := range 2 * maxConns {
 			c.dial(fmt.Sprintf("2001:db8::%x", i+1), nil)
 		}
-		if want := int64(2*maxConns - maxConnsPerAddress); c.g.rejections.counts[limitReached].Load() != want {
+		if want := int64(2*maxConns - maxConnsPerNetwork); c.g.rejections.counts[limitReached].Load() != want {
 			t.Errorf("of %d from one network %d are refused; want %d", 2*maxConns, c.g.rejections.counts[limitReached].Load(), want)
 		}
 		if !open(t, other) {
@@ -183,8 +204,8 @@ func TestAClosedLimiterHasNoSlots(t *testing.T) {
 		if err := c.gate.Shutdown(); err != nil || open(t, conn) {
 			t.Errorf("Shutdown = %v, and a connection that waits is open: %v; want it closed", err, open(t, conn))
 		}
-		if all := c.gate.limiter.total; all.connections != 0 || all.bytes != 0 {
-			t.Errorf("%d places and %d bytes are taken; want none", all.connections, all.bytes)
+		if taken := len(c.gate.limiter.conns); taken != 0 {
+			t.Errorf("%d slots are taken; want none", taken)
 		}
 	})
 }

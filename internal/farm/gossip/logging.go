@@ -8,24 +8,32 @@ import (
 	"time"
 
 	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // libraryLog writes memberlist's log lines to a slog.Logger. memberlist reports single lost packets as errors, and
 // other hosts can cause any number of them: after a few warnings per minute the rest is logged at debug level.
 type libraryLog struct {
-	log   *slog.Logger
-	limit *rate.Limiter
+	log        *slog.Logger
+	limit      *rate.Limiter
+	rejections *rejections
 }
 
 // newLibraryLogger returns the logger for memberlist. It writes to l, with few warnings a minute.
-func newLibraryLogger(l *slog.Logger) *log.Logger {
-	return log.New(&libraryLog{log: l, limit: rate.NewLimiter(rate.Every(time.Minute), 3)}, "", 0)
+func newLibraryLogger(l *slog.Logger, r *rejections) *log.Logger {
+	return log.New(&libraryLog{log: l, rejections: r, limit: rate.NewLimiter(rate.Every(time.Minute), 3)}, "", 0)
 }
 
 // Write logs a line of the memberlist library: at level Warn for an error, unless there were too many lately, and at
-// level Debug otherwise. It never fails.
+// level Debug otherwise.
 func (l *libraryLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
+	if strings.Contains(text, "no installed keys could decrypt") { // memberlist reports this in no other way
+		_, from, _ := strings.Cut(text, "from=")
+		l.rejections.count(wrongKey, from)
+		return len(line), nil
+	}
 	level := slog.LevelDebug
 	if strings.HasPrefix(text, "[ERR]") && l.limit.Allow() {
 		level = slog.LevelWarn
@@ -35,4 +43,12 @@ func (l *libraryLog) Write(line []byte) (int, error) {
 	}
 	l.log.LogAttrs(context.Background(), level, "gossip library message", slog.String("detail", text))
 	return len(line), nil
+}
+
+// memberAttrs returns the attributes that describe a member in the log.
+func memberAttrs(m member.Member) []slog.Attr {
+	return []slog.Attr{
+		slog.String("name", m.Name), slog.String("role", m.Role()), slog.String("member", m.ID),
+		slog.String("state", string(m.State)), slog.String("address", m.GossipAddr),
+	}
 }

@@ -7,9 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
-	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -25,13 +23,6 @@ type network struct {
 	mu    sync.Mutex
 	nodes map[string]*transport
 	cut   func(from, to string) bool
-
-	questions atomic.Int64 // calls of Config.Ask by all nodes
-	// starting is called when the memberlist of a node listens, but has no entry for that node yet. It may be nil.
-	starting func()
-	// refuses reports whether a gossip connection between two addresses fails. It may be nil.
-	refuses func(from, to string) bool
-	latency time.Duration // of each call of Config.Ask
 }
 
 func newNetwork(t *testing.T) *network {
@@ -74,18 +65,13 @@ func (n *network) pull(address string) {
 }
 
 type transport struct {
-	gossip  atomic.Pointer[gossip.Gossip]
 	net     *network
 	address string
 	packets chan *memberlist.Packet
 	streams chan net.Conn
-	asked   int // calls of FinalAdvertiseAddr
 }
 
 func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
-	if t.asked++; t.asked == 2 && t.net.starting != nil {
-		t.net.starting()
-	}
 	a := netip.MustParseAddrPort(t.address)
 	return a.Addr().AsSlice(), int(a.Port()), nil
 }
@@ -109,7 +95,7 @@ func (t *transport) DialTimeout(to string, timeout time.Duration) (net.Conn, err
 		time.Sleep(timeout)
 		return nil, errors.New("timeout")
 	}
-	if dest == nil || t.net.refuses != nil && t.net.refuses(t.address, to) {
+	if dest == nil {
 		return nil, errors.New("connection refused")
 	}
 	here, there := net.Pipe()
@@ -136,27 +122,6 @@ func (t *transport) Shutdown() error {
 	}
 }
 
-// ask returns what Config.Ask is for the node id at the gossip address from: it reaches another node's peer port when gossip does.
-func (n *network) ask(from, id string) func(context.Context, string, []byte) (string, []byte, error) {
-	return func(ctx context.Context, address string, announcement []byte) (string, []byte, error) {
-		n.questions.Add(1)
-		time.Sleep(n.latency)
-		dest, cut := n.reach(from, strings.TrimSuffix(address, "7")+"6")
-		if cut {
-			select {
-			case <-time.After(time.Second):
-			case <-ctx.Done():
-			}
-			return "", nil, errors.New("timeout")
-		}
-		if dest == nil || dest.gossip.Load() == nil {
-			return "", nil, errors.New("connection refused")
-		}
-		g := dest.gossip.Load()
-		return g.Self().ID, g.Answer(id, announcement), nil
-	}
-}
-
 // node is a Gossip that runs.
 type node struct {
 	*gossip.Gossip
@@ -171,7 +136,7 @@ func (n *network) address(i int) string { return fmt.Sprintf("10.0.%d.%d:5946", 
 func (n *network) config(i int, seeds ...string) gossip.Config {
 	cfg := gossip.Default()
 	cfg.ID = fmt.Sprintf("node-%03d", i)
-	cfg.BootID = "boot-1"
+	cfg.Name, cfg.Server, cfg.BootID = fmt.Sprint("host-", i), i < 3, "boot-1"
 	cfg.Zone = fmt.Sprintf("zone-%d", i%3)
 	cfg.PeerAddr = fmt.Sprintf("10.0.%d.%d:5947", i/250, i%250+1)
 	cfg.Seeds = seeds
@@ -190,13 +155,11 @@ func (n *network) start(t *testing.T, i int, cfg gossip.Config) *node {
 func (n *network) startJoining(t *testing.T, i int, cfg gossip.Config) *node {
 	t.Helper()
 	nd := &node{net: n, address: n.address(i), done: make(chan error, 1)}
-	transport := n.attach(nd.address)
-	cfg.Transport, cfg.Ask = transport, n.ask(nd.address, cfg.ID)
+	cfg.Transport = n.attach(nd.address)
 	g, err := gossip.New(cfg, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
-	transport.gossip.Store(g)
 	ctx, cancel := context.WithCancel(t.Context())
 	nd.Gossip, nd.cancel = g, cancel
 	go func() { nd.done <- g.Run(ctx) }()

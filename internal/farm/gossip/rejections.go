@@ -14,18 +14,17 @@ import (
 type reason int
 
 const (
-	undecryptablePacket reason = iota // a packet that no key decrypts
-	undecryptableStream               // a connection that no key decrypts, or that is not gossip
-	oversized                         // a message longer than any member sends
-	timedOut                          // a connection that did not send its first message in time
-	limitReached                      // a connection above the limits
-	unexpectedTLS                     // a TLS connection without Config.TLSHandler
-	blockedMember                     // a blocked member
+	foreignPacket reason = iota // a packet that is no encrypted gossip
+	foreignStream               // a connection that is neither encrypted gossip nor for Config.TLSHandler
+	wrongKey                    // a message that the key does not decrypt
+	timedOut                    // a connection that sent nothing in time
+	limitReached                // a connection above the limits
+	blockedMember               // a blocked member
 	reasons
 )
 
 func (r reason) String() string {
-	return [reasons]string{"packet", "stream", "oversized", "timeout", "limit", "tls", "member"}[r]
+	return [reasons]string{"packet", "stream", "key", "timeout", "limit", "member"}[r]
 }
 
 // rejections counts rejected packets, connections and members, and logs at most one per minute: other hosts can cause

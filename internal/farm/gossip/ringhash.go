@@ -96,8 +96,9 @@ func (g *Gossip) SetRingHash(hash uint64) {
 
 // ObserveRingHash records the ring hash in a member's request. It does not block.
 func (g *Gossip) ObserveRingHash(id string, hash uint64) {
-	g.table.setRingHash(id, hash)
-	g.ringHashes.observe(id, hash, time.Now())
+	if g.table.setRingHash(id, hash) {
+		g.ringHashes.observe(id, hash, time.Now())
+	}
 }
 
 // Disagreements returns the members whose ring has differed from this node's for longer than Timings.DisagreeAfter.

@@ -3,13 +3,10 @@ package gossip_test
 import (
 	"bytes"
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
 	"net"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -34,7 +31,6 @@ func runReal(t *testing.T, cfg gossip.Config, log *slog.Logger) (g *gossip.Gossi
 	if err != nil {
 		t.Fatal(err)
 	}
-	peerPorts.Store(cfg.PeerAddr, g)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- g.Run(ctx) }()
@@ -46,7 +42,6 @@ func runReal(t *testing.T, cfg gossip.Config, log *slog.Logger) (g *gossip.Gossi
 			if err := <-done; err != nil {
 				t.Errorf("Run = %v; want nil", err)
 			}
-			peerPorts.Delete(cfg.PeerAddr)
 		})
 	}
 	t.Cleanup(stop)
@@ -66,23 +61,9 @@ func waitFor(t *testing.T, what string, holds func() bool) {
 	}
 }
 
-// peerPorts are the nodes of runReal by peer address. Nothing listens there: Config.Ask calls the node directly.
-var (
-	peerPorts sync.Map
-	lastPort  atomic.Int32
-)
-
 func realConfig(id string, seeds ...string) gossip.Config {
 	cfg := gossip.Default()
-	cfg.ID, cfg.Seeds, cfg.PeerAddr = id, seeds, fmt.Sprint("127.0.0.1:", 10000+lastPort.Add(1))
-	cfg.Ask = func(_ context.Context, address string, announcement []byte) (string, []byte, error) {
-		g, ok := peerPorts.Load(address)
-		if !ok {
-			return "", nil, errors.New("connection refused")
-		}
-		other := g.(*gossip.Gossip)
-		return other.Self().ID, other.Answer(id, announcement), nil
-	}
+	cfg.ID, cfg.Seeds, cfg.PeerAddr = id, seeds, "127.0.0.1:5947"
 	return cfg
 }
 
@@ -91,14 +72,14 @@ func TestNodesMeetOverRealSocketsWithAKey(t *testing.T) {
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
 	key := bytes.Repeat([]byte{7}, 32)
 	first := realConfig("a")
-	first.Keys = [][]byte{key}
+	first.Key = key
 	a, stopA := runReal(t, first, slog.New(slog.DiscardHandler))
 	_, port, err := net.SplitHostPort(a.Self().GossipAddr)
 	if err != nil {
 		t.Fatal(err)
 	}
 	second := realConfig("b", "localhost:"+port)
-	second.Keys = [][]byte{key}
+	second.Key = key
 	b, stopB := runReal(t, second, slog.New(slog.DiscardHandler))
 	stranger, stopStranger := runReal(t, realConfig("c", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
 	waitFor(t, "a and b know each other", func() bool {
@@ -164,7 +145,7 @@ func TestStoppingDoesNotWaitForASeedWithoutAnAnswer(t *testing.T) {
 
 func TestValidateReturnsAllProblems(t *testing.T) {
 	_, err := gossip.New(gossip.Config{
-		Listen: "0.0.0.0:5946", Seeds: []string{"a:b:c"}, Keys: [][]byte{[]byte("short")},
+		Listen: "0.0.0.0:5946", Seeds: []string{"a:b:c"}, Key: []byte("short"),
 	}, slog.New(slog.DiscardHandler))
 	if err == nil {
 		t.Fatal("New of a bad config = nil; want an error")
@@ -173,5 +154,29 @@ func TestValidateReturnsAllProblems(t *testing.T) {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("New of a bad config = %v; want %q in it", err, want)
 		}
+	}
+}
+
+func TestANodeWhoseSeedIsAnotherNameForItselfIsAFarmOfOne(t *testing.T) {
+	free, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg := realConfig("a", free.Addr().String())
+	cfg.Listen, cfg.Advertise, cfg.Timings = free.Addr().String(), "127.0.0.2:0", gossip.Local()
+	_ = free.Close()
+	g, err := gossip.New(cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { _ = g.Run(ctx) })
+	defer running.Wait()
+	defer cancel()
+	select {
+	case <-g.Joined():
+	case <-time.After(patience):
+		t.Error("the node waits for itself")
 	}
 }

@@ -1,8 +1,6 @@
 package gossip
 
 import (
-	"context"
-	"errors"
 	"log/slog"
 	"testing"
 	"time"
@@ -15,9 +13,6 @@ func discard() *slog.Logger { return slog.New(slog.DiscardHandler) }
 func testConfig() Config {
 	cfg := Default()
 	cfg.ID, cfg.Advertise = "self", "10.0.0.1:5946"
-	cfg.Ask = func(context.Context, string, []byte) (string, []byte, error) {
-		return "", nil, errors.New("no network")
-	}
 	return cfg
 }
 
@@ -36,9 +31,9 @@ func TestALeaveReachesMembersThatMissedIt(t *testing.T) {
 		{"it is there", "boot-1", true, true},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			tab := newTable("self", time.Minute)
+			tab := newTable(time.Minute)
 			m := member.Member{ID: "a", BootID: tc.boot, State: member.Active}
-			tab.update(m, nil, now)
+			tab.update(m, now)
 			if !tc.alive {
 				tab.markGone("a", now)
 			}
@@ -52,7 +47,7 @@ func TestALeaveReachesMembersThatMissedIt(t *testing.T) {
 
 func TestExpiredAbsentMembersAreNotMerged(t *testing.T) {
 	now := time.Now()
-	tab := newTable("self", time.Minute)
+	tab := newTable(time.Minute)
 	for _, gone := range []time.Duration{time.Minute, time.Hour, -time.Second} {
 		if tab.mergeAbsent(absentMember{member: member.Member{ID: "a", State: member.Active}, absentFor: gone}, now) {
 			t.Errorf("merge of a member gone for %v changed something; want nothing", gone)
@@ -71,9 +66,9 @@ func TestExpiredAbsentMembersAreNotMerged(t *testing.T) {
 
 func TestAMemberThatStaysJoiningLeavesTheRingAfterTheHoldDown(t *testing.T) {
 	now := time.Now()
-	tab := newTable("self", time.Minute)
-	tab.update(member.Member{ID: "a", State: member.Active}, nil, now)
-	tab.update(member.Member{ID: "a", State: member.Joining}, nil, now)
+	tab := newTable(time.Minute)
+	tab.update(member.Member{ID: "a", State: member.Active}, now)
+	tab.update(member.Member{ID: "a", State: member.Joining}, now)
 	if len(tab.ring()) != 1 {
 		t.Fatal("a restart has moved the ring")
 	}

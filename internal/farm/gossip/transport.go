@@ -18,8 +18,7 @@ type netTransport struct {
 	stopping <-chan struct{}
 }
 
-// newNetTransport opens the gossip port for TCP and UDP. It fails when the address cannot be opened. Closing stopping
-// aborts all connections that the transport dials.
+// newNetTransport opens the gossip port for TCP and UDP. Closing stopping aborts all connections that the transport dials.
 func newNetTransport(listen netip.AddrPort, log *log.Logger, stopping <-chan struct{}) (*netTransport, error) {
 	inner, err := memberlist.NewNetTransport(&memberlist.NetTransportConfig{
 		BindAddrs: []string{listen.Addr().String()},
@@ -34,14 +33,8 @@ func newNetTransport(listen netip.AddrPort, log *log.Logger, stopping <-chan str
 
 // DialTimeout implements memberlist.Transport.
 func (t *netTransport) DialTimeout(address string, timeout time.Duration) (net.Conn, error) {
-	return t.DialAddressTimeout(memberlist.Address{Addr: address}, timeout)
-}
-
-// DialAddressTimeout opens a TCP connection to a.Addr. It fails when the node does not answer within timeout, or when
-// t.stopping is closed, which also closes the connection later.
-func (t *netTransport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	dialer := net.Dialer{Timeout: timeout, Cancel: t.stopping} //nolint:staticcheck // memberlist passes no context
-	conn, err := dialer.Dial("tcp", a.Addr)
+	conn, err := dialer.Dial("tcp", address)
 	if err != nil {
 		return nil, err
 	}

@@ -4,7 +4,10 @@
 // it may be shared by goroutines.
 package member
 
-import "time"
+import (
+	"cmp"
+	"time"
+)
 
 // State is what a member does, or what has become of it.
 type State string
@@ -19,7 +22,7 @@ const (
 	Draining State = "draining"
 	// Gone means that the member vanished or was stopped. It keeps its place in the ring for gossip's hold-down time.
 	Gone State = "gone"
-	// Left means that the member drained and then stopped. It has no place in the ring any more.
+	// Left means that the member drained and then stopped, or that it was gone and has been removed. It has no place in the ring any more.
 	Left State = "left"
 )
 
@@ -55,6 +58,8 @@ type Member struct {
 	ProtoMax uint32 `json:"protocol_max"`
 	// Epoch is the epoch of the node's trust state, which grows with each change.
 	Epoch uint64 `json:"trust_epoch"`
+	// Token is the ID of the agent token that the node says it has joined with; "" for a server.
+	Token string `json:"token,omitempty"`
 	// Revocations is a hash of the node's set of revocations. Nodes with different hashes exchange their sets.
 	Revocations uint64 `json:"-"`
 	// RingHash identifies the ring that the node uses, as this node last heard; 0 when it has not heard yet.
@@ -65,3 +70,14 @@ type Member struct {
 func (m Member) Alive() bool {
 	return m.State == Joining || m.State == Active || m.State == Draining
 }
+
+// Role returns "server" or "agent".
+func (m Member) Role() string {
+	if m.Server {
+		return "server"
+	}
+	return "agent"
+}
+
+// Label returns what people call the member: its name, or its ID if it has none.
+func (m Member) Label() string { return cmp.Or(m.Name, m.ID) }

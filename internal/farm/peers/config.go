@@ -56,9 +56,6 @@ type Options struct {
 	// Streams takes over each incoming connection that DialStream has opened. It must not block. With Secure, the
 	// connection implements peerid.Holder. Nil means that such connections are refused.
 	Streams func(net.Conn)
-	// Answer gets the announcement that another node has sent by Introduce, and returns the answer. caller is that node's ID,
-	// or "" without Secure. Nil means that the answers are empty.
-	Answer func(caller string, announcement []byte) []byte
 	// Member returns the member with an ID, for Network.PingBack calls of other nodes. Nil means that none is known.
 	Member func(id string) (member.Member, bool)
 	// Status returns this node's status as JSON of the admin API, for Network.Status calls of other nodes. Nil means none.

@@ -38,7 +38,7 @@ func (n *Network) Lost() []string { return n.lost.Keys() }
 // refuses the connection, and also when another node answers at the address. A node that answers is removed from the list
 // of lost nodes.
 func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
-	id, _, err := n.ping(ctx, m.PeerAddr, nil)
+	id, _, err := n.ping(ctx, m.PeerAddr)
 	if err != nil || id != m.ID {
 		return false
 	}
@@ -46,19 +46,11 @@ func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	return true
 }
 
-// Introduce sends this node's announcement to the node at a peer address, whose Options.Answer returns the answer. The
-// announcements are those of package gossip. id is the other node's ID, which its certificate proves unless the farm has no
-// trust. It fails when no node answers within Config.ProbeTimeout.
-func (n *Network) Introduce(ctx context.Context, address string, announcement []byte) (id string, answer []byte, err error) {
-	id, reply, err := n.ping(ctx, address, announcement)
-	return id, reply.GetAnnouncement(), err
-}
-
 // ClockOffset returns how much a node's clock is ahead of this host's clock; it is negative when the node's clock is behind.
 // It is wrong by at most half the time that the call took. It fails when the node does not answer within Config.ProbeTimeout.
 func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Duration, error) {
 	sent := time.Now()
-	_, reply, err := n.ping(ctx, m.PeerAddr, nil)
+	_, reply, err := n.ping(ctx, m.PeerAddr)
 	if err != nil {
 		return 0, err
 	}
@@ -67,14 +59,14 @@ func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Durati
 
 // ping calls the node at a peer address and returns its ID and its reply. It fails at once when the node refuses the
 // connection, and after Config.ProbeTimeout when it does not answer.
-func (n *Network) ping(ctx context.Context, address string, announcement []byte) (id string, reply *peerspb.PingReply, err error) {
+func (n *Network) ping(ctx context.Context, address string) (id string, reply *peerspb.PingReply, err error) {
 	c, err := n.Conn(address)
 	if err != nil {
 		return "", nil, err
 	}
 	ctx, cancel := n.Latency.WithTimeout(ctx, n.cfg.ProbeTimeout)
 	defer cancel()
-	client, request, answering := peerspb.NewPeersClient(c), &peerspb.PingRequest{Announcement: announcement}, &grpcpeer.Peer{}
+	client, request, answering := peerspb.NewPeersClient(c), &peerspb.PingRequest{}, &grpcpeer.Peer{}
 	reply, err = client.Ping(ctx, request, grpc.Peer(answering))
 	if err != nil && ctx.Err() == nil && n.accepts(ctx, address) {
 		// gRPC does not dial for a while after a refusal. The node may have restarted since then.

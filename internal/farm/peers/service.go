@@ -23,15 +23,9 @@ type service struct {
 	n *Network
 }
 
-// Ping returns this node's ID and the time of its clock. When the request has an announcement, it passes it to
-// Options.Answer and returns the answer too.
-func (s service) Ping(ctx context.Context, r *peerspb.PingRequest) (*peerspb.PingReply, error) {
-	reply := &peerspb.PingReply{Node: s.n.cfg.Self.ID, TimeNs: time.Now().UnixNano()}
-	if len(r.GetAnnouncement()) > 0 && s.n.opts.Answer != nil {
-		caller, _ := peerid.From(ctx)
-		reply.Announcement = s.n.opts.Answer(caller, r.GetAnnouncement())
-	}
-	return reply, nil
+// Ping returns this node's ID and the time of its clock.
+func (s service) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
+	return &peerspb.PingReply{Node: s.n.cfg.Self.ID, TimeNs: time.Now().UnixNano()}, nil
 }
 
 // PingBack pings the caller at the address that gossip has for it, and reports whether it answers. A caller with a certificate

@@ -15,7 +15,6 @@ import (
 	"math/big"
 	"net"
 	"os"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -28,7 +27,7 @@ import (
 
 func encryptedConfig(id string, seeds ...string) gossip.Config {
 	cfg := realConfig(id, seeds...)
-	cfg.Keys = [][]byte{key(1)}
+	cfg.Key = key(1)
 	return cfg
 }
 
@@ -122,28 +121,15 @@ func TestATLSConnectionWithoutAHandlerIsClosed(t *testing.T) {
 	}
 }
 
-func TestConnectionsWithoutAValidKeyAreClosedWithoutAnAnswer(t *testing.T) {
-	timeouts, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
-	patient := encryptedConfig("b")
-	patient.Timings.StreamTimeout = time.Hour
-	noTimeouts, _ := runReal(t, patient, slog.New(slog.DiscardHandler))
-	frame := func(size uint32, body []byte) []byte {
-		return append(binary.BigEndian.AppendUint32([]byte{10}, size), body...)
-	}
+func TestConnectionsThatAreNoEncryptedGossipAreClosedWithoutAnAnswer(t *testing.T) {
+	cfg := encryptedConfig("a")
+	cfg.Timings.StreamTimeout = time.Hour
+	a, _ := runReal(t, cfg, slog.New(slog.DiscardHandler))
 	for what, begin := range map[string][]byte{
-		"plain gossip":           {6, 1, 2, 3},
-		"HTTP":                   []byte("GET / HTTP/1.0\r\n\r\n"),
-		"an oversized frame":     frame(1<<32-1, nil),
-		"a frame of 9 MiB":       frame(9<<20, nil),
-		"a frame without a seal": frame(100, bytes.Repeat([]byte{1}, 100)),
-		"an empty frame":         frame(0, nil),
-		"a frame cut short":      frame(1<<20, make([]byte, 1000)),
-		"a head cut short":       {10, 0},
+		"plain gossip":      {6, 1, 2, 3},
+		"HTTP":              []byte("GET / HTTP/1.0\r\n\r\n"),
+		"an unknown format": {10, 0, 0, 0, 100, 2},
 	} {
-		a := noTimeouts // closes at once, or not within the test's patience
-		if strings.Contains(what, "short") {
-			a = timeouts
-		}
 		before := a.Rejected()
 		conn := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
 		if _, err := conn.Write(begin); err != nil {
@@ -153,7 +139,27 @@ func TestConnectionsWithoutAValidKeyAreClosedWithoutAnAnswer(t *testing.T) {
 			t.Errorf("%s: the connection was kept open", what)
 		}
 		waitFor(t, what+" is counted", func() bool { return a.Rejected() == before+1 })
-		_ = conn.Close()
+	}
+}
+
+// memberlist answers a wrong key with an encrypted error. With another version byte, that message makes the library panic.
+func TestAnOutsiderCannotCrashANodeWithARecordedMessage(t *testing.T) {
+	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
+	first := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
+	if _, err := first.Write(append(binary.BigEndian.AppendUint32([]byte{10}, 100), bytes.Repeat([]byte{1}, 100)...)); err != nil {
+		t.Fatal(err)
+	}
+	recorded, _ := io.ReadAll(first)
+	if len(recorded) < 6 || a.Rejected() != 1 {
+		t.Fatalf("a wrong key got %d bytes and %d rejections; want an encrypted message, and 1", len(recorded), a.Rejected())
+	}
+	recorded[5] = 0
+	second := dialFrom(t, "127.0.0.1", a.Self().GossipAddr)
+	if _, err := second.Write(recorded); err != nil {
+		t.Fatal(err)
+	}
+	if !isClosed(t, second) || a.Rejected() != 2 {
+		t.Errorf("the message was accepted: Rejected() = %d; want 2", a.Rejected())
 	}
 }
 
@@ -213,14 +219,14 @@ func TestHalfOpenConnectionsDoNotDisturbTheFarm(t *testing.T) {
 			_, _ = conn.Write([]byte{10, 0, 0})
 		}
 		if i%500 == 0 {
-			epoch := uint64(i + 1)
-			if err := b.UpdateSelf(func(m *member.Member) { m.Epoch = epoch }); err != nil {
+			hash := uint64(i + 1)
+			if err := b.UpdateSelf(func(m *member.Member) { m.Revocations = hash }); err != nil {
 				t.Fatal(err)
 			}
 			waitFor(t, "news get through", func() bool {
 				here, _ := a.Member("b")
 				there, _ := c.Member("b")
-				return here.Epoch == epoch && there.Epoch == epoch
+				return here.Revocations == hash && there.Revocations == hash
 			})
 		}
 		if !know() {
@@ -228,7 +234,7 @@ func TestHalfOpenConnectionsDoNotDisturbTheFarm(t *testing.T) {
 		}
 	}
 	t.Logf("%d half-open connections in %v", n, time.Since(began))
-	waitFor(t, "all of them are refused in the end", func() bool { return a.Rejected() >= int64(n) })
+	waitFor(t, "the silent ones are refused in the end", func() bool { return a.Rejected() >= int64(n*2/3) })
 	_, _ = runReal(t, encryptedConfig("d", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
 	waitFor(t, "another one joins", func() bool { return aliveCount(c) == 4 })
 }

@@ -1,0 +1,70 @@
+package gossip
+
+import (
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// maxKnownAddresses bounds the stored addresses: one live member is enough to find the others.
+const maxKnownAddresses = 16
+
+// An addressBook holds the gossip addresses of some members, present and former ones.
+type addressBook struct {
+	path string // "" stores nothing
+
+	mu        sync.Mutex
+	addresses []string
+}
+
+func openAddressBook(path string) *addressBook {
+	return &addressBook{path: path, addresses: ReadAddresses(path)}
+}
+
+// ReadAddresses returns the gossip addresses in a Config.AddressFile. Without a readable file it returns none.
+func ReadAddresses(path string) []string {
+	raw, err := os.ReadFile(path)
+	if err != nil {
+		return nil // as at the first start
+	}
+	return slices.DeleteFunc(strings.Fields(string(raw)), func(address string) bool {
+		_, err := netip.ParseAddrPort(address)
+		return err != nil
+	})
+}
+
+// list returns the addresses. The caller must not change them.
+func (b *addressBook) list() []string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.addresses
+}
+
+// update stores the addresses of the live members, servers first. Older addresses fill the rest of the book: a node that is
+// being cut off must not forget its farm. Only one goroutine may call update.
+func (b *addressBook) update(live []member.Member) error {
+	servers := slices.DeleteFunc(slices.Clone(live), func(m member.Member) bool { return !m.Server })
+	old := b.list()
+	var addresses []string
+	for _, address := range slices.Concat(gossipAddresses(servers), gossipAddresses(live), old) {
+		if len(addresses) < maxKnownAddresses && !slices.Contains(addresses, address) {
+			addresses = append(addresses, address)
+		}
+	}
+	if slices.Equal(addresses, old) {
+		return nil
+	}
+	b.mu.Lock()
+	b.addresses = addresses
+	b.mu.Unlock()
+	if b.path == "" {
+		return nil
+	}
+	return renameio.WriteFile(b.path, []byte(strings.Join(addresses, "\n")+"\n"), 0o644)
+}
