@@ -14,7 +14,6 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/catalog/state"
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
@@ -77,28 +76,15 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	}
 }
 
-// BackUpCatalog writes a backup of the farm's catalog to w, and then raises the epoch of the trust state. It fails when the
-// catalog has no leader, when w fails, and when the epoch cannot be raised. Do not use the bytes in w after an error.
+// BackUpCatalog writes a backup of the farm's catalog to w. Do not use the bytes in w after an error.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
-	err := o.n.catalog.Backup(ctx, w)
-	if t := o.n.trust; err == nil && t != nil && t.Mode() == trust.Auto {
-		err = t.OutdateBackups(ctx)
-	}
-	return adminError(err)
+	return adminError(o.n.catalog.Backup(ctx, w))
 }
 
-// PrepareRepair gets the newest trust state from all known nodes. It fails with adminapi.ErrTrustedSilent when a trusted node has
-// not answered, unless lost has its ID. It fails with adminapi.ErrNotTrusted when this node is not trusted.
-func (o adminBackend) PrepareRepair(ctx context.Context, lost []string) error {
-	if o.n.trust == nil {
-		return nil
-	}
-	silent := o.n.trust.CatchUp(ctx)
-	if !o.n.isTrusted(o.n.id) {
-		return fmt.Errorf("%w: only trusted nodes may replace the catalog", adminapi.ErrNotTrusted)
-	}
-	if slices.ContainsFunc(silent, func(id string) bool { return !slices.Contains(lost, id) }) {
-		return fmt.Errorf("%w: start them, or confirm that they never come back with --lost %s", adminapi.ErrTrustedSilent, strings.Join(silent, ","))
+// PrepareRepair fails with adminapi.ErrNotTrusted on an agent.
+func (o adminBackend) PrepareRepair(context.Context, []string) error {
+	if !o.n.server {
+		return fmt.Errorf("%w: only servers may replace the catalog", adminapi.ErrNotTrusted)
 	}
 	return nil
 }
@@ -115,26 +101,9 @@ func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
 	return adminError(o.replaceCatalog(ctx, func(pause catalog.Setting) error { return o.n.catalog.Bootstrap(ctx, pause) }))
 }
 
-// replaceCatalog calls replace, which founds a new catalog, and returns its error. A new catalog skips epochs and makes members
-// store their keys again, also after an error or a crash. replace gives it the setting pause, which pauses garbage collection.
-// After success, replaceCatalog waits for some seconds until the catalog has the present trust state.
-func (o adminBackend) replaceCatalog(ctx context.Context, replace func(pause catalog.Setting) error) error {
-	t, old, done := o.n.trust, o.n.catalog.ID(), func(bool) {}
-	hasCA := t != nil && t.Mode() == trust.Auto
-	if hasCA {
-		done = t.ExpectNewCatalog()
-	}
-	err := replace(hosted.CollectionPause())
-	done(o.n.catalog.ID() != old)
-	if err != nil {
-		return err
-	}
-	if hasCA {
-		if err := t.AwaitCatalog(ctx); err != nil {
-			o.n.log.Warn("the new catalog does not have the farm's trust state yet", slog.Any("error", err))
-		}
-	}
-	return nil
+// replaceCatalog calls replace, which founds a new catalog, with the setting that pauses garbage collection.
+func (o adminBackend) replaceCatalog(_ context.Context, replace func(pause catalog.Setting) error) error {
+	return replace(hosted.CollectionPause())
 }
 
 // errNamesChanged means that a recovery has not replaced the catalog, because that could lose pushes or deletions.
@@ -205,22 +174,14 @@ const maxRebuildBytes = 256 << 20
 // It also leaves out the notes of an ordinary member beyond maxRebuildBytes, logs that, and adds its ID to tooMany.
 func (n *Node) believedNotes(gathered []replicas.ManifestNote, accept []string) (found []state.NodeNotes, tooMany map[string]bool) {
 	found = make([]state.NodeNotes, 0, len(gathered))
-	var farm trust.State
-	if n.trust != nil {
-		farm = n.trust.State()
-	}
 	used, tooMany := map[string]int{}, map[string]bool{} // by node ID
 	for _, one := range gathered {
-		_, revoked := farm.Revoked[one.Node]
-		if _, readmitted := farm.Readmitted[one.Node]; revoked || readmitted && one.Claimed {
-			continue
-		}
 		entries, err := state.DecodeNote(one.Note)
 		if err != nil {
 			n.log.Warn("recovery note not readable", slog.String("peer", one.Node), slog.String("digest", one.Digest.String()), slog.Any("error", err))
 			continue
 		}
-		trusted := n.isTrusted(one.Node) || slices.Contains(accept, one.Node)
+		trusted := n.isServer(one.Node) || slices.Contains(accept, one.Node)
 		bytes := used[one.Node] + state.RebuildBytes(entries)
 		if !trusted && bytes > maxRebuildBytes {
 			tooMany[one.Node] = true

@@ -112,27 +112,6 @@ func (c interruptedContext) Done() <-chan struct{} {
 	return c.Context.Done()
 }
 
-// The command ends before the new catalog has a leader. That catalog has the node's trust state, so it does not look new.
-func TestAnInterruptedRestoreSkipsEpochs(t *testing.T) {
-	n := runNodeWith(t, trust.Auto)
-	var backup bytes.Buffer
-	if err := errors.Join(n.trust.AwaitCatalog(t.Context()), n.catalog.Backup(t.Context(), &backup)); err != nil {
-		t.Fatal(err)
-	}
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	old := n.catalog.ID()
-	err := adminBackend{n}.RestoreCatalog(interruptedContext{ctx, n, old, cancel}, &backup, true)
-	if n.catalog.ID() == old {
-		t.Fatalf("RestoreCatalog = %v, and the catalog is the same; want a new one", err)
-	}
-	for end := time.Now().Add(3 * time.Minute); n.trust.State().Replaced == 0; time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("epoch after RestoreCatalog has returned %v = %d; want skipped epochs", err, n.trust.State().Epoch)
-		}
-	}
-}
-
 func TestAnInterruptedRestorePausesCollections(t *testing.T) {
 	n := runNode(t)
 	var backup bytes.Buffer
@@ -193,41 +172,6 @@ func TestRecoverLeavesOutRefusedManifests(t *testing.T) {
 	}
 }
 
-// TestClaimsOfARevokedNodeDoNotCountInARecovery has three members report a tag. That is enough when no trusted node knows the tag. Other
-// nodes still store these reports after a member was revoked.
-func TestClaimsOfARevokedNodeDoNotCountInARecovery(t *testing.T) {
-	n := runNodeWith(t, trust.Auto)
-	d := oci.FromBytes(oci.SHA256, []byte("forged"))
-	note := state.EncodeNote([]state.NoteEntry{{
-		Repository: "app", Index: 5, Descriptor: oci.Descriptor{MediaType: oci.MediaTypeOCIManifest, Digest: d, Size: 6},
-		Tags: []state.NoteTag{{Name: "latest", Index: 6}},
-	}})
-	reports := []replicas.ManifestNote{{Node: "m1", Digest: d, Note: note}, {Node: "m2", Digest: d, Note: note}, {Node: "m3", Digest: d, Note: note}}
-	check := func(when string, want int, accept ...string) {
-		t.Helper()
-		notes, _ := n.believedNotes(reports, accept)
-		if _, r := state.Rebuild(notes, time.Now()); r.Tags != want {
-			t.Errorf("%s, the recovery finds %d tags; want %d", when, r.Tags, want)
-		}
-	}
-	check("with three members", 1)
-	if _, err := n.trust.Revoke(t.Context(), "m3"); err != nil {
-		t.Fatal(err)
-	}
-	check("with one of them revoked", 0)
-	check("with the revoked one accepted by the operator", 0, "m3")
-	if err := (adminBackend{n: n}).RemoveNode(t.Context(), "m3"); err != nil {
-		t.Fatal(err)
-	}
-	check("after the revoked one was removed", 0)
-	if err := n.trust.Readmit(t.Context(), "m3"); err != nil {
-		t.Fatal(err)
-	}
-	check("with a note on the disk of the readmitted one", 1)
-	reports[2].Claimed = true
-	check("with a claim of the readmitted one", 0, "m3")
-}
-
 // Repositories share one description in a note, so 70 KiB on the wire take 15 MiB in a recovery.
 func TestNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
 	n := runNodeWith(t, trust.Auto)
@@ -246,41 +190,5 @@ func TestNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
 	}
 	if found, _ := n.believedNotes(reports, []string{"mallory"}); len(found) != len(reports) {
 		t.Errorf("with --accept, the recovery reads %d notes; want all %d", len(found), len(reports))
-	}
-}
-
-// The backup has the token, but not the nodes that have joined with it. So a revocation cannot find the token, and the IDs are free.
-func TestARestoreBringsBackNoTokenThatWasUsedAfterTheBackup(t *testing.T) {
-	n := runNodeWith(t, trust.Auto)
-	ctx, o := t.Context(), adminBackend{n}
-	if err := n.trust.SetTrustedPlaces(ctx, 0); err != nil {
-		t.Fatal(err)
-	}
-	token, _, err := n.trust.CreateToken(ctx, time.Hour, 10, false)
-	if err != nil {
-		t.Fatal(err)
-	}
-	join := func(id string) error {
-		other, err := trust.Open(trust.Config{Dir: t.TempDir(), Node: id, Farm: n.cfg.Farm, Mode: trust.Auto},
-			trust.Dependencies{Catalog: trustCatalog{n.trust}, Membership: trustMembership{n.trust}}, slog.New(slog.DiscardHandler))
-		if err != nil {
-			t.Fatal(err)
-		}
-		return other.Join(ctx, token, []string{n.gossip.Self().GossipAddr})
-	}
-	var backup bytes.Buffer
-	if err := o.BackUpCatalog(ctx, &backup); err != nil {
-		t.Fatal(err)
-	}
-	if err := errors.Join(join("stolen"), join("honest"), o.RestoreCatalog(ctx, &backup, true)); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := n.trust.Revoke(ctx, "stolen"); err != nil {
-		t.Fatal(err)
-	}
-	for _, id := range []string{"thief", "honest"} {
-		if err := join(id); !errors.Is(err, trust.ErrBadToken) {
-			t.Errorf("Join() as %q with the token of the revoked node = %v; want %v", id, err, trust.ErrBadToken)
-		}
 	}
 }

@@ -69,10 +69,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	if usage.Alarm != "" {
 		s.Alarms = append(s.Alarms, usage.Alarm)
 	}
-	if n.trust != nil {
-		s.Alarms = append(s.Alarms, n.trust.Alarms()...)
-	}
-	s.Alarms = append(s.Alarms, n.membership.alarms()...)
+	s.Alarms = append(s.Alarms, n.trust.Alarms()...)
 	s.Alarms = append(s.Alarms, n.agent.Alarms()...)
 	if alarm := n.gossip.Conflict(); alarm != "" {
 		s.Alarms = append(s.Alarms, alarm)

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"os"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
@@ -26,6 +28,7 @@ import (
 // follow from others, such as the node's ID and the directories of the packages.
 type Config struct {
 	DataDir string // directory for everything that the node stores
+	Name    string // of the node; under another name the data directory gets a new identity. Default "": the host name
 	Farm    string // name of the farm. Default "pullonce"
 	Zone    string // location of the host. Default "": none
 	Version string // of the program. Default "dev"
@@ -49,7 +52,7 @@ type Config struct {
 	AdminTokenFile string // file with the token that changes over HTTP need. Default "": HTTP allows no changes
 
 	Partitions int // of the ring; the same on all nodes, and never changed. Default 16384
-	Trust      Trust
+	Trust      trust.Config
 	Gossip     gossip.Config
 	Store      blobstore.Config
 	Peers      peers.Config
@@ -60,10 +63,6 @@ type Config struct {
 	Copies     replicas.Config // Grace is that of Hosted
 	Catalog    catalog.Config
 	Rollout    rollout.Config
-
-	// OlderCopy is the peer address of another node that has this node's identity and has run for longer. This node then
-	// serves its own host, but neither its farm nor hosted content. Default "": there is none. See After.
-	OlderCopy string
 
 	Egress Egress // whether the node can reach the upstreams. Default EgressAuto
 	// MirrorAuth sends clients to the token service of the default upstream when they check /v2/. That upstream needs an
@@ -108,7 +107,7 @@ func Default(dir string) Config {
 		DataDir: dir, Farm: "pullonce", Version: "dev",
 		Registry: registry, OptionalListen: []string{"[::1]:5000"},
 		PeerListen: "0.0.0.0:5947", AdminListen: "127.0.0.1:5080",
-		Partitions: 16384, Trust: Trust{Mode: trust.Auto}, Gossip: gossip.Default(),
+		Partitions: 16384, Trust: trust.Config{Mode: trust.Auto}, Gossip: gossip.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
 		Mirror: mirror.Default(), Hosted: hosted.Default(), Copies: replicas.Default(""), Catalog: catalog.Default(),
 		Rollout: rollout.Default(), Egress: EgressAuto, StopGrace: 20 * time.Second,
@@ -150,10 +149,20 @@ func (c Config) Validate() error {
 
 // complete returns c with those fields of the packages' parts that must agree with other fields.
 func (c Config) complete() Config {
+	if c.Name == "" {
+		c.Name = hostName()
+	}
 	c.Store.Dir = c.DataDir
 	c.Copies.Grace = c.Hosted.Grace
 	c.Mirror.HostedPrefix, c.Mirror.PrefetchMin = c.Hosted.Prefix, c.Transfer.InlineMax
 	c.Registry.Names.HostedPrefix = c.Hosted.Prefix
 	c.Registry.Names.Upstreams = slices.Sorted(maps.Keys(c.Mirror.Upstreams))
 	return c
+}
+
+// hostName returns the host's name without its domain, which DHCP may change.
+func hostName() string {
+	name, _ := os.Hostname() // a node without a name is shown by its id
+	name, _, _ = strings.Cut(name, ".")
+	return name
 }

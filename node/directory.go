@@ -54,17 +54,16 @@ func (d *directory) run(ctx context.Context) error {
 	}
 }
 
-// activate makes this node an owner in the ring as soon as gossip has reached the farm or founded is closed. Then, or after
+// activate makes this node an owner in the ring as soon as gossip has reached the farm. Then, or after
 // joinTimeout, it closes d.joined, so that pulls begin that wait for the ring. A draining node stays out of the ring.
 // activate returns nil when ctx ends, and fails when gossip refuses this node's entry.
-func (d *directory) activate(ctx context.Context, founded <-chan struct{}) error {
+func (d *directory) activate(ctx context.Context) error {
 	timeout := time.AfterFunc(joinTimeout, d.setJoined)
 	defer timeout.Stop()
 	select {
 	case <-ctx.Done():
 		return nil
 	case <-d.gossip.Joined():
-	case <-founded:
 	}
 	d.update() // before other nodes treat this node as an owner, it must know the ring
 	if err := d.gossip.UpdateSelf(func(m *member.Member) {

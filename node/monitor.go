@@ -106,6 +106,6 @@ func (o adminBackend) ownPulls(ctx context.Context, q pulls.Query) []pulls.Pull 
 // pullsJSON returns the pulls of this host for another member. Only a trusted node with a certificate gets private names.
 func (o adminBackend) pullsJSON(ctx context.Context, q pulls.Query) ([]byte, error) {
 	id, ok := peerid.From(ctx)
-	q.Private = q.Private && ok && o.n.isTrusted(id)
+	q.Private = q.Private && ok && o.n.isServer(id)
 	return json.Marshal(o.ownPulls(ctx, q))
 }

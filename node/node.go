@@ -2,12 +2,14 @@ package node
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -40,32 +42,31 @@ const catalogDir = "catalog"
 type Node struct {
 	cfg     Config
 	id      string
-	server  bool // the node's role; false for an agent
+	server  bool // the node's role, which is fixed until Run returns
 	boot    string
 	started time.Time
 	log     *slog.Logger
 	metrics *prometheus.Registry
 
-	store      *blobstore.Store
-	trust      *farmTrust // nil with trust.None
-	upstreams  *mirror.Upstreams
-	gossip     *gossip.Gossip
-	directory  *directory
-	network    *peers.Network
-	catalog    *catalog.Catalog
-	guard      *hosted.CatalogGuard
-	membership *membership
-	tracker    *tracker.Tracker
-	engine     *transfer.Engine
-	replicas   *replicas.Replicator
-	hosted     *hosted.Registry
-	authority  *access.Authority
-	mirror     *mirror.Mirror
-	agent      *rollout.Agent
-	operator   *rollout.Operator
-	drainer    *drain.Drainer
-	pulls      *recorder.Recorder
-	monitor    *monitor.Monitor
+	store     *blobstore.Store
+	trust     *trust.Trust
+	upstreams *mirror.Upstreams
+	gossip    *gossip.Gossip
+	directory *directory
+	network   *peers.Network
+	catalog   *catalog.Catalog
+	guard     *hosted.CatalogGuard
+	tracker   *tracker.Tracker
+	engine    *transfer.Engine
+	replicas  *replicas.Replicator
+	hosted    *hosted.Registry
+	authority *access.Authority
+	mirror    *mirror.Mirror
+	agent     *rollout.Agent
+	operator  *rollout.Operator
+	drainer   *drain.Drainer
+	pulls     *recorder.Recorder
+	monitor   *monitor.Monitor
 
 	peer     net.Listener
 	peers    *grpc.Server
@@ -74,15 +75,17 @@ type Node struct {
 	ready    chan struct{} // closed when the servers run
 }
 
-// Open locks the data directory, opens the listeners and creates all packages. It may found or leave a farm on disk (see
-// chooseFarm), but starts nothing. It fails when another node uses the directory, when an address is taken (*AddressError),
+// Open locks the data directory, opens the listeners and creates all packages. It may change the farm on disk (see
+// adoptDataDir), but starts nothing. It fails when another node uses the directory, when an address is taken (*AddressError),
 // or when cfg is wrong. The caller calls Run, or Close if it does not.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg.complete(), server: true, boot: randomID(8), started: time.Now(), log: log, metrics: newMetrics(), ready: make(chan struct{})}
-	for _, open := range []func(context.Context) error{n.openStore, n.openTrust, n.openFarm, n.openBlobs, n.openRollout, n.openDrain, n.openMonitor, n.openServers, n.openMetrics} {
+	n := &Node{cfg: cfg.complete(), boot: strings.ToLower(rand.Text()[:16]), started: time.Now(), log: log, metrics: newMetrics(), ready: make(chan struct{})}
+	for _, open := range []func(context.Context) error{
+		n.openTrust, n.openStore, n.adoptDataDir, n.openFarm, n.openBlobs, n.openRollout, n.openDrain, n.openMonitor, n.openServers, n.openMetrics,
+	} {
 		if err := open(ctx); err != nil {
 			return nil, errors.Join(err, n.Close())
 		}
@@ -90,26 +93,13 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	return n, nil
 }
 
-// openStore creates and locks the data directory, reads or creates the node's ID, and opens the blob store. In mode
-// trust.FromFiles the ID is that of the node's certificate. It fails when a file cannot be used, when the stored ID differs
-// from that certificate's, and when another node uses the directory.
+// openStore creates and locks the data directory, and opens the blob store.
 func (n *Node) openStore(context.Context) error {
 	if err := os.MkdirAll(n.cfg.DataDir, 0o750); err != nil {
 		return fmt.Errorf("make data directory: %w", err)
 	}
-	var err error
-	if n.cfg.Trust.Mode == trust.FromFiles {
-		if n.trust, err = openTrust(n.cfg, "", n.log); err != nil {
-			return err
-		}
-		if err := checkNodeID(n.cfg.DataDir, n.trust.NodeID()); err != nil {
-			return err
-		}
-	}
 	store := n.cfg.Store
-	if store.Issuer, err = nodeID(n.cfg.DataDir); err != nil {
-		return err
-	}
+	store.Issuer = n.id
 	// The store is opened before the packages that it calls, and runs after they are there.
 	store.OnCorrupt = func(d oci.Digest, piece int) {
 		if n.engine != nil {
@@ -128,32 +118,12 @@ func (n *Node) openStore(context.Context) error {
 		return n.tracker.MayDrop(ctx, digests)
 	}
 	store.MakeRoom = func(ctx context.Context) bool { return n.replicas != nil && n.replicas.MakeRoom(ctx) }
+	var err error
 	if n.store, err = blobstore.Open(store, n.log); err != nil {
 		return err
 	}
-	// Read it again: only now does the store's lock keep other processes out of the directory.
-	if n.id, err = nodeID(n.cfg.DataDir); err != nil {
-		return err
-	}
 	n.cfg.Hosted.Node, n.cfg.Copies.Node = n.id, n.id
-	n.log = n.log.With(slog.String("node", n.id))
 	return nil
-}
-
-// openTrust opens the node's certificate in mode trust.Auto, and founds or leaves a farm as the configuration asks. It fails when
-// files of the data directory cannot be read or written.
-func (n *Node) openTrust(context.Context) error {
-	if n.cfg.Trust.Mode != trust.Auto {
-		return nil
-	}
-	var err error
-	if n.trust, err = openTrust(n.cfg, n.id, n.log); err != nil {
-		return err
-	}
-	if n.cfg.OlderCopy != "" {
-		return nil
-	}
-	return chooseFarm(n.cfg, n.trust, n.store, n.log)
 }
 
 // openFarm opens the peer listener, and creates what connects this node with its farm: gossip, the ring, connections, the
@@ -171,24 +141,24 @@ func (n *Node) openFarm(ctx context.Context) error {
 	g := n.cfg.Gossip
 	g.ID, g.BootID, g.Farm, g.Zone, g.Version = n.id, n.boot, n.cfg.Farm, n.cfg.Zone, n.cfg.Version
 	g.PeerAddr, g.Egress = self.PeerAddr, n.cfg.Egress != EgressNo
-	g.Name, _ = os.Hostname() // a node without a name is shown by its id
-	g.Server = true
+	g.Name, g.Server = n.cfg.Name, n.server
 	g.AddressFile = filepath.Join(n.cfg.DataDir, addressesFile)
-	if n.trust != nil {
-		n.trust.secureGossip(&g)
+	if n.cfg.Trust.Mode != trust.None {
+		n.secureGossip(&g)
 	}
 	if n.gossip, err = gossip.New(g, n.log); err != nil {
 		return err
 	}
 	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.log)
+	n.directory.onChange = append(n.directory.onChange, func([]member.Member) { n.trust.MembersChanged() })
 
 	streams := peers.NewStreamListener(n.peer.Addr())
 	connections, options := n.cfg.Peers, peers.Options{
 		Streams: streams.Add, Member: n.gossip.Member, Status: adminBackend{n}.statusJSON, Pulls: adminBackend{n}.pullsJSON,
 	}
 	connections.Self = self
-	if n.trust != nil {
-		options.Secure = withRoles{n.trust}
+	if n.cfg.Trust.Mode != trust.None {
+		options.Secure = n.trust
 	}
 	if n.network, err = peers.New(connections, options, n.log); err != nil {
 		return err
@@ -197,37 +167,20 @@ func (n *Node) openFarm(ctx context.Context) error {
 	cfg := n.cfg.Catalog
 	cfg.Dir, cfg.Node = filepath.Join(n.cfg.DataDir, catalogDir), n.id
 	if n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, Trusted: n.isTrusted, TrustIsCurrent: n.trustIsCurrent, Authorizer: n.authority,
+		Farm: n.gossip, Trusted: n.isServer, TrustIsCurrent: func(func(string) []byte) bool { return true }, Authorizer: n.authority,
 		Observer: lateRollout{n}, Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log); err != nil {
 		return err
 	}
-	if n.trust != nil {
-		n.trust.gossip, n.trust.catalog, n.trust.network, n.trust.store = n.gossip, n.catalog, n.network, n.store
-		n.trust.cleanUpAfterRevocation(n.trust.State()) // the last process may have ended before it did
-		n.directory.onChange = append(n.directory.onChange, n.trust.noteEpochs)
-	}
 	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.id, n.store, n.log)
-	n.membership = &membership{
-		cfg: n.cfg, log: n.log, trust: n.trust, gossip: n.gossip, directory: n.directory, catalog: n.catalog, store: n.store, guard: n.guard,
-		founded: make(chan struct{}), left: make(chan struct{}),
-	}
 	return nil
 }
 
 // self returns this node as other members see it. It fails when peer.advertise is no address.
 func (n *Node) self() (member.Member, error) {
 	advertise, err := advertised(n.cfg.PeerAdvertise, n.peer)
-	return member.Member{ID: n.id, BootID: n.boot, PeerAddr: advertise, Zone: n.cfg.Zone}, err
+	return member.Member{ID: n.id, BootID: n.boot, PeerAddr: advertise, Zone: n.cfg.Zone, Name: n.cfg.Name, Server: n.server}, err
 }
-
-// trustIsCurrent reports whether this node knows the trusted and revoked nodes that the catalog's settings name.
-func (n *Node) trustIsCurrent(setting func(key string) []byte) bool {
-	return n.trust == nil || n.trust.IsCurrent(setting)
-}
-
-// isTrusted reports whether a node has the right to vote. With trust.None every node has it.
-func (n *Node) isTrusted(id string) bool { return n.trust == nil || n.trust.IsTrusted(id) }
 
 // conn returns the gRPC connection to the peer listener at address, without dialling. It fails when the address is invalid or the
 // node has stopped.
@@ -239,14 +192,14 @@ func (n *Node) openBlobs(context.Context) error {
 	if err != nil {
 		return err
 	}
-	if n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.isTrusted, n.log); err != nil {
+	if n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.isServer, n.log); err != nil {
 		return err
 	}
 	search, engine := n.cfg.Tracker, n.cfg.Transfer
 	search.Self, engine.Self = self, self
 	if n.tracker, err = tracker.New(search, tracker.Parts{
 		Peers: n.network, Store: n.store, Members: n.directory, Rings: n.directory, Credentials: n.upstreams.Credentials(),
-		IsServer: n.isTrusted,
+		IsServer: n.isServer,
 	}, n.log); err != nil {
 		return err
 	}
@@ -259,7 +212,7 @@ func (n *Node) openBlobs(context.Context) error {
 	}
 	if n.replicas, err = replicas.New(n.cfg.Copies, replicas.Parts{
 		Store: n.store, Farm: n.directory, Catalog: copiesCatalog{n.catalog, n.guard}, Conn: n.conn, Reachable: n.network.Reachable,
-		Trusted: n.isTrusted, Stored: n.tracker.BlobChanged, Removed: n.tracker.BlobChanged,
+		Trusted: n.isServer, Stored: n.tracker.BlobChanged, Removed: n.tracker.BlobChanged,
 	}, n.log); err != nil {
 		return err
 	}
@@ -309,10 +262,8 @@ func (n *Node) openPeerServer() {
 	n.metrics.MustRegister(
 		transferCollector(n.engine), upstreamCollector{n.upstreams}, copiesCollector(n.replicas), n.catalog.Collector(), n.gossip.Collector(),
 	)
-	if n.trust != nil {
-		n.trust.Register(n.peers)
-		n.metrics.MustRegister(n.trust.Collector())
-	}
+	n.trust.Register(n.peers)
+	n.metrics.MustRegister(n.trust.Collector())
 }
 
 // Close releases the listeners and the data directory. Run does so by itself when it returns. Close may be called twice.
@@ -344,6 +295,9 @@ func (n *Node) Close() error {
 
 // Ready returns a channel that is closed when the servers run.
 func (n *Node) Ready() <-chan struct{} { return n.ready }
+
+// IsServer reports whether the node is a server.
+func (n *Node) IsServer() bool { return n.server }
 
 // ID returns the node's ID, which stays the same over restarts.
 func (n *Node) ID() string { return n.id }

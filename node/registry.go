@@ -181,17 +181,8 @@ func (n *Node) Reload() {
 			n.log.Error("certificate of the registry not read again, using the old one", slog.Any("error", err))
 		}
 	}
-	if n.trust == nil {
-		return
-	}
 	if err := n.updateRegistryNames(); err != nil {
 		n.log.Error("certificate of the registry not renewed", slog.Any("error", err))
 	}
-	changed, err := n.trust.Reload()
-	if err != nil {
-		n.log.Error("certificates not read again, using the old ones", slog.Any("error", err))
-	}
-	if changed && n.cfg.OlderCopy == "" {
-		n.trust.apply(n.trust.State())
-	}
+	n.trust.Reload()
 }

@@ -9,12 +9,14 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/farm/trust/pki"
 	"github.com/pullonce/pullonce/registryapi"
 )
 
+// maxRegistryNames keeps the registry's certificate small on a host with many addresses.
+const maxRegistryNames = 32
+
 // openRegistryTLS reads the certificate of the registry, if the configuration has one. It fails when a file cannot be used. In mode
-// TLSFarm, clients on other hosts are refused until the farm has issued a certificate.
+// TLSFarm, an agent refuses clients on other hosts.
 func (n *Node) openRegistryTLS() (err error) {
 	cfg := &n.cfg.Registry
 	switch t := n.cfg.RegistryTLS; t.Mode {
@@ -29,9 +31,7 @@ func (n *Node) openRegistryTLS() (err error) {
 	return nil
 }
 
-// updateRegistryNames makes the node get a new certificate for the registry when the registry's names or addresses have
-// changed. It does not wait for the certificate. It does nothing unless the farm's CA issues the registry's
-// certificates. It fails when the host's addresses cannot be read or a configured name is invalid.
+// updateRegistryNames signs a certificate for the registry's present names and addresses, in mode TLSFarm.
 func (n *Node) updateRegistryNames() error {
 	if n.cfg.RegistryTLS.Mode != TLSFarm {
 		return nil
@@ -58,7 +58,7 @@ func (n *Node) updateRegistryNames() error {
 
 // registryNames returns the names by which clients beyond loopback can reach the registry: localhost, the configured host names, and the
 // addresses of the listeners. A listener on all addresses stands for own, the addresses of this host. A certificate has room for
-// pki.MaxHostNames names; addresses beyond that are returned in omitted. Without a listener beyond loopback there are no names.
+// maxRegistryNames names; addresses beyond that are returned in omitted. Without a listener beyond loopback there are no names.
 func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (names []string, omitted []netip.Addr) {
 	names = append([]string{"localhost"}, cfg.Registry.Hosts...)
 	if cfg.Hosted.Prefix != "" {
@@ -86,7 +86,7 @@ func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (name
 	for _, a := range addresses {
 		switch {
 		case slices.Contains(names, a.String()):
-		case len(names) >= pki.MaxHostNames:
+		case len(names) >= maxRegistryNames:
 			omitted = append(omitted, a)
 		default:
 			names = append(names, a.String())

@@ -8,7 +8,6 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/farm/trust"
-	"github.com/pullonce/pullonce/internal/farm/trust/pki"
 )
 
 // addressListener is a listener of which only the address matters.
@@ -52,8 +51,8 @@ func TestRegistryNamesCoverAllListeners(t *testing.T) {
 		many[i] = netip.AddrFrom4([4]byte{10, 1, 0, byte(i)})
 	}
 	got, left := registryNames(cfg, []net.Listener{addressListener{address: "0.0.0.0:5000"}, addressListener{address: "10.0.0.9:5000"}}, many)
-	if len(got) != pki.MaxHostNames || len(got)+len(left) != 40+5 || !slices.Contains(got, "10.0.0.9") {
-		t.Errorf("registryNames() of 45 names = %d names, %d omitted: %v; want %d, with the explicit address", len(got), len(left), got, pki.MaxHostNames)
+	if len(got) != maxRegistryNames || len(got)+len(left) != 40+5 || !slices.Contains(got, "10.0.0.9") {
+		t.Errorf("registryNames() of 45 names = %d names, %d omitted: %v; want %d, with the explicit address", len(got), len(left), got, maxRegistryNames)
 	}
 }
 

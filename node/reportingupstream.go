@@ -18,7 +18,7 @@ type reportingUpstream struct {
 // limit the questions of this node, and a member must not use up that limit.
 func (u reportingUpstream) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, off, n int64) (transfer.Body, error) {
 	body, err := u.Upstream.Blob(ctx, r, d, off, n)
-	if err == nil && off == 0 && r.Node == "" && !u.n.isTrusted(u.n.id) {
+	if err == nil && off == 0 && r.Node == "" && !u.n.isServer(u.n.id) {
 		u.n.mirror.ReportLink(ctx, r.Repository, d)
 	}
 	return body, err

@@ -26,7 +26,7 @@ func (n *Node) openRollout(context.Context) error {
 	cfg.Registry, cfg.DownloadLimit = "localhost:"+port, n.cfg.Peers.Download
 	n.agent = rollout.NewAgent(cfg, rollout.Parts{
 		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network, Members: n.gossip,
-		Ring: n.directory.View, Trusted: n.isTrusted, Transfers: n.engine,
+		Ring: n.directory.View, Trusted: n.isServer, Transfers: n.engine,
 	}, n.log)
 	n.operator = rollout.NewOperator(n.agent)
 	n.directory.onChange = append(n.directory.onChange, func([]member.Member) { n.agent.MembersChanged() })

@@ -19,7 +19,7 @@ import (
 const peerGrace = time.Second
 
 // Run runs the node until ctx ends or gossip or a server fails, and returns when everything has stopped. It returns nil
-// after ctx has ended, ErrRestart after LeaveFarm, a *CopyError because of another node with this node's identity, and
+// after ctx has ended, ErrRestart when the token file has another token, and
 // otherwise the error of the part that failed. A failed background task does not stop the node; Run logs its error at once
 // and returns it at the end. Run closes the node.
 func (n *Node) Run(ctx context.Context) error {
@@ -27,37 +27,29 @@ func (n *Node) Run(ctx context.Context) error {
 	runTransfer, stopTransfer := newStage(ctx, n.log)
 	runFarm, stopFarm := newStage(ctx, n.log)
 	servers, ctx := errgroup.WithContext(ctx)
-	inFarm := n.cfg.OlderCopy == "" // else the older node acts for both
-	if inFarm {
-		n.membership.join(ctx, servers.Go)
-	}
+	n.startTrust(ctx)
 
 	runStore(n.store.Run)
 	runTransfer(n.engine.Run)
 	runTransfer(n.tracker.Run)
 	runFarm(n.directory.run)
-	runFarm(func(ctx context.Context) error { return n.directory.activate(ctx, n.membership.founded) })
+	runFarm(n.directory.activate)
 	runFarm(n.agent.Run)
 	runFarm(n.monitor.Run)
 	if n.cfg.Egress == EgressAuto {
 		runFarm(egressCheck{n.gossip, n.reachesUpstream, n.log}.run)
 	}
-	if inFarm {
-		runFarm(n.catalog.Run)
-		runFarm(n.replicas.Run)
-		if n.trust != nil {
-			runFarm(n.trust.Run)
-		}
-		runFarm(n.hosted.Run)
-		runFarm(n.operator.Run)
-		runFarm(n.authority.Run)
-		runFarm(func(ctx context.Context) error { return n.guard.Run(ctx, n.catalog) })
-		runFarm(n.membership.foundCatalog)
-		runFarm(n.membership.watchOtherFarms)
-	}
+	runFarm(n.catalog.Run)
+	runFarm(n.replicas.Run)
+	runFarm(n.trust.Run)
+	runFarm(n.hosted.Run)
+	runFarm(n.operator.Run)
+	runFarm(n.authority.Run)
+	runFarm(func(ctx context.Context) error { return n.guard.Run(ctx, n.catalog) })
+	runFarm(n.foundCatalog)
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
 	servers.Go(func() error { return ignoreClosed(n.peers.Serve(peers.Listener(n.peer))) })
-	servers.Go(func() error { return n.membership.awaitLeave(ctx) })
+	servers.Go(func() error { return n.awaitNewToken(ctx) })
 	servers.Go(func() error { n.stopServers(ctx); return nil })
 	n.serve(ctx, servers)
 
@@ -70,10 +62,7 @@ func (n *Node) Run(ctx context.Context) error {
 	err = errors.Join(err, stopTransfer()) // the last pieces go to the store
 	n.network.Close()                      // nobody talks to other nodes any more
 	err = errors.Join(err, stopStore())    // nothing writes to the disk any more
-	if errors.Is(err, ErrRestart) {
-		err = errors.Join(err, n.membership.forget()) // its files are not in use any more
-	}
-	return errors.Join(err, n.Close()) // last the lock of the data directory, for the next process
+	return errors.Join(err, n.Close())     // last the lock of the data directory, for the next process
 }
 
 // newStage returns functions that run tasks and that stop all of them. The tasks outlive ctx: only stop ends their context.

@@ -4,8 +4,11 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -90,4 +93,20 @@ func configText(problems []configProblem) string {
 		out.WriteString(printable(line+p.Text) + "\n")
 	}
 	return out.String()
+}
+
+// findP2pd returns the path of the program p2pd. It looks in the directory of this program, and then in PATH. It fails
+// when p2pd is in neither.
+func findP2pd() (string, error) {
+	if self, err := os.Executable(); err == nil {
+		path := filepath.Join(filepath.Dir(self), "p2pd")
+		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+			return path, nil
+		}
+	}
+	path, err := exec.LookPath("p2pd")
+	if err != nil {
+		return "", errors.New("the program p2pd is missing: it must be beside p2pctl or in PATH")
+	}
+	return path, nil
 }

@@ -17,10 +17,8 @@ var examples = []string{
 	"members",
 	"version",
 	"config check p2pd.yaml",
-	"init",
-	"leave",
-	"token create --uses 100 --ttl 8h",
-	"token ls",
+	"init", "init --dir tokens",
+	"token create", "token create --expires 8h", "token create --server",
 	"token rm $TOKEN_ID",
 	"user add alice <password.txt",
 	"user passwd alice <password.txt",
@@ -29,14 +27,10 @@ var examples = []string{
 	"user rights rights.yaml", "user rights",
 	"user rm alice",
 	"node ls",
-	"node trust $NODE", "node trust $NODE --remove",
 	"node drain --wait", "node drain --cancel",
 	"node rm $NODE",
 	"node revoke $NODE",
-	"node readmit $NODE",
-	"key rotate",
-	"trust ca >farm-ca.crt",
-	"trust rotate-ca --root-key root.key",
+	"ca >farm-ca.crt",
 	"catalog status",
 	"catalog backup catalog.backup",
 	"catalog restore catalog.backup --force",
@@ -71,7 +65,7 @@ func addExamples(cmd *cobra.Command) {
 func addCompletion(a *app, root *cobra.Command) {
 	root.InitDefaultCompletionCmd()
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{"table", "json"}, cobra.ShellCompDirectiveNoFileComp))
-	for _, verb := range []string{"drain", "rm", "trust", "revoke"} {
+	for _, verb := range []string{"drain", "rm", "revoke"} {
 		cmd, _, _ := root.Find([]string{"node", verb})
 		cmd.ValidArgsFunction = a.completeMember
 	}

@@ -1,127 +1,126 @@
 package main
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strconv"
-	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
+// The files that init writes with --dir.
+const serverTokenFile, agentTokenFile = "server.token", "agent.token"
+
+// farmTokens is the result of init.
+type farmTokens struct {
+	adminapi.Document
+	ServerToken string `json:"server_token"`
+	AgentToken  string `json:"agent_token"`
+}
+
 func newInit(a *app) *cobra.Command {
-	dir, trusted := "", 0
+	dir := ""
 	cmd := &cobra.Command{
 		Use:   "init",
-		Short: "Found a farm, with this node as its first member",
-		Long: `p2pctl init makes the node the first member of a new farm, and prints the command with
-which other hosts join. Their join token is valid for one hour and ten nodes; p2pctl
-token create makes further ones.
+		Short: "Make the two tokens of a new farm",
+		Long: `p2pctl init makes the server token and an agent token of a new farm. It needs no p2pd,
+and changes none. Run it once, anywhere.
 
-Run it once, on one host. A node whose configuration has join never founds a farm by
-itself, so all hosts can have the same configuration file. Hosted content stays. The
-node refuses when a host in join already belongs to a farm.
+Write one of the tokens to the file in trust.token_file on each host. The token decides
+the host's role. Whoever has the server token owns the farm: in a large farm, give it to
+three or five hosts, and the agent token to all others.
 
-The first five nodes of the farm become trusted, this one included: they have the right
-to vote and can change the farm. --trusted sets another number. p2pctl node trust
-changes it for a single node.
-
-With --offline, the command prepares the data directory of a node that does not run
-yet, for Docker Compose and Helm. It needs the program p2pd.`,
+With --dir, the tokens go to server.token and agent.token in that directory. If the files
+are there already, init keeps them, so a script can run it every time.`,
 		Args: cobra.NoArgs,
-		RunE: a.command(func(ctx context.Context, _ []string) error {
+		RunE: a.command(func(context.Context, []string) error {
 			if dir != "" {
-				return a.initOffline(ctx, dir, trusted)
+				return a.initDirectory(dir)
 			}
-			return a.initFarm(ctx, trusted)
+			secret := token.NewSecret()
+			return a.printTokens(secret.ServerToken(), secret.NewAgentToken(time.Time{}), "")
 		}),
 	}
-	cmd.Flags().IntVar(&trusted, "trusted", 0, "how many nodes become trusted, this one included (default 5)")
-	cmd.Flags().StringVar(&dir, "offline", "", "data directory of a node that does not run yet")
+	cmd.Flags().StringVar(&dir, "dir", "", "write the tokens to files in this directory, unless they are there")
 	return cmd
 }
 
-// initFarm founds a farm on the running node, and prints how other hosts join it. The first nodes become trusted;
-// trusted is their number, or 0 for the default. It fails when the node does not answer or refuses.
-func (a *app) initFarm(ctx context.Context, trusted int) error {
-	stop := a.progress("founding a farm", nil)
-	invitation, err := a.client.InitFarm(ctx, trusted)
-	stop()
+func (a *app) initDirectory(dir string) error {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	serverPath, agentPath := filepath.Join(dir, serverTokenFile), filepath.Join(dir, agentTokenFile)
+	if exists(agentPath) && !exists(serverPath) {
+		return fmt.Errorf("%s belongs to a farm whose %s is missing: put that back, or use another directory", agentPath, serverTokenFile)
+	}
+	server, err := keepToken(serverPath, token.NewSecret().ServerToken())
 	if err != nil {
 		return err
 	}
-	return a.print(invitation, invitationText("This node is now the first member of its farm.", invitation))
-}
-
-// initOffline creates a new farm in the data directory dir, which no running node may use, and prints how other hosts
-// join it. trusted is the number of the farm's first nodes that become trusted, or 0 for the default. It runs the program
-// p2pd, because only that can write a data directory. It fails when p2pd is not found or fails.
-func (a *app) initOffline(ctx context.Context, dir string, trusted int) error {
-	p2pd, err := findP2pd()
+	if !server.IsServer() {
+		return fmt.Errorf("%s has no server token", serverPath)
+	}
+	agent, err := keepToken(agentPath, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
 		return err
 	}
-	var stdout bytes.Buffer
-	cmd := exec.CommandContext(ctx, p2pd, "init", "--data-dir", dir, strconv.Itoa(trusted))
-	cmd.Stdout, cmd.Stderr = &stdout, a.stderr
-	stop := a.progress("founding a farm", nil)
-	err = cmd.Run()
-	stop()
-	if err != nil {
-		return fmt.Errorf("%s init: %w", p2pd, err)
+	if agent.IsServer() || agent.Farm() != server.Farm() {
+		return fmt.Errorf("%s is no agent token of the farm in %s: delete it, and init makes one", agentPath, serverPath)
 	}
-	var invitation adminapi.Invitation
-	if err := json.Unmarshal(stdout.Bytes(), &invitation); err != nil {
-		return fmt.Errorf("result of %s init: %w", p2pd, err)
-	}
-	return a.print(invitation, invitationText(dir+" now holds the first member of a farm. Start p2pd with this data directory.", invitation))
+	return a.printTokens(server, agent, dir)
 }
 
-// findP2pd returns the path of the program p2pd. It looks in the directory of this program, and then in PATH. It fails
-// when p2pd is in neither.
-func findP2pd() (string, error) {
-	if self, err := os.Executable(); err == nil {
-		path := filepath.Join(filepath.Dir(self), "p2pd")
-		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
-			return path, nil
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}
+
+// keepToken writes fresh to path unless the file exists, and returns the token in the file. It links a complete file into place, so
+// that several runs at once agree on one farm.
+func keepToken(path string, fresh token.Token) (token.Token, error) {
+	if !exists(path) {
+		temp, err := os.CreateTemp(filepath.Dir(path), ".token") // with mode 0600
+		if err != nil {
+			return token.Token{}, err
+		}
+		defer func() { _ = os.Remove(temp.Name()) }()
+		_, err = temp.WriteString(fresh.Text() + "\n")
+		if err := errors.Join(err, temp.Sync(), temp.Close()); err != nil {
+			return token.Token{}, err
+		}
+		if err := os.Link(temp.Name(), path); err != nil && !errors.Is(err, fs.ErrExist) {
+			return token.Token{}, err
 		}
 	}
-	path, err := exec.LookPath("p2pd")
+	text, err := os.ReadFile(path)
 	if err != nil {
-		return "", errors.New("the program p2pd is missing: it must be beside p2pctl or in PATH")
+		return token.Token{}, err
 	}
-	return path, nil
+	kept, err := token.Parse(string(text))
+	if err != nil {
+		return token.Token{}, fmt.Errorf("%s: %w", path, err)
+	}
+	return kept, nil
 }
 
-// invitationText returns the text that tells the operator how to add nodes to a farm: the line first, then the command to run
-// on a new host, and, if the farm needs a join token, where else to put the token and how long it is valid. With a token, it
-// also asks to move the file i.RootKey, if any, to a safe place.
-func invitationText(first string, i adminapi.Invitation) string {
-	host := i.Join
-	if host == "" {
-		host = "HOST:5946"
+// printTokens shows people the paths instead of the secrets when the tokens are in dir, because logs of scripts are kept.
+func (a *app) printTokens(server, agent token.Token, dir string) error {
+	shownServer, shownAgent := server.Text(), agent.Text()
+	if dir != "" {
+		shownServer, shownAgent = filepath.Join(dir, serverTokenFile), filepath.Join(dir, agentTokenFile)
 	}
-	var out strings.Builder
-	out.WriteString(printable(first) + "\n\nTo add a node to the farm, run on its host:\n\n")
-	if i.Token == "" {
-		fmt.Fprintf(&out, "    p2pd --join %s\n", printable(host))
-		return out.String()
-	}
-	fmt.Fprintf(&out, "    p2pd --join %s --token %s\n\n", printable(host), printable(i.Token))
-	out.WriteString("If the configuration of that host has join, write the token to the file that trust.token_file\n" +
-		"names instead. p2pd reads it within seconds.\n\n")
-	fmt.Fprintf(&out, "The token is valid for %s until %s. p2pctl token create makes further ones.\n", plural(i.Uses, "node"), formatTime(i.Expires))
-	if i.RootKey != "" {
-		fmt.Fprintf(&out, "\nThe farm's root key is in %s.\nMove it to a safe place that is no host of the farm. If a host is stolen, p2pctl trust\n"+
-			"rotate-ca needs the key to shut the thief out. Whoever else has the key controls the farm.\n", printable(i.RootKey))
-	}
-	return out.String()
+	text := fmt.Sprintf(`server token: %s
+agent token:  %s
+
+On each host, set join, and write one of the tokens to the file in trust.token_file.
+Whoever has the server token owns the farm. Keep a copy of it in a safe place.
+`, shownServer, shownAgent)
+	return a.print(farmTokens{header, server.Text(), agent.Text()}, text)
 }

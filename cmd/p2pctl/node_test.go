@@ -11,13 +11,12 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/member"
-	"github.com/pullonce/pullonce/internal/farm/trust/pki"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 // startNode implements the script command "node DIR SOCKET", which serves the admin API on a unix socket until the script
@@ -60,8 +59,7 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 // backup. It writes each change that it receives to the file changes.
 //
 // Some files make it fail: quorum when a command replaces the catalog without force, no-quorum when it needs a quorum,
-// unknown for every id, files for everything that needs a CA, farm when it founds a farm, and last-copy when it leaves one
-// without force. The file cut interrupts a backup.
+// unknown for every id, files for everything that needs a CA. The file cut interrupts a backup.
 type fileNode struct {
 	dir             string
 	adminapi.Images // nil: the scripts in testdata/farm test these commands with real nodes
@@ -129,21 +127,6 @@ func (n fileNode) Members() (members []member.Member) {
 
 func (n fileNode) StatusOf(context.Context, string) (adminapi.NodeStatus, error) {
 	return adminapi.NodeStatus{}, errors.New("connection refused")
-}
-
-func (n fileNode) InitFarm(_ context.Context, trusted int) (i adminapi.Invitation, err error) {
-	if n.has("farm") {
-		return i, fmt.Errorf("%w: 10.0.0.2:5946 in join belongs to it", adminapi.ErrFarmExists)
-	}
-	err = errors.Join(n.change("init %d", trusted), n.read("invitation.json", &i))
-	return i, err
-}
-
-func (n fileNode) LeaveFarm(_ context.Context, force bool) error {
-	if n.has("last-copy") && !force {
-		return adminapi.ErrLastCopy
-	}
-	return n.change("leave %v", force)
 }
 
 func (n fileNode) CatalogStatus() (s adminapi.CatalogStatus) {
@@ -216,47 +199,15 @@ func (n fileNode) FarmCA() (string, error) {
 	return string(pem), err
 }
 
-func (n fileNode) RotateGossipKey(context.Context) error { return n.change("rotate") }
+func (n fileNode) Secret() (token.Secret, error) { return token.NewSecret(), n.change("secret") }
 
-func (n fileNode) CreateToken(_ context.Context, ttl time.Duration, uses int, trusted bool) (t adminapi.NewToken, err error) {
-	err = errors.Join(n.change("create token %v %d %v", ttl, uses, trusted), n.read("token.json", &t))
-	return t, err
+func (n fileNode) RevokeToken(_ context.Context, id string) (missed int, err error) {
+	return 0, n.change("revoke token %s", id)
 }
 
-func (n fileNode) Tokens(context.Context) (tokens []adminapi.TokenInfo, err error) {
-	err = n.read("tokens.json", &tokens)
-	return tokens, err
+func (n fileNode) RevokeNode(_ context.Context, id string) (missed int, err error) {
+	return 1, n.change("revoke %s", id)
 }
-
-func (n fileNode) RevokeToken(_ context.Context, id string) error {
-	return n.change("revoke token %s", id)
-}
-
-func (n fileNode) RevokeNode(_ context.Context, id string) (r adminapi.NodeRevocation, err error) {
-	err = errors.Join(n.change("revoke %s", id), n.read("revocation-"+id+".json", &r))
-	return r, err
-}
-
-// NewCA returns the lists in the file lists.json.
-func (n fileNode) NewCA(context.Context) (lists []pki.CAList, err error) {
-	err = errors.Join(n.change("new ca"), n.read("lists.json", &lists))
-	return lists, err
-}
-
-func (n fileNode) ReplaceCA(_ context.Context, lists []pki.CAList) error {
-	for _, l := range lists {
-		if err := l.Verify(l.Farm()); err != nil {
-			return err
-		}
-	}
-	return n.change("replace ca %d", len(lists))
-}
-
-func (n fileNode) SetTrusted(_ context.Context, id string, trusted bool) error {
-	return n.change("trust %s %v", id, trusted)
-}
-
-func (n fileNode) ReadmitNode(_ context.Context, id string) error { return n.change("readmit %s", id) }
 
 // DrainProgress reads the file progress.json.
 func (n fileNode) DrainProgress(context.Context, string) (d adminapi.Drain, err error) {
@@ -271,11 +222,6 @@ func (n fileNode) DrainNode(_ context.Context, id string, cancel bool) (d admina
 }
 
 func (n fileNode) RemoveNode(_ context.Context, id string) error { return n.change("remove %s", id) }
-
-func (n fileNode) JoinedNodes(context.Context) (ids []string, err error) {
-	err = n.read("joined.json", &ids)
-	return ids, err
-}
 
 func (n fileNode) Users(context.Context) (names []string, err error) {
 	err = n.read("users.json", &names)

@@ -37,13 +37,3 @@ func (a *app) resolveNode(ctx context.Context, name string) (string, error) {
 	}
 	return "", fmt.Errorf("%s is ambiguous: it matches the ids %s", name, strings.Join(ids, ", "))
 }
-
-// requireID fails when id is the host name of a node, and as resolveNode does. Hosts choose their own names, so a name must not
-// decide which node is trusted or revoked.
-func (a *app) requireID(ctx context.Context, id string) error {
-	whole, err := a.resolveNode(ctx, id)
-	if err == nil && whole != id {
-		return fmt.Errorf("this command needs the whole id, because any host can call itself %s: check that you mean %s", id, whole)
-	}
-	return err
-}

@@ -173,15 +173,17 @@ func trustLine(t adminapi.FarmTrust) string {
 		modes = append(modes, mode)
 	}
 	line := "trust " + strings.Join(modes, ", ")
-	if t.CA == "" {
-		return line
+	if t.CA != "" {
+		line += ": CA " + shortID(t.CA)
 	}
-	line += fmt.Sprintf(": CA %s, epoch %d", shortID(t.CA), t.Epoch)
 	if !t.CertificateEnd.IsZero() {
 		line += ", first certificate expires " + formatTime(t.CertificateEnd)
 	}
 	if len(t.Revoked) > 0 {
 		line += ", " + plural(len(t.Revoked), "node") + " revoked"
+	}
+	if len(t.RevokedTokens) > 0 {
+		line += ", " + plural(len(t.RevokedTokens), "token") + " removed"
 	}
 	return line
 }
@@ -226,7 +228,7 @@ func (v statusView) memberTable(s adminapi.FarmStatus, ring bool) *table {
 	t := newTable(slices.Concat(
 		[]string{"HOST", "ADDRESS", "STATE", "LAST SEEN"}, cellsIf(v.wide, "ZONE", "VERSION"),
 		[]string{">CACHED", ">DISK FREE", ">SERVED", ">FETCHED"}, cellsIf(v.before != nil, ">FETCHING", ">SENDING", ">RECEIVING"),
-		cellsIf(v.wide, ">BUDGET", ">BLOBS", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM", ">SENT", ">RECEIVED", ">SWARMS", ">EPOCH", "LAST REQUEST"),
+		cellsIf(v.wide, ">BUDGET", ">BLOBS", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM", ">SENT", ">RECEIVED", ">SWARMS", "LAST REQUEST"),
 		cellsIf(ring, "RING"))...)
 	for _, m := range s.Members {
 		n, release := m.Node, cellsIf(v.wide, m.Zone, m.Version)
@@ -249,7 +251,7 @@ func (v statusView) memberTable(s adminapi.FarmStatus, ring bool) *table {
 			cellsIf(v.wide, formatSize(n.Store.BudgetBytes), strconv.Itoa(n.Store.Blobs),
 				formatSize(n.Served.Disk.Bytes), formatSize(n.Served.Peer.Bytes), formatSize(n.Served.Upstream.Bytes),
 				formatSize(n.Peers.BytesSent), formatSize(n.Peers.BytesReceived), strconv.Itoa(n.Swarms.Now),
-				strconv.FormatUint(n.Trust.Epoch, 10), timeAgo(n.LastEngineRequest, s.AskedAt)),
+				timeAgo(n.LastEngineRequest, s.AskedAt)),
 			cellsIf(ring, hash))...)
 	}
 	return t

@@ -3,118 +3,119 @@ package main
 import (
 	"context"
 	"errors"
-	"strconv"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 func newToken(a *app) *cobra.Command {
-	return newGroup("token", "Create, list and remove join tokens", `A new node needs a join token to join the farm. The token contains the fingerprint
-of the farm's root key, so that the node recognizes the farm, and a secret, so that the
-farm accepts the node. After it has joined, the node does not need the token any more.`,
-		newTokenCreate(a), newTokenList(a), newTokenRevoke(a))
+	return newGroup("token", "Create and remove the tokens of a running farm", `A host's token makes it a server or an agent of the farm. Run these commands on a server.
+They need no quorum. The farm keeps no list of tokens: p2pctl members -o json shows which
+one each agent has joined with.`,
+		newTokenCreate(a), newTokenRemove(a))
 }
 
 func newTokenCreate(a *app) *cobra.Command {
-	ttl, uses, trusted := time.Hour, 1, false
+	server, expires := false, time.Duration(0)
 	cmd := &cobra.Command{
 		Use:   "create",
-		Short: "Create a join token and print it",
-		Long: `p2pctl token create creates a join token. It prints the token on stdout, and how to
-use it on stderr. The token cannot be shown again.
+		Short: "Print a new agent token, or the server token",
+		Long: `p2pctl token create prints a new agent token on stdout. Any number of hosts can join with it.
+After --expires it lets no further host join; those that have joined remain members.
 
-Anybody who has the token can join the farm until it expires. Send it to the new
-host over a channel that others cannot read, and store it in a file there.
-
-Nodes that join with a token of --trusted get the right to vote: they can change the
-farm. Other nodes are ordinary members, apart from the first ones of a farm.`,
+With --server it prints the server token, which is always the same. Whoever has that
+owns the farm.`,
 		Args: cobra.NoArgs,
-		RunE: a.command(func(ctx context.Context, _ []string) error { return a.createToken(ctx, ttl, uses, trusted) }),
+		RunE: a.command(func(ctx context.Context, _ []string) error { return a.createToken(ctx, server, expires) }),
 	}
-	cmd.Flags().DurationVar(&ttl, "ttl", ttl, "how long the token is valid")
-	cmd.Flags().IntVar(&uses, "uses", uses, "how many nodes can join with it")
-	cmd.Flags().BoolVar(&trusted, "trusted", false, "make these nodes trusted")
+	cmd.Flags().BoolVar(&server, "server", false, "print the server token")
+	cmd.Flags().DurationVar(&expires, "expires", 0, "let hosts join only for this long, such as 8h (default: for ever)")
+	cmd.MarkFlagsMutuallyExclusive("server", "expires")
 	return cmd
 }
 
-// createToken creates a token for uses new nodes, valid for ttl, and prints it to stdout. If trusted is true, these
-// nodes become trusted. With table output it also prints the join command to stderr. It fails when the node does not
-// answer or refuses.
-func (a *app) createToken(ctx context.Context, ttl time.Duration, uses int, trusted bool) error {
-	token, err := a.client.CreateToken(ctx, ttl, uses, trusted)
+func (a *app) createToken(ctx context.Context, server bool, expires time.Duration) error {
+	t, err := a.client.CreateToken(ctx, server, expires)
 	if err != nil {
 		return err
 	}
-	if err := a.print(token, printable(token.Token)+"\n"); err != nil || a.output == "json" {
+	if err := a.print(t, printable(t.Token)+"\n"); err != nil || a.output == "json" {
 		return err
+	}
+	switch {
+	case server:
+		a.inform("whoever has this token owns the farm")
+	case expires > 0:
+		a.inform("agent token %s lets hosts join until %s", t.ID, formatTime(t.Expires))
+	default:
+		a.inform("agent token %s lets hosts join until p2pctl token rm removes it", t.ID)
 	}
 	address := "HOST"
 	if node, err := a.client.Node(ctx, a.timeout); err == nil && node.Addresses.Gossip != "" {
 		address = node.Addresses.Gossip
 	}
-	a.inform("token %s is valid until %s, for %s. Run on each new host:", token.ID, formatTime(token.Expires), plural(token.Uses, "node"))
-	a.inform("  p2pd --join %s --token-file FILE", address)
-	if trusted {
-		a.inform("these nodes become trusted: they can change the farm")
-	}
+	a.inform("on each new host, write it to a file and run: p2pd --join %s --token-file FILE", address)
 	return nil
 }
 
-func newTokenList(a *app) *cobra.Command {
+func newTokenRemove(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "ls", Aliases: []string{"list"},
-		Short: "List the valid join tokens, without their secrets",
-		Long: `p2pctl token ls lists the valid join tokens, without their secrets.
+		Use:   "rm ID",
+		Short: "Shut out an agent token, and all agents that have joined with it",
+		Long: `p2pctl token rm shuts out an agent token for good, with all certificates that came from it.
+First give the hosts that are to stay a new token: they change over within seconds.
 
-The first nodes of a farm become trusted with any token, also with one that is listed
-as ordinary. That is five nodes, unless p2pctl init --trusted has set another number.`,
+The id is the second part of the token, between the first two dots. The whole token works, too.`,
+		Args: cobra.ExactArgs(1),
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.removeToken(ctx, args[0]) }),
+	}
+}
+
+func (a *app) removeToken(ctx context.Context, id string) error {
+	if whole, err := token.Parse(id); err == nil {
+		if whole.IsServer() {
+			return errors.New("the server token cannot be removed: make new tokens with p2pctl init, and give them to all hosts")
+		}
+		id = whole.ID()
+	}
+	if !token.IsID(id) { // it may be part of a secret, so it appears in no message
+		return usageError("that is neither an agent token nor the id of one")
+	}
+	r, err := a.client.RevokeToken(ctx, id)
+	if err != nil {
+		return err
+	}
+	if err := a.print(r, "removed token "+id+"\n"); err != nil {
+		return err
+	}
+	if len(r.Nodes) > 0 {
+		a.inform("these agents had joined with it, and are shut out until they get another token: %s", strings.Join(r.Nodes, ", "))
+	}
+	a.explainMissed(r.Missed)
+	return nil
+}
+
+func newCA(a *app) *cobra.Command {
+	return &cobra.Command{
+		Use:   "ca",
+		Short: "Print the certificate of the farm's CA as PEM",
+		Long: `p2pctl ca prints the certificate of the farm's CA. If registry.tls.mode is farm, engines
+on hosts without a node need it to trust the registries of the servers:
+
+  p2pctl ca > /etc/docker/certs.d/registry.lan:5000/ca.crt
+
+Install it for the names of these registries only, and not as a CA of the whole host:
+every server of the farm can sign a certificate for any name.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
-			list, err := a.client.Tokens(ctx, a.timeout)
+			ca, err := a.client.FarmCA(ctx, a.timeout)
 			if err != nil {
 				return err
 			}
-			return a.print(list, tokenTable(list))
+			return a.print(ca, ca.PEM)
 		}),
 	}
-}
-
-func newTokenRevoke(a *app) *cobra.Command {
-	return &cobra.Command{
-		Use: "rm ID", Aliases: []string{"revoke"},
-		Short: "Make a join token invalid; nodes that have joined with it remain members",
-		Args: func(cmd *cobra.Command, args []string) error {
-			if len(args) == 1 && strings.HasPrefix(args[0], "p2p1.") { // a whole token, which must not appear in messages
-				return errors.New("that is a token, not its id: p2pctl token ls shows the ids")
-			}
-			return cobra.ExactArgs(1)(cmd, args)
-		},
-		RunE: a.command(func(ctx context.Context, args []string) error {
-			list, err := a.client.RevokeToken(ctx, args[0])
-			if err != nil {
-				return err
-			}
-			return a.print(list, tokenTable(list))
-		}),
-	}
-}
-
-// tokenTable returns the tokens as a table, or a text that says that there are none.
-func tokenTable(list adminapi.TokenList) string {
-	if len(list.Tokens) == 0 {
-		return "no tokens\n"
-	}
-	t := newTable("TOKEN", "CREATED", "EXPIRES", ">USED", ">OF", "NODES BECOME")
-	for _, token := range list.Tokens {
-		kind := "ordinary"
-		if token.Trusted {
-			kind = "trusted"
-		}
-		t.add(token.ID, formatTime(token.Created), formatTime(token.Expires), strconv.Itoa(token.Used), strconv.Itoa(token.Uses), kind)
-	}
-	return t.String()
 }

@@ -140,37 +140,12 @@ their passwords. The list lacks users of a token service.`,
 	return cmd
 }
 
-// listUsers returns the users who have logged in through a node, or all users when node is "". It fails when the farm knows neither
-// the node nor such users, because an empty list for a mistyped ID would look like good news.
+// listUsers returns the users who have logged in through a node, or all users when node is "".
 func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, error) {
 	if node == "" {
 		return a.client.Users(ctx, a.timeout)
 	}
-	list, err := a.client.UsersThrough(ctx, node, a.timeout)
-	if err == nil && len(list.Users) == 0 && !a.isKnown(ctx, node) {
-		return list, fmt.Errorf("no member has the id %s: p2pctl node ls shows all ids", node)
-	}
-	return list, err
-}
-
-// explainUsers writes to stderr which users have logged in through revoked nodes, and so need new passwords. It also writes
-// when the farm cannot tell.
-func (a *app) explainUsers(ctx context.Context, nodes []string) {
-	all, _ := a.client.Users(ctx, a.timeout) // after an error, the next question fails too
-	mayHide := false
-	for _, node := range nodes {
-		list, err := a.client.UsersThrough(ctx, node, a.timeout)
-		if err != nil {
-			a.inform("cannot tell which users have logged in through node %s: %v; p2pctl user ls --node tries again", node, err)
-		}
-		if len(list.Users) > 0 {
-			a.inform("these users have logged in through node %s: %s; change their passwords with p2pctl user passwd", node, strings.Join(list.Users, ", "))
-		}
-		mayHide = mayHide || len(all.Users) > len(list.Users)
-	}
-	if mayHide {
-		a.inform("an attacker can hide logins: change the passwords of all users who have used that host")
-	}
+	return a.client.UsersThrough(ctx, node, a.timeout)
 }
 
 func newUserImport(a *app) *cobra.Command {

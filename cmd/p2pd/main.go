@@ -14,7 +14,6 @@ import (
 	"sync"
 	"syscall"
 
-	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
@@ -87,65 +86,44 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if renew, _ := cmd.Flags().GetBool(newIdentityFlag); renew {
-				return renewIdentity(cmd.Context(), cfg, stdout, stderr)
-			}
 			return runNode(cmd.Context(), cfg, stdout, stderr)
 		},
 	}
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return fmt.Errorf("%w: %w", err, errUsage) })
 	config.AddFlags(cmd.Flags())
-	cmd.Flags().Bool(newIdentityFlag, false, "give this node a new id and exit; it must join its farm again (for cloned machines)")
-	cmd.AddCommand(newInit(stdout, stderr), newCheck(stdout))
+	cmd.AddCommand(newCheck(stdout))
 	return cmd
 }
 
-// runNode runs the node until ctx ends, and then returns nil. After an error it restarts the node if node.Config.After says so.
-// Otherwise it closes the sockets that were kept for a restart, and returns the error.
+// runNode runs the node until ctx ends. When the node gets another token, runNode opens it again. The registry's sockets stay open
+// meanwhile, so no client is refused.
 func runNode(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) error {
 	manager := newServiceManager(newLogger(cfg.Log, stderr))
-	defer context.AfterFunc(ctx, func() { manager.send(daemon.SdNotifyStopping) })()
+	defer context.AfterFunc(ctx, manager.stopping)()
 	cfg.Node.ListenRegistry = manager.listen
-	for {
-		err := serve(ctx, cfg, manager, stdout, stderr)
-		if err == nil {
+	err := serve(ctx, cfg, manager, stdout, stderr)
+	for errors.Is(err, node.ErrRestart) {
+		if ctx.Err() != nil {
 			return nil
 		}
-		next, again := cfg.Node.After(err)
-		if !again {
-			manager.release()
-			return explain(cfg, err)
-		}
-		cfg.Node = next
+		err = serve(ctx, cfg, manager, io.Discard, stderr) // without a second greeting
 	}
-}
-
-// newIdentityFlag is the flag that calls renewIdentity.
-const newIdentityFlag = "new-identity"
-
-// renewIdentity gives the node a new ID and prints what to do next. The node then belongs to no farm. It fails when the node is
-// running or the data directory cannot be changed, and in trust mode files.
-func renewIdentity(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) error {
-	id, err := node.NewIdentity(ctx, cfg.Node, newLogger(cfg.Log, stderr))
 	if err != nil {
-		return explain(cfg, err)
+		manager.release()
 	}
-	_, err = fmt.Fprintf(stdout, "This node is %s now, and belongs to no farm. To join one, run `p2pctl token create` on a member,\nput the token into trust.token_file, and start p2pd.\n", id)
-	return err
+	return explain(cfg, err)
 }
 
 // load returns the configuration from the flags of cmd, the environment and the file. It fails with a *config.Error.
 func load(cmd *cobra.Command) (config.Config, error) {
-	sources := config.FromProcess().FromFlags(cmd.Flags())
-	delete(sources.Flags, newIdentityFlag) // the only flag that is no configuration key
-	cfg, err := config.Load(sources)
+	cfg, err := config.Load(config.FromProcess().FromFlags(cmd.Flags()))
 	cfg.Node.Version = version.String()
 	return cfg, err
 }
 
 // serve opens a node, prints the greeting, and runs the node until ctx ends; it then returns nil. Meanwhile it notifies
 // systemd, and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of the
-// process. It fails when the node cannot open or stops early; node.Config.After says whether to call serve again.
+// process. It fails when the node cannot open or stops early; after node.ErrRestart, call it again.
 func serve(ctx context.Context, cfg config.Config, manager *serviceManager, stdout, stderr io.Writer) error {
 	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	log := newLogger(cfg.Log, stderr)

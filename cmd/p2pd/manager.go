@@ -33,7 +33,7 @@ const (
 // The sockets are in systemd's file descriptor store only while a node serves. So when a start fails, however that happens, the kernel
 // closes them, and clients go to the upstream at once. systemd itself empties the store after systemctl stop.
 type serviceManager struct {
-	socket string // path of systemd's socket for messages
+	socket string // path of systemd's socket for messages; "" without systemd
 	log    *slog.Logger
 
 	mu      sync.Mutex
@@ -42,12 +42,9 @@ type serviceManager struct {
 }
 
 // newServiceManager takes the listening sockets of the previous process out of systemd's store. They are closed unless listen
-// is called within maxRestart. It returns nil when NOTIFY_SOCKET is not set. The methods work on nil, without systemd.
+// is called within maxRestart. Without systemd, it only keeps the sockets while this process opens its node again.
 func newServiceManager(log *slog.Logger) *serviceManager {
 	m := &serviceManager{socket: os.Getenv("NOTIFY_SOCKET"), log: log, sockets: make(map[string]*net.TCPListener)}
-	if m.socket == "" {
-		return nil
-	}
 	for _, file := range activation.Files(true) {
 		l, err := net.FileListener(file)
 		_ = file.Close()
@@ -63,9 +60,6 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 // listen is like net.Listen, but reuses the previous node's socket on the address, if there is one. It keeps the socket in m
 // and returns a duplicate, so closing the result does not free the port. It also stops the timer that closes inherited sockets.
 func (m *serviceManager) listen(network, address string) (net.Listener, error) {
-	if m == nil {
-		return net.Listen(network, address)
-	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.timer.Stop()
@@ -86,11 +80,16 @@ func (m *serviceManager) listen(network, address string) (net.Listener, error) {
 
 // release closes the sockets and removes them from systemd's store. It is called when no node can serve.
 func (m *serviceManager) release() {
-	if m == nil {
-		return
-	}
 	m.send("FDSTOREREMOVE=1\nFDNAME=" + storedName)
 	m.closeSockets()
+}
+
+// stopping announces the end of the process. Without systemd no other process will answer, so the sockets close with the node's.
+func (m *serviceManager) stopping() {
+	m.send(daemon.SdNotifyStopping)
+	if m.socket == "" {
+		m.closeSockets()
+	}
 }
 
 func (m *serviceManager) closeSockets() {
@@ -105,7 +104,7 @@ func (m *serviceManager) closeSockets() {
 // follow waits until n is ready, tells systemd so, and hands it the registry's sockets. If systemd has a watchdog, follow then
 // sends heartbeats while the registry answers, until ctx ends. systemd restarts a process that sends none.
 func (m *serviceManager) follow(ctx context.Context, n *node.Node) {
-	if m == nil {
+	if m.socket == "" {
 		return
 	}
 	select {
@@ -167,7 +166,7 @@ func (m *serviceManager) reload(n *node.Node, f func()) {
 
 // send sends a message with file descriptors to systemd. It logs an error: the node works without systemd.
 func (m *serviceManager) send(state string, files ...int) {
-	if m == nil {
+	if m.socket == "" {
 		return
 	}
 	if err := m.trySend(state, files...); err != nil {

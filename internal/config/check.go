@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/node"
 )
 
@@ -85,7 +86,7 @@ func (l *loader) checkPaths() {
 }
 
 // checkTrust records the problems of the trust settings in l: keys that the mode does not use, and files of mode files that are
-// missing or unreadable. It also refuses trust.token together with trust.token_file, and either of them without join.
+// missing or unreadable. It also refuses trust.token together with trust.token_file, and a trust.token that is none.
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
 	files := []setting{
@@ -102,18 +103,14 @@ func (l *loader) checkTrust() {
 	if t.Mode != trust.Auto {
 		l.checkMode("trust.mode", string(t.Mode), string(trust.Auto), setting{"trust.token", t.Token}, setting{"trust.token_file", t.TokenFile})
 	}
-	if len(t.Trusted) > 0 && t.Mode != trust.FromFiles {
-		l.wrong("trust.trusted", "is for trust.mode files; with auto, use p2pctl node trust")
+	if len(t.Servers) > 0 && t.Mode != trust.FromFiles {
+		l.wrong("trust.servers", "is for trust.mode files; with auto, the token decides the role")
 	}
 	if t.Token != "" && t.TokenFile != "" {
 		l.wrong("trust.token_file", "trust.token is set, too: want one of them")
 	}
-	if t.Mode == trust.Auto && len(l.settings.Node.Gossip.Seeds) == 0 && !l.invalid["join"] {
-		for _, s := range []setting{{"trust.token", t.Token}, {"trust.token_file", t.TokenFile}} {
-			if s.value != "" {
-				l.wrong(s.path, "is for joining a farm, and join is empty: say which farm to join, or remove the token to found one")
-			}
-		}
+	if _, err := token.Parse(t.Token); t.Token != "" && err != nil {
+		l.wrong("trust.token", "%v", err)
 	}
 }
 

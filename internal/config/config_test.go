@@ -15,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/node"
 )
@@ -70,7 +71,7 @@ func TestWithoutAConfigurationTheNodeMirrorsDockerHub(t *testing.T) {
 
 func TestTheExampleFileIsValid(t *testing.T) {
 	c := load(t, config.Sources{File: "testdata/farm.yaml"}).Node
-	if c.Zone != "rack-12" || len(c.OptionalListen) > 0 || len(c.Registry.Listen) != 1 || !reflect.DeepEqual(c.Trust, node.Trust{Mode: trust.Auto, TokenFile: "/etc/p2pd/token"}) ||
+	if c.Zone != "rack-12" || len(c.OptionalListen) > 0 || len(c.Registry.Listen) != 1 || !reflect.DeepEqual(c.Trust, trust.Config{Mode: trust.Auto, TokenFile: "/etc/p2pd/token"}) ||
 		c.PeerListen != "0.0.0.0:5947" || c.PeerAdvertise != "10.0.0.5:5947" || c.Gossip.Advertise != "10.0.0.5:5946" ||
 		c.AdminSocket != "/run/p2pd/p2pd.sock" || len(c.Gossip.Seeds) != 2 || c.Gossip.Seeds[1] != "10.0.0.12:5946" {
 		t.Errorf("Load(farm.yaml) = %+v", c)
@@ -170,11 +171,13 @@ func TestEveryKeyIsAVariableOfTheEnvironment(t *testing.T) {
 	}
 }
 
+var serverToken = token.NewSecret().ServerToken().Text()
+
 func TestEveryFlagIsRead(t *testing.T) {
 	values := map[string]string{
-		"data-dir": "/srv/p2pd", "zone": "z", "registry-listen": "127.0.0.2:5000,[::1]:5000", "peer-listen": "127.0.0.2:1",
+		"data-dir": "/srv/p2pd", "name": "n", "zone": "z", "registry-listen": "127.0.0.2:5000,[::1]:5000", "peer-listen": "127.0.0.2:1",
 		"peer-advertise": "127.0.0.2:2", "gossip-listen": "127.0.0.2:3", "gossip-advertise": "127.0.0.2:4",
-		"admin-listen": "127.0.0.2:5", "metrics-listen": "127.0.0.2:6", "admin-socket": "/tmp/s", "join": "127.0.0.1,127.0.0.3:9", "trust": "auto", "token": "p2p1.x",
+		"admin-listen": "127.0.0.2:5", "metrics-listen": "127.0.0.2:6", "admin-socket": "/tmp/s", "join": "127.0.0.1,127.0.0.3:9", "trust": "auto", "token": serverToken,
 		"cache-max-size": "10GiB", "log-level": "warn",
 	}
 	flags := pflag.NewFlagSet("p2pd", pflag.ContinueOnError)
@@ -196,7 +199,7 @@ func TestEveryFlagIsRead(t *testing.T) {
 	c := all.Node
 	if c.DataDir != "/srv/p2pd" || c.Zone != "z" || len(c.Registry.Listen) != 2 || c.PeerAdvertise != "127.0.0.2:2" ||
 		c.Gossip.Listen != "127.0.0.2:3" || c.AdminSocket != "/tmp/s" || !reflect.DeepEqual(c.Gossip.Seeds, []string{"127.0.0.1:5946", "127.0.0.3:9"}) ||
-		c.Store.MaxBytes != 10<<30 || all.Log.Level != slog.LevelWarn || !reflect.DeepEqual(c.Trust, node.Trust{Mode: trust.Auto, Token: "p2p1.x"}) {
+		c.Store.MaxBytes != 10<<30 || all.Log.Level != slog.LevelWarn || !reflect.DeepEqual(c.Trust, trust.Config{Mode: trust.Auto, Token: serverToken}) {
 		t.Errorf("Load of all flags = %+v", all)
 	}
 }
@@ -212,8 +215,8 @@ func TestTheDefaultAddressToAdvertiseIsTheListenAddress(t *testing.T) {
 
 func TestNodesUseCertificatesByDefault(t *testing.T) {
 	s := empty(t)
-	s.Flags = map[string]string{"peer-listen": "0.0.0.0:5947", "peer-advertise": "10.0.0.1:5947", "join": "10.0.0.2,seed.example.com", "token": "t"}
-	if c := load(t, s).Node; c.Trust.Mode != trust.Auto || c.Trust.Token != "t" {
+	s.Flags = map[string]string{"peer-listen": "0.0.0.0:5947", "peer-advertise": "10.0.0.1:5947", "join": "10.0.0.2,seed.example.com", "token": serverToken}
+	if c := load(t, s).Node; c.Trust.Mode != trust.Auto || c.Trust.Token != serverToken {
 		t.Errorf("Load gives trust %+v; want mode auto and the token", c.Trust)
 	}
 }
@@ -227,9 +230,9 @@ func TestTrustFilesAndTokensNeedTheirMode(t *testing.T) {
 		"trust: {" + all + "}":                                    "trust.key_file: is for trust.mode files",
 		"trust: {mode: none, token: t}":                           "trust.token: is for trust.mode auto",
 		"trust: {mode: files, token_file: /nowhere, " + all + "}": "trust.token_file: is for trust.mode auto",
-		"trust: {trusted: [a]}":                                   "trust.trusted: is for trust.mode files",
+		"trust: {servers: [a]}":                                   "trust.servers: is for trust.mode files",
 		"trust: {token: t, token_file: /nowhere}":                 "trust.token_file: trust.token is set, too",
-		"trust: {token_file: /nowhere}":                           "trust.token_file: is for joining a farm, and join is empty",
+		"trust: {token: t}":                                       "trust.token: not a token",
 	} {
 		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("Load(%s) = %v; want an error with %q", text, err, want)

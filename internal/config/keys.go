@@ -35,6 +35,10 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Directory for blobs, the index and the identity of the node. Two nodes cannot share it.",
 		},
 		{
+			Path: "name", Flag: "name", field: single(&n.Name, "text", label(false)), Default: "the host name",
+			Help: "Name by which people see the node. Under another name, a data directory gets a new identity and a server sets its catalog aside, so cloned machines work. Set it where the host name changes, as in a container.",
+		},
+		{
 			Path: "farm", field: single(&n.Farm, "text", label(true)),
 			Help: "Name of the farm. Nodes with another name are refused.",
 		},
@@ -65,7 +69,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "registry.tls.mode", field: wordField(&n.RegistryTLS.Mode, node.TLSOff, node.TLSFiles, node.TLSFarm), Default: "none; files if registry.tls.cert_file is set",
-			Help: "Encryption of the registry on addresses other than loopback. It must be set if there are such addresses. files: with the certificate in registry.tls.cert_file. farm: with a certificate of the farm's own CA, which clients must trust; only trusted nodes get one. off: no encryption, for trusted networks only.",
+			Help: "Encryption of the registry on addresses other than loopback. It must be set if there are such addresses. files: with the certificate in registry.tls.cert_file. farm: with a certificate of the farm's own CA, which clients must trust; only servers have one. off: no encryption, for trusted networks only.",
 		},
 		{
 			Path: "registry.tls.cert_file", field: pathField(&n.RegistryTLS.CertFile),
@@ -123,19 +127,19 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "trust.mode", Flag: "trust", field: wordField(&n.Trust.Mode, trust.Auto, trust.FromFiles, trust.None),
-			Help: "Authentication of nodes. auto: by certificates of the farm's own CA, which its first node creates. files: by certificates of your PKI. none: no authentication; every host that reaches the peer and gossip addresses can be a node.",
+			Help: "Authentication of nodes. auto: by tokens, from which the farm makes its own certificates. files: by certificates of your PKI. none: no authentication; every host that reaches the peer and gossip addresses can be a server.",
 		},
 		{
 			Path: "trust.token", Flag: "token", field: single(&n.Trust.Token, "token", anyText),
-			Help: "Token that lets this node join a farm, from `p2pctl token create` on any member. It is needed only until the node has its certificate.",
+			Help: "The token itself, instead of trust.token_file. On the command line, other users of the host can read it.",
 		},
 		{
 			Path: "trust.token_file", Flag: "token-file", field: pathField(&n.Trust.TokenFile),
-			Help: "File with the token, which keeps it out of the process list. The file can be removed once the node has its certificate.",
+			Help: "File with the server token or an agent token, from `p2pctl init` or `p2pctl token create`. The token decides the farm and the role of the node. A new token takes effect within seconds. A member stays one while the file is missing or damaged. Without a token and without join, the node is the only server of its own farm.",
 		},
 		{
 			Path: "trust.ca_file", field: pathField(&n.Trust.Files.CA),
-			Help: "For mode files: CA certificates, PEM. Nodes with a certificate of one of these CAs are members.",
+			Help: "For mode files: CA certificates, PEM. Nodes with a certificate of one of these CAs are members. Revocation lists (CRLs) of the CAs may follow in the same file.",
 		},
 		{
 			Path: "trust.cert_file", field: pathField(&n.Trust.Files.Cert),
@@ -150,8 +154,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "For mode files: key that encrypts gossip, 32 bytes in hex or base64. It must be the same on all nodes.",
 		},
 		{
-			Path: "trust.trusted", field: list(&n.Trust.Trusted, "node ID", anyText), Default: "all nodes",
-			Help: "For mode files: nodes with the right to vote. They can change the farm, and they resolve tags for all hosts. It must be the same on all nodes. Three to seven are enough.",
+			Path: "trust.servers", field: list(&n.Trust.Servers, "node ID", anyText), Default: "all nodes",
+			Help: "For mode files: common names of the servers. All other nodes are agents. It must be the same on all nodes. Three or five are enough.",
 		},
 
 		{

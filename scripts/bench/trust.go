@@ -91,7 +91,7 @@ func (b *bench) join(ctx context.Context, h, seed *netfarm.Host, founder *netfar
 	if err != nil {
 		return 0, 0, err
 	}
-	token, err := admin.CreateToken(ctx, time.Minute, 1, false)
+	token, err := admin.CreateToken(ctx, false, 0)
 	if err != nil {
 		return 0, 0, err
 	}

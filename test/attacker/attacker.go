@@ -13,7 +13,6 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -51,27 +50,11 @@ type Attacker struct{ certificate tls.Certificate }
 // New returns an Attacker with a certificate and its private key.
 func New(certificate tls.Certificate) *Attacker { return &Attacker{certificate} }
 
-// Steal returns an Attacker with the certificate and the private key that it reads from a node's data directory. It fails when the
-// node is not a member of a farm with certificates.
-func Steal(dataDir string) (*Attacker, error) {
-	dir := filepath.Join(dataDir, "trust")
-	certificate, err := tls.LoadX509KeyPair(filepath.Join(dir, "node.crt"), filepath.Join(dir, "node.key"))
-	if err != nil {
-		return nil, fmt.Errorf("steal the identity of the node in %s: %w", dataDir, err)
-	}
-	return New(certificate), nil
-}
-
 // ID returns the node id in the certificate. It returns "" when there is none.
 func (a *Attacker) ID() string {
 	leaf, err := x509.ParseCertificate(a.certificate.Certificate[0])
 	if err != nil {
 		return ""
-	}
-	for _, uri := range leaf.URIs { // pullonce://FARM/node/ID
-		if id, ok := strings.CutPrefix(uri.Path, "/node/"); ok {
-			return id
-		}
 	}
 	return leaf.Subject.CommonName
 }

@@ -15,7 +15,6 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
 // A Forgery is a manifest that an attacker wants other hosts to run, and the catalog that it attacks.
@@ -38,7 +37,6 @@ func (a *Attacker) Lie(l net.Listener, node *Target, forged Forgery) {
 	rolloutpb.RegisterRolloutServer(s, liar)
 	trackerpb.RegisterTrackerServer(s, liar)
 	transferpb.RegisterTransferServer(s, liar)
-	trustpb.RegisterTrustServer(s, liar)
 	_ = s.Serve(l) // it returns when l is closed
 	s.Stop()
 }
@@ -51,7 +49,6 @@ type liar struct {
 	rolloutpb.UnimplementedRolloutServer
 	trackerpb.UnimplementedTrackerServer
 	transferpb.UnimplementedTransferServer
-	trustpb.UnimplementedTrustServer
 
 	id     string
 	node   *Target
@@ -160,9 +157,4 @@ func (l *liar) Query(_ context.Context, q *catalogpb.QueryRequest) (*catalogpb.Q
 		Found: true, Index: 1 << 40,
 		Tags: []*catalogpb.Tag{{Repository: at.GetRepository(), Tag: at.GetName(), Digest: l.forged.Digest, Index: 1 << 40}},
 	}}, nil
-}
-
-// GetState returns a forged trust state.
-func (l *liar) GetState(context.Context, *trustpb.GetStateRequest) (*trustpb.GetStateReply, error) {
-	return &trustpb.GetStateReply{State: forgedState()}, nil
 }

@@ -33,7 +33,7 @@ type NodeSpec struct {
 	Seeds  []*Host
 	Config string   // YAML that is added to the configuration file
 	Env    []string // added to the environment
-	// Token is the join token of a new node. With it, the node neither founds the farm nor asks the founder for a token.
+	// Token is the token of a new node. Without one, the first seed makes the farm, and gives the others its server token.
 	Token string
 	// NoTrust runs the node without certificates. All nodes of a farm must agree in this.
 	NoTrust bool
@@ -73,7 +73,7 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if spec.NoTrust || len(spec.Seeds) == 0 {
 		return nil, nil
 	}
-	if _, err := os.Stat(filepath.Join(h.dataDir(), "trust", "node.crt")); err == nil {
+	if _, err := os.Stat(filepath.Join(h.dataDir(), "trust", "identity.json")); err == nil {
 		return nil, nil // the node is a member already
 	}
 	if spec.Token != "" {
@@ -83,13 +83,12 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if founder == h {
 		return []string{"P2PD_JOIN="}, nil
 	}
-	token, err := founder.JoinToken(ctx, false)
+	token, err := founder.JoinToken(ctx, true)
 	return []string{"P2PD_TRUST_TOKEN=" + token}, err
 }
 
-// JoinToken waits until the node on this host creates a token with which one node can join, as a trusted node or an
-// ordinary one. It fails after 3 minutes.
-func (h *Host) JoinToken(ctx context.Context, trusted bool) (string, error) {
+// JoinToken waits until the node on this host answers, and returns its server token or a new agent token.
+func (h *Host) JoinToken(ctx context.Context, server bool) (string, error) {
 	admin, err := h.Admin()
 	if err != nil {
 		return "", err
@@ -98,7 +97,7 @@ func (h *Host) JoinToken(ctx context.Context, trusted bool) (string, error) {
 	defer cancel()
 	token := ""
 	err = process.Poll(ctx, func(ctx context.Context) error {
-		t, err := admin.CreateToken(ctx, time.Hour, 1, trusted)
+		t, err := admin.CreateToken(ctx, server, 0)
 		token = t.Token
 		return err
 	})
@@ -116,14 +115,15 @@ func (h *Host) WriteNodeConfig(spec NodeSpec) (string, error) {
 		mode = "none"
 	}
 	file := filepath.Join(h.dir, "p2pd.yaml")
-	err := writeFile(file, fmt.Sprintf(`data_dir: %s
+	err := writeFile(file, fmt.Sprintf(`name: %q
+data_dir: %s
 registry: {listen: "127.0.0.1:5000"}
 peer: {listen: "0.0.0.0:%d", advertise: "%s:%d"}
 gossip: {listen: "0.0.0.0:%d", advertise: "%s:%d"}
 admin: {listen: "127.0.0.1:5080", socket: %s}
 join: [%s]
 trust: {mode: %s}
-%s`, h.dataDir(), peerPort, h.addr, peerPort, gossipPort, h.addr, gossipPort, h.adminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
+%s`, h.name, h.dataDir(), peerPort, h.addr, peerPort, gossipPort, h.addr, gossipPort, h.adminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
 	if err != nil {
 		return "", fmt.Errorf("configure the node on %s: %w", h.name, err)
 	}

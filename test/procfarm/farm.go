@@ -8,12 +8,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
+	"github.com/google/renameio/v2"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/test/process"
 )
 
@@ -21,34 +27,36 @@ import (
 // takes a second elsewhere.
 const waitLimit = 3 * time.Minute
 
-// maxSeeds is how many nodes each node asks for the farm.
+// maxSeeds is how many servers are in join.
 const maxSeeds = 3
 
 // Config describes a farm.
 type Config struct {
 	Program  string // path of p2pd; Build makes one
 	Dir      string // for the nodes' data and logs
-	Nodes    int
+	Nodes    int    // servers
+	Agents   int
 	Upstream string // URL of the registry that stands for docker.io; "" leaves Docker Hub
-	Settings string // YAML at the end of each node's configuration file
+	Settings string // YAML at the end of the configuration file
 	// OneAddress puts all nodes on free ports of 127.0.0.1. Only Linux has other loopback addresses.
 	OneAddress bool
 	// Network is the third byte of the nodes' addresses: 127.0.Network.1, 127.0.Network.2 and so on.
 	Network int
 	// FreePorts gives the nodes any free ports. By default they have the ports of p2pd, where these are free.
 	FreePorts bool
-	// NoTrust runs the nodes without certificates (trust.mode: none). By default the first node founds a farm, and the others
-	// join it with a token.
+	// NoTrust runs the nodes without tokens (trust.mode: none), so all are servers.
 	NoTrust bool
 }
 
-// A Farm is a set of p2pd processes.
+// A Farm is a set of p2pd processes. All have the same configuration file. Their names, addresses and paths come from their environment.
 type Farm struct {
-	Nodes []*Node // those that Remove has not removed
+	Nodes []*Node // those that Remove has not removed; at the start the servers, then the agents
+	// ServerToken and AgentToken are what new nodes get. A test may replace them.
+	ServerToken, AgentToken token.Token
 
 	cfg     Config
-	created int    // nodes that were ever created
-	token   string // join token, "" until the second node is created
+	created int             // nodes that were ever created
+	taken   map[string]bool // addresses of these nodes
 }
 
 // Build compiles p2pd into dir and returns the path of the program.
@@ -63,65 +71,102 @@ func Build(ctx context.Context, dir string) (string, error) {
 
 // Start starts a farm and waits until all nodes have joined it. After an error no process is left.
 func Start(ctx context.Context, cfg Config) (*Farm, error) {
-	f := &Farm{cfg: cfg}
-	var err error
-	for range cfg.Nodes {
-		if _, err = f.Add(ctx); err != nil {
-			break
+	f, err := New(cfg)
+	if err != nil {
+		return nil, err
+	}
+	for _, n := range f.Nodes {
+		if err := n.Start(); err != nil {
+			return nil, errors.Join(err, f.Close())
 		}
 	}
-	if err == nil {
-		err = f.Settle(ctx)
-	}
-	if err != nil {
+	if err := f.Settle(ctx); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
 	return f, nil
 }
 
-// Add starts one more node. It does not wait until the node has joined the farm.
-func (f *Farm) Add(ctx context.Context) (*Node, error) {
-	n, err := newNode(f.cfg, f.created)
+// New prepares a farm whose nodes do not run yet. The caller starts them in any order.
+func New(cfg Config) (*Farm, error) {
+	f := &Farm{cfg: cfg, taken: map[string]bool{}}
+	f.NewTokens()
+	// A directory that is used again keeps its farm.
+	if text, err := os.ReadFile(filepath.Join(nodeDir(cfg, 0), tokenFile)); err == nil {
+		if old, _ := token.Parse(string(text)); old.IsServer() {
+			f.ServerToken, f.AgentToken = old, old.Secret().NewAgentToken(time.Time{})
+		}
+	}
+	for i := range cfg.Nodes + cfg.Agents {
+		if _, err := f.prepare(i < cfg.Nodes); err != nil {
+			return nil, err
+		}
+	}
+	return f, f.configure()
+}
+
+// NewTokens gives the farm other tokens, as p2pctl init does. Nodes keep theirs until Node.SetToken.
+func (f *Farm) NewTokens() {
+	secret := token.NewSecret()
+	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
+}
+
+// Add starts one more server, on a new host with an empty disk. It does not wait until the node has joined the farm.
+func (f *Farm) Add(context.Context) (*Node, error) { return f.add(true) }
+
+// AddAgent is Add for an agent.
+func (f *Farm) AddAgent(context.Context) (*Node, error) { return f.add(false) }
+
+func (f *Farm) add(server bool) (*Node, error) {
+	n, err := f.prepare(server)
+	if err != nil {
+		return nil, err
+	}
+	if err := f.configure(); err != nil {
+		return nil, err
+	}
+	return n, n.Start()
+}
+
+// prepare adds a node that does not run yet.
+func (f *Farm) prepare(server bool) (*Node, error) {
+	n, err := newNode(f.cfg, f.created, f.taken)
 	if err != nil {
 		return nil, err
 	}
 	f.created++
-	var seeds []string
-	for _, other := range f.Nodes[:min(len(f.Nodes), maxSeeds)] {
-		seeds = append(seeds, other.gossip)
-	}
-	// A node that has data of an earlier farm in its directory is still a member.
-	var env []string
-	if !f.cfg.NoTrust && len(seeds) > 0 && !n.isMember() {
-		token, err := f.joinToken(ctx)
-		if err != nil {
-			return nil, fmt.Errorf("get a join token for %s: %w", n.Name, err)
-		}
-		env = []string{"P2PD_TRUST_TOKEN=" + token}
-	}
-	if err := n.configure(f.cfg, seeds); err != nil {
-		return nil, fmt.Errorf("configure %s: %w", n.Name, err)
-	}
-	if err := n.Start(env...); err != nil {
-		return nil, err
-	}
 	f.Nodes = append(f.Nodes, n)
-	return n, nil
+	if server {
+		return n, n.SetToken(f.ServerToken)
+	}
+	return n, n.SetToken(f.AgentToken)
 }
 
-// joinToken returns a token with which nodes can join. It creates the token when there is none, and for that waits until
-// the first node has founded the farm.
-func (f *Farm) joinToken(ctx context.Context) (string, error) {
-	if f.token != "" {
-		return f.token, nil
+// configure writes the configuration file. join follows the servers, as a name in DNS would.
+func (f *Farm) configure() error {
+	var seeds []string
+	for _, n := range f.Servers() {
+		seeds = append(seeds, strconv.Quote(n.listen.gossip))
 	}
-	err := f.Await(ctx, func(ctx context.Context) error {
-		t, err := f.Nodes[0].admin.CreateToken(ctx, time.Hour, 100, false)
-		f.token = t.Token
-		return err
-	})
-	return f.token, err
+	var text strings.Builder
+	if len(f.Nodes) > 1 {
+		fmt.Fprintf(&text, "join: [%s]\n", strings.Join(seeds[:min(len(seeds), maxSeeds)], ", "))
+	}
+	if f.cfg.Upstream != "" {
+		fmt.Fprintf(&text, "upstreams: {docker.io: {url: %q}}\n", f.cfg.Upstream)
+	}
+	text.WriteString(f.cfg.Settings)
+	return renameio.WriteFile(configFile(f.cfg), []byte(text.String()), 0o644)
 }
+
+func configFile(cfg Config) string { return filepath.Join(cfg.Dir, "p2pd.yaml") }
+
+// Servers returns the nodes that have the server token.
+func (f *Farm) Servers() []*Node {
+	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return !n.IsServer() })
+}
+
+// Agents returns the nodes that have an agent token.
+func (f *Farm) Agents() []*Node { return slices.DeleteFunc(slices.Clone(f.Nodes), (*Node).IsServer) }
 
 // Remove kills a node, which then no longer belongs to the farm.
 func (f *Farm) Remove(n *Node) {
@@ -156,7 +201,11 @@ func (f *Farm) Await(ctx context.Context, check func(context.Context) error) err
 // Ended returns an *process.EndedError when the process of a node has ended, and nil while all run.
 func (f *Farm) Ended() error {
 	for _, n := range f.Nodes {
-		if err := n.running().Ended(); err != nil {
+		p := n.running()
+		if p == nil {
+			continue
+		}
+		if err := p.Ended(); err != nil {
 			return err
 		}
 	}
@@ -190,8 +239,9 @@ func (f *Farm) settled(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if len(known.Members) != len(f.Nodes) {
-			return fmt.Errorf("%s knows %d members of %d", n.Name, len(known.Members), len(f.Nodes))
+		live := slices.DeleteFunc(known.Members, func(m member.Member) bool { return !m.Alive() })
+		if len(live) != len(f.Nodes) {
+			return fmt.Errorf("%s knows %d live members of %d", n.Name, len(live), len(f.Nodes))
 		}
 	}
 	if owned != partitions {

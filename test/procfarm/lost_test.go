@@ -2,9 +2,11 @@ package procfarm_test
 
 import (
 	"context"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"strings"
@@ -46,7 +48,7 @@ func awaitVoters(t *testing.T, f *procfarm.Farm) (term uint64) {
 // pullOnce reads an image by its tag, and repeats no request. It fails unless it gets the image's manifest and blobs.
 func pullOnce(ctx context.Context, n *procfarm.Node, repo, tag string, i *images.Image) error {
 	get := func(path, want string) error {
-		status, digest, err := send(ctx, http.MethodGet, n.Registry+"/v2/"+repo+path, "", "", nil)
+		status, digest, err := get(ctx, n.Registry+"/v2/"+repo+path)
 		if err == nil && digest != want {
 			err = fmt.Errorf("GET %s%s at %s = %d, %s; want %s", repo, path, n.Name, status, digest, want)
 		}
@@ -129,4 +131,21 @@ func TestTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T) {
 		return images.Push(ctx, next, left.Registry, hostedRepo, "new", images.Auth{})
 	}))
 	must(errors.Join(pullOnce(ctx, left, hostedRepo, "old", old), pullOnce(ctx, left, hostedRepo, "new", next)))
+}
+
+// get returns the status of a response and the digest of its body.
+func get(ctx context.Context, url string) (status int, digest string, err error) {
+	q, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return 0, "", err
+	}
+	q.Header.Set("Accept", "*/*")
+	r, err := http.DefaultClient.Do(q)
+	if err != nil {
+		return 0, "", err
+	}
+	defer func() { _ = r.Body.Close() }()
+	sum := sha256.New()
+	_, err = io.Copy(sum, r.Body)
+	return r.StatusCode, fmt.Sprintf("sha256:%x", sum.Sum(nil)), err
 }

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/test/process"
 )
 
@@ -22,54 +23,63 @@ const (
 	askTimeout = 5 * time.Second
 	// stopGrace is how long a node may take to stop before it is killed.
 	stopGrace = 30 * time.Second
+	// tokenFile is the file in a node's data directory that trust.token_file names.
+	tokenFile = "token"
 )
 
 // A Node is one p2pd process, with its data directory and its addresses.
 type Node struct {
 	Name     string // its address, with the registry's port when several nodes share the address
+	HostName string // what the farm calls it
 	Registry string // URL
 	Log      string // path of the log
 	Dir      string // data directory
 
-	program string
-	listen  addresses
-	gossip  string // where other nodes join
-	secret  string // admin token
-	admin   *adminapi.Client
+	cfg    Config
+	listen addresses
+	secret string // admin token
+	admin  *adminapi.Client
 
 	mu      sync.Mutex
-	process *process.Process
+	process *process.Process // nil before the first start
+	server  bool
 }
 
 // addresses are what one node listens on.
 type addresses struct{ registry, peer, gossip, admin string }
 
-// newNode chooses the addresses of the farm's node number i, counted from 0. The node has no configuration yet.
-func newNode(cfg Config, i int) (*Node, error) {
-	n := &Node{program: cfg.Program, Dir: filepath.Join(cfg.Dir, fmt.Sprintf("node-%d", i)), secret: rand.Text()}
+// newNode chooses the addresses of the farm's node number i, counted from 0. It adds them to taken.
+func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
+	n := &Node{cfg: cfg, Dir: nodeDir(cfg, i), secret: rand.Text()}
+	n.HostName = filepath.Base(n.Dir)
 	n.Log = filepath.Join(n.Dir, "log")
 	n.Name = fmt.Sprintf("127.0.%d.%d", cfg.Network, i+1)
 	if cfg.OneAddress {
 		n.Name = "127.0.0.1"
 	}
 	var err error
-	if n.listen, err = freeAddresses(n.Name, cfg.FreePorts || cfg.OneAddress); err != nil {
+	if n.listen, err = freeAddresses(n.Name, cfg.FreePorts || cfg.OneAddress, taken); err != nil {
 		return nil, fmt.Errorf("find addresses for node %d: %w", i, err)
 	}
 	if cfg.OneAddress {
 		n.Name = n.listen.registry
 	}
-	n.Registry, n.gossip = "http://"+n.listen.registry, n.listen.gossip
+	n.Registry = "http://" + n.listen.registry
 	client, err := adminapi.NewClient("http://" + n.listen.admin)
 	if err != nil {
 		return nil, err
 	}
 	n.admin = client.WithToken(n.secret)
-	return n, nil
+	if err := os.MkdirAll(n.Dir, 0o755); err != nil {
+		return nil, err
+	}
+	return n, os.WriteFile(n.secretFile(), []byte(n.secret), 0o600)
 }
 
+func nodeDir(cfg Config, i int) string { return filepath.Join(cfg.Dir, fmt.Sprintf("node-%d", i)) }
+
 // freeAddresses returns four addresses on host that nobody uses. The ports are those of p2pd where they are free, or any.
-func freeAddresses(host string, anyPorts bool) (a addresses, err error) {
+func freeAddresses(host string, anyPorts bool, taken map[string]bool) (a addresses, err error) {
 	for _, want := range []struct {
 		address *string
 		port    string
@@ -86,58 +96,63 @@ func freeAddresses(host string, anyPorts bool) (a addresses, err error) {
 		}
 		defer func() { _ = l.Close() }() // only now, so that the four differ
 		*want.address = l.Addr().String()
+		if taken[*want.address] { // by a node that does not run yet
+			return freeAddresses(host, true, taken)
+		}
+		taken[*want.address] = true
 	}
 	return a, nil
 }
 
-// configure writes the configuration file. Without seeds the node founds a farm.
-func (n *Node) configure(cfg Config, seeds []string) error {
-	if err := os.MkdirAll(n.Dir, 0o755); err != nil {
-		return err
+// environment returns the settings that differ between nodes, and those that every farm on one machine needs.
+func (n *Node) environment() []string {
+	env := []string{
+		"P2PD_NAME=" + n.HostName, "P2PD_DATA_DIR=" + n.Dir,
+		"P2PD_REGISTRY_LISTEN=" + n.listen.registry, "P2PD_PEER_LISTEN=" + n.listen.peer, "P2PD_GOSSIP_LISTEN=" + n.listen.gossip,
+		"P2PD_ADMIN_LISTEN=" + n.listen.admin, "P2PD_ADMIN_SOCKET=", "P2PD_ADMIN_TOKEN_FILE=" + n.secretFile(),
+		"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB", // the disk may be nearly full
 	}
-	if err := os.WriteFile(n.secretFile(), []byte(n.secret), 0o600); err != nil {
-		return err
+	if !strings.Contains(n.cfg.Settings, "shutdown_grace") {
+		env = append(env, "P2PD_REGISTRY_SHUTDOWN_GRACE=1s")
 	}
-	var text strings.Builder
-	line := func(format string, args ...any) { _, _ = fmt.Fprintf(&text, format+"\n", args...) }
-	line("data_dir: %q", n.Dir)
-	line("registry: {listen: %q, shutdown_grace: 1s}", n.listen.registry)
-	line("peer: {listen: %q}", n.listen.peer)
-	line("gossip: {listen: %q}", n.listen.gossip)
-	line(`admin: {listen: %q, socket: "", token_file: %q}`, n.listen.admin, n.secretFile())
-	if len(seeds) > 0 {
-		line(`join: ["%s"]`, strings.Join(seeds, `", "`))
+	if n.cfg.NoTrust {
+		return append(env, "P2PD_TRUST_MODE=none")
 	}
-	if cfg.NoTrust {
-		line("trust: {mode: none}")
-	}
-	if cfg.Upstream != "" {
-		line("upstreams: {docker.io: {url: %q}}", cfg.Upstream)
-	}
-	line("%s", cfg.Settings)
-	return os.WriteFile(n.configFile(), []byte(text.String()), 0o644)
+	return append(env, "P2PD_TRUST_TOKEN_FILE="+filepath.Join(n.Dir, tokenFile))
 }
 
-func (n *Node) configFile() string { return filepath.Join(n.Dir, "p2pd.yaml") }
+// SetToken writes the node's token file. A node that runs changes over by itself within seconds.
+func (n *Node) SetToken(t token.Token) error {
+	n.mu.Lock()
+	n.server = t.IsServer()
+	n.mu.Unlock()
+	return os.WriteFile(filepath.Join(n.Dir, tokenFile), []byte(t.Text()+"\n"), 0o600)
+}
+
+// IsServer reports whether the node's token is a server token.
+func (n *Node) IsServer() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.server
+}
+
+// PeerAddress returns the address of the node's peer port.
+func (n *Node) PeerAddress() string { return n.listen.peer }
+
+// GossipAddress returns the address of the node's gossip port.
+func (n *Node) GossipAddress() string { return n.listen.gossip }
 
 // secretFile returns the path of the file with the admin token.
 func (n *Node) secretFile() string { return filepath.Join(n.Dir, "admin-token") }
 
-// isMember reports whether the node's directory has the certificate of a farm.
-func (n *Node) isMember() bool {
-	_, err := os.Stat(filepath.Join(n.Dir, "trust", "node.crt"))
-	return err == nil
-}
-
-// Start starts a node that was killed or stopped, with its data and its addresses. env has variables for the process, such as
+// Start starts a node that does not run, with its data and its addresses. env has variables for the process, such as
 // "P2PD_PEER_ADVERTISE=127.0.0.1:9000", which override the configuration file. Start does not wait until the node has joined the farm. It
 // fails when the program cannot be started.
 func (n *Node) Start(env ...string) error {
-	cmd := exec.Command(n.program, "--config", n.configFile())
-	// Variables of the caller's would override the configuration file. The disk of this machine may be nearly full.
+	cmd := exec.Command(n.cfg.Program, "--config", configFile(n.cfg))
+	// Variables of the caller's would override the configuration file.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "P2PD_") })
-	cmd.Env = append(cmd.Env, "P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB")
-	cmd.Env = append(cmd.Env, env...)
+	cmd.Env = slices.Concat(cmd.Env, n.environment(), env)
 	p, err := process.Start(cmd, "the node at "+n.Name, n.Log)
 	if err != nil {
 		return err
@@ -161,11 +176,20 @@ func (n *Node) PID() int { return n.running().PID() }
 func (n *Node) Signal(s syscall.Signal) { n.running().Signal(s) }
 
 // Kill kills the process and waits until it has ended.
-func (n *Node) Kill() { n.running().Kill() }
+func (n *Node) Kill() {
+	if p := n.running(); p != nil {
+		p.Kill()
+	}
+}
 
 // Stop stops the node as an operator does, and waits until it has ended. It kills a node that takes longer than 30 s, and
 // then returns an error.
-func (n *Node) Stop() error { return n.running().Stop(stopGrace) }
+func (n *Node) Stop() error {
+	if p := n.running(); p != nil {
+		return p.Stop(stopGrace)
+	}
+	return nil
+}
 
 // Control returns a command that runs the program p2pctl with the node's address and admin token.
 func (n *Node) Control(ctx context.Context, p2pctl string, args ...string) *exec.Cmd {

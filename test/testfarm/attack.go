@@ -23,3 +23,14 @@ func (n *Node) Attacked(by *attacker.Attacker) *attacker.Target {
 	n.farm.t.Cleanup(func() { _ = target.Close() })
 	return target
 }
+
+// Attacker returns an attacker that has joined with the farm's agent token. It has a certificate, but runs no node. The first
+// server must run.
+func (f *Farm) Attacker() *attacker.Attacker {
+	f.t.Helper()
+	a, err := attacker.Join(f.t.Context(), f.Servers()[0].GossipAddress(), f.AgentToken)
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	return a
+}

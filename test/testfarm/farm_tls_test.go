@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -53,14 +52,10 @@ func TestBeyondLoopbackTheRegistryShowsACertificateOfTheFarm(t *testing.T) {
 	address := ownAddress(t)
 	open := func(c *node.Config) {
 		testfarm.Hosting(0, c)
-		c.Trust.Mode, c.RegistryTLS.Mode = trust.Auto, node.TLSFarm
+		c.RegistryTLS.Mode = node.TLSFarm
 		c.Registry.Listen = []string{"127.0.0.1:0", net.JoinHostPort(address, "0")}
 	}
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { open(c) }})
-	f.SettleCatalog(f.Nodes...)
-	token := newToken(t, f, 1)
-	f.Add(func(c *node.Config) { open(c); c.Trust.Token = token })
-	f.Settle()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Tokens: true, Change: func(_ int, c *node.Config) { open(c) }})
 	f.SettleCatalog(f.Nodes...)
 	setUser(t, f, f.Nodes[0], "alice", "secret")
 	ca, err := f.Nodes[1].Admin().FarmCA(t.Context(), time.Second)
@@ -70,17 +65,6 @@ func TestBeyondLoopbackTheRegistryShowsACertificateOfTheFarm(t *testing.T) {
 	client, stranger := trusting(t, ca.PEM), trusting(t, "")
 	blob := bytes.Repeat([]byte("blob"), 1<<18)
 	digest := oci.FromBytes("sha256", blob).String()
-	for _, n := range f.Nodes {
-		registry := n.RegistryAddresses()[1]
-		f.Eventually("a certificate at "+registry, func() bool {
-			res, err := client.Get("https://" + registry + "/v2/")
-			if err != nil {
-				return false
-			}
-			_ = res.Body.Close()
-			return true
-		})
-	}
 	for i, n := range f.Nodes {
 		registry := n.RegistryAddresses()[1]
 		if res, err := stranger.Get("https://" + registry + "/v2/"); err == nil {
@@ -128,6 +112,14 @@ func TestBeyondLoopbackTheRegistryShowsACertificateOfTheFarm(t *testing.T) {
 				t.Errorf("a pull by nobody at %s = %d, %d bytes, %v; want the blob", url, res.StatusCode, len(got), err)
 			}
 		}
+	}
+	agent := f.AddAgent(open)
+	if !hasAlarm(agent, "registry.tls.mode farm is for servers") {
+		t.Errorf("alarms of an agent = %q; want one about registry.tls.mode", agent.MustStatus().Alarms)
+	}
+	if res, err := client.Get("https://" + agent.RegistryAddresses()[1] + "/v2/"); err == nil {
+		_ = res.Body.Close()
+		t.Error("an agent's registry has a certificate of the farm")
 	}
 	if !strings.HasPrefix(ca.PEM, "-----BEGIN CERTIFICATE-----") || strings.Contains(ca.PEM, "KEY") {
 		t.Errorf("CA = %q; want certificates alone", ca.PEM)

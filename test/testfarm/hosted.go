@@ -3,6 +3,7 @@ package testfarm
 import (
 	"context"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -55,10 +56,11 @@ func voters(nodes int) int {
 	return nodes
 }
 
-// SettleCatalog waits until all running nodes, which the caller lists, have the same catalog and know its leader, and until the
+// SettleCatalog waits until the servers among nodes, which must be all that run, have the same catalog and know its leader, and until the
 // catalog has all its voters, each with all entries.
 func (f *Farm) SettleCatalog(nodes ...*Node) {
 	f.t.Helper()
+	nodes = slices.DeleteFunc(slices.Clone(nodes), func(n *Node) bool { return !n.IsServer() })
 	last := ""
 	deadline := time.Now().Add(eventLimit)
 	for {

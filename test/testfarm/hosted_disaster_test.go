@@ -2,13 +2,10 @@ package testfarm_test
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -213,53 +210,5 @@ func TestNoCatalogIsFoundedOverHostedContent(t *testing.T) {
 		if err := h.at(n).pull("image"); err != nil {
 			t.Errorf("after the catalog was replaced: %v", err)
 		}
-	}
-}
-
-func TestABootstrapOnAVoterThatWasOffUndoesNoRevocation(t *testing.T) {
-	t.Parallel()
-	f := trusted(t, 4)
-	voters, others := f.Nodes[0].Voters()
-	stale, witness := voters[2], others[0]
-	stale.Stop()
-	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
-		return voters[0].Admin().RevokeNode(ctx, "stolen")
-	})
-	f.Eventually("a member that knows the revocation", func() bool { return len(witness.MustStatus().Trust.Revoked) > 0 })
-	atOnce(t, func() error { voters[0].Stop(); return nil }, func() error { voters[1].Stop(); return nil })
-	stale.Start()
-
-	lost := []string{voters[0].ID(), voters[1].ID()}
-	slices.Sort(lost)
-	_, err := stale.Admin().BootstrapCatalog(t.Context(), lost[0])
-	if refused, ok := errors.AsType[*adminapi.Error](err); !ok || refused.Code != "trusted_silent" || !strings.Contains(refused.Message, lost[1]) {
-		t.Fatalf("bootstrap while %s is silent: %v; want a refusal that names it", lost[1], err)
-	}
-	f.Eventually("a bootstrap without the lost voters", func() bool {
-		_, err := stale.Admin().BootstrapCatalog(t.Context(), lost...)
-		return err == nil
-	})
-	if len(stale.MustStatus().Trust.Revoked) == 0 {
-		t.Error("the voter lacks the revocation after the bootstrap")
-	}
-	f.SettleCatalog(stale, witness)
-}
-
-func TestInitOnAVoterThatWasOffUndoesNoRevocation(t *testing.T) {
-	t.Parallel()
-	f := trusted(t, 3)
-	voters, _ := f.Nodes[0].Voters()
-	stale := voters[2]
-	stale.Stop()
-	withQuorum(t, f, func(ctx context.Context) (adminapi.NodeRevocation, error) {
-		return voters[0].Admin().RevokeNode(ctx, "stolen")
-	})
-	atOnce(t, func() error { voters[0].Stop(); return nil }, func() error { voters[1].Stop(); return nil })
-	if err := os.RemoveAll(filepath.Join(stale.Config.DataDir, "catalog")); err != nil {
-		t.Fatal(err)
-	}
-	stale.Start()
-	if _, err := stale.InitFarm(t.Context(), 0); !errors.Is(err, node.ErrFarmExists) {
-		t.Errorf("InitFarm() = %v with the revocations %v; want %v", err, stale.MustStatus().Trust.Revoked, node.ErrFarmExists)
 	}
 }

@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"os"
 	"regexp"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -64,12 +63,8 @@ func TestPullsNameTheirSourcesAndSavingsSurviveARestart(t *testing.T) {
 
 func TestOnlyTrustedNodesLearnThePrivatePullsOfOthers(t *testing.T) {
 	t.Parallel()
-	f := trusted(t, 2)
+	f := withTokens(t, 1, 1)
 	voter, ordinary := f.Nodes[0], f.Nodes[1]
-	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
-		return voter.Admin().SetTrusted(ctx, ordinary.ID(), false)
-	})
-	f.Eventually("an ordinary member", func() bool { return !slices.Contains(voter.MustStatus().Trust.Trusted, ordinary.ID()) })
 	for _, n := range f.Nodes {
 		f.Eventually("a refusal", func() bool { return n.Ask(t.Context(), http.MethodGet, "team/secret/manifests/v1").Status/100 == 4 })
 	}

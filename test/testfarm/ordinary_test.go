@@ -1,29 +1,14 @@
 package testfarm_test
 
 import (
-	"context"
-	"slices"
 	"testing"
-
-	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
 // Members that are not trusted read blobs from the upstream for all others. Their word that the repository has a blob does not
 // count, so a trusted node may ask the upstream for that.
 func TestMembersThatAreNotTrustedCostTheUpstreamNoSecondPull(t *testing.T) {
 	t.Parallel()
-	f := trusted(t, 4)
-	for _, n := range f.Nodes[2:] {
-		withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
-			return f.Nodes[0].Admin().SetTrusted(ctx, n.ID(), false)
-		})
-	}
-	for _, n := range f.Nodes {
-		f.Eventually("the new list of trusted nodes at "+n.ID(), func() bool {
-			now := n.MustStatus().Trust.Trusted
-			return len(now) == 2 && !slices.Contains(now, f.Nodes[2].ID()) && !slices.Contains(now, f.Nodes[3].ID())
-		})
-	}
+	f := withTokens(t, 2, 2)
 	i := image(t, f, 6000, "library/shared", "latest", mib, mib, mib, mib, mib, mib, mib, mib)
 	before := f.Hub.Stats()
 	var pulls []func() error

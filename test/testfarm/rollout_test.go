@@ -375,15 +375,8 @@ func TestAPushWarmsAllHostsAndThenCallsTheWebhook(t *testing.T) {
 
 func TestAMemberNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 	t.Parallel()
-	f := trusted(t, 2)
+	f := withTokens(t, 1, 1)
 	victim, stolen := f.Nodes[0], f.Nodes[1]
-	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
-		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
-	})
-	f.Eventually("the member has a certificate again", func() bool {
-		r, err := stolen.Admin().RunImageCommand(t.Context(), imageapi.List, imageapi.Request{})
-		return err == nil && len(r.Failed) == 0 && len(stolen.MustStatus().Trust.Trusted) == 1
-	})
 	name := "docker.io/" + webStable + "@" + image(t, f, 1490, web, "stable", 2048).Digest.String()
 	if _, err := stolen.Admin().RunImageCommand(t.Context(), imageapi.SetPin, imageapi.Request{Images: []string{name}}); !strings.Contains(fmt.Sprint(err), "not_trusted") {
 		t.Errorf("pin on an ordinary member = %v; want not_trusted", err)
@@ -424,11 +417,8 @@ func TestAMemberAddsNoImageToTheInspectionOfAnother(t *testing.T) {
 
 // A member makes a node cache the manifests of its own public repository, and then asks for the list of images.
 func TestManyIndexesOfTheSameManifestsDoNotFillTheMemoryOfAList(t *testing.T) { //nolint:paralleltest // it counts the allocations of the process
-	f := trusted(t, 2)
+	f := withTokens(t, 1, 1)
 	victim, stolen := f.Nodes[0], f.Nodes[1]
-	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
-		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
-	})
 	attacked := victim.Attacked(stolen.Steal())
 	cache := func(m document) oci.Descriptor {
 		if _, err := f.Hub.PutManifest(web, m.digest.String(), m.mediaType, m.raw); err != nil {
@@ -535,11 +525,8 @@ func checkNotWarmed(t *testing.T, layers int, annotation string) {
 // Upstreams answer a request that accepts no index with one platform. An operator who pins that digest gives it to all hosts.
 func TestAMemberCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
 	t.Parallel()
-	f := trusted(t, 2)
+	f := withTokens(t, 1, 1)
 	victim, stolen := f.Nodes[0], f.Nodes[1]
-	withQuorum(t, f, func(ctx context.Context) (adminapi.TrustStatus, error) {
-		return victim.Admin().SetTrusted(ctx, stolen.ID(), false)
-	})
 	one := image(t, f, 1492, web, "amd64", 2048)
 	platform := document{sum256(one.Raw), one.MediaType, one.Raw}
 	index := manifestOf(t, v1.MediaTypeImageIndex, map[string]any{

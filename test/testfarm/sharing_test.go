@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
@@ -23,23 +22,12 @@ func sharingFarm(t *testing.T) *testfarm.Farm {
 	configure := func(c *node.Config) {
 		u := c.Mirror.Upstreams[oci.DockerHub]
 		u.TagTTL, u.Client.Username, u.Client.Password = time.Millisecond, farmUser, "f-pass"
-		c.Mirror.Upstreams[oci.DockerHub], c.Trust.Mode = u, trust.Auto
+		c.Mirror.Upstreams[oci.DockerHub] = u
 		share(t, c, "team/*")
 	}
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { configure(c) }, Hub: hub.Config{
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2, Change: func(_ int, c *node.Config) { configure(c) }, Hub: hub.Config{
 		Users: map[string]string{"alice": "a-pass", farmUser: "f-pass"}, Private: map[string][]string{secretRepo: {"alice", farmUser}},
 	}})
-	invitation, err := f.Nodes[0].InitFarm(t.Context(), 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for range 2 {
-		f.Add(func(c *node.Config) { configure(c); c.Trust.Token = invitation.Token })
-	}
-	f.Settle()
-	for _, n := range f.Nodes {
-		f.Eventually("one trusted node", func() bool { return slices.Equal(n.MustStatus().Trust.Trusted, []string{f.Nodes[0].ID()}) })
-	}
 	return f
 }
 

@@ -6,7 +6,7 @@ package testfarm
 
 import (
 	"context"
-	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -22,6 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
@@ -32,10 +33,13 @@ import (
 // A Farm is a Docker Hub stand-in and the nodes that mirror it.
 type Farm struct {
 	Hub   *hub.Hub
-	Nodes []*Node
+	Nodes []*Node // at the start: the servers, then the agents
+	// The tokens are zero in a farm without trust.
+	ServerToken, AgentToken token.Token
 
-	t   *testing.T
-	log *slog.Logger
+	added int // nodes that were ever added
+	t     *testing.T
+	log   *slog.Logger
 }
 
 // A Node is one node of the farm. It keeps its data directory and its addresses when it is stopped and started again.
@@ -54,7 +58,9 @@ type Node struct {
 
 // Options describe a farm.
 type Options struct {
-	Nodes  int
+	Nodes  int // servers
+	Agents int
+	Tokens bool // also without agents; otherwise such a farm has trust.mode none
 	Hub    hub.Config
 	Change func(i int, c *node.Config) // changes the configuration of node i before it starts; may be nil
 }
@@ -68,8 +74,15 @@ func Start(t *testing.T, o Options) *Farm {
 	}
 	t.Cleanup(func() { _ = h.Close() })
 	f := &Farm{Hub: h, t: t, log: slog.New(slog.NewTextHandler(logWriter{t}, &slog.HandlerOptions{Level: logLevel(t)}))}
-	for i := range o.Nodes {
-		f.Add(func(c *node.Config) {
+	if o.Tokens || o.Agents > 0 {
+		f.NewTokens()
+	}
+	for i := range o.Nodes + o.Agents {
+		add := f.Add
+		if i >= o.Nodes {
+			add = f.AddAgent
+		}
+		add(func(c *node.Config) {
 			if o.Change != nil {
 				o.Change(i, c)
 			}
@@ -105,7 +118,8 @@ func (w logWriter) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Config returns the configuration of a new node of this farm, with its data in dir.
+// Config returns the configuration of a new node of this farm, with its data in dir. In a farm with tokens, it writes the server
+// token to a file there.
 func (f *Farm) Config(dir string) node.Config {
 	c := node.Default(dir)
 	address := loopback.Host() + ":0"
@@ -116,7 +130,13 @@ func (f *Farm) Config(dir string) node.Config {
 	c.StopGrace = time.Second
 	patient(&c)
 	c.Partitions = 1024
+	c.Name = fmt.Sprint("node-", f.added)
+	f.added++
 	c.Trust.Mode = trust.None
+	if !f.ServerToken.IsZero() {
+		c.Trust.Mode, c.Trust.TokenFile = trust.Auto, filepath.Join(dir, "token")
+		f.writeToken(c.Trust.TokenFile, f.ServerToken)
+	}
 	u := mirror.DefaultUpstream(oci.DockerHub)
 	u.Client.URL = f.Hub.URL()
 	c.Mirror.Upstreams[oci.DockerHub] = u
@@ -126,11 +146,13 @@ func (f *Farm) Config(dir string) node.Config {
 	return c
 }
 
-// Add starts one more node with a changed configuration. It does not wait until the others know the node; see Settle.
+// Add starts one more server. change may be nil. Add does not wait until the others know the node; see Settle.
 func (f *Farm) Add(change func(*node.Config)) *Node {
 	f.t.Helper()
 	c := f.Config(f.dir())
-	change(&c)
+	if change != nil {
+		change(&c)
+	}
 	n := &Node{Config: c, farm: f}
 	n.start()
 	n.keepAddresses()
@@ -191,23 +213,6 @@ func (n *Node) Start() {
 func (n *Node) StartWithSeeds(seeds ...string) {
 	n.Config.Gossip.Seeds = seeds
 	n.start()
-}
-
-// LeaveFarm makes the node leave its farm, and then starts it again as p2pd does. After an error of node.Node.LeaveFarm, which
-// it returns, the node still runs as before.
-func (n *Node) LeaveFarm(force bool) error {
-	n.farm.t.Helper()
-	if err := n.Node.LeaveFarm(force); err != nil {
-		return err
-	}
-	n.once.Do(func() {
-		if err := <-n.done; !errors.Is(err, node.ErrRestart) {
-			n.farm.t.Errorf("node %s left its farm and stopped with %v; want %v", n.ID(), err, node.ErrRestart)
-		}
-		n.cancel()
-	})
-	n.start()
-	return nil
 }
 
 // keepAddresses writes the node's ports into its configuration, so that it has the same ports after a restart.

@@ -13,7 +13,6 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/farm/catalog/state"
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
@@ -25,13 +24,7 @@ import (
 // withMember starts a farm of a trusted node and an ordinary member.
 func withMember(t *testing.T) (f *testfarm.Farm, trusted, member *testfarm.Node) {
 	t.Helper()
-	f = testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { c.Trust.Mode = trust.Auto }})
-	f.SettleCatalog(f.Nodes...)
-	if _, err := f.Nodes[0].InitFarm(t.Context(), 1); err != nil {
-		t.Fatal(err)
-	}
-	joined(t, f)
-	f.Settle()
+	f = withTokens(t, 1, 1)
 	return f, f.Nodes[0], f.Nodes[1]
 }
 
@@ -182,17 +175,10 @@ func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeHas(t *testing.T) {
 
 func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeLacks(t *testing.T) {
 	t.Parallel()
-	oneCopy := func(c *node.Config) { c.Trust.Mode, c.Copies.Copies, c.Copies.MinCopies = trust.Auto, 1, 1 }
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { oneCopy(c) }})
-	trusted := f.Nodes[0]
+	oneCopy := func(_ int, c *node.Config) { c.Copies.Copies, c.Copies.MinCopies = 1, 1 }
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 1, Change: oneCopy})
+	trusted, member := f.Nodes[0], f.Nodes[1]
 	f.SettleCatalog(trusted)
-	if _, err := trusted.InitFarm(t.Context(), 1); err != nil {
-		t.Fatal(err)
-	}
-	f.SettleCatalog(trusted)
-	token := newToken(t, f, 1)
-	member := f.Add(func(c *node.Config) { oneCopy(c); c.Trust.Token = token })
-	f.Settle()
 	seen, err := trusted.Catalog()
 	if err != nil {
 		t.Fatal(err)

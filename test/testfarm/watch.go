@@ -84,7 +84,7 @@ func (f *Farm) Sum(name string) float64 {
 func (f *Farm) view() *ring.View {
 	members := make([]member.Member, 0, len(f.Nodes))
 	for _, n := range f.Nodes {
-		members = append(members, member.Member{ID: n.ID(), Zone: n.Config.Zone, Egress: true})
+		members = append(members, member.Member{ID: n.ID(), Zone: n.Config.Zone, Egress: true, Server: n.IsServer()})
 	}
 	return ring.NewBuilder(f.Nodes[0].Config.Partitions).Update(members)
 }

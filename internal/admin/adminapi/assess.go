@@ -145,9 +145,9 @@ func (s *FarmStatus) checkUpstreams() {
 		all, failed                               int
 		connected, trustedConnected, trustedFails bool
 	}
-	upstreams, trusted := map[string]members{}, s.trustedBySelf()
+	upstreams := map[string]members{}
 	for n := range s.answers() {
-		isTrusted := len(trusted) == 0 || slices.Contains(trusted, n.ID)
+		isTrusted := n.Trust.Server
 		for name, link := range n.Upstream.Upstreams {
 			m := upstreams[name]
 			m.all++

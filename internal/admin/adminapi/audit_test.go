@@ -25,7 +25,7 @@ func TestAuditLogHasChangesWithTheirImagesAndNoSecrets(t *testing.T) {
 	cfg := adminapi.Default()
 	cfg.UnixSocket, cfg.Audit = true, &adminapi.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
 	h := adminapi.New(cfg, refusesImages{newTrustFarm()}, nil, slog.New(slog.DiscardHandler))
-	get(h, "/v1/trust/tokens?ttl=1m", post)
+	get(h, "/v1/trust/tokens?expires=1m", post)
 	get(h, "/v1/trust/tokens/revoke?id="+secret, post)
 	for _, command := range []string{"list", "pin"} {
 		get(h, "/v1/images/"+command, func(r *http.Request) {
@@ -34,7 +34,7 @@ func TestAuditLogHasChangesWithTheirImagesAndNoSecrets(t *testing.T) {
 	}
 	raw, err := os.ReadFile(cfg.Audit.Path)
 	if lines := strings.Split(string(raw), "\n"); len(lines) != 3 ||
-		!strings.HasSuffix(lines[0], `"client":"unix socket","path":"/v1/trust/tokens","query":"ttl=1m"}`) ||
+		!strings.HasSuffix(lines[0], `"client":"unix socket","path":"/v1/trust/tokens","query":"expires=1m"}`) ||
 		!strings.HasSuffix(lines[1], `"path":"/v1/images/pin","request":{"images":["app:1"]},"error":"refused"}`) {
 		t.Errorf("audit log = %s, %v; want the new token and the refused pin", raw, err)
 	}

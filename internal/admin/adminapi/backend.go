@@ -4,10 +4,8 @@ import (
 	"context"
 	"errors"
 	"io"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
-	"github.com/pullonce/pullonce/internal/farm/trust/pki"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
@@ -15,13 +13,9 @@ import (
 // done.
 type Backend interface {
 	Farm
-	Membership
 	Catalog
 	CatalogRepair
 	Trust
-	Tokens
-	Revocations
-	TrustedNodes
 	Users
 	Maintenance
 	Images
@@ -44,17 +38,6 @@ type Farm interface {
 	FarmSavings(s *FarmStatus) Savings
 	// Pins returns the farm's pins, sorted. Without private it leaves out those of private images, and counts them in hidden.
 	Pins(ctx context.Context, private bool) (pins []imageapi.Pin, hidden int)
-}
-
-// Membership lets the node found a farm or leave its farm.
-type Membership interface {
-	// InitFarm makes this node the first one of a farm, and returns what other nodes need to join it. It fails with
-	// ErrFarmExists when this node or a host in join already belongs to a farm with other nodes. The first nodes of
-	// the farm become trusted, this one included; trusted is their number, or 0 for the default.
-	InitFarm(ctx context.Context, trusted int) (Invitation, error)
-	// LeaveFarm removes this node from its farm and restarts it. Without force, it fails with ErrLastCopy when hosted
-	// content would be lost, and with ErrRootKey when the farm's root key would be.
-	LeaveFarm(ctx context.Context, force bool) error
 }
 
 // Catalog gives access to the catalog and to the hosted content that it describes.
@@ -93,47 +76,6 @@ type Recovery struct {
 	Accept       []string // ids of members whose reports count like those of trusted nodes
 }
 
-// Trust gives access to the certificates and keys of the farm.
-type Trust interface {
-	// FarmCA returns the certificates of the farm's CA as PEM. It fails with ErrTrustMode or ErrNoFarm.
-	FarmCA() (string, error)
-	// RotateGossipKey replaces the key that encrypts gossip. It fails with ErrTrustMode or ErrNoQuorum.
-	RotateGossipKey(ctx context.Context) error
-	// NewCA makes a CA that is to replace the present one. It returns two lists of CAs, for ReplaceCA. It fails with
-	// ErrTrustMode or ErrNoQuorum, and when this node is no trusted voter.
-	NewCA(ctx context.Context) ([]pki.CAList, error)
-	// ReplaceCA replaces the farm's CA by the one that NewCA has made. lists are those of NewCA, signed with the farm's root
-	// key. It fails with ErrTrustMode or ErrNoQuorum, when this node is no trusted voter, and when a signature is wrong.
-	ReplaceCA(ctx context.Context, lists []pki.CAList) error
-}
-
-// Tokens manages join tokens. Its methods fail with ErrTrustMode when the farm has no tokens, or with ErrNoQuorum.
-type Tokens interface {
-	// CreateToken creates a join token that expires after ttl and that the given number of nodes can use. If trusted
-	// is true, these nodes become trusted.
-	CreateToken(ctx context.Context, ttl time.Duration, uses int, trusted bool) (NewToken, error)
-	// Tokens returns all tokens that are still valid.
-	Tokens(ctx context.Context) ([]TokenInfo, error)
-	// RevokeToken makes a token invalid. It fails with ErrUnknownID when there is no such token.
-	RevokeToken(ctx context.Context, id string) error
-}
-
-// Revocations excludes nodes from the farm. Its methods fail with ErrTrustMode or ErrNoQuorum.
-type Revocations interface {
-	// RevokeNode excludes a node: members refuse its certificate from now on. It returns what else it has undone. The
-	// Handler fills in the TrustStatus.
-	RevokeNode(ctx context.Context, id string) (NodeRevocation, error)
-	// ReadmitNode lets a revoked node join again, with a new token.
-	ReadmitNode(ctx context.Context, id string) error
-}
-
-// TrustedNodes decides which nodes have the right to vote.
-type TrustedNodes interface {
-	// SetTrusted gives a node the right to vote, or takes it away. It fails with ErrUnknownID when the node has never
-	// joined, and with ErrTrustMode or ErrNoQuorum.
-	SetTrusted(ctx context.Context, id string, trusted bool) error
-}
-
 // Users manages the users of hosted repositories and their rights. Its methods fail with ErrNoQuorum, and with ErrNotTrusted when the
 // farm does not let this node read or change them.
 type Users interface {
@@ -162,14 +104,10 @@ var (
 	ErrBadBackup = errors.New("not a complete backup of a catalog")
 	// ErrTrustMode means that the farm's trust mode does not support the request.
 	ErrTrustMode = errors.New("not available in this trust mode")
-	// ErrNoFarm means that this node has not joined or founded a farm yet.
+	// ErrNoFarm means that this node has not joined a farm yet.
 	ErrNoFarm = errors.New("this node does not belong to a farm yet")
-	// ErrFarmExists means that this node cannot found a farm, because there is one that it should join.
-	ErrFarmExists = errors.New("there already is a farm")
 	// ErrLastCopy means that this node is the last one of its farm, and has hosted content.
 	ErrLastCopy = errors.New("this node has the last copy of hosted content")
-	// ErrRootKey means that the only copy of the farm's root key may be on this node.
-	ErrRootKey = errors.New("the farm's root key is on this host: move it to a safe place")
 	// ErrRefused means that the farm or this node is not in the state that a change of trust needs. The text says why.
 	ErrRefused = imageapi.ErrRefused
 	// ErrUsersUnknown means that a new catalog would lack the users and rights that the farm may have.

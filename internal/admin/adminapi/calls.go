@@ -3,8 +3,6 @@ package adminapi
 import (
 	"bytes"
 	"context"
-	"encoding/json"
-	"fmt"
 	"io"
 	"net/url"
 	"strconv"
@@ -34,24 +32,6 @@ func (c *Client) Members(ctx context.Context, timeout time.Duration) (MemberList
 // Version returns the release of the node.
 func (c *Client) Version(ctx context.Context, timeout time.Duration) (Version, error) {
 	return get[Version](ctx, c, versionPath, timeout)
-}
-
-// InitFarm makes the node the first one of a farm, and returns what other nodes need to join it. The node refuses when it
-// or a host in its join setting already belongs to a farm with other nodes. trusted is how many nodes of the new farm
-// become trusted, this one included, or 0 for the default.
-func (c *Client) InitFarm(ctx context.Context, trusted int) (Invitation, error) {
-	query := url.Values{}
-	if trusted > 0 {
-		query.Set("trusted", strconv.Itoa(trusted))
-	}
-	return post[Invitation](ctx, c, initPath+"?"+query.Encode(), nil, 0)
-}
-
-// LeaveFarm removes the node from its farm. The node then restarts like a new one. Without force, it refuses when hosted
-// content would be lost.
-func (c *Client) LeaveFarm(ctx context.Context, force bool) error {
-	_, err := post[Document](ctx, c, leavePath+"?force="+strconv.FormatBool(force), nil, 0)
-	return err
 }
 
 // CatalogStatus returns the state of the catalog as the node knows it.
@@ -88,66 +68,29 @@ func (c *Client) CollectGarbage(ctx context.Context, dryRun bool) (GarbageReport
 	return post[GarbageReport](ctx, c, gcPath+"?dry_run="+strconv.FormatBool(dryRun), nil, 0)
 }
 
-// Trust returns the trust state of the farm as the node knows it.
-func (c *Client) Trust(ctx context.Context, timeout time.Duration) (TrustStatus, error) {
-	return get[TrustStatus](ctx, c, trustPath, timeout)
-}
-
 // FarmCA returns the certificates of the farm's CA.
 func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (FarmCA, error) {
 	return get[FarmCA](ctx, c, caPath, timeout)
 }
 
-// NewCA makes the node create a CA that is to replace the farm's present one. Sign the lists in the result with the farm's
-// root key, and call ReplaceCA on the same node.
-func (c *Client) NewCA(ctx context.Context) (CALists, error) {
-	return post[CALists](ctx, c, newCAPath, nil, 0)
-}
-
-// ReplaceCA replaces the farm's CA by the one that NewCA has made. signed is the result of NewCA with signatures.
-func (c *Client) ReplaceCA(ctx context.Context, signed CALists) (TrustStatus, error) {
-	body, err := json.Marshal(signed)
-	if err != nil {
-		return TrustStatus{}, fmt.Errorf("encode the lists of CAs: %w", err)
+// CreateToken returns the server token, or a new agent token. That lets hosts join for the time expires; 0 means for ever.
+func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (NewToken, error) {
+	query := url.Values{"server": {strconv.FormatBool(server)}}
+	if expires != 0 {
+		query.Set("expires", expires.String())
 	}
-	return post[TrustStatus](ctx, c, replaceCAPath, bytes.NewReader(body), int64(len(body)))
-}
-
-// RotateGossipKey replaces the key that encrypts gossip. It returns when all members have the new key.
-func (c *Client) RotateGossipKey(ctx context.Context) (TrustStatus, error) {
-	return post[TrustStatus](ctx, c, rotateKeyPath, nil, 0)
-}
-
-// Tokens returns the valid join tokens without their secrets.
-func (c *Client) Tokens(ctx context.Context, timeout time.Duration) (TokenList, error) {
-	return get[TokenList](ctx, c, tokensPath, timeout)
-}
-
-// CreateToken creates a join token that expires after ttl and that the given number of nodes can use. If trusted is
-// true, these nodes become trusted.
-func (c *Client) CreateToken(ctx context.Context, ttl time.Duration, uses int, trusted bool) (NewToken, error) {
-	query := url.Values{"ttl": {ttl.String()}, "uses": {strconv.Itoa(uses)}, "trusted": {strconv.FormatBool(trusted)}}
 	return post[NewToken](ctx, c, tokensPath+"?"+query.Encode(), nil, 0)
 }
 
-// RevokeToken makes a join token invalid, and returns the remaining tokens.
-func (c *Client) RevokeToken(ctx context.Context, id string) (TokenList, error) {
-	return post[TokenList](ctx, c, revokeTokenPath+idQuery(id), nil, 0)
+// RevokeToken shuts out an agent token, and all agents that have joined with it.
+func (c *Client) RevokeToken(ctx context.Context, id string) (Revocation, error) {
+	return post[Revocation](ctx, c, revokeTokenPath+idQuery(id), nil, 0)
 }
 
-// RevokeNode excludes a node from the farm. The result says what else was undone.
-func (c *Client) RevokeNode(ctx context.Context, id string) (NodeRevocation, error) {
-	return post[NodeRevocation](ctx, c, revokeNodePath+idQuery(id), nil, 0)
-}
-
-// ReadmitNode lets a revoked node join again, with a new token.
-func (c *Client) ReadmitNode(ctx context.Context, id string) (TrustStatus, error) {
-	return post[TrustStatus](ctx, c, readmitNodePath+idQuery(id), nil, 0)
-}
-
-// SetTrusted gives a node the right to vote, or takes it away when trusted is false.
-func (c *Client) SetTrusted(ctx context.Context, id string, trusted bool) (TrustStatus, error) {
-	return post[TrustStatus](ctx, c, trustNodePath+idQuery(id)+"&remove="+strconv.FormatBool(!trusted), nil, 0)
+// RevokeNode shuts out the agent with that name or id. With force it also takes an id that the farm has forgotten, or whose node
+// says that it is a server.
+func (c *Client) RevokeNode(ctx context.Context, node string, force bool) (Revocation, error) {
+	return post[Revocation](ctx, c, revokeNodePath+idQuery(node)+"&force="+strconv.FormatBool(force), nil, 0)
 }
 
 // Users returns the names of the users of hosted repositories.

@@ -44,15 +44,6 @@ func (f *catalogFarm) do(ctx context.Context, what string) error {
 	return f.err
 }
 
-func (f *catalogFarm) InitFarm(ctx context.Context, _ int) (adminapi.Invitation, error) {
-	i := adminapi.Invitation{Join: "10.0.0.1:5946", NewToken: adminapi.NewToken{Token: secret}}
-	return i, f.do(ctx, "init")
-}
-
-func (f *catalogFarm) LeaveFarm(ctx context.Context, force bool) error {
-	return f.do(ctx, fmt.Sprint("leave ", force))
-}
-
 func (f *catalogFarm) CatalogStatus() adminapi.CatalogStatus { return f.status }
 
 func (f *catalogFarm) BackUpCatalog(_ context.Context, w io.Writer) error {
@@ -89,7 +80,7 @@ func onSocket(f adminapi.Backend) http.Handler {
 func post(r *http.Request) { r.Method = http.MethodPost }
 
 // posts holds the endpoints that change the catalog.
-var posts = []string{"/v1/catalog/restore", "/v1/catalog/recover", "/v1/catalog/bootstrap", "/v1/gc", "/v1/farm/init", "/v1/farm/leave"}
+var posts = []string{"/v1/catalog/restore", "/v1/catalog/recover", "/v1/catalog/bootstrap", "/v1/gc"}
 
 func TestChangesNeedTheUnixSocket(t *testing.T) {
 	f := newCatalogFarm()
@@ -154,12 +145,6 @@ func TestClientChangesTheCatalog(t *testing.T) {
 	if err != nil || !d.DryRun || d.Blobs != 3 || d.Bytes != 15 {
 		t.Errorf("CollectGarbage(dry run) = %+v, %v; want 3 blobs of 15 bytes", d, err)
 	}
-	if i, err := c.InitFarm(t.Context(), 0); err != nil || i.Join != "10.0.0.1:5946" || i.Token != secret {
-		t.Errorf("InitFarm() = %v, %v; want the address and the token", i, err)
-	}
-	if err := c.LeaveFarm(t.Context(), true); err != nil {
-		t.Errorf("LeaveFarm() = %v; want no error", err)
-	}
 	if got, want := fmt.Sprint(f.calls), "[restore true bootstrap recover false true [a b] collect true init leave true]"; got != want {
 		t.Errorf("the client changed %s; want %s", got, want)
 	}
@@ -181,7 +166,6 @@ func TestClientReceivesTheReasonOfAFailedChange(t *testing.T) {
 		{adminapi.ErrTrustedSilent, http.StatusFailedDependency, "trusted_silent"},
 		{adminapi.ErrUsersUnknown, http.StatusPreconditionFailed, "users_unknown"},
 		{fmt.Errorf("restore: %w", adminapi.ErrBadBackup), http.StatusBadRequest, "bad_backup"},
-		{adminapi.ErrFarmExists, http.StatusConflict, "farm_exists"},
 		{adminapi.ErrLastCopy, http.StatusConflict, "last_copy"},
 		{errors.New("no space left on device"), http.StatusInternalServerError, "failed"},
 		{context.DeadlineExceeded, http.StatusGatewayTimeout, "timeout"},

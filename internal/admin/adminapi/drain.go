@@ -19,9 +19,6 @@ type Maintenance interface {
 	// RemoveNode removes a node from the farm whose host is gone for good. It fails with ErrRefused while the node answers, and
 	// with ErrUnknownID.
 	RemoveNode(ctx context.Context, id string) error
-	// JoinedNodes returns the IDs of the nodes that have a certificate of the farm's own CA, even if gossip has forgotten them. It
-	// fails with ErrNotTrusted on ordinary members.
-	JoinedNodes(ctx context.Context) ([]string, error)
 }
 
 // Drain is the progress of a node that is taken out of service.
@@ -94,13 +91,9 @@ func (h *Handler) removeNode(ctx context.Context, r *http.Request) (document, er
 	return h.members(ctx, r)
 }
 
-// nodeIDs returns the IDs of all nodes that the farm knows. It fails as Maintenance.JoinedNodes does.
-func (h *Handler) nodeIDs(ctx context.Context, _ *http.Request) (document, error) {
-	ids, err := h.node.JoinedNodes(ctx)
-	if err != nil {
-		return nil, err
-	}
-	ids = append(ids, h.node.NodeStatus().Trust.Revoked...)
+// nodeIDs returns the IDs of all nodes that the farm knows.
+func (h *Handler) nodeIDs(context.Context, *http.Request) (document, error) {
+	var ids []string
 	for _, m := range h.node.Members() {
 		ids = append(ids, m.ID)
 	}

@@ -16,7 +16,6 @@ const (
 	codeBadRequest    = "bad_request"
 	codeBusy          = "busy"
 	codeFailed        = "failed"
-	codeFarmExists    = "farm_exists"
 	codeForbidden     = "forbidden"
 	codeInternal      = "internal"
 	codeLastCopy      = "last_copy"
@@ -28,7 +27,6 @@ const (
 	codeQuorum        = "has_quorum"
 	codeNotTrusted    = "not_trusted"
 	codeRefused       = "refused"
-	codeRootKey       = "root_key"
 	codeTimeout       = "timeout"
 	codeTrustedSilent = "trusted_silent"
 	codeTrustMode     = "trust_mode"
@@ -69,9 +67,7 @@ var backendErrors = []struct {
 	{ErrBadBackup, http.StatusBadRequest, codeBadBackup},
 	{ErrTrustMode, http.StatusConflict, codeTrustMode},
 	{ErrNoFarm, http.StatusNotFound, codeNoFarm},
-	{ErrFarmExists, http.StatusConflict, codeFarmExists},
 	{ErrLastCopy, http.StatusConflict, codeLastCopy},
-	{ErrRootKey, http.StatusConflict, codeRootKey},
 	{ErrUnknownID, http.StatusNotFound, codeUnknown},
 	{ErrNotTrusted, http.StatusForbidden, codeNotTrusted},
 	{ErrUsersUnknown, http.StatusPreconditionFailed, codeUsersUnknown},

@@ -153,10 +153,10 @@ func TestAnswersHaveSecurityHeaders(t *testing.T) {
 func TestInternalErrorsHideTheirDetails(t *testing.T) {
 	f := newTrustFarm()
 	f.err = errors.New("secret path")
-	w := get(loopback(f), "/v1/trust/tokens", nil)
+	w := get(loopback(f), "/v1/trust/ca", nil)
 	wantError(t, "tokens", w, http.StatusInternalServerError, "internal")
 	if strings.Contains(w.Body.String(), "secret") {
-		t.Errorf("GET /v1/trust/tokens: %s; want no detail", w.Body)
+		t.Errorf("GET /v1/trust/ca: %s; want no detail", w.Body)
 	}
 }
 

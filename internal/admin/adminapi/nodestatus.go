@@ -140,21 +140,18 @@ type Swarms struct {
 // TrustNone is the trust mode of a farm whose members do not authenticate each other.
 const TrustNone = "none"
 
-// The other trust modes: with a CA of the farm, and with the operator's certificates.
-const trustAuto, trustFiles = "auto", "files"
-
-// NodeTrust describes the farm's trust state as one node knows it.
+// NodeTrust describes a node's role, and what it knows of the farm's trust.
 type NodeTrust struct {
-	Mode string `json:"mode"` // trust.mode of the configuration
-	CA   string `json:"ca"`   // SHA-256 of the farm's CA certificate in hex; "" when there is no CA
-	// CertificateEnd is when the node's certificate expires; zero when it has none. Nodes renew it long before.
-	CertificateEnd time.Time `json:"certificate_end,omitzero"`
-	// Epoch is the epoch of the node's trust state, which grows with each change. EpochSince is when it learned of
-	// the last one.
-	Epoch      uint64       `json:"epoch"`
-	EpochSince time.Time    `json:"epoch_since,omitzero"`
-	Revoked    List[string] `json:"revoked"` // ids of revoked nodes, sorted
-	Trusted    List[string] `json:"trusted"` // ids of the nodes with the right to vote, sorted; empty when all have it
+	Mode   string `json:"mode"`     // trust.mode of the configuration
+	Server bool   `json:"server"`   // false for an agent
+	CA     string `json:"ca"`       // fingerprint of the farm's own CA; "" when there is none
+	Token  string `json:"token_id"` // of the agent token that the node's certificate came from
+	// Waiting says why the node has no certificate yet; "" when it has one or needs none.
+	Waiting string `json:"waiting,omitempty"`
+	// CertificateEnd is when the node's certificate expires. Only those of mode files do.
+	CertificateEnd time.Time    `json:"certificate_end,omitzero"`
+	Revoked        List[string] `json:"revoked"`        // ids of revoked nodes, sorted
+	RevokedTokens  List[string] `json:"revoked_tokens"` // ids of removed agent tokens, sorted
 }
 
 // NodeCatalog describes the catalog as one node knows it.

@@ -51,25 +51,8 @@ func intParam(r *http.Request, name string, preset, least, most int) (int, error
 	return value, nil
 }
 
-// maxTrusted is the largest number of trusted nodes in a farm.
-const maxTrusted = 256
-
-// maxIDBytes is the longest id of a node or a token.
+// maxIDBytes is the longest id or name of a node.
 const maxIDBytes = 64
-
-// tokenIDParam returns the query parameter id of a request about a token. It fails with status 400 when the value is
-// missing, too long, or has characters that no ID has. This refuses a whole token, whose secret must not be sent in a
-// URL.
-func tokenIDParam(r *http.Request) (string, error) {
-	id := r.URL.Query().Get("id")
-	invalid := func(c rune) bool {
-		return c > unicode.MaxASCII || !unicode.IsLetter(c) && !unicode.IsDigit(c) && c != '-' && c != '_'
-	}
-	if id == "" || len(id) > maxIDBytes || strings.ContainsFunc(id, invalid) {
-		return "", badRequest("id must be the id of a token, not the token itself")
-	}
-	return id, nil
-}
 
 // nodeIDParam returns the query parameter id of a request about a node. It fails when the value cannot be an id.
 func nodeIDParam(r *http.Request) (string, error) {

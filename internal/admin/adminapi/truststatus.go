@@ -1,41 +1,30 @@
 package adminapi
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
+	"net/http"
+	"slices"
+	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/trust/pki"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// TrustStatus is the trust state of the farm as one node knows it.
-type TrustStatus struct {
-	Document
-	Self string `json:"self"` // id of the node
-	NodeTrust
-}
-
-// NodeRevocation says what the revocation of a node has undone, and what the operator should look at.
-type NodeRevocation struct {
-	TrustStatus
-	Tokens     List[string]      `json:"tokens"`      // ids of join tokens that were deleted, because the node knew them
-	Invited    List[InvitedNode] `json:"invited"`     // other nodes that have joined with these tokens, the earliest first
-	WasTrusted bool              `json:"was_trusted"` // the node had the right to vote
-	WasVoter   bool              `json:"was_voter"`   // the node's disk has the key of the farm's CA
-	Unlisted   bool              `json:"unlisted"`    // the list of revocations is full: the node is a member until the CA is replaced
-	Missed     int               `json:"missed"`      // members that could not be reached; they learn of it by gossip
-}
-
-// InvitedNode is a node that has joined with a token.
-type InvitedNode struct {
-	ID     string    `json:"id"`
-	Joined time.Time `json:"joined"`
-}
-
-// CALists has the lists of CAs with which the CA of a farm is replaced, one for each step.
-type CALists struct {
-	Document
-	Lists List[pki.CAList] `json:"lists"`
+// Trust gives access to the farm's CA, tokens and revocations. It needs no quorum. Its methods fail with ErrTrustMode in a farm
+// without tokens, and all but FarmCA only work on a server.
+type Trust interface {
+	// FarmCA returns the certificates of the farm's CA as PEM. It fails with ErrNoFarm before the node has joined.
+	FarmCA() (string, error)
+	// Secret returns what the farm's tokens are made from.
+	Secret() (token.Secret, error)
+	// RevokeToken shuts out an agent token and all agents that have joined with it. missed counts the live members that it
+	// could not tell.
+	RevokeToken(ctx context.Context, id string) (missed int, err error)
+	// RevokeNode shuts out one agent.
+	RevokeNode(ctx context.Context, id string) (missed int, err error)
 }
 
 // FarmCA holds the certificates of the farm's CA, for clients that must trust the farm's registries.
@@ -44,28 +33,13 @@ type FarmCA struct {
 	PEM string `json:"pem"` // one or more certificates
 }
 
-// TokenInfo describes a join token without its secret.
-type TokenInfo struct {
-	ID      string    `json:"id"`
-	Created time.Time `json:"created"`
-	Expires time.Time `json:"expires"`
-	Uses    int       `json:"uses"`    // number of nodes that can join with it
-	Used    int       `json:"used"`    // number of nodes that have joined with it
-	Trusted bool      `json:"trusted"` // these nodes become trusted
-}
-
-// TokenList lists the valid join tokens of a farm.
-type TokenList struct {
-	Document
-	Tokens List[TokenInfo] `json:"tokens"`
-}
-
-// NewToken is a join token with its secret, which only the answer to its creation contains. Formatting and logging a
-// NewToken hides the secret.
+// NewToken is a token with its secret. Formatting and logging a NewToken hides the secret.
 type NewToken struct {
 	Document
-	Token string `json:"token"`
-	TokenInfo
+	Token   string    `json:"token"`
+	Server  bool      `json:"server"`
+	ID      string    `json:"id"`               // of an agent token, for its removal
+	Expires time.Time `json:"expires,omitzero"` // when it stops letting hosts join
 }
 
 // String implements fmt.Stringer without the secret.
@@ -77,11 +51,123 @@ func (t NewToken) GoString() string { return t.String() }
 // LogValue implements slog.LogValuer without the secret.
 func (t NewToken) LogValue() slog.Value { return slog.StringValue(t.String()) }
 
-// Invitation is what another node needs to join a farm. Logs do not show the secret of its token. Token is "" when the
-// farm has no join tokens.
-type Invitation struct {
-	Join string `json:"join"` // gossip address of the node that founded the farm; "" when it does not run yet
-	// RootKey is the path of the file with the farm's root key on the host of that node; "" when there is none.
-	RootKey string `json:"root_key"`
-	NewToken
+// Revocation is the result of revoking a node or a token.
+type Revocation struct {
+	Document
+	ID    string       `json:"id"`    // of the node or the token
+	Nodes List[string] `json:"nodes"` // names of the known members that are shut out now
+	// OpenToken is the id of the revoked node's agent token, if that still lets a thief join under a new id.
+	OpenToken string `json:"open_token"`
+	Missed    int    `json:"missed"` // live members that did not answer; they catch up by themselves
+}
+
+// maxTokenLifetime keeps the time of expiry within what a token's id can hold.
+const maxTokenLifetime = 100 * 365 * 24 * time.Hour
+
+func (h *Handler) farmCA(context.Context, *http.Request) (document, error) {
+	pem, err := h.node.FarmCA()
+	return &FarmCA{PEM: pem}, err
+}
+
+// createToken stores nothing: servers check a token by computing it again.
+func (h *Handler) createToken(_ context.Context, r *http.Request) (document, error) {
+	lifetime, err := durationParam(r, "expires", 0, time.Second, maxTokenLifetime)
+	if err != nil {
+		return nil, err
+	}
+	server, err := boolParam(r, "server")
+	if err != nil {
+		return nil, err
+	}
+	if server && lifetime > 0 {
+		return nil, badRequest("the server token is the farm's secret, and cannot expire")
+	}
+	secret, err := h.node.Secret()
+	if err != nil {
+		return nil, err
+	}
+	if server {
+		return &NewToken{Token: secret.ServerToken().Text(), Server: true}, nil
+	}
+	var expires time.Time
+	if lifetime > 0 {
+		expires = time.Now().Add(lifetime)
+	}
+	t := secret.NewAgentToken(expires)
+	return &NewToken{Token: t.Text(), ID: t.ID(), Expires: token.Expiry(t.ID())}, nil
+}
+
+func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (document, error) {
+	id := r.URL.Query().Get("id")
+	if !token.IsID(id) {
+		return nil, badRequest("id must be the id of an agent token, which is its second part")
+	}
+	result := &Revocation{ID: id}
+	for _, m := range h.node.Members() {
+		if m.Token == id {
+			result.Nodes = append(result.Nodes, m.Name)
+		}
+	}
+	var err error
+	result.Missed, err = h.node.RevokeToken(ctx, id)
+	return result, err
+}
+
+// revokeNode takes a name or an id. force is for an id that gossip has forgotten, and for a thief who poses as a server in gossip.
+func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, error) {
+	name, err := nodeIDParam(r)
+	if err != nil {
+		return nil, err
+	}
+	force, err := boolParam(r, "force")
+	if err != nil {
+		return nil, err
+	}
+	if _, err := h.node.Secret(); err != nil { // the reason that matters most comes first
+		return nil, err
+	}
+	m, err := h.nodeToRevoke(name, force)
+	if err != nil {
+		return nil, err
+	}
+	result := &Revocation{ID: m.ID}
+	if m.Name != "" {
+		result.Nodes = append(result.Nodes, m.Name)
+	}
+	removed := slices.Contains(h.node.NodeStatus().Trust.RevokedTokens, m.Token)
+	if !removed && !token.Expired(m.Token) {
+		result.OpenToken = m.Token
+	}
+	result.Missed, err = h.node.RevokeNode(ctx, m.ID)
+	return result, err
+}
+
+// nodeToRevoke prefers an id to a name, because any host can take any name.
+func (h *Handler) nodeToRevoke(name string, force bool) (member.Member, error) {
+	var found []member.Member
+	var ids []string
+	for _, m := range h.node.Members() {
+		if m.ID == name {
+			found = []member.Member{m}
+			break
+		}
+		if m.Name == name {
+			found, ids = append(found, m), append(ids, m.ID)
+		}
+	}
+	revokedBefore := slices.Contains(h.node.NodeStatus().Trust.Revoked, name)
+	switch {
+	case revokedBefore:
+		return member.Member{ID: name}, nil
+	case len(found) == 0 && force && token.IsNodeID(name):
+		return member.Member{ID: name}, nil
+	case len(found) == 0:
+		return member.Member{}, fmt.Errorf("%w node %s: see p2pctl node ls; --force revokes an id that the farm has forgotten", ErrUnknownID, name)
+	case len(found) > 1:
+		return member.Member{}, badRequest("several nodes are called %s: give one of the ids %s", name, strings.Join(ids, ", "))
+	case found[0].Server && !force:
+		return member.Member{}, fmt.Errorf("%w: %s is a server, and has the farm's secret: make new tokens with p2pctl init, and give "+
+			"them to all hosts. If it only poses as a server, use --force", ErrRefused, name)
+	}
+	return found[0], nil
 }

@@ -18,25 +18,30 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/farm/trust/pki"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 // trustFarm is a testFarm with certificates and tokens. The trust state is that of the first member.
 type trustFarm struct {
 	*testFarm
-	err   error         // returned by Tokens and by all changes
-	delay time.Duration // how long a change takes
+	secret token.Secret
+	err    error         // returned by Secret and by all changes
+	delay  time.Duration // how long a change takes
 
 	mu    sync.Mutex
 	calls []string // the changes that were made
 }
 
-// secret is the text of the token that trustFarm creates.
-const secret = "p2p1.very-secret"
+// secret stands for the text of a token.
+const secret = "pullonce-agent.very-secret"
+
+// agentTokenID is the token that the agents of a trustFarm have joined with.
+const agentTokenID = "0123456789ab"
 
 func newTrustFarm() *trustFarm {
-	f := &trustFarm{testFarm: newFarm(testMember{id: "a"})}
-	f.members[0].node.Trust = adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 3, Revoked: []string{"b", "z"}}
+	f := &trustFarm{testFarm: newFarm(testMember{id: "a"}), secret: token.NewSecret()}
+	f.members[0].node.Trust = adminapi.NodeTrust{Mode: "auto", CA: "ab", Server: true, Revoked: []string{"z"}}
 	return f
 }
 
@@ -55,85 +60,77 @@ func (f *trustFarm) FarmCA() (string, error) {
 	if f.NodeStatus().Trust.CA == "" {
 		return "", adminapi.ErrNoFarm
 	}
-	return "-----BEGIN CERTIFICATE-----\n" + f.NodeStatus().Trust.CA, nil
+	return "-----BEGIN CERTIFICATE-----\n" + f.NodeStatus().Trust.CA, f.err
 }
 
-func (f *trustFarm) CreateToken(ctx context.Context, ttl time.Duration, uses int, trusted bool) (adminapi.NewToken, error) {
-	t := adminapi.NewToken{Token: secret, TokenInfo: adminapi.TokenInfo{ID: "id1", Uses: uses}}
-	return t, f.do(ctx, fmt.Sprint("create ", ttl, " ", uses, " ", trusted))
+func (f *trustFarm) Secret() (token.Secret, error) { return f.secret, f.err }
+
+// withAgents is a trustFarm whose gossip also has some agents.
+type withAgents struct{ *trustFarm }
+
+func (withAgents) Members() []member.Member {
+	return []member.Member{
+		{ID: "a", Name: "alpha", Server: true},
+		{ID: "b", Name: "beta", Token: agentTokenID},
+		{ID: "c", Name: "twin", Token: agentTokenID + "-1"}, // has expired
+		{ID: "d", Name: "twin"},
+		{ID: "e", Name: "b"},
+	}
 }
 
-func (f *trustFarm) Tokens(context.Context) ([]adminapi.TokenInfo, error) {
-	return []adminapi.TokenInfo{{ID: "id1", Uses: 2, Used: 1}}, f.err
+func (f *trustFarm) RevokeToken(ctx context.Context, id string) (int, error) {
+	return 1, f.do(ctx, "revoke token "+id)
 }
 
-func (f *trustFarm) RevokeToken(ctx context.Context, id string) error {
-	return f.do(ctx, "revoke token "+id)
+func (f *trustFarm) RevokeNode(ctx context.Context, id string) (int, error) {
+	return 1, f.do(ctx, "revoke "+id)
 }
 
-func (f *trustFarm) RevokeNode(ctx context.Context, id string) (adminapi.NodeRevocation, error) {
-	return adminapi.NodeRevocation{Tokens: []string{"id1"}}, f.do(ctx, "revoke "+id)
-}
-
-func (f *trustFarm) NewCA(ctx context.Context) ([]pki.CAList, error) {
-	return []pki.CAList{{Number: 2, CAs: [][]byte{{1}}}}, f.do(ctx, "new ca")
-}
-
-func (f *trustFarm) ReplaceCA(ctx context.Context, lists []pki.CAList) error {
-	return f.do(ctx, fmt.Sprint("replace ca ", len(lists), lists[0].Number, lists[0].Signature))
-}
-
-func (f *trustFarm) ReadmitNode(ctx context.Context, id string) error {
-	return f.do(ctx, "readmit "+id)
-}
-
-func (f *trustFarm) SetTrusted(ctx context.Context, id string, trusted bool) error {
-	return f.do(ctx, fmt.Sprint("trust ", id, " ", trusted))
-}
-
-func (f *trustFarm) RotateGossipKey(ctx context.Context) error { return f.do(ctx, "rotate") }
-
-func TestClientChangesTheTrustState(t *testing.T) {
+func TestTokensAreOfTheNodesFarm(t *testing.T) {
 	f := newTrustFarm()
 	c := socketClient(t, f)
-	token, err := c.CreateToken(t.Context(), 90*time.Minute, 7, true)
-	if err != nil || token.Token != secret || token.ID != "id1" || token.Uses != 7 {
-		t.Errorf("CreateToken() = %v, %v; want id1 for 7", token, err)
+	if server, err := c.CreateToken(t.Context(), true, 0); err != nil || server.Token != f.secret.ServerToken().Text() {
+		t.Errorf("CreateToken(server) = %v, %v; want the server token", server, err)
 	}
-	if l, err := c.Tokens(t.Context(), time.Second); err != nil || len(l.Tokens) != 1 || l.Tokens[0].Used != 1 {
-		t.Errorf("Tokens() = %+v, %v; want id1, used once", l, err)
+	created, err := c.CreateToken(t.Context(), false, time.Hour)
+	agent, _ := token.Parse(created.Token)
+	if err != nil || !f.secret.Accepts(created.ID, agent.Proof()) || time.Until(created.Expires).Round(time.Hour) != time.Hour {
+		t.Errorf("CreateToken(an hour) = %v until %v, %v; want an agent token for an hour", created, created.Expires, err)
 	}
-	if l, err := c.RevokeToken(t.Context(), "id1"); err != nil || len(l.Tokens) != 1 {
-		t.Errorf("RevokeToken() = %+v, %v; want the remaining tokens", l, err)
+	if r, err := socketClient(t, withAgents{f}).RevokeToken(t.Context(), agentTokenID); err != nil || !slices.Equal(r.Nodes, []string{"beta"}) {
+		t.Errorf("RevokeToken() = %+v, %v; want that it names beta", r, err)
 	}
-	odd := "node/ä?&id=x #%"
-	for what, do := range map[string]func() (adminapi.TrustStatus, error){
-		"revoke": func() (adminapi.TrustStatus, error) {
-			r, err := c.RevokeNode(t.Context(), odd)
-			return r.TrustStatus, err
-		},
-		"replace ca": func() (adminapi.TrustStatus, error) {
-			lists, err := c.NewCA(t.Context())
-			if err != nil {
-				return adminapi.TrustStatus{}, err
-			}
-			lists.Lists[0].Signature = []byte{7}
-			return c.ReplaceCA(t.Context(), lists)
-		},
-		"readmit": func() (adminapi.TrustStatus, error) { return c.ReadmitNode(t.Context(), odd) },
-		"rotate":  func() (adminapi.TrustStatus, error) { return c.RotateGossipKey(t.Context()) },
-		"trust":   func() (adminapi.TrustStatus, error) { return c.SetTrusted(t.Context(), odd, true) },
-		"remove":  func() (adminapi.TrustStatus, error) { return c.SetTrusted(t.Context(), odd, false) },
-		"status":  func() (adminapi.TrustStatus, error) { return c.Trust(t.Context(), time.Second) },
+}
+
+func TestOnlyAgentsAreRevoked(t *testing.T) {
+	forgotten := strings.Repeat("a", 26)
+	for _, row := range []struct {
+		node                   string
+		force                  bool
+		id, openToken, refusal string
+	}{
+		{node: "beta", id: "b", openToken: agentTokenID},
+		{node: "b", id: "b", openToken: agentTokenID}, // not the host that calls itself so
+		{node: "c", id: "c"},
+		{node: "z", id: "z"},
+		{node: "twin", refusal: "one of the ids c, d"},
+		{node: "alpha", refusal: "make new tokens"},
+		{node: "alpha", force: true, id: "a"},
+		{node: forgotten, refusal: "unknown node"},
+		{node: forgotten, force: true, id: forgotten},
+		{node: "mistyped", force: true, refusal: "unknown node"},
 	} {
-		s, err := do()
-		if err != nil || s.Self != "a" || s.Epoch != 3 || !slices.Equal(s.Revoked, []string{"b", "z"}) {
-			t.Errorf("%s: %+v, %v; want node a, epoch 3, b and z revoked", what, s, err)
+		f := newTrustFarm()
+		r, err := socketClient(t, withAgents{f}).RevokeNode(t.Context(), row.node, row.force)
+		if row.refusal != "" {
+			if !strings.Contains(fmt.Sprint(err), row.refusal) || len(f.calls) > 0 {
+				t.Errorf("RevokeNode(%s, %v) = %v and changed %v; want %q", row.node, row.force, err, f.calls, row.refusal)
+			}
+			continue
 		}
-	}
-	slices.Sort(f.calls)
-	if got, want := fmt.Sprintf("%q", f.calls), fmt.Sprintf("%q", []string{"create 1h30m0s 7 true", "new ca", "readmit " + odd, "replace ca 1 2 [7]", "revoke " + odd, "revoke token id1", "rotate", "trust " + odd + " false", "trust " + odd + " true"}); got != want {
-		t.Errorf("the client changed %s; want %s", got, want)
+		if err != nil || r.OpenToken != row.openToken || !slices.Equal(f.calls, []string{"revoke " + row.id}) {
+			t.Errorf("RevokeNode(%s, %v) = %+v, %v and changed %v; want %+v", row.node, row.force, r, err, f.calls, row)
+		}
 	}
 }
 
@@ -141,24 +138,17 @@ func TestInvalidTrustRequestsChangeNothing(t *testing.T) {
 	f := newTrustFarm()
 	h := onSocket(f)
 	for _, path := range []string{
-		"/v1/trust/tokens?ttl=soon", "/v1/trust/tokens?ttl=0s", "/v1/trust/tokens?ttl=9000h", "/v1/trust/tokens?uses=0", "/v1/trust/tokens?uses=x",
-		"/v1/trust/tokens?uses=10001", "/v1/trust/tokens/revoke", "/v1/trust/tokens/revoke?id=" + secret, "/v1/trust/tokens/revoke?id=a%0Ab",
-		"/v1/trust/nodes/revoke", "/v1/trust/nodes/revoke?id=" + strings.Repeat("x", 65), "/v1/trust/nodes/readmit?id=a%0Ab", "/v1/trust/nodes/revoke?id=%FF",
+		"/v1/trust/tokens?expires=soon", "/v1/trust/tokens?expires=-1s", "/v1/trust/tokens?expires=1h&server=true",
+		"/v1/trust/tokens/revoke", "/v1/trust/tokens/revoke?id=" + secret, "/v1/trust/tokens/revoke?id=a%0Ab",
+		"/v1/trust/nodes/revoke", "/v1/trust/nodes/revoke?id=" + strings.Repeat("x", 65), "/v1/trust/nodes/revoke?id=a%0Ab", "/v1/trust/nodes/revoke?id=%FF",
 	} {
 		wantError(t, path, get(h, path, post), http.StatusBadRequest, "bad_request")
 	}
-	for _, path := range []string{"/v1/trust/tokens/revoke?id=a", "/v1/trust/nodes/revoke?id=a", "/v1/trust/nodes/readmit?id=a", "/v1/trust/key/rotate"} {
+	for _, path := range []string{"/v1/trust/tokens/revoke?id=a", "/v1/trust/nodes/revoke?id=a", "/v1/trust/tokens?server=true"} {
 		wantError(t, "GET "+path, get(h, path, nil), http.StatusMethodNotAllowed, "method_not_allowed")
 		wantError(t, "over HTTP "+path, get(loopback(f), path, post), http.StatusForbidden, "forbidden")
 		wantError(t, "cross-origin "+path, get(h, path, func(r *http.Request) { post(r); r.Header.Set("Origin", "https://evil.example") }), http.StatusForbidden, "forbidden")
 	}
-	w := get(h, "/v1/trust/tokens", func(r *http.Request) { r.Method = http.MethodDelete })
-	wantError(t, "DELETE", w, http.StatusMethodNotAllowed, "method_not_allowed")
-	if got := w.Header().Get("Allow"); got != "GET, HEAD, POST" {
-		t.Errorf("DELETE /v1/trust/tokens: Allow is %q; want GET, HEAD, POST", got)
-	}
-	wantError(t, "POST /v1/trust", get(h, "/v1/trust", post), http.StatusMethodNotAllowed, "method_not_allowed")
-	wantError(t, "tokens over HTTP", get(loopback(f), "/v1/trust/tokens", post), http.StatusForbidden, "forbidden")
 	if len(f.calls) > 0 {
 		t.Errorf("requests that were refused changed %v; want nothing", f.calls)
 	}
@@ -190,7 +180,8 @@ func TestTokenSecretAppearsOnlyInItsAnswer(t *testing.T) {
 	cfg := adminapi.Default()
 	cfg.UnixSocket = true
 	h := adminapi.New(cfg, f, nil, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug})))
-	w := get(h, "/v1/trust/tokens?ttl=1m", post)
+	secret := f.secret.ServerToken().Text()
+	w := get(h, "/v1/trust/tokens?server=true", post)
 	if w.Code != http.StatusOK || !strings.Contains(w.Body.String(), secret) {
 		t.Fatalf("create: %d %s; want the token", w.Code, w.Body)
 	}
@@ -201,12 +192,12 @@ func TestTokenSecretAppearsOnlyInItsAnswer(t *testing.T) {
 	f.err = errors.New("no")
 	get(h, "/v1/trust/tokens", post)
 	f.err = nil
-	for _, path := range []string{"/v1/trust/tokens", "/v1/trust", "/v1/node", "/v1/status"} {
+	for _, path := range []string{"/v1/node", "/v1/status"} {
 		if w := get(h, path, nil); w.Code != http.StatusOK || strings.Contains(w.Body.String(), secret) {
 			t.Errorf("GET %s: %d %s; want no secret", path, w.Code, w.Body)
 		}
 	}
-	token := adminapi.NewToken{Token: secret, TokenInfo: adminapi.TokenInfo{ID: "id1"}}
+	token := adminapi.NewToken{Token: secret, ID: "id1"}
 	slog.New(slog.NewJSONHandler(&log, nil)).Info("made", "token", token)
 	shown := fmt.Sprintf("%v %+v %#v %s %q", token, token, token, token, token)
 	if !strings.Contains(log.String(), "operator changed the farm") || strings.Contains(log.String()+shown, secret) {
@@ -224,7 +215,7 @@ func TestRevocationsRunAtTheSameTime(t *testing.T) {
 			go func() {
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second) // its client disconnects
 				defer cancel()
-				codes <- get(h, "/v1/trust/nodes/revoke?id=a", func(r *http.Request) { post(r); *r = *r.WithContext(ctx) }).Code
+				codes <- get(h, "/v1/trust/nodes/revoke?id=z", func(r *http.Request) { post(r); *r = *r.WithContext(ctx) }).Code
 			}()
 		}
 		for i := range 18 {
@@ -232,7 +223,7 @@ func TestRevocationsRunAtTheSameTime(t *testing.T) {
 				t.Errorf("answer %d: %d; want the first two to be 503", i, got)
 			}
 		}
-		if len(f.calls) != 16 || slices.Contains(f.calls, "revoke a after its context ended") {
+		if len(f.calls) != 16 || slices.Contains(f.calls, "revoke z after its context ended") {
 			t.Errorf("the farm made the changes %v; want 16 revocations that continue without their client", f.calls)
 		}
 	})
@@ -257,7 +248,7 @@ func bearer(token string) func(*http.Request) {
 func TestAdminTokenAllowsChangesOverHTTP(t *testing.T) {
 	f := newTrustFarm()
 	h := withToken(f)
-	const path = "/v1/trust/nodes/revoke?id=b"
+	const path = "/v1/trust/nodes/revoke?id=z"
 	for _, wrong := range []string{"", "Bearer", "Bearer ", "Basic the-admin-token-of-a-node", "the-admin-token-of-a-node", "Bearer the-admin-token-of-a-nod"} {
 		w := get(h, path, bearer(wrong))
 		wantError(t, fmt.Sprintf("Authorization %q", wrong), w, http.StatusUnauthorized, "unauthorized")
@@ -279,7 +270,7 @@ func TestAdminTokenAllowsChangesOverHTTP(t *testing.T) {
 	if w := get(h, path, bearer("bearer the-admin-token-of-a-node")); w.Code != http.StatusOK || len(f.calls) != 1 {
 		t.Errorf("with the token: %d %s; want 200", w.Code, w.Body)
 	}
-	if w := get(h, "/v1/trust", nil); w.Code != http.StatusOK {
+	if w := get(h, "/v1/node", nil); w.Code != http.StatusOK {
 		t.Errorf("reading without the token: %d; want 200", w.Code)
 	}
 }
@@ -290,7 +281,7 @@ func TestWrongAdminTokensCauseADelay(t *testing.T) {
 		h := withToken(f)
 		start := time.Now()
 		for range 3 {
-			get(h, "/v1/trust/key/rotate", bearer("Bearer wrong"))
+			get(h, "/v1/trust/tokens", bearer("Bearer wrong"))
 		}
 		if took := time.Since(start); took != 0 {
 			t.Errorf("the first three took %v; want no delay", took)
@@ -298,7 +289,7 @@ func TestWrongAdminTokensCauseADelay(t *testing.T) {
 		codes := map[int]int{}
 		answers := make(chan *httptest.ResponseRecorder, 100)
 		for range 100 {
-			go func() { answers <- get(h, "/v1/trust/key/rotate", bearer("Bearer wrong")) }()
+			go func() { answers <- get(h, "/v1/trust/tokens", bearer("Bearer wrong")) }()
 		}
 		for range 100 {
 			codes[(<-answers).Code]++
@@ -306,10 +297,10 @@ func TestWrongAdminTokensCauseADelay(t *testing.T) {
 		if took := time.Since(start); took != 8*time.Second || codes[401] != 8 || codes[429] != 92 {
 			t.Errorf("100 at once: %v after %v; want 8 checked, one each second", codes, took)
 		}
-		if w := get(h, "/v1/trust/key/rotate", bearer("Bearer the-admin-token-of-a-node")); w.Code != http.StatusOK || time.Since(start) != 9*time.Second {
+		if w := get(h, "/v1/trust/tokens", bearer("Bearer the-admin-token-of-a-node")); w.Code != http.StatusOK || time.Since(start) != 9*time.Second {
 			t.Errorf("the right token: %d after %v; want 200 after one more second", w.Code, time.Since(start))
 		}
-		if get(h, "/v1/trust/key/rotate", bearer("Bearer wrong")); time.Since(start) != 9*time.Second {
+		if get(h, "/v1/trust/tokens", bearer("Bearer wrong")); time.Since(start) != 9*time.Second {
 			t.Errorf("a wrong token after a right one: answer after %v; want no delay", time.Since(start))
 		}
 	})
@@ -327,10 +318,8 @@ func TestValidateRejectsWeakAdminTokens(t *testing.T) {
 
 func TestFarmStatusSummarizesTrust(t *testing.T) {
 	now := time.Now()
-	part := func(epoch uint64, since, end time.Duration) adminapi.NodeTrust {
-		return adminapi.NodeTrust{
-			Mode: "auto", CA: "ab", Epoch: epoch, EpochSince: now.Add(-since), CertificateEnd: now.Add(end), Revoked: []string{fmt.Sprint("r", epoch)},
-		}
+	part := func(end time.Duration, revoked ...string) adminapi.NodeTrust {
+		return adminapi.NodeTrust{Mode: "auto", CA: "ab", CertificateEnd: now.Add(end), Revoked: revoked}
 	}
 	day := 24 * time.Hour
 	for _, row := range []struct {
@@ -339,12 +328,11 @@ func TestFarmStatusSummarizesTrust(t *testing.T) {
 		degraded bool
 		want     []string // member: beginning of the text
 	}{
-		{"all is well", []adminapi.NodeTrust{part(5, time.Hour, 20*day), part(5, time.Minute, 6*day)}, false, nil},
-		{"one is an hour out of date", []adminapi.NodeTrust{part(5, time.Hour, 20*day), part(4, 2*time.Hour, 20*day)}, true, []string{"b: its trust state is out of date (epoch 4"}},
-		{"one is a minute out of date", []adminapi.NodeTrust{part(5, time.Minute, 20*day), part(4, 2*time.Hour, 20*day)}, false, nil},
-		{"one was not renewed", []adminapi.NodeTrust{part(5, time.Hour, 4*day), part(5, time.Hour, 20*day)}, true, []string{"a: its certificate was not renewed"}},
-		{"one has expired", []adminapi.NodeTrust{part(5, time.Hour, -time.Hour), part(5, time.Hour, 20*day)}, true, []string{"a: its certificate has expired"}},
-		{"one has no trust", []adminapi.NodeTrust{part(5, time.Hour, 20*day), {Mode: adminapi.TrustNone}}, false, []string{": trust mode is none on 1 of 2"}},
+		{"all is well", []adminapi.NodeTrust{part(20 * day), part(6 * day)}, false, nil},
+		{"one lacks a revocation", []adminapi.NodeTrust{part(20*day, "r"), part(20 * day)}, false, []string{"b: it knows only 0 of 1"}},
+		{"one expires", []adminapi.NodeTrust{part(4 * day), part(20 * day)}, true, []string{"a: its certificate expires soon"}},
+		{"one has expired", []adminapi.NodeTrust{part(-time.Hour), part(20 * day)}, true, []string{"a: its certificate has expired"}},
+		{"one has no trust", []adminapi.NodeTrust{part(20 * day), {Mode: adminapi.TrustNone}}, false, []string{": trust mode is none on 1 of 2"}},
 	} {
 		f := newFarm(
 			testMember{id: "a", node: adminapi.NodeStatus{Trust: row.parts[0]}}, testMember{id: "b", node: adminapi.NodeStatus{Trust: row.parts[1]}},
@@ -361,8 +349,8 @@ func TestFarmStatusSummarizesTrust(t *testing.T) {
 		if s.Degraded != row.degraded || !same {
 			t.Errorf("%s: degraded %v, warnings %q; want %v, %q", row.what, s.Degraded, got, row.degraded, row.want)
 		}
-		if s.Trust == nil || s.Trust.Epoch != 5 || s.Trust.CA != "ab" || !slices.Equal(s.Trust.Revoked, []string{"r5"}) {
-			t.Errorf("%s: %+v; want the state of the member with the highest epoch", row.what, s.Trust)
+		if s.Trust == nil || s.Trust.CA != "ab" || !slices.Equal(s.Trust.Revoked, row.parts[0].Revoked) {
+			t.Errorf("%s: %+v; want the state of the node that was asked", row.what, s.Trust)
 		}
 	}
 	s, err := adminapi.QueryFarm(t.Context(), newFarm(testMember{id: "a"}), time.Second)
@@ -371,26 +359,10 @@ func TestFarmStatusSummarizesTrust(t *testing.T) {
 	}
 }
 
-func TestAnOrdinaryMemberCannotHideWhoIsTrustedOrRevoked(t *testing.T) {
-	mine := adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 5, Revoked: []string{"stolen"}, Trusted: []string{"a", "b"}}
-	newer := adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 6, Revoked: []string{"stolen", "other"}, Trusted: []string{"a", "b"}}
-	forged := adminapi.NodeTrust{Mode: "auto", CA: "cd", Epoch: 1 << 60, Trusted: []string{"a", "b", "liar"}}
-	s, err := adminapi.QueryFarm(t.Context(), newFarm(
-		testMember{id: "a", node: adminapi.NodeStatus{Trust: mine}}, testMember{id: "b", node: adminapi.NodeStatus{Trust: newer}},
-		testMember{id: "liar", node: adminapi.NodeStatus{Trust: forged}},
-	), time.Second)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got := s.Trust; got.Epoch != newer.Epoch || got.CA != "ab" || !slices.Equal(got.Revoked, newer.Revoked) || !slices.Equal(got.Trusted, newer.Trusted) {
-		t.Errorf("trust state of the farm: %+v; want the latest one of a trusted node, %+v", got, newer)
-	}
-}
-
-// FuzzStatusOfAMember has an ordinary member report any status. The operator still gets the farm's status, with the true trust state.
+// FuzzStatusOfAMember has an agent report any status. The operator still gets the farm's status, with the true trust state.
 func FuzzStatusOfAMember(f *testing.F) {
-	mine := adminapi.NodeTrust{Mode: "auto", CA: "ab", Epoch: 5, Revoked: []string{"stolen"}, Trusted: []string{"a"}}
-	seed, err := json.Marshal(adminapi.NodeStatus{Trust: adminapi.NodeTrust{Mode: "auto", Epoch: 1 << 60, Trusted: []string{"liar"}}})
+	mine := adminapi.NodeTrust{Mode: "auto", CA: "ab", Revoked: []string{"stolen"}}
+	seed, err := json.Marshal(adminapi.NodeStatus{Trust: adminapi.NodeTrust{Mode: "auto", Server: true, Revoked: []string{"a"}}})
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -405,13 +377,13 @@ func FuzzStatusOfAMember(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := json.Marshal(s); err != nil || !slices.Equal(s.Trust.Revoked, mine.Revoked) || !slices.Equal(s.Trust.Trusted, mine.Trusted) {
+		if _, err := json.Marshal(s); err != nil || !slices.Equal(s.Trust.Revoked, mine.Revoked) {
 			t.Errorf("trust state of the farm: %+v, %v; want %+v", s.Trust, err, mine)
 		}
 	})
 }
 
-// TestBackupNeedsOperatorRights: a backup contains all hosted names and the farm's sealed secrets.
+// TestBackupNeedsOperatorRights: a backup contains all hosted names and the users.
 func TestBackupNeedsOperatorRights(t *testing.T) {
 	f := &catalogFarm{testFarm: newFarm(testMember{id: "a"}), backup: []byte("secret")}
 	cfg := adminapi.Default()

@@ -16,7 +16,7 @@ import (
 
 const (
 	maxSkew            = 5 * time.Second    // clocks with time synchronisation differ much less
-	certificateWarning = 5 * 24 * time.Hour // nodes renew their certificates much earlier
+	certificateWarning = 5 * 24 * time.Hour // for certificates of the operator's PKI
 	maxNamed           = 10                 // members in one result
 )
 
@@ -116,31 +116,36 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 	return results
 }
 
-// checkCertificate fails when the node has no valid certificate, and warns when it expires soon or the farm uses none.
+// checkCertificate fails when the node has not joined its farm, and warns when its certificate expires soon or the farm uses none.
 func checkCertificate(t adminapi.NodeTrust) Result {
-	const hint = "check the clock and the quorum, which a renewal needs; with trust.mode files, replace the certificate"
+	const replace = "replace the certificate in trust.cert_file"
 	end := t.CertificateEnd.UTC().Format("2006-01-02 15:04 UTC")
 	switch left := time.Until(t.CertificateEnd); {
 	case t.Mode == adminapi.TrustNone:
 		return Result{"certificate", Warning, "members do not authenticate each other", "set trust.mode to auto, unless you trust the whole network"}
+	case t.Waiting != "":
+		return Result{"certificate", Failed, t.Waiting, "check join and trust.token_file, and that a server runs"}
+	case t.CertificateEnd.IsZero() && t.Server:
+		return Result{"certificate", OK, "this node is a server", ""}
 	case t.CertificateEnd.IsZero():
-		return Result{"certificate", Failed, "this node has none", "give the node a join token, or run p2pctl init"}
+		return Result{"certificate", OK, "this node is an agent", ""}
 	case left <= 0:
-		return Result{"certificate", Failed, "expired " + end, hint}
+		return Result{"certificate", Failed, "expired " + end, replace}
 	case left < certificateWarning:
-		return Result{"certificate", Warning, "expires " + end, hint}
+		return Result{"certificate", Warning, "expires " + end, replace}
 	}
 	return Result{"certificate", OK, "valid until " + end, ""}
 }
 
-// checkInternet fails unless a trusted node reaches an upstream: this node by its probes, or a reachable member by its own report.
+// checkInternet fails unless a server reaches an upstream: this node by its probes, or a reachable member by its own report.
 func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 	self := adminapi.MemberProbe{}
+	self.Server = n.Trust.Server
 	self.ID, self.Egress = n.ID, slices.Contains(slices.Collect(maps.Values(p.Upstreams)), "")
 	for _, m := range append([]adminapi.MemberProbe{self}, p.Members...) {
-		if m.Egress && m.Error == "" && (len(n.Trust.Trusted) == 0 || slices.Contains(n.Trust.Trusted, m.ID)) {
-			return Result{"internet", OK, "the trusted node " + m.ID + " reaches an upstream", ""}
+		if m.Egress && m.Error == "" && m.Server {
+			return Result{"internet", OK, "the server " + m.ID + " reaches an upstream", ""}
 		}
 	}
-	return Result{"internet", Failed, "no trusted node reaches an upstream", "trusted nodes resolve the tags: run p2pctl node trust ID for a host with internet"}
+	return Result{"internet", Failed, "no server reaches an upstream", "servers resolve the tags: give the server token to a host with internet"}
 }

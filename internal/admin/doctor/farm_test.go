@@ -30,12 +30,13 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 		"docker.io warning": func() {
 			n.Upstream.Upstreams = map[string]adminapi.UpstreamLink{"docker.io": {RateLimit: 100, RateRemaining: 9}}
 		},
-		"docker.io failed":                  func() { p.Upstreams["docker.io"], n.Trust.Trusted = "no route", []string{"b"} },
+		"docker.io failed":                  func() { p.Upstreams["docker.io"], p.Members[0].Server = "no route", true },
 		"docker.io failed, internet failed": func() { p.Upstreams["docker.io"] = "no route" },
+		"quorum failed, certificate failed": func() { c.State, n.Trust.Waiting = adminapi.CatalogNoQuorum, "waits for a token" },
 		"certificate warning":               func() { n.Trust.CertificateEnd = time.Now().AddDate(0, 0, 1) },
 		"certificate failed":                func() { n.Trust.CertificateEnd = time.Now().AddDate(0, 0, -1) },
 	} {
-		n = adminapi.NodeStatus{ID: "a", Trust: adminapi.NodeTrust{CertificateEnd: time.Now().AddDate(0, 1, 0), Trusted: []string{"a"}}}
+		n = adminapi.NodeStatus{ID: "a", Trust: adminapi.NodeTrust{CertificateEnd: time.Now().AddDate(0, 1, 0), Server: true}}
 		p = adminapi.Probes{
 			Members:   []adminapi.MemberProbe{{Member: member.Member{ID: "b", Egress: true}, ReachesBack: new(true), UDP: true}},
 			Upstreams: map[string]string{"docker.io": ""},

@@ -37,10 +37,7 @@ var rules = map[string]Rule{
 
 	"/pullonce.drain.Drain/Change": serverToAny,
 
-	"/pullonce.trust.Trust/Certify":    anyToAny,
-	"/pullonce.trust.Trust/GetState":   anyToAny,
-	"/pullonce.trust.Trust/GetSealKey": anyToAny,
-	"/pullonce.trust.Trust/PutState":   anyToAny,
+	"/pullonce.trust.Trust/Sync": anyToAny,
 
 	"/pullonce.tracker.Tracker/Locate":   anyToAny,
 	"/pullonce.tracker.Tracker/Announce": anyToAny,

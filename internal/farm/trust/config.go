@@ -3,106 +3,64 @@ package trust
 import (
 	"errors"
 	"fmt"
-	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/trust/pki"
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // Mode says where a farm's certificates come from.
 type Mode string
 
-// The modes. A node in mode None has no Trust at all.
+// The modes.
 const (
-	Auto      Mode = "auto"  // the farm has a CA of its own
-	FromFiles Mode = "files" // a company's PKI provides certificates in files
-	None      Mode = "none"  // no certificates: every host can be a member
+	Auto      Mode = "auto"  // from the farm's own CA, by tokens
+	FromFiles Mode = "files" // from the operator's PKI
+	None      Mode = "none"  // there are none, and every node is a server
 )
 
-// Files has the paths of this node's certificates and keys in mode FromFiles. The node reads the files again when they change.
-type Files struct {
-	CA   string // PEM: the CAs whose certificates are valid
-	Cert string // PEM: this node's certificate, then intermediate certificates if there are any
-	Key  string // PEM: the certificate's private key
-	// GossipKey has keys of 32 bytes in hex or base64, one on each line. The first one encrypts, all of them decrypt.
-	GossipKey string
-}
-
-// Config says which node this is. Dir and Farm are required, and Node too in mode Auto. All other fields have a default.
+// Config says how this node proves that it is a member.
 type Config struct {
-	Dir   string // the node's data directory; trust keeps its files in trust/ below it
-	Node  string // the node's id, 1 to 64 bytes of printable text; empty in mode FromFiles: the certificate has it
-	Farm  string // the farm's name, 1 to 64 bytes of printable text
-	Mode  Mode   // default Auto
-	Files Files  // for mode FromFiles
-	// Trusted has the ids of the nodes with the right to vote, in mode FromFiles. If it is empty, all nodes have it.
-	Trusted []string
+	Dir     string // the node's data directory
+	Name    string // the node's name; under another name the same directory gets a new identity
+	HasJoin bool   // the node is to join others, so it makes no farm of its own
 
-	Lifetime   time.Duration // of certificates; default 30 days
-	Backdate   time.Duration // certificates are valid from this long before they are issued, because clocks differ; default 24 h
-	RenewGrace time.Duration // how long after its expiry a certificate can still be renewed; default 90 days
-
-	// ExpectedNode returns the id of the node whose peer port is at an address. Any other node is refused there. When it is nil or
-	// reports false, any member is accepted. It must not block.
-	ExpectedNode func(address string) (id string, ok bool)
-
-	MaxHandshakes      int           // incoming handshakes at once; default 256
-	MaxHandshakesPerIP int           // of these, from one IP address; default 64
-	HandshakeTimeout   time.Duration // default 5 s
-
-	// CatchUpTimeout is how long a node waits for the States of others at its start, and before it sends the seal key. Default 0.5 s.
-	CatchUpTimeout time.Duration
+	Mode Mode
+	// Token is the text of a token, and TokenFile the path of a file that has or will have one. Both are for mode Auto.
+	Token, TokenFile string
+	// Files and Servers are for mode FromFiles. Servers has ids; without any, all nodes are servers.
+	Files   Files
+	Servers []string
 }
 
-// withDefaults returns a copy of c in which fields with the value zero have their defaults.
-func (c Config) withDefaults() Config {
-	setDefault(&c.Mode, Auto)
-	setDefault(&c.Lifetime, 30*24*time.Hour)
-	setDefault(&c.Backdate, 24*time.Hour)
-	setDefault(&c.RenewGrace, 90*24*time.Hour)
-	setDefault(&c.MaxHandshakes, 256)
-	setDefault(&c.MaxHandshakesPerIP, 64)
-	setDefault(&c.HandshakeTimeout, 5*time.Second)
-	setDefault(&c.CatchUpTimeout, catchUpTimeout)
-	return c
+// Files has the paths of the certificates and keys in mode FromFiles.
+type Files struct {
+	CA        string // PEM: the CAs of the members, and any revocation lists of these CAs
+	Cert      string // PEM: this node's certificate, then intermediate ones; its common name is the node's id
+	Key       string // PEM: the certificate's private key
+	GossipKey string // 32 bytes in hex or base64
 }
 
-// setDefault sets a field to value if it has the zero value.
-func setDefault[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
-}
-
-// validity returns the validity of certificates that this node issues at an epoch of the farm.
-func (c Config) validity(epoch uint64) pki.Validity {
-	return pki.Validity{Lifetime: c.Lifetime, Backdate: c.Backdate, Epoch: epoch}
-}
-
-// Validate checks that c has a data directory, valid names, a known mode with the files that it needs, and no negative
-// durations or numbers. It returns all errors, joined, or nil.
+// Validate returns all errors in c, joined.
 func (c Config) Validate() error {
-	var found []error
+	var errs []error
 	if c.Dir == "" {
-		found = append(found, errors.New("no data directory"))
+		errs = append(errs, errors.New("trust: no data directory"))
 	}
-	if err := pki.CheckName(c.Farm); err != nil {
-		found = append(found, fmt.Errorf("farm: %w", err))
+	if c.Mode != Auto && c.Mode != FromFiles && c.Mode != None {
+		errs = append(errs, fmt.Errorf("trust: unknown mode %q", c.Mode))
 	}
-	if err := pki.CheckName(c.Node); err != nil && (c.Mode != FromFiles || c.Node != "") {
-		found = append(found, fmt.Errorf("node: %w", err))
-	}
-	switch c.Mode {
-	case Auto, "":
-	case FromFiles:
-		if c.Files.CA == "" || c.Files.Cert == "" || c.Files.Key == "" || c.Files.GossipKey == "" {
-			found = append(found, errors.New("mode files needs files with the CAs, the certificate, its key and the gossip key"))
-		}
-	default:
-		found = append(found, fmt.Errorf("no trust in mode %q", c.Mode))
-	}
-	if min(c.Lifetime, c.Backdate, c.RenewGrace, c.HandshakeTimeout, c.CatchUpTimeout) < 0 || min(c.MaxHandshakes, c.MaxHandshakesPerIP) < 0 {
-		found = append(found, errors.New("a duration or number is negative"))
-	}
-	return errors.Join(found...)
+	return errors.Join(errs...)
+}
+
+// Parts connect a Trust with the rest of the node. Open calls none of them.
+type Parts struct {
+	// Others returns the other live members.
+	Others func() []member.Member
+	// JoinAddresses returns the gossip addresses, as host:port, at which this node looks for its farm.
+	JoinAddresses func() []string
+	// Conn returns the connection to the peer listener at an address.
+	Conn func(address string) (grpc.ClientConnInterface, error)
+	// Changed is called after a change of GossipKey, TokenID or RevocationsHash.
+	Changed func()
 }

@@ -3,157 +3,142 @@ package trust
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
-	"io"
+	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"net"
+	"path/filepath"
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/encoding/protodelim"
 
 	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// Limits of a join server, to which anybody can connect.
-const (
-	joinQueue   = 64              // connections that wait for a goroutine
-	joinAtOnce  = 512             // connections that are served at the same time
-	joinTimeout = 5 * time.Second // for the handshake and the request together, and then for the answer
-)
+// maxJoinRequest is the most that a host may send before it has proved anything, in bytes.
+const maxJoinRequest = 1024
 
-// A joinServer answers nodes that join the farm, renew an expired certificate, or ask for this node's State. They connect to
-// the gossip port, and send one request.
-type joinServer struct {
-	transport *transport
-	issuer    *issuer
-	log       *slog.Logger
-	arrived   chan net.Conn
-
-	mu      sync.Mutex
-	running bool
-}
-
-func newJoinServer(transport *transport, issuer *issuer, log *slog.Logger) *joinServer {
-	return &joinServer{transport: transport, issuer: issuer, log: log, arrived: make(chan net.Conn, joinQueue)}
-}
-
-// add queues a new connection for run. It does not block: when run is not active or the queue is full, it closes the
-// connection.
-func (s *joinServer) add(c net.Conn) {
-	s.mu.Lock()
-	queued := false
-	if s.running {
-		select {
-		case s.arrived <- c:
-			queued = true
-		default:
-		}
+// ServeJoin takes over a TLS connection to the gossip port. It does not block: Run answers, and closes the connection.
+func (t *Trust) ServeJoin(raw net.Conn) {
+	if t.current().ca == nil {
+		_ = raw.Close()
+		return
 	}
-	s.mu.Unlock()
-	if !queued {
-		_ = c.Close()
+	select {
+	case t.newcomers <- raw:
+	default:
+		_ = raw.Close()
 	}
 }
 
-// setRunning makes add accept or refuse connections.
-func (s *joinServer) setRunning(running bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.running = running
-}
-
-// run serves the connections that add queues, at most joinAtOnce at the same time; it closes further ones. When ctx
-// ends, it closes the queued connections, waits for those in progress, and returns the error of ctx.
-func (s *joinServer) run(ctx context.Context) error {
-	s.setRunning(true)
-	var g errgroup.Group
-	g.SetLimit(joinAtOnce)
+func (t *Trust) serveNewcomers(ctx context.Context) {
+	var answering sync.WaitGroup
+	defer answering.Wait()
 	for {
 		select {
-		case c := <-s.arrived:
-			if !g.TryGo(func() error { s.serve(ctx, c); return nil }) {
-				_ = c.Close()
-			}
 		case <-ctx.Done():
-			s.setRunning(false)
-			for len(s.arrived) > 0 {
-				_ = (<-s.arrived).Close()
+			for len(t.newcomers) > 0 {
+				_ = (<-t.newcomers).Close()
 			}
-			_ = g.Wait()
-			return ctx.Err()
-		}
-	}
-}
-
-// serve does the TLS handshake on one connection, reads one request, sends the reply, and closes the connection. Errors
-// are counted in the metrics and not returned.
-func (s *joinServer) serve(ctx context.Context, raw net.Conn) {
-	c, req, err := s.receive(ctx, raw)
-	if err != nil {
-		return // already counted
-	}
-	defer func() { _ = c.Close() }()
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
-	defer cancel()
-	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
-	defer stop()
-	var reply *trustpb.Reply
-	if q := req.GetState(); q != nil {
-		reply, err = s.issuer.replica.answerState(q.GetCertificate())
-	} else {
-		reply, err = s.issuer.forward(ctx, req, "")
-	}
-	if err != nil {
-		s.count(ctx, raw.RemoteAddr(), err)
-	}
-	_ = writeMessage(c, reply) // a node that has gone will ask again
-}
-
-// receive does the TLS handshake on raw and reads the client's request. It fails when there are too many connections,
-// the handshake fails, or no valid request arrives within joinTimeout. It has then counted the refusal and closed the
-// connection. A client that leaves without a request, as OtherFarmAt does, is not counted.
-func (s *joinServer) receive(ctx context.Context, raw net.Conn) (*tls.Conn, *trustpb.Request, error) {
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
-	defer cancel()
-	ctx, slot, err := s.transport.acquire(ctx, s.transport.joinSlots, raw)
-	if err != nil {
-		return nil, nil, err
-	}
-	defer slot.Release()
-	c, err := s.transport.acceptJoin(ctx, raw, slot)
-	if err != nil {
-		return nil, nil, err
-	}
-	slot.SetActive(false)
-	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
-	defer stop()
-	req := new(trustpb.Request)
-	err = readMessage(c, req)
-	if err == nil {
-		err = checkRequest(req)
-	}
-	if err == nil && req.GetRegistry() != nil { // a voter would take the forwarded request for this node's own
-		err = errors.New("members ask for a registry's certificate by Certify")
-	}
-	if err != nil {
-		if !errors.Is(err, io.EOF) {
-			s.transport.handshaker.Refusals.Add(raw.RemoteAddr(), handshake.Refuse(handshake.BadRequest, err))
-		}
-		_ = raw.Close()
-		return nil, nil, err
-	}
-	return c, req, nil
-}
-
-// count adds a request that the farm has refused to the metrics. It only logs a request that no voter has decided.
-func (s *joinServer) count(ctx context.Context, from net.Addr, err error) {
-	for _, known := range statuses {
-		if errors.Is(err, known.err) && known.reason != "" {
-			s.transport.handshaker.Refusals.Add(from, handshake.Refuse(known.reason, err))
 			return
+		case raw := <-t.newcomers:
+			ctx, slot, err := t.joinSlots.Acquire(ctx, raw)
+			if err != nil {
+				t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+				_ = raw.Close()
+				continue
+			}
+			answering.Go(func() { t.answerNewcomer(ctx, raw, slot) })
 		}
 	}
-	s.issuer.logUndecided(ctx, err)
+}
+
+// answerNewcomer sends a certificate if this node is a server, and else the addresses of servers. A newcomer that gets no answer
+// tries again, so errors of the connection need no handling.
+func (t *Trust) answerNewcomer(ctx context.Context, raw net.Conn, slot *handshake.Slot) {
+	defer slot.Release()
+	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
+	defer cancel()
+	defer func() { _ = raw.Close() }()
+	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
+
+	own := t.credentials.Load()
+	withCA := own.own
+	withCA.Certificate = [][]byte{own.own.Leaf.Raw, own.ca.Raw}
+	anybody := func(tls.ConnectionState) error { return nil }
+	conn, err := t.handshaker.Server(ctx, raw, slot, handshake.Side{Certificate: &withCA, Protocols: []string{ProtocolJoin}, Verify: anybody})
+	if err != nil {
+		return
+	}
+	if t.issuer == nil {
+		_, _ = protodelim.MarshalTo(conn, &trustpb.JoinReply{Servers: t.serverAddresses()})
+		return
+	}
+	var request trustpb.JoinRequest
+	if readMessage(conn, &request, maxJoinRequest) != nil {
+		return
+	}
+	reply, err := t.certify(&request)
+	if err != nil {
+		t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+		reply = &trustpb.JoinReply{Refusal: cause(err).Error()}
+	}
+	_, _ = protodelim.MarshalTo(conn, reply)
+}
+
+func cause(err error) error {
+	if refused, ok := errors.AsType[*handshake.RefusedError](err); ok {
+		return refused.Err
+	}
+	return err
+}
+
+// certify checks an agent token, and issues an agent's certificate. It needs no other node and stores nothing.
+func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error) {
+	tokenID := request.TokenId
+	if !t.issuer.secret.Accepts(tokenID, request.Proof) {
+		return nil, handshake.Refuse(handshake.BadToken, errors.New("the token is not one of this farm"))
+	}
+	const advice = "make a new one with p2pctl token create"
+	if token.Expired(tokenID) {
+		expiry := token.Expiry(tokenID).Format(time.RFC3339)
+		return nil, handshake.Refuse(handshake.BadToken, fmt.Errorf("token %s expired at %s: %s", tokenID, expiry, advice))
+	}
+	if t.revocations.has(entry{token: tokenID}) {
+		return nil, handshake.Refuse(handshake.BadToken, fmt.Errorf("token %s was removed: %s", tokenID, advice))
+	}
+	key, err := x509.ParsePKIXPublicKey(request.PublicKey)
+	id := token.NodeID(key)
+	if err != nil || id == "" {
+		return nil, handshake.Refuse(handshake.BadRequest, errors.New("the public key is no P-256 key"))
+	}
+	if t.revocations.has(entry{node: id}) {
+		file := filepath.Join("data_dir", directory, identityFile)
+		return nil, handshake.Refuse(handshake.Revoked, fmt.Errorf("node %s is revoked: for a new id, delete %s and restart p2pd", id, file))
+	}
+	certificate, err := t.issuer.issueNode(key, roleAgent, tokenID)
+	if err != nil {
+		return nil, err
+	}
+	t.log.Info("certificate issued", slog.String("member", id), slog.String("token", tokenID))
+	return &trustpb.JoinReply{
+		Certificate: certificate, Ca: t.issuer.ca.Raw, GossipKey: t.issuer.secret.GossipKey(), Revocations: t.revocations.list(),
+	}, nil
+}
+
+// serverAddresses returns the gossip addresses of some live servers.
+func (t *Trust) serverAddresses() []string {
+	var addresses []string
+	for _, m := range t.parts.Others() {
+		if m.Server {
+			addresses = append(addresses, m.GossipAddr)
+		}
+	}
+	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
+	return addresses[:min(len(addresses), maxReferrals)]
 }

@@ -6,47 +6,46 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
 )
 
-// Collector returns the Prometheus collector for the metrics of this package: refused connections, open connections and
-// handshakes, the certificate's expiry, and the State's epoch. The caller registers it.
+// Collector returns the metrics of this package.
 func (t *Trust) Collector() prometheus.Collector {
-	name := func(what string) string { return prometheus.BuildFQName("p2pd", "trust", what) }
+	describe := func(name, help string, labels ...string) *prometheus.Desc {
+		return prometheus.NewDesc("p2pd_trust_"+name, help, labels, nil)
+	}
 	return &collector{
 		trust:       t,
-		refused:     prometheus.NewDesc(name("refused_total"), "Refused connections and requests, by reason.", []string{"reason"}, nil),
-		expiry:      prometheus.NewDesc(name("certificate_expiry_seconds"), "Unix time at which this node's certificate expires. Absent without one.", nil, nil),
-		connections: prometheus.NewDesc(name("connections"), "Open connections with members.", nil, nil),
-		handshakes:  prometheus.NewDesc(name("handshakes"), "Incoming connections whose handshake is in progress.", nil, nil),
-		epoch:       prometheus.NewDesc(name("epoch"), "Epoch of the farm's trust state on this node.", nil, nil),
+		refused:     describe("refused_total", "Refused connections and requests, by reason.", "reason"),
+		expiry:      describe("certificate_expiry_seconds", "Unix time at which this node's certificate expires. Only with trust.mode files."),
+		connections: describe("connections", "Open connections with members."),
+		handshakes:  describe("handshakes", "Incoming connections whose handshake is in progress."),
+		revocations: describe("revocations", "Revoked nodes and tokens that this node knows."),
 	}
 }
 
 type collector struct {
-	trust                                           *Trust
-	refused, expiry, connections, handshakes, epoch *prometheus.Desc
+	trust                                                 *Trust
+	refused, expiry, connections, handshakes, revocations *prometheus.Desc
 }
 
 // Describe implements prometheus.Collector.
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{c.refused, c.expiry, c.connections, c.handshakes, c.epoch} {
+	for _, d := range []*prometheus.Desc{c.refused, c.expiry, c.connections, c.handshakes, c.revocations} {
 		ch <- d
 	}
 }
 
-// Collect sends the present values of all trust metrics to ch. The certificate's expiry is left out while this node has
-// no certificate.
+// Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
-	transport := c.trust.transport
+	t := c.trust
 	for _, reason := range handshake.Reasons() {
-		n := transport.handshaker.Refusals.Count(reason)
-		ch <- prometheus.MustNewConstMetric(c.refused, prometheus.CounterValue, float64(n), string(reason))
+		ch <- prometheus.MustNewConstMetric(c.refused, prometheus.CounterValue, float64(t.handshaker.Refusals.Count(reason)), string(reason))
 	}
-	gauge := func(d *prometheus.Desc, value float64) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, value)
+	gauge := func(d *prometheus.Desc, value int64) {
+		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(value))
 	}
-	if cert := c.trust.Certificate(); cert != nil {
-		gauge(c.expiry, float64(cert.NotAfter.Unix()))
+	if t.cfg.Mode == FromFiles {
+		gauge(c.expiry, t.Certificate().NotAfter.Unix())
 	}
-	gauge(c.connections, float64(transport.connections.size()))
-	gauge(c.handshakes, float64(transport.memberSlots.Len()+transport.joinSlots.Len()))
-	gauge(c.epoch, float64(c.trust.credentials.state.Load().Epoch))
+	gauge(c.connections, int64(len(t.connections.all())))
+	gauge(c.handshakes, int64(t.memberSlots.Len()+t.joinSlots.Len()))
+	gauge(c.revocations, int64(len(t.revocations.list().Entries)))
 }

@@ -16,11 +16,9 @@ type Reason string
 // The reasons.
 const (
 	WrongCA        Reason = "authority"       // the certificate is not of the farm's CA
-	WrongFarm      Reason = "farm"            // the certificate is of another farm
 	WrongNode      Reason = "other_node"      // another member answers at the address
 	Revoked        Reason = "revoked"         // the node is revoked
-	Expired        Reason = "expired"         // the certificate has expired
-	NotYetValid    Reason = "not_yet"         // the certificate begins in the future
+	Expired        Reason = "expired"         // the certificate has expired, or begins in the future
 	BadCertificate Reason = "bad_certificate" // the certificate is not one of a node
 	NoCertificate  Reason = "no_certificate"  // the other side has sent no certificate
 	OldVersion     Reason = "tls_version"     // the other side does not speak TLS 1.3
@@ -30,14 +28,14 @@ const (
 	NoRoom         Reason = "no_room"         // too many handshakes run at once
 	Disconnected   Reason = "left"            // the other side closed the connection during the handshake
 	Failed         Reason = "broken"          // the handshake failed for any other reason
-	BadToken       Reason = "token"           // a join token is unknown, expired, used up or revoked
+	BadToken       Reason = "token"           // an agent token is wrong, expired or removed
 	BadRequest     Reason = "request"         // a request for a certificate is invalid
 )
 
 // Reasons returns all reasons.
 func Reasons() []Reason {
 	return []Reason{
-		WrongCA, WrongFarm, WrongNode, Revoked, Expired, NotYetValid, BadCertificate, NoCertificate, OldVersion,
+		WrongCA, WrongNode, Revoked, Expired, BadCertificate, NoCertificate, OldVersion,
 		WrongProtocol, NotTLS, TimedOut, NoRoom, Disconnected, Failed, BadToken, BadRequest,
 	}
 }

@@ -1,0 +1,131 @@
+package trust
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+// An alarm is a kind of problem that lasts until a later try succeeds.
+type alarm string
+
+const (
+	tokenFileAlarm   alarm = "trust.token_file is not used"
+	enrollmentAlarm  alarm = "no certificate for this node's token"
+	diskAlarm        alarm = "a restart would lose a certificate or revocations"
+	filesAlarm       alarm = "changed certificate files are not used"
+	registryAlarm    alarm = "the registry has no certificate"
+	foreignSeedAlarm alarm = "this node is alone"
+)
+
+// alarms has the last error of each kind.
+type alarms struct {
+	mu     sync.Mutex
+	errors map[alarm]error
+}
+
+// set reports whether the alarm begins or ends.
+func (a *alarms) set(kind alarm, err error) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.errors == nil {
+		a.errors = map[alarm]error{}
+	}
+	wasOn := a.errors[kind] != nil
+	a.errors[kind] = err
+	return wasOn != (err != nil)
+}
+
+func (a *alarms) get(kind alarm) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.errors[kind]
+}
+
+// report raises an alarm, or ends it if err is nil.
+func (t *Trust) report(kind alarm, err error) {
+	if t.alarms.set(kind, err) && err != nil {
+		t.log.Warn("trust needs attention", slog.String("problem", string(kind)), slog.Any("error", err))
+	}
+}
+
+// Joined returns nil when the node has a certificate or needs none. Otherwise the error says what the node waits for.
+func (t *Trust) Joined() error {
+	if t.cfg.Mode == None || t.credentials.Load() != nil {
+		return nil
+	}
+	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New("it asks the hosts in join for a certificate"))
+	if t.token.IsZero() {
+		reason = t.tokenAdvice()
+	}
+	return fmt.Errorf("this node has not joined its farm: %w", reason)
+}
+
+func (t *Trust) tokenAdvice() error {
+	if t.cfg.TokenFile == "" {
+		return errors.New("it has no token: set trust.token_file; p2pctl init makes the tokens of a new farm")
+	}
+	return fmt.Errorf("it waits for a token in %s; p2pctl init makes the tokens of a new farm", t.cfg.TokenFile)
+}
+
+// Alarms returns the problems that an operator has to solve.
+func (t *Trust) Alarms() []string {
+	var texts []string
+	kinds := []alarm{tokenFileAlarm, diskAlarm, filesAlarm, registryAlarm}
+	if err := t.Joined(); err != nil {
+		texts = append(texts, err.Error())
+	} else {
+		kinds = append(kinds, enrollmentAlarm)
+	}
+	if t.alarms.get(foreignSeedAlarm) != nil && t.isAlone() {
+		kinds = append(kinds, foreignSeedAlarm)
+	}
+	for _, kind := range kinds {
+		if err := t.alarms.get(kind); err != nil {
+			texts = append(texts, fmt.Sprintf("%s: %v", kind, err))
+		}
+	}
+	return texts
+}
+
+func (t *Trust) isAlone() bool { return len(t.parts.Others()) == 0 }
+
+// The first look for another farm waits until gossip has had time to join.
+const firstFarmCheck, farmCheckEvery = 2 * time.Second, 30 * time.Second
+
+// watchForOtherFarm finds out why a member with join is alone. Nodes of two farms cannot read each other's gossip, so nothing else
+// would tell the operator. A node that has found other members checks nothing.
+func (t *Trust) watchForOtherFarm(ctx context.Context) {
+	if !t.cfg.HasJoin {
+		return
+	}
+	for pause := firstFarmCheck; sleep.For(ctx, pause) == nil; pause = farmCheckEvery {
+		var problem error
+		if t.Joined() == nil && t.isAlone() {
+			problem = t.findOtherFarm(ctx)
+		}
+		t.report(foreignSeedAlarm, problem)
+	}
+}
+
+func (t *Trust) findOtherFarm(ctx context.Context) error {
+	for _, address := range t.parts.JoinAddresses() {
+		conn, _, err := t.dialJoin(ctx, address)
+		if err == nil {
+			_ = conn.Close()
+		}
+		if errors.Is(err, errOtherFarm) {
+			return fmt.Errorf("%s in join belongs to another farm: give both hosts tokens of the same farm", address)
+		}
+	}
+	if t.token.IsZero() && t.identity.Server {
+		return fmt.Errorf("it has join, and %w", t.tokenAdvice())
+	}
+	return nil
+}

@@ -1,0 +1,122 @@
+package trust
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+)
+
+// The files in the data directory.
+const (
+	directory       = "trust"
+	identityFile    = "identity.json"
+	revocationsFile = "revocations"
+)
+
+// An identity is what a node remembers of itself and its farm. It is one file, so a crash leaves all of a change or nothing.
+// With it, a member needs neither its token file nor a server to start.
+type identity struct {
+	Name   string `json:"name"`
+	ID     string `json:"id"`
+	Key    []byte `json:"key"`  // P-256
+	Farm   string `json:"farm"` // the fingerprint of the CA; "" before the first token
+	Server bool   `json:"server"`
+
+	ServerToken string `json:"server_token,omitempty"`
+	// An agent keeps what a server has sent. It does not keep its token, which would let a thief join again.
+	CA          []byte `json:"ca,omitempty"`
+	Certificate []byte `json:"certificate,omitempty"`
+	GossipKey   []byte `json:"gossip_key,omitempty"`
+}
+
+// readIdentity returns the zero identity before the first start.
+func readIdentity(dataDir string) (identity, error) {
+	var i identity
+	raw, err := readState(dataDir, identityFile)
+	if err != nil || raw == nil {
+		return i, err
+	}
+	if err := json.Unmarshal(raw, &i); err != nil {
+		return i, damaged(dataDir, identityFile, err)
+	}
+	return i, nil
+}
+
+func (i identity) write(dataDir string) error {
+	raw, err := json.Marshal(i)
+	if err != nil {
+		return err
+	}
+	return writeState(dataDir, identityFile, raw)
+}
+
+// withName returns the identity for a node of that name. Another name means a clone of the data directory, which must not use
+// the original's key. A renamed server keeps the farm's secret, because it may have the only copy.
+func (i identity) withName(name string) (identity, error) {
+	if i.Key != nil && i.Name == name {
+		return i, nil
+	}
+	key, err := newKey()
+	if err != nil {
+		return i, err
+	}
+	i.Name, i.Certificate = name, nil
+	i.Key, err = key.Bytes()
+	return i, err
+}
+
+// withToken returns the identity for a node that has the token t.
+func (i identity) withToken(t token.Token) identity {
+	sameFarm := t.Farm() == i.Farm
+	if sameFarm && !t.IsServer() {
+		i.ServerToken = ""
+		return i // an old certificate serves until there is a new one
+	}
+	next := identity{Name: i.Name, Key: i.Key, Farm: t.Farm()}
+	if t.IsServer() {
+		next.ServerToken = t.Text()
+	}
+	return next
+}
+
+func newKey() (*ecdsa.PrivateKey, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }
+
+// readState returns nil for a file that does not exist.
+func readState(dataDir, name string) ([]byte, error) {
+	raw, err := os.ReadFile(filepath.Join(dataDir, directory, name))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return raw, err
+}
+
+// writeState replaces a file, also if the power fails right after it returns.
+func writeState(dataDir, name string, content []byte) error {
+	dir := filepath.Join(dataDir, directory)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	if err := renameio.WriteFile(filepath.Join(dir, name), content, 0o600, renameio.WithTempDir(dir)); err != nil {
+		return err
+	}
+	d, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	return errors.Join(d.Sync(), d.Close())
+}
+
+func damaged(dataDir, name string, err error) error {
+	return fmt.Errorf("%w: %s is damaged; delete it, and the node joins again with its token: %w",
+		ErrSetup, filepath.Join(dataDir, directory, name), err)
+}

@@ -1,0 +1,115 @@
+package trust
+
+import (
+	"cmp"
+	"crypto/ecdsa"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+)
+
+// An entry names one agent, or one agent token with all its certificates.
+type entry struct{ node, token string }
+
+// digest returns what the CA signs. No certificate begins with this text, so no signature serves for both.
+func (e entry) digest() []byte {
+	sum := sha256.Sum256(fmt.Appendf(nil, "pullonce/1 revocation %q %q", e.node, e.token))
+	return sum[:]
+}
+
+func (i *issuer) sign(e entry) (*trustpb.Revocations, error) {
+	signature, err := ecdsa.SignASN1(rand.Reader, i.key, e.digest())
+	return &trustpb.Revocations{Entries: []*trustpb.Revocation{{Node: e.node, Token: e.token, Signature: signature}}}, err
+}
+
+// errForeignRevocations means that an entry is not signed by this farm's CA.
+var errForeignRevocations = errors.New("revocations of another farm")
+
+// revocations is a set that only grows. The zero value is empty.
+type revocations struct {
+	writing sync.Mutex // keeps an older list from replacing a newer one on disk
+
+	mu         sync.RWMutex
+	signatures map[entry][]byte
+	hash       uint64 // independent of the order of additions; 0 for the empty set
+}
+
+// add adds the entries of list, and reports whether any was new. It adds none if the CA has not signed all of them.
+func (r *revocations) add(ca *x509.Certificate, list *trustpb.Revocations) (grown bool, err error) {
+	key, _ := ca.PublicKey.(*ecdsa.PublicKey) // its fingerprint was checked
+	added := map[entry][]byte{}
+	for _, signed := range list.GetEntries() {
+		e := entry{signed.Node, signed.Token}
+		if r.has(e) {
+			continue
+		}
+		if !ecdsa.VerifyASN1(key, e.digest(), signed.Signature) {
+			return false, errForeignRevocations
+		}
+		added[e] = signed.Signature
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.signatures == nil {
+		r.signatures = map[entry][]byte{}
+	}
+	for e, signature := range added {
+		if r.signatures[e] == nil {
+			r.signatures[e] = signature
+			r.hash ^= binary.BigEndian.Uint64(e.digest())
+		}
+	}
+	return len(added) > 0, nil
+}
+
+func (r *revocations) has(e entry) bool {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.signatures[e] != nil
+}
+
+// excludes never excludes a server, which could sign itself another certificate.
+func (r *revocations) excludes(h holder) bool {
+	if h.Server {
+		return false
+	}
+	return r.has(entry{node: h.ID}) || r.has(entry{token: h.token})
+}
+
+func (r *revocations) sum() uint64 {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.hash
+}
+
+func (r *revocations) list() *trustpb.Revocations {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	byName := func(a, b entry) int { return cmp.Or(cmp.Compare(a.node, b.node), cmp.Compare(a.token, b.token)) }
+	list := &trustpb.Revocations{}
+	for _, e := range slices.SortedFunc(maps.Keys(r.signatures), byName) {
+		list.Entries = append(list.Entries, &trustpb.Revocation{Node: e.node, Token: e.token, Signature: r.signatures[e]})
+	}
+	return list
+}
+
+func (r *revocations) write(dataDir string) error {
+	r.writing.Lock()
+	defer r.writing.Unlock()
+	raw, err := proto.Marshal(r.list())
+	if err != nil {
+		return err
+	}
+	return writeState(dataDir, revocationsFile, raw)
+}

@@ -1,0 +1,110 @@
+package token
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/hkdf"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const (
+	secretBytes = 32
+	fieldBytes  = 20 // of a fingerprint and of a proof
+)
+
+// A Secret is the random value that a farm's keys are derived from. Whoever has it owns the farm.
+type Secret struct{ bytes [secretBytes]byte }
+
+// NewSecret returns the secret of a new farm.
+func NewSecret() Secret {
+	var s Secret
+	_, _ = rand.Read(s.bytes[:]) // never fails
+	return s
+}
+
+// String hides the secret.
+func (Secret) String() string { return "the farm's secret" }
+
+// ServerToken returns the farm's only server token.
+func (s Secret) ServerToken() Token { return Token{farm: s.farm(), secret: s} }
+
+// NewAgentToken returns an agent token with a new id. With the zero time it never expires.
+func (s Secret) NewAgentToken(expires time.Time) Token {
+	var random [6]byte
+	_, _ = rand.Read(random[:]) // never fails
+	id := hex.EncodeToString(random[:])
+	if !expires.IsZero() {
+		id += "-" + strconv.FormatInt(expires.Unix(), 10)
+	}
+	return Token{farm: s.farm(), id: id, proof: s.proof(id)}
+}
+
+// Accepts reports whether id and proof are those of an agent token of this farm. It does not look at the expiry.
+func (s Secret) Accepts(id, proof string) bool {
+	return IsID(id) && hmac.Equal([]byte(proof), []byte(s.proof(id)))
+}
+
+func (s Secret) proof(id string) string {
+	mac := hmac.New(sha256.New, s.derive("agent tokens"))
+	mac.Write([]byte(id))
+	return encoding.EncodeToString(mac.Sum(nil)[:fieldBytes])
+}
+
+// GossipKey returns the AES-256 key that encrypts gossip.
+func (s Secret) GossipKey() []byte { return s.derive("gossip") }
+
+// CAKey returns the private key of the farm's CA. It is a P-256 key, because browsers accept no certificates of an Ed25519 CA.
+func (s Secret) CAKey() *ecdsa.PrivateKey {
+	// About one value in four billion is too large for the curve.
+	for try := 0; ; try++ {
+		key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), s.derive("ca "+strconv.Itoa(try)))
+		if err == nil {
+			return key
+		}
+	}
+}
+
+func (s Secret) farm() string { return Fingerprint(&s.CAKey().PublicKey) }
+
+// derive returns the key for one purpose. A change of the purposes' names would turn every farm into another one.
+func (s Secret) derive(purpose string) []byte {
+	key, err := hkdf.Key(sha256.New, s.bytes[:], nil, "pullonce/1 "+purpose, 32)
+	if err != nil {
+		panic(err) // only for a length that HKDF cannot produce
+	}
+	return key
+}
+
+// Fingerprint returns 160 bits of the hash of a public key, as 32 letters and digits. It returns "" for a key that is not P-256.
+func Fingerprint(key any) string {
+	public, ok := key.(*ecdsa.PublicKey)
+	if !ok || public.Curve != elliptic.P256() {
+		return ""
+	}
+	raw, err := public.Bytes()
+	if err != nil {
+		return ""
+	}
+	sum := sha256.Sum256(raw)
+	return encoding.EncodeToString(sum[:fieldBytes])
+}
+
+// nodeIDLength is the number of characters of a fingerprint that make a node's id: 130 bits.
+const nodeIDLength = 26
+
+// NodeID returns the id of the node with a public key, or "" for a key that is not P-256.
+func NodeID(key any) string {
+	fingerprint := Fingerprint(key)
+	return fingerprint[:min(len(fingerprint), nodeIDLength)]
+}
+
+// IsNodeID reports whether text has the form of a result of NodeID.
+func IsNodeID(text string) bool {
+	return len(text) == nodeIDLength && strings.Trim(text, alphabet) == ""
+}

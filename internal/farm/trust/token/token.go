@@ -1,0 +1,149 @@
+// Package token makes and parses the two tokens of a farm, and derives the farm's keys.
+//
+// A server token is the farm's Secret. All keys follow from it, so servers agree on them without talking to each other. An agent token
+// has an id, the fingerprint of the farm's CA, and a proof that any server can compute again from the id. So no server keeps a list of
+// tokens. All types are values that goroutines may share.
+package token
+
+import (
+	"crypto/sha256"
+	"encoding/base32"
+	"errors"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// The text of a token is a prefix, its fields and a checksum, with dots between them.
+const (
+	serverPrefix = "pullonce-server"
+	agentPrefix  = "pullonce-agent"
+)
+
+// alphabet has only characters that need no quotes in a shell, in YAML or in a URL.
+const alphabet = "abcdefghijklmnopqrstuvwxyz234567"
+
+var encoding = base32.NewEncoding(alphabet).WithPadding(base32.NoPadding)
+
+// An agent token's id is random digits, and then the time of its expiry in Unix seconds if it has one.
+var (
+	idPattern    = regexp.MustCompile(`^[0-9a-f]{12}(-[1-9][0-9]{0,11})?$`)
+	fieldPattern = regexp.MustCompile(`^[a-z2-7]{32}$`)
+)
+
+// The errors never quote the text, because it may be a secret.
+var (
+	errNoToken = errors.New("not a token: a token begins with " + serverPrefix + " or " + agentPrefix + ", and p2pctl init makes both")
+	errDamaged = errors.New("the token is incomplete or mistyped")
+)
+
+// A Token is a server token or an agent token. The zero Token is neither. Compare tokens with ==. Only Text reveals the secret.
+type Token struct {
+	farm      string
+	secret    Secret // of a server token
+	id, proof string // of an agent token
+}
+
+// Parse parses the text of a token. It ignores white space around the text.
+func Parse(text string) (Token, error) {
+	text = strings.TrimSpace(text)
+	fields := strings.Split(text, ".")
+	var t Token
+	switch fields[0] {
+	case serverPrefix:
+		t = parseServer(fields[1:])
+	case agentPrefix:
+		t = parseAgent(fields[1:])
+	default:
+		return Token{}, errNoToken
+	}
+	if t.Text() != text { // this also compares the checksum
+		return Token{}, errDamaged
+	}
+	return t, nil
+}
+
+func parseServer(fields []string) Token {
+	if len(fields) != 2 {
+		return Token{}
+	}
+	raw, err := encoding.DecodeString(fields[0])
+	if err != nil || len(raw) != secretBytes {
+		return Token{}
+	}
+	return Secret{[secretBytes]byte(raw)}.ServerToken()
+}
+
+func parseAgent(fields []string) Token {
+	if len(fields) != 4 {
+		return Token{}
+	}
+	id, farm, proof := fields[0], fields[1], fields[2]
+	if !IsID(id) || !fieldPattern.MatchString(farm) || !fieldPattern.MatchString(proof) {
+		return Token{}
+	}
+	return Token{id: id, farm: farm, proof: proof}
+}
+
+// Text returns the token with its secret, or "" for the zero Token. The text ends in a checksum, so that a file that is half written
+// never looks like another farm's token.
+func (t Token) Text() string {
+	if t.IsZero() {
+		return ""
+	}
+	text := strings.Join([]string{agentPrefix, t.id, t.farm, t.proof}, ".")
+	if t.IsServer() {
+		text = serverPrefix + "." + encoding.EncodeToString(t.secret.bytes[:])
+	}
+	sum := sha256.Sum256([]byte(text))
+	return text + "." + encoding.EncodeToString(sum[:5])
+}
+
+// String describes the token without its secret.
+func (t Token) String() string {
+	switch {
+	case t.IsZero():
+		return "no token"
+	case t.IsServer():
+		return "server token"
+	}
+	return "agent token " + t.id
+}
+
+// IsZero reports whether t is no token.
+func (t Token) IsZero() bool { return t.farm == "" }
+
+// IsServer reports whether t is a server token.
+func (t Token) IsServer() bool { return !t.IsZero() && t.id == "" }
+
+// Farm returns the fingerprint of the farm's CA. All tokens of a farm have the same one.
+func (t Token) Farm() string { return t.farm }
+
+// Secret returns the farm's secret. Only a server token has one.
+func (t Token) Secret() Secret { return t.secret }
+
+// ID returns the id of an agent token, which is no secret.
+func (t Token) ID() string { return t.id }
+
+// Proof returns the secret part of an agent token, for Secret.Accepts.
+func (t Token) Proof() string { return t.proof }
+
+// IsID reports whether text has the form of an agent token's id.
+func IsID(text string) bool { return idPattern.MatchString(text) }
+
+// Expiry returns the time after which the agent token with this id lets no host join, or the zero time if there is none.
+func Expiry(id string) time.Time {
+	_, text, _ := strings.Cut(id, "-")
+	seconds, err := strconv.ParseInt(text, 10, 64)
+	if err != nil {
+		return time.Time{}
+	}
+	return time.Unix(seconds, 0).UTC()
+}
+
+// Expired reports whether the agent token with this id lets no host join any more.
+func Expired(id string) bool {
+	expiry := Expiry(id)
+	return !expiry.IsZero() && time.Now().After(expiry)
+}

@@ -1,0 +1,103 @@
+package attacker
+
+import (
+	"bufio"
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protodelim"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+)
+
+// Steal returns an Attacker with the identity in a node's data directory. From a server it takes the farm's secret, and signs a
+// certificate as the server does.
+func Steal(dataDir string) (*Attacker, error) {
+	raw, err := os.ReadFile(filepath.Join(dataDir, "trust", "identity.json"))
+	if err != nil {
+		return nil, err
+	}
+	var stolen struct {
+		Key, Certificate []byte
+		ServerToken      string `json:"server_token"`
+	}
+	if err := json.Unmarshal(raw, &stolen); err != nil {
+		return nil, err
+	}
+	key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), stolen.Key)
+	if err != nil {
+		return nil, err
+	}
+	if server, err := token.Parse(stolen.ServerToken); err == nil {
+		return signServer(key, server.Secret().CAKey())
+	}
+	if stolen.Certificate == nil {
+		return nil, fmt.Errorf("the node in %s has no certificate", dataDir)
+	}
+	return New(tls.Certificate{Certificate: [][]byte{stolen.Certificate}, PrivateKey: key}), nil
+}
+
+// PoseAsServer returns an Attacker whose certificate says that it is a server. It signs that with its own key, and sends its real
+// certificate along, as if that were an intermediate CA.
+func (a *Attacker) PoseAsServer() (*Attacker, error) {
+	key, ok := a.certificate.PrivateKey.(*ecdsa.PrivateKey)
+	if !ok {
+		return nil, errors.New("the attacker has no ECDSA key")
+	}
+	posing, err := signServer(key, key)
+	if err != nil {
+		return nil, err
+	}
+	posing.certificate.Certificate = append(posing.certificate.Certificate, a.certificate.Certificate...)
+	return posing, nil
+}
+
+func signServer(key, signer *ecdsa.PrivateKey) (*Attacker, error) {
+	template := &x509.Certificate{
+		Subject:  pkix.Name{CommonName: token.NodeID(&key.PublicKey), OrganizationalUnit: []string{"server"}},
+		NotAfter: time.Now().AddDate(1, 0, 0),
+	}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, signer)
+	return New(tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}), err
+}
+
+// Join returns an Attacker with a new key, for which the server at a gossip address has issued a certificate. It runs no node, so
+// gossip does not know it.
+func Join(ctx context.Context, address string, agent token.Token) (*Attacker, error) {
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, err
+	}
+	public, err := x509.MarshalPKIXPublicKey(&key.PublicKey)
+	if err != nil {
+		return nil, err
+	}
+	conn, err := New(tls.Certificate{}).DialTLS(ctx, address, ProtocolJoin)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = conn.Close() }()
+	if _, err := protodelim.MarshalTo(conn, &trustpb.JoinRequest{TokenId: agent.ID(), Proof: agent.Proof(), PublicKey: public}); err != nil {
+		return nil, err
+	}
+	var reply trustpb.JoinReply
+	if err := protodelim.UnmarshalFrom(bufio.NewReader(conn), &reply); err != nil {
+		return nil, err
+	}
+	if reply.Certificate == nil {
+		return nil, fmt.Errorf("%s has issued no certificate: %s", address, reply.Refusal)
+	}
+	return New(tls.Certificate{Certificate: [][]byte{reply.Certificate}, PrivateKey: key}), nil
+}

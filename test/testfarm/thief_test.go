@@ -1,0 +1,57 @@
+package testfarm_test
+
+import (
+	"net"
+	"sync"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/attacker"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// An ordinaryThief is an attacker with the identity and the address of an agent.
+type ordinaryThief struct {
+	*attacker.Attacker
+	farm    *testfarm.Farm
+	honest  []*testfarm.Node // the servers
+	targets []*attacker.Target
+	forged  attacker.Forgery
+}
+
+// stealMember starts a farm of three servers and an agent, and gives that one to an attacker. Other nodes that call it
+// get the attacker's lies. The node itself still runs, so that gossip and the ring have it.
+func stealMember(t *testing.T) *ordinaryThief {
+	t.Helper()
+	f := withTokens(t, 3, 1)
+	stolen := f.Nodes[3]
+	thief := &ordinaryThief{Attacker: stolen.Steal(), farm: f, honest: f.Nodes[:3]}
+	forged := image(t, f, 5600, "mallory/forged", "latest", 5000)
+	thief.forged = attacker.Forgery{
+		Digest: forged.Digest.String(), MediaType: forged.MediaType, Raw: forged.Raw, Catalog: thief.catalog(t),
+	}
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	node := stolen.Attacked(thief.Attacker)
+	var lies sync.WaitGroup
+	lies.Go(func() { thief.Lie(l, node, thief.forged) })
+	t.Cleanup(func() { _ = l.Close(); lies.Wait() })
+	stolen.Config.PeerAdvertise = l.Addr().String()
+	stolen.Restart()
+	f.Settle()
+	for _, n := range thief.honest {
+		thief.targets = append(thief.targets, n.Attacked(thief.Attacker))
+	}
+	return thief
+}
+
+// catalog returns the ID of the farm's catalog.
+func (a *ordinaryThief) catalog(t *testing.T) string {
+	t.Helper()
+	s, err := a.honest[0].Catalog()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s.ID
+}
