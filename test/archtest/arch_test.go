@@ -23,6 +23,7 @@ var rules = []struct {
 	{"testing stays in tests", testingOutside},
 	{"package variables do not change", changing},
 	{"no log line has a key twice", repeatedKeys},
+	{"no condition mixes && and ||", mixedConditions},
 }
 
 func TestTheCodeBaseStandsAsItIsDrawn(t *testing.T) {
@@ -34,7 +35,7 @@ func TestTheCodeBaseStandsAsItIsDrawn(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, dir := range []string{"oci", "piece", "swarm", "ring", "blobstore", "transfer", "upstream", "gossip", "registryapi", "node", "cmd/p2pd"} {
+	for _, dir := range slices.Concat(layers...) {
 		if !slices.ContainsFunc(files, func(f *file) bool { return f.dir == dir }) {
 			t.Errorf("no file of %s was found", dir)
 		}
@@ -55,21 +56,21 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		want             string // "" when the file is right
 	}{
 		{"down", "transfer/a.go", `import "github.com/pullonce/pullonce/transfer/swarm"`, layering, ""},
-		{"up", "swarm/a.go", `import "github.com/pullonce/pullonce/transfer"`, layering, "swarm may import piece"},
-		{"up from upstream", "upstream/a.go", `import "github.com/pullonce/pullonce/node"`, layering, "never point up"},
+		{"up", "transfer/swarm/a.go", `import "github.com/pullonce/pullonce/transfer"`, layering, "never point up"},
+		{"up from upstream", "internal/upstream/a.go", `import "github.com/pullonce/pullonce/node"`, layering, "never point up"},
 		{"sideways", "transfer/a.go", `import "github.com/pullonce/pullonce/internal/hosted/replicas"`, layering, "never point sideways"},
-		{"up from a test", "oci/a_test.go", `import "github.com/pullonce/pullonce/internal/blobstore"`, layering, "never point up"},
-		{"within a directory", "blobstore/a_test.go", `import "github.com/pullonce/pullonce/internal/blobstore/blobstoretest"`, layering, ""},
-		{"suite in the product", "blobstore/a.go", `import "github.com/pullonce/pullonce/internal/blobstore/blobstoretest"`, layering, "for tests"},
+		{"up from a test", "internal/oci/a_test.go", `import "github.com/pullonce/pullonce/internal/blobstore"`, layering, "never point up"},
+		{"within a directory", "internal/blobstore/a_test.go", `import "github.com/pullonce/pullonce/internal/blobstore/blobstoretest"`, layering, ""},
+		{"suite in the product", "internal/blobstore/a.go", `import "github.com/pullonce/pullonce/internal/blobstore/blobstoretest"`, layering, "for tests"},
 		{"proto in node", "node/a.go", `import p "github.com/pullonce/pullonce/proto/transfer"`, layering, "generated types stop"},
 		{"proto in transfer", "transfer/a.go", `import p "github.com/pullonce/pullonce/proto/transfer"`, layering, ""},
-		{"stand-in in the product", "upstream/a.go", `import "github.com/pullonce/pullonce/test/hub"`, layering, "test support"},
-		{"stand-in in a test", "upstream/a_test.go", `import "github.com/pullonce/pullonce/test/hub"`, layering, ""},
-		{"version anywhere", "adminapi/a.go", `import "github.com/pullonce/pullonce/internal/version"`, layering, ""},
-		{"helper that imports node", "test/hub/a.go", `import "github.com/pullonce/pullonce/node"`, layering, "may import oci"},
+		{"stand-in in the product", "internal/upstream/a.go", `import "github.com/pullonce/pullonce/test/hub"`, layering, "test support"},
+		{"stand-in in a test", "internal/upstream/a_test.go", `import "github.com/pullonce/pullonce/test/hub"`, layering, ""},
+		{"version anywhere", "internal/admin/adminapi/a.go", `import "github.com/pullonce/pullonce/internal/version"`, layering, ""},
+		{"helper that imports node", "test/hub/a.go", `import "github.com/pullonce/pullonce/node"`, layering, "does without"},
 		{"farm that imports node", "test/testfarm/a.go", `import "github.com/pullonce/pullonce/node"`, layering, ""},
-		{"command in a command", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/cmd/p2pd"`, layering, "no other command"},
-		{"client with a node", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/node"`, layering, "cmd/p2pctl may import"},
+		{"command in a command", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/cmd/p2pd"`, layering, "never point sideways"},
+		{"client with a node", "cmd/p2pctl/a.go", `import "github.com/pullonce/pullonce/node"`, layering, "does without"},
 		{"unknown package", "cache/a.go", `import "github.com/pullonce/pullonce/internal/oci"`, layering, "not in the package diagram"},
 		{"util", "oci/util/a.go", ``, naming, "no name for a package"},
 		{"no doc", "oci/a.go", ``, documented, "no doc comment"},
@@ -78,15 +79,17 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		{"background", "node/a.go", `import "context"; var c = context.Background()`, banned, "Background appears"},
 		{"background of a log line", "gossip/a.go", `import "context"; func (g *G) f() { g.log.LogAttrs(context.Background(), 0, "x") }`, banned, ""},
 		{"global logger", "node/a.go", `import "log/slog"; func f() { slog.Info("x") }`, banned, "handed in"},
-		{"environment", "upstream/a.go", `import o "os"; var c = o.Getenv("X")`, banned, "reads the environment"},
-		{"clock in swarm", "swarm/a.go", `import "time"; var c = time.Now()`, impure, "swarm is pure"},
-		{"goroutine in swarm", "swarm/a.go", `func f() { go f() }`, impure, "no goroutine"},
-		{"network in oci", "oci/a.go", `import "net/http"; var c http.Client`, impure, "is pure"},
+		{"environment", "internal/upstream/a.go", `import o "os"; var c = o.Getenv("X")`, banned, "reads the environment"},
+		{"clock in swarm", "transfer/swarm/a.go", `import "time"; var c = time.Now()`, impure, "swarm is pure"},
+		{"goroutine in swarm", "transfer/swarm/a.go", `func f() { go f() }`, impure, "no goroutine"},
+		{"network in oci", "internal/oci/a.go", `import "net/http"; var c http.Client`, impure, "is pure"},
 		{"testing", "node/a.go", `import "testing"; var t testing.T`, testingOutside, "imports testing"},
 		{"variable", "node/a.go", `var n int; func f() { n = 1 }`, changing, "n changes"},
 		{"key of the node's logger", "catalog/a.go", `import "log/slog"; func f(l *slog.Logger) { l.Info("x", slog.String("node", "a")) }`, repeatedKeys, "has the key \"node\" twice"},
 		{"key twice", "node/a.go", `import "log/slog"; func f(l *slog.Logger) { l.Info("x", slog.Int("a", 1), slog.Any("a", 2)) }`, repeatedKeys, "has the key \"a\" twice"},
 		{"keys once", "node/a.go", `import "log/slog"; func f(l *slog.Logger) { l.Info("x", slog.Int("a", 1), slog.Any("b", 2)) }`, repeatedKeys, ""},
+		{"mixed condition", "node/a.go", `var a = b || c && d`, mixedConditions, "each idea"},
+		{"condition with brackets", "node/a.go", `var a = b || (c && d)`, mixedConditions, ""},
 		{"hidden variable", "node/a.go", `var n int; func f() { n := 0; n = 1; _ = n }`, changing, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {

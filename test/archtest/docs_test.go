@@ -1,45 +1,27 @@
 package archtest_test
 
 import (
-	"go/ast"
 	"io/fs"
 	"os"
 	"regexp"
 	"slices"
-	"strings"
 	"testing"
 )
 
-// namedTest matches a test that a document names: `folder: TestName`. Without a folder, the one before it in the same line counts.
-var namedTest = regexp.MustCompile("`(?:([a-z0-9/_-]+): )?((?:Test|Fuzz|Benchmark)[A-Z][A-Za-z0-9_]*)`")
+// namedTest matches the name of a test.
+var namedTest = regexp.MustCompile(`\b(Test|Fuzz)[A-Z][A-Za-z0-9]+`)
 
-func TestEveryTestThatADocumentNamesExists(t *testing.T) {
+// Documents are for users and operators. Contributors find tests in test/PROMISES.md.
+func TestNoDocumentNamesATest(t *testing.T) {
 	root := os.DirFS("../..")
-	files, err := parseTree(root)
-	if err != nil {
-		t.Fatal(err)
-	}
-	there := testsOf(files)
-	named := 0
 	for _, document := range documents(t, root) {
 		text, err := fs.ReadFile(root, document)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for number, line := range strings.Split(string(text), "\n") {
-			folder := ""
-			for _, found := range namedTest.FindAllStringSubmatch(line, -1) {
-				if named++; found[1] != "" {
-					folder = found[1]
-				}
-				if !there[folder+": "+found[2]] {
-					t.Errorf("%s:%d names test %q of %q, which does not exist", document, number+1, found[2], folder)
-				}
-			}
+		if name := namedTest.Find(text); name != nil && document != "CONTRIBUTING.md" {
+			t.Errorf("%s names %s", document, name)
 		}
-	}
-	if named < 100 {
-		t.Errorf("the documents name %d tests; want at least those of the promises and of security", named)
 	}
 }
 
@@ -78,18 +60,3 @@ func documents(t *testing.T, root fs.FS) []string {
 	return all
 }
 
-// testsOf returns the tests of each folder, as "folder: TestName" and as ": TestName".
-func testsOf(files []*file) map[string]bool {
-	tests := map[string]bool{}
-	for _, f := range files {
-		if !f.test {
-			continue
-		}
-		for _, decl := range f.ast.Decls {
-			if fn, ok := decl.(*ast.FuncDecl); ok && fn.Recv == nil {
-				tests[f.dir+": "+fn.Name.Name], tests[": "+fn.Name.Name] = true, true
-			}
-		}
-	}
-	return tests
-}

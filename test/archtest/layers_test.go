@@ -6,59 +6,50 @@ import (
 	"strings"
 )
 
-// layers lists the packages from the bottom up. A package may import only packages of lower layers.
+// layers lists the packages of the product from the bottom up. A package may import only packages of lower layers. A package that is
+// not listed belongs to the nearest listed directory above it.
 var layers = [][]string{
-	{"oci", "member", "setup"},                            // words, and the files of engines
-	{"piece", "imageapi", "pulls"},                        // words too, in terms of digests
-	{"swarm", "ring", "blobstore", "access"},              // facts
-	{"peers"},                                             // connections between nodes
-	{"tracker", "upstream", "catalog", "gossip", "trust"}, // knowledge: who has what, registries outside, the farm
-	{"transfer", "copies"},                                // bytes between nodes
-	{"mirror", "hosted"},                                  // pulls and pushes
-	{"rollout"},                                           // pins and warm images
-	{"registryapi", "adminapi"},                           // servers
-	{"monitor", "dashboard"},
-	{"node", "doctor"},
-	{"config"},
-	{"cmd"},
+	{"internal/version", "internal/browser", "internal/filesum", "internal/lru", "internal/sleep", "internal/farm/portcheck"},
+	{"internal/recent", "internal/farm/bulk", "internal/farm/latency", "internal/farm/peerid"},
+	{"internal/oci", "internal/farm/member", "internal/engine"},
+	{"transfer/piece", "internal/rollout/imageapi", "internal/admin/pulls"},
+	{"transfer/swarm", "ring", "internal/blobstore", "internal/hosted/access"},
+	{"internal/farm/peers"},
+	{"transfer/tracker", "internal/upstream", "internal/farm/catalog", "internal/farm/gossip", "internal/farm/trust", "internal/farm/drain"},
+	{"transfer", "internal/hosted/replicas", "internal/farm/hosts"},
+	{"internal/mirror", "internal/hosted"},
+	{"internal/rollout"},
+	{"registryapi", "internal/admin/adminapi"},
+	{"internal/admin/monitor", "internal/admin/dashboard"},
+	{"node", "internal/admin/doctor"},
+	{"internal/config"},
+	{"cmd/p2pd", "cmd/p2pctl", "cmd/p2psim"},
 }
 
-// onlyBelow narrows what some packages may import of the layers below them.
-var onlyBelow = map[string][]string{
-	"swarm":      {"piece"},                                                                          // pure logic
-	"ring":       {"oci", "member"},                                                                  // a function from digests to members
-	"cmd/p2pctl": {"adminapi", "imageapi", "pulls", "oci", "member", "setup", "doctor", "trust/pki"}, // it signs with the farm's root key
-	"cmd/p2psim": {"swarm", "piece", "oci"},
-	// Benchmarks run the simulator, voters alone, and two nodes that are nothing but their transfer.
-	"scripts": {"adminapi", "imageapi", "oci", "cmd/p2psim/sim", "catalog", "transfer", "tracker", "peers", "blobstore", "ring", "piece", "member"},
-	"test":    {"adminapi", "imageapi", "oci"},
+// notImported lists, for some packages, packages of lower layers that they must do without.
+var notImported = map[string][]string{
+	"cmd/p2pctl": {"node", "internal/config", "internal/blobstore", "internal/farm/catalog"}, // it is a client of the admin API
+	"cmd/p2psim": {"node", "internal/farm/peers"},                                            // it simulates the network
+	"test/hub":   {"node", "registryapi", "internal/upstream"},                               // it must not share the product's faults
 }
 
-// protoUsers lists the only packages that may use generated types.
-var protoUsers = []string{"proto", "peers", "tracker", "transfer", "catalog", "copies", "rollout", "gossip", "trust", "adminapi", "cmd/p2pctl", "scripts/bench", "test/attacker"}
+// protoUsers lists the only packages of the product that may use generated types: those that talk to other machines.
+var protoUsers = []string{"proto", "transfer", "internal/farm", "internal/hosted", "internal/rollout"}
 
-// supportImports lists what each test support package below internal may import. Packages that are not listed may import oci.
-var supportImports = map[string][]string{
-	// A whole farm in one process is put together as cmd/p2pd does it.
-	"test/testfarm": {"node", "mirror", "adminapi", "gossip", "tracker", "ring", "upstream", "access", "trust", "oci", "member"},
-	// Farms of processes are watched through their admin API.
-	"test/procfarm": {"adminapi", "oci"},
-	"test/netfarm":  {"adminapi", "oci"},
-}
+// rigs are the directories of programs and packages that only tests, benchmarks and the demo use.
+var rigs = []string{"test", "scripts"}
 
-// everywhere lists the packages below internal that belong to the product. Every package may import them.
-var everywhere = []string{"internal/version", "internal/browser", "internal/bulk", "internal/filesum", "internal/peerid", "internal/portcheck", "internal/latency", "internal/lru", "internal/recent", "internal/sleep"}
-
-// layerOf returns the index of a package's layer, or -1 when the package is in none.
-func layerOf(dir string) int {
-	top := topOf(dir)
-	return slices.IndexFunc(layers, func(layer []string) bool { return slices.Contains(layer, top) })
-}
-
-// topOf returns the top-level directory of dir.
-func topOf(dir string) string {
-	top, _, _ := strings.Cut(dir, "/")
-	return top
+// layerOf returns the listed directory that dir belongs to, and the index of its layer. The index is -1 when there is none.
+func layerOf(dir string) (listed string, index int) {
+	index = -1
+	for i, layer := range layers {
+		for _, top := range layer {
+			if within(dir, []string{top}) && len(top) > len(listed) {
+				listed, index = top, i
+			}
+		}
+	}
+	return listed, index
 }
 
 // within reports whether dir is one of the directories in list, or below one.
@@ -81,81 +72,35 @@ func layering(files []*file) []string {
 
 // refused returns why a file must not import a package of this module, or "" when it may.
 func refused(f *file, imported string) string {
-	switch {
-	case imported == f.dir: // an external test imports what it tests
-		return ""
-	case topOf(imported) == "proto":
-		return protoRefused(f)
-	case within(imported, everywhere):
-		return ""
-	case topOf(imported) == "internal":
-		return supportRefused(f)
-	case strings.HasSuffix(imported, "test") && !f.test:
-		return "a contract suite is for tests"
-	case topOf(f.dir) == "internal":
-		return internalRefused(f, imported)
-	case topOf(f.dir) == "cmd" && topOf(imported) == "cmd":
-		return commandRefused(f, imported)
-	case topOf(f.dir) == topOf(imported):
-		return "" // packages below one top-level directory
-	}
-	return layerRefused(f, imported)
-}
-
-func protoRefused(f *file) string {
-	// A test that sends false messages to a node needs the generated types.
-	if within(f.dir, protoUsers) || f.dir == "test/testfarm" && f.test {
-		return ""
-	}
-	return "generated types stop at " + strings.Join(protoUsers, ", ")
-}
-
-// supportRefused returns why a file must not import a package below internal.
-func supportRefused(f *file) string {
-	if f.test || within(f.dir, []string{"internal", "scripts", "test"}) {
-		return ""
-	}
-	return "test support is for tests"
-}
-
-// internalRefused returns why a package below internal must not import a package of the product.
-func internalRefused(f *file, imported string) string {
-	allowed, ok := supportImports[f.dir]
-	if !ok {
-		allowed = []string{"oci"}
-	}
-	switch {
-	case within(imported, allowed):
-		return ""
-	case f.test && layerOf(imported) >= 0 && layerOf(imported) < layerOf("cmd") && len(allowed) > 1:
-		return "" // tests of whole farms may use every package of a node
-	}
-	return fmt.Sprintf("%s may import %s", f.dir, strings.Join(allowed, ", "))
-}
-
-func commandRefused(f *file, imported string) string {
-	own := strings.Join(strings.SplitN(f.dir, "/", 3)[:2], "/")
-	if within(imported, []string{own}) {
-		return ""
-	}
-	return "a command imports no other command"
-}
-
-func layerRefused(f *file, imported string) string {
-	for top, allowed := range onlyBelow {
-		if within(f.dir, []string{top}) && !within(imported, allowed) {
-			return fmt.Sprintf("%s may import %s", top, strings.Join(allowed, ", "))
+	for top, forbidden := range notImported {
+		if within(f.dir, []string{top}) && within(imported, forbidden) {
+			return top + " does without " + strings.Join(forbidden, ", ")
 		}
 	}
-	if within(f.dir, []string{"scripts", "test"}) {
+	if within(f.dir, rigs) {
 		return ""
 	}
-	mine, theirs := layerOf(f.dir), layerOf(imported)
+	if within(imported, rigs) || strings.HasSuffix(imported, "test") {
+		if f.test {
+			return ""
+		}
+		return "test support is for tests"
+	}
+	if within(imported, []string{"proto"}) {
+		if within(f.dir, protoUsers) {
+			return ""
+		}
+		return "generated types stop at " + strings.Join(protoUsers, ", ")
+	}
+	from, mine := layerOf(f.dir)
+	to, theirs := layerOf(imported)
 	switch {
 	case mine < 0:
-		return topOf(f.dir) + " is not in the package diagram"
+		return f.dir + " is not in the package diagram"
 	case theirs < 0:
-		return topOf(imported) + " is not in the package diagram"
+		return imported + " is not in the package diagram"
+	case from == to:
+		return ""
 	case mine == theirs:
 		return "imports never point sideways"
 	case mine < theirs:

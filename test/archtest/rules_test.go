@@ -81,15 +81,15 @@ type ban struct {
 }
 
 var bans = []ban{
-	{"context", []string{"Background", "TODO"}, []string{"cmd", "scripts", "test", "internal"}, "Background appears in main and nowhere below"},
+	{"context", []string{"Background", "TODO"}, []string{"cmd", "scripts", "test"}, "Background appears in main and nowhere below"},
 	{
 		"log/slog",
 		[]string{"Debug", "Info", "Warn", "Error", "Log", "LogAttrs", "Default", "SetDefault", "DebugContext", "InfoContext", "WarnContext", "ErrorContext"},
 		nil, "the logger is handed in",
 	},
-	{"os", []string{"Getenv", "LookupEnv", "Environ"}, []string{"config", "cmd", "scripts", "test", "internal"}, "nothing below config reads the environment"},
-	{"net/http", []string{"ProxyFromEnvironment"}, []string{"cmd", "scripts", "test", "internal"}, "nothing below config reads the environment"},
-	{"os", []string{"Exit"}, []string{"cmd", "scripts", "test", "internal"}, "only main ends the program"},
+	{"os", []string{"Getenv", "LookupEnv", "Environ"}, []string{"internal/config", "cmd", "scripts", "test"}, "nothing below config reads the environment"},
+	{"net/http", []string{"ProxyFromEnvironment"}, []string{"cmd", "scripts", "test"}, "nothing below config reads the environment"},
+	{"os", []string{"Exit"}, []string{"cmd", "scripts", "test"}, "only main ends the program"},
 }
 
 // banned finds uses of what the rules of the house forbid. Tests may.
@@ -152,24 +152,24 @@ func (f *file) localName(pkg string) string {
 	return ""
 }
 
-// pureRooms do no I/O, read no clock and start nothing.
-var pureRooms = []string{"swarm", "oci", "piece", "ring", "catalog/state"}
+// purePackages do no I/O, read no clock and start nothing.
+var purePackages = []string{"transfer/swarm", "internal/oci", "transfer/piece", "ring", "internal/farm/catalog/state"}
 
 // impure returns uses of the network, files, clocks and goroutines in packages of pure logic, and of locks in swarm.
 func impure(files []*file) []string {
 	var found []string
 	for _, f := range files {
-		if f.test || !within(f.dir, pureRooms) {
+		if f.test || !within(f.dir, purePackages) {
 			continue
 		}
 		for _, imported := range f.all {
 			top, _, _ := strings.Cut(imported, "/")
-			if slices.Contains([]string{"net", "os", "syscall"}, top) || f.dir == "swarm" && (imported == "sync" || imported == "context") {
+			if slices.Contains([]string{"net", "os", "syscall"}, top) || f.dir == "transfer/swarm" && (imported == "sync" || imported == "context") {
 				found = append(found, fmt.Sprintf("%s: imports %s, but %s is pure", f.name, imported, f.dir))
 			}
 		}
 		found = append(found, f.uses(ban{"time", []string{"Now", "Since", "Sleep", "After", "NewTimer", "NewTicker", "Tick"}, nil, f.dir + " is pure"})...)
-		if f.dir == "swarm" || f.dir == "catalog/state" {
+		if f.dir == "transfer/swarm" || f.dir == "internal/farm/catalog/state" {
 			found = append(found, f.starts()...)
 		}
 	}
@@ -193,7 +193,7 @@ func (f *file) starts() []string {
 func testingOutside(files []*file) []string {
 	var found []string
 	for _, f := range files {
-		if f.test || topOf(f.dir) == "internal" || strings.HasSuffix(f.dir, "test") {
+		if f.test || within(f.dir, []string{"test"}) || strings.HasSuffix(f.dir, "test") {
 			continue
 		}
 		if slices.Contains(f.all, "testing") {
@@ -308,7 +308,7 @@ func repeatedKeys(files []*file) []string {
 	var found []string
 	for _, f := range files {
 		slog := f.localName("log/slog")
-		if f.test || slog == "" || slices.Contains([]string{"internal", "scripts", "test"}, topOf(f.dir)) {
+		if f.test || slog == "" || within(f.dir, rigs) {
 			continue
 		}
 		ast.Inspect(f.ast, func(n ast.Node) bool {
@@ -346,4 +346,25 @@ func attributeKey(x ast.Expr, slog string) string {
 		return ""
 	}
 	return key.Value
+}
+
+// mixedConditions finds conditions of the product that mix && and || without brackets.
+func mixedConditions(files []*file) []string {
+	isAnd := func(e ast.Expr) bool {
+		b, ok := e.(*ast.BinaryExpr)
+		return ok && b.Op == token.LAND
+	}
+	found := map[string]bool{}
+	for _, f := range files {
+		if f.test || f.generated() || within(f.dir, rigs) {
+			continue
+		}
+		ast.Inspect(f.ast, func(n ast.Node) bool {
+			if or, ok := n.(*ast.BinaryExpr); ok && or.Op == token.LOR && (isAnd(or.X) || isAnd(or.Y)) {
+				found[f.at(or)+": give each idea a name or a line of its own"] = true
+			}
+			return true
+		})
+	}
+	return sorted(found)
 }
