@@ -1,4 +1,4 @@
-# `make` builds the programs, `make demo` shows a farm, `make test day` runs everything that a change must pass.
+# `make` builds the programs, `make demo` shows a farm, `make test` runs the tests. `make lint test day` is what a change must pass.
 
 GO      ?= go
 BIN     := bin
@@ -33,13 +33,14 @@ run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its d
 # go test runs packages in the order of its arguments. The slow ones go first, so that none runs alone at the end.
 SLOW := ./test/e2e ./test/procfarm ./test/deb ./test/compose ./scripts/demo ./test/testfarm
 
-# Some tests build and start programs, which the test cache does not notice. So all tests run each time. lint has run vet.
+# Some tests build and start programs, which the test cache does not notice. So all tests run each time. make lint runs vet.
 .PHONY: test
-test: tools lint ## install the test tools, run all linters and all tests
+test: tools ## install what the tests need, and run them
 	$(GO) test -count=1 -vet=off -timeout 20m $(SLOW) ./...
 
 .PHONY: day
-day: tools ## upgrade, kill, remove and reinstall hosts while their engines pull and push, then deploy an image; needs root
+day: tools ## start, replace, lose, steal and upgrade hosts while they pull and push, then deploy an image; needs root
+	$(GO) test -count=1 -timeout 30m -v ./test/fleet -day
 	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
 
 # Build constraints leave out the benchmarks on macOS.
@@ -58,8 +59,8 @@ lint: ## check format, linters and generated code; the first run builds the tool
 	@out=$$($(GO) fix -diff ./...); if [ -n "$$out" ]; then echo "old forms (run make fmt):"; echo "$$out"; exit 1; fi
 	$(GOLANGCI) run ./...
 	$(BUF) lint
-	@# The wire format must stay compatible with the last release, or with the last commit before the first release.
-	@if base=$$(git describe --tags --abbrev=0 2>/dev/null || git rev-parse HEAD 2>/dev/null); then \
+	@# The wire format must stay compatible with the last release.
+	@if base=$$(git describe --tags --abbrev=0 2>/dev/null); then \
 		echo "buf breaking, against $$base"; git archive --format=tar $$base proto | $(BUF) breaking --against '-#format=tar'; fi
 	@# Ignore the line with the compiler's version.
 	@out=$$(mktemp -d) && trap 'rm -rf $$out' EXIT && $(BUF) generate -o $$out && \

@@ -69,7 +69,7 @@ make_debian() {
 	mkdir -p .cache
 	trap 'rm -rf "$new"' EXIT
 	trap 'exit 1' INT TERM
-	debootstrap --variant=minbase --include=systemd,ca-certificates "$1" "$new" "${server:-http://deb.debian.org/debian}" &&
+	debootstrap --variant=minbase --include=systemd,ca-certificates "$1" "$new" ${server:+"$server"} &&
 		rm -rf "$new"/var/lib/apt/lists/* "$new"/var/cache/apt/archives/*.deb &&
 		mv "$new" .cache/debian
 }
