@@ -1,0 +1,158 @@
+package fleet
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestHostsThatStartInAnyOrderFormOneFarm(t *testing.T) {
+	for name, maxPause := range map[string]time.Duration{"at once": 1, "one by one": 2 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			f := newFleet(t, "72h")
+			roles := []role{server, server, server, agent, agent, agent, agent}
+			rand.Shuffle(len(roles), func(i, j int) { roles[i], roles[j] = roles[j], roles[i] })
+			t.Log("order:", roles)
+			for _, r := range roles {
+				f.add(r)
+				time.Sleep(rand.N(maxPause))
+			}
+			f.awaitReady(f.hosts...)
+			f.awaitWell()
+			f.load.publish()
+			for _, h := range f.hosts {
+				f.must(f.load.push(interrupted, h))
+			}
+			f.load.checkFetchedOnce()
+			f.load.checkAllPushed()
+		})
+	}
+}
+
+func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
+	kill := func(f *fleet, h *host) { f.kill(h) }
+	drain := func(f *fleet, h *host) {
+		f.operate(h, "node", "drain", "--wait")
+		f.terminate(h)
+	}
+	for _, c := range []struct {
+		name     string
+		stop     func(*fleet, *host)
+		newFirst bool // the new host is ready before the old one stops
+	}{
+		{"SIGTERM", (*fleet).terminate, false},
+		{"kill", kill, false},
+		{"kill after the new one is ready", kill, true},
+		{"drain", drain, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			f := startFleet(t, 4, "5m")
+			for _, old := range slices.Clone(f.hosts) {
+				began := time.Now()
+				if !c.newFirst {
+					c.stop(f, old)
+				}
+				fresh := f.add(old.role)
+				f.load.publish()
+				f.awaitReady(fresh)
+				f.load.start(fresh)
+				if c.newFirst {
+					c.stop(f, old)
+				}
+				t.Logf("%s replaced %s in %.1f s", fresh.name, old.name, time.Since(began).Seconds())
+			}
+			f.load.awaitPushes()
+			f.awaitWell()
+			f.checkUserAndPin()
+			f.load.checkFetchedOnce()
+			f.load.checkAllPushed()
+		})
+	}
+}
+
+func TestAgentsPullOnceWhileAllServersAreDown(t *testing.T) {
+	f := startFleet(t, 3, "72h")
+	f.load.stopHosted()
+	servers := f.withRole(server)
+	f.kill(servers...)
+	for range 3 {
+		f.load.publish()
+	}
+
+	late := f.add(agent)
+	f.await("the reason why a new agent is not ready", func(ctx context.Context) error {
+		if err := late.ready(ctx); !strings.Contains(fmt.Sprint(err), "503") {
+			return fmt.Errorf("/readyz = %w; want 503", err)
+		}
+		return nil
+	})
+	f.start(servers[1])
+	f.awaitReady(late)
+	f.load.start(late)
+	f.load.publish()
+	f.load.checkFetchedOnce()
+}
+
+func TestABackupBringsUsersAndPinsToAllNewHosts(t *testing.T) {
+	f := startFleet(t, 2, "72h")
+	backup := filepath.Join(f.dir, "backup")
+	f.operate(f.aServer(), "catalog", "backup", backup)
+	f.kill(f.hosts...)
+
+	f.addAll(3, 2)
+	f.awaitWell()
+	if review := f.operate(f.aServer(), "catalog", "restore", backup); !strings.Contains(review, "alice") {
+		t.Errorf("p2pctl catalog restore = %q; want the user alice for review", review)
+	}
+	f.checkUserAndPin()
+	for _, h := range f.hosts {
+		f.await("a push on "+h.name, func(ctx context.Context) error { return f.load.push(ctx, h) })
+	}
+}
+
+func TestOneCommandRepairsAFarmThatLostTwoOfThreeServers(t *testing.T) {
+	f := startFleet(t, 2, "72h")
+	f.load.stopHosted()
+	f.awaitWell() // all blobs have their three replicas
+	f.kill(f.withRole(server)[:2]...)
+	if f.load.push(interrupted, f.aServer()) == nil {
+		t.Error("a push without a quorum worked")
+	}
+
+	f.operate(f.aServer(), "catalog", "restore")
+	for _, h := range f.hosts {
+		f.await("a push on "+h.name, func(ctx context.Context) error { return f.load.push(ctx, h) })
+	}
+	f.checkUserAndPin()
+	f.load.checkAllPushed()
+}
+
+func TestAHostThatDoesNotReturnFromAPowerCutIsMissed(t *testing.T) {
+	f := startFleet(t, 4, "72h")
+	f.awaitWell()
+	all := slices.Clone(f.hosts)
+	f.kill(all...)
+	lost := all[len(all)-1]
+	for _, h := range all[:len(all)-1] {
+		f.start(h)
+	}
+	f.awaitReady(f.hosts...)
+	for _, h := range []*host{f.aServer(), f.withRole(agent)[0]} {
+		f.await("a warning on "+h.name, func(ctx context.Context) error {
+			s, err := h.status(ctx)
+			if !s.Degraded || !strings.Contains(fmt.Sprint(s.Warnings), lost.name) {
+				return errors.Join(err, fmt.Errorf("status = %q; want it to miss %s", s.Summary, lost.name))
+			}
+			return nil
+		})
+	}
+	f.operate(f.aServer(), "node", "rm", lost.name)
+	f.awaitWell()
+	f.load.checkAllPushed()
+}
