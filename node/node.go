@@ -205,7 +205,7 @@ func (n *Node) openBlobs(context.Context) error {
 	}
 	if n.engine, err = transfer.New(engine, transfer.Parts{
 		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: reportingUpstream{n.upstreams, n},
-		Documents: lateMirror{n}, Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
+		Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
 		Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) },
 	}, n.log); err != nil {
 		return err

@@ -30,23 +30,16 @@ type blobSwarm struct {
 	listed   chan struct{} // closed when there is a piece list
 	whole    chan struct{} // closed when every piece is here and checked
 	stored   chan struct{} // closed when the whole blob is in the store, or the store has refused it
-	answered chan struct{} // closed when the upstream or another node has sent something of the blob
 	ended    chan struct{} // closed when the swarm is over; failure says why
 	closed   chan struct{} // closed when the blob's files are closed
 	previous *blobSwarm    // an earlier swarm of the blob, whose files may still be open; nil as a rule
 	wanted   atomic.Bool   // a client, here or on another node, waits for the blob: it is not only fetched ahead
-	leave    func()        // gives back the place in Engine.swarmLimit
 
-	askedSize atomic.Int64 // the answer that askSize keeps; 0 before
-
-	mu      sync.Mutex // innermost: no method of an exchange is called with it
-	readers []Reader   // for whom the blob is fetched
-	refused int        // how many of readers the upstream has refused; the next one is in use
-	// confirmed has the repositories that have the blob, as this fetch has shown, and the trusted node that says so. The node
-	// is "" when the upstream or the catalog has told this node itself.
-	confirmed map[oci.Repository]string
-	size      int64  // bytes, as a manifest says; 0 when not known
-	sizeFrom  string // the other node that has named size; "" for this node's clients
+	mu        sync.Mutex              // innermost: no method of an exchange is called with it
+	readers   []Reader                // for whom the blob is fetched
+	refused   int                     // how many of readers the upstream has refused; the next one is in use
+	confirmed map[oci.Repository]bool // repositories that have the blob, as the upstream or the catalog has told this node itself
+	size      int64                   // bytes, as a manifest says; 0 when not known
 	exchange  *exchange
 	listFrom  string // the node that has sent the piece list; "" when it is this node's own, or comes from its disk
 	role      role
@@ -67,38 +60,25 @@ var (
 // called, and ends with ctx.
 func newBlobSwarm(ctx context.Context, e *Engine, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
-		e: e, digest: d, role: role{passive: true}, lastUsed: time.Now(), leave: func() {}, confirmed: make(map[oci.Repository]string),
+		e: e, digest: d, role: role{passive: true}, lastUsed: time.Now(), confirmed: make(map[oci.Repository]bool),
 		log:     e.log.With(slog.String("digest", d.String())),
 		content: &content{r: e.resources, digest: d}, route: route{self: e.cfg.Self.ID, leave: make(chan string, 1)},
 		listed: make(chan struct{}), whole: make(chan struct{}), stored: make(chan struct{}),
-		answered: make(chan struct{}), ended: make(chan struct{}), closed: make(chan struct{}),
+		ended: make(chan struct{}), closed: make(chan struct{}),
 	}
 	s.ctx, s.cancel = context.WithCancel(ctx)
 	return s
 }
 
 // run fetches the blob, stores it, and serves it for as long as clients or other nodes need it. It returns when the swarm
-// has ended, for which failure gives the reason, and its files are closed.
+// has ended and its files are closed.
 func (s *blobSwarm) run() {
 	ctx, cancel := context.WithCancel(s.ctx)
 	var group sync.WaitGroup
-	err := s.awaitPrevious(ctx)
-	if err == nil {
-		err = s.openStored()
-	}
+	err := s.open(ctx)
 	if err == nil {
 		group.Go(func() { s.endUnused(ctx, cancel) })
-		if !s.isWhole() && s.isServeOnly() {
-			err = s.servePart(ctx)
-		}
-		if err == nil && !s.isWhole() {
-			err = s.fetch(ctx)
-		}
-		if err == nil {
-			s.store()
-			close(s.stored)
-			s.serve(ctx)
-		}
+		err = s.fetchAndServe(ctx)
 	}
 	s.end(err)
 	cancel()
@@ -111,17 +91,33 @@ func (s *blobSwarm) run() {
 	s.e.release(s)
 }
 
-// awaitPrevious blocks until the blob's earlier swarm, if any, has closed its files. It fails when ctx ends.
-func (s *blobSwarm) awaitPrevious(ctx context.Context) error {
-	if s.previous == nil {
-		return nil
+func (s *blobSwarm) fetchAndServe(ctx context.Context) error {
+	if !s.isWhole() && s.isServeOnly() {
+		if err := s.servePart(ctx); err != nil {
+			return err
+		}
 	}
-	select {
-	case <-s.previous.closed:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
+	if !s.isWhole() {
+		if err := s.fetch(ctx); err != nil {
+			return err
+		}
 	}
+	s.store()
+	close(s.stored)
+	s.serve(ctx)
+	return nil
+}
+
+// open opens what the disk has of the blob, after the blob's earlier swarm has closed its files.
+func (s *blobSwarm) open(ctx context.Context) error {
+	if s.previous != nil {
+		select {
+		case <-s.previous.closed:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return s.openStored()
 }
 
 // current returns the exchange of the current piece list, or nil before there is a list.
@@ -168,32 +164,20 @@ func (s *blobSwarm) changeRole(change func(*role)) {
 	}
 }
 
-// noteAnswer records that the upstream or another node has sent something of the blob in answer to a request for repo.
-// from is the other node, or "" for the upstream. Unless it is an ordinary member, this shows that repo has the blob.
-func (s *blobSwarm) noteAnswer(repo oci.Repository, from string) {
-	proven := from == "" || s.e.tracker.IsTrusted(from)
+// confirm records that the upstream has sent the blob through repo.
+func (s *blobSwarm) confirm(repo oci.Repository) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if _, ok := s.confirmed[repo]; proven && (!ok || from == "") {
-		s.confirmed[repo] = from
-	}
-	closeOnce(s.answered)
+	s.confirmed[repo] = true
 }
 
-// confirmedFor reports whether this fetch has shown that a repository has the blob. by is the trusted node that says so, or ""
-// when the upstream or the catalog has told this node itself.
-func (s *blobSwarm) confirmedFor(repo oci.Repository) (by string, ok bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	by, ok = s.confirmed[repo]
-	return by, ok
-}
-
-// origin returns what the store records about the blob's source. The repository is in it only when the upstream or the catalog
-// has told this node itself that the repository has the blob: clients may then read the blob through it.
+// origin returns what the store records about the blob's source. Another node can name any repository, so only a confirmed one
+// is in it.
 func (s *blobSwarm) origin() blobstore.Origin {
 	repo := s.repository()
-	if by, ok := s.confirmedFor(repo); !ok || by != "" {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.confirmed[repo] {
 		return blobstore.Origin{}
 	}
 	return blobstore.Origin{Repository: repo}
@@ -212,20 +196,6 @@ func (s *blobSwarm) reader() Reader {
 	return s.readers[min(s.refused, len(s.readers)-1)]
 }
 
-// onlyFor returns the only node that wants the blob, or "" when there are more, or when clients of this node want it.
-func (s *blobSwarm) onlyFor() string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	node := ""
-	for i, r := range s.readers {
-		if i > 0 && r.Node != node {
-			return ""
-		}
-		node = r.Node
-	}
-	return node
-}
-
 // nextReader makes the fetch continue for the next reader, after the upstream has refused the present one or does not have
 // the blob in that repository. It returns false when none is left.
 func (s *blobSwarm) nextReader() bool {
@@ -234,9 +204,6 @@ func (s *blobSwarm) nextReader() bool {
 	s.refused++
 	return s.refused < len(s.readers)
 }
-
-// maxReaders is how many repositories and tokens one node may name for a blob before they are tried.
-const maxReaders = 4
 
 func (s *blobSwarm) isHosted() bool { return s.e.isHosted(s.repository()) }
 
@@ -262,20 +229,16 @@ func (s *blobSwarm) want(w Want) bool {
 		s.mu.Unlock()
 		return false
 	}
-	ofNode := 0
-	for _, other := range s.readers[s.refused:] {
-		if other.Node == r.Node {
-			ofNode++
-		}
-	}
-	if !slices.Contains(s.readers, r) && ofNode < maxReaders {
+	if !slices.Contains(s.readers, r) {
 		s.readers = append(s.readers, r)
 	}
-	if s.size == 0 || w.Size > 0 && w.node == "" { // a client of this node knows the size from the manifest
-		s.size, s.sizeFrom = w.Size, w.node
+	ownClient := w.node == ""
+	knowsManifest := ownClient && w.Size > 0
+	if s.size == 0 || knowsManifest {
+		s.size = w.Size
 	}
-	if hosted && w.node == "" {
-		s.confirmed[w.Repository] = "" // the caller has asked the catalog; other nodes may pass on what a member has invented
+	if hosted && ownClient {
+		s.confirmed[w.Repository] = true // the caller has asked the catalog
 	}
 	started := s.role.passive
 	s.role.passive = false
@@ -283,7 +246,6 @@ func (s *blobSwarm) want(w Want) bool {
 	if started {
 		s.changeRole(func(*role) {}) // tell the exchange
 	}
-	s.e.queue.admit()
 	return true
 }
 
@@ -327,7 +289,10 @@ func (s *blobSwarm) needed() bool {
 	s.mu.Lock()
 	x, users := s.exchange, s.users
 	s.mu.Unlock()
-	return users > 0 || x != nil && x.isUsed()
+	if users > 0 {
+		return true
+	}
+	return x != nil && x.isUsed()
 }
 
 // nearlyDone is the share of pieces from which on a fetch is finished although nobody waits for it.
@@ -357,8 +322,10 @@ func (s *blobSwarm) endUnused(ctx context.Context, cancel context.CancelFunc) {
 // unusedFor returns how long no client and no other node has used the fetch. It is 0 when the fetch is nearly done, and for a
 // swarm that only serves. While the fetch is in use, each call resets that time.
 func (s *blobSwarm) unusedFor() time.Duration {
-	x := s.current()
-	used := x != nil && (x.isUsed() || float64(x.pieces().Count()) >= nearlyDone*float64(x.list.Count()))
+	used := false
+	if x := s.current(); x != nil {
+		used = x.isUsed() || float64(x.pieces().Count()) >= nearlyDone*float64(x.list.Count())
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.users > 0 || used || s.role.passive { // servePart ends a swarm that only serves
@@ -402,9 +369,8 @@ func (s *blobSwarm) serve(ctx context.Context) {
 	}
 }
 
-// servePart serves the pieces of a partial blob that nobody on this node wants. It returns nil when a client comes: the
-// blob must be fetched then. It fails with errAbandoned when no other node has been connected for serveFor, with
-// oci.ErrUnavailable when no piece is left on this node, and when ctx ends.
+// servePart serves the pieces of a partial blob that nobody on this node wants. It returns nil when a client comes: the blob
+// must be fetched then. It gives up when no piece is left, or no other node has been connected for serveFor.
 func (s *blobSwarm) servePart(ctx context.Context) error {
 	look := time.NewTicker(ownerCheck)
 	defer look.Stop()
@@ -417,7 +383,8 @@ func (s *blobSwarm) servePart(ctx context.Context) error {
 		if neighbours > 0 {
 			last = time.Now()
 		}
-		if none := pieces == 0; none || time.Since(last) > serveFor {
+		none := pieces == 0
+		if none || time.Since(last) > serveFor {
 			if s.e.retire(s, false) {
 				if none {
 					return fmt.Errorf("%s is not whole on this node any more: %w", s.digest, oci.ErrUnavailable)
@@ -476,16 +443,17 @@ func (s *blobSwarm) end(err error) {
 	close(s.ended)
 }
 
-// receivedWrongPiece handles a wrong piece i from node. If it is the last piece and node has also sent the piece list, the
-// list is false and the swarm ends. Otherwise, if this node has registered with node, it ends that registration and avoids
-// node for this blob for a while; with a restored list it ends the swarm instead. In all other cases it does nothing.
+// receivedWrongPiece implements observer. A wrong piece from a neighbour is that neighbour's fault, with two exceptions in which
+// the piece list is false. If this node has registered with the sender, it goes on to the next owner.
 func (s *blobSwarm) receivedWrongPiece(list *piece.List, i int, node string) {
-	if i == list.Count()-1 && node == s.listSender() || s.content.isRestored(list) && node == s.route.owner() {
+	chainIsOpen := i == list.Count()-1 && node == s.listSender() // the list's own sender cannot close it
+	ownerDisagrees := s.content.isRestored(list) && node == s.route.owner()
+	if chainIsOpen || ownerDisagrees {
 		s.piecesDoNotLeadToDigest(list)
 		return
 	}
 	if s.route.leaveOwner(node) {
-		s.e.distrust.addOwner(s.digest, node)
+		s.e.blocklist.addOwner(s.digest, node)
 	}
 }
 
@@ -499,7 +467,7 @@ func (s *blobSwarm) piecesDoNotLeadToDigest(list *piece.List) {
 	if s.content.isRestored(list) {
 		sender = "" // it has sent the same header, but maybe not the false midstates
 	}
-	s.fail(s.e.distrustSender(s.digest, sender))
+	s.fail(s.e.blameSender(s.digest, sender))
 	s.cancel()
 }
 
@@ -511,18 +479,8 @@ func (s *blobSwarm) listSender() string {
 	return s.listFrom
 }
 
-// provenSize returns the size of the blob in bytes if a client of this node, or a trusted node, has named it, and otherwise 0.
-func (s *blobSwarm) provenSize() int64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.sizeFrom != "" && !s.e.tracker.IsTrusted(s.sizeFrom) {
-		return 0
-	}
-	return s.size
-}
-
-// claimedSize returns the size of the blob in bytes as a manifest says it, or 0.
-func (s *blobSwarm) claimedSize() int64 {
+// manifestSize returns the size of the blob in bytes as a manifest says it, or 0.
+func (s *blobSwarm) manifestSize() int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.size

@@ -202,7 +202,7 @@ func TestAFalseListIsDroppedOnTheOwnersWord(t *testing.T) {
 		if _, err := n.store.FindPartial(d); !errors.Is(err, oci.ErrNotFound) {
 			t.Errorf("owner %s: FindPartial = %v; want the pieces of the false list dropped", owner, err)
 		}
-		if avoided := len(n.distrust.about(d)) > 0; avoided != (owner == "sender") {
+		if avoided := len(n.blocklist.about(d)) > 0; avoided != (owner == "sender") {
 			t.Errorf("owner %s: the owner is avoided: %v; want that only for the list's sender", owner, avoided)
 		}
 	}

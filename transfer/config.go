@@ -68,12 +68,11 @@ func (c Config) Validate() error {
 
 // Parts are the packages that an Engine works with.
 type Parts struct {
-	Store     *blobstore.Store
-	Peers     *peers.Network
-	Tracker   *tracker.Tracker
-	Members   Members
-	Upstream  Upstream
-	Documents tracker.Documents // confirms that a repository has a blob
+	Store    *blobstore.Store
+	Peers    *peers.Network
+	Tracker  *tracker.Tracker
+	Members  Members
+	Upstream Upstream
 	// Connections returns how many ranges of one blob of a repository may be read at once. 0 means that its upstream does not
 	// support ranges, and less that its upstream is not configured. Nil means Config.UpstreamConnections for all.
 	Connections func(oci.Repository) int
@@ -99,9 +98,9 @@ type Upstream interface {
 	//
 	// When the blob ends before off, the error is an *oci.MismatchError.
 	Blob(ctx context.Context, r Reader, d oci.Digest, off, n int64) (Body, error)
-	// MeasureBlob reads a whole blob and returns the number of bytes that match its digest. claimed is the size according to a
+	// MeasureBlob reads a whole blob and returns the number of bytes that match its digest. expected is the size according to a
 	// manifest, or 0. It fails with the upstream's error, and with an *oci.MismatchError when the upstream sends another content.
-	MeasureBlob(ctx context.Context, r Reader, d oci.Digest, claimed int64) (int64, error)
+	MeasureBlob(ctx context.Context, r Reader, d oci.Digest, expected int64) (int64, error)
 }
 
 // A Reader says through which repository a blob is read from the upstream, and for whose clients. Both decide which

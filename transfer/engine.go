@@ -25,12 +25,11 @@ type Engine struct {
 
 	tracker     *tracker.Tracker
 	upstream    Upstream
-	documents   tracker.Documents
 	connections func(oci.Repository) int
 	hosted      func(oci.Repository) bool
 	credentials tracker.Credentials
 
-	distrust      *distrust
+	blocklist     *blocklist
 	measured      *lru.Cache[oci.Digest, int64] // sizes that the digest has proven, of blobs whose size was in doubt
 	queue         *readQueue
 	feeds         atomic.Int64 // blobs that are being read from the upstream
@@ -38,9 +37,6 @@ type Engine struct {
 	pendingRanges pendingRanges
 	blobLimit     *tracker.FallbackLimit
 	rangeLimit    *tracker.FallbackLimit
-	swarmLimit    *nodeLimit    // of swarms that other nodes have started here
-	pushLimit     *nodeLimit    // of pieces that other nodes are pushing to this one
-	blockLimit    *nodeLimit    // of blocks that this node reads for others
 	running       chan struct{} // closed when Run has begun
 
 	mu      sync.Mutex
@@ -49,18 +45,17 @@ type Engine struct {
 	closing map[oci.Digest]*blobSwarm // ended swarms whose files are still open; the next swarm of the blob waits for them
 }
 
-// New returns an Engine. It fails when cfg is invalid. Run makes it work.
+// New returns an Engine. Run makes it work.
 func New(cfg Config, parts Parts, log *slog.Logger) (*Engine, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	return &Engine{
-		resources: newResources(cfg, parts, log), tracker: parts.Tracker, upstream: parts.Upstream, documents: parts.Documents,
+		resources: newResources(cfg, parts, log), tracker: parts.Tracker, upstream: parts.Upstream,
 		connections: parts.Connections, hosted: parts.Hosted, credentials: parts.Credentials,
-		distrust: newDistrust(), measured: lru.New[oci.Digest, int64](maxMeasured, measuredFor), queue: newReadQueue(cfg.Budget),
+		blocklist: newBlocklist(), measured: lru.New[oci.Digest, int64](maxMeasured, measuredFor), queue: newReadQueue(cfg.Budget),
 		blobLimit: tracker.NewFallbackLimit(), rangeLimit: tracker.NewFallbackLimit(),
 		running: make(chan struct{}), active: make(map[oci.Digest]*blobSwarm), closing: make(map[oci.Digest]*blobSwarm),
-		swarmLimit: newNodeLimit(maxSwarms), pushLimit: newNodeLimit(maxPushes), blockLimit: newNodeLimit(maxBlocks),
 	}, nil
 }
 
@@ -145,7 +140,10 @@ func (e *Engine) Get(w Want) (*Handle, error) {
 // otherwise and starts no fetch. The caller closes the handle.
 func (e *Engine) Peek(w Want) *Handle {
 	s := e.find(w.Digest)
-	if s == nil || s.isServeOnly() && !s.isWhole() {
+	if s == nil {
+		return nil
+	}
+	if s.isServeOnly() && !s.isWhole() {
 		return nil
 	}
 	if s, err := e.swarm(w); err == nil {
@@ -154,20 +152,8 @@ func (e *Engine) Peek(w Want) *Handle {
 	return nil
 }
 
-// What one other node may use here at the same time. A node that pulls many images at once needs some hundred swarms.
-const (
-	maxSwarms = 1024
-	maxPushes = 64
-	maxBlocks = 64
-)
-
-// errTooMany is the answer to a node that asks for more.
-var errTooMany = fmt.Errorf("this node works on too many requests of yours: %w", oci.ErrUnavailable)
-
-// swarm returns the swarm of a blob, and starts it if there is none. It also starts a new one when the upstream has refused
-// all clients of the old one. The swarm fetches the blob for w, unless w.serveOnly. The caller counts as a user until it calls
-// addUser(-1). It fails with ErrStopped when the engine does not run, and with errTooMany when the other node for which it is
-// called has started too many swarms.
+// swarm returns the swarm of a blob, and starts it if there is none. It also starts a new one when the upstream has refused all
+// clients of the old one. The caller counts as a user until it calls addUser(-1).
 func (e *Engine) swarm(w Want) (*blobSwarm, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -180,13 +166,9 @@ func (e *Engine) swarm(w Want) (*blobSwarm, error) {
 		if e.ctx == nil || e.ctx.Err() != nil {
 			return nil, fmt.Errorf("get %s: %w", w.Digest, ErrStopped)
 		}
-		leave, ok := e.swarmLimit.enter(w.node)
-		if !ok {
-			return nil, fmt.Errorf("get %s: %w", w.Digest, errTooMany)
-		}
 		s = newBlobSwarm(e.ctx, e, w.Digest)
 		s.want(w)
-		s.previous, s.leave = e.closing[w.Digest], leave
+		s.previous = e.closing[w.Digest]
 		e.active[w.Digest] = s
 		e.group.Go(s.run)
 	}
@@ -234,7 +216,6 @@ func (e *Engine) retire(s *blobSwarm, force bool) bool {
 func (e *Engine) release(s *blobSwarm) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	s.leave()
 	if e.closing[s.digest] == s {
 		delete(e.closing, s.digest)
 	}

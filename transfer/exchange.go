@@ -42,7 +42,6 @@ type exchange struct {
 	role       role
 	memory     memoryState
 	toldSeed   bool // what the neighbours were told last about isSeeding
-	trusted    int  // how many midstates, from the first, trusted nodes have sent
 	closed     bool
 }
 
@@ -210,7 +209,8 @@ func (x *exchange) announcePieces(now time.Duration) {
 	moved := next != x.memory.toldNext
 	x.memory.toldNext = next
 	for p, n := range x.neighbours.byHandle {
-		if changed || moved && n.inMemory {
+		followsThisNode := moved && n.inMemory
+		if changed || followsThisNode {
 			x.sendHaves(p, nil, nil)
 		}
 	}
@@ -254,32 +254,17 @@ func (x *exchange) setRole(r role) {
 	x.notify()
 }
 
-// addMidstates adds SHA-2 midstates that another node has sent to the piece list, so that more pieces can be checked. first
-// is the number of pieces before the first state. trusted says that these states and all before them come from trusted nodes.
-// It fails, and changes nothing, when there is a gap to the known states or when one differs.
-func (x *exchange) addMidstates(first int, states []byte, trusted bool) error {
+// addMidstates adds midstates that another node has sent to the piece list, so that more pieces can be checked. first is the
+// number of pieces before the first state.
+func (x *exchange) addMidstates(first int, states []byte) error {
 	if len(states) == 0 {
 		return nil
 	}
 	if err := x.list.Extend(first, states); err != nil {
 		return err
 	}
-	if trusted {
-		n := first - 1 + len(states)/(len(x.list.Digest().Hex())/2) // a midstate is as long as the digest
-		x.mu.Lock()
-		x.trusted = max(x.trusted, n)
-		x.mu.Unlock()
-	}
 	x.listGrew()
 	return nil
-}
-
-// trustedPieces returns how many pieces, counted from the first, no ordinary member can have forged: this node or trusted ones have
-// computed their midstates.
-func (x *exchange) trustedPieces() int {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return max(x.trusted, x.list.Computed())
 }
 
 // listGrew tells package swarm that more pieces can be checked now.
@@ -317,7 +302,8 @@ func (x *exchange) noteStored(i int, from swarm.Peer, requested bool) {
 	if !isNew {
 		x.counters.duplicates.Add(1)
 	}
-	if x.register != nil && (from == selfHandle || x.role.importer) {
+	onlyHere := from == selfHandle || x.role.importer
+	if x.register != nil && onlyHere {
 		x.register.Seeder().Add(i)
 	}
 	x.noteComplete()

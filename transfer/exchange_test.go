@@ -238,7 +238,7 @@ func TestAPushWaitsForItsMidstate(t *testing.T) {
 			t.Fatalf("a push before its midstate was answered %v at once; want it to wait", reply)
 		default:
 		}
-		if err := x.addMidstates(1, whole.Midstates(1), false); err != nil {
+		if err := x.addMidstates(1, whole.Midstates(1)); err != nil {
 			t.Fatal(err)
 		}
 		if reply := <-answer; !reply.GetAccepted() || !x.fetcher.Has(3) {

@@ -42,7 +42,7 @@ func TestAFalseListOnDiskKeepsNobodyFromAnHonestHolder(t *testing.T) {
 					if got, err := client.getHosted(t, d); err != nil || !bytes.Equal(got, data) {
 						t.Errorf("pull %d = %d bytes, %v; want the blob", pull, len(got), err)
 					}
-					if got := client.distrust.about(d); len(got) > 0 {
+					if got := client.blocklist.about(d); len(got) > 0 {
 						t.Errorf("%q are avoided; want nobody", got)
 					}
 					time.Sleep(time.Minute)
@@ -60,7 +60,7 @@ func TestAFalseListOnDiskIsBlamedOnNobody(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := newListChange(t, newMalloryFarm(t))
+				c := newListChange(t, newTestFarm(t))
 				forged, evil := imitate(t, c.honest)
 				leavePieces(t, c.e.store, forged, evil, 0)
 				if err := c.openStored(); err != nil {
@@ -72,7 +72,7 @@ func TestAFalseListOnDiskIsBlamedOnNobody(t *testing.T) {
 				}
 				notice(c, c.current())
 				c.end(nil)
-				if avoided, kept := c.e.distrust.about(c.digest), c.e.store.HasPartial(c.digest); len(avoided) > 0 || kept {
+				if avoided, kept := c.e.blocklist.about(c.digest), c.e.store.HasPartial(c.digest); len(avoided) > 0 || kept {
 					t.Errorf("%q are avoided, partial blob kept: %v; want nobody, and the blob dropped", avoided, kept)
 				}
 			})
@@ -110,14 +110,12 @@ func (u sizelessUpstream) Blob(ctx context.Context, r Reader, d oci.Digest, off,
 	return body, err
 }
 
-func TestAHugeSizeThatNoUpstreamConfirmsMakesNoPieceList(t *testing.T) {
-	for _, w := range []Want{{Size: 300 << 30, node: "mallory"}, {Size: math.MaxInt64, node: "mallory"}, {Size: math.MaxInt64}} {
+func TestAnImpossibleSizeThatNoUpstreamConfirmsMakesNoPieceList(t *testing.T) {
+	for _, w := range []Want{{Size: math.MaxInt64, node: "mallory"}, {Size: math.MaxInt64}} {
 		t.Run(fmt.Sprintf("%d bytes from %q", w.Size, w.node), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := newMalloryFarm(t)
-				trust := f.change
-				f.change = func(id string, c *nodeConfig) {
-					trust(id, c)
+				f := newTestFarm(t)
+				f.change = func(_ string, c *nodeConfig) {
 					c.parts.Upstream = sizelessUpstream{c.parts.Upstream}
 				}
 				n := f.nodes("a")[0]
@@ -146,7 +144,7 @@ func TestAnImpossibleSizeFromTheUpstreamIsAnError(t *testing.T) {
 	if err := newUpstreamReader(n.idleSwarm(t, d)).issueList(math.MaxInt64); err == nil {
 		t.Error("issueList of the largest int64 = nil; want an error")
 	}
-	if _, err := n.partialFor(t.Context(), Want{Repository: testRepo, Digest: d}, math.MaxInt64); err == nil {
+	if _, err := n.partialFor(d, math.MaxInt64); err == nil {
 		t.Error("partialFor of the largest int64 = nil; want an error")
 	}
 }

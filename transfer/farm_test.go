@@ -61,7 +61,6 @@ type nodeConfig struct {
 	tracker tracker.Config
 	engine  Config
 	parts   Parts
-	trusted func(id string) bool // nil means that all are
 }
 
 func newTestFarm(t *testing.T) *testFarm {
@@ -241,7 +240,7 @@ func (f *testFarm) open(id, dir string) *testNode {
 		}
 		return &freezableConn{Conn: conn, farm: f, ends: []string{id, address}, closed: make(chan struct{})}, nil
 	}
-	c.parts = Parts{Store: store, Members: n.known, Upstream: freezableUpstream{f.up, f, id}, Documents: f.up}
+	c.parts = Parts{Store: store, Members: n.known, Upstream: freezableUpstream{f.up, f, id}}
 	if f.change != nil {
 		f.change(id, &c)
 	}
@@ -249,7 +248,7 @@ func (f *testFarm) open(id, dir string) *testNode {
 		f.t.Fatal(err)
 	}
 	c.parts.Peers = n.network
-	if n.tracker, err = tracker.New(c.tracker, tracker.Parts{Peers: n.network, Store: store, Members: n.known, Rings: n.known, IsServer: c.trusted}, log); err != nil {
+	if n.tracker, err = tracker.New(c.tracker, tracker.Parts{Peers: n.network, Store: store, Members: n.known, Rings: n.known}, log); err != nil {
 		f.t.Fatal(err)
 	}
 	c.parts.Tracker = n.tracker
@@ -319,7 +318,16 @@ func (m *testMembers) Lookup(id string) (member.Member, bool) {
 func (m *testMembers) Others() []member.Member {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(m.alive), func(n member.Member) bool { return n.ID == m.self })
+	return slices.DeleteFunc(slices.Clone(m.alive), func(n member.Member) bool { return n.ID == m.self || n.State == member.Gone })
+}
+
+// setGone makes gossip say that members are gone. They keep their places on the ring.
+func (m *testMembers) setGone(nodes ...*testNode) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, gone := range nodes {
+		m.alive[slices.IndexFunc(m.alive, func(n member.Member) bool { return n.ID == gone.cfg.Self.ID })].State = member.Gone
+	}
 }
 
 func (m *testMembers) OtherRings() []string {

@@ -48,10 +48,9 @@ type upstreamRequest struct {
 	taken    int
 }
 
-// openFeed sends the first request for the pieces from up to, not including, to; -1 means to the end of a blob of unknown
-// size. The answer creates the piece list if there is none. It returns nil without an error when there is nothing left to
-// read. It fails with the upstream's error, and when the answer contradicts the piece list. The caller closes the feed. The
-// feed reads ahead in the background.
+// openFeed sends the first request for the pieces [from, to); a to of -1 means to the end of a blob of unknown size. The answer
+// creates the piece list if there is none. It returns nil without an error when there is nothing left to read. The caller
+// closes the feed.
 func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	most := max(1, u.s.e.connectionsTo(u.s.repository()))
 	to, n := u.firstRequest(from, to, most)
@@ -112,7 +111,8 @@ func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int
 			last = from + longRequest
 		}
 		u.setAsked(last) // before the look at the ranges: whoever reads one later waits for this request
-		if end = x.gapEnd(from, u.nextRange(x, from, to)); end == to || end == from {
+		end = x.gapEnd(from, u.nextRange(x, from, to))
+		if end == to || end == from {
 			if last >= x.list.Count() {
 				return end, -1
 			}
@@ -127,7 +127,7 @@ func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int
 // firstBytes returns how many bytes the first request is for when there is no piece list: one long request, or -1 for
 // everything when that is not much more or only one connection may be used. It records up to which piece that is.
 func (u *upstreamReader) firstBytes(connections int) int64 {
-	size := u.s.claimedSize()
+	size := u.s.manifestSize()
 	first := longRequest * piece.SizeFor(size)
 	if size < 2*first || connections < 2 {
 		u.setAsked(wholeBlob)
@@ -147,8 +147,8 @@ func (f *feed) start(r *upstreamRequest, body Body) {
 	})
 }
 
-// read cuts the upstream's answer to a request into pieces and sends them to r.pieces. It opens the answer itself when body
-// is empty. It blocks while too many pieces wait. It fails when the upstream does, and when the feed is closed.
+// read cuts the upstream's answer to a request into pieces and sends them to r.pieces. It opens the answer itself when body is
+// empty. It blocks while too many pieces wait.
 func (f *feed) read(r *upstreamRequest, body Body) error {
 	if body.ReadCloser == nil {
 		off, _ := f.x.list.Bounds(r.from)
@@ -192,8 +192,7 @@ func (f *feed) hasMore(at int) bool {
 	return at < f.to
 }
 
-// next returns the bytes of the next piece in a buffer that recycleUpstream takes back. It blocks until they have arrived.
-// It fails when ctx ends, with the upstream's error, and with oci.ErrUnavailable when the upstream has sent too few pieces.
+// next blocks until the next piece has arrived, and returns it in a buffer that recycleUpstream takes back.
 func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	for len(f.requests) > 0 {
 		r := f.requests[0]
@@ -228,11 +227,7 @@ func (f *feed) requestMore() {
 		if f.width > 1 {
 			length = shortRequest
 		}
-		switch open := len(f.requests); {
-		case open == 0:
-		case f.width == 1 && (open > 1 || f.unread() > early):
-			return
-		case f.width > 1 && open >= f.width:
+		if !f.hasFreeConnection() {
 			return
 		}
 		to := min(f.to, f.asked+length)
@@ -248,6 +243,15 @@ func (f *feed) requestMore() {
 		f.asked = to
 		f.start(r, Body{})
 	}
+}
+
+// hasFreeConnection reports whether one more request may be sent now.
+func (f *feed) hasFreeConnection() bool {
+	open := len(f.requests)
+	if f.width == 1 && open == 1 {
+		return f.unread() <= early
+	}
+	return open < f.width
 }
 
 // unread returns how many pieces of the open requests have not been taken.

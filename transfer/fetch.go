@@ -18,9 +18,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// fetch gets the whole blob and blocks until every piece is here and checked. When the blob is not found or access is refused,
-// it tries the repository and credential of the next client. It fails with the last client's error, and at once with any other
-// error.
+// fetch gets the whole blob and blocks until every piece is here and checked. When the upstream refuses the repository or the
+// credential of one client, it tries those of the next.
 func (s *blobSwarm) fetch(ctx context.Context) error {
 	for {
 		err := s.fetchForReader(ctx)
@@ -30,13 +29,12 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 	}
 }
 
-// fetchForReader gets the whole blob, with the repository and credential that s.reader returns: from the swarm that the
-// blob's owner leads, or as the owner from the upstream. It fails with the upstream's error, such as oci.ErrNotFound,
-// and with oci.ErrUnavailable when no node can get the blob now.
+// fetchForReader gets the whole blob for s.reader: from the swarm that the blob's owner leads, or as the owner from the
+// upstream.
 func (s *blobSwarm) fetchForReader(ctx context.Context) error {
 	search := tracker.Search{
 		Owner: s.owner, Ask: s.fetchFrom, Here: s.fetchHere, Progress: s.pieceCount,
-		Without: s.e.distrust.about(s.digest), Hosted: s.isHosted(), Limit: s.e.blobLimit,
+		Without: s.e.blocklist.about(s.digest), Hosted: s.isHosted(), Limit: s.e.blobLimit,
 	}
 	if _, err := s.e.pullToken(ctx, s.reader()); err != nil {
 		search.Owner = s.ownerOfPrivate
@@ -56,7 +54,7 @@ func (s *blobSwarm) ownerOfPrivate(*ring.View, []string) string {
 // importer. owner also records whether this node is the importer.
 func (s *blobSwarm) owner(view *ring.View, without []string) string {
 	me := s.e.cfg.Self
-	owner := view.OwnerWithout(s.digest, without...)
+	owner := tracker.Owner(view, s.digest.String(), without)
 	m, ok := view.Member(owner)
 	otherZone := ok && m.Zone != me.Zone
 	if otherZone {
@@ -104,16 +102,15 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	return err
 }
 
-// fetchHere gets the blob as its owner, or in place of the owner: it takes over what other nodes have and reads the rest
-// from the upstream. It blocks until the blob is whole. It fails with a MovedError when another node leads the swarm,
-// unless final is true, and otherwise with the upstream's error.
+// fetchHere gets the blob as its owner, or in place of the owner: it takes over what other nodes have and reads the rest from
+// the upstream. It returns a MovedError when another node leads the swarm, unless final is true.
 func (s *blobSwarm) fetchHere(ctx context.Context, without []string, final bool) error {
 	s.route.registered("")
 	q := tracker.ClaimRequest{
-		Digest: s.digest, Without: without, Distrust: s.e.distrust.about(s.digest), Everybody: s.isHosted(), Final: final,
+		Digest: s.digest, Without: without, Avoid: s.e.blocklist.about(s.digest), Everybody: s.isHosted(), Final: final,
 	}
-	// A node may interrupt the read only once: it may lie about what it has.
-	for passed := slices.Concat(q.Without, q.Distrust); ; {
+	// Each node interrupts the read only once, so that a node that has more but sends nothing cannot stop it.
+	for passed := slices.Concat(q.Without, q.Avoid); ; {
 		ahead, err := s.claimAndRead(ctx, q, passed)
 		if ahead == "" || s.isWhole() {
 			return err
@@ -123,9 +120,8 @@ func (s *blobSwarm) fetchHere(ctx context.Context, without []string, final bool)
 	}
 }
 
-// claimAndRead claims the blob for this node, takes over what other nodes have, and reads the rest from the upstream. It blocks
-// until the blob is whole. When another node gets ahead, it ends the read and returns that node. It does not ask the nodes in
-// passed for that. It fails as fetchHere does.
+// claimAndRead is one attempt of fetchHere. When another node gets ahead, it ends the read and returns that node. It does not
+// ask the nodes in passed for that.
 func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, passed []string) (ahead string, err error) {
 	q.HasPieces = s.current() != nil
 	claim, err := s.e.tracker.Claim(ctx, q)
@@ -140,11 +136,11 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 		return "", err
 	}
 	if x := s.current(); x != nil {
-		x.disconnect(s.e.peers.Lost())
+		x.disconnect(s.e.tracker.Lost())
 	}
 	s.changeRole(func(r *role) { r.source = true })
 	defer s.changeRole(func(r *role) { r.source = s.isWhole() })
-	if len(q.Without) > 0 {
+	if slices.Contains(q.Without, s.e.members.View().Owner(s.digest)) {
 		s.e.counters.takeovers.Add(1)
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -159,19 +155,17 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 	return ahead, err
 }
 
-// takeOver continues the swarm of the nodes in found, which have parts of the blob: it uses the piece list with the most
-// midstates, and connects to the nodes. A change of list deletes this node's pieces. takeOver ignores nodes whose list is for
-// too many bytes or contradicts this node's list, and does nothing when no other is left. It fails when the piece list cannot be used.
+// takeOver continues the swarm of the nodes in found, which have parts of the blob. It uses the piece list with the most
+// midstates, and connects to the nodes. A change of list deletes this node's pieces.
 func (s *blobSwarm) takeOver(ctx context.Context, found []tracker.Holding) error {
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
-		err := s.checkListSize(ctx, h.List, h.Node.ID)
-		if mine, _ := s.content.get(); mine != nil && contradicts(h.List, mine) {
-			err = errIncompatibleList // if this node's list is the false one, the upstream's bytes show that
+		mine, _ := s.content.get()
+		if mine == nil || !contradicts(h.List, mine) {
+			return false
 		}
-		if err != nil {
-			s.log.Warn("part of a blob ignored", slog.String("peer", h.Node.ID), slog.Any("error", err))
-		}
-		return err != nil
+		// If this node's list is the false one, the upstream's bytes show that.
+		s.log.Warn("part of a blob ignored: its midstates differ", slog.String("peer", h.Node.ID))
+		return true
 	})
 	if len(found) == 0 {
 		return nil
@@ -207,8 +201,8 @@ func contradicts(a, b *piece.List) bool {
 	return a.ID() == b.ID() && !bytes.HasPrefix(ofA, ofB) && !bytes.HasPrefix(ofB, ofA)
 }
 
-// openStored opens the whole or partial blob on disk, and starts the exchange of its pieces. It does nothing when the disk
-// has none that can be read. It fails when the whole blob has no valid piece list or the swarm is over.
+// openStored opens the whole or partial blob on disk, and starts the exchange of its pieces. It does nothing when the disk has
+// none that can be read.
 func (s *blobSwarm) openStored() error {
 	blob, err := s.e.store.Open(s.digest)
 	if err == nil {
@@ -230,17 +224,10 @@ func (s *blobSwarm) openStored() error {
 	return s.replace(list, "", blobData{partial: partial})
 }
 
-// useList makes list the piece list of the blob and opens the partial blob for it. It deletes the pieces of another list,
-// unless the blob is complete. If the store has the whole blob by now, useList uses that instead. from is the node that has
-// sent the list; "" for one of this node. It fails when the blob cannot be opened, when the midstates of list contradict known
-// ones, or when the swarm is over.
+// useList makes list the piece list of the blob and opens the partial blob for it. If the store has the whole blob by now, it
+// uses that instead. from is the node that has sent the list; "" for one of this node.
 func (s *blobSwarm) useList(list *piece.List, from string) error {
 	err := s.openPartial(list, from)
-	if err == nil && from != "" { // an honest node may pass on the list of a node that was just revoked
-		if err := s.e.store.DiscardLatePartial(s.digest); err != nil {
-			s.log.Error("partial blob not discarded after a revocation", slog.Any("error", err))
-		}
-	}
 	if !errors.Is(err, blobstore.ErrWhole) {
 		return err
 	}
@@ -251,9 +238,8 @@ func (s *blobSwarm) useList(list *piece.List, from string) error {
 	return s.useWhole(blob)
 }
 
-// openPartial makes list the piece list of a blob that is not whole. With the same list as before it only adds the midstates.
-// With another one it deletes the pieces that belong to the old list. It fails with blobstore.ErrWhole when the store has the
-// whole blob, when midstates contradict known ones, when the partial blob cannot be opened, and when the swarm is over.
+// openPartial is useList for a blob that is not whole. With the same list as before it only adds the midstates. With another
+// one it deletes the pieces of the old list, unless they are complete.
 func (s *blobSwarm) openPartial(list *piece.List, from string) error {
 	s.content.files.Lock()
 	defer s.content.files.Unlock()
@@ -264,7 +250,7 @@ func (s *blobSwarm) openPartial(list *piece.List, from string) error {
 		s.mu.Lock()
 		s.listFrom = cmp.Or(s.listFrom, from)
 		s.mu.Unlock()
-		return s.current().addMidstates(1, list.Midstates(1), false)
+		return s.current().addMidstates(1, list.Midstates(1))
 	case s.isWhole(), data.partial != nil && data.partial.Complete(): // the exchange reports the last piece after it is stored
 		return nil
 	}
@@ -282,8 +268,7 @@ func (s *blobSwarm) openPartial(list *piece.List, from string) error {
 	return s.replace(partial.List(), from, blobData{partial: partial})
 }
 
-// useWhole serves the swarm from a whole blob in the store. It fails when the blob's piece list cannot be read or computed,
-// or when the swarm is over. The blob is closed with the swarm, and at once after an error.
+// useWhole serves the swarm from a whole blob in the store. It takes over closing the blob.
 func (s *blobSwarm) useWhole(blob *blobstore.Blob) error {
 	list, err := blob.EnsureList(s.ctx)
 	if err != nil {
@@ -296,22 +281,22 @@ func (s *blobSwarm) useWhole(blob *blobstore.Blob) error {
 }
 
 // replace sets a new piece list and its data, and starts a new exchange for it. It closes the old exchange and deletes the old
-// partial blob. from is the node that has sent the list; "" for one of this node. replace closes data and keeps the old list when
-// the blob is whole already or the swarm is over; in the latter case it fails with errEnded. The caller holds content.files
+// partial blob. A blob that is whole already keeps its list. replace takes over closing data. The caller holds content.files
 // alone.
 func (s *blobSwarm) replace(list *piece.List, from string, data blobData) error {
 	if _, old := s.content.get(); old.partial != nil && old.partial != data.partial {
 		old.partial.Drop() // first: its readers must not take the new list as a proof of the old pieces
 	}
 	s.mu.Lock()
-	if _, have := s.content.get(); s.done || have.isWhole() {
-		err := error(nil)
-		if s.done {
-			err = errEnded
-		}
+	if s.done {
 		s.mu.Unlock()
 		data.close()
-		return err
+		return errEnded
+	}
+	if _, have := s.content.get(); have.isWhole() {
+		s.mu.Unlock()
+		data.close()
+		return nil
 	}
 	x := newExchange(s.ctx, s.content, list, data.pieces(list), s, s.role, s.log)
 	previous, old := s.exchange, s.content.set(list, data)

@@ -117,8 +117,7 @@ func sendRaw(ctx context.Context, c transferpb.TransferClient, call int, raw []b
 	}
 }
 
-// FuzzReplies answers the calls of a node as the owner of a blob that speaks the protocol by hand. Whatever it answers, clients
-// get no wrong byte, and soon the blob.
+// FuzzReplies answers as the owner of a blob. It can make a pull fail, but no client gets a complete wrong blob (P2).
 func FuzzReplies(f *testing.F) {
 	view := ring.NewBuilder(64).Update([]member.Member{{ID: "a", Egress: true}, {ID: "mallory", Egress: true}})
 	data, d := blobOwnedBy(f, view, "mallory", 3*mib, "replies")
@@ -172,10 +171,13 @@ func FuzzReplies(f *testing.F) {
 		synctest.Test(t, func(t *testing.T) {
 			farm := newTestFarm(t)
 			farm.hostile = map[string]transferpb.TransferServer{"mallory": mallory}
-			farm.change = func(_ string, c *nodeConfig) { c.trusted = func(id string) bool { return id != "mallory" } }
 			a := farm.nodes("a", "mallory")[0]
 			farm.up.put(data)
-			a.mustGetSoon(t, d, data)
+			for range 3 {
+				if got, err := a.get(t.Context(), d); err == nil && !bytes.Equal(got, data) {
+					t.Fatalf("get = %d wrong bytes", len(got))
+				}
+			}
 		})
 	})
 }
@@ -213,7 +215,7 @@ func FuzzTrackerReplies(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		synctest.Test(t, func(t *testing.T) {
-			farm := newMalloryFarm(t)
+			farm := newTestFarm(t)
 			farm.liars = map[string]trackerpb.TrackerServer{"mallory": hostileTracker{reply: raw, from: time.Now().Add(time.Second)}}
 			farm.hostile = map[string]transferpb.TransferServer{"mallory": hostileServer{register: &transferpb.RegisterReply{Redirect: "a"}}}
 			a := farm.nodes("a", "mallory")[0]
@@ -231,7 +233,7 @@ func FuzzMayDropReply(f *testing.F) {
 	f.Add(marshal(f, &trackerpb.MayDropReply{Digests: []string{d.String(), d.String(), "", oci.FromBytes(oci.SHA256, nil).String()}}))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		synctest.Test(t, func(t *testing.T) {
-			farm := newMalloryFarm(t)
+			farm := newTestFarm(t)
 			farm.liars = map[string]trackerpb.TrackerServer{"mallory": hostileTracker{reply: raw}}
 			a := farm.nodes("a", "mallory")[0]
 			if got := a.tracker.MayDrop(t.Context(), []oci.Digest{d}); len(got) > 1 || len(got) == 1 && got[0] != d {
@@ -249,7 +251,7 @@ func FuzzPushReply(f *testing.F) {
 	f.Add(marshal(f, &transferpb.PushReply{Accepted: true, Had: true}))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		synctest.Test(t, func(t *testing.T) {
-			farm := newMalloryFarm(t)
+			farm := newTestFarm(t)
 			pushed, onPush := context.WithTimeout(t.Context(), time.Minute)
 			defer onPush()
 			farm.hostile = map[string]transferpb.TransferServer{"mallory": hostileReceiver{reply: raw, onPush: onPush}}

@@ -24,9 +24,11 @@ func (x *exchange) missing() func(i int) bool {
 		if i >= known {
 			return true // without a midstate no piece can be accepted from a node
 		}
-		held := x.fetcher.Held(i)
-		elsewhere := held || x.elsewhere != nil && x.elsewhere.Has(i)
-		return !elsewhere || starving && !held
+		if x.fetcher.Held(i) {
+			return false
+		}
+		expected := x.elsewhere != nil && x.elsewhere.Has(i)
+		return !expected || starving
 	}
 }
 

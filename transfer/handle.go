@@ -5,23 +5,23 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math"
 	"sync"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // A Handle lets one client read a blob while it is being fetched, or after that. Only Close may be called by another goroutine.
 type Handle struct {
-	swarm  *blobSwarm
-	want   Want
-	reader io.Closer
-	write  func(ctx context.Context, w io.Writer, off, n int64) error // nil until a reader is open
-	size   int64                                                      // that the client was told; 0 before
-	once   sync.Once
+	swarm    *blobSwarm
+	want     Want
+	reader   io.Closer
+	readFrom *exchange                                                  // of the piece list that reader belongs to
+	write    func(ctx context.Context, w io.Writer, off, n int64) error // nil until a reader is open
+	size     int64                                                      // that the client was told; 0 before
+	sent     bool                                                       // the client may have got bytes
+	once     sync.Once
 }
 
 // A Source says where the bytes for a client come from.
@@ -57,40 +57,8 @@ func (h *Handle) Size(ctx context.Context) (int64, error) {
 	return h.size, nil
 }
 
-// Repository returns the repository through which the blob is fetched. It may be another client's.
-func (h *Handle) Repository() oci.Repository { return h.swarm.repository() }
-
 // Complete reports whether the whole blob is on this node.
 func (h *Handle) Complete() bool { return h.swarm.isWhole() }
-
-// Confirmed reports whether the fetch has shown that the client's repository has the blob. It blocks until the upstream or
-// another node has sent something of the blob. It returns false when the blob came through another repository, from the
-// disk, or from an owner that is not trusted: the caller must then find out by other means. It fails when the fetch fails.
-func (h *Handle) Confirmed(ctx context.Context) (bool, error) {
-	s := h.swarm
-	if _, ok := s.confirmedFor(h.want.Repository); ok {
-		return true, nil
-	}
-	select {
-	case <-s.answered:
-	case <-s.whole:
-	case <-s.ended:
-	case <-ctx.Done():
-	}
-	if _, ok := s.confirmedFor(h.want.Repository); ok {
-		return true, nil
-	}
-	return false, s.await(ctx, s.listed)
-}
-
-// ConfirmedBy returns the trusted node whose word made Confirmed return true. It returns none when the upstream or the catalog
-// has told this node itself.
-func (h *Handle) ConfirmedBy() []string {
-	if by, _ := h.swarm.confirmedFor(h.want.Repository); by != "" {
-		return []string{by}
-	}
-	return nil
-}
 
 // Reads reports whether this node reads the blob from the upstream now.
 func (h *Handle) Reads() bool { return h.swarm.reading.isActive() }
@@ -114,49 +82,21 @@ func (h *Handle) Near(off int64) bool {
 	return i < longRequest
 }
 
-// Ready blocks until the byte at off can be read by a client that gets all bytes from there on. It fails when the fetch fails.
-// When a node has lied, it starts the fetch again first.
+// Ready blocks until the byte at off can be read. When the piece list turns out false, it starts the fetch again first.
 func (h *Handle) Ready(ctx context.Context, off int64) error {
-	return h.ReadyPart(ctx, off, math.MaxInt64-off)
-}
-
-// ReadyPart is Ready for a client that gets only the n bytes from off, see WriteRange.
-func (h *Handle) ReadyPart(ctx context.Context, off, n int64) error {
 	for try := 0; ; try++ {
-		_, err := h.readyPart(ctx, off, n)
+		err := h.ready(ctx, off)
 		if !h.retry(err, try) {
 			return err
 		}
 	}
 }
 
-// readyPart blocks until the byte at off can be sent to a client that gets only the n bytes from there. If these end before the
-// last piece, the client would not notice a wrong digest. So it gets only bytes that no ordinary member can have forged:
-// trusted nodes have computed their midstates, or the whole digest is verified. unproven is true when the digest cannot be verified,
-// because no node has the last piece any more: the caller must then read the byte from the upstream. readyPart fails like ready.
-func (h *Handle) readyPart(ctx context.Context, off, n int64) (unproven bool, err error) {
-	if _, err := h.ready(ctx, off); err != nil {
-		return false, err
-	}
-	x := h.swarm.current()
-	if !endsEarly(x.list, off, n) || h.swarm.isWhole() || off/x.list.PieceSize() < int64(x.trustedPieces()) {
-		return false, nil
-	}
-	return h.ready(ctx, x.list.Size()-1) // the last byte cannot be read before the digest is verified
-}
-
-// endsEarly reports whether the n bytes from off end before the last piece.
-func endsEarly(list *piece.List, off, n int64) bool {
-	last, _ := list.Bounds(list.Count() - 1)
-	return n <= last-off
-}
-
-// ready blocks until the byte at off can be read, or until no node has its piece any more: then gone is true. It fails when the
-// fetch fails, when the blob has another size than the client was told, and when ctx ends. It starts no new fetch after an error.
-func (h *Handle) ready(ctx context.Context, off int64) (gone bool, err error) {
+// ready is one attempt of Ready.
+func (h *Handle) ready(ctx context.Context, off int64) error {
 	s := h.swarm
 	if err := s.await(ctx, s.listed); err != nil {
-		return false, err
+		return err
 	}
 	x, whole := s.current(), s.isWhole()
 	_, data := s.content.get()
@@ -164,19 +104,19 @@ func (h *Handle) ready(ctx context.Context, off int64) (gone bool, err error) {
 		x.setWanted(off)
 	}
 	if err := h.checkSize(x.list.Size()); err != nil {
-		return false, err
+		return err
 	}
 	switch {
 	case whole:
-		return false, nil
+		return nil
 	case data.partial == nil, off >= x.list.Size(): // only the digest proves that the blob ends before off
-		return false, s.await(ctx, s.whole)
+		return s.await(ctx, s.whole)
 	}
-	_, err = data.partial.Readable(ctx, off)
+	_, err := data.partial.Readable(ctx, off)
 	if _, gone := errors.AsType[*blobstore.GoneError](err); gone {
-		return true, nil
+		return nil // writeRange reads the piece from the upstream
 	}
-	return false, s.explain(ctx, err)
+	return s.explain(ctx, err)
 }
 
 // checkSize fails when the client was told another size of the blob before.
@@ -187,14 +127,16 @@ func (h *Handle) checkSize(size int64) error {
 	return nil
 }
 
-// WriteRange writes n bytes from off to w as they arrive. w gets an *os.File when it can read from one, so that sendfile can
-// be used. The last piece is not written before the whole digest is proven. If the n bytes end before the last piece, the same
-// holds for each piece that an ordinary member can have forged. WriteRange fails when the fetch or a write fails. When a node
-// has lied and nothing has been written yet, it starts the fetch again.
+// WriteRange writes n bytes from off to w as they arrive. w gets an *os.File when it can read from one, so that sendfile can be
+// used.
+//
+// The last piece is not written before the whole digest is proven. Earlier pieces only match their piece list, which may be
+// false. All bytes of one Handle belong to the same list, so a client that gets the whole blob gets the right one, in any order
+// of ranges.
 func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	for try := 0; ; try++ {
-		written, err := h.writeRange(ctx, w, off, n)
-		if written > 0 || !h.retry(err, try) {
+		err := h.writeRange(ctx, w, off, n)
+		if !h.retry(err, try) {
 			return err
 		}
 	}
@@ -203,11 +145,10 @@ func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 // maxRetries is how often a Handle starts a fetch again.
 const maxRetries = 2
 
-// retry reports whether the operation that failed with err may succeed now, and prepares that. try is how often it was
-// repeated already, at most maxRetries. After errOtherList it closes the reader. After a tracker.FalseError it also moves the
-// handle to a new swarm. For nil and all other errors it returns false.
+// retry reports whether the operation that failed with err may succeed with another piece list, and prepares that. It never
+// does after the client has got a byte: a new list proves nothing about the bytes of the old one.
 func (h *Handle) retry(err error, try int) bool {
-	if try >= maxRetries || err == nil {
+	if err == nil || h.sent || try >= maxRetries {
 		return false
 	}
 	if errors.Is(err, errOtherList) {
@@ -216,7 +157,7 @@ func (h *Handle) retry(err error, try int) bool {
 		defer h.swarm.content.files.RUnlock()
 		return true
 	}
-	if _, lied := errors.AsType[*tracker.FalseError](err); !lied {
+	if _, falseList := errors.AsType[*tracker.FalseError](err); !falseList {
 		return false
 	}
 	old := h.swarm
@@ -248,54 +189,39 @@ func isRepositoryError(err error) bool {
 // piecesPerStep is how many pieces are written before package swarm is told the client's new position.
 const piecesPerStep = 4
 
-// writeRange writes n bytes from off to w as they arrive. It reads bytes that no node has in memory any more from the
-// upstream. written is more than 0 as soon as w may have got a byte: the caller must not start again then. It fails when the
-// fetch or a write fails, or when ctx ends.
-func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) (written int64, err error) {
-	if _, err := h.readyPart(ctx, off, n); err != nil {
-		return 0, err
+// writeRange is one attempt of WriteRange. It reads bytes that no node has in memory any more from the upstream.
+func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) error {
+	if err := h.ready(ctx, off); err != nil {
+		return err
 	}
 	if err := h.openReader(); err != nil {
-		return 0, err
+		return err
 	}
-	x := h.swarm.current()
+	x := h.readFrom
 	step := piecesPerStep * x.list.PieceSize()
-	early := endsEarly(x.list, off, n)
-	if early || x.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
+	if x.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
 		step = x.list.PieceSize()
 	}
-	for n > written {
-		at := off + written
-		m := n - written
-		unproven := false
-		if early { // also for the first piece: the list may have changed before the reader was open
-			if unproven, err = h.readyPart(ctx, at, m); err != nil {
-				return written, err
-			}
-		}
+	for at, end := off, off+n; at < end; {
+		to := end
 		if !h.swarm.isWhole() {
 			x.setWanted(at)
-			m = min(m, step-at%step)
+			to = min(end, at-at%step+step)
 		}
-		if unproven {
-			err = &blobstore.GoneError{Offset: at}
-		} else {
-			err = h.write(ctx, w, at, m)
-		}
+		h.sent = true
+		err := h.write(ctx, w, at, to-at)
 		if gone, ok := errors.AsType[*blobstore.GoneError](err); ok {
-			at, err = h.swarm.readAlone(ctx, x, h.want, w, gone.Offset, off+n)
-			m = at - off - written
+			to, err = h.swarm.readAlone(ctx, x, h.want, w, gone.Offset, end)
 		}
 		if err != nil {
-			return max(written, 1), h.swarm.explain(ctx, err)
+			return h.swarm.explain(ctx, err)
 		}
-		written += m
+		at = to
 	}
-	return written, nil
+	return nil
 }
 
-// openReader opens a reader of the blob's data: in memory, whole, or partial. It does nothing when one is open. It fails
-// when the blob has another size than the client was told, and when its data cannot be opened.
+// openReader opens a reader of the blob's data: in memory, whole, or partial. It does nothing when one is open.
 func (h *Handle) openReader() error {
 	if h.write != nil {
 		return nil
@@ -307,6 +233,7 @@ func (h *Handle) openReader() error {
 	if err := h.checkSize(list.Size()); err != nil {
 		return err
 	}
+	h.readFrom = h.swarm.current()
 	switch {
 	case data.small != nil:
 		h.write = func(_ context.Context, w io.Writer, off, n int64) error {
@@ -334,8 +261,7 @@ func (h *Handle) openReader() error {
 	return nil
 }
 
-// openStored opens the whole blob that an ended swarm has left in the store. It fails with the swarm's error if the fetch
-// has failed, and with oci.ErrUnavailable when the blob was evicted meanwhile.
+// openStored opens the whole blob that an ended swarm has left in the store.
 func (h *Handle) openStored() error {
 	if err := h.swarm.failure(); err != nil {
 		return err
@@ -383,8 +309,7 @@ func (h *Handle) Done(ctx context.Context) error { return h.swarm.await(ctx, h.s
 // Stored blocks until the blob is whole, and the store has taken or refused it. It fails when the fetch fails.
 func (h *Handle) Stored(ctx context.Context) error { return h.swarm.await(ctx, h.swarm.stored) }
 
-// await blocks until step is closed. It fails when ctx ends. It also fails when the swarm ends before step: with the
-// reason, or with oci.ErrUnavailable if there is none.
+// await blocks until step is closed. When the swarm ends before, it returns the reason.
 func (s *blobSwarm) await(ctx context.Context, step <-chan struct{}) error {
 	select {
 	case <-step:

@@ -26,7 +26,7 @@ func TestPushesThatAMemberNeverAnswersLeaveRoomForOthers(t *testing.T) {
 	for name, blobs := range map[string][]int{"memory of the node": {1, 2, 3, 4, 5}, "slots of the blob": {0, 0, 0}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := newMalloryFarm(t)
+				f := newTestFarm(t)
 				f.hostile = map[string]transferpb.TransferServer{"mallory": pushSink{}}
 				all := f.nodes("a", "b", "mallory")
 				a, b := all[0], all[1]

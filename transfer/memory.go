@@ -69,7 +69,8 @@ func (m *memoryState) isGone(i int) bool {
 			return false
 		}
 	}
-	return m.content.isInMemory() && m.fetcher.Has(i) || m.missed.Has(i)
+	passedThrough := m.content.isInMemory() && m.fetcher.Has(i)
+	return passedThrough || m.missed.Has(i)
 }
 
 // neededByNeighbours returns the first piece that a neighbour needs from this node, or -1 when none does. It ignores neighbours
@@ -77,7 +78,10 @@ func (m *memoryState) isGone(i int) bool {
 func (m *memoryState) neededByNeighbours() int {
 	first := -1
 	for _, n := range m.neighbours {
-		if m.waitsFor(n) && (first < 0 || n.next < first) {
+		if !m.waitsFor(n) {
+			continue
+		}
+		if first < 0 || n.next < first {
 			first = n.next
 		}
 	}
@@ -91,7 +95,10 @@ func (m *memoryState) waitsFor(n *neighbour) bool {
 	if n.next >= missing {
 		n.late = false
 	}
-	return len(n.exchanges) > 0 && !n.late && n.next < m.list.Count() && (n.next >= missing || m.canSend(n.next))
+	if len(n.exchanges) == 0 || n.late || n.next >= m.list.Count() {
+		return false
+	}
+	return n.next >= missing || m.canSend(n.next)
 }
 
 // leaveSlowest stops keeping pieces for the slowest neighbours.
@@ -178,7 +185,9 @@ func (x *exchange) followWindow(now time.Duration) {
 	}
 	data.partial.SetPeers(m.neededByNeighbours())
 	from, to := data.partial.Window()
-	if next := x.fetcher.Missing(); m.delay.isTooLong(now, x.cfg.MaxDelay, next >= to && m.isAwaited(next, awaited)) {
+	next := x.fetcher.Missing()
+	othersWait := next >= to && m.isAwaited(next, awaited)
+	if m.delay.isTooLong(now, x.cfg.MaxDelay, othersWait) {
 		m.leaveSlowest()
 		x.notify()
 	}
@@ -213,12 +222,9 @@ func (d *delay) isTooLong(now, most time.Duration, isWaiting bool) bool {
 
 // readAlone reads bytes from the upstream for one client, from off on, because no node has the piece there any more. It stops
 // at end, and before the next piece that comes from the swarm. It returns the offset after the last byte that w has got. Each
-// piece is checked, and stored if there is space; a wrong one may end the swarm. It fails with errNobody for a hosted blob,
-// with the upstream's error, with an *oci.MismatchError when a piece is wrong, with errOtherList when the list of x cannot check
-// the first piece, and when w does.
+// piece is checked, and stored if there is space.
 //
-// With an upstream that ignores ranges, it continues as far as the piece list is known. x must be the exchange from which the
-// client has got the earlier bytes: only its list proves them.
+// x must be the exchange from which the client has got the earlier bytes: only its list proves them.
 func (s *blobSwarm) readAlone(ctx context.Context, x *exchange, want Want, w io.Writer, off, end int64) (int64, error) {
 	if s.e.isHosted(want.Repository) {
 		return off, fmt.Errorf("byte %d of %s: %w", off, s.digest, errNobody)
@@ -247,7 +253,8 @@ func (s *blobSwarm) readAlone(ctx context.Context, x *exchange, want Want, w io.
 		}
 		u.counters.gonePieces.Add(1)
 		at, _ := x.list.Bounds(i)
-		if err = s.keepAlone(x, i, *buf); err == nil {
+		err = s.keepAlone(x, i, *buf)
+		if err == nil {
 			var m int
 			m, err = w.Write((*buf)[off-at : min(int64(len(*buf)), end-at)])
 			off += int64(m)
@@ -272,9 +279,8 @@ func (x *exchange) goneUntil(from, to int) int {
 	return to
 }
 
-// keepAlone checks a piece that was read for one client, and stores it if there is space on the disk. It fails with an
-// *oci.MismatchError when the piece is wrong. The piece list may be false then, and the swarm ends unless the list is this
-// node's own.
+// keepAlone checks a piece that was read for one client, and stores it if there is space on the disk. A wrong piece ends the
+// swarm, unless the list is this node's own: the list may be false.
 func (s *blobSwarm) keepAlone(x *exchange, i int, data []byte) error {
 	if err := x.list.Check(i, data); err != nil {
 		if s.listSender() != "" || s.content.isRestored(x.list) {

@@ -61,7 +61,7 @@ func newNeighbourTable(self member.Member, network *peers.Network) neighbourTabl
 }
 
 // add returns the record of a node, and creates it if necessary. It updates the address and connection of a node without
-// Exchange streams. It does not dial. It fails when the network is closed or the address is invalid.
+// Exchange streams. It does not dial.
 func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 	h, ok := t.handles[m.ID]
 	if !ok {
@@ -125,9 +125,8 @@ func (t *neighbourTable) useOtherZones(f *swarm.Fetcher) {
 	}
 }
 
-// connect opens an Exchange stream to each of the nodes that is no neighbour yet. It skips nodes that are not members: an
-// owner could otherwise make this node call any address. It does not block. Errors are only logged: other nodes have the
-// pieces as well.
+// connect opens an Exchange stream to each of the members that is no neighbour yet. It does not block. Errors are only logged:
+// other nodes have the pieces as well.
 func (x *exchange) connect(ids []string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -219,22 +218,13 @@ func (x *exchange) talk(n *neighbour, stream haveStream, first, told *transferpb
 	}
 }
 
-// maxExchanges is how many Exchange streams one neighbour may have: both sides may open one, and one may be left over from
-// a connection that has broken.
-const maxExchanges = 4
-
-// join makes a node a neighbour that has the pieces of its first message, and returns the outbox for messages to it. The
-// outbox has the pieces that have arrived since this node's own first message, told. join fails when this node's piece list
-// cannot check the pieces, when there are too many neighbours, when the node is blocked or has maxExchanges streams, and after
-// close.
+// join makes a node a neighbour that has the pieces of its first message, and returns the outbox for messages to it. The outbox
+// has the pieces that have arrived since this node's own first message, told.
 func (x *exchange) join(n *neighbour, first, told *transferpb.Haves) (*outbox[*transferpb.Haves], error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.closed {
 		return nil, errOutboxClosed
-	}
-	if len(n.exchanges) >= maxExchanges {
-		return nil, status.Error(codes.ResourceExhausted, "too many streams")
 	}
 	have, err := x.compatiblePieces(first)
 	if err != nil {
@@ -242,7 +232,8 @@ func (x *exchange) join(n *neighbour, first, told *transferpb.Haves) (*outbox[*t
 	}
 	sameZone := n.node.Zone == x.cfg.Self.Zone
 	offered := have
-	if n.otherZone = nil; !sameZone && !x.role.importer {
+	n.otherZone = nil
+	if !sameZone && !x.role.importer {
 		n.otherZone, offered = have, nil
 	}
 	if !x.fetcher.AddPeer(n.handle, swarm.PeerInfo{SameZone: sameZone, Seeding: first.GetSeeding()}, offered) {
@@ -373,8 +364,7 @@ func (x *exchange) addAddresses(addresses map[string]bool) {
 }
 
 // acceptNeighbour serves the Exchange stream that a node has opened, until either side ends it. first is the node's first
-// message. It returns nil after a normal end. It fails when the node cannot become a neighbour, and when the connection
-// breaks.
+// message.
 func (x *exchange) acceptNeighbour(stream transferpb.Transfer_ExchangeServer, first *transferpb.Haves) error {
 	x.mu.Lock()
 	n, err := x.neighbours.add(x.sender(first.GetNode()))

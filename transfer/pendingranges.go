@@ -109,7 +109,7 @@ func (u *upstreamReader) nextRange(x *exchange, from, to int) int {
 
 // useRange checks and stores piece i from the bytes that clients' range requests have read. While such a read runs, it only
 // waits for it. It deletes bytes that are wrong or incomplete. In both cases it returns nil, and the caller must look for the
-// gap again. It fails when the piece cannot be stored.
+// gap again.
 func (u *upstreamReader) useRange(ctx context.Context, x *exchange, i int) error {
 	_, data := x.content.get()
 	if data.partial == nil {
@@ -122,7 +122,11 @@ func (u *upstreamReader) useRange(ctx context.Context, x *exchange, i int) error
 	if err == nil && !ok && u.ranges.await(ctx, u.s.digest, off, n) {
 		return nil // the caller looks again
 	}
-	if err != nil || !ok || i < x.list.Known() && x.list.Check(i, *buf) != nil {
+	usable := err == nil && ok
+	if usable && i < x.list.Known() {
+		usable = x.list.Check(i, *buf) == nil
+	}
+	if !usable {
 		data.partial.DropUnchecked(off, n)
 		return nil
 	}

@@ -24,13 +24,11 @@ func (u proxyingUpstream) Blob(ctx context.Context, r Reader, d oci.Digest, off,
 	return body, err
 }
 
-// The member makes the trusted owner read a range from a repository for which the upstream sends false bytes.
+// The member makes the owner read a range from a repository for which the upstream sends false bytes.
 func TestAnUpstreamThatSendsFalseBytesForgesRangesButNoWholeBlob(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newMalloryFarm(t)
-		change := f.change
-		f.change = func(id string, c *nodeConfig) {
-			change(id, c)
+		f := newTestFarm(t)
+		f.change = func(_ string, c *nodeConfig) {
 			c.parts.Upstream = proxyingUpstream{c.parts.Upstream}
 		}
 		all := f.nodes("a", "b", "mallory")
@@ -43,7 +41,7 @@ func TestAnUpstreamThatSendsFalseBytesForgesRangesButNoWholeBlob(t *testing.T) {
 			return got
 		}
 		if got := block(); !bytes.HasPrefix(got, []byte("evil")) {
-			t.Errorf("the range begins with %.8q; docs/security.md says that it is forged", got)
+			t.Errorf("the range begins with %.8q; want the forged bytes, or the test shows nothing", got)
 		}
 		if got, err := all[1].get(t.Context(), d); err == nil && !bytes.Equal(got, data) {
 			t.Error("a pull of the whole blob completes with false bytes; want the true ones or an error")

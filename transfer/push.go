@@ -87,8 +87,7 @@ func (x *exchange) push(p swarm.Push) {
 	})
 }
 
-// sendPush sends piece i to a registered node and returns its reply. It fails when the piece cannot be read,
-// when the call fails, and when ctx ends.
+// sendPush sends piece i to a registered node and returns its reply.
 func (x *exchange) sendPush(ctx context.Context, n *neighbour, i int) (*transferpb.PushReply, error) {
 	_, size := x.list.Bounds(i)
 	buf, err := x.readPiece(ctx, i)
@@ -164,8 +163,8 @@ func (x *exchange) expectPush(q *transferpb.PushRequest, isOwner bool) (from *ne
 	return from, false
 }
 
-// awaitMidstate blocks until piece i can be checked. A push may arrive before the midstate, which travels by another
-// stream. It fails with errNoPiece after Config.PieceTimeout or when the exchange is closed, and when ctx ends.
+// awaitMidstate blocks until piece i can be checked, for Config.PieceTimeout at most. A push may arrive before the midstate,
+// which travels by another stream.
 func (x *exchange) awaitMidstate(ctx context.Context, i int) error {
 	deadline := time.NewTimer(x.cfg.PieceTimeout)
 	defer deadline.Stop()

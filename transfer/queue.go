@@ -21,14 +21,13 @@ const (
 )
 
 // A readQueue limits how many blobs are read from the upstreams at once. Blobs that a client waits for go before those that
-// are fetched ahead; otherwise the first comes first. Blobs that are fetched ahead, blobs of one upstream, which may hang,
-// and blobs that only one other node wants, cannot take all slots. Small blobs have slots of their own.
+// are fetched ahead; otherwise the first comes first. Neither blobs that are fetched ahead nor those of one upstream, which may
+// hang, can take all slots. Small blobs have slots of their own.
 //
 // All blobs of an upstream share its link. While a client waits for the first piece of one, the others give way.
 type readQueue struct {
 	most        int // blobs in all
 	ahead       int // blobs that no client waits for
-	perNode     int // blobs that only one other node wants
 	perUpstream int
 	spare       int // slots beyond most, for upstreams of which nothing is read
 
@@ -41,7 +40,6 @@ type readQueue struct {
 type queueSlot struct {
 	upstream string
 	wanted   *atomic.Bool  // a client waits for the blob
-	onlyFor  func() string // returns the only node that wants the blob, or "" when there are more or it is this one
 	ready    chan struct{} // closed when the blob may be read
 	small    bool          // the blob has at most smallBlob bytes
 	resting  bool          // it waits for the blob's readers and not for the upstream
@@ -52,12 +50,12 @@ type queueSlot struct {
 // newReadQueue returns a queue with as many slots as budget bytes of memory allow.
 func newReadQueue(budget int64) *readQueue {
 	most := max(4, int(budget/bytesPerBlob))
-	return &readQueue{most: most, ahead: max(2, most/8), perNode: most / 2, perUpstream: most - most/4, spare: most / 2}
+	return &readQueue{most: most, ahead: max(2, most/8), perUpstream: most - most/4, spare: most / 2}
 }
 
 // apply adds a blob to the queue. The parameters are the fields of queueSlot. The caller calls await, and leave in the end.
-func (q *readQueue) apply(upstream string, small bool, wanted *atomic.Bool, onlyFor func() string) *queueSlot {
-	s := &queueSlot{upstream: upstream, small: small, wanted: wanted, onlyFor: onlyFor, ready: make(chan struct{})}
+func (q *readQueue) apply(upstream string, small bool, wanted *atomic.Bool) *queueSlot {
+	s := &queueSlot{upstream: upstream, small: small, wanted: wanted, ready: make(chan struct{})}
 	q.mu.Lock()
 	q.waiting = append(q.waiting, s)
 	q.mu.Unlock()
@@ -141,8 +139,8 @@ func (q *readQueue) mustGiveWay(s *queueSlot) bool {
 	})
 }
 
-// admit lets waiting blobs be read as far as there are slots. Call it when a slot is free, and when a client or another node
-// has come for a blob.
+// admit lets waiting blobs be read as far as there are slots. Call it when a slot is free, and when a client has come for a
+// blob.
 func (q *readQueue) admit() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -159,12 +157,10 @@ func (q *readQueue) admit() {
 	}
 }
 
-// hasSlotFor reports whether the blob of s may be read now, within the limits for all blobs, for its upstream and for the
-// requesting node. Small and large blobs are counted separately. wanted says that a client waits for it; blobs that are only
-// fetched ahead get fewer slots. The caller holds mu.
+// hasSlotFor reports whether the blob of s may be read now. Small and large blobs are counted separately. wanted says that a
+// client waits for it. The caller holds mu.
 func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
-	all, same, ahead, ofNode, resting := 0, 0, 0, 0, 0
-	node := s.onlyFor()
+	all, same, ahead, resting := 0, 0, 0, 0
 	for _, r := range q.running {
 		if r.small != s.small {
 			continue
@@ -180,13 +176,13 @@ func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 		if !r.wanted.Load() {
 			ahead++
 		}
-		if node != "" && r.onlyFor() == node {
-			ofNode++
-		}
 	}
 	most := q.most
 	if same == 0 {
 		most += q.spare
 	}
-	return all < most && same < q.perUpstream && ofNode < q.perNode && (wanted || ahead < q.ahead)
+	if all >= most || same >= q.perUpstream {
+		return false
+	}
+	return wanted || ahead < q.ahead
 }

@@ -12,7 +12,6 @@ import (
 // A queuedBlob waits for a slot of the queue, or has one.
 type queuedBlob struct {
 	wanted atomic.Bool
-	node   string
 	slot   *queueSlot
 	leave  func()
 	err    error
@@ -21,43 +20,15 @@ type queuedBlob struct {
 
 // enqueue lets a blob wait for a slot in a goroutine of its own.
 func enqueue(ctx context.Context, p *readQueue, upstream string, wanted bool) *queuedBlob {
-	return enqueueFor(ctx, p, "", upstream, wanted)
-}
-
-// enqueueFor is enqueue for a blob that only another node wants.
-func enqueueFor(ctx context.Context, p *readQueue, node, upstream string, wanted bool) *queuedBlob {
-	a := &queuedBlob{node: node}
+	a := &queuedBlob{}
 	a.wanted.Store(wanted)
 	go func() {
-		a.slot = p.apply(upstream, false, &a.wanted, func() string { return a.node })
+		a.slot = p.apply(upstream, false, &a.wanted)
 		a.err = p.await(ctx, a.slot)
 		a.leave, a.in = func() { p.leave(a.slot) }, a.err == nil
 	}()
 	synctest.Wait()
 	return a
-}
-
-func TestOneNodeLeavesSlotsToOthers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p := newReadQueue(16 * bytesPerBlob)
-		var greedy []*queuedBlob
-		for range 20 {
-			greedy = append(greedy, enqueueFor(t.Context(), p, "greedy", "a", true))
-		}
-		if !greedy[7].in || greedy[8].in {
-			t.Errorf("the eighth blob of a node is read %v, the ninth %v; want half of the slots in use", greedy[7].in, greedy[8].in)
-		}
-		if other := enqueueFor(t.Context(), p, "other", "a", true); !other.in {
-			t.Error("another node's blob waits; want a slot left for it")
-		}
-		if own := enqueue(t.Context(), p, "a", true); !own.in {
-			t.Error("a blob of this node's clients waits; want a slot left for it")
-		}
-		for i := range greedy {
-			greedy[i].leave()
-			synctest.Wait()
-		}
-	})
 }
 
 func TestBlobsThatClientsWaitForAreReadFirst(t *testing.T) {
@@ -187,7 +158,7 @@ func TestSmallBlobsDoNotWaitForLargeOnes(t *testing.T) {
 		}
 		wanted := new(atomic.Bool)
 		wanted.Store(true)
-		if small := p.apply("a", true, wanted, func() string { return "" }); small.isWaiting() {
+		if small := p.apply("a", true, wanted); small.isWaiting() {
 			t.Error("a small blob waits for large ones")
 		}
 	})

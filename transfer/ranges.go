@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"math"
 	"math/rand/v2"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc/mem"
@@ -42,14 +41,12 @@ const (
 var ErrSwarm = errors.New("the blob comes from its swarm")
 
 // Block returns n bytes of a blob from off, for a client that reads a range: at most BlockSize, in whole BlockUnits or up to
-// the end of the blob. size is the confirmed size of the blob. What is on this node comes from here. Otherwise the bytes come
-// from a trusted node that has the whole blob, or one reads them from the upstream, before the pieces in front of them, and
-// keeps them until the fetch of the whole blob reaches them. They may not be checked against the digest: give them to this
-// client alone. Ordinary members could forge them and are not asked.
+// the end of the blob. size is the confirmed size of the blob. The bytes come from this node or a holder. Otherwise the blob's
+// owner reads them from the upstream, before the pieces in front of them, and keeps them until the fetch of the whole blob
+// reaches them.
 //
-// Block fails with ErrSwarm when the caller must use Get, for example when only ordinary members have the blob or the upstream
-// does not support ranges. It also fails for an invalid range, with the upstream's error, such as oci.ErrNotFound, and with
-// oci.ErrUnavailable when no node can read the blob.
+// Nobody has checked the bytes against the digest, and any member may have sent them. Never make a response for a whole blob
+// from them. Block returns ErrSwarm when the caller must use Get, for example because the upstream does not support ranges.
 func (e *Engine) Block(ctx context.Context, w Want, size, off, n int64) (data []byte, from Source, err error) {
 	if !isBlock(size, off, n) {
 		return nil, FromPeer, fmt.Errorf("block of %d bytes at %d of %s: it has %d bytes", n, off, w.Digest, size)
@@ -64,17 +61,17 @@ func (e *Engine) Block(ctx context.Context, w Want, size, off, n int64) (data []
 			if tokenErr != nil {
 				return e.cfg.Self.ID // only this node can read the repository
 			}
-			return e.tracker.ServerOwner(view, w.Digest.String(), without)
+			return tracker.Owner(view, w.Digest.String(), without)
 		},
 		Limit: e.rangeLimit, Hosted: e.isHosted(w.Repository),
 		Ask: func(ctx context.Context, m member.Member, _ []string) (err error) {
 			from = FromPeer
 			data, err = e.requestBlock(ctx, m, w, token, size, off, n)
-			if _, moved := errors.AsType[*tracker.MovedError](err); moved && redirected {
+			_, moved := errors.AsType[*tracker.MovedError](err)
+			if moved && redirected {
 				return ErrSwarm // these nodes do not know who has the blob
-			} else if moved {
-				redirected = true
 			}
+			redirected = redirected || moved
 			return err
 		},
 		Here: func(ctx context.Context, without []string, final bool) (err error) {
@@ -94,11 +91,13 @@ func (e *Engine) Block(ctx context.Context, w Want, size, off, n int64) (data []
 
 // isBlock reports whether a blob of size bytes has a block of n bytes at off, as Block describes.
 func isBlock(size, off, n int64) bool {
-	return off >= 0 && off%BlockUnit == 0 && n > 0 && n <= BlockSize && n <= size-off && (n%BlockUnit == 0 || n == size-off)
+	if off < 0 || off%BlockUnit != 0 || n <= 0 || n > min(BlockSize, size-off) {
+		return false
+	}
+	return n%BlockUnit == 0 || n == size-off
 }
 
-// storedBlock returns n bytes from off when they are on this node's disk, and nil otherwise. From a partial blob it returns only
-// what this node has read from the upstream.
+// storedBlock returns n bytes from off when they are on this node's disk, and nil otherwise.
 func (e *Engine) storedBlock(ctx context.Context, d oci.Digest, off, n int64) []byte {
 	if data, err := e.readWhole(ctx, d, off, n); err == nil {
 		return data
@@ -118,8 +117,7 @@ func (e *Engine) storedBlock(ctx context.Context, d oci.Digest, off, n int64) []
 	return buf
 }
 
-// readWhole returns n bytes from off of a whole blob in the store. It fails when the store does not have it or cannot read it, and
-// when it ends before.
+// readWhole returns n bytes from off of a whole blob in the store.
 func (e *Engine) readWhole(ctx context.Context, d oci.Digest, off, n int64) ([]byte, error) {
 	blob, err := e.store.Open(d)
 	if err != nil {
@@ -136,14 +134,9 @@ func (e *Engine) readWhole(ctx context.Context, d oci.Digest, off, n int64) ([]b
 	return buf.Bytes(), err
 }
 
-// requestBlock asks the blob's owner for n bytes from off. token lets the owner read a private repository; "" for none. It
-// fails with ErrSwarm when the client must use Get, with a MovedError when another node has the blob, with the error in the
-// reply, and with a LostError when the call fails. An owner that does not answer a ping counts as unreachable from then on. An
-// ordinary member is not asked: that is an ErrSwarm.
+// requestBlock asks another node for n bytes from off. token lets that node read a private repository; "" for none. The error
+// tells tracker.AskOwner which node to ask next.
 func (e *Engine) requestBlock(ctx context.Context, owner member.Member, w Want, token string, size, off, n int64) ([]byte, error) {
-	if !e.tracker.IsTrusted(owner.ID) {
-		return nil, ErrSwarm
-	}
 	c, err := e.peers.Conn(owner.PeerAddr)
 	if err != nil {
 		return nil, &tracker.LostError{Node: owner.ID, Err: err}
@@ -184,10 +177,8 @@ func (e *Engine) requestBlock(ctx context.Context, owner member.Member, w Want, 
 	return reply.Data.Materialize(), nil
 }
 
-// answerRange reads a block for another node, with that node's token. It waits for the upload limit. An error of the read,
-// or errTooMany, travels in the reply. The reply's status is "absent" when the request is invalid, when the reply redirects to
-// another node, and when the blob comes from its swarm. answerRange fails with PermissionDenied when the caller is not the
-// node that it names.
+// answerRange reads a block for another node, with that node's token. An error of the read travels in the reply. The status is
+// "absent" for an invalid request, for a redirect, and when the blob comes from its swarm.
 func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*bulk.Message, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -199,13 +190,8 @@ func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*
 	if err != nil || q.GetNode() == "" || !isBlock(q.GetSize(), off, n) {
 		return reply, nil
 	}
-	leave, ok := e.blockLimit.enter(q.GetNode())
-	if !ok {
-		head.Error = peers.EncodeError(errTooMany)
-		return reply, nil
-	}
-	defer leave()
-	data, err := e.readBlock(ctx, Want{Repository: repo, Digest: d, node: q.GetNode(), token: q.GetToken()}, e.peers.Lost(), q.GetSize(), off, n)
+	w := Want{Repository: repo, Digest: d, node: q.GetNode(), token: q.GetToken()}
+	data, err := e.readBlock(ctx, w, e.tracker.Lost(), q.GetSize(), off, n)
 	if err == nil {
 		err = e.peers.Upload.Wait(ctx, n)
 	}
@@ -225,19 +211,13 @@ func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*
 }
 
 // readBlock reads a block as the blob's owner, from the disk or from the upstream. All clients that want the same block share
-// one read, which goes on when one of them leaves. It fails with a MovedError when a trusted node has the blob or reads it,
-// with ErrSwarm when only ordinary members do, the blob is hosted or the upstream does not support ranges, with the upstream's
-// error, and when ctx ends.
+// one read, which goes on when one of them leaves. It returns a MovedError when another node has the blob or reads it.
 func (e *Engine) readBlock(ctx context.Context, w Want, without []string, size, off, n int64) ([]byte, error) {
 	if data := e.storedBlock(ctx, w.Digest, off, n); data != nil {
 		return data, nil
 	}
-	if holders := e.tracker.Holders(w.Digest, e.peers.Lost(), math.MaxInt); len(holders) > 0 {
-		trusted := slices.DeleteFunc(holders, func(id string) bool { return !e.tracker.IsTrusted(id) })
-		if len(trusted) == 0 {
-			return nil, ErrSwarm
-		}
-		return nil, &tracker.MovedError{Node: trusted[rand.IntN(len(trusted))]} // they share the load
+	if holders := e.tracker.Holders(w.Digest, e.tracker.Lost(), math.MaxInt); len(holders) > 0 {
+		return nil, &tracker.MovedError{Node: holders[rand.IntN(len(holders))]} // they share the load
 	}
 	if e.isHosted(w.Repository) {
 		return nil, ErrSwarm
@@ -261,12 +241,9 @@ func (e *Engine) readBlock(ctx context.Context, w Want, without []string, size, 
 	}
 }
 
-// readBlockOnce takes a block from the partial blob, waits for it when the fetch of the whole blob is about to read it, or
-// else reads from the upstream what is missing and stores it, unchecked. It creates the partial blob if necessary. It fails
-// with a MovedError when another node has the blob or reads it, with ErrSwarm when another node has a part of it or the
-// upstream does not support ranges, with the upstream's error, and when ctx ends.
+// readBlockOnce is the shared read of readBlock. It keeps the bytes in the partial blob, which it creates if necessary.
 func (e *Engine) readBlockOnce(ctx context.Context, w Want, without []string, size, off, n int64) ([]byte, error) {
-	p, err := e.partialFor(ctx, w, size)
+	p, err := e.partialFor(w.Digest, size)
 	if err != nil {
 		return nil, err
 	}
@@ -282,10 +259,9 @@ func (e *Engine) readBlockOnce(ctx context.Context, w Want, without []string, si
 	return buf[off-start:][:n:n], nil
 }
 
-// fillBlock fills buf with the bytes from off: from p, from the running fetch of the whole blob, or else from the upstream.
-// For the upstream it claims the blob at the tracker, and stores the bytes in p. It fails with a MovedError when another node
-// has the blob or reads it, with ErrSwarm when the client must use Get, with the upstream's error, and when ctx ends.
-func (e *Engine) fillBlock(ctx context.Context, w Want, without []string, p *blobstore.Partial, off int64, buf []byte) error {
+// fillBlock fills buf with the bytes from off: from p, from the running fetch of the whole blob, or else from the upstream. It
+// returns ErrSwarm when another node has a part of the blob, because the upstream must not send that again.
+func (e *Engine) fillBlock(ctx context.Context, w Want, without []string, p *blobstore.Partial, off int64, buf []byte) (err error) {
 	if ok, err := e.awaitBlock(ctx, w.Digest, p, off, buf); ok || err != nil {
 		return err
 	}
@@ -298,21 +274,17 @@ func (e *Engine) fillBlock(ctx context.Context, w Want, without []string, p *blo
 	}
 	defer func() { claim.Release(err == nil) }()
 	if len(claim.Found) > 0 {
-		err = ErrSwarm
-		return err
+		return ErrSwarm
 	}
 	finish, err := e.startBlock(ctx, w.Digest, p, off, buf)
 	if finish == nil {
 		return err
 	}
 	defer finish()
-	err = e.fetchMissing(ctx, w, p, off, buf)
-	return err
+	return e.fetchMissing(ctx, w, p, off, buf)
 }
 
 // fetchMissing fills buf with the bytes from off. It reads from the upstream only what p does not have, and stores that in p.
-// It fails with ErrSwarm when the upstream does not support ranges, with the upstream's error, and with oci.ErrUnavailable when
-// an answer is too short.
 func (e *Engine) fetchMissing(ctx context.Context, w Want, p *blobstore.Partial, off int64, buf []byte) error {
 	stored := func(at int) bool {
 		ok, err := p.ReadUnchecked(off+int64(at), buf[at:min(at+BlockUnit, len(buf))])
@@ -371,8 +343,7 @@ func (e *Engine) startBlock(ctx context.Context, d oci.Digest, p *blobstore.Part
 	}
 }
 
-// fetchBlock reads a block from the upstream into buf. It fails with ErrSwarm when the upstream does not support ranges,
-// with the upstream's error, and with oci.ErrUnavailable when the answer is too short.
+// fetchBlock reads a block from the upstream into buf. It returns ErrSwarm when the upstream does not support ranges.
 func (e *Engine) fetchBlock(ctx context.Context, w Want, off int64, buf []byte) error {
 	body, err := e.upstream.Blob(ctx, w.reader(), w.Digest, off, int64(len(buf)))
 	if err != nil {
@@ -390,18 +361,12 @@ func (e *Engine) fetchBlock(ctx context.Context, w Want, off int64, buf []byte) 
 	return nil
 }
 
-// awaitBlock fills buf with the block at off. It takes the block from the partial blob p, or waits for it when the fetch of
-// the whole blob reads it soon. ok is false when the block does not come this way: the caller must read it. It fails with
-// ErrSwarm when the blob comes from other nodes, or has pieces here that an ordinary member can have forged.
+// awaitBlock fills buf with the block at off. It takes the block from the partial blob p, or waits for it when the fetch of the
+// whole blob reads it soon. ok is false when the block does not come this way: the caller must read it. It returns ErrSwarm
+// when the blob comes from other nodes.
 func (e *Engine) awaitBlock(ctx context.Context, d oci.Digest, p *blobstore.Partial, off int64, buf []byte) (ok bool, err error) {
 	if ok, err := p.ReadUnchecked(off, buf); ok && err == nil {
 		return true, nil
-	}
-	list := p.List()
-	for i := int(off / list.PieceSize()); int64(i)*list.PieceSize() < off+int64(len(buf)); i++ {
-		if p.Has(i) && i >= list.Computed() {
-			return false, ErrSwarm
-		}
 	}
 	s := e.find(d)
 	if s == nil {
@@ -425,51 +390,30 @@ func (e *Engine) awaitBlock(ctx context.Context, d oci.Digest, p *blobstore.Part
 	return ok && err == nil, nil
 }
 
-// partialFor opens the partial blob that stores the blocks of a blob, and creates it if necessary. size is the blob's size
-// in bytes. The caller closes it. It fails with ErrSwarm when the whole blob is stored, and when the partial blob has another
-// size: only a fetch replaces a false piece list. It also fails with the store's error, and when size is too large. Before it creates
-// a partial blob for another node, it checks the size with checkSize: a wrong one would evict other blobs.
-func (e *Engine) partialFor(ctx context.Context, w Want, size int64) (*blobstore.Partial, error) {
-	if err := checkMaxSize(w.Digest, size); err != nil {
+// partialFor opens the partial blob that stores the blocks of a blob of size bytes, and creates it if necessary. The caller
+// closes it. It returns ErrSwarm when the whole blob is stored, and when the partial blob has another size: only a fetch
+// replaces a false piece list.
+func (e *Engine) partialFor(d oci.Digest, size int64) (*blobstore.Partial, error) {
+	if err := checkMaxSize(d, size); err != nil {
 		return nil, err
 	}
-	p, err := e.store.FindPartial(w.Digest)
+	p, err := e.store.FindPartial(d)
 	if errors.Is(err, oci.ErrNotFound) {
-		if err := e.checkSize(ctx, w, size); err != nil {
-			return nil, err
-		}
-		p, err = e.store.OpenPartial(piece.Issue(w.Digest, size, piece.SizeFor(size), e.cfg.Self.ID))
+		p, err = e.store.OpenPartial(piece.Issue(d, size, piece.SizeFor(size), e.cfg.Self.ID))
 	}
 	if errors.Is(err, blobstore.ErrOtherList) {
-		p, err = e.store.FindPartial(w.Digest) // another client has created it meanwhile
+		p, err = e.store.FindPartial(d) // another client has created it meanwhile
 	}
 	switch {
 	case errors.Is(err, blobstore.ErrWhole):
 		return nil, ErrSwarm
 	case err != nil:
-		return nil, fmt.Errorf("open partial blob %s: %w", w.Digest, err)
+		return nil, fmt.Errorf("open partial blob %s: %w", d, err)
 	case p.Size() != size:
 		p.Close()
-		return nil, fmt.Errorf("block of %s: it has %d bytes and not %d: %w", w.Digest, p.Size(), size, ErrSwarm)
+		return nil, fmt.Errorf("block of %s: it has %d bytes and not %d: %w", d, p.Size(), size, ErrSwarm)
 	}
 	return p, nil
-}
-
-// checkSize compares the size of a blob that another node (w.node) has named with the upstream's answer, which may be an earlier
-// one. For clients of this node it does nothing: they have the size from the upstream. It fails with the upstream's error, with
-// oci.ErrUnavailable when the sizes differ, and with ErrSwarm when the upstream does not say the size.
-func (e *Engine) checkSize(ctx context.Context, w Want, size int64) error {
-	if w.node == "" {
-		return nil
-	}
-	a, err := e.statBlob(ctx, w.reader(), w.Digest)
-	switch {
-	case err == nil && a.Size < 0:
-		return ErrSwarm // the upstream does not say the size before it sends the blob
-	case err == nil && a.Size != size:
-		err = fmt.Errorf("%s says that %s has %d bytes, it has %d: %w", w.node, w.Digest, size, a.Size, oci.ErrUnavailable)
-	}
-	return err
 }
 
 // isComing reports whether the fetch of the whole blob brings the byte at off soon: it is here, other nodes send it, or it

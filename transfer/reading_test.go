@@ -13,7 +13,6 @@ import (
 )
 
 // noNode says that clients of this node want a blob.
-func noNode() string { return "" }
 
 // fillQueue takes all slots for the upstream of testRepo, until leave.
 func fillQueue(p *readQueue) (leave func()) {
@@ -21,7 +20,7 @@ func fillQueue(p *readQueue) (leave func()) {
 	wanted.Store(true)
 	var taken []*queueSlot
 	for range p.perUpstream {
-		taken = append(taken, p.apply(testRepo.Upstream, false, &wanted, noNode))
+		taken = append(taken, p.apply(testRepo.Upstream, false, &wanted))
 	}
 	return func() {
 		for _, t := range taken {
@@ -159,7 +158,7 @@ func TestABlobFetchedAheadByAnotherNodeWaitsForAClient(t *testing.T) {
 		data, d := w.ownedBy(a.known.View(), "a", 4*mib, "ahead")
 		var not atomic.Bool
 		for range a.queue.ahead {
-			defer a.queue.leave(a.queue.apply("another", false, &not, noNode))
+			defer a.queue.leave(a.queue.apply("another", false, &not))
 		}
 		ahead, err := b.Get(Want{Repository: testRepo, Digest: d, Ahead: true})
 		if err != nil {

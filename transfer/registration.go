@@ -17,23 +17,21 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 const (
-	maxNeighbours = 24   // that a node gets when it registers
-	minNeighbours = 4    // that a node gets although it has enough
-	pushSlots     = 4    // pieces that a source pushes at once
-	pushesPerNode = 2    // of these, to one node
-	maxTried      = 16   // nodes without the blob that a node may report
-	maxLost       = 1024 // unreachable nodes that a node may report
+	maxNeighbours = 24 // that a node gets when it registers
+	minNeighbours = 4  // that a node gets although it has enough
+	pushSlots     = 4  // pieces that a source pushes at once
+	pushesPerNode = 2  // of these, to one node
 	// heartbeat is how often a registered node gets a message at least.
 	heartbeat = time.Second / 2
 )
 
-// Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It sends
-// the piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm.
-// Errors of the fetch travel in the reply. The call itself fails for an invalid request, when the caller is not the node that
-// it names, when this node stops or leaves the swarm, and when the connection breaks.
+// Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It sends the
+// piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm. Errors of
+// the fetch travel in the reply.
 func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 	q, err := stream.Recv()
 	if err != nil {
@@ -43,18 +41,16 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 		return err
 	}
 	d, repo, err := e.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
-	if err != nil || q.GetNode().GetId() == "" || len(q.GetToken()) > oci.MaxTokenBytes {
-		return status.Error(codes.InvalidArgument, "no digest, repository or node, or a token that is too long")
+	if err != nil || q.GetNode().GetId() == "" {
+		return status.Error(codes.InvalidArgument, "no digest, repository or node")
 	}
 	_, done, err := e.enter()
 	if err != nil {
 		return status.Error(codes.Unavailable, "not running")
 	}
 	defer done()
-	q.Lost = q.GetLost()[:min(len(q.GetLost()), maxLost)]
-	q.Tried = q.GetTried()[:min(len(q.GetTried()), maxTried)]
 	e.tracker.Heard(q.GetNode().GetId(), q.GetRingHash())
-	e.tracker.Doubt(q.GetNode().GetId(), d, q.GetTried()...)
+	e.tracker.Forget(d, q.GetTried()...)
 	if q.GetList() != nil && e.find(d) == nil {
 		e.tracker.AddPart(d, q.GetNode().GetId())
 	}
@@ -70,18 +66,19 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 		return stream.Send(&transferpb.RegisterReply{Redirect: moved, Members: e.members.Snapshot(), Neighbours: e.otherHolders(repo, d, moved, q)})
 	}
 	defer s.addUser(-1)
-	r := &registration{e: e, swarm: s, stream: stream, out: newOutbox[*transferpb.RegisterReply](), joined: make(chan struct{}), ended: make(chan error, 1)}
+	r := &registration{
+		e: e, swarm: s, stream: stream, out: newOutbox[*transferpb.RegisterReply](),
+		joined: make(chan struct{}), ended: make(chan error, 1),
+	}
 	e.group.Go(func() { r.ended <- r.readReports() })
-	return r.serve(stream.Context(), q, repo)
+	return r.serve(stream.Context(), q)
 }
 
 // swarmFor returns this node's swarm for a registering node, which counts as a user until the caller calls addUser(-1). It
-// starts the swarm if necessary. When another node leads the swarm, holds the blob or owns it, it returns nil and the id of
-// that node as moved. It fails with ErrStopped when the engine does not run, and with errTooMany when the node has started too
-// many swarms.
+// starts the swarm if necessary. When another node leads the swarm, holds the blob or owns it, it returns that node as moved.
 func (e *Engine) swarmFor(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) (s *blobSwarm, moved string, err error) {
 	asker := q.GetNode()
-	without := slices.Concat(q.GetLost(), q.GetTried(), e.peers.Lost(), []string{asker.GetId()})
+	without := slices.Concat(q.GetLost(), q.GetTried(), e.tracker.Lost(), []string{asker.GetId()})
 	if s := e.find(d); s != nil {
 		at, serves := s.registeredWith()
 		if !serves && at == "" {
@@ -107,9 +104,9 @@ func (e *Engine) swarmFor(d oci.Digest, repo oci.Repository, q *transferpb.Regis
 // sent in a circle while rings differ.
 func (e *Engine) ownerFor(d oci.Digest, q *transferpb.RegisterRequest) string {
 	asker, self := q.GetNode(), e.cfg.Self
-	lost := slices.Concat(q.GetLost(), e.peers.Lost())
+	lost := slices.Concat(q.GetLost(), e.tracker.Lost())
 	view := e.members.View()
-	owner := view.OwnerWithout(d, lost...)
+	owner := tracker.Owner(view, d.String(), lost)
 	// While rings differ, a node may be sent in a circle. This node then finds out itself who has the blob.
 	circle := owner != asker.GetId() && slices.Contains(q.GetTried(), owner) && slices.Contains(q.GetTried(), self.ID)
 	importer := asker.GetZone() == self.Zone && view.ZoneOwnerWithout(d, self.Zone, lost...) == self.ID
@@ -134,13 +131,8 @@ type registration struct {
 }
 
 // serve sends a registering node the piece list, midstates and neighbours until it ends the call, or a small blob as a whole.
-// It first waits for the piece list and confirms that repo has the blob. Errors of that check and of the fetch travel in the
-// reply. serve fails when the connection breaks, and with Unavailable when this node leaves the swarm.
-func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest, repo oci.Repository) error {
+func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest) error {
 	if err := r.await(ctx, r.swarm.listed); err != nil {
-		return r.sendError(err)
-	}
-	if err := r.confirm(ctx, Reader{Repository: repo, Node: q.GetNode().GetId(), Token: q.GetToken()}); err != nil {
 		return r.sendError(err)
 	}
 	list, _ := r.swarm.content.get()
@@ -155,8 +147,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest,
 	return r.talk(ctx)
 }
 
-// await blocks until step is closed and sends heartbeats meanwhile. It fails with the reason when the fetch ends before,
-// when ctx ends, and when a heartbeat cannot be sent.
+// await blocks until step is closed, and sends heartbeats meanwhile. When the fetch ends before, it returns the reason.
 func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 	beat := time.NewTicker(heartbeat)
 	defer beat.Stop()
@@ -184,31 +175,6 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 	}
 }
 
-// confirm asks the upstream whether the repository of reader has the blob: a manifest can name any digest. It asks nothing for a
-// hosted repository, or when the fetch has already confirmed the repository. While it waits, it sends heartbeats to the
-// registering node. It fails with the upstream's answer, such as oci.ErrNotFound. It also fails when the fetch or ctx
-// ends before the answer, or when a heartbeat cannot be sent.
-func (r *registration) confirm(ctx context.Context, reader Reader) error {
-	if _, ok := r.swarm.confirmedFor(reader.Repository); ok || r.e.isHosted(reader.Repository) {
-		return nil
-	}
-	answered := make(chan struct{})
-	var err error
-	r.e.group.Go(func() {
-		defer close(answered)
-		_, err = r.e.statBlob(ctx, reader, r.swarm.digest)
-	})
-	if waitErr := r.await(ctx, answered); waitErr != nil {
-		select {
-		case <-answered: // the fetch ended at the same time
-			return err
-		default:
-			return waitErr
-		}
-	}
-	return err
-}
-
 // sendError tells the node why the fetch has failed. When this node is only leaving the swarm, the call ends with
 // Unavailable, and the node registers again.
 func (r *registration) sendError(err error) error {
@@ -218,9 +184,7 @@ func (r *registration) sendError(err error) error {
 	return r.stream.Send(&transferpb.RegisterReply{Error: peers.EncodeError(err)})
 }
 
-// sendInline waits until a small blob is whole here and sends it in one message. It also waits for the upload limit. When the
-// fetch fails, it sends the reason. It fails when the message cannot be sent, and with Unavailable when ctx is cancelled or
-// this node leaves the swarm.
+// sendInline waits until a small blob is whole here and the upload limit allows it, and sends it in one message.
 func (r *registration) sendInline(ctx context.Context) error {
 	if err := r.await(ctx, r.swarm.whole); err != nil {
 		return r.sendError(err)
@@ -244,8 +208,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 	return r.stream.Send(&transferpb.RegisterReply{IsInline: true, Inline: slices.Clone(*buf)})
 }
 
-// join adds the node to the swarm and queues the first replies: the piece list, midstates and neighbours. It fails when the
-// exchange is closed or the node's address is invalid.
+// join adds the node to the swarm and queues the first replies: the piece list, midstates and neighbours.
 func (r *registration) join(q *transferpb.RegisterRequest) error {
 	x := r.swarm.current()
 	n, neighbours, err := x.addRegistration(q, r.out)
@@ -269,13 +232,11 @@ func (r *registration) queueMidstates() {
 	}
 	from := r.midstates
 	r.midstates += len(states) / (len(r.swarm.digest.Hex()) / 2) // a midstate is as long as the digest
-	trusted := r.x.trustedPieces() >= r.midstates-1
-	r.out.put(&transferpb.RegisterReply{MidstatesFrom: int32(from), Midstates: states, Trusted: trusted})
+	r.out.put(&transferpb.RegisterReply{MidstatesFrom: int32(from), Midstates: states})
 }
 
-// talk sends a registered node the queued replies, midstates as they become known, and heartbeats. It returns nil when the
-// node ends the call. It fails when the connection breaks, and with Unavailable when this node leaves the swarm. The reason
-// of a failed fetch travels in a last reply.
+// talk sends a registered node the queued replies, midstates as they become known, and heartbeats, until the node ends the
+// call. The reason of a failed fetch travels in a last reply.
 func (r *registration) talk(ctx context.Context) error {
 	beat := time.NewTicker(heartbeat)
 	defer beat.Stop()
@@ -333,8 +294,8 @@ func (r *registration) readReports() error {
 	}
 }
 
-// addRegistration adds a registering node to the swarm, with the outbox for replies to it. It returns the node's record and
-// the neighbours that it should connect to. It fails when the exchange is closed or the node's address is invalid.
+// addRegistration adds a registering node to the swarm, with the outbox for replies to it. It returns the node's record and the
+// neighbours that it should connect to.
 func (x *exchange) addRegistration(q *transferpb.RegisterRequest, out *outbox[*transferpb.RegisterReply]) (*neighbour, []string, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -406,8 +367,11 @@ func (x *exchange) openRegister() {
 		return h, ok
 	}
 	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
+		if a != selfHandle && b != selfHandle {
+			return false
+		}
 		n := x.neighbours.byHandle[max(a, b)]
-		return (a == selfHandle || b == selfHandle) && n != nil && x.peers.Connected(n.node.PeerAddr)
+		return n != nil && x.peers.Connected(n.node.PeerAddr)
 	}
 	x.register = swarm.NewRegister(cfg, newRand())
 	x.register.JoinOwner(selfHandle, x.fetcher.Bitmap())

@@ -92,8 +92,8 @@ func (r *resources) sendable(pieceSize int64) int {
 	return max(0, int((r.cfg.Budget/4-all)/max(pieceSize, 1)))
 }
 
-// sendableTo returns how many more pieces may be sent to one node now, requested or pushed. A node that does not
-// read them gets at most half of sendable, and one piece in any case.
+// sendableTo returns how many more pieces may be sent to one node now, requested or pushed. A node that hangs gets at most half
+// of sendable, and one piece in any case.
 func (r *resources) sendableTo(node string, pieceSize int64) int {
 	_, mine := r.sending.load(node)
 	if mine > 0 && mine+pieceSize > r.cfg.Budget/8 {
@@ -117,7 +117,8 @@ func (b *sentBytes) add(node string, n int64) {
 		b.to = make(map[string]int64)
 	}
 	b.all += n
-	if b.to[node] += n; b.to[node] == 0 {
+	b.to[node] += n
+	if b.to[node] == 0 {
 		delete(b.to, node)
 	}
 }
@@ -196,8 +197,7 @@ func (e *Engine) Stats() Stats {
 	return s
 }
 
-// hashPiece compares a piece with its piece list. It waits until a core is free for it. It fails with an *oci.MismatchError
-// when the piece is wrong, and with errNotSaved when ctx ends.
+// hashPiece compares a piece with its piece list. It waits until a core is free for it.
 func (r *resources) hashPiece(ctx context.Context, list *piece.List, i int, parts [][]byte) error {
 	select {
 	case r.hashing <- struct{}{}:

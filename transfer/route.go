@@ -78,7 +78,7 @@ func (r *route) breaksCycle(waits []string) bool {
 func (r *route) addTried(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !slices.Contains(r.tried, id) && len(r.tried) < maxTried {
+	if !slices.Contains(r.tried, id) {
 		r.tried = append(r.tried, id)
 	}
 }

@@ -58,27 +58,18 @@ func handleRange(srv any, ctx context.Context, decode func(any) error, _ grpc.Un
 	return srv.(*Engine).answerRange(ctx, q)
 }
 
-// handlePush decodes a pushed piece and passes it to answerPush. It fails with ResourceExhausted when the sender has maxPushes
-// running already. It replaces the generated handler, which would copy the bytes of the request.
+// handlePush replaces the generated handler, which would copy the bytes of the request.
 //
 //nolint:revive // gRPC's order of parameters
 func handlePush(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-	e := srv.(*Engine)
-	node, _ := peerid.From(ctx)
-	leave, ok := e.pushLimit.enter(node) // before the piece takes memory
-	if !ok {
-		return nil, status.Error(codes.ResourceExhausted, "too many pushes at once")
-	}
-	defer leave()
 	b := &bulk.Message{Head: &transferpb.PushRequest{}}
 	if err := decode(b); err != nil {
 		return nil, err
 	}
-	return e.answerPush(ctx, b)
+	return srv.(*Engine).answerPush(ctx, b)
 }
 
-// answerPiece answers a neighbour's request for a piece. The status of the reply is "absent" when this node does not have
-// it. It fails with PermissionDenied when the caller is not the node that it names, and when the call is cancelled.
+// answerPiece answers a neighbour's request for a piece.
 func (e *Engine) answerPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -89,15 +80,14 @@ func (e *Engine) answerPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 		return absent, nil
 	}
 	defer done()
-	s := e.servingSwarm(ctx, q.GetNode(), q.GetDigest())
+	s := e.servingSwarm(ctx, q.GetDigest())
 	if s == nil {
 		return absent, nil
 	}
 	return s.current().sendPiece(ctx, q)
 }
 
-// answerPush checks and stores a piece that a node has sent without a request. The reply says whether it was accepted. It
-// fails with PermissionDenied when the caller is not the node that it names.
+// answerPush checks and stores a piece that a node has sent without a request.
 func (e *Engine) answerPush(ctx context.Context, b *bulk.Message) (*transferpb.PushReply, error) {
 	defer b.Free()
 	q := b.Head.(*transferpb.PushRequest)
@@ -110,7 +100,7 @@ func (e *Engine) answerPush(ctx context.Context, b *bulk.Message) (*transferpb.P
 	}
 	defer done()
 	wait := e.peers.Download.Spend(int64(b.Data.Len())) // a refused piece has used the link as well
-	s := e.servingSwarm(ctx, q.GetNode(), q.GetDigest())
+	s := e.servingSwarm(ctx, q.GetDigest())
 	if s == nil {
 		return &transferpb.PushReply{}, nil
 	}
@@ -118,9 +108,7 @@ func (e *Engine) answerPush(ctx context.Context, b *bulk.Message) (*transferpb.P
 }
 
 // Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either side ends
-// the stream. It fails with NotFound when this node has nothing of the blob, and with PermissionDenied when the caller is not
-// the node that it names. It also fails when the engine does not run, when the piece lists are incompatible, and when there
-// are too many neighbours.
+// the stream.
 func (e *Engine) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	first, err := stream.Recv()
 	if err != nil {
@@ -134,7 +122,7 @@ func (e *Engine) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 		return status.Error(codes.Unavailable, "not running")
 	}
 	defer done()
-	s := e.servingSwarm(stream.Context(), first.GetNode().GetId(), first.GetDigest())
+	s := e.servingSwarm(stream.Context(), first.GetDigest())
 	if s == nil || first.GetNode().GetId() == "" {
 		return status.Error(codes.NotFound, "not in this swarm")
 	}
@@ -144,10 +132,9 @@ func (e *Engine) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 // listTimeout is how long a neighbour's call waits for this node's piece list: the neighbour may have got the list earlier.
 const listTimeout = 2 * time.Second
 
-// servingSwarm returns the swarm of a blob that the other node with id node has named. It waits up to listTimeout for the
-// piece list. For a whole or partial blob on disk it starts a swarm that only serves. It returns nil when there is no such
-// blob, no piece list in time, or when the node has too many swarms already.
-func (e *Engine) servingSwarm(ctx context.Context, node, digest string) *blobSwarm {
+// servingSwarm returns the swarm of a blob that another node has named. For a whole or partial blob on disk it starts a swarm
+// that only serves. It returns nil when there is no such blob, or no piece list within listTimeout.
+func (e *Engine) servingSwarm(ctx context.Context, digest string) *blobSwarm {
 	d, err := oci.ParseDigest(digest)
 	if err != nil {
 		return nil
@@ -157,7 +144,8 @@ func (e *Engine) servingSwarm(ctx context.Context, node, digest string) *blobSwa
 		if _, err := e.store.Stat(d); err != nil && !e.store.HasPartial(d) {
 			return nil
 		}
-		if s, err = e.swarm(Want{Digest: d, serveOnly: true, node: node}); err != nil {
+		s, err = e.swarm(Want{Digest: d, serveOnly: true})
+		if err != nil {
 			return nil
 		}
 		s.addUser(-1)
@@ -170,8 +158,8 @@ func (e *Engine) servingSwarm(ctx context.Context, node, digest string) *blobSwa
 	return s
 }
 
-// parseTarget returns the blob and the repository that another node has named. It fails when the digest or the repository's
-// path is malformed, and when the repository belongs neither to the farm nor to a configured upstream.
+// parseTarget returns the blob and the repository that another node has named. The repository must belong to the farm or to a
+// configured upstream.
 func (e *Engine) parseTarget(digest, upstream, path string) (oci.Digest, oci.Repository, error) {
 	d, err := oci.ParseDigest(digest)
 	if err != nil {
@@ -206,8 +194,7 @@ func encodeHeader(h piece.Header) *transferpb.ListHeader {
 	}
 }
 
-// decodeList returns the piece list that a peer has sent as a header and the midstates after one, two, … pieces. It fails
-// when the header is invalid or there are more midstates than pieces.
+// decodeList returns the piece list that a peer has sent as a header and the midstates after one, two, … pieces.
 func decodeList(h *transferpb.ListHeader, midstates []byte) (*piece.List, error) {
 	d, err := oci.ParseDigest(h.GetDigest())
 	if err != nil {

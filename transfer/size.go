@@ -20,35 +20,34 @@ const (
 	maxBlobBytes = piece.MaxCount * piece.MaxSize
 )
 
-// isDoubtful reports whether the blob's size must be measured before the blob is read. That is so when the sizes from the
-// upstream (announced; negative for none), the manifest and list disagree, or none is known. Without a list (nil), it is also
-// so when an earlier fetch has measured the blob. If the upstream announces no size, an impossible size is doubtful, and so is a
-// large one from an ordinary member. The result is false once this reader has measured the blob.
+// isDoubtful reports whether the blob's size must be measured before the blob is read: the sizes from the upstream, the
+// manifest and list disagree, or none of them is usable. announced is the upstream's size, negative for none. list may be nil.
 func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
-	claimed := u.s.claimedSize()
 	if u.measured.Load() {
 		return false
 	}
+	inManifest := u.s.manifestSize()
 	if list != nil {
-		return announced >= 0 && announced != list.Size() || claimed > 0 && claimed != list.Size()
+		upstreamDiffers := announced >= 0 && announced != list.Size()
+		manifestDiffers := inManifest > 0 && inManifest != list.Size()
+		return upstreamDiffers || manifestDiffers
 	}
 	if _, wasMeasured := u.s.e.measured.Get(u.s.digest); wasMeasured {
 		return true
 	}
 	if announced < 0 {
-		return claimed == 0 || claimed > maxBlobBytes || claimed > maxUnprovenList && u.s.provenSize() == 0
+		return inManifest == 0 || inManifest > maxBlobBytes
 	}
-	return claimed > 0 && claimed != announced
+	return inManifest > 0 && inManifest != announced
 }
 
-// measure finds out the size of the blob: it reads the whole blob from the upstream, unless the size is cached, and caches the
-// result. Without a piece list, it issues one with that size. If list has another size, measure deletes the pieces and ends
-// the swarm: clients start again. It fails when list is wrong, and when the upstream gives no answer or sends another content.
+// measure finds out the size of the blob by reading all of it from the upstream, and caches the result. Without a piece list,
+// it issues one with that size. If list has another size, it ends the swarm, and the clients start again.
 func (u *upstreamReader) measure(ctx context.Context, r Reader, list *piece.List) error {
 	size, known := u.s.e.measured.Get(u.s.digest)
 	if !known {
 		var err error
-		if size, err = u.source.MeasureBlob(ctx, r, u.s.digest, u.s.claimedSize()); err != nil {
+		if size, err = u.source.MeasureBlob(ctx, r, u.s.digest, u.s.manifestSize()); err != nil {
 			return fmt.Errorf("size of %s: %w", u.s.digest, err)
 		}
 		u.s.e.measured.Set(u.s.digest, size)
@@ -66,10 +65,11 @@ func (u *upstreamReader) measure(ctx context.Context, r Reader, list *piece.List
 }
 
 // issueList issues the piece list of the blob with the size that the upstream has announced or, if that is negative, with the
-// one that a manifest claims. It fails when the size is too large, when the partial blob cannot be opened, and when the swarm is over.
+// manifest's.
 func (u *upstreamReader) issueList(size int64) error {
-	if u.claimedOnly = size < 0; u.claimedOnly {
-		size = u.s.claimedSize()
+	u.sizeFromManifest = size < 0
+	if u.sizeFromManifest {
+		size = u.s.manifestSize()
 	}
 	if err := checkMaxSize(u.s.digest, size); err != nil {
 		return err

@@ -87,14 +87,3 @@ func TestAMembersTinyPiecesMakeNoListTooLongToSend(t *testing.T) {
 		}
 	}
 }
-
-func TestAMemberCannotCutABlobIntoTinyPieces(t *testing.T) {
-	n := openNode(t, func(c *nodeConfig) { c.trusted = func(id string) bool { return id != "mallory" } })
-	_, d, _ := randomBlob(3 * mib)
-	s := n.idleSwarm(t, d)
-	for pieceSize, want := range map[int64]bool{piece.MinSize: false, piece.SizeFor(3 * mib): true} {
-		if err := s.checkListSize(t.Context(), piece.Issue(d, 3*mib, pieceSize, "mallory"), "mallory"); (err == nil) != want {
-			t.Errorf("checkListSize of a member's pieces of %d bytes = %v; want accepted: %v", pieceSize, err, want)
-		}
-	}
-}

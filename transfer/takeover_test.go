@@ -2,6 +2,8 @@ package transfer
 
 import (
 	"bytes"
+	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -150,4 +152,52 @@ func TestAnOwnerThatWasFrozenReadsOnlyWhatNobodyHas(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Each of seven hosts is replaced by one with a new id and an empty disk. The old ones keep their places on the ring, and calls
+// to them get no answer. Gossip notices the loss of one only when the next one goes.
+func TestWhileAllHostsAreReplacedPullsAreFastAndEachBlobCrossesOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTestFarm(t)
+		onRing := f.nodes("a", "b", "c", "d", "e", "f", "g")
+		live := slices.Clone(onRing)
+		var blobs [][]byte
+		unique := int64(0)
+		pullAll := func(n *testNode, within time.Duration) {
+			t.Helper()
+			for _, data := range blobs {
+				began := time.Now()
+				n.mustGet(t, f.up.put(data), data)
+				if took := time.Since(began); took > within {
+					t.Errorf("a pull at %s took %v; want at most %v", n.cfg.Self.ID, took, within)
+				}
+			}
+			if sent := f.up.sent.Load(); sent != unique {
+				t.Fatalf("after the pulls at %s the upstream has sent %d bytes; want %d", n.cfg.Self.ID, sent, unique)
+			}
+		}
+		for round := range len(live) {
+			for _, size := range []int{1000, 2000, 3000, 300 << 10} { // only the newest host will have these
+				data, _, _ := randomBlob(size + round)
+				blobs, unique = append(blobs, data), unique+int64(len(data))
+			}
+			pullAll(live[len(live)-1], 50*time.Millisecond)
+
+			old := live[0]
+			old.stop()
+			f.cutOff(old.cfg.Self.ID, true)
+			fresh := f.add(fmt.Sprint("new-", round), t.TempDir())
+			onRing, live = append(onRing, fresh), append(live[1:], fresh)
+			for _, n := range live {
+				n.known.set(onRing, onRing...)
+				n.known.setGone(onRing[:round]...)
+			}
+			pullAll(fresh, 4*time.Second) // before any announcement has reached it
+
+			for _, n := range live {
+				n.known.setGone(old)
+			}
+			time.Sleep(15 * time.Second)
+		}
+	})
 }

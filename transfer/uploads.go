@@ -71,7 +71,8 @@ func (x *exchange) startUpload(q *transferpb.PieceRequest, head *transferpb.Piec
 // gets no slot or too many bytes are in flight. While pushes run or wait, it also refuses a piece that was sent before, unless
 // the node has no other source. The caller holds mu.
 func (x *exchange) takeSlot(to swarm.Peer, i int, q *transferpb.PieceRequest) bool {
-	if x.sendableTo(q.GetNode(), x.list.PieceSize()) == 0 || !x.uploads.Admit(to, q.GetUrgent() || q.GetOnlySource(), x.now()) {
+	urgent := q.GetUrgent() || q.GetOnlySource()
+	if x.sendableTo(q.GetNode(), x.list.PieceSize()) == 0 || !x.uploads.Admit(to, urgent, x.now()) {
 		return false
 	}
 	// With an upload limit, allowUploads asks the seeder. A piece that the limit refuses must not count as sent.

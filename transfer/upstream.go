@@ -48,8 +48,8 @@ type upstreamReader struct {
 	ranges *pendingRanges
 	queue  *readQueue
 
-	claimedOnly bool        // the piece list has the size of a manifest, because the upstream announces none
-	measured    atomic.Bool // the digest has proven the size of the piece list
+	sizeFromManifest bool        // the piece list has the size of a manifest, because the upstream announces none
+	measured         atomic.Bool // the digest has proven the size of the piece list
 }
 
 func newUpstreamReader(s *blobSwarm) *upstreamReader {
@@ -62,8 +62,7 @@ var errNobody = fmt.Errorf("no member that answers has the blob: %w", oci.ErrUna
 // gapCheck is how often the reader looks whether it must read pieces that other nodes were expected to send.
 const gapCheck = 250 * time.Millisecond
 
-// run reads every piece that no live node has, until the blob is whole here. It fails with the error of the upstream or the
-// disk, with errNobody when a hosted blob has a gap, and when ctx ends.
+// run reads every piece that no live node has, until the blob is whole here. It returns errNobody when a hosted blob has a gap.
 func (u *upstreamReader) run(ctx context.Context) error {
 	u.state.change(func(s *readState) { s.active = true })
 	defer u.state.change(func(s *readState) { s.active = false })
@@ -82,7 +81,7 @@ func (u *upstreamReader) run(ctx context.Context) error {
 		}
 		if ok {
 			if err := u.fill(ctx, from, to); err != nil {
-				if list, _ := u.s.content.get(); u.claimedOnly && ctx.Err() == nil {
+				if list, _ := u.s.content.get(); u.sizeFromManifest && ctx.Err() == nil {
 					_ = u.measure(ctx, u.s.reader(), list) // the manifest may be wrong
 				}
 				return err
@@ -100,8 +99,7 @@ func (u *upstreamReader) run(ctx context.Context) error {
 }
 
 // hashBacklog hashes pieces that are here but lie beyond the known midstates, and adds their midstates to the piece list. A
-// node that takes over from a lost owner may have such pieces. hashBacklog fails when a piece cannot be read, or when the list
-// has got another midstate for it meanwhile.
+// node that takes over from a lost owner may have such pieces.
 func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange) error {
 	for {
 		i := x.list.Known()
@@ -121,9 +119,8 @@ func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange) error {
 	}
 }
 
-// fill gets the first pieces of the gap from up to, not including, to; -1 means that the size is not known. It uses a piece
-// whose bytes were read as a range. Otherwise it reads the upstream up to the next such piece. It fails with the error of
-// the upstream or the disk.
+// fill gets the first pieces of the gap [from, to); a to of -1 means that the size is not known. It uses a piece whose bytes
+// were read as a range. Otherwise it reads the upstream up to the next such piece.
 func (u *upstreamReader) fill(ctx context.Context, from, to int) error {
 	if to < 0 {
 		return u.readGap(ctx, from, to)
@@ -139,14 +136,14 @@ func (u *upstreamReader) fill(ctx context.Context, from, to int) error {
 // maxReopen is how often in a row reading a gap starts again without a piece in between.
 const maxReopen = 2
 
-// readGap reads the pieces [from, to) from the upstream; a to of -1 means to the end. After oci.ErrUnavailable it
-// retries, or returns nil when other nodes have sent the rest meanwhile. It returns that error after maxReopen retries
-// without a new piece. It fails at once on any other error, and when ctx ends.
+// readGap reads the pieces [from, to) from the upstream; a to of -1 means to the end. It resumes after oci.ErrUnavailable, at
+// most maxReopen times without a new piece.
 func (u *upstreamReader) readGap(ctx context.Context, from, to int) error {
 	fails := 0
 	for {
 		at, err := u.readPieces(ctx, from, to)
-		if err == nil || ctx.Err() != nil || fails >= maxReopen && at == from || !errors.Is(err, oci.ErrUnavailable) {
+		stuck := fails >= maxReopen && at == from
+		if !errors.Is(err, oci.ErrUnavailable) || ctx.Err() != nil || stuck {
 			return err
 		}
 		x := u.s.current()
@@ -208,11 +205,10 @@ func (u *upstreamReader) readPieces(ctx context.Context, from, to int) (at int, 
 	return at, nil
 }
 
-// enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read. It fails when ctx
-// ends.
+// enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read.
 func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
-	size := u.s.claimedSize()
-	slot = u.queue.apply(u.s.repository().Upstream, size > 0 && size <= smallBlob, &u.s.wanted, u.s.onlyFor)
+	size := u.s.manifestSize()
+	slot = u.queue.apply(u.s.repository().Upstream, size > 0 && size <= smallBlob, &u.s.wanted)
 	u.state.change(func(s *readState) { s.queued = slot.isWaiting() })
 	err = u.queue.await(ctx, slot)
 	u.state.change(func(s *readState) { s.queued = false })
@@ -226,8 +222,7 @@ func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave
 	}, nil
 }
 
-// useRangesList continues the piece list that range reads have started before, so that no byte is read twice. It does
-// nothing when there were no range reads, or when the swarm already has a list. It fails when the swarm is over.
+// useRangesList continues the piece list that range reads have started before, so that no byte is read twice.
 func (u *upstreamReader) useRangesList() error {
 	if u.s.current() != nil {
 		return nil
@@ -241,9 +236,7 @@ func (u *upstreamReader) useRangesList() error {
 }
 
 // open asks the upstream for n bytes from piece from on, or for everything when n is negative. From the size in the first
-// answer this node issues the piece list. When sizes differ, it measures the blob first. It fails with the upstream's error,
-// with blobstore.ErrWhole when the blob was stored meanwhile, and with an *oci.MismatchError when the piece list has a wrong
-// size. The caller closes the body.
+// answer this node issues the piece list. When sizes differ, it measures the blob first. The caller closes the body.
 func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, error) {
 	x, reader := u.s.current(), u.s.reader()
 	var list *piece.List
@@ -259,7 +252,7 @@ func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, err
 	if err != nil {
 		return Body{}, err
 	}
-	u.s.noteAnswer(reader.Repository, "")
+	u.s.confirm(reader.Repository)
 	if u.isDoubtful(list, body.Size) {
 		_ = body.Close() // the upstream may allow only one connection
 		if err := u.measure(ctx, reader, list); err != nil {
@@ -267,10 +260,12 @@ func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, err
 		}
 		return u.open(ctx, from, n)
 	}
-	if list == nil {
-		if err = u.issueList(body.Size); err == nil && u.s.isWhole() {
-			err = fmt.Errorf("read %s: %w", u.s.digest, blobstore.ErrWhole) // it was stored by another way meanwhile
-		}
+	if list != nil {
+		return body, nil
+	}
+	err = u.issueList(body.Size)
+	if err == nil && u.s.isWhole() {
+		err = fmt.Errorf("read %s: %w", u.s.digest, blobstore.ErrWhole) // it was stored by another way meanwhile
 	}
 	if err != nil {
 		_ = body.Close()
@@ -279,9 +274,8 @@ func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, err
 	return body, nil
 }
 
-// usePiece checks and stores piece i from the upstream. The next piece of the chain extends the piece list; an earlier one
-// must match it. When a piece does not match a list that another node has issued, the list may be false, and the swarm
-// ends. It fails with an *oci.MismatchError when the piece is wrong, and with the store's error.
+// usePiece checks and stores piece i from the upstream. The next piece of the chain extends the piece list; an earlier one must
+// match it. When it does not match a list from another node, the list may be false, and the swarm ends.
 func (u *upstreamReader) usePiece(ctx context.Context, x *exchange, h *piece.Hasher, i int, data []byte) error {
 	known := x.list.Known()
 	var err error
@@ -293,7 +287,7 @@ func (u *upstreamReader) usePiece(ctx context.Context, x *exchange, h *piece.Has
 	default:
 		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, u.s.digest, known, oci.ErrUnavailable)
 	}
-	if err != nil && i < known && (u.s.listSender() != "" || x.content.isRestored(x.list) || x.list.Issuer() != u.cfg.Self.ID) {
+	if err != nil && i < known && !u.isOwnList(x) {
 		u.s.piecesDoNotLeadToDigest(x.list)
 		return err
 	}
@@ -307,9 +301,12 @@ func (u *upstreamReader) usePiece(ctx context.Context, x *exchange, h *piece.Has
 	return nil
 }
 
-// storePiece stores a piece from the upstream. While the blob is kept in memory, it blocks until the readers have made
-// space for the piece. It fails with errOtherList when the blob has another piece list now, with the disk's error, and when
-// ctx ends.
+func (u *upstreamReader) isOwnList(x *exchange) bool {
+	return u.s.listSender() == "" && !x.content.isRestored(x.list) && x.list.Issuer() == u.cfg.Self.ID
+}
+
+// storePiece stores a piece from the upstream. While the blob is kept in memory, it blocks until the readers have made space
+// for the piece.
 func (u *upstreamReader) storePiece(ctx context.Context, x *exchange, i int, data []byte) error {
 	for {
 		err := x.content.writePiece(x.list, i, data)
@@ -332,8 +329,7 @@ func (u *upstreamReader) storePiece(ctx context.Context, x *exchange, i int, dat
 	}
 }
 
-// readOne reads piece i of list from an open answer, in a buffer that recycleUpstream takes back. It fails with
-// oci.ErrUnavailable when the answer ends too early, and with the error of body.
+// readOne reads piece i of list from an open answer, in a buffer that recycleUpstream takes back.
 func (u *upstreamReader) readOne(body io.Reader, list *piece.List, i int) (*[]byte, error) {
 	_, n := list.Bounds(i)
 	buf := u.buffer(n)

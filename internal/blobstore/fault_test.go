@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -15,7 +14,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
-	"github.com/pullonce/pullonce/internal/blobstore/disk"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
@@ -311,82 +309,4 @@ func useUntilStop(t *testing.T, dir string, bad *fault, old, arriving, small []b
 		acknowledged[blobstoretest.Digest(small)] = small
 	}
 	return acknowledged
-}
-
-// forgeOverRange stores upstream as the first range of a partial blob, and opens the blob again. It then calls breakDisk, and writes
-// a forged piece over the range. It returns the open blob and its first piece list.
-func forgeOverRange(t *testing.T, s *blobstore.Store, upstream []byte, breakDisk func()) (*blobstore.Partial, *piece.List) {
-	t.Helper()
-	forged := blobstoretest.Data(3, 3*blobstoretest.PieceSize)
-	theirs := blobstoretest.List(t, forged)
-	l, err := piece.FromHeader(theirs.Header())
-	if err != nil {
-		t.Fatal(err)
-	}
-	p := openPartial(t, s, l)
-	if err := p.WriteUnchecked(0, upstream); err != nil {
-		t.Fatal(err)
-	}
-	p.Close()
-	if p, err = s.FindPartial(l.Digest()); err != nil {
-		t.Fatal(err)
-	}
-	breakDisk()
-	if err := errors.Join(p.List().Extend(1, theirs.Midstates(1)), p.WritePiece(0, blobstoretest.Piece(l, forged, 0))); err != nil {
-		t.Fatal(err)
-	}
-	return p, l
-}
-
-// The state file lists a range from the upstream, and cannot be replaced when a forged piece arrives for the same bytes.
-func TestAPieceOfAnotherNodeIsNoRangeOfTheUpstreamAfterADiskError(t *testing.T) {
-	for _, op := range []string{"create", "sync", "rename"} {
-		bad := &fault{err: syscall.ENOSPC, ops: op, only: "partial"}
-		bad.off.Store(true)
-		s := openFaulty(t, bad, nil)
-		want := []byte("upstream")
-		p, l := forgeOverRange(t, s, want, func() { bad.off.Store(false) })
-		p.Close()
-		bad.off.Store(true)
-
-		p = openPartial(t, s, l)
-		got := make([]byte, len(want))
-		if ok, err := p.ReadUnchecked(0, got); err != nil || ok && !bytes.Equal(got, want) {
-			t.Errorf("after a failed %s, ReadUnchecked(0) = %q, %v; want %q or nothing", op, got, err, want)
-		}
-		p.Close()
-	}
-}
-
-// A vanishingDir moves the directory of partial blobs to "moved" after it gets a new state file. A sync of that directory then fails.
-type vanishingDir struct {
-	disk.Kernel
-	armed atomic.Bool
-}
-
-func (d *vanishingDir) Rename(root *os.Root, from, to string) error {
-	if err := d.Kernel.Rename(root, from, to); err != nil || !d.armed.CompareAndSwap(true, false) {
-		return err
-	}
-	return root.Rename(filepath.Dir(to), "moved")
-}
-
-// Until the directory is synced, a power cut can bring back the old state file, which lists the range.
-func TestAPieceOfAnotherNodeReplacesARangeOnlyAfterTheDirectoryIsSynced(t *testing.T) {
-	dir, calls := t.TempDir(), &vanishingDir{}
-	s, err := blobstore.OpenOn(blobstore.Default(dir), quiet(t), calls)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = s.Close() }()
-	want := []byte("upstream")
-	p, _ := forgeOverRange(t, s, want, func() { calls.armed.Store(true) })
-	defer p.Close()
-	files, _ := filepath.Glob(filepath.Join(dir, "moved", "*.data"))
-	if len(files) != 1 {
-		t.Fatalf("the moved directory has the data files %v; want one", files)
-	}
-	if got, err := os.ReadFile(files[0]); err != nil || !bytes.HasPrefix(got, want) {
-		t.Errorf("the data file begins with %.8q, %v; want %q", got, err, want)
-	}
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"sync"
 	"time"
 
@@ -36,10 +35,8 @@ type Partial struct {
 	err      error         // why the blob ended; nil while it grows and when it is whole
 	whole    bool          // committed
 	detached bool          // the files do not belong to this Partial any more: it was committed, failed, dropped or closed
-	doubted  bool          // the pieces are deleted unless the blob is committed, see DiscardPartials
 	changed  chan struct{} // closed at the next change; nil while nobody waits
 	gone     *piece.Bitmap // pieces that will not arrive any more, see GiveUp; nil for none
-	ranges   extents       // all bytes that were ever stored unverified; the state file may still list them
 
 	users  int  // callers that have not closed it; the store's mu guards it
 	closed bool // the last user has closed it; the store's mu guards it
@@ -130,23 +127,12 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	p.mu.Lock()
 	p.lastUse = time.Now()
 	done, inMemory, err := p.whole || p.set.verified.Has(i), p.window.active(), p.err
-	replacesRange := false
-	if !done && !inMemory && i >= p.list.Computed() { // the file gets what another node has sent, which may be forged
-		p.set.unverified = p.set.unverified.remove(off, off+n)
-		replacesRange = !slices.Equal(p.ranges, p.ranges.remove(off, off+n))
-		p.dirty = p.dirty || replacesRange
-	}
 	p.mu.Unlock()
 	switch {
 	case err != nil:
 		return fmt.Errorf("write piece %d of %s: %w", i, p.list.Digest(), err)
 	case done:
 		return nil
-	case replacesRange: // the old state file would say that the piece comes from the upstream
-		if err := errors.Join(p.save(), p.store.dir.SyncDir(partialDir)); err != nil {
-			p.useMemory(err)
-		}
-		inMemory, _ = p.InMemory() // also after a failed sync of a concurrent save
 	}
 	if !inMemory {
 		err := p.store.dir.WriteAt(p.file, off, parts...)
@@ -406,14 +392,13 @@ func (p *Partial) writeUnchecked(i int, at int64, data []byte) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.set.unverified = p.set.unverified.add(at, at+int64(len(data)))
-	p.ranges = p.ranges.add(at, at+int64(len(data)))
 	p.dirty = true
 	p.notify()
 	return nil
 }
 
-// HasBytes reports whether all n bytes from off are on disk and come from the upstream: this node has read them there itself, or
-// it has computed the midstates that verify them. It returns false after Fail or Drop: a later Partial may overwrite the file.
+// HasBytes reports whether all n bytes from off are on disk, verified or not. It returns false after Fail or Drop: a later
+// Partial may overwrite the file.
 func (p *Partial) HasBytes(off, n int64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -429,7 +414,7 @@ func (p *Partial) ReadUnchecked(off int64, buf []byte) (bool, error) {
 	if err := p.store.dir.ReadAt(p.file, buf, off); err != nil {
 		return false, fmt.Errorf("read unchecked bytes of %s: %w", p.list.Digest(), err)
 	}
-	return p.HasBytes(off, int64(len(buf))), nil // a piece of another node may have replaced them meanwhile
+	return true, nil
 }
 
 // DropUnchecked forgets unverified bytes that turned out wrong.

@@ -1,14 +1,9 @@
 package blobstore
 
 import (
-	"errors"
 	"fmt"
 	"log/slog"
-	"maps"
-	"slices"
 	"time"
-
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Commit turns the partial blob into a whole one: it syncs the file, moves it to its final path, and adds o to the
@@ -95,73 +90,8 @@ func (p *Partial) Fail(err error) {
 	defer p.store.locks.lock(p.list.Digest())()
 	_ = p.save() // it raises an alarm
 	if st, ended := p.end(err); ended && p.file != nil {
-		p.keepForLater(st)
+		p.store.addClosed(st, time.Now())
 	}
-}
-
-// keepForLater keeps the pieces in last for the next OpenPartial or FindPartial. After DiscardPartials it deletes the
-// files instead. The caller must hold the digest's lock.
-func (p *Partial) keepForLater(last partialState) {
-	p.mu.Lock()
-	doubted := p.doubted
-	p.mu.Unlock()
-	if doubted {
-		p.logNotRemoved(p.store.removeFiles(p.list.Digest()))
-		return
-	}
-	p.store.addClosed(last, time.Now())
-}
-
-// DiscardPartials deletes all partial blobs except damaged replicas of hosted blobs. No digest has proven their piece lists, so
-// a node calls it after a revocation. An open partial blob can still be read and committed, but is deleted if it ends in
-// another way. DiscardPartials fails when a file cannot be deleted; it still tries all others.
-func (ps *partials) DiscardPartials() error {
-	ps.mu.Lock()
-	ps.discardUntil = time.Now().Add(discardLateFor)
-	digests := slices.AppendSeq(slices.Collect(maps.Keys(ps.open)), maps.Keys(ps.closed))
-	ps.mu.Unlock()
-	var errs []error
-	for _, d := range digests {
-		if err := ps.discard(d); err != nil {
-			errs = append(errs, fmt.Errorf("discard partial blob %s: %w", d, err))
-		}
-	}
-	return errors.Join(errs...)
-}
-
-// discardLateFor is how long after DiscardPartials the running downloads of other nodes may still pass on a false piece list.
-const discardLateFor = 10 * time.Minute
-
-// DiscardLatePartial treats the partial blob d as DiscardPartials does, if that was called within discardLateFor. Otherwise it does
-// nothing. Call it when another node has sent the piece list. It fails when a file cannot be deleted.
-func (ps *partials) DiscardLatePartial(d oci.Digest) error {
-	ps.mu.RLock()
-	late := time.Now().Before(ps.discardUntil)
-	ps.mu.RUnlock()
-	if !late {
-		return nil
-	}
-	return ps.discard(d)
-}
-
-// discard does the work of DiscardPartials for one blob. It fails when the disk does.
-func (ps *partials) discard(d oci.Digest) error {
-	defer ps.locks.lock(d)()
-	if m, ok := ps.metadata(d); !ok || m.Hosted {
-		return nil
-	}
-	ps.mu.RLock()
-	p := ps.open[d]
-	ps.mu.RUnlock()
-	if p == nil {
-		return ps.removeClosed(d)
-	}
-	p.saving.Lock()
-	defer p.saving.Unlock()
-	p.mu.Lock()
-	p.doubted = true
-	p.mu.Unlock()
-	return ps.dir.Remove(partialPath(d, stateSuffix)) // after a crash, the next start deletes data without a state
 }
 
 // Drop ends the partial blob and deletes its files, also after Fail. Callers use it when the piece list is wrong, or
@@ -255,7 +185,7 @@ func (p *Partial) release() {
 	case last.has.Count() == 0 && len(last.unverified) == 0 && len(last.metadata.Links) == 0:
 		p.logNotRemoved(ps.removeFiles(p.list.Digest()))
 	default:
-		p.keepForLater(last)
+		ps.addClosed(last, time.Now())
 	}
 }
 

@@ -33,11 +33,10 @@ type partials struct {
 	inMemory   atomic.Int64  // open partial blobs that cannot use the disk now
 	unverified chan *Partial // partial blobs with pieces of an earlier process, for verifyResumed
 
-	mu           sync.RWMutex // may be locked while a Partial's mu is held, not the other way round
-	open         map[oci.Digest]*Partial
-	closed       map[oci.Digest]*closedPartial
-	ended        bool      // the store is closed
-	discardUntil time.Time // DiscardLatePartial does nothing after this time
+	mu     sync.RWMutex // may be locked while a Partial's mu is held, not the other way round
+	open   map[oci.Digest]*Partial
+	closed map[oci.Digest]*closedPartial
+	ended  bool // the store is closed
 }
 
 // A closedPartial is what memory knows of a partial blob that nobody has open. It is replaced, never changed.

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 	"github.com/pullonce/pullonce/transfer/piece"
@@ -141,7 +140,7 @@ func (p *Partial) save() error {
 	p.saving.Lock()
 	defer p.saving.Unlock()
 	p.mu.Lock()
-	if !p.dirty || p.detached || p.doubted || p.file == nil {
+	if !p.dirty || p.detached || p.file == nil {
 		p.mu.Unlock()
 		return nil
 	}
@@ -221,7 +220,7 @@ func (p *Partial) resume() {
 		if err == nil {
 			if info, err := f.Stat(); err == nil && info.Size() == p.list.Size() {
 				p.file = f
-				p.set.resumed, p.set.unverified, p.ranges = st.has, st.unverified, slices.Clone(st.unverified)
+				p.set.resumed, p.set.unverified = st.has, st.unverified
 				p.metadata, p.dirty = p.metadata.merged(st.metadata), true
 				return
 			}

@@ -52,7 +52,8 @@ func (s *pieceSet) available() *piece.Bitmap {
 // complete reports whether every piece was verified, or is there and can be.
 func (s *pieceSet) complete() bool {
 	n := s.list.Count()
-	return s.proven.Full() || s.verified.Count()+s.resumed.Count() == n && s.list.Known() == n
+	allVerifiable := s.verified.Count()+s.resumed.Count() == n && s.list.Known() == n
+	return s.proven.Full() || allVerifiable
 }
 
 // add records that piece i can be read and is verified.
@@ -94,14 +95,13 @@ func (s *pieceSet) readableEnd(i int) int64 {
 	return min(int64(next)*s.list.PieceSize(), s.list.Size())
 }
 
-// hasBytes reports whether the n bytes from offset off are all on disk and come from the upstream: this node has read them there
-// itself, or it has computed the midstates that verify them. inMemory reports for a piece whether it is kept in memory; such a piece is not on
-// disk.
+// hasBytes reports whether the n bytes from offset off are all on disk, verified or not. inMemory reports for a piece whether
+// it is kept in memory; such a piece is not on disk.
 func (s *pieceSet) hasBytes(off, n int64, inMemory func(int) bool) bool {
 	for end := off + n; off < end; {
 		i := int(off / s.list.PieceSize())
 		next := s.unverified.end(off)
-		if start, length := s.list.Bounds(i); s.verified.Has(i) && i < s.list.Computed() && !inMemory(i) {
+		if start, length := s.list.Bounds(i); s.verified.Has(i) && !inMemory(i) {
 			next = max(next, start+length)
 		}
 		if next == off {

@@ -81,7 +81,7 @@ func (m *Mirror) openArriving(ctx context.Context, repo oci.Repository, d oci.Di
 			_ = h.Close()
 		}
 	}()
-	if err := m.confirmArriving(ctx, h, repo, d); err != nil {
+	if err := m.confirm(ctx, repo, d); err != nil {
 		return nil, err
 	}
 	// If the piece list turns out to be false before the client has got an answer, it can be replaced.
@@ -94,22 +94,6 @@ func (m *Mirror) openArriving(ctx context.Context, repo oci.Repository, d oci.Di
 	}
 	m.prefetch.served(d)
 	return &arrivingBlob{m: m, handle: h, repo: repo, digest: d, size: size}, nil
-}
-
-// confirmArriving blocks until repo is confirmed to have a blob that is being fetched. If this node or a trusted one reads
-// the blob through repo, the success is the proof; otherwise the blob's owner is asked. The link between repo and the blob is
-// stored. It fails with oci.ErrNotFound when repo does not have the blob, and when the fetch fails or ctx ends.
-func (m *Mirror) confirmArriving(ctx context.Context, h *transfer.Handle, repo oci.Repository, d oci.Digest) error {
-	if _, linked := m.links.blob(repo, d); h.Repository() == repo && !linked {
-		ok, err := h.Confirmed(ctx)
-		if err != nil {
-			return err
-		}
-		if ok {
-			m.links.addFrom(repo, d, -1, h.ConfirmedBy())
-		}
-	}
-	return m.confirm(ctx, repo, d)
 }
 
 // confirm returns nil when repo has the blob, and oci.ErrNotFound when it does not. Unless this node knows the link, it asks the

@@ -19,8 +19,8 @@ type Blob interface {
 	// the HTTP status is sent. parts lists all ranges that the client wants: at least one, and none of them empty.
 	Ready(ctx context.Context, parts []Span) error
 	// WriteRange writes the n bytes from off to w, and fails unless it has written all of them. It holds back the last bytes until the
-	// blob's digest is verified. A range that ends before the last piece does not wait for that, unless an ordinary member could have
-	// forged it. Clients that read ranges check the digest themselves. If w is an io.ReaderFrom, WriteRange passes files to it, so that
+	// blob's digest is verified. A range that ends before the last piece does not wait for that:
+	// clients that read ranges check the digest themselves. If w is an io.ReaderFrom, WriteRange passes files to it, so that
 	// the kernel can send them.
 	WriteRange(ctx context.Context, w io.Writer, off, n int64) error
 	// Close releases the blob.
@@ -115,7 +115,7 @@ func (b *arrivingBlob) Size() int64 { return b.size }
 
 // Ready implements Blob.
 func (b *arrivingBlob) Ready(ctx context.Context, parts []Span) error {
-	return b.m.reportFailure(ctx, b.repo, b.digest, b.handle.ReadyPart(ctx, parts[0].Off, parts[0].N))
+	return b.m.reportFailure(ctx, b.repo, b.digest, b.handle.Ready(ctx, parts[0].Off))
 }
 
 // WriteRange implements Blob.

@@ -218,7 +218,7 @@ func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descrip
 			return err
 		}
 		defer func() { _ = h.Close() }()
-		if err := m.confirmArriving(ctx, h, repo, d); err != nil {
+		if err := m.confirm(ctx, repo, d); err != nil {
 			return err
 		}
 		if err := h.Stored(ctx); err != nil {

@@ -207,9 +207,6 @@ func (p *prefetcher) fetchLayer(ctx context.Context, repo oci.Repository, layer 
 		return err
 	}
 	defer func() { _ = h.Close() }()
-	if ok, err := h.Confirmed(ctx); err == nil && ok && h.Repository() == repo {
-		p.links.addFrom(repo, layer.Digest, layer.Size, h.ConfirmedBy())
-	}
 	if err = h.Done(ctx); err != nil {
 		p.log.Debug("layer not prefetched", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
 	}

@@ -48,6 +48,7 @@ func (m *Mirror) newRangeBlob(want transfer.Want) *rangeBlob {
 type rangeBlob struct {
 	m     *Mirror
 	want  transfer.Want    // Size is confirmed
+	whole bool             // the parts may cover the whole blob, see readyAsWhole
 	rest  bool             // see readsRest
 	swarm *transfer.Handle // nil until the whole blob is being fetched
 	sent  bytesBySource
@@ -92,12 +93,16 @@ func blocksOf(parts []Span, size int64) []Span {
 // readsRest reports whether the blob should be fetched as a whole, with the help of other nodes. The blocks must have at
 // least resumedRange bytes. They must also cover 7/8 of the blob, unless a single part reaches its end, as in a resumed pull.
 func readsRest(parts, blocks []Span, size int64) bool {
-	n := int64(0)
-	for _, b := range blocks {
-		n += b.N
-	}
+	n := totalSize(blocks)
 	resumes := len(parts) == 1 && parts[0].Off+parts[0].N == size
 	return n >= resumedRange && (resumes || n >= size/8*7)
+}
+
+func totalSize(spans []Span) (n int64) {
+	for _, s := range spans {
+		n += s.N
+	}
+	return n
 }
 
 // Size implements Blob.
@@ -116,26 +121,45 @@ func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	}
 	b.blocks = blocksOf(parts, b.want.Size)
 	b.rest = readsRest(parts, b.blocks, b.want.Size)
-	off, n := parts[0].Off, parts[0].N
+	b.whole = totalSize(b.blocks) == b.want.Size
+	off := parts[0].Off
+	if b.whole {
+		return b.readyAsWhole(ctx, off)
+	}
 	if h := b.m.swarms.Peek(b.want); h != nil {
 		if b.swarm = h; h.Near(off) {
-			return h.ReadyPart(ctx, off, n)
+			return h.Ready(ctx, off)
 		}
 	}
 	_, _, err = b.block(ctx, off)
 	if errors.Is(err, transfer.ErrSwarm) {
-		return b.readyInSwarm(ctx, off, n)
+		return b.readyInSwarm(ctx, off)
 	}
 	return err
 }
 
-// readyInSwarm starts or joins the fetch of the whole blob. It blocks until the first of the n bytes from off can be sent. It fails
-// when the fetch fails or ctx ends.
-func (b *rangeBlob) readyInSwarm(ctx context.Context, off, n int64) error {
+// readyAsWhole is Ready for a client that gets the whole blob. Such a response must not be completed with wrong bytes, so it
+// uses no blocks, which nobody checks. The swarm holds the last piece back until the digest is proven.
+func (b *rangeBlob) readyAsWhole(ctx context.Context, off int64) error {
+	if err := b.readyInSwarm(ctx, off); err != nil {
+		return err
+	}
+	size, err := b.swarm.Size(ctx)
+	if err != nil {
+		return err
+	}
+	if size != b.want.Size { // by a longer piece list, the response would end before the last piece
+		return fmt.Errorf("%s has %d bytes, its piece list says %d: %w", b.want.Digest, b.want.Size, size, oci.ErrUnavailable)
+	}
+	return nil
+}
+
+// readyInSwarm starts or joins the fetch of the whole blob. It blocks until the byte at off can be sent.
+func (b *rangeBlob) readyInSwarm(ctx context.Context, off int64) error {
 	if err := b.joinSwarm(); err != nil {
 		return err
 	}
-	return b.swarm.ReadyPart(ctx, off, n)
+	return b.swarm.Ready(ctx, off)
 }
 
 // joinSwarm starts or joins the fetch of the whole blob, unless that has happened already. It does not wait for any byte. It
@@ -155,6 +179,9 @@ func (b *rangeBlob) joinSwarm() error {
 // ctx ends; some bytes may be written then.
 func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
 	defer func() { err = b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
+	if b.whole {
+		return b.sent.write(ctx, b.swarm, w, off, n)
+	}
 	if b.rest {
 		if err := b.joinSwarm(); err != nil {
 			return err
@@ -166,7 +193,7 @@ func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (
 		}
 		data, source, err := b.block(ctx, off)
 		if errors.Is(err, transfer.ErrSwarm) {
-			err = b.readyInSwarm(ctx, off, n)
+			err = b.readyInSwarm(ctx, off)
 		}
 		if err != nil {
 			return err

@@ -221,7 +221,7 @@ type RegisterRequest struct {
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Upstream      string                 `protobuf:"bytes,2,opt,name=upstream,proto3" json:"upstream,omitempty"`
 	Repository    string                 `protobuf:"bytes,3,opt,name=repository,proto3" json:"repository,omitempty"`
-	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`          // bytes, as the manifest claims; 0 when not known
+	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`          // bytes, as the manifest says; 0 when not known
 	Node          *Node                  `protobuf:"bytes,5,opt,name=node,proto3" json:"node,omitempty"`           // the sender
 	Lost          []string               `protobuf:"bytes,6,rep,name=lost,proto3" json:"lost,omitempty"`           // nodes that the sender has passed over, for example because they are unreachable
 	List          *ListHeader            `protobuf:"bytes,7,opt,name=list,proto3" json:"list,omitempty"`           // piece list of the sender's pieces, if it has any
@@ -416,7 +416,6 @@ type RegisterReply struct {
 	Redirect      string                 `protobuf:"bytes,8,opt,name=redirect,proto3" json:"redirect,omitempty"`                  // register with this node instead
 	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                    // with a redirect: what this node knows of the members
 	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"` // the nodes that this node waits for, the nearest first
-	Trusted       bool                   `protobuf:"varint,11,opt,name=trusted,proto3" json:"trusted,omitempty"`                  // with midstates: these and all before them come from trusted nodes, according to the sender
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -519,13 +518,6 @@ func (x *RegisterReply) GetWaitsFor() []string {
 		return x.WaitsFor
 	}
 	return nil
-}
-
-func (x *RegisterReply) GetTrusted() bool {
-	if x != nil {
-		return x.Trusted
-	}
-	return false
 }
 
 type Haves struct {
@@ -1081,7 +1073,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x05ahead\x18\x10 \x01(\bR\x05ahead\x12\x16\n" +
 	"\x06wanted\x18\x11 \x01(\bR\x06wanted\x12\x14\n" +
 	"\x05token\x18\x12 \x01(\tR\x05token\x12%\n" +
-	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\"\xf6\x02\n" +
+	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\"\xdc\x02\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +
@@ -1095,8 +1087,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\bredirect\x18\b \x01(\tR\bredirect\x12\x18\n" +
 	"\amembers\x18\t \x01(\fR\amembers\x12\x1b\n" +
 	"\twaits_for\x18\n" +
-	" \x03(\tR\bwaitsFor\x12\x18\n" +
-	"\atrusted\x18\v \x01(\bR\atrusted\"\xc0\x02\n" +
+	" \x03(\tR\bwaitsFor\"\xc0\x02\n" +
 	"\x05Haves\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
 	"\x04list\x18\x02 \x01(\fR\x04list\x12\x16\n" +

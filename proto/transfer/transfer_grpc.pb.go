@@ -43,8 +43,8 @@ type TransferClient interface {
 	// Piece asks for one piece. The reply is written by a codec of its own that does not copy the bytes; on the wire it
 	// is this message.
 	Piece(ctx context.Context, in *PieceRequest, opts ...grpc.CallOption) (*PieceReply, error)
-	// Range asks a trusted node for bytes of a blob. It sends what it has, or reads them from the upstream before the bytes in
-	// front of them; these are not checked. The status is absent when another node has the blob, or is to be asked for it.
+	// Range asks for bytes of a blob. The node sends what it has, or reads them from the upstream before the bytes in front of
+	// them; these are not checked. The status is absent when another node has the blob, or is to be asked for it.
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (*PieceReply, error)
 	// Push sends a piece that was not requested: the owner hands out every piece once.
 	Push(ctx context.Context, in *PushRequest, opts ...grpc.CallOption) (*PushReply, error)
@@ -126,8 +126,8 @@ type TransferServer interface {
 	// Piece asks for one piece. The reply is written by a codec of its own that does not copy the bytes; on the wire it
 	// is this message.
 	Piece(context.Context, *PieceRequest) (*PieceReply, error)
-	// Range asks a trusted node for bytes of a blob. It sends what it has, or reads them from the upstream before the bytes in
-	// front of them; these are not checked. The status is absent when another node has the blob, or is to be asked for it.
+	// Range asks for bytes of a blob. The node sends what it has, or reads them from the upstream before the bytes in front of
+	// them; these are not checked. The status is absent when another node has the blob, or is to be asked for it.
 	Range(context.Context, *RangeRequest) (*PieceReply, error)
 	// Push sends a piece that was not requested: the owner hands out every piece once.
 	Push(context.Context, *PushRequest) (*PushReply, error)

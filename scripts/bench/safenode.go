@@ -138,7 +138,7 @@ func (n *safeNode) open(ctx context.Context) (err error) {
 		return err
 	}
 	n.engine, err = transfer.New(engine, transfer.Parts{
-		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: safeRing{n}, Upstream: safeUpstream{n}, Documents: safeUpstream{n},
+		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: safeRing{n}, Upstream: safeUpstream{n},
 	}, log)
 	return err
 }

@@ -228,10 +228,11 @@ type realNode struct {
 
 // A nodeConfig configures a realNode.
 type nodeConfig struct {
-	peers   peers.Config
-	tracker tracker.Config
-	engine  transfer.Config
-	parts   transfer.Parts
+	peers     peers.Config
+	tracker   tracker.Config
+	engine    transfer.Config
+	parts     transfer.Parts
+	documents tracker.Documents
 }
 
 // startNode starts a node that knows the given members.
@@ -255,7 +256,7 @@ func startNodeWith(t *testing.T, id string, up *memoryUpstream, change func(*nod
 	documents := tracker.Documents(up)
 	h, network := newRealNode(t, member.Member{ID: id, BootID: "boot", PeerAddr: listener.Addr().String()}, store, up, func(c *nodeConfig) {
 		change(c)
-		documents = c.parts.Documents
+		documents = c.documents
 	}, members...)
 	s := grpc.NewServer(append(network.ServerOptions(), grpc.WaitForHandlers(true))...)
 	network.Register(s)
@@ -284,7 +285,7 @@ func newRealNode(t *testing.T, self member.Member, store *blobstore.Store, up tr
 	known := directoryOf(self.ID, members...)
 	c := nodeConfig{
 		peers: peers.Default(), tracker: tracker.Default(), engine: transfer.Default(),
-		parts: transfer.Parts{Store: store, Members: known, Upstream: up, Documents: up},
+		parts: transfer.Parts{Store: store, Members: known, Upstream: up}, documents: up,
 	}
 	c.peers.ProbeTimeout, c.tracker.AskTimeout = 3*time.Second, 3*time.Second // as in a Farm, for a busy machine
 	c.peers.Silence, c.engine.Silence, c.engine.PieceTimeout = 3*time.Second, 3*time.Second, 5*time.Second

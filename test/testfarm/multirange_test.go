@@ -2,6 +2,7 @@ package testfarm_test
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"mime"
@@ -15,6 +16,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/transfer"
 )
+
+var errWrongBytes = errors.New("a complete response has wrong bytes")
 
 // askParts requests parts of a blob at once, and reports an error unless each of them comes, in the same order.
 func askParts(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted ...mirror.Span) error {
@@ -43,7 +46,7 @@ func askParts(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted .
 			return fmt.Errorf("part %d at %s: %w", i, n.ID(), err)
 		}
 		if !bytes.Equal(got, data[p.Off:p.Off+p.N]) {
-			return fmt.Errorf("part %d at %s has %d wrong bytes; want the %d from %d", i, n.ID(), len(got), p.N, p.Off)
+			return fmt.Errorf("part %d at %s, the %d bytes from %d: %w", i, n.ID(), p.N, p.Off, errWrongBytes)
 		}
 	}
 	if _, err := parts.NextRawPart(); err != io.EOF {

@@ -31,7 +31,7 @@ func TestDocumentsCountAgainstUpload(t *testing.T) {
 	data, d := dataOwnedBy(t, "owner", "asker", size)
 	up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
 	owner := startNodeWith(t, "owner", up, func(c *nodeConfig) {
-		c.peers.Upload, c.parts.Documents = 4*mib, largeDocuments{}
+		c.peers.Upload, c.documents = 4*mib, largeDocuments{}
 	})
 	asker := startNode(t, "asker", up, owner.self)
 	conn, err := grpc.NewClient("passthrough:///"+owner.self.PeerAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -148,9 +150,8 @@ func (a *announcer) pending(view *ring.View) map[string]map[oci.Digest]uint64 {
 	return out
 }
 
-// begin reports whether m must be sent now, and marks the member as busy if so. It is false while another message to the
-// member is in flight, during the pause after an error, and when there is nothing to tell. begin sets m.full when the
-// member needs all blobs and not only the changes.
+// begin reports whether m must be sent now, and marks the member as busy if so. It sets m.full when the member needs all blobs
+// and not only the changes.
 func (a *announcer) begin(m *message) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -162,9 +163,11 @@ func (a *announcer) begin(m *message) bool {
 	now := life{m.to.BootID, m.ringHash}
 	if r.trying != now {
 		r.trying, r.wait, r.next = now, 0, time.Time{}
+		r.informed = life{} // also if an earlier ring returns: changes have gone to other owners meanwhile
 	}
 	m.full, m.retry = r.informed != now, r.wait > 0
-	if r.busy || !m.full && len(m.changes) == 0 || time.Now().Before(r.next) {
+	hasNews := m.full || len(m.changes) > 0
+	if r.busy || !hasNews || time.Now().Before(r.next) {
 		return false
 	}
 	r.busy = true
@@ -229,22 +232,21 @@ func (a *announcer) takeInventory(view *ring.View) map[string]*inventoryDigests 
 		}
 		return out[owner]
 	}
-	a.t.parts.Store.Each(func(d oci.Digest, _ int64) bool {
-		i := of(d)
-		i.whole = append(i.whole, d.String())
-		return true
-	})
+	// Parts first: a blob that becomes whole in between must not be missed.
 	for _, d := range a.t.partialBlobs() {
 		if i := of(d); len(i.parts) < maxAnnounced {
 			i.parts = append(i.parts, d.String())
 		}
 	}
+	a.t.parts.Store.Each(func(d oci.Digest, _ int64) bool {
+		i := of(d)
+		i.whole = append(i.whole, d.String())
+		return true
+	})
 	return out
 }
 
-// send tells a member which blobs that it owns are on this node: all of them when m.full is true, and otherwise the
-// changes. It fails when a message fails. After errOtherRing the member needs a full announcement again, once the rings
-// agree.
+// send tells a member which blobs that it owns are on this node: all of them when m.full is true, and otherwise the changes.
 func (a *announcer) send(ctx context.Context, m *message) error {
 	ctx, cancel := context.WithTimeout(ctx, memberTimeout)
 	defer cancel()
@@ -264,39 +266,37 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 	for first := true; ; first = false {
 		q := &trackerpb.AnnounceRequest{Digests: digests[:min(len(digests), maxAnnounced)], First: first}
 		digests = digests[len(q.GetDigests()):]
-		if q.Last = len(digests) == 0; q.GetLast() {
-			q.Partial = i.parts
+		if len(digests) == 0 {
+			q.Last, q.Partial = true, i.parts
+			return a.call(ctx, m, q)
 		}
-		if err := a.call(ctx, m, q); err != nil || q.GetLast() {
+		if err := a.call(ctx, m, q); err != nil {
 			return err
 		}
 	}
 }
 
-// sendChanges tells a member which blobs in m.changes are in this node's store now and which are not, at most maxAnnounced in
-// one message. It stops and fails when a message fails. A member with another ring counts as informed.
+// sendChanges tells a member which blobs in m.changes are in this node's store now and which are not. A member with another
+// ring has stored them all the same.
 func (a *announcer) sendChanges(ctx context.Context, m *message) error {
-	q, n := &trackerpb.AnnounceRequest{}, 0
-	for d := range m.changes {
-		if _, err := a.t.parts.Store.Stat(d); err == nil {
-			q.Digests = append(q.Digests, d.String())
-		} else {
-			q.Dropped = append(q.Dropped, d.String())
-		}
-		if n++; n%maxAnnounced != 0 && n < len(m.changes) {
-			continue
+	for batch := range slices.Chunk(slices.Collect(maps.Keys(m.changes)), maxAnnounced) {
+		q := &trackerpb.AnnounceRequest{}
+		for _, d := range batch {
+			if a.t.isStored(d) {
+				q.Digests = append(q.Digests, d.String())
+			} else {
+				q.Dropped = append(q.Dropped, d.String())
+			}
 		}
 		if err := a.call(ctx, m, q); err != nil && !errors.Is(err, errOtherRing) {
 			return err
 		}
-		q = &trackerpb.AnnounceRequest{}
 	}
 	return nil
 }
 
-// call sends one message, and fails when the member does not answer within messageTimeout. errOtherRing means that the member
-// has stored the digests but uses another ring. errUnknown means that it has ignored them, because it does not know this node
-// yet.
+// call sends one message. errOtherRing means that the member has stored the digests but uses another ring. errUnknown means
+// that it has ignored them, because it does not know this node yet.
 func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceRequest) error {
 	c, err := a.t.client(m.to)
 	if err != nil {

@@ -84,7 +84,7 @@ func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, q Question, ever
 		}
 		return false
 	}
-	if ask(t.Holders(d, t.parts.Peers.Lost(), maxHolders)) {
+	if ask(t.Holders(d, t.Lost(), maxHolders)) {
 		return a, true
 	}
 	named, complete := t.askOwnerForHolders(ctx, d)
@@ -110,7 +110,7 @@ func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, q Question, ever
 // all of them. It returns nothing when this node is the owner, and when the owner does not answer.
 func (t *Tracker) askOwnerForHolders(ctx context.Context, d oci.Digest) (ids []string, complete bool) {
 	owner, ok := t.parts.Members.Lookup(t.parts.Members.View().Owner(d))
-	if !ok || owner.ID == t.cfg.Self.ID {
+	if !ok || owner.ID == t.cfg.Self.ID || t.isGone(owner.ID) {
 		return nil, false
 	}
 	found := t.locate(ctx, d, []member.Member{owner}, nil)
@@ -130,12 +130,9 @@ func (t *Tracker) askHolder(ctx context.Context, id string, q Question) (Answer,
 	if !ok {
 		return Answer{}, &LostError{id, errors.New("it is not a member")}
 	}
-	var a Answer
-	err := t.askWithin(ctx, id, t.cfg.HolderTimeout, func(ctx context.Context) (err error) {
-		a, err = t.askNode(ctx, m, q)
-		return err
-	})
-	return a, err
+	ctx, cancel := t.parts.Peers.Latency.WithTimeout(ctx, t.cfg.HolderTimeout)
+	defer cancel()
+	return t.askNode(ctx, m, q)
 }
 
 // AskMembers asks all other trusted nodes for what they have cached of a document. It waits for Config.AskTimeout at most and
@@ -149,7 +146,7 @@ func (t *Tracker) AskMembers(ctx context.Context, q Question) []Answer {
 	var g errgroup.Group
 	g.SetLimit(peers.MaxParallel)
 	for _, m := range t.parts.Members.Others() {
-		if !t.IsTrusted(m.ID) {
+		if !t.IsServer(m.ID) {
 			continue
 		}
 		g.Go(func() error {
@@ -233,7 +230,7 @@ func (t *Tracker) decodeAnswer(id string, q Question, reply *trackerpb.DocumentR
 	if reply.GetError() != nil {
 		return Answer{}, peers.DecodeError(reply.GetError(), id, oci.Digest{})
 	}
-	trusted := t.IsTrusted(id)
+	trusted := t.IsServer(id)
 	if !trusted && q.Kind != GetManifest {
 		return Answer{}, fmt.Errorf("%s is no trusted node: %w", id, oci.ErrUnavailable)
 	}

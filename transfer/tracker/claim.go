@@ -2,6 +2,7 @@ package tracker
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -13,21 +14,18 @@ import (
 // claimFor is how long a node remembers that another one is about to read a blob, and how long a finished read still counts.
 const claimFor = 10 * time.Second
 
-// maxClaimed is for how many blobs the claims of other nodes are remembered.
-const maxClaimed = 1 << 14
-
 // A ClaimRequest says what for, and under which conditions, a node wants to read a blob from the upstream.
 type ClaimRequest struct {
 	Digest    oci.Digest
 	HasPieces bool     // this node has pieces of the blob already
 	Without   []string // holders that the search for the blob has passed over
-	Distrust  []string // nodes whose answers do not count
+	Avoid     []string // nodes that have sent wrong bytes of the blob: their answers do not count
 	Everybody bool     // ask all members in any case: the blob is hosted, or another node is ahead of this one
 	Final     bool     // no other node could serve: read the upstream whatever others say
 	Lasting   bool     // a claim that has ended within claimFor is as good as a new one: for ranges, which are many
 }
 
-// A Claim is this node's permission to read a blob from the upstream.
+// A Claim is this node's announcement that it will fetch a blob from the upstream, after no other node has gone first.
 type Claim struct {
 	Found   []Holding // nodes that have a part of the blob
 	tracker *Tracker
@@ -38,34 +36,37 @@ type Claim struct {
 // Release ends the claim. ok tells whether the read was successful: then other nodes are sent here for a while.
 func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.of, ok) }) }
 
-// Claim asks whether this node may read a blob from the upstream. It fails with a MovedError that names the node which has the
-// whole blob, reads it, or goes first, and when ctx ends. An owner that knows all holders gets the claim at once. Otherwise
-// Claim asks other nodes, which takes Config.AskTimeout at most. The caller releases the claim. Claim ignores ordinary members
-// that lately offered a blob and did not deliver it. With q.Final it asks nobody and always succeeds.
+// Claim announces that this node will read a blob from the upstream. It returns a MovedError when another node has the whole
+// blob, reads it, or goes first. A settled owner asks nobody. Other nodes ask around, which takes about Config.AskTimeout at
+// most. With q.Final, Claim asks nobody and always succeeds. The caller releases the claim.
 //
-// Two nodes may both think that they own the blob, while their rings differ. Each learns the other from a member with the
-// other ring, and announces its claim to it before it decides. Of two nodes that are about to read, the one that has pieces
-// continues, otherwise the one with the lower id. There is no consensus: nodes that cannot reach each other both read the
-// blob.
+// Two nodes may both think that they own the blob, while their rings differ. Each announces its claim to the other before it
+// decides. The one that has pieces continues, otherwise the one with the lower id. There is no consensus: nodes that cannot
+// reach each other both read the blob.
 func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
-	t.checkPromises(q.Digest, q.Without)
-	q.Distrust = slices.Concat(q.Distrust, t.unreliable.Keys())
-	if !q.Final {
-		if holder := t.Holder(q.Digest, slices.Concat(q.Without, q.Distrust)); holder != "" {
-			return nil, t.moveTo(q.Digest, holder)
-		}
-	}
 	c := &Claim{tracker: t, of: q.Digest}
-	if reads := t.claims.begin(q.Digest, q.HasPieces, q.Lasting); (!reads || q.Everybody) && !q.Final {
-		var err error
-		if c.Found, err = t.askRivals(ctx, q); err != nil {
+	if q.Final {
+		t.claims.begin(q.Digest, q.HasPieces, q.Lasting)
+		t.claims.start(q.Digest, nil, true)
+		return c, nil
+	}
+	passedOver := slices.Concat(q.Without, q.Avoid)
+	if holder := t.Holder(q.Digest, passedOver); holder != "" {
+		return nil, &MovedError{holder}
+	}
+	reading := t.claims.begin(q.Digest, q.HasPieces, q.Lasting)
+	if !reading || q.Everybody {
+		found, err := t.askRivals(ctx, q)
+		if err != nil {
 			c.Release(false)
 			return nil, err
 		}
+		c.Found = found
 	}
-	if rival := t.claims.start(q.Digest, slices.Concat(q.Without, q.Distrust), q.Final); rival != "" {
+	// A rival's claim may have arrived while this node was asking.
+	if rival := t.claims.start(q.Digest, passedOver, false); rival != "" {
 		c.Release(false)
-		return nil, t.moveTo(q.Digest, rival)
+		return nil, &MovedError{rival}
 	}
 	return c, nil
 }
@@ -86,13 +87,14 @@ func (c *Claim) Overtaken(ctx context.Context, without []string) string {
 			return ""
 		case <-tick.C:
 		}
-		next := t.parts.Members.View().OwnerWithout(c.of, slices.Concat(without, t.parts.Peers.Lost(), []string{t.cfg.Self.ID})...)
+		next := t.parts.Members.View().OwnerWithout(c.of, slices.Concat(without, t.Lost(), []string{t.cfg.Self.ID})...)
 		m, ok := t.parts.Members.Lookup(next)
 		if !ok {
 			continue
 		}
 		for _, h := range t.locate(ctx, c.of, []member.Member{m}, nil) {
-			if h.Whole || h.List != nil && h.List.Known() > t.knownPieces(c.of) {
+			knowsMore := h.List != nil && h.List.Known() > t.knownPieces(c.of)
+			if h.Whole || knowsMore {
 				return next
 			}
 		}
@@ -108,9 +110,8 @@ func (t *Tracker) knownPieces(d oci.Digest) int {
 	return 0
 }
 
-// askRivals announces this node's claim to the nodes that may know of the blob. It returns those that have a part, and records
-// those with the whole blob as holders. It ignores the nodes in q.Distrust. It fails with a MovedError when a node has the
-// whole blob, reads it, or has a claim that goes first, and when ctx ends.
+// askRivals announces this node's claim to the nodes that may know of the blob, and returns those that have a part. It returns
+// a MovedError when one of them has the whole blob, reads it, or has a claim that goes first.
 func (t *Tracker) askRivals(ctx context.Context, q ClaimRequest) ([]Holding, error) {
 	mine := &rivalClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
 	nodes := t.whoMayKnow(q.Digest, q.Everybody)
@@ -122,38 +123,43 @@ func (t *Tracker) askRivals(ctx context.Context, q ClaimRequest) ([]Holding, err
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
-	found = slices.DeleteFunc(found, func(h Holding) bool { return slices.Contains(q.Distrust, h.Node.ID) })
+	found = slices.DeleteFunc(found, func(h Holding) bool { return slices.Contains(q.Avoid, h.Node.ID) })
 	for _, h := range found {
 		if h.Whole {
 			t.AddHolder(q.Digest, h.Node.ID)
 		}
 	}
-	for _, is := range []func(h Holding) bool{
-		func(h Holding) bool { return h.Whole },
-		func(h Holding) bool { return h.reading },
-		func(h Holding) bool {
-			return h.claim != nil && h.claim.goesBefore(mine)
-		},
-	} {
-		if i := slices.IndexFunc(found, is); i >= 0 {
-			return nil, t.moveTo(q.Digest, found[i].Node.ID)
-		}
+	i := slices.IndexFunc(found, func(h Holding) bool { return h.Whole })
+	if i < 0 {
+		i = slices.IndexFunc(found, func(h Holding) bool { return h.reading })
+	}
+	if i < 0 {
+		i = slices.IndexFunc(found, func(h Holding) bool { return h.claim != nil && h.claim.goesBefore(mine) })
+	}
+	if i >= 0 {
+		return nil, &MovedError{found[i].Node.ID}
 	}
 	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
 }
 
-// rivalsNamedBy returns the nodes that the answers name as rivals or as the blob's owner, without those that were asked
-// already.
+// rivalsNamedBy returns the nodes that the answers name as rivals, as holders or as the blob's owner, and that were not asked
+// yet. An owner that is gone is left out: every answer names it for as long as it keeps its place on the ring.
 func (t *Tracker) rivalsNamedBy(found []Holding, asked []member.Member) []member.Member {
-	seen := []string{t.cfg.Self.ID}
+	seen := map[string]bool{t.cfg.Self.ID: true}
 	for _, m := range asked {
-		seen = append(seen, m.ID)
+		seen[m.ID] = true
 	}
 	var more []member.Member
 	for _, h := range found {
-		for _, id := range append(h.claims, h.owner) {
-			if m, ok := t.parts.Members.Lookup(id); ok && !slices.Contains(seen, id) {
-				seen, more = append(seen, id), append(more, m)
+		named := slices.Concat(h.claims, h.holders)
+		if !t.isGone(h.owner) {
+			named = append(named, h.owner)
+		}
+		for _, id := range named {
+			m, ok := t.parts.Members.Lookup(id)
+			if ok && !seen[id] && !t.hasReplaced(m) {
+				seen[id] = true
+				more = append(more, m)
 			}
 		}
 	}
@@ -175,6 +181,14 @@ type ownClaim struct {
 	reading   bool // the decision has been made: this node reads the upstream
 	hasPieces bool
 	until     time.Time // without users: how long the claim still counts
+}
+
+// counts reports whether other nodes must respect the claim, which may be nil.
+func (m *ownClaim) counts() bool {
+	if m == nil {
+		return false
+	}
+	return m.users > 0 || time.Now().Before(m.until)
 }
 
 // A rivalClaim is a node's announcement that it is about to read a blob.
@@ -206,7 +220,9 @@ func (c *claims) begin(d oci.Digest, hasPieces, lasting bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	m := c.mine[d]
-	if m == nil || m.users == 0 && (!lasting || time.Now().After(m.until)) {
+	inUse := m != nil && m.users > 0
+	stillCounts := lasting && m.counts()
+	if !inUse && !stillCounts {
 		m = &ownClaim{}
 		c.mine[d] = m
 	}
@@ -241,29 +257,25 @@ func (c *claims) release(d oci.Digest, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	m := c.mine[d]
-	if m.users--; m.users > 0 {
+	m.users--
+	if m.users > 0 {
 		return
 	}
 	m.until = time.Now().Add(claimFor)
 	if !ok || !m.reading {
 		delete(c.mine, d)
 	}
-	for d, m := range c.mine {
-		if m.users == 0 && time.Now().After(m.until) {
-			delete(c.mine, d)
-		}
-	}
 }
 
-// compare returns what another node, asker, must know about the claims of a blob. reading reports that this node reads the
-// blob. about is this node's claim while it is only about to read, and nil otherwise. others are the other nodes with
-// claims. compare stores the asker's own claim for claimFor, unless it is nil, this node reads the blob, or there are
-// claims for maxClaimed other blobs.
+// compare stores the claim of another node, asker, if it has one, and returns what that node must know. reading reports that
+// this node reads the blob. about is this node's claim while it is only about to read, and nil otherwise. others are the other
+// nodes with claims.
 func (c *claims) compare(d oci.Digest, asker string, claim *rivalClaim) (reading bool, about *rivalClaim, others []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if m := c.mine[d]; m != nil && (m.users > 0 || time.Now().Before(m.until)) {
-		if reading = m.reading; !reading {
+	if m := c.mine[d]; m.counts() {
+		reading = m.reading
+		if !reading {
 			about = &rivalClaim{node: c.self, hasPieces: m.hasPieces}
 		}
 	}
@@ -272,7 +284,7 @@ func (c *claims) compare(d oci.Digest, asker string, claim *rivalClaim) (reading
 			others = append(others, r.node)
 		}
 	}
-	if claim != nil && !reading && (len(c.all) < maxClaimed || c.all[d] != nil) {
+	if claim != nil && !reading {
 		c.drop(d, asker)
 		claim.until = time.Now().Add(claimFor)
 		c.all[d] = append(c.all[d], *claim)
@@ -285,7 +297,7 @@ func (c *claims) isReading(d oci.Digest) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	m := c.mine[d]
-	return m != nil && m.reading && (m.users > 0 || time.Now().Before(m.until))
+	return m.counts() && m.reading
 }
 
 // IsReading reports whether this node reads a blob from the upstream, or has done so within the last 10 s. It then serves the
@@ -304,13 +316,14 @@ func (c *claims) rivals(d oci.Digest) []rivalClaim {
 	return left
 }
 
-// expire forgets all claims of other nodes that no longer count.
+// expire forgets all claims that no longer count.
 func (c *claims) expire() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for d := range c.all {
 		c.rivals(d)
 	}
+	maps.DeleteFunc(c.mine, func(_ oci.Digest, m *ownClaim) bool { return !m.counts() })
 }
 
 // forget removes the claims of other nodes that turned out not to fetch a blob.

@@ -3,11 +3,13 @@ package tracker
 import (
 	"context"
 	"errors"
+	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func claimed(n *testNode, ctx context.Context, q ClaimRequest) (*Claim, string) { //nolint:revive // n reads better first
@@ -122,6 +124,27 @@ func TestAnotherNodesClaimExpires(t *testing.T) {
 		time.Sleep(claimFor + time.Second)
 		if c.expire(); c.isReading(d) || len(c.all) > 0 {
 			t.Error("a finished read counts for ever")
+		}
+	})
+}
+
+// A new node does not know a member that is gone, so the rings differ until that member loses its place.
+func TestAnOwnerAsksMembersWithAnotherRingHoweverLongTheRingsDiffer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTestFarm(t).nodes("new", "b", "c", "gone")
+		owner := all[0]
+		all[3].stop()
+		owner.known.set(all[:3], all[:3]...)
+		owner.known.other = []string{"b"}
+		var data []byte
+		var d oci.Digest
+		for i := 0; data == nil || all[2].known.View().Owner(d) != "gone"; i++ {
+			data, d = ownedBy(t, owner.known.View(), "new", fmt.Sprint("differ", i))
+		}
+		all[2].keep(t, data)
+		time.Sleep(2 * settleWithin)
+		if _, moved := claimed(owner, t.Context(), ClaimRequest{Digest: d}); moved != "c" {
+			t.Errorf("Claim was moved to %q; want c, which has the blob", moved)
 		}
 	})
 }

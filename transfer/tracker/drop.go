@@ -25,14 +25,13 @@ func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Diges
 	return may
 }
 
-// mayDropAt asks one owner which of its blobs this node may evict, and returns them. The owner stops counting this node as
-// their holder. An empty owner stands for this node. It returns all blobs when the owner cannot be asked.
+// mayDropAt is MayDrop for the blobs of one owner. An empty owner stands for this node.
 func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Digest) []oci.Digest {
 	if owner == "" || owner == t.cfg.Self.ID {
-		return t.holders.release(t.cfg.Self.ID, digests)
+		return t.release(t.cfg.Self.ID, digests)
 	}
 	m, ok := t.parts.Members.Lookup(owner)
-	if !ok {
+	if !ok || t.isGone(owner) {
 		return digests
 	}
 	c, err := t.client(m)
@@ -52,4 +51,21 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 	return slices.DeleteFunc(slices.Clone(digests), func(d oci.Digest) bool {
 		return !slices.Contains(reply.GetDigests(), d.String())
 	})
+}
+
+// release answers MayDrop as the owner of the blobs. holder is the node that wants to evict them.
+func (t *Tracker) release(holder string, digests []oci.Digest) []oci.Digest {
+	var may []oci.Digest
+	for _, d := range digests {
+		storedHere := holder != t.cfg.Self.ID && t.isStored(d)
+		if t.holders.release(d, holder, storedHere) {
+			may = append(may, d)
+		}
+	}
+	return may
+}
+
+func (t *Tracker) isStored(d oci.Digest) bool {
+	_, err := t.parts.Store.Stat(d)
+	return err == nil
 }

@@ -38,16 +38,16 @@ type testFarm struct {
 	// listeners are the nodes by their address, which is the id. cut are those that do not answer.
 	listeners map[string]*bufconn.Listener
 	cut       map[string]bool
-	ordinary  []string // nodes that are not trusted
+	agents    []string
 	// locateTime is how long the answer to Locate takes. A test sets it before it starts nodes.
 	locateTime time.Duration
 }
 
-func newTestFarm(t *testing.T, ordinary ...string) *testFarm {
-	return &testFarm{t: t, listeners: make(map[string]*bufconn.Listener), cut: make(map[string]bool), ordinary: ordinary}
+func newTestFarm(t *testing.T, agents ...string) *testFarm {
+	return &testFarm{t: t, listeners: make(map[string]*bufconn.Listener), cut: make(map[string]bool), agents: agents}
 }
 
-func (f *testFarm) isTrusted(id string) bool { return !slices.Contains(f.ordinary, id) }
+func (f *testFarm) isServer(id string) bool { return !slices.Contains(f.agents, id) }
 
 func (f *testFarm) dial(ctx context.Context, address string) (net.Conn, error) {
 	f.mu.Lock()
@@ -100,7 +100,7 @@ func (f *testFarm) add(id string) *testNode {
 	}
 	cfg := Default()
 	cfg.Self = self
-	if n.Tracker, err = New(cfg, Parts{Peers: n.network, Store: n.store, Members: n.known, Rings: n.known, IsServer: f.isTrusted}, log); err != nil {
+	if n.Tracker, err = New(cfg, Parts{Peers: n.network, Store: n.store, Members: n.known, Rings: n.known, IsServer: f.isServer}, log); err != nil {
 		f.t.Fatal(err)
 	}
 	s, l := grpc.NewServer(append(n.network.ServerOptions(), grpc.WaitForHandlers(true))...), bufconn.Listen(64<<10)
@@ -218,7 +218,14 @@ func (m *testMembers) Lookup(id string) (member.Member, bool) {
 func (m *testMembers) Others() []member.Member {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(m.alive), func(n member.Member) bool { return n.ID == m.self.ID })
+	return slices.DeleteFunc(slices.Clone(m.alive), func(n member.Member) bool { return n.ID == m.self.ID || n.State == member.Gone })
+}
+
+// setGone makes gossip say that a member is gone. It keeps its place on the ring.
+func (m *testMembers) setGone(id string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.alive[slices.IndexFunc(m.alive, func(n member.Member) bool { return n.ID == id })].State = member.Gone
 }
 
 func (m *testMembers) OtherRings() []string {

@@ -1,60 +1,50 @@
 package tracker
 
 import (
+	"maps"
 	"slices"
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/ring"
 )
 
 const (
-	// maxAnnounced is how many digests one message carries, and how many partial blobs one member may announce.
+	// maxAnnounced is how many digests one message carries, and how many partial blobs of one member are recorded.
 	maxAnnounced = 4096
-	// maxBlobs is how many blobs of one member are remembered. A member announces to each owner only that owner's share.
-	maxBlobs = 1 << 17
-	// enoughHolders is how many ordinary members must have announced a blob before another one may evict it. A member may
-	// announce blobs that it does not have.
-	enoughHolders = 3
 	// partFor is how long an announced part of a blob counts. Nodes keep partial blobs for about a day.
 	partFor = 24 * time.Hour
-	// settleWithin is how long an owner waits for the announcements of all members after the ring has changed.
+	// settleWithin is how long an owner waits for a member's announcement after the ring has changed or the member has started.
 	settleWithin = 30 * time.Second
-	// pruneEvery is how often outdated entries are removed.
+	// pruneEvery is how often outdated records are removed.
 	pruneEvery = 10 * time.Second
 )
 
 // holders is what this node knows, as an owner, of which member has which blob. Nothing of it is stored on disk: the members
 // announce everything again when the ring or the owner's boot id changes.
 type holders struct {
-	trusted func(id string) bool
-	self    member.Member
-	members Members
-	store   *blobstore.Store
+	self   member.Member
+	isGone func(id string) bool
 
 	mu       sync.Mutex
-	byDigest map[oci.Digest][]string
+	byDigest map[oci.Digest][]string // the members that have the whole blob
 	byNode   map[string]*inventory
-	doubts   map[liar]string                     // holders that, according to one ordinary member, do not have a blob, and that member
-	parts    map[oci.Digest]map[string]time.Time // members that have announced a part, and until when that counts
-	clock    uint64                              // counts announcements, to find what a full announcement leaves out
+	clock    uint64 // counts announcements, to find what a full announcement leaves out
 
 	ringHash uint64    // the current ring
 	since    time.Time // when it became so
-	settled  bool      // all members have announced their blobs since, or have had time to
-	pruned   uint64    // hash of the ring for which foreign entries were removed last
+	pruned   uint64    // hash of the ring for which the blobs of other owners were removed last
 	pruneAt  time.Time
 }
 
 // An inventory is what one member has announced.
 type inventory struct {
-	whole map[oci.Digest]uint64 // and when, by holders.clock
-	parts []oci.Digest
-	begun uint64 // when its current full announcement began
-	life  life   // of its last complete announcement
+	whole map[oci.Digest]uint64    // and when, by holders.clock
+	parts map[oci.Digest]time.Time // and until when that counts
+	begun uint64                   // when its current full announcement began
+	life  life                     // for which the inventory is complete; zero while it is not
 }
 
 // A life is one run of a member together with the ring that it used.
@@ -63,22 +53,20 @@ type life struct {
 	ring uint64
 }
 
-func newHolders(self member.Member, members Members, store *blobstore.Store, trusted func(id string) bool) *holders {
+func newHolders(self member.Member, isGone func(id string) bool) *holders {
 	return &holders{
-		trusted: trusted, self: self, members: members, store: store, since: time.Now(), doubts: make(map[liar]string),
+		self: self, isGone: isGone, since: time.Now(),
 		byDigest: make(map[oci.Digest][]string), byNode: make(map[string]*inventory),
-		parts: make(map[oci.Digest]map[string]time.Time),
 	}
 }
 
-// find returns at most limit members, alive or not, that have the whole blob, without this node and those in without.
+// find returns at most limit other members that have the whole blob, are not gone, and are not in without.
 func (h *holders) find(d oci.Digest, without []string, limit int) []string {
 	h.mu.Lock()
 	ids := slices.Clone(h.byDigest[d])
 	h.mu.Unlock()
 	ids = slices.DeleteFunc(ids, func(id string) bool {
-		_, ok := h.members.Lookup(id)
-		return !ok || id == h.self.ID || slices.Contains(without, id)
+		return id == h.self.ID || slices.Contains(without, id) || h.isGone(id)
 	})
 	return ids[:min(len(ids), limit)]
 }
@@ -88,41 +76,21 @@ func (h *holders) withPart(d oci.Digest) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var ids []string
-	for id, until := range h.parts[d] {
-		if time.Now().Before(until) {
+	now := time.Now()
+	for id, i := range h.byNode {
+		if now.Before(i.parts[d]) {
 			ids = append(ids, id)
 		}
 	}
 	return ids
 }
 
-// addPart records for partFor that a member has a part of a blob. It does nothing when maxAnnounced parts of the member are
-// recorded already.
+// addPart records for partFor that a member has a part of a blob.
 func (h *holders) addPart(d oci.Digest, id string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	i := h.inventory(id)
-	if _, ok := h.parts[d][id]; !ok {
-		if len(i.parts) >= maxAnnounced {
-			return
-		}
-		i.parts = append(i.parts, d)
-	}
-	h.putPart(d, id)
-}
-
-// putPart records for partFor that a member has a part of a blob, without a limit. The caller holds mu.
-func (h *holders) putPart(d oci.Digest, id string) {
-	if h.parts[d] == nil {
-		h.parts[d] = make(map[string]time.Time)
-	}
-	h.parts[d][id] = time.Now().Add(partFor)
-}
-
-// dropPart removes the record that a member has a part of a blob. The caller holds mu.
-func (h *holders) dropPart(d oci.Digest, id string) {
-	if delete(h.parts[d], id); len(h.parts[d]) == 0 {
-		delete(h.parts, d)
+	if i := h.inventory(id); len(i.parts) < maxAnnounced {
+		i.parts[d] = time.Now().Add(partFor)
 	}
 }
 
@@ -130,35 +98,31 @@ func (h *holders) dropPart(d oci.Digest, id string) {
 func (h *holders) inventory(id string) *inventory {
 	i := h.byNode[id]
 	if i == nil {
-		i = &inventory{whole: make(map[oci.Digest]uint64)}
+		i = &inventory{whole: make(map[oci.Digest]uint64), parts: make(map[oci.Digest]time.Time)}
 		h.byNode[id] = i
 	}
 	return i
 }
 
-// add notes that a member has the whole blob.
+// add records that a member has the whole blob.
 func (h *holders) add(d oci.Digest, id string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.put(d, id)
 }
 
-// put records that a member has the whole blob, in place of any record of a part. It does nothing when maxBlobs of the member
-// are recorded already. The caller holds mu.
+// put is add for a caller that holds mu.
 func (h *holders) put(d oci.Digest, id string) {
 	i := h.inventory(id)
-	if _, ok := i.whole[d]; !ok && len(i.whole) >= maxBlobs {
-		return
-	}
 	h.clock++
 	i.whole[d] = h.clock
-	h.dropPart(d, id)
+	delete(i.parts, d)
 	if !slices.Contains(h.byDigest[d], id) {
 		h.byDigest[d] = append(h.byDigest[d], id)
 	}
 }
 
-// remove notes that members do not have the whole blob.
+// remove records that members do not have the whole blob.
 func (h *holders) remove(d oci.Digest, ids ...string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -167,60 +131,44 @@ func (h *holders) remove(d oci.Digest, ids ...string) {
 	}
 }
 
-// doubt notes that, according to the ordinary member by, another member does not have the whole blob. The second member that
-// says so removes the holder, and doubt returns true. For a member that is no recorded holder, doubt does nothing and returns
-// false.
-func (h *holders) doubt(d oci.Digest, id, by string) (removed bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if !slices.Contains(h.byDigest[d], id) {
-		return false
-	}
-	if first, ok := h.doubts[liar{d, id}]; !ok || first == by {
-		h.doubts[liar{d, id}] = by
-		return false
-	}
-	h.drop(d, id)
-	return true
-}
-
-// drop deletes the record that a member has the whole blob, and all doubts about it. The caller holds mu.
+// drop is remove for a caller that holds mu.
 func (h *holders) drop(d oci.Digest, id string) {
-	delete(h.doubts, liar{d, id})
 	if i := h.byNode[id]; i != nil {
 		delete(i.whole, d)
 	}
-	h.byDigest[d] = slices.DeleteFunc(h.byDigest[d], func(have string) bool { return have == id })
+	h.byDigest[d] = remove(h.byDigest[d], id)
 	if len(h.byDigest[d]) == 0 {
 		delete(h.byDigest, d)
 	}
 }
 
-// isSettled reports whether this node knows all holders of the blobs that it owns. It does when all members in others have
-// announced their blobs since the ring got this hash, or have had settleWithin to do so. The result then stays true until the
-// ring changes. A ring with another hash than in the last call counts as changed now.
-func (h *holders) isSettled(others []member.Member, ringHash uint64) bool {
+// unannounced returns those of the live members in others that have not announced their blobs for the current ring. An owner
+// must ask them before it reads the upstream; it is settled when there are none.
+//
+// A member that stays silent for settleWithin is left out, or it would delay every cold pull. That limit does not hold while
+// rings differ: a member with another ring tells other owners what it has.
+func (h *holders) unannounced(others []member.Member, ringHash uint64, ringsDiffer bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.noteRing(ringHash)
-	if h.settled {
-		return true
-	}
-	if time.Since(h.since) < settleWithin {
-		for _, m := range others {
-			if i := h.byNode[m.ID]; i == nil || i.life != (life{m.BootID, ringHash}) {
-				return false
-			}
+	newRing := time.Since(h.since) < settleWithin
+	var ids []string
+	for _, m := range others {
+		if i := h.byNode[m.ID]; i != nil && i.life == (life{m.BootID, ringHash}) {
+			continue
+		}
+		newMember := time.Since(m.Since) < settleWithin
+		if newRing || newMember || ringsDiffer {
+			ids = append(ids, m.ID)
 		}
 	}
-	h.settled = true
-	return true
+	return ids
 }
 
-// noteRing notes the hash of the current ring. After a change the announcements are incomplete. The caller holds mu.
+// noteRing records the hash of the current ring. The caller holds mu.
 func (h *holders) noteRing(hash uint64) {
 	if hash != h.ringHash {
-		h.ringHash, h.since, h.settled = hash, time.Now(), false
+		h.ringHash, h.since = hash, time.Now()
 	}
 }
 
@@ -232,14 +180,16 @@ type announcement struct {
 	whole, parts, dropped []oci.Digest
 }
 
-// announced stores one message of an announcement. A full announcement consists of several; after its last one, blobs and
-// parts that the member has not named are deleted. It counts for isSettled only when the member used the current ring,
-// whose hash is ringHash.
+// announced stores one message of an announcement. A full announcement consists of several messages. Its last one deletes the
+// blobs and parts that the member has not named. ringHash is that of this node's ring.
 func (h *holders) announced(ringHash uint64, a announcement) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.noteRing(ringHash)
 	i := h.inventory(a.node)
+	if a.life != i.life {
+		i.life = life{}
+	}
 	if a.first {
 		h.clock++
 		i.begun = h.clock
@@ -249,7 +199,7 @@ func (h *holders) announced(ringHash uint64, a announcement) {
 	}
 	for _, d := range a.dropped {
 		h.drop(d, a.node)
-		h.dropPart(d, a.node)
+		delete(i.parts, d)
 	}
 	if !a.last {
 		return
@@ -259,22 +209,18 @@ func (h *holders) announced(ringHash uint64, a announcement) {
 			h.drop(d, a.node)
 		}
 	}
-	for _, d := range i.parts {
-		h.dropPart(d, a.node)
-	}
-	i.parts = a.parts
+	clear(i.parts)
 	for _, d := range a.parts {
-		h.putPart(d, a.node)
+		i.parts[d] = time.Now().Add(partFor)
 	}
 	if a.life.ring == ringHash {
 		i.life = a.life
 	}
 }
 
-// prune removes the records of members that have left, and expired parts. When the ring has not changed for settleWithin, it
-// also removes blobs that other nodes own now. It does nothing within pruneEvery of the last call that did something.
+// prune removes outdated records: those of members that have left the ring for good, expired parts, and blobs that other nodes
+// own now. It does its work at most once in pruneEvery.
 func (h *holders) prune(view *ring.View) {
-	left := h.goneMembers()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	now := time.Now()
@@ -283,109 +229,47 @@ func (h *holders) prune(view *ring.View) {
 		return
 	}
 	h.pruneAt = now.Add(pruneEvery)
-	for _, id := range left {
-		h.forgetMember(id)
+	for id, i := range h.byNode {
+		maps.DeleteFunc(i.parts, func(_ oci.Digest, until time.Time) bool { return now.After(until) })
+		if _, onRing := view.Member(id); onRing || !h.isGone(id) {
+			continue
+		}
+		for d := range i.whole {
+			h.drop(d, id)
+		}
+		delete(h.byNode, id)
 	}
-	h.dropExpired(now)
-	if h.ringHash == h.pruned || now.Sub(h.since) < settleWithin {
-		return
+	// Right after a change, other nodes may still send requests by the old ring.
+	if h.pruned != h.ringHash && now.Sub(h.since) >= settleWithin {
+		h.pruned = h.ringHash
+		h.dropForeign(view)
 	}
-	h.pruned = h.ringHash
-	for d, ids := range h.byDigest {
-		if !h.owns(view, d) {
-			for _, id := range slices.Clone(ids) {
+}
+
+// dropForeign removes the blobs that this node owns neither for the farm nor for its zone. The caller holds mu.
+func (h *holders) dropForeign(view *ring.View) {
+	isForeign := func(d oci.Digest) bool {
+		return view.Owner(d) != h.self.ID && view.ZoneOwner(d, h.self.Zone) != h.self.ID
+	}
+	for id, i := range h.byNode {
+		maps.DeleteFunc(i.parts, func(d oci.Digest, _ time.Time) bool { return isForeign(d) })
+		for d := range i.whole {
+			if isForeign(d) {
 				h.drop(d, id)
 			}
 		}
 	}
-	for d := range h.parts {
-		if !h.owns(view, d) {
-			delete(h.parts, d)
-		}
-	}
 }
 
-// goneMembers returns the nodes that have left the farm and whose blobs are still recorded.
-func (h *holders) goneMembers() []string {
+// release reports whether the member id may evict a blob, because another live member has it. storedHere says that this node
+// is such a member. The member then no longer counts as a holder, so that two holders never evict the last two copies together.
+func (h *holders) release(d oci.Digest, id string, storedHere bool) bool {
 	h.mu.Lock()
-	ids := make([]string, 0, len(h.byNode))
-	for id := range h.byNode {
-		ids = append(ids, id)
-	}
-	h.mu.Unlock()
-	return slices.DeleteFunc(ids, func(id string) bool {
-		_, ok := h.members.Lookup(id)
-		return ok
-	})
-}
-
-// dropExpired deletes the records of parts that were announced more than partFor ago. The caller holds mu.
-func (h *holders) dropExpired(now time.Time) {
-	for d, by := range h.parts {
-		for id, until := range by {
-			if now.After(until) {
-				h.dropPart(d, id)
-			}
-		}
-	}
-	for id, i := range h.byNode {
-		i.parts = slices.DeleteFunc(i.parts, func(d oci.Digest) bool {
-			_, counts := h.parts[d][id]
-			return !counts
-		})
-	}
-}
-
-// owns reports whether this node owns d, for the farm or for its zone.
-func (h *holders) owns(view *ring.View, d oci.Digest) bool {
-	return view.Owner(d) == h.self.ID || view.ZoneOwner(d, h.self.Zone) == h.self.ID
-}
-
-// forgetMember deletes all records of the blobs and parts that a member has. The caller holds mu.
-func (h *holders) forgetMember(id string) {
-	i := h.byNode[id]
-	if i == nil {
-		return
-	}
-	for d := range i.whole {
-		h.drop(d, id)
-	}
-	for _, d := range i.parts {
-		h.dropPart(d, id)
-	}
-	delete(h.byNode, id)
-}
-
-// release returns those of the blobs that the member id may evict, because other live members have them. The member no longer
-// counts as a holder of these, so that two holders never evict the last two copies together.
-func (h *holders) release(id string, digests []oci.Digest) []oci.Digest {
-	var may []oci.Digest
-	for _, d := range digests {
-		h.mu.Lock()
-		if h.hasOther(d, id) {
-			may = append(may, d)
-			h.drop(d, id)
-		}
-		h.mu.Unlock()
-	}
-	return may
-}
-
-// hasOther reports whether the farm keeps d without the member id. It does when this node has the blob in its store, when a
-// live trusted node has announced it, or when enoughHolders live ordinary members have. The caller holds mu.
-func (h *holders) hasOther(d oci.Digest, id string) bool {
-	ordinary := 0
-	for _, other := range h.byDigest[d] {
-		if m, ok := h.members.Lookup(other); !ok || !m.Alive() || other == id {
-			continue
-		}
-		if ordinary++; ordinary == enoughHolders || h.trusted(other) {
-			return true
-		}
-	}
-	if id == h.self.ID {
+	defer h.mu.Unlock()
+	elsewhere := slices.ContainsFunc(h.byDigest[d], func(other string) bool { return other != id && !h.isGone(other) })
+	if !elsewhere && !storedHere {
 		return false
 	}
-	_, err := h.store.Stat(d)
-	return err == nil
+	h.drop(d, id)
+	return true
 }

@@ -158,7 +158,7 @@ func TestAnAnnouncementIsRepeatedWhenTheRingsAgree(t *testing.T) {
 		a.known.set([]*testNode{a, b}, a, b, c)
 		c.known.set([]*testNode{a, b, c}, a, b, c)
 		time.Sleep(time.Second)
-		if a.holders.isSettled(a.known.Others(), a.known.View().Hash()) {
+		if a.isSettled() {
 			t.Error("a is settled although b goes by another ring")
 		}
 		a.known.set([]*testNode{a, b, c}, a, b, c)
@@ -166,7 +166,7 @@ func TestAnAnnouncementIsRepeatedWhenTheRingsAgree(t *testing.T) {
 		if got := a.Holder(d, nil); got != "b" {
 			t.Errorf("holder = %q; want b, once the rings agree", got)
 		}
-		if !a.holders.isSettled(a.known.Others(), a.known.View().Hash()) {
+		if !a.isSettled() {
 			t.Error("a is not settled although all have announced")
 		}
 		a.holders.mu.Lock()
@@ -217,25 +217,25 @@ func TestPartsAreKeptOnceAndForADay(t *testing.T) {
 		for range 3 {
 			a.AddPart(d, "b")
 		}
-		parts := func() (int, int) {
+		parts := func() int {
 			a.holders.mu.Lock()
 			defer a.holders.mu.Unlock()
-			return len(a.holders.parts), len(a.holders.inventory("b").parts)
+			return len(a.holders.inventory("b").parts)
 		}
-		if all, ofB := parts(); all != 1 || ofB != 1 {
-			t.Errorf("a part that was added three times is kept %d and %d times; want once", all, ofB)
+		if got := parts(); got != 1 {
+			t.Errorf("a part that was added three times is kept %d times; want once", got)
 		}
 		for i := range 2 * maxAnnounced {
 			a.AddPart(oci.FromBytes(oci.SHA256, []byte{byte(i), byte(i >> 8)}), "b")
 		}
-		if all, ofB := parts(); all != maxAnnounced || ofB != maxAnnounced {
-			t.Errorf("%d and %d parts are kept; want %d at most", all, ofB, maxAnnounced)
+		if got := parts(); got != maxAnnounced {
+			t.Errorf("%d parts are kept; want %d at most", got, maxAnnounced)
 		}
 		a.stop() // the announcer would look every half second for a day
 		time.Sleep(partFor + time.Minute)
 		a.holders.prune(a.known.View())
-		if all, ofB := parts(); all != 0 || ofB != 0 {
-			t.Errorf("%d and %d parts are kept after a day; want none", all, ofB)
+		if got := parts(); got != 0 {
+			t.Errorf("%d parts are kept after a day; want none", got)
 		}
 	})
 }
@@ -255,14 +255,41 @@ func TestTwoHoldersNeverDropTheLastCopiesTogether(t *testing.T) {
 	})
 }
 
-func TestADeadHolderDoesNotAllowAnEviction(t *testing.T) {
-	d := oci.FromBytes(oci.SHA256, nil)
-	for state, want := range map[member.State]int{member.Active: 1, member.Gone: 0, member.Left: 0} {
-		members := &testMembers{alive: []member.Member{{ID: "b", State: state}}}
-		h := newHolders(member.Member{ID: "a"}, members, nil, func(string) bool { return true })
-		h.add(d, "b")
-		if got := h.release("a", []oci.Digest{d}); len(got) != want {
-			t.Errorf("release while the other holder is %s = %v; want %d blobs", state, got, want)
+func TestAHolderThatIsGoneIsNotNamedAndAllowsNoEviction(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTestFarm(t).nodes("a", "b")
+		a := all[0]
+		data, d := ownedBy(t, a.known.View(), "a", "gone")
+		all[1].keep(t, data)
+		time.Sleep(time.Second)
+		a.known.setGone("b")
+		if holder, may := a.Holder(d, nil), a.MayDrop(t.Context(), []oci.Digest{d}); holder != "" || len(may) > 0 {
+			t.Errorf("Holder = %q and MayDrop = %v while the only other holder is gone; want nothing", holder, may)
 		}
-	}
+	})
+}
+
+// A node joins and drains again before the owner has noticed it. Meanwhile a holder has told the newcomer of its blob.
+func TestAnOwnerLearnsOfBlobsThatWereAnnouncedByAShortLivedRing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTestFarm(t).nodes("a", "b", "c")
+		a, b, c := all[0], all[1], all[2]
+		a.known.set(all[:2], all...)
+		b.known.set(all[:2], all...)
+		time.Sleep(time.Minute)
+		var data []byte
+		var d oci.Digest
+		for i := 0; data == nil || c.known.View().Owner(d) != "c"; i++ {
+			data, d = ownedBy(t, a.known.View(), "a", fmt.Sprint("short-lived", i))
+		}
+		b.known.set(all, all...)
+		time.Sleep(time.Second)
+		b.keep(t, data)
+		time.Sleep(time.Second)
+		b.known.set(all[:2], all...)
+		time.Sleep(time.Second)
+		if got := a.Holder(d, nil); got != "b" {
+			t.Errorf("holder = %q; want b", got)
+		}
+	})
 }

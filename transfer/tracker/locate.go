@@ -38,18 +38,17 @@ func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Membe
 	if len(nodes) == 0 {
 		return nil
 	}
-	q := &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID, Claim: claim != nil, HasPieces: claim != nil && claim.hasPieces}
+	q := &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID}
+	if claim != nil {
+		q.Claim, q.HasPieces = true, claim.hasPieces
+	}
 	var mu sync.Mutex
 	var found []Holding
 	var g errgroup.Group
 	g.SetLimit(peers.MaxParallel)
 	for _, m := range nodes {
 		g.Go(func() error {
-			var h Holding
-			err := t.askWithin(ctx, m.ID, t.cfg.AskTimeout, func(ctx context.Context) (err error) {
-				h, err = t.locateAt(ctx, m, d, q)
-				return err
-			})
+			h, err := t.locateAt(ctx, m, d, q)
 			if err != nil {
 				return nil
 			}
@@ -63,14 +62,15 @@ func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Membe
 	return found
 }
 
-// locateAt asks one node what it has of d, and once more when the call fails although the node is alive. It fails when the
-// node does not answer, or another one answers at its address. A malformed piece list counts as none. A node that answers is
-// removed from the list of lost nodes.
+// locateAt asks one node what it has of d. It asks once more when the call fails although the node is alive: the connection may
+// be one to its last run.
 func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q *trackerpb.LocateRequest) (Holding, error) {
 	c, err := t.client(m)
 	if err != nil {
 		return Holding{}, err
 	}
+	ctx, cancel := t.parts.Peers.Latency.WithTimeout(ctx, t.cfg.AskTimeout)
+	defer cancel()
 	r, err := c.Locate(ctx, q)
 	if err != nil && ctx.Err() == nil && t.parts.Peers.Reachable(ctx, m) {
 		r, err = c.Locate(ctx, q)
@@ -101,19 +101,33 @@ func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q
 
 // whoMayKnow returns the nodes that must be asked about a blob before this node reads it from the upstream.
 //
-// These are all members in three cases: everybody is true; this node does not own the blob; some members have not announced
-// their blobs to it yet. Otherwise they are the known holders, also of parts, and while rings differ one member of each other
-// ring.
+// A node that does not own the blob has got no announcements of it, and asks all live members. The owner asks the members that
+// have not announced their blobs yet, those that have the blob or a part, and one member of each other ring. So a settled owner
+// asks nobody about a blob that is new to the farm.
 func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
-	others, view := t.parts.Members.Others(), t.parts.Members.View()
-	if len(others) == 0 {
-		return nil
-	}
+	others := slices.DeleteFunc(t.parts.Members.Others(), t.hasReplaced)
+	view := t.parts.Members.View()
 	owner := view.Owner(d)
-	if everybody || owner != "" && owner != t.cfg.Self.ID || !t.holders.isSettled(others, view.Hash()) {
+	owns := owner == "" || owner == t.cfg.Self.ID
+	if everybody || !owns {
 		return others
 	}
-	ids := append(t.holders.withPart(d), t.parts.Rings.OtherRings()...)
-	ids = append(ids, t.holders.find(d, nil, maxHolders)...) // lost ones: the others have been tried
-	return slices.DeleteFunc(others, func(m member.Member) bool { return !slices.Contains(ids, m.ID) })
+	otherRings := t.parts.Rings.OtherRings()
+	ids := slices.Concat(
+		t.holders.unannounced(others, view.Hash(), len(otherRings) > 0),
+		t.holders.withPart(d),
+		t.holders.find(d, nil, maxHolders), // the search has passed them over, but they may only have been busy
+		otherRings,
+	)
+	slices.Sort(ids)
+	return slices.DeleteFunc(others, func(m member.Member) bool {
+		_, ask := slices.BinarySearch(ids, m.ID)
+		return !ask
+	})
+}
+
+// isSettled reports whether this node knows all holders of the blobs that it owns.
+func (t *Tracker) isSettled() bool {
+	ringsDiffer := len(t.parts.Rings.OtherRings()) > 0
+	return len(t.holders.unannounced(t.parts.Members.Others(), t.parts.Members.View().Hash(), ringsDiffer)) == 0
 }

@@ -11,7 +11,6 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
-	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/ring"
@@ -29,6 +28,27 @@ const (
 	retryWait = 100 * time.Millisecond
 )
 
+// Owner returns the owner of a name, or its successor when the owner is in without. It returns "" when no node is left.
+//
+// The ring limits each member's load, so a ring without some members also moves a few names between the others. Such a name
+// stays with its owner here, because only the owner has heard who holds it.
+func Owner(view *ring.View, key string, without []string) string {
+	if owner := view.OwnerOf(key); !slices.Contains(without, owner) {
+		return owner
+	}
+	return view.OwnerOfWithout(key, without...)
+}
+
+// ServerOwner returns the owner of a name among the servers, or "" when none is left. That is the name's owner on the ring if
+// it is a server, and otherwise a server with egress. All nodes choose the same one. Nodes in without do not count.
+func (t *Tracker) ServerOwner(view *ring.View, key string, without []string) string {
+	owner := Owner(view, key, without)
+	if owner == "" || t.IsServer(owner) {
+		return owner
+	}
+	return view.OwnerAmong(t.IsServer, key, without...)
+}
+
 // A Search describes how AskOwner finds the node that serves one name.
 type Search struct {
 	// Owner returns the node that owns the name when the nodes in without do not count. "" means that none is left.
@@ -39,7 +59,7 @@ type Search struct {
 	// is true it must not return a MovedError: no other node could serve.
 	Here func(ctx context.Context, without []string, final bool) error
 
-	Without  []string       // nodes that are not asked, for example because they have lied
+	Without  []string       // nodes that are not asked, for example because they have sent wrong bytes
 	Hosted   bool           // the name has no upstream: what Here returns is final, and needs no permission to fall back
 	Limit    *FallbackLimit // limits Here when no owner can be asked
 	Progress func() int     // grows while the search gets on, so that it is not given up; may be nil
@@ -77,198 +97,224 @@ type FalseError struct {
 func (e *FalseError) Error() string { return fmt.Sprintf("sent by %s: %v", e.Node, e.Err) }
 func (e *FalseError) Unwrap() error { return e.Err }
 
-// AskOwner asks the owner of a name, then its successors, and at last serves the name on this node. Each step may take as long
-// as s.Ask and s.Here take. Their errors decide who is next:
+var errNoFallback = fmt.Errorf("no other node can be reached, and this one may not read the upstream: %w", oci.ErrUnavailable)
+
+// AskOwner asks the owner of a name, then its successors, and at last serves the name on this node. It skips the nodes that
+// Lost returns. Each step may take as long as s.Ask and s.Here take. Their errors decide who is next:
 //
 //   - nil: the search is over.
 //   - a LostError or FalseError: the next successor.
 //   - a MovedError: the node that it names.
 //   - a RetryError: the same node, after a short pause.
 //   - oci.ErrUnavailable: the node cannot reach the upstream. The next successor is asked; after two such answers this node
-//     tries the upstream itself. When an ordinary member refuses the name, that counts as this error.
+//     tries the upstream itself, if Config.UpstreamFallback allows it.
 //
-// AskOwner returns every other error as it is. It also fails when ctx ends, and with oci.ErrUnavailable when this node may not
-// read the upstream in place of the owner (Config.UpstreamFallback).
-func (t *Tracker) AskOwner(ctx context.Context, s Search) error { //nolint:funlen // the steps share all variables
-	lost, refused := t.parts.Peers.Lost(), slices.Clone(s.Without)
-	refusals, progress, next := 0, 0, ""
-	var hereErr, lastErr error // why this node, and the last one that was asked, cannot reach the upstream
-	for try := 0; try < maxTries; try++ {
-		without := slices.Concat(lost, refused)
-		id := next
-		if next = ""; id == "" {
-			id = s.Owner(t.parts.Members.View(), without)
-		}
+// AskOwner returns every other error as it is.
+func (t *Tracker) AskOwner(ctx context.Context, s Search) error {
+	r := &searchRun{Search: s, t: t, lost: t.parts.Peers.Lost(), refused: slices.Clone(s.Without)}
+	for ; r.tries < maxTries; r.tries++ {
+		id, without := r.nextNode()
 		here := id == "" || id == t.cfg.Self.ID
-		if here && hereErr != nil {
-			return hereErr
+		if here && r.hereErr != nil {
+			return r.hereErr
 		}
-		if id == "" && lastErr != nil && !s.Hosted {
-			if !t.mayFallBack(s.Limit) {
-				return lastErr
-			}
-			return t.serveAtLast(ctx, s)
+		if id == "" && r.lastErr != nil && !s.Hosted {
+			return r.fallBack(ctx, r.lastErr)
 		}
-		err := t.ask(ctx, s, id, here, lost, without)
+
+		var err error
+		if here {
+			err = r.serveHere(ctx, id, without)
+		} else {
+			err = r.ask(ctx, id, without)
+		}
 		if err == nil {
 			return nil
 		}
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
-		if s.Progress != nil && s.Progress() > progress {
-			try, progress = 0, s.Progress()
+		r.noteProgress()
+		if r.reroute(ctx, id, here, err) {
+			continue
 		}
-		moved, isMoved := errors.AsType[*MovedError](err)
-		gone, isLost := errors.AsType[*LostError](err)
-		_, isFalse := errors.AsType[*FalseError](err)
-		_, isRetry := errors.AsType[*RetryError](err)
-		_, isWrong := errors.AsType[*oci.MismatchError](err)
-		switch {
-		case isMoved && moved.Node != id:
-			next = moved.Node // even if it was lost: the node that named it has heard from it
-			lost, refused = remove(lost, next), remove(refused, next)
-		case isMoved, isFalse && !here:
-			refused = append(refused, id)
-		case isRetry:
-			next = id
-			_ = sleep.For(ctx, retryWait)
-		case isLost:
-			t.log.Debug("owner is unreachable", slog.String("peer", gone.Node), slog.Any("error", gone.Err))
-			if lost = append(lost, gone.Node); len(lost) >= manyLost {
-				lost = t.probeOthers(ctx, lost)
-			}
-		case !errors.Is(err, oci.ErrUnavailable) || here && s.Hosted:
+		if !errors.Is(err, oci.ErrUnavailable) {
 			return err
-		default:
-			if here {
-				hereErr = err
-			}
-			lastErr = err
-			refused = append(refused, id)
-			if refusals++; refusals < maxRefusals {
-				continue
-			}
-			if hereErr != nil || isWrong || !s.Hosted && !t.mayFallBack(s.Limit) {
-				return err
-			}
-			return t.serveAtLast(ctx, s)
 		}
+		if here && s.Hosted {
+			return err
+		}
+
+		r.noteRefusal(id, here, err)
+		if r.refusals < maxRefusals {
+			continue
+		}
+		_, upstreamIsWrong := errors.AsType[*oci.MismatchError](err)
+		if r.hereErr != nil || upstreamIsWrong {
+			return err
+		}
+		return r.fallBack(ctx, err)
 	}
-	return t.serveAtLast(ctx, s)
+	return r.serveAtLast(ctx)
 }
 
-// ask asks the node id, or serves the name here, and returns the error of s.Ask or s.Here. An ordinary member's refusal, such
-// as "not found", becomes oci.ErrUnavailable. ask fails with a LostError when id is no member. When no other node can be
-// asked, this node needs permission to read the upstream: without it, ask fails with errNoFallback. While too many such reads
-// run, it waits.
-func (t *Tracker) ask(ctx context.Context, s Search, id string, here bool, lost, without []string) error {
-	if !here {
-		m, ok := t.parts.Members.Lookup(id)
-		if !ok {
-			return &LostError{id, errors.New("it is not a member")}
-		}
-		return t.withoutRefusal(id, s.Ask(ctx, m, without))
+// A searchRun is the state of one call of AskOwner.
+type searchRun struct {
+	Search
+	t *Tracker
+
+	lost     []string // nodes that did not answer
+	refused  []string // nodes that answered, and cannot serve the name
+	next     string   // the node that the last answer has named; "" for the owner
+	progress int      // the last result of Search.Progress
+	tries    int      // since the last progress
+	refusals int      // answers with oci.ErrUnavailable since the last progress
+	lastErr  error    // the last such answer
+	hereErr  error    // why this node cannot reach the upstream
+}
+
+// nextNode returns the node to ask now, or "" when none is left, and the nodes that the search passes over.
+func (r *searchRun) nextNode() (id string, without []string) {
+	without = slices.Concat(r.lost, r.refused, r.t.gone())
+	slices.Sort(without)
+	without = slices.Compact(without)
+	id, r.next = r.next, ""
+	if id == "" {
+		return r.Owner(r.t.parts.Members.View(), without), without
 	}
-	if !s.Hosted && t.isAlone(id, lost) {
-		if !t.cfg.UpstreamFallback {
-			return errNoFallback
-		}
-		leave, err := s.Limit.enter(ctx)
+	return id, remove(without, id)
+}
+
+func (r *searchRun) ask(ctx context.Context, id string, without []string) error {
+	m, ok := r.t.parts.Members.Lookup(id)
+	if !ok {
+		return &LostError{id, errors.New("it is not a member")}
+	}
+	return r.Ask(ctx, m, without)
+}
+
+// serveHere serves the name on this node. owner is this node, or "" when no owner is left. A node that reaches nobody may be
+// cut off together with many others, so its reads count as fallbacks.
+func (r *searchRun) serveHere(ctx context.Context, owner string, without []string) error {
+	if !r.Hosted && r.isAlone(owner) {
+		leave, err := r.enterFallback(ctx)
 		if err != nil {
 			return err
 		}
 		defer leave()
-		t.fallbacks.Add(1)
+		r.t.fallbacks.Add(1)
 	}
-	return s.Here(ctx, without, false)
+	return r.Here(ctx, without, false)
 }
 
-// withoutRefusal returns err, the error of a question to the node id. When an ordinary member says that the name does not exist or
-// is refused, withoutRefusal returns an oci.ErrUnavailable instead. Otherwise that member could keep everybody from all names that
-// it owns.
-func (t *Tracker) withoutRefusal(id string, err error) error {
-	_, isMoved := errors.AsType[*MovedError](err)
-	_, isLost := errors.AsType[*LostError](err)
+// isAlone reports whether the ring has other members, but none of them can serve the name.
+func (r *searchRun) isAlone(owner string) bool {
+	others := r.t.others()
+	if len(others) == 0 {
+		return false
+	}
+	if owner == "" {
+		return true
+	}
+	return !slices.ContainsFunc(others, func(id string) bool { return !slices.Contains(r.lost, id) && !r.t.isGone(id) })
+}
+
+// noteProgress resets the limits of a search that gets on. A long download may outlive many owners.
+func (r *searchRun) noteProgress() {
+	if r.Progress == nil {
+		return
+	}
+	if now := r.Progress(); now > r.progress {
+		r.progress, r.tries, r.refusals = now, 0, 0
+	}
+}
+
+// reroute reports whether err, the answer of the node id, only says whom to ask next. It records that.
+func (r *searchRun) reroute(ctx context.Context, id string, here bool, err error) bool {
+	moved, isMoved := errors.AsType[*MovedError](err)
+	lost, isLost := errors.AsType[*LostError](err)
 	_, isFalse := errors.AsType[*FalseError](err)
 	_, isRetry := errors.AsType[*RetryError](err)
-	if isMoved || isLost || isFalse || isRetry || errors.Is(err, oci.ErrUnavailable) || !peers.IsRefusal(err) || t.IsTrusted(id) {
-		return err
+	switch {
+	case isMoved && moved.Node != id:
+		r.next = moved.Node // even if it was lost: the node that named it has heard from it
+		r.lost = remove(r.lost, r.next)
+		r.refused = remove(r.refused, r.next)
+	case isMoved, isFalse && !here:
+		r.refused = append(r.refused, id)
+	case isRetry:
+		r.next = id
+		_ = sleep.For(ctx, retryWait)
+	case isLost:
+		r.t.log.Debug("owner is unreachable", slog.String("peer", lost.Node), slog.Any("error", lost.Err))
+		r.lost = append(r.lost, lost.Node)
+		if len(r.lost) >= manyLost {
+			r.lost = r.t.probeOthers(ctx, r.lost)
+		}
+	default:
+		return false
 	}
-	return fmt.Errorf("%s says: %w: %v", id, oci.ErrUnavailable, err) //nolint:errorlint // it is not the upstream's answer
+	return true
 }
 
-var errNoFallback = fmt.Errorf("no other node can be reached, and this one may not read the upstream: %w", oci.ErrUnavailable)
+func (r *searchRun) noteRefusal(id string, here bool, err error) {
+	if here {
+		r.hereErr = err
+	}
+	r.lastErr = err
+	r.refused = append(r.refused, id)
+	r.refusals++
+}
 
-// serveAtLast serves a search on this node, by calling s.Here, after all owners have failed. When s.Here returns a
-// *MovedError, serveAtLast asks the node in that error once. If that fails, it calls s.Here again with final set. It fails
-// with the error of s.Here, and when ctx ends.
-//
-// Unless s.Hosted is set, serveAtLast first waits for s.Limit, or fails with errNoFallback when Config.UpstreamFallback is
-// off.
-func (t *Tracker) serveAtLast(ctx context.Context, s Search) error {
-	if !s.Hosted {
-		if !t.cfg.UpstreamFallback {
-			return errNoFallback
+// fallBack tries the upstream after live owners could not reach it. It returns their error when this node may not try now.
+func (r *searchRun) fallBack(ctx context.Context, ownersErr error) error {
+	if !r.Hosted {
+		if !r.t.cfg.UpstreamFallback || !r.Limit.allow() {
+			return ownersErr
 		}
-		leave, err := s.Limit.enter(ctx)
+		r.t.fallbacks.Add(1)
+	}
+	return r.serveAtLast(ctx)
+}
+
+// serveAtLast serves the name on this node after all owners have failed. It still follows one redirect, so that it does not
+// download a blob that another node has.
+func (r *searchRun) serveAtLast(ctx context.Context) error {
+	if !r.Hosted {
+		leave, err := r.enterFallback(ctx)
 		if err != nil {
 			return err
 		}
 		defer leave()
 	}
-	others := t.others()
-	err := s.Here(ctx, others, false)
+	others := r.t.others()
+	err := r.Here(ctx, others, false)
 	moved, ok := errors.AsType[*MovedError](err)
 	if !ok {
 		return err
 	}
-	if m, ok := t.parts.Members.Lookup(moved.Node); ok {
-		if err = s.Ask(ctx, m, others); err == nil {
-			return nil
-		}
+	err = r.ask(ctx, moved.Node, others)
+	if err == nil {
+		return nil
 	}
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	t.log.Info("no other node could serve", slog.Any("error", err))
-	return s.Here(ctx, others, true)
+	r.t.log.Info("no other node could serve", slog.Any("error", err))
+	return r.Here(ctx, others, true)
 }
 
-// probeOthers pings all ring members that are not in lost. It returns lost with those that do not answer or are no members
-// any more. Nodes that do not answer count as lost for other searches as well.
-func (t *Tracker) probeOthers(ctx context.Context, lost []string) []string {
-	var members []member.Member
-	gone := slices.Clone(lost)
-	for _, id := range t.others() {
-		if slices.Contains(lost, id) {
-			continue
-		}
-		if m, ok := t.parts.Members.Lookup(id); ok {
-			members = append(members, m)
-		} else {
-			gone = append(gone, id)
-		}
+// enterFallback blocks until this node may read the upstream in place of an owner. The caller calls leave after the read.
+func (r *searchRun) enterFallback(ctx context.Context) (leave func(), err error) {
+	if !r.t.cfg.UpstreamFallback {
+		return nil, errNoFallback
 	}
-	return append(gone, t.parts.Peers.Unreachable(ctx, members)...)
-}
-
-// others returns the ids of all ring members without this node.
-func (t *Tracker) others() []string {
-	var ids []string
-	for _, m := range t.parts.Members.View().Members() {
-		if m.ID != t.cfg.Self.ID {
-			ids = append(ids, m.ID)
-		}
+	select {
+	case r.Limit.slots <- struct{}{}:
+		return func() { <-r.Limit.slots }, nil
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
 	}
-	return ids
-}
-
-// isAlone reports whether the ring has other members, but none of them can serve a name. That is so when owner is "", and when
-// all of them are in lost.
-func (t *Tracker) isAlone(owner string, lost []string) bool {
-	others := t.others()
-	return len(others) > 0 && (owner == "" || !slices.ContainsFunc(others, func(id string) bool { return !slices.Contains(lost, id) }))
 }
 
 // A FallbackLimit limits how much this node reads from upstreams in place of owners that cannot be asked, so that a broken
@@ -294,27 +340,8 @@ func newDocumentLimit() *FallbackLimit {
 	return l
 }
 
-// enter waits for a slot. leave gives it back. It fails when ctx ends.
-func (l *FallbackLimit) enter(ctx context.Context) (leave func(), err error) {
-	select {
-	case l.slots <- struct{}{}:
-		return func() { <-l.slots }, nil
-	case <-ctx.Done():
-		return nil, context.Cause(ctx)
-	}
-}
+func (l *FallbackLimit) allow() bool { return l.rate == nil || l.rate.Allow() }
 
-// mayFallBack reports whether this node may try the upstream now, after owners that are alive could not reach it. It counts
-// the attempt.
-func (t *Tracker) mayFallBack(l *FallbackLimit) bool {
-	if !t.cfg.UpstreamFallback || l.rate != nil && !l.rate.Allow() {
-		return false
-	}
-	t.fallbacks.Add(1)
-	return true
-}
-
-// remove returns ids without id.
 func remove(ids []string, id string) []string {
 	return slices.DeleteFunc(ids, func(other string) bool { return other == id })
 }

@@ -3,6 +3,7 @@ package tracker
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -170,4 +171,31 @@ func TestAnOwnerThatStopsWhileItIsAskedIsReplaced(t *testing.T) {
 			t.Errorf("Ask after the owner's end = %q, %v; want the answer of %s", a.MediaType, err, want)
 		}
 	})
+}
+
+func TestMembersThatAreGoneAreNotAsked(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newTestFarm(t).nodes("a", "b", "c", "d")[0]
+		a.known.setGone("b")
+		a.known.setGone("c")
+		if asked, err := search(t, a, nil, nil); err != nil || !slices.Equal(asked, []string{"d"}) {
+			t.Errorf("AskOwner asked %v and returned %v; want d alone", asked, err)
+		}
+	})
+}
+
+func TestALiveOwnerKeepsItsNamesWhileOthersAreLost(t *testing.T) {
+	var members []member.Member
+	for i := range 14 {
+		members = append(members, member.Member{ID: fmt.Sprint("n", i), Egress: true})
+	}
+	view, lost := ring.NewBuilder(64).Update(members), []string{"n1", "n3", "n5", "n7", "n9", "n11", "n13"}
+	for i := range 1000 {
+		key := fmt.Sprint(i)
+		first, got := view.OwnerOf(key), Owner(view, key, lost)
+		moved := got != first
+		if slices.Contains(lost, got) || moved != slices.Contains(lost, first) {
+			t.Fatalf("Owner(%s) without %v = %s, and %s with them; want only the names of lost members to move", key, lost, got, first)
+		}
+	}
 }

@@ -33,7 +33,7 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	if from, _ := peerid.From(ctx); !s.t.IsTrusted(from) {
+	if from, _ := peerid.From(ctx); !s.t.IsServer(from) {
 		question.Node = from
 	}
 	a, err := s.documents.Document(ctx, question)
@@ -77,8 +77,7 @@ func parseQuestion(q *trackerpb.DocumentRequest) (Question, error) {
 func roundUp(d time.Duration) int64 { return int64((d + time.Millisecond - 1) / time.Millisecond) }
 
 // Locate tells another node what this one has of a blob and whether it reads the blob from the upstream. It also stores the
-// other node's claim. It fails with PermissionDenied when the caller is not the node that it names, and with
-// InvalidArgument for a malformed digest.
+// other node's claim.
 func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -87,44 +86,55 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
-	view := s.t.parts.Members.View()
-	owner := view.Owner(d)
-	r := &trackerpb.LocateReply{
-		Owner: owner, Holders: s.t.Holders(d, []string{q.GetNode()}, maxHolders),
-		Settled: owner == s.t.cfg.Self.ID && s.t.holders.isSettled(s.t.parts.Members.Others(), view.Hash()),
-	}
-	var rival *rivalClaim
+	owner := s.t.parts.Members.View().Owner(d)
+	r := &trackerpb.LocateReply{Owner: owner, Holders: s.t.Holders(d, []string{q.GetNode()}, maxHolders)}
+	r.Settled = owner == s.t.cfg.Self.ID && s.t.isSettled()
+
+	var theirs *rivalClaim
 	if q.GetClaim() {
-		rival = &rivalClaim{node: q.GetNode(), hasPieces: q.GetHasPieces()}
+		theirs = &rivalClaim{node: q.GetNode(), hasPieces: q.GetHasPieces()}
 	}
-	reading, claim, others := s.t.claims.compare(d, q.GetNode(), rival)
-	r.Reading, r.Claim, r.HasPieces, r.Claims = reading, claim != nil, claim != nil && claim.hasPieces, others
-	list, have, ok := s.swarms.Pieces(d)
-	if !ok {
-		if _, err := s.t.parts.Store.Stat(d); err == nil {
-			r.Whole = true
-			return r, nil
+	var mine *rivalClaim
+	r.Reading, mine, r.Claims = s.t.claims.compare(d, q.GetNode(), theirs)
+	if mine != nil {
+		r.Claim, r.HasPieces = true, mine.hasPieces
+	}
+
+	h := s.holding(d)
+	r.Whole = h.Whole
+	if h.List == nil {
+		return r, nil
+	}
+	r.Have = h.Have.Bytes()
+	r.List, err = h.List.MarshalBinary()
+	return r, err
+}
+
+// holding returns what this node has of a blob.
+func (s *service) holding(d oci.Digest) Holding {
+	list, have, inUse := s.swarms.Pieces(d)
+	if !inUse {
+		if s.t.isStored(d) {
+			return Holding{Whole: true}
 		}
 		p, err := s.t.parts.Store.FindPartial(d)
 		if err != nil {
-			return r, nil
+			return Holding{}
 		}
 		defer p.Close()
 		list, have = p.List(), p.Bitmap() // bytes that were not checked yet are not in the bitmap
+		if have.Count() == 0 {
+			return Holding{}
+		}
 	}
-	if r.Whole = have.Full(); r.GetWhole() || !ok && have.Count() == 0 {
-		return r, nil
+	if have.Full() {
+		return Holding{Whole: true}
 	}
-	if r.List, err = list.MarshalBinary(); err != nil {
-		return nil, err
-	}
-	r.Have = have.Bytes()
-	return r, nil
+	return Holding{List: list, Have: have}
 }
 
-// Announce stores which blobs of this owner another node has or has deleted. The reply has this node's ring hash, or 0 when
-// it does not know the other node; nothing is stored then. It fails with PermissionDenied when the caller is not the node
-// that it names.
+// Announce stores which blobs of this owner another node has or has deleted. The reply has this node's ring hash. It is 0, and
+// nothing is stored, when gossip has not told of the other node yet.
 func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -141,23 +151,22 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 	return &trackerpb.AnnounceReply{RingHash: hash}, nil
 }
 
-// MayDrop returns those of a holder's blobs that it may evict, because others have them. The caller no longer counts as a
-// holder of these. It fails with PermissionDenied when the caller is not the node that it names.
+// MayDrop returns those of a holder's blobs that it may evict, because others have them.
 func (s *service) MayDrop(ctx context.Context, q *trackerpb.MayDropRequest) (*trackerpb.MayDropReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
 	r := &trackerpb.MayDropReply{}
-	for _, d := range s.t.holders.release(q.GetNode(), parseDigests(q.GetDigests())) {
+	for _, d := range s.t.release(q.GetNode(), parseDigests(q.GetDigests())) {
 		r.Digests = append(r.Digests, d.String())
 	}
 	return r, nil
 }
 
-// parseDigests returns the valid ones among the first maxAnnounced digests that a peer has sent.
+// parseDigests returns the valid ones among the digests that a peer has sent.
 func parseDigests(texts []string) []oci.Digest {
-	out := make([]oci.Digest, 0, min(len(texts), maxAnnounced))
-	for _, text := range texts[:min(len(texts), maxAnnounced)] {
+	out := make([]oci.Digest, 0, len(texts))
+	for _, text := range texts {
 		if d, err := oci.ParseDigest(text); err == nil {
 			out = append(out, d)
 		}

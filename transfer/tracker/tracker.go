@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -99,16 +98,12 @@ type Tracker struct {
 	announcer *announcer
 	claims    *claims
 	liars     *recent.Set[liar]
-	promises  *recent.Set[promise]
-	// unreliable and silent are ordinary members that lately did not deliver a blob, or did not answer in time.
-	unreliable, silent *recent.Set[string]
-	documents          *FallbackLimit
-	fallbacks          atomic.Int64
-	swarms             Swarms // set by Register; nil before
+	documents *FallbackLimit
+	fallbacks atomic.Int64
+	swarms    Swarms // set by Register; nil before
 }
 
-// A liar is a node that has sent something else than the document with that digest, or does not have a blob that it has
-// announced.
+// A liar is a node that has sent something else than the manifest with that digest.
 type liar struct {
 	digest oci.Digest
 	node   string
@@ -117,18 +112,16 @@ type liar struct {
 // distrustFor is how long a liar is not asked for that digest again.
 const distrustFor = 10 * time.Minute
 
-// New returns a Tracker. It fails when cfg is invalid.
+// New returns a Tracker.
 func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	t := &Tracker{
 		cfg: cfg, parts: parts, log: log, claims: newClaims(cfg.Self.ID), liars: recent.NewSet[liar](distrustFor),
-		promises: recent.NewSet[promise](distrustFor), unreliable: recent.NewSet[string](unreliableFor),
-		silent:    recent.NewSet[string](silentFor),
 		documents: newDocumentLimit(),
 	}
-	t.holders = newHolders(cfg.Self, parts.Members, parts.Store, t.IsTrusted)
+	t.holders = newHolders(cfg.Self, t.isGone)
 	t.announcer = newAnnouncer(t)
 	return t, nil
 }
@@ -173,7 +166,7 @@ func (t *Tracker) Holder(d oci.Digest, without []string) string {
 
 // Holders returns at most limit live nodes that have the whole blob, as far as this node knows. Nodes in without are left out.
 func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
-	return t.holders.find(d, slices.Concat(without, t.liarsAbout(d)), limit)
+	return t.holders.find(d, without, limit)
 }
 
 // AddHolder records that a node has the whole blob, as if the node had announced it.
@@ -192,21 +185,8 @@ func (t *Tracker) Forget(d oci.Digest, ids ...string) {
 	t.claims.forget(d, ids...)
 }
 
-// Doubt records that, according to the node by, other nodes do not have a blob. If by is trusted, they no longer count as
-// holders, as after Forget. If by is an ordinary member, a second member must say the same first: one member alone could hide
-// every blob. An ordinary holder that was removed in this way does not count for distrustFor, even if it announces the blob
-// again.
-func (t *Tracker) Doubt(by string, d oci.Digest, ids ...string) {
-	if t.IsTrusted(by) {
-		t.Forget(d, ids...)
-		return
-	}
-	for _, id := range ids {
-		if t.holders.doubt(d, id, by) && !t.IsTrusted(id) {
-			t.liars.Add(liar{d, id})
-		}
-	}
-}
+// IsServer reports whether gossip says that a node is a server. It is a hint for choosing whom to ask, never a permission.
+func (t *Tracker) IsServer(id string) bool { return t.parts.IsServer == nil || t.parts.IsServer(id) }
 
 // Heard records that another node has sent a message: it is reachable, and its ring has this hash.
 func (t *Tracker) Heard(id string, ringHash uint64) {

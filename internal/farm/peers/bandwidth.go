@@ -32,13 +32,6 @@ func (l Limiter) Spend(n int64) time.Duration {
 // Refund gives back n bytes that Spend has counted and that never used the link.
 func (l Limiter) Refund(n int64) { l.limit.ReserveN(time.Now(), -int(n)) }
 
-// Forgive cancels the debt of bytes that were counted ahead of the limit. Callers that wait already keep waiting.
-func (l Limiter) Forgive() {
-	if tokens := l.limit.Tokens(); tokens < 0 {
-		l.Refund(int64(-tokens))
-	}
-}
-
 // Rate returns the limit in bytes a second, or 0 when there is none.
 func (l Limiter) Rate() int64 {
 	if limit := l.limit.Limit(); limit != rate.Inf {

@@ -3,7 +3,6 @@ package peers
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -46,16 +45,6 @@ func EncodeError(err error) *peerspb.Error {
 		}
 	}
 	return e
-}
-
-// IsRefusal reports whether err can be a peer's answer that content does not exist, is wrong, or may not be sent: any error of
-// DecodeError other than oci.ErrUnavailable.
-func IsRefusal(err error) bool {
-	_, tooMany := errors.AsType[*oci.TooManyRequestsError](err)
-	_, wrong := errors.AsType[*oci.MismatchError](err)
-	return tooMany || wrong || slices.ContainsFunc(errorCodes, func(c errorCode) bool {
-		return c.code != peerspb.Error_CODE_UNAVAILABLE && errors.Is(err, c.err)
-	})
 }
 
 // DecodeError converts the error message of a peer back into an error of package oci, such as oci.ErrNotFound. d is the

@@ -74,8 +74,9 @@ type Conn struct {
 	swarmStreams chan struct{} // one element for each open bidirectional stream
 }
 
-// NewStream opens a stream, or returns gRPC's error. A bidirectional stream first waits while maxSwarmStreams others are open, and
-// fails when ctx ends. Swarms use such streams, and any member can keep a swarm alive. Questions about tags must not wait for them.
+// NewStream opens a stream. A bidirectional stream first waits while maxSwarmStreams others are open. Each swarm keeps such
+// streams open for as long as it lives. If they took all that a connection allows, no request for a piece could pass, and no
+// swarm would end.
 func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	if !desc.ClientStreams || !desc.ServerStreams {
 		return c.ClientConn.NewStream(ctx, desc, method, opts...)

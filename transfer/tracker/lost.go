@@ -1,0 +1,57 @@
+package tracker
+
+import (
+	"context"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// Lost returns the nodes that are not worth a call: those that have lately failed a probe, and the members of the ring that are
+// gone. These keep their place on the ring for gossip's hold-down time. While hosts are replaced, they may be half of the ring.
+func (t *Tracker) Lost() []string { return append(t.parts.Peers.Lost(), t.gone()...) }
+
+// gone returns the members of the ring that do not run any more.
+func (t *Tracker) gone() []string {
+	return slices.DeleteFunc(t.others(), func(id string) bool { return !t.isGone(id) })
+}
+
+func (t *Tracker) isGone(id string) bool {
+	m, ok := t.parts.Members.Lookup(id)
+	if !ok {
+		return true
+	}
+	return m.State == member.Gone || m.State == member.Left || t.hasReplaced(m)
+}
+
+// hasReplaced reports whether this node has taken over the address of m. Gossip needs seconds to notice that m is gone. Without
+// certificates, this node would answer its own calls to m until then.
+func (t *Tracker) hasReplaced(m member.Member) bool {
+	return m.ID != t.cfg.Self.ID && m.PeerAddr == t.cfg.Self.PeerAddr
+}
+
+// others returns the ids of all members of the ring but this node.
+func (t *Tracker) others() []string {
+	var ids []string
+	for _, m := range t.parts.Members.View().Members() {
+		if m.ID != t.cfg.Self.ID {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
+}
+
+// probeOthers pings all members of the ring that are neither in lost nor gone. It returns lost with those that do not answer.
+// They count as lost for other searches as well.
+func (t *Tracker) probeOthers(ctx context.Context, lost []string) []string {
+	var members []member.Member
+	for _, id := range t.others() {
+		if slices.Contains(lost, id) || t.isGone(id) {
+			continue
+		}
+		if m, ok := t.parts.Members.Lookup(id); ok {
+			members = append(members, m)
+		}
+	}
+	return slices.Concat(lost, t.parts.Peers.Unreachable(ctx, members))
+}
