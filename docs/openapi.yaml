@@ -30,18 +30,6 @@ components:
       - gossip
       - admin
       type: object
-    CALists:
-      properties:
-        lists:
-          items:
-            $ref: '#/components/schemas/pki.CAList'
-          type: array
-        schema_version:
-          type: integer
-      required:
-      - schema_version
-      - lists
-      type: object
     CatalogStatus:
       properties:
         advice:
@@ -87,17 +75,12 @@ components:
       - degraded
       - advice
       type: object
-    Document:
-      properties:
-        schema_version:
-          type: integer
-      required:
-      - schema_version
-      type: object
     Drain:
       properties:
         drained:
           type: boolean
+        failed:
+          type: string
         waiting:
           type: string
       required:
@@ -218,8 +201,6 @@ components:
         certificate_end:
           format: date-time
           type: string
-        epoch:
-          type: integer
         modes:
           additionalProperties:
             type: integer
@@ -228,16 +209,15 @@ components:
           items:
             type: string
           type: array
-        trusted:
+        revoked_tokens:
           items:
             type: string
           type: array
       required:
       - modes
       - ca
-      - epoch
       - revoked
-      - trusted
+      - revoked_tokens
       type: object
     GarbageReport:
       properties:
@@ -269,6 +249,23 @@ components:
       - nodes
       - blobs
       - bytes
+      type: object
+    HostList:
+      properties:
+        hosts:
+          items:
+            $ref: '#/components/schemas/member.Member'
+          type: array
+        incomplete:
+          type: string
+        schema_version:
+          type: integer
+        self:
+          type: string
+      required:
+      - schema_version
+      - self
+      - hosts
       type: object
     Hosted:
       properties:
@@ -326,53 +323,6 @@ components:
       required:
       - schema_version
       type: object
-    Invitation:
-      properties:
-        created:
-          format: date-time
-          type: string
-        expires:
-          format: date-time
-          type: string
-        id:
-          type: string
-        join:
-          type: string
-        root_key:
-          type: string
-        schema_version:
-          type: integer
-        token:
-          type: string
-        trusted:
-          type: boolean
-        used:
-          type: integer
-        uses:
-          type: integer
-      required:
-      - join
-      - root_key
-      - schema_version
-      - token
-      - id
-      - created
-      - expires
-      - uses
-      - used
-      - trusted
-      type: object
-    InvitedNode:
-      properties:
-        id:
-          type: string
-        joined:
-          format: date-time
-          type: string
-      required:
-      - id
-      - joined
-      type: object
     MemberList:
       properties:
         farm:
@@ -408,6 +358,8 @@ components:
           type: string
         id:
           type: string
+        name:
+          type: string
         peer_address:
           type: string
         peer_address6:
@@ -418,13 +370,15 @@ components:
           type: integer
         reaches_back:
           type: boolean
+        server:
+          type: boolean
         since:
           format: date-time
           type: string
         state:
           type: string
-        trust_epoch:
-          type: integer
+        token:
+          type: string
         udp:
           type: boolean
         version:
@@ -433,6 +387,8 @@ components:
           type: string
       required:
       - id
+      - name
+      - server
       - boot_id
       - zone
       - version
@@ -442,7 +398,6 @@ components:
       - egress
       - protocol_min
       - protocol_max
-      - trust_epoch
       - error
       - reaches_back
       - udp
@@ -470,6 +425,8 @@ components:
           type: string
         millis:
           type: integer
+        name:
+          type: string
         node:
           oneOf:
           - $ref: '#/components/schemas/NodeStatus'
@@ -482,19 +439,23 @@ components:
           type: integer
         protocol_min:
           type: integer
+        server:
+          type: boolean
         since:
           format: date-time
           type: string
         state:
           type: string
-        trust_epoch:
-          type: integer
+        token:
+          type: string
         version:
           type: string
         zone:
           type: string
       required:
       - id
+      - name
+      - server
       - boot_id
       - zone
       - version
@@ -504,7 +465,6 @@ components:
       - egress
       - protocol_min
       - protocol_max
-      - trust_epoch
       - answered
       - millis
       - error
@@ -512,9 +472,6 @@ components:
       type: object
     NewToken:
       properties:
-        created:
-          format: date-time
-          type: string
         expires:
           format: date-time
           type: string
@@ -522,23 +479,15 @@ components:
           type: string
         schema_version:
           type: integer
+        server:
+          type: boolean
         token:
           type: string
-        trusted:
-          type: boolean
-        used:
-          type: integer
-        uses:
-          type: integer
       required:
       - schema_version
       - token
+      - server
       - id
-      - created
-      - expires
-      - uses
-      - used
-      - trusted
       type: object
     NodeCatalog:
       properties:
@@ -566,6 +515,8 @@ components:
       properties:
         drained:
           type: boolean
+        failed:
+          type: string
         node:
           type: string
         schema_version:
@@ -600,75 +551,6 @@ components:
       - kept
       - error
       type: object
-    NodeIDs:
-      properties:
-        ids:
-          items:
-            type: string
-          type: array
-        schema_version:
-          type: integer
-      required:
-      - schema_version
-      - ids
-      type: object
-    NodeRevocation:
-      properties:
-        ca:
-          type: string
-        certificate_end:
-          format: date-time
-          type: string
-        epoch:
-          type: integer
-        epoch_since:
-          format: date-time
-          type: string
-        invited:
-          items:
-            $ref: '#/components/schemas/InvitedNode'
-          type: array
-        missed:
-          type: integer
-        mode:
-          type: string
-        revoked:
-          items:
-            type: string
-          type: array
-        schema_version:
-          type: integer
-        self:
-          type: string
-        tokens:
-          items:
-            type: string
-          type: array
-        trusted:
-          items:
-            type: string
-          type: array
-        unlisted:
-          type: boolean
-        was_trusted:
-          type: boolean
-        was_voter:
-          type: boolean
-      required:
-      - schema_version
-      - self
-      - mode
-      - ca
-      - epoch
-      - revoked
-      - trusted
-      - tokens
-      - invited
-      - was_trusted
-      - was_voter
-      - unlisted
-      - missed
-      type: object
     NodeStatus:
       properties:
         addresses:
@@ -694,6 +576,8 @@ components:
         last_engine_request:
           format: date-time
           type: string
+        name:
+          type: string
         peers:
           $ref: '#/components/schemas/Peers'
         ring:
@@ -706,6 +590,8 @@ components:
           $ref: '#/components/schemas/Savings'
         served:
           $ref: '#/components/schemas/Served'
+        server:
+          type: boolean
         started:
           format: date-time
           type: string
@@ -732,6 +618,8 @@ components:
           type: string
       required:
       - id
+      - name
+      - server
       - boot_id
       - farm
       - version
@@ -759,27 +647,29 @@ components:
         certificate_end:
           format: date-time
           type: string
-        epoch:
-          type: integer
-        epoch_since:
-          format: date-time
-          type: string
         mode:
           type: string
         revoked:
           items:
             type: string
           type: array
-        trusted:
+        revoked_tokens:
           items:
             type: string
           type: array
+        server:
+          type: boolean
+        token_id:
+          type: string
+        waiting:
+          type: string
       required:
       - mode
+      - server
       - ca
-      - epoch
+      - token_id
       - revoked
-      - trusted
+      - revoked_tokens
       type: object
     Peers:
       properties:
@@ -868,6 +758,27 @@ components:
       - unconfirmed
       - asked
       - silent
+      type: object
+    Revocation:
+      properties:
+        id:
+          type: string
+        missed:
+          type: integer
+        nodes:
+          items:
+            type: string
+          type: array
+        open_token:
+          type: string
+        schema_version:
+          type: integer
+      required:
+      - schema_version
+      - id
+      - nodes
+      - open_token
+      - missed
       type: object
     Rights:
       properties:
@@ -975,42 +886,6 @@ components:
       - now
       - fetching
       type: object
-    TokenInfo:
-      properties:
-        created:
-          format: date-time
-          type: string
-        expires:
-          format: date-time
-          type: string
-        id:
-          type: string
-        trusted:
-          type: boolean
-        used:
-          type: integer
-        uses:
-          type: integer
-      required:
-      - id
-      - created
-      - expires
-      - uses
-      - used
-      - trusted
-      type: object
-    TokenList:
-      properties:
-        schema_version:
-          type: integer
-        tokens:
-          items:
-            $ref: '#/components/schemas/TokenInfo'
-          type: array
-      required:
-      - schema_version
-      - tokens
-      type: object
     Totals:
       properties:
         answered:
@@ -1063,51 +938,6 @@ components:
       - served_bytes
       - upstream_bytes
       - saved_bytes
-      type: object
-    TrustStatus:
-      properties:
-        ca:
-          type: string
-        certificate_end:
-          format: date-time
-          type: string
-        epoch:
-          type: integer
-        epoch_since:
-          format: date-time
-          type: string
-        mode:
-          type: string
-        revoked:
-          items:
-            type: string
-          type: array
-        schema_version:
-          type: integer
-        self:
-          type: string
-        trusted:
-          items:
-            type: string
-          type: array
-      required:
-      - schema_version
-      - self
-      - mode
-      - ca
-      - epoch
-      - revoked
-      - trusted
-      type: object
-    Unavailable:
-      properties:
-        max_unavailable:
-          type: integer
-        schema_version:
-          type: integer
-      required:
-      - schema_version
-      - max_unavailable
       type: object
     UnconfirmedName:
       properties:
@@ -1230,6 +1060,8 @@ components:
         kind:
           type: string
         member:
+          type: string
+        name:
           type: string
         since:
           format: date-time
@@ -1502,6 +1334,8 @@ components:
           type: string
         id:
           type: string
+        name:
+          type: string
         peer_address:
           type: string
         peer_address6:
@@ -1510,19 +1344,23 @@ components:
           type: integer
         protocol_min:
           type: integer
+        server:
+          type: boolean
         since:
           format: date-time
           type: string
         state:
           type: string
-        trust_epoch:
-          type: integer
+        token:
+          type: string
         version:
           type: string
         zone:
           type: string
       required:
       - id
+      - name
+      - server
       - boot_id
       - zone
       - version
@@ -1532,7 +1370,6 @@ components:
       - egress
       - protocol_min
       - protocol_max
-      - trust_epoch
       type: object
     nodeDocument:
       properties:
@@ -1559,6 +1396,8 @@ components:
         last_engine_request:
           format: date-time
           type: string
+        name:
+          type: string
         peers:
           $ref: '#/components/schemas/Peers'
         ring:
@@ -1573,6 +1412,8 @@ components:
           type: integer
         served:
           $ref: '#/components/schemas/Served'
+        server:
+          type: boolean
         started:
           format: date-time
           type: string
@@ -1600,6 +1441,8 @@ components:
       required:
       - schema_version
       - id
+      - name
+      - server
       - boot_id
       - farm
       - version
@@ -1619,22 +1462,6 @@ components:
       - savings
       - ring_disagreements
       - alarms
-      type: object
-    pki.CAList:
-      properties:
-        ca_number:
-          type: integer
-        ca_signature:
-          contentEncoding: base64
-          type: string
-        cas:
-          items:
-            contentEncoding: base64
-            type: string
-          type: array
-        root:
-          contentEncoding: base64
-          type: string
       type: object
     pulls.Bytes:
       properties:
@@ -1897,46 +1724,6 @@ paths:
           $ref: '#/components/responses/Error'
       summary: The events status (FarmStatus), images (imageapi.Listing) and swarm
         (imageapi.Swarm)
-  /v1/farm/init:
-    post:
-      parameters:
-      - in: query
-        name: trusted
-        required: false
-        schema:
-          type: integer
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/Invitation'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Found a farm
-  /v1/farm/leave:
-    post:
-      parameters:
-      - in: query
-        name: force
-        required: false
-        schema:
-          type: boolean
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/Document'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Remove this node from its farm
   /v1/gc:
     post:
       parameters:
@@ -1957,6 +1744,18 @@ paths:
       security:
       - adminToken: []
       summary: Remove hosted blobs that no manifest needs
+  /v1/hosts:
+    get:
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/HostList'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      summary: The hosts of the farm, including missing ones
   /v1/images/history:
     post:
       requestBody:
@@ -2194,51 +1993,6 @@ paths:
       security:
       - adminToken: []
       summary: Take a node out of service, or put it back
-  /v1/nodes/ids:
-    get:
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/NodeIDs'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: The ids of all nodes, including lost and revoked ones
-  /v1/nodes/max-unavailable:
-    get:
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/Unavailable'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      summary: How many nodes may drain at the same time
-    post:
-      parameters:
-      - in: query
-        name: count
-        required: false
-        schema:
-          type: integer
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/Unavailable'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Set how many nodes may drain at the same time
   /v1/nodes/remove:
     post:
       parameters:
@@ -2305,18 +2059,6 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: The status of all members
-  /v1/trust:
-    get:
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/TrustStatus'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      summary: The trust state of the farm
   /v1/trust/ca:
     get:
       responses:
@@ -2329,73 +2071,6 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: The certificates of the farm's CA
-  /v1/trust/ca/new:
-    post:
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/CALists'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Create the next CA
-  /v1/trust/ca/replace:
-    post:
-      requestBody:
-        content:
-          application/json:
-            schema:
-              $ref: '#/components/schemas/CALists'
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/TrustStatus'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Replace the CA
-  /v1/trust/key/rotate:
-    post:
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/TrustStatus'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Replace the key that encrypts gossip
-  /v1/trust/nodes/readmit:
-    post:
-      parameters:
-      - in: query
-        name: id
-        required: true
-        schema:
-          type: string
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/TrustStatus'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Let a revoked node join again
   /v1/trust/nodes/revoke:
     post:
       parameters:
@@ -2404,28 +2079,8 @@ paths:
         required: true
         schema:
           type: string
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/NodeRevocation'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Exclude a node from the farm
-  /v1/trust/nodes/trust:
-    post:
-      parameters:
       - in: query
-        name: id
-        required: true
-        schema:
-          type: string
-      - in: query
-        name: remove
+        name: force
         required: false
         schema:
           type: boolean
@@ -2434,39 +2089,23 @@ paths:
           content:
             application/json:
               schema:
-                $ref: '#/components/schemas/TrustStatus'
+                $ref: '#/components/schemas/Revocation'
           description: Success
         default:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Give or take the right to vote
+      summary: Shut out an agent
   /v1/trust/tokens:
-    get:
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/TokenList'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      summary: The valid join tokens
     post:
       parameters:
       - in: query
-        name: ttl
+        name: expires
         required: false
         schema:
           type: string
       - in: query
-        name: uses
-        required: false
-        schema:
-          type: integer
-      - in: query
-        name: trusted
+        name: server
         required: false
         schema:
           type: boolean
@@ -2481,7 +2120,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Create a join token
+      summary: Create an agent token, or get the server token
   /v1/trust/tokens/revoke:
     post:
       parameters:
@@ -2495,13 +2134,13 @@ paths:
           content:
             application/json:
               schema:
-                $ref: '#/components/schemas/TokenList'
+                $ref: '#/components/schemas/Revocation'
           description: Success
         default:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Make a join token invalid
+      summary: Shut out an agent token and its agents
   /v1/users:
     get:
       parameters:

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/hosts"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/hosted"
@@ -54,6 +55,7 @@ type Config struct {
 	Partitions int // of the ring; the same on all nodes, and never changed. Default 16384
 	Trust      trust.Config
 	Gossip     gossip.Config
+	Hosts      hosts.Config
 	Store      blobstore.Config
 	Peers      peers.Config
 	Tracker    tracker.Config
@@ -107,7 +109,7 @@ func Default(dir string) Config {
 		DataDir: dir, Farm: "pullonce", Version: "dev",
 		Registry: registry, OptionalListen: []string{"[::1]:5000"},
 		PeerListen: "0.0.0.0:5947", AdminListen: "127.0.0.1:5080",
-		Partitions: 16384, Trust: trust.Config{Mode: trust.Auto}, Gossip: gossip.Default(),
+		Partitions: 16384, Trust: trust.Config{Mode: trust.Auto}, Gossip: gossip.Default(), Hosts: hosts.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
 		Mirror: mirror.Default(), Hosted: hosted.Default(), Copies: replicas.Default(""), Catalog: catalog.Default(),
 		Rollout: rollout.Default(), Egress: EgressAuto, StopGrace: 20 * time.Second,

@@ -13,7 +13,6 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/pulls"
 	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
-	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -85,6 +84,7 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	if !ok {
 		return nil, fmt.Errorf("node %q: %w", id, adminapi.ErrUnknownID)
 	}
+	q.Private = q.Private && o.n.server // an agent sees the private names of its own host only
 	var list []pulls.Pull
 	raw, err := o.n.network.Pulls(ctx, m, q)
 	if err == nil {
@@ -103,9 +103,7 @@ func (o adminBackend) ownPulls(ctx context.Context, q pulls.Query) []pulls.Pull 
 	return o.n.pulls.List(q, func(repo oci.Repository) bool { return o.knownPublic(ctx, repo) })
 }
 
-// pullsJSON returns the pulls of this host for another member. Only a trusted node with a certificate gets private names.
+// pullsJSON returns the pulls of this host for another member.
 func (o adminBackend) pullsJSON(ctx context.Context, q pulls.Query) ([]byte, error) {
-	id, ok := peerid.From(ctx)
-	q.Private = q.Private && ok && o.n.isServer(id)
 	return json.Marshal(o.ownPulls(ctx, q))
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/drain"
 	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/hosts"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/trust"
@@ -52,6 +53,7 @@ type Node struct {
 	trust     *trust.Trust
 	upstreams *mirror.Upstreams
 	gossip    *gossip.Gossip
+	hosts     *hosts.Keeper
 	directory *directory
 	network   *peers.Network
 	catalog   *catalog.Catalog
@@ -84,7 +86,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Node, error) {
 	}
 	n := &Node{cfg: cfg.complete(), boot: strings.ToLower(rand.Text()[:16]), started: time.Now(), log: log, metrics: newMetrics(), ready: make(chan struct{})}
 	for _, open := range []func(context.Context) error{
-		n.openTrust, n.openStore, n.adoptDataDir, n.openFarm, n.openBlobs, n.openRollout, n.openDrain, n.openMonitor, n.openServers, n.openMetrics,
+		n.openTrust, n.openStore, n.adoptDataDir, n.openFarm, n.openHosts, n.openBlobs, n.openRollout, n.openDrain, n.openMonitor, n.openServers, n.openMetrics,
 	} {
 		if err := open(ctx); err != nil {
 			return nil, errors.Join(err, n.Close())
@@ -259,6 +261,7 @@ func (n *Node) openPeerServer() {
 	n.replicas.Register(n.peers)
 	n.agent.Register(n.peers)
 	n.drainer.Register(n.peers)
+	n.hosts.Register(n.peers)
 	n.metrics.MustRegister(
 		transferCollector(n.engine), upstreamCollector{n.upstreams}, copiesCollector(n.replicas), n.catalog.Collector(), n.gossip.Collector(),
 	)

@@ -36,6 +36,7 @@ func (n *Node) Run(ctx context.Context) error {
 	runFarm(n.directory.activate)
 	runFarm(n.agent.Run)
 	runFarm(n.monitor.Run)
+	runFarm(n.hosts.Run)
 	if n.cfg.Egress == EgressAuto {
 		runFarm(egressCheck{n.gossip, n.reachesUpstream, n.log}.run)
 	}

@@ -108,33 +108,3 @@ func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (
 	}
 	return d, nil
 }
-
-func newNodeRemove(a *app) *cobra.Command {
-	return &cobra.Command{
-		Use:   "rm ID",
-		Short: "Remove a node whose host is gone for good",
-		Long: `p2pctl node rm removes a node whose host does not come back. Other nodes copy the hosted
-content that it had, and another node takes over its vote, both at once. ID may be the
-name of the host, if only one node has that name.
-
-The certificate of the node becomes void. If the host comes back after all, run p2pctl
-leave --force on it, and start p2pd with a new join token.
-
-Use p2pctl node revoke for a host that was stolen or broken into: it also replaces what
-the node knows, such as join tokens and the gossip key.`,
-		Args: cobra.ExactArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error {
-			id, err := a.resolveNode(ctx, args[0])
-			if err != nil {
-				return err
-			}
-			stop := a.progress("removing", nil)
-			list, err := a.client.RemoveNode(ctx, id)
-			stop()
-			if err != nil {
-				return err
-			}
-			return a.print(list, printable("removed node "+id)+"\n")
-		}),
-	}
-}

@@ -14,7 +14,6 @@ import (
 var examples = []string{
 	"setup docker --dry-run", "setup docker", "setup docker --undo",
 	"doctor", "doctor --engine docker --image alpine:3 -o json",
-	"members",
 	"version",
 	"config check p2pd.yaml",
 	"init", "init --dir tokens",
@@ -61,25 +60,25 @@ func addExamples(cmd *cobra.Command) {
 	}
 }
 
-// addCompletion adds the command completion, and lets shells complete output formats and the ids of members.
+// addCompletion adds the command completion, and lets shells complete output formats and the names of hosts.
 func addCompletion(a *app, root *cobra.Command) {
 	root.InitDefaultCompletionCmd()
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{"table", "json"}, cobra.ShellCompDirectiveNoFileComp))
 	for _, verb := range []string{"drain", "rm", "revoke"} {
 		cmd, _, _ := root.Find([]string{"node", verb})
-		cmd.ValidArgsFunction = a.completeMember
+		cmd.ValidArgsFunction = a.completeHost
 	}
 }
 
-// completeMember returns the ids of all members for the first argument of a command. It returns none when no node answers.
-func (a *app) completeMember(cmd *cobra.Command, args []string, _ string) (ids []string, _ cobra.ShellCompDirective) {
+// completeHost returns the names of all hosts for the first argument of a command. It returns none when no node answers.
+func (a *app) completeHost(cmd *cobra.Command, args []string, _ string) (names []string, _ cobra.ShellCompDirective) {
 	if len(args) == 0 && a.prepare() == nil {
-		list, _ := a.client.Members(cmd.Context(), a.timeout)
-		for _, m := range list.Members {
-			ids = append(ids, printable(m.ID))
+		list, _ := a.client.Hosts(cmd.Context(), a.timeout)
+		for _, m := range list.Hosts {
+			names = append(names, printable(m.Label()))
 		}
 	}
-	return ids, cobra.ShellCompDirectiveNoFileComp
+	return names, cobra.ShellCompDirectiveNoFileComp
 }
 
 // newMan returns the hidden command with which make package writes the man pages.

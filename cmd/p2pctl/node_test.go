@@ -125,6 +125,14 @@ func (n fileNode) Members() (members []member.Member) {
 	return members
 }
 
+func (n fileNode) MissingHosts(context.Context) (missing adminapi.MissingHosts) {
+	if n.has("no-server") {
+		return adminapi.MissingHosts{Err: errors.New("no server runs")}
+	}
+	n.mustRead("missing.json", &missing.Hosts)
+	return missing
+}
+
 func (n fileNode) StatusOf(context.Context, string) (adminapi.NodeStatus, error) {
 	return adminapi.NodeStatus{}, errors.New("connection refused")
 }

@@ -107,7 +107,7 @@ func TestFormatSize(t *testing.T) {
 }
 
 func TestMembersWithoutAnAnswerAreMarked(t *testing.T) {
-	for state, want := range map[member.State]string{member.Active: "active, no answer", member.Gone: "gone", member.Left: "left"} {
+	for state, want := range map[member.State]string{member.Active: "active, no answer", member.Gone: "gone"} {
 		if got := stateWithoutAnswer(state); got != want {
 			t.Errorf("stateWithoutAnswer(%s) = %q; want %q", state, got, want)
 		}
@@ -143,8 +143,12 @@ func TestFirstSocketSkipsSocketsOfKilledNodes(t *testing.T) {
 // All rows are padded to the widest cell.
 func TestALongTextOfAMemberDoesNotGrowWithTheRowsOfATable(t *testing.T) {
 	mode := strings.Repeat("x", 1<<20)
-	nodes := append(make([]nodeEntry, 50), nodeEntry{ID: "liar", Mode: mode})
-	if got := len(nodeTable(nodes, "a")); got > len(mode) {
-		t.Errorf("nodeTable has %d bytes; want at most %d", got, len(mode))
+	rows := newTable("MODE", "HOST")
+	for range 50 {
+		rows.add("auto", "a")
+	}
+	rows.add(mode, "liar")
+	if got := len(rows.String()); got > len(mode) {
+		t.Errorf("the table has %d bytes; want at most %d", got, len(mode))
 	}
 }

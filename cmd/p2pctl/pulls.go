@@ -40,19 +40,23 @@ Names of private images need the unix socket or the admin token.`,
 			if pullID.MatchString(q.Image) {
 				q = pulls.Query{ID: q.Image}
 			}
-			list, err := a.client.Pulls(ctx, node, q, a.timeout)
+			id, err := a.resolveNode(ctx, node)
+			if err != nil {
+				return err
+			}
+			list, err := a.client.Pulls(ctx, id, q, a.timeout)
 			switch {
 			case err != nil:
 				return err
 			case q.ID == "":
 				return a.print(list, pullsText(list.Pulls))
 			case len(list.Pulls) == 0:
-				return fmt.Errorf("%s is not among the last pulls of %s; its log has older ones", q.ID, list.Node)
+				return fmt.Errorf("%s is not among the last pulls of %s; its log has older ones", q.ID, cmp.Or(node, "this host"))
 			}
-			return a.print(list, pullText(list.Pulls[0]))
+			return a.print(list, a.hostNames(ctx)(pullText(list.Pulls[0])))
 		}),
 	}
-	cmd.Flags().StringVar(&node, "node", "", "ID of another member whose pulls to show")
+	cmd.Flags().StringVar(&node, "node", "", "name or id of another host whose pulls to show")
 	return cmd
 }
 

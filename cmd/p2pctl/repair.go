@@ -33,7 +33,7 @@ func newRecover(a *app) *cobra.Command {
 		Long: `p2pctl catalog recover creates a new catalog on the node that p2pctl asks. All
 members report the hosted manifests that they store, with their repositories and
 tags. Pins are lost, and so is what only members have that do not answer. So first
-start all nodes that still exist, and check with p2pctl members that they are up.
+start all nodes that still exist, and check with p2pctl node ls that they are up.
 
 A tag counts when a trusted node reports it. If no trusted node knows it, three other
 members must report it: one attacker could have broken into two. The command lists what

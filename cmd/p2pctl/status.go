@@ -106,7 +106,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	shows := func(kind string) bool {
 		return v.wide || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == kind })
 	}
-	if s.Summary != "" { // older nodes send none
+	if s.Summary != "" {
 		line(s.Summary, s.Degraded)
 		line("", false)
 	}
@@ -226,14 +226,15 @@ func leaderText(id string) string {
 // memberTable returns a table with one row for each member. The row of a member that did not answer has only what gossip knows.
 func (v statusView) memberTable(s adminapi.FarmStatus, ring bool) *table {
 	t := newTable(slices.Concat(
-		[]string{"HOST", "ADDRESS", "STATE", "LAST SEEN"}, cellsIf(v.wide, "ZONE", "VERSION"),
+		[]string{"HOST", "ROLE", "ADDRESS", "STATE", "LAST SEEN"}, cellsIf(v.wide, "ZONE", "VERSION"),
 		[]string{">CACHED", ">DISK FREE", ">SERVED", ">FETCHED"}, cellsIf(v.before != nil, ">FETCHING", ">SENDING", ">RECEIVING"),
 		cellsIf(v.wide, ">BUDGET", ">BLOBS", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM", ">SENT", ">RECEIVED", ">SWARMS", "LAST REQUEST"),
 		cellsIf(ring, "RING"))...)
-	for _, m := range s.Members {
+	byName := func(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
+	for _, m := range slices.SortedFunc(slices.Values(s.Members), byName) {
 		n, release := m.Node, cellsIf(v.wide, m.Zone, m.Version)
 		if n == nil {
-			row := append([]string{m.ID, m.PeerAddr, stateWithoutAnswer(m.State), timeAgo(m.LastSeen, s.AskedAt)}, release...)
+			row := append([]string{m.Label(), m.Role(), m.PeerAddr, stateWithoutAnswer(m.State), timeAgo(m.LastSeen, s.AskedAt)}, release...)
 			t.add(append(row, make([]string, len(t.rows[0])-len(row))...)...)
 			continue
 		}
@@ -245,7 +246,7 @@ func (v statusView) memberTable(s adminapi.FarmStatus, ring bool) *table {
 			free = formatSize(n.Store.FreeBytes)
 		}
 		t.add(slices.Concat(
-			[]string{m.ID, m.PeerAddr, n.State, "now"}, release,
+			[]string{m.Label(), m.Role(), m.PeerAddr, n.State, "now"}, release,
 			[]string{formatSize(n.Store.Bytes), free, formatSize(n.Traffic().ServedBytes), formatSize(n.Traffic().UpstreamBytes)},
 			cellsIf(v.before != nil, memberRates(v.before[m.ID], m)...),
 			cellsIf(v.wide, formatSize(n.Store.BudgetBytes), strconv.Itoa(n.Store.Blobs),
@@ -289,7 +290,7 @@ func memberRates(before, now adminapi.MemberStatus) []string {
 
 // stateWithoutAnswer returns the state of a member that did not answer. It adds a note when the member should have.
 func stateWithoutAnswer(state member.State) string {
-	if state == member.Left || state == member.Gone {
+	if state == member.Gone {
 		return string(state)
 	}
 	return string(state) + ", no answer"

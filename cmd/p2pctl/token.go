@@ -13,7 +13,7 @@ import (
 
 func newToken(a *app) *cobra.Command {
 	return newGroup("token", "Create and remove the tokens of a running farm", `A host's token makes it a server or an agent of the farm. Run these commands on a server.
-They need no quorum. The farm keeps no list of tokens: p2pctl members -o json shows which
+They need no quorum. The farm keeps no list of tokens: p2pctl node ls -o json shows which
 one each agent has joined with.`,
 		newTokenCreate(a), newTokenRemove(a))
 }

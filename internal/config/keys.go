@@ -102,6 +102,10 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Time for which an absent node keeps its partitions of the ring. A restart within this time moves no blobs.",
 		},
 		{
+			Path: "gossip.forget_after", field: durationField(&n.Hosts.ForgetAfter, time.Second),
+			Help: "Time for which a missing host stays in the status. Where hosts come and go, set it to minutes on all hosts: below an hour, a missing host is no alarm.",
+		},
+		{
 			Path: "join", Flag: "join", field: list(&n.Gossip.Seeds, "host:port", seedAddress),
 			Help: "Nodes of the farm to join. They are tried until one answers. The list may include this node. Without it, the node founds a farm of its own.",
 		},

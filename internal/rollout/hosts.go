@@ -66,7 +66,7 @@ func newSelector(text string, members []member.Member) (selector, error) {
 	}
 	for name := range strings.SplitSeq(text, ",") {
 		if !slices.ContainsFunc(members, selector{Text: name}.selects) {
-			return selector{}, fmt.Errorf("%w hosts: no member matches %.80q, see p2pctl members", imageapi.ErrInvalid, name)
+			return selector{}, fmt.Errorf("%w hosts: no member matches %.80q, see p2pctl node ls", imageapi.ErrInvalid, name)
 		}
 	}
 	return selector{Text: text}, nil

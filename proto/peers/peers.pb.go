@@ -418,7 +418,6 @@ type PullsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	Image         string                 `protobuf:"bytes,2,opt,name=image,proto3" json:"image,omitempty"`
-	Private       bool                   `protobuf:"varint,3,opt,name=private,proto3" json:"private,omitempty"` // counts only when a trusted node asks
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -465,13 +464,6 @@ func (x *PullsRequest) GetImage() string {
 		return x.Image
 	}
 	return ""
-}
-
-func (x *PullsRequest) GetPrivate() bool {
-	if x != nil {
-		return x.Private
-	}
-	return false
 }
 
 type PullsReply struct {
@@ -550,19 +542,19 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\x16CODE_TOO_MANY_REQUESTS\x10\b\x12\x11\n" +
 	"\rCODE_MISMATCH\x10\t\x12\x19\n" +
 	"\x15CODE_MANIFEST_INVALID\x10\n" +
-	"\"N\n" +
+	"\"4\n" +
 	"\fPullsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05image\x18\x02 \x01(\tR\x05image\x12\x18\n" +
-	"\aprivate\x18\x03 \x01(\bR\aprivate\" \n" +
+	"\x05image\x18\x02 \x01(\tR\x05image\" \n" +
 	"\n" +
 	"PullsReply\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\fR\x04json2\x9c\x02\n" +
+	"\x04json\x18\x01 \x01(\fR\x04json2\xe6\x02\n" +
 	"\x05Peers\x12>\n" +
 	"\x04Ping\x12\x1b.pullonce.peers.PingRequest\x1a\x19.pullonce.peers.PingReply\x12J\n" +
 	"\bPingBack\x12\x1f.pullonce.peers.PingBackRequest\x1a\x1d.pullonce.peers.PingBackReply\x12D\n" +
 	"\x06Status\x12\x1d.pullonce.peers.StatusRequest\x1a\x1b.pullonce.peers.StatusReply\x12A\n" +
-	"\x05Pulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReplyB2Z0github.com/pullonce/pullonce/proto/peers;peerspbb\x06proto3"
+	"\x05Pulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReply\x12H\n" +
+	"\fPrivatePulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReplyB2Z0github.com/pullonce/pullonce/proto/peers;peerspbb\x06proto3"
 
 var (
 	file_proto_peers_peers_proto_rawDescOnce sync.Once
@@ -596,12 +588,14 @@ var file_proto_peers_peers_proto_depIdxs = []int32{
 	3, // 2: pullonce.peers.Peers.PingBack:input_type -> pullonce.peers.PingBackRequest
 	5, // 3: pullonce.peers.Peers.Status:input_type -> pullonce.peers.StatusRequest
 	8, // 4: pullonce.peers.Peers.Pulls:input_type -> pullonce.peers.PullsRequest
-	2, // 5: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
-	4, // 6: pullonce.peers.Peers.PingBack:output_type -> pullonce.peers.PingBackReply
-	6, // 7: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
-	9, // 8: pullonce.peers.Peers.Pulls:output_type -> pullonce.peers.PullsReply
-	5, // [5:9] is the sub-list for method output_type
-	1, // [1:5] is the sub-list for method input_type
+	8, // 5: pullonce.peers.Peers.PrivatePulls:input_type -> pullonce.peers.PullsRequest
+	2, // 6: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
+	4, // 7: pullonce.peers.Peers.PingBack:output_type -> pullonce.peers.PingBackReply
+	6, // 8: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
+	9, // 9: pullonce.peers.Peers.Pulls:output_type -> pullonce.peers.PullsReply
+	9, // 10: pullonce.peers.Peers.PrivatePulls:output_type -> pullonce.peers.PullsReply
+	6, // [6:11] is the sub-list for method output_type
+	1, // [1:6] is the sub-list for method input_type
 	1, // [1:1] is the sub-list for extension type_name
 	1, // [1:1] is the sub-list for extension extendee
 	0, // [0:1] is the sub-list for field type_name

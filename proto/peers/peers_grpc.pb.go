@@ -21,10 +21,11 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Peers_Ping_FullMethodName     = "/pullonce.peers.Peers/Ping"
-	Peers_PingBack_FullMethodName = "/pullonce.peers.Peers/PingBack"
-	Peers_Status_FullMethodName   = "/pullonce.peers.Peers/Status"
-	Peers_Pulls_FullMethodName    = "/pullonce.peers.Peers/Pulls"
+	Peers_Ping_FullMethodName         = "/pullonce.peers.Peers/Ping"
+	Peers_PingBack_FullMethodName     = "/pullonce.peers.Peers/PingBack"
+	Peers_Status_FullMethodName       = "/pullonce.peers.Peers/Status"
+	Peers_Pulls_FullMethodName        = "/pullonce.peers.Peers/Pulls"
+	Peers_PrivatePulls_FullMethodName = "/pullonce.peers.Peers/PrivatePulls"
 )
 
 // PeersClient is the client API for Peers service.
@@ -39,6 +40,8 @@ type PeersClient interface {
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusReply, error)
 	// Pulls returns the last pulls of the node's host as JSON of the admin API.
 	Pulls(ctx context.Context, in *PullsRequest, opts ...grpc.CallOption) (*PullsReply, error)
+	// PrivatePulls is Pulls with the names of private images.
+	PrivatePulls(ctx context.Context, in *PullsRequest, opts ...grpc.CallOption) (*PullsReply, error)
 }
 
 type peersClient struct {
@@ -89,6 +92,16 @@ func (c *peersClient) Pulls(ctx context.Context, in *PullsRequest, opts ...grpc.
 	return out, nil
 }
 
+func (c *peersClient) PrivatePulls(ctx context.Context, in *PullsRequest, opts ...grpc.CallOption) (*PullsReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PullsReply)
+	err := c.cc.Invoke(ctx, Peers_PrivatePulls_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // PeersServer is the server API for Peers service.
 // All implementations must embed UnimplementedPeersServer
 // for forward compatibility.
@@ -101,6 +114,8 @@ type PeersServer interface {
 	Status(context.Context, *StatusRequest) (*StatusReply, error)
 	// Pulls returns the last pulls of the node's host as JSON of the admin API.
 	Pulls(context.Context, *PullsRequest) (*PullsReply, error)
+	// PrivatePulls is Pulls with the names of private images.
+	PrivatePulls(context.Context, *PullsRequest) (*PullsReply, error)
 	mustEmbedUnimplementedPeersServer()
 }
 
@@ -122,6 +137,9 @@ func (UnimplementedPeersServer) Status(context.Context, *StatusRequest) (*Status
 }
 func (UnimplementedPeersServer) Pulls(context.Context, *PullsRequest) (*PullsReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Pulls not implemented")
+}
+func (UnimplementedPeersServer) PrivatePulls(context.Context, *PullsRequest) (*PullsReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method PrivatePulls not implemented")
 }
 func (UnimplementedPeersServer) mustEmbedUnimplementedPeersServer() {}
 func (UnimplementedPeersServer) testEmbeddedByValue()               {}
@@ -216,6 +234,24 @@ func _Peers_Pulls_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peers_PrivatePulls_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PullsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PeersServer).PrivatePulls(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Peers_PrivatePulls_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PeersServer).PrivatePulls(ctx, req.(*PullsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Peers_ServiceDesc is the grpc.ServiceDesc for Peers service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -238,6 +274,10 @@ var Peers_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Pulls",
 			Handler:    _Peers_Pulls_Handler,
+		},
+		{
+			MethodName: "PrivatePulls",
+			Handler:    _Peers_PrivatePulls_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

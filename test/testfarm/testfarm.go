@@ -96,6 +96,7 @@ func Start(t *testing.T, o Options) *Farm {
 // on a busy machine would lose each other now and then, and then read from the upstream what another node has.
 func patient(c *node.Config) {
 	c.Gossip.Timings.ProbeInterval, c.Gossip.Timings.ProbeTimeout = time.Second, 500*time.Millisecond
+	c.Gossip.Timings.SuspicionMult = 3
 	c.Peers.ProbeTimeout, c.Tracker.AskTimeout = 3*time.Second, 3*time.Second
 	c.Peers.Silence, c.Transfer.Silence, c.Transfer.PieceTimeout = 3*time.Second, 3*time.Second, 5*time.Second
 	c.Registry.FirstByteTimeout = 30 * time.Second

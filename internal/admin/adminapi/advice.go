@@ -20,7 +20,8 @@ type warningKind struct{ name, advice string }
 // warningKinds has all kinds, the most urgent first. A cause comes before its effects.
 var warningKinds = [...]warningKind{
 	{WarnNetwork, "check this host's own network first, then the other hosts"},
-	{WarnUnreachable, "check the host's network, and `systemctl status p2pd` there"},
+	{WarnServers, "start a server, or give a host the server token"},
+	{WarnUnreachable, "check the host's network and `systemctl status p2pd` there, or run `p2pctl node rm` if it is gone for good"},
 	{WarnAlarm, "read `journalctl -u p2pd` on that host"},
 	{WarnCatalog, "run `p2pctl catalog`"},
 	{WarnCopies, "switch no host off until the replicas are complete"},
@@ -48,10 +49,12 @@ func (w Warning) String() string {
 	case w.Member == "":
 		return w.Text
 	case w.Kind == WarnUnreachable:
-		return w.Member + " " + w.Text
+		return w.host() + " " + w.Text
 	}
-	return fmt.Sprintf("%s: %s: %s", w.Member, w.Kind, w.Text)
+	return fmt.Sprintf("%s: %s: %s", w.host(), w.Kind, w.Text)
 }
+
+func (w Warning) host() string { return cmp.Or(w.Name, w.Member) }
 
 // OwnWarnings returns the warnings that follow from the status of one node alone, without advice.
 func OwnWarnings(n NodeStatus) []Warning {
@@ -87,22 +90,26 @@ func (n *NodeStatus) silentSince() time.Time { return cmp.Or(n.LastEngineRequest
 func (s *FarmStatus) checkNetwork() {
 	missing := s.Catalog != nil && s.Catalog.States[CatalogNoQuorum] > 0
 	for _, m := range s.Members {
-		if m.ID != s.Self && (m.Answered || m.Error == syscall.ECONNREFUSED.Error()) {
+		reached := m.Answered || m.Error == syscall.ECONNREFUSED.Error()
+		if reached && m.ID != s.Self {
 			return
 		}
-		missing = missing || !m.Answered && m.State != member.Left
+		if !m.Answered && !s.isExpectedLoss(m) {
+			missing = true
+		}
 	}
 	if missing {
 		s.warn(WarnNetwork, "", "this host reaches no other member")
 	}
 }
 
-// explain gives each warning its advice and its start, sorts the warnings by urgency, and sets the summary.
+// explain gives each warning its advice, its start and the names of hosts, sorts the warnings by urgency, and sets the summary.
 func (s *FarmStatus) explain() {
-	kinds := WarningKinds()
+	kinds, names := WarningKinds(), s.names()
 	for i := range s.Warnings {
 		w := &s.Warnings[i]
 		w.Advice, w.Since = warningKinds[slices.Index(kinds, w.Kind)].advice, s.startOf(*w)
+		w.Name, w.Text = names.Replace(w.Member), names.Replace(w.Text)
 	}
 	rank := func(w Warning) int {
 		if w.Degrades {
@@ -112,6 +119,15 @@ func (s *FarmStatus) explain() {
 	}
 	slices.SortStableFunc(s.Warnings, func(a, b Warning) int { return rank(a) - rank(b) })
 	s.Summary = s.summary()
+}
+
+// names returns a replacer that turns the IDs of members into their names.
+func (s *FarmStatus) names() *strings.Replacer {
+	members := make([]member.Member, len(s.Members))
+	for i, m := range s.Members {
+		members[i] = m.Member
+	}
+	return member.NameReplacer(members)
 }
 
 // startOf returns when the problem of a warning began, or zero. For the whole farm, that is the earliest time of all members.
@@ -143,7 +159,7 @@ func (s *FarmStatus) summary() string {
 	if len(s.Warnings) == 0 {
 		for n := range s.answers() {
 			if n.State == string(member.Joining) || n.Catalog != nil && n.Catalog.searching() {
-				return fmt.Sprintf("Node %s is still joining the farm; if that lasts, read `journalctl -u p2pd` on its host.", n.ID)
+				return fmt.Sprintf("Node %s is still joining the farm; if that lasts, read `journalctl -u p2pd` on its host.", s.names().Replace(n.ID))
 			}
 		}
 		return "All is well."
@@ -154,7 +170,7 @@ func (s *FarmStatus) summary() string {
 	}
 	problem := w.String()
 	if w.Member != "" && w.Kind != WarnUnreachable {
-		problem = "on " + w.Member + ", " + w.Text
+		problem = "on " + w.host() + ", " + w.Text
 	}
 	if len(s.Warnings) > 1 {
 		more = fmt.Sprintf(" (first of %d warnings)", len(s.Warnings))

@@ -43,7 +43,7 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 				"The farm works, but on b, cache reduced to 2 GiB: 14% of the disk is free, cache.min_free is 20%; free disk space", old,
 			},
 			{b: testMember{node: node{Upstream: quota}}, want: "The farm works, but on b, docker.io allowed only 9 more of 100 pulls"},
-			{b: testMember{node: node{Store: full, RingDisagreements: []string{"x"}}}, want: "The farm needs attention: on b, x;"},
+			{b: testMember{node: node{Store: full, RingDisagreements: []string{"x"}}}, want: "The farm needs attention: on b, its ring has differed from that of x for"},
 			{b: testMember{delay: hangs}, want: "The farm needs attention: this host reaches no other member; check this host's own network first"},
 			{b: testMember{err: syscall.ECONNREFUSED}, want: "The farm needs attention: b does not answer: connection refused; check"},
 		} {

@@ -11,8 +11,9 @@ import (
 
 // Warning describes a problem that the operator should look at.
 type Warning struct {
-	Kind     string    `json:"kind"`   // one of the Warn constants, and a heading of docs/runbook.md
-	Member   string    `json:"member"` // id of the member; "" when the warning concerns the whole farm
+	Kind     string    `json:"kind"`           // one of the Warn constants, and a heading of docs/runbook.md
+	Member   string    `json:"member"`         // id of the member; "" when the warning concerns the whole farm
+	Name     string    `json:"name,omitempty"` // name of that member
 	Text     string    `json:"text"`
 	Since    time.Time `json:"since,omitzero"` // when the problem began; zero when nobody knows
 	Advice   string    `json:"advice"`         // what to do first
@@ -22,6 +23,7 @@ type Warning struct {
 // The kinds of warnings.
 const (
 	WarnUnreachable = "unreachable" // a member did not answer
+	WarnServers     = "servers"     // no server answers
 	WarnAlarm       = "alarm"       // a member reports a problem
 	WarnRing        = "ring"        // members use different rings
 	WarnUpstream    = "upstream"    // members cannot reach an upstream
@@ -64,12 +66,13 @@ func (s *FarmStatus) notify(kind, memberID, text string) {
 }
 
 // checkMember adds warnings to s, and marks the farm as degraded, when the member did not answer, reports alarms or ring
-// disagreements, or uses another ring than most members. A member that has left the farm gives no warning.
+// disagreements, or uses another ring than most members. Where hosts come and go, a missing one gives no warning.
 func (s *FarmStatus) checkMember(m MemberStatus) {
+	if s.isExpectedLoss(m) {
+		return
+	}
 	if m.Node == nil {
-		if m.State != member.Left {
-			s.warn(WarnUnreachable, m.ID, m.unreachableText())
-		}
+		s.warn(WarnUnreachable, m.ID, m.unreachableText())
 		return
 	}
 	s.checkHost(m.Node)
@@ -84,8 +87,24 @@ func (s *FarmStatus) checkMember(m MemberStatus) {
 	if hash := m.Node.Ring.Hash; s.Ring.Differs(hash) {
 		s.warn(WarnRing, m.ID, fmt.Sprintf("its ring is %s, but most members have %s; this is normal for some seconds after the farm has changed", hash, s.Ring.Hash))
 	}
-	for _, text := range m.Node.RingDisagreements {
-		s.warn(WarnRing, m.ID, text)
+	for _, id := range m.Node.RingDisagreements {
+		s.warn(WarnRing, m.ID, "its ring has differed from that of "+id+" for more than a minute")
+	}
+}
+
+func (s *FarmStatus) isExpectedLoss(m MemberStatus) bool {
+	return m.State == member.Gone && s.missing.Expected
+}
+
+// checkHostList keeps the status from saying that all is well while it cannot know which hosts are missing.
+func (s *FarmStatus) checkHostList() {
+	if s.missing.Err == nil {
+		return
+	}
+	if !slices.ContainsFunc(s.Members, func(m MemberStatus) bool { return m.Server && m.Answered }) {
+		s.warn(WarnServers, "", "no server answers: hosted images, pushes and joins do not work, and missing hosts may not be listed")
+	} else if s.Catalog != nil && s.Catalog.ID != "" {
+		s.notify(WarnCatalog, "", "missing hosts may not be listed: "+s.missing.Err.Error())
 	}
 }
 

@@ -32,6 +32,8 @@ type Farm interface {
 	NodeStatus() NodeStatus
 	// Members returns all members that this node knows, including itself.
 	Members() []member.Member
+	// MissingHosts reads the list of hosts.
+	MissingHosts(ctx context.Context) MissingHosts
 	// StatusOf asks another member for its status.
 	StatusOf(ctx context.Context, memberID string) (NodeStatus, error)
 	// FarmSavings returns the sum of the savings of the members in s, and of members that have answered earlier.

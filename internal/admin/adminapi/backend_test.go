@@ -31,6 +31,7 @@ type testFarm struct {
 	adminapi.Backend // nil: a call of a method that a test does not define panics
 
 	members []testMember
+	missing adminapi.MissingHosts
 	ready   error
 
 	asked     sync.Map // ids of the members that StatusOf was called for
@@ -66,6 +67,8 @@ func (f *testFarm) Members() []member.Member {
 	}
 	return list
 }
+
+func (f *testFarm) MissingHosts(context.Context) adminapi.MissingHosts { return f.missing }
 
 func (f *testFarm) StatusOf(ctx context.Context, id string) (adminapi.NodeStatus, error) {
 	f.asked.Store(id, true)

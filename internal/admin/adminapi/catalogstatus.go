@@ -112,7 +112,7 @@ func (s CatalogStatus) advice(silent []string) string {
 // that cannot be reached.
 func (s CatalogStatus) quorumAdvice(silent []string) string {
 	if len(silent) == 0 {
-		return "The voters elect a leader, or this node cannot reach them. If this lasts, p2pctl members shows which members " +
+		return "The voters elect a leader, or this node cannot reach them. If this lasts, p2pctl node ls shows which members " +
 			"it reaches. " + withoutQuorum
 	}
 	return fmt.Sprintf("The catalog needs %d of its %d voters, but only %d can be reached. Start p2pd on %s. If they never "+

@@ -4,7 +4,6 @@ import (
 	"context"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"time"
 )
@@ -16,8 +15,7 @@ type Maintenance interface {
 	DrainNode(ctx context.Context, id string, cancel bool) (Drain, error)
 	// DrainProgress returns the progress of a node's drain.
 	DrainProgress(ctx context.Context, id string) (Drain, error)
-	// RemoveNode removes a node from the farm whose host is gone for good. It fails with ErrRefused while the node answers, and
-	// with ErrUnknownID.
+	// RemoveNode forgets a host that is gone for good. It fails with ErrRefused while the host runs, and with ErrUnknownID.
 	RemoveNode(ctx context.Context, id string) error
 }
 
@@ -36,12 +34,6 @@ type NodeDrain struct {
 	Document
 	Node string `json:"node"`
 	Drain
-}
-
-// NodeIDs lists the members, the revoked nodes, and lost nodes that nobody has removed.
-type NodeIDs struct {
-	Document
-	IDs List[string] `json:"ids"` // sorted
 }
 
 // nodeOrSelf returns the query parameter id, or the ID of this node when it is missing. It fails when the value cannot be an ID.
@@ -78,29 +70,6 @@ func (h *Handler) drained(ctx context.Context, r *http.Request) (document, error
 	return &NodeDrain{Node: id, Drain: d}, err
 }
 
-// removeNode removes the node in the parameter id from the farm, and returns the remaining members. It fails when the id is
-// invalid or unknown, while that node still answers, and without a quorum.
-func (h *Handler) removeNode(ctx context.Context, r *http.Request) (document, error) {
-	id, err := nodeIDParam(r)
-	if err != nil {
-		return nil, err
-	}
-	if err := h.node.RemoveNode(ctx, id); err != nil {
-		return nil, err
-	}
-	return h.members(ctx, r)
-}
-
-// nodeIDs returns the IDs of all nodes that the farm knows.
-func (h *Handler) nodeIDs(context.Context, *http.Request) (document, error) {
-	var ids []string
-	for _, m := range h.node.Members() {
-		ids = append(ids, m.ID)
-	}
-	slices.Sort(ids)
-	return &NodeIDs{IDs: slices.Compact(ids)}, nil
-}
-
 // DrainNode makes a node drain, or makes it active again with cancel. "" stands for the node that the client asks. The result is
 // the node's progress: ask for it with Drained until the host can be switched off.
 func (c *Client) DrainNode(ctx context.Context, id string, cancel bool) (NodeDrain, error) {
@@ -120,14 +89,4 @@ func drainQuery(id string) url.Values {
 		return url.Values{}
 	}
 	return url.Values{"id": {id}}
-}
-
-// RemoveNode removes a node from the farm whose host is gone for good, and returns the remaining members.
-func (c *Client) RemoveNode(ctx context.Context, id string) (MemberList, error) {
-	return post[MemberList](ctx, c, removeNodePath+idQuery(id), nil, 0)
-}
-
-// NodeIDs returns the IDs of all nodes that the farm knows.
-func (c *Client) NodeIDs(ctx context.Context, timeout time.Duration) (NodeIDs, error) {
-	return get[NodeIDs](ctx, c, nodeIDsPath, timeout)
 }

@@ -32,6 +32,8 @@ type FarmStatus struct {
 	// Pins lacks the pins whose names the client may not know. HiddenPins is their number.
 	Pins       List[imageapi.Pin] `json:"pins"`
 	HiddenPins int                `json:"hidden_pins"`
+
+	missing MissingHosts
 }
 
 // MemberStatus is a member with the status that it returned.

@@ -5,6 +5,8 @@ import "time"
 // NodeStatus describes one node, as the node itself sees it. Counters other than Savings start at zero when the node starts.
 type NodeStatus struct {
 	ID            string    `json:"id"`
+	Name          string    `json:"name"`
+	Server        bool      `json:"server"`  // false on an agent
 	BootID        string    `json:"boot_id"` // changes with every start
 	Farm          string    `json:"farm"`
 	Version       string    `json:"version"`

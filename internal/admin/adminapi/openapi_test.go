@@ -47,7 +47,7 @@ var operations = []struct {
 	{"POST /v1/trust/tokens?expires=8h&server=false", "Create an agent token, or get the server token", nil, NewToken{}},
 	{"POST /v1/trust/tokens/revoke?id!=ID", "Shut out an agent token and its agents", nil, Revocation{}},
 	{"POST /v1/trust/nodes/revoke?id!=ID&force=false", "Shut out an agent", nil, Revocation{}},
-	{"GET /v1/nodes/ids", "The ids of all nodes, including lost and revoked ones", nil, NodeIDs{}},
+	{"GET /v1/hosts", "The hosts of the farm, including missing ones", nil, HostList{}},
 	{"GET /v1/nodes/drain?id=ID", "The progress of a drain", nil, NodeDrain{}},
 	{"POST /v1/nodes/drain?id=ID&cancel=false", "Take a node out of service, or put it back", nil, NodeDrain{}},
 	{"POST /v1/nodes/remove?id!=ID", "Remove a node whose host is gone", nil, MemberList{}},

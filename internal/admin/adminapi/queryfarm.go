@@ -19,19 +19,31 @@ const (
 )
 
 // QueryFarm asks all members of the farm for their status and returns the answers with totals and warnings. It returns
-// after timeout at the latest. A member that has not answered by then is listed with an error. Members that have left
-// or are gone are listed, but not asked. Pins of private images are hidden. QueryFarm fails only when ctx ends.
+// after timeout at the latest. A member that has not answered by then is listed with an error, and so is a missing host.
+// Pins of private images are hidden. QueryFarm fails only when ctx ends.
 func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*FarmStatus, error) {
 	self := farm.NodeStatus()
-	s := &FarmStatus{
-		Farm: self.Farm, AskedAt: time.Now().UTC(), Self: self.ID,
-		Members: queryMembers(ctx, farm, self, timeout),
-	}
+	s := &FarmStatus{Farm: self.Farm, AskedAt: time.Now().UTC(), Self: self.ID}
+	asking, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var listing sync.WaitGroup
+	listing.Go(func() { s.missing = farm.MissingHosts(asking) })
+	members := farm.Members()
+	answers := queryMembers(asking, farm, members, self, timeout)
+	listing.Wait()
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+	for _, m := range allHosts(members, s.missing.Hosts) {
+		if answer, ok := answers[m.ID]; ok {
+			s.Members = append(s.Members, *answer)
+		} else {
+			s.Members = append(s.Members, MemberStatus{Member: m, Error: "is gone", LastSeen: m.GoneSince})
+		}
+	}
 	s.assess()
 	s.checkNetwork()
+	s.checkHostList()
 	s.explain()
 	s.Savings = farm.FarmSavings(s)
 	s.Pins, s.HiddenPins = farm.Pins(ctx, false)
@@ -43,35 +55,26 @@ func sortedMembers(farm Farm) []member.Member {
 	return slices.SortedFunc(slices.Values(farm.Members()), func(a, b member.Member) int { return strings.Compare(a.ID, b.ID) })
 }
 
-// queryMembers asks the other members for their status, at most maxQueries at the same time. It returns one entry for
-// each member, ordered by ID. The entry of this node has the status self. A member that has left or is gone is not asked; its
-// entry has an error, and so has that of a member that does not answer. queryMembers returns when all have answered, or
-// after timeout.
+// queryMembers asks the live members for their status, at most maxQueries at the same time, and returns their entries by ID.
+// It returns when all have answered, or when ctx ends, which it does after timeout.
 //
 // A member that hangs must not keep others from being asked. Therefore a query gives its slot to the next one after
 // some time, and then continues without a slot. This time is so short that the last member is asked before half of the
 // timeout is over, even if all members hang.
-func queryMembers(ctx context.Context, farm Farm, self NodeStatus, timeout time.Duration) []MemberStatus {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-	members := sortedMembers(farm)
-	answers := make([]MemberStatus, len(members))
+func queryMembers(ctx context.Context, farm Farm, members []member.Member, self NodeStatus, timeout time.Duration) map[string]*MemberStatus {
+	answers := make(map[string]*MemberStatus, len(members))
 	slots := make(chan struct{}, maxQueries)
 	slotTime := timeout * maxQueries / time.Duration(2*max(len(members), maxQueries))
 	var queries sync.WaitGroup
 	defer queries.Wait()
-	for i, m := range members {
-		answer := &answers[i]
-		answer.Member, answer.LastSeen = m, m.GoneSince
-		switch {
-		case m.ID == self.ID:
+	for _, m := range members {
+		if !m.Alive() && m.ID != self.ID {
+			continue
+		}
+		answer := &MemberStatus{Member: m}
+		answers[m.ID] = answer
+		if m.ID == self.ID {
 			answer.set(self)
-			continue
-		case m.State == member.Left:
-			answer.Error = "left the farm"
-			continue
-		case m.State == member.Gone:
-			answer.Error = "is gone"
 			continue
 		}
 		select {

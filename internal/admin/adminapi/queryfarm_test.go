@@ -154,10 +154,32 @@ func TestQueryFarmDoesNotAskMembersThatLeft(t *testing.T) {
 		if _, asked := f.asked.Load("b"); asked || took != 0 {
 			t.Errorf("asked: %v, took %v; want neither", asked, took)
 		}
-		if s.Degraded || byID(t, s, "b").Answered {
-			t.Errorf("degraded %v, b %+v; want a farm that is well without b", s.Degraded, byID(t, s, "b"))
+		if s.Degraded || len(s.Members) != 1 {
+			t.Errorf("degraded %v, members %+v; want a farm that is well without b", s.Degraded, s.Members)
 		}
 	})
+}
+
+func TestAHostThatGossipHasForgottenIsAnAlarmUnlessHostsComeAndGo(t *testing.T) {
+	for _, expected := range []bool{false, true} {
+		f := newFarm(testMember{id: "a"}, testMember{id: "c"})
+		f.missing = adminapi.MissingHosts{Hosts: []member.Member{{ID: "b", Name: "web-7", State: member.Gone}}, Expected: expected}
+		s, _ := queryFarm(t, f)
+		if got := byID(t, s, "b"); got.State != member.Gone || s.Degraded == expected {
+			t.Errorf("expected %v: b is %s, degraded %v; want it gone, degraded %v", expected, got.State, s.Degraded, !expected)
+		}
+		if named := strings.Contains(s.Summary, "web-7 is gone"); named == expected {
+			t.Errorf("expected %v: summary %q", expected, s.Summary)
+		}
+	}
+}
+
+func TestAStatusWithoutAnyServerIsDegraded(t *testing.T) {
+	f := newFarm(testMember{id: "a"}, testMember{id: "b"})
+	f.missing.Err = errors.New("no server runs")
+	if s, _ := queryFarm(t, f); !s.Degraded || s.Totals.Answered != 2 || s.Warnings[0].Kind != adminapi.WarnServers {
+		t.Errorf("status = %+v; want two answers and a warning about the servers", s)
+	}
 }
 
 func TestAlarmsAndDifferentRingsDegradeTheFarm(t *testing.T) {
@@ -167,14 +189,14 @@ func TestAlarmsAndDifferentRingsDegradeTheFarm(t *testing.T) {
 		f.members[1].node.Store.Alarm = "disk full"
 		f.members[1].node.Alarms = []string{"disk full"} // once is enough
 		f.members[2].node.Alarms = []string{"clock is off"}
-		f.members[3].node.RingDisagreements = []string{"a for 3m"}
+		f.members[3].node.RingDisagreements = []string{"a"}
 		f.members[3].node.Trust.Mode = adminapi.TrustNone
 		s, _ := queryFarm(t, f)
 		want := []adminapi.Warning{
 			{Kind: adminapi.WarnAlarm, Member: "b", Text: "disk full"},
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
 			{Kind: adminapi.WarnRing, Member: "a", Text: "its ring is 00000000000000bb, but most members have 00000000000000aa; this is normal for some seconds after the farm has changed"},
-			{Kind: adminapi.WarnRing, Member: "d", Text: "a for 3m"},
+			{Kind: adminapi.WarnRing, Member: "d", Text: "its ring has differed from that of a for more than a minute"},
 			{Kind: adminapi.WarnTrust, Text: "trust mode is none on 1 of 4 members: anyone who can reach their ports can read and offer blobs"},
 		}
 		if !sameWarnings(s.Warnings, want) {

@@ -27,7 +27,7 @@ const (
 	tokensPath      = "/v1/trust/tokens"
 	revokeTokenPath = "/v1/trust/tokens/revoke"
 	revokeNodePath  = "/v1/trust/nodes/revoke"
-	nodeIDsPath     = "/v1/nodes/ids"
+	hostsPath       = "/v1/hosts"
 	drainPath       = "/v1/nodes/drain"
 	removeNodePath  = "/v1/nodes/remove"
 	usersPath       = "/v1/users"
@@ -42,8 +42,6 @@ func (h *Handler) routes() map[string]endpoint {
 	restore.hasBody, setUsers.hasBody, setRights.hasBody = true, true, true
 	users, rights := h.read(h.users), h.read(h.rights)
 	users.operatorOnly, rights.operatorOnly = true, true // whoever guesses passwords needs names
-	nodeIDs := h.read(h.nodeIDs)
-	nodeIDs.operatorOnly = true // each request reads all records of nodes
 	return map[string]endpoint{
 		"GET /livez":  h.read(h.live),
 		"GET /readyz": h.read(h.ready),
@@ -67,7 +65,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST " + revokeTokenPath: h.change(h.trustChanges, h.revokeToken),
 		"POST " + revokeNodePath:  h.change(h.trustChanges, h.revokeNode),
 
-		"GET " + nodeIDsPath:     nodeIDs,
+		"GET " + hostsPath:       h.read(h.listHosts),
 		"GET " + drainPath:       h.read(h.drained),
 		"POST " + drainPath:      h.change(h.trustChanges, h.drainNode),
 		"POST " + removeNodePath: h.change(h.trustChanges, h.removeNode),

@@ -113,7 +113,7 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (document, e
 	return result, err
 }
 
-// revokeNode takes a name or an id. force is for an id that gossip has forgotten, and for a thief who poses as a server in gossip.
+// revokeNode takes a name or an id. force is for an id that the farm has forgotten, and for a thief who poses as a server in gossip.
 func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, error) {
 	name, err := nodeIDParam(r)
 	if err != nil {
@@ -126,7 +126,7 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, er
 	if _, err := h.node.Secret(); err != nil { // the reason that matters most comes first
 		return nil, err
 	}
-	m, err := h.nodeToRevoke(name, force)
+	m, err := h.nodeToRevoke(ctx, name, force)
 	if err != nil {
 		return nil, err
 	}
@@ -143,10 +143,10 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, er
 }
 
 // nodeToRevoke prefers an id to a name, because any host can take any name.
-func (h *Handler) nodeToRevoke(name string, force bool) (member.Member, error) {
+func (h *Handler) nodeToRevoke(ctx context.Context, name string, force bool) (member.Member, error) {
 	var found []member.Member
 	var ids []string
-	for _, m := range h.node.Members() {
+	for _, m := range h.hostList(ctx).Hosts {
 		if m.ID == name {
 			found = []member.Member{m}
 			break

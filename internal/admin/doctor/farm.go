@@ -34,7 +34,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	}
 	var to, from, unknown, udp, clocks []string
 	for _, m := range members {
-		name := m.ID + " at " + m.PeerAddr
+		name := m.Label() + " at " + m.PeerAddr
 		switch {
 		case m.Error != "":
 			to = append(to, name+" ("+m.Error+")")
@@ -44,10 +44,10 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 			from = append(from, name)
 		}
 		if !m.UDP {
-			udp = append(udp, m.ID+" at "+m.GossipAddr)
+			udp = append(udp, m.Label()+" at "+m.GossipAddr)
 		}
 		if math.Abs(m.ClockOffset) > maxSkew.Seconds() {
-			clocks = append(clocks, fmt.Sprintf("%s (%+.0f s)", m.ID, m.ClockOffset))
+			clocks = append(clocks, fmt.Sprintf("%s (%+.0f s)", m.Label(), m.ClockOffset))
 		}
 	}
 	add := func(problem Result, failed []string, asked int, good string) {

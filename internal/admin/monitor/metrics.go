@@ -2,6 +2,7 @@ package monitor
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -44,7 +45,8 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		kinds[w.Kind]++
 	}
 	for _, kind := range adminapi.WarningKinds() {
-		if kind != adminapi.WarnNetwork && kind != adminapi.WarnUnreachable && kind != adminapi.WarnClock { // these need other members' answers
+		needsOthers := []string{adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnClock}
+		if !slices.Contains(needsOthers, kind) {
 			gauge("p2pd_monitor_alarms", "Warnings that this node has about itself, by their kind in the runbook.", kinds[kind], prometheus.Labels{"kind": kind})
 		}
 	}

@@ -17,7 +17,7 @@ func (g *Gossip) ApplyBlocklist() {
 
 // removeIfBlocked must also follow each addition to the table, because the addition may have come too late for ApplyBlocklist.
 func (g *Gossip) removeIfBlocked(m member.Member) {
-	if !g.isBlocked(m) || !g.table.remove(m) {
+	if !g.IsBlocked(m) || !g.table.remove(m) {
 		return
 	}
 	g.log.LogAttrs(context.Background(), slog.LevelWarn, "blocked member removed", memberAttrs(m)...)
@@ -25,7 +25,7 @@ func (g *Gossip) removeIfBlocked(m member.Member) {
 	g.noteChange()
 }
 
-// isBlocked reports whether Config.Blocked excludes a member. This node itself is never blocked.
-func (g *Gossip) isBlocked(m member.Member) bool {
+// IsBlocked reports whether Config.Blocked excludes a member. This node itself is never blocked.
+func (g *Gossip) IsBlocked(m member.Member) bool {
 	return m.ID != g.cfg.ID && g.cfg.Blocked != nil && g.cfg.Blocked(m)
 }

@@ -30,7 +30,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	if err != nil {
 		return err
 	}
-	if d.isBlocked(m) {
+	if d.IsBlocked(m) {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.ID)
 	}
@@ -141,7 +141,7 @@ func (d delegate) NotifyMsg(raw []byte) {
 // node passes it on.
 func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
 	m, err := fromWire(a.Id, a.GossipAddress, a.Meta, g.cfg.Farm)
-	if err != nil || g.isBlocked(m) {
+	if err != nil || g.IsBlocked(m) {
 		return
 	}
 	if !g.table.mergeAbsent(absentMember{m, time.Duration(a.AbsentMs) * time.Millisecond, a.Left}, time.Now()) {

@@ -6,6 +6,7 @@ package member
 
 import (
 	"cmp"
+	"strings"
 	"time"
 )
 
@@ -56,8 +57,6 @@ type Member struct {
 	// ProtoMin and ProtoMax are the oldest and the newest version of the peer protocol that the node speaks.
 	ProtoMin uint32 `json:"protocol_min"`
 	ProtoMax uint32 `json:"protocol_max"`
-	// Epoch is the epoch of the node's trust state, which grows with each change.
-	Epoch uint64 `json:"trust_epoch"`
 	// Token is the ID of the agent token that the node says it has joined with; "" for a server.
 	Token string `json:"token,omitempty"`
 	// Revocations is a hash of the node's set of revocations. Nodes with different hashes exchange their sets.
@@ -81,3 +80,12 @@ func (m Member) Role() string {
 
 // Label returns what people call the member: its name, or its ID if it has none.
 func (m Member) Label() string { return cmp.Or(m.Name, m.ID) }
+
+// NameReplacer returns a replacer that turns the IDs of the members in a text into their names.
+func NameReplacer(members []Member) *strings.Replacer {
+	var pairs []string
+	for _, m := range members {
+		pairs = append(pairs, m.ID, m.Label())
+	}
+	return strings.NewReplacer(pairs...)
+}

@@ -30,10 +30,14 @@ var (
 
 // rules has every call between nodes. A call that is missing here is refused. Handlers and callers check no roles themselves.
 var rules = map[string]Rule{
-	"/pullonce.peers.Peers/Ping":     anyToAny,
-	"/pullonce.peers.Peers/PingBack": anyToAny,
-	"/pullonce.peers.Peers/Status":   anyToAny,
-	"/pullonce.peers.Peers/Pulls":    anyToAny,
+	"/pullonce.peers.Peers/Ping":         anyToAny,
+	"/pullonce.peers.Peers/PingBack":     anyToAny,
+	"/pullonce.peers.Peers/Status":       anyToAny,
+	"/pullonce.peers.Peers/Pulls":        anyToAny,
+	"/pullonce.peers.Peers/PrivatePulls": serverToAny,
+
+	"/pullonce.hosts.Hosts/ListMissing": anyToServer,
+	"/pullonce.hosts.Hosts/Forget":      anyToServer,
 
 	"/pullonce.drain.Drain/Change": serverToAny,
 

@@ -72,19 +72,34 @@ func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 
 // Pulls implements peerspb.PeersServer.
 func (s service) Pulls(ctx context.Context, q *peerspb.PullsRequest) (*peerspb.PullsReply, error) {
+	return s.pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage()})
+}
+
+// PrivatePulls implements peerspb.PeersServer. Without TLS anybody can call it, so it then reveals no more than Pulls.
+func (s service) PrivatePulls(ctx context.Context, q *peerspb.PullsRequest) (*peerspb.PullsReply, error) {
+	_, certified := peerid.From(ctx)
+	return s.pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage(), Private: certified})
+}
+
+func (s service) pulls(ctx context.Context, q pulls.Query) (*peerspb.PullsReply, error) {
 	if s.n.opts.Pulls == nil {
 		return nil, errors.New("this node records no pulls")
 	}
-	raw, err := s.n.opts.Pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage(), Private: q.GetPrivate()})
+	raw, err := s.n.opts.Pulls(ctx, q)
 	return &peerspb.PullsReply{Json: raw}, err
 }
 
-// Pulls asks another node for its last pulls and returns them as JSON. It fails as Status does, and when the node's release is too old.
+// Pulls asks another node for its last pulls and returns them as JSON. Only a server may set q.Private.
 func (n *Network) Pulls(ctx context.Context, m member.Member, q pulls.Query) ([]byte, error) {
 	c, err := n.Conn(m.PeerAddr)
 	if err != nil {
 		return nil, err
 	}
-	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).Pulls(ctx, &peerspb.PullsRequest{Id: q.ID, Image: q.Image, Private: q.Private})
+	client := peerspb.NewPeersClient(peerid.Bind(c, m.ID))
+	call := client.Pulls
+	if q.Private {
+		call = client.PrivatePulls
+	}
+	reply, err := call(ctx, &peerspb.PullsRequest{Id: q.ID, Image: q.Image})
 	return reply.GetJson(), err
 }

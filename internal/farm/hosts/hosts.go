@@ -1,0 +1,232 @@
+// Package hosts remembers which hosts belong to the farm, so that a missing one is noticed.
+//
+// Gossip forgets a member after its hold-down, and all members after a power cut. So the leader of the catalog copies gossip's
+// members into the catalog, as the list of hosts. A host stays there until
+//
+//   - it drains and stops, or is revoked,
+//   - a new host takes its name,
+//   - an operator removes it ([Keeper.Remove]), or
+//   - it has been missing for [Config.ForgetAfter].
+//
+// The list is only for people: it grants nothing, and a forgotten host that starts again is simply listed again. A Keeper is
+// safe for concurrent use.
+package hosts
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/sleep"
+	hostspb "github.com/pullonce/pullonce/proto/hosts"
+)
+
+const (
+	// settingPrefix and a host's ID are the key of its setting in the catalog.
+	settingPrefix = "hosts/"
+	// checkInterval is the longest time between two comparisons of the list with gossip.
+	checkInterval = 5 * time.Second
+	// verdictTimeout is how long Remove waits for gossip to give up a host that does not answer.
+	verdictTimeout = time.Minute
+)
+
+// Config says how long hosts are remembered. Start from Default.
+type Config struct {
+	// ForgetAfter is the time after which a missing host is forgotten. Default 72 hours.
+	ForgetAfter time.Duration
+}
+
+// Default returns the default configuration.
+func Default() Config { return Config{ForgetAfter: 72 * time.Hour} }
+
+// ExpectsChurn reports whether hosts come and go in this farm, so that a missing one is no alarm.
+func (c Config) ExpectsChurn() bool { return c.ForgetAfter < time.Hour }
+
+// Gossip is what a Keeper needs of package gossip.
+type Gossip interface {
+	Members() []member.Member
+	// Remove takes a member that is gone out of the ring.
+	Remove(id string)
+	// IsBlocked reports whether a node is revoked.
+	IsBlocked(member.Member) bool
+}
+
+// Settings are the settings of the catalog.
+type Settings interface {
+	// Read returns the settings whose keys begin with prefix. Recent writes may be missing, because it needs no quorum.
+	Read(ctx context.Context, prefix string) ([]catalog.Setting, error)
+	// Write stores a setting, or deletes it when value is empty.
+	Write(ctx context.Context, key string, value []byte) error
+	// Leads reports whether this node is the leader of the catalog.
+	Leads() bool
+}
+
+// Parts are what a Keeper uses of other packages.
+type Parts struct {
+	Self     member.Member
+	Gossip   Gossip
+	Settings Settings // used only on a server
+	// Conn returns the connection to a peer address.
+	Conn func(address string) (grpc.ClientConnInterface, error)
+	// Reachable reports whether a member answers now.
+	Reachable func(context.Context, member.Member) bool
+}
+
+// A Keeper reads the list of hosts. On the leader of the catalog it also keeps the list up to date.
+type Keeper struct {
+	cfg     Config
+	parts   Parts
+	log     *slog.Logger
+	changed chan struct{}
+}
+
+// New returns the Keeper of this node.
+func New(cfg Config, parts Parts, log *slog.Logger) *Keeper {
+	return &Keeper{cfg: cfg, parts: parts, log: log, changed: make(chan struct{}, 1)}
+}
+
+// MembersChanged makes Run compare the list with gossip now. It does not block.
+func (k *Keeper) MembersChanged() {
+	select {
+	case k.changed <- struct{}{}:
+	default:
+	}
+}
+
+// Run keeps the list up to date whenever this node leads the catalog, until ctx ends. On an agent it returns at once.
+func (k *Keeper) Run(ctx context.Context) error {
+	if !k.parts.Self.Server {
+		return nil
+	}
+	tick := time.NewTicker(checkInterval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+		case <-k.changed:
+		}
+		if !k.parts.Settings.Leads() {
+			continue
+		}
+		if err := k.update(ctx); err != nil {
+			k.log.LogAttrs(ctx, slog.LevelDebug, "list of hosts not updated", slog.Any("error", err))
+		}
+	}
+}
+
+// update writes the entries that have changed, and takes forgotten hosts out of the ring.
+func (k *Keeper) update(ctx context.Context) error {
+	stored, err := k.read(ctx)
+	if err != nil {
+		return err
+	}
+	members := k.parts.Gossip.Members()
+	hosts := k.updated(stored, members, time.Now())
+	for _, m := range members {
+		if hosts[m.ID] == nil {
+			k.parts.Gossip.Remove(m.ID)
+		}
+	}
+	for id, h := range hosts {
+		if proto.Equal(h, stored[id]) {
+			continue
+		}
+		value, err := proto.Marshal(h)
+		if err != nil {
+			return err
+		}
+		if err := k.parts.Settings.Write(ctx, settingPrefix+id, value); err != nil {
+			return err
+		}
+	}
+	for id, h := range stored {
+		if hosts[id] != nil {
+			continue
+		}
+		if err := k.parts.Settings.Write(ctx, settingPrefix+id, nil); err != nil {
+			return err
+		}
+		k.log.LogAttrs(ctx, slog.LevelInfo, "host forgotten", slog.String("name", h.Name), slog.String("member", id))
+	}
+	return nil
+}
+
+func (k *Keeper) read(ctx context.Context) (list, error) {
+	settings, err := k.parts.Settings.Read(ctx, settingPrefix)
+	if err != nil {
+		return nil, err
+	}
+	hosts := make(list, len(settings))
+	for _, s := range settings {
+		h := &hostspb.Host{}
+		if err := proto.Unmarshal(s.Value, h); err != nil {
+			return nil, fmt.Errorf("setting %s: %w", s.Key, err)
+		}
+		hosts[h.Id] = h
+	}
+	return hosts, nil
+}
+
+// Errors of Remove.
+var (
+	// ErrAlive means that the host runs.
+	ErrAlive = errors.New("the host runs")
+	// ErrUnknown means that neither gossip nor the list has the host.
+	ErrUnknown = errors.New("no host has this name or id")
+)
+
+// Remove forgets a missing host, and takes it out of the ring. The error is ErrAlive, ErrUnknown or catalog.ErrNoQuorum.
+func (k *Keeper) Remove(ctx context.Context, id string) error {
+	if err := k.awaitGone(ctx, id); err != nil {
+		return err
+	}
+	missing, err := k.Missing(ctx)
+	if err != nil {
+		return fmt.Errorf("%w: %w", catalog.ErrNoQuorum, err)
+	}
+	inGossip := k.member(id).State == member.Gone
+	listed := slices.ContainsFunc(missing, func(m member.Member) bool { return m.ID == id })
+	if !inGossip && !listed {
+		return ErrUnknown
+	}
+	if err := k.forget(ctx, id); err != nil {
+		return err
+	}
+	k.parts.Gossip.Remove(id)
+	return nil
+}
+
+// awaitGone returns ErrAlive for a host that runs. For one that has just died, it waits until gossip has noticed: the leader
+// would list the host again.
+func (k *Keeper) awaitGone(ctx context.Context, id string) error {
+	deadline := time.Now().Add(verdictTimeout)
+	for m := k.member(id); m.Alive(); m = k.member(id) {
+		if id == k.parts.Self.ID || k.parts.Reachable(ctx, m) || time.Now().After(deadline) {
+			return ErrAlive
+		}
+		if err := sleep.For(ctx, time.Second); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// member returns the zero Member for an ID that gossip does not know.
+func (k *Keeper) member(id string) member.Member {
+	for _, m := range k.parts.Gossip.Members() {
+		if m.ID == id {
+			return m
+		}
+	}
+	return member.Member{}
+}

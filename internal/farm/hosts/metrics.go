@@ -1,0 +1,35 @@
+package hosts
+
+import (
+	"context"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+// collectTimeout is how long a scrape waits on a server that has no catalog yet.
+const collectTimeout = 100 * time.Millisecond
+
+// Describe implements prometheus.Collector. It sends nothing, because only servers have the metrics.
+func (*Keeper) Describe(chan<- *prometheus.Desc) {}
+
+// Collect implements prometheus.Collector.
+func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
+	if !k.parts.Self.Server {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), collectTimeout)
+	defer cancel()
+	stored, _ := k.read(ctx) // without a catalog, the list is empty
+	missing := 0
+	for _, h := range k.updated(stored, k.parts.Gossip.Members(), time.Now()) {
+		if h.MissingSince != 0 {
+			missing++
+		}
+	}
+	gauge := func(name, help string, value int) {
+		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, nil), prometheus.GaugeValue, float64(value))
+	}
+	gauge("p2pd_hosts_listed", "Hosts in the catalog's list of hosts. Only servers have this metric.", len(stored))
+	gauge("p2pd_hosts_missing", "Hosts that do not run and are not forgotten yet. Only servers have this metric.", missing)
+}

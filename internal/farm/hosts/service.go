@@ -1,0 +1,149 @@
+package hosts
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	hostspb "github.com/pullonce/pullonce/proto/hosts"
+)
+
+// maxAsked is how many servers Missing asks at the same time, so that one that hangs does not delay it.
+const maxAsked = 3
+
+var errNoServer = errors.New("no server runs")
+
+// Register adds the calls of this package to the gRPC server of the peer listener.
+func (k *Keeper) Register(s grpc.ServiceRegistrar) { hostspb.RegisterHostsServer(s, service{k: k}) }
+
+type service struct {
+	hostspb.UnimplementedHostsServer
+	k *Keeper
+}
+
+// ListMissing applies the leader's rules to this server's copy of the list, so its answer is right without a leader too.
+func (s service) ListMissing(ctx context.Context, _ *hostspb.ListMissingRequest) (*hostspb.ListMissingReply, error) {
+	stored, err := s.k.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	reply, now := &hostspb.ListMissingReply{}, time.Now()
+	for id, h := range s.k.updated(stored, s.k.parts.Gossip.Members(), now) {
+		if h.MissingSince == 0 {
+			continue
+		}
+		if h.MissingSince == now.Unix() {
+			h.MissingSince = stored[id].GetMissingSince() // after a power cut nobody knows the time
+		}
+		reply.Hosts = append(reply.Hosts, h)
+	}
+	return reply, nil
+}
+
+func (s service) Forget(ctx context.Context, r *hostspb.ForgetRequest) (*hostspb.ForgetReply, error) {
+	err := s.k.parts.Settings.Write(ctx, settingPrefix+r.GetId(), nil)
+	if errors.Is(err, catalog.ErrNoQuorum) {
+		return &hostspb.ForgetReply{NoQuorum: true}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	s.k.parts.Gossip.Remove(r.GetId())
+	return &hostspb.ForgetReply{}, nil
+}
+
+// Missing returns the hosts of the list that do not run, in state Gone and in no order. It needs one server that has the catalog,
+// and no quorum.
+func (k *Keeper) Missing(ctx context.Context) ([]member.Member, error) {
+	reply, err := k.listMissing(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("read the list of hosts: %w", err)
+	}
+	var missing []member.Member
+	for _, h := range reply.GetHosts() {
+		missing = append(missing, missingMember(h))
+	}
+	return missing, nil
+}
+
+func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, error) {
+	if k.parts.Self.Server {
+		return service{k: k}.ListMissing(ctx, nil)
+	}
+	servers := k.liveServers()
+	servers = servers[:min(len(servers), maxAsked)]
+	type answer struct {
+		reply *hostspb.ListMissingReply
+		err   error
+	}
+	answers := make(chan answer, len(servers))
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	for _, m := range servers {
+		calls.Go(func() {
+			client, err := k.client(m)
+			if err != nil {
+				answers <- answer{err: err}
+				return
+			}
+			reply, err := client.ListMissing(ctx, &hostspb.ListMissingRequest{})
+			answers <- answer{reply, err}
+		})
+	}
+	last := answer{err: errNoServer}
+	for range servers {
+		last = <-answers
+		if last.err == nil {
+			break
+		}
+	}
+	return last.reply, last.err
+}
+
+// forget deletes a host from the list. An agent asks a server. That gives it no power: its gossip can make a host leave too.
+func (k *Keeper) forget(ctx context.Context, id string) error {
+	if k.parts.Self.Server {
+		return k.parts.Settings.Write(ctx, settingPrefix+id, nil)
+	}
+	for _, m := range k.liveServers() {
+		client, err := k.client(m)
+		if err != nil || !k.parts.Reachable(ctx, m) {
+			continue
+		}
+		reply, err := client.Forget(ctx, &hostspb.ForgetRequest{Id: id})
+		if err != nil {
+			return fmt.Errorf("ask %s: %w", m.Label(), err)
+		}
+		if reply.GetNoQuorum() {
+			return catalog.ErrNoQuorum
+		}
+		return nil
+	}
+	return fmt.Errorf("%w: %w", catalog.ErrNoQuorum, errNoServer)
+}
+
+// liveServers returns the servers that run, in random order.
+func (k *Keeper) liveServers() []member.Member {
+	servers := slices.DeleteFunc(k.parts.Gossip.Members(), func(m member.Member) bool { return !m.Server || !m.Alive() })
+	rand.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] })
+	return servers
+}
+
+func (k *Keeper) client(m member.Member) (hostspb.HostsClient, error) {
+	conn, err := k.parts.Conn(m.PeerAddr)
+	if err != nil {
+		return nil, err
+	}
+	return hostspb.NewHostsClient(peerid.Bind(conn, m.ID)), nil
+}

@@ -1,0 +1,66 @@
+package testfarm_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// statusAt returns the farm's status at a node, and the state of the host with that ID; "" when it is not listed.
+func statusAt(t *testing.T, n *testfarm.Node, id string) (adminapi.FarmStatus, member.State) {
+	t.Helper()
+	s, err := n.Admin().Status(t.Context(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	i := slices.IndexFunc(s.Members, func(m adminapi.MemberStatus) bool { return m.ID == id })
+	if i < 0 {
+		return s, ""
+	}
+	return s, s.Members[i].State
+}
+
+func TestAHostThatDoesNotReturnAfterAPowerCutStaysInTheStatusUntilItIsRemoved(t *testing.T) {
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2})
+	server, agent, lost := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+	f.Eventually("three hosts in the list", func() bool { return server.Metric("p2pd_hosts_listed") == 3 })
+	for _, n := range f.Nodes {
+		n.Stop()
+	}
+	server.Start()
+	agent.Start()
+	for _, n := range []*testfarm.Node{server, agent} {
+		f.Eventually("an alarm that names the host", func() bool {
+			s, state := statusAt(t, n, lost.ID())
+			return state == member.Gone && s.Degraded && strings.Contains(s.Summary, lost.Config.Name+" is gone")
+		})
+	}
+	if _, err := agent.Admin().RemoveNode(t.Context(), server.ID()); err == nil {
+		t.Error("RemoveNode() of a live host = nil; want an error")
+	}
+	f.Eventually("the removal", func() bool { _, err := agent.Admin().RemoveNode(t.Context(), lost.ID()); return err == nil })
+	f.Eventually("a farm that is well", func() bool { s, state := statusAt(t, agent, lost.ID()); return state == "" && !s.Degraded })
+
+	lost.Start() // a removal is no revocation
+	f.Settle()
+}
+
+func TestWhereHostsComeAndGoAMissingOneIsNoAlarmAndLeavesTheRing(t *testing.T) {
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2, Change: func(_ int, c *node.Config) { c.Hosts.ForgetAfter = 2 * time.Second }})
+	agent, lost := f.Nodes[1], f.Nodes[2]
+	lost.Stop()
+	f.Eventually("a ring and a status without the host", func() bool {
+		s, state := statusAt(t, agent, lost.ID())
+		if state == member.Gone && strings.Contains(s.Summary, "is gone") {
+			t.Fatalf("summary %q; want no alarm for the host", s.Summary)
+		}
+		_, members := agent.Ring()
+		return state == "" && members == 2
+	})
+}
