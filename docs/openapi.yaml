@@ -1582,7 +1582,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: Whether the node can serve pulls
+      summary: Whether the node has joined its farm
   /v1/catalog:
     get:
       responses:

@@ -162,15 +162,3 @@ func shortError(ctx context.Context, address string, err error) error {
 func (o adminBackend) statusJSON(context.Context) ([]byte, error) {
 	return json.Marshal(o.NodeStatus())
 }
-
-var errStarting = errors.New("node is starting")
-
-// Ready returns nil when the node can serve pulls, and errStarting before.
-func (o adminBackend) Ready() error {
-	select {
-	case <-o.n.directory.joined:
-		return nil
-	default:
-		return errStarting
-	}
-}

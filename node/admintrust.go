@@ -14,7 +14,7 @@ func (o adminBackend) trustStatus() adminapi.NodeTrust {
 	t, mode := o.n.trust, o.n.cfg.Trust.Mode
 	status := adminapi.NodeTrust{Mode: string(mode), Server: o.n.server, CA: t.Farm(), Token: t.TokenID()}
 	status.Revoked, status.RevokedTokens = t.Revoked()
-	if err := o.n.joined(); err != nil {
+	if err := o.n.trust.Joined(); err != nil {
 		status.Waiting = err.Error()
 	}
 	if mode == trust.FromFiles {

@@ -114,9 +114,6 @@ func (n *Node) joinAddresses() []string {
 	return slices.Compact(addresses)
 }
 
-// joined returns nil when the node has a certificate or needs none, and else what it waits for.
-func (n *Node) joined() error { return n.trust.Joined() }
-
 // isServer reports whether a node says in gossip that it is a server. It is a hint for whom to ask, and never a permission.
 func (n *Node) isServer(id string) bool {
 	if n.cfg.Trust.Mode == trust.None {

@@ -22,7 +22,7 @@ type Backend interface {
 	Pulls
 	Prober
 
-	// Ready returns nil when the node can serve pulls, and otherwise an error that names the reason.
+	// Ready returns nil when the node has joined its farm and, on a server, has the catalog and its replicas. The error says what is missing.
 	Ready() error
 }
 

@@ -28,7 +28,7 @@ var operations = []struct {
 	body, answer   any
 }{
 	{"GET /livez", "Whether the process runs", nil, health{}},
-	{"GET /readyz", "Whether the node can serve pulls", nil, health{}},
+	{"GET /readyz", "Whether the node has joined its farm", nil, health{}},
 	{"GET /metrics", "Prometheus metrics of this node", nil, "text/plain"},
 	{"GET /v1/events?images=true&image=NAME", "The events status (FarmStatus), images (imageapi.Listing) and swarm (imageapi.Swarm)", nil, "text/event-stream"},
 	{"GET /v1/status?timeout=2s", "The status of all members", nil, FarmStatus{}},

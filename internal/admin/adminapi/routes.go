@@ -89,7 +89,7 @@ func (h *Handler) live(context.Context, *http.Request) (document, error) {
 	return &health{Status: "live"}, nil
 }
 
-// ready answers /readyz. It fails with status 503 and the reason while the node cannot serve pulls.
+// ready answers /readyz. A node that is not ready answers 503 with the reason.
 func (h *Handler) ready(context.Context, *http.Request) (document, error) {
 	if err := h.node.Ready(); err != nil {
 		return nil, &Error{http.StatusServiceUnavailable, codeNotReady, err.Error()}

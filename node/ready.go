@@ -1,0 +1,39 @@
+package node
+
+import "errors"
+
+var (
+	errStarting = errors.New("the node is starting")
+	errAlone    = errors.New("this node has not joined its farm: no host in join answers")
+)
+
+// Ready implements adminapi.Backend. A tool that replaces hosts takes the next one as soon as this one is ready, so a server is
+// ready only when the farm can lose another.
+func (o adminBackend) Ready() error {
+	n := o.n
+	if err := n.trust.Joined(); err != nil {
+		return err
+	}
+	if !isClosed(n.gossip.Joined()) {
+		return errAlone
+	}
+	if !isClosed(n.directory.joined) {
+		return errStarting
+	}
+	if !n.server {
+		return nil
+	}
+	if err := n.catalog.Ready(); err != nil {
+		return err
+	}
+	return n.replicas.Ready()
+}
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}
