@@ -63,6 +63,7 @@ func (n *Node) adoptDataDir(context.Context) error {
 
 // forgetFarm deletes all that the old farm's servers have said. Blobs stay, because their digests prove them.
 func (n *Node) forgetFarm() error {
+	n.store.DropRecords() // what the old servers have said about upstreams
 	var errs []error
 	for _, name := range []string{addressesFile, planFile, savingsFile} {
 		errs = append(errs, os.RemoveAll(filepath.Join(n.cfg.DataDir, name)))

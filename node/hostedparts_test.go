@@ -9,7 +9,6 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A node that fetches a hosted blob for others believes the catalog about its size, and not them.
 func TestTheCatalogKnowsTheSizeOfAHostedBlob(t *testing.T) {
 	n := runNode(t)
 	d := oci.FromBytes(oci.SHA256, []byte("hosted"))

@@ -70,7 +70,7 @@ func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.P
 // knownPublic reports whether an anonymous client of this host may pull from repo. It asks no upstream, and reports false when in doubt.
 func (o adminBackend) knownPublic(ctx context.Context, repo oci.Repository) bool {
 	if !o.n.hosted.Hosts(repo) {
-		return o.n.upstreams.KnownPublic(repo)
+		return o.n.mirror.KnownPublic(repo)
 	}
 	return o.n.cfg.Registry.Access.Allow(ctx, access.Request{Caller: access.Caller{Local: true}, Repository: repo, Action: access.Read}) == nil
 }

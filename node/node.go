@@ -194,7 +194,8 @@ func (n *Node) openBlobs(context.Context) error {
 	if err != nil {
 		return err
 	}
-	if n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.isServer, n.log); err != nil {
+	n.cfg.Mirror.Server = n.server
+	if n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.log); err != nil {
 		return err
 	}
 	search, engine := n.cfg.Tracker, n.cfg.Transfer
@@ -206,7 +207,7 @@ func (n *Node) openBlobs(context.Context) error {
 		return err
 	}
 	if n.engine, err = transfer.New(engine, transfer.Parts{
-		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: reportingUpstream{n.upstreams, n},
+		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: n.upstreams,
 		Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
 		Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) },
 	}, n.log); err != nil {

@@ -49,9 +49,6 @@ func (h *Handler) authorize(w *response, r *http.Request, q request, action acce
 		return h.allow(ctx, q.repo.Path, action)
 	}
 	asked := access.Request{Caller: access.CallerOf(ctx), Repository: q.repo, Action: action, Target: targetOf(q, r.Header)}
-	if q.kind == kindReferrers {
-		asked.Subject = q.d
-	}
 	if err := h.registry.Allow(ctx, asked); err != nil {
 		return contextError(ctx, err)
 	}

@@ -35,10 +35,10 @@ func (onlyNode) Ask(ctx context.Context, _ string, _ tracker.Question, own func(
 	return own(ctx)
 }
 
-func (onlyNode) AskMembers(context.Context, tracker.Question) []tracker.Answer { return nil }
+func (onlyNode) AskServers(context.Context, tracker.Question) []tracker.Answer { return nil }
 
-func (onlyNode) AskHolders(context.Context, oci.Digest, tracker.Question, bool) (tracker.Answer, bool) {
-	return tracker.Answer{}, false
+func (onlyNode) AskHolders(context.Context, oci.Digest, bool) ([]byte, bool) {
+	return nil, false
 }
 
 func (onlyNode) BlobChanged(oci.Digest) {}
@@ -54,7 +54,7 @@ func newMirror(t *testing.T, url string, pins mirror.Pins) *mirror.Mirror {
 	up := mirror.Upstream{Client: upstream.Default()}
 	up.Client.URL = url
 	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{oci.DockerHub: up}}
-	upstreams, err := mirror.OpenUpstreams(cfg, store, nil, quiet())
+	upstreams, err := mirror.OpenUpstreams(cfg, store, quiet())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,7 +11,8 @@ import (
 // after ctx ends. They return the errors of package oci: ErrNotFound when the content does not exist, and
 // ErrUnavailable when that could not be determined.
 type Registry interface {
-	// Allow decides about repositories of upstreams. The other methods are called only after it has returned nil.
+	// Allow decides about repositories of upstreams. The other methods are called only after it has returned nil. They may
+	// still refuse the client of ctx, with the same errors.
 	Authorizer
 	// Manifest returns the manifest that ref names in repo. accept lists the media types that the client accepts, in its
 	// order and without parameters; nil, or "*/*" among them, means any. It helps to resolve a tag, but the result may have

@@ -33,8 +33,8 @@ type Config struct {
 	MemoryStall  time.Duration // a reader that read nothing for this time no longer holds back others; default 10 s
 
 	ManifestCache  int64 // bytes of recently used manifests in memory; default 8 MiB
-	MaxRecords     int   // number of records in each of two pools, see ClaimRecord; default 20,000
-	MaxRecordBytes int64 // bytes of the records in each pool; default 64 MiB
+	MaxRecords     int   // number of records; default 50,000
+	MaxRecordBytes int64 // bytes of the records; default 64 MiB
 
 	MaxUpload    int64         // bytes of the largest blob that can be uploaded; 0: no limit
 	MaxUploads   int           // uploads in progress, with the abandoned ones; default 4096
@@ -61,7 +61,7 @@ func Default(dir string) Config {
 		ScrubInterval: 7 * 24 * time.Hour, ScrubRate: 2 << 20,
 		SyncInterval: time.Second, PartialTTL: 24 * time.Hour,
 		MemoryWindow: 16 << 20, MemoryTotal: 64 << 20, MemoryStall: 10 * time.Second,
-		ManifestCache: 8 << 20, MaxRecords: 20_000, MaxRecordBytes: 64 << 20,
+		ManifestCache: 8 << 20, MaxRecords: 50_000, MaxRecordBytes: 64 << 20,
 		MaxUploads: 4096, UploadExpiry: 24 * time.Hour,
 	}
 }

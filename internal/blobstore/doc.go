@@ -7,8 +7,6 @@
 //	records.go   small values of other packages               eviction/            disk budget and eviction order
 //	upload/      blobs that clients and peers send            index/, disk/        bbolt cache; files
 //
-// privatereads.go lists the repositories from which the node has private content.
-//
 // Another eviction order starts in eviction/order.go. A cold tier, such as S3, starts in blobs.go: Evict would move the
 // file there, and Open would get it back.
 //

@@ -9,14 +9,13 @@ import (
 
 // Names inside the store's directory.
 const (
-	indexName       = "index.db"
-	blobsDir        = "blobs"         // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
-	partialDir      = "partial"       // partial blobs: partial/<algorithm>-<hex>
-	privateReadsDir = "private-reads" // one file for each repository; see privateReads
-	metadataSuffix  = ".meta"         // the metadata of a whole blob
-	logSuffix       = ".log"          // changes of long metadata
-	dataSuffix      = ".data"         // the bytes of a partial blob
-	stateSuffix     = ".state"        // which of those bytes are valid
+	indexName      = "index.db"
+	blobsDir       = "blobs"   // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
+	partialDir     = "partial" // partial blobs: partial/<algorithm>-<hex>
+	metadataSuffix = ".meta"   // the metadata of a whole blob
+	logSuffix      = ".log"    // changes of long metadata
+	dataSuffix     = ".data"   // the bytes of a partial blob
+	stateSuffix    = ".state"  // which of those bytes are valid
 )
 
 // Buckets of the index. When the format of a bucket changes, its name does too, and the old one is ignored.
@@ -24,10 +23,7 @@ const (
 	blobBucket   = "blobs.2"   // digest to indexedBlob
 	listBucket   = "lists.2"   // digest to complete piece list
 	recordBucket = "records.2" // record kind, NUL, key to record
-	claimBucket  = "claims.1"  // the same key to the claimant of the record
-	evictBucket  = "evicted.1" // record kind to a record without a value, see EvictedUntil
 
-	unwrittenReadBucket = "private-reads.1" // repository to a private read whose file could not be written
 )
 
 func blobDir(d oci.Digest) string      { return path.Join(blobsDir, d.Algorithm(), d.Hex()[:2]) }

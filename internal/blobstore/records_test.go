@@ -3,8 +3,6 @@ package blobstore_test
 import (
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -85,39 +83,18 @@ func TestAFloodOfOneKindOfRecordsDeletesNoOthers(t *testing.T) {
 	}
 }
 
-// The farm needs more records than an equal share would hold. Mallory also claims some of them, and restarts the node.
-func TestAMembersRecordsEvictNoneThatOthersNeed(t *testing.T) {
+func TestDroppedRecordsStayGoneAfterARestart(t *testing.T) {
 	dir := t.TempDir()
-	open := func() *blobstore.Store {
-		return openDir(t, dir, func(c *blobstore.Config) { c.MaxRecords = 100 })
+	s := openDir(t, dir, nil)
+	if err := errors.Join(s.PutRecord("tag", "nginx:1", []byte("sha256:1"), time.Time{}), s.Close()); err != nil {
+		t.Fatal(err)
 	}
-	s := open()
-	put := func(prefix string, n int, claimants ...string) {
-		for k := range n {
-			key := fmt.Sprint(prefix, k)
-			if err := s.PutRecord("tag", key, nil, time.Time{}); err != nil {
-				t.Fatal(err)
-			}
-			for _, claimant := range claimants {
-				s.ClaimRecord("tag", key, claimant)
-			}
-		}
+	s = openDir(t, dir, nil)
+	s.DropRecords()
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
 	}
-	put("farm", 50, blobstore.Farm, "mallory")
-	put("two", 50, "mallory", "carol")
-	put("one", 20, "carol")
-	put("one", 20) // a new value keeps the claim
-	for round := range 3 {
-		put(fmt.Sprint("claimed", round, "-"), 300, "mallory")
-		put(fmt.Sprint("unclaimed", round, "-"), 300)
-		if err := s.Close(); err != nil {
-			t.Fatal(err)
-		}
-		s = open()
-	}
-	keys := s.RecordKeys("tag")
-	needed := slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return strings.Contains(key, "claimed") })
-	if len(needed) != 120 || len(keys) > 200 {
-		t.Errorf("%d records are left, %d of others; want at most 200, with all 120 of others", len(keys), len(needed))
+	if _, _, err := openDir(t, dir, nil).Record("tag", "nginx:1"); !errors.Is(err, oci.ErrNotFound) {
+		t.Errorf("Record after DropRecords = %v; want %v", err, oci.ErrNotFound)
 	}
 }

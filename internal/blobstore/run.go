@@ -54,11 +54,10 @@ func (s *Store) wakeEviction() {
 	}
 }
 
-// save writes the changes of partial blobs, private reads and the index to disk. It replaces a damaged index. When the disk
+// save writes the changes of partial blobs and the index to disk. It replaces a damaged index. When the disk
 // fails, it raises an alarm.
 func (s *Store) save() {
 	s.partials.save()
-	s.privateReads.retry()
 	if s.index.Damaged() {
 		if err := s.refillIndex(); err != nil {
 			s.alarm.raise("index not created", err)

@@ -185,3 +185,17 @@ func TestANoteSurvivesAnEarlierFailureToSyncItsDirectory(t *testing.T) {
 		t.Errorf("Note after a restart = %.20q; want the acknowledged one of %d bytes", got, len(note))
 	}
 }
+
+// afterCrash opens a store on a copy of the files in dir, without those that lost names.
+func afterCrash(t *testing.T, dir string, lost ...string) *blobstore.Store {
+	t.Helper()
+	copied := t.TempDir()
+	err := os.CopyFS(copied, os.DirFS(dir))
+	for _, name := range lost {
+		err = errors.Join(err, os.Remove(filepath.Join(copied, name)))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return openDir(t, copied, nil)
+}

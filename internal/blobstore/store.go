@@ -20,10 +20,9 @@ import (
 //
 // The embedded parts own the state. The methods of Store itself are those that need several parts.
 type Store struct {
-	*blobs        // whole blobs
-	*partials     // blobs that are still arriving
-	*records      // small values of other packages
-	*privateReads // repositories with private content
+	*blobs    // whole blobs
+	*partials // blobs that are still arriving
+	*records  // small values of other packages
 
 	cfg      Config
 	log      *slog.Logger
@@ -102,11 +101,10 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	}, dir, s.space, s.alarm.raise, log)
 	s.space.Add(s.blobs, s.partials, s.uploads)
 	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes)
-	s.privateReads = &privateReads{dir: dir, index: x}
 	return s
 }
 
-// load adds the private reads, blobs and uploads on disk to memory when the store opens. It fails when a directory cannot be read. If
+// load adds the blobs and uploads on disk to memory when the store opens. It fails when a directory cannot be read. If
 // the disk is full or read-only, it only raises an alarm.
 func (s *Store) load() error {
 	for _, dir := range []string{blobsDir, partialDir} {
@@ -116,9 +114,6 @@ func (s *Store) load() error {
 			}
 			s.alarm.raise("directory not created", err)
 		}
-	}
-	if err := s.privateReads.load(s.records); err != nil {
-		return err
 	}
 	if err := s.blobs.load(); err != nil {
 		return err

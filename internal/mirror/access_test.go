@@ -2,7 +2,6 @@ package mirror_test
 
 import (
 	"errors"
-	"fmt"
 	"strconv"
 	"testing"
 	"testing/synctest"
@@ -12,15 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/hub"
-	"github.com/pullonce/pullonce/transfer/tracker"
 )
-
-var latest = oci.Reference{Tag: "latest"}
-
-// withFarmCredential gives the farm a credential that can read the private repository.
-func withFarmCredential(_ *hub.Config, up *mirror.Upstream) {
-	up.Client.Username, up.Client.Password = "farm", "f"
-}
 
 func TestPermissionCostsNoExtraRequestForAPublicRepository(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -69,34 +60,6 @@ func TestNothingIsReadForAClientThatMayNotReadIt(t *testing.T) {
 	})
 }
 
-// A link to a manifest of a private repository must not make the farm's credential answer for an anonymous client.
-func TestALinkDoesNotMakeARepositoryPublic(t *testing.T) {
-	inFarm(t, 1, withFarmCredential, func(f *farm) {
-		d := f.put(privateRepo, "latest", "")
-		f.mirrors[0].AddLink(privateRepo, d, -1)
-		f.check("no credential", f.allow(0, "", privateRepo, oci.Reference{Digest: d}), oci.ErrUnauthorized)
-	})
-}
-
-// A remembered answer covers only content that was known while the repository was public.
-func TestNewContentOfARepositoryThatBecamePrivateIsNotServed(t *testing.T) {
-	inFarm(t, 2, withFarmCredential, func(f *farm) {
-		old := oci.Reference{Digest: f.put(publicRepo, "latest", "old")}
-		for node := range f.mirrors {
-			_, err := f.pull(node, "", publicRepo, latest)
-			f.check("pull of a public tag", err, nil)
-		}
-		f.registry.SetReaders(publicRepo.Path, "alice", "farm")
-		f.registry.RevokeTokens()
-		f.check("old digest", f.allow(1, "", publicRepo, old), nil)
-		added := oci.Reference{Digest: f.put(publicRepo, "latest", "new")}
-		_, err := f.pull(0, "alice", publicRepo, added)
-		f.check("alice", err, nil)
-		f.check("new digest, which the farm has now", f.allow(1, "", publicRepo, added), oci.ErrUnauthorized)
-		f.check("old digest, once the change is known", f.allow(1, "", publicRepo, old), oci.ErrUnauthorized)
-	})
-}
-
 func TestAChangedVisibilityIsNoticedInTime(t *testing.T) {
 	inFarm(t, 1, withFarmCredential, func(f *farm) {
 		ref := oci.Reference{Digest: f.put(privateRepo, "latest", "")}
@@ -105,9 +68,6 @@ func TestAChangedVisibilityIsNoticedInTime(t *testing.T) {
 		time.Sleep(tagTTL - time.Second)
 		f.check("public, within the tag_ttl", f.allow(0, "", privateRepo, ref), oci.ErrUnauthorized)
 		time.Sleep(2 * time.Second)
-		_ = f.allow(0, "", privateRepo, ref) // starts a question and does not wait for it
-		synctest.Wait()
-		time.Sleep(time.Second)
 		f.check("public, after the tag_ttl", f.allow(0, "", privateRepo, ref), nil)
 		f.registry.SetReaders(privateRepo.Path, "alice")
 		f.registry.RevokeTokens()
@@ -149,59 +109,6 @@ func TestAPermissionLastsWhileTheUpstreamIsDown(t *testing.T) {
 	})
 }
 
-func TestPublicContentIsServedWhileTheUpstreamIsDown(t *testing.T) {
-	inFarm(t, 2, nil, func(f *farm) {
-		f.put(publicRepo, "latest", "")
-		_, err := f.pull(0, "", publicRepo, latest)
-		f.check("pull at the owner", err, nil)
-		f.registry.MustFault(hub.Fault{Do: hub.Down})
-		time.Sleep(24 * time.Hour)
-		for node := range f.mirrors { // the second one has never heard of the repository
-			m, err := f.pull(node, "", publicRepo, latest)
-			if err != nil || !m.Stale {
-				t.Errorf("pull at node %d a day later = %+v, %v; want the last known manifest, marked as stale", node, m, err)
-			}
-		}
-	})
-}
-
-func TestAnswersOfANodeThatLosesItsTrustAreDropped(t *testing.T) {
-	for _, revoked := range []bool{false, true} {
-		inFarm(t, 2, nil, func(f *farm) {
-			f.put(publicRepo, "latest", "")
-			_, err := f.pull(1, "", publicRepo, latest)
-			f.check("pull through the first node", err, nil)
-			f.registry.MustFault(hub.Fault{Do: hub.Down})
-			time.Sleep(2 * tagTTL)
-			f.revoked.Store(revoked)
-			m, err := f.pull(1, "", publicRepo, latest)
-			if got := err == nil && m.Stale; got == revoked {
-				t.Errorf("pull of a tag that a node has passed on = %+v, %v; want it served unless the node was revoked (%v)", m, err, revoked)
-			}
-		})
-	}
-}
-
-func TestAPermissionThatARevokedNodeHasPassedOnIsDropped(t *testing.T) {
-	for _, revoked := range []bool{false, true} {
-		inFarm(t, 2, nil, func(f *farm) {
-			f.put(privateRepo, "latest", "")
-			f.revoked.Store(true)
-			f.check("no credential, without the first node", f.allow(1, "", privateRepo, latest), oci.ErrUnauthorized)
-			f.revoked.Store(false)
-			f.inside.Store(true)
-			f.check("alice, through the first node", f.allow(1, "alice", privateRepo, latest), nil)
-			f.registry.MustFault(hub.Fault{Do: hub.Down})
-			f.revoked.Store(revoked)
-			want := error(nil)
-			if revoked {
-				want = oci.ErrUnavailable
-			}
-			f.check(fmt.Sprintf("alice, while the upstream is down (first node revoked: %v)", revoked), f.allow(1, "alice", privateRepo, latest), want)
-		})
-	}
-}
-
 func TestTheReadAfterAnAccessCheckCostsNoRequestEvenWithoutATTL(t *testing.T) {
 	without := func(_ *hub.Config, up *mirror.Upstream) { up.TagTTL = 0 }
 	inFarm(t, 2, without, func(f *farm) {
@@ -217,38 +124,6 @@ func TestTheReadAfterAnAccessCheckCostsNoRequestEvenWithoutATTL(t *testing.T) {
 		if s := f.registry.Stats(); s.ManifestHeads != 6 || s.ManifestGets != 3 {
 			t.Errorf("6 pulls without a tag_ttl sent %d HEAD and %d GET; want one HEAD for each, and 3 GET", s.ManifestHeads, s.ManifestGets)
 		}
-	})
-}
-
-func TestAnOpenListOpensNoPrivateContent(t *testing.T) {
-	inFarm(t, 2, nil, func(f *farm) {
-		ref := oci.Reference{Digest: f.put(privateRepo, "latest", "")}
-		for node := range f.mirrors {
-			_, err := f.pull(node, "alice", privateRepo, ref)
-			f.check("alice", err, nil)
-		}
-		f.registry.SetPublic(privateRepo.Path)
-		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 401})
-		time.Sleep(3 * time.Hour)
-		for node := range f.mirrors {
-			f.check("the list", f.allow(node, "", privateRepo, oci.Reference{}), nil)
-		}
-		for node := range f.mirrors {
-			f.check("the manifest", f.allow(node, "", privateRepo, ref), oci.ErrUnauthorized)
-		}
-	})
-}
-
-func TestReferrersOfARepositoryThatBecamePrivateAreRefused(t *testing.T) {
-	inFarm(t, 1, withFarmCredential, func(f *farm) {
-		d := f.put(publicRepo, "latest", "")
-		_, err := f.pull(0, "", publicRepo, latest)
-		f.check("pull of a public tag", err, nil)
-		f.registry.SetReaders(publicRepo.Path, "farm")
-		f.registry.RevokeTokens()
-		time.Sleep(10 * time.Minute)
-		err = f.mirrors[0].Allow(f.t.Context(), access.Request{Repository: publicRepo, Action: access.Read, Subject: d})
-		f.check("referrers", err, oci.ErrUnauthorized)
 	})
 }
 
@@ -293,46 +168,6 @@ func TestAPublicBlobGivesNoPermissionForItsRepository(t *testing.T) {
 	})
 }
 
-func TestAListThatNeedsACredentialIsNotPublic(t *testing.T) {
-	inFarm(t, 2, withFarmCredential, func(f *farm) {
-		f.put(publicRepo, "latest", "")
-		f.check("a tag", f.allow(1, "", publicRepo, latest), nil)
-		f.registry.SetReaders(publicRepo.Path, "alice", "farm")
-		f.registry.RevokeTokens()
-		for node := range f.mirrors {
-			for user, want := range map[string]error{"": oci.ErrUnauthorized, "bob": oci.ErrUnauthorized, "alice": nil} {
-				f.check("the access check", f.allow(node, user, publicRepo, oci.Reference{}), nil)
-				_, err := f.mirrors[node].Tags(access.WithCaller(f.t.Context(), caller(user)), publicRepo, 0, "")
-				f.check("the list for the user "+strconv.Quote(user), err, want)
-			}
-		}
-	})
-}
-
-func TestARateLimitOpensNoNewPrivateContent(t *testing.T) {
-	inFarm(t, 2, withFarmCredential, func(f *farm) {
-		old := f.put(publicRepo, "latest", "")
-		_, err := f.pull(1, "", publicRepo, latest)
-		f.check("pull of a public tag", err, nil)
-		f.registry.SetReaders(publicRepo.Path, "farm")
-		f.registry.RevokeTokens()
-		added := f.put(publicRepo, "latest", "new")
-		limitNextRequest := func(ref string) {
-			time.Sleep(2 * tagTTL)
-			f.registry.MustFault(hub.Fault{Ref: ref, Count: 1, Do: hub.Status, Status: 429, Wait: tagTTL})
-		}
-		limitNextRequest("latest")
-		a, err := f.mirrors[0].Document(f.t.Context(), tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest})
-		if err != nil || a.Digest != old {
-			t.Errorf("the tag = %v, %v; want its last public digest %v", a.Digest, err, old)
-		}
-		limitNextRequest(added.String())
-		if _, err := f.pull(1, "", publicRepo, oci.Reference{Digest: added}); err == nil {
-			t.Error("an anonymous client has got the new manifest")
-		}
-	})
-}
-
 func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
 	inFarm(t, 1, nil, func(f *farm) {
 		f.put(privateRepo, "latest", "")
@@ -346,34 +181,183 @@ func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
 	})
 }
 
-// The owner of the tag is cut off while the tag changes. When it is back, the upstream is down.
-func TestAnOutageTakesNoHostBackToAnOlderTag(t *testing.T) {
-	for _, deleted := range []bool{false, true} {
-		inFarm(t, 2, nil, func(f *farm) {
-			f.put(publicRepo, "latest", "old")
-			_, err := f.pull(1, "", publicRepo, latest)
-			f.check("the first pull", err, nil)
-			outage := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
-			time.Sleep(tagTTL + time.Second)
-			_, err = f.pull(1, "", publicRepo, latest) // the owner asks the others only once in an outage
-			f.check("a pull in the first outage", err, nil)
+// The tag was pinned while the repository was public. Only the farm's credential can read its present manifest.
+func TestAPinThatEndsAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
+	for node := range 2 {
+		inFarm(t, 2, withFarmCredential, func(f *farm) {
+			f.registry.SetPublic(privateRepo.Path)
+			want := f.put(privateRepo, "latest", "")
+			_, err := f.pull(node, "", privateRepo, oci.Reference{Digest: want})
+			f.check("a pull while the repository is public", err, nil)
+			f.registry.SetReaders(privateRepo.Path, "farm")
+			f.registry.RevokeTokens()
+			f.put(privateRepo, "latest", "secret")
 
-			f.check("ClearFault", f.registry.ClearFault(outage), nil)
-			time.Sleep(tagTTL + time.Second)
-			want, wantErr := f.put(publicRepo, "latest", "new"), error(nil)
-			if deleted {
-				f.check("DeleteTag", f.registry.DeleteTag(publicRepo.Path, "latest"), nil)
-				want, wantErr = oci.Digest{}, oci.ErrUnavailable
+			f.pinned = func() (oci.Digest, bool) {
+				f.pinned = nil
+				return want, true
 			}
-			f.lost.Store(true)
-			_, _ = f.pull(1, "", publicRepo, latest)
-			f.lost.Store(false)
-
-			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
-			time.Sleep(tagTTL + time.Second)
-			if got, err := f.pull(1, "", publicRepo, latest); got.Digest != want || !errors.Is(err, wantErr) {
-				f.t.Errorf("deleted %v: pull in the second outage = %q, %v; want %q, %v", deleted, got.Digest, err, want, wantErr)
+			if got, err := f.pull(node, "", privateRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("a pull without a login at node %d = %s, %v; want the pinned digest %s", node, got.Digest, err, want)
 			}
+			f.checkClosed(node, latest)
 		})
 	}
+}
+
+// The node has cached a private manifest for alice. Later the upstream shows everybody the rest of the repository.
+func TestALostIndexOpensNoPrivateContent(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		secret, open := oci.Reference{Digest: f.put(privateRepo, "latest", "")}, oci.Reference{Digest: f.put(privateRepo, "open", "open")}
+		_, err := f.pull(0, "alice", privateRepo, secret)
+		f.check("alice", err, nil)
+		pullBoth := func(when string, wantOpen, wantSecret error) {
+			time.Sleep(3 * time.Hour)
+			_, err := f.pull(0, "", privateRepo, open)
+			f.check("the other manifest "+when, err, wantOpen)
+			_, err = f.pull(0, "", privateRepo, secret)
+			f.check("the private manifest "+when, err, wantSecret)
+		}
+		f.restartWithoutIndex()
+		f.checkClosed(0, secret)
+		pullBoth("in a private repository", oci.ErrUnauthorized, oci.ErrUnauthorized)
+
+		f.registry.SetPublic(privateRepo.Path)
+		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
+		pullBoth("in a partly public repository, with the index", nil, oci.ErrUnauthorized)
+		f.restartWithoutIndex()
+		pullBoth("in a partly public repository, without the index", nil, oci.ErrUnauthorized)
+	})
+}
+
+// What was public may be served for an hour, and nothing else may (P6).
+func TestARepositoryThatBecomesPrivateClosesWithinAnHour(t *testing.T) {
+	inFarm(t, 2, withFarmCredential, func(f *farm) {
+		old, layer := oci.Reference{Digest: f.put(publicRepo, "latest", "old")}, f.putBlob(publicRepo, "old")
+		_, err := f.pull(0, "", publicRepo, latest)
+		f.check("a public tag", errors.Join(err, f.stat(0, "", publicRepo, layer)), nil)
+		f.registry.SetReaders(publicRepo.Path, "alice", "farm")
+		f.registry.RevokeTokens()
+		added, addedLayer := oci.Reference{Digest: f.put(publicRepo, "latest", "new")}, f.putBlob(publicRepo, "new")
+		_, err = f.pull(0, "alice", publicRepo, added)
+		f.check("alice", errors.Join(err, f.stat(0, "alice", publicRepo, addedLayer)), nil)
+
+		time.Sleep(59 * time.Minute)
+		for node := range f.mirrors { // the second one must count the server's time too
+			f.check("the old manifest within the hour", f.allow(node, "", publicRepo, old), nil)
+			f.check("the old layer within the hour", f.stat(node, "", publicRepo, layer), nil)
+			f.check("the tag", f.allow(node, "", publicRepo, latest), oci.ErrUnauthorized)
+			f.check("the new manifest", f.allow(node, "", publicRepo, added), oci.ErrUnauthorized)
+			f.check("the new layer", f.stat(node, "", publicRepo, addedLayer), oci.ErrUnauthorized)
+		}
+		time.Sleep(time.Minute)
+		for _, when := range []string{"after the hour", "in a later outage"} {
+			for node := range f.mirrors {
+				f.check("the old manifest "+when, f.allow(node, "", publicRepo, old), oci.ErrUnauthorized)
+				f.check("the old layer "+when, f.stat(node, "", publicRepo, layer), oci.ErrUnauthorized)
+			}
+			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+			time.Sleep(2 * tagTTL)
+		}
+	})
+}
+
+// The store links a manifest to its repository, and that link outlasts the index (P6, P9).
+func TestALostIndexOpensNothingInAnOutage(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		secret := oci.Reference{Digest: f.put(privateRepo, "latest", "")}
+		_, err := f.pull(0, "alice", privateRepo, secret)
+		f.check("alice", err, nil)
+		f.restartWithoutIndex()
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		f.check("no credential", f.allow(0, "", privateRepo, secret), oci.ErrUnavailable)
+	})
+}
+
+func TestALongTagTTLKeepsNoTagPublicForMoreThanAnHour(t *testing.T) {
+	inFarm(t, 1, func(_ *hub.Config, up *mirror.Upstream) { up.TagTTL = 24 * time.Hour }, func(f *farm) {
+		f.becomePrivate(0, privateRepo)
+		time.Sleep(time.Hour)
+		f.check("no credential", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
+	})
+}
+
+func TestAListThatNeedsACredentialIsNotPublic(t *testing.T) {
+	inFarm(t, 2, withFarmCredential, func(f *farm) {
+		d := f.put(publicRepo, "latest", "")
+		f.check("a tag", f.allow(1, "", publicRepo, latest), nil)
+		f.registry.SetReaders(publicRepo.Path, "alice", "farm")
+		f.registry.RevokeTokens()
+		for node, m := range f.mirrors {
+			for _, user := range []string{"alice", "", "bob"} {
+				want := oci.ErrUnauthorized
+				if user == "alice" {
+					want = nil
+				}
+				f.check("the tags for the user "+strconv.Quote(user), f.tags(node, user, publicRepo), want)
+				_, err := m.Referrers(f.as(user), publicRepo, d, "")
+				f.check("the referrers for the user "+strconv.Quote(user), err, want)
+			}
+		}
+	})
+}
+
+func TestARightToListIsNoneToPull(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		f.put(privateRepo, "latest", "")
+		_, err := f.pull(0, "alice", privateRepo, latest)
+		f.check("alice", err, nil)
+		f.registry.SetReaders(privateRepo.Path, "alice", "bob")
+		f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 401})
+		f.check("the list for bob", f.tags(0, "bob", privateRepo), nil)
+		f.check("the manifest for bob", f.allow(0, "bob", privateRepo, latest), oci.ErrUnauthorized)
+
+		f.registry.SetPublic(privateRepo.Path)
+		time.Sleep(2 * tagTTL)
+		f.check("the list for everybody", f.tags(0, "", privateRepo), nil)
+		f.check("the manifest for everybody", f.allow(0, "", privateRepo, latest), oci.ErrUnauthorized)
+	})
+}
+
+func TestATagThatMovesAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		f.becomePrivate(0, privateRepo)
+		f.put(privateRepo, "latest", "secret")
+		ctx := f.as("")
+		f.check("the access check", f.allowIn(ctx, 0, "", privateRepo, latest), nil)
+		time.Sleep(tagTTL)
+		_, err := f.pull(0, "alice", privateRepo, latest)
+		f.check("alice", err, nil)
+		got, err := f.mirrors[0].Manifest(ctx, privateRepo, latest, nil, false)
+		if want := manifest + "\npublic"; err != nil || string(got.Raw) != want {
+			f.t.Errorf("the read without a login = %q, %v; want %q", got.Raw, err, want)
+		}
+	})
+}
+
+func TestANodeWithoutEgressLetsAServerCheckItsClients(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.inside.Store(true)
+		f.put(privateRepo, "latest", "")
+		_, err := f.pull(1, "alice", privateRepo, latest)
+		f.check("alice", err, nil)
+		f.check("bob", f.allow(1, "bob", privateRepo, latest), oci.ErrUnauthorized)
+		if f.checked.Load() != 1 {
+			f.t.Errorf("the server has checked %d tokens; want alice's", f.checked.Load())
+		}
+	})
+}
+
+func TestOnlyRepositoriesWithoutPrivatePullsAreKnownAsPublic(t *testing.T) {
+	inFarm(t, 1, nil, func(f *farm) {
+		m := f.mirrors[0]
+		before := m.KnownPublic(privateRepo)
+		f.becomePrivate(0, privateRepo)
+		public := m.KnownPublic(privateRepo)
+		f.check("alice", f.allow(0, "alice", privateRepo, oci.Reference{Digest: f.put(privateRepo, "next", "")}), nil)
+		f.check("the cached tag", f.allow(0, "", privateRepo, latest), nil)
+		if after := m.KnownPublic(privateRepo); before || !public || after {
+			f.t.Errorf("KnownPublic at first, after a public and after a private pull = %t, %t, %t; want false, true, false", before, public, after)
+		}
+	})
 }

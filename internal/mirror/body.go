@@ -15,13 +15,12 @@ import (
 type Blob interface {
 	// Size returns the size of the whole blob in bytes.
 	Size() int64
-	// Ready blocks until the first byte of the first part can be sent, and fails when that byte cannot be fetched. Call it once, before
+	// Ready blocks until the first byte of the first part can be sent. Call it once, before
 	// the HTTP status is sent. parts lists all ranges that the client wants: at least one, and none of them empty.
 	Ready(ctx context.Context, parts []Span) error
-	// WriteRange writes the n bytes from off to w, and fails unless it has written all of them. It holds back the last bytes until the
-	// blob's digest is verified. A range that ends before the last piece does not wait for that:
-	// clients that read ranges check the digest themselves. If w is an io.ReaderFrom, WriteRange passes files to it, so that
-	// the kernel can send them.
+	// WriteRange writes the n bytes from off to w, or returns an error. It holds back the last piece until the blob's digest is verified.
+	// A range that ends before the last piece does not wait for that: clients that read ranges check the bytes themselves. If w is an
+	// io.ReaderFrom, WriteRange passes files to it, so that the kernel can send them.
 	WriteRange(ctx context.Context, w io.Writer, off, n int64) error
 	// Close releases the blob.
 	Close() error
@@ -56,7 +55,7 @@ func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 
 // WriteRange writes n bytes from offset off of the file on disk to w. When a piece on disk is damaged, it is fetched again
 // while the client waits. That happens once: damage in a later call is an *oci.MismatchError. So is damage in a blob whose
-// piece list was lost, once the client has got a byte. WriteRange also fails when the fetch or w fails, or when ctx ends.
+// piece list was lost, once the client has got a byte.
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
@@ -67,17 +66,16 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 	if damage.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
 		return err // the client may have the wrong bytes already, so the response must not become complete
 	}
-	return b.m.reportFailure(ctx, b.repo, b.blob.Digest(), b.writeRepaired(ctx, w, off+sent, n-sent))
+	err = b.writeRepaired(ctx, w, off+sent, n-sent)
+	b.m.reportFailure(ctx, b.repo, b.blob.Digest(), err)
+	return err
 }
 
 // writeRepaired writes n bytes from offset off of a blob that is damaged on disk. It joins the blob's swarm, which
-// fetches only the damaged pieces again. It fails when they cannot be fetched, when w fails, or when ctx ends.
+// fetches only the damaged pieces again.
 func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int64) error {
-	if err := b.m.awaitRing(ctx); err != nil {
-		return err
-	}
 	b.m.metrics.repaired.Inc()
-	h, err := b.m.swarms.Get(transfer.Want{Repository: b.repo, Digest: b.blob.Digest(), Size: b.blob.Size()})
+	h, err := b.m.joinSwarm(ctx, transfer.Want{Repository: b.repo, Digest: b.blob.Digest(), Size: b.blob.Size()})
 	if err != nil {
 		return err
 	}
@@ -115,23 +113,25 @@ func (b *arrivingBlob) Size() int64 { return b.size }
 
 // Ready implements Blob.
 func (b *arrivingBlob) Ready(ctx context.Context, parts []Span) error {
-	return b.m.reportFailure(ctx, b.repo, b.digest, b.handle.Ready(ctx, parts[0].Off))
+	err := b.handle.Ready(ctx, parts[0].Off)
+	b.m.reportFailure(ctx, b.repo, b.digest, err)
+	return err
 }
 
 // WriteRange implements Blob.
 func (b *arrivingBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
-	return b.m.reportFailure(ctx, b.repo, b.digest, b.sent.write(ctx, b.handle, w, off, n))
+	err := b.sent.write(ctx, b.handle, w, off, n)
+	b.m.reportFailure(ctx, b.repo, b.digest, err)
+	return err
 }
 
 // Close implements Blob.
 func (b *arrivingBlob) Close() error {
 	b.m.countSent(b.repo, b.digest, b.sent)
-	_ = b.m.links.has(b.repo, b.digest) // moves the link from memory to disk if the blob is complete
 	return b.handle.Close()
 }
 
-// write writes the n bytes from off of the blob of h to w, and adds the written bytes to sent under the current source of h. It fails
-// when the fetch or w fails, or when ctx ends.
+// write writes the n bytes from off of the blob of h to w, and adds the written bytes to sent under the current source of h.
 func (sent *bytesBySource) write(ctx context.Context, h *transfer.Handle, w io.Writer, off, n int64) error {
 	source := h.Source()
 	written, err := countWritten(w, func(w io.Writer) error { return h.WriteRange(ctx, w, off, n) })

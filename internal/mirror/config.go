@@ -20,6 +20,8 @@ type Config struct {
 	PrefetchMin int64
 	// HostedPrefix is the upstream name of the repositories that belong to the farm itself; "" means that there are none.
 	HostedPrefix string
+	// Server says that this node is a server, and so answers for the upstreams.
+	Server bool
 }
 
 // An Upstream is the configuration of one registry outside the farm.

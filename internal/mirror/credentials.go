@@ -27,7 +27,7 @@ const (
 // node fetches content that the farm's own credential cannot read. They are kept in memory only. It implements tracker.Credentials.
 //
 // A client's login never leaves this node. Other nodes get a token for pulls from one repository. They use it for that one request
-// and do not keep it (ADR 19).
+// and do not keep it (ADR 11).
 type ClientCredentials struct {
 	client func(oci.Repository) (*upstream.Client, error)
 	warmed *lru.Cache[oci.Repository, struct{}] // private repositories that this node fetches for an operator now
@@ -122,7 +122,8 @@ func (c *ClientCredentials) remove(repo oci.Repository, authorization upstream.S
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	list := slices.DeleteFunc(c.accepted[repo], func(one acceptedCredential) bool { return one.authorization == authorization })
-	if c.accepted[repo] = list; len(list) == 0 {
+	c.accepted[repo] = list
+	if len(list) == 0 {
 		delete(c.accepted, repo)
 	}
 }

@@ -1,23 +1,21 @@
-// Package mirror answers pulls: it decides who may read a repository of an upstream registry, finds the content, and
-// serves it while it arrives.
+// Package mirror answers pulls: it decides who may read the content of an upstream registry, finds that content, and serves it while
+// it arrives.
 //
-// Every pull takes two steps. Mirror.Allow decides whether the client may read the repository (access.go). Then Manifest,
-// Blob, StatBlob, Tags or Referrers returns the content, from the first source that has it: this node's disk; the node
-// that owns the tag or the digest; or, when this node is the owner, the upstream. So the farm asks an upstream once, however
-// many clients ask the farm. The same types answer the other nodes, for what this node owns (answers.go).
+// A digest proves bytes, so any node may supply them. Nothing proves the digest of a tag, a list, or that a repository has a blob (a
+// link). A node takes such an answer only from a server or from the upstream itself, and caches it. Each answer has one bit: whether
+// the upstream refused it without a credential. A client gets private content only if the upstream accepts the client's own
+// credential, or if the operator shares the repository. Without an answer, nothing is served.
 //
-// Where to look:
+// A pull runs through these files from top to bottom:
 //
-//	access.go       who may read a repository; visibility.go caches the answers
-//	permissions.go  whether the upstream accepts a client's own credential
-//	upstreams.go    which credential an upstream is asked with
-//	cache.go        the cache for answers of upstreams, valid while the nodes that passed them on are trusted
-//	members.go      permissions and rate limits for the questions of ordinary members
-//	tags.go         the digests of tags, and how long they are cached
-//	manifests.go    blobs.go    ranges.go    lists.go    the content, one kind a file
-//	body.go         the bytes of a blob on their way to a client, counted by where they came from
-//	prefetch.go     which layers are fetched before the client asks for them
-//	hosted.go       pulls of repositories that belong to the farm itself
+//	pull.go         the steps for a manifest, a blob and a list
+//	access.go       the one function that decides access; permissions.go checks a client's credential
+//	lookup.go       gets an answer from the cache (cache.go) or from a server; in an outage, the last known one
+//	resolve.go      what the server does: it asks the upstream
+//	upstreams.go    chooses the credential for that request
+//
+// body.go and ranges.go send the bytes of a blob, and prefetch.go starts layers before the client asks for them. hosted.go serves the
+// farm's own repositories, and images.go serves operators.
 //
 // Moving blobs between nodes is left to package transfer, and speaking HTTP with clients to package registryapi. All types
 // may be shared by goroutines, unless they say otherwise.

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -39,9 +38,6 @@ const (
 	manifest  = `{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","config":{"mediaType":"a/b","digest":"sha256:0000000000000000000000000000000000000000000000000000000000000000","size":1},"layers":[]}`
 )
 
-// maxRecords is how many records a node keeps on disk. A test can exceed it quickly.
-const maxRecords = 500
-
 // A farm is an upstream registry and some Mirrors in one synctest bubble. Mirrors reach the registry by pipes and each other
 // by calls. The first Mirror owns all names.
 type farm struct {
@@ -50,25 +46,16 @@ type farm struct {
 	upstream mirror.Upstream
 	mirrors  []*mirror.Mirror
 	clients  []*mirror.ClientCredentials // of each Mirror
-	sources  []*mirror.Upstreams         // of each Mirror
 	stores   []*blobstore.Store          // of each Mirror
 	dirs     []string                    // of each store
-	asked    atomic.Int64                // questions that the first node has got as the owner
-	revoked  atomic.Bool                 // the first node is no longer trusted
+	checked  atomic.Int64                // tokens that the first node has tried for others
 	lost     atomic.Bool                 // the first node does not answer questions that it owns
-	ordinary atomic.Bool                 // the second node is not trusted
+	down     atomic.Bool                 // the first node answers nothing
+	agents   atomic.Bool                 // only the first node is a server
 	inside   atomic.Bool                 // the nodes have no internet access, as far as they know
 
-	unannounced atomic.Bool // only a search of all nodes finds the holder of a manifest
-	announce    func()      // called when a node has stored a manifest; may be nil
-	search      func()      // called when a node looks for the holders of a manifest; may be nil
-	catalog     silentCatalog
-	pinned      func() (oci.Digest, bool) // returns the pin of every tag; may be nil
-}
-
-// isTrusted reports whether the node with that id is trusted. The id of a Mirror is its index.
-func (f *farm) isTrusted(id string) bool {
-	return (id != "0" || !f.revoked.Load()) && (id != "1" || !f.ordinary.Load())
+	catalog struct{ mirror.Hosted }
+	pinned  func() (oci.Digest, bool) // returns the pin of every tag; may be nil
 }
 
 // Pinned implements mirror.Pins.
@@ -115,19 +102,17 @@ func (f *farm) start(dir string) *mirror.Mirror {
 	f.t.Helper()
 	log := slog.New(slog.DiscardHandler)
 	f.dirs = append(f.dirs, dir)
-	disk := blobstore.Default(dir)
-	disk.MaxRecords = maxRecords
-	store, err := blobstore.Open(disk, log)
+	store, err := blobstore.Open(blobstore.Default(dir), log)
 	if err != nil {
 		f.t.Fatal(err)
 	}
 	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{publicRepo.Upstream: f.upstream}, HostedPrefix: hostedRepo.Upstream}
-	upstreams, err := mirror.OpenUpstreams(cfg, store, f.isTrusted, log)
+	cfg.Server = len(f.mirrors) == 0
+	upstreams, err := mirror.OpenUpstreams(cfg, store, log)
 	if err != nil {
 		f.t.Fatal(err)
 	}
 	f.clients = append(f.clients, upstreams.Credentials())
-	f.sources = append(f.sources, upstreams)
 	f.stores = append(f.stores, store)
 	joined := make(chan struct{})
 	close(joined)
@@ -157,7 +142,7 @@ func (f *farm) put(repo oci.Repository, tag, note string) oci.Digest {
 
 // pull asks a node for permission and then for a manifest, as the registry server does.
 func (f *farm) pull(node int, user string, repo oci.Repository, ref oci.Reference) (mirror.Manifest, error) {
-	ctx := mirror.WithRequest(f.t.Context(), access.Caller{Arrived: time.Now()})
+	ctx := f.as(user)
 	if err := f.allowIn(ctx, node, user, repo, ref); err != nil {
 		return mirror.Manifest{}, err
 	}
@@ -195,60 +180,53 @@ type firstOwnsAll struct {
 	self int
 }
 
-func (o firstOwnsAll) Ask(ctx context.Context, _ string, q tracker.Question, own func(context.Context) (tracker.Answer, error)) (tracker.Answer, error) {
-	if o.self == 0 || o.f.revoked.Load() || o.f.lost.Load() {
-		return own(ctx)
+func (o firstOwnsAll) Ask(ctx context.Context, _ string, q tracker.Question, here func(context.Context) (tracker.Answer, error)) (a tracker.Answer, err error) {
+	if o.self == 0 || o.f.down.Load() || o.f.lost.Load() {
+		return here(ctx)
 	}
-	o.f.asked.Add(1)
-	a, err := o.f.mirrors[0].Document(ctx, q)
-	a.Via = append(a.Via, "0")
-	return a, err
+	if q.Token == "" && !q.Anonymous {
+		if q.Token, err = o.f.clients[o.self].PullToken(ctx, q.Repository); err != nil {
+			return here(ctx)
+		}
+	}
+	if q.CheckToken {
+		o.f.checked.Add(1)
+	}
+	return o.f.mirrors[0].Document(ctx, q)
 }
 
-func (o firstOwnsAll) AskMembers(ctx context.Context, q tracker.Question) (answers []tracker.Answer) {
+// reaches reports whether another node answers.
+func (o firstOwnsAll) reaches(node int) bool {
+	if node == 0 && o.f.down.Load() {
+		return false
+	}
+	return node != o.self
+}
+
+func (o firstOwnsAll) AskServers(ctx context.Context, q tracker.Question) (answers []tracker.Answer) {
 	q.CachedOnly = true
 	for i, m := range o.f.mirrors {
-		if a, err := m.Document(ctx, q); err == nil && i != o.self && o.f.isTrusted(strconv.Itoa(i)) {
-			a.Via = append(a.Via, strconv.Itoa(i))
+		isServer := i == 0 || !o.f.agents.Load()
+		if a, err := m.Document(ctx, q); err == nil && isServer && o.reaches(i) {
 			answers = append(answers, a)
 		}
 	}
 	return answers
 }
 
-func (o firstOwnsAll) AskHolders(ctx context.Context, _ oci.Digest, q tracker.Question, everywhere bool) (tracker.Answer, bool) {
-	if o.f.search != nil {
-		o.f.search()
+func (o firstOwnsAll) AskHolders(_ context.Context, d oci.Digest, _ bool) ([]byte, bool) {
+	for i, store := range o.f.stores {
+		if _, raw, err := store.Manifest(d); err == nil && o.reaches(i) {
+			return raw, true
+		}
 	}
-	if o.f.unannounced.Load() && !everywhere {
-		return tracker.Answer{}, false
-	}
-	for _, a := range o.AskMembers(ctx, q) {
-		return a, true
-	}
-	return tracker.Answer{}, false
+	return nil, false
 }
 
-// A silentCatalog counts the questions about hosted blobs, and answers none.
-type silentCatalog struct {
-	mirror.Hosted
-	questions atomic.Int64
-}
-
-func (c *silentCatalog) ResolveBlob(ctx context.Context, _ oci.Repository, _ oci.Digest) (int64, error) {
-	c.questions.Add(1)
-	<-ctx.Done()
-	return 0, ctx.Err()
-}
+func (firstOwnsAll) BlobChanged(oci.Digest) {}
 
 // noSwarms is for tests that pull no blobs.
 type noSwarms struct{ mirror.Swarms }
-
-func (o firstOwnsAll) BlobChanged(oci.Digest) {
-	if o.f.announce != nil {
-		o.f.announce()
-	}
-}
 
 // A pipeListener accepts the connections that its dial makes.
 type pipeListener struct {

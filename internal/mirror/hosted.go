@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
@@ -25,77 +27,101 @@ func (m *Mirror) hosts(repo oci.Repository) bool {
 	return m.cfg.HostedPrefix != "" && repo.Upstream == m.cfg.HostedPrefix
 }
 
-// hostedManifest returns a manifest of a hosted repository. It stores a manifest from another node on this node's disk.
-// headOnly means that the client does not want the content, so no blobs are prefetched later. It fails with the catalog's
-// error, such as oci.ErrNotFound, and with oci.ErrUnavailable when no reachable node has the content.
-func (m *Mirror) hostedManifest(ctx context.Context, repo oci.Repository, ref oci.Reference, headOnly bool) (Manifest, error) {
-	d, mediaType, stale := ref.Digest, "", false
-	var err error
+// AddLink remembers that a hosted repository has a blob or manifest of size bytes, for times when the catalog does not answer.
+func (m *Mirror) AddLink(repo oci.Repository, d oci.Digest, size int64) {
+	m.answers.set(blobSubject(repo, d), answer{Digest: d, Size: size, At: time.Now()})
+}
+
+// RemoveLink forgets that a hosted repository has a blob or manifest.
+func (m *Mirror) RemoveLink(repo oci.Repository, d oci.Digest) {
+	m.answers.remove(blobSubject(repo, d))
+	if err := m.store.Unlink(repo, d); err != nil {
+		m.log.Warn("link not removed", slog.String("digest", d.String()), slog.Any("error", err))
+	}
+}
+
+// FindLink reports whether this node, or else a server, remembers that a hosted repository has a blob or manifest of size bytes.
+func (m *Mirror) FindLink(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, found bool) {
+	s := blobSubject(repo, d)
+	a, found := m.answers.get(s)
+	if !found {
+		a, found = m.latest(s, withCredentials, m.askAllServers(ctx, s))
+	}
+	return a.Size, found
+}
+
+// hostedManifest returns a manifest of a hosted repository. With headOnly, its layers are not prefetched later.
+func (m *Mirror) hostedManifest(ctx context.Context, repo oci.Repository, ref oci.Reference, headOnly bool) (out Manifest, err error) {
+	out.Digest = ref.Digest
 	if ref.Tag != "" {
-		d, stale, err = m.hosted.ResolveTag(ctx, repo, ref.Tag)
+		out.Digest, out.Stale, err = m.hosted.ResolveTag(ctx, repo, ref.Tag)
 	} else {
-		mediaType, err = m.hosted.ResolveManifest(ctx, repo, d)
+		out.MediaType, err = m.hosted.ResolveManifest(ctx, repo, ref.Digest)
 	}
 	if err != nil {
 		return Manifest{}, err
 	}
-	a, ok := m.storedManifest(repo, d)
-	if !ok {
-		a.MediaType, a.Body, err = m.manifestFromOwner(ctx, repo, d, func(ctx context.Context) (tracker.Answer, error) {
-			return m.findHostedManifest(ctx, repo, d)
-		})
+	mediaType, raw, err := m.store.Manifest(out.Digest)
+	if err != nil {
+		a, err := m.fetchHostedManifest(ctx, digestSubject(repo, out.Digest))
 		if err != nil {
 			return Manifest{}, err
 		}
+		mediaType, raw = a.MediaType, a.Body
 	}
-	mediaType = cmp.Or(mediaType, a.MediaType)
+	out.MediaType, out.Raw, out.Size = cmp.Or(out.MediaType, mediaType), raw, int64(len(raw))
+	m.AddLink(repo, out.Digest, out.Size)
 	if !headOnly {
-		m.prefetch.remember(repo, d, mediaType, a.Body)
+		m.prefetch.remember(repo, out, false)
 	}
-	return Manifest{MediaType: mediaType, Digest: d, Size: int64(len(a.Body)), Raw: a.Body, Stale: stale}, nil
+	return out, nil
 }
 
-// answerHosted returns a hosted manifest, or the size of a hosted blob, to another node. That node has checked its client's
-// permission. An ordinary member first waits for a slot in its share. answerHosted fails with oci.ErrUnsupported for other kinds of
-// question, and with oci.ErrUnavailable when no reachable node has the manifest. For a blob it fails with the catalog's error.
-func (m *Mirror) answerHosted(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
-	d, err := digestIn(q)
-	if err != nil {
-		return tracker.Answer{}, err
-	}
-	if q.Node != "" { // the answer needs calls to other nodes, and these must leave room for this node's own questions
-		leave, err := m.upstreams.enterShare(ctx, q.Repository, q.Node)
-		if err != nil {
+// fetchHostedManifest gets a hosted manifest from the server that owns its digest, or else from any node, and stores it.
+func (m *Mirror) fetchHostedManifest(ctx context.Context, s subject) (tracker.Answer, error) {
+	return share(ctx, &m.requests, "hosted "+s.String(), func(ctx context.Context) (tracker.Answer, error) {
+		if err := m.awaitRing(ctx); err != nil {
 			return tracker.Answer{}, err
 		}
-		defer leave()
-	}
-	switch q.Kind {
-	case tracker.GetManifest:
-		return m.findHostedManifest(ctx, q.Repository, d)
-	case tracker.StatBlob:
-		size, err := m.hosted.ResolveBlob(ctx, q.Repository, d)
-		return tracker.Answer{Digest: d, Size: size, Linked: err == nil}, err
-	}
-	return tracker.Answer{}, fmt.Errorf("%w: question of kind %d about a hosted repository", oci.ErrUnsupported, q.Kind)
+		searched := false
+		here := func(ctx context.Context) (tracker.Answer, error) {
+			searched = true
+			return m.answerHosted(ctx, s)
+		}
+		a, err := m.owners.Ask(ctx, s.ownerKey(), s.question(), here)
+		if isUnreachable(err) && !searched { // Ask falls back only as far as this node may read upstreams
+			a, err = here(ctx)
+		}
+		if err == nil {
+			m.storeManifest(s.repo, answerIn(a, time.Now()))
+		}
+		return a, err
+	})
 }
 
-// findHostedManifest returns a hosted manifest from this node's disk or from any other node. It fails with
-// oci.ErrUnavailable when no reachable node has it; that does not prove that the manifest does not exist.
-func (m *Mirror) findHostedManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (tracker.Answer, error) {
-	if a, ok := m.storedManifest(repo, d); ok {
-		return a, nil
+// answerHosted returns a hosted manifest, or the size of a hosted blob. The node that asks has checked its client's permission.
+func (m *Mirror) answerHosted(ctx context.Context, s subject) (tracker.Answer, error) {
+	d := s.ref.Digest
+	if !s.isLink() {
+		return tracker.Answer{}, fmt.Errorf("%w: question of kind %d about a hosted repository", oci.ErrUnsupported, s.kind)
 	}
-	q := tracker.Question{Kind: tracker.GetManifest, Repository: repo, Reference: oci.Reference{Digest: d}}
-	if a, ok := m.owners.AskHolders(ctx, d, q, true); ok {
-		return a, nil
+	if s.kind == tracker.StatBlob {
+		size, err := m.hosted.ResolveBlob(ctx, s.repo, d)
+		return tracker.Answer{Digest: d, Size: size}, err
 	}
-	return tracker.Answer{}, fmt.Errorf("no node that can be reached has hosted manifest %s: %w", d, oci.ErrUnavailable)
+	if mediaType, raw, err := m.store.Manifest(d); err == nil {
+		return tracker.Answer{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, nil
+	}
+	raw, ok := m.owners.AskHolders(ctx, d, true)
+	if !ok {
+		return tracker.Answer{}, fmt.Errorf("no node that can be reached has hosted manifest %s: %w", d, oci.ErrUnavailable)
+	}
+	// The digest does not prove the type of a manifest without the field mediaType. Without the catalog, the other fields must do.
+	pushedAs, _ := m.hosted.ResolveManifest(ctx, s.repo, d)
+	return tracker.Answer{Digest: d, MediaType: cmp.Or(pushedAs, oci.DetectManifestType(raw)), Size: int64(len(raw)), Body: raw}, nil
 }
 
-// hostedBlob opens a blob of a hosted repository. Unless ranged is true, it blocks until the first piece is there, and
-// also starts to prefetch the image's other layers. It fails with oci.ErrNotFound when the repository does not have the
-// blob, and with the error of the catalog, the fetch or ctx.
+// hostedBlob is Blob for a hosted repository.
 func (m *Mirror) hostedBlob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (Blob, error) {
 	size, err := m.hosted.ResolveBlob(ctx, repo, d)
 	if err != nil {
@@ -104,24 +130,13 @@ func (m *Mirror) hostedBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	if !ranged {
 		m.prefetch.start(ctx, repo, d)
 	}
-	if b, err := m.openStored(ctx, repo, d); !errors.Is(err, errNotStored) {
+	b, err := m.openStored(repo, d)
+	if !errors.Is(err, errNotStored) {
 		return b, err
 	}
 	want := transfer.Want{Repository: repo, Digest: d, Size: size}
 	if ranged {
 		return m.newRangeBlob(want), nil
 	}
-	if err := m.awaitRing(ctx); err != nil {
-		return nil, err
-	}
-	h, err := m.swarms.Get(want)
-	if err != nil {
-		return nil, err
-	}
-	if err := h.Ready(ctx, 0); err != nil {
-		_ = h.Close()
-		return nil, err
-	}
-	m.prefetch.served(d)
-	return &arrivingBlob{m: m, handle: h, repo: repo, digest: d, size: size}, nil
+	return m.openArriving(ctx, want)
 }

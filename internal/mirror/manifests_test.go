@@ -32,14 +32,14 @@ func (f *farm) checkType(when string, node int, ref oci.Reference, want string) 
 }
 
 // The nodes know the tag, and only mallory has the bytes of its manifest.
-func TestAMediaTypeThatWasGuessedInAnOutageEndsWithIt(t *testing.T) {
+func TestAManifestFromAPeerHasItsMediaTypeInAnOutage(t *testing.T) {
 	inFarm(t, 3, nil, func(f *farm) {
 		d := f.putUntyped()
 		f.check("the access check", f.allow(1, "", publicRepo, latest), nil)
 		f.check("Put", f.stores[2].Put(f.t.Context(), d, []byte(untyped), blobstore.Origin{}), nil)
 		outage := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
 		for _, node := range []int{1, 0, 1} {
-			f.checkType("in the outage", node, oci.Reference{Digest: d}, oci.MediaTypeOCIManifest)
+			f.checkType("in the outage", node, oci.Reference{Digest: d}, oci.MediaTypeDockerManifest)
 		}
 		f.check("ClearFault", f.registry.ClearFault(outage), nil)
 		time.Sleep(time.Minute) // the circuit breaker closes
@@ -75,7 +75,7 @@ func TestAPushOfTheSameBytesChangesNoMediaTypeOfAnUpstream(t *testing.T) {
 	}
 }
 
-// A oneTagCatalog resolves every tag to one digest.
+// A oneTagCatalog resolves every tag to one digest, which was pushed as an OCI manifest.
 type oneTagCatalog struct {
 	mirror.Hosted
 	digest oci.Digest
@@ -83,6 +83,10 @@ type oneTagCatalog struct {
 
 func (c oneTagCatalog) ResolveTag(context.Context, oci.Repository, string) (oci.Digest, bool, error) {
 	return c.digest, false, nil
+}
+
+func (oneTagCatalog) ResolveManifest(context.Context, oci.Repository, oci.Digest) (string, error) {
+	return oci.MediaTypeOCIManifest, nil
 }
 
 // Mallory pushes the bytes of a hosted manifest to an upstream, with another type. The third node has the replica.
@@ -96,7 +100,7 @@ func TestAnUpstreamChangesNoMediaTypeOfAHostedManifest(t *testing.T) {
 			f.check("PutManifest", err, nil)
 			pushed := blobstore.Origin{MediaType: oci.MediaTypeOCIManifest, Hosted: true}
 			f.check("Put", f.stores[2].Put(f.t.Context(), d, []byte(raw), pushed), nil)
-			q := tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: oci.Reference{Digest: d}, Node: "mallory"}
+			q := tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: oci.Reference{Digest: d}}
 			_, err = f.mirrors[0].Document(f.t.Context(), q)
 			f.check("the question of mallory", err, nil)
 
@@ -130,6 +134,27 @@ func TestAnotherRepositoryChangesNoMediaTypeOfAManifest(t *testing.T) {
 				for _, node := range []int{1, 0, 1} {
 					f.checkType("after the attack", node, ref, want)
 					f.checkType("after the attack", node, latest, want)
+				}
+			})
+		}
+	}
+}
+
+// Mallory stores the bytes of a manifest as a blob. They do not show the type that the upstream gives them.
+func TestAManifestFromAnAgentHasTheMediaTypeOfTheUpstream(t *testing.T) {
+	for _, raw := range []string{`{"schemaVersion":2,"layers":[]}`, `{"schemaVersion":2,"layers":[],"manifests":[]}`} {
+		d := oci.FromBytes(oci.SHA256, []byte(raw))
+		for _, ref := range []oci.Reference{latest, {Digest: d}} {
+			inFarm(t, 2, nil, func(f *farm) {
+				_, err := f.registry.PutManifest(publicRepo.Path, "latest", oci.MediaTypeDockerManifest, []byte(raw))
+				f.check("PutManifest", err, nil)
+				for _, store := range f.stores {
+					f.check("Put", store.Put(f.t.Context(), d, []byte(raw), blobstore.Origin{}), nil)
+				}
+				for _, node := range []int{1, 0, 1} {
+					if got, err := f.pull(node, "", publicRepo, ref); err != nil || got.MediaType != oci.MediaTypeDockerManifest {
+						f.t.Errorf("pull of %s at node %d = %q, %v; want %s", ref, node, got.MediaType, err, oci.MediaTypeDockerManifest)
+					}
 				}
 			})
 		}

@@ -40,7 +40,7 @@ type metrics struct {
 	}
 }
 
-// newMetrics creates the metrics of this package and registers them with reg. It panics when reg has them already.
+// newMetrics creates the metrics of this package and registers them with reg.
 func newMetrics(reg prometheus.Registerer) *metrics {
 	counter := func(name, help string) prometheus.Counter {
 		c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})

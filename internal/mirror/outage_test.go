@@ -2,11 +2,11 @@ package mirror_test
 
 import (
 	"bytes"
+	"errors"
+	"fmt"
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/hosted/access"
-	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -14,12 +14,98 @@ import (
 
 // These tests show which answer counts as the last known one while the upstream does not answer.
 
-// cacheForMallory makes a node cache the tag latest of publicRepo and its manifest.
-func (f *farm) cacheForMallory(node int) {
-	a, err := f.askAs("mallory", node, tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest})
-	f.check("the question of mallory for the tag", err, nil)
-	_, err = f.askAs("mallory", node, tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: oci.Reference{Digest: a.Digest}})
-	f.check("her question for the manifest", err, nil)
+func TestPublicContentIsServedWhileTheUpstreamIsDown(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.put(publicRepo, "latest", "")
+		_, err := f.pull(0, "", publicRepo, latest)
+		f.check("pull at the owner", err, nil)
+		f.registry.MustFault(hub.Fault{Do: hub.Down})
+		time.Sleep(24 * time.Hour)
+		for node := range f.mirrors { // the second one has never heard of the repository
+			m, err := f.pull(node, "", publicRepo, latest)
+			if err != nil || !m.Stale {
+				t.Errorf("pull at node %d a day later = %+v, %v; want the last known manifest, marked as stale", node, m, err)
+			}
+		}
+	})
+}
+
+// The owner of the tag is cut off while the tag changes. When it is back, the upstream is down.
+func TestAnOutageTakesNoHostBackToAnOlderTag(t *testing.T) {
+	for _, deleted := range []bool{false, true} {
+		inFarm(t, 2, nil, func(f *farm) {
+			f.put(publicRepo, "latest", "old")
+			_, err := f.pull(1, "", publicRepo, latest)
+			f.check("the first pull", err, nil)
+			outage := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+			time.Sleep(tagTTL + time.Second)
+			_, err = f.pull(1, "", publicRepo, latest) // the owner asks the others only once in an outage
+			f.check("a pull in the first outage", err, nil)
+
+			f.check("ClearFault", f.registry.ClearFault(outage), nil)
+			time.Sleep(tagTTL + time.Second)
+			want, wantErr := f.put(publicRepo, "latest", "new"), error(nil)
+			if deleted {
+				f.check("DeleteTag", f.registry.DeleteTag(publicRepo.Path, "latest"), nil)
+				want, wantErr = oci.Digest{}, oci.ErrUnavailable
+			}
+			f.lost.Store(true)
+			_, _ = f.pull(1, "", publicRepo, latest)
+			f.lost.Store(false)
+
+			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+			time.Sleep(tagTTL + time.Second)
+			if got, err := f.pull(1, "", publicRepo, latest); got.Digest != want || !errors.Is(err, wantErr) {
+				f.t.Errorf("deleted %v: pull in the second outage = %q, %v; want %q, %v", deleted, got.Digest, err, want, wantErr)
+			}
+		})
+	}
+}
+
+func TestAUsedUpRateLimitKeepsTheLastDigestOfATagOnlyWhileItLasts(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		check := func(when string, want oci.Digest, stale bool) {
+			if got, err := f.pull(1, "", publicRepo, latest); err != nil || got.Digest != want || got.Stale != stale {
+				f.t.Errorf("pull %s = %s, stale %t, %v; want %s, stale %t", when, got.Digest, got.Stale, err, want, stale)
+			}
+		}
+		old := f.put(publicRepo, "latest", "old")
+		check("before the limit", old, false)
+		moved := f.put(publicRepo, "latest", "new")
+		fault := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 429})
+		time.Sleep(tagTTL + time.Second)
+		check("at the limit", old, true)
+		f.check("ClearFault", f.registry.ClearFault(fault), nil)
+		time.Sleep(tagTTL + time.Second)
+		check("after the limit", moved, false)
+	})
+}
+
+// Mallory makes the node run out of memory, and uses up the rate limit. No other node knows the tag.
+func TestACrashBringsAnEarlierDigestBackOnlyWithinASecond(t *testing.T) {
+	for _, late := range []bool{false, true} {
+		inFarm(t, 1, nil, func(f *farm) {
+			want := f.put(publicRepo, "latest", "old")
+			_, err := f.pull(0, "", publicRepo, latest)
+			f.check("pull before the move", err, nil)
+			f.runStore(0)
+			moved := f.put(publicRepo, "latest", "new")
+			time.Sleep(2 * tagTTL)
+			_, err = f.pull(0, "", publicRepo, latest)
+			f.check("pull after the move", err, nil)
+			if late {
+				f.runStore(0)
+				want = moved
+			}
+
+			node := f.crash(0)
+			f.down.Store(true) // the crashed node answers nothing
+			f.registry.MustFault(hub.Fault{Ref: "latest", Do: hub.Status, Status: 429, Wait: tagTTL})
+			if got, err := f.pull(node, "", publicRepo, latest); err != nil || got.Digest != want {
+				f.t.Errorf("late %v: pull at the limit = %s, %v; want %s", late, got.Digest, err, want)
+			}
+		})
+	}
 }
 
 // The second node and the tag's owner have both seen the deletion. Mallory then uses up the rate limit.
@@ -46,7 +132,7 @@ func TestARateLimitBringsNoDeletedTagBackOnAnotherNode(t *testing.T) {
 func TestAnOwnerKeepsADeletionInARepositoryThatItDoesNotKnow(t *testing.T) {
 	inFarm(t, 2, nil, func(f *farm) {
 		f.put(publicRepo, "latest", "withdrawn")
-		f.cacheForMallory(1)
+		f.cacheLatest(1)
 		f.check("DeleteTag", f.registry.DeleteTag(publicRepo.Path, "latest"), nil)
 		time.Sleep(2 * tagTTL)
 		_, err := f.pull(0, "", publicRepo, latest)
@@ -65,10 +151,10 @@ func TestANewOwnerWithAStaleTagAsksForTheLatestDigest(t *testing.T) {
 		q := tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest}
 		f.lost.Store(true)
 		f.put(publicRepo, "latest", "old")
-		f.cacheForMallory(0)
+		f.cacheLatest(0)
 		time.Sleep(2 * tagTTL)
 		fault := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 429})
-		_, err := f.askAs("mallory", 0, q)
+		_, err := f.ask(0, q)
 		f.check("her question at the limit", err, nil)
 		f.check("ClearFault", f.registry.ClearFault(fault), nil)
 
@@ -79,7 +165,7 @@ func TestANewOwnerWithAStaleTagAsksForTheLatestDigest(t *testing.T) {
 
 		f.lost.Store(false)
 		f.useUpRateLimit()
-		if got, err := f.askAs("dave", 0, q); err != nil || got.Digest != want {
+		if got, err := f.ask(0, q); err != nil || got.Digest != want {
 			t.Errorf("the tag at the limit = %s, %v; want %s, which the second node has", got.Digest, err, want)
 		}
 		if got, err := f.pull(2, "", publicRepo, latest); err == nil && got.Digest != want {
@@ -98,7 +184,7 @@ func TestANewOwnerWithAnOldListAsksForTheLatestOne(t *testing.T) {
 		}
 		f.lost.Store(true)
 		f.put(publicRepo, "latest", "")
-		_, err := f.askAs("mallory", 0, tracker.Question{Kind: tracker.ListTags, Repository: publicRepo})
+		_, err := f.ask(0, tracker.Question{Kind: tracker.ListTags, Repository: publicRepo})
 		f.check("the question of mallory", err, nil)
 		f.put(publicRepo, "added", "")
 		time.Sleep(24 * time.Hour)
@@ -119,7 +205,7 @@ func TestARestartedNodeKeepsTheStaleDigestThatItHasServed(t *testing.T) {
 				t.Errorf("pull on node %d = %s, %v; want %s", node, got.Digest, err, want)
 			}
 		}
-		f.ordinary.Store(true)
+		f.agents.Store(true)
 		pull(1, f.put(publicRepo, "latest", "old"))
 		moved := f.put(publicRepo, "latest", "new")
 		time.Sleep(2 * tagTTL)
@@ -129,158 +215,9 @@ func TestARestartedNodeKeepsTheStaleDigestThatItHasServed(t *testing.T) {
 		pull(1, moved)
 
 		f.runStore(1)
-		f.mirrors[0] = f.start(t.TempDir()) // no trusted node has the tag any more
+		f.mirrors[0] = f.start(t.TempDir()) // no server has the tag any more
 		if got, err := f.pull(f.crash(1), "", publicRepo, latest); err == nil && got.Digest != moved {
 			t.Errorf("pull after the restart = %q; want the new manifest or an error", got.Raw[len(manifest):])
-		}
-	})
-}
-
-// A status 404 may also mean that one manifest was deleted, so it does not end the answer "public".
-func TestARepositoryThatTheUpstreamHidesOpensOnlyFormerlyPublicContentDuringARateLimit(t *testing.T) {
-	inFarm(t, 1, func(cfg *hub.Config, _ *mirror.Upstream) { cfg.Hide = true }, func(f *farm) {
-		old := f.afterItBecamePrivate(0)
-		secret := oci.Reference{Digest: f.put(privateRepo, "latest", "secret")}
-		f.check("an anonymous client before the limit", f.allow(0, "", privateRepo, old), oci.ErrNotFound)
-		f.limitOnce(old)
-		f.check("the formerly public manifest at the limit", f.allow(0, "", privateRepo, old), nil)
-		f.checkClosed(0, secret)
-		f.checkClosed(0, latest)
-		time.Sleep(2 * tagTTL)
-		f.checkClosed(0, old)
-	})
-}
-
-// Mallory asks a trusted node that owns nothing of the repository one question. The upstream fails later.
-func TestOneRefusedTargetClosesOnlyAPublicRepositoryAndOnlyDuringAnOutage(t *testing.T) {
-	forbidden := oci.Reference{Digest: oci.FromBytes(oci.SHA256, []byte("forbidden"))}
-	for name, c := range map[string]struct {
-		change func(*hub.Config, *mirror.Upstream)
-		q      tracker.Question
-		want   error
-	}{
-		"a missing tag of a shared repository":     {withSharedRepositories, tracker.Question{Repository: privateRepo, Reference: oci.Reference{Tag: "missing"}}, nil},
-		"a forbidden layer of a public repository": {nil, tracker.Question{Repository: publicRepo, Reference: forbidden, Blob: true}, oci.ErrUnauthorized},
-	} {
-		t.Run(name, func(t *testing.T) {
-			inFarm(t, 3, c.change, func(f *farm) {
-				pull := func() error {
-					_, err := f.pull(1, "", c.q.Repository, latest)
-					return err
-				}
-				f.registry.MustFault(hub.Fault{Ref: forbidden.String(), Do: hub.Status, Status: 403})
-				f.put(c.q.Repository, "latest", "")
-				f.check("the first pull", pull(), nil)
-				time.Sleep(2 * tagTTL)
-				c.q.Kind = tracker.GetVisibility
-				_, err := f.askAs("mallory", 2, c.q)
-				f.check("the question of mallory", err, nil)
-
-				time.Sleep(10 * tagTTL)
-				fault := f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
-				f.check("a pull during the outage", pull(), c.want)
-				f.check("ClearFault", f.registry.ClearFault(fault), nil)
-				time.Sleep(3 * time.Hour)
-				f.check("a pull after the outage", pull(), nil)
-			})
-		})
-	}
-}
-
-// The upstream hides the repository behind status 404. Mallory asks the third node one question, without a token. That node does not
-// know the repository, or has seen it while it was public. The upstream fails later.
-func TestAQuestionAboutAHiddenTagErasesNoLaterDigest(t *testing.T) {
-	for _, wasPublic := range []bool{false, true} {
-		inFarm(t, 3, func(cfg *hub.Config, _ *mirror.Upstream) { cfg.Hide = true }, func(f *farm) {
-			f.ordinary.Store(true)
-			pull := func(node int, when string, want oci.Digest) {
-				if got, err := f.pull(node, "alice", privateRepo, latest); err != nil || got.Digest != want {
-					f.t.Errorf("was public %t: pull on node %d %s = %s, %v; want %s", wasPublic, node, when, got.Digest, err, want)
-				}
-			}
-			if wasPublic {
-				f.afterItBecamePrivate(2)
-			}
-			old := f.put(privateRepo, "latest", "old")
-			pull(0, "before the move", old)
-			pull(1, "before the move", old)
-			moved := f.put(privateRepo, "latest", "new")
-			time.Sleep(2 * tagTTL)
-			pull(0, "after the move", moved)
-
-			time.Sleep(2 * tagTTL)
-			_, err := f.askAs("mallory", 2, tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: latest})
-			f.check("the question of mallory", err, oci.ErrNameUnknown)
-			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
-			pull(1, "during the outage", moved)
-			pull(0, "during the outage", moved)
-		})
-	}
-}
-
-// Only mallory has asked for the tag with these media types. The node has seen the move or the deletion with all types.
-func TestEachSetOfMediaTypesHasItsOwnLastDigestOnlyDuringARateLimit(t *testing.T) {
-	accept := []string{oci.MediaTypeOCIManifest, oci.MediaTypeOCIIndex}
-	for name, deleted := range map[string]bool{"moved": false, "deleted": true} {
-		t.Run(name, func(t *testing.T) {
-			inFarm(t, 1, nil, func(f *farm) {
-				old := f.put(publicRepo, "latest", "old")
-				_, err := f.askAs("mallory", 0, tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest, Accept: accept})
-				f.check("the question of mallory", err, nil)
-				_, err = f.pull(0, "", publicRepo, latest)
-				f.check("the first pull", err, nil)
-				var want error
-				if f.put(publicRepo, "latest", "new"); deleted {
-					f.check("DeleteTag", f.registry.DeleteTag(publicRepo.Path, "latest"), nil)
-					want = oci.ErrNotFound
-				}
-				time.Sleep(2 * tagTTL)
-				_, err = f.pull(0, "", publicRepo, latest)
-				f.check("the pull after the change", err, want)
-
-				pull := func() mirror.Manifest {
-					ctx := mirror.WithRequest(f.t.Context(), access.Caller{Arrived: time.Now()})
-					r := access.Request{Repository: publicRepo, Action: access.Read, Target: access.Target{Manifest: latest, Accept: accept}}
-					if f.mirrors[0].Allow(ctx, r) != nil {
-						return mirror.Manifest{}
-					}
-					got, _ := f.mirrors[0].Manifest(ctx, publicRepo, latest, accept, false)
-					return got
-				}
-				f.limitOnce(latest)
-				if got := pull(); got.Digest != old || !got.Stale {
-					t.Errorf("pull with these types at the limit = %s, stale %t; want %s, marked as stale", got.Digest, got.Stale, old)
-				}
-				if time.Sleep(2 * tagTTL); pull().Digest == old {
-					t.Error("a pull with these types after the limit gets the earlier manifest; want the present answer")
-				}
-			})
-		})
-	}
-}
-
-// Some upstreams refuse the lists of public repositories, so that refusal does not end the answer "public".
-func TestARefusedListOpensOnlyItsFormerlyPublicVersionDuringARateLimit(t *testing.T) {
-	inFarm(t, 1, nil, func(f *farm) {
-		var page mirror.Page
-		list := func() (err error) {
-			if err := f.mirrors[0].Allow(f.t.Context(), access.Request{Repository: privateRepo, Action: access.Read}); err != nil {
-				return err
-			}
-			page, err = f.mirrors[0].Tags(f.t.Context(), privateRepo, 0, "")
-			return err
-		}
-		f.registry.SetPublic(privateRepo.Path)
-		f.put(privateRepo, "latest", "")
-		f.check("the public list", list(), nil)
-		f.registry.SetReaders(privateRepo.Path, "alice")
-		f.registry.RevokeTokens()
-		time.Sleep(3 * time.Hour)
-		f.put(privateRepo, "secret", "")
-		f.check("the private list", list(), oci.ErrUnauthorized)
-		f.useUpRateLimit()
-		if err := list(); err != nil || !page.Stale || bytes.Contains(page.Raw, []byte("secret")) {
-			t.Errorf("the list at the limit = %s, stale %t, %v; want the formerly public one, marked as stale", page.Raw, page.Stale, err)
 		}
 	})
 }
@@ -304,6 +241,93 @@ func TestARateLimitBringsNoDeletedTagOfASharedRepositoryBack(t *testing.T) {
 			if got, err := f.pull(node, "", privateRepo, latest); err == nil {
 				t.Errorf("pull at the limit on node %d = %q; want an error", node, got.Raw[len(manifest):])
 			}
+		}
+	})
+}
+
+// The owner has missed alice's pull, and still knows the tag as public. Mallory uses up the limit for anonymous requests.
+func TestAStaleAnswerOfTheOwnerOpensNoLaterDigestOfATag(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.becomePrivate(1, privateRepo)
+		f.put(privateRepo, "latest", "secret")
+		time.Sleep(2 * tagTTL)
+		limit := hub.Fault{Ref: "latest", Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1}
+		f.registry.MustFault(limit)
+		f.check("a check with the last known digest", f.allow(0, "", privateRepo, latest), nil)
+
+		time.Sleep(2 * tagTTL)
+		f.lost.Store(true)
+		_, err := f.pull(1, "alice", privateRepo, latest)
+		f.check("a pull of alice", err, nil)
+		f.lost.Store(false)
+
+		time.Sleep(3 * time.Hour)
+		f.registry.MustFault(limit)
+		f.checkClosed(1, latest)
+	})
+}
+
+// cacheLatest makes a node cache the tag latest of publicRepo and its manifest.
+func (f *farm) cacheLatest(node int) {
+	a, err := f.ask(node, tracker.Question{Kind: tracker.ResolveTag, Repository: publicRepo, Reference: latest})
+	f.check("the question for the tag", err, nil)
+	_, err = f.ask(node, tracker.Question{Kind: tracker.GetManifest, Repository: publicRepo, Reference: oci.Reference{Digest: a.Digest}})
+	f.check("the question for the manifest", err, nil)
+}
+
+// Each layer must not cost the timeout of the upstream (P3).
+func TestOldLinksAreServedSoonWhileTheUpstreamHangs(t *testing.T) {
+	for node := range 2 {
+		inFarm(t, 2, nil, func(f *farm) {
+			layer := f.putBlob(publicRepo, "layer")
+			f.check("the first request", f.stat(node, "", publicRepo, layer), nil)
+			time.Sleep(24 * time.Hour)
+			f.registry.MustFault(hub.Fault{Do: hub.Hang})
+			start := time.Now()
+			if err := f.stat(node, "", publicRepo, layer); err != nil || time.Since(start) > f.upstream.Client.FirstByteTimeout/2 {
+				f.t.Errorf("the layer at node %d = %v after %v; want it long before the timeout", node, err, time.Since(start))
+			}
+		})
+	}
+}
+
+func TestTheLayersOfAPublicManifestNeedNoRenewalOfTheirOwn(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		layer := f.putBlob(publicRepo, "layer")
+		raw := fmt.Appendf(nil, `{"schemaVersion":2,"config":{"mediaType":"a/b","digest":%q,"size":5},"layers":[]}`, layer)
+		_, err := f.registry.PutManifest(publicRepo.Path, "latest", oci.MediaTypeOCIManifest, raw)
+		f.check("PutManifest", err, nil)
+		for range 3 {
+			_, err := f.pull(1, "", publicRepo, latest)
+			f.check("a pull", errors.Join(err, f.stat(1, "", publicRepo, layer)), nil)
+			time.Sleep(2 * time.Hour)
+		}
+		if got := f.registry.Stats().Blobs[layer.String()].Heads; got != 1 {
+			f.t.Errorf("the upstream was asked %d times for the layer; want once", got)
+		}
+	})
+}
+
+// The agent takes the bytes from another agent, but not its word that they are public (P3, P12).
+func TestWithoutServersAnAgentWithoutEgressServesWhatServersHaveToldIt(t *testing.T) {
+	inFarm(t, 3, nil, func(f *farm) {
+		f.agents.Store(true)
+		f.inside.Store(true)
+		known, unknown := oci.Reference{Digest: f.put(publicRepo, "latest", "")}, oci.Reference{Digest: f.put(publicRepo, "other", "other")}
+		f.check("the tag, without its manifest", f.allow(1, "", publicRepo, latest), nil)
+		for _, ref := range []oci.Reference{known, unknown} {
+			_, err := f.pull(2, "", publicRepo, ref)
+			f.check("a pull at the other agent", err, nil)
+		}
+		f.down.Store(true)
+		time.Sleep(24 * time.Hour)
+		before := f.registry.Stats().ManifestHeads
+		for ref, want := range map[oci.Reference]error{latest: nil, known: nil, unknown: oci.ErrUnavailable} {
+			_, err := f.pull(1, "", publicRepo, ref)
+			f.check("a pull of "+ref.String(), err, want)
+		}
+		if got := f.registry.Stats().ManifestHeads - before; got != 0 {
+			f.t.Errorf("the agent has sent the upstream %d requests; want none", got)
 		}
 	})
 }

@@ -35,7 +35,6 @@ const (
 type prefetcher struct {
 	cfg    Config
 	store  *blobstore.Store
-	links  *links
 	swarms Swarms
 	joined <-chan struct{} // closed when this node knows the ring
 	log    *slog.Logger
@@ -54,6 +53,7 @@ type recentManifest struct {
 	named      []namedBlob // its config and layers, or the manifests of an index
 	config     oci.Digest
 	at         time.Time
+	open       bool // everybody may read it
 	prefetched bool // its layers have been started, or it has none
 }
 
@@ -64,9 +64,9 @@ type namedBlob struct {
 	External bool  // the descriptor has URLs, so clients get the blob elsewhere
 }
 
-func newPrefetcher(cfg Config, store *blobstore.Store, links *links, swarms Swarms, joined <-chan struct{}, log *slog.Logger) *prefetcher {
+func newPrefetcher(cfg Config, store *blobstore.Store, swarms Swarms, joined <-chan struct{}, log *slog.Logger) *prefetcher {
 	return &prefetcher{
-		cfg: cfg, store: store, links: links, swarms: swarms, joined: joined, log: log,
+		cfg: cfg, store: store, swarms: swarms, joined: joined, log: log,
 		engineHas: lru.New[oci.Digest, struct{}](maxServed, 0),
 		slots:     make(chan struct{}, maxPrefetches),
 		fetches:   sharedRequests{timeout: prefetchTimeout},
@@ -75,23 +75,23 @@ func newPrefetcher(cfg Config, store *blobstore.Store, links *links, swarms Swar
 }
 
 // remember stores in memory which blobs a manifest of repo names, after a client has got the manifest. start uses that
-// to prefetch the other layers. It ignores a manifest that cannot be parsed, and one that was stored within
-// prefetchWithin.
-func (p *prefetcher) remember(repo oci.Repository, d oci.Digest, mediaType string, raw []byte) {
+// to prefetch the other layers. open says that everybody may read the manifest.
+func (p *prefetcher) remember(repo oci.Repository, served Manifest, open bool) {
+	d := served.Digest
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	list, _ := p.recent.Get(repo)
 	now := time.Now()
 	kept := make([]recentManifest, 0, len(list)+1)
 	for _, one := range list {
-		if one.digest == d && now.Sub(one.at) < prefetchWithin {
+		if one.digest == d && one.open == open && now.Sub(one.at) < prefetchWithin {
 			return
 		}
 		if one.digest != d && now.Sub(one.at) < prefetchTimeout {
 			kept = append(kept, one)
 		}
 	}
-	m, err := oci.ParseManifest(mediaType, raw)
+	m, err := oci.ParseManifest(served.MediaType, served.Raw)
 	if err != nil {
 		return
 	}
@@ -99,7 +99,7 @@ func (p *prefetcher) remember(repo oci.Repository, d oci.Digest, mediaType strin
 	if m.Index() {
 		named = m.Manifests
 	}
-	one := recentManifest{digest: d, at: now, prefetched: m.Index()}
+	one := recentManifest{digest: d, at: now, open: open, prefetched: m.Index()}
 	for _, b := range named[:min(len(named), maxNamedBlobs)] { // the largest manifests name thousands
 		one.named = append(one.named, namedBlob{Digest: b.Digest, Size: b.Size, External: len(b.URLs) > 0})
 	}
@@ -110,30 +110,28 @@ func (p *prefetcher) remember(repo oci.Repository, d oci.Digest, mediaType strin
 	p.recent.Set(repo, kept[max(0, len(kept)-maxRecentManifests):])
 }
 
-// find returns the description of the blob or manifest d from a manifest that clients got from
-// repo recently. It returns false when none of them names d.
-func (p *prefetcher) find(repo oci.Repository, d oci.Digest) (namedBlob, bool) {
+// indexOf returns the position of d in r.named, or -1.
+func (r recentManifest) indexOf(d oci.Digest) int {
+	return slices.IndexFunc(r.named, func(b namedBlob) bool { return b.Digest == d })
+}
+
+// isNamedByOpenManifest reports whether a manifest of repo names d that a client has got a moment ago, and that everybody may read.
+func (p *prefetcher) isNamedByOpenManifest(repo oci.Repository, d oci.Digest) bool {
+	list, _ := p.recent.Get(repo)
+	return slices.ContainsFunc(list, func(one recentManifest) bool {
+		return one.open && time.Since(one.at) < prefetchTimeout && one.indexOf(d) >= 0
+	})
+}
+
+// sizeOf returns the size in bytes that a recent manifest of repo gives for d, or 0 when none names d.
+func (p *prefetcher) sizeOf(repo oci.Repository, d oci.Digest) int64 {
 	list, _ := p.recent.Get(repo)
 	for _, one := range list {
-		for _, named := range one.named {
-			if named.Digest == d {
-				return named, true
-			}
+		if i := one.indexOf(d); i >= 0 {
+			return one.named[i].Size
 		}
 	}
-	return namedBlob{}, false
-}
-
-// isNamed reports whether a recent manifest of repo names d.
-func (p *prefetcher) isNamed(repo oci.Repository, d oci.Digest) bool {
-	_, found := p.find(repo, d)
-	return found
-}
-
-// sizeOf returns the size in bytes that a recent manifest of repo claims for d, or 0 when none names d.
-func (p *prefetcher) sizeOf(repo oci.Repository, d oci.Digest) int64 {
-	named, _ := p.find(repo, d)
-	return named.Size
+	return 0
 }
 
 // start begins to fetch the other layers of the image when a client requests the layer d. It finds them through the manifests that
@@ -166,8 +164,8 @@ func (p *prefetcher) takeLayers(repo oci.Repository, d oci.Digest) []namedBlob {
 	list = slices.Clone(list) // readers of the cache take no lock
 	var layers []namedBlob
 	for i, one := range list {
-		names := slices.ContainsFunc(one.named, func(l namedBlob) bool { return l.Digest == d })
-		if names && d != one.config && !one.prefetched && time.Since(one.at) <= prefetchWithin {
+		isLayer := one.indexOf(d) >= 0 && d != one.config
+		if isLayer && !one.prefetched && time.Since(one.at) <= prefetchWithin {
 			list[i].prefetched = true
 			layers = append(layers, one.named...)
 		}
@@ -189,12 +187,10 @@ func (p *prefetcher) fetch(ctx context.Context, repo oci.Repository, layer named
 	}
 	_ = start(ctx, &p.fetches, repo.String()+"@"+layer.Digest.String(), func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, p.fetchLayer(ctx, repo, layer)
-	}) // it fails only while this node stops
+	})
 }
 
-// fetchLayer fetches a layer to this node's disk and blocks until it is complete. It stores the link as soon as the upstream or a trusted
-// node has confirmed that repo has the layer. It returns nil at once, without fetching, when maxPrefetches layers are being fetched
-// already. It fails when the fetch fails or ctx ends.
+// fetchLayer blocks until a layer is on this node. It skips the layer when maxPrefetches others are being fetched.
 func (p *prefetcher) fetchLayer(ctx context.Context, repo oci.Repository, layer namedBlob) error {
 	select {
 	case p.slots <- struct{}{}:

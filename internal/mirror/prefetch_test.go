@@ -30,16 +30,16 @@ func manifestWith(t *testing.T, layers int) (raw []byte, last oci.Digest) {
 }
 
 func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
-	p := newPrefetcher(Config{}, nil, nil, nil, nil, nil)
+	p := newPrefetcher(Config{}, nil, nil, nil, nil)
 	defer p.stop()
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/huge"}
 	raw, last := manifestWith(t, 10*maxNamedBlobs)
-	p.remember(repo, oci.FromBytes(oci.SHA256, raw), oci.MediaTypeOCIManifest, raw)
+	p.remember(repo, Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw}, true)
 	recent, _ := p.recent.Get(repo)
 	if len(recent) != 1 || len(recent[0].named) != maxNamedBlobs || cap(recent[0].named) > 2*maxNamedBlobs {
 		t.Fatalf("%d manifests are remembered, the first with %d layers; want one with %d", len(recent), len(recent[0].named), maxNamedBlobs)
 	}
-	if p.isNamed(repo, last) || len(p.takeLayers(repo, last)) != 0 {
+	if p.isNamedByOpenManifest(repo, last) || len(p.takeLayers(repo, last)) != 0 {
 		t.Error("a layer beyond the limit is remembered")
 	}
 	first := recent[0].named[7].Digest
@@ -52,7 +52,7 @@ func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
 }
 
 func TestRememberedManifestsKeepNoTextsOfTheirDescriptors(t *testing.T) {
-	p := newPrefetcher(Config{}, nil, nil, nil, nil, nil)
+	p := newPrefetcher(Config{}, nil, nil, nil, nil)
 	defer p.stop()
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/wordy"}
 	long, layer := strings.Repeat("x", 1<<20), oci.FromBytes(oci.SHA256, []byte("layer"))
@@ -60,7 +60,7 @@ func TestRememberedManifestsKeepNoTextsOfTheirDescriptors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.remember(repo, oci.FromBytes(oci.SHA256, raw), oci.MediaTypeOCIManifest, raw)
+	p.remember(repo, Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw}, true)
 	recent, _ := p.recent.Get(repo)
 	if got := len(fmt.Sprint(recent)); got > 4<<10 {
 		t.Errorf("the remembered manifest prints as %d bytes; want at most 4 KiB", got)

@@ -28,16 +28,6 @@ const (
 	blocksAhead = 3
 )
 
-// openRanges opens a blob that is not on this node's disk for a client that reads parts of it. It only gets the blob's size, and fails
-// as StatBlob does.
-func (m *Mirror) openRanges(ctx context.Context, repo oci.Repository, d oci.Digest) (Blob, error) {
-	size, err := m.StatBlob(ctx, repo, d)
-	if err != nil {
-		return nil, err
-	}
-	return m.newRangeBlob(transfer.Want{Repository: repo, Digest: d, Size: size}), nil
-}
-
 // newRangeBlob returns a blob of want.Size bytes for a client that reads parts of it. It fetches nothing yet.
 func (m *Mirror) newRangeBlob(want transfer.Want) *rangeBlob {
 	return &rangeBlob{m: m, want: want, reads: make(map[int]*blockRead)}
@@ -95,7 +85,10 @@ func blocksOf(parts []Span, size int64) []Span {
 func readsRest(parts, blocks []Span, size int64) bool {
 	n := totalSize(blocks)
 	resumes := len(parts) == 1 && parts[0].Off+parts[0].N == size
-	return n >= resumedRange && (resumes || n >= size/8*7)
+	if n < resumedRange {
+		return false
+	}
+	return resumes || n >= size/8*7
 }
 
 func totalSize(spans []Span) (n int64) {
@@ -110,9 +103,9 @@ func (b *rangeBlob) Size() int64 { return b.want.Size }
 
 // Ready blocks until the first byte of the first part can be sent. It fetches the block with that byte, unless the blob is
 // being fetched as a whole and is close to it. If single blocks cannot be read (transfer.ErrSwarm), it starts to fetch the
-// whole blob. It fails when the fetch fails or ctx ends, and with oci.ErrUnavailable for a size that no blob can have.
+// whole blob.
 func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
-	defer func() { err = b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
+	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
 	if b.want.Size > piece.MaxCount*piece.MaxSize { // the size may be false, and the list of blocks grows with it
 		return fmt.Errorf("%s has too many bytes (%d): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
 	}
@@ -126,10 +119,9 @@ func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	if b.whole {
 		return b.readyAsWhole(ctx, off)
 	}
-	if h := b.m.swarms.Peek(b.want); h != nil {
-		if b.swarm = h; h.Near(off) {
-			return h.Ready(ctx, off)
-		}
+	b.swarm = b.m.swarms.Peek(b.want)
+	if b.swarm != nil && b.swarm.Near(off) {
+		return b.swarm.Ready(ctx, off)
 	}
 	_, _, err = b.block(ctx, off)
 	if errors.Is(err, transfer.ErrSwarm) {
@@ -162,8 +154,7 @@ func (b *rangeBlob) readyInSwarm(ctx context.Context, off int64) error {
 	return b.swarm.Ready(ctx, off)
 }
 
-// joinSwarm starts or joins the fetch of the whole blob, unless that has happened already. It does not wait for any byte. It
-// fails with transfer.ErrStopped.
+// joinSwarm starts or joins the fetch of the whole blob, unless that has happened already. It does not wait for any byte.
 func (b *rangeBlob) joinSwarm() error {
 	if b.swarm != nil {
 		return nil
@@ -175,10 +166,9 @@ func (b *rangeBlob) joinSwarm() error {
 
 // WriteRange writes the n bytes from offset off to w. They must be in a part that Ready was called with. It reads single
 // blocks until the fetch of the whole blob has reached the offset, and the rest from there. It starts that fetch itself when
-// the client resumes a pull or reads most of a large blob, or after transfer.ErrSwarm. It fails when a fetch or w fails, or
-// ctx ends; some bytes may be written then.
+// the client resumes a pull or reads most of a large blob, or after transfer.ErrSwarm.
 func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
-	defer func() { err = b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
+	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
 	if b.whole {
 		return b.sent.write(ctx, b.swarm, w, off, n)
 	}
@@ -214,8 +204,7 @@ func (b *rangeBlob) indexOf(off int64) int {
 }
 
 // block returns the bytes from off to the end of their block, and where they came from. It blocks until they are read, and has
-// the next blocks read meanwhile. It fails with transfer.ErrSwarm when the blob must be fetched as a whole, with the error of the
-// read, and when ctx ends.
+// the next blocks read meanwhile. It returns transfer.ErrSwarm when the blob must be fetched as a whole.
 func (b *rangeBlob) block(ctx context.Context, off int64) ([]byte, transfer.Source, error) {
 	at := b.indexOf(off)
 	last := at

@@ -53,7 +53,7 @@ func TestALoginWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
 				f.t.Errorf("a pull of alice at node %d = %s, %v; want %s", node, got.Digest, err, want)
 			}
 			blob := access.Target{Blob: oci.FromBytes(oci.SHA256, layer)}
-			_, err = f.mirrors[node].StatBlob(f.t.Context(), privateRepo, blob.Blob)
+			_, err = f.mirrors[node].StatBlob(f.as("alice"), privateRepo, blob.Blob)
 			f.check("the size of the layer", err, nil)
 
 			for other, m := range f.mirrors {
@@ -70,37 +70,6 @@ func TestALoginWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
 			}
 		})
 	}
-}
-
-// A private read would keep anonymous clients from this repository in later outages.
-func TestALoginRecordsNoPrivateReadInARateLimitedPublicRepository(t *testing.T) {
-	for _, c := range []struct{ first, second int }{{0, 0}, {0, 1}, {1, 0}} { // the nodes of the two pulls
-		inFarm(t, 2, nil, func(f *farm) {
-			f.put(publicRepo, "latest", "")
-			f.lost.Store(true) // only one node learns that the repository is public
-			_, err := f.pull(c.first, "", publicRepo, latest)
-			f.check("a pull", err, nil)
-			f.lost.Store(false)
-			added := oci.Reference{Digest: f.put(publicRepo, "next", "next")}
-			f.registry.MustFault(hub.Fault{Ref: added.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
-			_, _ = f.pull(c.second, "alice", publicRepo, added)
-			if !f.stores[c.second].LastPrivateRead(publicRepo).IsZero() {
-				f.t.Errorf("%+v: the node has recorded a private read; want none", c)
-			}
-
-			time.Sleep(tagTTL + time.Second)
-			f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
-			_, err = f.pull(c.second, "", publicRepo, latest)
-			f.check("an anonymous pull in a later outage", err, nil)
-		})
-	}
-}
-
-// withSharedRepositories gives the farm a credential, and shares all that it can read.
-func withSharedRepositories(cfg *hub.Config, up *mirror.Upstream) {
-	withFarmCredential(cfg, up)
-	all, _ := access.ParsePattern("*")
-	up.Shared = []access.Pattern{all}
 }
 
 // afterSharedBecomesPrivate runs test twice in a farm of three nodes, with the tag and the digest of a new manifest in privateRepo.
@@ -124,11 +93,6 @@ func afterSharedBecomesPrivate(t *testing.T, readers []string, test func(f *farm
 	}
 }
 
-// limitOnce makes the upstream answer the next request for ref with status 429. Nodes send the anonymous request first.
-func (f *farm) limitOnce(ref oci.Reference) {
-	f.registry.MustFault(hub.Fault{Ref: ref.String(), Do: hub.Status, Status: 429, Wait: tagTTL, Count: 1})
-}
-
 func TestARateLimitOpensNoSharedRepositoryThatTheFarmCannotRead(t *testing.T) {
 	afterSharedBecomesPrivate(t, []string{"alice"}, func(f *farm, secret oci.Reference) {
 		f.lost.Store(true)
@@ -140,7 +104,7 @@ func TestARateLimitOpensNoSharedRepositoryThatTheFarmCannotRead(t *testing.T) {
 	})
 }
 
-// After such an access check, a member with a token could put the content into the owner's cache before the client's read.
+// After such an access check, an agent with a token could put the content into the owner's cache before the client's read.
 func TestARateLimitAllowsNoNewContentThatTheFarmCannotRead(t *testing.T) {
 	for node := range 2 {
 		afterSharedBecomesPrivate(t, []string{"alice"}, func(f *farm, secret oci.Reference) {
@@ -164,4 +128,24 @@ func TestASharedRepositoryGivesNewContentAfterARateLimit(t *testing.T) {
 			f.check("a pull of new content", err, nil)
 		})
 	}
+}
+
+func TestALoginDuringARateLimitClosesNoPublicContent(t *testing.T) {
+	inFarm(t, 2, nil, func(f *farm) {
+		f.put(publicRepo, "latest", "")
+		_, err := f.pull(1, "", publicRepo, latest)
+		f.check("a pull", err, nil)
+		added := oci.Reference{Digest: f.put(publicRepo, "next", "next")}
+		for _, ref := range []oci.Reference{added, latest} {
+			time.Sleep(2 * tagTTL)
+			f.limitOnce(ref)
+			_, err = f.pull(1, "alice", publicRepo, ref)
+			f.check("a pull of alice", err, nil)
+		}
+
+		time.Sleep(2 * tagTTL)
+		f.registry.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		_, err = f.pull(1, "", publicRepo, latest)
+		f.check("an anonymous pull in a later outage", err, nil)
+	})
 }

@@ -2,7 +2,6 @@ package mirror
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"time"
 
@@ -101,36 +100,4 @@ func (s *sharedRequests) stop() {
 	}
 	s.mu.Unlock()
 	s.running.Wait()
-}
-
-// readUpstream calls request and returns its result. request must look in the cache first, and then ask the upstream. Concurrent
-// callers with the same key and credentials share one call, so the failure of one token reaches no other caller. Calls with the same
-// key and other credentials wait for each other; see awaitTurn. readUpstream also fails when ctx ends or the Mirror stops.
-func readUpstream[T any](ctx context.Context, m *Mirror, r transfer.Reader, key string, request func(context.Context) (T, error)) (T, error) {
-	return share(ctx, &m.requests, fmt.Sprintf("upstream %s %t %q", key, r.Node == "", r.Token), func(ctx context.Context) (T, error) {
-		defer m.awaitTurn(ctx, key)()
-		return request(ctx)
-	})
-}
-
-// maxTurnWait bounds awaitTurn. The other request may hang, while the waiting one could succeed with another credential or from a peer.
-const maxTurnWait = 2 * time.Second
-
-// awaitTurn blocks while another upstream request with the same key runs, for at most maxTurnWait or until ctx ends. The caller then
-// usually finds the answer in the cache. The caller calls done after its own request.
-func (m *Mirror) awaitTurn(ctx context.Context, key string) (done func()) {
-	own := make(chan struct{})
-	other, busy := m.turns.LoadOrStore(key, own)
-	if !busy {
-		return func() {
-			m.turns.Delete(key)
-			close(own)
-		}
-	}
-	select {
-	case <-other.(chan struct{}):
-	case <-time.After(maxTurnWait):
-	case <-ctx.Done():
-	}
-	return func() {}
 }

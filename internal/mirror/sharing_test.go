@@ -61,8 +61,8 @@ func TestAnOldAnswerAboutASharedRepositoryOpensNoNewContent(t *testing.T) {
 	}
 }
 
-// The owner reads the new manifest with alice's token, for a trusted node that has checked her right elsewhere.
-func TestAPrivateReadEndsAnOldAnswerAboutASharedRepository(t *testing.T) {
+// The owner reads the new manifest with alice's token, for a server that has checked her right elsewhere.
+func TestWhatAClientsTokenReadsInASharedRepositoryIsNotShared(t *testing.T) {
 	afterSharedPull(t, func(f *farm, _ oci.Digest) {
 		secret := f.loseRight()
 		f.lost.Store(true)
@@ -97,20 +97,6 @@ func TestCachedSharedContentArrivesInTimeWhileTheUpstreamHangs(t *testing.T) {
 	}
 }
 
-func TestAMemberGetsCachedSharedContentInTimeWhileTheUpstreamHangs(t *testing.T) {
-	afterSharedPull(t, func(f *farm, d oci.Digest) {
-		time.Sleep(time.Hour)
-		f.registry.MustFault(hub.Fault{Do: hub.Hang})
-		start := time.Now()
-		for _, kind := range []tracker.Kind{tracker.GetVisibility, tracker.GetManifest} {
-			q := tracker.Question{Kind: kind, Repository: privateRepo, Reference: oci.Reference{Digest: d}, Node: "member"}
-			if _, err := f.mirrors[0].Document(f.t.Context(), q); err != nil || time.Since(start) >= clientLimit {
-				f.t.Errorf("a question of kind %d = %v after %v; want an answer in time", kind, err, time.Since(start))
-			}
-		}
-	})
-}
-
 func TestAMissingTagDoesNotCloseASharedRepository(t *testing.T) {
 	afterSharedPull(t, func(f *farm, _ oci.Digest) {
 		time.Sleep(time.Second)
@@ -133,28 +119,6 @@ func TestATagOfASharedRepositoryMovesWhileAnonymousRequestsAreRateLimited(t *tes
 			}
 		})
 	}
-}
-
-// The farm's credential has lost its right, but gets one public object like everybody. Mallory uses up the limit for anonymous requests.
-func TestAPublicObjectRenewsNoAnswerAboutASharedRepository(t *testing.T) {
-	afterSharedPull(t, func(f *farm, open oci.Digest) {
-		secret := f.loseRight()
-		f.lost.Store(true)
-		time.Sleep(time.Second)
-		_, err := f.pull(1, "alice", privateRepo, secret)
-		f.check("a pull of alice", err, nil)
-		f.lost.Store(false)
-		f.registry.SetPublic(privateRepo.Path)
-		f.registry.MustFault(hub.Fault{Ref: secret.String(), Do: hub.Status, Status: 401})
-		time.Sleep(3 * time.Hour)
-
-		q := tracker.Question{Kind: tracker.GetVisibility, Repository: privateRepo, Reference: oci.Reference{Digest: open}, Node: "mallory"}
-		f.limitOnce(q.Reference)
-		_, err = f.mirrors[0].Document(f.t.Context(), q)
-		f.check("the question of a member", err, nil)
-		f.check("the public manifest", f.allow(1, "", privateRepo, q.Reference), nil)
-		f.checkClosed(1, secret)
-	})
 }
 
 // A strictConn makes the upstream answer "not found" to a request for the tag "open" that does not accept an OCI manifest.
@@ -186,15 +150,15 @@ func TestAPublicTagWithAnotherMediaTypeOpensNoSharedRepository(t *testing.T) {
 		time.Sleep(2 * tagTTL)
 
 		_, _ = f.mirrors[0].Document(f.t.Context(), tracker.Question{
-			Kind: tracker.GetVisibility, Repository: privateRepo, Reference: oci.Reference{Tag: "open"},
-			Accept: []string{oci.MediaTypeDockerList}, Node: "mallory",
+			Kind: tracker.ResolveTag, Anonymous: true, Repository: privateRepo, Reference: oci.Reference{Tag: "open"},
+			Accept: []string{oci.MediaTypeDockerList},
 		})
 		f.checkClosed(0, secret)
 	})
 }
 
 // The upstream gives the farm's credential one manifest, but not the one that alice has pulled.
-func TestAfterAPrivateReadEachObjectOfASharedRepositoryNeedsItsOwnAnswer(t *testing.T) {
+func TestEachObjectOfASharedRepositoryNeedsItsOwnAnswer(t *testing.T) {
 	afterSharedPull(t, func(f *farm, open oci.Digest) {
 		secret := f.loseRight()
 		time.Sleep(3 * time.Hour)
@@ -222,8 +186,18 @@ func TestTheTagsOfASharedRepositoryAreListedWhileTheUpstreamIsDown(t *testing.T)
 		if page, err := f.mirrors[2].Tags(f.t.Context(), privateRepo, 0, ""); err != nil || !page.Stale {
 			f.t.Errorf("Tags during the outage = stale %t, %v; want the last known list", page.Stale, err)
 		}
-		q := tracker.Question{Kind: tracker.ListTags, Repository: privateRepo, Node: "member"}
+		q := tracker.Question{Kind: tracker.ListTags, Repository: privateRepo}
 		_, err = f.mirrors[0].Document(f.t.Context(), q)
-		f.check("the question of an ordinary member", err, nil)
+		f.check("the question of an agent", err, nil)
+	})
+}
+
+func TestAnOperatorEndsTheSharingOfARepositoryAtOnce(t *testing.T) {
+	afterSharedPull(t, func(f *farm, d oci.Digest) {
+		f.runStore(1)
+		f.upstream.Shared = nil
+		node := f.crash(1) // the server still shares it
+		f.checkClosed(node, latest)
+		f.checkClosed(node, oci.Reference{Digest: d})
 	})
 }

@@ -5,44 +5,32 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
-	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
-	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/lru"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer"
-	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // Upstreams sends requests to the registries outside the farm, each with the credential that can read the repository. It
 // implements transfer.Upstream. Close it when nothing uses it any more.
 type Upstreams struct {
-	cfg          Config
-	trusted      trustedNodes
-	clients      map[string]*upstream.Client // by name
-	links        *links
-	visibilities *visibilities
-	credentials  *ClientCredentials
-	sizeless     *lru.Cache[string, struct{}] // "repository@digest" of blobs whose size the upstream has not said lately
-	shares       sync.Map                     // requestShare to its *semaphore.Weighted, see enterShare
+	cfg         Config
+	clients     map[string]*upstream.Client // by name
+	answers     *answerCache
+	credentials *ClientCredentials
+	refusals    *lru.Cache[oci.Repository, refusal]
 }
-
-// Upstreams.sizeless holds at most maxSizeless blobs, each for the time sizelessFor.
-const maxSizeless, sizelessFor = 1024, time.Minute
 
 // OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If configurations
 // are invalid, it returns all their errors, joined.
-//
-// trusted reports whether a node may vote in this farm; nil means that all may. An upstream's answer that other nodes have passed on
-// counts only while these nodes are trusted.
-func OpenUpstreams(cfg Config, store *blobstore.Store, trusted func(id string) bool, log *slog.Logger) (*Upstreams, error) {
-	u := &Upstreams{cfg: cfg, trusted: trusted, clients: make(map[string]*upstream.Client), links: newLinks(store, trusted, log)}
-	u.visibilities = newVisibilities(store, trusted, u.tagTTL, u.isOpen, log)
-	u.sizeless = lru.New[string, struct{}](maxSizeless, sizelessFor)
+func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
+	u := &Upstreams{
+		cfg: cfg, clients: make(map[string]*upstream.Client), answers: newAnswerCache(store, log),
+		refusals: lru.New[oci.Repository, refusal](maxRepositories, 0),
+	}
 	u.credentials = newClientCredentials(u.client)
 	limit := upstream.NewLimit(cfg.UpstreamRate)
 	var errs []error
@@ -84,16 +72,19 @@ func (u *Upstreams) Stats() map[string]upstream.Stats {
 	return all
 }
 
-// Ping fails unless the configured upstream with that name answers like a registry.
+// Ping returns an error unless the configured upstream with that name answers like a registry.
 func (u *Upstreams) Ping(ctx context.Context, name string) error { return u.clients[name].Ping(ctx) }
 
 // Reachable reports whether the upstream with that name answers at all. It blocks until then, or until ctx ends.
 func (u *Upstreams) Reachable(ctx context.Context, name string) bool {
 	err := u.clients[name].Ping(ctx)
-	return err == nil || !errors.Is(err, oci.ErrUnavailable) && ctx.Err() == nil
+	if err == nil {
+		return true
+	}
+	return !errors.Is(err, oci.ErrUnavailable) && ctx.Err() == nil
 }
 
-// client returns the client of a repository's upstream. It fails with oci.ErrNameUnknown when none is configured.
+// client returns the client of a repository's upstream, or oci.ErrNameUnknown when none is configured.
 func (u *Upstreams) client(repo oci.Repository) (*upstream.Client, error) {
 	c, ok := u.clients[repo.Upstream]
 	if !ok {
@@ -102,188 +93,20 @@ func (u *Upstreams) client(repo oci.Repository) (*upstream.Client, error) {
 	return c, nil
 }
 
-// tagTTL returns how long the digest of a tag in repo is used before the upstream is asked again. All tags, lists and
-// private repositories of one upstream have the same; a TTL for each repository would be chosen here.
 func (u *Upstreams) tagTTL(repo oci.Repository) time.Duration {
 	return u.cfg.Upstreams[repo.Upstream].TagTTL
 }
 
-// isShared reports whether the configuration lets every client read what the farm's own credential can read in repo.
-func (u *Upstreams) isShared(repo oci.Repository) bool {
-	return slices.ContainsFunc(u.cfg.Upstreams[repo.Upstream].Shared, func(p access.Pattern) bool { return p.Match(repo.Path) })
-}
-
-// isOpen reports whether every client may read repo, whose visibility is v: it is public, or the configuration shares it and the
-// farm's own credential can read it.
-func (u *Upstreams) isOpen(repo oci.Repository, v visibility) bool {
-	return v.public() || v.FarmMayRead && u.isShared(repo)
-}
-
-// closes reports whether repo has stopped being open to every client between two visibilities. That is so when the argument before opens
-// repo, and v is newer and does not.
-func (u *Upstreams) closes(repo oci.Repository, v, before visibility) bool {
-	return v.At.After(before.At) && u.isOpen(repo, before) && !u.isOpen(repo, v)
-}
-
-// An identity is what a request to an upstream is authenticated as: anonymous, the farm, or one client.
-type identity struct {
-	upstream.Identity
-	anonymous bool
-	client    upstream.Secret // the client's credential; "" for the other two
-}
-
-// localReader returns the reader for clients of this node.
-func localReader(repo oci.Repository) transfer.Reader { return transfer.Reader{Repository: repo} }
-
-// identities returns the identities to try for reading a repository, in this order: anonymous, the farm's credential,
-// credentials of this node's clients, r.Token. If the repository is known not to be public and there is any credential, anonymous
-// is left out. For another node, it leaves out this node's clients, and the farm's credential unless the repository is shared.
-func (u *Upstreams) identities(client *upstream.Client, r transfer.Reader) []identity {
-	repo := r.Repository
-	v, _, known := u.visibilities.get(repo)
-	var withCredential []identity
-	if client.HasCredentials(repo.Path) && (r.Node == "" || u.isShared(repo)) {
-		withCredential = append(withCredential, identity{Identity: upstream.Farm()})
-	}
-	var secrets []upstream.Secret
-	if r.Node == "" {
-		secrets = u.credentials.list(repo)
-	}
-	if r.Token != "" {
-		secrets = append(secrets, upstream.Secret("Bearer "+r.Token))
-	}
-	for _, secret := range secrets {
-		withCredential = append(withCredential, identity{Identity: upstream.ClientIdentity(secret), client: secret})
-	}
-	anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
-	if known && !v.public() && len(withCredential) > 0 {
-		return withCredential
-	}
-	return slices.Insert(withCredential, 0, anonymous)
-}
-
-// ask calls request with the identities that r permits until one succeeds, and otherwise returns the last error. It records a private
-// read that succeeds. It caches that the repository is private or hidden when the answers show that. It deletes clients' credentials
-// that the upstream answers with 401.
-func (u *Upstreams) ask(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
-	shown, err := u.tryIdentities(ctx, r, u.recordingPrivateReads(r.Repository, request))
-	u.cacheVisibility(r.Repository, shown, err)
-	return err
-}
-
-// askForBlob calls request, which reads a blob, as ask does, and returns the last error. After a final oci.ErrDenied it caches no
-// visibility: upstreams forbid single layers of public repositories.
-func (u *Upstreams) askForBlob(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
-	shown, err := u.tryIdentities(ctx, r, u.recordingPrivateReads(r.Repository, request))
-	if !errors.Is(err, oci.ErrDenied) {
-		u.cacheVisibility(r.Repository, shown, err)
-	}
-	return err
-}
-
-// isPrivateRead reports whether a read as who may get content that other clients must not see. That is so for a client's credential,
-// and for the farm's credential unless repo is shared.
-func (u *Upstreams) isPrivateRead(repo oci.Repository, who identity) bool {
-	return !who.anonymous && (who.client != "" || !u.isShared(repo))
-}
-
-// recordingPrivateReads returns a function that calls request, and records each private read in repo that succeeds.
-func (u *Upstreams) recordingPrivateReads(repo oci.Repository, request func(identity, *upstream.Client) error) func(identity, *upstream.Client) error {
-	return func(who identity, c *upstream.Client) error {
-		err := request(who, c)
-		if err == nil && u.isPrivateRead(repo, who) {
-			u.visibilities.addPrivateRead(repo)
-		}
-		return err
-	}
-}
-
-// cacheVisibility caches that repo is private if the upstream has refused the anonymous request. It caches that repo is hidden if
-// the anonymous request got "not found" and a credential then succeeded. shown and err are the results of tryIdentities.
-func (u *Upstreams) cacheVisibility(repo oci.Repository, shown visibility, err error) {
-	if shown.Kind == tracker.Private || shown.Kind == tracker.Hidden && err == nil {
-		u.visibilities.set(repo, shown)
-	}
-}
-
-// askForList calls request, which gets a list of tags or referrers, with one identity after another until one succeeds. It
-// returns the last error. After a refusal it does not cache that repo is private: some upstreams refuse lists of repositories
-// that everybody may pull from.
-func (u *Upstreams) askForList(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) error {
-	repo := r.Repository
-	if v, fresh, known := u.visibilities.get(repo); known && !v.public() && !fresh {
-		// The repository may be public by now, and anonymous clients get no list that a credential has read.
-		anonymous := identity{Identity: upstream.Anonymous(), anonymous: true}
-		if c, err := u.client(repo); err == nil && request(anonymous, c.As(anonymous.Identity)) == nil {
-			return nil
-		}
-	}
-	_, err := u.tryIdentities(ctx, r, request)
-	return err
-}
-
-// errWithCredential marks the error of a private read that got no answer from the upstream.
-var errWithCredential = errors.New("request with a credential")
-
-// tryIdentities calls request with the identities that r permits, one after another, until one succeeds. It returns the last
-// error, and what the answers show about the repository: Private or Hidden if the anonymous request has failed for that reason,
-// and otherwise UnknownVisibility. It caches neither.
-//
-// It tries the next identity only after a refusal, "not found" or a rate limit. It deletes a client's credential that gets a
-// 401. The error may also be an errWithCredential. A rate limit does not replace the "not found" that a client's credential has got.
-//
-// A rate limit for the anonymous request proves nothing about the repository, so it must cause no first private read. After it,
-// credentials of clients are tried only if a private read is recorded, and the farm's only if the repository is shared.
-func (u *Upstreams) tryIdentities(ctx context.Context, r transfer.Reader, request func(who identity, c *upstream.Client) error) (shown visibility, err error) {
-	repo := r.Repository
-	client, err := u.client(repo)
-	if err != nil {
-		return visibility{}, err
-	}
-	var missing error // the upstream's "not found" for a client's credential
-	limited := false  // the anonymous request has hit a rate limit
-	for _, who := range u.identities(client, r) {
-		if limited && u.isPrivateRead(repo, who) && (who.client == "" || u.visibilities.store.LastPrivateRead(repo).IsZero()) {
-			continue
-		}
-		err = request(who, client.As(who.Identity))
-		limited = limited || who.anonymous && isRateLimited(err)
-		if isUnreachable(err) && u.isPrivateRead(repo, who) {
-			err = fmt.Errorf("%w: %w", errWithCredential, err)
-		}
-		shown.At = time.Now()
-		switch {
-		case err == nil:
-			shown.FarmMayRead = shown.Kind != tracker.UnknownVisibility && who.client == ""
-			return shown, nil
-		case who.anonymous && isRefused(err):
-			shown.Kind = tracker.Private
-		case who.anonymous && isMissing(err): // it is hidden if another identity succeeds
-			shown.Kind = tracker.Hidden
-		case who.client != "" && isMissing(err):
-			missing = err
-		case who.client != "" && errors.Is(err, oci.ErrUnauthorized):
-			u.credentials.remove(repo, who.client)
-		}
-		if ctx.Err() != nil || !isMissing(err) && !isRefused(err) && !isRateLimited(err) {
-			break
-		}
-	}
-	if missing != nil && isRateLimited(err) { // otherwise a client that has used up its limit would keep deleted tags alive
-		return shown, missing
-	}
-	return shown, err
-}
-
 // Blob implements transfer.Upstream: it opens n bytes of a blob from off, or the rest with n < 0. The caller closes the Body.
-// It tries the identities that r permits one after another. Success proves that the repository has the blob, so that link is
-// stored. It fails with oci.ErrDenied when the upstream's storage refuses the blob, with an *oci.MismatchError when off > 0
-// and the blob has no such range, and otherwise with the upstream's last error.
+// It returns oci.ErrDenied when the upstream's storage refuses the blob, and an *oci.MismatchError when off > 0 and the blob has no
+// such range.
 func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, off, n int64) (transfer.Body, error) {
 	var s *upstream.Stream
-	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {
-		s, err = c.Stream(ctx, r.Repository.Path, d, off, n)
-		return err
+	_, err := u.readBlob(ctx, r, d, func(c *upstream.Client) (size int64, err error) {
+		if s, err = c.Stream(ctx, r.Repository.Path, d, off, n); err != nil {
+			return 0, err
+		}
+		return s.Size(), nil
 	})
 	switch {
 	case errors.Is(err, upstream.ErrStorage): // unlike ErrUnavailable, this ends all attempts
@@ -293,54 +116,40 @@ func (u *Upstreams) Blob(ctx context.Context, r transfer.Reader, d oci.Digest, o
 	case err != nil:
 		return transfer.Body{}, err
 	}
-	u.links.add(r.Repository, d, s.Size())
 	return transfer.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
 
-// StatBlob asks the upstream for the size of a blob in bytes. The size is not verified. It is -1 if the upstream announces none; StatBlob
-// then returns -1 without a request for sizelessFor. It tries the identities that r permits one after another. After success it stores
-// that the repository has the blob. It fails with the upstream's last error, such as oci.ErrNotFound.
-func (u *Upstreams) StatBlob(ctx context.Context, r transfer.Reader, d oci.Digest) (int64, error) {
-	repo := r.Repository
-	key := repo.String() + "@" + d.String()
-	if _, ok := u.sizeless.Get(key); ok { // such an upstream starts to send the whole blob for each question
-		return -1, nil
-	}
-	var size int64
-	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {
-		if size, err = c.StatBlob(ctx, repo.Path, d); err == nil && size < 0 {
-			u.sizeless.Set(key, struct{}{})
-		}
-		return err
-	})
-	if err != nil {
-		return 0, err
-	}
-	u.links.addDurably(repo, d, size)
-	return size, nil
+// MeasureBlob implements transfer.Upstream: it reads the whole blob and returns the number of bytes that match the digest.
+// inManifest is the size in a manifest, or 0.
+func (u *Upstreams) MeasureBlob(ctx context.Context, r transfer.Reader, d oci.Digest, inManifest int64) (int64, error) {
+	return u.readBlob(ctx, r, d, func(c *upstream.Client) (int64, error) { return c.MeasureBlob(ctx, r.Repository.Path, d, inManifest) })
 }
 
-// MeasureBlob implements transfer.Upstream: it reads the whole blob and returns the number of bytes that match the digest.
-// claimed is the size in a manifest, or 0. MeasureBlob tries the identities that r permits one after another. After success
-// it stores that the repository has the blob. It fails with an *oci.MismatchError or the upstream's last error.
-func (u *Upstreams) MeasureBlob(ctx context.Context, r transfer.Reader, d oci.Digest, claimed int64) (int64, error) {
-	var size int64
-	err := u.askForBlob(ctx, r, func(_ identity, c *upstream.Client) (err error) {
-		size, err = c.MeasureBlob(ctx, r.Repository.Path, d, claimed)
-		return err
+// readBlob calls read with the identities that r permits, and returns the blob's size from the first call that succeeds.
+//
+// That success proves the link, and a server caches it. An agent does not, so that it asks a server. Otherwise no server would know the
+// link, and other hosts could not use the blob while the upstream is down (P3).
+func (u *Upstreams) readBlob(ctx context.Context, r transfer.Reader, d oci.Digest, read func(*upstream.Client) (int64, error)) (int64, error) {
+	s := blobSubject(r.Repository, d)
+	link, err := u.ask(ctx, s, rights{credentials: true, remote: r.Node != "", token: r.Token}, func(_ identity, c *upstream.Client) (answer, error) {
+		size, err := read(c)
+		return answer{Digest: d, Size: size}, err
 	})
-	if err != nil {
-		return 0, err
+	if err == nil && u.cfg.Server {
+		u.answers.set(s, link)
 	}
-	u.links.add(r.Repository, d, size)
-	return size, nil
+	return link.Size, err
 }
 
 // Prepare gets the token that a request for a blob of repo will need, so that the request itself starts sooner. It blocks until the
 // token arrives or ctx ends. It ignores errors: the request itself reports them.
 func (u *Upstreams) Prepare(ctx context.Context, repo oci.Repository) {
-	if c, err := u.client(repo); err == nil {
-		c.As(u.identities(c, localReader(repo))[0].Identity).Prepare(ctx, repo.Path)
+	c, err := u.client(repo)
+	if err != nil {
+		return
+	}
+	if identities := u.identities(c, subject{repo: repo}, withCredentials); len(identities) > 0 {
+		c.As(identities[0].Identity).Prepare(ctx, repo.Path)
 	}
 }
 

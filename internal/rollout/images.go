@@ -186,7 +186,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	}
 	// The owner of a layer may have it without the manifest, so this node sends all members the digests of the image.
 	c, _ := readContent(func(d oci.Digest) (string, []byte, error) {
-		return a.parts.Images.HeldManifest(ctx, image.Repository, d)
+		return a.parts.Images.HeldManifest(ctx, d)
 	}, image.Digest, nil)
 	if len(c.sizes) == 0 && image.Tag == "" {
 		return out, fmt.Errorf("%s in the cache: %w", image, oci.ErrNotFound)

@@ -23,7 +23,7 @@ func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm,
 		if mediaType, raw, err := parts.Store.PeekManifest(d); err == nil {
 			return mediaType, raw, nil
 		}
-		return parts.Images.HeldManifest(ctx, image.Repository, d)
+		return parts.Images.HeldManifest(ctx, d)
 	}, image.Digest, nil)
 	if len(c.blobs) == 0 {
 		return s, fmt.Errorf("layers of %s: %w", image, oci.ErrNotFound)

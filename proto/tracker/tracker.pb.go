@@ -27,59 +27,6 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Visibility says to whom an upstream shows a repository.
-type Visibility int32
-
-const (
-	Visibility_VISIBILITY_UNSPECIFIED Visibility = 0 // not known
-	Visibility_VISIBILITY_PUBLIC      Visibility = 1 // everybody may read it
-	Visibility_VISIBILITY_PRIVATE     Visibility = 2 // the upstream asks for a credential
-	Visibility_VISIBILITY_HIDDEN      Visibility = 3 // without a right credential the upstream says that the repository does not exist
-)
-
-// Enum value maps for Visibility.
-var (
-	Visibility_name = map[int32]string{
-		0: "VISIBILITY_UNSPECIFIED",
-		1: "VISIBILITY_PUBLIC",
-		2: "VISIBILITY_PRIVATE",
-		3: "VISIBILITY_HIDDEN",
-	}
-	Visibility_value = map[string]int32{
-		"VISIBILITY_UNSPECIFIED": 0,
-		"VISIBILITY_PUBLIC":      1,
-		"VISIBILITY_PRIVATE":     2,
-		"VISIBILITY_HIDDEN":      3,
-	}
-)
-
-func (x Visibility) Enum() *Visibility {
-	p := new(Visibility)
-	*p = x
-	return p
-}
-
-func (x Visibility) String() string {
-	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
-}
-
-func (Visibility) Descriptor() protoreflect.EnumDescriptor {
-	return file_proto_tracker_tracker_proto_enumTypes[0].Descriptor()
-}
-
-func (Visibility) Type() protoreflect.EnumType {
-	return &file_proto_tracker_tracker_proto_enumTypes[0]
-}
-
-func (x Visibility) Number() protoreflect.EnumNumber {
-	return protoreflect.EnumNumber(x)
-}
-
-// Deprecated: Use Visibility.Descriptor instead.
-func (Visibility) EnumDescriptor() ([]byte, []int) {
-	return file_proto_tracker_tracker_proto_rawDescGZIP(), []int{0}
-}
-
 type DocumentRequest_Kind int32
 
 const (
@@ -89,8 +36,6 @@ const (
 	DocumentRequest_KIND_STAT_BLOB      DocumentRequest_Kind = 3 // reference is a blob's digest; the reply has its size
 	DocumentRequest_KIND_LIST_TAGS      DocumentRequest_Kind = 4 // the reply has a page of tags, see n and last
 	DocumentRequest_KIND_LIST_REFERRERS DocumentRequest_Kind = 5 // reference is a digest; last is the artifact type
-	DocumentRequest_KIND_GET_VISIBILITY DocumentRequest_Kind = 6 // reference is a tag or digest of the repository, or empty; the reply has the visibility
-	DocumentRequest_KIND_CHECK_ACCESS   DocumentRequest_Kind = 7 // may the token read the repository? reference as above
 )
 
 // Enum value maps for DocumentRequest_Kind.
@@ -102,8 +47,6 @@ var (
 		3: "KIND_STAT_BLOB",
 		4: "KIND_LIST_TAGS",
 		5: "KIND_LIST_REFERRERS",
-		6: "KIND_GET_VISIBILITY",
-		7: "KIND_CHECK_ACCESS",
 	}
 	DocumentRequest_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":    0,
@@ -112,8 +55,6 @@ var (
 		"KIND_STAT_BLOB":      3,
 		"KIND_LIST_TAGS":      4,
 		"KIND_LIST_REFERRERS": 5,
-		"KIND_GET_VISIBILITY": 6,
-		"KIND_CHECK_ACCESS":   7,
 	}
 )
 
@@ -128,11 +69,11 @@ func (x DocumentRequest_Kind) String() string {
 }
 
 func (DocumentRequest_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_proto_tracker_tracker_proto_enumTypes[1].Descriptor()
+	return file_proto_tracker_tracker_proto_enumTypes[0].Descriptor()
 }
 
 func (DocumentRequest_Kind) Type() protoreflect.EnumType {
-	return &file_proto_tracker_tracker_proto_enumTypes[1]
+	return &file_proto_tracker_tracker_proto_enumTypes[0]
 }
 
 func (x DocumentRequest_Kind) Number() protoreflect.EnumNumber {
@@ -577,9 +518,10 @@ type DocumentRequest struct {
 	N             int32                  `protobuf:"varint,5,opt,name=n,proto3" json:"n,omitempty"`
 	Last          string                 `protobuf:"bytes,6,opt,name=last,proto3" json:"last,omitempty"`
 	Accept        []string               `protobuf:"bytes,7,rep,name=accept,proto3" json:"accept,omitempty"`
-	CachedOnly    bool                   `protobuf:"varint,8,opt,name=cached_only,json=cachedOnly,proto3" json:"cached_only,omitempty"` // the node answers from its cache alone
-	Token         string                 `protobuf:"bytes,9,opt,name=token,proto3" json:"token,omitempty"`                              // allows pulls from the repository at the upstream; "" means the farm's own credential
-	Blob          bool                   `protobuf:"varint,10,opt,name=blob,proto3" json:"blob,omitempty"`                              // visibility and access: reference is the digest of a blob
+	CachedOnly    bool                   `protobuf:"varint,8,opt,name=cached_only,json=cachedOnly,proto3" json:"cached_only,omitempty"`  // the server answers from its cache alone, and sends no manifest
+	Token         string                 `protobuf:"bytes,9,opt,name=token,proto3" json:"token,omitempty"`                               // allows pulls from the repository at the upstream
+	Anonymous     bool                   `protobuf:"varint,10,opt,name=anonymous,proto3" json:"anonymous,omitempty"`                     // only an answer that every client may have will do
+	CheckToken    bool                   `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"` // the server only tries the token; private in the reply says that it allows pulls from the repository
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -677,31 +619,36 @@ func (x *DocumentRequest) GetToken() string {
 	return ""
 }
 
-func (x *DocumentRequest) GetBlob() bool {
+func (x *DocumentRequest) GetAnonymous() bool {
 	if x != nil {
-		return x.Blob
+		return x.Anonymous
+	}
+	return false
+}
+
+func (x *DocumentRequest) GetCheckToken() bool {
+	if x != nil {
+		return x.CheckToken
 	}
 	return false
 }
 
 type DocumentReply struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Error           *peers.Error           `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
-	Digest          string                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
-	MediaType       string                 `protobuf:"bytes,3,opt,name=media_type,json=mediaType,proto3" json:"media_type,omitempty"`
-	Size            int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
-	Body            []byte                 `protobuf:"bytes,5,opt,name=body,proto3" json:"body,omitempty"`
-	Link            string                 `protobuf:"bytes,6,opt,name=link,proto3" json:"link,omitempty"`
-	Stale           bool                   `protobuf:"varint,7,opt,name=stale,proto3" json:"stale,omitempty"`
-	Filtered        bool                   `protobuf:"varint,8,opt,name=filtered,proto3" json:"filtered,omitempty"`
-	Via             []string               `protobuf:"bytes,9,rep,name=via,proto3" json:"via,omitempty"`                                                    // nodes that have passed on what the upstream said, without the sender
-	AgeMs           int64                  `protobuf:"varint,10,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`                                 // time since the upstream gave it
-	Linked          bool                   `protobuf:"varint,11,opt,name=linked,proto3" json:"linked,omitempty"`                                            // the repository itself has confirmed the digest
-	Visibility      Visibility             `protobuf:"varint,12,opt,name=visibility,proto3,enum=pullonce.tracker.Visibility" json:"visibility,omitempty"`   // of the repository
-	FarmMayRead     bool                   `protobuf:"varint,13,opt,name=farm_may_read,json=farmMayRead,proto3" json:"farm_may_read,omitempty"`             // the farm's own credential can read it
-	VisibilityAgeMs int64                  `protobuf:"varint,14,opt,name=visibility_age_ms,json=visibilityAgeMs,proto3" json:"visibility_age_ms,omitempty"` // time since the upstream showed that
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Error         *peers.Error           `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
+	Digest        string                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	MediaType     string                 `protobuf:"bytes,3,opt,name=media_type,json=mediaType,proto3" json:"media_type,omitempty"`
+	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
+	Body          []byte                 `protobuf:"bytes,5,opt,name=body,proto3" json:"body,omitempty"`
+	Link          string                 `protobuf:"bytes,6,opt,name=link,proto3" json:"link,omitempty"`                  // the Link header of a page of tags
+	Filtered      bool                   `protobuf:"varint,7,opt,name=filtered,proto3" json:"filtered,omitempty"`         // only referrers of the wanted artifact type are listed
+	Private       bool                   `protobuf:"varint,8,opt,name=private,proto3" json:"private,omitempty"`           // the answer needed a credential
+	Shared        bool                   `protobuf:"varint,9,opt,name=shared,proto3" json:"shared,omitempty"`             // that credential was the farm's own, in a repository that the operator shares
+	Gone          bool                   `protobuf:"varint,10,opt,name=gone,proto3" json:"gone,omitempty"`                // cached_only: the upstream has refused the last request, or has not found the content
+	AgeMs         int64                  `protobuf:"varint,11,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"` // time since the upstream was asked
+	Stale         bool                   `protobuf:"varint,12,opt,name=stale,proto3" json:"stale,omitempty"`              // the upstream does not answer, and this is the last known answer
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DocumentReply) Reset() {
@@ -776,13 +723,6 @@ func (x *DocumentReply) GetLink() string {
 	return ""
 }
 
-func (x *DocumentReply) GetStale() bool {
-	if x != nil {
-		return x.Stale
-	}
-	return false
-}
-
 func (x *DocumentReply) GetFiltered() bool {
 	if x != nil {
 		return x.Filtered
@@ -790,11 +730,25 @@ func (x *DocumentReply) GetFiltered() bool {
 	return false
 }
 
-func (x *DocumentReply) GetVia() []string {
+func (x *DocumentReply) GetPrivate() bool {
 	if x != nil {
-		return x.Via
+		return x.Private
 	}
-	return nil
+	return false
+}
+
+func (x *DocumentReply) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *DocumentReply) GetGone() bool {
+	if x != nil {
+		return x.Gone
+	}
+	return false
 }
 
 func (x *DocumentReply) GetAgeMs() int64 {
@@ -804,32 +758,99 @@ func (x *DocumentReply) GetAgeMs() int64 {
 	return 0
 }
 
-func (x *DocumentReply) GetLinked() bool {
+func (x *DocumentReply) GetStale() bool {
 	if x != nil {
-		return x.Linked
+		return x.Stale
 	}
 	return false
 }
 
-func (x *DocumentReply) GetVisibility() Visibility {
-	if x != nil {
-		return x.Visibility
-	}
-	return Visibility_VISIBILITY_UNSPECIFIED
+type ManifestRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
-func (x *DocumentReply) GetFarmMayRead() bool {
-	if x != nil {
-		return x.FarmMayRead
-	}
-	return false
+func (x *ManifestRequest) Reset() {
+	*x = ManifestRequest{}
+	mi := &file_proto_tracker_tracker_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
 }
 
-func (x *DocumentReply) GetVisibilityAgeMs() int64 {
+func (x *ManifestRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ManifestRequest) ProtoMessage() {}
+
+func (x *ManifestRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_tracker_tracker_proto_msgTypes[8]
 	if x != nil {
-		return x.VisibilityAgeMs
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
 	}
-	return 0
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ManifestRequest.ProtoReflect.Descriptor instead.
+func (*ManifestRequest) Descriptor() ([]byte, []int) {
+	return file_proto_tracker_tracker_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ManifestRequest) GetDigest() string {
+	if x != nil {
+		return x.Digest
+	}
+	return ""
+}
+
+type ManifestReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Body          []byte                 `protobuf:"bytes,1,opt,name=body,proto3" json:"body,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ManifestReply) Reset() {
+	*x = ManifestReply{}
+	mi := &file_proto_tracker_tracker_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ManifestReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ManifestReply) ProtoMessage() {}
+
+func (x *ManifestReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_tracker_tracker_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ManifestReply.ProtoReflect.Descriptor instead.
+func (*ManifestReply) Descriptor() ([]byte, []int) {
+	return file_proto_tracker_tracker_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ManifestReply) GetBody() []byte {
+	if x != nil {
+		return x.Body
+	}
+	return nil
 }
 
 var File_proto_tracker_tracker_proto protoreflect.FileDescriptor
@@ -871,7 +892,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"(\n" +
 	"\fMayDropReply\x12\x18\n" +
-	"\adigests\x18\x01 \x03(\tR\adigests\"\xe9\x03\n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\"\xe4\x03\n" +
 	"\x0fDocumentRequest\x12:\n" +
 	"\x04kind\x18\x01 \x01(\x0e2&.pullonce.tracker.DocumentRequest.KindR\x04kind\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -884,18 +905,18 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x06accept\x18\a \x03(\tR\x06accept\x12\x1f\n" +
 	"\vcached_only\x18\b \x01(\bR\n" +
 	"cachedOnly\x12\x14\n" +
-	"\x05token\x18\t \x01(\tR\x05token\x12\x12\n" +
-	"\x04blob\x18\n" +
-	" \x01(\bR\x04blob\"\xba\x01\n" +
+	"\x05token\x18\t \x01(\tR\x05token\x12\x1c\n" +
+	"\tanonymous\x18\n" +
+	" \x01(\bR\tanonymous\x12\x1f\n" +
+	"\vcheck_token\x18\v \x01(\bR\n" +
+	"checkToken\"\x8a\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10KIND_RESOLVE_TAG\x10\x01\x12\x15\n" +
 	"\x11KIND_GET_MANIFEST\x10\x02\x12\x12\n" +
 	"\x0eKIND_STAT_BLOB\x10\x03\x12\x12\n" +
 	"\x0eKIND_LIST_TAGS\x10\x04\x12\x17\n" +
-	"\x13KIND_LIST_REFERRERS\x10\x05\x12\x17\n" +
-	"\x13KIND_GET_VISIBILITY\x10\x06\x12\x15\n" +
-	"\x11KIND_CHECK_ACCESS\x10\a\"\xb0\x03\n" +
+	"\x13KIND_LIST_REFERRERS\x10\x05\"\xbe\x02\n" +
 	"\rDocumentReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x1d\n" +
@@ -903,29 +924,24 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"media_type\x18\x03 \x01(\tR\tmediaType\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\x03R\x04size\x12\x12\n" +
 	"\x04body\x18\x05 \x01(\fR\x04body\x12\x12\n" +
-	"\x04link\x18\x06 \x01(\tR\x04link\x12\x14\n" +
-	"\x05stale\x18\a \x01(\bR\x05stale\x12\x1a\n" +
-	"\bfiltered\x18\b \x01(\bR\bfiltered\x12\x10\n" +
-	"\x03via\x18\t \x03(\tR\x03via\x12\x15\n" +
-	"\x06age_ms\x18\n" +
-	" \x01(\x03R\x05ageMs\x12\x16\n" +
-	"\x06linked\x18\v \x01(\bR\x06linked\x12<\n" +
-	"\n" +
-	"visibility\x18\f \x01(\x0e2\x1c.pullonce.tracker.VisibilityR\n" +
-	"visibility\x12\"\n" +
-	"\rfarm_may_read\x18\r \x01(\bR\vfarmMayRead\x12*\n" +
-	"\x11visibility_age_ms\x18\x0e \x01(\x03R\x0fvisibilityAgeMs*n\n" +
-	"\n" +
-	"Visibility\x12\x1a\n" +
-	"\x16VISIBILITY_UNSPECIFIED\x10\x00\x12\x15\n" +
-	"\x11VISIBILITY_PUBLIC\x10\x01\x12\x16\n" +
-	"\x12VISIBILITY_PRIVATE\x10\x02\x12\x15\n" +
-	"\x11VISIBILITY_HIDDEN\x10\x032\xc0\x02\n" +
+	"\x04link\x18\x06 \x01(\tR\x04link\x12\x1a\n" +
+	"\bfiltered\x18\a \x01(\bR\bfiltered\x12\x18\n" +
+	"\aprivate\x18\b \x01(\bR\aprivate\x12\x16\n" +
+	"\x06shared\x18\t \x01(\bR\x06shared\x12\x12\n" +
+	"\x04gone\x18\n" +
+	" \x01(\bR\x04gone\x12\x15\n" +
+	"\x06age_ms\x18\v \x01(\x03R\x05ageMs\x12\x14\n" +
+	"\x05stale\x18\f \x01(\bR\x05stale\")\n" +
+	"\x0fManifestRequest\x12\x16\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\"#\n" +
+	"\rManifestReply\x12\x12\n" +
+	"\x04body\x18\x01 \x01(\fR\x04body2\x90\x03\n" +
 	"\aTracker\x12H\n" +
 	"\x06Locate\x12\x1f.pullonce.tracker.LocateRequest\x1a\x1d.pullonce.tracker.LocateReply\x12N\n" +
 	"\bAnnounce\x12!.pullonce.tracker.AnnounceRequest\x1a\x1f.pullonce.tracker.AnnounceReply\x12K\n" +
 	"\aMayDrop\x12 .pullonce.tracker.MayDropRequest\x1a\x1e.pullonce.tracker.MayDropReply\x12N\n" +
-	"\bDocument\x12!.pullonce.tracker.DocumentRequest\x1a\x1f.pullonce.tracker.DocumentReplyB6Z4github.com/pullonce/pullonce/proto/tracker;trackerpbb\x06proto3"
+	"\bDocument\x12!.pullonce.tracker.DocumentRequest\x1a\x1f.pullonce.tracker.DocumentReply\x12N\n" +
+	"\bManifest\x12!.pullonce.tracker.ManifestRequest\x1a\x1f.pullonce.tracker.ManifestReplyB6Z4github.com/pullonce/pullonce/proto/tracker;trackerpbb\x06proto3"
 
 var (
 	file_proto_tracker_tracker_proto_rawDescOnce sync.Once
@@ -939,38 +955,40 @@ func file_proto_tracker_tracker_proto_rawDescGZIP() []byte {
 	return file_proto_tracker_tracker_proto_rawDescData
 }
 
-var file_proto_tracker_tracker_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_proto_tracker_tracker_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_proto_tracker_tracker_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_proto_tracker_tracker_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_proto_tracker_tracker_proto_goTypes = []any{
-	(Visibility)(0),           // 0: pullonce.tracker.Visibility
-	(DocumentRequest_Kind)(0), // 1: pullonce.tracker.DocumentRequest.Kind
-	(*LocateRequest)(nil),     // 2: pullonce.tracker.LocateRequest
-	(*LocateReply)(nil),       // 3: pullonce.tracker.LocateReply
-	(*AnnounceRequest)(nil),   // 4: pullonce.tracker.AnnounceRequest
-	(*AnnounceReply)(nil),     // 5: pullonce.tracker.AnnounceReply
-	(*MayDropRequest)(nil),    // 6: pullonce.tracker.MayDropRequest
-	(*MayDropReply)(nil),      // 7: pullonce.tracker.MayDropReply
-	(*DocumentRequest)(nil),   // 8: pullonce.tracker.DocumentRequest
-	(*DocumentReply)(nil),     // 9: pullonce.tracker.DocumentReply
-	(*peers.Error)(nil),       // 10: pullonce.peers.Error
+	(DocumentRequest_Kind)(0), // 0: pullonce.tracker.DocumentRequest.Kind
+	(*LocateRequest)(nil),     // 1: pullonce.tracker.LocateRequest
+	(*LocateReply)(nil),       // 2: pullonce.tracker.LocateReply
+	(*AnnounceRequest)(nil),   // 3: pullonce.tracker.AnnounceRequest
+	(*AnnounceReply)(nil),     // 4: pullonce.tracker.AnnounceReply
+	(*MayDropRequest)(nil),    // 5: pullonce.tracker.MayDropRequest
+	(*MayDropReply)(nil),      // 6: pullonce.tracker.MayDropReply
+	(*DocumentRequest)(nil),   // 7: pullonce.tracker.DocumentRequest
+	(*DocumentReply)(nil),     // 8: pullonce.tracker.DocumentReply
+	(*ManifestRequest)(nil),   // 9: pullonce.tracker.ManifestRequest
+	(*ManifestReply)(nil),     // 10: pullonce.tracker.ManifestReply
+	(*peers.Error)(nil),       // 11: pullonce.peers.Error
 }
 var file_proto_tracker_tracker_proto_depIdxs = []int32{
-	1,  // 0: pullonce.tracker.DocumentRequest.kind:type_name -> pullonce.tracker.DocumentRequest.Kind
-	10, // 1: pullonce.tracker.DocumentReply.error:type_name -> pullonce.peers.Error
-	0,  // 2: pullonce.tracker.DocumentReply.visibility:type_name -> pullonce.tracker.Visibility
-	2,  // 3: pullonce.tracker.Tracker.Locate:input_type -> pullonce.tracker.LocateRequest
-	4,  // 4: pullonce.tracker.Tracker.Announce:input_type -> pullonce.tracker.AnnounceRequest
-	6,  // 5: pullonce.tracker.Tracker.MayDrop:input_type -> pullonce.tracker.MayDropRequest
-	8,  // 6: pullonce.tracker.Tracker.Document:input_type -> pullonce.tracker.DocumentRequest
-	3,  // 7: pullonce.tracker.Tracker.Locate:output_type -> pullonce.tracker.LocateReply
-	5,  // 8: pullonce.tracker.Tracker.Announce:output_type -> pullonce.tracker.AnnounceReply
-	7,  // 9: pullonce.tracker.Tracker.MayDrop:output_type -> pullonce.tracker.MayDropReply
-	9,  // 10: pullonce.tracker.Tracker.Document:output_type -> pullonce.tracker.DocumentReply
-	7,  // [7:11] is the sub-list for method output_type
-	3,  // [3:7] is the sub-list for method input_type
-	3,  // [3:3] is the sub-list for extension type_name
-	3,  // [3:3] is the sub-list for extension extendee
-	0,  // [0:3] is the sub-list for field type_name
+	0,  // 0: pullonce.tracker.DocumentRequest.kind:type_name -> pullonce.tracker.DocumentRequest.Kind
+	11, // 1: pullonce.tracker.DocumentReply.error:type_name -> pullonce.peers.Error
+	1,  // 2: pullonce.tracker.Tracker.Locate:input_type -> pullonce.tracker.LocateRequest
+	3,  // 3: pullonce.tracker.Tracker.Announce:input_type -> pullonce.tracker.AnnounceRequest
+	5,  // 4: pullonce.tracker.Tracker.MayDrop:input_type -> pullonce.tracker.MayDropRequest
+	7,  // 5: pullonce.tracker.Tracker.Document:input_type -> pullonce.tracker.DocumentRequest
+	9,  // 6: pullonce.tracker.Tracker.Manifest:input_type -> pullonce.tracker.ManifestRequest
+	2,  // 7: pullonce.tracker.Tracker.Locate:output_type -> pullonce.tracker.LocateReply
+	4,  // 8: pullonce.tracker.Tracker.Announce:output_type -> pullonce.tracker.AnnounceReply
+	6,  // 9: pullonce.tracker.Tracker.MayDrop:output_type -> pullonce.tracker.MayDropReply
+	8,  // 10: pullonce.tracker.Tracker.Document:output_type -> pullonce.tracker.DocumentReply
+	10, // 11: pullonce.tracker.Tracker.Manifest:output_type -> pullonce.tracker.ManifestReply
+	7,  // [7:12] is the sub-list for method output_type
+	2,  // [2:7] is the sub-list for method input_type
+	2,  // [2:2] is the sub-list for extension type_name
+	2,  // [2:2] is the sub-list for extension extendee
+	0,  // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_proto_tracker_tracker_proto_init() }
@@ -983,8 +1001,8 @@ func file_proto_tracker_tracker_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_tracker_tracker_proto_rawDesc), len(file_proto_tracker_tracker_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   8,
+			NumEnums:      1,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -28,6 +28,7 @@ const (
 	Tracker_Announce_FullMethodName = "/pullonce.tracker.Tracker/Announce"
 	Tracker_MayDrop_FullMethodName  = "/pullonce.tracker.Tracker/MayDrop"
 	Tracker_Document_FullMethodName = "/pullonce.tracker.Tracker/Document"
+	Tracker_Manifest_FullMethodName = "/pullonce.tracker.Tracker/Manifest"
 )
 
 // TrackerClient is the client API for Tracker service.
@@ -41,8 +42,10 @@ type TrackerClient interface {
 	Announce(ctx context.Context, in *AnnounceRequest, opts ...grpc.CallOption) (*AnnounceReply, error)
 	// MayDrop asks the owner of blobs which of them the sender may evict. The owner then counts them as evicted.
 	MayDrop(ctx context.Context, in *MayDropRequest, opts ...grpc.CallOption) (*MayDropReply, error)
-	// Document asks for a small document, such as a manifest, the digest of a tag, or a list.
+	// Document asks a server what an upstream says, such as the digest of a tag, a list, or that a repository has a blob.
 	Document(ctx context.Context, in *DocumentRequest, opts ...grpc.CallOption) (*DocumentReply, error)
+	// Manifest asks any node for the bytes of a manifest on its disk. The status is NOT_FOUND when it has none.
+	Manifest(ctx context.Context, in *ManifestRequest, opts ...grpc.CallOption) (*ManifestReply, error)
 }
 
 type trackerClient struct {
@@ -93,6 +96,16 @@ func (c *trackerClient) Document(ctx context.Context, in *DocumentRequest, opts 
 	return out, nil
 }
 
+func (c *trackerClient) Manifest(ctx context.Context, in *ManifestRequest, opts ...grpc.CallOption) (*ManifestReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ManifestReply)
+	err := c.cc.Invoke(ctx, Tracker_Manifest_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TrackerServer is the server API for Tracker service.
 // All implementations must embed UnimplementedTrackerServer
 // for forward compatibility.
@@ -104,8 +117,10 @@ type TrackerServer interface {
 	Announce(context.Context, *AnnounceRequest) (*AnnounceReply, error)
 	// MayDrop asks the owner of blobs which of them the sender may evict. The owner then counts them as evicted.
 	MayDrop(context.Context, *MayDropRequest) (*MayDropReply, error)
-	// Document asks for a small document, such as a manifest, the digest of a tag, or a list.
+	// Document asks a server what an upstream says, such as the digest of a tag, a list, or that a repository has a blob.
 	Document(context.Context, *DocumentRequest) (*DocumentReply, error)
+	// Manifest asks any node for the bytes of a manifest on its disk. The status is NOT_FOUND when it has none.
+	Manifest(context.Context, *ManifestRequest) (*ManifestReply, error)
 	mustEmbedUnimplementedTrackerServer()
 }
 
@@ -127,6 +142,9 @@ func (UnimplementedTrackerServer) MayDrop(context.Context, *MayDropRequest) (*Ma
 }
 func (UnimplementedTrackerServer) Document(context.Context, *DocumentRequest) (*DocumentReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Document not implemented")
+}
+func (UnimplementedTrackerServer) Manifest(context.Context, *ManifestRequest) (*ManifestReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Manifest not implemented")
 }
 func (UnimplementedTrackerServer) mustEmbedUnimplementedTrackerServer() {}
 func (UnimplementedTrackerServer) testEmbeddedByValue()                 {}
@@ -221,6 +239,24 @@ func _Tracker_Document_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tracker_Manifest_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ManifestRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TrackerServer).Manifest(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tracker_Manifest_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TrackerServer).Manifest(ctx, req.(*ManifestRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Tracker_ServiceDesc is the grpc.ServiceDesc for Tracker service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -243,6 +279,10 @@ var Tracker_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Document",
 			Handler:    _Tracker_Document_Handler,
+		},
+		{
+			MethodName: "Manifest",
+			Handler:    _Tracker_Manifest_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

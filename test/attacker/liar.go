@@ -68,8 +68,7 @@ func (l *liar) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, 
 
 func (l *liar) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
 	reply := &trackerpb.DocumentReply{
-		Digest: l.forged.Digest, MediaType: l.forged.MediaType, Size: int64(len(l.forged.Raw)), AgeMs: -longTime.Milliseconds(), Linked: true,
-		Visibility: trackerpb.Visibility_VISIBILITY_PUBLIC, FarmMayRead: true,
+		Digest: l.forged.Digest, MediaType: l.forged.MediaType, Size: int64(len(l.forged.Raw)), AgeMs: -longTime.Milliseconds(),
 	}
 	switch q.GetKind() {
 	case trackerpb.DocumentRequest_KIND_GET_MANIFEST:

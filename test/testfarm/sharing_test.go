@@ -9,11 +9,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
-	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
-	"github.com/pullonce/pullonce/transfer"
 )
 
 // sharingFarm starts a trusted node and two ordinary members. All have the farm's credential, and share secretRepo.
@@ -98,34 +96,5 @@ func TestLayersThatTheFarmCannotReadAreNotShared(t *testing.T) {
 				}
 			}
 		}
-	}
-}
-
-// Trusted nodes limit the questions of each ordinary member. A node that has used up its limit for mallory would serve old tags.
-func TestAMemberCannotMakeANodeReportLayersToTrustedNodes(t *testing.T) {
-	t.Parallel()
-	const repo = "library/app"
-	f := sharingFarm(t)
-	trusted, member, mallory := f.Nodes[0], f.Nodes[1], f.Nodes[2]
-	thief := mallory.Steal()
-	layer := image(t, f, 6200, repo, "other", mib).Layers[0]
-	read, err := member.Attacked(thief).Transfer.Range(t.Context(), &transferpb.RangeRequest{
-		Node: mallory.ID(), Upstream: oci.DockerHub, Repository: repo, Digest: layer.Digest.String(), Size: layer.Size, Length: transfer.BlockUnit,
-	})
-	if err != nil || read.GetStatus() != transferpb.PieceReply_STATUS_OK {
-		t.Fatalf("Range = %v, %v, %v; want the block", read.GetStatus(), read.GetError(), err)
-	}
-
-	// A report of mallory's layer would arrive before those of this later pull.
-	pulled := image(t, f, 6201, repo, "latest", mib, mib)
-	if err := pullImage(t.Context(), member, repo, "latest"); err != nil {
-		t.Fatalf("pull at an ordinary member = %v; want nil", err)
-	}
-	awaitLinks(t, f, mallory, trusted, repo, pulled)
-	reply, err := trusted.Attacked(thief).Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
-		Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo, Reference: layer.Digest.String(), CachedOnly: true,
-	})
-	if err != nil || reply.GetLinked() {
-		t.Errorf("the trusted node about mallory's layer = %v, %v; want that nobody has asked for it", reply, err)
 	}
 }

@@ -7,10 +7,11 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peerid"
@@ -23,27 +24,23 @@ import (
 // maxDocument is the largest answer of a peer in bytes: a list of tags from a registry that does not page.
 const maxDocument = 17 << 20
 
-// Ask gets a document from the trusted node that owns it. The position of key on the ring decides which node that is. Ask
-// fails with the error of the node that has answered, such as oci.ErrNotFound, and with oci.ErrUnavailable when none can.
+// Ask sends q to the server that owns key, and returns its answer or its error, such as oci.ErrNotFound. Gossip only suggests whom to
+// ask. The table of roles sends the question to no node without a server's certificate.
 //
-// Ask calls here in three cases: this node is the owner; only a client of this node can read the repository; no owner can
-// answer, and this node may read the upstream. A manifest is checked against its digest. A node that sends another one is not
-// asked for it again.
+// Ask calls here in three cases: this node is that server; only a client of this node can read the repository; no server can
+// answer, and this node may read the upstream. Otherwise the error for the last case is oci.ErrUnavailable.
 func (t *Tracker) Ask(ctx context.Context, key string, q Question, here func(context.Context) (Answer, error)) (Answer, error) {
 	var answer Answer
 	err := t.AskOwner(ctx, Search{
-		Owner:   func(view *ring.View, without []string) string { return t.ServerOwner(view, key, without) },
-		Without: t.liarsAbout(manifestIn(q)), Limit: t.documents,
+		Owner: func(view *ring.View, without []string) string { return t.ServerOwner(view, key, without) },
+		Limit: t.documents,
 		Ask: func(ctx context.Context, m member.Member, _ []string) (err error) {
-			if q.Token == "" && q.Kind != GetVisibility { // the upstream is asked for that without a credential
+			if q.Token == "" && !q.Anonymous {
 				if q.Token, err = t.pullToken(ctx, q.Repository); err != nil {
-					return &MovedError{t.cfg.Self.ID}
+					return &MovedError{t.cfg.Self.ID} // a client's login stays on its node
 				}
 			}
-			answer, err = t.askNode(ctx, m, q)
-			if q.Token == "" && errors.Is(err, oci.ErrUnauthorized) && !t.IsServer(t.cfg.Self.ID) {
-				return &MovedError{t.cfg.Self.ID} // the other node has read nothing for an ordinary member with the farm's credential
-			}
+			answer, err = t.askServer(ctx, m, q)
 			return err
 		},
 		Here: func(ctx context.Context, _ []string, _ bool) (err error) {
@@ -57,42 +54,122 @@ func (t *Tracker) Ask(ctx context.Context, key string, q Question, here func(con
 	return answer, nil
 }
 
-// maxHolders is how many holders are asked for a manifest before the upstream is.
+// askServer asks one server, and once more when the call fails although the server is alive. Its errors are those that AskOwner acts on.
+func (t *Tracker) askServer(ctx context.Context, m member.Member, q Question) (Answer, error) {
+	var err error
+	for range 2 {
+		var reply *trackerpb.DocumentReply
+		err = t.parts.Peers.Watch(ctx, m, func(ctx context.Context) (err error) {
+			reply, err = t.callDocument(ctx, m, q)
+			return err
+		})
+		if err == nil {
+			_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // a client waits: pieces make up for it
+			return t.checkedAnswer(m.ID, q, reply)
+		}
+		if ctx.Err() != nil {
+			return Answer{}, context.Cause(ctx)
+		}
+		if errors.Is(err, peers.ErrSilent) || !t.parts.Peers.Reachable(ctx, m) {
+			t.parts.Peers.MarkLost(ctx, m.ID)
+			return Answer{}, &LostError{m.ID, err}
+		}
+	}
+	return Answer{}, fmt.Errorf("ask %s: %w: %w", m.ID, oci.ErrUnavailable, err)
+}
+
+// checkedAnswer decodes the reply to q, and checks a manifest against its digest (P2).
+func (t *Tracker) checkedAnswer(id string, q Question, reply *trackerpb.DocumentReply) (Answer, error) {
+	a, err := decodeAnswer(id, reply)
+	if err != nil || q.Kind != GetManifest || q.CheckToken {
+		return a, err
+	}
+	a.Digest = q.Reference.Digest
+	if !t.isManifest(id, a.Digest, a.Body) {
+		return Answer{}, &FalseError{id, &oci.MismatchError{Digest: a.Digest, Piece: -1}}
+	}
+	return a, nil
+}
+
+// isManifest reports whether raw, which the node id has sent, has the digest d. If not, that node does not count as a holder of d for
+// some time.
+func (t *Tracker) isManifest(id string, d oci.Digest, raw []byte) bool {
+	if oci.FromBytes(d.Algorithm(), raw) == d {
+		return true
+	}
+	t.log.Error("a node sent another manifest than the one asked for", slog.String("peer", id), slog.String("digest", d.String()))
+	t.liars.Add(liar{d, id})
+	return false
+}
+
+// AskServers returns what the other servers have cached for q. It waits for Config.AskTimeout at most.
+func (t *Tracker) AskServers(ctx context.Context, q Question) []Answer {
+	q.CachedOnly = true
+	ctx, cancel := t.parts.Peers.Latency.WithTimeout(ctx, t.cfg.AskTimeout)
+	defer cancel()
+	var mu sync.Mutex
+	var answers []Answer
+	var g errgroup.Group
+	g.SetLimit(peers.MaxParallel)
+	lost := t.Lost()
+	for _, m := range t.parts.Members.Others() {
+		if !t.IsServer(m.ID) || slices.Contains(lost, m.ID) {
+			continue
+		}
+		g.Go(func() error {
+			reply, err := t.callDocument(ctx, m, q)
+			if err != nil && ctx.Err() == nil && t.parts.Peers.Reachable(ctx, m) { // it may have restarted
+				reply, err = t.callDocument(ctx, m, q)
+			}
+			if err != nil {
+				return nil
+			}
+			if a, err := decodeAnswer(m.ID, reply); err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				answers = append(answers, a)
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // none fails
+	return answers
+}
+
+func (t *Tracker) callDocument(ctx context.Context, m member.Member, q Question) (*trackerpb.DocumentReply, error) {
+	c, err := t.client(m)
+	if err != nil {
+		return nil, err
+	}
+	return c.Document(ctx, encodeQuestion(q), grpc.MaxCallRecvMsgSize(maxDocument))
+}
+
+// maxHolders is how many holders are asked for a manifest in each step of AskHolders.
 const maxHolders = 3
 
-// AskHolders gets a manifest from a node that has it cached, trusted or not. An owner calls it before it reads the upstream.
-// It asks the known holders, then those that the digest's owner on the ring names. At last it asks all members, but only when
-// that owner may not know every holder, or when everywhere is true. ok is false when no node has sent the manifest. A node
-// that answers "not found" is removed from the known holders.
-func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, q Question, everywhere bool) (a Answer, ok bool) {
-	q.CachedOnly = true
+// AskHolders gets the manifest d from any node that has it; the digest proves the bytes. It asks the known holders, then those that the
+// digest's owner on the ring names. At last it asks all members, but only when that owner may not know every holder, or with everywhere.
+func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool) {
 	asked := t.liarsAbout(d)
-	ask := func(ids []string) bool {
-		for left := maxHolders; len(ids) > 0 && left > 0; ids = ids[1:] {
-			if slices.Contains(asked, ids[0]) {
-				continue
-			}
-			var err error
-			if a, err = t.askHolder(ctx, ids[0], q); err == nil {
+	askSome := func(ids []string) bool {
+		ids = slices.DeleteFunc(ids, func(id string) bool { return slices.Contains(asked, id) })
+		for _, id := range ids[:min(len(ids), maxHolders)] {
+			asked = append(asked, id)
+			if manifest, ok = t.askHolder(ctx, id, d); ok {
 				return true
 			}
-			if errors.Is(err, oci.ErrNotFound) {
-				t.holders.remove(d, ids[0])
-			}
-			asked = append(asked, ids[0])
-			left--
 		}
 		return false
 	}
-	if ask(t.Holders(d, t.Lost(), maxHolders)) {
-		return a, true
+	if askSome(t.Holders(d, t.Lost(), maxHolders)) {
+		return manifest, true
 	}
 	named, complete := t.askOwnerForHolders(ctx, d)
-	if ask(named) {
-		return a, true
+	if askSome(named) {
+		return manifest, true
 	}
 	if complete && !everywhere {
-		return Answer{}, false
+		return nil, false
 	}
 	var found []string
 	for _, h := range t.locate(ctx, d, t.whoMayKnow(d, everywhere), nil) {
@@ -100,10 +177,8 @@ func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, q Question, ever
 			found = append(found, h.Node.ID)
 		}
 	}
-	if ask(found) {
-		return a, true
-	}
-	return Answer{}, false
+	askSome(found)
+	return manifest, ok
 }
 
 // askOwnerForHolders asks the digest's owner on the ring which nodes have the whole blob. complete is true when the owner knows
@@ -117,160 +192,47 @@ func (t *Tracker) askOwnerForHolders(ctx context.Context, d oci.Digest) (ids []s
 	if len(found) == 0 {
 		return nil, false
 	}
-	if ids = found[0].holders; found[0].Whole {
+	ids = found[0].holders
+	if found[0].Whole {
 		ids = append([]string{owner.ID}, ids...)
 	}
 	return ids, found[0].settled
 }
 
-// askHolder asks one node for a document, for Config.HolderTimeout at most. It fails with a LostError when the node cannot be
-// reached, with a FalseError when it sends another manifest, and otherwise with the error in its reply.
-func (t *Tracker) askHolder(ctx context.Context, id string, q Question) (Answer, error) {
+// askHolder asks one node for a manifest, for Config.HolderTimeout at most. A node that does not have it no longer counts as a holder.
+func (t *Tracker) askHolder(ctx context.Context, id string, d oci.Digest) ([]byte, bool) {
 	m, ok := t.parts.Members.Lookup(id)
 	if !ok {
-		return Answer{}, &LostError{id, errors.New("it is not a member")}
+		return nil, false
+	}
+	c, err := t.client(m)
+	if err != nil {
+		return nil, false
 	}
 	ctx, cancel := t.parts.Peers.Latency.WithTimeout(ctx, t.cfg.HolderTimeout)
 	defer cancel()
-	return t.askNode(ctx, m, q)
-}
-
-// AskMembers asks all other trusted nodes for what they have cached of a document. It waits for Config.AskTimeout at most and
-// returns the answers that have come. Nodes without the document are left out.
-func (t *Tracker) AskMembers(ctx context.Context, q Question) []Answer {
-	q.CachedOnly = true
-	ctx, cancel := t.parts.Peers.Latency.WithTimeout(ctx, t.cfg.AskTimeout)
-	defer cancel()
-	var mu sync.Mutex
-	var answers []Answer
-	var g errgroup.Group
-	g.SetLimit(peers.MaxParallel)
-	for _, m := range t.parts.Members.Others() {
-		if !t.IsServer(m.ID) {
-			continue
-		}
-		g.Go(func() error {
-			reply, err := t.call(ctx, m, q)
-			if err != nil && ctx.Err() == nil && t.parts.Peers.Reachable(ctx, m) { // it may have restarted
-				reply, err = t.call(ctx, m, q)
-			}
-			if err != nil {
-				return nil
-			}
-			if a, err := t.decodeAnswer(m.ID, q, reply); err == nil {
-				mu.Lock()
-				defer mu.Unlock()
-				answers = append(answers, a)
-			}
-			return nil
-		})
+	q, limit := &trackerpb.ManifestRequest{Digest: d.String()}, grpc.MaxCallRecvMsgSize(maxDocument)
+	reply, err := c.Manifest(ctx, q, limit)
+	if status.Code(err) == codes.Unavailable && t.parts.Peers.Reachable(ctx, m) { // it may have restarted
+		reply, err = c.Manifest(ctx, q, limit)
 	}
-	_ = g.Wait() // none fails
-	return answers
-}
-
-// askNode asks one node for a document, and once more when the call fails although the node is alive. It returns a
-// LostError when the node cannot be reached, and adds it to the list of lost nodes. It returns a FalseError when the node
-// sends another manifest, oci.ErrUnavailable when both calls fail, and otherwise the error in the reply.
-func (t *Tracker) askNode(ctx context.Context, m member.Member, q Question) (Answer, error) {
-	var err error
-	for range 2 {
-		var reply *trackerpb.DocumentReply
-		err = t.parts.Peers.Watch(ctx, m, func(ctx context.Context) error {
-			var err error
-			reply, err = t.call(ctx, m, q)
-			return err
-		})
-		if err == nil {
-			_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // a client waits: pieces make up for it
-			return t.decodeAnswer(m.ID, q, reply)
-		}
-		if ctx.Err() != nil {
-			return Answer{}, context.Cause(ctx)
-		}
-		if errors.Is(err, peers.ErrSilent) || !t.parts.Peers.Reachable(ctx, m) {
-			t.parts.Peers.MarkLost(ctx, m.ID)
-			return Answer{}, &LostError{m.ID, err}
-		}
+	if status.Code(err) == codes.NotFound {
+		t.holders.remove(d, id)
 	}
-	return Answer{}, fmt.Errorf("ask %s: %w: %w", m.ID, oci.ErrUnavailable, err)
-}
-
-// call sends a question to a node and returns the reply, which may contain an error. It fails when the node cannot be
-// reached, when another node answers at its address, and when ctx ends.
-func (t *Tracker) call(ctx context.Context, m member.Member, q Question) (*trackerpb.DocumentReply, error) {
-	c, err := t.client(m)
-	if err != nil {
-		return nil, err
+	if err != nil || !t.isManifest(id, d, reply.GetBody()) {
+		return nil, false
 	}
-	return c.Document(ctx, &trackerpb.DocumentRequest{
-		Kind: trackerpb.DocumentRequest_Kind(q.Kind), Upstream: q.Repository.Upstream, Repository: q.Repository.Path,
-		Reference: q.Reference.String(), N: int32(q.N), Last: q.Last, Accept: q.Accept, CachedOnly: q.CachedOnly,
-		Token: q.Token, Blob: q.Blob,
-	}, grpc.MaxCallRecvMsgSize(maxDocument))
+	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody())))
+	return reply.GetBody(), true
 }
 
 // client returns the client for calls to a node. It sends nothing yet. A call fails when another node answers at the address.
-// client itself fails when the address is invalid, and when this node stops.
 func (t *Tracker) client(m member.Member) (trackerpb.TrackerClient, error) {
 	c, err := t.parts.Peers.Conn(m.PeerAddr)
 	if err != nil {
 		return nil, err
 	}
 	return trackerpb.NewTrackerClient(peerid.Bind(c, m.ID)), nil
-}
-
-// decodeAnswer converts the reply of a node. It fails with the error in the reply, and with oci.ErrUnavailable when the digest
-// is malformed, or is missing for a tag (unless q.CachedOnly). It fails with a FalseError when the body is not the manifest
-// that q names; the node is then not asked for that manifest again for some time.
-//
-// From an ordinary member it accepts manifests only, and of these only what the digest proves. All else from such a member is
-// an oci.ErrUnavailable.
-func (t *Tracker) decodeAnswer(id string, q Question, reply *trackerpb.DocumentReply) (Answer, error) {
-	if reply.GetError() != nil {
-		return Answer{}, peers.DecodeError(reply.GetError(), id, oci.Digest{})
-	}
-	trusted := t.IsServer(id)
-	if !trusted && q.Kind != GetManifest {
-		return Answer{}, fmt.Errorf("%s is no trusted node: %w", id, oci.ErrUnavailable)
-	}
-	a := Answer{
-		MediaType: reply.GetMediaType(), Size: reply.GetSize(), Body: reply.GetBody(), Link: reply.GetLink(),
-		Stale: reply.GetStale(), Filtered: reply.GetFiltered(), Linked: reply.GetLinked(),
-		Age: milliseconds(reply.GetAgeMs()), Via: append(reply.GetVia(), id),
-		Visibility: Visibility(reply.GetVisibility()), FarmMayRead: reply.GetFarmMayRead(),
-		VisibilityAge: milliseconds(reply.GetVisibilityAgeMs()),
-	}
-	var err error
-	if reply.GetDigest() != "" {
-		if a.Digest, err = oci.ParseDigest(reply.GetDigest()); err != nil {
-			return Answer{}, fmt.Errorf("%s answers with a malformed digest: %w", id, errors.Join(oci.ErrUnavailable, err))
-		}
-	}
-	if q.Kind == ResolveTag && a.Digest.IsZero() && !q.CachedOnly { // a cache may say that there is no such tag
-		return Answer{}, fmt.Errorf("%s answers with a tag without digest: %w", id, oci.ErrUnavailable)
-	}
-	if q.Kind != GetManifest {
-		return a, nil
-	}
-	d := q.Reference.Digest
-	if d.IsZero() || oci.FromBytes(d.Algorithm(), a.Body) != d {
-		t.log.Error("a node sent another manifest than the one asked for", slog.String("peer", id), slog.String("digest", d.String()))
-		t.liars.Add(liar{d, id})
-		return Answer{}, &FalseError{id, &oci.MismatchError{Digest: d, Piece: -1}}
-	}
-	if a.Digest = d; !trusted {
-		return Answer{Digest: d, MediaType: oci.DetectManifestType(a.Body), Size: int64(len(a.Body)), Body: a.Body}, nil
-	}
-	return a, nil
-}
-
-// manifestIn returns the digest of the manifest that q asks for, or the zero digest for other kinds of questions.
-func manifestIn(q Question) oci.Digest {
-	if q.Kind != GetManifest {
-		return oci.Digest{}
-	}
-	return q.Reference.Digest
 }
 
 // liarsAbout returns the nodes that have lately sent wrong bytes for a digest, or do not have what they have announced.
@@ -283,6 +245,3 @@ func (t *Tracker) liarsAbout(d oci.Digest) []string {
 	}
 	return ids
 }
-
-// milliseconds returns n milliseconds, or 0 when n is negative: an answer from the future would never become old.
-func milliseconds(n int64) time.Duration { return time.Duration(max(0, n)) * time.Millisecond }

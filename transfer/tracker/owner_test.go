@@ -152,7 +152,7 @@ func TestAnOwnerThatStopsWhileItIsAskedIsReplaced(t *testing.T) {
 		f := newTestFarm(t)
 		all := f.nodes("a", "b", "c")
 		_, d := ownedBy(t, all[0].known.View(), "b", "document")
-		q := Question{Kind: GetVisibility, Repository: testRepo, Reference: oci.Reference{Digest: d}}
+		q := Question{Kind: StatBlob, Repository: testRepo, Reference: oci.Reference{Digest: d}}
 		here := func(context.Context) (Answer, error) { return Answer{MediaType: "here"}, nil }
 		if a, err := all[0].Ask(t.Context(), d.String(), q, here); err != nil || a.MediaType != all[0].known.View().OwnerOfWithout(d.String()) {
 			t.Errorf("Ask = %q, %v; want the owner's answer", a.MediaType, err)

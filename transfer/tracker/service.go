@@ -2,14 +2,11 @@ package tracker
 
 import (
 	"context"
-	"fmt"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/farm/peerid"
-	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 )
@@ -21,60 +18,6 @@ type service struct {
 	documents Documents
 	swarms    Swarms
 }
-
-// Document answers another node's question about a tag, manifest, blob or list. An error of the answer, such as "not found",
-// travels in the reply. The call itself only fails with Unimplemented, for an unknown kind of question, and with
-// InvalidArgument, for a malformed name.
-func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
-	if q.GetKind() < trackerpb.DocumentRequest_KIND_RESOLVE_TAG || q.GetKind() > trackerpb.DocumentRequest_KIND_CHECK_ACCESS {
-		return nil, status.Error(codes.Unimplemented, "no such kind of document")
-	}
-	question, err := parseQuestion(q)
-	if err != nil {
-		return nil, status.Error(codes.InvalidArgument, err.Error())
-	}
-	if from, _ := peerid.From(ctx); !s.t.IsServer(from) {
-		question.Node = from
-	}
-	a, err := s.documents.Document(ctx, question)
-	if err != nil {
-		return &trackerpb.DocumentReply{Error: peers.EncodeError(err)}, nil
-	}
-	_ = s.t.parts.Peers.Upload.Spend(int64(len(a.Body)))
-	return &trackerpb.DocumentReply{
-		Digest: a.Digest.String(), MediaType: a.MediaType, Size: a.Size, Body: a.Body, Link: a.Link,
-		Stale: a.Stale, Filtered: a.Filtered, Linked: a.Linked, Via: a.Via, AgeMs: roundUp(a.Age),
-		Visibility: trackerpb.Visibility(a.Visibility), FarmMayRead: a.FarmMayRead, VisibilityAgeMs: roundUp(a.VisibilityAge),
-	}, nil
-}
-
-// maxLast limits Question.Last, in bytes. The registry API accepts no longer parameter from clients.
-const maxLast = 512
-
-// parseQuestion returns the question in a message. It fails when the repository, the tag or the digest is malformed, and
-// when Last is too long: these become part of a URL at the upstream.
-func parseQuestion(q *trackerpb.DocumentRequest) (Question, error) {
-	repo, err := oci.ParseRepository(q.GetUpstream(), q.GetRepository())
-	if err != nil {
-		return Question{}, err
-	}
-	if len(q.GetLast()) > maxLast {
-		return Question{}, fmt.Errorf("%w: parameter of %d bytes", oci.ErrTooLarge, len(q.GetLast()))
-	}
-	var ref oci.Reference
-	if q.GetReference() != "" {
-		if ref, err = oci.ParseReference(q.GetReference()); err != nil {
-			return Question{}, err
-		}
-	}
-	return Question{
-		Kind: Kind(q.GetKind()), Repository: repo, Reference: ref, Blob: q.GetBlob(), N: int(max(0, q.GetN())), Last: q.GetLast(),
-		Accept: q.GetAccept(), CachedOnly: q.GetCachedOnly(), Token: q.GetToken(),
-	}, nil
-}
-
-// roundUp returns d in milliseconds. An age must not become smaller on its way.
-func roundUp(d time.Duration) int64 { return int64((d + time.Millisecond - 1) / time.Millisecond) }
 
 // Locate tells another node what this one has of a blob and whether it reads the blob from the upstream. It also stores the
 // other node's claim.

@@ -46,6 +46,7 @@ var rules = map[string]Rule{
 	"/pullonce.tracker.Tracker/Locate":   anyToAny,
 	"/pullonce.tracker.Tracker/Announce": anyToAny,
 	"/pullonce.tracker.Tracker/MayDrop":  anyToAny,
+	"/pullonce.tracker.Tracker/Manifest": anyToAny,
 	"/pullonce.tracker.Tracker/Document": anyToServer,
 
 	"/pullonce.transfer.Transfer/Register": anyToAny,

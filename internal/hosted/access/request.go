@@ -11,8 +11,6 @@ type Request struct {
 	// Target is what the client wants to read. Permissions belong to the whole repository, but an upstream can only be
 	// asked about something in it.
 	Target Target
-	// Subject is the manifest whose referrers the client wants to list. It is zero for other requests.
-	Subject oci.Digest
 }
 
 // A Target names something in a repository. The zero Target stands for the lists of tags and of referrers.

@@ -1,0 +1,105 @@
+package tracker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+)
+
+// Document answers another node's question about a tag, manifest, blob or list. An error of the answer, such as "not found",
+// travels in the reply.
+func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
+	if q.GetKind() < trackerpb.DocumentRequest_KIND_RESOLVE_TAG || q.GetKind() > trackerpb.DocumentRequest_KIND_LIST_REFERRERS {
+		return nil, status.Error(codes.Unimplemented, "no such kind of document")
+	}
+	question, err := parseQuestion(q)
+	if err != nil {
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	a, err := s.documents.Document(ctx, question)
+	if err != nil {
+		return &trackerpb.DocumentReply{Error: peers.EncodeError(err)}, nil
+	}
+	_ = s.t.parts.Peers.Upload.Spend(int64(len(a.Body)))
+	return encodeAnswer(a), nil
+}
+
+// Manifest sends another node the bytes of a manifest on this node's disk.
+func (s *service) Manifest(_ context.Context, q *trackerpb.ManifestRequest) (*trackerpb.ManifestReply, error) {
+	d, err := oci.ParseDigest(q.GetDigest())
+	if err != nil {
+		return nil, status.Error(codes.InvalidArgument, "malformed digest")
+	}
+	_, raw, err := s.t.parts.Store.Manifest(d)
+	if err != nil {
+		return nil, status.Error(codes.NotFound, "no such manifest")
+	}
+	_ = s.t.parts.Peers.Upload.Spend(int64(len(raw)))
+	return &trackerpb.ManifestReply{Body: raw}, nil
+}
+
+func encodeQuestion(q Question) *trackerpb.DocumentRequest {
+	return &trackerpb.DocumentRequest{
+		Kind: trackerpb.DocumentRequest_Kind(q.Kind), Upstream: q.Repository.Upstream, Repository: q.Repository.Path,
+		Reference: q.Reference.String(), N: int32(q.N), Last: q.Last, Accept: q.Accept,
+		Anonymous: q.Anonymous, Token: q.Token, CheckToken: q.CheckToken, CachedOnly: q.CachedOnly,
+	}
+}
+
+// maxLast limits Question.Last, in bytes. The registry API accepts no longer parameter from clients.
+const maxLast = 512
+
+// parseQuestion returns the question in a message. It checks the names, because they become part of a URL at the upstream.
+func parseQuestion(q *trackerpb.DocumentRequest) (Question, error) {
+	repo, err := oci.ParseRepository(q.GetUpstream(), q.GetRepository())
+	if err != nil {
+		return Question{}, err
+	}
+	if len(q.GetLast()) > maxLast {
+		return Question{}, fmt.Errorf("%w: parameter of %d bytes", oci.ErrTooLarge, len(q.GetLast()))
+	}
+	var ref oci.Reference
+	if q.GetReference() != "" {
+		if ref, err = oci.ParseReference(q.GetReference()); err != nil {
+			return Question{}, err
+		}
+	}
+	return Question{
+		Kind: Kind(q.GetKind()), Repository: repo, Reference: ref, N: int(max(0, q.GetN())), Last: q.GetLast(), Accept: q.GetAccept(),
+		Anonymous: q.GetAnonymous(), Token: q.GetToken(), CheckToken: q.GetCheckToken(), CachedOnly: q.GetCachedOnly(),
+	}, nil
+}
+
+func encodeAnswer(a Answer) *trackerpb.DocumentReply {
+	ageMs := (a.Age + time.Millisecond - 1).Milliseconds() // an age must not become smaller on its way
+	return &trackerpb.DocumentReply{
+		Digest: a.Digest.String(), MediaType: a.MediaType, Size: a.Size, Body: a.Body, Link: a.Link, Filtered: a.Filtered,
+		Private: a.Private, Shared: a.Shared, Gone: a.Gone, AgeMs: ageMs, Stale: a.Stale,
+	}
+}
+
+// decodeAnswer returns the answer or the error in the reply of the server id.
+func decodeAnswer(id string, reply *trackerpb.DocumentReply) (a Answer, err error) {
+	if reply.GetError() != nil {
+		return Answer{}, peers.DecodeError(reply.GetError(), id, oci.Digest{})
+	}
+	a = Answer{
+		MediaType: reply.GetMediaType(), Size: reply.GetSize(), Body: reply.GetBody(), Link: reply.GetLink(), Filtered: reply.GetFiltered(),
+		Private: reply.GetPrivate(), Shared: reply.GetShared(), Gone: reply.GetGone(),
+		Age: time.Duration(max(0, reply.GetAgeMs())) * time.Millisecond, Stale: reply.GetStale(),
+	}
+	if reply.GetDigest() != "" {
+		if a.Digest, err = oci.ParseDigest(reply.GetDigest()); err != nil {
+			return Answer{}, fmt.Errorf("%s answers with a malformed digest: %w", id, errors.Join(oci.ErrUnavailable, err))
+		}
+	}
+	return a, nil
+}
