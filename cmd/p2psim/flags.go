@@ -87,7 +87,8 @@ func addFault(c *sim.Config, kind sim.Kind, text string) error {
 		when = "0%"
 	}
 	share, err := strconv.ParseFloat(strings.TrimSuffix(when, "%"), 64)
-	if err != nil || who != "owner" && who != "peer" {
+	knownTarget := who == "owner" || who == "peer"
+	if err != nil || !knownTarget {
 		return errors.New("want owner@50% or peer@50%")
 	}
 	c.Faults = append(c.Faults, sim.Fault{Kind: kind, Owner: who == "owner", At: share / 100})

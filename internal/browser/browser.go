@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// IsCrossOrigin reports whether r comes from a web page of another origin, by the headers that browsers set. Other programs do not
-// send these headers, and give false. It also gives false when HidesOrigin gives true.
+// IsCrossOrigin reports whether the headers of r say that a web page of another origin has sent it.
+// Only browsers set these headers, and not always: see HidesOrigin.
 func IsCrossOrigin(r *http.Request) bool {
 	switch r.Header.Get("Sec-Fetch-Site") {
 	case "", "same-origin", "none": // none: the user has entered the address

@@ -22,8 +22,8 @@ const (
 	minAdminToken = 16  // bytes of a token that cannot be guessed
 )
 
-// check reports all problems that no key shows by itself: keys that contradict each other, missing keys, and files that cannot be
-// used. It needs the results of derive.
+// check records the problems that parsing single keys cannot find: keys that contradict each other,
+// missing keys, and unusable files. Call it after derive.
 func (l *loader) check() {
 	l.checkPaths()
 	l.checkTrust()
@@ -33,7 +33,7 @@ func (l *loader) check() {
 	l.checkHosted()
 }
 
-// wrong reports a problem with the value of a key, unless a problem with it is known already.
+// wrong records a problem with the key at path, unless its value could not even be parsed.
 func (l *loader) wrong(path, format string, args ...any) {
 	if !l.invalid[path] {
 		l.report(path, fmt.Sprintf(format, args...))

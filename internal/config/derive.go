@@ -26,8 +26,9 @@ const (
 	dockerHubService = "registry.docker.io"
 )
 
-// derive sets everything that depends on the host or on several keys: paths, addresses, sizes on the disk, and the upstreams. It
-// does not change what a source has set. isRoot reports whether the program runs as root.
+// derive sets everything that depends on the host or on several keys: paths, addresses, sizes on
+// the disk, and the upstreams. It keeps all values that the user has set. isRoot reports whether
+// the program runs as root.
 func (l *loader) derive(isRoot bool) {
 	n := &l.settings.Node
 	l.derivePaths(isRoot)
@@ -43,14 +44,15 @@ func (l *loader) derive(isRoot bool) {
 	l.settings.SecretFiles = l.secretFiles()
 }
 
-// isSet reports whether a source has set the key.
+// isSet reports whether the file, a variable or a flag has set the key.
 func (l *loader) isSet(path string) bool {
 	_, ok := l.origins[path]
 	return ok
 }
 
-// derivePaths sets data_dir and admin.socket, unless a source has set them. The data directory is rootDataDir for root, else
-// userDataDir. The socket is in the data directory; for rootDataDir it is in runSocketDir, if that exists.
+// derivePaths sets data_dir and admin.socket, unless the user has set them. The data directory is
+// rootDataDir for root, else userDataDir. The socket is in the data directory; for rootDataDir it
+// is in runSocketDir, if that exists.
 func (l *loader) derivePaths(isRoot bool) {
 	n := &l.settings.Node
 	if !l.isSet("data_dir") {
@@ -133,8 +135,8 @@ func ownAddress(seeds []string) (own netip.Addr, ok bool) {
 	return netip.Addr{}, false
 }
 
-// deriveSizes converts the size limits of the cache and of hosted blobs into bytes. Percentages refer to the disk with the data
-// directory. It reports a problem if the size of the disk cannot be read.
+// deriveSizes converts the size limits of the cache and of hosted blobs into bytes. Percentages
+// refer to the disk with the data directory.
 func (l *loader) deriveSizes() {
 	s := l.settings
 	disk, err := diskSize(s.Node.DataDir)
@@ -149,8 +151,8 @@ func (l *loader) deriveSizes() {
 	store.MaxHosted, store.MinFreeHosted = s.hostedMax.of(disk), s.hostedFree.of(disk)
 }
 
-// diskSize returns the size in bytes of the file system with a directory, which need not exist yet. It then uses the nearest
-// parent that exists. It fails for other errors, such as missing permission.
+// diskSize returns the size in bytes of the file system that contains dir. If dir does not exist
+// yet, its nearest parent counts.
 func diskSize(dir string) (int64, error) {
 	at, err := filepath.Abs(dir)
 	if err != nil {

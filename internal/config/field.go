@@ -19,7 +19,7 @@ type field struct {
 	rules  func(n *yaml.Node) (errs []ruleError) // assigns a list of rules from the file; nil for all other fields
 }
 
-// single returns a field for one value. set fails when it gets more than one value or parse fails.
+// single returns a field that parses exactly one value into *target.
 func single[T any](target *T, unit string, parse parser[T]) field {
 	return field{
 		unit: unit,
@@ -37,7 +37,7 @@ func single[T any](target *T, unit string, parse parser[T]) field {
 	}
 }
 
-// list returns a field for any number of values. set reports the errors of all values that cannot be parsed.
+// list returns a field that parses any number of values into *target.
 func list[T any](target *[]T, unit string, parse parser[T]) field {
 	return field{
 		unit: "list of " + unit, isList: true,

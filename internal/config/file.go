@@ -14,8 +14,9 @@ import (
 // maxFileBytes limits the size of the configuration file.
 const maxFileBytes = 1 << 20
 
-// readFile applies the configuration file: path, or else the one that the environment names, or else the default file if it
-// exists. It records a problem in l when the file is unreadable, too large or invalid.
+// readFile applies the configuration file to the settings. The file is path, else fromEnvironment,
+// else the default file if it exists. It records a problem in l when the file is unreadable, too
+// large or invalid.
 func (l *loader) readFile(path, fromEnvironment string) {
 	if path == "" {
 		path = fromEnvironment
@@ -34,7 +35,7 @@ func (l *loader) readFile(path, fromEnvironment string) {
 	}
 }
 
-// readLimited returns the content of a file. It fails when the file cannot be read or is larger than maxFileBytes.
+// readLimited returns the content of a file of at most maxFileBytes.
 func readLimited(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -137,7 +138,8 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 		return
 	}
 	k := l.find(func(k Key) bool { return k.Path == path })
-	isSection := path == "upstreams" || !strings.HasPrefix(prefix, "upstreams.") && l.example(path+".") != ""
+	hasKeysBelow := !strings.HasPrefix(prefix, "upstreams.") && l.example(path+".") != ""
+	isSection := path == "upstreams" || hasKeysBelow
 	switch {
 	case k != nil:
 		l.setNode(at, k, value)
@@ -171,8 +173,7 @@ func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 	l.set(at, k, texts)
 }
 
-// scalars returns the texts of a value or of a list of values. It fails for null, for a mapping, and for a list that contains
-// anything but values.
+// scalars returns the texts of a YAML scalar or of a list of scalars. Any other node is an error.
 func scalars(n *yaml.Node) ([]string, error) {
 	switch {
 	case isNull(n):
@@ -194,7 +195,10 @@ func scalars(n *yaml.Node) ([]string, error) {
 
 // isNull reports whether a key has no value, or null.
 func isNull(n *yaml.Node) bool {
-	return n.Kind == 0 || n.Kind == yaml.ScalarNode && n.ShortTag() == "!!null"
+	if n.Kind == 0 {
+		return true
+	}
+	return n.Kind == yaml.ScalarNode && n.ShortTag() == "!!null"
 }
 
 // example returns the name of a key in a section, or "" if there is no such section. prefix ends in a dot.
@@ -215,7 +219,7 @@ var movedKeys = map[string]string{
 	"registry.token":      "the token service belongs to the whole farm now: remove this key, and run `p2pctl user rights FILE` once on a trusted node",
 }
 
-// unknownKey returns the problem with a key that does not exist.
+// unknownKey returns the error message for a key that does not exist.
 func unknownKey(path string) string {
 	for old, text := range movedKeys {
 		if path == old || strings.HasPrefix(path, old+".") {

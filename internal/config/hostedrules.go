@@ -11,7 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout"
 )
 
-// parsedKey returns a key of a rule with one value. target returns the field that it sets.
+// parsedKey returns a rule's key that takes one value. It stores the parsed value in the field that
+// target selects.
 func parsedKey[R, T any](name string, parse parser[T], target func(*R) *T) ruleKey[R] {
 	return ruleKey[R]{name: name, set: func(rule *R, texts []string) (err error) {
 		*target(rule), err = parse(texts[0])
@@ -48,7 +49,7 @@ func retentionSyntax() ruleSyntax[hosted.Rule] {
 	}
 }
 
-// tagPattern returns text. It fails unless text is a pattern for path.Match.
+// tagPattern checks that text is a pattern for path.Match, and returns it unchanged.
 func tagPattern(text string) (string, error) {
 	if _, err := path.Match(text, ""); err != nil || text == "" {
 		return "", errors.New("is no pattern: want one such as pr-* or v[0-9]*")
@@ -79,9 +80,10 @@ func onPushSyntax() ruleSyntax[rollout.PushRule] {
 	}
 }
 
-// webhookURL returns text. It fails unless text is an HTTP or HTTPS URL. The error does not repeat text, which may have a secret.
+// webhookURL checks that text is an HTTP or HTTPS URL, and returns it unchanged. The error does not
+// repeat text, which may contain a secret.
 func webhookURL(text string) (string, error) {
-	if u, err := url.Parse(text); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
+	if u, err := url.Parse(text); err != nil || !isHTTP(u) {
 		return "", errors.New("want a URL that begins with http:// or https://")
 	}
 	return text, nil

@@ -396,7 +396,9 @@ func complete(keys []Key) []Key {
 // envName returns the variable for a key: P2PD_ and the path in upper case, with _ for all characters but letters and digits.
 func envName(path string) string {
 	return "P2PD_" + strings.Map(func(r rune) rune {
-		if r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || r == '<' || r == '>' {
+		letter := r >= 'A' && r <= 'Z'
+		digit := r >= '0' && r <= '9'
+		if letter || digit || r == '<' || r == '>' {
 			return r
 		}
 		return '_'

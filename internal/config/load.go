@@ -63,7 +63,8 @@ func (l *loader) find(match func(k Key) bool) *Key {
 	return nil
 }
 
-// set assigns values to a key and remembers their origin. It reports an error of the values as a problem.
+// set parses texts into the key's field and remembers their origin. It reports an error of the
+// values as a problem.
 func (l *loader) set(at origin, k *Key, texts []string) {
 	l.origins[k.Path] = at
 	if err := k.field.set(texts); err != nil {
@@ -151,7 +152,7 @@ func (l *loader) readEnvironment(vars map[string]string) {
 	}
 }
 
-// unknownVariable returns the problem with a variable for which there is no key.
+// unknownVariable returns the error message for a variable that belongs to no key.
 func unknownVariable(name string) string {
 	for old, text := range movedKeys {
 		if name == envName(old) || strings.HasPrefix(name, envName(old)+"_") {
@@ -161,8 +162,8 @@ func unknownVariable(name string) string {
 	return "no such key"
 }
 
-// upstreamOf returns the name of the upstream that a variable configures, such as "ghcr.io" for P2PD_UPSTREAMS_GHCR_IO_URL. It
-// takes each _ for a dot. It returns "" for all other variables.
+// upstreamOf returns the name of the upstream that a variable configures, such as "ghcr.io" for
+// P2PD_UPSTREAMS_GHCR_IO_URL. It reads each _ as a dot. It returns "" for all other variables.
 func upstreamOf(variable string) string {
 	rest, ok := strings.CutPrefix(variable, "P2PD_UPSTREAMS_")
 	if !ok {

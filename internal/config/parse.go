@@ -34,8 +34,8 @@ var units = map[string]int64{
 	"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
 }
 
-// parseBytes parses a number of bytes, with or without a unit, such as "1.5GiB". Upper and lower case are the same. It fails
-// for negative numbers, unknown units and sizes above 4 EiB.
+// parseBytes parses a number of bytes, with or without a unit, such as "1.5GiB". Upper and lower
+// case are the same.
 func parseBytes(text string) (int64, error) {
 	match := sizePattern.FindStringSubmatch(text)
 	if match != nil {
@@ -59,7 +59,7 @@ type diskShare struct {
 	percent float64
 }
 
-// of returns the share as a number of bytes of a disk with the given size.
+// of returns the share in bytes, for a disk of diskBytes.
 func (s diskShare) of(diskBytes int64) int64 {
 	if s.percent == 0 {
 		return s.bytes
@@ -101,7 +101,7 @@ func formatBytes(n int64) string {
 	return strconv.FormatInt(n, 10)
 }
 
-// bytesAtLeast returns parseBytes with a minimum.
+// bytesAtLeast returns a parser for sizes of at least least bytes.
 func bytesAtLeast(least int64) parser[int64] {
 	return func(text string) (int64, error) {
 		n, err := parseBytes(text)
@@ -229,7 +229,7 @@ func anyText(text string) (string, error) {
 	return text, nil
 }
 
-// listenAddress parses "ip:port". It accepts localhost for 127.0.0.1, and fails for all other host names.
+// listenAddress parses "ip:port". The only host name that it accepts is localhost, for 127.0.0.1.
 func listenAddress(text string) (string, error) {
 	if port, ok := strings.CutPrefix(text, "localhost:"); ok {
 		text = "127.0.0.1:" + port
@@ -269,8 +269,8 @@ func advertiseAddress(text string) (string, error) {
 	return a.String(), nil
 }
 
-// seedAddress parses "host:port", or a host without a port, which gets the default port of gossip. IPv6 addresses with a port
-// need brackets. It fails for port 0, an invalid port, and an empty or malformed host. It does not resolve names.
+// seedAddress parses "host:port", or a host without a port, which gets the default port of gossip.
+// IPv6 addresses with a port need brackets. It does not resolve names.
 func seedAddress(text string) (string, error) {
 	if ip, err := netip.ParseAddr(text); err == nil {
 		return net.JoinHostPort(ip.String(), strconv.Itoa(gossip.DefaultPort)), nil
@@ -286,12 +286,16 @@ func seedAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// upstreamURL returns the URL of a registry without a trailing slash. It fails unless text is an http or https URL with
-// a host. It also fails when the URL has a user, a query or a fragment. Errors do not show a password.
+// isHTTP reports whether u is an http or https URL with a host.
+func isHTTP(u *url.URL) bool {
+	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
+}
+
+// upstreamURL checks the HTTP or HTTPS URL of a registry, and returns it without a trailing slash.
+// Errors do not show a password.
 func upstreamURL(text string) (string, error) {
 	u, err := url.Parse(text)
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" ||
-		u.User != nil || u.RawQuery != "" || u.Fragment != "" {
+	if err != nil || !isHTTP(u) || u.User != nil || u.RawQuery != "" || u.Fragment != "" {
 		if strings.Contains(text, "@") {
 			text = "this" // it may hold a password
 		}
@@ -312,7 +316,7 @@ func proxyURL(text string) (string, error) {
 // realmURL parses the URL of a token service. Errors do not show the URL, which may hold a password.
 func realmURL(text string) (string, error) {
 	u, err := url.Parse(text)
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || u.Fragment != "" {
+	if err != nil || !isHTTP(u) || u.User != nil || u.Fragment != "" {
 		return "", errors.New("is no token service: want a URL such as https://auth.example.com/token, without user")
 	}
 	return u.String(), nil
@@ -332,8 +336,8 @@ func upstreamName(text string) (string, error) {
 // maxPrefix limits hosted.prefix in bytes. Names of repositories have at most 255.
 const maxPrefix = 64
 
-// hostedPrefix parses the first element of hosted names. It must have a dot: then clients do not look for it on Docker Hub. It
-// also fails for an IP address, for more than maxPrefix bytes, and for text that is no valid element of a repository name.
+// hostedPrefix checks a value of hosted.prefix, and returns it unchanged. The prefix must have a
+// dot, or clients would look for it on Docker Hub.
 func hostedPrefix(text string) (string, error) {
 	const want = "want lower case letters and digits with a dot among them, such as farm.internal"
 	switch {

@@ -108,7 +108,7 @@ func (s ruleSyntax[R]) parseRule(n *yaml.Node) (rule R, errs []ruleError) {
 	return rule, nil
 }
 
-// setKey sets one key of a rule. It fails when the rule has no such key or the value is wrong.
+// setKey parses value into the field of rule that the key name selects.
 func (s ruleSyntax[R]) setKey(rule *R, name string, value *yaml.Node) error {
 	var names []string
 	for _, k := range s.keys {

@@ -40,7 +40,7 @@ func read(path string) (Content, error) {
 	return Content{string(raw), true}, err
 }
 
-// edit returns the change that f makes to the text of a file. It fails when the file is unreadable or f fails.
+// edit reads a file and returns the Change that applies f to its text. It writes nothing.
 func edit(path string, f func(text string) (string, error)) (Change, error) {
 	before, err := read(path)
 	if err != nil {
@@ -58,7 +58,7 @@ func inFile(path string, err error) error {
 	return fmt.Errorf("%s: %w", path, err)
 }
 
-// reversed returns the changes that take back changes.
+// reversed returns the changes that undo changes, last one first.
 func reversed(changes []Change) (back []Change) {
 	for _, c := range slices.Backward(changes) {
 		back = append(back, Change{c.Path, c.After, c.Before})
@@ -80,8 +80,8 @@ func writeAll(changes []Change) (written []Change, err error) {
 	return written, nil
 }
 
-// write gives the file the content c.After atomically. It follows a symbolic link, and keeps the mode and the owner. After an
-// error the file is unchanged.
+// write replaces the file with c.After atomically, or deletes it if c.After does not exist. It
+// follows a symbolic link, and keeps the mode and the owner. After an error the file is unchanged.
 func (c Change) write() error {
 	path := c.Path
 	if !c.After.Exists {

@@ -46,8 +46,8 @@ func (c containerdConfig) plugin() string {
 // hostsDir returns config_path: one directory, several ones with colons between them, or "".
 func (c containerdConfig) hostsDir() string { return c.Plugins[c.plugin()].Registry.Path }
 
-// checkImports fails when a file that config.toml in dir imports configures the CRI plugin. Such a file may replace all settings of the
-// plugin, or conflict with config_path.
+// checkImports returns an error if config.toml in dir imports a file that configures the CRI
+// plugin. Such a file may replace all settings of the plugin, or conflict with config_path.
 func (c containerdConfig) checkImports(dir string) error {
 	for _, pattern := range c.Imports {
 		if !filepath.IsAbs(pattern) {
@@ -67,8 +67,8 @@ func (c containerdConfig) checkImports(dir string) error {
 	return nil
 }
 
-// planContainerd sets config_path in config.toml if it is empty, and makes m the first host in the hosts.toml of each upstream.
-// It fails when a file is invalid, or has settings that containerd would then refuse or ignore.
+// planContainerd returns the changes that make m the first host in the hosts.toml of each upstream.
+// They also set config_path in config.toml if it is empty.
 func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	var dir string
 	c, err := edit(filepath.Join(e.Dir, "config.toml"), func(text string) (edited string, err error) {
@@ -118,8 +118,8 @@ var (
 	criConfigPath   = regexp.MustCompile(`"registry":\{"configPath":"([^"]*)`)
 )
 
-// withConfigPath returns a config.toml that has a config_path, and that path. An empty path becomes dir. All other
-// lines stay. It fails for invalid TOML, inline tables, mirrors of the old form, and imports that configure the plugin.
+// withConfigPath returns the text of a config.toml with an empty config_path set to dir, and the
+// config_path that then applies. It edits the text, so that comments and all other lines stay.
 func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	var c containerdConfig
 	if _, err := toml.Decode(text, &c); err != nil || c.hostsDir() != "" {
@@ -149,7 +149,7 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	return "", "", fmt.Errorf("set %s in plugins.%q.registry by hand first", line, c.plugin())
 }
 
-// hosts returns the URLs of a hosts.toml in the order in which containerd tries them. It fails for invalid TOML.
+// hosts returns the URLs of a hosts.toml in the order in which containerd tries them.
 func hosts(text string) (urls []string, err error) {
 	meta, err := toml.Decode(text, new(map[string]any))
 	for _, key := range meta.Keys() {
@@ -160,7 +160,8 @@ func hosts(text string) (urls []string, err error) {
 	return urls, err
 }
 
-// withHost returns a hosts.toml with m as its first host. It fails for invalid TOML, and when m is a later host.
+// withHost returns the text of a hosts.toml with m added as its first host. It does not reorder
+// hosts: if m is a later host already, the error asks the user to do that.
 func withHost(text string, m Mirror) (string, error) {
 	if urls, err := hosts(text); err != nil || startsWith(urls, m) {
 		return text, err
@@ -176,8 +177,9 @@ func withHost(text string, m Mirror) (string, error) {
 	return text, nil
 }
 
-// checkContainerd fails unless containerd runs, and m is the first host of each upstream in its config_path. The path comes from
-// the running CRI plugin. It comes from config.toml only when the plugin is disabled or does not report it.
+// checkContainerd returns nil if containerd runs and m is the first host of each upstream in its
+// config_path. The path comes from the running CRI plugin. It comes from config.toml only when the
+// plugin is disabled or does not report it.
 func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 	status, err := criStatus(ctx, e.Socket)
 	if err != nil {
@@ -206,8 +208,9 @@ func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 	return nil
 }
 
-// criStatus returns the encoded answer to the CRI call Status, which contains the active configuration as JSON. The answer is empty
-// when the call is refused. criStatus fails when nothing answers at the socket. One fixed call needs no gRPC library.
+// criStatus returns the encoded answer to the CRI call Status, which contains the active
+// configuration as JSON. The answer is empty when the call is refused. criStatus fails when nothing
+// answers at the socket.
 func criStatus(ctx context.Context, socket string) ([]byte, error) {
 	const verbose = "\x00\x00\x00\x00\x02\x08\x01" // a gRPC frame with StatusRequest{verbose: true}
 	transport := &http.Transport{Protocols: new(http.Protocols), DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {

@@ -11,7 +11,7 @@ import (
 	"strings"
 )
 
-// planDocker makes m the first of registry-mirrors in daemon.json. It fails when the file is invalid.
+// planDocker returns the change that makes m the first of registry-mirrors in daemon.json.
 func planDocker(e Engine, m Mirror) ([]Change, error) {
 	c, err := edit(filepath.Join(e.Dir, "daemon.json"), func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
@@ -29,7 +29,7 @@ func sameURL(a, b string) bool { return strings.TrimSuffix(a, "/") == strings.Tr
 // startsWith reports whether m is the first of urls. Engines ask later mirrors only when the first one fails.
 func startsWith(urls []string, m Mirror) bool { return len(urls) > 0 && sameURL(urls[0], m.url()) }
 
-// dockerMirrors returns registry-mirrors of a daemon.json, which may be empty. It fails for invalid JSON.
+// dockerMirrors returns the registry-mirrors in the text of a daemon.json. The text may be empty.
 func dockerMirrors(text string) ([]string, error) {
 	var config struct {
 		Mirrors []string `json:"registry-mirrors"`
@@ -38,8 +38,8 @@ func dockerMirrors(text string) ([]string, error) {
 	return config.Mirrors, err
 }
 
-// withDockerMirrors sets registry-mirrors in a daemon.json, and keeps the text of all other keys. It fails unless the text is
-// empty or a JSON object.
+// withDockerMirrors returns the text of a daemon.json with registry-mirrors set to mirrors. The
+// text of all other keys stays as it is.
 func withDockerMirrors(text string, mirrors []string) (string, error) {
 	list, err := json.Marshal(append([]string{}, mirrors...))
 	if err != nil {
@@ -66,7 +66,7 @@ func withDockerMirrors(text string, mirrors []string) (string, error) {
 	return text[:start] + "\n  \"registry-mirrors\": " + string(list) + separator + text[start:], nil
 }
 
-// activeDockerMirrors asks dockerd for its mirrors. It fails when dockerd does not answer.
+// activeDockerMirrors returns the mirrors that the running dockerd reports.
 func activeDockerMirrors(ctx context.Context) ([]string, error) {
 	out, err := output(ctx, "docker", "info", "--format", "{{json .}}")
 	if err != nil {
@@ -76,13 +76,14 @@ func activeDockerMirrors(ctx context.Context) ([]string, error) {
 		ServerErrors   []string // old clients exit with 0 in spite of them
 		RegistryConfig struct{ Mirrors []string }
 	}
-	if err = json.Unmarshal(out, &info); len(info.ServerErrors) > 0 {
+	err = json.Unmarshal(out, &info)
+	if len(info.ServerErrors) > 0 {
 		err = errors.New(info.ServerErrors[0])
 	}
 	return info.RegistryConfig.Mirrors, err
 }
 
-// checkDocker fails unless dockerd reports m as its first mirror.
+// checkDocker returns nil if dockerd reports m as its first mirror.
 func checkDocker(ctx context.Context, _ Engine, m Mirror) error {
 	mirrors, err := activeDockerMirrors(ctx)
 	if err == nil && !startsWith(mirrors, m) {
@@ -91,8 +92,7 @@ func checkDocker(ctx context.Context, _ Engine, m Mirror) error {
 	return err
 }
 
-// resetDocker makes dockerd use the mirrors of c.After, and fails when dockerd does not report them. dockerd keeps its mirrors
-// when the key is missing, so resetDocker writes a file that has the key in any case.
+// resetDocker reloads dockerd with the mirrors of c.After, and waits until dockerd reports them.
 func resetDocker(ctx context.Context, e Engine, c Change) error {
 	want, err := dockerMirrors(c.After.Text)
 	if err != nil {

@@ -23,8 +23,8 @@ func registryNames(m Mirror) []string {
 	return slices.DeleteFunc(slices.Clone(m.Upstreams), func(name string) bool { return strings.Contains(name, ":") })
 }
 
-// planRegistries returns a file for registries.conf.d that makes m the first mirror of each upstream. It fails when another
-// file is invalid or has the format of version 1.
+// planRegistries returns the change that writes a file into registries.conf.d. The file makes m the
+// first mirror of each upstream for Podman and CRI-O.
 func planRegistries(e Engine, m Mirror) ([]Change, error) {
 	path := filepath.Join(e.Dir, "registries.conf.d", "zz-pullonce.conf") // the last file wins
 	others, _ := filepath.Glob(filepath.Join(filepath.Dir(path), "*.conf"))
@@ -71,8 +71,7 @@ func entryFor(entries map[string]map[string]any, name string) map[string]any {
 	return entry
 }
 
-// readRegistries returns the [[registry]] entries of files by prefix. Later files win. It fails when a file is invalid or has
-// the format of version 1.
+// readRegistries returns the [[registry]] entries of files by prefix. Later files win.
 func readRegistries(paths []string) (map[string]map[string]any, error) {
 	entries := map[string]map[string]any{}
 	for _, path := range paths {
@@ -96,7 +95,7 @@ func readRegistries(paths []string) (map[string]map[string]any, error) {
 	return entries, nil
 }
 
-// checkPodman fails unless podman reports m as the first mirror of each upstream.
+// checkPodman returns nil if podman reports m as the first mirror of each upstream.
 func checkPodman(ctx context.Context, _ Engine, m Mirror) error {
 	out, err := output(ctx, "podman", "info", "--format", "{{json .Registries}}")
 	var registries map[string]json.RawMessage // the key "search" has another type
@@ -112,7 +111,8 @@ func checkPodman(ctx context.Context, _ Engine, m Mirror) error {
 	return nil
 }
 
-// checkCRIO fails unless CRI-O runs and the files are as planRegistries writes them. CRI-O does not report its mirrors.
+// checkCRIO returns nil if CRI-O runs and the files are as planRegistries writes them. CRI-O does
+// not report its mirrors.
 func checkCRIO(ctx context.Context, e Engine, m Mirror) error {
 	if _, err := criStatus(ctx, e.Socket); err != nil {
 		return err

@@ -57,20 +57,21 @@ func Engines() []Engine {
 	}
 }
 
-// Plan returns the changes that make the engine use m; none when the files have them already. It writes nothing. It fails
-// when a file is unreadable or invalid, or has settings that the change would break.
+// Plan returns the changes that make the engine use m; none when the files have them already. It
+// writes nothing.
 func (e Engine) Plan(m Mirror) ([]Change, error) {
 	changes, err := e.plan(e, m)
 	return slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After }), err
 }
 
-// Check asks the engine whether it uses m. It fails with ErrInactive if not, and with another error when the engine does not answer.
+// Check returns nil if the running engine uses m, and ErrInactive if it does not. Another error
+// means that the engine did not answer.
 func (e Engine) Check(ctx context.Context, m Mirror) error { return e.check(ctx, e, m) }
 
 // Apply writes the changes of Plan, reloads the engine if necessary, and waits until the engine uses m. After a failure, or when
 // ctx ends, it restores the files and reloads the engine again.
 func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) error {
-	record, err := e.recorded(changes)
+	record, err := e.planRecord(changes)
 	if err != nil {
 		return err
 	}
@@ -100,7 +101,7 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) error {
 // PlanUndo returns the changes that restore the files as they were before the first Apply. It fails when somebody else has
 // changed one of them since, because that change would be lost.
 func (e Engine) PlanUndo() ([]Change, error) {
-	_, applied, err := e.record()
+	_, applied, err := e.readRecord()
 	if err != nil {
 		return nil, err
 	}
@@ -146,8 +147,9 @@ const recordFile = "pullonce-undo.json"
 
 func (e Engine) recordPath() string { return filepath.Join(e.Dir, recordFile) }
 
-// record returns the record's file and the changes in it, by path. It fails when the file exists but is unreadable or invalid.
-func (e Engine) record() (Content, map[string]Change, error) {
+// readRecord returns the content of the undo record, and the changes in it by path. A missing
+// record is empty.
+func (e Engine) readRecord() (Content, map[string]Change, error) {
 	applied := map[string]Change{}
 	file, err := read(e.recordPath())
 	if err == nil {
@@ -156,10 +158,11 @@ func (e Engine) record() (Content, map[string]Change, error) {
 	return file, applied, err
 }
 
-// recorded returns the change that adds changes to the record. A file keeps its first original. If somebody else has edited it, its
-// entry stays as it is, so that PlanUndo still refuses. It fails when the record cannot be read.
-func (e Engine) recorded(changes []Change) (Change, error) {
-	file, applied, err := e.record()
+// planRecord returns the change that adds changes to the undo record. The record keeps the first
+// original of each file. The entry of a file that somebody else has edited stays as it is, so that
+// PlanUndo still refuses.
+func (e Engine) planRecord(changes []Change) (Change, error) {
+	file, applied, err := e.readRecord()
 	if err != nil || len(changes) == 0 {
 		return Change{}, err
 	}
@@ -181,7 +184,6 @@ func needReload(changes []Change) bool {
 	return slices.ContainsFunc(changes, func(c Change) bool { return filepath.Base(c.Path) != hostsFile })
 }
 
-// reload runs e.Reload, and fails when that command fails.
 func (e Engine) reload(ctx context.Context) error {
 	_, err := output(ctx, "sh", "-c", e.Reload)
 	return err

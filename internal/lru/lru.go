@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 )
 
-// A Cache keeps the entries that were used last.
+// A Cache is a map of bounded size that drops the least recently used entry.
 type Cache[K comparable, V any] struct {
 	lifetime time.Duration // 0: entries do not expire
 
@@ -27,7 +27,6 @@ type entry[V any] struct {
 	expires time.Time // zero: never
 }
 
-// expired reports whether the lifetime of e has ended.
 func (e entry[V]) expired() bool { return !e.expires.IsZero() && !time.Now().Before(e.expires) }
 
 // New returns an empty cache for size entries, which must be positive. Entries expire a lifetime after they were set; 0
@@ -60,7 +59,7 @@ func (c *Cache[K, V]) get(key K) (value V, ok bool) {
 	return e.value, true
 }
 
-// Set stores a value. When the cache is full, the entry that was not used for the longest time is dropped.
+// Set stores a value. When the cache is full, the least recently used entry is dropped.
 func (c *Cache[K, V]) Set(key K, value V) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

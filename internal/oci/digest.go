@@ -9,14 +9,13 @@ import (
 	"strings"
 )
 
-// New starts a hash of d's algorithm. It panics on the zero Digest.
+// New returns an empty hash of d's algorithm. It panics on the zero Digest.
 func (d Digest) New() hash.Hash { return newHash(d.Algorithm()) }
 
-// MarshalText writes the digest as String does.
+// MarshalText returns the text of String.
 func (d Digest) MarshalText() ([]byte, error) { return []byte(d.text), nil }
 
-// UnmarshalText parses "algorithm:hex" into d. Empty text gives the zero Digest. It fails with ErrDigestInvalid for
-// other text, and leaves d unchanged.
+// UnmarshalText parses "algorithm:hex" into d. Empty text gives the zero Digest.
 func (d *Digest) UnmarshalText(text []byte) error {
 	if len(text) == 0 {
 		*d = Digest{}
@@ -30,7 +29,6 @@ func (d *Digest) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// newHash starts a hash. It panics unless algorithm is SHA256 or SHA512.
 func newHash(algorithm string) hash.Hash {
 	switch algorithm {
 	case SHA256:
@@ -54,7 +52,8 @@ func hexSize(algorithm string) int {
 
 func isLowerHex(s string) bool {
 	for i := range len(s) {
-		if c := s[i]; (c < '0' || c > '9') && (c < 'a' || c > 'f') {
+		hexLetter := s[i] >= 'a' && s[i] <= 'f'
+		if !isDigit(s[i]) && !hexLetter {
 			return false
 		}
 	}
@@ -71,8 +70,8 @@ const (
 // nothing. Digests are comparable and can be map keys.
 type Digest struct{ text string }
 
-// ParseDigest parses "algorithm:hex" (OCI image specification, section Digests). It fails with ErrDigestInvalid when
-// the algorithm is not SHA256 or SHA512, or when the rest is not the right number of lower-case hex digits.
+// ParseDigest parses "algorithm:hex" (OCI image specification, section Digests). Text that is no
+// SHA256 or SHA512 digest gives ErrDigestInvalid.
 func ParseDigest(text string) (Digest, error) {
 	algorithm, digits, ok := strings.Cut(text, ":")
 	if !ok {

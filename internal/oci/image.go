@@ -9,8 +9,8 @@ type Image struct {
 	Digest     Digest // zero for none
 }
 
-// Image parses a name as people give it to container engines: "[HOST/]PATH[:TAG][@DIGEST]". A name with neither a tag nor a digest
-// has the tag "latest". It fails like Names.Repository, and with ErrTagInvalid or ErrDigestInvalid.
+// Image parses a name as people give it to container engines: "[HOST/]PATH[:TAG][@DIGEST]". A name
+// with neither a tag nor a digest has the tag "latest".
 func (n Names) Image(text string) (Image, error) {
 	name, i, err := splitImage(text)
 	if err != nil {
@@ -25,8 +25,7 @@ func (n Names) Image(text string) (Image, error) {
 	return i, CheckPath(i.Repository.String())
 }
 
-// splitImage returns the name of the repository in text, and an Image with the tag and the digest. It fails when one of these two
-// is invalid.
+// splitImage splits "NAME[:TAG][@DIGEST]" into NAME and an Image with only the tag and the digest.
 func splitImage(text string) (name string, i Image, err error) {
 	name, digest, hasDigest := strings.Cut(text, "@")
 	if hasDigest {
@@ -41,7 +40,7 @@ func splitImage(text string) (name string, i Image, err error) {
 	return name, i, err
 }
 
-// ParseImage parses the result of Image.String. It fails with ErrNameInvalid, ErrTagInvalid or ErrDigestInvalid.
+// ParseImage parses the result of Image.String.
 func ParseImage(text string) (Image, error) {
 	name, i, err := splitImage(text)
 	if err != nil {
@@ -73,10 +72,10 @@ func (i Image) ByDigest() Image { return Image{Repository: i.Repository, Digest:
 // At returns i with the digest d.
 func (i Image) At(d Digest) Image { return Image{i.Repository, i.Tag, d} }
 
-// MarshalText returns the same as String.
+// MarshalText returns the text of String.
 func (i Image) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
 
-// UnmarshalText sets i to the result of ParseImage, and fails like it.
+// UnmarshalText sets i to the result of ParseImage.
 func (i *Image) UnmarshalText(text []byte) (err error) {
 	*i, err = ParseImage(string(text))
 	return err

@@ -90,8 +90,8 @@ func DetectManifestType(raw []byte) string {
 	return ""
 }
 
-// Descriptor describes a blob or manifest as a manifest lists it. Size is the manifest's claim until the content has
-// been checked.
+// Descriptor describes a blob or manifest as a manifest lists it. Size may be wrong until the
+// content has been verified.
 type Descriptor struct {
 	MediaType    string   `json:"mediaType"`
 	Digest       Digest   `json:"digest"`
@@ -122,12 +122,9 @@ func (m Manifest) Blobs() []Descriptor {
 	return append(blobs, m.Layers...)
 }
 
-// ParseManifest parses the bytes of a manifest. mediaType is the Content-Type that it came with; if it is "", the
-// mediaType field inside the manifest counts.
-//
-// It fails with ErrTooLarge above MaxManifestBytes, and with ErrUnsupported when mediaType is Docker schema 1. It fails
-// with ErrManifestInvalid when raw is not valid JSON, when the two media types differ, when the manifest is both an
-// index and an image, and when a descriptor has no digest or a negative size.
+// ParseManifest parses and checks the bytes of a manifest. mediaType is the Content-Type that came
+// with them; if it is "", the manifest's own mediaType field counts. The error is ErrTooLarge,
+// ErrUnsupported (Docker schema 1) or ErrManifestInvalid.
 func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if len(raw) > MaxManifestBytes {
 		return Manifest{}, fmt.Errorf("%w: manifest of %d bytes, the limit is %d", ErrTooLarge, len(raw), MaxManifestBytes)
@@ -152,10 +149,11 @@ func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	return m, m.check()
 }
 
-// A longEntry is an entry in a list of descriptors that is long enough to have a digest.
+// A longEntry stands in for a Descriptor in a first pass that allocates nothing. The pass refuses
+// lists of tiny entries, which would take much memory as Descriptors.
 type longEntry struct{}
 
-// UnmarshalJSON fails when raw is shorter than the hex digits of the shortest digest.
+// UnmarshalJSON refuses an entry that is too short to contain a digest.
 func (*longEntry) UnmarshalJSON(raw []byte) error {
 	if len(raw) < hexSize(SHA256) {
 		return errors.New("descriptor without a valid digest")

@@ -40,8 +40,10 @@ func CheckTag(tag string) error {
 	}
 	for i := range len(tag) {
 		c := tag[i]
-		word := isLowerAlnum(c) || c >= 'A' && c <= 'Z' || c == '_'
-		if !word && (i == 0 || c != '.' && c != '-') {
+		upper := c >= 'A' && c <= 'Z'
+		word := isLowerAlnum(c) || upper || c == '_'
+		punctuation := i > 0 && (c == '.' || c == '-')
+		if !word && !punctuation {
 			return fmt.Errorf("%w: %q", ErrTagInvalid, tag)
 		}
 	}

@@ -6,13 +6,17 @@ import (
 	"strings"
 )
 
-// isLowerAlnum reports whether c is a digit or a lower-case letter of ASCII.
-func isLowerAlnum(c byte) bool { return c >= 'a' && c <= 'z' || c >= '0' && c <= '9' }
+func isDigit(c byte) bool { return c >= '0' && c <= '9' }
+
+func isLowerAlnum(c byte) bool {
+	lower := c >= 'a' && c <= 'z'
+	return lower || isDigit(c)
+}
 
 // isPort reports whether s looks like a port: one to five digits.
 func isPort(s string) bool {
 	for i := range len(s) {
-		if s[i] < '0' || s[i] > '9' {
+		if !isDigit(s[i]) {
 			return false
 		}
 	}
@@ -31,8 +35,9 @@ type Repository struct {
 // String returns "upstream/path".
 func (r Repository) String() string { return r.Upstream + "/" + r.Path }
 
-// ParseRepository returns the repository with these names, as another program has sent them. It fails with ErrNameInvalid
-// when one of them cannot be part of a URL at the upstream. It does not check that the upstream is configured.
+// ParseRepository checks an upstream's name and a path that another program has sent, and returns
+// them as a Repository. Names that do not fit into a URL give ErrNameInvalid. The upstream need not
+// be configured.
 func ParseRepository(upstream, path string) (Repository, error) {
 	r := Repository{Upstream: upstream, Path: path}
 	if strings.Contains(upstream, "/") || path == "" {
@@ -47,40 +52,42 @@ type Names struct {
 	Default      string   // upstream of names without one, for example "docker.io"
 	Upstreams    []string // names of all upstreams, including Default
 	HostedPrefix string   // first element of hosted repository names; "": the farm hosts none
-	// IsSelf reports whether an address, such as "localhost:5000", is that of the registry which got the request. Clients send it
-	// where others name an upstream. nil: no address is.
+	// IsSelf reports whether an address, such as "localhost:5000", belongs to this registry. Some
+	// clients send that address in place of an upstream's name. IsSelf may be nil.
 	IsSelf func(address string) bool
 }
 
-// Repository returns the repository for a name in a client's request. path is the name in the URL, and ns is the
-// query parameter of that name.
+// Repository returns the repository for a name in a client's request. path is the name in the URL,
+// and ns is the query parameter "ns".
 //
-// The upstream is ns if that is set, else the first element of path if that is an upstream's name, else n.Default.
-// Other names of Docker Hub's host count as docker.io, and a name of one element there gets the prefix "library/". An
-// address of this registry itself counts as if it were not there.
+// The upstream is ns if that is set, else the first element of path if that is an upstream's name,
+// else n.Default. Other names of Docker Hub's host count as docker.io, and a name of one element
+// there gets the prefix "library/". An address of this registry itself is ignored.
 //
-// It fails with ErrNameInvalid for an invalid path, and with ErrNameUnknown when the upstream is not configured.
+// It fails with ErrNameInvalid for an invalid path, and with ErrNameUnknown when the upstream is
+// not configured.
 func (n Names) Repository(path, ns string) (Repository, error) {
 	if err := CheckPath(path); err != nil {
 		return Repository{}, err
 	}
 	if ns != "" && !n.isSelf(ns) {
-		return n.named(path, canonicalUpstream(ns))
+		return n.inNamespace(path, canonicalUpstream(ns))
 	}
-	if first, rest, ok := strings.Cut(path, "/"); ok && n.known(canonicalUpstream(first)) {
+	first, rest, hasSlash := strings.Cut(path, "/")
+	switch {
+	case hasSlash && n.known(canonicalUpstream(first)):
 		return n.complete(canonicalUpstream(first), rest), nil
-	} else if ok && looksLikeHost(first) && n.isSelf(first) {
+	case !hasSlash || !looksLikeHost(first):
+		return n.complete(n.Default, path), nil
+	case n.isSelf(first):
 		return n.Repository(rest, "")
-	} else if ok && looksLikeHost(first) {
-		return Repository{}, fmt.Errorf("%w: upstream %q is not configured", ErrNameUnknown, first)
 	}
-	return n.complete(n.Default, path), nil
+	return Repository{}, fmt.Errorf("%w: upstream %q is not configured", ErrNameUnknown, first)
 }
 
-// named returns the repository for a request whose parameter ns names the upstream. A path that begins with the same
-// upstream, as containerd sends it with a path prefix, loses that element. It fails with ErrNameUnknown when the
-// upstream is not configured.
-func (n Names) named(path, upstream string) (Repository, error) {
+// inNamespace returns the repository for a request whose parameter "ns" names the upstream.
+// containerd may repeat the upstream as the first element of path; that element is dropped.
+func (n Names) inNamespace(path, upstream string) (Repository, error) {
 	if !n.known(upstream) {
 		return Repository{}, fmt.Errorf("%w: upstream %.100q is not configured", ErrNameUnknown, upstream)
 	}
@@ -95,9 +102,10 @@ func (n Names) isSelf(name string) bool {
 	return n.IsSelf != nil && !n.known(canonicalUpstream(name)) && n.IsSelf(name)
 }
 
-// known reports whether the name is that of a configured upstream or of the hosted repositories.
+// known reports whether upstream is a configured upstream or the hosted prefix.
 func (n Names) known(upstream string) bool {
-	return slices.Contains(n.Upstreams, upstream) || (n.HostedPrefix != "" && upstream == n.HostedPrefix)
+	hosted := n.HostedPrefix != "" && upstream == n.HostedPrefix
+	return hosted || slices.Contains(n.Upstreams, upstream)
 }
 
 // complete returns the repository, with the prefix "library/" for short names on Docker Hub.
@@ -111,7 +119,7 @@ func (n Names) complete(upstream, path string) Repository {
 // DockerHub is the name of the upstream that short image names belong to.
 const DockerHub = "docker.io"
 
-// canonicalUpstream returns DockerHub for the other names of its host.
+// canonicalUpstream returns DockerHub for the aliases of Docker Hub, and any other name unchanged.
 func canonicalUpstream(name string) string {
 	switch name {
 	case "registry-1.docker.io", "index.docker.io", "registry.hub.docker.com":
@@ -157,7 +165,7 @@ func validElement(s string) bool {
 			i++
 			continue
 		}
-		n := separator(s[i:])
+		n := separatorLen(s[i:])
 		if n == 0 || !alnumBefore || i+n >= len(s) || !isLowerAlnum(s[i+n]) {
 			return false
 		}
@@ -166,9 +174,9 @@ func validElement(s string) bool {
 	return alnumBefore
 }
 
-// separator returns the length of the separator at the start of s: ".", "_", "__" or any number of "-". It returns 0
-// when s starts with another character. s must not be empty.
-func separator(s string) int {
+// separatorLen returns the length of the separator at the start of s: ".", "_", "__" or any number
+// of "-". It returns 0 when s starts with another character. s must not be empty.
+func separatorLen(s string) int {
 	switch s[0] {
 	case '.':
 		return 1

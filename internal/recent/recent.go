@@ -12,7 +12,8 @@ import (
 // maxKeys limits the keys of a Set. Other nodes can cause new keys as fast as they can call.
 const maxKeys = 8192
 
-// A Set holds keys that expire. When it has maxKeys keys, a new one replaces the key that was not used for the longest time.
+// A Set holds keys that expire. When it has maxKeys keys, a new one replaces the least recently
+// used key.
 type Set[K comparable] struct{ *lru.Cache[K, struct{}] }
 
 // NewSet returns an empty set whose keys expire after keep, which must be positive.
@@ -20,7 +21,7 @@ func NewSet[K comparable](keep time.Duration) *Set[K] {
 	return &Set[K]{lru.New[K, struct{}](maxKeys, keep)}
 }
 
-// Add puts a key into the set. A key that is in the set already expires later.
+// Add puts a key into the set, or restarts its lifetime.
 func (s *Set[K]) Add(key K) { s.Set(key, struct{}{}) }
 
 // Has reports whether a key is in the set and has not expired.

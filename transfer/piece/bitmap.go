@@ -24,8 +24,8 @@ func FullBitmap(n int) *Bitmap {
 	return b
 }
 
-// BitmapFromBytes decodes the output of Bytes into a bitmap of n pieces. The bytes may come from another node: it fails
-// when their number is wrong, or when a bit for a piece at or above n is set.
+// BitmapFromBytes decodes the output of Bytes into a bitmap of n pieces. It checks the bytes, which
+// may come from another node.
 func BitmapFromBytes(n int, raw []byte) (*Bitmap, error) {
 	if len(raw) != (n+7)/8 {
 		return nil, fmt.Errorf("bitmap of %d pieces in %d bytes", n, len(raw))
@@ -86,13 +86,15 @@ func (b *Bitmap) Clear(i int) bool {
 	return true
 }
 
-// Next returns the first piece at or after from that is in the set, and -1 without one. from must not be negative.
+// Next returns the first piece at or after from that is in the set, or -1. from must not be
+// negative.
 func (b *Bitmap) Next(from int) int { return b.scan(from, 0) }
 
-// NextClear returns the first piece at or after from that is not in the set, and -1 without one. from must not be negative.
+// NextClear returns the first piece at or after from that is not in the set, or -1. from must not
+// be negative.
 func (b *Bitmap) NextClear(from int) int { return b.scan(from, ^uint64(0)) }
 
-// scan returns the first piece at or after from whose bit is 1 after an exclusive or with flip, and -1 without one.
+// scan returns the first piece at or after from whose bit differs from the bits of flip, or -1.
 func (b *Bitmap) scan(from int, flip uint64) int {
 	for from < b.n {
 		w := (b.words[from/64] ^ flip) >> (from % 64)

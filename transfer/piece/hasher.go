@@ -28,13 +28,13 @@ func NewHasher(l *List) *Hasher {
 	return &Hasher{list: l, hash: l.alg.resume(state, int64(next)*l.PieceSize()), next: next}
 }
 
-// Next returns the number of the piece to hash next, and the Count of the list after the last one.
+// Next returns the number of the next piece to hash. After the last piece it returns the list's
+// Count.
 func (h *Hasher) Next() int { return h.next }
 
-// Piece hashes the next piece of the blob and adds the midstate after it to the list. data must be the whole piece:
-// another length is an error, and so is a call after the last piece. It also fails when the list has another midstate
-// there already. For a new list, wrong bytes are detected only after the last piece, when the digest of the whole blob
-// is known: Piece then returns an *oci.MismatchError.
+// Piece hashes data, the whole next piece of the blob, and adds the midstate after it to the list.
+// Wrong bytes show only at the last piece, when the blob's digest can be compared: Piece then
+// returns an *oci.MismatchError.
 func (h *Hasher) Piece(data []byte) error {
 	if _, n := h.list.Bounds(h.next); h.next >= h.list.Count() || int64(len(data)) != n {
 		return fmt.Errorf("hash piece %d of %s: %d bytes given", h.next, h.list.Digest(), len(data))

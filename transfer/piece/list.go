@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Bounds of a list that is accepted from outside.
+// Limits of a list from another node.
 const (
 	MinSize  = 1 << 10 // bytes of the smallest piece
 	MaxSize  = 4 << 20 // bytes of the largest piece
@@ -66,12 +66,9 @@ func (h Header) Count() int {
 	return int((h.Size + h.PieceSize - 1) / h.PieceSize)
 }
 
-// Validate checks a header from another node. It returns an error when the digest is missing, when the piece size is
-// not a multiple of MinSize or is above MaxSize, and when the blob's size is negative or would need more than MaxCount
-// pieces. Only the digest of the empty blob may have the size 0: a response without bytes cannot be aborted.
-//
-// A list stays with its blob, so Validate also refuses what a node could not store or send again: an issuer that is too long or
-// not UTF-8, and too many small pieces.
+// Validate returns an error if a header from another node is outside the limits of a list. A list
+// stays with its blob, so the node must be able to store it and send it again. Only the empty blob
+// may have the size 0, because a response without bytes cannot be aborted.
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
@@ -118,7 +115,6 @@ func FromHeader(h Header) (*List, error) {
 	return newList(h), nil
 }
 
-// newList returns the list with a valid header, without midstates.
 func newList(h Header) *List {
 	return &List{header: h, id: h.ID(), alg: algorithmOf(h.Digest), grown: make(chan struct{})}
 }
@@ -158,7 +154,7 @@ func (l *List) Known() int {
 	return l.known()
 }
 
-// known returns how many pieces, counted from the first, can be verified now. The caller holds mu.
+// known is Known for callers that hold mu.
 func (l *List) known() int { return l.verifiable(len(l.states) / l.alg.stateSize) }
 
 // verifiable returns how many pieces, counted from the first, the first n midstates can verify.
@@ -177,8 +173,8 @@ func (l *List) Computed() int {
 	return l.verifiable(l.computed)
 }
 
-// SetComputed says that this node has computed the known midstates of the first n pieces before, or that the digest of the whole
-// blob has proven them.
+// SetComputed marks the known midstates of the first n pieces as computed by this node. Call it for
+// midstates that an earlier run has computed, or that the blob's digest has proven.
 func (l *List) SetComputed(n int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -192,8 +188,8 @@ func (l *List) Grown() <-chan struct{} {
 	return l.grown
 }
 
-// Midstates returns the known midstates after from, from+1, … pieces, one after the other. It returns nil when none of them
-// is known, and when from is less than 1.
+// Midstates returns a copy of the known midstates, concatenated, starting with the one after from
+// pieces. It returns nil if there are none, or if from is less than 1.
 func (l *List) Midstates(from int) []byte {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -204,17 +200,17 @@ func (l *List) Midstates(from int) []byte {
 	return bytes.Clone(l.states[at:])
 }
 
-// Extend appends midstates to the list and wakes those who wait for more. states contains, one after another, the
-// midstates after first, first+1, … pieces; it may repeat known ones. It fails, and changes nothing, when there is a
-// gap to the known midstates, when one differs from a known one, or when there are more than the blob has pieces.
+// Extend appends midstates to the list and closes the channel of Grown. states holds concatenated
+// midstates, starting with the one after first pieces. They may repeat known midstates, but a gap
+// or a contradiction is an error and changes nothing.
 func (l *List) Extend(first int, states []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.extend(first, states)
 }
 
-// addComputed adds the midstate after n pieces, which this node has computed from the one before it. It fails when the list has
-// another midstate there.
+// addComputed adds the midstate after n pieces, which this node has computed from the one before
+// it.
 func (l *List) addComputed(n int, state []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -225,8 +221,7 @@ func (l *List) addComputed(n int, state []byte) error {
 	return err
 }
 
-// extend appends the midstates after first, first+1, … pieces and wakes those who wait for more. It fails, and changes
-// nothing, on a gap, a conflict with a known midstate, or too many midstates. The caller holds mu.
+// extend is Extend for callers that hold mu.
 func (l *List) extend(first int, states []byte) error {
 	size := l.alg.stateSize
 	at := (first - 1) * size
@@ -248,9 +243,9 @@ func (l *List) extend(first int, states []byte) error {
 	return nil
 }
 
-// Check hashes data, which may come in several parts, and returns nil if it is piece i. It returns an
-// *oci.MismatchError when the bytes or their number are wrong. For the last piece it compares the digest of the whole
-// blob. It panics when i is not below Known.
+// Check returns nil if the concatenated parts are piece i. It returns an *oci.MismatchError when
+// the bytes or their number are wrong. For the last piece it compares the digest of the whole blob.
+// It panics when i is not below Known.
 func (l *List) Check(i int, parts ...[]byte) error {
 	off, n := l.Bounds(i)
 	for _, part := range parts {
@@ -304,8 +299,8 @@ func (l *List) MarshalBinary() ([]byte, error) {
 	return append(b, l.states...), nil
 }
 
-// UnmarshalList decodes the output of MarshalBinary. The bytes may come from another node: it fails when they are cut
-// short, when the header is invalid, and when there are more midstates than the blob has pieces.
+// UnmarshalList decodes the output of MarshalBinary. It checks the bytes, which may come from
+// another node.
 func UnmarshalList(raw []byte) (*List, error) {
 	digest, raw, ok1 := cutText(raw)
 	issuer, raw, ok2 := cutText(raw)

@@ -53,8 +53,8 @@ func (t *Tally) Write(data []byte) (int, error) {
 // Digest returns the digest of the bytes that were hashed so far.
 func (t *Tally) Digest() oci.Digest { return oci.FromHash(t.algorithm, t.hash) }
 
-// List returns the complete piece list of all bytes that were written. issuer is the ID of this node. It fails when the
-// blob is too large for MaxCount pieces.
+// List returns the complete piece list of all bytes that were written. issuer is the ID of this
+// node. issuer is the ID of this node.
 func (t *Tally) List(issuer string) (*List, error) {
 	h := Header{Digest: t.Digest(), Size: t.size, PieceSize: SizeFor(t.size)}
 	if err := h.Validate(); err != nil {
@@ -83,11 +83,12 @@ func (t *Tally) MarshalBinary() ([]byte, error) {
 	return append(b, t.states...), nil
 }
 
-// UnmarshalTally decodes the output of MarshalBinary and returns a Tally that continues after the last byte hashed. It
-// fails when raw is cut short, has an unknown algorithm, or contains an invalid hash state.
+// UnmarshalTally decodes the output of MarshalBinary and returns a Tally that continues after the
+// last byte hashed.
 func UnmarshalTally(raw []byte) (*Tally, error) {
 	name, raw, ok := cutText(raw)
-	if !ok || len(raw) < 8 || (name != oci.SHA256 && name != oci.SHA512) {
+	supported := name == oci.SHA256 || name == oci.SHA512
+	if !ok || len(raw) < 8 || !supported {
 		return nil, fmt.Errorf("tally cut short or of algorithm %.20q", name)
 	}
 	t := NewTally(name)

@@ -170,7 +170,11 @@ func (s *sim) answerRequest(h *host, m message, now time.Duration) {
 		s.send(id, now)
 		return
 	}
-	if h.uploads.Free() == 0 || h.seeder != nil && !h.seeder.Admit(from, int(m.piece), m.lastResort) || !h.uploads.Admit(from, m.flag, now) {
+	admitted := h.uploads.Free() != 0
+	if admitted && h.seeder != nil {
+		admitted = h.seeder.Admit(from, int(m.piece), m.lastResort)
+	}
+	if !admitted || !h.uploads.Admit(from, m.flag, now) {
 		id, r := s.newMessage(msgBusy, h.id, m.from)
 		r.piece = m.piece
 		s.addHaves(r)

@@ -34,7 +34,10 @@ type queue struct {
 
 // before reports whether x happens before y.
 func before(x, y *event) bool {
-	return x.at < y.at || x.at == y.at && int32(x.seq-y.seq) < 0
+	if x.at != y.at {
+		return x.at < y.at
+	}
+	return int32(x.seq-y.seq) < 0
 }
 
 // push adds an event.

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
-// How long data is used in a small farm; see scaled.
+// Lifetimes of cached data in a small farm; see scaled.
 const (
 	statusLifetime = 5 * time.Second
 	listLifetime   = 10 * time.Second
@@ -53,7 +53,7 @@ func (d *Dashboard) scaled(lifetime time.Duration) time.Duration {
 	return lifetime * time.Duration(1+len(d.parts.Farm.Members())/200)
 }
 
-// farmStatus returns the status of the farm and its lifetime. It fails when ctx ends.
+// farmStatus returns the cached status of the farm, and the time until it expires.
 func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.Duration, error) {
 	return d.status.get(func() (*adminapi.FarmStatus, time.Duration, error) {
 		s, err := adminapi.QueryFarm(ctx, d.parts.Farm, adminapi.Default().AskTimeout)
@@ -64,7 +64,8 @@ func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.
 	})
 }
 
-// images returns the images that a reader may see, and their lifetime. It fails when not even the cached images can be listed.
+// images returns the cached list of the images that a reader may see, and the time until it
+// expires. While the catalog is unavailable, the list lacks the hosted images.
 func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, time.Duration, error) {
 	all, lifetime, err := d.all.get(func() (l imageapi.Listing, _ time.Duration, err error) {
 		if l.Result, err = d.parts.Images.List(ctx, imageapi.Request{}); err != nil {
@@ -91,7 +92,8 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	isHidden := func(image oci.Image) bool {
 		public, known := d.isPublic.Get(image)
 		if !known && ctx.Err() == nil {
-			if public = d.parts.IsPublic(ctx, image); ctx.Err() == nil {
+			public = d.parts.IsPublic(ctx, image)
+			if ctx.Err() == nil {
 				d.isPublic.Set(image, public)
 			}
 		}
@@ -104,8 +106,8 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	return l
 }
 
-// swarm returns the progress of all hosts with an image, and its lifetime. It fails with errNoImage unless the reader's list has the image,
-// and when no node has the manifest.
+// swarm returns how much of an image each host has, and the time until that data expires. An image
+// that the reader may not see gives errNoImage.
 func (d *Dashboard) swarm(ctx context.Context, who reader, image oci.Image) (imageapi.Swarm, time.Duration, error) {
 	l, _, _ := d.images(ctx, who)
 	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name == image }) {

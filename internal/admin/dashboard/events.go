@@ -16,7 +16,7 @@ import (
 // writeTimeout is how long a client may take to receive an event.
 const writeTimeout = 30 * time.Second
 
-// A reader says which names of images a client may see.
+// A reader is a class of clients, by the image names that they may see.
 type reader int
 
 const (
@@ -28,7 +28,8 @@ const (
 // A topic returns the data of an event, and the time until the next one.
 type topic func(context.Context) (data any, next time.Duration, err error)
 
-// topics returns the topics that r asks for, by the names of their events. It fails with status 400 for an invalid image.
+// topics returns the topics that r asks for, by the names of their events. An invalid image name
+// gives an error with status 400.
 func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, error) {
 	who := remoteReader
 	if operator {
@@ -50,8 +51,8 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 	return topics, nil
 }
 
-// serveEvents sends server-sent events until the client disconnects or the Dashboard is closed. It fails, before it sends anything, for an
-// invalid request and with status 503 when there are too many streams. Only with operator do the events name private images.
+// serveEvents sends server-sent events until the client disconnects or the Dashboard is closed.
+// Only with operator do the events name private images.
 func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator bool) error {
 	topics, err := d.topics(r, operator)
 	if err != nil {
@@ -63,7 +64,8 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 	default:
 		return &adminapi.Error{Status: http.StatusServiceUnavailable, Code: "busy", Message: "too many dashboards are open"}
 	}
-	if w.Header().Set("Content-Type", "text/event-stream"); r.Method != http.MethodHead {
+	w.Header().Set("Content-Type", "text/event-stream")
+	if r.Method != http.MethodHead {
 		d.stream(r.Context(), w, topics)
 	}
 	return nil

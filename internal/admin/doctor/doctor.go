@@ -23,7 +23,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine"
 )
 
-// A Level says how a check has ended.
+// A Level is the severity of a check's result.
 type Level string
 
 // The levels.
@@ -44,7 +44,8 @@ type Result struct {
 // hostTimeout limits the test pull, and the connections to the node's ports.
 const hostTimeout = time.Minute
 
-// MirrorOf returns the node as a mirror for the engines of its host. It fails when the registry does not listen on loopback.
+// MirrorOf returns the node's loopback registry address and upstreams, for the setup of the host's
+// engines. A node without such an address gives an error.
 func MirrorOf(n adminapi.NodeStatus) (engine.Mirror, error) {
 	for _, address := range n.Addresses.Registry {
 		a, _ := netip.ParseAddrPort(address) // an invalid address is no loopback address
@@ -84,7 +85,8 @@ func checkEngines(ctx context.Context, engines []engine.Engine, m engine.Mirror)
 	}
 	level, errs := Failed, make([]error, len(engines))
 	for i, e := range engines {
-		if errs[i] = e.Check(ctx, m); errs[i] == nil {
+		errs[i] = e.Check(ctx, m)
+		if errs[i] == nil {
 			level = Warning
 		}
 	}
@@ -100,8 +102,8 @@ func checkEngines(ctx context.Context, engines []engine.Engine, m engine.Mirror)
 	return results
 }
 
-// pull fetches a manifest without a login, and follows the first reference of each document down to a blob, which is usually the
-// image's configuration. It fails when a request fails or bytes do not match their digest.
+// pull tests an anonymous pull of image. It follows the first reference of each manifest down to
+// one blob, usually the image's configuration, and verifies the digests.
 func pull(ctx context.Context, image string) error {
 	ctx, cancel := context.WithTimeout(ctx, hostTimeout)
 	defer cancel()
@@ -129,7 +131,8 @@ func pull(ctx context.Context, image string) error {
 	}
 }
 
-// checkPorts connects to each TCP address, and reports the first one that fails.
+// checkPorts connects to each TCP address. The result is OK, or names the first address that does
+// not accept the connection.
 func checkPorts(ctx context.Context, addresses ...string) Result {
 	for _, address := range addresses {
 		c, err := (&net.Dialer{Timeout: hostTimeout}).DialContext(ctx, "tcp", address)

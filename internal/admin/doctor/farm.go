@@ -20,14 +20,16 @@ const (
 	maxNamed           = 10                 // members in one result
 )
 
-// Farm judges the probes of the node n: members, clocks, quorum, disk, upstreams, certificate, and the way to the internet.
+// Farm returns the results of the checks that need the probes of the node n: members, clocks,
+// quorum, disk, upstreams, certificate and internet access. It does no I/O.
 func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []Result {
 	return slices.Concat(checkMembers(n, p.Members), []Result{checkQuorum(c), checkDisk(n.Store, p.MinFreeBytes)},
 		checkUpstreams(n, p), []Result{checkCertificate(n.Trust), checkInternet(n, p)})
 }
 
-// checkMembers returns one result for each kind of probe, which names the members that have failed it. The checks of the way
-// back and of the clocks cover only members that this node reaches.
+// checkMembers returns one result for each kind of probe, which names the members that have failed
+// it. The probes of the reverse direction and of the clocks cover only members that this node
+// reaches.
 func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (results []Result) {
 	if len(members) == 0 {
 		return []Result{{"members", OK, "this node knows no other member", ""}}
@@ -72,7 +74,8 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	return results
 }
 
-// checkQuorum fails when the node cannot use the catalog, and warns when a voter has a problem.
+// checkQuorum returns Failed when the node cannot use the catalog, and Warning when a voter has a
+// problem.
 func checkQuorum(c adminapi.CatalogStatus) Result {
 	hint := cmp.Or(c.Advice, "see p2pctl catalog")
 	switch {
@@ -84,7 +87,8 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 	return Result{"quorum", OK, fmt.Sprintf("the catalog works; %d of its %d voters may fail", c.Tolerance, len(c.Voters)), ""}
 }
 
-// checkDisk warns when less than minFree bytes are free, and fails when the store has an alarm in spite of enough space.
+// checkDisk returns Warning when less than minFree bytes are free. It returns Failed when the free
+// space is unknown, or the store has an alarm in spite of enough space.
 func checkDisk(s adminapi.Store, minFree int64) Result {
 	const broken = "check the disk of data_dir, and see journalctl -u p2pd"
 	text := fmt.Sprintf("%s free, cache.min_free is %s", humanize.IBytes(uint64(s.FreeBytes)), humanize.IBytes(uint64(minFree)))
@@ -116,7 +120,8 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 	return results
 }
 
-// checkCertificate fails when the node has not joined its farm, and warns when its certificate expires soon or the farm uses none.
+// checkCertificate returns Failed when the node has not joined its farm or its certificate has
+// expired. It returns Warning when the certificate expires soon or the farm uses none.
 func checkCertificate(t adminapi.NodeTrust) Result {
 	const replace = "replace the certificate in trust.cert_file"
 	end := t.CertificateEnd.UTC().Format("2006-01-02 15:04 UTC")
@@ -137,7 +142,8 @@ func checkCertificate(t adminapi.NodeTrust) Result {
 	return Result{"certificate", OK, "valid until " + end, ""}
 }
 
-// checkInternet fails unless a server reaches an upstream: this node by its probes, or a reachable member by its own report.
+// checkInternet returns OK if any server reaches an upstream, else Failed. For this node its probes
+// count; for another one, its own report.
 func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 	self := adminapi.MemberProbe{}
 	self.Server = n.Trust.Server

@@ -21,7 +21,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	}
 	s := m.Status()
 	gauge("p2pd_blobstore_disk_bytes", "Size of the file system with the data directory.", float64(s.Store.DiskBytes), nil)
-	gauge("p2pd_blobstore_free_bytes", "Free space of that file system; NaN when unknown.", known(s.Store.FreeBytes), nil)
+	gauge("p2pd_blobstore_free_bytes", "Free space of that file system; NaN when unknown.", orNaN(s.Store.FreeBytes), nil)
 	gauge("p2pd_blobstore_min_free_bytes", "The value of cache.min_free.", float64(s.Store.MinFreeBytes), nil)
 	gauge("p2pd_blobstore_cached_blobs", "Complete blobs in the cache.", float64(s.Store.Blobs), nil)
 	gauge("p2pd_blobstore_cached_bytes", "Size of the complete blobs in the cache.", float64(s.Store.Bytes), nil)
@@ -31,8 +31,8 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_monitor_clock_skew_seconds", "How far this host's clock is ahead of the catalog's leader, measured once a minute.", time.Duration(m.skew.Load()).Seconds(), nil)
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
-		gauge("p2pd_upstream_quota_pulls", "Pulls that the upstream allows in its period; NaN until it says so.", known(u.RateLimit), labels)
-		gauge("p2pd_upstream_quota_remaining_pulls", "Pulls that were left in the upstream's last answer; NaN until it says so.", known(u.RateRemaining), labels)
+		gauge("p2pd_upstream_quota_pulls", "Pulls that the upstream allows in its period; NaN until it says so.", orNaN(u.RateLimit), labels)
+		gauge("p2pd_upstream_quota_remaining_pulls", "Pulls that were left in the upstream's last answer; NaN until it says so.", orNaN(u.RateRemaining), labels)
 	}
 	states, kinds := map[member.State]float64{}, map[string]float64{}
 	for _, one := range m.parts.Members() {
@@ -52,8 +52,8 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// known returns n, or NaN when n is negative and so means unknown.
-func known(n int64) float64 {
+// orNaN returns n, or NaN for a negative n, which means unknown.
+func orNaN(n int64) float64 {
 	if n < 0 {
 		return math.NaN()
 	}

@@ -24,10 +24,11 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// interval is how often Run looks at the node. A crash loses the counts of so much time.
+// interval is the time between two updates of the history file. A crash loses the counts of one
+// interval.
 const interval = time.Minute
 
-// Parts are the functions with which a Monitor looks at its node.
+// Parts are the functions through which a Monitor reads the state of its node.
 type Parts struct {
 	Status  func() adminapi.NodeStatus // without history
 	Members func() []member.Member

@@ -41,8 +41,9 @@ func add(a, b adminapi.Traffic) adminapi.Traffic {
 	return a
 }
 
-// FarmSavings remembers the savings that the members in s have reported, and returns the sum of all that it remembers. So the sum does
-// not drop when a host is down or removed. It forgets revoked nodes, which may have lied.
+// FarmSavings returns the savings of the whole farm. It remembers each member's last report in s,
+// so that the sum does not drop when a host is down or removed. It forgets revoked nodes, which may
+// have lied.
 func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -52,7 +53,9 @@ func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 		h.Others = map[string]adminapi.Savings{}
 	}
 	for _, other := range s.Members {
-		if _, known := h.Others[other.ID]; other.Node != nil && other.ID != s.Self && (known || len(h.Others) < maxOthers) {
+		_, known := h.Others[other.ID]
+		fits := known || len(h.Others) < maxOthers
+		if other.Node != nil && other.ID != s.Self && fits {
 			h.Others[other.ID] = reported(other.Node)
 		}
 	}
@@ -71,7 +74,8 @@ func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return sum
 }
 
-// reported returns the savings of another member. It drops an impossible start, which JSON might not encode.
+// reported returns the savings of another member. It drops an impossible start time, which JSON
+// might be unable to encode.
 func reported(n *adminapi.NodeStatus) adminapi.Savings {
 	s := adminapi.Savings{Total: n.Traffic(), Today: n.Savings.Today}
 	if since := n.Savings.Since; since.Unix() > 0 && since.Before(time.Now()) {

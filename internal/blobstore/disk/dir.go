@@ -29,9 +29,9 @@ type Dir struct {
 	temps atomic.Int64
 }
 
-// Open opens the data directory at path and locks it for this process. It creates the directory if it is missing. It
-// fails with a *LockedError when another process has locked it, and when it cannot be created or opened. On a read-only
-// file system it succeeds without a lock. The caller must close the Dir.
+// Open opens the data directory at path and locks it for this process. It creates the directory if
+// it is missing. It returns a *LockedError when another process has the lock. On a read-only file
+// system it succeeds without a lock. The caller must close the Dir.
 func Open(path string, calls Syscalls) (*Dir, error) {
 	if err := os.MkdirAll(path, 0o755); err != nil && !errors.Is(err, syscall.EROFS) {
 		return nil, err
@@ -57,7 +57,7 @@ func (d *Dir) Close() error {
 	return errors.Join(err, d.root.Close())
 }
 
-// Path returns the path of name outside of the directory, for libraries that open files themselves.
+// Path returns name joined to the directory's path, for libraries that open files themselves.
 func (d *Dir) Path(name string) string { return path.Join(d.path, name) }
 
 // Open opens a file with the flags of os.OpenFile.
@@ -92,8 +92,8 @@ func (d *Dir) RemoveLeftover(name string, log *slog.Logger) {
 	}
 }
 
-// List returns the entries of the directory name, in no order. For a missing directory it returns none and no error. It
-// fails when the directory cannot be read.
+// List returns the entries of the directory name, in no order. For a missing directory it returns
+// none and no error.
 func (d *Dir) List(name string) ([]fs.DirEntry, error) {
 	f, err := d.root.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -106,7 +106,7 @@ func (d *Dir) List(name string) ([]fs.DirEntry, error) {
 	return f.ReadDir(-1)
 }
 
-// ReadFile returns the content of a file. It fails when the file cannot be read or has more than limit bytes.
+// ReadFile returns the content of a file. A file of more than limit bytes is an error.
 func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 	f, err := d.root.Open(name)
 	if err != nil {
@@ -120,8 +120,8 @@ func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 	return raw, err
 }
 
-// MakeDirs creates the directory name and its missing parents. It syncs each parent that it changes, so that the new
-// directory survives a power cut. An existing directory is no error. It fails when the disk does.
+// MakeDirs creates the directory name and its missing parents. It syncs each parent that it
+// changes, so that the new directory survives a power cut. An existing directory is no error.
 func (d *Dir) MakeDirs(name string) error {
 	if _, err := d.root.Stat(name); err == nil {
 		return nil
@@ -176,8 +176,9 @@ func (d *Dir) WriteTemp(parent string, data []byte) (name string, err error) {
 	return name, nil
 }
 
-// write opens a file with additional flags and writes data to it. sync says whether the data must be on disk when write
-// returns. It fails when the disk does; a part of the data may then be in the file.
+// write opens a file with additional flags and writes data to it. sync says whether the data must
+// be on disk when write returns. It fails when the disk does; a part of the data may then be in the
+// file.
 func (d *Dir) write(name string, flag int, data []byte, sync bool) error {
 	f, err := d.Open(name, os.O_WRONLY|os.O_CREATE|flag)
 	if err != nil {

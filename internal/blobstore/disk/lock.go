@@ -23,9 +23,10 @@ func (e *LockedError) Error() string {
 	return fmt.Sprintf("data directory %s is in use by process %d", e.Dir, e.PID)
 }
 
-// lockFile locks the data directory for this process, and writes the process ID into the lock file. The lock ends with
-// unlockFile or the process. On a read-only file system the file is nil, since nobody can change anything there.
-// lockFile fails with a *LockedError when another process has the lock, and when the lock file cannot be created.
+// lockFile locks the data directory for this process, and writes the process ID into the lock file.
+// The lock ends with unlockFile or the process. On a read-only file system the file is nil, since
+// nobody can change anything there. lockFile fails with a *LockedError when another process has the
+// lock, and when the lock file cannot be created.
 func lockFile(root *os.Root, dir string) (*os.File, error) {
 	f, err := root.OpenFile(lockName, os.O_RDWR|os.O_CREATE, 0o644)
 	if errors.Is(err, syscall.EROFS) {

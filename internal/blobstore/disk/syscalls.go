@@ -24,12 +24,12 @@ type Syscalls interface {
 // Kernel implements Syscalls by the system calls of this host.
 type Kernel struct{}
 
-// Open opens the file name below root; a file that it creates can be read and written by its owner alone.
+// Open opens the file name below root. A new file gets mode 0600.
 func (Kernel) Open(root *os.Root, name string, flag int) (*os.File, error) {
 	return root.OpenFile(name, flag, 0o600)
 }
 
-// ReadAt fills data from offset off. A file that ends before is an error.
+// ReadAt fills data from offset off. A file that is too short is an error.
 func (Kernel) ReadAt(f *os.File, data []byte, off int64) error {
 	_, err := f.ReadAt(data, off)
 	return err

@@ -25,8 +25,8 @@ func Uncache(f *os.File, off, n int64) error {
 	return err
 }
 
-// Reopen opens the same file once more, with an offset of its own. Unlike a path this works for files that were renamed
-// or deleted since.
+// Reopen opens the same file again, with a separate offset. It also works after the file was
+// renamed or deleted.
 func Reopen(f *os.File) (*os.File, error) {
 	return os.Open(fmt.Sprintf("/proc/self/fd/%d", f.Fd()))
 }

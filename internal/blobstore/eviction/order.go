@@ -40,7 +40,8 @@ func (s *Space) candidates(keep oci.Digest) []Candidate {
 	var all []Candidate
 	for _, source := range s.sources {
 		for _, c := range source.Candidates() {
-			if (c.Digest != keep || keep.IsZero()) && !s.isKept(c.Digest) {
+			excluded := !keep.IsZero() && c.Digest == keep
+			if !excluded && !s.isKept(c.Digest) {
 				c.source = source
 				all = append(all, c)
 			}

@@ -1,8 +1,9 @@
-// Package eviction keeps a blob store within its disk budget. It reserves space before bytes are written, and deletes
-// the blobs that are least worth keeping when space runs out.
+// Package eviction keeps a blob store within its disk budget. It reserves space before bytes are
+// written, and deletes the blobs that are least worth keeping when space runs out.
 //
-// Cached and hosted blobs have budgets of their own. Hosted blobs are never deleted, and cached ones make way for them.
-// Order.go decides which blob goes first. Which files belong to a blob is left to package blobstore.
+// Cached and hosted blobs have budgets of their own. Hosted blobs are never deleted, and cached
+// ones make way for them. The function compare decides which blob goes first. Which files belong to
+// a blob is left to package blobstore.
 //
 // A Space may be shared by goroutines.
 package eviction
@@ -26,13 +27,13 @@ const (
 	reliefBytes = 64 << 20 // bytes that are freed when the disk is full although the budget is not
 )
 
-// A Config holds the limits, in bytes, and what to call. The zero of a limit means none.
+// A Config holds the limits in bytes, and the callbacks. A limit of 0 means none.
 type Config struct {
 	MaxCached, MaxHosted         int64
 	MinFreeCached, MinFreeHosted int64   // bytes of the file system that are left to others
 	HighMark, LowMark            float64 // shares of MaxCached at which Evict starts and stops
-	// Floor is the size of a cache that may stay although less than MinFreeCached is free, as long as MinFreeFloor is.
-	// Blobs that are arriving may take as much although MaxCached is less.
+	// Floor is the size that the cache may keep although less than MinFreeCached is free, as long
+	// as MinFreeFloor is free. Arriving blobs may take Floor bytes even if MaxCached is less.
 	Floor, MinFreeFloor int64
 
 	Free     func() (int64, error)                            // bytes that the file system has left
@@ -91,13 +92,12 @@ func (s *Space) usage() (sum Usage) {
 	return sum
 }
 
-// excess returns how many bytes of cached blobs must go so that they take at most share of their budget and the file
-// system has the free space that is left to others. A share below 1 asks for more free space in proportion.
+// excess is excessOver with the budget Config.MaxCached.
 func (s *Space) excess(share float64) int64 { return s.excessOver(s.cfg.MaxCached, share) }
 
-// excessOver returns how many bytes of cached blobs must go so that they take at most share of budget, and the file system
-// has the free space that is left to others. A budget of 0 means no limit. Up to share of Config.Floor bytes may stay on a
-// nearly full disk, as long as Config.MinFreeFloor is kept.
+// excessOver returns how many bytes of cached blobs must be evicted to meet two limits: share of
+// budget (0: no limit), and Config.MinFreeCached. A share below 1 also asks for more free space. A
+// cache within share of Config.Floor only has to leave Config.MinFreeFloor free.
 func (s *Space) excessOver(budget int64, share float64) int64 {
 	u := s.usage()
 	cached := u.Cached + s.cached.Load()
@@ -127,8 +127,8 @@ func (s *Space) shortage(u Usage, minFree int64) int64 {
 	return max(0, minFree+u.Promised+s.cached.Load()+s.hosted.Load()-free)
 }
 
-// Keep protects the blobs with these digests from eviction, instead of those of the last call. It ignores the values. The caller must
-// not change the map afterwards.
+// Keep sets the blobs that are protected from eviction, and replaces the set of the last call. Only
+// the keys count. The caller must not change the map afterwards.
 func (s *Space) Keep(blobs map[oci.Digest]int64) { s.kept.Store(&blobs) }
 
 // isKept reports whether Keep protects a blob.
@@ -159,10 +159,12 @@ func (s *Space) Capacity() int64 {
 // Full reports whether the store is over its budget or leaves less free space than it should.
 func (s *Space) Full() bool { return s.excess(1) > 0 }
 
-// Reserve reserves need bytes for cached blobs and evicts others at once when there is no space left. It never deletes the
-// blob keep. A blob that is larger than the cache gets space up to Config.Floor; Evict deletes it after it has arrived. The
-// caller calls release once a source counts the bytes. Reserve fails when need exceeds both the cache's limit and
-// Config.Floor, or when eviction cannot free enough; release is then a no-op. No lock of a blob may be held.
+// Reserve reserves need bytes for cached blobs, and evicts blobs other than keep if there is no
+// space. The caller calls release once a source counts the bytes; after an error, release does
+// nothing. The caller must not hold the lock of any blob.
+//
+// A blob that is larger than the cache gets space up to Config.Floor. Evict deletes it after it has
+// arrived.
 func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error) {
 	budget := s.cfg.MaxCached
 	if budget > 0 {
@@ -181,8 +183,8 @@ func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error)
 	return release, nil
 }
 
-// ReserveHosted reserves need bytes for hosted blobs and uploads. Cached blobs are evicted when the disk is full.
-// Release and the error are those of Reserve.
+// ReserveHosted is Reserve for hosted blobs and uploads. It evicts cached blobs when the disk is
+// full. Release and the error are those of Reserve.
 func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 	if limit := s.cfg.MaxHosted; limit > 0 && s.usage().Hosted+s.hosted.Load()+need > limit {
 		return func() {}, fmt.Errorf("%d more bytes do not fit into the %d for hosted blobs", need, limit)
@@ -215,8 +217,8 @@ func (s *Space) reserve(counter *atomic.Int64, need int64, keep oci.Digest, exce
 // size formats a number of bytes for an operator.
 func size(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 
-// free deletes candidates in the given order until that many bytes are freed or none are left. It returns the number of
-// bytes that it freed.
+// free evicts candidates in the given order until it has freed at least bytes, or none are left. It
+// returns the number of bytes freed.
 func (s *Space) free(all []Candidate, bytes int64) (freed int64) {
 	for _, c := range all {
 		if freed >= bytes {
@@ -229,8 +231,8 @@ func (s *Space) free(all []Candidate, bytes int64) (freed int64) {
 	return freed
 }
 
-// Relieve is called after a write failed with cause. When the disk is full it deletes some blobs, except keep, and
-// reports whether the caller should try again.
+// Relieve evicts some blobs other than keep if cause, the error of a write, says that the disk is
+// full. It reports whether the caller should try the write again.
 func (s *Space) Relieve(cause error, keep oci.Digest) (retry bool) {
 	return disk.Full(cause) && s.free(s.candidates(keep), reliefBytes) > 0
 }

@@ -1,10 +1,10 @@
-// Package index keeps small values on disk that can be computed again or fetched again: a write-behind cache in one
-// bbolt file.
+// Package index keeps small values on disk that can be computed again or fetched again: a
+// write-behind cache in one bbolt file.
 //
-// Put only changes memory. Flush writes all changes in one synced transaction, so no caller waits for an fsync and an
-// idle node writes nothing. (Without syncing, bbolt could come back damaged after a power cut.) A crash loses the
-// changes since the last Flush. Damage of the file is found, never fatal, and answered by an empty file: the caller
-// fills it again.
+// Put only changes memory. Flush writes all changes in one synced transaction, so no caller waits
+// for an fsync and an idle node writes nothing. (Without syncing, bbolt could come back damaged
+// after a power cut.) A crash loses the changes since the last Flush. A damaged file is replaced by
+// an empty one, which the caller fills again.
 //
 // An Index may be shared by goroutines.
 package index
@@ -28,7 +28,7 @@ const maxQueuedBytes = 8 << 20
 // MaxKeyBytes is the length of the longest key.
 const MaxKeyBytes = bolt.MaxKeySize
 
-// ErrUnavailable reports that the file cannot be used: memory alone holds what was put since.
+// ErrUnavailable reports that the file cannot be used. New changes then stay in memory.
 var ErrUnavailable = errors.New("index is not available")
 
 // An Index maps keys to values in named buckets. Without a usable file it works from memory alone.
@@ -67,8 +67,7 @@ func Open(path string, log *slog.Logger, full func()) (*Index, error) {
 	return x, x.replace()
 }
 
-// open opens or creates the index file, and reads all of its pages to find damage. It fails when the file is damaged or
-// cannot be opened; x then has no database.
+// open opens or creates the index file, and reads all of its pages to find damage.
 func (x *Index) open() error {
 	if err := checkSize(x.path); err != nil {
 		return err
@@ -103,12 +102,12 @@ func (x *Index) Put(bucket, key string, value []byte) {
 // Delete removes a key; a missing one is no error.
 func (x *Index) Delete(bucket, key string) { x.change(bucket, key, nil) }
 
-// change queues a change for Flush. sealed is the new value with its checksum; nil deletes the key. When more than
-// maxQueuedBytes wait, change calls x.full to ask for an early Flush.
-func (x *Index) change(bucket, key string, sealed []byte) {
+// change queues a change for Flush. checksummed is the new value with its checksum; nil deletes the
+// key. When more than maxQueuedBytes wait, change calls x.full to ask for an early Flush.
+func (x *Index) change(bucket, key string, checksummed []byte) {
 	x.mu.Lock()
-	x.queue[entryKey{bucket, key}] = sealed
-	x.queued += len(sealed) + len(key)
+	x.queue[entryKey{bucket, key}] = checksummed
+	x.queued += len(checksummed) + len(key)
 	full := x.queued > maxQueuedBytes
 	x.mu.Unlock()
 	if full {
@@ -120,39 +119,38 @@ func (x *Index) change(bucket, key string, sealed []byte) {
 // checksum is wrong, and when the index cannot be read. The caller must not change the value.
 func (x *Index) Get(bucket, key string) []byte {
 	x.mu.Lock()
-	sealed, ok := x.queue[entryKey{bucket, key}]
+	checksummed, ok := x.queue[entryKey{bucket, key}]
 	if !ok {
-		sealed, ok = x.writing[entryKey{bucket, key}]
+		checksummed, ok = x.writing[entryKey{bucket, key}]
 	}
 	x.mu.Unlock()
 	if !ok {
 		_ = x.view(func(tx *bolt.Tx) error { // an index that cannot be read has no values
 			if b := tx.Bucket([]byte(bucket)); b != nil {
 				if found := b.Get([]byte(key)); found != nil {
-					sealed = append([]byte{}, found...)
+					checksummed = append([]byte{}, found...)
 				}
 			}
 			return nil
 		})
 	}
-	value, valid := disk.VerifyChecksum(sealed)
+	value, valid := disk.VerifyChecksum(checksummed)
 	if !valid {
 		return nil
 	}
 	return value
 }
 
-// Each calls f with every key and value of a bucket on disk. It leaves out changes since the last Flush, and values
-// with a wrong checksum. The value is valid only during the call. Each fails with ErrUnavailable when the index has no
-// usable file, and when the file is damaged.
+// Each calls f with every key and value of a bucket on disk. It leaves out changes since the last
+// Flush, and values with a wrong checksum. The value is valid only during the call.
 func (x *Index) Each(bucket string, f func(key string, value []byte)) error {
 	return x.view(func(tx *bolt.Tx) error {
 		b := tx.Bucket([]byte(bucket))
 		if b == nil {
 			return nil
 		}
-		return b.ForEach(func(key, sealed []byte) error {
-			if value, valid := disk.VerifyChecksum(sealed); valid {
+		return b.ForEach(func(key, checksummed []byte) error {
+			if value, valid := disk.VerifyChecksum(checksummed); valid {
 				f(string(key), value)
 			}
 			return nil
@@ -162,13 +160,13 @@ func (x *Index) Each(bucket string, f func(key string, value []byte)) error {
 
 // view calls f with a read transaction and returns its error. It returns ErrUnavailable when there is no usable file.
 func (x *Index) view(f func(*bolt.Tx) error) error {
-	return x.use(func(db *bolt.DB) error { return db.View(f) })
+	return x.withDB(func(db *bolt.DB) error { return db.View(f) })
 }
 
-// use calls f with the open database and returns its error. It returns ErrUnavailable when there is no usable file.
-// When f finds damage in the file, the index stops using it, and Damaged reports true from then on. The database is
-// then not closed, since bbolt may still hold its locks.
-func (x *Index) use(f func(*bolt.DB) error) error {
+// withDB calls f with the open database and returns its error. It returns ErrUnavailable when there
+// is no usable file. When f finds damage in the file, the index stops using it, and Damaged reports
+// true from then on. The database is then not closed, since bbolt may still hold its locks.
+func (x *Index) withDB(f func(*bolt.DB) error) error {
 	db := x.db.Load()
 	if db == nil {
 		return ErrUnavailable
@@ -181,9 +179,8 @@ func (x *Index) use(f func(*bolt.DB) error) error {
 	return err
 }
 
-// Flush writes all changes since the last call to disk and blocks until they are synced. It fails with ErrUnavailable
-// when the index has no usable file, and when the disk fails. The changes then stay in memory for the next call, unless
-// there are too many.
+// Flush writes all changes since the last call to disk and blocks until they are synced. After an
+// error the changes stay in memory for the next call, unless there are too many.
 func (x *Index) Flush() error {
 	x.flushing.Lock()
 	defer x.flushing.Unlock()
@@ -194,7 +191,7 @@ func (x *Index) Flush() error {
 	if len(batch) == 0 {
 		return nil
 	}
-	err := x.use(func(db *bolt.DB) error {
+	err := x.withDB(func(db *bolt.DB) error {
 		return db.Update(func(tx *bolt.Tx) error { return write(tx, batch) })
 	})
 	x.mu.Lock()
@@ -216,7 +213,8 @@ func (x *Index) FlushIfFull() {
 	}
 }
 
-// requeue puts the changes of a failed Flush back where no newer change has replaced them. The caller holds mu.
+// requeue puts the changes of a failed Flush back into the queue, except where a newer change
+// exists. The caller holds mu.
 func (x *Index) requeue(batch map[entryKey][]byte) {
 	for key, value := range batch {
 		if _, newer := x.queue[key]; !newer && x.queued < maxQueuedBytes/2 {
@@ -248,8 +246,8 @@ func write(tx *bolt.Tx, batch map[entryKey][]byte) error {
 // Damaged reports whether the file has shown damage since it was opened. The owner then calls Recreate.
 func (x *Index) Damaged() bool { return x.damaged.Load() }
 
-// Recreate replaces a damaged file by an empty one. The caller puts the content again. When it fails, Damaged stays
-// true.
+// Recreate replaces a damaged file by an empty one. The caller must fill it again. When it fails,
+// Damaged stays true.
 func (x *Index) Recreate() error {
 	x.flushing.Lock()
 	defer x.flushing.Unlock()

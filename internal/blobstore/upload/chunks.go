@@ -15,23 +15,22 @@ const (
 	cachedBytes = 2 * flushStep
 )
 
-// A Chunk is a run of bytes in the parts in which the network delivered them. Free, which may be nil, is called once
-// the bytes are not needed any more.
+// A Chunk holds consecutive bytes in the buffers in which the network delivered them. Free, which
+// may be nil, is called once the bytes are not needed any more.
 type Chunk struct {
 	Parts [][]byte
 	Free  func()
 }
 
-// free calls c.Free if there is one.
 func (c Chunk) free() {
 	if c.Free != nil {
 		c.Free()
 	}
 }
 
-// AppendChunks appends the chunks that next returns to the upload, until next returns io.EOF. It copies no bytes, and
-// hashes a chunk while the next one is written. Unlike Append it does not sync; Commit does. It fails with the error of
-// next, with disk.ErrNotStored when the disk does not store the bytes, and when the upload is closed or broken.
+// AppendChunks appends the chunks that next returns to the upload, until next returns io.EOF. It
+// copies no bytes, and hashes a chunk while the next one is written. Unlike Append it does not
+// sync; Commit does.
 func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (Chunk, error)) error {
 	if err := u.usable(); err != nil {
 		return u.wrap("append to", err)
@@ -52,9 +51,8 @@ func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (C
 	return u.wrap("append to", err)
 }
 
-// writeChunks appends the chunks that next returns to the file, until next returns io.EOF. It sends each chunk to
-// written, whose reader must free it. It fails with the error of next, and with disk.ErrNotStored when the disk does
-// not store the bytes.
+// writeChunks appends the chunks that next returns to the file, until next returns io.EOF. It sends
+// each chunk to written, whose reader must free it.
 func (u *Upload) writeChunks(ctx context.Context, next func(context.Context) (Chunk, error), written chan<- Chunk) error {
 	for {
 		c, err := next(ctx)

@@ -19,9 +19,8 @@ type Follower struct {
 	offset    int64
 }
 
-// Follow returns a Follower that reads an upload from its start while the client is still sending. It fails with
-// oci.ErrNotFound when no client's upload has this ID, and when the file cannot be opened. The caller must close the
-// Follower.
+// Follow returns a Follower that reads an upload from its start while the client is still sending.
+// The caller must close the Follower. An unknown ID gives oci.ErrNotFound.
 func (us *Store) Follow(id string) (*Follower, error) {
 	us.mu.Lock()
 	se := us.sessions[id]
@@ -39,10 +38,10 @@ func (us *Store) Follow(id string) (*Follower, error) {
 	return &Follower{store: us, session: se, file: f, algorithm: se.algorithm}, nil
 }
 
-// Read reads the next bytes of the upload into buf. It blocks until there are some. It returns io.EOF after the last
-// byte, when the upload's digest is verified; Digest then returns it. The bytes may not be on disk yet at that time.
-// Read fails with ErrCancelled when the upload was cancelled, or lost bytes that were read already, when the disk
-// fails, and with the cause of ctx.
+// Read reads the next bytes of the upload into buf. It blocks until there are some. It returns
+// io.EOF after the last byte, when the upload's digest is verified; Digest then returns it. The
+// bytes may not be on disk yet at that time. The error is ErrCancelled when the upload was
+// cancelled, or has lost bytes that were read already.
 func (f *Follower) Read(ctx context.Context, buf []byte) (int, error) {
 	for {
 		n, changed, err := f.available(int64(len(buf)))
@@ -64,19 +63,20 @@ func (f *Follower) Read(ctx context.Context, buf []byte) (int, error) {
 	}
 }
 
-// available returns the number of bytes that can be read now, at most limit. When there are none, it returns either a
-// channel that is closed at the next change, or an error: io.EOF after the last byte of a verified upload, and
-// ErrCancelled when the upload was cancelled or has lost bytes.
+// available returns how many bytes can be read now, at most limit. If there are none, it returns a
+// channel that is closed at the next change, or the error that ends Read.
 func (f *Follower) available(limit int64) (n int64, changed <-chan struct{}, err error) {
 	se := f.session
 	f.store.mu.Lock()
 	defer f.store.mu.Unlock()
 	complete := !se.digest.IsZero()
-	switch n = min(se.written-f.offset, limit); {
-	case n > 0 && (!se.gone || complete):
-		return n, nil, nil
-	case n < 0, se.gone && !complete:
+	cancelled := se.gone && !complete
+	n = min(se.written-f.offset, limit)
+	switch {
+	case cancelled || n < 0:
 		return 0, nil, ErrCancelled
+	case n > 0:
+		return n, nil, nil
 	case complete:
 		return 0, nil, io.EOF
 	}

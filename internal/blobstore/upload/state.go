@@ -42,8 +42,8 @@ func (st state) marshal() []byte {
 	return append([]byte(magic), disk.AddChecksum(append(disk.AppendPart(nil, facts), tally...))...)
 }
 
-// parseState decodes the state file of an upload. It fails when the format is unknown, the checksum is wrong, or any
-// part is invalid: a crash or a bad disk may have left any bytes.
+// parseState decodes the state file of an upload. A crash or a bad disk may have left any bytes in
+// it.
 func parseState(raw []byte) (state, error) {
 	raw, ok := bytes.CutPrefix(raw, []byte(magic))
 	if !ok {
@@ -67,9 +67,9 @@ func parseState(raw []byte) (state, error) {
 	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, tally: tally}, nil
 }
 
-// create creates the data file and the state file of a new upload. They are synced only with the first bytes, so a
-// power cut may lose an empty upload. The upload of a peer has no state file, so that the next start deletes it. create
-// fails when the disk does.
+// create creates the data file and the state file of a new upload. They are synced only with the
+// first bytes, so a power cut may lose an empty upload. The upload of a peer has no state file, so
+// that the next start deletes it.
 func (u *Upload) create() (err error) {
 	if err := u.store.dir.MakeDirs(folder); err != nil {
 		return err
@@ -85,8 +85,8 @@ func (u *Upload) create() (err error) {
 	return nil
 }
 
-// writeState replaces the state file by one for the bytes that were hashed so far. sync says whether it must survive a
-// power cut. It fails when the disk does; the old file then stays.
+// writeState replaces the state file with the current hash state. sync says whether it must survive
+// a power cut.
 func (u *Upload) writeState(sync bool) error {
 	st := state{repo: u.repo, created: u.created, lastUse: time.Now(), tally: u.tally}
 	return u.store.dir.Replace(statePath(u.ID()), st.marshal(), sync)
@@ -124,8 +124,7 @@ func (u *Upload) save() error {
 	return err
 }
 
-// restore sets the upload to the state that was saved last, and removes the bytes after it from the file. It fails when
-// the state file is missing or damaged, and when the disk fails.
+// restore resets the upload to the last saved state, and cuts the later bytes off the file.
 func (u *Upload) restore() error {
 	st, err := u.store.readState(u.ID())
 	if err != nil {

@@ -74,7 +74,8 @@ type Store struct {
 	reserved int64               // bytes on disk and bytes that may still be written
 }
 
-// A session is what memory knows of an upload, whether or not somebody has it open. The Store's mu guards it.
+// A session is the in-memory state of an upload, whether or not somebody has it open. The Store's
+// mu guards it.
 type session struct {
 	id       string
 	fromPeer bool // a peer sends it: it has no state file, and nobody can resume it
@@ -89,8 +90,8 @@ type session struct {
 	changed   chan struct{} // closed at the next change; nil while no Follower waits
 }
 
-// New returns a Store of the uploads in dir. Load finds those of an earlier process. Alarm is called when the disk does
-// not take an upload.
+// New returns a Store of the uploads in dir. Load finds those of an earlier process. The Store
+// calls alarm when the disk cannot store an upload.
 func New(cfg Config, dir *disk.Dir, space reserver, alarm func(string, error), log *slog.Logger) *Store {
 	return &Store{
 		cfg: cfg, dir: dir, space: space, alarm: alarm, log: log,
@@ -98,24 +99,25 @@ func New(cfg Config, dir *disk.Dir, space reserver, alarm func(string, error), l
 	}
 }
 
-// Start starts an upload into repo. The caller holds it until Close, Commit or Cancel. The bytes are hashed as they
-// arrive, by oci.SHA256 or oci.SHA512. When Commit gets a digest of the other algorithm, it has to read them again. The
-// errors are disk.ErrNotStored when the disk does not take the upload, ErrTooMany when Config.MaxUploads are in
-// progress, and oci.ErrDigestInvalid for an unknown algorithm.
+// Start starts an upload into repo. The caller has it open until Close, Commit or Cancel. The bytes
+// are hashed as they arrive, by oci.SHA256 or oci.SHA512. When Commit gets a digest of the other
+// algorithm, it has to read them again. The errors are disk.ErrNotStored when the disk cannot store
+// the upload, ErrTooMany when Config.MaxUploads are in progress, and oci.ErrDigestInvalid for an
+// unknown algorithm.
 func (us *Store) Start(repo oci.Repository, algorithm string) (*Upload, error) {
 	return us.begin(&session{id: newID(), algorithm: algorithm}, repo, 0)
 }
 
-// StartPeer starts a blob that a peer sends. Unlike uploads of clients it does not count against Config.MaxUploads,
-// nobody can resume it, and a restart deletes it. It reserves disk space for size bytes at once; -1 means that the size
-// is not known. The caller bounds how many there are. The errors are those of Start.
+// StartPeer starts the upload of a blob that a peer sends. Unlike uploads of clients it does not
+// count against Config.MaxUploads, nobody can resume it, and a restart deletes it. It reserves disk
+// space for size bytes at once; -1 means that the size is not known. The caller bounds how many
+// there are. The errors are those of Start.
 func (us *Store) StartPeer(algorithm string, size int64) (*Upload, error) {
 	return us.begin(&session{id: newID(), algorithm: algorithm, fromPeer: true}, oci.Repository{}, size)
 }
 
-// begin registers a new session, reserves disk space for size bytes, and creates the files. It fails with
-// oci.ErrDigestInvalid for an unknown hash algorithm, with ErrTooMany when clients have too many uploads in progress,
-// and with disk.ErrNotStored when there is not enough space or the disk fails. After an error nothing stays.
+// begin registers a new session, reserves disk space for size bytes, and creates the files. After
+// an error nothing stays.
 func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, error) {
 	if se.algorithm != oci.SHA256 && se.algorithm != oci.SHA512 {
 		return nil, fmt.Errorf("start upload: %w: algorithm %.40q is not supported", oci.ErrDigestInvalid, se.algorithm)
@@ -151,11 +153,11 @@ func (us *Store) add(se *session) error {
 	return nil
 }
 
-// Resume opens an upload that was started before, by this process or an earlier one. It continues at Offset; bytes after the
-// last saved state are cut off. The caller must close it. Resume fails with oci.ErrNotFound when there is no upload with this
-// ID, with ErrBusy when somebody has it open, and when its files cannot be read.
+// Resume opens an upload that was started before, by this process or an earlier one. It continues
+// at Offset; bytes after the last saved state are cut off. The caller must close it. The error is
+// oci.ErrNotFound for an unknown ID, and ErrBusy when somebody has the upload open.
 func (us *Store) Resume(id string) (*Upload, error) {
-	se, err := us.hold(id)
+	se, err := us.acquire(id)
 	if err != nil {
 		return nil, fmt.Errorf("resume upload %.40q: %w", id, err)
 	}
@@ -178,9 +180,9 @@ func (us *Store) Resume(id string) (*Upload, error) {
 	return u, nil
 }
 
-// hold marks the session with this ID as open, and returns it. It fails with oci.ErrNotFound when there is none, and
-// with ErrBusy when it is open already.
-func (us *Store) hold(id string) (*session, error) {
+// acquire marks the session with this ID as open, and returns it. It fails with oci.ErrNotFound
+// when there is none, and with ErrBusy when it is open already.
+func (us *Store) acquire(id string) (*session, error) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
 	se := us.sessions[id]
@@ -217,8 +219,8 @@ func (us *Store) beginAppend(ctx context.Context) error {
 // endAppend frees the slot that beginAppend has taken.
 func (us *Store) endAppend() { <-us.appending }
 
-// setSize stores how many bytes of a session are on disk, and up to which size disk space is reserved for it. It wakes
-// those that read the upload while it grows if the first number has changed.
+// setSize records how many bytes of a session are written and how many are reserved. It wakes the
+// Followers if written has changed.
 func (us *Store) setSize(se *session, written, reserved int64) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
@@ -230,8 +232,8 @@ func (us *Store) setSize(se *session, written, reserved int64) {
 	se.written, se.reserved = written, reserved
 }
 
-// setDigest records that all bytes of a session are here and are the blob d. The zero digest means that more may
-// follow.
+// setDigest records that the session is complete and has digest d. The zero digest means that more
+// bytes may follow.
 func (us *Store) setDigest(se *session, d oci.Digest) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
@@ -295,9 +297,8 @@ func (us *Store) Expire() {
 	}
 }
 
-// Load adds the uploads of an earlier process to memory when the store opens. It deletes uploads without a valid state,
-// and those whose file is shorter than the state says. It fails when the directory cannot be read. If the disk is full
-// or read-only, it only raises an alarm.
+// Load finds the uploads of an earlier process, so that they can be resumed. It deletes those whose
+// files are damaged or incomplete. A full or read-only disk only raises an alarm.
 func (us *Store) Load() error {
 	if err := us.dir.MakeDirs(folder); disk.Failed(err) {
 		us.alarm("directory not created", err)
@@ -331,7 +332,6 @@ func (us *Store) Load() error {
 	return nil
 }
 
-// readState reads the state file of an upload. It fails when the file is missing or damaged.
 func (us *Store) readState(id string) (state, error) {
 	raw, err := us.dir.ReadFile(statePath(id), maxStateBytes)
 	if err != nil {

@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	// bufferSize is how many bytes are read before they are written. Each upload that takes bytes has two such buffers.
+	// bufferSize is how many bytes are read before they are written. Each upload that is appending
+	// has two such buffers.
 	bufferSize = 512 << 10
 	// flushStep is after how many bytes the kernel is asked to start writing, so that the sync at the end is short.
 	flushStep = 8 << 20
@@ -71,12 +72,10 @@ func (u *Upload) wrap(action string, err error) error {
 	return fmt.Errorf("%s upload %s: %w", action, u.ID(), err)
 }
 
-// Append reads r to its end and appends the bytes to the upload. It returns the number of bytes that it has stored;
-// they are on disk, synced. After an error the upload can continue at Offset.
-//
-// It fails when r or ctx does, with oci.ErrTooLarge when the upload exceeds Config.MaxBytes, with disk.ErrNotStored when the
-// disk does not store the bytes, and with ErrTooMany when too many other uploads are appending for ten seconds. After Commit,
-// Cancel or Close it fails with ErrClosed.
+// Append reads r to its end and appends the bytes to the upload. It returns the number of bytes
+// that it has stored; they are on disk, synced. After an error the upload can continue at Offset.
+// Callers test for oci.ErrTooLarge (above Config.MaxBytes), disk.ErrNotStored and ErrTooMany (no
+// free slot for ten seconds).
 func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	if err := u.usable(); err != nil {
 		return 0, u.wrap("append to", err)
@@ -92,9 +91,8 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	return max(0, u.Offset()-begin), u.wrap("append to", err)
 }
 
-// copyFrom appends the bytes of r to the upload until io.EOF, and hashes them in another goroutine. It saves the state
-// from time to time. It fails when r or ctx does, with oci.ErrTooLarge above the limit, and with disk.ErrNotStored when
-// the disk does not store the bytes.
+// copyFrom appends the bytes of r to the upload until io.EOF, and hashes them in another goroutine.
+// It saves the state from time to time.
 func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 	h := u.startHashing()
 	defer h.stop()
@@ -120,9 +118,9 @@ func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 	}
 }
 
-// fill reads from r until buf is full or a sync interval has passed, so that many small reads become one write. It
-// returns the number of bytes read, which are valid even with an error. It fails when r (also with io.EOF) or ctx does,
-// and with oci.ErrTooLarge when the upload exceeds its limit; n then counts only the bytes within the limit.
+// fill reads from r until buf is full or a sync interval has passed, so that many small reads
+// become one write. It returns the number of bytes read, which are valid even with an error. Bytes
+// beyond Config.MaxBytes give oci.ErrTooLarge and do not count.
 func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err error) {
 	allowed, limit := int64(len(buf)), u.store.cfg.MaxBytes
 	if limit > 0 {
@@ -182,9 +180,8 @@ func (u *Upload) write(ctx context.Context, parts ...[]byte) error {
 	return nil
 }
 
-// reserve reserves disk space for the upload up to the offset end, and some more if there is enough. It does nothing when
-// that much is reserved already. It may evict cached blobs. It fails when the disk or the quota for hosted blobs has too
-// little space.
+// reserve reserves disk space for the upload up to the offset end, and some more if there is
+// enough. It may evict cached blobs.
 func (u *Upload) reserve(end int64) error {
 	us, have := u.store, u.session.reserved
 	if end <= have {
@@ -210,15 +207,15 @@ func (u *Upload) makeRoom(ctx context.Context) bool {
 	return !u.session.fromPeer && u.store.cfg.MakeRoom != nil && u.store.cfg.MakeRoom(ctx)
 }
 
-// A hashing is the goroutine that hashes the buffers of one Append in their order.
-type hashing struct {
+// A hasher is the goroutine that hashes the buffers of one Append in order.
+type hasher struct {
 	free, work chan []byte // buffers to fill, and buffers to hash
 	done       chan struct{}
 }
 
 // startHashing starts a goroutine that hashes the buffers of one Append. The caller must call stop.
-func (u *Upload) startHashing() *hashing {
-	h := &hashing{free: make(chan []byte, 2), work: make(chan []byte, 2), done: make(chan struct{})}
+func (u *Upload) startHashing() *hasher {
+	h := &hasher{free: make(chan []byte, 2), work: make(chan []byte, 2), done: make(chan struct{})}
 	for range cap(h.free) {
 		buf, _ := u.store.buffers.Get().(*[]byte)
 		if buf == nil {
@@ -242,20 +239,19 @@ func (u *Upload) startHashing() *hashing {
 }
 
 // wait blocks until all buffers in work are hashed.
-func (h *hashing) wait() {
+func (h *hasher) wait() {
 	a, b := <-h.free, <-h.free
 	h.free <- a
 	h.free <- b
 }
 
 // stop hashes the buffers in work and ends the goroutine.
-func (h *hashing) stop() {
+func (h *hasher) stop() {
 	close(h.work)
 	<-h.done
 }
 
-// Cancel deletes the upload, also after an error. After Commit or Close it does nothing. It fails when the file cannot
-// be closed; the upload is deleted nevertheless.
+// Cancel deletes the upload, also after an error. After Commit or Close it does nothing.
 func (u *Upload) Cancel() error {
 	if u.ended {
 		return nil
@@ -266,8 +262,8 @@ func (u *Upload) Cancel() error {
 	return u.wrap("cancel", err)
 }
 
-// Close closes the upload, so that another caller can resume it. The upload of a peer is deleted instead. After Commit
-// or Cancel it does nothing, and it may be called twice. It fails when the file cannot be closed.
+// Close closes the upload, so that another caller can resume it. The upload of a peer is deleted
+// instead. After Commit or Cancel it does nothing, and it may be called twice.
 func (u *Upload) Close() error {
 	if u.ended {
 		return nil
@@ -281,17 +277,17 @@ func (u *Upload) Close() error {
 	return u.wrap("close", err)
 }
 
-// Commit turns the upload into blob d. It verifies the digest, syncs the file, and calls move with the blob's piece
-// list and the name of the file. move must rename the file to its final path, or leave it when the blob exists already.
+// Commit turns the upload into blob d. It verifies the digest, syncs the file, and calls move with
+// the blob's piece list and the file's name. move must rename the file to its final path, or leave
+// it when the blob exists already.
 //
-// Commit fails with an *oci.MismatchError when the bytes do not have digest d, with oci.ErrTooLarge when the blob would have
-// too many pieces, with disk.ErrNotStored when the disk or move fails, and when ctx ends. After an error the upload can
-// continue, except that of a peer after a failed sync. After success the caller only calls Close.
+// Wrong bytes give an *oci.MismatchError. After an error the upload can continue, except that of a
+// peer after a failed sync. After success the caller only calls Close.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.List, file string) error) error {
 	if err := u.usable(); err != nil {
 		return u.wrap("commit", err)
 	}
-	l, err := u.listAs(ctx, d)
+	l, err := u.verify(ctx, d)
 	if err != nil {
 		return u.wrap("commit", err)
 	}
@@ -309,10 +305,9 @@ func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.Li
 	return nil
 }
 
-// listAs verifies that the upload has digest d, and returns its complete piece list. If d uses another hash algorithm
-// than the upload, it reads all bytes from disk again. It fails with an *oci.MismatchError for another digest, with
-// oci.ErrTooLarge when there are too many pieces, and when the disk cannot be read or ctx ends.
-func (u *Upload) listAs(ctx context.Context, d oci.Digest) (*piece.List, error) {
+// verify checks that the upload has digest d, and returns its complete piece list. If d uses
+// another hash algorithm than the upload, it reads all bytes from disk again.
+func (u *Upload) verify(ctx context.Context, d oci.Digest) (*piece.List, error) {
 	tally := u.tally
 	if d.Algorithm() != tally.Algorithm() {
 		var err error
@@ -330,8 +325,7 @@ func (u *Upload) listAs(ctx context.Context, d oci.Digest) (*piece.List, error) 
 	return l, nil
 }
 
-// hashAgain reads the whole upload from disk and hashes it with another algorithm. It fails when the disk cannot be
-// read or ctx ends.
+// hashAgain reads the whole upload from disk and hashes it with another algorithm.
 func (u *Upload) hashAgain(ctx context.Context, algorithm string) (*piece.Tally, error) {
 	tally := piece.NewTally(algorithm)
 	buf := make([]byte, bufferSize)

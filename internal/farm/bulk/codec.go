@@ -50,8 +50,7 @@ func NewCodec() Codec { return Codec{encoding.GetCodecV2("proto")} }
 // Name returns "proto", because the encoded messages are those of gRPC's own codec.
 func (c Codec) Name() string { return "proto" }
 
-// Marshal encodes a *Message without copying its Data, and any other message as gRPC does. It fails when the message cannot
-// be encoded.
+// Marshal encodes a *Message without copying its Data, and any other message as gRPC does.
 func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	b, ok := v.(*Message)
 	if !ok {
@@ -70,9 +69,8 @@ func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	return append(out, b.Data...), nil
 }
 
-// Unmarshal decodes into a *Message, whose Data then refers to the received buffers, and into any other message as gRPC
-// does. It fails when the message is malformed, when Data is not the last field, and when the other fields take more than
-// Message.Max bytes.
+// Unmarshal decodes into a *Message, whose Data then refers to the received buffers, and into any
+// other message as gRPC does.
 func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	b, ok := v.(*Message)
 	if !ok {
@@ -92,8 +90,8 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	return nil
 }
 
-// cutHead splits an encoded Message. head are the encoded fields before the data field, size is the length of the data in
-// bytes, and skip is its offset. It fails when the message is malformed, or when head is longer than limit; 0 stands for
+// cutHead splits an encoded Message. It returns the encoded fields before the data field, the size
+// of the data in bytes, and the data's offset. limit bounds the length of head; 0 stands for
 // maxHead.
 func cutHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err error) {
 	if limit == 0 {
@@ -107,8 +105,7 @@ func cutHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err 
 	}
 }
 
-// parseHead does the work of cutHead, but looks at the first limit bytes only. It also fails when the data field begins behind
-// them.
+// parseHead is cutHead for a message whose data begins within the first limit bytes.
 func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err error) {
 	front := make([]byte, min(limit, data.Len()))
 	r := data.Reader()

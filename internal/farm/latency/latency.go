@@ -1,5 +1,6 @@
-// Package latency adapts timeouts to a busy farm. A timeout grows with the delays that this node has seen lately, and a pause of
-// this process does not use it up. So a node does not take others for lost when they, or the node itself, only run slowly.
+// Package latency adapts timeouts to a busy farm. A timeout grows with the delays that this node
+// has seen lately, and a pause of this process does not use it up. So a node does not count others
+// as lost when they, or the node itself, only run slowly.
 //
 // Goroutines may share a Meter.
 package latency

@@ -9,9 +9,10 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Bind returns conn for calls that only the node with that id may get. When the certificate at the other end has another id, a
-// call fails with code Unavailable and sends nothing. An address proves nothing: gossip says who is there, and a member can
-// forge that. In a farm without trust there are no certificates, and every node gets the calls.
+// Bind wraps conn so that its calls go only to the node with this id. When the certificate at the
+// other end has another id, a call fails with code Unavailable and sends nothing. An address proves
+// nothing: gossip says who is there, and a member can forge that. In a farm without trust there are
+// no certificates, and every node gets the calls.
 func Bind(conn grpc.ClientConnInterface, id string) grpc.ClientConnInterface {
 	return boundConn{conn, grpc.PerRPCCredentials(expected(id))}
 }
@@ -35,7 +36,8 @@ func (c boundConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method 
 // chosen connection before it sends anything.
 type expected string
 
-// GetRequestMetadata adds nothing to the call. It fails when the connection leads to another node.
+// GetRequestMetadata adds nothing to the call. It refuses the call when the connection leads to
+// another node.
 func (e expected) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	info, _ := credentials.RequestInfoFromContext(ctx)
 	if h, ok := info.AuthInfo.(Holder); ok && h.PeerID() != "" && h.PeerID() != string(e) {

@@ -1,5 +1,6 @@
-// Package peerid returns the id of the node at the other end of a gRPC call, from the certificate of the connection. So no node can
-// pretend to be another one. In a farm without trust there are no certificates, and every claim is accepted.
+// Package peerid returns the id of the node at the other end of a gRPC call, from the certificate
+// of the connection. So no node can pretend to be another one. In a farm without trust there are no
+// certificates, and every node is believed.
 //
 // Its functions may be called from several goroutines.
 package peerid
@@ -36,11 +37,11 @@ func From(ctx context.Context) (id string, ok bool) {
 	return h.PeerID(), true
 }
 
-// Check returns an error with code PermissionDenied when a call claims to come from another node than its certificate says. In a farm
-// without trust it returns nil.
-func Check(ctx context.Context, claimed string) error {
-	if id, ok := From(ctx); ok && id != claimed {
-		return status.Errorf(codes.PermissionDenied, "node %.64q claims to be %.64q", id, claimed)
+// Check returns an error with code PermissionDenied when the caller's certificate has another id
+// than sender. In a farm without trust it returns nil.
+func Check(ctx context.Context, sender string) error {
+	if id, ok := From(ctx); ok && id != sender {
+		return status.Errorf(codes.PermissionDenied, "node %.64q claims to be %.64q", id, sender)
 	}
 	return nil
 }

@@ -16,8 +16,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
-// serverCredentials do the handshake of incoming connections. They refuse every connection that is not from a member, and
-// hand connections that are meant for Options.Streams out of gRPC.
+// serverCredentials do the handshake of incoming connections. They refuse every connection that is
+// not from a member, and pass connections for Options.Streams on, so that gRPC never uses them.
 type serverCredentials struct {
 	credentials.TransportCredentials
 	n *Network
@@ -52,10 +52,9 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	return out, connInfo{AuthInfo: info, open: c.open}, err
 }
 
-// tlsHandshake does the TLS handshake of an incoming connection. The protocol that the peer has chosen (ALPN) decides what
-// follows: it returns a connection for calls, and passes a stream to Options.Streams and returns ErrConnDispatched. It
-// fails when the handshake fails or the protocol is not supported, which is logged and counted. A connection that closes
-// without a byte gives io.EOF and is not logged.
+// tlsHandshake does the TLS handshake of an incoming connection, and returns the connection if the
+// peer has chosen gRPC (by ALPN). It passes a Raft stream to Options.Streams and returns
+// ErrConnDispatched. It logs and counts all other connections as refused, except port checks.
 func (s serverCredentials) tlsHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	ctx, cancel := context.WithTimeout(noContext{}, handshakeTimeout)
 	defer cancel()
@@ -118,19 +117,21 @@ func AfterDisconnect(ctx context.Context, f func()) (stop func() bool) {
 // frameHeader is the length of an HTTP/2 frame header in bytes. Its fourth byte is the frame's type.
 const frameHeader = 9
 
-// readGreeting reads the first bytes of a plain connection. isStream reports that they are streamGreeting, which is then
-// consumed; it is only accepted when streams is true. Otherwise the bytes must be the HTTP/2 preface and the header of a
-// SETTINGS frame, and stay to be read again. All other bytes are an error. A connection that is closed without a byte gives
-// io.EOF.
+// readGreeting checks the first bytes of a connection without TLS, and reports whether they are
+// streamGreeting. It accepts that greeting only if streams is true, and consumes it. The only other
+// valid start is that of HTTP/2, which stays in c for gRPC to read. A connection that closes
+// without a byte gives io.EOF.
 func readGreeting(c *plainConn, streams bool) (isStream bool, err error) {
 	front, n := make([]byte, len(http2.ClientPreface)+frameHeader), 0
 	for n < len(front) {
 		n, err = c.peek(front, n)
+		maybeHTTP2 := samePrefix(front[:n], http2.ClientPreface)
+		maybeStream := streams && samePrefix(front[:n], streamGreeting)
 		switch {
 		case streams && strings.HasPrefix(string(front[:n]), streamGreeting):
 			c.skip(len(streamGreeting))
 			return true, nil
-		case !samePrefix(front[:n], http2.ClientPreface) && (!streams || !samePrefix(front[:n], streamGreeting)):
+		case !maybeHTTP2 && !maybeStream:
 			return false, fmt.Errorf("%.24q is not the beginning of this protocol", front[:n])
 		case n == 0 && errors.Is(err, io.EOF):
 			return false, io.EOF

@@ -34,8 +34,7 @@ func Default() Config {
 	return Config{Silence: 600 * time.Millisecond, ProbeTimeout: time.Second, LostFor: 10 * time.Second}
 }
 
-// Validate returns one error with all invalid settings, or nil. Self needs an id and an address, and all durations must be
-// positive.
+// Validate returns one error with all invalid settings, or nil.
 func (c Config) Validate() error {
 	var errs []error
 	if c.Self.ID == "" || c.Self.PeerAddr == "" {

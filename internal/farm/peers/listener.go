@@ -46,8 +46,9 @@ func unwrap(c net.Conn) net.Conn {
 
 var errNotAccepted = errors.New("the gRPC server does not serve a peers.Listener")
 
-// handOver removes the handshake deadline and passes c to a new owner, which closes it. raw is the acceptedConn below c. It
-// fails, without a call of to, when the server does not serve a Listener or the connection is closed.
+// handOver removes the handshake deadline and passes c to a new owner, which closes it. raw is the
+// acceptedConn below c. It fails, without a call of to, when the server does not serve a Listener
+// or the connection is closed.
 func handOver(raw, c net.Conn, to func(net.Conn)) error {
 	a, ok := raw.(*acceptedConn)
 	if !ok {

@@ -47,7 +47,7 @@ type Network struct {
 	closed bool
 }
 
-// New returns a Network without connections. It fails when cfg is invalid.
+// New returns a Network without connections.
 func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -94,7 +94,8 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 	return stream, err
 }
 
-// Silent returns how long the connection has brought no byte. It is very long before the first byte.
+// Silent returns the time since the last byte arrived on the connection. It is very long before the
+// first byte.
 func (c *Conn) Silent() time.Duration { return time.Since(time.Unix(0, c.lastByte.Load())) }
 
 // Conn returns the connection to the peer listener at address. It does not block: the first call to the peer dials. It
@@ -142,9 +143,10 @@ func (n *Network) credentials(address string, c *Conn) credentials.TransportCred
 	return clientCredentials{n.dialer, address, &c.lastByte}
 }
 
-// reconnect returns how fast gRPC opens a lost connection again. The longest wait stays well below Config.ProbeTimeout, so
-// that a node that has restarted passes a probe. gRPC's ResetConnectBackoff would do the same, but it is not safe beside
-// other calls (v1.85 reads a map that they change).
+// reconnect returns the backoff with which gRPC dials a lost connection again. The longest wait
+// stays well below Config.ProbeTimeout, so that a node that has restarted passes a probe. gRPC's
+// ResetConnectBackoff would do the same, but it is not safe beside other calls (v1.85 reads a map
+// that they change).
 func reconnect() grpc.ConnectParams {
 	return grpc.ConnectParams{
 		Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 400 * time.Millisecond},
@@ -152,8 +154,7 @@ func reconnect() grpc.ConnectParams {
 	}
 }
 
-// Connected reports whether Conn was called for address before and the result is not closed. The peer may be unreachable all
-// the same.
+// Connected reports whether the Network has a Conn for address. The peer may still be unreachable.
 func (n *Network) Connected(address string) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -76,8 +76,9 @@ func (c *plainConn) ReadOnReady(size int, pool mem.BufferPool) (*[]byte, int, er
 	return buf, n, err
 }
 
-// readReady waits until a socket is readable, takes a buffer from get and reads into it. It returns the buffer, which the
-// caller gives back, or nil when there was nothing to read. At the end of the connection it returns io.EOF.
+// readReady waits until a socket is readable, takes a buffer from get and reads into it. It returns
+// the buffer, which the caller must put back, or nil when there was nothing to read. At the end of
+// the connection it returns io.EOF.
 func readReady(raw syscall.RawConn, get func() *[]byte, put func(*[]byte)) (buf *[]byte, n int, err error) {
 	waited := raw.Read(func(fd uintptr) bool {
 		buf = get()
@@ -102,8 +103,8 @@ func readReady(raw syscall.RawConn, get func() *[]byte, put func(*[]byte)) (buf 
 	return buf, max(n, 0), err
 }
 
-// peek reads more bytes into front, of which at bytes are filled already. Read returns all of front again. It returns how
-// many bytes of front are filled now.
+// peek reads more bytes into front[at:] without consuming them: Read returns all of front again. It
+// returns how many bytes of front are filled now.
 func (c *plainConn) peek(front []byte, at int) (int, error) {
 	c.unread = nil
 	n, err := c.Read(front[at:])
@@ -113,7 +114,8 @@ func (c *plainConn) peek(front []byte, at int) (int, error) {
 
 // skip drops the first n bytes that peek has left to be read.
 func (c *plainConn) skip(n int) {
-	if c.unread = c.unread[n:]; len(c.unread) == 0 {
+	c.unread = c.unread[n:]
+	if len(c.unread) == 0 {
 		c.unread = nil
 	}
 }

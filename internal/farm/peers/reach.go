@@ -46,8 +46,8 @@ func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	return true
 }
 
-// ClockOffset returns how much a node's clock is ahead of this host's clock; it is negative when the node's clock is behind.
-// It is wrong by at most half the time that the call took. It fails when the node does not answer within Config.ProbeTimeout.
+// ClockOffset returns how much a node's clock is ahead of this host's clock; it is negative when
+// the node's clock is behind. It is wrong by at most half the time that the call took.
 func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Duration, error) {
 	sent := time.Now()
 	_, reply, err := n.ping(ctx, m.PeerAddr)
@@ -57,8 +57,8 @@ func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Durati
 	return time.Unix(0, reply.GetTimeNs()).Sub(sent.Add(time.Since(sent) / 2)), nil
 }
 
-// ping calls the node at a peer address and returns its ID and its reply. It fails at once when the node refuses the
-// connection, and after Config.ProbeTimeout when it does not answer.
+// ping calls the node at a peer address and returns its ID and its reply. It waits for
+// Config.ProbeTimeout at most.
 func (n *Network) ping(ctx context.Context, address string) (id string, reply *peerspb.PingReply, err error) {
 	c, err := n.Conn(address)
 	if err != nil {
@@ -98,9 +98,9 @@ func (n *Network) accepts(ctx context.Context, address string) bool {
 // MaxParallel is how many nodes are called at the same time when all members are asked.
 const MaxParallel = 64
 
-// Unreachable probes all given members at once and returns the ids of those that do not answer. It also adds them to the list
-// of lost nodes. It blocks for Config.ProbeTimeout at most, for each MaxParallel members. When ctx ends, members whose probe
-// has not failed yet do not count as lost.
+// Unreachable probes all given members in parallel and returns the ids of those that do not answer.
+// It also adds them to the list of lost nodes. It blocks for Config.ProbeTimeout at most, for each
+// MaxParallel members. When ctx ends, members whose probe has not failed yet do not count as lost.
 func (n *Network) Unreachable(ctx context.Context, members []member.Member) []string {
 	var mu sync.Mutex
 	var gone []string

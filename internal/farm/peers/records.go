@@ -79,8 +79,8 @@ func newRecordConn(c net.Conn, buffers *ioBuffers, lastByte *atomic.Int64) *reco
 	return r
 }
 
-// Read returns bytes of one TLS record, as many as have arrived and fit into b. It blocks while there are none. It fails
-// with the socket's error, such as io.EOF.
+// Read returns bytes of one TLS record, as many as have arrived and fit into b. It blocks while
+// there are none.
 func (c *recordConn) Read(b []byte) (int, error) {
 	if c.r == c.w {
 		if err := c.fill(); err != nil {
@@ -89,21 +89,23 @@ func (c *recordConn) Read(b []byte) (int, error) {
 	}
 	have := (*c.read)[c.r:c.w]
 	n := copy(b, have[:c.withinRecord(have, len(b))])
-	if c.r += n; c.r == c.w {
+	c.r += n
+	if c.r == c.w {
 		c.buffers.reads.put(c.read)
 		c.read, c.r, c.w = nil, 0, 0
 	}
 	return n, nil
 }
 
-// withinRecord returns how many bytes of have may be returned by one Read: at most limit, and only those of the current TLS
-// record. have must follow the bytes that earlier calls have counted. The bytes count as returned afterwards.
+// withinRecord returns how many bytes of have one Read may return: at most limit, and none beyond
+// the current TLS record. It advances the position in the record by that number.
 func (c *recordConn) withinRecord(have []byte, limit int) int {
 	have = have[:min(len(have), limit)]
 	header := 0
 	if c.bodyLeft == 0 {
 		header = copy(c.header[c.headerLen:], have)
-		if c.headerLen += header; c.headerLen < recordHeader {
+		c.headerLen += header
+		if c.headerLen < recordHeader {
 			return header
 		}
 		c.headerLen, c.bodyLeft = 0, int(binary.BigEndian.Uint16(c.header[recordHeader-2:]))
@@ -113,9 +115,9 @@ func (c *recordConn) withinRecord(have []byte, limit int) int {
 	return header + n
 }
 
-// fill waits until the socket has bytes, and only then takes a buffer and reads them. All earlier bytes must have been
-// returned. It fails with the socket's error, such as io.EOF, when no byte has come. An error that comes with bytes is
-// dropped: the next read returns it again.
+// fill waits until the socket has bytes, and only then takes a buffer and reads them. All earlier
+// bytes must have been returned. An error that comes with bytes is dropped: the next read returns
+// it again.
 func (c *recordConn) fill() error {
 	var buf *[]byte
 	var n int
@@ -139,7 +141,8 @@ func (c *recordConn) fill() error {
 	return nil
 }
 
-// expect announces a Write of n bytes of plain text. Write holds its records back until the last one has come.
+// expect tells c that crypto/tls is about to write n bytes of plain text. Write then collects their
+// records and sends them together.
 func (c *recordConn) expect(n int) {
 	c.writing.Lock()
 	defer c.writing.Unlock()
@@ -171,7 +174,8 @@ func (c *recordConn) Write(record []byte) (int, error) {
 		c.batch = c.buffers.writes.get()
 	}
 	n := copy((*c.batch)[c.filled:], record)
-	if c.filled += n; n < len(record) { // a record is never that long
+	c.filled += n
+	if n < len(record) { // a record is never that long
 		return n, io.ErrShortWrite
 	}
 	if last {

@@ -14,10 +14,10 @@ import (
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
 
-// Register adds the Ping, PingBack and Status calls to the gRPC server of the peer listener.
+// Register adds the Peers service to the gRPC server of the peer listener.
 func (n *Network) Register(s *grpc.Server) { peerspb.RegisterPeersServer(s, service{n: n}) }
 
-// A service answers Ping, PingBack and Status.
+// A service implements peerspb.PeersServer.
 type service struct {
 	peerspb.UnimplementedPeersServer
 	n *Network
@@ -39,8 +39,7 @@ func (s service) PingBack(ctx context.Context, r *peerspb.PingBackRequest) (*pee
 	return &peerspb.PingBackReply{Reached: known && s.n.Reachable(ctx, m)}, nil
 }
 
-// PingBack asks another node whether it reaches this one. It fails when the node cannot be reached or its release lacks the
-// call, and when ctx ends.
+// PingBack asks another node whether it reaches this one.
 func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, err error) {
 	c, err := n.Conn(m.PeerAddr)
 	if err != nil {
@@ -50,7 +49,7 @@ func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, 
 	return reply.GetReached(), err
 }
 
-// Status returns this node's status as JSON of the admin API. It fails when Options.Status is nil, or with its error.
+// Status returns this node's status as JSON of the admin API.
 func (s service) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb.StatusReply, error) {
 	if s.n.opts.Status == nil {
 		return nil, errors.New("this node has no status")
@@ -59,8 +58,8 @@ func (s service) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb
 	return &peerspb.StatusReply{Json: raw}, err
 }
 
-// Status asks another node for its status and returns it as JSON of the admin API. It fails when the node cannot be reached or
-// has no status, when another node answers at its address, and when ctx ends; it has no timeout of its own.
+// Status asks another node for its status and returns it as JSON of the admin API. It has no
+// timeout of its own.
 func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 	c, err := n.Conn(m.PeerAddr)
 	if err != nil {

@@ -11,9 +11,9 @@ import (
 // streamGreeting is how a connection for Options.Streams begins in a farm without TLS.
 const streamGreeting = "STREAM pullonce/1\r\n\r\n"
 
-// DialStream opens a connection that the node at address passes to its Options.Streams. It blocks until the TLS handshake
-// is over, or without TLS until the greeting is sent. It fails when the node cannot be reached, when one side refuses the
-// other's certificate, and when ctx ends. The caller closes the connection.
+// DialStream opens a connection that the node at address passes to its Options.Streams. It blocks
+// until the TLS handshake is over, or without TLS until the greeting is sent. The caller closes the
+// connection.
 func (n *Network) DialStream(ctx context.Context, address string) (net.Conn, error) {
 	c, err := n.cfg.Dial(ctx, address)
 	if err != nil {

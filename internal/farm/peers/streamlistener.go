@@ -5,7 +5,8 @@ import (
 	"sync"
 )
 
-// streamBacklog is how many connections may wait for Accept. A voter opens two or three to each other voter.
+// streamBacklog is how many connections may wait for Accept. A server opens two or three to each
+// other server.
 const streamBacklog = 32
 
 // A StreamListener is a net.Listener for the connections that other nodes open with DialStream. Its Add method is for

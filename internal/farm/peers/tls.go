@@ -40,9 +40,9 @@ type tlsDialer struct {
 	onRefused func(address string, why error)
 }
 
-// client does the TLS handshake of an outgoing connection. protocol is ProtocolCalls or ProtocolStream. lastByte receives
-// the time of the last byte that has arrived; it may be nil. When the handshake fails, client closes raw, and reports the
-// refusal unless the connection was only lost.
+// client does the TLS handshake of an outgoing connection. protocol is ProtocolCalls or
+// ProtocolStream. lastByte receives the time of the last byte that has arrived; it may be nil. When
+// the handshake fails, client closes raw, and calls reportRefusal.
 func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol string, lastByte *atomic.Int64) (*tlsConn, error) {
 	records := newRecordConn(raw, d.buffers, lastByte)
 	c, peer, err := d.secure.Client(ctx, records, address, protocol)
@@ -84,8 +84,9 @@ func (d *tlsDialer) reportRefusal(ctx context.Context, address string, err error
 	}
 }
 
-// accepts reports whether this node and the peer at the other end of raw accept each other's certificate. It blocks until
-// the peer has sent its first byte, the connection closes or ctx ends. It closes raw.
+// accepts reports whether this node and the peer at the other end of raw accept each other's
+// certificate. It blocks until the peer has sent its first byte, the connection closes or ctx ends.
+// It closes raw.
 func (d *tlsDialer) accepts(ctx context.Context, raw net.Conn, address string) bool {
 	c, err := d.client(ctx, raw, address, ProtocolCalls, nil)
 	if err != nil {

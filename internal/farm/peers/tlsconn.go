@@ -7,7 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
-// A tlsConn is a TLS connection to or from a peer whose id is known. Only one goroutine may read at a time.
+// A tlsConn is a TLS connection to or from a peer whose certificate is verified. Only one goroutine
+// may read at a time.
 type tlsConn struct {
 	net.Conn        // the decrypted side
 	records         *recordConn
@@ -45,8 +46,7 @@ func (c *tlsConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Write encrypts and sends b. The TLS records of a large b are sent to the socket in few writes. It fails when the
-// connection is closed or its write deadline has passed.
+// Write encrypts and sends b. The TLS records of a large b are sent to the socket in few writes.
 func (c *tlsConn) Write(b []byte) (int, error) {
 	if len(b) <= recordText {
 		return c.Conn.Write(b)

@@ -16,6 +16,9 @@ func IsLocal(c net.Conn, err error) bool {
 	if !ok || !errors.Is(err, io.EOF) {
 		return false
 	}
+	if from.IP.IsLoopback() {
+		return true
+	}
 	to, ok := c.LocalAddr().(*net.TCPAddr)
-	return from.IP.IsLoopback() || ok && from.IP.Equal(to.IP)
+	return ok && from.IP.Equal(to.IP)
 }

@@ -60,21 +60,24 @@ type layer struct {
 	origin    pulls.Origin
 }
 
-// names reports whether a manifest of the pull contains the digest of q. Searching the text is much cheaper than parsing it.
-func (p *record) names(q Request) bool {
+// mentions reports whether a manifest of the pull contains the digest that q asks for. Searching
+// the text is much cheaper than parsing it.
+func (p *record) mentions(q Request) bool {
 	d := []byte(q.Name.Digest.String())
 	return p.large || slices.ContainsFunc(p.manifests, func(m Response) bool { return bytes.Contains(m.Manifest, d) })
 }
 
-// takesManifest reports whether q continues the pull: it asks for a manifest of the index, or repeats the first request before any layer.
-func (p *record) takesManifest(q Request) bool {
-	if q.Name == p.first.Name || q.Name.Tag == "" && q.Name.Digest == p.digest {
+// continuedBy reports whether the manifest request q belongs to this pull: it asks for a manifest
+// of the index, or repeats the first request before any layer.
+func (p *record) continuedBy(q Request) bool {
+	sameDigest := q.Name.Tag == "" && q.Name.Digest == p.digest
+	if q.Name == p.first.Name || sameDigest {
 		return len(p.layers) == 0 && q.Start.Sub(p.first.Start) < idleTime
 	}
-	return q.Name.Tag == "" && p.names(q)
+	return q.Name.Tag == "" && p.mentions(q)
 }
 
-// addManifest adds a request for a manifest that ends now.
+// addManifest adds a finished manifest request to the pull.
 func (p *record) addManifest(q Request, answer Response) {
 	p.last, p.result, p.err, p.digest = time.Now(), answer.Result, answer.Err, cmp.Or(p.digest, answer.Digest)
 	p.manifestTime += p.last.Sub(q.Start)

@@ -84,7 +84,8 @@ func (r *Recorder) Manifest(q Request, answer Response) {
 	}
 }
 
-// addManifest adds a request to its pull, or begins one. It returns the pull that had to make room, or nil.
+// addManifest adds a request to its pull, or begins one. It returns the old pull that it has
+// dropped to make room, or nil.
 func (r *Recorder) addManifest(q Request, answer Response) (dropped *record) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -99,7 +100,7 @@ func (r *Recorder) addManifest(q Request, answer Response) (dropped *record) {
 	if answer.unseen && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
 		return nil // the request for another layer has begun the pull
 	}
-	p := r.find(q, (*record).takesManifest)
+	p := r.find(q, (*record).continuedBy)
 	if p == nil {
 		if len(r.records) == pulls.Kept {
 			i := max(0, slices.IndexFunc(r.records, func(p *record) bool { return p.active == 0 }))
@@ -135,10 +136,11 @@ func (r *Recorder) begin(q Request) *record {
 	return p
 }
 
-// find returns the latest open pull of the engine and the repository of q that takes q, or nil. The caller holds r.mu.
-func (r *Recorder) find(q Request, takes func(*record, Request) bool) *record {
+// find returns the latest open pull that has the engine and the repository of q and for which
+// matches returns true, or nil. The caller holds r.mu.
+func (r *Recorder) find(q Request, matches func(*record, Request) bool) *record {
 	for _, p := range slices.Backward(r.records) {
-		if !p.ended && p.first.Engine == q.Engine && p.first.Name.Repository == q.Name.Repository && takes(p, q) {
+		if !p.ended && p.first.Engine == q.Engine && p.first.Name.Repository == q.Name.Repository && matches(p, q) {
 			return p
 		}
 	}
@@ -153,7 +155,7 @@ func (r *Recorder) Blob(q Request) (done func(Response)) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.noteRequest(q)
-	p := r.find(q, (*record).names)
+	p := r.find(q, (*record).mentions)
 	if p == nil || q.Head {
 		return nil
 	}
@@ -166,8 +168,9 @@ func (r *Recorder) Blob(q Request) (done func(Response)) {
 	}
 }
 
-// headWithoutPull returns a request for the digest of the latest HEAD that fits the blob request q, unless q is part of a pull. An engine
-// that still has a manifest does not GET it again.
+// headWithoutPull returns the manifest request that the engine has skipped before the blob request
+// q, made from its latest HEAD in that repository. ok is false if q is part of a pull already. An
+// engine that still has a manifest does not GET it again.
 func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -177,10 +180,11 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 			manifest, ok = Request{Engine: q.Engine, Name: head.Name.ByDigest(), Start: q.Start}, true
 		}
 	}
-	return manifest, ok && !q.Head && r.find(q, (*record).names) == nil
+	return manifest, ok && !q.Head && r.find(q, (*record).mentions) == nil
 }
 
-// end logs and counts a pull, once. Without force, it only sets the timer again while the pull has not been idle for idleTime.
+// end ends a pull, and logs and counts it once. Without force, a pull that has not been idle for
+// idleTime only gets its timer set again.
 func (r *Recorder) end(p *record, force bool) {
 	r.mu.Lock()
 	wait := idleTime - time.Since(p.until())
