@@ -8,7 +8,6 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/hosts"
-	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // openHosts creates the keeper of the list of hosts.
@@ -17,7 +16,7 @@ func (n *Node) openHosts(context.Context) error {
 		Self: n.gossip.Self(), Gossip: n.gossip, Settings: hostSettings{n}, Conn: n.conn, Reachable: n.network.Reachable,
 	}, n.log)
 	n.metrics.MustRegister(n.hosts)
-	n.directory.onChange = append(n.directory.onChange, func([]member.Member) { n.hosts.MembersChanged() })
+	n.directory.onChange = append(n.directory.onChange, n.hosts.MembersChanged)
 	return nil
 }
 

@@ -22,7 +22,7 @@ type directory struct {
 	gossip *gossip.Gossip
 	log    *slog.Logger
 	// onChange are called after each change of the members.
-	onChange []func([]member.Member)
+	onChange []func()
 
 	view      atomic.Pointer[ring.View]
 	joined    chan struct{} // closed when the ring is known, or after joinTimeout
@@ -48,7 +48,7 @@ func (d *directory) run(ctx context.Context) error {
 		case <-d.gossip.Changed():
 			d.update()
 			for _, f := range d.onChange {
-				f(d.gossip.Members())
+				f()
 			}
 		}
 	}
@@ -56,7 +56,6 @@ func (d *directory) run(ctx context.Context) error {
 
 // activate makes this node an owner in the ring as soon as gossip has reached the farm. Then, or after
 // joinTimeout, it closes d.joined, so that pulls begin that wait for the ring. A draining node stays out of the ring.
-// activate returns nil when ctx ends, and fails when gossip refuses this node's entry.
 func (d *directory) activate(ctx context.Context) error {
 	timeout := time.AfterFunc(joinTimeout, d.setJoined)
 	defer timeout.Stop()
@@ -80,7 +79,7 @@ func (d *directory) activate(ctx context.Context) error {
 
 func (d *directory) setJoined() { d.closeOnce.Do(func() { close(d.joined) }) }
 
-// waitJoined blocks until this node knows the ring, or has waited long enough for it. It fails with the error of ctx.
+// waitJoined blocks until this node knows the ring, or has waited long enough for it.
 func (d *directory) waitJoined(ctx context.Context) error {
 	select {
 	case <-d.joined:

@@ -152,7 +152,7 @@ func (n *Node) openFarm(ctx context.Context) error {
 		return err
 	}
 	n.directory = newDirectory(n.gossip, n.cfg.Partitions, n.log)
-	n.directory.onChange = append(n.directory.onChange, func([]member.Member) { n.trust.MembersChanged() })
+	n.directory.onChange = append(n.directory.onChange, n.trust.MembersChanged)
 
 	streams := peers.NewStreamListener(n.peer.Addr())
 	connections, options := n.cfg.Peers, peers.Options{

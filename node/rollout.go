@@ -9,7 +9,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
-	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
@@ -29,7 +28,7 @@ func (n *Node) openRollout(context.Context) error {
 		Ring: n.directory.View, Trusted: n.isServer, Transfers: n.engine,
 	}, n.log)
 	n.operator = rollout.NewOperator(n.agent)
-	n.directory.onChange = append(n.directory.onChange, func([]member.Member) { n.agent.MembersChanged() })
+	n.directory.onChange = append(n.directory.onChange, n.agent.MembersChanged)
 	return nil
 }
 

@@ -3,7 +3,7 @@ import { html } from 'htm/preact';
 import { ago, clock } from './format.js';
 import { rebootRisks } from './model.js';
 import { Badge, Empty, HostLink, Paged, prose } from './parts.js';
-import { status, useDocument } from './state.js';
+import { hostName, status, useDocument } from './state.js';
 
 // Reboot says what a reboot of a member would break.
 export function Reboot({ member, catalog }) {
@@ -21,12 +21,12 @@ function Alarm({ warning: w, catalog }) {
     <h2>${prose(w.text)}</h2>
     <div class="pair">
       <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>More in <code>docs/runbook.md#${w.kind}</code></small></div>
-      ${member && html`<div><h3>If you reboot ${member.id}</h3><${Reboot} member=${member} catalog=${catalog} /></div>`}
+      ${member && html`<div><h3>If you reboot ${hostName(member.id)}</h3><${Reboot} member=${member} catalog=${catalog} /></div>`}
     </div></section>`;
 }
 
 export function Alarms() {
   const { warnings } = status.value, catalog = useDocument('catalog');
   return html`<h1>Alarms</h1>${!warnings.length && html`<${Empty}>Nothing needs your attention.<//>`}
-    <${Paged} rows=${warnings} text=${w => `${w.kind} ${w.member} ${w.text}`}>${shown => shown.map(w => html`<${Alarm} warning=${w} catalog=${catalog} />`)}<//>`;
+    <${Paged} rows=${warnings} text=${w => `${w.kind} ${w.name} ${w.text}`}>${shown => shown.map(w => html`<${Alarm} warning=${w} catalog=${catalog} />`)}<//>`;
 }

@@ -4,10 +4,9 @@ import { bytes, count, duration, percent, rate, shortDigest, shortName, sum } fr
 import { NoImages } from './lists.js';
 import { UPSTREAM, deployment, graph } from './model.js';
 import { Card, HostLink, Legend, Paged, Pending, Pin, Stat, Table, Bar } from './parts.js';
-import { images, status, swarms, watched } from './state.js';
+import { hostName, images, status, swarms, watched } from './state.js';
 
 const toneOf = h => (h.slow || h.error ? 'bad' : h.state === 'ready' ? 'good' : 'peer');
-const nameOf = id => id.trim();
 const RADIUS = 25; // of a host in the picture
 
 // arrow returns a path between the edges of two circles. It bends to the centre, and to one side so that the way back has its own path.
@@ -28,17 +27,17 @@ function Picture({ hosts, upstream }) {
     const angle = (2 * Math.PI * i) / nodes.length;
     return [n.id, nodes.length > 1 ? { x: 222 * Math.sin(angle), y: -205 * Math.cos(angle) } : { x: 0, y: 0 }];
   }));
-  const label = n => (n.label ?? n.id).replace(/^(.{7}).{2,}(.{6})$/, '$1…$2');
+  const label = n => (n.label ?? hostName(n.id)).replace(/^(.{7}).{2,}(.{6})$/, '$1…$2');
   return html`<svg class="swarm" viewBox="-280 -262 560 524" role="img" aria-label="Who sends the image to whom. The list of hosts has the same facts.">
     ${['peer', 'upstream'].map(tone => html`<marker id=${tone} class=${tone} markerUnits="userSpaceOnUse" overflow="visible" orient="auto"><path d="M0,-4.5 8,0 0,4.5" /></marker>`)}
     ${edges.sort((a, b) => b.key.localeCompare(a.key)).map(e => {
       const d = arrow(at.get(e.from), at.get(e.to)), tone = e.from === UPSTREAM ? 'upstream' : 'peer', weight = e.bytes / most;
-      return html`<g key=${e.key} class="edge ${tone}"><title>${nameOf(e.from)} to ${nameOf(e.to)}: ${bytes(e.bytes)}</title>
+      return html`<g key=${e.key} class="edge ${tone}"><title>${hostName(e.from)} to ${hostName(e.to)}: ${bytes(e.bytes)}</title>
         <path d=${d} stroke-width=${0.8 + 5 * weight} opacity=${e.from === UPSTREAM ? 0.8 : 0.14 + 0.45 * weight} marker-end="url(#${tone})" />
         ${e.active && html`<path class="dots" d=${d} stroke-width=${2.5 + 5 * weight} />`}</g>`;
     })}
     ${nodes.map(n => html`<g key=${n.id} class="node ${n.id === UPSTREAM ? 'upstream' : toneOf(n)}" transform="translate(${at.get(n.id).x} ${at.get(n.id).y})">
-      <title>${nameOf(n.id)}</title><circle r=${RADIUS} />
+      <title>${hostName(n.id)}</title><circle r=${RADIUS} />
       <circle class="ring" r=${RADIUS} pathLength="1" stroke-dasharray=${n.share < 1 ? `${n.share} 1` : 'none'} transform="rotate(-90)" />
       ${n.id === UPSTREAM ? html`<path d="M-7,8a6,6 0 0 1 -1,-12a8,8 0 0 1 15.5,1a5.5,5.5 0 0 1 0,11z" />`
         : n.state === 'ready' ? html`<path d="M-9,0 -3,7 9,-7" />` : html`<text y="5">${n.state === 'silent' ? '?' : percent(n.share)}</text>`}
@@ -54,7 +53,7 @@ const Pieces = ({ layers, total }) => html`<div class="pieces">${layers.filter(l
 })}</div>`;
 
 function Host({ host: h }) {
-  const from = h.sources.slice(0, 3).map(s => nameOf(s.id)).join(', ') + (h.sources.length > 3 ? ` +${h.sources.length - 3}` : '');
+  const from = h.sources.slice(0, 3).map(s => hostName(s.id)).join(', ') + (h.sources.length > 3 ? ` +${h.sources.length - 3}` : '');
   const text = {
     ready: 'ready', silent: 'unknown', idle: h.bytes ? `has ${percent(h.share)}, not pulling` : 'not pulling',
     receiving: h.speed ? `${rate(h.speed)} · ${h.partly ? 'some layers only' : `${duration(h.left)} left`}` : 'receiving',
@@ -74,7 +73,7 @@ function Progress({ swarm }) {
   return html`
     <div class="stats">
       <${Stat} label="Hosts ready" value="${sum(hosts, h => h.state === 'ready')} of ${hosts.length}" note="${receiving.length} receiving" />
-      <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${last.id} has all layers` : 'no host is receiving'} />
+      <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${hostName(last.id)} has all layers` : 'no host is receiving'} />
       <${Stat} label="From the upstream" value=${bytes(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
       <${Stat} label="From host to host" value=${bytes(shared)} note="${percent(shared / (shared + fetched))} of all bytes" />
     </div>
@@ -82,7 +81,7 @@ function Progress({ swarm }) {
       <${Card} title="Swarm" aside=${html`<${Legend} items=${{ upstream: 'from the upstream', peer: 'from a host' }} />`}>
         <${Picture} hosts=${hosts} upstream=${swarm.image.split('/')[0]} /><//>
       <${Card} title="Hosts" aside=${html`<small>one block for each layer</small>`}>
-        <${Paged} rows=${hosts} text=${h => `${h.id} ${h.state}`}>${shown => html`<ul class="hosts">${shown.map(h => html`<${Host} key=${h.id} host=${h} />`)}</ul>`}<//><//>
+        <${Paged} rows=${hosts} text=${h => `${hostName(h.id)} ${h.state}`}>${shown => html`<ul class="hosts">${shown.map(h => html`<${Host} key=${h.id} host=${h} />`)}</ul>`}<//><//>
     </div>
     <${Card} title="Layers and config"><${Table} rows=${layers} text=${l => l.digest} columns=${{
       Digest: l => html`<code>${shortDigest(l.digest)}</code>`, Size: l => bytes(l.size),

@@ -4,18 +4,20 @@ import { Reboot } from './alarms.js';
 import { ago, bytes, count, duration, percent, shortDigest, shortName } from './format.js';
 import { served } from './model.js';
 import { Badge, Bar, Card, Change, Empty, HostLink, Pending, Pin, Stat, Table, prose } from './parts.js';
-import { images, link, params, status, useDocument } from './state.js';
+import { hostName, images, link, params, status, useDocument } from './state.js';
 
-const stateOf = m => (m.node?.drain?.drained ? 'drained' : (m.node?.state ?? (m.state === 'left' ? 'left' : 'no answer')));
-const State = ({ member }) => html`<${Badge} tone=${{ active: 'good', 'no answer': 'bad' }[stateOf(member)] ?? 'warn'}>${stateOf(member)}<//>`;
+const stateOf = m => (m.node?.drain?.drained ? 'drained' : (m.node?.state ?? (m.state === 'gone' ? 'gone' : 'no answer')));
+const roleOf = m => (m.server ? 'server' : 'agent');
+const State = ({ member }) => html`<${Badge} tone=${{ active: 'good', gone: 'bad', 'no answer': 'bad' }[stateOf(member)] ?? 'warn'}>${stateOf(member)}<//>`;
 
 function Host({ member: m }) {
   const n = m.node, catalog = useDocument('catalog');
   return html`
-    <div class="row"><div class="row"><h1>${m.id}</h1><${State} member=${m} />
-      ${n && html`<${Change} verb=${n.drain ? 'Resume' : 'Drain'} what=${m.id} path="nodes/drain?${new URLSearchParams({ id: m.id, cancel: !!n.drain })}" />`}</div>
+    <div class="row"><div class="row"><h1>${hostName(m.id)}</h1><${State} member=${m} />
+      ${n && html`<${Change} verb=${n.drain ? 'Resume' : 'Drain'} what=${hostName(m.id)} path="nodes/drain?${new URLSearchParams({ id: m.id, cancel: !!n.drain })}" />`}
+      ${m.state === 'gone' && html`<${Change} verb="Forget" what=${hostName(m.id)} path="nodes/remove?${new URLSearchParams({ id: m.id })}" />`}</div>
       <a href=${link('pulls', { node: m.id })}>Pulls of this host</a></div>
-    <p class="muted">${[m.peer_address, m.zone, m.version, n && `up for ${duration(n.uptime_seconds)}`, m.error, n?.drain?.waiting].filter(Boolean).join(' · ')}</p>
+    <p class="muted">${[roleOf(m), m.id, m.peer_address, m.zone, m.version, n && `up for ${duration(n.uptime_seconds)}`, m.error, n?.drain?.waiting].filter(Boolean).join(' · ')}</p>
     ${n && html`<div class="stats">
       <${Stat} label="Cache" value=${bytes(n.store.bytes)} note=${n.store.free_bytes >= 0 && `${bytes(n.store.free_bytes)} free on the disk`} />
       <${Stat} label="Served to the engine" value=${bytes(served(n))} note="hit ratio ${percent(n.served.hit_ratio)}" />
@@ -27,9 +29,11 @@ function Host({ member: m }) {
 export function Hosts() {
   const s = status.value, chosen = s.members.find(m => m.id === params.value.id), answered = f => m => m.node && f(m.node);
   if (chosen) return html`<${Host} member=${chosen} />`;
-  const rows = [...s.members].sort((a, b) => (stateOf(a) === 'active') - (stateOf(b) === 'active'));
-  return html`<h1>Hosts</h1><${Card}><${Table} rows=${rows} text=${m => `${m.id} ${m.zone} ${m.peer_address} ${stateOf(m)}`} columns=${{
-    Host: m => html`<${HostLink} id=${m.id} /> <small>${m.zone}</small>`, State: m => html`<${State} member=${m} />`, Address: m => m.peer_address,
+  const rows = [...s.members].sort((a, b) => (stateOf(a) === 'active') - (stateOf(b) === 'active') || b.server - a.server ||
+    hostName(a.id).localeCompare(hostName(b.id), 'en', { numeric: true }));
+  return html`<h1>Hosts</h1><${Card}><${Table} rows=${rows} text=${m => `${m.id} ${m.name} ${roleOf(m)} ${m.zone} ${m.peer_address} ${stateOf(m)}`} columns=${{
+    Host: m => html`<${HostLink} id=${m.id} /> <small>${m.zone}</small>`, Role: roleOf,
+    State: m => html`<${State} member=${m} />`, Address: m => m.peer_address,
     Cache: answered(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.max_bytes)}</small>
       <${Bar} parts=${{ disk: store.bytes }} total=${store.max_bytes} />`}`),
     Served: answered(n => bytes(served(n))), 'From upstreams': answered(n => bytes(n.upstream.bytes_received)),
@@ -61,10 +65,10 @@ export function Images() {
 export function Catalog() {
   const c = useDocument('catalog'), { hosted } = status.value;
   if (!c?.voters) return html`<h1>Catalog</h1><${Pending} of=${c} />`;
-  return html`<div><h1>Catalog</h1><p class="muted">The voters keep hosted tags, pins, users and join tokens. This node: ${c.state}.</p></div>
+  return html`<div><h1>Catalog</h1><p class="muted">The servers keep hosted tags, pins, users and the list of hosts. This node: ${c.state}.</p></div>
     ${c.degraded && html`<p class="card alarm bad">${prose(c.advice || c.trouble)}</p>`}
     <div class="stats">
-      <${Stat} label="Leader" value=${c.leader || 'none'} note="term ${c.term}, log entry ${c.commit}" />
+      <${Stat} label="Leader" value=${c.leader ? hostName(c.leader) : 'none'} note="term ${c.term}, log entry ${c.commit}" />
       <${Stat} label="Voters that may fail" value=${Math.max(0, c.tolerance)} note="of ${count(c.voters.length, 'voter')}" />
       <${Stat} label="Hosted content" value=${bytes(hosted?.bytes)} note=${count(hosted?.blobs ?? 0, 'replica')} />
       <${Stat} label="Blobs that lack replicas" value=${hosted?.below_copies ?? 0} note="${hosted?.repairing ?? 0} being copied" /></div>

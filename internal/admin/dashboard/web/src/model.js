@@ -74,13 +74,13 @@ export function graph(hosts, most) {
 // rebootRisks returns what would break if a member were rebooted now. catalog is the answer of /v1/catalog.
 export function rebootRisks(member, status, catalog) {
   const { node } = member, others = status.members.filter(m => m.node && m !== member);
-  const trusted = status.trust?.trusted ?? [], resolves = m => m.egress && (!trusted.length || trusted.includes(m.id));
+  const resolves = m => m.egress && m.server;
   const hosts = node?.hosted?.blobs > 0 && !node.drain?.drained;
   return [
-    catalog.voters.some(v => v.node === member.id && v.alive) && catalog.tolerance < 1 && 'The catalog would have no quorum: no pushes, pins or joins.',
-    hosts && (status.hosted.copies < 2 || status.hosted.below_copies > 0 || !others.length || status.members.some(m => !m.node && m.state !== 'left')) &&
+    catalog.voters.some(v => v.node === member.id && v.alive) && catalog.tolerance < 1 && 'The catalog would have no quorum: no pushes or pins.',
+    hosts && (status.hosted.copies < 2 || status.hosted.below_copies > 0 || !others.some(m => m.server) || status.members.some(m => m.server && !m.node)) &&
       'Some hosted images may have no other reachable replica.',
-    node && others.length && resolves(member) && !others.some(resolves) && 'No other trusted host reaches the internet: tags could not be resolved.',
+    node && others.length && resolves(member) && !others.some(resolves) && 'No other server reaches the internet: tags could not be resolved.',
     node?.hosted?.uploads && `${count(node.hosted.uploads, 'upload')} to this host would be interrupted.`,
     node?.swarms.fetching && `${count(node.swarms.fetching, 'download')} on this host would be interrupted.`,
   ].filter(Boolean);

@@ -3,7 +3,7 @@ import { signal } from '@preact/signals';
 import { html } from 'htm/preact';
 import { useState } from 'preact/hooks';
 import { sentence, tagOf } from './format.js';
-import { link, request, token } from './state.js';
+import { hostName, link, request, token } from './state.js';
 
 export const notice = signal(''); // the result of the latest change
 
@@ -13,7 +13,7 @@ export const Badge = ({ tone = '', children }) => html`<span class="badge ${tone
 export const Empty = ({ children }) => html`<p class="card empty">${children}</p>`;
 export const Pending = ({ of }) => html`<p class="card empty pending">${of?.error ? sentence(of.error) : 'Loading…'}</p>`;
 export const Legend = ({ items }) => html`<div class="legend">${Object.entries(items).map(([tone, text]) => html`<span><i class=${tone} />${text}</span>`)}</div>`;
-export const HostLink = ({ id }) => html`<a href=${link('hosts', { id })}>${id}</a>`;
+export const HostLink = ({ id }) => html`<a href=${link('hosts', { id })}>${hostName(id)}</a>`;
 
 // prose returns a text of the API as a sentence, with its `commands` as code.
 export const prose = text => sentence(text).split('`').map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
@@ -44,7 +44,7 @@ export function Change({ verb, what, path, body }) {
     if (!confirm(`${verb} ${what}?`)) return;
     notice.value = `${verb} ${what}…`;
     const result = await request(path, { method: 'POST', body: body && JSON.stringify(body) }).then(r => r.json())
-      .then(r => (r.failed ? `done, except on ${r.failed.map(h => h.id).join(', ')}` : 'done'), e => `failed: ${e.message}`);
+      .then(r => (r.failed ? `done, except on ${r.failed.map(h => hostName(h.id)).join(', ')}` : 'done'), e => `failed: ${e.message}`);
     notice.value = `${verb} ${what}: ${result}`;
   };
   return token.value && html`<button aria-label="${verb} ${what}" onClick=${run}>${verb}</button>`;

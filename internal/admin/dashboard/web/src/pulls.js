@@ -2,7 +2,7 @@
 import { html } from 'htm/preact';
 import { ago, bytes, clock, rate, shortDigest, shortName, sum } from './format.js';
 import { Badge, Bar, Card, Empty, Legend, Pending, Table } from './parts.js';
-import { link, params, status, useDocument } from './state.js';
+import { hostName, link, params, status, useDocument } from './state.js';
 
 const sources = { disk: 'own disk', peer: 'other hosts', upstream: 'upstream' };
 const nameOf = pull => shortName(pull.image) || 'private image';
@@ -14,10 +14,10 @@ function Waterfall({ pull: p, node }) {
   const layers = p.layers ?? [], total = Math.max(p.seconds, ...layers.map(l => l.start_seconds + l.seconds));
   const facts = l => [
     l.result !== 'ok' && l.result, seconds(l.seconds), l.seconds > 0 && rate(l.bytes / l.seconds),
-    l.source && `from ${l.peers?.slice(0, 3).join(', ') ?? sources[l.source]}`, l.waited_for && `waited for ${l.waited_for}`,
+    l.source && `from ${l.peers?.slice(0, 3).map(hostName).join(', ') ?? sources[l.source]}`, l.waited_for && `waited for ${l.waited_for}`,
   ].filter(Boolean).join(' · ');
   return html`
-    <div class="row"><div class="row"><h1>${nameOf(p)}</h1><${Result} of=${p} /></div><a href=${link('pulls', { node })}>All pulls of ${node}</a></div>
+    <div class="row"><div class="row"><h1>${nameOf(p)}</h1><${Result} of=${p} /></div><a href=${link('pulls', { node })}>All pulls of ${hostName(node)}</a></div>
     <p class="muted">${bytes(sizeOf(p))} in ${seconds(p.seconds)} · ${p.engine} · ${clock(p.started)}</p>
     ${p.error && html`<p class="card alarm bad">${p.error}</p>`}
     <${Card} title="Waterfall" aside=${html`<${Legend} items=${{ wait: 'before the first byte', ...sources }} />`}><ul class="waterfall">
@@ -35,7 +35,7 @@ export function Pulls() {
   if (id && answer?.pulls?.length) return html`<${Waterfall} pull=${answer.pulls[0]} node=${node} />`;
   return html`
     <div class="row"><h1>Pulls</h1><label>Host <select value=${node} onChange=${e => { location.hash = link('pulls', { node: e.target.value }); }}>
-      ${s.members.map(m => html`<option key=${m.id} value=${m.id}>${m.id}</option>`)}</select></label></div>
+      ${s.members.map(m => html`<option key=${m.id} value=${m.id}>${hostName(m.id)}</option>`)}</select></label></div>
     ${!answer?.pulls ? html`<${Pending} of=${answer} />` : !answer.pulls.length ? html`<${Empty}>No pulls since this node started.<//>` : html`
       <${Card} title="Latest first" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${answer.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
         Image: p => html`<a href=${link('pulls', { node, id: p.id })}>${nameOf(p)}</a>`, Result: p => html`<${Result} of=${p} />`,

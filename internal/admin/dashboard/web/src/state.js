@@ -14,6 +14,10 @@ export const token = signal(''), offline = signal(''), status = signal(), images
 export const swarms = signal([]); // the latest events, the oldest first
 export const rates = signal([]); // of [time, to engines, from upstreams]
 
+// hostName returns what people call the host with that ID.
+const names = computed(() => new Map(status.value?.members.map(m => [m.id, m.name])));
+export const hostName = id => names.value.get(id) || id.trim();
+
 // watched is the image of the deployment page. Without a choice, it changes only to an image that more hosts receive.
 let busiest;
 export const watched = computed(() => {

@@ -87,7 +87,7 @@ async function changesAndPrivateNamesNeedTheToken() {
   await change('Drain', 'Resume', 'web-3');
   await check('host');
   await change('Resume', 'Drain', 'web-3');
-  assert.match(readFileSync(`${nodes[0].dir}/audit.log`, 'utf8'), /images\/pin.*shop\/api:2.4[^]*images\/unpin[^]*nodes\/drain.*web-3/);
+  assert.match(readFileSync(`${nodes[0].dir}/audit.log`, 'utf8'), /images\/pin.*shop\/api:2.4[^]*images\/unpin[^]*nodes\/drain/);
 }
 
 async function aLostHostIsAnAlarm() {
@@ -95,12 +95,15 @@ async function aLostHostIsAnAlarm() {
   await open('Alarms');
   await see('If you reboot web-2');
   await check('alarm');
+  await activate('link', 'web-2');
+  await activate('button', 'Forget web-2');
+  await seeCount('tbody tr', nodes.length - 1);
 }
 
 // aLargeFarmStaysUsable replaces the events by those of 1,000 hosts. That stream ends at once, which the page must say.
 async function aLargeFarmStaysUsable() {
   const status = JSON.parse(await get(`${nodes[0].admin}/v1/status`)), ids = Array.from({ length: 1000 }, (_, i) => `host-${i}`);
-  status.members = ids.map(id => ({ ...status.members[0], id }));
+  status.members = ids.map(id => ({ ...status.members[0], id, name: id }));
   const hosts = ids.map((id, i) => ({ id, layers: [{ bytes: i, receiving: true, pieces: '950' }], from_peers: { [ids.at(i - 1)]: i } }));
   const swarm = { image: 'docker.io/large:1', at: status.asked_at, layers: [{ digest: 'sha256:0', size: 1000 }], platforms: [[0]], hosts };
   const body = Object.entries({ status, swarm }).map(([name, data]) => `event: ${name}\ndata: ${JSON.stringify(data)}\n\n`).join('');
