@@ -11,7 +11,6 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
-	"path/filepath"
 	"syscall"
 	"time"
 
@@ -50,14 +49,17 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 	}
 	defer func() { _ = upstream.Close() }()
 	program, err := procfarm.Build(ctx, dir)
-	if err := errors.Join(err, addImages(upstream, dir, imageBytes/100), nameNodes(dir, nodes)); err != nil {
+	if err := errors.Join(err, addImages(upstream, dir, imageBytes/100)); err != nil {
 		return err
 	}
-	farm, err := procfarm.Start(ctx, procfarm.Config{Program: program, Dir: dir, Nodes: nodes, Upstream: upstream.URL(), Network: 83})
+	farm, err := procfarm.New(procfarm.Config{Program: program, Dir: dir, Nodes: nodes, Upstream: upstream.URL(), Network: 83})
 	if err != nil {
 		return err
 	}
 	defer func() { _ = farm.Close() }()
+	if err := startNodes(ctx, farm); err != nil {
+		return err
+	}
 	if slow := farm.Nodes[nodes-1]; limit != "" {
 		if err := errors.Join(slow.Stop(), slow.Start("P2PD_LIMITS_DOWNLOAD="+limit), farm.Settle(ctx)); err != nil {
 			return err
@@ -99,11 +101,13 @@ func addImages(upstream *hub.Hub, dir string, unit int64) error {
 	return nil
 }
 
-// nameNodes gives the nodes the IDs web-1, web-2 and so on. So each blob has the same owner in every run. It fails when the disk does.
-func nameNodes(dir string, nodes int) (err error) {
-	for i := range nodes {
-		data := filepath.Join(dir, fmt.Sprintf("node-%d", i))
-		err = errors.Join(err, os.Mkdir(data, 0o700), os.WriteFile(filepath.Join(data, "node-id"), fmt.Appendf(nil, "web-%d\n", i+1), 0o600))
+// startNodes starts the nodes under the names web-1, web-2 and so on.
+func startNodes(ctx context.Context, farm *procfarm.Farm) error {
+	for i, n := range farm.Nodes {
+		n.HostName = fmt.Sprint("web-", i+1)
+		if err := n.Start(); err != nil {
+			return err
+		}
 	}
-	return err
+	return farm.Settle(ctx)
 }

@@ -66,7 +66,10 @@ func OwnWarnings(n NodeStatus) []Warning {
 // checkHost adds notices about a disk that is too full for the cache, a nearly used quota, and an engine that does not use its node.
 // Pulls still work, so they do not mark the farm as degraded.
 func (s *FarmStatus) checkHost(n *NodeStatus) {
-	if d := n.Store; d.DiskBytes > 0 && d.FreeBytes >= 0 && d.FreeBytes < d.MinFreeBytes && (d.MaxBytes == 0 || d.BudgetBytes < d.MaxBytes) {
+	d := n.Store
+	diskIsFull := d.DiskBytes > 0 && d.FreeBytes >= 0 && d.FreeBytes < d.MinFreeBytes
+	cacheIsReduced := d.MaxBytes == 0 || d.BudgetBytes < d.MaxBytes
+	if diskIsFull && cacheIsReduced {
 		s.notify(WarnDisk, n.ID, fmt.Sprintf("cache reduced to %s: %d%% of the disk is free, cache.min_free is %.0f%%",
 			strings.Replace(humanize.IBytes(uint64(max(d.BudgetBytes, 0))), ".0 ", " ", 1),
 			100*d.FreeBytes/d.DiskBytes, 100*float64(d.MinFreeBytes)/float64(d.DiskBytes)))
@@ -82,11 +85,11 @@ func (s *FarmStatus) checkHost(n *NodeStatus) {
 	}
 }
 
-// silentSince returns since when the node has had no request from an engine. It is zero for a release that does not report it.
+// silentSince returns since when the node has had no request from an engine.
 func (n *NodeStatus) silentSince() time.Time { return cmp.Or(n.LastEngineRequest, n.Savings.Since) }
 
-// checkNetwork adds a warning when this node misses other members and reaches none. Gossip forgets lost members after some time;
-// a catalog without a quorum still shows that there were some. A refused connection proves that the network works.
+// checkNetwork adds a warning when this node misses other members and reaches none. A catalog without a quorum
+// also shows that members are missing. A refused connection proves that the network works.
 func (s *FarmStatus) checkNetwork() {
 	missing := s.Catalog != nil && s.Catalog.States[CatalogNoQuorum] > 0
 	for _, m := range s.Members {
@@ -158,7 +161,8 @@ func (s *FarmStatus) startOf(w Warning) (first time.Time) {
 func (s *FarmStatus) summary() string {
 	if len(s.Warnings) == 0 {
 		for n := range s.answers() {
-			if n.State == string(member.Joining) || n.Catalog != nil && n.Catalog.searching() {
+			searching := n.Catalog != nil && n.Catalog.searching()
+			if searching || n.State == string(member.Joining) {
 				return fmt.Sprintf("Node %s is still joining the farm; if that lasts, read `journalctl -u p2pd` on its host.", s.names().Replace(n.ID))
 			}
 		}

@@ -156,40 +156,41 @@ func (s *FarmStatus) commonRing() FarmRing {
 	return r
 }
 
-// checkUpstreams adds a warning to s for each upstream that some members cannot reach. It marks the farm as degraded
-// only when no member reaches the upstream: otherwise the others get its blobs from a member that does. If a trusted node fails,
-// only trusted nodes count: they resolve the tags, and an ordinary member may lie.
+// checkUpstreams adds a warning for each upstream that some members cannot reach. That is only a notice while others reach it,
+// because they fetch its blobs for all. But tags need a server that reaches it.
 func (s *FarmStatus) checkUpstreams() {
-	type members struct {
-		all, failed                               int
-		connected, trustedConnected, trustedFails bool
-	}
-	upstreams := map[string]members{}
+	type counts struct{ all, failed, connected, serversFailed, serversConnected int }
+	upstreams := map[string]counts{}
 	for n := range s.answers() {
-		isTrusted := n.Trust.Server
+		server := 0
+		if n.Trust.Server {
+			server = 1
+		}
 		for name, link := range n.Upstream.Upstreams {
-			m := upstreams[name]
-			m.all++
+			c := upstreams[name]
+			c.all++
 			switch {
 			case link.OpenBreaker:
-				m.failed++
-				m.trustedFails = m.trustedFails || isTrusted
+				c.failed++
+				c.serversFailed += server
 			case link.Requests > 0: // without a request the node cannot know
-				m.connected, m.trustedConnected = true, m.trustedConnected || isTrusted
+				c.connected++
+				c.serversConnected += server
 			}
-			upstreams[name] = m
+			upstreams[name] = c
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
-		m := upstreams[name]
-		if m.failed == 0 {
+		c := upstreams[name]
+		if c.failed == 0 {
 			continue
 		}
 		add := s.notify
-		if !m.connected || m.trustedFails && !m.trustedConnected {
+		noServerConnected := c.serversFailed > 0 && c.serversConnected == 0
+		if c.connected == 0 || noServerConnected {
 			add = s.warn
 		}
-		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, m.failed, m.all))
+		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, c.failed, c.all))
 	}
 }
 

@@ -147,10 +147,10 @@ func checkCertificate(t adminapi.NodeTrust) Result {
 func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 	self := adminapi.MemberProbe{}
 	self.Server = n.Trust.Server
-	self.ID, self.Egress = n.ID, slices.Contains(slices.Collect(maps.Values(p.Upstreams)), "")
+	self.ID, self.Name, self.Egress = n.ID, n.Name, slices.Contains(slices.Collect(maps.Values(p.Upstreams)), "")
 	for _, m := range append([]adminapi.MemberProbe{self}, p.Members...) {
 		if m.Egress && m.Error == "" && m.Server {
-			return Result{"internet", OK, "the server " + m.ID + " reaches an upstream", ""}
+			return Result{"internet", OK, "the server " + m.Label() + " reaches an upstream", ""}
 		}
 	}
 	return Result{"internet", Failed, "no server reaches an upstream", "servers resolve the tags: give the server token to a host with internet"}
