@@ -83,5 +83,5 @@ func (s selector) selects(m member.Member) bool {
 // names reports whether the selector has the ID of m, or the host name with which the ID begins.
 func (s selector) names(m member.Member) bool {
 	names := strings.Split(s.Text, ",")
-	return slices.Contains(names, m.ID) || slices.Contains(names, m.ID[:max(0, strings.LastIndex(m.ID, "-"))])
+	return slices.Contains(names, m.ID) || slices.Contains(names, m.Name)
 }
