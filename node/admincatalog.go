@@ -1,22 +1,15 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
-	"slices"
 	"strings"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
-	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/hosted"
-	"github.com/pullonce/pullonce/internal/hosted/access"
-	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -66,16 +59,6 @@ func quorumTrouble(voters []catalog.VoterStatus, staleTags bool) string {
 	return fmt.Sprintf("%s: %s (hosted.stale_tags); %s p2pctl catalog", catalog.NoQuorum, effect, todo)
 }
 
-// hostedStatus returns counters of the hosted content on this node.
-func (o adminBackend) hostedStatus() *adminapi.Hosted {
-	n := o.n
-	s := n.replicas.Stats()
-	return &adminapi.Hosted{
-		Prefix: n.cfg.Hosted.Prefix, Blobs: s.Hosted, Bytes: s.HostedBytes, BelowCopies: s.BelowCopies,
-		Repairing: s.Repairing, Uploads: n.store.Usage().Uploads, Copies: n.cfg.Copies.Copies,
-	}
-}
-
 // BackUpCatalog writes a backup of the farm's catalog to w. Do not use the bytes in w after an error.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return adminError(o.n.catalog.Backup(ctx, w))
@@ -106,93 +89,9 @@ func (o adminBackend) replaceCatalog(_ context.Context, replace func(pause catal
 	return replace(hosted.CollectionPause())
 }
 
-// errNamesChanged means that a recovery has not replaced the catalog, because that could lose pushes or deletions.
-var errNamesChanged = errors.New("hosted names may have changed, so the catalog stays: stop all pushes, and run the command again")
-
-// RecoverCatalog replaces the catalog by one that is rebuilt from the recovery notes beside hosted manifests on all members.
-// What the old catalog knows about these manifests counts too, if this node can read it.
-// It keeps the farm's users and rights, and uses replaceCatalog. It skips damaged notes, and reports members that do
-// not answer. It fails when this node is not trusted. Without how.Force, it fails while the current catalog works. Without
-// how.WithoutUsers, it fails with adminapi.ErrUsersUnknown when it reaches no replica with the latest rights. It fails with
-// errNamesChanged when the current catalog changes a tag or a manifest meanwhile, or gains or loses its quorum.
-func (o adminBackend) RecoverCatalog(ctx context.Context, how adminapi.Recovery) (adminapi.RecoveryReport, error) {
-	// Without the farm's rights, every member could change hosted names as soon as the catalog has a leader.
-	saved, err := o.savedAccess(ctx)
-	if err != nil && !(how.WithoutUsers && errors.Is(err, adminapi.ErrUsersUnknown)) {
-		return adminapi.RecoveryReport{}, err
-	}
-	old, version := o.n.catalog.Names(ctx)
-	gathered, answered, err := o.n.replicas.ManifestNotes(ctx)
-	silent := replicas.NodeErrors(err)
-	notes, incomplete := o.n.believedNotes(gathered, how.Accept)
-	rebuilt, r := state.Rebuild(append(notes, old.NotesAbout(notes, version != 0)), time.Now())
-	if how.Force {
-		if _, now := o.n.catalog.Names(ctx); now != version { // the notes may lack these changes
-			return adminapi.RecoveryReport{}, errNamesChanged
-		}
-	}
-	// A member can delay its notes for minutes. A catalog that still works may have other users and rights by now.
-	if latest, err := o.n.catalog.Settings(ctx, access.Keys, false); err == nil {
-		saved = latest
-	}
-	for _, u := range r.Unconfirmed {
-		incomplete[u.Node] = true
-	}
-	for _, id := range answered {
-		if !incomplete[id] { // any other node keeps its blobs, because the new catalog may lack their names
-			saved = append(saved, state.CoverNode(id))
-		}
-	}
-	err = o.replaceCatalog(ctx, func(pause catalog.Setting) error {
-		return o.n.catalog.Recover(ctx, rebuilt, how.Force, append(saved, pause)...)
-	})
-	if err != nil {
-		return adminapi.RecoveryReport{}, adminError(err)
-	}
-	out := adminapi.RecoveryReport{Manifests: r.Manifests, Tags: r.Tags, Asked: len(o.n.directory.Others()) + 1}
-	for _, e := range silent {
-		out.Silent = append(out.Silent, e.Node)
-	}
-	for _, c := range r.Incomplete {
-		out.Incomplete = append(out.Incomplete, c.Repository+"@"+c.Descriptor.Digest.String())
-	}
-	for _, u := range r.Unconfirmed {
-		name := u.Repository + "@" + u.Digest.String()
-		if u.Tag != "" {
-			name = u.Repository + ":" + u.Tag + "@" + u.Digest.String()
-		}
-		out.Unconfirmed = append(out.Unconfirmed, adminapi.UnconfirmedName{Name: name, Node: u.Node})
-	}
-	return out, nil
-}
-
-// maxRebuildBytes is the memory that the notes of one ordinary member may take in a recovery: about 70,000 images.
-const maxRebuildBytes = 256 << 20
-
-// believedNotes decodes the recovery notes that nodes vouch for. It leaves out damaged notes, and those of revoked nodes. The members in
-// accept count as trusted. Of a readmitted node, only the notes on its own disk count: its claims may be older than its revocation.
-// It also leaves out the notes of an ordinary member beyond maxRebuildBytes, logs that, and adds its ID to tooMany.
-func (n *Node) believedNotes(gathered []replicas.ManifestNote, accept []string) (found []state.NodeNotes, tooMany map[string]bool) {
-	found = make([]state.NodeNotes, 0, len(gathered))
-	used, tooMany := map[string]int{}, map[string]bool{} // by node ID
-	for _, one := range gathered {
-		entries, err := state.DecodeNote(one.Note)
-		if err != nil {
-			n.log.Warn("recovery note not readable", slog.String("peer", one.Node), slog.String("digest", one.Digest.String()), slog.Any("error", err))
-			continue
-		}
-		trusted := n.isServer(one.Node) || slices.Contains(accept, one.Node)
-		bytes := used[one.Node] + state.RebuildBytes(entries)
-		if !trusted && bytes > maxRebuildBytes {
-			tooMany[one.Node] = true
-			continue
-		}
-		used[one.Node], found = bytes, append(found, state.NodeNotes{Node: one.Node, Trusted: trusted, Entries: entries})
-	}
-	for id := range tooMany {
-		n.log.Warn("recovery notes left out, the member has too many", slog.String("peer", id))
-	}
-	return found, tooMany
+// RecoverCatalog refuses, because replicas have no recovery notes.
+func (o adminBackend) RecoverCatalog(context.Context, adminapi.Recovery) (adminapi.RecoveryReport, error) {
+	return adminapi.RecoveryReport{}, fmt.Errorf("%w: use p2pctl catalog restore", adminapi.ErrRefused)
 }
 
 // adminError converts an error of the catalog to the matching error of the admin API, and returns other errors unchanged.
@@ -227,14 +126,12 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 			Repository: o.n.hosted.Prefix() + "/" + l.Repository, Digest: l.Digest.String(), Bytes: l.Size,
 		})
 	}
-	for id, n := range c.Nodes {
-		out.Nodes = append(out.Nodes, adminapi.NodeGarbage{
-			ID: id, Blobs: int(n.Blobs), Bytes: n.Bytes, Young: int(n.Young), Kept: int(n.Kept),
-		})
+	for _, s := range c.Servers {
+		g := adminapi.NodeGarbage{ID: s.Node, Blobs: int(s.Blobs), Bytes: s.Bytes, Young: int(s.Young), Kept: int(s.Kept)}
+		if s.Err != nil {
+			g.Error = s.Err.Error()
+		}
+		out.Nodes = append(out.Nodes, g)
 	}
-	for _, e := range c.Failed {
-		out.Nodes = append(out.Nodes, adminapi.NodeGarbage{ID: e.Node, Error: e.Err.Error()})
-	}
-	slices.SortFunc(out.Nodes, func(a, b adminapi.NodeGarbage) int { return cmp.Compare(a.ID, b.ID) })
 	return out, adminError(err)
 }

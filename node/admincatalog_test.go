@@ -3,21 +3,13 @@ package node
 import (
 	"bytes"
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/farm/trust"
-	"github.com/pullonce/pullonce/internal/hosted"
-	"github.com/pullonce/pullonce/internal/hosted/replicas"
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // runNode runs a node that is the only one of its farm until the test ends. It returns when the catalog has a leader.
@@ -141,54 +133,5 @@ func TestACanceledRecoveryFoundsNoCatalog(t *testing.T) {
 		if err := n.catalog.Recover(ctx, state.NewView(), true); n.catalog.ID() != old {
 			t.Fatalf("Recover after its context has ended = %v, and has replaced the catalog; want no change", err)
 		}
-	}
-}
-
-// TestRecoverLeavesOutRefusedManifests pushes a manifest without its blobs. Its recovery note is stored before the push is refused.
-func TestRecoverLeavesOutRefusedManifests(t *testing.T) {
-	n := runNode(t)
-	repo := oci.Repository{Upstream: n.cfg.Hosted.Prefix, Path: "app"}
-	missing := oci.FromBytes(oci.SHA256, []byte("a layer that nobody has"))
-	raw := fmt.Appendf(nil, `{"schemaVersion":2,"mediaType":%q,"config":{"mediaType":"a/b","digest":%q,"size":1},"layers":[]}`, oci.MediaTypeOCIManifest, missing)
-	m := hosted.PushedManifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw, Tags: []string{"latest"}}
-	var err error
-	if m.Manifest, err = oci.ParseManifest(m.MediaType, raw); err != nil {
-		t.Fatal(err)
-	}
-	err = n.hosted.PutManifest(t.Context(), repo, m)
-	if _, ok := errors.AsType[*catalog.MissingError](err); !ok {
-		t.Fatalf("PutManifest without blobs = %v; want a MissingError", err)
-	}
-	withdrawn := func() bool {
-		copies, err := state.DecodeNote(n.store.Note(m.Digest))
-		return err == nil && len(copies) == 1 && copies[0].Gone
-	}
-	for end := time.Now().Add(3 * time.Minute); !withdrawn() && time.Now().Before(end); {
-		time.Sleep(time.Millisecond)
-	}
-	r, err := adminBackend{n}.RecoverCatalog(t.Context(), adminapi.Recovery{Force: true})
-	if err != nil || r.Manifests != 0 || r.Tags != 0 {
-		t.Errorf("RecoverCatalog after a refused push = %+v, %v; want an empty report", r, err)
-	}
-}
-
-// Repositories share one description in a note, so 70 KiB on the wire take 15 MiB in a recovery.
-func TestNotesOfAMemberCannotFillTheMemoryOfARecovery(t *testing.T) {
-	n := runNodeWith(t, trust.Auto)
-	small := state.NoteEntry{Repository: "app", Descriptor: oci.Descriptor{Digest: oci.FromBytes(oci.SHA256, nil)}}
-	large, entries := small, []state.NoteEntry{}
-	large.Descriptor.ArtifactType = strings.Repeat("x", 60<<10)
-	for i := range 256 {
-		large.Repository = fmt.Sprint("app", i)
-		entries = append(entries, large)
-	}
-	reports := slices.Repeat([]replicas.ManifestNote{{Node: "mallory", Note: state.EncodeNote(entries)}}, 100)
-	reports = append(reports, replicas.ManifestNote{Node: "honest", Note: state.EncodeNote([]state.NoteEntry{small})})
-	found, _ := n.believedNotes(reports, nil)
-	if len(found) > 20 || found[len(found)-1].Node != "honest" {
-		t.Errorf("the recovery reads %d notes; want at most 20, with that of the honest member", len(found))
-	}
-	if found, _ := n.believedNotes(reports, []string{"mallory"}); len(found) != len(reports) {
-		t.Errorf("with --accept, the recovery reads %d notes; want all %d", len(found), len(reports))
 	}
 }

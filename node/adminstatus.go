@@ -74,11 +74,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	if alarm := n.gossip.Conflict(); alarm != "" {
 		s.Alarms = append(s.Alarms, alarm)
 	}
-	if id := n.catalog.ID(); id != "" {
-		if err := n.guard.Check(id); err != nil {
-			s.Alarms = append(s.Alarms, err.Error()+": see p2pctl catalog recover and restore")
-		}
-	}
+	s.Alarms = append(s.Alarms, n.hostedAlarms()...)
 	return s
 }
 

@@ -62,7 +62,7 @@ type Config struct {
 	Transfer   transfer.Config
 	Mirror     mirror.Config
 	Hosted     hosted.Config
-	Copies     replicas.Config // Grace is that of Hosted
+	Replicas   replicas.Config // Grace is that of Hosted, RepairDelay the HoldDown of Gossip
 	Catalog    catalog.Config
 	Rollout    rollout.Config
 
@@ -111,7 +111,7 @@ func Default(dir string) Config {
 		PeerListen: "0.0.0.0:5947", AdminListen: "127.0.0.1:5080",
 		Partitions: 16384, Trust: trust.Config{Mode: trust.Auto}, Gossip: gossip.Default(), Hosts: hosts.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
-		Mirror: mirror.Default(), Hosted: hosted.Default(), Copies: replicas.Default(""), Catalog: catalog.Default(),
+		Mirror: mirror.Default(), Hosted: hosted.Default(), Replicas: replicas.Default(""), Catalog: catalog.Default(),
 		Rollout: rollout.Default(), Egress: EgressAuto, StopGrace: 20 * time.Second,
 	}
 }
@@ -155,7 +155,7 @@ func (c Config) complete() Config {
 		c.Name = hostName()
 	}
 	c.Store.Dir = c.DataDir
-	c.Copies.Grace = c.Hosted.Grace
+	c.Replicas.Grace, c.Replicas.RepairDelay = c.Hosted.Grace, c.Gossip.HoldDown
 	c.Mirror.HostedPrefix, c.Mirror.PrefetchMin = c.Hosted.Prefix, c.Transfer.InlineMax
 	c.Registry.Names.HostedPrefix = c.Hosted.Prefix
 	c.Registry.Names.Upstreams = slices.Sorted(maps.Keys(c.Mirror.Upstreams))

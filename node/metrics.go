@@ -74,22 +74,21 @@ func transferCollector(e *transfer.Engine) prometheus.Collector {
 	}}
 }
 
-// copiesCollector returns the collector of the metrics about copies of hosted blobs.
-func copiesCollector(r *replicas.Replicator) prometheus.Collector {
+// replicasCollector returns the collector of the metrics about replicas of hosted blobs.
+func replicasCollector(r *replicas.Replicator) prometheus.Collector {
 	return collector[replicas.Stats]{r.Stats, []metric[replicas.Stats]{
-		{"p2pd_copies_hosted_blobs", "Hosted blobs on this node.", true, func(s replicas.Stats) float64 { return float64(s.Hosted) }},
-		{"p2pd_copies_hosted_bytes", "Size of the hosted blobs on this node.", true, func(s replicas.Stats) float64 { return float64(s.HostedBytes) }},
-		{"p2pd_copies_below_copies_blobs", "Hosted blobs on too few nodes. Each blob is counted by one node.", true, func(s replicas.Stats) float64 { return float64(s.BelowCopies) }},
-		{"p2pd_copies_misplaced_blobs", "Hosted blobs that stay on this node until their owners have them.", true, func(s replicas.Stats) float64 { return float64(s.Misplaced) }},
-		{"p2pd_copies_repairing_blobs", "Missing copies that this node is sending now.", true, func(s replicas.Stats) float64 { return float64(s.Repairing) }},
-		{"p2pd_copies_repaired_total", "Missing copies that other nodes got by repair.", false, func(s replicas.Stats) float64 { return float64(s.Repaired) }},
-		{"p2pd_copies_repaired_bytes_total", "Bytes sent to repair missing copies.", false, func(s replicas.Stats) float64 { return float64(s.RepairedBytes) }},
-		{"p2pd_copies_sent_total", "Copies sent to other nodes for pushes.", false, func(s replicas.Stats) float64 { return float64(s.Sent) }},
-		{"p2pd_copies_sent_bytes_total", "Bytes of copies sent to other nodes for pushes.", false, func(s replicas.Stats) float64 { return float64(s.SentBytes) }},
-		{"p2pd_copies_received_total", "Copies received from other nodes.", false, func(s replicas.Stats) float64 { return float64(s.Received) }},
-		{"p2pd_copies_received_bytes_total", "Bytes of copies received from other nodes.", false, func(s replicas.Stats) float64 { return float64(s.ReceivedBytes) }},
-		{"p2pd_copies_refused_total", "Copies from other nodes that were not stored.", false, func(s replicas.Stats) float64 { return float64(s.Refused) }},
-		{"p2pd_copies_failed_total", "Nodes that could not take a copy during a push.", false, func(s replicas.Stats) float64 { return float64(s.Failed) }},
+		{"p2pd_replicas_hosted_blobs", "Hosted blobs on this server.", true, func(s replicas.Stats) float64 { return float64(s.Hosted) }},
+		{"p2pd_replicas_hosted_bytes", "Size of the hosted blobs on this server.", true, func(s replicas.Stats) float64 { return float64(s.HostedBytes) }},
+		{"p2pd_replicas_below_copies_blobs", "The farm's hosted blobs that are on too few live servers. Each server reports all of them.", true, func(s replicas.Stats) float64 { return float64(s.BelowCopies) }},
+		{"p2pd_replicas_last_copy_blobs", "The farm's hosted blobs that the loss of one more server would destroy.", true, func(s replicas.Stats) float64 { return float64(s.LastCopy) }},
+		{"p2pd_replicas_lost_blobs", "The farm's hosted blobs that no live server has.", true, func(s replicas.Stats) float64 { return float64(s.Lost) }},
+		{"p2pd_replicas_misplaced_blobs", "Hosted blobs that stay on this server until the servers that they belong on have them.", true, func(s replicas.Stats) float64 { return float64(s.Misplaced) }},
+		{"p2pd_replicas_repairing_blobs", "Hosted blobs that this server still has to fetch.", true, func(s replicas.Stats) float64 { return float64(s.Repairing) }},
+		{"p2pd_replicas_repaired_total", "Missing replicas that this server has fetched.", false, func(s replicas.Stats) float64 { return float64(s.Repaired) }},
+		{"p2pd_replicas_repaired_bytes_total", "Bytes of the missing replicas that this server has fetched.", false, func(s replicas.Stats) float64 { return float64(s.RepairedBytes) }},
+		{"p2pd_replicas_sent_total", "Replicas that other servers have confirmed for pushes and drains.", false, func(s replicas.Stats) float64 { return float64(s.Sent) }},
+		{"p2pd_replicas_sent_bytes_total", "Bytes of the replicas that other servers have confirmed.", false, func(s replicas.Stats) float64 { return float64(s.SentBytes) }},
+		{"p2pd_replicas_failed_total", "Replicas that other servers could not take.", false, func(s replicas.Stats) float64 { return float64(s.Failed) }},
 	}}
 }
 

@@ -119,12 +119,10 @@ func (n *Node) openStore(context.Context) error {
 		}
 		return n.tracker.MayDrop(ctx, digests)
 	}
-	store.MakeRoom = func(ctx context.Context) bool { return n.replicas != nil && n.replicas.MakeRoom(ctx) }
 	var err error
 	if n.store, err = blobstore.Open(store, n.log); err != nil {
 		return err
 	}
-	n.cfg.Hosted.Node, n.cfg.Copies.Node = n.id, n.id
 	return nil
 }
 
@@ -174,7 +172,6 @@ func (n *Node) openFarm(ctx context.Context) error {
 	}, n.log); err != nil {
 		return err
 	}
-	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.id, n.store, n.log)
 	return nil
 }
 
@@ -213,15 +210,9 @@ func (n *Node) openBlobs(context.Context) error {
 	}, n.log); err != nil {
 		return err
 	}
-	if n.replicas, err = replicas.New(n.cfg.Copies, replicas.Parts{
-		Store: n.store, Farm: n.directory, Catalog: copiesCatalog{n.catalog, n.guard}, Conn: n.conn, Reachable: n.network.Reachable,
-		Trusted: n.isServer, Stored: n.tracker.BlobChanged, Removed: n.tracker.BlobChanged,
-	}, n.log); err != nil {
+	if err := n.openHosted(); err != nil {
 		return err
 	}
-	n.hosted = hosted.New(n.cfg.Hosted, hosted.Parts{
-		Store: n.store, Catalog: n.catalog, Copies: n.replicas, Links: lateMirror{n}, Ready: n.directory.waitJoined,
-	}, n.log)
 	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
 		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.engine, Hosted: n.hosted, Joined: n.directory.joined,
 		Pins: lateRollout{n}, HasEgress: func() bool { return n.gossip.Self().Egress }, Metrics: n.metrics,
@@ -264,7 +255,7 @@ func (n *Node) openPeerServer() {
 	n.drainer.Register(n.peers)
 	n.hosts.Register(n.peers)
 	n.metrics.MustRegister(
-		transferCollector(n.engine), upstreamCollector{n.upstreams}, copiesCollector(n.replicas), n.catalog.Collector(), n.gossip.Collector(),
+		transferCollector(n.engine), upstreamCollector{n.upstreams}, replicasCollector(n.replicas), n.catalog.Collector(), n.gossip.Collector(),
 	)
 	n.trust.Register(n.peers)
 	n.metrics.MustRegister(n.trust.Collector())

@@ -145,7 +145,7 @@ func (n *Node) newRegistryHandler() (*registryapi.Handler, error) {
 	if n.cfg.Hosted.Prefix == "" {
 		return registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	}
-	return registryapi.NewHosting(n.cfg.Registry, n.mirror, n.hosted, n.log, n.metrics)
+	return n.newHostingHandler()
 }
 
 // baseChallenge returns the challenge that sends clients to the token service of the default upstream. It is built from the

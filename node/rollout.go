@@ -20,7 +20,7 @@ const planFile = "plan.json"
 // openRollout creates the parts that pin tags and warm this host. It never fails.
 func (n *Node) openRollout(context.Context) error {
 	cfg := n.cfg.Rollout
-	cfg.File, cfg.Names, cfg.Copies = filepath.Join(n.cfg.DataDir, planFile), n.cfg.Registry.Names, n.cfg.Copies.Copies
+	cfg.File, cfg.Names, cfg.Copies = filepath.Join(n.cfg.DataDir, planFile), n.cfg.Registry.Names, n.cfg.Replicas.Copies
 	_, port, _ := net.SplitHostPort(n.cfg.Registry.Listen[0])
 	cfg.Registry, cfg.DownloadLimit = "localhost:"+port, n.cfg.Peers.Download
 	n.agent = rollout.NewAgent(cfg, rollout.Parts{

@@ -41,12 +41,10 @@ func (n *Node) Run(ctx context.Context) error {
 		runFarm(egressCheck{n.gossip, n.reachesUpstream, n.log}.run)
 	}
 	runFarm(n.catalog.Run)
-	runFarm(n.replicas.Run)
+	n.runHosted(runFarm)
 	runFarm(n.trust.Run)
-	runFarm(n.hosted.Run)
 	runFarm(n.operator.Run)
 	runFarm(n.authority.Run)
-	runFarm(func(ctx context.Context) error { return n.guard.Run(ctx, n.catalog) })
 	runFarm(n.foundCatalog)
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
 	servers.Go(func() error { return ignoreClosed(n.peers.Serve(peers.Listener(n.peer))) })
@@ -59,7 +57,7 @@ func (n *Node) Run(ctx context.Context) error {
 	n.drainer.Close()                      // a drain uses all that follows
 	n.pulls.Close()                        // no pull continues
 	n.mirror.Stop()                        // no client waits for its questions any more
-	err = errors.Join(err, stopFarm())     // the catalog and the copies talk over the connections of transfer
+	err = errors.Join(err, stopFarm())     // the catalog and the replicas talk over the connections of transfer
 	err = errors.Join(err, stopTransfer()) // the last pieces go to the store
 	n.network.Close()                      // nobody talks to other nodes any more
 	err = errors.Join(err, stopStore())    // nothing writes to the disk any more

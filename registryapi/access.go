@@ -97,6 +97,9 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	}
 	// The other end, too: what a host forwards to its own loopback comes from elsewhere.
 	c.Local = overLoopback(r) && c.Address.Unmap().IsLoopback()
+	if isRelayed(r) {
+		c.Local = true // the agent has checked that; it counts only in a farm without users
+	}
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 

@@ -47,6 +47,8 @@ type Config struct {
 	Pulls Recorder
 	// Access decides what clients may do with hosted repositories. Default nil: every client may do everything.
 	Access Access
+	// Relay passes pushes on to a server. Only an agent has one. Default nil: this node takes them itself.
+	Relay Relay
 	// BaseChallenge returns the Bearer challenge for a request to /v2/ without credentials, or "" for none. Clients then get a
 	// token from the upstream's token service. It does not apply to requests to the farm's own host name. Default nil: none.
 	BaseChallenge func() string

@@ -120,6 +120,9 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
+	if isRelayed(r) && !h.isPartOfPush(r, q) {
+		return &errorResponse{status: http.StatusForbidden, code: codeDenied, message: "agents may only pass pushes on"}
+	}
 	if q.repo.Upstream != "" {
 		w.Header().Set("OCI-Namespace", q.repo.Upstream)
 	}
@@ -127,7 +130,14 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err := h.authorize(w, r, q, actionOf(r.Method, q)); err != nil {
 		return err
 	}
+	return h.read(w, r, q)
+}
+
+// read answers a GET or HEAD that the client may make.
+func (h *Handler) read(w *response, r *http.Request, q request) error {
 	switch {
+	case h.cfg.Relay != nil && h.isPartOfPush(r, q):
+		return h.passOnRead(w, r, q)
 	case h.isHosted(q) && q.kind == kindReferrers:
 		return h.hostedReferrers(w, r, q)
 	case h.hosting != nil && q.kind == kindUpload:

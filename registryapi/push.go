@@ -59,6 +59,9 @@ func (h *Handler) pushed(w *response, r *http.Request, b *requestBody) error {
 	if err := h.authorize(w, r, q, actionOf(r.Method, q)); err != nil {
 		return err
 	}
+	if h.cfg.Relay != nil {
+		answer = h.passOn
+	}
 	err = answer(w, r, push{request: q, pushQuery: p, body: b})
 	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) {
 		return h.recheck(r, q, err)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/relay"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -38,17 +39,18 @@ var pushFailures = []struct {
 	{errTooSlow, &errorResponse{status: http.StatusRequestTimeout, code: codeUploadInvalid, message: "sent too slowly"}},
 	{catalog.ErrNoQuorum, noQuorum},
 	{catalog.ErrTooManyWrites, &errorResponse{status: http.StatusTooManyRequests, code: codeTooMany, message: "too many pushes through this node today: push through a trusted node", retryAfter: time.Minute}},
-	{blobstore.ErrNotStored, &errorResponse{status: http.StatusInsufficientStorage, code: codeUnavailable, message: "no space left for hosted content on this node, or on those that keep copies: see hosted.max_size and hosted.min_free"}},
+	{blobstore.ErrNotStored, &errorResponse{status: http.StatusInsufficientStorage, code: codeUnavailable, message: "no space left for hosted content on the server: see hosted.max_size and hosted.min_free"}},
 	{blobstore.ErrTooManyUploads, busy},
 	{blobstore.ErrBusy, busy},
-	{replicas.ErrTooFew, tooFewCopies},
+	{replicas.ErrTooFew, tooFewReplicas},
+	{relay.ErrNoServer, &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "no server of the farm answers, and only servers take pushes", retryAfter: retryQuorum}},
 	{oci.ErrUnsupported, &errorResponse{status: http.StatusBadRequest, code: codeManifestInvalid, message: "manifests of this media type are not kept"}},
-	{oci.ErrUnavailable, tooFewCopies},
+	{oci.ErrUnavailable, tooFewReplicas},
 }
 
 var (
-	busy         = &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "too many uploads are going on", retryAfter: retryBusy}
-	tooFewCopies = &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "the farm cannot keep it now", retryAfter: retryQuorum}
+	busy           = &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "too many uploads are going on", retryAfter: retryBusy}
+	tooFewReplicas = &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "the farm cannot keep it now", retryAfter: retryQuorum}
 )
 
 // noQuorum is the response to pushes, and to reads of tags, while the catalog has no leader.

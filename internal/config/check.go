@@ -226,7 +226,7 @@ func (l *loader) checkHosted() {
 	case l.settings.upstreams[prefix] != nil:
 		l.wrong("hosted.prefix", "%s is an upstream: pushes would shadow its images", prefix)
 	}
-	if c := n.Copies; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
+	if c := n.Replicas; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
 		l.wrong("hosted.min_copies", "%d is more than hosted.copies, which is %d", c.MinCopies, c.Copies)
 	}
 }

@@ -337,7 +337,7 @@ func TestTheMinimumOfCopiesFollowsTheirNumber(t *testing.T) {
 		"hosted: {copies: 1}":                {1, 1},
 		"hosted: {copies: 4, min_copies: 4}": {4, 4},
 	} {
-		if c := load(t, config.Sources{File: file(t, text)}).Node.Copies; c.Copies != want[0] || c.MinCopies != want[1] {
+		if c := load(t, config.Sources{File: file(t, text)}).Node.Replicas; c.Copies != want[0] || c.MinCopies != want[1] {
 			t.Errorf("Load(%q) gives %d copies, at least %d; want %d and %d", text, c.Copies, c.MinCopies, want[0], want[1])
 		}
 	}

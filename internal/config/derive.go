@@ -38,7 +38,7 @@ func (l *loader) derive(isRoot bool) {
 		t.Mode = node.TLSFiles
 	}
 	if !l.isSet("hosted.min_copies") {
-		n.Copies.MinCopies = min(n.Copies.MinCopies, n.Copies.Copies)
+		n.Replicas.MinCopies = min(n.Replicas.MinCopies, n.Replicas.Copies)
 	}
 	l.deriveUpstreams()
 	l.settings.SecretFiles = l.secretFiles()

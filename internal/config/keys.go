@@ -172,12 +172,12 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "First element of the names of hosted repositories, such as farm.internal/team/app. It must not be the name of an upstream, and must be the same on all nodes.",
 		},
 		{
-			Path: "hosted.copies", field: intField(&n.Copies.Copies, 1, 16),
-			Help: "Number of nodes that keep each pushed blob. Smaller farms keep it on all nodes. It must be the same on all nodes.",
+			Path: "hosted.copies", field: intField(&n.Replicas.Copies, 1, 16),
+			Help: "Number of servers that keep each pushed blob. A farm with fewer servers keeps it on all of them. It must be the same on all nodes.",
 		},
 		{
-			Path: "hosted.min_copies", field: intField(&n.Copies.MinCopies, 1, 16),
-			Help: "Number of nodes that must have a pushed blob before the push succeeds, while fewer than hosted.copies nodes are up. Repairs keep as many replicas on trusted nodes. The default is 1 if hosted.copies is 1. A farm of one node needs only one copy. It must be the same on all nodes.",
+			Path: "hosted.min_copies", field: intField(&n.Replicas.MinCopies, 1, 16),
+			Help: "Number of servers that must have a blob before its push or a drain succeeds. A push into a farm with fewer servers needs all of them. The default is 1 if hosted.copies is 1. It must be the same on all servers.",
 		},
 		{
 			Path: "hosted.max_size", field: shareField(&s.hostedMax),
@@ -204,12 +204,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Minimum rate of an upload. A client that is slower for three minutes is disconnected. It can resume the upload later.",
 		},
 		{
-			Path: "hosted.repair_rate", field: rateField(&n.Copies.RepairRate),
-			Help: "Maximum rate at which this node sends hosted blobs to other nodes to replace lost copies.",
-		},
-		{
-			Path: "hosted.compare_interval", field: durationField(&n.Copies.CompareEvery, time.Second),
-			Help: "Time between two comparisons of the hosted blobs of two nodes. Missing copies are then repaired.",
+			Path: "hosted.repair_rate", field: rateField(&n.Replicas.RepairRate),
+			Help: "Maximum rate at which this server fetches missing replicas from other servers.",
 		},
 		{
 			Path: "hosted.stale_tags", field: single(&n.Hosted.StaleTags, "duration, 0: never", zeroOrDurationFrom(time.Second)),

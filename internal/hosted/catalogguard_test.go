@@ -1,146 +1,89 @@
 package hosted_test
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
-	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/hosted"
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// checkOnce lets the guard compare its catalog with c once.
-func checkOnce(t *testing.T, guard *hosted.CatalogGuard, c *catalog.Catalog) {
+// A namedCatalog has the content of a real catalog, and is the successor of the catalog with the ID replaced.
+type namedCatalog struct {
+	*catalog.Catalog
+	id, replaced string
+}
+
+func (c namedCatalog) ID() string { return c.id }
+
+func (c namedCatalog) Covers(_ context.Context, _, old string) (bool, error) {
+	return old != "" && old == c.replaced, nil
+}
+
+// checkAfterRestart opens the guard of the blobs of f, shows it c once, and returns its verdict.
+func checkAfterRestart(t *testing.T, dir string, f *farm, c namedCatalog) error {
 	t.Helper()
+	guard := hosted.OpenCatalogGuard(dir, f.store, slog.New(slog.DiscardHandler))
 	ctx, stop := context.WithCancel(t.Context())
 	stop()
-	if err := guard.Run(ctx, patientCatalog{c}); err != nil {
-		t.Errorf("Run = %v; want nil", err)
-	}
+	_ = guard.Run(ctx, c)
+	return guard.Check(c.id)
 }
 
-// A patientCatalog also answers after the context of a question has ended.
-type patientCatalog struct{ *catalog.Catalog }
-
-func (c patientCatalog) Covers(ctx context.Context, node, old string) (bool, error) {
-	return c.Catalog.Covers(context.WithoutCancel(ctx), node, old)
-}
-
-// guardedBlob returns a farm with one pushed blob, and a guard that has accepted the farm's catalog.
-func guardedBlob(t *testing.T) (*farm, *hosted.CatalogGuard) {
+// guardedBlob returns a farm with one pushed blob, which belongs to the catalog "old", its data directory, and an empty catalog.
+func guardedBlob(t *testing.T) (f *farm, dir string, empty *catalog.Catalog) {
 	t.Helper()
 	r, f := newRegistry(t)
-	guard := hosted.OpenCatalogGuard(t.TempDir(), self, f.store, slog.New(slog.DiscardHandler))
-	checkOnce(t, guard, f.Catalog)
+	dir = t.TempDir()
+	if err := checkAfterRestart(t, dir, f, namedCatalog{Catalog: f.Catalog, id: "old"}); err != nil {
+		t.Fatalf("Check of a new server's first catalog = %v; want nil", err)
+	}
 	pushBlob(t, r, "layer")
-	return f, guard
+	_, other := newRegistry(t)
+	return f, dir, other.Catalog
 }
 
-// restore replaces the catalog of to by a backup of the catalog of from.
-func restore(t *testing.T, to, from *farm) {
-	t.Helper()
-	var backup bytes.Buffer
-	if err := errors.Join(from.Backup(t.Context(), &backup), to.Restore(t.Context(), &backup, true)); err != nil {
-		t.Fatal(err)
-	}
-}
-
-// The farm has started again with an empty catalog. A member pushes to it, until it links all that the node hosts.
-func TestPushesMakeNoEmptyCatalogAccepted(t *testing.T) {
-	_, guard := guardedBlob(t)
-	next, founded := newRegistry(t)
-	pushBlob(t, next, "layer")
-	if checkOnce(t, guard, founded.Catalog); guard.Check(founded.ID()) == nil {
-		t.Error("Check of a catalog that was founded empty = nil; want an error")
-	}
-	restore(t, founded, founded)
-	if checkOnce(t, guard, founded.Catalog); guard.Check(founded.ID()) == nil {
-		t.Error("Check of a catalog from a backup of the empty one = nil; want an error")
-	}
-}
-
-// All nodes have lost the catalog, so the restored one cannot learn its ID from them.
-func TestBlobsOfAMemberKeepNoNodeFromAcceptingARestoredCatalog(t *testing.T) {
-	f, guard := guardedBlob(t)
-	for _, raw := range [][]byte{[]byte("junk 1"), []byte("junk 2")} {
-		if err := f.store.Put(t.Context(), oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{Hosted: true}); err != nil {
-			t.Fatal(err)
+// The farm gets new tokens and founds an empty catalog. The server restarts before the operator restores the old one (P5).
+func TestBlobsAreGuardedUntilTheirCatalogIsRestored(t *testing.T) {
+	f, dir, empty := guardedBlob(t)
+	for range 2 {
+		if checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "founded"}) == nil {
+			t.Fatal("Check of a catalog that was founded empty = nil; want an error")
 		}
 	}
-	_, next := newRegistry(t)
-	restore(t, next, f)
-	checkOnce(t, guard, next.Catalog)
-	if err := guard.Check(next.ID()); err != nil {
-		t.Errorf("Check of a catalog from a backup of the node's catalog = %v; want nil", err)
+	if checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "wrong", replaced: "founded"}) == nil {
+		t.Fatal("Check of a catalog from a backup of the empty one = nil; want an error")
+	}
+	if err := checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "restored", replaced: "old"}); err != nil {
+		t.Errorf("Check of the restored catalog = %v; want nil", err)
 	}
 }
 
-// A member sends a new node a blob without a link, before the guard's first check. The node restarts later.
-func TestABlobOfAMemberKeepsNoNewNodeFromAcceptingItsCatalog(t *testing.T) {
-	_, f := newRegistry(t)
-	dir, raw := t.TempDir(), []byte("nobody has pushed this")
-	guard := hosted.OpenCatalogGuard(dir, self, f.store, slog.New(slog.DiscardHandler))
-	if err := f.store.Put(t.Context(), oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{Hosted: true}); err != nil {
-		t.Fatal(err)
-	}
-	checkOnce(t, guard, f.Catalog)
-	reopened := hosted.OpenCatalogGuard(dir, self, f.store, slog.New(slog.DiscardHandler))
-	checkOnce(t, reopened, f.Catalog)
-	if err := reopened.Check(f.ID()); err != nil {
-		t.Errorf("Check of the farm's catalog after a restart = %v; want nil", err)
-	}
-}
-
-// A member keeps a new node from finding the others, and sends it a blob without a link. The operator restarts the node.
-func TestANewNodeAcceptsItsFirstCatalogAlthoughItRestartsWithABlobOfAMember(t *testing.T) {
-	_, f := newRegistry(t)
-	dir, raw := t.TempDir(), []byte("nobody has pushed this")
-	hosted.OpenCatalogGuard(dir, self, f.store, slog.New(slog.DiscardHandler))
-	if err := f.store.Put(t.Context(), oci.FromBytes(oci.SHA256, raw), raw, blobstore.Origin{Hosted: true}); err != nil {
-		t.Fatal(err)
-	}
-	reopened := hosted.OpenCatalogGuard(dir, self, f.store, slog.New(slog.DiscardHandler))
-	checkOnce(t, reopened, f.Catalog)
-	if err := reopened.Check(f.ID()); err != nil {
-		t.Errorf("Check of the farm's catalog after a restart = %v; want nil", err)
-	}
-}
-
-// The guard's file is lost. The guard sees a catalog that was rebuilt with the notes of its node, and then one with those of another node.
-func TestOnlyACatalogThatCoversTheHostedContentIsAccepted(t *testing.T) {
-	r, f := newRegistry(t)
-	pushBlob(t, r, "layer")
-	_, empty := newRegistry(t)
-	for node, to := range map[string]*farm{self: f, "n2": empty} {
-		if err := to.Recover(t.Context(), state.NewView(), true, state.CoverNode(node)); err != nil {
-			t.Fatal(err)
-		}
-	}
+func TestWithoutItsFileTheGuardAcceptsOnlyACatalogThatLinksAllBlobs(t *testing.T) {
+	f, _, empty := guardedBlob(t)
 	dir := t.TempDir()
-	guard := hosted.OpenCatalogGuard(dir, self, f.store, slog.New(slog.DiscardHandler))
-	if guard.Check(f.ID()) == nil || guard.Check("") == nil {
-		t.Error("Check before any catalog was accepted = nil; want an error")
+	if checkAfterRestart(t, dir, f, namedCatalog{Catalog: empty, id: "founded"}) == nil {
+		t.Error("Check of an empty catalog = nil; want an error")
 	}
-	checkOnce(t, guard, f.Catalog)
-	checkOnce(t, guard, empty.Catalog)
-	reopened := hosted.OpenCatalogGuard(dir, self, f.store, slog.New(slog.DiscardHandler))
-	for name, g := range map[string]*hosted.CatalogGuard{"guard": guard, "reopened guard": reopened} {
-		if err := g.Check(f.ID()); err != nil {
-			t.Errorf("%s: Check of the farm's catalog = %v; want nil", name, err)
-		}
-		if g.Check(empty.ID()) == nil {
-			t.Errorf("%s: Check of an empty catalog = nil; want an error", name)
-		}
+	if err := checkAfterRestart(t, dir, f, namedCatalog{Catalog: f.Catalog, id: "old"}); err != nil {
+		t.Errorf("Check of the catalog that links the blob = %v; want nil", err)
 	}
-	if err := guard.Release(); err != nil {
+}
+
+func TestAnOperatorCanGiveTheBlobsOfAnEarlierCatalogUp(t *testing.T) {
+	f, dir, empty := guardedBlob(t)
+	founded, file := namedCatalog{Catalog: empty, id: "founded"}, filepath.Join(dir, "hosted-catalog")
+	if err := checkAfterRestart(t, dir, f, founded); err == nil || !strings.Contains(err.Error(), "any into "+file) {
+		t.Fatalf("Check = %v; want an error that says what to write into %s", err, file)
+	}
+	if err := os.WriteFile(file, []byte("any\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := guard.Check(empty.ID()); err != nil {
-		t.Errorf("Check after Release = %v; want nil", err)
+	if err := checkAfterRestart(t, dir, f, founded); err != nil {
+		t.Errorf("Check afterwards = %v; want nil", err)
 	}
 }

@@ -3,6 +3,7 @@ package hosted
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"time"
 
@@ -15,19 +16,20 @@ import (
 type Collection struct {
 	// Links are blobs that were removed from a repository because none of its manifests lists them.
 	Links []catalog.UnusedLink
-	// Nodes says for each node ID which blobs were removed from its disk.
-	Nodes map[string]replicas.Collected
-	// Failed are the nodes that could not collect.
-	Failed []*replicas.NodeError
+	// Servers says which blobs each server has removed from its disk, or why it could not.
+	Servers []replicas.Collected
 }
 
 // Collect removes hosted content that no manifest needs. It first removes unused links from the catalog, and then has
-// all nodes delete the blobs that no repository links. Content that was pushed or used within Config.Grace stays, so
+// all servers delete the blobs that no repository links. Content that was pushed or used within Config.Grace stays, so
 // that unfinished pushes find their blobs. With dryRun it removes nothing and returns the figures of a real run.
 //
 // It fails with catalog.ErrNoQuorum, and with replicas.ErrCatalogReplaced. The result then lists the links that were removed before.
-// Nodes that fail are listed in the result and cause no error.
+// Servers that fail are listed in the result and cause no error.
 func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error) {
+	if !r.cfg.Server {
+		return Collection{}, fmt.Errorf("%w: only a server collects garbage: run the command on one", oci.ErrDenied)
+	}
 	return r.collect(ctx, dryRun, r.catalog.Status().Catalog)
 }
 
@@ -57,8 +59,7 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 	if dryRun {
 		unlinked = withoutOtherLinks(unused)
 	}
-	out.Nodes, err = r.copies.CollectFarm(ctx, dryRun, unlinked...)
-	out.Failed = replicas.NodeErrors(err)
+	out.Servers = r.replicas.Collect(ctx, dryRun, unlinked)
 	return out, nil
 }
 
@@ -126,7 +127,7 @@ func (r *Registry) collectRegularly(ctx context.Context) {
 			r.log.Warn("garbage collection of hosted content ended early", slog.Any("error", err))
 			continue
 		}
-		r.log.Info("garbage collection of hosted content ended", slog.Int("links", len(c.Links)), slog.Int("nodes", len(c.Nodes)))
+		r.log.Info("garbage collection of hosted content ended", slog.Int("links", len(c.Links)), slog.Int("servers", len(c.Servers)))
 	}
 }
 

@@ -18,40 +18,11 @@ func (r *Registry) repository(path string) oci.Repository {
 	return oci.Repository{Upstream: r.cfg.Prefix, Path: path}
 }
 
-// transact runs catalog.Transact, and writes new recovery notes for the manifests that the actions change. It fails like Transact,
-// and when the catalog refuses an action.
+// transact runs catalog.Transact. It also fails when the catalog refuses an action.
 func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
-	changed, deleted := map[oci.Digest]bool{}, map[oci.Digest][]catalog.DeleteTag{}
-	results, err := r.catalog.Transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
-		actions, err := decide(v)
-		for _, do := range actions {
-			switch do := do.(type) {
-			case catalog.PutTag:
-				changed[do.Digest] = true
-			case catalog.DeleteManifest:
-				changed[do.Digest] = true
-			case catalog.DeleteTag:
-				old, _ := v.Tag(do.Repository, do.Tag)
-				changed[old.Digest], deleted[old.Digest] = true, append(deleted[old.Digest], do)
-			}
-		}
-		return actions, err
-	})
+	results, err := r.catalog.Transact(ctx, decide)
 	for _, result := range results {
 		err = errors.Join(err, result.Err)
-	}
-	if v, err := r.catalog.Content(ctx); err == nil {
-		var updates []noteUpdate
-		for d := range changed {
-			entries := v.Note(d)
-			for _, do := range deleted[d] {
-				if gone, ok := v.Tombstone(do.Repository, do.Tag); ok {
-					entries = append(entries, tagRemoval(do.Repository, d, do.Tag, gone.Index).entries...)
-				}
-			}
-			updates = append(updates, noteUpdate{d, entries})
-		}
-		r.writeNotes(ctx, updates...)
 	}
 	return err
 }
@@ -142,7 +113,7 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	return tags
 }
 
-// maxRecounted is how many blobs Images counts again for further indexes that list the same manifests. A member can add many
+// maxRecounted is how many blobs Images counts again for further indexes that list the same manifests. A client can add many
 // indexes of one huge manifest with few bytes.
 const maxRecounted = 1 << 19
 

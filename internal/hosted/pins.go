@@ -1,7 +1,6 @@
 package hosted
 
 import (
-	"context"
 	"fmt"
 	"strings"
 	"time"
@@ -10,21 +9,6 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 )
-
-// checkTagsFree returns an *access.DeniedError when a pin holds one of the tags at another digest than d. It also fails with
-// catalog.ErrNoQuorum. It spares a push the copies and recovery notes that CheckPins would make useless.
-func (r *Registry) checkTagsFree(ctx context.Context, repo oci.Repository, d oci.Digest, tags ...string) error {
-	for _, tag := range tags {
-		pin, pinned, err := r.catalog.Pin(ctx, oci.Image{Repository: repo, Tag: tag}.String(), false)
-		if err != nil {
-			return err
-		}
-		if pinned && pin.Digest != d {
-			return pinnedError(pin)
-		}
-	}
-	return nil
-}
 
 // CheckPins returns an error that matches oci.ErrDenied when an action would change a pinned tag, or delete a part of a pinned image.
 // Call it on the leader, see catalog.Observer.

@@ -7,8 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/hosted/access"
@@ -21,6 +19,8 @@ import (
 type Config struct {
 	// Node is the ID of this node.
 	Node string
+	// Server says that this node is a server. An agent only resolves names.
+	Server bool
 	// Prefix is the upstream name of all hosted repositories. Default "farm.internal".
 	Prefix string
 	// CollectEvery is the time between garbage collections; 0 means never. Default 24 h.
@@ -47,14 +47,12 @@ type Catalog interface {
 	resolver
 	lister
 	collector
-	pinReader
 	leader
 }
 
 type writer interface {
 	Apply(ctx context.Context, login access.Credential, action catalog.Action) (catalog.Result, error)
 	Index(ctx context.Context) (uint64, error)
-	Notes(ctx context.Context, digests []oci.Digest, stale bool) (map[oci.Digest][]catalog.NoteEntry, error)
 }
 
 type resolver interface {
@@ -69,10 +67,6 @@ type lister interface {
 	Repositories(ctx context.Context, after string, n int, stale bool) ([]string, error)
 	Tags(ctx context.Context, repository, after string, n int, stale bool) ([]catalog.Tag, bool, error)
 	Referrers(ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool) ([]*catalog.Manifest, error)
-}
-
-type pinReader interface {
-	Pin(ctx context.Context, name string, stale bool) (catalog.Pin, bool, error)
 }
 
 type leader interface {
@@ -100,32 +94,28 @@ type Links interface {
 
 // Parts are what a Registry works with. All are needed.
 type Parts struct {
-	Store   *blobstore.Store
-	Catalog Catalog
-	Copies  *replicas.Replicator
-	Links   Links
+	Store    *blobstore.Store
+	Catalog  Catalog
+	Replicas *replicas.Replicator
+	Links    Links
 	// Ready blocks until this node knows the ring, or until ctx ends.
 	Ready func(ctx context.Context) error
 }
 
-// A Registry handles pushes, pulls, lists and deletions of hosted repositories. Run must be running meanwhile.
-//
-// The catalog checks the login of the client for whom a method works (access.CallerOf) before it changes anything for a node that is
-// not trusted. All methods that change names therefore also fail with oci.ErrUnauthorized and oci.ErrDenied.
+// A Registry handles pushes, pulls, lists and deletions of hosted repositories. On a server, Run must be running meanwhile.
 type Registry struct {
-	cfg     Config
-	store   *blobstore.Store
-	catalog Catalog
-	copies  *replicas.Replicator
-	links   Links
-	ready   func(ctx context.Context) error
-	log     *slog.Logger
+	cfg      Config
+	store    *blobstore.Store
+	catalog  Catalog
+	replicas *replicas.Replicator
+	links    Links
+	ready    func(ctx context.Context) error
+	log      *slog.Logger
 
 	unpublished *lru.Cache[string, receivedBlob] // by upload ID
-	notes       chan noteUpdate
-	pulled      *lru.Cache[string, time.Time] // when each pullKey was queued last
-	// pendingPulls has the times of the pulls that wait for their record, by pullKey. It drops none: a member could
-	// fill a bounded queue, and retention would then remove images that are in use.
+	pulled      *lru.Cache[string, time.Time]    // when each pullKey was queued last
+	// pendingPulls has the times of the pulls that wait for their record, by pullKey. It drops none, because
+	// retention would then remove images that are in use.
 	pendingPulls sync.Map
 	newPulls     chan struct{} // wakes storePulls
 }
@@ -133,23 +123,19 @@ type Registry struct {
 // New returns a Registry. It starts nothing.
 func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
 	return &Registry{
-		cfg: cfg, store: parts.Store, catalog: parts.Catalog, copies: parts.Copies, links: parts.Links, ready: parts.Ready, log: log,
+		cfg: cfg, store: parts.Store, catalog: parts.Catalog, replicas: parts.Replicas, links: parts.Links, ready: parts.Ready, log: log,
 		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedFor),
-		notes:       make(chan noteUpdate, noteQueue),
 		newPulls:    make(chan struct{}, 1), pulled: lru.New[string, time.Time](maxRecordedPulls, 0),
 	}
 }
 
-// Run collects garbage at the configured interval, records pulls, and updates recovery notes after pushes, until ctx ends. It returns
-// nil when all of that has stopped.
+// Run collects garbage at the configured interval and records pulls, until ctx ends. Agents do not call it.
 func (r *Registry) Run(ctx context.Context) error {
-	var g errgroup.Group
-	g.Go(func() error { r.collectRegularly(ctx); return nil })
-	g.Go(func() error { r.storePulls(ctx); return nil })
-	for range noteWorkers {
-		g.Go(func() error { r.sendNotes(ctx); return nil })
-	}
-	return g.Wait()
+	var pulls sync.WaitGroup
+	defer pulls.Wait()
+	pulls.Go(func() { r.storePulls(ctx) })
+	r.collectRegularly(ctx)
+	return nil
 }
 
 // Prefix returns the upstream name that all hosted repositories have.

@@ -17,13 +17,11 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
-	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/ring"
 )
 
 const self = "n1"
@@ -32,14 +30,13 @@ var app = oci.Repository{Upstream: "farm.internal", Path: "team/app"}
 
 // A farm is this node with a real catalog and a real blob store, and sometimes another node that is down.
 type farm struct {
-	alone, withOther *ring.View
-	otherDown        atomic.Bool // the ring has another node, which is down
-	store            *blobstore.Store
-	registry         *hosted.Registry // nil: pushes and pulls are not recorded
+	otherDown atomic.Bool // the catalog lists another server, which is down
+	store     *blobstore.Store
+	registry  *hosted.Registry // nil: pushes and pulls are not recorded
 	*catalog.Catalog
 	loseAnswer func(write func()) // if set, it decides about the next write, whose answer is lost
 	writeTime  time.Duration      // of each write
-	onCall     func(name string)  // if set, View and Unused call it first
+	onCall     func(name string)  // if set, Servers and Unused call it first
 }
 
 func (f *farm) Apply(ctx context.Context, login access.Credential, action catalog.Action) (catalog.Result, error) {
@@ -60,17 +57,17 @@ func (f *farm) Unused(ctx context.Context, before time.Time, after catalog.LinkC
 	return f.Catalog.Unused(ctx, before, after, n)
 }
 
-func (f *farm) View() *ring.View {
+func (f *farm) Servers() []string {
 	if f.onCall != nil {
-		f.onCall("View")
+		f.onCall("Servers")
 	}
 	if f.otherDown.Load() {
-		return f.withOther
+		return []string{self, "n2"}
 	}
-	return f.alone
+	return []string{self}
 }
 
-func (f *farm) Others() []member.Member { return nil }
+func (f *farm) Local() replicas.Content { return f.Catalog.Local() }
 
 func (f *farm) Members() []member.Member { return []member.Member{{ID: self, State: member.Active}} }
 
@@ -78,20 +75,11 @@ func (f *farm) Member(id string) (member.Member, bool) {
 	return member.Member{ID: self, State: member.Active}, id == self
 }
 
-func (f *farm) Accepted() bool { return true }
+func (f *farm) CheckOwner() error { return nil }
 
 func (f *farm) Linked(ctx context.Context, digests []oci.Digest) ([]bool, error) {
 	return f.HoldsAll(ctx, digests, false)
 }
-
-// withoutNotes is the catalog of a Replicator that refreshes no recovery notes.
-type withoutNotes struct{ *farm }
-
-func (withoutNotes) Notes(context.Context, []oci.Digest) (map[oci.Digest][]byte, error) {
-	return nil, nil
-}
-
-func (withoutNotes) MergeNotes(old, note []byte) []byte { return state.MergeNotes(old, note) }
 
 // noLinks remembers nothing.
 type noLinks struct{}
@@ -110,11 +98,7 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	if err != nil {
 		t.Fatal(err)
 	}
-	f := &farm{
-		alone:     ring.NewBuilder(16).Update([]member.Member{{ID: self}}),
-		withOther: ring.NewBuilder(16).Update([]member.Member{{ID: self}, {ID: "n2"}}),
-		store:     store,
-	}
+	f := &farm{store: store}
 	unreachable := errors.New("there is no other node")
 	conn := func(string) (grpc.ClientConnInterface, error) { return nil, unreachable }
 	cfg := catalog.Default()
@@ -127,14 +111,14 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 		t.Fatal(err)
 	}
 	replicator, err := replicas.New(replicas.Default(self), replicas.Parts{
-		Store: store, Farm: f, Catalog: withoutNotes{f}, Conn: conn, Trusted: func(string) bool { return true },
+		Store: store, Catalog: f, Member: f.Member, Conn: conn, Changed: func(oci.Digest) {},
 		Reachable: func(context.Context, member.Member) bool { return true },
 	}, log)
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := hosted.New(hosted.Config{Node: self, Prefix: app.Upstream, Retention: retention}, hosted.Parts{
-		Store: store, Catalog: f, Copies: replicator, Links: noLinks{}, Ready: func(context.Context) error { return nil },
+	r := hosted.New(hosted.Config{Node: self, Server: true, Prefix: app.Upstream, Retention: retention}, hosted.Parts{
+		Store: store, Catalog: f, Replicas: replicator, Links: noLinks{}, Ready: func(context.Context) error { return nil },
 	}, log)
 	if len(retention) > 0 {
 		f.registry = r

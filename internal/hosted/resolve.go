@@ -67,28 +67,30 @@ func (r *Registry) ResolveBlob(ctx context.Context, repo oci.Repository, d oci.D
 	return link.Size, nil
 }
 
-// StatBlob returns the size of blob d in bytes. The client may be about to push a manifest with d, and does not upload
-// d again. So if no manifest uses d yet, StatBlob renews its copies and its link, and no garbage collection removes
-// them before the manifest arrives.
-//
-// It fails with oci.ErrNotFound when repo does not link d or too few copies are left, and with catalog.ErrNoQuorum.
+// StatBlob returns the size of blob d in bytes. A client that gets an answer does not upload d again. So StatBlob renews the replicas
+// and the link of a blob that no manifest uses yet, and no garbage collection removes them before the manifest arrives. It fails
+// with oci.ErrNotFound when too few replicas are left, so that pushing an image again brings a lost blob back.
 func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
 	link, err := r.findLink(ctx, repo, d)
-	if err != nil || link.Used || time.Since(link.Since) < r.cfg.Grace/2 {
-		return link.Size, err
+	if err != nil {
+		return 0, err
 	}
-	if err := r.copies.Renew(ctx, d); err != nil {
-		return 0, fmt.Errorf("blob %s in %s has too few copies left: %w", d, repo, oci.ErrNotFound)
+	mayBeCollected := !link.Used && time.Since(link.Since) >= r.cfg.Grace/2
+	isAtRisk := mayBeCollected || r.replicas.IsLost(d)
+	if !isAtRisk || !r.cfg.Server { // an agent is only asked when no server answers, and nothing can be pushed then
+		return link.Size, nil
 	}
-	// A member can delay Renew. The client may only read, so the new link must not undo a deletion from that time.
+	if err := r.replicas.Replicate(ctx, d, ""); err != nil {
+		return 0, fmt.Errorf("blob %s in %s has too few replicas left: %w", d, repo, oci.ErrNotFound)
+	}
+	if !mayBeCollected {
+		return link.Size, nil
+	}
+	// The client may only read, so the new link must not undo a deletion that came meanwhile.
 	if link, err = r.findLink(ctx, repo, d); err != nil {
 		return 0, err
 	}
-	err = r.link(ctx, repo, d, link.Size)
-	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) { // a client that may not push needs no new link
-		err = nil
-	}
-	return link.Size, err
+	return link.Size, r.link(ctx, repo, d, link.Size)
 }
 
 // findLink returns the link of blob d in repo. Without a quorum of the catalog it uses any replica of the catalog, and then the

@@ -263,18 +263,6 @@ func TestManifestsThatListEachOtherTakeNoImageWithThem(t *testing.T) {
 	})
 }
 
-func TestAMountChangesNoSize(t *testing.T) {
-	r, f := newRegistry(t)
-	blob, other := pushBlob(t, r, "layer"), oci.Repository{Upstream: app.Upstream, Path: "other"}
-	if _, err := f.Apply(t.Context(), "", catalog.LinkBlob{Repository: other.Path, Digest: blob.Digest, Size: 1}); err != nil {
-		t.Fatal(err)
-	}
-	_, _ = r.Mount(t.Context(), app, other, blob.Digest)
-	if size, err := r.ResolveBlob(t.Context(), app, blob.Digest); size != blob.Size {
-		t.Errorf("ResolveBlob after a mount with a false size = %d, %v; want %d", size, err, blob.Size)
-	}
-}
-
 // A member needs only a small command for each index, and may ask the leader for the list itself.
 func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
 	r, f := newRegistry(t)

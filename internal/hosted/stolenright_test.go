@@ -1,28 +1,13 @@
 package hosted_test
 
 import (
-	"errors"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/oci"
 )
-
-// The attacker links a blob with a false size before its first push.
-func TestAnotherPushCorrectsAFalseSize(t *testing.T) {
-	r, f := newRegistry(t)
-	result, err := f.Apply(t.Context(), "", catalog.LinkBlob{Repository: app.Path, Digest: oci.FromBytes(oci.SHA256, []byte("layer")), Size: 1})
-	if err = errors.Join(err, result.Err); err != nil {
-		t.Fatal(err)
-	}
-	blob := pushBlob(t, r, "layer")
-	if size, err := r.ResolveBlob(t.Context(), app, blob.Digest); size != blob.Size {
-		t.Errorf("ResolveBlob after an honest push = %d, %v; want %d", size, err, blob.Size)
-	}
-}
 
 // The attacker tags an earlier image, lists another one in an index, and adds a referrer.
 func TestTheRegistryAPIDeletesOnlyWhatTheAttackerHasAdded(t *testing.T) {

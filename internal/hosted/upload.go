@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// unpublishedFor is how long an upload can be committed again after all its bytes arrived but other nodes could not
-	// take their copies.
+	// unpublishedFor is how long an upload can be committed again after all its bytes arrived but other servers could not
+	// take their replicas.
 	unpublishedFor = 10 * time.Minute
 	maxUnpublished = 4096
 )
@@ -29,8 +29,8 @@ type Upload interface {
 	// Append adds all bytes of r and returns how many were kept, also with an error. It fails with oci.ErrTooLarge, with
 	// blobstore.ErrNotStored when the disk is full, and with the error of r.
 	Append(ctx context.Context, r io.Reader) (int64, error)
-	// Commit turns the upload into blob d of its repository. It returns when enough nodes have the blob on disk and the
-	// catalog links it. It fails with an *oci.MismatchError when the bytes do not have that digest, with copies.ErrTooFew,
+	// Commit turns the upload into blob d of its repository. It returns when enough servers have the blob on disk and the
+	// catalog links it. It fails with an *oci.MismatchError when the bytes do not have that digest, with replicas.ErrTooFew,
 	// and with catalog.ErrNoQuorum. After an error Commit may be called again.
 	Commit(ctx context.Context, d oci.Digest) error
 	// Cancel removes the upload and its bytes. It fails when the disk does.
@@ -40,7 +40,7 @@ type Upload interface {
 }
 
 // StartUpload starts an upload into repo. algorithm, oci.SHA256 or oci.SHA512, is used to hash the bytes while they
-// arrive. The bytes are also forwarded to other nodes if the farm is small. StartUpload fails with catalog.ErrNoQuorum,
+// arrive. The bytes are also forwarded to the other servers if these are few. StartUpload fails with catalog.ErrNoQuorum,
 // before the client sends anything, and with blobstore.ErrTooManyUploads.
 func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (Upload, error) {
 	if err := r.writable(ctx); err != nil {
@@ -50,7 +50,7 @@ func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorit
 	if err != nil {
 		return nil, err
 	}
-	r.copies.StreamUpload(ctx, u.ID())
+	r.replicas.Forward(ctx, u.ID())
 	return &receivingUpload{u, r}, nil
 }
 
@@ -77,25 +77,18 @@ type receivingUpload struct {
 	registry *Registry
 }
 
-// Commit checks that the received bytes have digest d, stores them as a blob, copies it to the nodes that must keep it,
+// Commit checks that the received bytes have digest d, stores them as a blob, copies it to the servers that keep it,
 // and links it to the upload's repository. It fails with an *oci.MismatchError for another digest, with
-// copies.ErrTooFew, and with catalog.ErrNoQuorum. After the last two errors the bytes stay on this node: the client can
+// replicas.ErrTooFew, and with catalog.ErrNoQuorum. After the last two errors the bytes stay on this node: the client can
 // repeat the commit through OpenUpload.
 func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	r, id, b := u.registry, u.ID(), receivedBlob{u.Repository(), d, u.Offset()}
-	r.copies.MarkUsed(d) // an older copy of d must not be collected now
+	r.replicas.MarkUsed(d) // an older replica of d must not be collected now
 	if err := u.Upload.Commit(ctx, d, blobstore.Origin{Hosted: true}); err != nil {
 		return err
 	}
-	r.copies.UploadCommitted(id, d)
 	r.unpublished.Set(id, b)
 	return r.publish(ctx, id, b)
-}
-
-// Cancel implements Upload.
-func (u *receivingUpload) Cancel() error {
-	u.registry.copies.UploadCancelled(u.ID())
-	return u.Upload.Cancel()
 }
 
 // A receivedBlob is a blob that is complete on this node, and the repository that it was pushed to.
@@ -105,7 +98,7 @@ type receivedBlob struct {
 	size   int64
 }
 
-// A receivedUpload is an upload whose bytes are all on this node, while other nodes could not take their copies or the
+// A receivedUpload is an upload whose bytes are all on this node, while other servers could not take their replicas or the
 // catalog could not link the blob. The client may commit it again, with or without the bytes of its last request.
 type receivedUpload struct {
 	registry *Registry
@@ -148,11 +141,11 @@ func (u *receivedUpload) Cancel() error {
 // Close implements Upload.
 func (u *receivedUpload) Close() error { return nil }
 
-// publish copies a blob from this node to the nodes that must keep it, and then links it to its repository. It fails
-// with copies.ErrTooFew and catalog.ErrNoQuorum. After an error the upload uploadID can still be opened and committed
+// publish copies a blob from this node to the servers that keep it, and then links it to its repository. It fails
+// with replicas.ErrTooFew and catalog.ErrNoQuorum. After an error the upload uploadID can still be opened and committed
 // again.
 func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob) error {
-	if err := r.copies.Replicate(ctx, b.digest, nil); err != nil {
+	if err := r.replicas.Replicate(ctx, b.digest, uploadID); err != nil {
 		return err
 	}
 	if err := r.link(ctx, b.repo, b.digest, b.size); err != nil {
@@ -174,8 +167,7 @@ func (r *Registry) link(ctx context.Context, repo oci.Repository, d oci.Digest, 
 
 // Mount links blob d of repository from in repo as well, so that the client need not upload it. If from is zero, any repository
 // counts, but only for blobs on this node's disk. Mount reports false without an error when the client has to upload the blob,
-// because from is not hosted or does not have it, too few copies are left, or the copies do not confirm its size.
-// It fails with catalog.ErrNoQuorum.
+// because from is not hosted or does not have it, or too few replicas are left.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
 	if err := r.writable(ctx); err != nil {
 		return false, err
@@ -187,22 +179,11 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	if err != nil || !found {
 		return false, err
 	}
-	// An ordinary member may have linked d in from with a false size.
-	renew := func(ctx context.Context, d oci.Digest) error { return r.copies.RenewWithSize(ctx, d, size) }
-	if info, err := r.store.Stat(d); err == nil {
-		// This copy may be a cached one, and the only real one.
-		size, renew = info.Size, func(ctx context.Context, d oci.Digest) error { return r.copies.Replicate(ctx, d, nil) }
-	}
-	if known, linked, err := r.sizeIn(ctx, repo, d); err != nil || linked && known != size { // an upload shows the true size
-		return false, err
-	}
-	if err := renew(ctx, d); err != nil { // before the link, so that no collection removes the blob in between
+	if r.replicas.Replicate(ctx, d, "") != nil { // before the link, so that no collection removes the blob in between
 		return false, nil
 	}
-	if err := r.link(ctx, repo, d, size); err != nil {
-		return false, err
-	}
-	return true, nil
+	err = r.link(ctx, repo, d, size)
+	return err == nil, err
 }
 
 // sizeIn returns the size of blob d in bytes if repository from links it; found is false otherwise. If from is zero, a

@@ -38,11 +38,11 @@ groups:
           summary: "{{ $labels.instance }} leads a catalog that cannot lose another voter"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
       - alert: PullonceReplicasEndangered
-        expr: p2pd_copies_below_copies_blobs > 0
+        expr: p2pd_replicas_below_copies_blobs > 0
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has hosted blobs with too few replicas"
+          summary: "{{ $labels.instance }} knows hosted blobs with too few replicas"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#copies
       - alert: PullonceUpstreamUnreachable
         expr: p2pd_monitor_alarms{kind="upstream"} > 0

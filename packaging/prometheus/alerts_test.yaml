@@ -19,8 +19,8 @@ tests:
       - {series: 'p2pd_catalog_voters{job="p2pd", instance="bad"}', values: 3x60}
       - {series: 'p2pd_catalog_leader{job="p2pd", instance="good"}', values: 1x60}
       - {series: 'p2pd_catalog_leader{job="p2pd", instance="bad"}', values: 1x60}
-      - {series: 'p2pd_copies_below_copies_blobs{job="p2pd", instance="good"}', values: 0x40 5x20}
-      - {series: 'p2pd_copies_below_copies_blobs{job="p2pd", instance="bad"}', values: 5x60}
+      - {series: 'p2pd_replicas_below_copies_blobs{job="p2pd", instance="good"}', values: 0x40 5x20}
+      - {series: 'p2pd_replicas_below_copies_blobs{job="p2pd", instance="bad"}', values: 5x60}
       - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="upstream"}', values: 0x58 1 1}
       - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="upstream"}', values: 1x60}
       - {series: 'p2pd_monitor_clock_skew_seconds{job="p2pd", instance="good"}', values: 400x60}

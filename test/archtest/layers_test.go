@@ -16,7 +16,7 @@ var layers = [][]string{
 	{"transfer/swarm", "ring", "internal/blobstore", "internal/hosted/access"},
 	{"internal/farm/peers"},
 	{"transfer/tracker", "internal/upstream", "internal/farm/catalog", "internal/farm/gossip", "internal/farm/trust", "internal/farm/drain"},
-	{"transfer", "internal/hosted/replicas", "internal/farm/hosts"},
+	{"transfer", "internal/hosted/replicas", "internal/hosted/relay", "internal/farm/hosts"},
 	{"internal/mirror", "internal/hosted"},
 	{"internal/rollout"},
 	{"registryapi", "internal/admin/adminapi"},

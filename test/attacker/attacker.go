@@ -27,8 +27,9 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
-	copiespb "github.com/pullonce/pullonce/proto/copies"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
+	relaypb "github.com/pullonce/pullonce/proto/relay"
+	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
@@ -79,7 +80,8 @@ type Target struct {
 	*grpc.ClientConn
 	Address  string // of the peer port
 	Catalog  catalogpb.CatalogClient
-	Copies   copiespb.CopiesClient
+	Relay    relaypb.RelayClient
+	Replicas replicaspb.ReplicasClient
 	Peers    peerspb.PeersClient
 	Tracker  trackerpb.TrackerClient
 	Transfer transferpb.TransferClient
@@ -97,7 +99,8 @@ func (a *Attacker) Dial(address string) (*Target, error) {
 	}
 	return &Target{
 		ClientConn: c, Address: address,
-		Catalog: catalogpb.NewCatalogClient(c), Copies: copiespb.NewCopiesClient(c), Peers: peerspb.NewPeersClient(c),
+		Catalog: catalogpb.NewCatalogClient(c), Relay: relaypb.NewRelayClient(c), Replicas: replicaspb.NewReplicasClient(c),
+		Peers:   peerspb.NewPeersClient(c),
 		Tracker: trackerpb.NewTrackerClient(c), Transfer: transferpb.NewTransferClient(c), Trust: trustpb.NewTrustClient(c),
 	}, nil
 }

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
-	copiespb "github.com/pullonce/pullonce/proto/copies"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
@@ -32,7 +31,6 @@ func (a *Attacker) Lie(l net.Listener, node *Target, forged Forgery) {
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(a.TLS(ProtocolCalls))), grpc.MaxRecvMsgSize(maxMessage))
 	liar := &liar{id: a.ID(), node: node, forged: forged}
 	catalogpb.RegisterCatalogServer(s, liar)
-	copiespb.RegisterCopiesServer(s, liar)
 	peerspb.RegisterPeersServer(s, liar)
 	rolloutpb.RegisterRolloutServer(s, liar)
 	trackerpb.RegisterTrackerServer(s, liar)
@@ -44,7 +42,6 @@ func (a *Attacker) Lie(l net.Listener, node *Target, forged Forgery) {
 // A liar is the server of Attacker.Lie. Calls without a method here fail as unimplemented.
 type liar struct {
 	catalogpb.UnimplementedCatalogServer
-	copiespb.UnimplementedCopiesServer
 	peerspb.UnimplementedPeersServer
 	rolloutpb.UnimplementedRolloutServer
 	trackerpb.UnimplementedTrackerServer
@@ -111,30 +108,6 @@ func (l *liar) Range(_ context.Context, q *transferpb.RangeRequest) (*transferpb
 
 func (l *liar) Push(context.Context, *transferpb.PushRequest) (*transferpb.PushReply, error) {
 	return &transferpb.PushReply{Accepted: true}, nil
-}
-
-func (l *liar) Offer(_ context.Context, q *copiespb.OfferRequest) (*copiespb.OfferReply, error) {
-	return &copiespb.OfferReply{Have: q.GetDigests()}, nil
-}
-
-func (l *liar) Store(stream copiespb.Copies_StoreServer) error {
-	for {
-		q, err := stream.Recv()
-		if err != nil {
-			return err
-		}
-		if q.GetEnd() != nil {
-			return stream.SendAndClose(&copiespb.StoreReply{Status: copiespb.StoreReply_STATUS_STORED})
-		}
-	}
-}
-
-func (l *liar) AddNotes(context.Context, *copiespb.AddNotesRequest) (*copiespb.AddNotesReply, error) {
-	return &copiespb.AddNotesReply{}, nil
-}
-
-func (l *liar) Compare(_ context.Context, q *copiespb.CompareRequest) (*copiespb.CompareReply, error) {
-	return &copiespb.CompareReply{RingHash: q.GetRingHash(), Shared: q.GetShared(), Have: q.GetDigests()}, nil
 }
 
 // Hello says in turn that the attacker leads the farm's catalog as its only voter, and that another catalog has replaced it.

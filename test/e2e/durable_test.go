@@ -42,7 +42,7 @@ func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
 	t.Parallel()
 	w := newWorldFor(t, durableTimeout, "dockerd", "docker")
 	hosts := w.hosts(t, "h", 5)
-	k := &killedFarm{world: w, hosts: hosts, nodes: w.nodes(t, hosts, durableConfig)}
+	k := &killedFarm{world: w, hosts: hosts, nodes: w.nodes(t, hosts, "")}
 	hasCatalog(t, k.nodes...)
 
 	ctx, stop := context.WithCancel(w.ctx)
@@ -70,7 +70,6 @@ func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
 	w.pullAll(t, hosts[0], done.pushes)
 }
 
-const durableConfig = "hosted: {compare_interval: 2s}\n"
 
 // A killing is a farm whose nodes are killed and started again.
 type killedFarm struct {
@@ -208,7 +207,7 @@ func (k *killedFarm) kill(victims []int, down time.Duration) error {
 	var starts errgroup.Group
 	for _, i := range victims {
 		starts.Go(func() (err error) {
-			k.nodes[i], err = k.startNode(k.hosts[i], k.hosts, durableConfig)
+			k.nodes[i], err = k.startNode(k.hosts[i], k.hosts, "")
 			return err
 		})
 	}

@@ -154,7 +154,7 @@ func TestADrainCopiesWhatNobodyElseHas(t *testing.T) {
 	t.Parallel()
 	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: func(i int, c *node.Config) {
 		testfarm.WaitForQuorum(i, c)
-		c.Copies.Copies, c.Copies.MinCopies, c.Copies.RepairRate = 1, 1, 1 // only the drain can copy it in time
+		c.Replicas.Copies, c.Replicas.MinCopies, c.Replicas.RepairRate = 1, 1, 1 // only the drain can copy it in time
 	}})
 	h := hostedAt(t, f.Nodes[0], "drained/app")
 	i := h.pushImage("1", 830, 3*mib)

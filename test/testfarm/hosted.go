@@ -18,7 +18,7 @@ func Hosting(_ int, c *node.Config) {
 	c.Catalog.Heartbeat, c.Catalog.Lease = 5*time.Second, 5*time.Second
 	c.Gossip.Timings.ProbeInterval, c.Gossip.Timings.ProbeTimeout = time.Second, 500*time.Millisecond
 	c.Gossip.Timings.SuspicionMult = 3
-	c.Copies.CompareEvery = 500 * time.Millisecond
+	c.Replicas.CheckEvery = 500 * time.Millisecond
 	if Slowed {
 		c.Catalog.Ask, c.Catalog.RPC, c.Catalog.Patience = 2*time.Second, 3*time.Second, 3*time.Second
 	}

@@ -35,12 +35,13 @@ type conformance struct {
 // other returns the repository, accessed through the next node.
 func (c conformance) other() hosted { return c.hosted.at(c.round.next()) }
 
-// This test checks the requirements of the OCI distribution specification in the order of the official test suite.
+// This test checks the requirements of the OCI distribution specification in the order of the official test suite. Each part pushes
+// once to a server and once through an agent.
 func TestHostedRepositoriesConformToTheSpecification(t *testing.T) {
 	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3})
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Agents: 2})
 	r := &round{nodes: f.Nodes}
-	for _, part := range []struct {
+	for i, part := range []struct {
 		name string
 		do   func(conformance)
 	}{
@@ -53,10 +54,12 @@ func TestHostedRepositoriesConformToTheSpecification(t *testing.T) {
 		{"referrers", conformReferrers},
 		{"deletes", conformDeletes},
 	} {
-		t.Run(part.name, func(t *testing.T) {
-			name := "conform/" + strings.ReplaceAll(part.name, " ", "_")
-			part.do(conformance{hostedAt(t, r.next(), name), r})
-		})
+		for role, n := range map[string]*testfarm.Node{"server": f.Servers()[i%3], "agent": f.Agents()[i%2]} {
+			t.Run(part.name+" at "+role, func(t *testing.T) {
+				name := "conform/" + role + "/" + strings.ReplaceAll(part.name, " ", "_")
+				part.do(conformance{hostedAt(t, n, name), r})
+			})
+		}
 	}
 	if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, ""); r.Status != http.StatusOK {
 		t.Errorf("GET /v2/ = %d; want 200", r.Status)

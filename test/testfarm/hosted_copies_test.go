@@ -33,7 +33,7 @@ func belowCopies(t *testing.T, nodes []*testfarm.Node) (sum int) {
 func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 	t.Parallel()
 	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 4, Change: func(_ int, c *node.Config) {
-		c.Copies.Copies, c.Copies.MinCopies = 4, 3
+		c.Replicas.Copies, c.Replicas.MinCopies = 4, 3
 	}})
 	voters, others := f.Nodes[0].Voters()
 	up := voters[:2]

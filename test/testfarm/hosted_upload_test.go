@@ -41,7 +41,7 @@ func TestAHostedPushThatWasRefusedIsAskedForAgain(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: func(_ int, c *node.Config) {
-				c.Copies.MinCopies = least
+				c.Replicas.MinCopies = least
 			}})
 			h := hostedAt(t, f.Nodes[0], "again/app")
 			config := h.blob([]byte(`{"architecture":"amd64","os":"linux"}`))

@@ -254,7 +254,7 @@ func TestWarmLayersStayAndAHostWithoutSpaceSaysSoFirst(t *testing.T) {
 // With hosted.on_push, the right to push to one repository is enough to warm such an image.
 func TestAFalseSizeInAWarmImageTakesNoSpaceFromOthers(t *testing.T) {
 	t.Parallel()
-	f := rolloutFarm(t, 2, func(_ int, c *node.Config) { c.Copies.Copies, c.Copies.MinCopies = 1, 1 })
+	f := rolloutFarm(t, 2, func(_ int, c *node.Config) { c.Replicas.Copies, c.Replicas.MinCopies = 1, 1 })
 	stolen := hostedAt(t, f.Nodes[0], "stolen")
 	config := stolen.blob([]byte("{}"))
 	pullAt(t, stolen.name, config.Digest, f.Nodes...) // one host has it in its cache now
@@ -271,7 +271,7 @@ func TestAFalseSizeInAWarmImageTakesNoSpaceFromOthers(t *testing.T) {
 // Clients of other repositories share the swarm of the layer, and would fail with it.
 func TestAFalseSizeInAWarmImageFailsNoFetch(t *testing.T) {
 	t.Parallel()
-	f := rolloutFarm(t, 3, func(_ int, c *node.Config) { c.Copies.Copies, c.Copies.MinCopies = 1, 1 })
+	f := rolloutFarm(t, 3, func(_ int, c *node.Config) { c.Replicas.Copies, c.Replicas.MinCopies = 1, 1 })
 	stolen := hostedAt(t, f.Nodes[0], "stolen")
 	config, layer := stolen.blob([]byte("{}")), stolen.blob(make([]byte, 2<<20))
 	layer.Size = 1
@@ -347,7 +347,7 @@ func TestAPushWarmsAllHostsAndThenCallsTheWebhook(t *testing.T) {
 	t.Cleanup(hook.Close)
 	match, _ := access.ParsePattern("team/*")
 	f := rolloutFarm(t, 3, func(_ int, c *node.Config) {
-		c.Copies.Copies, c.Copies.MinCopies = 1, 1
+		c.Replicas.Copies, c.Replicas.MinCopies = 1, 1
 		c.Rollout.OnPush = []rollout.PushRule{{Match: match, Warm: "all", Webhook: hook.URL}}
 	})
 	hostedAt(t, f.Nodes[1], "other/app").small(1480, "1")

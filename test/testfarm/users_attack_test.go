@@ -175,7 +175,7 @@ func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeHas(t *testing.T) {
 
 func TestAMountCarriesNoFalseSizeOfABlobThatTheNodeLacks(t *testing.T) {
 	t.Parallel()
-	oneCopy := func(_ int, c *node.Config) { c.Copies.Copies, c.Copies.MinCopies = 1, 1 }
+	oneCopy := func(_ int, c *node.Config) { c.Replicas.Copies, c.Replicas.MinCopies = 1, 1 }
 	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 1, Change: oneCopy})
 	trusted, member := f.Nodes[0], f.Nodes[1]
 	f.SettleCatalog(trusted)

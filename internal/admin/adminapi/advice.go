@@ -24,13 +24,14 @@ var warningKinds = [...]warningKind{
 	{WarnUnreachable, "check the host's network and `systemctl status p2pd` there, or run `p2pctl node rm` if it is gone for good"},
 	{WarnAlarm, "read `journalctl -u p2pd` on that host"},
 	{WarnCatalog, "run `p2pctl catalog`"},
-	{WarnCopies, "switch no host off until the replicas are complete"},
+	{WarnCopies, "switch no server off until the replicas are complete"},
 	{WarnUpstream, "check the internet link, the proxy and the upstream's status page"},
 	{WarnClock, "run `timedatectl` on that host"},
 	{WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{WarnQuota, "give the farm a credential for the upstream, or wait"},
 	{WarnEngine, "run `p2pctl doctor` on that host"},
 	{WarnTrust, "see `p2pctl node ls`"},
+	{WarnAccess, "add a user with `p2pctl user add`; from then on a push needs a login"},
 	{WarnRing, "if it lasts for minutes, check that gossip.listen is open for UDP and TCP"},
 }
 

@@ -29,6 +29,7 @@ const (
 	WarnUpstream    = "upstream"    // members cannot reach an upstream
 	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem
 	WarnCopies      = "copies"      // hosted blobs have too few replicas
+	WarnAccess      = "access"      // every client may change hosted images
 	WarnTrust       = "trust"       // certificates or revocations are out of date, or members do not authenticate each other
 	WarnClock       = "clock"       // the clock of a member is wrong
 	WarnNetwork     = "network"     // this node reaches no other member
@@ -48,7 +49,7 @@ func (s *FarmStatus) assess() {
 		s.checkMember(m)
 	}
 	s.checkCatalog()
-	s.checkCopies()
+	s.checkHosted()
 	s.checkUpstreams()
 	s.checkTrust()
 	s.checkClocks()
@@ -191,27 +192,5 @@ func (s *FarmStatus) checkUpstreams() {
 			add = s.warn
 		}
 		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, c.failed, c.all))
-	}
-}
-
-// checkCopies adds a warning to s when hosted blobs have too few replicas, and when members have different values for
-// hosted.copies or hosted.prefix. Each warning marks the farm as degraded.
-func (s *FarmStatus) checkCopies() {
-	copies, prefixes := map[int]bool{}, map[string]bool{}
-	for n := range s.answers() {
-		if n.Hosted != nil {
-			copies[n.Hosted.Copies] = true
-			prefixes[n.Hosted.Prefix] = true
-		}
-	}
-	if len(copies) > 1 {
-		s.warn(WarnCopies, "", fmt.Sprintf("hosted.copies is not the same on all members: %v", slices.Sorted(maps.Keys(copies))))
-	}
-	if len(prefixes) > 1 {
-		s.warn(WarnCopies, "", fmt.Sprintf("hosted.prefix is not the same on all members: %q", slices.Sorted(maps.Keys(prefixes))))
-	}
-	if h := s.Hosted; h != nil && h.BelowCopies > 0 {
-		s.warn(WarnCopies, "", fmt.Sprintf("hosted blobs with fewer than %d copies: %d; being copied again: %d",
-			h.Copies, h.BelowCopies, h.Repairing))
 	}
 }

@@ -2,7 +2,6 @@ package adminapi
 
 import (
 	"iter"
-	"math"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -145,7 +144,11 @@ func (s *FarmStatus) hosted() *Hosted {
 		}
 		sum.Blobs += n.Hosted.Blobs
 		sum.Bytes += n.Hosted.Bytes
-		sum.BelowCopies += min(max(n.Hosted.BelowCopies, 0), math.MaxInt/len(s.Members)) // a member must not cancel the counts of others
+		// Each server counts these for the whole farm.
+		sum.BelowCopies = max(sum.BelowCopies, n.Hosted.BelowCopies)
+		sum.LastCopy = max(sum.LastCopy, n.Hosted.LastCopy)
+		sum.Lost = max(sum.Lost, n.Hosted.Lost)
+		sum.Open = sum.Open || n.Hosted.Open
 		sum.Repairing += n.Hosted.Repairing
 		sum.Uploads += n.Hosted.Uploads
 		sum.Copies = max(sum.Copies, n.Hosted.Copies)

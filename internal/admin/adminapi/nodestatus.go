@@ -171,8 +171,11 @@ type Hosted struct {
 	Prefix      string `json:"prefix"` // first element of the repository names that clients can push to
 	Blobs       int    `json:"blobs"`
 	Bytes       int64  `json:"bytes"`
-	BelowCopies int    `json:"below_copies"` // blobs with too few replicas; only one node counts each blob
-	Repairing   int    `json:"repairing"`    // blobs of BelowCopies that are being copied
+	BelowCopies int    `json:"below_copies"` // the farm's blobs with too few replicas, including the next two
+	LastCopy    int    `json:"last_copy"`    // the farm's blobs that the loss of one more server would destroy
+	Lost        int    `json:"lost"`         // the farm's blobs that no live server has
+	Repairing   int    `json:"repairing"`    // replicas that are still to be fetched
+	Open        bool   `json:"open"`         // something is hosted, and every client may change it because there are no users
 	Uploads     int    `json:"uploads"`      // uploads that have started and not ended
 	Copies      int    `json:"copies"`       // the number of replicas that each blob should have
 }

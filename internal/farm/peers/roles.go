@@ -65,12 +65,13 @@ var rules = map[string]Rule{
 	"/pullonce.catalog.Catalog/Apply":     serverToServer,
 	"/pullonce.catalog.Catalog/Backup":    serverToServer,
 
-	"/pullonce.copies.Copies/Offer":     serverToServer,
-	"/pullonce.copies.Copies/Store":     serverToServer,
-	"/pullonce.copies.Copies/AddNotes":  serverToServer,
-	"/pullonce.copies.Copies/Compare":   serverToServer,
-	"/pullonce.copies.Copies/ListNotes": serverToServer,
-	"/pullonce.copies.Copies/Collect":   serverToServer,
+	"/pullonce.replicas.Replicas/List":    serverToServer,
+	"/pullonce.replicas.Replicas/Keep":    serverToServer,
+	"/pullonce.replicas.Replicas/Store":   serverToServer,
+	"/pullonce.replicas.Replicas/Fetch":   serverToServer,
+	"/pullonce.replicas.Replicas/Collect": serverToServer,
+
+	"/pullonce.relay.Relay/Pass": anyToServer,
 
 	"/pullonce.rollout.Rollout/Check":        serverToAny,
 	"/pullonce.rollout.Rollout/Progress":     serverToAny,

@@ -2,218 +2,120 @@ package replicas
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"log/slog"
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/member"
-	"github.com/pullonce/pullonce/internal/oci"
-	copiespb "github.com/pullonce/pullonce/proto/copies"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 
-// keepForwarded is how long the result of a forwarded upload waits for the Replicate that uses it.
-const keepForwarded = time.Minute
+const (
+	// maxForwarded is the number of uploads that are forwarded at the same time. Further ones are sent after their last byte.
+	maxForwarded = 8
+	// maxClientPause is how long a forwarded upload waits for its client's next byte.
+	maxClientPause = time.Minute
+)
 
-// errCancelled ends the forwarding of an upload that was cancelled.
-var errCancelled = errors.New("upload was cancelled")
-
-// uploadStreams are the uploads that are forwarded to other nodes while their clients send them.
-type uploadStreams struct {
-	limit   int
-	running sync.WaitGroup
-
-	mu       sync.Mutex
-	closed   bool
-	byUpload map[string]*uploadStream
-	byDigest map[oci.Digest]*uploadStream // after the upload was committed
-}
-
-// An uploadStream is one upload that is forwarded to some nodes.
-type uploadStream struct {
-	id       string
-	cancel   context.CancelCauseFunc
-	nodes    map[string]*forwarding // by node ID; never changed
-	released chan struct{}          // closed when nobody needs the results any more
-	release  func()                 // closes released; may be called more than once
-}
-
-// A forwarding is an upload on its way to one node.
-type forwarding struct {
-	done   chan struct{}
-	status copiespb.StoreReply_Status // valid after done
-	err    error                      // valid after done
-}
-
-func newUploadStreams(limit int) *uploadStreams {
-	return &uploadStreams{limit: limit, byUpload: make(map[string]*uploadStream), byDigest: make(map[oci.Digest]*uploadStream)}
-}
-
-// add registers an upload that will be forwarded to the given nodes. cancel is called when the forwarding must stop.
-// add returns nil when the upload is registered already, when u.limit uploads are, or after close. The caller must call
-// remove and then u.running.Done.
-func (u *uploadStreams) add(id string, to []member.Member, cancel context.CancelCauseFunc) *uploadStream {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.closed || u.byUpload[id] != nil || len(u.byUpload) >= u.limit {
-		return nil
-	}
-	released := make(chan struct{})
-	s := &uploadStream{
-		id: id, cancel: cancel, nodes: make(map[string]*forwarding),
-		released: released, release: sync.OnceFunc(func() { close(released) }),
-	}
-	for _, node := range to {
-		s.nodes[node.ID] = &forwarding{done: make(chan struct{})}
-	}
-	u.byUpload[id] = s
-	u.running.Add(1)
-	return s
-}
-
-// remove deletes an upload from both maps, so that wait no longer finds it. It does not stop the forwarding.
-func (u *uploadStreams) remove(s *uploadStream) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if u.byUpload[s.id] == s {
-		delete(u.byUpload, s.id)
-	}
-	for d, other := range u.byDigest {
-		if other == s {
-			delete(u.byDigest, d)
-		}
-	}
-}
-
-// committed files a forwarded upload under the digest d of its blob, where wait looks for it. It replaces an older
-// upload of the same blob. It does nothing when the upload is not being forwarded.
-func (u *uploadStreams) committed(id string, d oci.Digest) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	s := u.byUpload[id]
-	if s == nil {
+// Forward starts to send an upload to the other servers while its client is still sending, so that Replicate has little left
+// to do. It returns at once, and the forwarding outlives ctx.
+//
+// It does nothing when there are more servers than Config.Copies: the placement then depends on the digest, which comes last.
+func (r *Replicator) Forward(ctx context.Context, upload string) {
+	usable := filter(r.roster.servers(), (*server).isUsable)
+	if len(usable) > r.cfg.Copies {
 		return
 	}
-	delete(u.byUpload, id)
-	if old := u.byDigest[d]; old != nil {
-		old.release()
-	}
-	u.byDigest[d] = s
+	others := filter(usable, func(s *server) bool { return !s.isSelf })
+	r.uploads.start(ctx, upload, others, func(ctx context.Context, to *server) {
+		if err := r.forwardTo(ctx, to, upload); err != nil {
+			r.log.Debug("upload not forwarded", slog.String("peer", to.ID), slog.Any("error", err))
+		}
+	})
 }
 
-// wait reports whether a node already has blob d because the upload was forwarded to it. It blocks until the forwarding
-// to that node has ended. It returns false and no error when d was not forwarded to the node or the forwarding failed.
-// The error is only the cause of ctx.
-func (u *uploadStreams) wait(ctx context.Context, d oci.Digest, node string) (bool, error) {
+func (r *Replicator) forwardTo(ctx context.Context, to *server, upload string) error {
+	f, err := r.local.store.FollowUpload(upload)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = f.Close() }()
+	return r.peers.store(ctx, to.Member, &replicaspb.Part_Head{Size: -1, Algorithm: f.Algorithm()}, uploadSource{f})
+}
+
+// An uploadSource reads an upload while its client is sending it.
+type uploadSource struct{ *blobstore.Follower }
+
+// Read implements source.
+func (s uploadSource) Read(ctx context.Context, buf []byte) (int, error) {
+	ctx, cancel := context.WithTimeout(ctx, maxClientPause)
+	defer cancel()
+	return s.Follower.Read(ctx, buf)
+}
+
+// forwardedUploads are the uploads that are on their way to other servers.
+type forwardedUploads struct {
+	running sync.WaitGroup
+
+	mu     sync.Mutex
+	closed bool
+	byID   map[string]*forwardedUpload
+}
+
+type forwardedUpload struct {
+	cancel context.CancelFunc
+	ended  map[string]chan struct{} // by server ID; each is closed when the transfer has ended, well or not
+}
+
+// start calls send for each server in the background, unless too many uploads are forwarded already.
+func (u *forwardedUploads) start(ctx context.Context, id string, servers []*server, send func(context.Context, *server)) {
 	u.mu.Lock()
-	s := u.byDigest[d]
+	defer u.mu.Unlock()
+	if u.closed || len(u.byID) >= maxForwarded {
+		return
+	}
+	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	upload := &forwardedUpload{cancel: cancel, ended: make(map[string]chan struct{})}
+	u.byID[id] = upload
+	var transfers sync.WaitGroup
+	for _, s := range servers {
+		ended := make(chan struct{})
+		upload.ended[s.ID] = ended
+		transfers.Go(func() {
+			defer close(ended)
+			send(ctx, s)
+		})
+	}
+	u.running.Go(func() {
+		transfers.Wait()
+		cancel()
+		u.mu.Lock()
+		defer u.mu.Unlock()
+		delete(u.byID, id)
+	})
+}
+
+// wait blocks while an upload is on its way to a server, or until ctx ends.
+func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
+	u.mu.Lock()
+	upload := u.byID[id]
 	u.mu.Unlock()
-	if s == nil || s.nodes[node] == nil {
-		return false, nil
+	if upload == nil || upload.ended[server] == nil {
+		return
 	}
-	f := s.nodes[node]
 	select {
-	case <-f.done:
-		has := f.status == copiespb.StoreReply_STATUS_STORED || f.status == copiespb.StoreReply_STATUS_PRESENT
-		return f.err == nil && has, nil
+	case <-upload.ended[server]:
 	case <-ctx.Done():
-		return false, fmt.Errorf("wait for %s on %s: %w", d, node, context.Cause(ctx))
 	}
 }
 
-// release says that nobody needs the results for blob d any more. It does nothing when d was not forwarded.
-func (u *uploadStreams) release(d oci.Digest) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if s := u.byDigest[d]; s != nil {
-		s.release()
-	}
-}
-
-// cancel ends the forwarding of an upload. It does nothing when the upload is not being forwarded, or was committed.
-func (u *uploadStreams) cancel(id string) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if s := u.byUpload[id]; s != nil {
-		s.cancel(errCancelled)
-	}
-}
-
-// total returns the number of uploads that are forwarded now or whose results are still needed.
-func (u *uploadStreams) total() int {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	return len(u.byUpload) + len(u.byDigest)
-}
-
-// close cancels the forwarding of all uploads and blocks until it has ended. Afterwards add returns nil.
-func (u *uploadStreams) close() {
+// close ends all transfers and waits for them. Afterwards start does nothing.
+func (u *forwardedUploads) close() {
 	u.mu.Lock()
 	u.closed = true
-	for _, s := range u.byUpload {
-		s.cancel(errCancelled)
-	}
-	for _, s := range u.byDigest {
-		s.cancel(errCancelled)
+	for _, upload := range u.byID {
+		upload.cancel()
 	}
 	u.mu.Unlock()
 	u.running.Wait()
 }
-
-// StreamUpload starts to forward an upload to all other nodes that are not slow, while its client is still sending.
-// Replicate then has little left to do. StreamUpload returns at once, and the forwarding goes on after ctx ends.
-//
-// It does nothing when the farm has more nodes than Config.Copies: the replica nodes then depend on the digest, which is
-// not known yet. It also does nothing when there is no such other node, or when too many uploads are forwarded already.
-func (r *Replicator) StreamUpload(ctx context.Context, id string) {
-	others := r.farm.Others()
-	if len(others)+1 > r.cfg.Copies {
-		return
-	}
-	if others, _ = r.peers.slow.split(others); len(others) == 0 {
-		return
-	}
-	ctx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
-	s := r.uploads.add(id, others, cancel)
-	if s == nil {
-		cancel(nil)
-		return
-	}
-	go func() {
-		defer r.uploads.running.Done()
-		defer cancel(nil)
-		defer r.uploads.remove(s)
-		r.forwardTo(ctx, s, others)
-		select {
-		case <-s.released:
-		case <-ctx.Done():
-		case <-time.After(keepForwarded):
-		}
-	}()
-}
-
-// forwardTo sends an upload to the given nodes at the same time and blocks until every transfer has ended. The result
-// for each node is stored in s.nodes. Failures are only logged.
-func (r *Replicator) forwardTo(ctx context.Context, s *uploadStream, nodes []member.Member) {
-	var sendings sync.WaitGroup
-	for _, node := range nodes {
-		sendings.Go(func() {
-			f := s.nodes[node.ID]
-			defer close(f.done)
-			f.status, f.err = r.peers.forward(ctx, node, s.id)
-			r.log.LogAttrs(ctx, slog.LevelDebug, "upload forwarded", slog.String("upload", s.id), slog.String("peer", node.ID),
-				slog.String("status", f.status.String()), slog.Any("error", f.err))
-		})
-	}
-	sendings.Wait()
-}
-
-// UploadCommitted records that an upload has turned into blob d. Replicate then uses what StreamUpload has sent.
-func (r *Replicator) UploadCommitted(id string, d oci.Digest) {
-	r.local.markUsed(d)
-	r.uploads.committed(id, d)
-}
-
-// UploadCancelled ends the forwarding of an upload, because the client has cancelled it.
-func (r *Replicator) UploadCancelled(id string) { r.uploads.cancel(id) }

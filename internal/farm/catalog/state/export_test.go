@@ -43,20 +43,6 @@ func (v View) Links() iter.Seq2[string, LinkedBlob] {
 	}
 }
 
-// Digests yields every digest that any repository has, as a blob or as a manifest, in order.
-func (v View) Digests() iter.Seq[oci.Digest] {
-	return func(yield func(oci.Digest) bool) {
-		for h := range v.s.holds.all() {
-			if !yield(h.digest) {
-				return
-			}
-		}
-	}
-}
-
-// Empty reports whether no repository has any content.
-func (v View) Empty() bool { return v.s.holds.len() == 0 }
-
 // Tombstones yields the tombstones of all deleted tags and manifests that no Forget has deleted yet.
 func (v View) Tombstones() iter.Seq[Tombstone] {
 	return func(yield func(Tombstone) bool) {

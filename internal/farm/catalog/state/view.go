@@ -154,6 +154,20 @@ func (v View) Referrers(repository string, subject oci.Digest, artifactType stri
 	return found
 }
 
+// Digests yields every digest that any repository has, as a blob or as a manifest, in order.
+func (v View) Digests() iter.Seq[oci.Digest] {
+	return func(yield func(oci.Digest) bool) {
+		for h := range v.s.holds.all() {
+			if !yield(h.digest) {
+				return
+			}
+		}
+	}
+}
+
+// Empty reports whether no repository has any content.
+func (v View) Empty() bool { return v.s.holds.len() == 0 }
+
 // Holds reports whether any repository has d, as a blob or as a manifest.
 func (v View) Holds(d oci.Digest) bool {
 	_, ok := v.s.holds.get(holdItem{digest: d})

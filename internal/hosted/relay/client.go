@@ -1,0 +1,210 @@
+// Package relay lets an agent pass the requests of a push on to a server.
+//
+// One gRPC stream carries one HTTP request to the server's registry, with the client's login, and the response back. The
+// server checks the login as if the client had called it. Package registryapi decides which requests take this way.
+//
+// A Client may be used by many goroutines at once.
+package relay
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"slices"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	relaypb "github.com/pullonce/pullonce/proto/relay"
+)
+
+// partBytes is the largest part of a body in one message.
+const partBytes = 256 << 10
+
+var (
+	// ErrNoServer means that no server has answered. The request may still have had its effect.
+	ErrNoServer = errors.New("no server answers")
+	// ErrServerGone means that the server which a request needs is no live member of the farm.
+	ErrServerGone = errors.New("the server has gone")
+)
+
+// Network probes other nodes; see package peers.
+type Network interface {
+	Reachable(ctx context.Context, m member.Member) bool
+	// Watch runs call, and cancels it when the node stops answering.
+	Watch(ctx context.Context, m member.Member, call func(context.Context) error) error
+}
+
+// Parts are what a Client works with. All are needed.
+type Parts struct {
+	// Zone is that of this node. Its servers are preferred.
+	Zone string
+	// Members returns the live members. Their role is only a hint: the connection sends nothing to an agent.
+	Members func() []member.Member
+	// Conn returns a connection to the peer address of a node. Both ends must use the codec of package bulk.
+	Conn    func(address string) (grpc.ClientConnInterface, error)
+	Network Network
+}
+
+// A Client passes requests to servers.
+type Client struct {
+	parts   Parts
+	buffers bulk.Pool
+	last    atomic.Value // the ID of the server that has answered last, a string
+}
+
+// NewClient returns a Client. It starts nothing.
+func NewClient(parts Parts) *Client { return &Client{parts: parts} }
+
+// A Response is the answer of a server.
+type Response struct {
+	Server string // its ID
+	Status int
+	Header http.Header
+	Body   []byte
+}
+
+// Pass sends r to the server with that ID, or to any server if it is "". An error of r.Body is returned unchanged.
+//
+// A request that a server may have carried out is repeated on another one only if that is harmless. A repeated PUT of a
+// manifest, for example, could undo a later push.
+func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
+	servers := c.candidates(server)
+	if server != "" && len(servers) == 0 {
+		return nil, ErrServerGone
+	}
+	mayRepeat := r.ContentLength == 0 && (r.Method == http.MethodPost || r.Method == http.MethodHead)
+	var response *Response
+	err := ErrNoServer
+	for _, m := range servers {
+		if !c.parts.Network.Reachable(r.Context(), m) {
+			continue
+		}
+		response, err = c.passTo(r, m)
+		if err == nil && response.Status != http.StatusServiceUnavailable {
+			c.last.Store(m.ID)
+			break
+		}
+		c.last.CompareAndSwap(m.ID, "")
+		if !mayRepeat {
+			break
+		}
+	}
+	return response, err
+}
+
+// candidates returns the live servers in the order in which to try them, or only the one with the ID only.
+func (c *Client) candidates(only string) []member.Member {
+	var servers []member.Member
+	for _, m := range c.parts.Members() {
+		isWanted := only == "" || m.ID == only
+		if m.Server && isWanted {
+			servers = append(servers, m)
+		}
+	}
+	last, _ := c.last.Load().(string)
+	rank := func(m member.Member) int {
+		switch {
+		case m.State != member.Active:
+			return 3
+		case m.ID == last:
+			return 0
+		case m.Zone == c.parts.Zone:
+			return 1
+		}
+		return 2
+	}
+	rand.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] })
+	slices.SortStableFunc(servers, func(a, b member.Member) int { return cmp.Compare(rank(a), rank(b)) })
+	return servers
+}
+
+// A bodyError is the fault of the client, not of the server.
+type bodyError struct{ error }
+
+// passTo sends r to one server.
+func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
+	var reply *relaypb.PassReply
+	err := c.parts.Network.Watch(r.Context(), to, func(ctx context.Context) (err error) {
+		reply, err = c.exchange(ctx, r, to)
+		return err
+	})
+	if body, ok := errors.AsType[bodyError](err); ok {
+		return nil, body.error
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s: %w", ErrNoServer, cmp.Or(to.Name, to.ID), err)
+	}
+	if reply.GetStatus() < 200 || reply.GetStatus() > 599 {
+		return nil, fmt.Errorf("%w: %s sends status %d", ErrNoServer, cmp.Or(to.Name, to.ID), reply.GetStatus())
+	}
+	return &Response{Server: to.ID, Status: int(reply.GetStatus()), Header: decodeHeader(reply.GetHeaders()), Body: reply.GetBody()}, nil
+}
+
+// exchange sends r over one stream and returns the reply.
+func (c *Client) exchange(ctx context.Context, r *http.Request, to member.Member) (*relaypb.PassReply, error) {
+	conn, err := c.parts.Conn(to.PeerAddr)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel() // tells the server that a body is incomplete
+	stream, err := relaypb.NewRelayClient(peerid.Bind(conn, to.ID)).Pass(ctx)
+	if err != nil {
+		return nil, err
+	}
+	err = stream.Send(&relaypb.PassRequest{Head: &relaypb.PassRequest_Head{
+		Method: r.Method, Host: r.Host, Uri: []byte(r.URL.RequestURI()), Headers: encodeHeader(r.Header), ContentLength: r.ContentLength,
+	}})
+	if err == nil && r.ContentLength != 0 {
+		err = c.sendBody(stream, r.Body)
+	}
+	if err != nil && !errors.Is(err, io.EOF) { // io.EOF: the server has answered early
+		return nil, err
+	}
+	return stream.CloseAndRecv()
+}
+
+// sendBody sends the bytes of body as soon as they arrive, because the server measures the client's speed.
+func (c *Client) sendBody(stream grpc.ClientStream, body io.Reader) error {
+	for {
+		buf := c.buffers.Get(partBytes)
+		n, readErr := body.Read(*buf)
+		*buf = (*buf)[:n]
+		if err := stream.SendMsg(&bulk.Message{Head: &relaypb.PassRequest{}, Data: mem.BufferSlice{mem.NewBuffer(buf, &c.buffers)}}); err != nil {
+			return err
+		}
+		if readErr == io.EOF {
+			return nil
+		}
+		if readErr != nil {
+			return bodyError{readErr}
+		}
+	}
+}
+
+func encodeHeader(header http.Header) []*relaypb.Header {
+	var out []*relaypb.Header
+	for name, values := range header {
+		for _, value := range values {
+			out = append(out, &relaypb.Header{Name: name, Value: []byte(value)})
+		}
+	}
+	return out
+}
+
+func decodeHeader(lines []*relaypb.Header) http.Header {
+	header := make(http.Header)
+	for _, line := range lines {
+		header.Add(line.GetName(), string(line.GetValue()))
+	}
+	return header
+}

@@ -1,0 +1,122 @@
+package relay
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	relaypb "github.com/pullonce/pullonce/proto/relay"
+)
+
+// Register lets agents call handler over a gRPC server, which must use the codec of package bulk. An agent can send any
+// request, so handler must refuse all that are no part of a push: its responses are kept in memory.
+func Register(s grpc.ServiceRegistrar, handler http.Handler) {
+	relaypb.RegisterRelayServer(s, &service{handler: handler})
+}
+
+type service struct {
+	relaypb.UnimplementedRelayServer
+	handler http.Handler
+}
+
+// Pass has the handler answer one request. Its remote address is that of the agent.
+func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, relaypb.PassReply]) error {
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	head := first.GetHead()
+	target, err := url.ParseRequestURI(string(head.GetUri()))
+	if err != nil {
+		return status.Error(codes.InvalidArgument, "the request has no valid path")
+	}
+	b := newBody(stream)
+	defer func() { _ = b.Close() }()
+	r := &http.Request{
+		Method: head.GetMethod(), Host: head.GetHost(), URL: target, Header: decodeHeader(head.GetHeaders()),
+		ContentLength: head.GetContentLength(), Body: b,
+	}
+	if agent, ok := peer.FromContext(stream.Context()); ok {
+		r.RemoteAddr = agent.Addr.String()
+	}
+	w := &responseWriter{header: make(http.Header), status: http.StatusOK, request: b}
+	s.handler.ServeHTTP(w, r.WithContext(stream.Context()))
+	w.header.Del("Connection") // it is about the connection between agent and client
+	return stream.SendAndClose(&relaypb.PassReply{Status: int32(w.status), Headers: encodeHeader(w.header), Body: w.body.Bytes()})
+}
+
+// A body reads the body of a request from a stream. It is a pipe, because a handler needs read deadlines and a stream has none.
+type body struct {
+	net.Conn
+	isComplete atomic.Bool
+}
+
+// newBody starts a goroutine that copies the stream into the body. It ends when the stream's handler has closed the body and returned.
+func newBody(stream grpc.ServerStream) *body {
+	reader, writer := net.Pipe()
+	b := &body{Conn: reader}
+	go func() {
+		b.isComplete.Store(copyParts(writer, stream) == nil)
+		_ = writer.Close()
+	}()
+	return b
+}
+
+func copyParts(w io.Writer, stream grpc.ServerStream) error {
+	for {
+		m := &bulk.Message{Head: &relaypb.PassRequest{}}
+		err := stream.RecvMsg(m)
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		for _, part := range m.Data {
+			if err == nil {
+				_, err = w.Write(part.ReadOnlyData())
+			}
+		}
+		m.Free()
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// Read returns io.ErrUnexpectedEOF when the stream has broken, so that half a body never counts as a whole one.
+func (b *body) Read(p []byte) (int, error) {
+	n, err := b.Conn.Read(p)
+	if err == io.EOF && !b.isComplete.Load() {
+		err = io.ErrUnexpectedEOF
+	}
+	return n, err
+}
+
+// A responseWriter keeps a response in memory.
+type responseWriter struct {
+	header  http.Header
+	status  int
+	body    bytes.Buffer
+	request *body
+}
+
+// Header implements http.ResponseWriter.
+func (w *responseWriter) Header() http.Header { return w.header }
+
+// WriteHeader implements http.ResponseWriter.
+func (w *responseWriter) WriteHeader(status int) { w.status = status }
+
+// Write implements http.ResponseWriter.
+func (w *responseWriter) Write(p []byte) (int, error) { return w.body.Write(p) }
+
+// SetReadDeadline is for http.ResponseController.
+func (w *responseWriter) SetReadDeadline(t time.Time) error { return w.request.SetReadDeadline(t) }

@@ -1,0 +1,212 @@
+package replicas
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"golang.org/x/time/rate"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/oci"
+	replicaspb "github.com/pullonce/pullonce/proto/replicas"
+)
+
+const (
+	// maxDigests is the number of digests in one question to a server or to the catalog.
+	maxDigests = 1000
+	// maxSending is the number of large blobs that this server sends at the same time. It bounds the memory of the receivers.
+	maxSending = 16
+
+	listTimeout   = 5 * time.Second  // for each message of an inventory
+	stallTimeout  = 10 * time.Second // for any other message
+	commitTimeout = time.Minute      // for syncing a blob after its last byte
+)
+
+var errStalled = errors.New("the server does not answer")
+
+// peers calls other servers.
+type peers struct {
+	conn      func(address string) (grpc.ClientConnInterface, error)
+	reachable func(context.Context, member.Member) bool
+	sending   chan struct{} // a semaphore, see maxSending
+	buffers   bulk.Pool
+}
+
+// A call is one RPC whose steps have their own timeouts.
+type call struct {
+	replicaspb.ReplicasClient
+	cancel context.CancelCauseFunc
+}
+
+// within runs step, and cancels the call when that takes too long.
+func (c call) within(timeout time.Duration, step func() error) error {
+	timer := time.AfterFunc(timeout, func() { c.cancel(errStalled) })
+	defer timer.Stop()
+	return step()
+}
+
+// do runs one RPC to a server.
+func (p *peers) do(ctx context.Context, to member.Member, rpc func(context.Context, call) error) error {
+	if to.PeerAddr == "" {
+		return fmt.Errorf("server %s has no known address", to.ID)
+	}
+	conn, err := p.conn(to.PeerAddr)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	if err := rpc(ctx, call{replicaspb.NewReplicasClient(peerid.Bind(conn, to.ID)), cancel}); err != nil {
+		return fmt.Errorf("server %s: %w", cmp.Or(to.Name, to.ID), cmp.Or(context.Cause(ctx), err))
+	}
+	return nil
+}
+
+// again calls f, and once more if the server has just restarted: gRPC does not dial for a while after a refusal.
+func (p *peers) again(ctx context.Context, to member.Member, f func() error) error {
+	err := f()
+	if status.Code(err) == codes.Unavailable && p.reachable(ctx, to) {
+		return f()
+	}
+	return err
+}
+
+// list returns the inventory of a server. That is known, and nothing is transferred, when it has not changed.
+func (p *peers) list(ctx context.Context, from member.Member, known inventory) (inventory, error) {
+	var latest inventory
+	err := p.do(ctx, from, func(ctx context.Context, c call) error {
+		var stream grpc.ServerStreamingClient[replicaspb.ListReply]
+		err := c.within(listTimeout, func() (err error) {
+			stream, err = c.List(ctx, &replicaspb.ListRequest{Version: known.version})
+			return err
+		})
+		for err == nil {
+			reply := &replicaspb.ListReply{}
+			err = c.within(listTimeout, func() error { return stream.RecvMsg(reply) })
+			latest.version = cmp.Or(reply.GetVersion(), latest.version)
+			latest.keys = append(latest.keys, reply.GetKeys()...)
+		}
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		return err
+	})
+	if latest.version == 0 {
+		return known, err
+	}
+	slices.Sort(latest.keys)
+	return latest, err
+}
+
+// keep reports for each of at most maxDigests blobs whether a server has it. The server marks those as hosted and as used now.
+func (p *peers) keep(ctx context.Context, on member.Member, digests []oci.Digest) ([]bool, error) {
+	var reply *replicaspb.KeepReply
+	err := p.do(ctx, on, func(ctx context.Context, c call) error {
+		return c.within(stallTimeout, func() (err error) {
+			reply, err = c.Keep(ctx, &replicaspb.KeepRequest{Digests: texts(digests)})
+			return err
+		})
+	})
+	if err == nil && len(reply.GetKept()) != len(digests) {
+		err = fmt.Errorf("server %s answers about %d of %d blobs", on.ID, len(reply.GetKept()), len(digests))
+	}
+	return reply.GetKept(), err
+}
+
+// keepOne is keep for one blob. It fails with oci.ErrNotFound when the server lacks the blob.
+func (p *peers) keepOne(ctx context.Context, on member.Member, d oci.Digest) error {
+	return p.again(ctx, on, func() error {
+		kept, err := p.keep(ctx, on, []oci.Digest{d})
+		if err == nil && !kept[0] {
+			return fmt.Errorf("server %s: %w", cmp.Or(on.Name, on.ID), oci.ErrNotFound)
+		}
+		return err
+	})
+}
+
+// send stores the local blob d on a server.
+func (p *peers) send(ctx context.Context, to member.Member, d oci.Digest, local *localBlobs) error {
+	return p.again(ctx, to, func() error {
+		return local.read(d, func(head *replicaspb.Part_Head, from source) error {
+			if head.GetSize() > partBytes { // manifests do not wait for layers
+				select {
+				case p.sending <- struct{}{}:
+					defer func() { <-p.sending }()
+				case <-ctx.Done():
+					return context.Cause(ctx)
+				}
+			}
+			return p.store(ctx, to, head, from)
+		})
+	})
+}
+
+// store sends a blob to a server, and returns when the server has it on disk.
+func (p *peers) store(ctx context.Context, to member.Member, head *replicaspb.Part_Head, from source) error {
+	return p.do(ctx, to, func(ctx context.Context, c call) error {
+		var stream grpc.ClientStreamingClient[replicaspb.Part, replicaspb.StoreReply]
+		err := c.within(stallTimeout, func() (err error) {
+			stream, err = c.Store(ctx)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		send := func(m any) error { return c.within(stallTimeout, func() error { return stream.SendMsg(m) }) }
+		err = sendParts(ctx, send, &p.buffers, head, from)
+		if err != nil && err != io.EOF { //nolint:errorlint // only gRPC's own io.EOF means that the server has answered early
+			return err
+		}
+		return c.within(commitTimeout, func() error {
+			_, err := stream.CloseAndRecv()
+			return err
+		})
+	})
+}
+
+// fetch copies blob d from a server to local, no faster than pace, and returns its size in bytes.
+func (p *peers) fetch(ctx context.Context, from member.Member, d oci.Digest, local *localBlobs, pace *rate.Limiter) (int64, error) {
+	var size int64
+	err := p.do(ctx, from, func(ctx context.Context, c call) error {
+		var stream grpc.ServerStreamingClient[replicaspb.Part]
+		err := c.within(stallTimeout, func() (err error) {
+			stream, err = c.Fetch(ctx, &replicaspb.FetchRequest{Digest: d.String()})
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		return local.receive(ctx, func(m any) error {
+			err := c.within(stallTimeout, func() error { return stream.RecvMsg(m) })
+			part, hasData := m.(*bulk.Message)
+			if err != nil || !hasData {
+				return err
+			}
+			size += int64(part.Data.Len())
+			return pace.WaitN(ctx, part.Data.Len())
+		})
+	})
+	if err != nil {
+		return 0, err
+	}
+	return size, local.keep(d) // the server may have sent another blob
+}
+
+// texts returns digests as they are sent.
+func texts(digests []oci.Digest) []string {
+	out := make([]string, len(digests))
+	for i, d := range digests {
+		out[i] = d.String()
+	}
+	return out
+}

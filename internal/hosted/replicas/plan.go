@@ -1,0 +1,204 @@
+package replicas
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	// serversPerCheck is the number of servers above which checks become rarer than Config.CheckEvery.
+	serversPerCheck = 5
+	// restFactor is how many times longer a server rests than it has planned. It bounds the CPU time with many blobs.
+	restFactor = 50
+	// lostAfter is how long a missing server can delay Ready, when no other server has one of the blobs.
+	lostAfter = 30 * time.Second
+)
+
+// A plan says what this server has to do, and how safe the farm's blobs are. It never changes.
+type plan struct {
+	basis   string // all that the plan depends on
+	fetch   []task // from one of the task's servers; blobs with the fewest replicas first
+	release []task // make the blob a cached one, once all of the task's servers have confirmed theirs
+	// notReady says why this server is not ready even after it has fetched all blobs of the plan, or is nil.
+	notReady error
+
+	belowCopies, lastCopy, misplaced int
+	lost                             map[oci.Digest]bool
+}
+
+// A task is a blob, and the other servers that are needed to fetch or release it.
+type task struct {
+	digest  oci.Digest
+	servers []*server
+}
+
+func (p *plan) hasWork() bool { return len(p.fetch)+len(p.release) > 0 }
+
+// A planner decides about each blob of the catalog, from the inventories of all servers. This server fetches a blob when
+//
+//   - the blob belongs on it. A missing server keeps its place for Config.RepairDelay, so a restart moves nothing; or
+//   - the blob is about to be lost, and would belong on it without the missing servers; or
+//   - this server is not ready yet, and the blob has too few replicas. So a new server takes the place of a missing one,
+//     and the next server may be replaced as soon as it is ready.
+//
+// This server releases a blob when the blob belongs on other servers, and all of them have it.
+type planner struct {
+	cfg     Config
+	isReady bool
+	self    *server   // nil when the catalog does not list this server
+	all     []*server // of the catalog
+	placed  []*server // those that blobs belong on
+	usable  []*server // those that can take blobs now
+	wanted  int       // replicas of each blob
+}
+
+func newPlanner(cfg Config, servers []*server, isReady bool) *planner {
+	p := &planner{cfg: cfg, isReady: isReady, all: servers, usable: filter(servers, (*server).isUsable)}
+	staying := filter(servers, func(s *server) bool { return !s.isLeaving() })
+	p.placed = filter(staying, func(s *server) bool { return s.isLive() || time.Since(s.missingSince) < cfg.RepairDelay })
+	p.wanted = min(cfg.Copies, len(staying))
+	if i := slices.IndexFunc(servers, func(s *server) bool { return s.isSelf }); i >= 0 {
+		p.self = servers[i]
+	}
+	return p
+}
+
+// basis returns a text that changes whenever the plan for the catalog at that index could.
+func (p *planner) basis(index uint64) string {
+	text := fmt.Appendln(nil, index, p.isReady, len(p.placed), p.mayReturn())
+	for _, s := range p.all {
+		text = fmt.Appendln(text, s.ID, s.Zone, s.PeerAddr, s.State, s.inventory.version)
+	}
+	return string(text)
+}
+
+// mayReturn reports whether a server has been missing for such a short time that it may only be slow.
+func (p *planner) mayReturn() bool {
+	return slices.ContainsFunc(p.all, func(s *server) bool { return !s.isLive() && time.Since(s.missingSince) < lostAfter })
+}
+
+// plan returns the plan for the blobs of content.
+func (p *planner) plan(content Content) *plan {
+	out := &plan{basis: p.basis(content.Index()), lost: make(map[oci.Digest]bool)}
+	if p.self == nil {
+		out.notReady = errors.New("the catalog does not list this server yet")
+		return out
+	}
+	for d := range content.Digests() {
+		p.planBlob(out, d)
+	}
+	slices.SortStableFunc(out.fetch, func(a, b task) int { return cmp.Compare(len(a.servers), len(b.servers)) })
+	if len(out.lost) > 0 && p.mayReturn() {
+		out.notReady = fmt.Errorf("only a server that does not answer may have %d hosted blobs", len(out.lost))
+	}
+	return out
+}
+
+// planBlob adds blob d to the tasks and counts of out.
+func (p *planner) planBlob(out *plan, d oci.Digest) {
+	blob := keyOf(d)
+	hasBlob := func(s *server) bool { return s.has(blob) }
+	sources := filter(p.all, hasBlob)
+	replicas := len(filter(sources, (*server).isUsable))
+	if replicas < p.wanted {
+		out.belowCopies++
+	}
+	if len(sources) == 0 {
+		out.lost[d] = true
+		return
+	}
+	if replicas <= 1 && p.wanted > 1 {
+		out.lastCopy++
+	}
+	if p.self.isLeaving() { // HandOver does the work
+		return
+	}
+
+	home := place(blob, p.placed, p.cfg.Copies)
+	belongsHere := slices.Contains(home, p.self)
+	if !hasBlob(p.self) {
+		if belongsHere || p.mustStandIn(blob, replicas) {
+			out.fetch = append(out.fetch, task{d, sources})
+		}
+		return
+	}
+	if belongsHere {
+		return
+	}
+	out.misplaced++
+	if p.isReady && len(filter(home, hasBlob)) == p.cfg.Copies {
+		out.release = append(out.release, task{d, home})
+	}
+}
+
+// mustStandIn reports whether this server fetches a blob that belongs on other servers, and that has so many live replicas.
+func (p *planner) mustStandIn(blob key, replicas int) bool {
+	if replicas >= p.cfg.Copies {
+		return false
+	}
+	if !p.isReady {
+		return true
+	}
+	isInDanger := replicas < max(2, p.cfg.MinCopies)
+	return isInDanger && slices.Contains(place(blob, p.usable, p.cfg.Copies), p.self)
+}
+
+// makePlans surveys the servers again and again until ctx ends, and makes a new plan when anything has changed.
+func (r *Replicator) makePlans(ctx context.Context) error {
+	var needed *uint64 // the index that the local catalog must reach before this server can be ready
+	for {
+		if needed == nil && r.catalog.ID() != "" {
+			if index, err := r.catalog.Index(ctx); err == nil {
+				needed = &index
+			}
+		}
+		// The content comes first: a push stores a blob before it links it, so the inventories are not behind.
+		content := r.catalog.Local()
+		servers := r.serversFor(ctx, content)
+		began := time.Now()
+		isCurrent := needed != nil && content.Index() >= *needed
+		r.updatePlan(newPlanner(r.cfg, servers, r.ready.Load()), content, isCurrent)
+
+		rest := r.cfg.CheckEvery * time.Duration(1+(len(servers)-1)/serversPerCheck)
+		if !r.ready.Load() {
+			rest = r.cfg.CheckEvery / 4
+		}
+		if err := sleep.For(ctx, max(rest, restFactor*time.Since(began))); err != nil {
+			return err
+		}
+	}
+}
+
+// serversFor returns the servers with their inventories. While nothing is hosted, it asks nobody.
+func (r *Replicator) serversFor(ctx context.Context, content Content) []*server {
+	for range content.Digests() {
+		return r.roster.survey(ctx)
+	}
+	r.roster.remember(nil)
+	return r.roster.servers()
+}
+
+// updatePlan replaces the plan if its basis has changed. It has followPlans start a plan with work, also to repeat what has failed.
+func (r *Replicator) updatePlan(planner *planner, content Content, isCurrent bool) {
+	p := r.plan.Load()
+	if p.basis != planner.basis(content.Index()) || !r.ready.Load() {
+		p = planner.plan(content)
+		if !isCurrent {
+			p.notReady = errors.New("this server does not have the latest catalog yet")
+		}
+		r.plan.Store(p)
+	}
+	if p.hasWork() || !r.ready.Load() {
+		select {
+		case r.planned <- struct{}{}:
+		default:
+		}
+	}
+}

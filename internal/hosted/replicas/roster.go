@@ -1,0 +1,113 @@
+package replicas
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// An inventory lists the hosted blobs of one server. It never changes.
+type inventory struct {
+	version uint64 // changes with the list; never 0
+	keys    []key  // sorted
+}
+
+// A server is a server of the catalog, as this one knows it at one moment.
+type server struct {
+	member.Member // has only the ID when gossip does not know the server
+	isSelf        bool
+	missingSince  time.Time // zero while the server answers
+	inventory     inventory // empty while it is missing, and before it was asked
+}
+
+func (s *server) isLive() bool { return s.missingSince.IsZero() }
+
+// isLeaving reports whether the server drains or has drained.
+func (s *server) isLeaving() bool { return s.State == member.Draining || s.State == member.Left }
+
+// isUsable reports whether the server should get replicas, and whether those that it has count.
+func (s *server) isUsable() bool { return s.isLive() && !s.isLeaving() }
+
+func (s *server) has(blob key) bool {
+	_, found := slices.BinarySearch(s.inventory.keys, blob)
+	return found
+}
+
+// A roster knows the servers, and remembers their last answers.
+type roster struct {
+	self   string
+	ids    func() []string
+	member func(id string) (member.Member, bool)
+	local  *localBlobs
+	peers  *peers
+
+	mu   sync.Mutex
+	last map[string]*server // the result of the last survey, by ID
+}
+
+// servers returns the servers of the catalog with their last answers, sorted by ID. It asks nobody.
+func (r *roster) servers() []*server {
+	r.mu.Lock()
+	last := r.last
+	r.mu.Unlock()
+	var servers []*server
+	for _, id := range slices.Compact(slices.Sorted(slices.Values(r.ids()))) {
+		s := &server{isSelf: id == r.self}
+		s.Member, _ = r.member(id)
+		s.ID = id
+		if old := last[id]; old != nil && old.BootID == s.BootID {
+			s.missingSince, s.inventory = old.missingSince, old.inventory
+		}
+		if !s.isSelf && !s.Alive() {
+			s.markMissing()
+		}
+		servers = append(servers, s)
+	}
+	return servers
+}
+
+func (s *server) markMissing() {
+	s.inventory = inventory{}
+	if s.isLive() {
+		s.missingSince = time.Now()
+	}
+}
+
+// survey returns the servers of the catalog with their present inventories. It asks all that gossip calls alive.
+func (r *roster) survey(ctx context.Context) []*server {
+	servers := r.servers()
+	byID := make(map[string]*server, len(servers))
+	var calls sync.WaitGroup
+	for _, s := range servers {
+		byID[s.ID] = s
+		if s.isSelf {
+			s.inventory = r.local.inventory()
+		} else if s.Alive() {
+			calls.Go(func() { r.ask(ctx, s) })
+		}
+	}
+	calls.Wait()
+	if ctx.Err() == nil { // else live servers may look missing
+		r.remember(byID)
+	}
+	return servers
+}
+
+// ask updates the inventory of s, or marks s as missing.
+func (r *roster) ask(ctx context.Context, s *server) {
+	latest, err := r.peers.list(ctx, s.Member, s.inventory)
+	if err != nil {
+		s.markMissing()
+		return
+	}
+	s.missingSince, s.inventory = time.Time{}, latest
+}
+
+func (r *roster) remember(byID map[string]*server) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.last = byID
+}

@@ -1,0 +1,96 @@
+package replicas
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	replicaspb "github.com/pullonce/pullonce/proto/replicas"
+)
+
+// keysPerMessage is the number of blobs in one message of an inventory.
+const keysPerMessage = 64 << 10
+
+// A service answers the calls of other servers.
+type service struct {
+	replicaspb.UnimplementedReplicasServer
+	r *Replicator
+}
+
+// List sends this server's inventory, unless the caller has it.
+func (s *service) List(q *replicaspb.ListRequest, stream grpc.ServerStreamingServer[replicaspb.ListReply]) error {
+	latest := s.r.local.inventory()
+	if latest.version == q.GetVersion() {
+		return nil
+	}
+	if len(latest.keys) == 0 {
+		return stream.Send(&replicaspb.ListReply{Version: latest.version})
+	}
+	for keys := range slices.Chunk(latest.keys, keysPerMessage) {
+		if err := stream.Send(&replicaspb.ListReply{Version: latest.version, Keys: keys}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Keep marks the given blobs as hosted and as used now, and reports for which that worked.
+func (s *service) Keep(_ context.Context, q *replicaspb.KeepRequest) (*replicaspb.KeepReply, error) {
+	digests, err := parseDigests(q.GetDigests())
+	if err != nil {
+		return nil, err
+	}
+	reply := &replicaspb.KeepReply{}
+	for _, d := range digests {
+		reply.Kept = append(reply.Kept, s.r.local.keep(d) == nil)
+	}
+	return reply, nil
+}
+
+// Store receives one blob.
+func (s *service) Store(stream grpc.ClientStreamingServer[replicaspb.Part, replicaspb.StoreReply]) error {
+	if err := s.r.local.receive(stream.Context(), stream.RecvMsg); err != nil {
+		return status.Error(codes.Aborted, err.Error())
+	}
+	return stream.SendAndClose(&replicaspb.StoreReply{})
+}
+
+// Fetch sends one blob.
+func (s *service) Fetch(q *replicaspb.FetchRequest, stream grpc.ServerStreamingServer[replicaspb.Part]) error {
+	d, err := oci.ParseDigest(q.GetDigest())
+	if err != nil {
+		return status.Error(codes.InvalidArgument, err.Error())
+	}
+	return s.r.local.read(d, func(head *replicaspb.Part_Head, from source) error {
+		return sendParts(stream.Context(), stream.SendMsg, &s.r.peers.buffers, head, from)
+	})
+}
+
+// Collect runs a garbage collection on this server.
+func (s *service) Collect(ctx context.Context, q *replicaspb.CollectRequest) (*replicaspb.CollectReply, error) {
+	unlinked, err := parseDigests(q.GetUnlinked())
+	if err != nil {
+		return nil, err
+	}
+	c := s.r.collect(ctx, q.GetDryRun(), unlinked)
+	if c.Err != nil {
+		return nil, status.Error(codes.Aborted, c.Err.Error())
+	}
+	return &replicaspb.CollectReply{Blobs: c.Blobs, Bytes: c.Bytes, Young: c.Young, Kept: c.Kept}, nil
+}
+
+func parseDigests(texts []string) ([]oci.Digest, error) {
+	digests := make([]oci.Digest, len(texts))
+	for i, text := range texts {
+		d, err := oci.ParseDigest(text)
+		if err != nil {
+			return nil, status.Error(codes.InvalidArgument, err.Error())
+		}
+		digests[i] = d
+	}
+	return digests, nil
+}

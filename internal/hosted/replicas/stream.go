@@ -1,0 +1,159 @@
+package replicas
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"google.golang.org/grpc/mem"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/oci"
+	replicaspb "github.com/pullonce/pullonce/proto/replicas"
+)
+
+// partBytes is the largest part of a blob in one message. It is not more than a piece.
+const partBytes = 1 << 20
+
+// A source reads the bytes of a blob in order.
+type source interface {
+	// Read returns the next bytes, or io.EOF after the last one.
+	Read(ctx context.Context, buf []byte) (int, error)
+	// Digest returns the digest of the blob, once Read has returned io.EOF.
+	Digest() oci.Digest
+}
+
+// A blobSource reads a whole blob from its file. It verifies pieces that were not checked lately, which finds a corrupt replica.
+type blobSource struct {
+	*blobstore.Blob
+	reader *blobstore.Reader
+	offset int64
+}
+
+// Read implements source.
+func (s *blobSource) Read(ctx context.Context, buf []byte) (int, error) {
+	n := min(int64(len(buf)), s.Size()-s.offset)
+	if n == 0 {
+		return 0, io.EOF
+	}
+	for _, off := range []int64{s.offset, s.offset + n - 1} {
+		if err := s.reader.Ready(ctx, off); err != nil {
+			return 0, err
+		}
+	}
+	if _, err := s.File().ReadAt(buf[:n], s.offset); err != nil {
+		return 0, fmt.Errorf("read blob %s: %w", s.Digest(), err)
+	}
+	s.offset += n
+	return int(n), nil
+}
+
+// read opens blob d and calls f with its head and its bytes.
+func (l *localBlobs) read(d oci.Digest, f func(*replicaspb.Part_Head, source) error) error {
+	info, err := l.store.Stat(d)
+	if err != nil {
+		return err
+	}
+	blob, err := l.store.Open(d)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = blob.Close() }()
+	reader, err := blob.NewReader()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = reader.Close() }()
+	head := &replicaspb.Part_Head{Digest: d.String(), Size: info.Size, Algorithm: d.Algorithm(), MediaType: info.MediaType}
+	return f(head, &blobSource{Blob: blob, reader: reader})
+}
+
+// sendParts sends a blob over a stream, whose SendMsg is send.
+func sendParts(ctx context.Context, send func(any) error, pool *bulk.Pool, head *replicaspb.Part_Head, from source) error {
+	if err := send(&replicaspb.Part{Head: head}); err != nil {
+		return err
+	}
+	for {
+		buf := pool.Get(partBytes)
+		n, err := from.Read(ctx, *buf)
+		if err != nil {
+			pool.Put(buf)
+			if err == io.EOF {
+				return send(&replicaspb.Part{Digest: from.Digest().String()})
+			}
+			return err
+		}
+		*buf = (*buf)[:n]
+		// gRPC returns the buffer to the pool when its bytes are on the network.
+		if err := send(&bulk.Message{Head: &replicaspb.Part{}, Data: mem.BufferSlice{mem.NewBuffer(buf, pool)}}); err != nil {
+			return err
+		}
+	}
+}
+
+// receive stores the blob that arrives on a stream, whose RecvMsg is recv, as a hosted one. It returns when the blob is
+// on disk, synced. It reads only the head if this server has the blob already.
+func (l *localBlobs) receive(ctx context.Context, recv func(any) error) error {
+	first := &replicaspb.Part{}
+	if err := recv(first); err != nil {
+		return err
+	}
+	head := first.GetHead()
+	if l.keepSame(head) {
+		return nil
+	}
+	upload, err := l.store.StartPeerUpload(head.GetAlgorithm(), max(-1, head.GetSize()))
+	if err != nil {
+		return err
+	}
+	defer func() { _ = upload.Close() }() // removes the bytes unless they were committed
+
+	last := &replicaspb.Part{}
+	err = upload.AppendChunks(ctx, func(context.Context) (blobstore.Chunk, error) { return nextChunk(recv, last) })
+	if err != nil {
+		return err
+	}
+	d, err := oci.ParseDigest(last.GetDigest())
+	if err != nil {
+		return err
+	}
+	l.markUsed(d) // an older replica must not be collected or released now
+	if err := upload.Commit(ctx, d, blobstore.Origin{Hosted: true, MediaType: head.GetMediaType()}); err != nil {
+		return err
+	}
+	l.changed(d)
+	return nil
+}
+
+// keepSame reports whether this server has the blob that head announces, with the same media type, and then keeps it.
+func (l *localBlobs) keepSame(head *replicaspb.Part_Head) bool {
+	d, err := oci.ParseDigest(head.GetDigest())
+	if err != nil {
+		return false
+	}
+	info, err := l.store.Stat(d)
+	return err == nil && info.MediaType == head.GetMediaType() && l.keep(d) == nil
+}
+
+// nextChunk receives a message into part, and returns its bytes without copying them. It returns io.EOF when the message has the digest.
+func nextChunk(recv func(any) error, part *replicaspb.Part) (blobstore.Chunk, error) {
+	m := &bulk.Message{Head: part}
+	err := recv(m)
+	if errors.Is(err, io.EOF) {
+		err = io.ErrUnexpectedEOF
+	}
+	if err == nil && part.GetDigest() != "" {
+		err = io.EOF
+	}
+	if err != nil {
+		m.Free()
+		return blobstore.Chunk{}, err
+	}
+	chunk := blobstore.Chunk{Free: m.Free}
+	for _, buf := range m.Data {
+		chunk.Parts = append(chunk.Parts, buf.ReadOnlyData())
+	}
+	return chunk, nil
+}
