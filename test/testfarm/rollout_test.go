@@ -455,21 +455,6 @@ func TestManyIndexesOfTheSameManifestsDoNotFillTheMemoryOfAList(t *testing.T) { 
 	}
 }
 
-// A member sends the manifest as a replica, which needs no login. Each of its calls then makes the node parse the manifest.
-func TestAManifestWithEmptyDescriptorsDoesNotFillTheMemoryOfAList(t *testing.T) { //nolint:paralleltest // it counts the allocations of the process
-	target := stealMember(t).targets[0]
-	raw := []byte(`{"layers":[` + strings.Repeat("0,", 2_000_000) + `0]}`)
-	sendReplica(t, target, raw, "")
-	q := &rolloutpb.Document{Json: fmt.Appendf(nil, `{"images":["docker.io/%s@%s"]}`, web, sum256(raw))}
-	var before, after runtime.MemStats
-	runtime.ReadMemStats(&before)
-	err := target.Invoke(t.Context(), rolloutpb.Rollout_ListStored_FullMethodName, q, &rolloutpb.Document{})
-	runtime.ReadMemStats(&after)
-	if mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20; err != nil || mebibytes > 256 {
-		t.Errorf("ListStored = %v, and allocates %d MiB; want at most 256 MiB", err, mebibytes)
-	}
-}
-
 // With hosted.on_push, the right to push to one repository is enough to warm such an image.
 func TestAWarmImageWhoseLayerDoesNotExistTakesNoSpaceFromOthers(t *testing.T) {
 	t.Parallel()

@@ -14,8 +14,9 @@ import (
 // A password takes long to hash on purpose. Only the first push with a login may cost that time, at the node and at the leader.
 func TestOnlyTheFirstPushWithALoginHashesThePassword(t *testing.T) {
 	t.Parallel()
-	_, _, open := withMember(t)
-	_, trusted, member := withMember(t)
+	open := withTokens(t, 1, 1).Nodes[1]
+	f := withTokens(t, 1, 1)
+	trusted, member := f.Nodes[0], f.Nodes[1]
 	began := time.Now()
 	hash, err := bcrypt.GenerateFromPassword([]byte("a"), bcrypt.DefaultCost)
 	if err != nil {

@@ -1,0 +1,364 @@
+package replicas
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A farm is servers with real stores and real gRPC in a synctest bubble. It also stands in for their catalog and for gossip,
+// which notices nothing by itself.
+type farm struct {
+	t         *testing.T
+	tune      func(*Config)
+	tuneStore func(*blobstore.Config)
+	sent      atomic.Int64 // bytes on all connections
+
+	mu       sync.Mutex
+	nodes    map[string]*node // the latest process of each server
+	listed   []string
+	members  map[string]member.Member
+	content  content
+	ownerErr error
+	onLinked func() // called during a collection's question
+}
+
+const (
+	// repairDelay is shorter than the default, because each check of a server costs real time.
+	repairDelay = 30 * time.Second
+	// settleTime is enough for a few checks, and for the repairs that they start.
+	settleTime = 10 * time.Second
+)
+
+// content implements Content. It never changes.
+type content struct {
+	index   uint64
+	digests []oci.Digest
+}
+
+func (c content) Index() uint64                 { return c.index }
+func (c content) Digests() iter.Seq[oci.Digest] { return slices.Values(c.digests) }
+func (c content) Holds(d oci.Digest) bool       { return slices.Contains(c.digests, d) }
+
+// inFarm runs test with the servers s1 to sn, which are ready.
+func inFarm(t *testing.T, n int, tune func(*Config), test func(*testing.T, *farm)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		f := &farm{t: t, tune: tune, nodes: make(map[string]*node), members: make(map[string]member.Member)}
+		for i := range n {
+			f.add(fmt.Sprintf("s%d", i+1)).awaitReady()
+		}
+		test(t, f)
+	})
+}
+
+func (f *farm) change(do func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	do()
+}
+
+func (f *farm) ID() string { return "catalog" }
+
+func (f *farm) Servers() (ids []string) {
+	f.change(func() { ids = slices.Clone(f.listed) })
+	return ids
+}
+
+func (f *farm) Local() (c Content) {
+	f.change(func() { c = f.content })
+	return c
+}
+
+func (f *farm) Index(context.Context) (uint64, error) { return f.Local().Index(), nil }
+
+func (f *farm) CheckOwner() (err error) {
+	f.change(func() { err = f.ownerErr })
+	return err
+}
+
+func (f *farm) Linked(_ context.Context, digests []oci.Digest) (linked []bool, _ error) {
+	for _, d := range digests {
+		linked = append(linked, f.Local().Holds(d))
+	}
+	if f.onLinked != nil {
+		f.onLinked()
+	}
+	return linked, nil
+}
+
+func (f *farm) member(id string) (m member.Member, known bool) {
+	f.change(func() { m, known = f.members[id] })
+	return m, known
+}
+
+func (f *farm) node(id string) (n *node) {
+	f.change(func() { n = f.nodes[id] })
+	return n
+}
+
+// live returns the servers that run.
+func (f *farm) live() (all []*node) {
+	f.change(func() { all = slices.Collect(maps.Values(f.nodes)) })
+	return slices.DeleteFunc(all, func(n *node) bool { return n.stopped.Load() })
+}
+
+func (f *farm) link(d oci.Digest) {
+	f.change(func() { f.content = content{f.content.index + 1, append(slices.Clip(f.content.digests), d)} })
+}
+
+// holders returns the number of live servers that keep d as hosted.
+func (f *farm) holders(d oci.Digest) (count int) {
+	for _, n := range f.live() {
+		if n.keeps(d) {
+			count++
+		}
+	}
+	return count
+}
+
+// wantHolders fails the test unless each linked blob has from least to most replicas.
+func (f *farm) wantHolders(when string, least, most int) {
+	f.t.Helper()
+	for d := range f.Local().Digests() {
+		if got := f.holders(d); got < least || got > most {
+			f.t.Fatalf("%s: %d servers have %s; want %d to %d", when, got, d, least, most)
+		}
+	}
+}
+
+// repaired returns the number of replicas that the live servers have fetched.
+func (f *farm) repaired() (sum int64) {
+	for _, n := range f.live() {
+		sum += n.Stats().Repaired
+	}
+	return sum
+}
+
+// A node is one process of a server.
+type node struct {
+	*Replicator
+	f        *farm
+	id, dir  string
+	store    *blobstore.Store
+	listener *bufconn.Listener
+	kill     func()
+	stopped  atomic.Bool
+	hangs    atomic.Bool // it answers no call
+}
+
+// add starts a server with an empty disk.
+func (f *farm) add(id string) *node {
+	// The stores sync every blob, and a busy disk would make the tests slow.
+	dir, err := os.MkdirTemp("/dev/shm", "replicas")
+	if err != nil {
+		dir = f.t.TempDir()
+	}
+	f.t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	f.change(func() { f.listed = append(f.listed, id) })
+	return f.start(id, dir)
+}
+
+func (f *farm) start(id, dir string) *node {
+	log, storeCfg, cfg := slog.New(slog.DiscardHandler), blobstore.Default(dir), Default(id)
+	cfg.RepairDelay = repairDelay
+	if f.tuneStore != nil {
+		f.tuneStore(&storeCfg)
+	}
+	if f.tune != nil {
+		f.tune(&cfg)
+	}
+	n := &node{f: f, id: id, dir: dir, listener: bufconn.Listen(256 << 10)}
+	conns := &connections{f: f, open: make(map[string]*grpc.ClientConn)}
+	var err error
+	if n.store, err = blobstore.Open(storeCfg, log); err != nil {
+		f.t.Fatal(err)
+	}
+	n.Replicator, err = New(cfg, Parts{
+		Store: n.store, Catalog: f, Member: f.member, Conn: conns.get, Reachable: f.reachable, Changed: func(oci.Digest) {},
+	}, log)
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	server := n.newServer()
+	f.change(func() {
+		f.nodes[id] = n
+		f.members[id] = member.Member{ID: id, BootID: fmt.Sprint(rand.Uint64()), PeerAddr: id, State: member.Active}
+	})
+	ctx, cancel := context.WithCancel(context.WithoutCancel(f.t.Context()))
+	var tasks sync.WaitGroup
+	tasks.Go(func() { _ = server.Serve(n.listener) })
+	tasks.Go(func() { _ = n.Run(ctx) })
+	n.kill = sync.OnceFunc(func() {
+		n.stopped.Store(true)
+		cancel()
+		server.Stop()
+		tasks.Wait()
+		conns.close()
+		_ = n.store.Close()
+	})
+	f.t.Cleanup(n.kill)
+	return n
+}
+
+func (n *node) newServer() *grpc.Server {
+	mayHang := func(ctx context.Context) error {
+		if n.hangs.Load() {
+			<-ctx.Done()
+		}
+		return ctx.Err()
+	}
+	unary := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		if err := mayHang(ctx); err != nil {
+			return nil, err
+		}
+		return handle(ctx, request)
+	}
+	stream := func(service any, s grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		if err := mayHang(s.Context()); err != nil {
+			return err
+		}
+		return handle(service, s)
+	}
+	server := grpc.NewServer(grpc.ForceServerCodecV2(bulk.NewCodec()), grpc.WaitForHandlers(true),
+		grpc.UnaryInterceptor(unary), grpc.StreamInterceptor(stream))
+	n.Register(server)
+	return server
+}
+
+// reachable waits for gRPC to dial again, as a real probe does.
+func (f *farm) reachable(_ context.Context, m member.Member) bool {
+	if f.node(m.ID).stopped.Load() {
+		return false
+	}
+	time.Sleep(time.Second)
+	return true
+}
+
+// connections are those of one node.
+type connections struct {
+	f    *farm
+	mu   sync.Mutex
+	open map[string]*grpc.ClientConn
+}
+
+func (c *connections) get(id string) (_ grpc.ClientConnInterface, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.open[id] == nil {
+		c.open[id], err = grpc.NewClient("passthrough:///"+id, grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec())),
+			grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: 400 * time.Millisecond, MaxDelay: 400 * time.Millisecond, Multiplier: 1}}),
+			grpc.WithContextDialer(func(ctx context.Context, id string) (net.Conn, error) {
+				conn, err := c.f.node(id).listener.DialContext(ctx)
+				if err != nil {
+					return nil, err
+				}
+				return countingConn{conn, &c.f.sent}, nil
+			}))
+	}
+	return c.open[id], err
+}
+
+func (c *connections) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, conn := range c.open {
+		_ = conn.Close()
+	}
+}
+
+type countingConn struct {
+	net.Conn
+	bytes *atomic.Int64
+}
+
+func (c countingConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	c.bytes.Add(int64(n))
+	return n, err
+}
+
+func (c countingConn) Write(p []byte) (int, error) {
+	c.bytes.Add(int64(len(p)))
+	return c.Conn.Write(p)
+}
+
+// announce changes the state of n in gossip.
+func (n *node) announce(state member.State) {
+	n.f.change(func() {
+		m := n.f.members[n.id]
+		m.State = state
+		n.f.members[n.id] = m
+	})
+}
+
+func (n *node) restart() *node {
+	n.kill()
+	return n.f.start(n.id, n.dir)
+}
+
+func (n *node) awaitReady() *node {
+	n.f.t.Helper()
+	for began := time.Now(); n.Ready() != nil; time.Sleep(50 * time.Millisecond) {
+		if time.Since(began) > 2*time.Minute {
+			n.f.t.Fatalf("Ready of %s = %v; want nil", n.id, n.Ready())
+		}
+	}
+	return n
+}
+
+func (n *node) keeps(d oci.Digest) bool {
+	info, err := n.store.Stat(d)
+	return err == nil && info.Hosted
+}
+
+func randomBlob(size int) ([]byte, oci.Digest) {
+	data := make([]byte, size)
+	for i := range data {
+		data[i] = byte(rand.Uint32())
+	}
+	return data, oci.FromBytes(oci.SHA256, data)
+}
+
+// replicate stores a new blob on n and replicates it, without a link.
+func (n *node) replicate(size int) (oci.Digest, error) {
+	data, d := randomBlob(size)
+	ctx := n.f.t.Context()
+	return d, errors.Join(n.store.Put(ctx, d, data, blobstore.Origin{Hosted: true}), n.Replicate(ctx, d, ""))
+}
+
+// push replicates and links count new blobs, and returns the last one.
+func (n *node) push(count, size int) (d oci.Digest) {
+	n.f.t.Helper()
+	for range count {
+		var err error
+		if d, err = n.replicate(size); err != nil {
+			n.f.t.Fatalf("Replicate on %s = %v; want nil", n.id, err)
+		}
+		n.f.link(d)
+	}
+	return d
+}
