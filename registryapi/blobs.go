@@ -11,10 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/mirror"
 )
 
-// blob answers GET and HEAD of a blob, and GET of ranges of it. It sends status 304 when the client already has the blob. When
-// it returns an error, nothing of the response has been sent: the blob cannot be read, no byte was ready within
-// Config.FirstByteTimeout, or all ranges lie outside the blob (status 416). When it fails later, it panics with
-// http.ErrAbortHandler, which closes the connection.
+// blob answers GET and HEAD of a blob, including range requests and status 304. If it returns an
+// error, it has sent nothing. After the first byte, an error closes the connection: see sendBlob.
 func (h *Handler) blob(w *response, r *http.Request, q request) error {
 	etag := etagOf(q.d)
 	cached := matchesETag(r.Header, etag)
@@ -100,9 +98,9 @@ func contextError(ctx context.Context, err error) error {
 	return err
 }
 
-// statBlob answers HEAD of a blob with its size. If cached is true, the client already has the blob and gets status
-// 304. statBlob does not fetch the blob. It fails when the blob is unknown, or its size is not known within
-// Config.FirstByteTimeout.
+// statBlob answers HEAD of a blob with its size. If cached is true, the client already has the blob
+// and gets status 304. statBlob does not fetch the blob. It fails when the blob is unknown, or its
+// size is not known within Config.FirstByteTimeout.
 func (h *Handler) statBlob(w *response, r *http.Request, q request, etag string, cached bool) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()

@@ -41,9 +41,9 @@ type blobWriter struct {
 	clientGone bool // the client has disconnected or stopped reading
 }
 
-// start sends the status and headers; after the first call it does nothing. n is the number of bytes that the caller
-// will write next. Unless these are the whole rest of the body, start flushes the headers, so that the client gets them
-// at once. It fails when the client has disconnected.
+// start sends the status and headers; after the first call it does nothing. n is the number of
+// bytes that the caller will write next. Unless these are the whole rest of the body, start flushes
+// the headers, so that the client gets them at once. It fails when the client has disconnected.
 func (s *blobWriter) start(n int64) error {
 	if s.started {
 		return nil
@@ -58,7 +58,7 @@ func (s *blobWriter) start(n int64) error {
 	return ignoreUnsupported(s.control.Flush())
 }
 
-// extendDeadline gives the client another clientTimeout to take a byte.
+// extendDeadline gives the client another clientTimeout to read a byte.
 func (s *blobWriter) extendDeadline() {
 	_ = s.control.SetWriteDeadline(time.Now().Add(s.clientTimeout)) // fails only with a test's ResponseRecorder
 }
@@ -72,8 +72,8 @@ func ignoreUnsupported(err error) error {
 	return err
 }
 
-// writeSelection writes the selected parts of b, and what separates them. It fails when b cannot be read, when b writes fewer or
-// more bytes than selected, when the client disconnects or takes no byte for too long, and when ctx ends.
+// writeSelection writes the selected parts of b as the response body, with multipart boundaries
+// between them.
 func (s *blobWriter) writeSelection(ctx context.Context, b mirror.Blob, selected selection) error {
 	for i, p := range selected.parts {
 		if err := s.writeText(selected.separator(i)); err != nil {
@@ -90,7 +90,7 @@ func (s *blobWriter) writeSelection(ctx context.Context, b mirror.Blob, selected
 	return s.writeText(selected.separator(len(selected.parts)))
 }
 
-// writeText writes text that does not come from the blob. It fails when the client disconnects or takes no byte for too long.
+// writeText writes text that is not part of the blob, such as a multipart boundary.
 func (s *blobWriter) writeText(text string) error {
 	if text == "" {
 		return nil
@@ -100,8 +100,8 @@ func (s *blobWriter) writeText(text string) error {
 	return err
 }
 
-// Write sends p to the client, after the status and headers if these were not sent yet. It fails with errOverrun when p
-// is longer than the rest of the part, and when the client disconnects or takes no byte for too long.
+// Write sends p to the client, after the status and headers if these were not sent yet. It never
+// writes beyond the current part.
 func (s *blobWriter) Write(p []byte) (int, error) {
 	if int64(len(p)) > s.part {
 		return 0, errOverrun
@@ -126,15 +126,13 @@ func (s *blobWriter) Write(p []byte) (int, error) {
 	return written, nil
 }
 
-// count notes that n more bytes of the part were written.
 func (s *blobWriter) count(n int64) {
 	s.remaining -= n
 	s.part -= n
 }
 
-// ReadFrom sends the bytes of src to the client, with sendfile if src is a file or an *io.LimitedReader of one. A plain
-// file is sent only up to the end of the part. It fails with errOverrun when any other src is longer than the rest of
-// the part, and also when src cannot be read, or the client disconnects or stops reading.
+// ReadFrom sends the bytes of src to the client, with sendfile if src is a file or an
+// *io.LimitedReader of one. A plain file is sent only up to the end of the part.
 func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	limited, ok := src.(*io.LimitedReader)
 	if !ok {
@@ -166,10 +164,9 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	return sent, nil
 }
 
-// sendFile sends the next n bytes of file with sendfile and returns the number of bytes sent. When the write deadline
-// expires, it continues as long as the client took at least one byte since the last one. It fails when the client
-// disconnects or takes none, and when file cannot be read. At the end of file it returns fewer than n bytes and no
-// error.
+// sendFile sends the next n bytes of file with sendfile, and returns the number of bytes sent. It
+// extends an expired write deadline as long as the client reads. At the end of file it returns
+// fewer than n bytes and no error.
 func (s *blobWriter) sendFile(file io.Reader, n int64) (sent int64, err error) {
 	part := &io.LimitedReader{R: file, N: n}
 	for {
@@ -180,7 +177,8 @@ func (s *blobWriter) sendFile(file io.Reader, n int64) (sent int64, err error) {
 		if k == 0 || !errors.Is(err, os.ErrDeadlineExceeded) || n-part.N != sent {
 			return sent, err
 		}
-		if s.clientGone = false; part.N == 0 {
+		s.clientGone = false
+		if part.N == 0 {
 			return sent, nil
 		}
 	}

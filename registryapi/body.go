@@ -53,9 +53,8 @@ func (h *Handler) body(w *response, r *http.Request) *requestBody {
 	}
 }
 
-// Read reads the next bytes that the client has sent. It fails with errTooSlow when the client sends nothing for too
-// long or is below the minimum rate, with errUploadTaken when another request has interrupted this one, and when the
-// connection breaks.
+// Read reads the next bytes that the client has sent. A silent or slow client gives errTooSlow, and
+// interrupt gives errUploadTaken.
 func (b *requestBody) Read(p []byte) (int, error) {
 	if b.ended {
 		return 0, io.EOF
@@ -65,7 +64,7 @@ func (b *requestBody) Read(p []byte) (int, error) {
 		return 0, err
 	}
 	n, err := b.source.Read(p)
-	b.received()
+	b.endWait()
 	switch {
 	case err == io.EOF && !b.end():
 		err = errUploadTaken
@@ -94,8 +93,8 @@ func (b *requestBody) extendDeadline(now time.Time) error {
 	return nil
 }
 
-// received ends the wait for the client that extendDeadline has begun.
-func (b *requestBody) received() {
+// endWait records that Read no longer waits for the client.
+func (b *requestBody) endWait() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.waitingSince = time.Time{}

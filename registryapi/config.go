@@ -43,7 +43,7 @@ type Config struct {
 	// once. One remote IPv4 address or IPv6 /64 network may have 256 of them. Default 4096.
 	MaxConnections int
 
-	// Pulls is told of the requests for manifests and blobs. Default nil: they are not recorded.
+	// Pulls records the requests for manifests and blobs. Default nil: they are not recorded.
 	Pulls Recorder
 	// Access decides what clients may do with hosted repositories. Default nil: every client may do everything.
 	Access Access

@@ -167,7 +167,8 @@ const maxShownName = 100
 // configured. The message contains the name only if it looks like a host name, because the client chose it.
 func unknownUpstreamResponse(name string) error {
 	strange := func(r rune) bool {
-		return (r < 'a' || r > 'z') && (r < '0' || r > '9') && !strings.ContainsRune(".-_:[]", r)
+		letter, digit := r >= 'a' && r <= 'z', r >= '0' && r <= '9'
+		return !letter && !digit && !strings.ContainsRune(".-_:[]", r)
 	}
 	if name == "" || len(name) > maxShownName || strings.ContainsFunc(name, strange) {
 		name = "the registry of that name"

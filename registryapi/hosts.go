@@ -20,9 +20,8 @@ type hostFilter struct {
 	anyAddr      bool // the server listens on all addresses; accepting any IP address is safe, because only names can be rebound
 }
 
-// newHostFilter returns a filter that accepts the hosts of the listen addresses, the additional names, localhost and
-// loopback addresses. It fails when a listen address is not host:port, or when a name is empty or has a port, a path or
-// a space.
+// newHostFilter returns a filter that accepts the hosts of the listen addresses, the additional
+// names, localhost and loopback addresses.
 func newHostFilter(listen, names []string) (hostFilter, error) {
 	h := hostFilter{knownHeaders: map[string]bool{}, names: map[string]bool{"localhost": true}, addrs: map[netip.Addr]bool{}}
 	var problems []error
@@ -40,8 +39,9 @@ func newHostFilter(listen, names []string) (hostFilter, error) {
 	return h, errors.Join(problems...)
 }
 
-// addListen makes the filter accept the host of a listen address. An address without a host, or with 0.0.0.0 or [::],
-// makes it accept all IP addresses. addListen fails when address is not host:port.
+// addListen makes the filter accept the host of a listen address. An address without a host, or
+// with 0.0.0.0 or [::], makes it accept all IP addresses. addListen fails when address is not
+// host:port.
 func (h *hostFilter) addListen(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
@@ -49,8 +49,9 @@ func (h *hostFilter) addListen(address string) error {
 	}
 	h.knownHeaders["localhost:"+port] = true
 	addr, err := netip.ParseAddr(host)
+	unspecified := err == nil && addr.IsUnspecified()
 	switch {
-	case host == "" || err == nil && addr.IsUnspecified():
+	case host == "" || unspecified:
 		h.anyAddr = true
 	case err == nil:
 		h.addrs[addr.WithZone("").Unmap()] = true
@@ -154,7 +155,8 @@ func portOf(text string) string {
 func withoutPort(host string) string {
 	if strings.HasPrefix(host, "[") {
 		inside, after, ok := strings.Cut(host[1:], "]")
-		if !ok || after != "" && !isPort(after) {
+		junkFollows := after != "" && !isPort(after)
+		if !ok || junkFollows {
 			return host
 		}
 		return inside

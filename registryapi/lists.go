@@ -11,8 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// tags answers GET of a page of a repository's tags. It fails when the parameter n is invalid, when the repository is
-// unknown, when the tags cannot be read in time, and when the upstream's link to the next page cannot be translated.
+// tags answers GET of a page of a repository's tags.
 func (h *Handler) tags(w *response, r *http.Request, q request) error {
 	n, err := pageSize(q.query.n)
 	if err != nil {
@@ -39,8 +38,7 @@ func (h *Handler) tags(w *response, r *http.Request, q request) error {
 	return writeJSON(w, "application/json", page.Raw)
 }
 
-// pageSize parses the query parameter n, the number of results. It returns 0 when text is empty. It fails with status
-// 400 when text is not a number or is too large.
+// pageSize parses the query parameter n, the number of results. It returns 0 when text is empty.
 func pageSize(text string) (int, error) {
 	if text == "" {
 		return 0, nil
@@ -65,9 +63,8 @@ func tagList(name string, tags []string) []byte {
 	return body
 }
 
-// referrers answers GET of the referrers of q.d in an upstream repository, with an OCI index of the manifests whose
-// subject is q.d. It fails when the upstream cannot be asked in time or refuses, and with oci.ErrUnsupported when the
-// list has several pages.
+// referrers answers GET of the referrers of q.d in an upstream repository, with an OCI index of the
+// manifests whose subject is q.d. It does not support lists of several pages.
 func (h *Handler) referrers(w *response, r *http.Request, q request) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
@@ -87,10 +84,10 @@ func (h *Handler) referrers(w *response, r *http.Request, q request) error {
 	return writeJSON(w, oci.MediaTypeOCIIndex, page.Raw)
 }
 
-// setLink sets the Link header for the next page of a list. link is the Link header of the upstream; if it is empty,
-// this is the last page and setLink does nothing. The new link leads to the same path on this node, since the
-// upstream's own link would lead the client past the mirror. setLink fails with oci.ErrUnsupported when link is
-// invalid.
+// setLink sets the Link header for the next page of a list. link is the Link header of the
+// upstream; if it is empty, this is the last page and setLink does nothing. The new link leads to
+// the same path on this node, since the upstream's own link would lead the client past the mirror.
+// setLink fails with oci.ErrUnsupported when link is invalid.
 func setLink(header http.Header, path string, q query, link string) error {
 	if link == "" {
 		return nil
@@ -111,8 +108,8 @@ func linkTo(path string, next url.Values) string {
 	return "<" + path + "?" + strings.ReplaceAll(next.Encode(), "+", "%20") + `>; rel="next"`
 }
 
-// nextPage returns the query parameters n and last from the Link header of an upstream. link must not be empty. It
-// fails with oci.ErrUnsupported when the header is invalid or has no valid last parameter.
+// nextPage returns the query parameters n and last from an upstream's Link header. A link without a
+// valid last gives oci.ErrUnsupported.
 func nextPage(link string) (url.Values, error) {
 	target, ok := strings.CutPrefix(strings.TrimSpace(link), "<")
 	target, _, found := strings.Cut(target, ">")

@@ -12,10 +12,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// manifest answers GET and HEAD of a manifest by tag or digest. It sends the manifest even if the client's Accept header does
-// not list its type, as Docker Hub does. It sends status 304 when the client already has the manifest. It fails when the
-// manifest is unknown or cannot be read within Config.FirstByteTimeout, and with oci.ErrUnsupported for Docker schema 1. It
-// also fails when the Registry returns another digest than requested, or a body of the wrong size.
+// manifest answers GET and HEAD of a manifest by tag or digest. It sends the manifest even if the
+// client's Accept header does not list its type, as Docker Hub does. It sends status 304 when the
+// client already has the manifest.
 func (h *Handler) manifest(w *response, r *http.Request, q request) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()

@@ -36,9 +36,9 @@ type pathParts struct {
 	last string // reference, digest or upload id; "" for kinds without one
 }
 
-// parsePath splits the path of a request into the endpoint's kind, the repository name, and the last element, which is
-// a tag, digest or upload ID. The kind is kindOther when the path is not part of the API. It fails with status 400 for
-// paths that isSuspicious reports.
+// parsePath splits the path of a request into the endpoint's kind, the repository name, and the
+// last element, which is a tag, digest or upload ID. The kind is kindOther when the path is not
+// part of the API.
 func parsePath(u *url.URL) (pathParts, error) {
 	if u.Path == "/v2/" || u.Path == "/v2" {
 		return pathParts{kind: kindBase}, nil
@@ -121,9 +121,9 @@ type query struct{ ns, n, last, artifactType string }
 // maxParameter limits the length of a query parameter, because it may become part of a cache key.
 const maxParameter = 512
 
-// parseQuery parses the query parameters that the API defines, and ignores all others. It fails with status 400 for a
-// parameter that is invalid, too long, or given twice: programs disagree on which of two values counts. It does not
-// decode "+" as a space, because clients send media types such as application/spdx+json unescaped.
+// parseQuery parses the query parameters that the API defines, and ignores all others. It refuses a
+// repeated parameter, because programs disagree on which value counts. It does not decode "+" as a
+// space, because clients send media types such as application/spdx+json unescaped.
 func parseQuery(raw string) (query, error) {
 	var q query
 	for raw != "" {
@@ -195,10 +195,9 @@ type request struct {
 	name  string // repository name as the client sent it
 }
 
-// parseRequest parses the URL of a request into its kind, repository, and manifest reference, digest or upload ID.
-// names maps repository names to upstreams. It fails for an invalid path, parameter, name, reference or digest, and for
-// an upstream that is not configured. The result has the right kind even after an error, unless the path itself is
-// invalid.
+// parseRequest parses the URL of a request into its kind, repository, and manifest reference,
+// digest or upload ID. names maps repository names to upstreams. It fails for an invalid path,
+// parameter, name, reference or digest, and for an upstream that is not configured.
 func parseRequest(u *url.URL, names oci.Names) (request, error) {
 	t, err := parsePath(u)
 	q := request{kind: t.kind, name: t.name}

@@ -16,9 +16,7 @@ import (
 // maxPage is the largest number of names in one page of a list.
 const maxPage = 10_000
 
-// catalog answers GET of _catalog with a page of the hosted repositories that the client may list. It fails when the
-// parameter n is invalid, when the credential is wrong, and when the catalog cannot be read within
-// Config.FirstByteTimeout.
+// catalog answers GET of _catalog with a page of the hosted repositories that the client may list.
 func (h *Handler) catalog(w *response, r *http.Request, q request) error {
 	n, err := pageSize(q.query.n)
 	if err != nil {
@@ -32,7 +30,7 @@ func (h *Handler) catalog(w *response, r *http.Request, q request) error {
 	if q.query.n == "" || n > 0 {
 		ctx, cancel := h.withFirstByteTimeout(r)
 		defer cancel()
-		paths, more, err := h.listed(ctx, pageOf(n), trimPrefix(q.query.last, prefix))
+		paths, more, err := h.listVisible(ctx, pageOf(n), trimPrefix(q.query.last, prefix))
 		if err != nil {
 			return contextError(ctx, err)
 		}
@@ -46,10 +44,10 @@ func (h *Handler) catalog(w *response, r *http.Request, q request) error {
 	}{names})
 }
 
-// listed returns up to n paths of hosted repositories that follow last and that the client may list. more reports
-// whether further ones follow. Repositories that the client may not list have no influence on the result. It fails when
-// the credential is wrong, the catalog cannot be read, or ctx ends.
-func (h *Handler) listed(ctx context.Context, n int, last string) (page []string, more bool, err error) {
+// listVisible returns up to n paths of hosted repositories that follow last and that the client may
+// list. more reports whether further ones follow. Other repositories have no influence on the
+// result.
+func (h *Handler) listVisible(ctx context.Context, n int, last string) (page []string, more bool, err error) {
 	if h.cfg.Access == nil {
 		return h.hosting.Repositories(ctx, n, last)
 	}
@@ -93,9 +91,8 @@ func trimPrefix(last, prefix string) string {
 	return last
 }
 
-// hostedTags answers GET of the tags of a hosted repository with a page of at most n tags. If the client asks for n=0,
-// the list is empty. It fails when the repository does not exist, also with n=0, and when the catalog has no quorum or
-// does not answer in time.
+// hostedTags answers GET of the tags of a hosted repository with a page of at most n tags. If the
+// client asks for n=0, the list is empty.
 func (h *Handler) hostedTags(w *response, r *http.Request, q request, n int) error {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -114,9 +111,9 @@ func (h *Handler) hostedTags(w *response, r *http.Request, q request, n int) err
 	return writeJSON(w, "application/json", tagList(q.name, tags))
 }
 
-// hostedReferrers answers GET of the referrers of a digest in a hosted repository, with an OCI index. As the
-// specification asks, the index is empty when there are none, and also for an unknown digest or repository. It fails
-// when the catalog has no quorum or does not answer within Config.FirstByteTimeout.
+// hostedReferrers answers GET of the referrers of a digest in a hosted repository, with an OCI
+// index. As the specification asks, the index is empty when there are none, and also for an unknown
+// digest or repository.
 func (h *Handler) hostedReferrers(w *response, r *http.Request, q request) error {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -141,7 +138,8 @@ func (h *Handler) hostedReferrers(w *response, r *http.Request, q request) error
 	return writeJSON(w, oci.MediaTypeOCIIndex, body)
 }
 
-// pageOf returns the number of names in a page for which the client has asked for n. 0 means that the client has not said how many.
+// pageOf returns the page size for a client that asks for n names. 0 means that the client has
+// given no number.
 func pageOf(n int) int {
 	if n == 0 {
 		return maxPage
@@ -162,7 +160,7 @@ func linkNext(header http.Header, path string, q query, n int, page []string, mo
 	header.Set("Link", linkTo(path, next))
 }
 
-// writeList sends list as JSON with status 200. It fails, before it sends anything, when list cannot be encoded.
+// writeList sends list as JSON with status 200.
 func writeList(w *response, list any) error {
 	body, err := json.Marshal(list)
 	if err != nil {

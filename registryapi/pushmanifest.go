@@ -16,16 +16,14 @@ import (
 const (
 	// maxDescriptors is how many blobs and manifests one manifest may list.
 	maxDescriptors = 10_000
-	// maxDepth and maxValues bound the JSON of a manifest before it is parsed: arrays and objects within each other, and
-	// all of them together.
+	// maxDepth and maxValues bound the JSON of a manifest before it is parsed: the nesting, and the
+	// total number of arrays and objects.
 	maxDepth  = 32
 	maxValues = 4*maxDescriptors + 10_000
 )
 
-// putManifest answers PUT of a manifest: it stores the manifest and sets its tag, if any. With a digest, the query may name
-// tags to set; with a tag, that is an error. It fails when the manifest is too large, invalid or does not match the digest,
-// when the repository does not have the blobs that it lists, when it cannot be stored on enough nodes, and after
-// Config.CommitTimeout. It also fails when the client may no longer write after its last byte.
+// putManifest answers PUT of a manifest: it stores the manifest and sets its tag, if any. With a
+// digest in the path, the query may name tags to set.
 func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 	if r.ContentLength > oci.MaxManifestBytes {
 		return fmt.Errorf("manifest of %d bytes: %w", r.ContentLength, oci.ErrTooLarge)
@@ -68,9 +66,8 @@ func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 	return h.answer(w, http.StatusCreated, p.location("/manifests/"+m.Digest.String()))
 }
 
-// parsePushed parses the bytes of a pushed manifest and checks them. If ref is a digest and does not match, it fails
-// with an *oci.MismatchError. It fails with oci.ErrManifestInvalid when the JSON is invalid, too complex or breaks the
-// rules of its media type, and with oci.ErrUnsupported for a kind of manifest that is not kept.
+// parsePushed parses and checks the bytes of a pushed manifest. If ref is a digest, the bytes must
+// match it.
 func parsePushed(contentType string, raw []byte, ref oci.Reference) (hosted.PushedManifest, error) {
 	m := hosted.PushedManifest{Raw: raw, Digest: oci.FromBytes(oci.SHA256, raw)}
 	if !ref.Digest.IsZero() {

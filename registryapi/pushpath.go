@@ -11,7 +11,7 @@ import (
 // maxTags is the number of tags that one PUT of a manifest may set. The specification asks for at least 10.
 const maxTags = 100
 
-// A pushQuery has the query parameters that only pushes use.
+// A pushQuery holds the query parameters that only pushes use.
 type pushQuery struct {
 	digest    oci.Digest
 	algorithm string // "" when not given
@@ -22,9 +22,9 @@ type pushQuery struct {
 
 const uploadsSuffix = "/blobs/uploads"
 
-// parsePush parses the URL of a push: the path and common parameters into a request, and the parameters that only
-// pushes have into a pushQuery. Only the path that starts an upload may end in a slash. It fails when a part of the URL
-// is invalid or names an unknown upstream. The request has the right kind even then, unless the path itself is invalid.
+// parsePush parses the URL of a push: the path and common parameters into a request, and the
+// parameters that only pushes have into a pushQuery. Only the path that starts an upload may end in
+// a slash. The request has the right kind even then, unless the path itself is invalid.
 func parsePush(u *url.URL, names oci.Names) (request, pushQuery, error) {
 	if name, ok := strings.CutSuffix(strings.TrimSuffix(u.Path, "/"), uploadsSuffix); ok && !strings.HasSuffix(name, "/") {
 		at := *u
@@ -40,8 +40,7 @@ func parsePush(u *url.URL, names oci.Names) (request, pushQuery, error) {
 	return q, p, cmp.Or(err, queryErr)
 }
 
-// parsePushQuery parses the query parameters that only pushes use. It fails when one of them is invalid or given twice;
-// only "tag" may be repeated, at most maxTags times.
+// parsePushQuery parses the query parameters that only pushes use. Only "tag" may be repeated.
 func parsePushQuery(raw string) (pushQuery, error) {
 	values, err := url.ParseQuery(raw)
 	if err != nil {

@@ -13,10 +13,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// startUpload answers POST to the uploads of a repository. With the parameter mount it links a blob of another
-// repository. With digest it receives the whole blob in this request. Otherwise, or when the blob cannot be mounted, it
-// starts an upload that later requests continue. It fails when the upload cannot be started or the whole blob cannot be
-// stored; nothing of that blob stays.
+// startUpload answers POST to the uploads of a repository. With the parameter mount it links a blob
+// of another repository. With digest it receives the whole blob in this request. Otherwise, or when
+// the blob cannot be mounted, it starts an upload that later requests continue.
 func (h *Handler) startUpload(w *response, r *http.Request, p push) error {
 	if !p.mount.IsZero() {
 		mounted, err := h.mount(r, p)
@@ -49,9 +48,9 @@ func (h *Handler) startUpload(w *response, r *http.Request, p push) error {
 	return h.blobCreated(w, p.request, p.digest)
 }
 
-// mount links the blob p.mount of another hosted repository in the repository of p, and reports whether it did. It
-// reports false without an error when the client must upload the blob: the other repository is unknown, does not have
-// the blob, or may not be read by the client. It fails when the catalog has no quorum or the time limit is exceeded.
+// mount links the blob p.mount of another hosted repository in the repository of p, and reports
+// whether it did. It reports false without an error when the client must upload the blob: the other
+// repository is unknown, does not have the blob, or may not be read by the client.
 func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	var from oci.Repository
 	if p.from != "" {
@@ -75,9 +74,9 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	return mounted, nil
 }
 
-// mayMount reports whether the client may read repository from, and therefore may mount its blobs. If from is zero, the client
-// must be allowed to read all hosted repositories. Missing permission, or a repository that is not hosted, gives false and no
-// error. It fails when permission cannot be checked, for example after too many logins.
+// mayMount reports whether the client may read repository from, and therefore may mount its blobs.
+// If from is zero, the client must be allowed to read all hosted repositories. Missing permission,
+// or a repository that is not hosted, gives false and no error.
 func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -94,8 +93,8 @@ func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	return err == nil, err
 }
 
-// commit turns an upload into blob d. It fails with an *oci.MismatchError when the bytes do not have digest d, when the
-// blob cannot be stored on enough nodes, and after Config.CommitTimeout.
+// commit turns an upload into blob d and replicates it, within Config.CommitTimeout. Wrong bytes
+// give an *oci.MismatchError.
 func (h *Handler) commit(r *http.Request, u hosted.Upload, d oci.Digest) error {
 	ctx, cancel := h.committing(r)
 	defer cancel()
@@ -108,9 +107,8 @@ func (h *Handler) commit(r *http.Request, u hosted.Upload, d oci.Digest) error {
 	return nil
 }
 
-// withUpload opens the upload of p, calls f with it, and closes it. No other request uses the upload meanwhile:
-// withUpload first interrupts one that does. It returns the error of f. It fails with status 404 when there is no such
-// upload, and with 503 when the other request does not end in time.
+// withUpload opens the upload of p, calls f with it, and closes it. No other request uses the
+// upload meanwhile: withUpload first interrupts one that does. It returns the error of f.
 func (h *Handler) withUpload(r *http.Request, p push, f func(u hosted.Upload) error) error {
 	key := uploadKey{p.repo, p.id}
 	ctx, cancel := h.withFirstByteTimeout(r)
@@ -142,10 +140,9 @@ func (h *Handler) appendUpload(w *response, r *http.Request, p push) error {
 	})
 }
 
-// finishUpload answers PUT of an upload: it appends the body, if any, and turns the upload into a blob. It fails when the
-// digest parameter is missing, when the upload does not exist or an interrupted request does not release it in time, and when
-// appendBody or commit fails. When the digest does not match, the upload is deleted, because nobody knows which of its bytes
-// are wrong. After other errors it can be continued.
+// finishUpload answers PUT of an upload: it appends the body, if any, and turns the upload into a
+// blob. When the digest does not match, the upload is deleted, because nobody knows which of its
+// bytes are wrong. After other errors it can be continued.
 func (h *Handler) finishUpload(w *response, r *http.Request, p push) error {
 	if p.digest.IsZero() {
 		return badRequest(codeDigestInvalid, "the digest is missing", "digest")
@@ -164,10 +161,9 @@ func (h *Handler) finishUpload(w *response, r *http.Request, p push) error {
 	})
 }
 
-// appendBody appends the body of a request to u. If there is a Content-Range header, it must begin where the upload ends;
-// otherwise appendBody fails with status 416 and reads nothing. It also fails when the header is invalid or contradicts the
-// length of the body, when the client is too slow or disconnects, and when the bytes cannot be stored. Bytes that have arrived
-// stay in the upload, up to the end of the range.
+// appendBody appends the body of a request to u. A Content-Range must begin where the upload ends;
+// otherwise appendBody reads nothing and returns status 416. After an error, the bytes that have
+// arrived stay in the upload.
 func (h *Handler) appendBody(w *response, r *http.Request, p push, u hosted.Upload) error {
 	source := io.Reader(p.body)
 	length := int64(-1)
@@ -218,9 +214,8 @@ func parseContentRange(text string) (first, n int64, ok bool) {
 	return first, last - first + 1, true
 }
 
-// uploadStatus answers GET of an upload with the number of bytes that have arrived. If another request holds this
-// upload but has received nothing for a while, uploadStatus interrupts it. It fails with status 404 when there is no
-// such upload, and with 503 when the other request does not end in time.
+// uploadStatus answers GET of an upload with the number of bytes that have arrived. If another
+// request holds this upload but has received nothing for a while, uploadStatus interrupts it.
 func (h *Handler) uploadStatus(w *response, r *http.Request, q request) error {
 	if !h.isHosted(q) {
 		return &errorResponse{status: http.StatusNotFound, code: codeUploadUnknown, message: "upload unknown to registry"}

@@ -68,7 +68,7 @@ func parseRange(text string) (spans []byteSpan, known, ok bool) {
 // bytes at the end. It returns false for any other text and when last is before first.
 func parseByteSpan(text string) (byteSpan, bool) {
 	from, to, ok := strings.Cut(text, "-")
-	if !ok || from == "" && to == "" {
+	if !ok || text == "-" {
 		return byteSpan{}, false
 	}
 	if from == "" {
@@ -114,7 +114,7 @@ func (s byteSpan) within(size int64) (off, n int64, ok bool) {
 	return s.first, min(s.last, size-1) - s.first + 1, true
 }
 
-// A selection is what a response contains of a blob.
+// A selection is the parts of a blob that a response contains.
 type selection struct {
 	size  int64         // of the blob
 	parts []mirror.Span // in the order of the response; only an empty blob has a part without a byte
@@ -130,7 +130,8 @@ func selectSpans(spans []byteSpan, size int64) (s selection, ok bool) {
 	var total int64
 	for _, span := range spans {
 		if off, n, ok := span.within(size); ok {
-			if total += n; total-size > size {
+			total += n
+			if total-size > size {
 				return selection{}, false
 			}
 			s.parts = append(s.parts, mirror.Span{Off: off, N: n})
@@ -142,8 +143,8 @@ func selectSpans(spans []byteSpan, size int64) (s selection, ok bool) {
 	return s, len(s.parts) > 0
 }
 
-// separator returns the text before part i of a multipart response, or the text after the last part if i is their number. It
-// returns "" for any other response.
+// separator returns the text before part i of a multipart response, or the text after the last part
+// if i is len(s.parts). It returns "" for any other response.
 func (s selection) separator(i int) string {
 	start := "\r\n--" + s.boundary
 	switch {

@@ -13,7 +13,7 @@ import (
 // maxEngineName limits the bytes of a User-Agent that are recorded.
 const maxEngineName = 40
 
-// A recording is what a response needs to report its request to Config.Pulls.
+// A recording holds the state with which a response reports its request to Config.Pulls.
 type recording struct {
 	request  recorder.Request
 	manifest bool                    // the request is for a manifest, and is not reported yet
@@ -23,7 +23,8 @@ type recording struct {
 
 // beginRecording prepares the report of a request for a manifest or blob. It ignores other requests.
 func (h *Handler) beginRecording(w *response, r *http.Request, q request) {
-	if h.cfg.Pulls == nil || q.kind != kindManifest && q.kind != kindBlob {
+	isContent := q.kind == kindManifest || q.kind == kindBlob
+	if h.cfg.Pulls == nil || !isContent {
 		return
 	}
 	name, _, _ := strings.Cut(r.UserAgent(), " ")
@@ -31,7 +32,8 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q request) {
 		Engine: recorder.Engine{Address: access.CallerOf(r.Context()).Address, Name: name[:min(len(name), maxEngineName)]},
 		Name:   oci.Image{Repository: q.repo, Tag: q.ref.Tag, Digest: q.ref.Digest}, Head: r.Method == http.MethodHead, Start: w.start,
 	}
-	if w.pull.manifest = q.kind == kindManifest; !w.pull.manifest {
+	w.pull.manifest = q.kind == kindManifest
+	if !w.pull.manifest {
 		w.pull.request.Name.Digest = q.d
 		w.pull.blobDone = h.cfg.Pulls.Blob(w.pull.request)
 	}

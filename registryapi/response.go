@@ -33,7 +33,7 @@ func (w *response) WriteHeader(status int) {
 	w.ResponseWriter.WriteHeader(status)
 }
 
-// Write sends p, and status 200 before it if no status was sent yet. It fails when the client has disconnected.
+// Write sends p, and status 200 before it if no status was sent yet.
 func (w *response) Write(p []byte) (int, error) {
 	if w.status == 0 {
 		w.WriteHeader(http.StatusOK)
@@ -53,7 +53,6 @@ func (w *response) ReadFrom(src io.Reader) (int64, error) {
 	return n, err
 }
 
-// count adds n sent bytes to the counters.
 func (w *response) count(n int64) {
 	w.bytes += n
 	w.bytesCounter.Add(float64(n))
@@ -65,8 +64,9 @@ func (w *response) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 // code returns the response's status for metrics, such as "200". It returns "gone" when the client left before the end,
 // and "aborted" when this node ended the response early.
 func (w *response) code() string {
+	unanswered := w.status == 0 && !w.clientGone
 	switch {
-	case w.aborted || w.status == 0 && !w.clientGone:
+	case w.aborted || unanswered:
 		return "aborted"
 	case w.clientGone:
 		return "gone"
@@ -98,8 +98,8 @@ type metrics struct {
 	firstByteByKind [kindCount]prometheus.Observer
 }
 
-// newMetrics creates the metrics of the registry API and registers them with reg; nil registers nothing. It fails when
-// a metric of the same name is registered already.
+// newMetrics creates the metrics of the registry API and registers them with reg; nil registers
+// nothing.
 func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	m := &metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{

@@ -87,7 +87,7 @@ func (c *connectionCounter) open(conn net.Conn) bool {
 	return c.remote <= c.limit && c.byAddress[from] <= maxPerAddress
 }
 
-// close subtracts a closed connection from the numbers that open has increased. It does not close conn.
+// close removes a closed connection from the counts. It does not close conn.
 func (c *connectionCounter) close(conn net.Conn) {
 	loopback, from := OnLoopback(conn.LocalAddr()), clientNetwork(conn)
 	c.mu.Lock()
@@ -100,7 +100,8 @@ func (c *connectionCounter) close(conn net.Conn) {
 	if !from.IsValid() {
 		return
 	}
-	if c.byAddress[from]--; c.byAddress[from] == 0 {
+	c.byAddress[from]--
+	if c.byAddress[from] == 0 {
 		delete(c.byAddress, from)
 	}
 }

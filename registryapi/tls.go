@@ -45,15 +45,14 @@ type Certificate struct {
 	opened            time.Time
 }
 
-// OpenCertificate reads a certificate chain and its key from PEM files. It fails when a file cannot be read or both
-// do not match.
+// OpenCertificate reads a certificate chain and its key from PEM files.
 func OpenCertificate(certFile, keyFile string, log *slog.Logger) (*Certificate, error) {
 	c := &Certificate{certFile: certFile, keyFile: keyFile, log: log, opened: time.Now()}
 	return c, c.Reload()
 }
 
-// Reload reads the certificate and its key from their files again. It fails when they cannot be read or do not belong
-// together; the old certificate then stays in use. An expired certificate is used, with a warning in the log.
+// Reload reads the certificate and its key from their files again. After an error the old
+// certificate stays in use. An expired certificate is used, with a warning in the log.
 func (c *Certificate) Reload() error {
 	files := filesum.Of(c.certFile, c.keyFile)
 	pair, err := tls.LoadX509KeyPair(c.certFile, c.keyFile)
@@ -68,9 +67,9 @@ func (c *Certificate) Reload() error {
 	return nil
 }
 
-// GetCertificate returns the current certificate, for use in tls.Config. At most every 10 s it checks whether the files
-// have changed, and reloads them if so. If the new files are invalid, it logs that and returns the old certificate. It
-// fails only when no certificate was ever loaded.
+// GetCertificate returns the current certificate, for use in tls.Config. At most every 10 s it
+// checks whether the files have changed, and reloads them if so. If the new files are invalid, it
+// logs that and returns the old certificate.
 func (c *Certificate) GetCertificate(*tls.ClientHelloInfo) (*tls.Certificate, error) {
 	at := int64(time.Since(c.opened))
 	if last := c.lastCheck.Load(); at-last >= int64(checkInterval) && c.lastCheck.CompareAndSwap(last, at) && c.filesChanged() {

@@ -29,9 +29,8 @@ type uploadLock struct {
 	upload hosted.Upload // nil while it is not open; guarded by uploadLocks.mu
 }
 
-// lock acquires the lock of an upload for the request with body b. If another request holds the lock, lock interrupts
-// it and waits until it has released the lock. The caller must call unlock. lock fails with the error of ctx when that
-// ends first.
+// lock acquires the lock of an upload for the request with body b. If another request holds the
+// lock, lock interrupts it and waits for the release. The caller must call unlock.
 func (t *uploadLocks) lock(ctx context.Context, key uploadKey, b *requestBody) (*uploadLock, error) {
 	mine := &uploadLock{body: b, opened: make(chan struct{}), released: make(chan struct{})}
 	for {
@@ -92,7 +91,7 @@ func (t *uploadLocks) offset(ctx context.Context, key uploadKey) (int64, bool) {
 	return 0, false
 }
 
-// unlock releases a lock that lock has returned for key, and wakes the requests that wait for it.
+// unlock releases the lock of an upload and wakes the requests that wait for it.
 func (t *uploadLocks) unlock(key uploadKey, mine *uploadLock) {
 	t.mu.Lock()
 	delete(t.locks, key)

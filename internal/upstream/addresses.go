@@ -60,9 +60,9 @@ type addressGuard struct {
 	own   scope // the lowest that it has had. So a public registry gains nothing when its name suddenly means an internal host
 }
 
-// newAddressGuard returns a dialer that keeps an upstream from directing this node to addresses more internal than the
-// registry's own. The proxies, if any, and cfg.AuthRealm may have any address. cfg.PrivateRedirects allows private
-// addresses for all hosts. cfg must be valid. proxies may be empty, but not nil.
+// newAddressGuard returns the addressGuard for the upstream in cfg. The proxies, if any, and
+// cfg.AuthRealm may have any address. cfg.PrivateRedirects allows private addresses for all hosts.
+// cfg must be valid. proxies may be empty, but not nil.
 func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	g := &addressGuard{dialer: net.Dialer{Timeout: cfg.DialTimeout}}
 	if u, err := url.Parse(cfg.address()); err == nil {
@@ -91,8 +91,8 @@ func hostPort(u *url.URL) string {
 	return net.JoinHostPort(u.Hostname(), port)
 }
 
-// dial opens a TCP connection to address, a host name or IP address and a port. It fails with errInternalAddress before it
-// connects when the resolved address is more internal than the registry's own, and the configuration does not allow it.
+// dial opens a TCP connection to address. It checks the resolved IP address first, and returns
+// errInternalAddress without connecting if the guard refuses it.
 func (g *addressGuard) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	d := g.dialer
 	d.Control = func(_, resolved string, _ syscall.RawConn) error {
@@ -130,8 +130,8 @@ func (g *addressGuard) check(server string, ip netip.Addr) error {
 	return nil
 }
 
-// guardProxy wraps choose, the function that selects the proxy of a request. The proxy resolves host names, and decides
-// itself which hosts it reaches. But a request for an IP address fails with errInternalAddress as in dial.
+// guardProxy wraps choose, the function that selects a request's proxy, so that proxied requests
+// for an IP address are checked too. Host names pass: only the proxy resolves them.
 func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(*http.Request) (*url.URL, error) {
 	return func(r *http.Request) (*url.URL, error) {
 		proxy, err := choose(r.URL)

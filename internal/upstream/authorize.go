@@ -90,7 +90,9 @@ func (l *challengeMemory) set(repository string, ch challenge) {
 	l.byRepository.put(repository, ch, maxTokenTTL)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.varies = l.varies || l.challenge != (challenge{}) && l.challenge != ch
+	if l.challenge != (challenge{}) && l.challenge != ch {
+		l.varies = true
+	}
 	l.challenge = ch
 }
 
@@ -101,11 +103,12 @@ func (l *challengeMemory) hasVaried() bool {
 	return l.varies
 }
 
-// authorize returns the Authorization header for a request to repository. It returns "" when the registry has not asked for
-// authentication, or when this identity has nothing that the registry accepts: public content may still be readable. It may
-// read credentials and request a token, and fails when that fails. After a failed token request it returns "" until the
-// registry sends a challenge again. It fails with oci.ErrUnauthorized when the header that the client sent is malformed.
-// If the registry's challenges vary, the failed token request itself gives "" too.
+// authorize returns the Authorization header for a request to repository, and may request a token
+// for it. It returns "" when the registry has not asked for authentication, or accepts nothing that
+// this identity has: public content may still be readable.
+//
+// After a failed token request it returns "" until the registry sends a challenge again. If the
+// registry's challenges vary, that failure itself gives "" too.
 func (a *authorizer) authorize(ctx context.Context, repository string) (string, error) {
 	switch {
 	case a.malformed:
@@ -114,7 +117,8 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 		return "Bearer " + a.clientToken, nil
 	}
 	ch := a.registry.lastChallenge.get(repository)
-	if ch.scheme == "" || ch == a.currentFailedChallenge() || ch.scheme == schemeBasic && a.source == nil {
+	needsLogin := ch.scheme == schemeBasic && a.source == nil
+	if ch.scheme == "" || ch == a.currentFailedChallenge() || needsLogin {
 		return "", nil
 	}
 	creds, err := a.credentials(ctx)
@@ -122,7 +126,8 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 		return "", err // not the registry's fault: its challenge stays valid
 	}
 	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
-	if err != nil && (ctx.Err() == nil || errors.Is(context.Cause(ctx), errNoFirstByte)) {
+	callerLeft := ctx.Err() != nil && !errors.Is(context.Cause(ctx), errNoFirstByte)
+	if err != nil && !callerLeft {
 		a.setFailedChallenge(ch)
 		if ctx.Err() == nil && a.registry.lastChallenge.hasVaried() {
 			return "", nil // the repository may have another token service
@@ -131,7 +136,6 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	return authorization, err
 }
 
-// currentFailedChallenge returns the challenge that setFailedChallenge has recorded last.
 func (a *authorizer) currentFailedChallenge() challenge {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -147,10 +151,11 @@ func (a *authorizer) setFailedChallenge(ch challenge) {
 	a.failedChallenge = ch
 }
 
-// answerChallenge returns the Authorization header for a second attempt after a 401. refused is the header of the first
-// attempt, and headers are the WWW-Authenticate headers of the response. It stores the challenge and its scope for later
-// requests, and deletes the refused token from the cache. It fails with oci.ErrUnauthorized when there is no other header to
-// try, and when credentials cannot be read or the token service fails.
+// answerChallenge returns the Authorization header for a second attempt after a 401. refused is the
+// header of the first attempt, and headers are the WWW-Authenticate headers of the response. It
+// stores the challenge and its scope for later requests, and deletes the refused token from the
+// cache. It remembers the challenge and drops the refused token. If there is no other header to
+// try, it returns oci.ErrUnauthorized.
 func (a *authorizer) answerChallenge(ctx context.Context, repository, refused string, headers []string) (string, error) {
 	ch, ok := a.learnChallenge(repository, headers)
 	if !ok {
@@ -233,9 +238,8 @@ func (a *authorizer) credentials(ctx context.Context) (Credentials, error) {
 	return a.source.get(ctx)
 }
 
-// authorizationFor returns the Authorization header that answers the challenge ch with creds. If the registry wants a
-// token, it gets one for scope from the cache or the token service. It fails when the token service does, and with
-// oci.ErrUnauthorized when creds do not fit the challenge.
+// authorizationFor returns the Authorization header that answers the challenge ch with creds. If
+// the registry wants a token, it gets one for scope from the cache or the token service.
 func (a *authorizer) authorizationFor(ctx context.Context, ch challenge, scope string, creds Credentials) (string, error) {
 	if authorization, ok, err := creds.authorization(ch); ok {
 		return authorization, err
@@ -248,9 +252,9 @@ func (a *authorizer) authorizationFor(ctx context.Context, ch challenge, scope s
 	return "Bearer " + token, nil
 }
 
-// authorization returns the Authorization header for credentials that can be sent to the registry directly: a token, or
-// user name and password. ok is false when the challenge ch requires a token from a token service first. It fails with
-// oci.ErrUnauthorized when ch asks for Basic authentication and c has no user name and password.
+// authorization returns the Authorization header for credentials that go to the registry directly:
+// a token, or user name and password. ok is false when ch requires a token from a token service
+// first.
 func (c Credentials) authorization(ch challenge) (authorization string, ok bool, err error) {
 	switch {
 	case c.Token != "":
@@ -283,7 +287,10 @@ func (c *Client) Challenge(path string) string {
 		return ""
 	}
 	realm, err := c.tokenServiceURL(ch)
-	if err != nil || c.cfg.AuthRealm == "" && !c.maySendCredentialsTo(realm) {
+	if err != nil {
+		return ""
+	}
+	if c.cfg.AuthRealm == "" && !c.maySendCredentialsTo(realm) {
 		return ""
 	}
 	ch.scope = c.authorizer(path).scopeFor(path)

@@ -48,8 +48,8 @@ func (c *Client) Blob(ctx context.Context, path string, d oci.Digest, off, n int
 	return c.getBlob(ctx, kindBlob, path, d, off, n)
 }
 
-// getBlob requests n bytes of a blob from off, or the rest with n < 0. kind selects the limit of concurrent requests that it
-// counts against. It returns the same Body and the same errors as Blob. It records whether the upstream supports ranges.
+// getBlob is Blob with a choice of the concurrency limit, by kind. It also records whether the
+// upstream supports ranges.
 func (c *Client) getBlob(ctx context.Context, kind requestKind, path string, d oci.Digest, off, n int64) (*Body, error) {
 	what := "get blob " + d.String() + " of " + path
 	if off < 0 || n == 0 || n > math.MaxInt64-off {
@@ -70,7 +70,9 @@ func (c *Client) getBlob(ctx context.Context, kind requestKind, path string, d o
 		_ = a.Close()
 		return nil, c.wrapError(ctx, what, err)
 	}
-	if body.Ranged || off > 0 || n >= 0 && body.Size > n || n == 1 && body.Size < 0 { // the range was not the whole blob
+	endsEarly := n >= 0 && body.Size > n
+	firstByteOnly := n == 1 && body.Size < 0
+	if body.Ranged || off > 0 || endsEarly || firstByteOnly { // the range was not the whole blob
 		c.rangeSupport.set(body.Ranged)
 	}
 	return body, nil
@@ -87,9 +89,8 @@ func byteRange(off, n int64) string {
 	return ""
 }
 
-// body returns the response as the Body of a request for n bytes from off; it may have fewer than n bytes. If the
-// upstream has ignored the range, it is the whole blob. It fails with oci.ErrUnavailable when the response starts
-// elsewhere, is longer than n, has no valid Content-Range, or is compressed.
+// body checks that the response fits a request for n bytes from off, and returns it as a Body. The
+// Body may have fewer than n bytes. If the upstream has ignored the range, it is the whole blob.
 func (a *response) body(off, n int64) (*Body, error) {
 	if encoding := a.header.Get("Content-Encoding"); encoding != "" && encoding != "identity" {
 		return nil, fmt.Errorf("%w: response is compressed although the request did not accept that", oci.ErrUnavailable)
@@ -98,12 +99,13 @@ func (a *response) body(off, n int64) (*Body, error) {
 		return &Body{ReadCloser: a.bodyReader, Size: a.length, length: a.length}, nil
 	}
 	r, ok := parseContentRange(a.header.Get("Content-Range"))
+	tooLong := n >= 0 && r.length > n
 	switch {
 	case byteRange(off, n) == "":
 		return nil, fmt.Errorf("%w: response is a range, although none was requested", oci.ErrUnavailable)
 	case !ok:
 		return nil, fmt.Errorf("%w: response has no valid Content-Range", oci.ErrUnavailable)
-	case r.first != off || n >= 0 && r.length > n:
+	case r.first != off || tooLong:
 		return nil, fmt.Errorf("%w: response has %d bytes at %d, requested were %d at %d", oci.ErrUnavailable, r.length, r.first, n, off)
 	}
 	a.expected = r.length
@@ -148,10 +150,10 @@ func (a *response) isPage(d oci.Digest) bool {
 	return detected == "text/html"
 }
 
-// StatBlob returns the size of a blob in bytes as the upstream announces it, or -1 when the upstream does not. It sends a
-// HEAD request. When the upstream refuses HEAD, for whatever reason, or the response has no size, it requests the first byte
-// of the blob. If that works after a refused HEAD, it sends no HEAD for supportProbeInterval. It fails with oci.ErrNotFound,
-// ErrNameUnknown, ErrUnauthorized, ErrDenied, ErrUnavailable or *oci.TooManyRequestsError.
+// StatBlob returns the size of a blob in bytes as the upstream announces it, or -1 when the
+// upstream does not. It sends a HEAD request. When the upstream refuses HEAD, for whatever reason,
+// or the response has no size, it requests the first byte of the blob. If that works after a
+// refused HEAD, it sends no HEAD for supportProbeInterval. The errors are those of Blob.
 func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64, error) {
 	refused := false
 	if c.blobHeadSupport.isSupported() {
@@ -164,7 +166,9 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 			if a.status == http.StatusOK && a.length > 0 && !a.mayBePage() { // some proxies say 0 for every HEAD
 				return a.length, nil
 			}
-		} else if refused = true; !mayAllowGet(err) {
+		} else if mayAllowGet(err) {
+			refused = true
+		} else {
 			return 0, err
 		}
 	}
@@ -184,12 +188,11 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 	return body.Size, body.Close()
 }
 
-// MeasureBlob reads a whole blob and returns its size in bytes: the number of bytes that match the digest. The upstream may
-// announce another size, or none, and may send more bytes. claimed is the size according to a manifest, or 0.
-//
-// It fails with *oci.MismatchError when the bytes match neither at their end nor at one of the two sizes. When the upstream
-// refuses the request or does not answer, it fails with the same errors as Blob, such as oci.ErrNotFound and ErrUnavailable.
-func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, claimed int64) (int64, error) {
+// MeasureBlob downloads a blob and returns its true size in bytes, proven by the digest. The
+// upstream may announce another size, or none, and may send more bytes. So MeasureBlob compares the
+// digest at three points: the announced size, manifestSize (0 if unknown), and the end. If none
+// matches, it returns an *oci.MismatchError. Other errors are those of Blob.
+func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, manifestSize int64) (int64, error) {
 	body, err := c.Blob(ctx, path, d, 0, -1)
 	if err != nil {
 		return 0, err
@@ -197,7 +200,7 @@ func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, cla
 	defer func() { _ = body.Close() }()
 	hash := d.New()
 	var size int64
-	for _, end := range []int64{min(claimed, body.Size), max(claimed, body.Size), math.MaxInt64} {
+	for _, end := range []int64{min(manifestSize, body.Size), max(manifestSize, body.Size), math.MaxInt64} {
 		n, err := io.CopyN(hash, body, max(end-size, 0))
 		size += n
 		switch {
@@ -225,7 +228,8 @@ type support struct {
 func (s *support) set(given bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.unsupportedUntil = (time.Time{}); !given {
+	s.unsupportedUntil = time.Time{}
+	if !given {
 		s.unsupportedUntil = time.Now().Add(supportProbeInterval)
 	}
 }

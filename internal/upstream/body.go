@@ -38,9 +38,9 @@ type bodyReader struct {
 	once        sync.Once
 }
 
-// Read reads bytes of the response body. It waits first if a rate limit is exceeded. It returns io.EOF only after all
-// announced bytes. It fails with oci.ErrUnavailable when the body ends early, is too long or stalls, and with the cause of the
-// request's context when that has ended. After an error it always returns the same one.
+// Read reads bytes of the response body. It waits first if a rate limit is exceeded. It returns
+// io.EOF only after all announced bytes. A body that ends early, is too long or stalls gives
+// oci.ErrUnavailable. After an error, Read always returns the same one.
 func (r *bodyReader) Read(p []byte) (int, error) {
 	if r.err != nil || len(p) == 0 {
 		return 0, r.err
@@ -152,8 +152,8 @@ func (r *bodyReader) Close() error {
 	return nil
 }
 
-// readAll reads the whole body, and closes it in any case. It fails with oci.ErrTooLarge when the body is longer than
-// limit bytes, and with oci.ErrUnavailable when it is incomplete or has not arrived within the stall timeout.
+// readAll returns the whole body, which must have at most limit bytes and arrive within the stall
+// timeout. It always closes the body.
 func (r *bodyReader) readAll(limit int64) ([]byte, error) {
 	defer func() { _ = r.Close() }()
 	if r.expected > limit {

@@ -77,7 +77,8 @@ func (b *breaker) record(v outcome) (opened, closed bool) {
 		if wasOpen && !wasProbe {
 			return false, false // the request was sent before the breaker opened
 		}
-		if b.failures++; v == outcomeTimeout {
+		b.failures++
+		if v == outcomeTimeout {
 			b.failures += timeoutWeight - 1
 		}
 		if b.failures < b.maxFailures {
@@ -107,10 +108,9 @@ func (b *breaker) isOpen() bool {
 	return b.failures >= b.maxFailures
 }
 
-// roundTrip sends one HTTP request and returns the response with any status. It counts the result in the metrics and in the
-// host's circuit breaker. It fails with oci.ErrUnavailable when the breaker refuses it, when the connection fails, or when ctx
-// ends. A failed connection is a transient error, so the request may be repeated, unless the host's certificate is invalid or
-// its address is refused as internal.
+// roundTrip sends one HTTP request and returns the response with any status. It counts the result
+// in the metrics and in the host's circuit breaker. An open breaker or a failed connection gives
+// oci.ErrUnavailable.
 func (g *registry) roundTrip(ctx context.Context, k requestKind, req *http.Request) (*http.Response, error) {
 	b := g.breakerOf(req.URL)
 	if !g.allow(ctx, b, req) {
@@ -144,7 +144,9 @@ func outcomeOf(ctx context.Context, resp *http.Response, err error) outcome {
 		return outcomeCancelled
 	case err != nil && ctx.Err() != nil:
 		return outcomeTimeout
-	case err != nil || resp.StatusCode >= 500 && resp.StatusCode != http.StatusNotImplemented:
+	case err != nil:
+		return outcomeFailure
+	case resp.StatusCode >= 500 && resp.StatusCode != http.StatusNotImplemented:
 		return outcomeFailure
 	}
 	return outcomeSuccess

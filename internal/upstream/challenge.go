@@ -28,7 +28,8 @@ func parseChallenges(headers []string) []challenge {
 	var all []challenge
 	left := maxChallengeBytes
 	for _, text := range headers {
-		if left -= len(text); left < 0 {
+		left -= len(text)
+		if left < 0 {
 			break
 		}
 		all = append(all, parseChallengeHeader(text)...)
@@ -130,7 +131,8 @@ func cutValue(text string) (value, rest string, ok bool) {
 		case '"':
 			return b.String(), text[i+1:], true
 		case '\\':
-			if i++; i == len(text) {
+			i++
+			if i == len(text) {
 				return b.String(), "", true
 			}
 		}

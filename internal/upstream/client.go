@@ -50,9 +50,9 @@ type registry struct {
 	counters          counters
 }
 
-// New returns a Client for the upstream in cfg that uses the farm's credentials. It sends no request, so an upstream
-// that is down is no error. It fails when cfg is invalid or CAFile cannot be read. If there are several upstreams, log
-// should contain the upstream's name.
+// New returns a Client for the upstream in cfg that uses the farm's credentials. It sends no
+// request, so an upstream that is down is no error. If there are several upstreams, log should
+// contain the upstream's name.
 func New(cfg Config, log *slog.Logger) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
@@ -105,8 +105,9 @@ func (c *Client) Ping(ctx context.Context) error {
 	return a.Close()
 }
 
-// wrapError returns err with the operation what and the upstream's name in its text. When ctx has ended, it returns the
-// cause of ctx instead. It counts an oci.ErrUnavailable in the metrics as a failure of the upstream.
+// wrapError returns err with the operation (what) and the upstream's name in its text. When ctx has
+// ended, it returns the cause of ctx instead. It counts an oci.ErrUnavailable in the metrics as a
+// failure of the upstream.
 func (c *Client) wrapError(ctx context.Context, what string, err error) error {
 	if ctx.Err() != nil {
 		return fmt.Errorf("%s at %s: %w", what, c.cfg.Name, context.Cause(ctx))

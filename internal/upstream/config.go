@@ -178,15 +178,15 @@ func (c Config) address() string {
 	return "https://" + c.Name
 }
 
-// parseBase parses an upstream's URL. base is the part before /v2. prefix is the part after /v2/ with a slash at its end, which
-// all names of repositories begin with, or "". It fails for other schemes than http and https, for a URL with credentials,
-// query or fragment, and when prefix cannot begin a name. Errors do not contain the text, because it may include a password.
+// parseBase splits an upstream's URL at /v2/. base is the part before. prefix is the part after,
+// with a final slash, or "": all repository names at the upstream begin with it. Errors do not
+// repeat text, which may contain a password.
 func parseBase(text string) (base *url.URL, prefix string, err error) {
 	u, err := url.Parse(text)
 	switch {
 	case err != nil:
 		return nil, "", errors.New("url: is not a URL")
-	case u.Scheme != "http" && u.Scheme != "https" || u.Host == "":
+	case !isHTTP(u):
 		return nil, "", errors.New("url: must be http:// or https:// and a host")
 	case u.User != nil:
 		return nil, "", errors.New("url: must not carry credentials, set username and password")
@@ -194,13 +194,19 @@ func parseBase(text string) (base *url.URL, prefix string, err error) {
 		return nil, "", errors.New("url: must have no query and no fragment")
 	}
 	path, project, _ := strings.Cut(strings.TrimRight(u.Path, "/")+"/", "/v2/")
-	if u.Path, u.RawPath = strings.TrimRight(path, "/"), ""; project == "" {
+	u.Path, u.RawPath = strings.TrimRight(path, "/"), ""
+	if project == "" {
 		return u, "", nil
 	}
 	if err := oci.CheckPath(strings.TrimSuffix(project, "/")); err != nil {
 		return nil, "", errors.New("url: what follows /v2/ is not the name of a project or repository")
 	}
 	return u, project, nil
+}
+
+// isHTTP reports whether u is an http or https URL with a host.
+func isHTTP(u *url.URL) bool {
+	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
 }
 
 // checkProxy returns an error unless text is empty or the URL of an HTTP, HTTPS or SOCKS5 proxy. It does not connect.

@@ -80,8 +80,7 @@ func (c Credentials) equalSecrets(d Credentials) bool {
 	return c == d
 }
 
-// validate returns an error when c cannot be sent in an HTTP request. The reason may be a colon or control character in the
-// user name, an invalid token, a password without a user name, or too many bytes. Errors contain no secret.
+// validate returns an error when c cannot be sent in an HTTP request. Errors contain no secret.
 func (c Credentials) validate() error {
 	switch {
 	case strings.ContainsFunc(c.Username, func(r rune) bool { return r == ':' || r < ' ' || r == 0x7f }):
@@ -125,9 +124,8 @@ type sourceResult struct {
 	err   error
 }
 
-// get returns the cached credentials, or calls the source and caches its result. Concurrent callers share one call,
-// which continues when one of them gives up. It fails with oci.ErrUnavailable when the source fails or returns invalid
-// credentials, and when ctx ends.
+// get returns the cached credentials, or calls the source and caches its result. Concurrent callers
+// share one call, which continues when one of them gives up. Every error is an oci.ErrUnavailable.
 func (m *cachedSource) get(ctx context.Context) (Credentials, error) {
 	if creds, ok := m.source.(Credentials); ok {
 		return creds, nil
@@ -208,8 +206,7 @@ func PasswordFile(user, path string) Source { return passwordFileSource{user, pa
 
 type passwordFileSource struct{ user, path string }
 
-// Credentials reads the password from the file and returns it with the configured user name. It fails when the file
-// cannot be read, is too long or is empty.
+// Credentials reads the password from the file and returns it with the configured user name.
 func (p passwordFileSource) Credentials(context.Context) (Credentials, error) {
 	raw, err := readCredentialFile(p.path)
 	if err != nil {
@@ -222,8 +219,7 @@ func (p passwordFileSource) Credentials(context.Context) (Credentials, error) {
 	return Credentials{Username: p.user, Password: Secret(password)}, nil
 }
 
-// readCredentialFile returns the content of a file. It fails when the file cannot be read or is longer than
-// maxCredentialFile bytes.
+// readCredentialFile returns the content of a file of at most maxCredentialFile bytes.
 func readCredentialFile(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {

@@ -32,10 +32,10 @@ type dockerAuth struct {
 	RegistryToken string `json:"registrytoken"`
 }
 
-// Credentials returns the host's credentials from Docker's configuration. It runs at most one credential helper: the host's
-// own if one is configured, otherwise the helper for all hosts. Without a helper, or when the helper has no credentials, it
-// uses the host's entry in the file. It fails with errNoCredentials when that entry is missing too. It also fails when the
-// file is unreadable or invalid, or the helper fails.
+// Credentials returns the host's credentials from Docker's configuration. It runs at most one
+// credential helper: the host's own if one is configured, otherwise the helper for all hosts.
+// Without a helper, or when the helper has no credentials, it uses the host's entry in the file.
+// Without that entry it returns errNoCredentials.
 func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error) {
 	raw, err := readCredentialFile(d.path)
 	if err != nil {
@@ -68,8 +68,8 @@ func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error
 
 var errNoCredentials = errors.New("no credentials")
 
-// credentials returns the credentials in one entry of Docker's configuration file. It fails with errNoCredentials when
-// the entry is empty. It also fails when the field "auth" is not the base64 encoding of user name, colon and password.
+// credentials returns the credentials in one entry of Docker's configuration file. An empty entry
+// gives errNoCredentials.
 func (a dockerAuth) credentials() (Credentials, error) {
 	creds := Credentials{
 		Username: a.Username, Password: Secret(a.Password),

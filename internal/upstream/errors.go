@@ -20,11 +20,11 @@ var (
 	errClosed      = errors.New("body closed")
 	errBreaker     = errors.New("circuit breaker is open")
 	errNoToken     = errors.New("get token")
-	// errServer is in errors about a response with a status of 500 or above, and errRequest about any other that has no error of
-	// its own in package oci.
+	// errServer marks a response with a status of 500 or above. errRequest marks any other status
+	// that has no error of its own in package oci.
 	errServer  = errors.New("status")
 	errRequest = errors.New("request refused with status")
-	// errPage is returned for something else than content of a registry, such as the login page of a proxy.
+	// errPage reports a response that is not from a registry, such as the login page of a proxy.
 	errPage = fmt.Errorf("%w: response is not from a registry, but perhaps a login page", oci.ErrUnavailable)
 )
 

@@ -29,9 +29,8 @@ func Helper(name, host string) Source { return helperSource{name, host} }
 
 type helperSource struct{ name, host string }
 
-// Credentials runs the Docker credential helper and returns the credentials that it prints for the host. It fails with
-// errNoCredentials when the helper has none. It also fails when the helper's name is invalid, when the helper fails or
-// takes longer than helperTimeout, and when it prints no valid JSON.
+// Credentials runs the Docker credential helper and returns the credentials that it prints for the
+// host. It fails with errNoCredentials when the helper has none.
 func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 	if !isHelperName(h.name) {
 		return Credentials{}, fmt.Errorf("credential helper %.100q: invalid name", h.name)
@@ -73,8 +72,7 @@ type execSource struct {
 	argv []string
 }
 
-// Credentials runs the configured program and returns the credentials that it prints. It fails when no program is
-// configured, when the program fails or takes longer than execTimeout, and when its output cannot be parsed.
+// Credentials runs the configured program and returns the credentials that it prints.
 func (p execSource) Credentials(ctx context.Context) (Credentials, error) {
 	if len(p.argv) == 0 {
 		return Credentials{}, fmt.Errorf("credential program: none is named")
@@ -90,9 +88,8 @@ func (p execSource) Credentials(ctx context.Context) (Credentials, error) {
 	return creds, nil
 }
 
-// parse converts the output of a credential program, which is either a token or a JSON object, into credentials. It
-// fails when the JSON is invalid, or when there is neither a user name nor a valid token. Errors do not contain the
-// output, because it is secret.
+// parse converts the output of a credential program, a token or a JSON object, into credentials.
+// Errors do not contain the output, because it is secret.
 func (p execSource) parse(text string) (Credentials, error) {
 	if !strings.HasPrefix(text, "{") {
 		return p.fromToken(text)
@@ -115,8 +112,8 @@ func (p execSource) parse(text string) (Credentials, error) {
 	return creds, nil
 }
 
-// fromToken returns credentials with token as the password of p.user, or as a Bearer token when there is no user. It
-// fails when token is invalid.
+// fromToken returns credentials with token as the password of p.user, or as a Bearer token when
+// there is no user.
 func (p execSource) fromToken(token string) (Credentials, error) {
 	switch {
 	case !validToken(token):
@@ -130,9 +127,9 @@ func (p execSource) fromToken(token string) (Credentials, error) {
 // maxProgramOutput limits the bytes that are read from the standard output of a program.
 const maxProgramOutput = 128 << 10
 
-// runProgram runs argv with input on standard input, and returns its standard output, also when the program fails. It
-// kills the program and its child processes when ctx ends or after timeout. It fails when the program does, or prints
-// more than maxProgramOutput bytes. Errors contain neither output nor arguments, because both may be secret.
+// runProgram runs argv with input on standard input, and returns its standard output, also when the
+// program fails. It kills the program and its child processes when ctx ends or after timeout.
+// Errors contain neither output nor arguments, because both may be secret.
 func runProgram(ctx context.Context, timeout time.Duration, argv []string, input string) ([]byte, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no answer within %v", timeout))
 	defer cancel()

@@ -179,7 +179,8 @@ func newClientAuthorizer(r *registry, authorization string) *authorizer {
 	value = strings.TrimSpace(value)
 	switch strings.ToLower(scheme) {
 	case schemeBearer:
-		if a.malformed = !validToken(value); !a.malformed {
+		a.malformed = !validToken(value)
+		if !a.malformed {
 			a.clientToken = strings.Clone(value) // the header may have megabytes of spaces, and the authorizer is cached
 		}
 	case schemeBasic:
@@ -195,9 +196,7 @@ func newClientAuthorizer(r *registry, authorization string) *authorizer {
 // errBasic contains nothing of the header, which may hold a password.
 var errBasic = errors.New("no Basic credentials")
 
-// parseBasic decodes the part of an Authorization header after "Basic ". It fails with errBasic when that is not the base64
-// encoding of a user name, a colon and a password. An empty user name, invalid characters and too many bytes are the same
-// error.
+// parseBasic decodes the part of an Authorization header after "Basic ". Every error is errBasic.
 func parseBasic(value string) (Credentials, error) {
 	if len(value) > oci.MaxTokenBytes {
 		return Credentials{}, errBasic

@@ -42,20 +42,24 @@ func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw
 			return nil, "", err
 		}
 		var page tagList
-		switch err := json.Unmarshal(raw, &page); {
-		case err != nil || page.Name == "" && page.Tags == nil:
+		err = json.Unmarshal(raw, &page)
+		noList := page.Name == "" && page.Tags == nil
+		needsNoMerge := next == "" || isTagLink(next)
+		switch {
+		case err != nil || noList:
 			return nil, "", c.wrapError(ctx, "list tags of "+path, fmt.Errorf("%w: response is no list of tags", oci.ErrUnavailable))
-		case size == 0 && (next == "" || isTagLink(next)):
+		case size == 0 && needsNoMerge:
 			return raw, linkHeader(next), nil
 		case n > 0 && n < minCursorPage:
 			return c.Tags(ctx, path, minCursorPage, last)
 		}
 		all.Name, all.Tags = page.Name, append(all.Tags, page.Tags...)
-		if next == "" || isTagLink(next) {
+		if needsNoMerge {
 			raw, err = json.Marshal(all)
 			return raw, linkHeader(next), err
 		}
-		if size += max(len(raw), minPageBytes); size > maxTagsBytes {
+		size += max(len(raw), minPageBytes)
+		if size > maxTagsBytes {
 			return nil, "", c.wrapError(ctx, "list tags of "+path, fmt.Errorf("%w: the limit is %d bytes", oci.ErrTooLarge, maxTagsBytes))
 		}
 		if query, err = nextQuery(next); err != nil {
@@ -70,8 +74,8 @@ type tagList struct {
 	Tags []string `json:"tags"`
 }
 
-// tagsPage requests one page of tags. It returns the response and the URL of the next page, or "" on the last one. It fails as
-// Tags does.
+// tagsPage requests one page of tags. It returns the response and the URL of the next page, or ""
+// on the last one.
 func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (raw []byte, next string, err error) {
 	a, err := c.open(ctx, request{
 		kind: kindTags, method: http.MethodGet, repository: path, path: "tags/list", query: query,
@@ -106,13 +110,14 @@ func linkHeader(next string) string {
 	return "<" + next + `>; rel="next"`
 }
 
-// Referrers returns an OCI index of the manifests whose subject is d, with all pages merged into one. artifactType
-// selects one type; "" means all. filtered reports whether the upstream has applied that filter.
+// Referrers returns an OCI index of the manifests whose subject is d, with all pages merged into
+// one. artifactType selects one type; "" means all. filtered reports whether the upstream has
+// applied that filter.
 //
-// If the upstream does not have the referrers API, the result is the index under the fallback tag of the OCI
-// distribution specification, or an empty index. It fails with oci.ErrNotFound or ErrNameUnknown when the upstream does not
-// show the repository to this identity. It fails with oci.ErrTooLarge for too many pages or bytes, and with oci.ErrUnauthorized,
-// ErrDenied, ErrUnavailable or *oci.TooManyRequestsError.
+// If the upstream does not have the referrers API, the result is the index under the fallback tag
+// of the OCI distribution specification, or an empty index. It fails with oci.ErrNotFound or
+// ErrNameUnknown when the upstream does not show the repository to this identity. Other errors are
+// those of Tags.
 func (c *Client) Referrers(ctx context.Context, path string, d oci.Digest, artifactType string) (raw []byte, filtered bool, err error) {
 	query := url.Values{}
 	if artifactType != "" {
@@ -130,7 +135,8 @@ func (c *Client) Referrers(ctx context.Context, path string, d oci.Digest, artif
 		}
 		filtered = artifactType != "" && header.Get("OCI-Filters-Applied") != ""
 		next := nextLink(header.Values("Link"))
-		if raw, err = all.add(page, next == ""); err != nil || raw != nil {
+		raw, err = all.add(page, next == "")
+		if err != nil || raw != nil {
 			return raw, filtered, c.wrapReferrersError(ctx, path, d, err)
 		}
 		if query, err = nextQuery(next); err != nil {
@@ -148,9 +154,9 @@ func (c *Client) wrapReferrersError(ctx context.Context, path string, d oci.Dige
 	return c.wrapError(ctx, "list referrers of "+d.String()+" in "+path, err)
 }
 
-// referrersPage requests one page of referrers and returns it with the response headers. When the upstream does not have the
-// referrers API, the page and the error are nil. Statuses such as 400, 404 and 405 count as that, and so does a wrong
-// Content-Type. It fails when the upstream refuses the request or does not answer, and for a page above oci.MaxManifestBytes.
+// referrersPage requests one page of referrers and returns it with the response headers. When the
+// upstream does not have the referrers API, the page and the error are nil. Statuses such as 400,
+// 404 and 405 count as that, and so does a wrong Content-Type.
 func (c *Client) referrersPage(ctx context.Context, path string, d oci.Digest, query url.Values) ([]byte, http.Header, error) {
 	a, err := c.open(ctx, request{
 		kind: kindReferrers, method: http.MethodGet, repository: path, path: "referrers/" + d.String(), query: query,
@@ -163,7 +169,9 @@ func (c *Client) referrersPage(ctx context.Context, path string, d oci.Digest, q
 	case err != nil:
 		return nil, nil, err
 	}
-	if t := mediaType(a.header.Get("Content-Type")); t != oci.MediaTypeOCIIndex && !isGenericType(t) || t == "text/html" {
+	t := mediaType(a.header.Get("Content-Type"))
+	mayBeIndex := t == oci.MediaTypeOCIIndex || isGenericType(t)
+	if !mayBeIndex || t == "text/html" {
 		_ = a.Close()
 		return nil, nil, nil
 	}
@@ -171,9 +179,9 @@ func (c *Client) referrersPage(ctx context.Context, path string, d oci.Digest, q
 	return raw, a.header, err
 }
 
-// referrersTag returns the index of referrers under the fallback tag, for registries without the referrers API. The tag
-// is the algorithm, a dash and up to 64 hex digits of the digest. It returns an empty index when the tag does not exist
-// or is no index. It fails when the upstream refuses the request, does not answer, or hides the repository.
+// referrersTag returns the index of referrers under the fallback tag, for registries without the
+// referrers API. The tag is the algorithm, a dash and up to 64 hex digits of the digest. It returns
+// an empty index when the tag does not exist or is no index.
 func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([]byte, error) {
 	tag := d.Algorithm() + "-" + d.Hex()[:min(len(d.Hex()), 64)]
 	mediaType, raw, _, err := c.Manifest(ctx, path, tag, []string{oci.MediaTypeOCIIndex})
@@ -226,18 +234,21 @@ func newReferrersIndex() referrersIndex {
 	return referrersIndex{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: []json.RawMessage{}}
 }
 
-// add appends the manifests of a page to the index. After the last page it returns the merged index, and before that
-// nil. A single page is returned unchanged. It fails with oci.ErrUnavailable when a page is no index, and with
-// oci.ErrTooLarge when all pages exceed oci.MaxManifestBytes.
+// add appends the manifests of a page to the index. After the last page it returns the merged
+// index, and before that nil. A single page is returned unchanged.
 func (i *referrersIndex) add(page []byte, last bool) (raw []byte, err error) {
 	var read referrersIndex
-	if err := json.Unmarshal(page, &read); err != nil || read.SchemaVersion == 0 && read.Manifests == nil {
+	err = json.Unmarshal(page, &read)
+	noIndex := read.SchemaVersion == 0 && read.Manifests == nil
+	if err != nil || noIndex {
 		return nil, fmt.Errorf("%w: referrers response is not an index", oci.ErrUnavailable)
 	}
-	if i.pages++; i.pages == 1 && last {
+	i.pages++
+	if i.pages == 1 && last {
 		return page, nil
 	}
-	if i.bytes += len(page); i.bytes > oci.MaxManifestBytes {
+	i.bytes += len(page)
+	if i.bytes > oci.MaxManifestBytes {
 		return nil, fmt.Errorf("%w: referrers of more than %d bytes", oci.ErrTooLarge, oci.MaxManifestBytes)
 	}
 	i.Manifests = append(i.Manifests, read.Manifests...)

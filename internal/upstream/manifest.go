@@ -12,12 +12,13 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Resolve returns the descriptor of the manifest that ref, a tag or a digest, names now. It sends a HEAD request, which
-// Docker Hub does not count against its pull limit. It sends a GET request when the upstream refuses HEAD, for whatever
-// reason, or leaves out digest, size or media type; raw is then the manifest, and otherwise nil.
+// Resolve returns the descriptor of the manifest that ref, a tag or a digest, names now. It sends a
+// HEAD request, which Docker Hub does not count against its pull limit. It sends a GET request when
+// the upstream refuses HEAD, for whatever reason, or leaves out digest, size or media type; raw is
+// then the manifest, and otherwise nil.
 //
-// accept lists the accepted media types; nil means oci.ManifestTypes. It fails with the same errors as Manifest, such
-// as oci.ErrNotFound, ErrUnauthorized and ErrUnavailable.
+// accept lists the accepted media types; nil means oci.ManifestTypes. The errors are those of
+// Manifest.
 func (c *Client) Resolve(ctx context.Context, path, ref string, accept []string) (d oci.Descriptor, raw []byte, err error) {
 	if _, err := oci.ParseReference(ref); err != nil {
 		return oci.Descriptor{}, nil, fmt.Errorf("resolve a manifest of %s at %s: %w", path, c.cfg.Name, err)
@@ -52,13 +53,14 @@ func (a *response) descriptor() (oci.Descriptor, bool) {
 	return desc, err == nil && desc.Size > 0 && desc.Size <= oci.MaxManifestBytes && !isGenericType(desc.MediaType)
 }
 
-// Manifest returns the manifest that ref, a tag or a digest, names: media type, unchanged bytes and digest. accept
-// lists the accepted media types; nil means oci.ManifestTypes.
+// Manifest downloads the manifest that ref, a tag or a digest, names. It returns the media type,
+// the unchanged bytes and the digest.
 //
-// It fails with *oci.MismatchError when the bytes do not match the digest in ref or, for a tag, the digest that the
-// upstream sent. It fails with oci.ErrUnavailable when they are no manifest at all, such as a login page. Other errors are
-// oci.ErrNotFound, ErrNameUnknown, ErrUnauthorized, ErrDenied, ErrUnavailable, ErrTooLarge, ErrUnsupported (Docker schema 1),
-// ErrTagInvalid, ErrDigestInvalid and *oci.TooManyRequestsError.
+// It fails with *oci.MismatchError when the bytes do not match the digest in ref or, for a tag, the
+// digest that the upstream sent. It fails with oci.ErrUnavailable when they are no manifest at all,
+// such as a login page. Other errors are oci.ErrNotFound, ErrNameUnknown, ErrUnauthorized,
+// ErrDenied, ErrUnavailable, ErrTooLarge, ErrUnsupported (Docker schema 1), ErrTagInvalid,
+// ErrDigestInvalid and *oci.TooManyRequestsError.
 func (c *Client) Manifest(ctx context.Context, path, ref string, accept []string) (mediaType string, raw []byte, d oci.Digest, err error) {
 	r := manifestRequest(path, ref, accept)
 	reference, err := oci.ParseReference(ref)
@@ -79,7 +81,8 @@ func (c *Client) Manifest(ctx context.Context, path, ref string, accept []string
 	if err != nil {
 		return "", nil, oci.Digest{}, c.wrapError(ctx, r.operation, err)
 	}
-	if mediaType = a.manifestType(raw); oci.IsSchema1(mediaType) {
+	mediaType = a.manifestType(raw)
+	if oci.IsSchema1(mediaType) {
 		return "", nil, d, c.wrapError(ctx, r.operation, errSchema1)
 	}
 	return mediaType, raw, d, nil
@@ -98,8 +101,8 @@ func manifestRequest(path, ref string, accept []string) request {
 
 var errSchema1 = fmt.Errorf("%w: Docker schema 1", oci.ErrUnsupported)
 
-// digestOf hashes raw and returns its digest. It fails with *oci.MismatchError when that differs from asked or, if
-// asked is zero, from the digest in the response headers. If neither gives a digest, it returns the SHA-256 of raw.
+// digestOf returns the digest of raw, and verifies it against asked or, if asked is zero, against
+// the response headers. If neither gives a digest, it returns the SHA-256 of raw.
 func (a *response) digestOf(asked oci.Digest, raw []byte) (oci.Digest, error) {
 	want := asked
 	if want.IsZero() {

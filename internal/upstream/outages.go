@@ -15,8 +15,9 @@ import (
 // maxFailedRequests limits the requests that are remembered as failed.
 const maxFailedRequests = 4096
 
-// outages records what fails at an upstream: single requests, or a whole host. Any member of the farm can choose requests
-// that fail, and so open a circuit breaker. Such failures must not decide about other requests: nodes would serve old tags.
+// outages records whether single requests to an upstream fail, or a whole host. Any member of the
+// farm can choose requests that fail, and so open a circuit breaker. Such failures must not decide
+// about other requests: nodes would serve old tags.
 type outages struct {
 	failed *cache[requestKey, struct{}]
 	down   *cache[string, bool] // by host: whether its last ping has failed

@@ -22,9 +22,10 @@ type redirectKey struct {
 	blob       oci.Digest
 }
 
-// send sends r once, follows redirects, and returns a response with status 200 or 206. For a blob whose redirect target
-// is cached, it sends the request there first. When the target says that its signed URL has expired, it asks the registry
-// once for a new redirect. It fails when the request fails or ends with another status.
+// send sends r once, follows redirects, and returns a response with status 200 or 206. For a blob
+// whose redirect target is cached, it sends the request there first. When the target says that its
+// signed URL has expired, it asks the registry once for a new redirect. Any other status is an
+// error.
 func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	r.authorizer = c.authorizer(r.repository)
 	if resp, ok, err := c.sendToKnownRedirect(ctx, r); ok {
@@ -77,9 +78,10 @@ func (c *Client) sendToKnownRedirect(ctx context.Context, r request) (resp *http
 	return nil, false, nil
 }
 
-// checkRedirectAnswer returns resp, the response of a redirect target, if its status is 200 or 206, and otherwise closes it
-// and returns an error. Most 4xx statuses, also 403 and 404, give ErrStorage with oci.ErrUnavailable. After a success it
-// caches the URL of a blob's redirect target for Config.RedirectTTL.
+// checkRedirectAnswer returns resp, the response of a redirect target, if its status is 200 or 206,
+// and otherwise closes it and returns an error. Most 4xx statuses, but not 404, give ErrStorage
+// with oci.ErrUnavailable. After a success it caches the URL of a blob's redirect target for
+// Config.RedirectTTL.
 func (c *Client) checkRedirectAnswer(r request, resp *http.Response) (*http.Response, error) {
 	at := resp.Request.URL
 	// Some registries redirect every request, so only the target knows that content is missing.
@@ -95,9 +97,8 @@ func (c *Client) checkRedirectAnswer(r request, resp *http.Response) (*http.Resp
 	return resp, nil
 }
 
-// followRedirects follows the redirect in resp, a response from the URL from, and returns the first response that is no
-// redirect, with any status. It closes resp. It fails with oci.ErrUnavailable after maxRedirects redirects, for an
-// invalid target, and when a connection fails.
+// followRedirects follows the redirect in resp, a response from the URL from, and returns the first
+// response that is no redirect, with any status. It closes resp.
 func (c *Client) followRedirects(ctx context.Context, r request, from *url.URL, resp *http.Response) (*http.Response, error) {
 	for range maxRedirects {
 		target, err := redirectTarget(from, resp)
@@ -118,9 +119,8 @@ func (c *Client) followRedirects(ctx context.Context, r request, from *url.URL, 
 	return nil, fmt.Errorf("%w: more than %d redirects", oci.ErrUnavailable, maxRedirects)
 }
 
-// sendToRedirect sends r to a redirect target and returns the response with any status. It adds the Authorization
-// header only when the target has the registry's own scheme and host. It fails when the header cannot be created or the
-// connection fails.
+// sendToRedirect sends r to a redirect target and returns the response with any status. It adds the
+// Authorization header only when the target has the registry's own scheme and host.
 func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
 	authorization := ""
 	if sameOrigin(target, c.base) {
@@ -155,9 +155,9 @@ func saysExpired(resp *http.Response) bool {
 	return bytes.Contains(bytes.ToLower(text), []byte("expired"))
 }
 
-// redirectTarget returns the URL that resp, a response from the URL from, redirects to. It fails with
-// oci.ErrUnavailable when the URL is invalid, is not HTTP, or loses TLS. Errors contain only the host, because the
-// rest of a signed URL is a secret.
+// redirectTarget returns the URL that resp, a response from the URL from, redirects to. It refuses
+// a redirect from HTTPS to HTTP. Errors contain only the host, because the rest of a signed URL is
+// a secret.
 func redirectTarget(from *url.URL, resp *http.Response) (*url.URL, error) {
 	target, err := from.Parse(resp.Header.Get("Location"))
 	switch {

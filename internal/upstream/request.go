@@ -33,10 +33,9 @@ type response struct {
 	length int64 // Content-Length; -1: none
 }
 
-// open sends r and returns a response with status 200 or 206, which the caller must close. Any other status is an error. It
-// first waits for a free request slot. It repeats the request after temporary errors. It fails when an error is permanent,
-// after Config.Retries repetitions, when Config.FirstByteTimeout has passed, or when ctx ends. The error contains
-// r.operation.
+// open sends r and returns a response with status 200 or 206, which the caller must close. Any
+// other status is an error. It first waits for a free request slot. It retries after transient
+// errors, within Config.FirstByteTimeout.
 func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	slots := c.slots(r.kind)
 	if err := slots.Acquire(ctx, 1); err != nil {
@@ -65,8 +64,9 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 // longToken is the size in bytes above which a token can make a request too large. Many servers accept 8 KiB for URL and headers.
 const longToken = 4 << 10
 
-// blameLongToken returns oci.ErrUnauthorized if err is a status such as 400 or 431, and c sends a client's long token. Otherwise it
-// returns err. A user can get a token that fits only into short requests, and the failure of others must not look like an outage.
+// blameLongToken turns a refusal such as status 400 or 431 into oci.ErrUnauthorized if c sends a
+// client's long token. It returns other errors unchanged. A user can get a token that fits only
+// into short requests, and the failure of others must not look like an outage.
 func (c *Client) blameLongToken(err error) error {
 	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && errors.Is(err, errRequest) {
 		return fmt.Errorf("%w: token of %d bytes: %v", oci.ErrUnauthorized, len(a.clientToken), err) //nolint:errorlint // it must not be ErrUnavailable
@@ -103,9 +103,10 @@ func (c *Client) newRequest(ctx context.Context, r request, target *url.URL, aut
 	return req.WithContext(ctx)
 }
 
-// sendToRegistry sends r to the registry itself and returns the response, which may have any status. After a 401 it
-// authenticates and sends r once more. It does the same after a 403 or 404 to a request without credentials, because
-// some registries hide private content without a challenge. It fails when the connection or the authentication fails.
+// sendToRegistry sends r to the registry itself and returns the response, which may have any
+// status. After a 401 it authenticates and sends r once more. It does the same after a 403 or 404
+// to a request without credentials, because some registries hide private content without a
+// challenge.
 func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response, error) {
 	if r.kind == kindPing {
 		return c.ping(ctx, r)
@@ -125,7 +126,8 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 		discard(resp)
 		authorization, err = r.authorizer.answerChallenge(ctx, r.repository, authorization, headers)
 	case mayHideContent(resp) && authorization == "" && r.authorizer.source != nil:
-		if authorization, err = c.authorizeUnasked(ctx, r.authorizer, r.repository); authorization == "" && err == nil {
+		authorization, err = c.authorizeUnasked(ctx, r.authorizer, r.repository)
+		if authorization == "" && err == nil {
 			return resp, nil
 		}
 		discard(resp)
@@ -143,9 +145,9 @@ func mayHideContent(resp *http.Response) bool {
 	return resp.StatusCode == http.StatusNotFound || resp.StatusCode == http.StatusForbidden
 }
 
-// authorizeUnasked returns an Authorization header for a registry that refused an anonymous request without asking for
-// authentication. It requests /v2/ to learn how the registry authenticates, unless that is known. It returns "" when
-// the registry never asks for authentication. It fails when the request, the credentials or the token service fail.
+// authorizeUnasked returns an Authorization header for a registry that refused an anonymous request
+// without asking for authentication. It requests /v2/ to learn how the registry authenticates,
+// unless that is known. It returns "" when the registry never asks for authentication.
 func (c *Client) authorizeUnasked(ctx context.Context, a *authorizer, repository string) (string, error) {
 	if c.lastChallenge.get(repository).scheme == "" && c.lastChallenge.startProbe(time.Now()) {
 		resp, err := c.ping(ctx, request{kind: kindPing, method: http.MethodGet, authorizer: a})
@@ -158,9 +160,9 @@ func (c *Client) authorizeUnasked(ctx context.Context, a *authorizer, repository
 	return a.authorize(ctx, repository)
 }
 
-// ping requests /v2/ without an Authorization header and returns the response. If the registry answers 401, ping stores
-// how the registry wants clients to authenticate, and changes the status to 200, because the registry works. It fails
-// when the connection does.
+// ping requests /v2/ without an Authorization header and returns the response. If the registry
+// answers 401, ping stores how the registry wants clients to authenticate, and changes the status
+// to 200, because the registry works.
 func (c *Client) ping(ctx context.Context, r request) (*http.Response, error) {
 	resp, err := c.roundTrip(ctx, r.kind, c.newRequest(ctx, r, c.registryURL(r), ""))
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {

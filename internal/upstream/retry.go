@@ -20,9 +20,9 @@ type transient struct {
 
 func (t *transient) Unwrap() error { return t.error }
 
-// sendWithRetries sends r and returns the response of the first success. After a transient error it tries again, at
-// most Config.Retries times, with exponential backoff or after the upstream's Retry-After. It returns the last error
-// after a permanent one, after the last try, and when ctx ends during a pause.
+// sendWithRetries sends r and returns the response of the first success. After a transient error it
+// tries again, at most Config.Retries times, with exponential backoff or after the upstream's
+// Retry-After.
 func (c *Client) sendWithRetries(ctx context.Context, r request) (*http.Response, error) {
 	pause := c.newBackoff()
 	for try := 0; ; try++ {

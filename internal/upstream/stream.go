@@ -41,14 +41,15 @@ type Stream struct {
 	closed bool
 }
 
-// Stream requests n bytes of a blob, starting at off; n below 0 means the rest of the blob. It fails with the same
-// errors as Blob, such as oci.ErrNotFound, ErrUnavailable and ErrNoRange. The caller closes the Stream.
+// Stream requests n bytes of a blob, starting at off; n below 0 means the rest of the blob. The
+// errors are those of Blob. The caller closes the Stream.
 //
-// Read resumes after a broken or stalled connection, with exponential backoff, and obeys a Retry-After of up to
-// Config.StallTimeout. It returns the last error after Config.Resumes attempts in a row without progress.
+// Read resumes after a broken or stalled connection, with exponential backoff, and obeys a
+// Retry-After of up to Config.StallTimeout. It returns the last error after Config.Resumes attempts
+// in a row without progress.
 //
-// An upstream without range support sends the whole blob. Read then discards the bytes before off (see Skip), and the
-// stream continues to the end of the blob (see End).
+// An upstream without range support sends the whole blob. Read then discards the bytes before off
+// (see Skip), and the stream continues to the end of the blob (see End).
 func (c *Client) Stream(ctx context.Context, path string, d oci.Digest, off, n int64) (*Stream, error) {
 	body, err := c.Blob(ctx, path, d, off, n)
 	if err != nil {
@@ -81,26 +82,25 @@ func (s *Stream) Skip() int64 { return s.skip }
 // Size returns the size of the whole blob, or -1 when the upstream did not send it.
 func (s *Stream) Size() int64 { return s.size }
 
-// accept checks that body fits the stream, and sets how many of its bytes to skip; the caller stores or closes body. If
-// the upstream has ignored a range that starts after byte 0, the end of the stream becomes the end of the blob. It
-// fails with oci.ErrUnavailable when the size of the blob differs from the one sent before.
+// accept checks that body has the blob size of earlier responses, and sets how many of its bytes to
+// skip. If the upstream has ignored the range, the stream now ends with the blob. The caller stores
+// or closes body.
 func (s *Stream) accept(body *Body) error {
 	if body.Size >= 0 && s.size >= 0 && body.Size != s.size {
 		return fmt.Errorf("get blob %s of %s at %s: %w: size was %d and is %d", s.digest, s.path, s.client.cfg.Name,
 			oci.ErrUnavailable, s.size, body.Size)
 	}
-	if s.skip = 0; body.Ranged || s.offset == 0 {
+	s.skip = 0
+	if body.Ranged || s.offset == 0 {
 		return nil
 	}
-	if s.end = body.Size; body.Size < 0 {
-		s.end = -1
-	}
+	s.end = max(body.Size, -1)
 	s.skip = s.offset
 	return nil
 }
 
-// discardSkipped reads and drops the s.skip bytes before the stream's offset, which an upstream without range support
-// has sent. It fails when the connection does, and with oci.ErrUnavailable when the blob ends earlier.
+// discardSkipped reads and drops the s.skip bytes before the stream's offset, which an upstream
+// without range support has sent.
 func (s *Stream) discardSkipped() error {
 	if s.skip == 0 {
 		return nil
@@ -116,9 +116,9 @@ func (s *Stream) discardSkipped() error {
 	return err
 }
 
-// Read reads the next bytes of the blob. When the connection breaks, it requests the rest of the blob and continues. It
-// returns io.EOF after the last requested byte. It fails when the upstream refuses the rest, when Config.Resumes attempts in
-// a row brought fewer than minProgress bytes, and when the stream's context has ended.
+// Read reads the next bytes of the blob. When the connection breaks, it requests the rest of the
+// blob and continues. It returns io.EOF after the last requested byte. It gives up after
+// Config.Resumes attempts in a row without progress.
 func (s *Stream) Read(p []byte) (int, error) {
 	for s.err == nil {
 		if s.end >= 0 && s.offset >= s.end {
@@ -185,8 +185,7 @@ func (s *Stream) mayResume(err error) (wait time.Duration, ok bool) {
 	return 0, errors.Is(err, oci.ErrUnavailable) && !errors.Is(err, ErrNoRange)
 }
 
-// reopen requests the remaining bytes of the blob and replaces the stream's body. It fails when the upstream refuses
-// the request or does not answer, when the blob's size has changed, or when the stream was closed.
+// reopen requests the remaining bytes of the blob and replaces the stream's body.
 func (s *Stream) reopen() error {
 	_ = s.setBody(nil)
 	n := int64(-1)

@@ -25,9 +25,9 @@ const (
 	clientID        = "pullonce"
 )
 
-// token returns a valid token for the challenge ch, from the cache or from the token service. It caches a new token.
-// Concurrent calls for the same token share one request, which continues when one of the callers gives up. It fails with
-// oci.ErrUnavailable when ctx ends, and otherwise with the error of the token service.
+// token returns a valid token for the challenge ch, from the cache or from the token service. It
+// caches a new token. Concurrent calls for the same token share one request, which continues when
+// one of the callers gives up.
 func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 	key := tokenKey{ch.realm, ch.service, ch.scope}
 	if token, ok := a.tokens.get(key); ok {
@@ -58,10 +58,9 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 	}
 }
 
-// fetchToken requests a token from the token service in ch, and returns it with its remaining lifetime. When the
-// service refuses the credentials, it reads them again from their source and retries once if they have changed. It
-// fails when the credentials cannot be read, when the service refuses them (oci.ErrUnauthorized or ErrDenied), and when
-// it does not answer.
+// fetchToken requests a token from the token service in ch, and returns it with its remaining
+// lifetime. When the service refuses the credentials, it reads them again from their source and
+// retries once if they have changed.
 func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string, ttl time.Duration, err error) {
 	creds, err := a.credentials(ctx)
 	if err != nil {
@@ -87,9 +86,9 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string
 	}
 }
 
-// tokenAnswer reads the token and its lifetime from the response of a token service, and closes the response. It fails
-// with the error for the response's status, or when the body contains no token. It converts 404 and 405 to
-// oci.ErrUnavailable, because they do not mean that a manifest or blob is missing.
+// tokenAnswer reads the token and its lifetime from the response of a token service, and closes the
+// response. It converts 404 and 405 to oci.ErrUnavailable, because they do not mean that a manifest
+// or blob is missing.
 func tokenAnswer(resp *http.Response) (token string, ttl time.Duration, err error) {
 	defer discard(resp)
 	switch err := statusError(resp); {
@@ -101,9 +100,8 @@ func tokenAnswer(resp *http.Response) (token string, ttl time.Duration, err erro
 	return readToken(resp.Body)
 }
 
-// tokenRequest returns the request for a token with scope ch.scope, authenticated with creds if there are any. It
-// fails with oci.ErrUnauthorized when the token service must not receive credentials, and with oci.ErrUnavailable
-// when its URL is invalid.
+// tokenRequest returns the request for a token with scope ch.scope, authenticated with creds if
+// there are any. It refuses to send credentials to a foreign host: see maySendCredentialsTo.
 func (a *authorizer) tokenRequest(ctx context.Context, ch challenge, creds Credentials) (*http.Request, error) {
 	realm, err := a.registry.tokenServiceURL(ch)
 	if err != nil {
@@ -157,9 +155,10 @@ func (a *authorizer) newTokenRequest(ctx context.Context, method string, u *url.
 	return req.WithContext(ctx)
 }
 
-// readToken parses a token service's response and returns the token. ttl is nine tenths of its lifetime, because the
-// lifetime starts when the token is issued and not when it arrives. It fails with oci.ErrUnavailable when the response
-// breaks off, is too long, is not JSON or contains no valid token.
+// readToken parses a token service's response and returns the token. ttl is nine tenths of its
+// lifetime, because the lifetime starts when the token is issued and not when it arrives. It fails
+// with oci.ErrUnavailable when the response breaks off, is too long, is not JSON or contains no
+// valid token.
 func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 	raw, err := io.ReadAll(io.LimitReader(body, maxTokenAnswer+1))
 	if err != nil {
@@ -200,12 +199,11 @@ func validToken(token string) bool {
 	return token != "" && len(token) <= oci.MaxTokenBytes
 }
 
-// tokenServiceURL parses the URL of the token service in a challenge. The registry chose it, so it may be wrong or
-// hostile. It fails with oci.ErrUnavailable when the URL is invalid, is not HTTP or contains credentials, and with
-// oci.ErrUnauthorized when it has no TLS although the registry does.
+// tokenServiceURL parses the URL of the token service in a challenge. The registry chose it, so it
+// may be wrong or hostile. A registry with TLS may not name a service without TLS.
 func (g *registry) tokenServiceURL(ch challenge) (*url.URL, error) {
 	realm, err := url.Parse(ch.realm)
-	if err != nil || realm.Host == "" || realm.User != nil || realm.Scheme != "https" && realm.Scheme != "http" {
+	if err != nil || !isHTTP(realm) || realm.User != nil {
 		return nil, fmt.Errorf("%w: registry names a token service that is no URL", oci.ErrUnavailable)
 	}
 	if realm.Scheme == "http" && g.base.Scheme == "https" {

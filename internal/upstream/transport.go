@@ -14,10 +14,11 @@ import (
 // maxHeaderBytes limits the size of response headers. A signed CDN URL in a Location header has a few KiB.
 const maxHeaderBytes = 128 << 10
 
-// newTransport returns the HTTP transport for one upstream. It fails when CAFile cannot be read or Proxy is invalid.
+// newTransport returns the HTTP transport for one upstream.
 //
-// It uses HTTP/1.1 only. HTTP/2 would split a blob into frames of 16 KiB and add flow control on top of TCP. That
-// costs 1.6 times the CPU: 1.4 s instead of 0.9 s per GiB, both ends with TLS on loopback.
+// It uses HTTP/1.1 only. HTTP/2 would split a blob into frames of 16 KiB and add flow control on
+// top of TCP. That costs 1.6 times the CPU: 1.4 s instead of 0.9 s per GiB, both ends with TLS on
+// loopback.
 func newTransport(cfg Config) (*http.Transport, error) {
 	proxies, err := proxyConfig(cfg)
 	if err != nil {
@@ -49,8 +50,8 @@ func newTransport(cfg Config) (*http.Transport, error) {
 	}, nil
 }
 
-// proxyConfig returns the proxies for the requests to one upstream: Config.Proxy, or else those of the environment. It fails
-// when Config.Proxy is not the URL of a proxy.
+// proxyConfig returns the proxies for the requests to one upstream: Config.Proxy, or else those of
+// the environment.
 func proxyConfig(cfg Config) (*httpproxy.Config, error) {
 	if err := checkProxy(cfg.Proxy); err != nil {
 		return nil, err
@@ -63,8 +64,8 @@ func proxyConfig(cfg Config) (*httpproxy.Config, error) {
 	return &proxies, nil
 }
 
-// certificatePool returns the system's certificates and those in file, or nil (the system's only) when file is "". It
-// fails when file cannot be read or contains no certificate.
+// certificatePool returns the system's certificates and those in file, or nil (the system's only)
+// when file is "".
 func certificatePool(file string) (*x509.CertPool, error) {
 	if file == "" {
 		return nil, nil

@@ -47,7 +47,7 @@ func (c *cache[K, V]) get(k K, now time.Time) (value V, ok bool) {
 	return s.value, true
 }
 
-// put sets the value of k until that time.
+// put sets the value of k, which expires at until.
 func (c *cache[K, V]) put(k K, value V, until time.Time) {
 	c.update(k, time.Time{}, func(V, bool) (V, time.Time) { return value, until })
 }
@@ -109,7 +109,7 @@ func (c *cache[K, V]) clear(i int) {
 	c.free = append(c.free, i)
 }
 
-// length returns the number of values, including those whose time has passed.
+// length returns the number of values, including expired ones.
 func (c *cache[K, V]) length() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()

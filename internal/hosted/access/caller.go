@@ -12,9 +12,9 @@ type Caller struct {
 	Authorization Credential
 	// Local reports whether the request came over loopback.
 	Local bool
-	// OwnName reports whether the client used the farm's own name for this registry. Only then may the farm ask for a
-	// password. By any other name the client may take the farm for the mirror of another registry, and would send the
-	// password that it has for that one.
+	// OwnName reports whether the client used the farm's own name for this registry. Only then may
+	// the farm ask for a password. By any other name the client may use the farm as the mirror of
+	// another registry, and would send the password that it has for that one.
 	OwnName bool
 	// Address is the client's address; the zero Addr if it is not known.
 	Address netip.Addr
@@ -24,13 +24,13 @@ type Caller struct {
 
 type callerKey struct{}
 
-// WithCaller returns a context for the work that is done for c.
+// WithCaller returns a context that carries c, for CallerOf.
 func WithCaller(ctx context.Context, c Caller) context.Context {
 	return context.WithValue(ctx, callerKey{}, c)
 }
 
-// CallerOf returns the client that the work of ctx is done for. Without WithCaller it returns a local Caller without a
-// credential.
+// CallerOf returns the Caller that WithCaller has stored in ctx. Without WithCaller it returns a
+// local Caller without a credential.
 func CallerOf(ctx context.Context) Caller {
 	if c, ok := ctx.Value(callerKey{}).(Caller); ok {
 		return c

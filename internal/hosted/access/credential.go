@@ -22,10 +22,10 @@ var (
 	ErrScheme = errors.New("neither Basic nor Bearer authorization")
 )
 
-// ParseCredential parses the value of an Authorization header, strictly by RFC 7617 (Basic) and RFC 6750 (Bearer). It
-// normalizes the scheme's case and the spaces after it, so that equal credentials are equal values. It fails with
-// ErrScheme for another scheme, and with ErrMalformed for an empty, invalid or too long value. It does not check
-// whether the credential is right.
+// ParseCredential parses the value of an Authorization header, strictly by RFC 7617 (Basic) and RFC
+// 6750 (Bearer). It normalizes the scheme's case and the spaces after it, so that equal credentials
+// are equal values. The error is ErrScheme or ErrMalformed. It does not check whether the
+// credential is right.
 func ParseCredential(text string) (Credential, error) {
 	scheme, rest, ok := strings.Cut(text, " ")
 	rest = strings.TrimLeft(rest, " ")
@@ -53,8 +53,8 @@ func ParseCredential(text string) (Credential, error) {
 func isToken(text string) bool {
 	body := strings.TrimRight(text, "=")
 	return body != "" && !strings.ContainsFunc(body, func(r rune) bool {
-		letter := r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9'
-		return !letter && !strings.ContainsRune("-._~+/", r)
+		lower, upper, digit := r >= 'a' && r <= 'z', r >= 'A' && r <= 'Z', r >= '0' && r <= '9'
+		return !lower && !upper && !digit && !strings.ContainsRune("-._~+/", r)
 	})
 }
 

@@ -47,9 +47,9 @@ func newLoginDelays(limit int) loginDelays {
 	return loginDelays{newCache[loginSource, failedLogins](limit)}
 }
 
-// wait blocks until the next login from source may be checked. It reserves that turn, so later logins wait longer. It returns at
-// once when there were no recent failures. When the delay would be longer than maxLoginWait, it fails at once with a
-// TooManyLoginsError, which says when to try again. It fails with the error of ctx when that ends.
+// wait blocks until the next login from source may be checked. It reserves that turn, so later
+// logins wait longer. It returns at once when there were no recent failures. If the delay would
+// exceed maxLoginWait, it returns a TooManyLoginsError at once.
 func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	now := time.Now()
 	known, ok := l.failed.get(source, now)
@@ -61,7 +61,8 @@ func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 		if !ok {
 			old = known
 		}
-		if wait = max(0, old.next.Sub(now)); wait <= maxLoginWait {
+		wait = max(0, old.next.Sub(now))
+		if wait <= maxLoginWait {
 			old.next = now.Add(wait + delayAfter(old.count))
 		}
 		return old, now.Add(failureMemory)

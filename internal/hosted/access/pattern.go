@@ -15,9 +15,7 @@ type Pattern struct {
 	all    bool
 }
 
-// ParsePattern parses a pattern for repository paths. There are three forms: a path such as team/app matches that
-// repository, team/* matches all repositories below team, and * matches all. It fails for any other form and for
-// invalid paths.
+// ParsePattern parses a Pattern: a path such as team/app, a prefix such as team/*, or *.
 func ParsePattern(text string) (Pattern, error) {
 	if text == "*" {
 		return Pattern{all: true}, nil
@@ -57,7 +55,7 @@ func (p Pattern) String() string {
 // MarshalText returns the same as String, for JSON.
 func (p Pattern) MarshalText() ([]byte, error) { return []byte(p.String()), nil }
 
-// UnmarshalText sets p to the pattern in text, such as team/*. It fails when text is no valid pattern.
+// UnmarshalText sets p to the pattern in text, such as team/*.
 func (p *Pattern) UnmarshalText(text []byte) (err error) {
 	*p, err = ParsePattern(string(text))
 	return err

@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Permission is what an upstream has answered to a credential that wanted to read a repository.
+// A Permission is an upstream's answer to whether a credential may read a repository.
 type Permission uint8
 
 // The permissions. The zero Permission means that the upstream was not asked.
@@ -33,8 +33,9 @@ func (p Permission) Err() error {
 	return oci.ErrUnavailable
 }
 
-// Permissions remembers for a short time which credential may read which repository of an upstream. Granted and refused
-// permissions are bounded apart, so trying many wrong credentials pushes out no granted one.
+// Permissions remembers for a short time which credential may read which repository of an upstream.
+// Granted and refused permissions have separate limits, so many wrong credentials evict no granted
+// one.
 type Permissions struct {
 	granted, refused *cache[permissionKey, timedPermission]
 }
@@ -54,8 +55,8 @@ func NewPermissions(limit int) *Permissions {
 	return &Permissions{granted: newCache[permissionKey, timedPermission](limit), refused: newCache[permissionKey, timedPermission](limit)}
 }
 
-// Get returns what is remembered of a credential and a repository. known is false when nothing is. A permission that is not
-// fresh may only be used while the upstream gives no new answer.
+// Get returns the cached permission of a credential for a repository. known is false when there is
+// none.
 func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permission, fresh, known bool) {
 	now, key := time.Now(), permissionKey{credential, repo}
 	found, ok := p.granted.get(key, now)
@@ -65,7 +66,8 @@ func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permi
 	return found.permission, ok && now.Before(found.freshUntil), ok
 }
 
-// Grant remembers that a credential may read repo. The permission is fresh for ttl, and forgotten after ttl and stale.
+// Grant remembers that a credential may read repo. The permission is fresh for ttl, and forgotten
+// after ttl plus stale.
 func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time.Duration) {
 	now, key := time.Now(), permissionKey{credential, repo}
 	p.granted.put(key, timedPermission{Granted, now.Add(ttl)}, now.Add(ttl+max(0, stale)))
@@ -83,7 +85,7 @@ func (p *Permissions) Refuse(credential Key, repo oci.Repository, how Permission
 	p.refused.put(key, timedPermission{how, until}, until)
 }
 
-// Forget drops what is remembered of a credential and repo.
+// Forget drops the cached permission of a credential for repo.
 func (p *Permissions) Forget(credential Key, repo oci.Repository) {
 	p.granted.remove(permissionKey{credential, repo})
 	p.refused.remove(permissionKey{credential, repo})

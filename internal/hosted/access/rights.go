@@ -36,7 +36,7 @@ type ruleDocument struct {
 // words are a list of texts. In YAML a single text stands for a list of one.
 type words []string
 
-// UnmarshalYAML decodes a text or a list of texts. It fails for everything else.
+// UnmarshalYAML decodes a text or a list of texts.
 func (w *words) UnmarshalYAML(n *yaml.Node) error {
 	if n.Kind == yaml.ScalarNode {
 		*w = words{n.Value}
@@ -58,8 +58,7 @@ func CheckRights(document []byte) error {
 	return err
 }
 
-// parseRights parses a document of rights. It fails when the document is no YAML, has an unknown key, or has an invalid rule or
-// token service.
+// parseRights parses and checks the YAML document of rights.
 func parseRights(document []byte) (*rights, error) {
 	var d rightsDocument
 	if err := yaml.Load(document, &d, yaml.WithKnownFields()); err != nil {
@@ -83,7 +82,7 @@ func parseRights(document []byte) (*rights, error) {
 	return r, errors.Join(problems...)
 }
 
-// parse converts the texts of a rule. It fails when a key is missing or invalid.
+// parse converts the YAML form into a Rule.
 func (d ruleDocument) parse() (Rule, error) {
 	if d.Match == nil || d.Who == nil || d.Allow == nil {
 		return Rule{}, errors.New("want the keys match, who and allow, such as {match: team/*, who: [alice], allow: [read, write]}")

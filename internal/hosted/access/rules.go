@@ -19,7 +19,7 @@ const (
 	allActions = Read | Write | Delete | List
 )
 
-// ParseAction converts "read", "write" or "delete" into an Action. It fails for any other text.
+// ParseAction converts "read", "write" or "delete" into an Action.
 func ParseAction(text string) (Action, error) {
 	switch text {
 	case "read":
@@ -128,7 +128,8 @@ func withList(a Action) Action {
 // allowed returns the actions that the rule allows a user.
 func (r Rule) allowed(user string) Action {
 	for _, who := range r.Who {
-		if who == WhoAnonymous || user != "" && (who == WhoAll || who == user) {
+		namesUser := user != "" && (who == WhoAll || who == user)
+		if who == WhoAnonymous || namesUser {
 			return r.Allow
 		}
 	}

@@ -21,8 +21,8 @@ const (
 	minRSABits = 2048
 )
 
-// parseKeys parses the public keys of a token service: a JSON Web Key Set (RFC 7517), or certificates and public keys
-// in PEM form. It fails when the text is invalid, has no key or more than maxKeys, or has a key that checkKey refuses.
+// parseKeys parses the public keys of a token service: a JSON Web Key Set (RFC 7517), or
+// certificates and public keys in PEM form. It refuses keys that checkKey does not accept.
 func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 	parse := parsePEM
 	if bytes.HasPrefix(bytes.TrimSpace(raw), []byte("{")) {
@@ -45,7 +45,7 @@ func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 	return keys, nil
 }
 
-// parseJWKS returns the keys of a JSON Web Key Set. It fails when the text is no valid set; the set may be empty.
+// parseJWKS returns the keys of a JSON Web Key Set. The set may be empty.
 func parseJWKS(raw []byte) ([]jose.JSONWebKey, error) {
 	var set jose.JSONWebKeySet
 	if err := json.Unmarshal(raw, &set); err != nil {
@@ -54,13 +54,14 @@ func parseJWKS(raw []byte) ([]jose.JSONWebKey, error) {
 	return set.Keys, nil
 }
 
-// parsePEM returns the public keys in all PEM blocks. It fails when a block is invalid, or is neither a certificate nor
-// a public key. Text without any PEM block gives no keys and no error.
+// parsePEM returns the public keys in all PEM blocks. Text without any PEM block gives no keys and
+// no error.
 func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 	var keys []jose.JSONWebKey
 	for {
 		var block *pem.Block
-		if block, raw = pem.Decode(raw); block == nil {
+		block, raw = pem.Decode(raw)
+		if block == nil {
 			return keys, nil
 		}
 		var key any

@@ -46,7 +46,7 @@ type tokens struct {
 	valid   *cache[Key, *token]
 }
 
-// A token says what its owner may do.
+// A token holds the permissions of a verified Bearer token.
 type token struct {
 	Until   time.Time    `json:"until"` // leeway is included
 	Access  []tokenGrant `json:"access,omitempty"`
@@ -59,15 +59,14 @@ type tokenGrant struct {
 	Allow Action `json:"allow"`
 }
 
-// newTokens parses the keys of a token service. It fails when a field of service is missing, when the realm is no URL, when a
-// field has a character that would end it in a challenge, and when the keys are invalid.
+// newTokens checks the settings of a token service, and returns a verifier for its tokens.
 func newTokens(service TokenService) (*tokens, error) {
 	for _, text := range []string{service.Realm, service.Service, service.Issuer} {
 		if text == "" || strings.ContainsAny(text, "\"\\") || hasControl(text) {
 			return nil, errors.New("want realm, service, issuer and keys, the first three without quotes")
 		}
 	}
-	if u, err := url.Parse(service.Realm); err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil {
+	if u, err := url.Parse(service.Realm); err != nil || !slices.Contains([]string{"http", "https"}, u.Scheme) || u.Host == "" || u.User != nil {
 		return nil, errors.New("realm: want a URL such as https://auth.example.com/token, without a user")
 	}
 	keys, err := parseKeys([]byte(service.Keys))
@@ -77,9 +76,9 @@ func newTokens(service TokenService) (*tokens, error) {
 	return &tokens{service: service, secret: NewSecret(), keys: keys, valid: newCache[Key, *token](maxTokens)}, nil
 }
 
-// check verifies the Bearer token in c and returns what it allows. It remembers valid tokens for a short time. It fails
-// with errWrongToken when c is no Bearer credential, when the token is invalid or expired, and when t is nil. prefix is the farm's
-// own name, with which the repository names in a token may start.
+// check verifies the Bearer token in c and returns what it allows. It remembers valid tokens for a
+// short time. Every error is errWrongToken; a nil t accepts no token. prefix is the farm's own
+// name, with which the repository names in a token may start.
 func (t *tokens) check(c Credential, prefix string) (*token, error) {
 	text, ok := c.bearer()
 	if !ok || t == nil {
@@ -110,8 +109,8 @@ type accessClaims struct {
 	} `json:"access"`
 }
 
-// verify parses a token, checks its signature, issuer, audience and times, and returns what it allows. It returns an
-// error when any of these is wrong, and for a token that never expires.
+// verify parses a token, checks its signature, issuer, audience and times, and returns what it
+// allows. It refuses a token that never expires.
 func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 	parsed, err := jwt.ParseSigned(text, algorithms)
 	if err != nil {
@@ -147,7 +146,9 @@ func (t *tokens) isSigned(parsed *jwt.JSONWebToken, claims ...any) bool {
 	id := parsed.Headers[0].KeyID
 	for _, key := range t.keys {
 		// The keys of a PEM file have no ids, and not every service that has ids sends them.
-		if id != "" && key.KeyID != "" && id != key.KeyID || key.Algorithm != "" && key.Algorithm != parsed.Headers[0].Algorithm {
+		otherID := id != "" && key.KeyID != "" && id != key.KeyID
+		otherAlgorithm := key.Algorithm != "" && key.Algorithm != parsed.Headers[0].Algorithm
+		if otherID || otherAlgorithm {
 			continue
 		}
 		if parsed.Claims(key.Key, claims...) == nil {
