@@ -1,8 +1,6 @@
 package ring
 
 import (
-	"slices"
-	"strconv"
 	"sync"
 
 	"github.com/buraksezer/consistent"
@@ -66,7 +64,7 @@ func (s *partitionRing) table(ids []string) *table {
 }
 
 // setMembers adds members to the ring and removes members from it until it contains exactly ids. When more than half of
-// the members differ, it builds a new ring, which is faster. It also builds a new one when two hashes collide.
+// the members differ, it builds a new ring, which is faster.
 func (s *partitionRing) setMembers(ids []string) {
 	wanted := make(map[string]struct{}, len(ids))
 	var added, removed []string
@@ -82,7 +80,7 @@ func (s *partitionRing) setMembers(ids []string) {
 		}
 	}
 	s.members = wanted
-	if s.ring == nil || len(added)+len(removed) > len(ids)/2+1 || len(movedPoints(slices.Concat(ids, removed))) > 0 {
+	if s.ring == nil || len(added)+len(removed) > len(ids)/2+1 {
 		s.ring = newConsistent(s.partitions, ids)
 		return
 	}
@@ -95,25 +93,6 @@ func (s *partitionRing) setMembers(ids []string) {
 	}
 }
 
-// movedPoints returns a free point for each virtual node of the members ids whose hash an earlier one has, by the virtual
-// node's key. The result is empty unless a node has chosen its ID for that. The library can panic on a shared point.
-func movedPoints(ids []string) map[string]uint64 {
-	moved, taken := map[string]uint64{}, make(map[uint64]bool, len(ids)*virtualNodes)
-	var key []byte
-	for _, id := range ids {
-		for i := range int64(virtualNodes) {
-			key = append(append(strconv.AppendInt(key[:0], i, 10), ':'), id...) // as in the library
-			point := xxhash.Sum64(key)
-			for taken[point] {
-				point++
-				moved[string(key)] = point
-			}
-			taken[point] = true
-		}
-	}
-	return moved
-}
-
 // newConsistent returns a consistent hash ring of the members ids, with the given number of partitions.
 func newConsistent(partitions int, ids []string) *consistent.Consistent {
 	members := make([]consistent.Member, len(ids))
@@ -121,7 +100,7 @@ func newConsistent(partitions int, ids []string) *consistent.Consistent {
 		members[i] = memberID(id)
 	}
 	return consistent.New(members, consistent.Config{
-		Hasher:            hasher{movedPoints(ids)},
+		Hasher:            hasher{},
 		PartitionCount:    partitions,
 		ReplicationFactor: virtualNodes,
 		Load:              loadFactor,
@@ -132,15 +111,8 @@ func newConsistent(partitions int, ids []string) *consistent.Consistent {
 type memberID string
 
 // hasher implements consistent.Hasher by xxhash.
-type hasher struct {
-	moved map[string]uint64 // see movedPoints
-}
+type hasher struct{}
 
 func (n memberID) String() string { return string(n) }
 
-func (h hasher) Sum64(b []byte) uint64 {
-	if point, ok := h.moved[string(b)]; ok {
-		return point
-	}
-	return xxhash.Sum64(b)
-}
+func (hasher) Sum64(b []byte) uint64 { return xxhash.Sum64(b) }

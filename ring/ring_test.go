@@ -347,18 +347,3 @@ func TestALargeFarm(t *testing.T) {
 		t.Errorf("after the loss of %s the owner is %q; want %q as foretold", lost, got, successor)
 	}
 }
-
-// A node that joins chooses its ID, and xxhash is easy to invert.
-func TestAMemberWithThePointOfAnotherOneBreaksNoRing(t *testing.T) {
-	victim, attacker := member.Member{ID: "web-1-0a1b2c3d", Egress: true}, member.Member{ID: "aaapzaWVTohOmP", Egress: true}
-	if xxhash.Sum64String("0:"+victim.ID) != xxhash.Sum64String("0:"+attacker.ID) {
-		t.Fatal("the two IDs share no point of the ring")
-	}
-	b := ring.NewBuilder(ring.DefaultPartitions)
-	for step, more := range [][]member.Member{{victim}, {victim, attacker}, {victim}, {attacker}, {victim, attacker}, {attacker}} {
-		members := append(farm(5), more...)
-		if got, want := b.Update(members), fresh(ring.DefaultPartitions, members); !slices.Equal(owners(got), owners(want)) {
-			t.Errorf("Update() in step %d has other owners than a new ring of the same members", step)
-		}
-	}
-}

@@ -132,17 +132,17 @@ func (v *View) tableWithout(zone string, zonal bool, lost []string) *table {
 		return t
 	}
 	rest := slices.DeleteFunc(slices.Clone(v.members), func(m member.Member) bool {
-		return zonal && m.Zone != zone || slices.Contains(lost, m.ID)
+		otherZone := zonal && m.Zone != zone
+		return otherZone || slices.Contains(lost, m.ID)
 	})
 	var t *table
-	if zonal {
-		if len(rest) > 0 {
-			t = v.builder.zone(zone).table(memberIDs(rest))
-		} else {
-			t = &table{}
-		}
-	} else {
+	switch {
+	case !zonal:
 		t = v.builder.ring.table(owners(rest))
+	case len(rest) > 0:
+		t = v.builder.zone(zone).table(memberIDs(rest))
+	default:
+		t = &table{}
 	}
 	v.cacheTable(key, t)
 	return t
@@ -156,7 +156,9 @@ func (v *View) relevantMembers(zone string, zonal bool, lost []string) []string 
 	}
 	kept := make([]string, 0, len(lost))
 	for _, id := range lost {
-		if m, ok := v.Member(id); ok && (!zonal || m.Zone == zone) {
+		m, ok := v.Member(id)
+		otherZone := zonal && m.Zone != zone
+		if ok && !otherZone {
 			kept = append(kept, id)
 		}
 	}

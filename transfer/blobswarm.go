@@ -434,8 +434,8 @@ func (s *blobSwarm) end(err error) {
 	if x != nil {
 		x.close()
 	}
-	if lie, ok := errors.AsType[*tracker.FalseError](cause); ok {
-		s.log.Error("piece list does not lead to the digest; its pieces are dropped", slog.String("peer", lie.Node))
+	if falseList, ok := errors.AsType[*tracker.FalseError](cause); ok {
+		s.log.Error("piece list does not lead to the digest; its pieces are dropped", slog.String("peer", falseList.Node))
 	}
 	if _, data := s.content.get(); data.partial != nil && cause != nil && !s.isWhole() {
 		discard(data.partial, cause)

@@ -129,7 +129,7 @@ func TestAWholeBlobProvesNoPieceOfAnEarlierList(t *testing.T) {
 	inline.Wait()
 }
 
-// The client asks for the whole blob in two ranges. It has a forged piece when the true list arrives.
+// The client asks for the whole blob in two ranges. It has a forged piece when the true list arrives (P2).
 func TestRangesOfOneResponseComeFromOnePieceList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newListChange(t, newTestFarm(t))

@@ -144,7 +144,7 @@ func (x *exchange) expectPush(q *transferpb.PushRequest, isOwner bool) (from *ne
 		return nil, x.fetcher.Complete()
 	}
 	from = x.neighbours.find(q.GetNode())
-	if from != nil && x.fetcher.Lied(from.handle) {
+	if from != nil && x.fetcher.Blocked(from.handle) {
 		return nil, false
 	}
 	if from == nil {

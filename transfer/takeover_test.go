@@ -155,7 +155,7 @@ func TestAnOwnerThatWasFrozenReadsOnlyWhatNobodyHas(t *testing.T) {
 }
 
 // Each of seven hosts is replaced by one with a new id and an empty disk. The old ones keep their places on the ring, and calls
-// to them get no answer. Gossip notices the loss of one only when the next one goes.
+// to them get no answer. Gossip notices the loss of one only after the new host has pulled (P1, P3, P13).
 func TestWhileAllHostsAreReplacedPullsAreFastAndEachBlobCrossesOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newTestFarm(t)

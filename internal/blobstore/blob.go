@@ -36,9 +36,8 @@ func (b *Blob) Checked() bool { return b.blobs.checker.verified(b.entry) }
 // List returns the blob's complete piece list, and nil when the index has lost it. EnsureList computes it again.
 func (b *Blob) List() *piece.List { return b.blobs.checker.loadList(b.entry) }
 
-// EnsureList returns the blob's complete piece list. When the index has lost it, EnsureList first reads and hashes the
-// whole blob. When the bytes are wrong, the error is an *oci.MismatchError and the blob is deleted. It also fails when
-// ctx ends.
+// EnsureList returns the blob's complete piece list. When the index has lost it, EnsureList first reads and hashes the whole
+// blob. When the bytes are wrong, the error is an *oci.MismatchError and the blob is deleted.
 func (b *Blob) EnsureList(ctx context.Context) (*piece.List, error) {
 	if l := b.List(); l != nil {
 		return l, nil
@@ -49,10 +48,8 @@ func (b *Blob) EnsureList(ctx context.Context) (*piece.List, error) {
 	return b.List(), nil
 }
 
-// ReadPiece reads piece i of the blob's piece list into buf and returns its length. It first verifies the piece if that was
-// not done yet. When the piece is wrong on disk, it fails with an *oci.MismatchError, and the blob becomes a partial one
-// without this piece. It also fails when i is out of range, when buf is too short, when the file cannot be read, and when ctx
-// ends.
+// ReadPiece reads piece i into buf and returns its length. It first verifies the piece if that was not done yet. When the piece
+// is wrong on disk, the error is an *oci.MismatchError, and the blob becomes a partial one without this piece.
 func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 	l, err := b.EnsureList(ctx)
 	if err != nil {
@@ -74,8 +71,7 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 	return int(n), nil
 }
 
-// NewReader returns a reader for one client. The caller closes it. It stays usable after the Blob is closed. NewReader
-// fails when the file cannot be opened again.
+// NewReader returns a reader for one client. The caller closes it. It stays usable after the Blob is closed.
 func (b *Blob) NewReader() (*Reader, error) {
 	f, err := disk.Reopen(b.file)
 	if err != nil {

@@ -160,8 +160,8 @@ func (b *blobs) HostedChanges() uint64 {
 	return b.hostedChanges
 }
 
-// Open opens a whole blob for reading and counts that as a use. It fails with oci.ErrNotFound when there is no such
-// blob, and with another error when its file cannot be opened. The caller must close the Blob.
+// Open opens a whole blob for reading and counts that as a use. It returns oci.ErrNotFound when there is no such blob. The
+// caller must close the Blob.
 func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	e, err := b.find(d)
 	if err != nil {
@@ -178,9 +178,8 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	return &Blob{blobs: b, entry: e, file: f, size: e.size()}, nil
 }
 
-// openLocked opens the file of a whole blob while holding the digest's lock, so that nobody can delete or replace the
-// file meanwhile. It fails with oci.ErrNotFound when there is no such blob. If only the file is missing, because
-// somebody removed it by hand, openLocked also removes the blob from memory and index.
+// openLocked opens the file of a whole blob while nobody can delete or replace it. If somebody has removed the file by hand, it
+// removes the blob from memory and index.
 func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 	defer b.locks.lock(d)()
 	e, err := b.find(d)
@@ -200,7 +199,8 @@ func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 func (b *blobs) touch(e *entry) {
 	now := time.Now().Unix()
 	last := e.lastUse.Load()
-	if now-last < lastUseSeconds && now >= last || !e.lastUse.CompareAndSwap(last, now) {
+	recent := now >= last && now-last < lastUseSeconds
+	if recent || !e.lastUse.CompareAndSwap(last, now) {
 		return
 	}
 	b.saveLater(e)
@@ -338,8 +338,8 @@ func (b *blobs) remove(d oci.Digest) error {
 	return b.removeMetadata(d)
 }
 
-// removeVersion deletes the whole blob e. It reports false, and deletes nothing, when the blob was deleted or replaced
-// since the caller got e. It fails when the disk does.
+// removeVersion deletes the whole blob e. It reports false, and deletes nothing, when the blob was deleted or replaced since
+// the caller got e.
 func (b *blobs) removeVersion(e *entry) (bool, error) {
 	defer b.locks.lock(e.digest)()
 	if current, err := b.find(e.digest); err != nil || current != e {
@@ -451,8 +451,8 @@ func (b *blobs) Candidates() []eviction.Candidate {
 	return all
 }
 
-// Evict deletes a whole blob for eviction.Space. It reports false, and deletes nothing, when the blob became hosted or
-// was replaced since Candidates. It fails when the disk does.
+// Evict deletes a whole blob for eviction.Space. It reports false, and deletes nothing, when the blob became hosted or was
+// replaced since Candidates.
 func (b *blobs) Evict(c eviction.Candidate) (bool, error) {
 	defer b.locks.lock(c.Digest)()
 	e, err := b.find(c.Digest)

@@ -118,7 +118,7 @@ func StateOf(p *Partial) []byte {
 
 // Send sends bytes of a range that r has found readable before.
 func Send(ctx context.Context, r *PartialReader, w io.Writer, off, end int64) (int64, error) {
-	return r.send(ctx, w, off, end, false)
+	return r.send(ctx, w, off, end)
 }
 
 // Extents is the set of byte ranges that a partial blob uses for unverified bytes.

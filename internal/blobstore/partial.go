@@ -115,8 +115,7 @@ func (p *Partial) notify() {
 // list. Calls for different pieces may run at the same time. A piece that has arrived already is ignored.
 //
 // When the disk cannot store the piece, the blob is kept in memory from then on, and WritePiece succeeds. A piece that
-// no reader needs soon is then refused with ErrOutsideWindow. WritePiece also fails when i or the length is wrong, with
-// the error given to Fail, and with ErrDropped after Drop.
+// no reader needs soon is then refused with ErrOutsideWindow.
 func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	off, n := p.list.Bounds(i)
 	if got := disk.TotalSize(parts); i < 0 || i >= p.list.Count() || got != n {
@@ -163,10 +162,9 @@ func (p *Partial) recordVerified(i int) {
 	p.notify()
 }
 
-// ReadPiece reads piece i into buf and returns its length. It first verifies a piece that an earlier process has written. It
-// fails with oci.ErrNotFound when the piece has not arrived yet, or has left the memory window. It also fails when i is out
-// of range or buf is too short. When the piece cannot be read or is wrong on disk, it returns another error, and the piece is
-// fetched again. Pieces stay readable after Commit, Fail and Drop, until the Partial is closed.
+// ReadPiece reads piece i into buf and returns its length. It returns oci.ErrNotFound when the piece has not arrived yet, or
+// has left the memory window. A piece that cannot be read or is wrong on disk counts as missing from then on. Pieces stay
+// readable after Commit, Fail and Drop, until the Partial is closed.
 func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 	off, n := p.list.Bounds(i)
 	if i < 0 || i >= p.list.Count() || int64(len(buf)) < n {
@@ -282,12 +280,9 @@ func (p *Partial) ReadableUnchecked(ctx context.Context, off int64) (end int64, 
 	return p.waitReadable(ctx, off, true)
 }
 
-// waitReadable blocks until the byte at off can be read, and returns the offset up to which all bytes can be read. If
-// unchecked is true, bytes that are not verified yet count, too. The caller must have stored the reader's position
-// before. waitReadable fails when off is outside the blob, with the error of ctx, with the error given to Fail, with
-// ErrDropped after Drop, and with a *GoneError when GiveUp was called for the piece.
+// waitReadable is Readable, or ReadableUnchecked, for a caller that has recorded the reader's position.
 func (p *Partial) waitReadable(ctx context.Context, off int64, unchecked bool) (int64, error) {
-	if off < 0 || off > p.list.Size() || off == p.list.Size() && off > 0 {
+	if off < 0 || off >= max(1, p.list.Size()) { // an empty blob has one empty piece
 		return 0, fmt.Errorf("read partial blob %s: offset %d of %d", p.list.Digest(), off, p.list.Size())
 	}
 	for {
@@ -309,12 +304,8 @@ func (p *Partial) waitReadable(ctx context.Context, off int64, unchecked bool) (
 	}
 }
 
-// readableNow returns the offset end up to which the bytes from off can be read now. If unchecked is true, bytes that
-// are not verified yet count, too.
-//
-// If no byte can be read, end is -1. The caller must then verify the piece with the number verify, or, if verify is -1, wait
-// until changed is closed. readableNow fails with the error given to Fail, with ErrDropped after Drop, and with a *GoneError
-// when GiveUp was called for the piece.
+// readableNow returns the offset end up to which the bytes from off can be read now. If there are none, end is -1. The caller
+// must then verify the piece with the number verify, or, if verify is -1, wait until changed is closed.
 func (p *Partial) readableNow(off int64, unchecked bool) (end int64, verify int, changed <-chan struct{}, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -344,13 +335,9 @@ func (p *Partial) readableNow(off int64, unchecked bool) (end int64, verify int,
 	return -1, -1, p.nextChange(), nil
 }
 
-// WriteUnchecked stores bytes at offset off that the caller has read from the upstream and cannot verify yet, because the
-// midstates before them are not known. They are verified later and need not be fetched again. They never replace a verified
-// piece.
-//
-// It fails with ErrOutsideWindow when the blob is kept in memory, where such bytes are not stored. A disk error has the same
-// result, and further pieces are then kept in memory. It also fails when the range is not within the blob, with the error
-// given to Fail, and with ErrDropped after Drop.
+// WriteUnchecked stores bytes at off that the caller has read from the upstream and cannot verify yet, because the midstates
+// before them are not known. They are verified later and need not be fetched again. They never replace a verified piece. A blob
+// that is kept in memory refuses them with ErrOutsideWindow.
 func (p *Partial) WriteUnchecked(off int64, data []byte) error {
 	end := off + int64(len(data))
 	if off < 0 || end > p.list.Size() {
@@ -370,9 +357,7 @@ func (p *Partial) WriteUnchecked(off int64, data []byte) error {
 	return nil
 }
 
-// writeUnchecked writes data, which lies within piece i, at offset at, and marks it as not verified. It writes nothing when
-// the piece has arrived already. It fails with ErrOutsideWindow when the blob is kept in memory or the disk fails, with the
-// error given to Fail, and with ErrDropped after Drop. After a disk error, all further pieces are kept in memory.
+// writeUnchecked is WriteUnchecked for data that lies within piece i.
 func (p *Partial) writeUnchecked(i int, at int64, data []byte) error {
 	p.mu.Lock()
 	skip, inMemory, err := p.whole || p.set.verified.Has(i) || p.set.resumed.Has(i), p.window.active(), p.err
@@ -405,8 +390,7 @@ func (p *Partial) HasBytes(off, n int64) bool {
 	return p.err == nil && p.set.hasBytes(off, n, func(i int) bool { return p.window.pieces[i] != nil })
 }
 
-// ReadUnchecked reads len(buf) bytes from off, which the caller must verify. It returns false when HasBytes is false for them;
-// buf is useless then. It fails when the file cannot be read.
+// ReadUnchecked reads len(buf) bytes from off, which the caller must verify. It returns false when HasBytes is false for them.
 func (p *Partial) ReadUnchecked(off int64, buf []byte) (bool, error) {
 	if p.file == nil || off < 0 || off+int64(len(buf)) > p.list.Size() || !p.HasBytes(off, int64(len(buf))) {
 		return false, nil
@@ -461,7 +445,7 @@ func (p *Partial) diskBytes() (bytes int64, growing bool) {
 	}
 	last := p.list.Count() - 1
 	_, lastInMemory := p.window.pieces[last]
-	hasLast := !lastInMemory && (p.set.verified.Has(last) || p.set.resumed.Has(last))
+	hasLast := p.set.verified.Has(last) || p.set.resumed.Has(last)
 	pieces := p.set.verified.Count() + p.set.resumed.Count() - len(p.window.pieces)
-	return pieceBytes(p.list, pieces, hasLast), !p.window.active()
+	return pieceBytes(p.list, pieces, hasLast && !lastInMemory), !p.window.active()
 }

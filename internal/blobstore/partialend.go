@@ -10,7 +10,7 @@ import (
 // metadata. Open readers can continue. A second Commit does nothing. The caller must still close the Partial.
 //
 // Commit fails with ErrIncomplete when pieces are missing, and with ErrNotStored when the disk does not store the blob;
-// readers can continue even then. It also fails with the error given to Fail, and with ErrDropped after Drop.
+// readers can continue even then.
 func (p *Partial) Commit(o Origin) error {
 	for i := 0; i >= 0; {
 		i = p.verifyNext(i)
@@ -27,9 +27,7 @@ func (p *Partial) Commit(o Origin) error {
 	return nil
 }
 
-// checkCommit reports whether the blob is whole already. Otherwise it returns nil when the blob can be committed, or
-// the reason why it cannot: ErrIncomplete when pieces are missing, ErrNotStored when some are only in memory,
-// ErrClosed, or the error with which the blob has ended.
+// checkCommit reports whether the blob is whole already. Otherwise it returns why the blob cannot be committed, or nil.
 func (p *Partial) checkCommit() (whole bool, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -19,8 +19,7 @@ type PartialReader struct {
 	close   sync.Once
 }
 
-// OpenReader returns a reader for one client. The Partial stays open until the reader is closed, which the caller must
-// do. It fails when the file cannot be opened again.
+// OpenReader returns a reader for one client. The Partial stays open until the caller closes the reader.
 func (p *Partial) OpenReader() (*PartialReader, error) {
 	r := &PartialReader{partial: p}
 	if p.file != nil {
@@ -54,20 +53,7 @@ func (r *PartialReader) Ready(ctx context.Context, off int64) error {
 // WriteRange writes n bytes from off to w as they become readable. The last piece follows only when all pieces are
 // verified. Bytes on disk go by io.Copy from the file, so that a w with ReadFrom uses sendfile. When the blob fails, so
 // does WriteRange, and the last piece is not sent. A *GoneError says from where on another source must be used.
-func (r *PartialReader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
-	return r.writeRange(ctx, w, off, n, false)
-}
-
-// WriteRangeUnchecked writes n bytes from off to w as they arrive. They may not be verified yet: the client must do that.
-// It fails when w or ctx does, and when the blob fails. A *GoneError says from where on another source must be used.
-func (r *PartialReader) WriteRangeUnchecked(ctx context.Context, w io.Writer, off, n int64) error {
-	return r.writeRange(ctx, w, off, n, true)
-}
-
-// writeRange writes n bytes from offset off to w, and waits for those that have not arrived yet. If unchecked is true,
-// it also sends bytes that are not verified. It fails when the range is not within the blob, when w or ctx does, and
-// when the blob fails. A *GoneError says from where on another source must be used.
-func (r *PartialReader) writeRange(ctx context.Context, w io.Writer, off, n int64, unchecked bool) (err error) {
+func (r *PartialReader) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
 	p := r.partial
 	if off < 0 || n < 0 || off+n > r.Size() {
 		return fmt.Errorf("read partial blob %s: %d bytes at %d of %d", p.list.Digest(), n, off, r.Size())
@@ -82,12 +68,12 @@ func (r *PartialReader) writeRange(ctx context.Context, w io.Writer, off, n int6
 		}
 	}()
 	for end := off + n; ; {
-		readable, err := p.waitReadable(ctx, off, unchecked)
+		readable, err := p.waitReadable(ctx, off, false)
 		if err != nil {
 			return fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
 		}
 		p.moveReader(r.at, off, false)
-		off, err = r.send(ctx, w, off, min(readable, end), unchecked)
+		off, err = r.send(ctx, w, off, min(readable, end))
 		if err != nil {
 			return fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
 		}
@@ -99,13 +85,12 @@ func (r *PartialReader) writeRange(ctx context.Context, w io.Writer, off, n int6
 }
 
 // send writes some of the bytes from off up to end to w, and returns the offset after them. It returns off and no error when
-// the piece is no longer in memory; the caller then waits until it has arrived again. It fails when w does, when the file
-// cannot be read, and when ctx ends. After an error of the file, the pieces are verified again before their next use.
-func (r *PartialReader) send(ctx context.Context, w io.Writer, off, end int64, unchecked bool) (int64, error) {
+// the piece is no longer in memory; the caller then waits until it has arrived again.
+func (r *PartialReader) send(ctx context.Context, w io.Writer, off, end int64) (int64, error) {
 	if off == end {
 		return off, nil
 	}
-	kept, diskEnd := r.partial.locate(off, end, unchecked)
+	kept, diskEnd := r.partial.locate(off, end)
 	if kept != nil {
 		n, err := w.Write(kept[:min(int64(len(kept)), end-off)])
 		return off + int64(n), err
@@ -151,21 +136,17 @@ func (r *PartialReader) Close() error {
 	return err
 }
 
-// locate finds the bytes from off on. If their piece is in memory, it returns the rest of that piece. Otherwise it
-// returns the offset up to which they are in the file, at most end. diskEnd equals off when the file does not have
-// them. If unchecked is true, bytes that are not verified yet count, too.
-func (p *Partial) locate(off, end int64, unchecked bool) (inMemory []byte, diskEnd int64) {
+// locate finds the bytes from off on. If their piece is in memory, it returns the rest of that piece. Otherwise it returns the
+// offset up to which they are in the file, at most end. diskEnd equals off when the file does not have them.
+func (p *Partial) locate(off, end int64) (inMemory []byte, diskEnd int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if kept := p.window.at(off); kept != nil {
 		return kept, off
 	}
 	i := int(off / p.list.PieceSize())
-	switch {
-	case p.whole || p.set.verified.Has(i):
+	if p.whole || p.set.verified.Has(i) {
 		return nil, p.window.diskEnd(off, end)
-	case unchecked:
-		return nil, min(end, p.set.unverified.end(off))
 	}
 	return nil, off
 }

@@ -58,19 +58,20 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	release, noSpace := ps.reserve(l) // before the lock, since eviction locks other blobs
 	defer release()
 	defer ps.locks.lock(d)()
-	if p, err := ps.openAgain(d); err != nil || p != nil {
-		if err == nil {
-			err = p.addList(l)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("open partial blob %s: %w", d, err)
-		}
+	p, err := ps.openAgain(d)
+	if p != nil {
+		err = p.addList(l)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("open partial blob %s: %w", d, err)
+	}
+	if p != nil {
 		return p, nil
 	}
 	if _, err := ps.blobs.find(d); err == nil {
 		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrWhole)
 	}
-	p := newPartial(ps, l)
+	p = newPartial(ps, l)
 	if ps.takeClosed(d) {
 		p.resume()
 	}
@@ -83,9 +84,8 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	return p, nil
 }
 
-// reserve reserves disk space for the bytes of l's blob that are not on disk yet. For that it may evict other blobs. It
-// reserves nothing when the blob is whole or open. It fails when there is not enough space. The caller must call
-// release in every case.
+// reserve reserves disk space for the bytes of l's blob that are not on disk yet. For that it may evict other blobs. The caller
+// must call release, also after an error.
 func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	d := l.Digest()
 	need := l.Size()
@@ -102,9 +102,8 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 }
 
 // FindPartial opens a partial blob with the piece list that it was stored with. A node calls it before it creates a new list,
-// since pieces under the old list need not be fetched again. It fails with oci.ErrNotFound when there is no usable partial
-// blob, and with ErrClosed after the store was closed. It deletes the files of an unusable partial blob. The caller must
-// close the Partial.
+// since pieces under the old list need not be fetched again. It returns oci.ErrNotFound when there is no usable partial blob.
+// The caller must close the Partial.
 func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	defer ps.locks.lock(d)()
 	if p, err := ps.openAgain(d); err != nil || p != nil {
@@ -113,7 +112,8 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	if ps.takeClosed(d) {
 		if st, err := ps.readState(d); err == nil {
 			p := newPartial(ps, st.list)
-			if p.resume(); p.file != nil {
+			p.resume()
+			if p.file != nil {
 				ps.add(p)
 				return p, nil
 			}
@@ -123,8 +123,7 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	return nil, fmt.Errorf("partial blob %s: %w", d, oci.ErrNotFound)
 }
 
-// openAgain returns the Partial of d if somebody has it open, and counts one more user. Otherwise it returns nil and no
-// error. It fails with ErrClosed after the store was closed.
+// openAgain returns the Partial of d if somebody has it open, and counts one more user. Otherwise it returns nil.
 func (ps *partials) openAgain(d oci.Digest) (*Partial, error) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -223,8 +222,11 @@ func (ps *partials) PartialDigests() []oci.Digest {
 func (ps *partials) HasPartial(d oci.Digest) bool {
 	ps.mu.RLock()
 	defer ps.mu.RUnlock()
+	if ps.open[d] != nil {
+		return true
+	}
 	c := ps.closed[d]
-	return ps.open[d] != nil || c != nil && c.bytes > 0
+	return c != nil && c.bytes > 0
 }
 
 // metadata returns the metadata of a partial blob, and false when there is none.
@@ -243,10 +245,8 @@ func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
 	return metadata{}, false
 }
 
-// changeMetadata replaces the metadata of a partial blob by the result of change. For an open blob, the next save
-// writes it to disk; for a closed one, it is written at once. It fails with oci.ErrNotFound when there is no partial
-// blob, and when the old state cannot be read. If the new state cannot be written, it only raises an alarm. The caller
-// must hold the digest's lock.
+// changeMetadata replaces the metadata of a partial blob by the result of change. For an open blob, the next save writes it to
+// disk; for a closed one, it is written at once. A failed write only raises an alarm. The caller must hold the digest's lock.
 func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
 	ps.mu.Lock()
 	p, c := ps.open[d], ps.closed[d]
@@ -343,8 +343,7 @@ func (ps *partials) expire() {
 	}
 }
 
-// removeClosed deletes a partial blob that nobody has open; without one it does nothing. It fails when the disk does.
-// The caller must hold the digest's lock.
+// removeClosed deletes a partial blob that nobody has open, if there is one. The caller must hold the digest's lock.
 func (ps *partials) removeClosed(d oci.Digest) error {
 	if !ps.takeClosed(d) {
 		return nil
@@ -352,8 +351,8 @@ func (ps *partials) removeClosed(d oci.Digest) error {
 	return ps.removeFiles(d)
 }
 
-// removeFiles deletes the files of a partial blob. The state goes first, since data without a state is deleted at the
-// next start. It fails when the disk does; a missing file is no error.
+// removeFiles deletes the files of a partial blob. The state goes first, since data without a state is deleted at the next
+// start.
 func (ps *partials) removeFiles(d oci.Digest) error {
 	if err := ps.dir.Remove(partialPath(d, stateSuffix)); err != nil {
 		return err
@@ -361,8 +360,8 @@ func (ps *partials) removeFiles(d oci.Digest) error {
 	return ps.dir.Remove(partialPath(d, dataSuffix))
 }
 
-// load adds the partial blobs on disk to memory when the store opens. It deletes all other files in their directory,
-// such as those of blobs that are whole by now. It fails when the directory cannot be read.
+// load adds the partial blobs on disk to memory when the store opens. It deletes all other files in their directory, such as
+// those of blobs that are whole by now.
 func (ps *partials) load() error {
 	files, err := ps.dir.List(partialDir)
 	if err != nil {
@@ -400,8 +399,6 @@ func (ps *partials) loadState(d oci.Digest) {
 	}
 }
 
-// readState reads the state file of partial blob d. It fails when the file is missing, damaged, or belongs to another
-// blob.
 func (ps *partials) readState(d oci.Digest) (partialState, error) {
 	raw, err := ps.dir.ReadFile(partialPath(d, stateSuffix), maxStateBytes)
 	if err != nil {
@@ -448,8 +445,8 @@ func (ps *partials) Candidates() []eviction.Candidate {
 	return all
 }
 
-// Evict deletes the files of a partial blob. It reports false, and deletes nothing, when the blob was opened or changed
-// since Candidates returned c. It fails when the disk does.
+// Evict deletes the files of a partial blob. It reports false, and deletes nothing, when the blob was opened or changed since
+// Candidates returned c.
 func (ps *partials) Evict(c eviction.Candidate) (bool, error) {
 	defer ps.locks.lock(c.Digest)()
 	ps.mu.RLock()

@@ -46,14 +46,14 @@ func (st partialState) marshal() []byte {
 
 var errStateShort = errors.New("state of a partial blob is cut short")
 
-// parsePartialState decodes the state file of a partial blob. It fails when the format is unknown, the checksum is
-// wrong, or any part is invalid: a crash or a bad disk may have left any bytes.
+// parsePartialState decodes the state file of a partial blob. A crash or a bad disk may have left any bytes.
 func parsePartialState(raw []byte) (partialState, error) {
 	raw, ok := bytes.CutPrefix(raw, []byte(partialMagic))
 	if !ok {
 		return partialState{}, fmt.Errorf("state of a partial blob has an unknown format")
 	}
-	if raw, ok = disk.VerifyChecksum(raw); !ok {
+	raw, ok = disk.VerifyChecksum(raw)
+	if !ok {
 		return partialState{}, fmt.Errorf("state of a partial blob has a wrong checksum")
 	}
 	rawList, raw, ok1 := disk.CutPart(raw)

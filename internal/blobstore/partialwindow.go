@@ -46,9 +46,8 @@ func (p *Partial) Window() (from, to int) {
 	return p.window.bounds()
 }
 
-// WaitWindow blocks until piece i can be written, or has arrived already. While a blob is kept in memory, this limits
-// how far writing may be ahead of the readers. A node that reads the upstream in order calls it before each piece. It
-// fails with the error of ctx, with the error given to Fail, and with ErrDropped after Drop.
+// WaitWindow blocks until piece i can be written, or has arrived already. While a blob is kept in memory, this limits how far
+// writing may be ahead of the readers.
 func (p *Partial) WaitWindow(ctx context.Context, i int) error {
 	for {
 		p.mu.Lock()

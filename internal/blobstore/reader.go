@@ -26,8 +26,8 @@ type Reader struct {
 // Size returns the blob's size in bytes.
 func (r *Reader) Size() int64 { return r.blob.size }
 
-// Ready blocks until the piece with the byte at offset off is verified. It returns at once when the whole blob is
-// verified. It fails with an *oci.MismatchError when the piece is wrong on disk, and when ctx ends.
+// Ready blocks until the piece with the byte at off is verified. The error is an *oci.MismatchError when the piece is wrong on
+// disk.
 func (r *Reader) Ready(ctx context.Context, off int64) error {
 	if r.blob.Checked() || r.blob.size == 0 {
 		return nil
@@ -50,8 +50,7 @@ func (r *Reader) verification() *verification {
 // read from offset 0 gets the last piece only after all others were verified.
 //
 // When a piece is wrong on disk, WriteRange sends none of it and fails with an *oci.MismatchError, and the blob becomes
-// a partial one without this piece. It also fails when the range is not within the blob, when w fails, and when ctx
-// ends.
+// a partial one without this piece.
 //
 // If the piece list was lost, damage shows only at the last piece. Wrong bytes may have been sent by then, and the blob is
 // deleted.
@@ -74,9 +73,8 @@ func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 	return fmt.Errorf("read blob %s: %w", r.blob.Digest(), err)
 }
 
-// writeVerifying writes n bytes from offset off to w, and verifies the next pieces on all cores at the same time. It
-// starts with one piece, so that the first byte comes early, and then verifies more pieces at a time. It fails with an
-// *oci.MismatchError when a piece is wrong, before it sends any of that piece, and when w or ctx fails.
+// writeVerifying writes n bytes from off to w, and verifies the next pieces on all cores at the same time. It starts with one
+// piece, so that the first byte comes early.
 func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) error {
 	v := r.verification()
 	if n == 0 {
@@ -121,8 +119,7 @@ func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) 
 // Close closes the reader's file.
 func (r *Reader) Close() error { return r.file.Close() }
 
-// copyRange copies n bytes of f, starting at offset off, to w. It passes the *os.File itself to w, which sendfile
-// needs. It fails with io.ErrUnexpectedEOF when f is too short, when f or w fails, and when ctx ends.
+// copyRange copies n bytes of f from off to w. It passes the *os.File itself to w, which sendfile needs.
 func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error {
 	if _, err := f.Seek(off, io.SeekStart); err != nil {
 		return err

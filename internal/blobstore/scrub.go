@@ -23,9 +23,7 @@ type scrubber struct {
 	bytes atomic.Int64 // verified since the start
 }
 
-// run verifies the whole blobs on disk, one after another, each of them once in Config.ScrubInterval and once after the
-// start. It limits the rate at which it reads. It blocks until ctx ends and returns the error of ctx. A corrupt blob is
-// handled by scrub and does not stop run.
+// run verifies each whole blob once after the start, and once in Config.ScrubInterval, until ctx ends.
 func (s *scrubber) run(ctx context.Context) error {
 	for {
 		pause := scrubPause
@@ -48,9 +46,7 @@ func (s *scrubber) run(ctx context.Context) error {
 	}
 }
 
-// scrub verifies all pieces of one blob, and sleeps after each piece to limit the rate. When a piece is wrong, it fails
-// with an *oci.MismatchError; the blob then is a partial one without this piece, or was deleted. It also fails when the
-// blob was deleted meanwhile, and when ctx ends.
+// scrub verifies all pieces of one blob, and sleeps after each piece to limit the rate.
 func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 	f, err := s.blobs.dir.Open(blobPath(e.digest), os.O_RDONLY)
 	if err != nil { // deleted meanwhile; if it was stored again, it is verified already

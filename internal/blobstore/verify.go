@@ -144,9 +144,8 @@ func (v *verification) has(i int) bool {
 	return v.good.Has(i)
 }
 
-// check blocks until piece i of the blob in file f is verified, by this caller or another one. It fails when ctx ends, and
-// with an *oci.MismatchError when the piece is wrong; the blob then is a partial one without this piece, or was deleted. If
-// the piece list was lost, check only hashes the pieces up to i, and wrong bytes show only at the last piece.
+// check blocks until piece i of the blob in file f is verified, by this caller or another one. After an *oci.MismatchError the
+// blob is a partial one without this piece, or was deleted.
 func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	if v.hasher != nil {
 		return v.checkInOrder(ctx, f, i)
@@ -177,9 +176,8 @@ func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	return err
 }
 
-// checkInOrder verifies a blob whose piece list was lost. It hashes all pieces up to i that were not hashed yet. Only the
-// digest of the whole blob shows whether the bytes are right. So a wrong piece causes an *oci.MismatchError only when the
-// last piece is checked. The blob is then deleted. checkInOrder also fails when ctx ends.
+// checkInOrder hashes the pieces up to i of a blob whose piece list was lost. Only the digest shows whether the bytes are
+// right, so an *oci.MismatchError comes only at the last piece.
 func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) error {
 	for !v.has(i) {
 		select {
@@ -196,9 +194,6 @@ func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) erro
 	return nil
 }
 
-// hashNext reads and hashes the next piece of a blob whose piece list was lost. It fails with an *oci.MismatchError when the
-// blob turns out not to have its digest, which shows after the last piece, or when the file cannot be read. The blob is then
-// deleted.
 func (v *verification) hashNext(f *os.File) error {
 	next := v.hasher.Next()
 	if next == v.list.Count() {
@@ -255,9 +250,7 @@ func (v *verification) finish(i int, good bool) {
 	v.entry.mu.Unlock()
 }
 
-// checkRange verifies the pieces from first to last, using all cores. It returns the first error: an *oci.MismatchError
-// when a piece is wrong, or the error of ctx. A wrong piece makes the blob partial, or deletes it. If the piece list was lost,
-// checkRange hashes in order, and notices wrong bytes only at the blob's last piece.
+// checkRange verifies the pieces from first to last, using all cores.
 func (v *verification) checkRange(ctx context.Context, f *os.File, first, last int) error {
 	if first == last || v.hasher != nil {
 		return v.check(ctx, f, last)
@@ -270,7 +263,6 @@ func (v *verification) checkRange(ctx context.Context, f *os.File, first, last i
 	return g.Wait()
 }
 
-// checkAll verifies the whole blob. It fails with an *oci.MismatchError when a piece is wrong, and when ctx ends.
 func (v *verification) checkAll(ctx context.Context, f *os.File) error {
 	return v.checkRange(ctx, f, 0, v.list.Count()-1)
 }

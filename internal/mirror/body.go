@@ -83,8 +83,11 @@ func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int6
 	if size, err := h.Size(ctx); err != nil || size != b.blob.Size() {
 		return errors.Join(oci.ErrUnavailable, err)
 	}
-	if err := h.Ready(ctx, off); err != nil {
-		return err
+	// A repair may use another node's piece list. The client may get the last piece from the old file, so that cannot prove it.
+	if off+n < b.blob.Size() {
+		if err := h.Done(ctx); err != nil {
+			return err
+		}
 	}
 	return b.sent.write(ctx, h, w, off, n)
 }

@@ -214,7 +214,7 @@ func TestAPeerThatSentAWrongPieceIsNeverAskedAgain(t *testing.T) {
 	f.AddPeer(1, swarm.PeerInfo{}, piece.FullBitmap(8))
 	r := f.Next(0, 1)[0]
 	f.Failed(1, r.Piece, swarm.Mismatch, ms)
-	if f.AddPeer(1, swarm.PeerInfo{}, piece.FullBitmap(8)) || !f.Lied(1) || f.HasPeer(1) {
+	if f.AddPeer(1, swarm.PeerInfo{}, piece.FullBitmap(8)) || !f.Blocked(1) || f.HasPeer(1) {
 		t.Error("a peer that lied is a neighbour again")
 	}
 	if got := f.Next(time.Hour, 8); len(got) != 0 {

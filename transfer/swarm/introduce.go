@@ -136,8 +136,13 @@ func (r *Register) draw(m *member, from []*member, n int, level bool) {
 // link makes m and o neighbours of each other and adds o to r.result, the new neighbours of m. It does nothing when
 // they are neighbours already, or when they are in different zones and may not connect across zones.
 func (r *Register) link(m, o *member) {
-	if _, ok := r.seen[o.id]; ok || m.zone != o.zone && !(r.crosses(m) && r.crosses(o)) && !m.stalled {
+	if _, ok := r.seen[o.id]; ok {
 		return
+	}
+	if m.zone != o.zone && !m.stalled {
+		if !r.crosses(m) || !r.crosses(o) {
+			return
+		}
 	}
 	r.seen[o.id] = struct{}{}
 	r.result = append(r.result, o.id)

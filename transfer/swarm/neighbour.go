@@ -25,7 +25,7 @@ type neighbour struct {
 // node has. For a known neighbour it updates the info and adds the pieces. It returns false, and adds nothing, when p
 // has sent a wrong piece or was removed by BlockRefusers, and when there are MaxNeighbours already.
 func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
-	if _, lied := f.blocked[p]; lied {
+	if _, ok := f.blocked[p]; ok {
 		return false
 	}
 	s, ok := f.slotOf[p]
@@ -79,8 +79,8 @@ func (f *Fetcher) Peers() int { return bits.OnesCount64(f.present) }
 // HasPeer reports whether p is a neighbour.
 func (f *Fetcher) HasPeer(p Peer) bool { _, ok := f.slotOf[p]; return ok }
 
-// Lied reports whether p has sent a piece that did not match the piece list, or was removed by BlockRefusers.
-func (f *Fetcher) Lied(p Peer) bool { _, ok := f.blocked[p]; return ok }
+// Blocked reports whether p has sent a piece that did not match the piece list, or was removed by BlockRefusers.
+func (f *Fetcher) Blocked(p Peer) bool { _, ok := f.blocked[p]; return ok }
 
 // Have stores that neighbour p has these pieces, so that they can be requested from it. It ignores unknown neighbours
 // and pieces beyond the end of the blob.
@@ -225,8 +225,8 @@ func (f *Fetcher) block(p Peer) {
 }
 
 // BlockRefusers removes the neighbours that have not fulfilled a request since they last sent a piece, although they were
-// asked. They are never added again. Call it when no piece has arrived for very long: otherwise a node that announces pieces and
-// never sends them would keep this node from looking elsewhere.
+// asked. They are never added again. Call it when no piece has arrived for very long: otherwise a node whose disk hangs
+// would keep this node from looking elsewhere.
 func (f *Fetcher) BlockRefusers() {
 	for m := f.present; m != 0; m &= m - 1 {
 		if n := &f.slots[bits.TrailingZeros64(m)]; n.refusals > 0 {
@@ -268,7 +268,10 @@ type search struct {
 // Config.FewPeers neighbours or has received nothing for a while. The first call returns false, because the first
 // neighbours may still be joining. After each true result, it returns false for a time that grows.
 func (f *Fetcher) NeedsPeers(now time.Duration) bool {
-	if now < f.search.at || f.has.Full() || f.Peers() >= f.cfg.FewPeers && !f.Starving(now) {
+	if now < f.search.at || f.has.Full() {
+		return false
+	}
+	if f.Peers() >= f.cfg.FewPeers && !f.Starving(now) {
 		return false
 	}
 	if f.search.at == 0 { // the first neighbours may still be joining

@@ -269,7 +269,10 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 
 // isSlow reports whether a neighbour has stalled, has an overdue request, or takes over twice the usual time.
 func (f *Fetcher) isSlow(n *neighbour) bool {
-	return n.late > 0 || n.stalled || n.usual.n >= 2 && n.usual.mean > 2*f.usual.mean
+	if n.late > 0 || n.stalled {
+		return true
+	}
+	return n.usual.n >= 2 && n.usual.mean > 2*f.usual.mean
 }
 
 // request records that a piece is requested now from the neighbour in slot s, and returns the request for the driver. pd has

@@ -93,7 +93,10 @@ func (s *Seeder) target(now time.Duration) *target {
 	for k := range s.targets {
 		i := (s.turn + k) % len(s.targets)
 		t := &s.targets[i]
-		if n := s.paced[t.id]; t.blockedUntil > now || t.unacked >= s.perPeer() || n > 0 && t.unacked >= n {
+		if t.blockedUntil > now || t.unacked >= s.perPeer() {
+			continue
+		}
+		if most := s.paced[t.id]; most > 0 && t.unacked >= most {
 			continue
 		}
 		if found < 0 || t.unacked < s.targets[found].unacked {

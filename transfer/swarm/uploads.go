@@ -28,10 +28,13 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	if !urgent && slots > 1 {
 		slots--
 	}
-	if u.used >= slots || mine > 0 && mine >= u.share(p, now) {
+	if u.used >= slots {
 		if mine == 0 {
 			u.refused[p] = now
 		}
+		return false
+	}
+	if mine > 0 && mine >= u.share(p, now) {
 		return false
 	}
 	delete(u.refused, p)

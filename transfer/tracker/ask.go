@@ -235,7 +235,7 @@ func (t *Tracker) client(m member.Member) (trackerpb.TrackerClient, error) {
 	return trackerpb.NewTrackerClient(peerid.Bind(c, m.ID)), nil
 }
 
-// liarsAbout returns the nodes that have lately sent wrong bytes for a digest, or do not have what they have announced.
+// liarsAbout returns the nodes that have lately sent wrong bytes for a manifest.
 func (t *Tracker) liarsAbout(d oci.Digest) []string {
 	var ids []string
 	for _, l := range t.liars.Keys() {

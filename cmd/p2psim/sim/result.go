@@ -89,7 +89,7 @@ func (s *sim) reportedLiars() int {
 	n := 0
 	for i := range s.cfg.Hosts {
 		for j := range s.cfg.Hosts {
-			if h := &s.hosts[j]; h.fetcher != nil && s.stats.liars > 0 && h.fetcher.Lied(peer(i)) {
+			if h := &s.hosts[j]; h.fetcher != nil && s.stats.liars > 0 && h.fetcher.Blocked(peer(i)) {
 				n++
 				break
 			}

@@ -257,16 +257,6 @@ func unchecked(t *testing.T, s *blobstore.Store) {
 	if ok, err := p.ReadUnchecked(PieceSize+10, got); !ok || err != nil || !bytes.Equal(got, data[PieceSize+10:PieceSize+110]) {
 		t.Errorf("ReadUnchecked = %v, %v; want the bytes", ok, err)
 	}
-	r, err := p.OpenReader()
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = r.Close() }()
-	var out bytes.Buffer
-	if err := r.WriteRangeUnchecked(deadline(t), &out, PieceSize+10, 2*PieceSize-10); err != nil ||
-		!bytes.Equal(out.Bytes(), data[PieceSize+10:3*PieceSize]) {
-		t.Errorf("WriteRangeUnchecked: %d bytes, %v; want those ahead and those checked", out.Len(), err)
-	}
 	p.DropUnchecked(PieceSize, PieceSize)
 	if p.HasBytes(PieceSize+10, 1) {
 		t.Error("HasBytes after DropUnchecked = true; want false")
