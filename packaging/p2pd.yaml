@@ -6,8 +6,9 @@
 # The farm to join: some of its hosts. They may be down, and a host may name itself, so that all hosts can have the same file.
 #join: ["10.0.0.11:5946", "10.0.0.12:5946"]
 
-# The join token of `p2pctl token create`. p2pd reads the file within seconds after you have written it.
-#trust: {token_file: /etc/p2pd/token}
+# The token makes this host a server or an agent of its farm. `p2pctl init` makes both. p2pd reads the file within seconds after you
+# have written it. While it is empty and join is not set, the node is the only server of its own farm.
+trust: {token_file: /etc/p2pd/token}
 
 # Registries to mirror beside Docker Hub.
 #upstreams:

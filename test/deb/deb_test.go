@@ -227,9 +227,9 @@ func TestThePackage(t *testing.T) {
 					first.Addr().String()+":5946", second.Addr().String()+":5946"))
 				h.run("systemctl enable --now p2pd")
 			}
-			token := strings.TrimSpace(first.run("p2pctl init | grep -o 'p2p1[.][^ ]*'"))
-			second.write("/etc/p2pd/token", token)
-			second.run("systemctl reload p2pd")
+			first.run("p2pctl init --dir /root/tokens && cat /root/tokens/server.token >/etc/p2pd/token")
+			second.write("/etc/p2pd/token", first.run("cat /root/tokens/agent.token"))
+			second.run("systemctl reload p2pd") // lets p2pd read the new file
 			second.until(": 2 members,", "p2pctl status")
 		}},
 		{"the registry answers during a restart", func(*testing.T) {
@@ -239,11 +239,13 @@ func TestThePackage(t *testing.T) {
 				second.t.Errorf("process %s before the restart, %s afterwards", before, after)
 			}
 		}},
-		{"the registry answers while the node leaves its farm", func(*testing.T) {
+		{"the registry answers while the node changes its token", func(*testing.T) {
 			before := second.pid()
 			second.mustServe(func() {
-				second.run("p2pctl leave")
-				second.until(": 2 members,", "p2pctl status") // the token is still there
+				second.write("/etc/p2pd/token", first.run("cat /root/tokens/server.token"))
+				second.run("systemctl reload p2pd") // lets p2pd read the new file
+				second.until("this node is a server", "p2pctl doctor || true")
+				second.until(": 2 members,", "p2pctl status")
 			})
 			if after := second.pid(); after != before {
 				second.t.Errorf("process %s before, %s afterwards; want the same", before, after)
@@ -299,7 +301,7 @@ func TestThePackage(t *testing.T) {
 			first.run("grep -q join /etc/p2pd/p2pd.yaml")
 		}},
 		{"the configuration and the data stay when the package is removed", func(*testing.T) {
-			second.run("apt-get remove -y pullonce && test -e /etc/p2pd/p2pd.yaml && test -e /var/lib/p2pd/node-id")
+			second.run("apt-get remove -y pullonce && test -e /etc/p2pd/p2pd.yaml && test -e /var/lib/p2pd/trust/identity.json")
 			second.mustRefuse()
 		}},
 		{"nothing stays when the package is purged", func(t *testing.T) {

@@ -145,7 +145,7 @@ func TestClientChangesTheCatalog(t *testing.T) {
 	if err != nil || !d.DryRun || d.Blobs != 3 || d.Bytes != 15 {
 		t.Errorf("CollectGarbage(dry run) = %+v, %v; want 3 blobs of 15 bytes", d, err)
 	}
-	if got, want := fmt.Sprint(f.calls), "[restore true bootstrap recover false true [a b] collect true init leave true]"; got != want {
+	if got, want := fmt.Sprint(f.calls), "[restore true bootstrap recover false true [a b] collect true]"; got != want {
 		t.Errorf("the client changed %s; want %s", got, want)
 	}
 	if s, err := c.CatalogStatus(t.Context(), time.Second); err != nil || s.ID != "c" || s.Degraded {

@@ -197,7 +197,7 @@ func TestAlarmsAndDifferentRingsDegradeTheFarm(t *testing.T) {
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
 			{Kind: adminapi.WarnRing, Member: "a", Text: "its ring is 00000000000000bb, but most members have 00000000000000aa; this is normal for some seconds after the farm has changed"},
 			{Kind: adminapi.WarnRing, Member: "d", Text: "its ring has differed from that of a for more than a minute"},
-			{Kind: adminapi.WarnTrust, Text: "trust mode is none on 1 of 4 members: anyone who can reach their ports can read and offer blobs"},
+			{Kind: adminapi.WarnTrust, Text: "trust mode is none on 1 of 4 members: anyone who can reach their ports is a server of the farm"},
 		}
 		if !sameWarnings(s.Warnings, want) {
 			t.Errorf("warnings are\n%v\nwant\n%v", s.Warnings, want)

@@ -58,7 +58,7 @@ type Member struct {
 	ProtoMin uint32 `json:"protocol_min"`
 	ProtoMax uint32 `json:"protocol_max"`
 	// Token is the ID of the agent token that the node says it has joined with; "" for a server.
-	Token string `json:"token,omitempty"`
+	Token string `json:"token_id,omitempty"`
 	// Revocations is a hash of the node's set of revocations. Nodes with different hashes exchange their sets.
 	Revocations uint64 `json:"-"`
 	// RingHash identifies the ring that the node uses, as this node last heard; 0 when it has not heard yet.
