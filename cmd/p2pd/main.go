@@ -101,12 +101,15 @@ func runNode(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) e
 	manager := newServiceManager(newLogger(cfg.Log, stderr))
 	defer context.AfterFunc(ctx, manager.stopping)()
 	cfg.Node.ListenRegistry = manager.listen
-	err := serve(ctx, cfg, manager, stdout, stderr)
+	hangups := make(chan os.Signal, 1) // keeps a signal that arrives while no node is open
+	signal.Notify(hangups, syscall.SIGHUP)
+	defer signal.Stop(hangups)
+	err := serve(ctx, cfg, manager, hangups, stdout, stderr)
 	for errors.Is(err, node.ErrRestart) {
 		if ctx.Err() != nil {
 			return nil
 		}
-		err = serve(ctx, cfg, manager, io.Discard, stderr) // without a second greeting
+		err = serve(ctx, cfg, manager, hangups, io.Discard, stderr) // without a second greeting
 	}
 	if err != nil {
 		manager.release()
@@ -124,15 +127,12 @@ func load(cmd *cobra.Command) (config.Config, error) {
 // serve opens a node, prints the greeting, and runs the node until ctx ends; it then returns nil. Meanwhile it notifies
 // systemd, and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of the
 // process. It fails when the node cannot open or stops early; after node.ErrRestart, call it again.
-func serve(ctx context.Context, cfg config.Config, manager *serviceManager, stdout, stderr io.Writer) error {
+func serve(ctx context.Context, cfg config.Config, manager *serviceManager, hangups <-chan os.Signal, stdout, stderr io.Writer) error {
 	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	log := newLogger(cfg.Log, stderr)
 	if err := requestShortTimeSlices(); err != nil {
 		log.LogAttrs(ctx, slog.LevelWarn, "node may answer late while this host is busy", slog.Any("error", err))
 	}
-	hangups := make(chan os.Signal, 1) // keeps a signal that arrives before the node is open
-	signal.Notify(hangups, syscall.SIGHUP)
-	defer signal.Stop(hangups)
 	n, err := node.Open(ctx, cfg.Node, log)
 	if err != nil {
 		return err

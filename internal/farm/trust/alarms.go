@@ -55,9 +55,14 @@ func (t *Trust) report(kind alarm, err error) {
 	}
 }
 
-// Joined returns nil when the node has a certificate or needs none. Otherwise the error says what the node waits for.
+// Joined returns nil when the node has a certificate of its farm or needs none. Otherwise the error says what the node waits for.
 func (t *Trust) Joined() error {
-	if t.cfg.Mode == None || t.credentials.Load() != nil {
+	if t.cfg.Mode == None {
+		return nil
+	}
+	// A node may have run once without join, as in the quick start. Its own farm is the one that join means only if others are in it.
+	aloneInOwnFarm := t.identity.SelfMade && t.cfg.HasJoin && t.isAlone()
+	if t.credentials.Load() != nil && !aloneInOwnFarm {
 		return nil
 	}
 	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New("it asks the hosts in join for a certificate"))
@@ -123,9 +128,6 @@ func (t *Trust) findOtherFarm(ctx context.Context) error {
 		if errors.Is(err, errOtherFarm) {
 			return fmt.Errorf("%s in join belongs to another farm: give both hosts tokens of the same farm", address)
 		}
-	}
-	if t.token.IsZero() && t.identity.Server {
-		return fmt.Errorf("it has join, and %w", t.tokenAdvice())
 	}
 	return nil
 }

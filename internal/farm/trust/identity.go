@@ -33,6 +33,9 @@ type identity struct {
 	Server bool   `json:"server"`
 
 	ServerToken string `json:"server_token,omitempty"`
+	// SelfMade says that the node has made ServerToken itself, and has never been given a token.
+	SelfMade bool `json:"self_made,omitempty"`
+
 	// An agent keeps what a server has sent. It does not keep its token, which would let a thief join again.
 	CA          []byte `json:"ca,omitempty"`
 	Certificate []byte `json:"certificate,omitempty"`
@@ -79,7 +82,7 @@ func (i identity) withName(name string) (identity, error) {
 func (i identity) withToken(t token.Token) identity {
 	sameFarm := t.Farm() == i.Farm
 	if sameFarm && !t.IsServer() {
-		i.ServerToken = ""
+		i.ServerToken, i.SelfMade = "", false
 		return i // an old certificate serves until there is a new one
 	}
 	next := identity{Name: i.Name, Key: i.Key, Farm: t.Farm()}

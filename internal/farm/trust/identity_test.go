@@ -11,6 +11,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
@@ -36,6 +37,11 @@ func TestANodeWithoutTokenAndJoinKeepsItsOwnFarm(t *testing.T) {
 	if h.open(); !h.IsServer() || h.ID() != id || h.Farm() != farm || h.LostCatalog() {
 		t.Errorf("after a restart: server %v, id %s, farm %s; want the same server of %s", h.IsServer(), h.ID(), h.Farm(), farm)
 	}
+	if err := h.Joined(); !strings.Contains(fmt.Sprint(err), "waits for a token") {
+		t.Errorf("Joined() while it is alone = %v; want that it waits for a token", err)
+	}
+	h.others = []member.Member{{ID: "other"}}
+	must(t, h.Joined())
 }
 
 func TestANodeWithJoinWaitsForItsToken(t *testing.T) {

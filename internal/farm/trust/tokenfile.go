@@ -38,6 +38,9 @@ func (t *Trust) runsWith(found token.Token) bool {
 	if !t.token.IsZero() {
 		return found == t.token
 	}
+	if t.identity.SelfMade {
+		return false // also for its own token, so that it stops waiting for one
+	}
 	if found.Farm() != t.identity.Farm || found.IsServer() != t.identity.Server {
 		return false
 	}

@@ -104,6 +104,7 @@ func (t *Trust) openWithToken() (err error) {
 		t.identity = t.identity.withToken(t.token)
 	case !hasFarm && !t.cfg.HasJoin:
 		t.identity = t.identity.withToken(token.NewSecret().ServerToken())
+		t.identity.SelfMade = true
 	}
 	t.identity.ID, t.identity.Server = token.NodeID(&t.key.PublicKey), t.identity.ServerToken != ""
 
