@@ -377,7 +377,7 @@ components:
           type: string
         state:
           type: string
-        token:
+        token_id:
           type: string
         udp:
           type: boolean
@@ -446,7 +446,7 @@ components:
           type: string
         state:
           type: string
-        token:
+        token_id:
           type: string
         version:
           type: string
@@ -1351,7 +1351,7 @@ components:
           type: string
         state:
           type: string
-        token:
+        token_id:
           type: string
         version:
           type: string
