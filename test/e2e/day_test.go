@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -24,13 +25,13 @@ var (
 )
 
 const (
-	// previousRelease is the commit of v0.1.0.
-	previousRelease = "ec112b7eb366d46b8a1748b4451147d585c52f45"
+	// baselineFile marks the previous release: that is the last commit that has changed the file.
+	baselineFile = "testdata/previous-release"
 
 	dayLimit       = 30 * time.Minute // a quiet machine needs a few minutes
 	dayDockerds    = 6
 	dayContainerds = 2
-	dayTrusted     = 4 // three voters, and a node that can replace one
+	dayServers     = 4 // the first hosts; the others are agents
 	// Only the nodes know the upstream's name. So an engine cannot hide a failure of its node by asking the upstream itself.
 	dayUpstream = "upstream.test"
 	dayConfig   = "log: {level: debug}\nupstreams: {docker.io: {url: 'https://" + dayUpstream + "', tag_ttl: 1s}}\n"
@@ -48,16 +49,14 @@ func TestADay(t *testing.T) {
 			d.load.start(h)
 		}
 	})
-	for pair := range slices.Chunk(slices.Clone(d.running), 2) {
+	for i := range dayServers {
+		pair := []*dayHost{d.all[i], d.all[dayServers+i]}
 		d.phase("upgrade "+pair[0].Name()+" and "+pair[1].Name(), noFailures, func() { d.upgrade(pair) })
 	}
 	killed := d.leader()
 	d.phase("kill the leader "+killed.Name(), pushesMayFail, func() { d.kill(killed) })
-	removed := d.all[dayTrusted]
-	d.phase("remove "+removed.Name(), noFailures, func() {
-		d.switchOff(removed)
-		d.operate("node", "rm", removed.id)
-	})
+	removed := d.all[dayServers]
+	d.phase("remove "+removed.Name(), noFailures, func() { d.switchOff(removed) })
 	reinstalled := d.leader()
 	d.phase("reinstall the leader "+reinstalled.Name(), noFailures, func() { d.reinstall(reinstalled) })
 
@@ -115,29 +114,27 @@ func newDay(t *testing.T, program string, nodes int) *day {
 	})
 	d.switchOn(d.all[0])
 	for i, h := range d.all[1:nodes] {
-		h.spec.Token = d.token(1+i < dayTrusted)
+		h.spec.Token = d.token(1+i < dayServers)
 	}
 	d.switchOn(d.all[1:nodes]...)
 	d.awaitHealthy()
 	return d
 }
 
-// buildPreviousRelease builds p2pd of the previous release and returns its path. In a checkout without that commit, it logs a
-// warning and returns the present p2pd.
+// buildPreviousRelease builds p2pd of the previous release and returns its path. Outside a git checkout, it logs a warning and
+// returns the present p2pd.
 func buildPreviousRelease(t *testing.T) string {
 	t.Helper()
-	if out, err := exec.CommandContext(interrupted, "git", "cat-file", "-e", previousRelease).CombinedOutput(); err != nil {
-		warn := func() {
-			t.Logf("WARNING: MIXED RELEASES ARE NOT TESTED. This checkout lacks commit %s, so the present build takes its place: %v %s", previousRelease, err, out)
-		}
-		warn()
-		t.Cleanup(warn)
+	out, err := exec.CommandContext(interrupted, "git", "log", "-1", "--format=%H", "--", baselineFile).Output()
+	commit := strings.TrimSpace(string(out))
+	if err != nil || commit == "" {
+		t.Logf("WARNING: MIXED RELEASES ARE NOT TESTED. git knows no commit of %s: %v", baselineFile, err)
 		return build(t).p2pd
 	}
 	const script = `git -C ../.. archive "$1" | tar -x -C "$2" &&
-		go build -C "$2" -buildvcs=false -ldflags '-X github.com/pullonce/pullonce/internal/version.release=v0.1.0' ./cmd/p2pd`
+		go build -C "$2" -buildvcs=false -ldflags '-X github.com/pullonce/pullonce/internal/version.release=previous' ./cmd/p2pd`
 	dir := t.TempDir()
-	if out, err := exec.CommandContext(interrupted, "sh", "-c", script, "sh", previousRelease, dir).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(interrupted, "sh", "-c", script, "sh", commit, dir).CombinedOutput(); err != nil {
 		t.Fatalf("build the previous release: %v: %s", err, out)
 	}
 	return filepath.Join(dir, "p2pd")
@@ -185,16 +182,14 @@ func (d *day) kill(h *dayHost) {
 	d.operate("node", "rm", h.id)
 }
 
-// reinstall replaces the node of a trusted host by one without data. It has the same address and configuration, and a new token.
+// reinstall replaces the node of a server by one without data. It has the same name, address and configuration.
 func (d *day) reinstall(h *dayHost) {
-	old := h.id
 	d.switchOff(h)
 	d.must(h.RemoveNodeData())
 	h.spec.Token = d.token(true)
 	d.switchOn(h)
 	d.load.start(h)
 	d.must(d.load.awaitRound())
-	d.operate("node", "rm", old)
 }
 
 // switchOff drains hosts at the same time, while their engines work. Then it stops their load, their nodes and their links.
@@ -203,31 +198,11 @@ func (d *day) switchOff(hosts ...*dayHost) {
 		if err := d.p2pctl(h, "node", "drain", "--wait"); err != nil {
 			return err
 		}
-		if err := d.awaitOldNodes(hosts); err != nil {
-			return err
-		}
 		d.load.stop(h)
 		h.off.Store(true)
 		return errors.Join(h.node.Stop(pullTime), h.CutOff(d.ctx))
 	})
 	d.running = slices.DeleteFunc(d.running, func(h *dayHost) bool { return slices.Contains(hosts, h) })
-}
-
-// awaitOldNodes waits until the nodes of the previous release know a leader that stays, as docs/upgrade.md demands. v0.1.0 sends
-// writes to a former leader for some seconds, and fails them when that leader has stopped. Nodes of this release get no such time.
-func (d *day) awaitOldNodes(leaving []*dayHost) error {
-	return process.Poll(d.ctx, func(ctx context.Context) error {
-		for _, h := range d.running {
-			if h.spec.Program == d.programs.p2pd || h.off.Load() {
-				continue
-			}
-			leader := h.knownLeader(ctx)
-			if leader == "" || slices.ContainsFunc(leaving, func(l *dayHost) bool { return l.id == leader }) {
-				return fmt.Errorf("%s knows the leader %q", h.Name(), leader)
-			}
-		}
-		return nil
-	})
 }
 
 // knownLeader returns the ID of the catalog's leader as the host's node knows it, or "".
@@ -273,12 +248,12 @@ func (d *day) p2pctl(h *dayHost, args ...string) error {
 	return nil
 }
 
-// operate runs p2pctl on a trusted host.
+// operate runs p2pctl on a server.
 func (d *day) operate(args ...string) { d.must(d.p2pctl(d.leader(), args...)) }
 
-// token returns a new join token for one node.
-func (d *day) token(trusted bool) string {
-	token, err := d.leader().JoinToken(d.ctx, trusted)
+// token returns the server token, or a new agent token.
+func (d *day) token(server bool) string {
+	token, err := d.leader().JoinToken(d.ctx, server)
 	d.must(err)
 	return token
 }
