@@ -81,8 +81,7 @@ func usageError(format string, args ...any) error {
 	return &exitError{exitUsage, fmt.Errorf(format, args...)}
 }
 
-// prepare checks the global flags and sets a.client. It does not connect to the node. It fails when a flag, the node's
-// address in the environment, or the token file is invalid.
+// prepare checks the global flags and sets a.client. It does not connect to the node.
 func (a *app) prepare() error {
 	if a.output != "table" && a.output != "json" {
 		return fmt.Errorf("unknown output format %q: want table or json", a.output)

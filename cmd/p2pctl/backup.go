@@ -37,9 +37,8 @@ type backupResult struct {
 	Bytes int64  `json:"bytes"`
 }
 
-// backUp saves the catalog to a file and prints its size. If file is "-", it writes the catalog to stdout instead. It
-// fails when the node cannot send a complete backup or the file cannot be written; an existing file then stays
-// unchanged.
+// backUp saves the catalog to a file and prints its size. If file is "-", it writes the catalog to
+// stdout instead.
 func (a *app) backUp(ctx context.Context, file string) error {
 	if file == "-" {
 		_, err := a.client.BackUpCatalog(ctx, a.stdout)
@@ -52,9 +51,8 @@ func (a *app) backUp(ctx context.Context, file string) error {
 	return a.print(backupResult{header, file, n}, fmt.Sprintf("saved %s to %s\n", formatSize(n), printable(file)))
 }
 
-// backUpToFile saves the catalog to a file, which it replaces, and returns the size in bytes. It fails when file is not
-// a regular file, when the node cannot send a complete backup, and when the file cannot be written. After an error the
-// old file is unchanged.
+// backUpToFile saves the catalog to a file, which it replaces, and returns the size in bytes. After
+// an error the old file is unchanged.
 func (a *app) backUpToFile(ctx context.Context, file string) (int64, error) {
 	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
 		return 0, fmt.Errorf("save to %s: not a regular file", file)

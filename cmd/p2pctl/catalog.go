@@ -25,8 +25,8 @@ The commands restore, recover and bootstrap replace a catalog that is lost.`,
 	return cmd
 }
 
-// catalogStatus prints the state of the catalog. It returns errDegraded, after printing, when the catalog has a
-// problem. It fails when the node does not answer.
+// catalogStatus prints the state of the catalog. It returns errDegraded, after printing, when the
+// catalog has a problem.
 func (a *app) catalogStatus(ctx context.Context, _ []string) error {
 	s, err := a.client.CatalogStatus(ctx, a.timeout)
 	if err != nil {

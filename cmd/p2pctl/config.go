@@ -49,8 +49,8 @@ The exit code is 1 when there is an error.`,
 	}
 }
 
-// checkConfig runs "p2pd check" on the configuration file in args, or on the default one, and prints the problems. It fails,
-// after printing, when there is a problem. It also fails when p2pd is not found or fails.
+// checkConfig runs "p2pd check" on the configuration file in args, or on the default one, and
+// prints the problems. With a problem, the exit code is 1.
 func (a *app) checkConfig(ctx context.Context, args []string) error {
 	p2pd, err := findP2pd()
 	if err != nil {
@@ -95,8 +95,8 @@ func configText(problems []configProblem) string {
 	return out.String()
 }
 
-// findP2pd returns the path of the program p2pd. It looks in the directory of this program, and then in PATH. It fails
-// when p2pd is in neither.
+// findP2pd returns the path of the program p2pd. It looks in the directory of this program, and
+// then in PATH.
 func findP2pd() (string, error) {
 	if self, err := os.Executable(); err == nil {
 		path := filepath.Join(filepath.Dir(self), "p2pd")

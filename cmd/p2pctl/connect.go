@@ -26,9 +26,9 @@ const (
 // defaultSockets holds the sockets of an installed node, and of a node that was started in this directory.
 var defaultSockets = []string{"/run/p2pd/p2pd.sock", "/var/lib/p2pd/p2pd.sock", "./.p2pd/p2pd.sock"}
 
-// newClient returns a client for the node that the flags or the environment name, with the admin token if a token file is given
-// and the address is HTTP. It does not connect. It fails when the address or the token file is invalid, and when the token
-// would be sent to another host, because HTTP is not encrypted.
+// newClient returns a client for the node that the flags or the environment name, with the admin
+// token if a token file is given and the address is HTTP. It does not connect. It refuses to send
+// the token to another host, because HTTP is not encrypted.
 func (a *app) newClient() (*adminapi.Client, error) {
 	address, err := a.nodeAddress()
 	if err != nil {
@@ -52,9 +52,9 @@ func (a *app) newClient() (*adminapi.Client, error) {
 	return client.WithToken(token), nil
 }
 
-// nodeAddress returns the address of the node from the flags, or else from the environment. If neither is set, it
-// returns the first default unix socket where a node listens, or else the default HTTP address. It fails when the
-// address in the environment is invalid.
+// nodeAddress returns the address of the node from the flags, or else from the environment. If
+// neither is set, it returns the first default unix socket where a node listens, or else the
+// default HTTP address.
 func (a *app) nodeAddress() (string, error) {
 	if a.address != "" {
 		return a.address, nil
@@ -90,8 +90,7 @@ func firstSocket(paths []string) string {
 	return ""
 }
 
-// readToken returns the admin token in a file, without surrounding spaces. It fails when the file cannot be read, is
-// too long, or does not contain exactly one line.
+// readToken returns the admin token in a file of one line, without surrounding spaces.
 func readToken(path string) (string, error) {
 	file, err := os.Open(path)
 	if err != nil {

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// drainPoll is the time between two questions to a node that drains.
+	// drainPoll is the time between two requests for the progress of a drain.
 	drainPoll = 250 * time.Millisecond
 	// drainSilence is how long a node that drains may not answer before the command fails.
 	drainSilence = 30 * time.Second
@@ -86,7 +86,8 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 	return a.print(d, printable(fmt.Sprintf("node %s is out of service: its host can be switched off", d.Node))+"\n")
 }
 
-// awaitDrain follows a drain from its progress d until it waits for nothing any more.
+// awaitDrain polls the progress of a drain, starting from d, until the drain has ended. It returns
+// the last progress.
 func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (adminapi.NodeDrain, error) {
 	stop := a.progress("draining", nil)
 	defer stop()

@@ -39,7 +39,8 @@ does not report its mirrors, so only its files are checked.`,
 		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			e := engine.Engines()[slices.Index(engineNames(), args[0])]
-			if e.Wait = wait; reload != "" {
+			e.Wait = wait
+			if reload != "" {
 				e.Reload = reload
 			}
 			err := a.setUp(ctx, e, undo, dryRun)
@@ -66,8 +67,8 @@ type setupResult struct {
 	Diff    string `json:"diff"`
 }
 
-// setUp prints the changes that add the mirror to an engine, or remove it with undo. Without dryRun it then makes them. It fails
-// when the node does not answer, and with the errors of package setup.
+// setUp prints the changes that add the mirror to an engine, or remove it with undo. Without dryRun
+// it then makes them.
 func (a *app) setUp(ctx context.Context, e engine.Engine, undo, dryRun bool) error {
 	plan, apply, done := e.PlanUndo, e.Undo, e.Name+" has its original configuration.\n"
 	if !undo {
@@ -112,7 +113,7 @@ func newDoctor(a *app) *cobra.Command {
 		Long: `p2pctl doctor checks the engine's active configuration, a test pull through the mirror,
 the node's ports, the connection to and from each member, gossip over UDP, clocks, the
 quorum, disk space, upstreams and their quotas, the node's certificate, and that a
-trusted node reaches the internet. Run it as root, on the host of the node.
+server reaches the internet. Run it as root, on the host of the node.
 
 √ is good, ‼ is a warning, × is a failure. The exit code is 1 with a failure, and 3 with
 warnings only.`,
@@ -135,7 +136,7 @@ warnings only.`,
 	return cmd
 }
 
-// selectEngines returns the named engines, and fails for an unknown name. Without names it returns the installed ones. containerd
+// selectEngines returns the named engines. Without names it returns the installed ones. containerd
 // does not count beside Docker, which installs it as a part of itself.
 func selectEngines(names []string) ([]engine.Engine, error) {
 	for _, name := range names {
@@ -145,7 +146,8 @@ func selectEngines(names []string) ([]engine.Engine, error) {
 	}
 	if len(names) == 0 {
 		for _, name := range engineNames() {
-			if _, err := exec.LookPath(name); err == nil && (name != "containerd" || !slices.Contains(names, "docker")) {
+			partOfDocker := name == "containerd" && slices.Contains(names, "docker")
+			if _, err := exec.LookPath(name); err == nil && !partOfDocker {
 				names = append(names, name)
 			}
 		}
@@ -153,7 +155,7 @@ func selectEngines(names []string) ([]engine.Engine, error) {
 	return slices.DeleteFunc(engine.Engines(), func(e engine.Engine) bool { return !slices.Contains(names, e.Name) }), nil
 }
 
-// examine runs all checks of doctor. It fails when the node does not answer.
+// examine runs all checks of p2pctl doctor and returns their results.
 func (a *app) examine(ctx context.Context, engines []engine.Engine, image string) ([]doctor.Result, error) {
 	defer a.progress("checking", nil)()
 	n, err := a.client.Node(ctx, a.timeout)

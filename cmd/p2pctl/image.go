@@ -23,7 +23,8 @@ farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2.`,
 		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a))
 }
 
-// runForImage returns the function of a command whose only argument is an image.
+// runForImage returns the RunE function of a command whose only argument is an image. That function
+// sends c to the node, and prints the result as text formats it.
 func (a *app) runForImage(c imageapi.Command, text func(imageapi.Result) string) func(*cobra.Command, []string) error {
 	return a.command(func(ctx context.Context, args []string) error {
 		return a.showImageCommand(ctx, c, imageapi.Request{Images: args}, text)

@@ -110,7 +110,8 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 	return kept, nil
 }
 
-// printTokens shows people the paths instead of the secrets when the tokens are in dir, because logs of scripts are kept.
+// printTokens prints the two tokens of a farm. If they are in files in dir, the text shows their
+// paths instead, because logs of scripts are kept.
 func (a *app) printTokens(server, agent token.Token, dir string) error {
 	shownServer, shownAgent := server.Text(), agent.Text()
 	if dir != "" {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -23,7 +24,8 @@ func writeJSON(w io.Writer, v any) error {
 	return enc.Encode(v)
 }
 
-// maxCell is the most characters that a table shows of a cell. Another node may have sent the text, and all rows get its width.
+// maxCell limits the characters of a table cell. Another node may have sent the text, and all rows
+// get its width.
 const maxCell = 1000
 
 // table formats rows of cells below a header.
@@ -44,8 +46,8 @@ func (t *table) String() string {
 		for i, cell := range row {
 			if r == 0 {
 				row[i], right[i] = strings.CutPrefix(cell, ">")
-			} else if row[i] = printable(fmt.Sprintf("%.*s", maxCell, cell)); row[i] == "" {
-				row[i] = "-"
+			} else {
+				row[i] = cmp.Or(printable(fmt.Sprintf("%.*s", maxCell, cell)), "-")
 			}
 			width[i] = max(width[i], utf8.RuneCountInString(row[i]))
 		}

@@ -104,7 +104,8 @@ func newUnpin(a *app) *cobra.Command {
 	}
 }
 
-// imageCommand has the node carry out a command. It fails with a usage error when the node finds a name or an option invalid.
+// imageCommand asks the node to run an image command, and returns the result. A name or an option
+// that the node finds invalid gives a usage error.
 func (a *app) imageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request) (adminapi.ImageResult, error) {
 	r, err := a.client.RunImageCommand(ctx, c, q)
 	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusBadRequest {
@@ -113,7 +114,8 @@ func (a *app) imageCommand(ctx context.Context, c imageapi.Command, q imageapi.R
 	return r, err
 }
 
-// showImageCommand has the node carry out a command, and prints the result with text. It then returns errDegraded if a member has failed.
+// showImageCommand asks the node to run an image command, and prints the result as text formats it.
+// It then returns errDegraded if a member has failed.
 func (a *app) showImageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request, text func(imageapi.Result) string) error {
 	stop := a.progress("asking the members", nil)
 	r, err := a.imageCommand(ctx, c, q)

@@ -37,9 +37,8 @@ func newGC(a *app) *cobra.Command {
 	return cmd
 }
 
-// collectGarbage removes unused hosted blobs from all members and prints a report. With dryRun it only reports what it
-// would remove. It returns errDegraded, after printing, when a member failed. It fails when the node does not answer or
-// refuses.
+// collectGarbage removes unused hosted blobs from all members and prints a report. With dryRun it
+// only reports what it would remove. It returns errDegraded, after printing, when a member failed.
 func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	stop := a.progress("removing unused blobs", nil)
 	r, err := a.client.CollectGarbage(ctx, dryRun)

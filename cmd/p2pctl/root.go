@@ -42,7 +42,8 @@ problem that an operator should solve, 4 no node answers.`,
 	return root
 }
 
-// newGroup returns a command that only groups subcommands. It fails with a usage error when it is called without one.
+// newGroup returns a command that only groups subcommands. Without a subcommand it gives a usage
+// error.
 func newGroup(name, short, long string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: name, Short: short, Long: long, Args: cobra.NoArgs,

@@ -65,8 +65,8 @@ The exit code is 3 when there is a problem that an operator should solve.`,
 	return cmd
 }
 
-// watchStatus prints s, and then a new status with rates after each watchEvery, until ctx ends. It continues while the node does not
-// answer, and fails only when it cannot print.
+// watchStatus prints s, and then a new status with rates after each watchEvery, until ctx ends. It
+// continues while the node does not answer.
 func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statusView) error {
 	clearScreen := "\n"
 	if isTerminal(a.stdout) {
@@ -288,7 +288,8 @@ func memberRates(before, now adminapi.MemberStatus) []string {
 	}
 }
 
-// stateWithoutAnswer returns the state of a member that did not answer. It adds a note when the member should have.
+// stateWithoutAnswer returns the state of a member that did not answer. It adds a note unless
+// gossip also calls the member gone.
 func stateWithoutAnswer(state member.State) string {
 	if state == member.Gone {
 		return string(state)

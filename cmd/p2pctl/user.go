@@ -22,7 +22,7 @@ func newUser(a *app) *cobra.Command {
 first user was added, everybody may still read, and users may also write and delete.
 p2pctl user rights changes that. Users and rights are those of the whole farm.
 
-Run these commands on a trusted node.`,
+Run these commands on a server.`,
 		newUserAdd(a), newUserPasswd(a), newUserRemove(a), newUserList(a), newUserImport(a), newUserRights(a))
 }
 
@@ -44,9 +44,8 @@ func newUserPasswd(a *app) *cobra.Command {
 	}
 }
 
-// setPassword asks for a password, stores its hash for a user, and prints all users. With isNew it creates the user, and fails
-// if the user exists. Without isNew it fails if the user does not exist. It also fails when there is no password, and when the
-// node does not answer or refuses.
+// setPassword asks for a password, stores its hash for a user, and prints all users. With isNew the
+// user must not exist yet; without, it must exist.
 func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	list, err := a.client.Users(ctx, a.timeout)
 	if err != nil {
@@ -75,15 +74,16 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	return a.print(list, userText(list))
 }
 
-// readPassword returns a password. On a terminal it asks for the password twice, without showing it. Otherwise it reads the first line
-// of in. It fails when the password is empty, when both answers differ, and when in cannot be read.
+// readPassword returns a password. On a terminal it asks for the password twice, without showing
+// it. Otherwise it reads the first line of in.
 func (a *app) readPassword(in *os.File) (string, error) {
 	if !term.IsTerminal(int(in.Fd())) {
 		text, err := bufio.NewReader(in).ReadString('\n')
 		if err != nil && !errors.Is(err, io.EOF) {
 			return "", fmt.Errorf("read the password: %w", err)
 		}
-		if text = strings.TrimRight(text, "\r\n"); text == "" {
+		text = strings.TrimRight(text, "\r\n")
+		if text == "" {
 			return "", errors.New("no password on stdin")
 		}
 		return text, nil
@@ -194,9 +194,8 @@ read all other repositories, and users may write and delete there.`,
 	return cmd
 }
 
-// userRights prints the document of user rights. If args names a file, it first replaces the document by that file. With
-// remove, it first deletes the document, which ends access control. It fails when both are given, when the file cannot be read
-// or is empty, and when the node does not answer or refuses.
+// userRights prints the document of user rights. If args names a file, it first replaces the
+// document by that file. With remove, it first deletes the document, which ends access control.
 func (a *app) userRights(ctx context.Context, args []string, remove bool) error {
 	var rights adminapi.Rights
 	var err error

@@ -37,7 +37,8 @@ func (a *app) version(ctx context.Context, clientOnly bool) error {
 	var failed error
 	if !clientOnly {
 		node, err := a.client.Version(ctx, a.timeout)
-		if failed = err; err == nil {
+		failed = err
+		if err == nil {
 			v.Node = &node
 			text += "p2pd   " + versionLine(node)
 		}

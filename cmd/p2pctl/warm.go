@@ -54,12 +54,15 @@ reached all members. Hosts that are gone do not count for --wait, unless --hosts
 	return cmd
 }
 
-// request returns the request that starts to warm images. It fails with a usage error for a wrong flag.
+// request checks the flags and returns the request that starts to warm images.
 func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	q := imageapi.Request{Images: images, Hosts: o.hosts, Platforms: o.platforms, Seconds: o.until.Seconds()}
 	number, isShare := strings.CutSuffix(o.wait, "%")
-	var err error
-	if q.Percent, err = strconv.ParseFloat(number, 64); err != nil || !isShare && q.Percent != 0 || !(q.Percent >= 0 && q.Percent <= 100) {
+	percent, err := strconv.ParseFloat(number, 64)
+	q.Percent = percent
+	lacksUnit := !isShare && percent != 0
+	inRange := percent >= 0 && percent <= 100
+	if err != nil || lacksUnit || !inRange {
 		return q, usageError("--wait %s: want a share from 0%% to 100%%", o.wait)
 	}
 	if o.until <= 0 || o.timeout <= 0 {
@@ -125,8 +128,8 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r adminapi.Ima
 	return errDegraded
 }
 
-// awaitHosts shows the progress on stderr until q.Percent of the hosts are ready. It returns the last progress, also with an error. It fails
-// when the node does, and when ctx ends.
+// awaitHosts shows the progress on stderr until q.Percent of the hosts are ready. It returns the
+// last progress, also with an error.
 func (a *app) awaitHosts(ctx context.Context, q imageapi.Request, last adminapi.ImageResult) (adminapi.ImageResult, error) {
 	display := &warmDisplay{w: a.stderr, terminal: isTerminal(a.stderr), shown: map[string]string{}}
 	defer display.erase()

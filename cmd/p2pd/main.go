@@ -149,8 +149,9 @@ func serve(ctx context.Context, cfg config.Config, manager *serviceManager, hang
 	return n.Run(ctx)
 }
 
-// explain returns an error of a node with what the operator needs to know: the process that uses the data directory, or all
-// addresses that are in use. It returns other errors unchanged. The node must be closed.
+// explain adds what the operator needs to know to a node's error: the process that uses the data
+// directory, or all addresses that are in use. It returns other errors unchanged. The node must be
+// closed.
 func explain(cfg config.Config, err error) error {
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); ok {
 		return fmt.Errorf("another p2pd (pid %d) uses the data directory %s", locked.PID, locked.Dir)
@@ -166,7 +167,8 @@ func explain(cfg config.Config, err error) error {
 // newLogger returns a logger that writes text to a terminal and JSON to everything else, unless the configuration sets the format.
 func newLogger(cfg config.Log, w io.Writer) *slog.Logger {
 	options := &slog.HandlerOptions{Level: cfg.Level}
-	if cfg.Format == "json" || cfg.Format == "auto" && !isTerminal(w) {
+	autoJSON := cfg.Format == "auto" && !isTerminal(w)
+	if cfg.Format == "json" || autoJSON {
 		return slog.New(slog.NewJSONHandler(w, options))
 	}
 	return slog.New(slog.NewTextHandler(w, options))

@@ -174,7 +174,7 @@ func (m *serviceManager) send(state string, files ...int) {
 	}
 }
 
-// trySend sends state and the file descriptors to systemd in one datagram. It fails when systemd's socket does not take it.
+// trySend sends state and the file descriptors to systemd in one datagram.
 func (m *serviceManager) trySend(state string, files ...int) error {
 	c, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: m.socket, Net: "unixgram"})
 	if err != nil {

@@ -109,7 +109,7 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 	}
 }
 
-// warn logs that changes in a directory are not noticed; "" means in no directory.
+// warn logs that changes in dir will not be noticed; "" stands for all directories.
 func (r *reloader) warn(ctx context.Context, dir string, err error) {
 	r.log.LogAttrs(ctx, slog.LevelWarn, "changed credentials are not detected, send SIGHUP after a change",
 		slog.String("directory", dir), slog.Any("error", err))

@@ -13,11 +13,13 @@ import (
 // timeSlice is the shortest time slice that Linux grants.
 const timeSlice = 100 * time.Microsecond
 
-// requestShortTimeSlices asks the kernel to run this process in many short time slices instead of few long ones. On a busy host, its
-// threads then start sooner when a message arrives: after 2 ms instead of 30 ms with 20 busy processes for each core. The process does not
-// get more processor time, so the host's workload loses nothing. Threads and programs that it starts later inherit the setting.
+// requestShortTimeSlices asks the kernel to run this process in many short time slices instead of
+// few long ones. On a busy host, its threads then start sooner when a message arrives: after 2 ms
+// instead of 30 ms with 20 busy processes for each core. The process does not get more processor
+// time, so the host's workload loses nothing. Threads and programs that it starts later inherit the
+// setting.
 //
-// Linux supports this since 6.12; older kernels ignore the request. It fails when a system call filter forbids the request.
+// Linux supports this since 6.12; older kernels ignore the request.
 func requestShortTimeSlices() error {
 	done := map[string]bool{}
 	for before := -1; before != len(done); { // a thread may start another one before its own request

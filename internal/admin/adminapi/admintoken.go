@@ -38,9 +38,9 @@ func newTokenCheck(token string) *tokenCheck {
 	return &tokenCheck{want: sha256.Sum256([]byte(token)), waiting: make(chan struct{}, maxWaiting), lock: make(chan struct{}, 1)}
 }
 
-// check returns nil when r carries the admin token and comes from this host. After several wrong tokens, every check
-// takes longer, also of the right token. It fails with status 401 for a missing or wrong token, 403 for a request from
-// another host, 429 when too many requests wait, and with the error of the request's context.
+// check returns nil when r carries the admin token and comes from this host. After several wrong
+// tokens, every check takes longer, also of the right token. A refusal is an *Error with status
+// 401, 403 or 429.
 func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	if !fromLoopback(r) {
 		return &Error{http.StatusForbidden, codeForbidden, "over HTTP this is allowed from the node's own host only, because the admin token is not encrypted"}
@@ -68,9 +68,9 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
-// compare reports whether token is the admin token, and counts wrong ones. The right token resets the count, and so does
-// failureExpiry without a wrong one. After freeFailures wrong tokens it first waits for checkDelay. It fails only when ctx ends
-// during that wait. The caller must hold t.lock.
+// compare reports whether token is the admin token, and counts wrong ones. The right token resets
+// the count, and so does failureExpiry without a wrong one. After freeFailures wrong tokens it
+// first waits for checkDelay. The caller must hold t.lock.
 func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	if time.Since(t.lastFailure) >= failureExpiry {
 		t.failures = 0

@@ -86,7 +86,8 @@ func (s *FarmStatus) checkHost(n *NodeStatus) {
 	}
 }
 
-// silentSince returns since when the node has had no request from an engine.
+// silentSince returns the time of the last request of an engine, or the node's first start if there
+// was none.
 func (n *NodeStatus) silentSince() time.Time { return cmp.Or(n.LastEngineRequest, n.Savings.Since) }
 
 // checkNetwork adds a warning when this node misses other members and reaches none. A catalog without a quorum
@@ -107,7 +108,8 @@ func (s *FarmStatus) checkNetwork() {
 	}
 }
 
-// explain gives each warning its advice, its start and the names of hosts, sorts the warnings by urgency, and sets the summary.
+// explain completes each warning with its advice, its start time and host names. It then sorts the
+// warnings by urgency and sets s.Summary.
 func (s *FarmStatus) explain() {
 	kinds, names := WarningKinds(), s.names()
 	for i := range s.Warnings {

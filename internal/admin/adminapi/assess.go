@@ -97,7 +97,8 @@ func (s *FarmStatus) isExpectedLoss(m MemberStatus) bool {
 	return m.State == member.Gone && s.missing.Expected
 }
 
-// checkHostList keeps the status from saying that all is well while it cannot know which hosts are missing.
+// checkHostList adds a warning if the list of hosts could not be read, because the status then
+// cannot know which hosts are missing.
 func (s *FarmStatus) checkHostList() {
 	if s.missing.Err == nil {
 		return

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// maxClockOffset is the difference to the other members' clocks from which on a clock is wrong.
+// maxClockOffset is the largest accepted difference between a member's clock and the median.
 const maxClockOffset = 5 * time.Minute
 
 // checkClocks adds a warning to s for each member whose clock differs by more than maxClockOffset from the median of all

@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// certificateWarning is how long before its end the API warns about a certificate of the operator's PKI.
+// certificateWarning is how long before its expiry the API warns about a certificate of the
+// operator's PKI.
 const certificateWarning = 5 * 24 * time.Hour
 
 // FarmTrust summarizes how the members that answered authenticate each other. The CA and the revocations are those that the node
@@ -18,7 +19,8 @@ type FarmTrust struct {
 	RevokedTokens  List[string]   `json:"revoked_tokens"`
 }
 
-// trust returns nil when no member reports a trust mode.
+// trust returns a summary of the members' trust settings, or nil when no member reports a trust
+// mode.
 func (s *FarmStatus) trust() *FarmTrust {
 	t := &FarmTrust{Modes: map[string]int{}}
 	for n := range s.answers() {
@@ -41,7 +43,9 @@ func (s *FarmStatus) trust() *FarmTrust {
 	return t
 }
 
-// checkTrust degrades the farm only for a certificate. Revocations arrive within seconds, and the operator chose the mode.
+// checkTrust adds warnings about expiring certificates, missing revocations and trust mode none.
+// Only a certificate marks the farm as degraded: revocations arrive within seconds, and the
+// operator chose the mode.
 func (s *FarmStatus) checkTrust() {
 	if s.Trust == nil {
 		return

@@ -22,7 +22,8 @@ type AuditLog struct {
 	mu   sync.Mutex // held during a write
 }
 
-// An auditRecord describes one change. It has no other bodies than those of the commands for images, because they can contain secrets.
+// An auditRecord describes one change. It includes the request's body only for image commands,
+// because other bodies can contain secrets.
 type auditRecord struct {
 	Time    time.Time         `json:"time"`
 	Client  string            `json:"client"`
@@ -34,7 +35,7 @@ type auditRecord struct {
 	Error   string            `json:"error,omitempty"`
 }
 
-// append writes a record and syncs the file. It fails when the disk does.
+// append writes a record and syncs the file.
 func (l *AuditLog) append(record auditRecord) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -28,9 +28,8 @@ func formatDigest(sum hash.Hash) string {
 	return "sha-256=:" + base64.StdEncoding.EncodeToString(sum.Sum(nil)) + ":"
 }
 
-// backUpCatalog sends a backup of the catalog. It fails with status 503 when too many backups are running, and with the error
-// of the node when the backup fails before the first byte. After a later failure it panics with http.ErrAbortHandler, which
-// closes the connection. For a HEAD request it sends only the headers.
+// backUpCatalog streams a backup of the catalog, with its checksum in a trailer. An error after the
+// first byte closes the connection, so the client cannot mistake the part for a backup.
 func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 	select {
 	case h.backups <- struct{}{}:
@@ -64,8 +63,8 @@ type backupWriter struct {
 	written int64
 }
 
-// Write sends p to the client and adds it to the checksum. Before the first byte it sets the headers. Each call gives
-// the client more time to read. It fails when the client disconnects or reads nothing for writeTimeout.
+// Write sends p to the client and adds it to the checksum. Before the first byte it sets the
+// headers. Each call gives the client more time to read.
 func (b *backupWriter) Write(p []byte) (int, error) {
 	if len(p) == 0 {
 		return 0, nil
@@ -81,9 +80,8 @@ func (b *backupWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// BackUpCatalog writes a backup of the catalog to w and returns the number of bytes written. It fails when the node
-// refuses, when the connection breaks, when the node sends nothing for a minute, when the checksum is wrong, and when w
-// or ctx fails. After an error, w may hold a part of a backup, which is not valid.
+// BackUpCatalog writes a backup of the catalog to w and returns the number of bytes written. After
+// an error, w may hold a part of a backup, which is not valid.
 func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) {
 	limited, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -140,7 +138,8 @@ func newUploadReader(w http.ResponseWriter, body io.ReadCloser) *uploadReader {
 	return &uploadReader{http.MaxBytesReader(w, body, maxBackupBytes), http.NewResponseController(w)}
 }
 
-// Read fails with an *http.MaxBytesError beyond maxBackupBytes, and with os.ErrDeadlineExceeded when the client pauses for too long.
+// Read reads the next bytes of the body. It returns an *http.MaxBytesError beyond maxBackupBytes,
+// and os.ErrDeadlineExceeded when the client pauses for too long.
 func (u *uploadReader) Read(p []byte) (int, error) {
 	_ = u.conn.SetReadDeadline(time.Now().Add(uploadStall))
 	n, err := u.ReadCloser.Read(p)

@@ -27,8 +27,9 @@ func newAllowedHosts(cfg Config) allowedHosts {
 			continue // Config.Validate reports it
 		}
 		addr, err := netip.ParseAddr(host)
+		unspecified := err == nil && addr.IsUnspecified()
 		switch {
-		case host == "" || err == nil && addr.IsUnspecified():
+		case host == "" || unspecified:
 			a.anyAddr = true
 		case err == nil:
 			a.addrs[normalize(addr)] = true

@@ -73,7 +73,8 @@ func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (FarmCA, err
 	return get[FarmCA](ctx, c, caPath, timeout)
 }
 
-// CreateToken returns the server token, or a new agent token. That lets hosts join for the time expires; 0 means for ever.
+// CreateToken returns the server token, or a new agent token. An agent token lets hosts join for
+// the duration expires; 0 means forever.
 func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (NewToken, error) {
 	query := url.Values{"server": {strconv.FormatBool(server)}}
 	if expires != 0 {
@@ -82,13 +83,13 @@ func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Dura
 	return post[NewToken](ctx, c, tokensPath+"?"+query.Encode(), nil, 0)
 }
 
-// RevokeToken shuts out an agent token, and all agents that have joined with it.
+// RevokeToken revokes an agent token, and all agents that have joined with it.
 func (c *Client) RevokeToken(ctx context.Context, id string) (Revocation, error) {
 	return post[Revocation](ctx, c, revokeTokenPath+idQuery(id), nil, 0)
 }
 
-// RevokeNode shuts out the agent with that name or id. With force it also takes an id that the farm has forgotten, or whose node
-// says that it is a server.
+// RevokeNode revokes the agent with that name or id. With force it also accepts an id that the farm
+// has forgotten, or whose node says that it is a server.
 func (c *Client) RevokeNode(ctx context.Context, node string, force bool) (Revocation, error) {
 	return post[Revocation](ctx, c, revokeNodePath+idQuery(node)+"&force="+strconv.FormatBool(force), nil, 0)
 }

@@ -45,8 +45,8 @@ func (e *UnreachableError) Error() string {
 }
 func (e *UnreachableError) Unwrap() error { return e.Err }
 
-// NewClient returns a client for the node at address, which is unix:///path or http://host:port. It does not connect yet.
-// It fails when address has another form. The client ignores proxy settings.
+// NewClient returns a client for the node at address, which is unix:///path or http://host:port. It
+// does not connect yet. The client ignores proxy settings.
 func NewClient(address string) (*Client, error) {
 	transport := &http.Transport{
 		DisableCompression: true, MaxIdleConns: 1, IdleConnTimeout: 10 * time.Second,
@@ -93,8 +93,11 @@ func (c *Client) Loopback() bool {
 	if err != nil {
 		return false
 	}
+	if u.Hostname() == "localhost" {
+		return true
+	}
 	addr, err := netip.ParseAddr(u.Hostname())
-	return u.Hostname() == "localhost" || err == nil && addr.IsLoopback()
+	return err == nil && addr.IsLoopback()
 }
 
 // documentPointer is a pointer to a document type T.
@@ -103,9 +106,8 @@ type documentPointer[T any] interface {
 	document
 }
 
-// get requests a document of type T from path. It waits for the answer for timeout and a little longer; 0 means no limit. It
-// fails with an *UnreachableError when the node cannot be reached or does not answer in time, with an *Error when the node
-// refuses, and with the error of ctx. It also fails when the answer is not a document of this API version.
+// get requests a document of type T from path. It waits for the answer for timeout and a little
+// longer; 0 means no limit. Client describes the errors.
 func get[T any, P documentPointer[T]](ctx context.Context, c *Client, path string, timeout time.Duration) (answer T, err error) {
 	limited := ctx
 	if timeout > 0 {
@@ -124,12 +126,14 @@ func get[T any, P documentPointer[T]](ctx context.Context, c *Client, path strin
 	return answer, err
 }
 
-// post asks the node to make a change, and returns the document of type T with the result. It has no time limit of its
-// own. data is the request's body, or nil; size is its length in bytes, or -1 when unknown.
+// post asks the node to make a change, and returns the document of type T with the result. It has
+// no time limit of its own. data is the request's body, or nil; size is its length in bytes, or -1
+// when unknown.
 //
-// It fails with an *Error when the node refuses, with an *UnreachableError when the node cannot be reached or the
-// connection breaks, when data cannot be read, and with the error of ctx. After a broken connection the node may have
-// made the change.
+// It fails with an *Error when the node refuses, with an *UnreachableError when the node cannot be
+// reached or the connection breaks, when data cannot be read, and with the error of ctx.
+//
+// After a broken connection the node may have made the change.
 func post[T any, P documentPointer[T]](ctx context.Context, c *Client, path string, data io.Reader, size int64) (answer T, err error) {
 	source := &errorReader{Reader: data}
 	var sent io.Reader
@@ -169,9 +173,9 @@ func (r *errorReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// fetch sends a request and reads the whole answer, whatever its status. data is the request's body or nil, and size
-// its length in bytes, or -1 when unknown. fetch fails when the node cannot be reached, the connection breaks, ctx
-// ends, or the answer is longer than maxAnswerBytes.
+// fetch sends a request and reads the whole answer, whatever its status. data is the request's body
+// or nil, and size its length in bytes, or -1 when unknown. fetch fails when the node cannot be
+// reached, the connection breaks, ctx ends, or the answer is longer than maxAnswerBytes.
 func (c *Client) fetch(ctx context.Context, method, path string, data io.Reader, size int64) (status int, body []byte, err error) {
 	res, err := c.send(ctx, method, path, data, size)
 	if err != nil {
@@ -185,16 +189,16 @@ func (c *Client) fetch(ctx context.Context, method, path string, data io.Reader,
 	return res.StatusCode, body, err
 }
 
-// send sends a request and returns the response, whatever its status. It adds the admin token to requests that may need
-// it. It fails when the node cannot be reached, the connection breaks or ctx ends. The caller must close the body of
-// the response.
+// send sends a request and returns the response, whatever its status. It adds the admin token to
+// requests that may need it. The caller must close the body of the response.
 func (c *Client) send(ctx context.Context, method, path string, data io.Reader, size int64) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, method, c.base+path, http.NoBody)
 	if err != nil {
 		return nil, err
 	}
 	hasNames := strings.HasPrefix(path, pullsPath) || strings.HasPrefix(path, statusPath) // of private images
-	if c.token != "" && (method != http.MethodGet || hasNames || path == backupPath || strings.HasPrefix(path, usersPath)) {
+	needsToken := method != http.MethodGet || hasNames || path == backupPath || strings.HasPrefix(path, usersPath)
+	if c.token != "" && needsToken {
 		req.Header.Set("Authorization", "Bearer "+c.token)
 	}
 	if data != nil {
@@ -204,9 +208,8 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 	return c.http.Do(req)
 }
 
-// decode parses body, the answer of a node, and stores it in answer. For any other status than 200 it returns the error
-// that the node sent. It also fails when the answer does not come from a node of Pullonce, or uses another schema
-// version.
+// decode parses body, a node's answer, into answer, and checks its schema version. For any other
+// status than 200 it returns the error that the node sent.
 func (c *Client) decode(status int, body []byte, answer document) error {
 	if status != http.StatusOK {
 		return c.responseError(status, body)

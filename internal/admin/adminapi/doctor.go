@@ -37,7 +37,8 @@ type MemberProbe struct {
 	ClockOffset float64 `json:"clock_offset_seconds"` // how far its clock is ahead of this node's
 }
 
-// probe has the node test its connections, and sends the result. It fails with status 503 while maxFarmQueries such requests run.
+// probe answers GET /v1/doctor: the node tests its connections to members and upstreams. At most
+// maxFarmQueries such requests run at once.
 func (h *Handler) probe(w http.ResponseWriter, r *http.Request) error {
 	select {
 	case h.probes <- struct{}{}:
@@ -55,7 +56,8 @@ func (h *Handler) probe(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// Probe has the node test its connections to all members and upstreams.
+// Probe asks the node to test its connections to all members and upstreams, and returns the
+// results.
 func (c *Client) Probe(ctx context.Context) (Probes, error) {
 	return get[Probes](ctx, c, doctorPath, 2*probeTimeout)
 }

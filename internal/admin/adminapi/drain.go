@@ -36,7 +36,7 @@ type NodeDrain struct {
 	Drain
 }
 
-// nodeOrSelf returns the query parameter id, or the ID of this node when it is missing. It fails when the value cannot be an ID.
+// nodeOrSelf returns the query parameter id, or the ID of this node when it is missing.
 func (h *Handler) nodeOrSelf(r *http.Request) (string, error) {
 	if !r.URL.Query().Has("id") {
 		return h.node.NodeStatus().ID, nil

@@ -66,8 +66,9 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 	return h
 }
 
-// Mount adds a GET endpoint for all clients. serve learns whether the client is an operator; a wrong admin token is refused before. When
-// serve returns an error, it must have sent nothing. Call Mount before the first request.
+// Mount adds a GET endpoint for all clients. The argument operator tells serve whether the client
+// used the unix socket or the admin token. A wrong token is refused before serve runs. When serve
+// returns an error, it must have sent nothing. Call Mount before the first request.
 func (h *Handler) Mount(path string, serve func(w http.ResponseWriter, r *http.Request, operator bool) error) {
 	h.endpoints["GET "+path] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
 		operator := h.cfg.UnixSocket || r.Header.Get("Authorization") != ""
@@ -121,8 +122,8 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	return e.serve(w, r)
 }
 
-// find returns the endpoint for the method and the path of r. It fails with status 404 when the path does not exist,
-// and with 405 when it does not support the method; it then also sets the Allow header.
+// find returns the endpoint for the method and the path of r, or an error with status 404 or 405.
+// For 405 it also sets the Allow header.
 func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error) {
 	get, hasGet := h.endpoints["GET "+r.URL.Path]
 	post, hasPost := h.endpoints["POST "+r.URL.Path]
@@ -146,9 +147,8 @@ func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error)
 	return endpoint{}, &Error{http.StatusMethodNotAllowed, codeMethod, "this endpoint supports " + methods + " only"}
 }
 
-// authorize returns nil when the client may use the endpoint. Endpoints for operators need the unix socket, or the
-// admin token over HTTP. Otherwise authorize returns an Error with status 401, 403 or 429. It may block after wrong tokens,
-// and fails when the request ends meanwhile.
+// authorize returns nil when the client may use the endpoint. Endpoints for operators need the unix
+// socket, or the admin token over HTTP. It may block after wrong tokens.
 func (h *Handler) authorize(e endpoint, w http.ResponseWriter, r *http.Request) error {
 	switch {
 	case !e.operatorOnly || h.cfg.UnixSocket:

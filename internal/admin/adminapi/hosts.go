@@ -40,7 +40,8 @@ func (h *Handler) listHosts(ctx context.Context, _ *http.Request) (document, err
 	return h.hostList(ctx), nil
 }
 
-// hostList asks at most a few servers, and no other member.
+// hostList returns all hosts of the farm, including missing ones. It asks at most a few servers,
+// and no other member.
 func (h *Handler) hostList(ctx context.Context) *HostList {
 	ctx, cancel := context.WithTimeout(ctx, h.cfg.AskTimeout)
 	defer cancel()

@@ -45,7 +45,7 @@ func (h *Handler) imageRoutes() map[string]endpoint {
 	return routes
 }
 
-// imageCommand returns a call that passes the imageapi.Request in the body to the node. The call fails when the body is none.
+// imageCommand returns a call that passes the imageapi.Request in the body to the node.
 func (h *Handler) imageCommand(c imageapi.Command) call {
 	return func(ctx context.Context, r *http.Request) (document, error) {
 		body, err := readSmallBody(r)
@@ -61,7 +61,7 @@ func (h *Handler) imageCommand(c imageapi.Command) call {
 	}
 }
 
-// RunImageCommand has the node carry out a command for images.
+// RunImageCommand asks the node to run an image command, and returns the result.
 func (c *Client) RunImageCommand(ctx context.Context, command imageapi.Command, q imageapi.Request) (ImageResult, error) {
 	body, err := json.Marshal(q)
 	if err != nil {

@@ -9,8 +9,7 @@ import (
 	"unicode/utf8"
 )
 
-// boolParam returns the value of the query parameter name, or false when it is missing. It fails with status 400 when
-// the value is not a boolean.
+// boolParam returns the value of the query parameter name, or false when it is missing.
 func boolParam(r *http.Request, name string) (bool, error) {
 	text := r.URL.Query().Get(name)
 	if text == "" {
@@ -23,8 +22,8 @@ func boolParam(r *http.Request, name string) (bool, error) {
 	return value, nil
 }
 
-// durationParam returns the value of the query parameter name, or preset when it is missing. It fails with status 400
-// when the value is not a duration from least to most.
+// durationParam returns the value of the query parameter name, or preset when it is missing. A
+// value outside least to most is an error.
 func durationParam(r *http.Request, name string, preset, least, most time.Duration) (time.Duration, error) {
 	text := r.URL.Query().Get(name)
 	if text == "" {
@@ -37,8 +36,8 @@ func durationParam(r *http.Request, name string, preset, least, most time.Durati
 	return value, nil
 }
 
-// intParam returns the value of the query parameter name, or preset when it is missing. It fails with status 400 when
-// the value is not a number from least to most.
+// intParam returns the value of the query parameter name, or preset when it is missing. A value
+// outside least to most is an error.
 func intParam(r *http.Request, name string, preset, least, most int) (int, error) {
 	text := r.URL.Query().Get(name)
 	if text == "" {
@@ -54,7 +53,7 @@ func intParam(r *http.Request, name string, preset, least, most int) (int, error
 // maxIDBytes is the longest id or name of a node.
 const maxIDBytes = 64
 
-// nodeIDParam returns the query parameter id of a request about a node. It fails when the value cannot be an id.
+// nodeIDParam checks and returns the query parameter id of a request about a node.
 func nodeIDParam(r *http.Request) (string, error) {
 	id := r.URL.Query().Get("id")
 	if id == "" || len(id) > maxIDBytes || !utf8.ValidString(id) || strings.ContainsFunc(id, unicode.IsControl) {

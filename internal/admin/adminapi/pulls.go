@@ -27,8 +27,8 @@ type PullList struct {
 	Pulls List[pulls.Pull] `json:"pulls"` // the latest first
 }
 
-// listPulls sends a PullList. Readers on other hosts get no names. It waits while maxFarmQueries such requests run.
-// It fails for a wrong admin token, and with the errors of Pulls.
+// listPulls answers GET /v1/pulls with a PullList. Clients on other hosts get no image names. It
+// waits while maxFarmQueries such requests run.
 func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 	operator, err := h.mayKnowPrivateNames(w, r)
 	if err != nil {
@@ -59,7 +59,8 @@ func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 	}).serve(w, r)
 }
 
-// mayKnowPrivateNames reports whether r has come over the unix socket or with the admin token. It fails when it refuses a token.
+// mayKnowPrivateNames reports whether r has come over the unix socket or with the admin token. A
+// wrong token is an error.
 func (h *Handler) mayKnowPrivateNames(w http.ResponseWriter, r *http.Request) (bool, error) {
 	if h.cfg.UnixSocket || h.token == nil || r.Header.Get("Authorization") == "" {
 		return h.cfg.UnixSocket, nil

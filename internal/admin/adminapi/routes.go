@@ -97,9 +97,8 @@ func (h *Handler) ready(context.Context, *http.Request) (document, error) {
 	return &health{Status: "ready"}, nil
 }
 
-// farmStatus asks all members for their status and sends the result. At most maxFarmQueries such requests run at the
-// same time. Further ones wait, and fail with status 503 when they have waited for too long. farmStatus also fails for
-// an invalid timeout parameter, for a wrong admin token, and when the client disconnects.
+// farmStatus asks all members for their status and sends the result. At most maxFarmQueries such
+// requests run at the same time. Further ones wait, and get status 503 after a while.
 func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	timeout, err := durationParam(r, "timeout", h.cfg.AskTimeout, 10*time.Millisecond, h.cfg.MaxAskTimeout)
 	if err != nil {
@@ -214,9 +213,9 @@ func (h *Handler) bootstrapCatalog(ctx context.Context, r *http.Request) (docume
 	return h.catalogStatus(ctx, r)
 }
 
-// collectGarbage removes unused hosted blobs in the whole farm and returns a report. With the parameter dry_run it only
-// reports them. Unlike other changes it stops when the client disconnects: a collection that stops halfway does no
-// harm. It fails for an invalid parameter, and when the catalog has no quorum.
+// collectGarbage removes unused hosted blobs in the whole farm and returns a report. With the
+// parameter dry_run it only reports them. Unlike other changes it stops when the client
+// disconnects: a collection that stops halfway does no harm.
 func (h *Handler) collectGarbage(_ context.Context, r *http.Request) (document, error) {
 	dryRun, err := boolParam(r, "dry_run")
 	if err != nil {

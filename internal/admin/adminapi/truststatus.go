@@ -20,10 +20,10 @@ type Trust interface {
 	FarmCA() (string, error)
 	// Secret returns what the farm's tokens are made from.
 	Secret() (token.Secret, error)
-	// RevokeToken shuts out an agent token and all agents that have joined with it. missed counts the live members that it
-	// could not tell.
+	// RevokeToken revokes an agent token and all agents that have joined with it. missed counts the
+	// live members that it could not notify.
 	RevokeToken(ctx context.Context, id string) (missed int, err error)
-	// RevokeNode shuts out one agent.
+	// RevokeNode revokes one agent.
 	RevokeNode(ctx context.Context, id string) (missed int, err error)
 }
 
@@ -69,7 +69,8 @@ func (h *Handler) farmCA(context.Context, *http.Request) (document, error) {
 	return &FarmCA{PEM: pem}, err
 }
 
-// createToken stores nothing: servers check a token by computing it again.
+// createToken returns the server token or a new agent token, as the parameters say. It stores
+// nothing: servers check a token by computing it again.
 func (h *Handler) createToken(_ context.Context, r *http.Request) (document, error) {
 	lifetime, err := durationParam(r, "expires", 0, time.Second, maxTokenLifetime)
 	if err != nil {
@@ -113,7 +114,8 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (document, e
 	return result, err
 }
 
-// revokeNode takes a name or an id. force is for an id that the farm has forgotten, and for a thief who poses as a server in gossip.
+// revokeNode revokes the agent whose name or id is in the parameter id. The parameter force is for
+// an id that the farm has forgotten, and for a thief who poses as a server in gossip.
 func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, error) {
 	name, err := nodeIDParam(r)
 	if err != nil {
@@ -142,7 +144,8 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, er
 	return result, err
 }
 
-// nodeToRevoke prefers an id to a name, because any host can take any name.
+// nodeToRevoke returns the agent with this id or name. It prefers an id to a name, because any host
+// can take any name.
 func (h *Handler) nodeToRevoke(ctx context.Context, name string, force bool) (member.Member, error) {
 	var found []member.Member
 	var ids []string

@@ -33,8 +33,7 @@ func (h *Handler) users(ctx context.Context, r *http.Request) (document, error) 
 	return &UserList{Users: users}, err
 }
 
-// setUsers adds the users in the request's body, or changes their passwords, and returns all users. It fails with status 400
-// when the body is too large or a line is invalid, with 403 when this node is not trusted, and with 503 without a quorum.
+// setUsers adds the users in the request's body, or changes their passwords, and returns all users.
 func (h *Handler) setUsers(ctx context.Context, r *http.Request) (document, error) {
 	lines, err := readSmallBody(r)
 	if err != nil {
@@ -46,8 +45,7 @@ func (h *Handler) setUsers(ctx context.Context, r *http.Request) (document, erro
 	return h.users(ctx, r)
 }
 
-// removeUser removes the user in the parameter id and returns the remaining ones. It fails when there is no such user, when
-// this node is not trusted, and without a quorum.
+// removeUser removes the user in the parameter id and returns the remaining ones.
 func (h *Handler) removeUser(ctx context.Context, r *http.Request) (document, error) {
 	name := r.URL.Query().Get("id")
 	if name == "" {
@@ -65,9 +63,8 @@ func (h *Handler) rights(ctx context.Context, _ *http.Request) (document, error)
 	return &Rights{Rights: string(text)}, err
 }
 
-// setRights replaces the document of user rights by the request's body, and returns it. An empty body ends access control. It
-// fails with status 400 when the body is too large or invalid, with 403 when this node is not trusted, and with 503 without a
-// quorum.
+// setRights replaces the document of user rights by the request's body, and returns it. An empty
+// body ends access control.
 func (h *Handler) setRights(ctx context.Context, r *http.Request) (document, error) {
 	text, err := readSmallBody(r)
 	if err != nil {
@@ -79,8 +76,7 @@ func (h *Handler) setRights(ctx context.Context, r *http.Request) (document, err
 	return h.rights(ctx, r)
 }
 
-// readSmallBody returns the body of a request. It fails with status 400 when the body has more than maxUsersBytes, and with the
-// read error when the connection breaks.
+// readSmallBody returns the body of a request, which may have at most maxUsersBytes.
 func readSmallBody(r *http.Request) ([]byte, error) {
 	body, err := io.ReadAll(io.LimitReader(r.Body, maxUsersBytes+1))
 	if err != nil {
