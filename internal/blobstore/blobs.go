@@ -46,7 +46,8 @@ type blobs struct {
 	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
 }
 
-// An entry is what memory knows of a whole blob. A blob that is deleted and stored again gets a new entry.
+// An entry is the in-memory state of a whole blob. A blob that is deleted and stored again gets a
+// new entry.
 type entry struct {
 	digest  oci.Digest
 	lastUse atomic.Int64 // Unix seconds
@@ -135,12 +136,12 @@ func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	}, nil
 }
 
-// Each calls f with the digest and size of every whole blob until f returns false. Blobs that are stored during the
-// call are left out. F may call the store.
+// Each calls f with the digest and size of every whole blob until f returns false. Blobs that are
+// stored during the call are left out. f may call the store.
 func (b *blobs) Each(f func(d oci.Digest, size int64) bool) { each(b.all(), f) }
 
-// EachHosted calls f with the digest and size of every hosted blob until f returns false. Blobs that become hosted during
-// the call are left out. F may call the store.
+// EachHosted calls f with the digest and size of every hosted blob until f returns false. Blobs
+// that become hosted during the call are left out. f may call the store.
 func (b *blobs) EachHosted(f func(d oci.Digest, size int64) bool) { each(b.list(b.hosted), f) }
 
 // each calls f for each entry until f returns false.

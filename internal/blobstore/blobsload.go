@@ -11,9 +11,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// load adds all whole blobs on disk to memory when the store opens. For files that have not changed it uses the index
-// instead of reading their metadata files. It removes blobs from the index whose files are gone. It fails when a
-// directory cannot be read.
+// load adds all whole blobs on disk to memory when the store opens. For files that have not changed
+// it uses the index instead of reading their metadata files. It removes blobs from the index whose
+// files are gone.
 func (b *blobs) load() error {
 	indexed := make(map[oci.Digest]indexedBlob)
 	_ = b.index.Each(blobBucket, func(key string, value []byte) { // without an index all files are read
@@ -44,8 +44,8 @@ func (b *blobs) load() error {
 	return nil
 }
 
-// loadDir adds the whole blobs in one directory to memory. It deletes files that a crash has left: temporary files, and
-// metadata without a blob. It fails when the directory cannot be read.
+// loadDir adds the whole blobs in one directory to memory. It deletes files that a crash has left:
+// temporary files, and metadata without a blob.
 func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBlob) error {
 	dir := path.Join(blobsDir, algorithm, name)
 	files, err := b.dir.List(dir)

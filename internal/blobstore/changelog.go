@@ -74,8 +74,8 @@ func (b *blobs) logChange(e *entry, m metadata) (logged bool, err error) {
 	return true, nil
 }
 
-// appendLog writes data at the end of a change log, which it creates when end is 0. It returns when data is on disk. It fails when
-// the disk does.
+// appendLog writes data at the end of a change log, which it creates when end is 0. It returns when
+// data is on disk.
 func (b *blobs) appendLog(d oci.Digest, end int64, data []byte) error {
 	flag := os.O_WRONLY
 	if end == 0 {
@@ -118,8 +118,9 @@ func (m metadata) applyLog(raw []byte) (_ metadata, end int64) {
 	return m, end
 }
 
-// writeMetadata writes the metadata file of d, synced, and returns the metadata with its new version. The caller must still call
-// SyncDir. It fails when the disk does; the old file and its change log then stay. The caller must hold the digest's lock.
+// writeMetadata writes the metadata file of d, synced, and returns the metadata with its new
+// version. The caller must still call SyncDir. After an error the old file and its change log then
+// stay. The caller must hold the digest's lock.
 func (b *blobs) writeMetadata(d oci.Digest, m metadata) (metadata, error) {
 	m.Version = rand.Uint64()
 	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
@@ -129,7 +130,7 @@ func (b *blobs) writeMetadata(d oci.Digest, m metadata) (metadata, error) {
 	return m, nil
 }
 
-// removeMetadata deletes the metadata file of d and its change log. It fails when the disk does.
+// removeMetadata deletes the metadata file of d and its change log.
 func (b *blobs) removeMetadata(d oci.Digest) error {
 	if err := b.dir.Remove(changeLogPath(d)); err != nil {
 		return err

@@ -66,9 +66,9 @@ func Default(dir string) Config {
 	}
 }
 
-// filled returns a copy of c in which fields that are zero have their default, except for those where zero is a valid
-// value.
-func (c Config) filled() Config {
+// withDefaults returns a copy of c in which fields that are zero have their default, except for
+// those where zero is a valid value.
+func (c Config) withDefaults() Config {
 	d := Default(c.Dir)
 	fill(&c.HighMark, d.HighMark)
 	fill(&c.LowMark, min(d.LowMark, c.HighMark))
@@ -96,7 +96,7 @@ func fill[T comparable](field *T, value T) {
 
 // Validate returns an error that lists every invalid field, or nil. A field that is zero counts as its default.
 func (c Config) Validate() error {
-	f := c.filled()
+	f := c.withDefaults()
 	var errs []error
 	check := func(ok bool, format string, args ...any) {
 		if !ok {

@@ -92,8 +92,9 @@ func (s *Store) cacheManifest(m *manifest, e *entry) {
 	}
 }
 
-// Put stores a small blob. The errors are an *oci.MismatchError when data does not have the digest d, and ErrNotStored
-// when the disk does not take it. A blob that is whole already only gets the facts of o.
+// Put verifies data and stores it as the whole blob d. It is for small blobs. The errors are an
+// *oci.MismatchError when data does not have the digest d, and ErrNotStored when the disk does not
+// take it. A blob that is whole already only gets the facts of o.
 func (s *Store) Put(ctx context.Context, d oci.Digest, data []byte, o Origin) error {
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("put blob %s: %w", d, err)

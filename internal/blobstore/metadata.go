@@ -70,8 +70,8 @@ func unknownFields(raw []byte) string {
 	return string(object[1 : len(object)-1])
 }
 
-// parseMetadata decodes a metadata file. It sorts the links and removes incomplete and repeated ones. It fails when raw
-// is too long, is no valid JSON, or has a negative size.
+// parseMetadata decodes a metadata file. It sorts the links and removes incomplete and repeated
+// ones.
 func parseMetadata(raw []byte) (metadata, error) {
 	var m metadata
 	if len(raw) > maxMetadataBytes {

@@ -219,7 +219,7 @@ func (p *Partial) recordResumed(i int, err error) {
 	}
 }
 
-// verifyResumed verifies one piece that an earlier process left.
+// verifyResumed verifies piece i, which an earlier process has written, and records the result.
 func (p *Partial) verifyResumed(i int) {
 	_, n := p.list.Bounds(i)
 	buf, release := p.store.buffers.get(n)
@@ -262,9 +262,9 @@ func (p *Partial) losePiece(i int, cause error) {
 	}
 }
 
-// Readable blocks until the byte at off can be read, and returns the offset up to which all bytes can. The last piece
-// can be read only when all pieces have been verified. The error is that of ctx, or of Fail or Drop, or a *GoneError when
-// GiveUp was called for the piece.
+// Readable blocks until the byte at off can be read, and returns the offset up to which all bytes
+// can be read. The last piece can be read only when all pieces have been verified. The error is
+// that of ctx, or of Fail or Drop, or a *GoneError when GiveUp was called for the piece.
 func (p *Partial) Readable(ctx context.Context, off int64) (end int64, err error) {
 	at := p.addReader(off)
 	defer p.removeReader(at)

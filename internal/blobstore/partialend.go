@@ -141,7 +141,7 @@ func (p *Partial) Close() {
 	}
 }
 
-// removeUser reports whether the last user has left.
+// removeUser counts one user less, and reports whether that was the last one.
 func (p *Partial) removeUser() bool {
 	p.store.mu.Lock()
 	defer p.store.mu.Unlock()

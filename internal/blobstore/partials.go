@@ -39,7 +39,8 @@ type partials struct {
 	ended  bool // the store is closed
 }
 
-// A closedPartial is what memory knows of a partial blob that nobody has open. It is replaced, never changed.
+// A closedPartial is the in-memory state of a partial blob that nobody has open. It is replaced,
+// never changed.
 type closedPartial struct {
 	metadata metadata
 	bytes    int64 // of its pieces
@@ -307,7 +308,7 @@ func (ps *partials) save() {
 	}
 }
 
-// close saves the open partial blobs and lets nobody open another one.
+// close saves the open partial blobs and refuses to open further ones.
 func (ps *partials) close() {
 	ps.mu.Lock()
 	ps.ended = true

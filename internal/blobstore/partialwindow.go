@@ -92,7 +92,8 @@ func (p *Partial) Awaited() []int {
 	return all
 }
 
-// GiveUp says that piece i will not arrive, because no node has it any more. Readers that need it get a *GoneError.
+// GiveUp records that piece i will not arrive, because no node has it any more. Readers that need
+// it get a *GoneError.
 func (p *Partial) GiveUp(i int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -104,7 +105,8 @@ func (p *Partial) GiveUp(i int) {
 	}
 }
 
-// Skip says that piece i was verified and is not needed here any more. It counts like a piece that has left the memory.
+// Skip records that piece i was verified and is not needed here any more. It counts like a piece
+// that has left the memory.
 func (p *Partial) Skip(i int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -73,7 +73,7 @@ func (s *pieceSet) remove(i int) bool {
 	return true
 }
 
-// distrust makes a verified piece on disk one that has to be verified again, and reports whether it was verified.
+// distrust marks a verified piece for another verification, and reports whether it was verified.
 func (s *pieceSet) distrust(i int) bool {
 	if !s.verified.Clear(i) {
 		return false

@@ -69,8 +69,8 @@ func (s *Store) save() {
 	}
 }
 
-// refillIndex replaces a damaged index file by a new one, and writes all whole blobs and the piece lists that are in
-// memory to it. All other records are lost. It fails when the new file cannot be created.
+// refillIndex replaces a damaged index file by a new one, and writes all whole blobs and the piece
+// lists that are in memory to it. All other records are lost.
 func (s *Store) refillIndex() error {
 	if err := s.index.Recreate(); err != nil {
 		return err

@@ -50,7 +50,7 @@ func open(cfg Config, log *slog.Logger, calls disk.Syscalls) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	cfg = cfg.filled()
+	cfg = cfg.withDefaults()
 	dir, err := disk.Open(cfg.Dir, calls)
 	if err != nil {
 		return nil, fmt.Errorf("open blob store: %w", err)
@@ -104,8 +104,8 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	return s
 }
 
-// load adds the blobs and uploads on disk to memory when the store opens. It fails when a directory cannot be read. If
-// the disk is full or read-only, it only raises an alarm.
+// load adds the blobs and uploads on disk to memory when the store opens. If the disk is full or
+// read-only, it only raises an alarm.
 func (s *Store) load() error {
 	for _, dir := range []string{blobsDir, partialDir} {
 		if err := s.dir.MakeDirs(dir); err != nil {
@@ -135,8 +135,8 @@ func (s *Store) Close() error {
 	return s.closeError
 }
 
-// Delete deletes a whole blob with its metadata, and a partial blob unless somebody has it open. Open readers can
-// continue. A missing blob is no error. Delete fails when the disk does.
+// Delete deletes a whole blob with its metadata, and a partial blob unless somebody has it open.
+// Open readers can continue. A missing blob is no error.
 func (s *Store) Delete(d oci.Digest) error {
 	defer s.locks.lock(d)()
 	return s.deleteLocked(d)
@@ -184,14 +184,14 @@ func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 	return nil
 }
 
-// addOrigin adds the facts of o to a whole blob and reports whether there is one.
+// addOrigin adds o to the metadata of a whole blob, and reports whether the blob exists.
 func (s *Store) addOrigin(d oci.Digest, o Origin) (found bool, err error) {
 	defer s.locks.lock(d)()
 	return s.blobs.changeMetadata(d, func(m metadata) metadata { return m.withOrigin(o) })
 }
 
-// write writes data to a temporary file and turns that into the whole blob of l. It may evict other blobs to get the
-// space. It fails when there is not enough space, or when the disk fails; nothing of data stays on disk then.
+// write writes data to a temporary file and turns that into the whole blob of l. It may evict other
+// blobs to get the space. After an error nothing of data stays on disk.
 func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	var release func()
 	var err error

@@ -15,7 +15,7 @@ type Upload struct {
 	store *Store
 }
 
-// A Chunk is a run of bytes for Upload.AppendChunks.
+// A Chunk holds consecutive bytes for Upload.AppendChunks.
 type Chunk = upload.Chunk
 
 // A Follower reads an upload while it grows.
@@ -29,9 +29,9 @@ func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, err
 	return s.wrapUpload(s.uploads.Start(repo, algorithm))
 }
 
-// StartPeerUpload starts a blob that a peer sends. Nobody can resume it, and a restart deletes it. The caller bounds
-// how many there are. It reserves disk space for size bytes; -1 means that the size is not known. The errors are those
-// of StartUpload.
+// StartPeerUpload starts the upload of a blob that a peer sends. Nobody can resume it, and a
+// restart deletes it. The caller bounds how many there are. It reserves disk space for size bytes;
+// -1 means that the size is not known. The errors are those of StartUpload.
 func (s *Store) StartPeerUpload(algorithm string, size int64) (*Upload, error) {
 	return s.wrapUpload(s.uploads.StartPeer(algorithm, size))
 }
@@ -54,10 +54,10 @@ func (s *Store) wrapUpload(u *upload.Upload, err error) (*Upload, error) {
 // this id.
 func (s *Store) FollowUpload(id string) (*Follower, error) { return s.uploads.Follow(id) }
 
-// Commit turns the upload into the whole blob d, with the facts of o. It fails with an *oci.MismatchError when the bytes
-// do not have digest d, with oci.ErrTooLarge when the blob would have too many pieces, and with ErrNotStored when the
-// disk does not store it. After an error the upload can continue, and nobody sees the blob. After success the caller
-// only calls Close.
+// Commit turns the upload into the whole blob d, and adds o to its metadata. It fails with an
+// *oci.MismatchError when the bytes do not have digest d, with oci.ErrTooLarge when the blob would
+// have too many pieces, and with ErrNotStored when the disk does not store it. After an error the
+// upload can continue, and nobody sees the blob. After success the caller only calls Close.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, o Origin) error {
 	return u.Upload.Commit(ctx, d, func(l *piece.List, file string) error { return u.store.commitFile(l, file, o) })
 }

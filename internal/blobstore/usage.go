@@ -60,8 +60,8 @@ func (s *Store) Usage() Usage {
 	return u
 }
 
-// Keep protects the blobs with these digests from eviction, instead of those of the last call. They need not be stored yet. Keep
-// ignores the values. The caller must not change the map afterwards.
+// Keep sets the blobs that are protected from eviction, and replaces the set of the last call. They
+// need not be stored yet. Keep ignores the values. The caller must not change the map afterwards.
 func (s *Store) Keep(blobs map[oci.Digest]int64) { s.space.Keep(blobs) }
 
 // Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.

@@ -267,7 +267,7 @@ func (v *verification) checkAll(ctx context.Context, f *os.File) error {
 	return v.checkRange(ctx, f, 0, v.list.Count()-1)
 }
 
-// pieceBuffers lends memory for pieces that are being verified.
+// pieceBuffers is a bounded pool of buffers for pieces that are being verified.
 type pieceBuffers struct {
 	pool  sync.Pool     // of *[]byte
 	slots chan struct{} // one for each buffer in use

@@ -5,12 +5,13 @@ import (
 	"time"
 )
 
-// A window keeps pieces of a partial blob in memory when the disk does not take them. It holds a bounded number of
-// pieces: those that readers and other nodes need next. The slowest of them that still moves decides where the window
-// begins. A reader that has stalled does not hold back the others; it may miss pieces, see GoneError.
+// A window keeps pieces of a partial blob in memory when the disk cannot store them. It holds a
+// bounded number of pieces: those that readers and other nodes need next. The slowest of them that
+// still moves decides where the window begins. A reader that has stalled does not hold back the
+// others; it may miss pieces, see GoneError.
 //
-// Positions of readers are recorded from the start, since the disk may fail at any time. The owner of a window locks
-// it.
+// Positions of readers are recorded from the start, since the disk may fail at any time. The owner
+// of a window locks it.
 type window struct {
 	set      *pieceSet
 	stall    time.Duration // after this time without progress a reader counts as stalled
@@ -22,7 +23,7 @@ type window struct {
 	cause    error // why the disk is not used; nil while it is
 }
 
-// A position is what one reader needs.
+// A position is the offset of one reader in a partial blob.
 type position struct {
 	off     int64     // of the next byte that it reads
 	moved   time.Time // when it last asked for bytes or took some

@@ -36,7 +36,7 @@ type Config struct {
 	FewPeers int
 }
 
-// Default returns the default configuration for a blob of so many pieces.
+// Default returns the default configuration for a blob with this number of pieces.
 func Default(pieces int) Config {
 	return Config{
 		Pieces: pieces, Outstanding: 8, WantedOutstanding: 2, HaveEvery: 5 * time.Millisecond,
@@ -45,8 +45,7 @@ func Default(pieces int) Config {
 	}
 }
 
-// Validate returns an error for each value that must be positive and is not, and for a negative FewPeers, joined. It
-// returns nil when all values are valid.
+// Validate returns an error that lists every invalid field, or nil.
 func (c Config) Validate() error {
 	var bad []error
 	positive := func(name string, v int64) {

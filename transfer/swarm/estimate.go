@@ -2,7 +2,8 @@ package swarm
 
 import "time"
 
-// An estimate follows a duration as TCP follows its round-trip time: by a moving mean and a moving deviation.
+// An estimate tracks a duration by a moving mean and a moving deviation, as TCP tracks its
+// round-trip time.
 type estimate struct {
 	mean, dev time.Duration
 	n         int

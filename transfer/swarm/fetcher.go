@@ -73,7 +73,7 @@ type Fetcher struct {
 	cancel      []Request // result of Cancels
 }
 
-// span is a range of pieces, to excluded.
+// A span is the half-open range of pieces [from, to).
 type span struct{ from, to int }
 
 func (s span) has(i int) bool { return i >= s.from && i < s.to }
@@ -100,8 +100,8 @@ func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
 	return f
 }
 
-// SetKnown says that pieces below n can be verified now. Only these are requested. A smaller n than before has no
-// effect.
+// SetKnown records that pieces below n can be verified now. Only these are requested. A smaller n
+// than before has no effect.
 func (f *Fetcher) SetKnown(n int) {
 	n = min(n, f.cfg.Pieces)
 	for i := f.known; i < n; i++ {
@@ -110,9 +110,9 @@ func (f *Fetcher) SetKnown(n int) {
 	}
 }
 
-// SetWanted says that the local client waits for the pieces from up to to, without to. They are requested first and in
-// order. When the client has waited for Config.Patience and only a seeding peer has the first of them, that peer is
-// asked. Two equal numbers mean that the client waits for nothing.
+// SetWanted records that the local client waits for the pieces in [from, to). They are requested
+// first and in order. When the client has waited for Config.Patience and only a seeding peer has
+// the first of them, that peer is asked. Two equal numbers mean that the client waits for nothing.
 func (f *Fetcher) SetWanted(from, to int) {
 	if from != f.wanted.from {
 		f.wantedSince = never // Next sets it
@@ -120,8 +120,8 @@ func (f *Fetcher) SetWanted(from, to int) {
 	f.wanted = span{max(from, 0), min(to, f.cfg.Pieces)}
 }
 
-// SetWindow limits requests to the pieces from up to to, without to. A node without disk space sets it to the pieces
-// that its client reads next.
+// SetWindow limits requests to the pieces in [from, to). A node without disk space sets it to the
+// pieces that its client reads next.
 func (f *Fetcher) SetWindow(from, to int) {
 	f.window = span{max(from, 0), min(to, f.cfg.Pieces)}
 	for i := range f.holders {
@@ -144,9 +144,10 @@ func (f *Fetcher) Bitmap() *piece.Bitmap { return f.has.Clone() }
 // Outstanding returns the number of pieces on their way that are not overdue.
 func (f *Fetcher) Outstanding() int { return len(f.pending.all) - f.pending.overdue }
 
-// Expect says that a piece arrives without a request: a peer pushes it, or the upstream sends it. The blob must have such a
-// piece. It counts as outstanding and is not requested until it is overdue. Expect returns false and changes nothing when
-// the node has the piece or already waits for it; the push should then be refused.
+// Expect records that a piece will arrive without a request: a peer pushes it, or the upstream
+// sends it. The blob must have such a piece. It counts as outstanding and is not requested until it
+// is overdue. Expect returns false and changes nothing when the node has the piece or already waits
+// for it; the push should then be refused.
 func (f *Fetcher) Expect(piece int, now time.Duration) bool {
 	if f.has.Has(piece) || f.pending.ways[piece] > 0 {
 		return false
@@ -155,21 +156,23 @@ func (f *Fetcher) Expect(piece int, now time.Duration) bool {
 	return true
 }
 
-// Unexpect says that a piece will not arrive that Expect has announced. It does nothing for other pieces.
+// Unexpect undoes Expect for a piece that will not arrive. It does nothing for other pieces.
 func (f *Fetcher) Unexpect(piece int) {
 	if i := f.pending.find(piece, notRequested); i >= 0 {
 		f.removePending(i)
 	}
 }
 
-// Stored says that the node has a new, verified piece that it did not request: it was pushed, or came from the upstream
-// or the disk. It returns false when the node had the piece already. Requests for the piece are added to Cancels.
+// Stored records that the node has a new, verified piece that it did not request: it was pushed, or
+// came from the upstream or the disk. It returns false when the node had the piece already.
+// Requests for the piece are added to Cancels.
 func (f *Fetcher) Stored(piece int, now time.Duration) bool {
 	return f.store(int32(piece), notRequested, now)
 }
 
-// Received says that a piece that was requested of p has arrived and is verified and stored. It returns false when the
-// node had the piece already. Other requests for the piece are added to Cancels.
+// Received records that a piece that was requested of p has arrived and is verified and stored. It
+// returns false when the node had the piece already. Other requests for the piece are added to
+// Cancels.
 func (f *Fetcher) Received(p Peer, piece int, now time.Duration) bool {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -178,15 +181,15 @@ func (f *Fetcher) Received(p Peer, piece int, now time.Duration) bool {
 	return f.store(int32(piece), s, now)
 }
 
-// Drop says that the node has lost a piece, for example to a bad disk. The piece is requested again. It does nothing when
-// the node does not have the piece.
+// Drop records that the node has lost a piece, for example to a bad disk. The piece is requested
+// again. It does nothing when the node does not have the piece.
 func (f *Fetcher) Drop(piece int) {
 	if f.has.Clear(piece) {
 		f.updateOrder(int32(piece))
 	}
 }
 
-// Skip says that the node does not need a piece any more, although others cannot get it from here.
+// Skip marks a piece as present without announcing it, because the node does not need it any more.
 func (f *Fetcher) Skip(piece int) {
 	f.has.Set(piece)
 	f.updateOrder(int32(piece))

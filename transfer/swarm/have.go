@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// fewHave is how many neighbours may have a piece so that it is announced at once.
+// fewHave is the largest number of neighbours with a piece for which this node announces it at
+// once.
 const fewHave = 2
 
 // A Batch is a message to one neighbour: this node has these pieces.
@@ -14,7 +15,7 @@ type Batch struct {
 	Pieces []uint32
 }
 
-// news holds the pieces that neighbours still have to hear of.
+// news holds the new pieces that this node still has to announce to its neighbours.
 type news struct {
 	log     []int32       // all pieces in the order in which this node got them; a neighbour remembers how much of it was announced
 	due     time.Duration // when the next batches are sent

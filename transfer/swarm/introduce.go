@@ -61,13 +61,14 @@ func (r *Register) pushTo(z *zone, importer *member) {
 	if z.target != none {
 		r.seeder.RetireTarget(z.target)
 	}
-	if z.target = to; to != none {
+	z.target = to
+	if to != none {
 		r.seeder.AddTarget(to, nil)
 	}
 }
 
-// crosses reports whether a member may have neighbours in other zones.
-func (r *Register) crosses(m *member) bool {
+// crossesZones reports whether a member may have neighbours in other zones.
+func (r *Register) crossesZones(m *member) bool {
 	return m.zone == r.cfg.Zone || m.stalled || r.importer(m.zone) == m
 }
 
@@ -94,11 +95,11 @@ func (r *Register) introduce(m *member, n int, level bool) []Peer {
 	}
 	own := r.zones[m.zone].members
 	half := n / 2
-	if !r.crosses(m) || len(r.all) == len(own) {
+	if !r.crossesZones(m) || len(r.all) == len(own) {
 		half = n
 	}
 	r.draw(m, own, half, level)
-	if r.crosses(m) {
+	if r.crossesZones(m) {
 		r.draw(m, r.all, n, level)
 	}
 	r.draw(m, own, n, level)
@@ -140,7 +141,7 @@ func (r *Register) link(m, o *member) {
 		return
 	}
 	if m.zone != o.zone && !m.stalled {
-		if !r.crosses(m) || !r.crosses(o) {
+		if !r.crossesZones(m) || !r.crossesZones(o) {
 			return
 		}
 	}

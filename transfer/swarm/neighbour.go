@@ -82,8 +82,8 @@ func (f *Fetcher) HasPeer(p Peer) bool { _, ok := f.slotOf[p]; return ok }
 // Blocked reports whether p has sent a piece that did not match the piece list, or was removed by BlockRefusers.
 func (f *Fetcher) Blocked(p Peer) bool { _, ok := f.blocked[p]; return ok }
 
-// Have stores that neighbour p has these pieces, so that they can be requested from it. It ignores unknown neighbours
-// and pieces beyond the end of the blob.
+// Have records that neighbour p has these pieces, so that they can be requested from it. It ignores
+// unknown neighbours and pieces beyond the end of the blob.
 func (f *Fetcher) Have(p Peer, pieces []uint32) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -96,8 +96,8 @@ func (f *Fetcher) Have(p Peer, pieces []uint32) {
 	}
 }
 
-// Dropped stores that neighbour p does not have a piece any more. A request to p for the piece is added to Cancels and counts
-// as refused. It ignores unknown neighbours.
+// Dropped records that neighbour p does not have a piece any more. A request to p for the piece is
+// added to Cancels and counts as refused. It ignores unknown neighbours.
 func (f *Fetcher) Dropped(p Peer, piece int) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -153,8 +153,8 @@ func (f *Fetcher) Load(p Peer, load int) {
 	}
 }
 
-// mostRetry bounds the pause after repeated refusals, unless pieces take more than twice as long.
-const mostRetry = 250 * time.Millisecond
+// maxRetry bounds the pause after repeated refusals, unless pieces take more than twice as long.
+const maxRetry = 250 * time.Millisecond
 
 // Busy ends a request that neighbour p has refused because all its upload slots are in use. The piece can be requested
 // from others at once. p gets no new requests for the time retryAfter; with 0 the Fetcher chooses a time that grows
@@ -170,7 +170,7 @@ func (f *Fetcher) Busy(p Peer, piece int, now, retryAfter time.Duration) {
 	n := &f.slots[s]
 	if retryAfter <= 0 {
 		retryAfter = max(f.cfg.BusyRetry, f.usual.mean/4) << min(n.refusals, 3)
-		retryAfter = min(retryAfter, max(mostRetry, f.usual.mean/2))
+		retryAfter = min(retryAfter, max(maxRetry, f.usual.mean/2))
 		retryAfter += time.Duration(f.rng.Int64N(int64(retryAfter)/2 + 1))
 	}
 	n.refusals++
@@ -235,7 +235,7 @@ func (f *Fetcher) BlockRefusers() {
 	}
 }
 
-// Idle returns how long no piece has arrived. It is 0 when the node has all pieces.
+// Idle returns the time since the last piece arrived. It is 0 when the node has all pieces.
 func (f *Fetcher) Idle(now time.Duration) time.Duration {
 	if f.has.Full() {
 		return 0
@@ -252,10 +252,10 @@ func (f *Fetcher) Starving(now time.Duration) bool {
 	return f.Idle(now) >= f.cfg.StallAfter
 }
 
-// firstMore and mostMore are the shortest and the longest time between two requests for more neighbours.
+// minSearchWait and maxSearchWait bound the time between two requests for more neighbours.
 const (
-	firstMore = 50 * time.Millisecond
-	mostMore  = 10 * time.Second
+	minSearchWait = 50 * time.Millisecond
+	maxSearchWait = 10 * time.Second
 )
 
 // A search bounds how often a node asks for more neighbours.
@@ -275,10 +275,10 @@ func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 		return false
 	}
 	if f.search.at == 0 { // the first neighbours may still be joining
-		f.search.at, f.search.wait = now+firstMore, firstMore
+		f.search.at, f.search.wait = now+minSearchWait, minSearchWait
 		return false
 	}
-	f.search.wait = min(2*f.search.wait, mostMore)
+	f.search.wait = min(2*f.search.wait, maxSearchWait)
 	f.search.at = now + f.search.wait
 	return true
 }

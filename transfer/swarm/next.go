@@ -147,8 +147,8 @@ func (f *Fetcher) requestFromSeeder(piece int32, free uint64, now time.Duration)
 	return r
 }
 
-// lightlyLoaded returns those of peers that have few uploads. They get requests first, because an idle uplink is the
-// largest loss for a swarm. The result may be empty.
+// lightlyLoaded returns the subset of peers that have few uploads. They get requests first, because
+// an idle uplink is the largest loss for a swarm. The result may be empty.
 func (f *Fetcher) lightlyLoaded(peers uint64) uint64 {
 	var q uint64
 	for m := peers; m != 0; m &= m - 1 {

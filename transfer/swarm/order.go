@@ -9,7 +9,7 @@ type order struct {
 	count   int
 }
 
-// newOrder returns an order for so many pieces, in which none can be requested yet.
+// newOrder returns an empty order for a blob with this number of pieces.
 func newOrder(pieces int) *order {
 	o := &order{at: make([]int32, pieces), in: make([]int8, pieces)}
 	for i := range o.in {

@@ -28,7 +28,7 @@ type RegisterConfig struct {
 	Seeder SeederConfig
 }
 
-// DefaultRegister returns the default configuration for a blob of so many pieces.
+// DefaultRegister returns the default configuration for a blob with this number of pieces.
 func DefaultRegister(pieces int) RegisterConfig {
 	return RegisterConfig{
 		Pieces: pieces, Neighbours: 12, MostNeighbours: 32, Seeder: DefaultSeeder(pieces),
@@ -121,7 +121,8 @@ func (r *Register) join(p Peer, zoneName string, have *piece.Bitmap, want int, o
 	return r.introduce(m, want, false)
 }
 
-// elsewhere returns the pieces of a member that the seeder need not push: all of them, and none for the owner itself.
+// elsewhere returns have, the pieces that the seeder need not push because m has them. For the
+// owner itself it returns nil.
 func (r *Register) elsewhere(m *member, have *piece.Bitmap) *piece.Bitmap {
 	if m.owner {
 		return nil
@@ -150,7 +151,8 @@ func (r *Register) enter(p Peer, zoneName string, owner bool) *member {
 	z.members = append(z.members, m)
 	if zoneName == r.cfg.Zone && !owner {
 		r.seeder.AddTarget(p, nil)
-		if r.home++; r.home == 1 {
+		r.home++
+		if r.home == 1 {
 			r.retarget(zoneName)
 		}
 	}
@@ -181,7 +183,8 @@ func (r *Register) Leave(p Peer) {
 		r.owner = nil
 	}
 	for i := m.have.Next(0); !m.owner && i >= 0; i = m.have.Next(i + 1) {
-		if r.had[i]--; r.had[i] == 0 {
+		r.had[i]--
+		if r.had[i] == 0 {
 			r.seeder.forgotten(i)
 		}
 	}
@@ -214,7 +217,8 @@ func (r *Register) Leave(p Peer) {
 	if m.zone != r.cfg.Zone {
 		r.retarget(m.zone)
 	} else if !m.owner {
-		if r.home--; r.home == 0 {
+		r.home--
+		if r.home == 0 {
 			r.retarget(m.zone)
 		}
 	}
@@ -231,8 +235,9 @@ func without(list []Peer, p Peer) []Peer {
 	return list
 }
 
-// Have says that a member has these pieces now. The driver calls it for the owner, for acknowledged pushes and for
-// neighbours of the owner, so that Missing and Holders are right. Members need not report each piece to the owner.
+// Have records that a member has these pieces now. The driver calls it for the owner, for
+// acknowledged pushes and for neighbours of the owner, so that Missing and Holders are right.
+// Members need not report each piece to the owner.
 func (r *Register) Have(p Peer, pieces []uint32) {
 	if m, ok := r.members[p]; ok {
 		for _, i := range pieces {

@@ -20,7 +20,7 @@ type SeederConfig struct {
 	StallAfter time.Duration
 }
 
-// DefaultSeeder returns the default configuration for a blob of so many pieces.
+// DefaultSeeder returns the default configuration for a blob with this number of pieces.
 func DefaultSeeder(pieces int) SeederConfig {
 	return SeederConfig{Pieces: pieces, Slots: 8, PerPeer: 4, StallAfter: 10 * time.Second}
 }
@@ -72,7 +72,8 @@ func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 	return s
 }
 
-// Add says that this node has a new, verified piece. Pieces are pushed in the order in which they were added.
+// Add records that this node has a new, verified piece. Pieces are pushed in the order in which
+// they were added.
 func (s *Seeder) Add(piece int) {
 	if s.mine.Set(piece) {
 		s.queue = append(s.queue, int32(piece))
@@ -100,7 +101,7 @@ func (s *Seeder) forgotten(i int) {
 	}
 }
 
-// Elsewhere says that another node has these pieces, so they need not be pushed.
+// Elsewhere records that another node has these pieces, so they need not be pushed.
 func (s *Seeder) Elsewhere(pieces []uint32) {
 	for _, i := range pieces {
 		if int64(i) < int64(s.cfg.Pieces) {
@@ -132,7 +133,7 @@ func (s *Seeder) Next(now time.Duration, slots int) []Push {
 	s.expire(now)
 	slots = min(slots, s.cfg.Slots-len(s.pushes))
 	for len(s.result) < slots {
-		p, again, ok := s.waiting()
+		p, again, ok := s.nextWaiting()
 		if !ok {
 			break
 		}
@@ -160,9 +161,9 @@ func (s *Seeder) Overdue() []Push {
 	return l
 }
 
-// waiting returns the number of the piece to push next. again is true when the piece was pushed before and must be sent
-// once more. ok is false when no piece waits.
-func (s *Seeder) waiting() (i int, again, ok bool) {
+// nextWaiting returns the number of the piece to push next. again is true when the piece was pushed
+// before and must be sent once more. ok is false when no piece waits.
+func (s *Seeder) nextWaiting() (i int, again, ok bool) {
 	if i := s.again.Next(0); i >= 0 {
 		return i, true, true
 	}
@@ -175,7 +176,7 @@ func (s *Seeder) waiting() (i int, again, ok bool) {
 	return int(s.queue[s.head]), false, true
 }
 
-// Acked says that p has received and verified a pushed piece.
+// Acked records that p has received and verified a pushed piece.
 func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
 		s.measure(s.pushes[j], now)
@@ -204,8 +205,8 @@ func (s *Seeder) Refused(p Peer, piece int, had bool, now time.Duration) {
 	}
 }
 
-// Failed says that a push was interrupted. The piece goes to another peer, and p gets no push for a time that grows
-// with each failure in a row.
+// Failed records that a push was interrupted. The piece goes to another peer, and p gets no push
+// for a time that grows with each failure in a row.
 func (s *Seeder) Failed(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
 		s.requeue(piece)
@@ -222,8 +223,8 @@ func (s *Seeder) block(p Peer, now time.Duration) {
 	}
 }
 
-// Progress says that bytes of a push are leaving, so it has not stalled. Drivers must call it when a piece can take
-// longer than SeederConfig.StallAfter.
+// Progress records that bytes of a push are leaving, so it has not stalled. Drivers must call it
+// when a piece can take longer than SeederConfig.StallAfter.
 func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
 		s.pushes[j].touched = now
@@ -275,7 +276,7 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 	for _, p := range s.pushes {
 		at = min(at, s.deadline(p, after))
 	}
-	if _, _, ok := s.waiting(); ok && len(s.pushes) < s.cfg.Slots {
+	if _, _, ok := s.nextWaiting(); ok && len(s.pushes) < s.cfg.Slots {
 		for i := range s.targets {
 			if b := s.targets[i].blockedUntil; b > now {
 				at = min(at, b)
@@ -302,16 +303,17 @@ func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 	if lastResort || s.Done() || len(s.targets) == 0 {
 		return true
 	}
-	_, _, waiting := s.waiting()
+	_, _, waiting := s.nextWaiting()
 	return !waiting && len(s.pushes) == 0
 }
 
-// Done reports whether every piece of the blob has left once and arrived. The node is then a peer like any other.
+// Done reports whether every piece of the blob has reached at least one other node. The node is
+// then a peer like any other.
 func (s *Seeder) Done() bool {
 	if len(s.pushes) > 0 || !s.out.Full() {
 		return false
 	}
-	_, _, waiting := s.waiting()
+	_, _, waiting := s.nextWaiting()
 	return !waiting
 }
 

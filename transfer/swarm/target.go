@@ -28,8 +28,9 @@ func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.swap(last, other)
 }
 
-// Pace says that p delays its acknowledgements to keep a download limit. p gets at most n pushes at once, and each may take
-// SeederConfig.StallAfter. p need not be a target yet. An n of 0 ends the pacing.
+// Pace records that p delays its acknowledgements to keep a download limit. p gets at most n pushes
+// at once, and each may take SeederConfig.StallAfter. p need not be a target yet. An n of 0 ends
+// the pacing.
 func (s *Seeder) Pace(p Peer, n int) {
 	delete(s.paced, p)
 	if n > 0 {

@@ -12,7 +12,7 @@ type Uploads struct {
 	wait    time.Duration
 }
 
-// NewUploads returns Uploads with so many free slots.
+// NewUploads returns Uploads with this number of free slots.
 func NewUploads(slots int) *Uploads {
 	return &Uploads{
 		slots: slots, byPeer: map[Peer]int{}, refused: map[Peer]time.Duration{}, wait: 50 * time.Millisecond,
@@ -43,8 +43,9 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	return true
 }
 
-// share returns how many upload slots p may use now: three quarters, so that a peer which does not read its pieces
-// leaves some to others, or, if other peers were refused shortly before, an equal part of at least one.
+// share returns how many upload slots p may use now. That is three quarters of them, so that a slow
+// peer leaves some to others. If other peers were refused a moment ago, it is an equal part, at
+// least one.
 func (u *Uploads) share(p Peer, now time.Duration) int {
 	askers := len(u.byPeer)
 	for q, at := range u.refused {
@@ -78,7 +79,8 @@ func (u *Uploads) Done(p Peer) {
 		return
 	}
 	u.used--
-	if u.byPeer[p]--; u.byPeer[p] == 0 {
+	u.byPeer[p]--
+	if u.byPeer[p] == 0 {
 		delete(u.byPeer, p)
 	}
 }
