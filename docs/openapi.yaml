@@ -277,6 +277,12 @@ components:
           type: integer
         copies:
           type: integer
+        last_copy:
+          type: integer
+        lost:
+          type: integer
+        open:
+          type: boolean
         prefix:
           type: string
         repairing:
@@ -288,7 +294,10 @@ components:
       - blobs
       - bytes
       - below_copies
+      - last_copy
+      - lost
       - repairing
+      - open
       - uploads
       - copies
       type: object

@@ -31,8 +31,12 @@ For a host that is only gone, use p2pctl node rm.`,
 }
 
 func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
+	id, err := a.resolveNode(ctx, node)
+	if err != nil {
+		return err
+	}
 	stop := a.progress("revoking", nil)
-	r, err := a.client.RevokeNode(ctx, node, force)
+	r, err := a.client.RevokeNode(ctx, id, force)
 	stop()
 	if err != nil {
 		return err

@@ -85,7 +85,7 @@ func TestARevocationNeedsNoQuorumAndReachesNodesThatWereOff(t *testing.T) {
 	for _, n := range off {
 		n.Stop()
 	}
-	r, err := server.Admin().RevokeNode(t.Context(), stolen.Config.Name, false)
+	r, err := server.Admin().RevokeNode(t.Context(), stolen.ID(), false)
 	if err != nil || r.ID != stolen.ID() || r.OpenToken != f.AgentToken.ID() {
 		t.Fatalf("RevokeNode() = %+v, %v; want the node's id and its token", r, err)
 	}

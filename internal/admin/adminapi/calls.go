@@ -88,7 +88,7 @@ func (c *Client) RevokeToken(ctx context.Context, id string) (Revocation, error)
 	return post[Revocation](ctx, c, revokeTokenPath+idQuery(id), nil, 0)
 }
 
-// RevokeNode revokes the agent with that name or id. With force it also accepts an id that the farm
+// RevokeNode revokes the agent with that id. With force it also accepts an id that the farm
 // has forgotten, or whose node says that it is a server.
 func (c *Client) RevokeNode(ctx context.Context, node string, force bool) (Revocation, error) {
 	return post[Revocation](ctx, c, revokeNodePath+idQuery(node)+"&force="+strconv.FormatBool(force), nil, 0)

@@ -50,7 +50,7 @@ func intParam(r *http.Request, name string, preset, least, most int) (int, error
 	return value, nil
 }
 
-// maxIDBytes is the longest id or name of a node.
+// maxIDBytes is the longest id of a node.
 const maxIDBytes = 64
 
 // nodeIDParam checks and returns the query parameter id of a request about a node.

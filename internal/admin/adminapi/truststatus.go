@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"net/http"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -106,7 +105,7 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (document, e
 	result := &Revocation{ID: id}
 	for _, m := range h.node.Members() {
 		if m.Token == id {
-			result.Nodes = append(result.Nodes, m.Name)
+			result.Nodes = append(result.Nodes, m.Label())
 		}
 	}
 	var err error
@@ -114,10 +113,10 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (document, e
 	return result, err
 }
 
-// revokeNode revokes the agent whose name or id is in the parameter id. The parameter force is for
+// revokeNode revokes the agent whose id is in the parameter id. The parameter force is for
 // an id that the farm has forgotten, and for a thief who poses as a server in gossip.
 func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, error) {
-	name, err := nodeIDParam(r)
+	id, err := nodeIDParam(r)
 	if err != nil {
 		return nil, err
 	}
@@ -128,49 +127,35 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (document, er
 	if _, err := h.node.Secret(); err != nil { // the reason that matters most comes first
 		return nil, err
 	}
-	m, err := h.nodeToRevoke(ctx, name, force)
-	if err != nil {
-		return nil, err
+	own := h.node.NodeStatus().Trust
+	m, listed := h.findHost(ctx, id)
+	known := listed || slices.Contains(own.Revoked, id)
+	forced := force && token.IsNodeID(id)
+	if !known && !forced {
+		return nil, fmt.Errorf("%w node %s: see p2pctl node ls; --force revokes a whole id that the farm has forgotten", ErrUnknownID, id)
 	}
-	result := &Revocation{ID: m.ID}
-	if m.Name != "" {
-		result.Nodes = append(result.Nodes, m.Name)
+	if m.Server && !force {
+		return nil, fmt.Errorf("%w: %s is a server, and has the farm's secret: make new tokens with p2pctl init, and give "+
+			"them to all hosts. If it only poses as a server, use --force", ErrRefused, m.Label())
 	}
-	removed := slices.Contains(h.node.NodeStatus().Trust.RevokedTokens, m.Token)
-	if !removed && !token.Expired(m.Token) {
+
+	result := &Revocation{ID: id}
+	if listed {
+		result.Nodes = append(result.Nodes, m.Label())
+	}
+	if !slices.Contains(own.RevokedTokens, m.Token) && !token.Expired(m.Token) {
 		result.OpenToken = m.Token
 	}
-	result.Missed, err = h.node.RevokeNode(ctx, m.ID)
+	result.Missed, err = h.node.RevokeNode(ctx, id)
 	return result, err
 }
 
-// nodeToRevoke returns the agent with this id or name. It prefers an id to a name, because any host
-// can take any name.
-func (h *Handler) nodeToRevoke(ctx context.Context, name string, force bool) (member.Member, error) {
-	var found []member.Member
-	var ids []string
+// findHost returns the host with an id. It also finds a missing one: a stolen one is usually switched off.
+func (h *Handler) findHost(ctx context.Context, id string) (member.Member, bool) {
 	for _, m := range h.hostList(ctx).Hosts {
-		if m.ID == name {
-			found = []member.Member{m}
-			break
-		}
-		if m.Name == name {
-			found, ids = append(found, m), append(ids, m.ID)
+		if m.ID == id {
+			return m, true
 		}
 	}
-	revokedBefore := slices.Contains(h.node.NodeStatus().Trust.Revoked, name)
-	switch {
-	case revokedBefore:
-		return member.Member{ID: name}, nil
-	case len(found) == 0 && force && token.IsNodeID(name):
-		return member.Member{ID: name}, nil
-	case len(found) == 0:
-		return member.Member{}, fmt.Errorf("%w node %s: see p2pctl node ls; --force revokes an id that the farm has forgotten", ErrUnknownID, name)
-	case len(found) > 1:
-		return member.Member{}, badRequest("several nodes are called %s: give one of the ids %s", name, strings.Join(ids, ", "))
-	case found[0].Server && !force:
-		return member.Member{}, fmt.Errorf("%w: %s is a server, and has the farm's secret: make new tokens with p2pctl init, and give "+
-			"them to all hosts. If it only poses as a server, use --force", ErrRefused, name)
-	}
-	return found[0], nil
+	return member.Member{}, false
 }

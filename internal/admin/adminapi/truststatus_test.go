@@ -72,9 +72,7 @@ func (withAgents) Members() []member.Member {
 	return []member.Member{
 		{ID: "a", Name: "alpha", Server: true},
 		{ID: "b", Name: "beta", Token: agentTokenID},
-		{ID: "c", Name: "twin", Token: agentTokenID + "-1"}, // has expired
-		{ID: "d", Name: "twin"},
-		{ID: "e", Name: "b"},
+		{ID: "c", Name: "gamma", Token: agentTokenID + "-1"}, // has expired
 	}
 }
 
@@ -109,18 +107,18 @@ func TestOnlyAgentsAreRevoked(t *testing.T) {
 		force                  bool
 		id, openToken, refusal string
 	}{
-		{node: "beta", id: "b", openToken: agentTokenID},
-		{node: "b", id: "b", openToken: agentTokenID}, // not the host that calls itself so
+		{node: "b", id: "b", openToken: agentTokenID},
 		{node: "c", id: "c"},
 		{node: "z", id: "z"},
-		{node: "twin", refusal: "one of the ids c, d"},
-		{node: "alpha", refusal: "make new tokens"},
-		{node: "alpha", force: true, id: "a"},
+		{node: "off", id: "off"},
+		{node: "a", refusal: "make new tokens"},
+		{node: "a", force: true, id: "a"},
 		{node: forgotten, refusal: "unknown node"},
 		{node: forgotten, force: true, id: forgotten},
 		{node: "mistyped", force: true, refusal: "unknown node"},
 	} {
 		f := newTrustFarm()
+		f.missing.Hosts = []member.Member{{ID: "off", State: member.Gone}}
 		r, err := socketClient(t, withAgents{f}).RevokeNode(t.Context(), row.node, row.force)
 		if row.refusal != "" {
 			if !strings.Contains(fmt.Sprint(err), row.refusal) || len(f.calls) > 0 {
