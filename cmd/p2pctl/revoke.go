@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 )
@@ -51,9 +52,7 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 	if r.OpenToken != "" {
 		a.inform("its token lets a thief join again: give the hosts a new one from p2pctl token create, then run p2pctl token rm %s", r.OpenToken)
 	}
-	if users, err := a.client.Users(ctx, a.timeout); err == nil && len(users.Users) > 0 {
-		a.inform("change the passwords of the users who have logged in through that host, with p2pctl user passwd")
-	}
+	a.explainUsers(ctx, r.ID)
 	a.explainMissed(r.Missed)
 	return nil
 }
@@ -61,5 +60,16 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 func (a *app) explainMissed(members int) {
 	if members > 0 {
 		a.inform("%s did not answer, and will catch up from the others", plural(members, "member"))
+	}
+}
+
+// explainUsers names the users whose passwords the thief may have seen.
+func (a *app) explainUsers(ctx context.Context, id string) {
+	list, err := a.client.UsersThrough(ctx, id, a.timeout)
+	switch {
+	case err != nil: // the catalog has no quorum, which the revocation does not need
+		a.inform("cannot tell which users have logged in through it: %v; p2pctl user ls --node %s tries again", err, id)
+	case len(list.Users) > 0:
+		a.inform("change the passwords of the users who have logged in through it: %s", strings.Join(list.Users, ", "))
 	}
 }

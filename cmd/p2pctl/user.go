@@ -15,6 +15,8 @@ import (
 	"golang.org/x/term"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 func newUser(a *app) *cobra.Command {
@@ -140,12 +142,26 @@ their passwords. The list lacks users of a token service.`,
 	return cmd
 }
 
-// listUsers returns the users who have logged in through a node, or all users when node is "".
+// listUsers returns the users who have logged in through a node, or all users when node is "". An empty list for a mistyped name
+// would look like good news, so that is an error.
 func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, error) {
 	if node == "" {
 		return a.client.Users(ctx, a.timeout)
 	}
-	return a.client.UsersThrough(ctx, node, a.timeout)
+	id, err := a.resolveNode(ctx, node)
+	if err != nil {
+		return adminapi.UserList{}, err
+	}
+	list, err := a.client.UsersThrough(ctx, id, a.timeout)
+	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // the farm forgets a revoked id
+		return list, err
+	}
+	hosts, err := a.client.Hosts(ctx, a.timeout)
+	listed := slices.ContainsFunc(hosts.Hosts, func(m member.Member) bool { return m.ID == id })
+	if err == nil && !listed {
+		return list, fmt.Errorf("no host is called %s: see p2pctl node ls", node)
+	}
+	return list, err
 }
 
 func newUserImport(a *app) *cobra.Command {

@@ -153,7 +153,7 @@ func runProgram(ctx context.Context, timeout time.Duration, argv []string, input
 	return out.buffer.Bytes(), err
 }
 
-// withoutNodeVariables removes the variables that configure this node, because one of them may hold a join token.
+// withoutNodeVariables removes the variables that configure this node, because one of them may hold the farm's token.
 func withoutNodeVariables(environ []string) []string {
 	return slices.DeleteFunc(environ, func(variable string) bool { return strings.HasPrefix(variable, "P2PD_") })
 }

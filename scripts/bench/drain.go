@@ -115,7 +115,7 @@ func (b *bench) drainOnce(ctx context.Context, p2pctl string, push []string, pus
 }
 
 // startAfterPush starts a node on the first host, runs the command push there, and sets its link to joinRate. Then it starts
-// trusted nodes on the other hosts and waits for three voters. admin is the client for the first node.
+// servers on the other hosts and waits for three voters. admin is the client for the first node.
 func (b *bench) startAfterPush(ctx context.Context, hosts []*netfarm.Host, admin *adminapi.Client, push []string) error {
 	first, spec := hosts[0], netfarm.NodeSpec{Program: b.p2pd, Seeds: hosts[:1], Config: drainConfig}
 	founder, err := first.StartNode(ctx, spec)

@@ -50,7 +50,7 @@ func measureShapedTrust(ctx context.Context, b *bench, s *sheet) (err error) {
 
 const joiners = 8
 
-// measureJoin measures the time from the start of a new node's process, which has a join token, until the node serves requests
+// measureJoin measures the time from the start of a new node's process, which has an agent token, until the node serves requests
 // and is a member of the farm.
 func measureJoin(ctx context.Context, b *bench, s *sheet) (err error) {
 	serving := s.line("until the registry answers", "s", below(2), "")
@@ -84,7 +84,7 @@ func measureJoin(ctx context.Context, b *bench, s *sheet) (err error) {
 	return nil
 }
 
-// join starts a node on h with a join token from seed. It returns two durations, both counted from the start of the process: until the
+// join starts a node on h with an agent token from seed. It returns two durations, both counted from the start of the process: until the
 // node's registry answers, and until founder sees the given number of members. The second wait fails after a minute.
 func (b *bench) join(ctx context.Context, h, seed *netfarm.Host, founder *netfarm.Node, members int) (answered, seen time.Duration, err error) {
 	admin, err := seed.Admin()

@@ -57,7 +57,7 @@ func TestADeployment(t *testing.T) {
 	d.must(d.hub.ClearFault(stuck))
 	w.switched()
 
-	cut, late := d.all[dayTrusted], d.all[len(d.all)-1]
+	cut, late := d.all[dayServers], d.all[len(d.all)-1]
 	d.must(cut.CutOff(d.ctx))
 	for pair := range slices.Chunk(d.running, 2) {
 		d.deploy(v2, pair...)

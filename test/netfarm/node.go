@@ -40,7 +40,7 @@ type NodeSpec struct {
 }
 
 // StartNode starts p2pd on the host and waits until its admin API answers. When the node is new and others found the farm,
-// StartNode first waits until the founder creates a join token. It fails when one of these takes longer than 3 minutes.
+// StartNode first waits until the founder answers with a token. It fails when one of these takes longer than 3 minutes.
 func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	file, err := h.WriteNodeConfig(spec)
 	if err != nil {
@@ -52,7 +52,7 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	}
 	join, err := h.joinEnv(ctx, spec)
 	if err != nil {
-		return nil, fmt.Errorf("get a join token for %s: %w", h.name, err)
+		return nil, fmt.Errorf("get a token for %s: %w", h.name, err)
 	}
 	n := &Node{admin: admin}
 	n.Process, err = h.Start(ctx, Spec{
