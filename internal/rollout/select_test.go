@@ -15,7 +15,7 @@ import (
 func TestHostsAreSelectedByShareZoneOrName(t *testing.T) {
 	var members []member.Member
 	for i := range 100 {
-		members = append(members, member.Member{ID: fmt.Sprintf("web-%d-0a1b2c3d", i), Zone: "abcd"[i%4:][:1], State: member.Active})
+		members = append(members, member.Member{ID: fmt.Sprintf("web-%d-0a1b2c3d", i), Name: fmt.Sprint("web-", i), Zone: "abcd"[i%4:][:1], State: member.Active})
 	}
 	for text, want := range map[string]int{
 		"": 100, "all": 100, "7%": 7, "0.1%": 1, "zone=a": 25, "web-1,web-2-0a1b2c3d,zone=a": 27,
