@@ -30,7 +30,8 @@ type app struct {
 	output          string // table or json
 	timeout         time.Duration
 
-	client         *adminapi.Client // for the node that the flags and the environment name
+	client         *adminapi.Client    // for the node that the flags and the environment name
+	named          func(string) string // replaces the IDs of hosts by their names; see nameHosts
 	stdout, stderr io.Writer
 }
 
@@ -99,6 +100,7 @@ func (a *app) prepare() error {
 // cobra itself and mean wrong usage.
 func (a *app) command(f func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
+		a.named = a.nameHosts(cmd.Context())
 		err := f(cmd.Context(), args)
 		if _, ok := errors.AsType[*exitError](err); ok || err == nil {
 			return err

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/spf13/cobra"
 
@@ -106,9 +107,12 @@ func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	return cmp.Or(id, text), nil
 }
 
-// hostNames returns a function that replaces the IDs of hosts in a text by their names. If the node does not list the hosts,
-// that function changes nothing.
-func (a *app) hostNames(ctx context.Context) func(string) string {
-	list, _ := a.client.Hosts(ctx, a.timeout)
-	return member.NameReplacer(list.Hosts).Replace
+// nameHosts returns a function that replaces the IDs of hosts in a text by their names. Its first call asks the node for the
+// hosts; without an answer, the IDs stay.
+func (a *app) nameHosts(ctx context.Context) func(string) string {
+	names := sync.OnceValue(func() *strings.Replacer {
+		list, _ := a.client.Hosts(ctx, a.timeout)
+		return member.NameReplacer(list.Hosts)
+	})
+	return func(text string) string { return names().Replace(text) }
 }

@@ -85,7 +85,7 @@ func newImageInspect(a *app) *cobra.Command {
 			i := r.Images[0]
 			text := fmt.Sprintf("image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s its own\nhosts  %s\n",
 				i.Name.ByDigest(), i.Kind, strings.Join(tags, ", "), formatSize(i.Bytes), formatSize(i.SharedBytes), formatSize(i.Bytes-i.SharedBytes),
-				cmp.Or(printable(strings.Join(i.Hosts, ", ")), "none has all layers"))
+				cmp.Or(printable(a.named(strings.Join(i.Hosts, ", "))), "none has all layers"))
 			if !i.WarmUntil.IsZero() {
 				text += "warm   until " + formatTime(i.WarmUntil) + "\n"
 			}
@@ -102,7 +102,7 @@ func newImageHistory(a *app) *cobra.Command {
 		Use: "history IMAGE", Short: "Show the digests that a hosted tag has had", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image history farm.internal/team/api:latest",
 		RunE: a.runForImage(imageapi.History, func(r imageapi.Result) string {
-			t := newTable("DIGEST", "TIME (UTC)", "USER", "NODE", "STATE")
+			t := newTable("DIGEST", "TIME (UTC)", "USER", "HOST", "STATE")
 			for _, p := range r.History {
 				at, state := "", ""
 				if !p.Time.IsZero() {
@@ -116,7 +116,7 @@ func newImageHistory(a *app) *cobra.Command {
 				} else if p.Removed {
 					state = "removed"
 				}
-				t.add(p.Digest.String(), at, p.User, p.Node, state)
+				t.add(p.Digest.String(), at, p.User, a.named(p.Node), state)
 			}
 			return t.String() + pinLines(r.Pins)
 		}),

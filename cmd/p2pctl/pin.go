@@ -134,7 +134,7 @@ func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	var out strings.Builder
 	for _, h := range hosts {
 		if !h.Ready {
-			out.WriteString(warningText(h.ID+": "+hostState(h), useColour(a.stdout)))
+			out.WriteString(warningText(a.named(h.ID)+": "+hostState(h), useColour(a.stdout)))
 		}
 	}
 	if out.Len() == 0 {

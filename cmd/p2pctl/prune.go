@@ -46,7 +46,7 @@ func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	if err != nil {
 		return err
 	}
-	if err := a.print(r, retentionText(r.Retention, r.DryRun)+garbageText(r, useColour(a.stdout))); err != nil {
+	if err := a.print(r, retentionText(r.Retention, r.DryRun)+garbageText(r, a.named, useColour(a.stdout))); err != nil {
 		return err
 	}
 	for _, n := range r.Nodes {
@@ -62,7 +62,7 @@ const maxLinks = 100
 
 // garbageText returns the result of a garbage collection as text for people: a summary, a table of the members, a table
 // of the removed links, and a warning for each member that failed. colour highlights the warnings.
-func garbageText(r adminapi.GarbageReport, colour bool) string {
+func garbageText(r adminapi.GarbageReport, named func(string) string, colour bool) string {
 	var out strings.Builder
 	action := "removed"
 	if r.DryRun {
@@ -70,7 +70,7 @@ func garbageText(r adminapi.GarbageReport, colour bool) string {
 	}
 	fmt.Fprintf(&out, "%s %s of blobs (%s) and %s from repositories to blobs\n\n",
 		action, plural(r.Blobs, "replica"), formatSize(r.Bytes), plural(r.Unused, "link"))
-	out.WriteString(garbageTable(r).String())
+	out.WriteString(garbageTable(r, named).String())
 	if len(r.Links) > 0 {
 		t := newTable("REPOSITORY", "DIGEST", ">BYTES")
 		for _, l := range r.Links[:min(len(r.Links), maxLinks)] {
@@ -84,7 +84,7 @@ func garbageText(r adminapi.GarbageReport, colour bool) string {
 	separator := "\n"
 	for _, n := range r.Nodes {
 		if n.Error != "" {
-			out.WriteString(separator + warningText(n.ID+": "+n.Error, colour))
+			out.WriteString(separator + warningText(named(n.ID)+": "+n.Error, colour))
 			separator = ""
 		}
 	}
@@ -93,11 +93,11 @@ func garbageText(r adminapi.GarbageReport, colour bool) string {
 
 // garbageTable returns a table of the removed and the kept blobs, with a row for each member. If there are several
 // members, the last row has the totals.
-func garbageTable(r adminapi.GarbageReport) *table {
+func garbageTable(r adminapi.GarbageReport, named func(string) string) *table {
 	t := newTable("HOST", ">BLOBS", ">BYTES", ">TOO NEW", ">IN USE")
 	tooNew, kept := 0, 0
 	for _, n := range r.Nodes {
-		t.add(n.ID, strconv.Itoa(n.Blobs), formatSize(n.Bytes), strconv.Itoa(n.Young), strconv.Itoa(n.Kept))
+		t.add(named(n.ID), strconv.Itoa(n.Blobs), formatSize(n.Bytes), strconv.Itoa(n.Young), strconv.Itoa(n.Kept))
 		tooNew += n.Young
 		kept += n.Kept
 	}

@@ -53,7 +53,7 @@ Names of private images need the unix socket or the admin token.`,
 			case len(list.Pulls) == 0:
 				return fmt.Errorf("%s is not among the last pulls of %s; its log has older ones", q.ID, cmp.Or(node, "this host"))
 			}
-			return a.print(list, a.hostNames(ctx)(pullText(list.Pulls[0])))
+			return a.print(list, a.named(pullText(list.Pulls[0])))
 		}),
 	}
 	cmd.Flags().StringVar(&node, "node", "", "name or id of another host whose pulls to show")

@@ -124,7 +124,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 		line(hostedLine(*s.Hosted), false)
 	}
 	if s.Catalog != nil && shows(adminapi.WarnCatalog) {
-		line(farmCatalogLine(*s.Catalog), false)
+		line(farmCatalogLine(*s.Catalog, s.Members), false)
 	}
 	if len(s.Warnings) > 0 {
 		line("", false)
@@ -202,7 +202,12 @@ func hostedLine(h adminapi.Hosted) string {
 
 // farmCatalogLine returns one line of text with the catalog's ID, its number of voters, its leader and its commit
 // index. It adds how many members are in each state, except for voters.
-func farmCatalogLine(c adminapi.FarmCatalog) string {
+func farmCatalogLine(c adminapi.FarmCatalog, members []adminapi.MemberStatus) string {
+	for _, m := range members {
+		if m.ID == c.Leader {
+			c.Leader = m.Label()
+		}
+	}
 	line := "catalog: none yet"
 	if c.ID != "" {
 		line = fmt.Sprintf("catalog %s: %s, %s, commit %d", shortID(c.ID), plural(c.Voters, "voter"), leaderText(c.Leader), c.Commit)

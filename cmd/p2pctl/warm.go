@@ -131,7 +131,7 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r adminapi.Ima
 // awaitHosts shows the progress on stderr until q.Percent of the hosts are ready. It returns the
 // last progress, also with an error.
 func (a *app) awaitHosts(ctx context.Context, q imageapi.Request, last adminapi.ImageResult) (adminapi.ImageResult, error) {
-	display := &warmDisplay{w: a.stderr, terminal: isTerminal(a.stderr), shown: map[string]string{}}
+	display := &warmDisplay{w: a.stderr, named: a.named, terminal: isTerminal(a.stderr), shown: map[string]string{}}
 	defer display.erase()
 	for _, i := range last.Images {
 		a.inform("warming %s on %s", i.Name, plural(len(last.Hosts), "host"))
@@ -194,6 +194,7 @@ const (
 // A warmDisplay shows the progress of hosts: as bars on a terminal, and otherwise as lines.
 type warmDisplay struct {
 	w        io.Writer
+	named    func(id string) string
 	terminal bool
 	lines    int               // on the terminal
 	shown    map[string]string // the last error of each host
@@ -206,7 +207,7 @@ func (d *warmDisplay) show(r imageapi.Result) {
 	for _, h := range r.Hosts {
 		if h.Error != "" && d.shown[h.ID] != h.Error {
 			d.shown[h.ID] = h.Error
-			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(h.ID+": "+h.Error))
+			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(d.named(h.ID)+": "+h.Error))
 		}
 	}
 	if !d.terminal {
@@ -225,7 +226,7 @@ func (d *warmDisplay) show(r imageapi.Result) {
 		hosts = hosts[:maxBars]
 	}
 	for _, h := range hosts { // at most 78 columns: erase cannot handle lines that wrap
-		_, _ = fmt.Fprintf(d.w, "%-28.28s %s%s %.24s\n", printable(h.ID), strings.Repeat("█", filled(h)), strings.Repeat("░", barWidth-filled(h)), printable(hostState(h)))
+		_, _ = fmt.Fprintf(d.w, "%-28.28s %s%s %.24s\n", printable(d.named(h.ID)), strings.Repeat("█", filled(h)), strings.Repeat("░", barWidth-filled(h)), printable(hostState(h)))
 	}
 	_, _ = fmt.Fprintln(d.w, readyLine(r))
 	d.lines = len(hosts) + 1
