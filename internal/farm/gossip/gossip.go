@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/sleep"
 )
 
 // Gossip takes part in the farm's gossip for this node. Create it with New and start it with Run.
@@ -236,18 +237,18 @@ func (g *Gossip) broadcastSelf() {
 	}
 }
 
-// Leave sets this node's state to Draining, so that all members remove the node from the ring. It blocks until the
-// announcement has been sent, for at most GoodbyeTimeout. The node continues to take part in gossip.
+// Leave sets this node's state to Draining, so that all members remove the node from the ring. It blocks for two gossip
+// intervals, because the goodbye of a node that stops would replace an announcement that is still in the queue. The node
+// continues to take part in gossip.
 func (g *Gossip) Leave(ctx context.Context) error {
 	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Draining }); err != nil {
 		return err
 	}
-	// The goodbye of a node that stops replaces its announcements that are still in the queue.
-	if list := g.list.Load(); list != nil && ctx.Err() == nil {
-		_ = list.UpdateNode(g.cfg.Timings.GoodbyeTimeout) // after a timeout the announcement stays in the queue
+	if g.isAlone() {
+		return nil
 	}
-	if ctx.Err() != nil {
-		return fmt.Errorf("leave the ring: %w", context.Cause(ctx))
+	if err := sleep.For(ctx, 2*g.cfg.Timings.GossipInterval); err != nil {
+		return fmt.Errorf("leave the ring: %w", err)
 	}
 	return nil
 }
