@@ -86,8 +86,7 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 // The node stays in the ring for HoldDown, so that a restart moves no blobs. If the node will not come back, call Leave
 // before ctx ends.
 func (g *Gossip) Run(ctx context.Context) error {
-	stopping := make(chan struct{})
-	conf, err := g.memberlistConfig(stopping)
+	conf, err := g.memberlistConfig(ctx)
 	if err != nil {
 		return err
 	}
@@ -106,7 +105,6 @@ func (g *Gossip) Run(ctx context.Context) error {
 	work.Go(func() { g.runTimers(ctx) })
 	work.Go(func() { g.join(ctx, list) })
 	<-ctx.Done()
-	close(stopping) // ends a join that waits for a node without an answer
 	work.Wait()
 	g.list.Store(nil)
 	if err := list.Leave(g.cfg.Timings.GoodbyeTimeout); err != nil {
@@ -119,8 +117,8 @@ func (g *Gossip) Run(ctx context.Context) error {
 }
 
 // memberlistConfig returns the configuration for memberlist. It also opens the gossip port, unless Config has a
-// transport of its own. Closing stopping aborts outgoing connections.
-func (g *Gossip) memberlistConfig(stopping <-chan struct{}) (*memberlist.Config, error) {
+// transport of its own. The end of ctx aborts outgoing connections.
+func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, error) {
 	t := g.cfg.Timings
 	d := delegate{g}
 	conf := memberlist.DefaultLANConfig()
@@ -144,7 +142,7 @@ func (g *Gossip) memberlistConfig(stopping <-chan struct{}) (*memberlist.Config,
 	if err != nil {
 		return nil, err
 	}
-	transport, err := newNetTransport(listen, conf.Logger, stopping)
+	transport, err := newNetTransport(ctx, listen, conf.Logger)
 	if err != nil {
 		return nil, err
 	}

@@ -187,8 +187,8 @@ func TestAnIPv6NetworkCountsAsOneAddress(t *testing.T) {
 		for i := range 2 * maxConns {
 			c.dial(fmt.Sprintf("2001:db8::%x", i+1), nil)
 		}
-		if want := int64(2*maxConns - maxConnsPerNetwork); c.g.rejections.counts[limitReached].Load() != want {
-			t.Errorf("of %d from one network %d are refused; want %d", 2*maxConns, c.g.rejections.counts[limitReached].Load(), want)
+		if want := int64(2*maxConns - maxConnsPerNetwork); c.g.Rejected() != want {
+			t.Errorf("of %d from one network %d are refused; want %d", 2*maxConns, c.g.Rejected(), want)
 		}
 		if !open(t, other) {
 			t.Error("one network takes the places of another")

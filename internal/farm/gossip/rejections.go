@@ -3,74 +3,47 @@ package gossip
 import (
 	"context"
 	"log/slog"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"golang.org/x/time/rate"
 )
 
-// reason is the reason for a rejection. It is a label of the metric.
-type reason int
-
+// The reasons for a rejection, as the metric's label has them.
 const (
-	foreignPacket reason = iota // a packet that is no encrypted gossip
-	foreignStream               // a connection that is neither encrypted gossip nor for Config.TLSHandler
-	wrongKey                    // a message that the key does not decrypt
-	timedOut                    // a connection that sent nothing in time
-	limitReached                // a connection above the limits
-	blockedMember               // a blocked member
-	reasons
+	foreignPacket = "packet"  // a packet that is no encrypted gossip
+	foreignStream = "stream"  // a connection that is neither encrypted gossip nor for Config.TLSHandler
+	wrongKey      = "key"     // a message that the key does not decrypt
+	timedOut      = "timeout" // a connection that sent nothing in time
+	limitReached  = "limit"   // a connection above the limits
+	blockedMember = "member"
 )
-
-func (r reason) String() string {
-	return [reasons]string{"packet", "stream", "key", "timeout", "limit", "member"}[r]
-}
 
 // rejections counts rejected packets, connections and members, and logs at most one per minute: other hosts can cause
 // any number of them.
 type rejections struct {
-	counts [reasons]atomic.Int64
+	counts *prometheus.CounterVec
 	log    *slog.Logger
 	limit  *rate.Limiter
-	desc   *prometheus.Desc
 }
 
 func newRejections(log *slog.Logger) *rejections {
-	return &rejections{
-		log: log, limit: rate.NewLimiter(rate.Every(time.Minute), 1),
-		desc: prometheus.NewDesc("p2pd_gossip_refused_total",
-			"Packets, connections and members that gossip rejected, by reason.", []string{"reason"}, nil),
+	counts := prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "p2pd_gossip_refused_total", Help: "Packets, connections and members that gossip rejected, by reason.",
+	}, []string{"reason"})
+	for _, reason := range []string{foreignPacket, foreignStream, wrongKey, timedOut, limitReached, blockedMember} {
+		counts.WithLabelValues(reason)
 	}
+	return &rejections{counts: counts, log: log, limit: rate.NewLimiter(rate.Every(time.Minute), 1)}
 }
 
-// count counts one rejection and may log it.
-func (r *rejections) count(why reason, address string) {
-	r.counts[why].Add(1)
+func (r *rejections) count(reason, address string) {
+	r.counts.WithLabelValues(reason).Inc()
 	if r.limit.Allow() {
 		r.log.LogAttrs(context.Background(), slog.LevelWarn, "gossip rejected; further rejections are only counted for a minute",
-			slog.String("reason", why.String()), slog.String("address", address))
+			slog.String("reason", reason), slog.String("address", address))
 	}
-}
-
-// Describe implements prometheus.Collector.
-func (r *rejections) Describe(ch chan<- *prometheus.Desc) { ch <- r.desc }
-
-// Collect implements prometheus.Collector.
-func (r *rejections) Collect(ch chan<- prometheus.Metric) {
-	for why := range reasons {
-		ch <- prometheus.MustNewConstMetric(r.desc, prometheus.CounterValue, float64(r.counts[why].Load()), why.String())
-	}
-}
-
-// Rejected returns the number of rejected packets, connections and members since the start.
-func (g *Gossip) Rejected() int64 {
-	sum := int64(0)
-	for i := range g.rejections.counts {
-		sum += g.rejections.counts[i].Load()
-	}
-	return sum
 }
 
 // Collector returns the metric p2pd_gossip_refused_total.
-func (g *Gossip) Collector() prometheus.Collector { return g.rejections }
+func (g *Gossip) Collector() prometheus.Collector { return g.rejections.counts }

@@ -1,25 +1,25 @@
 package gossip
 
 import (
+	"context"
 	"fmt"
 	"log"
 	"net"
 	"net/netip"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 )
 
-// netTransport is memberlist's UDP and TCP transport, with connections that close when the node stops. Otherwise a
+// netTransport is memberlist's UDP and TCP transport, with outgoing connections that close when the node stops. Otherwise a
 // stop would wait for every node that does not answer.
 type netTransport struct {
 	*memberlist.NetTransport
-	stopping <-chan struct{}
+	dial func(address string, timeout time.Duration) (net.Conn, error)
 }
 
-// newNetTransport opens the gossip port for TCP and UDP. Closing stopping aborts all connections that the transport dials.
-func newNetTransport(listen netip.AddrPort, log *log.Logger, stopping <-chan struct{}) (*netTransport, error) {
+// newNetTransport opens the gossip port for TCP and UDP. The end of ctx aborts all connections that the transport dials.
+func newNetTransport(ctx context.Context, listen netip.AddrPort, log *log.Logger) (*netTransport, error) {
 	inner, err := memberlist.NewNetTransport(&memberlist.NetTransportConfig{
 		BindAddrs: []string{listen.Addr().String()},
 		BindPort:  int(listen.Port()),
@@ -28,43 +28,27 @@ func newNetTransport(listen netip.AddrPort, log *log.Logger, stopping <-chan str
 	if err != nil {
 		return nil, fmt.Errorf("listen for gossip on %s: %w", listen, err)
 	}
-	return &netTransport{NetTransport: inner, stopping: stopping}, nil
+	dial := func(address string, timeout time.Duration) (net.Conn, error) {
+		conn, err := (&net.Dialer{Timeout: timeout}).DialContext(ctx, "tcp", address)
+		if err != nil {
+			return nil, err
+		}
+		return outgoingConn{conn, context.AfterFunc(ctx, func() { _ = conn.Close() })}, nil
+	}
+	return &netTransport{inner, dial}, nil
 }
 
 // DialTimeout implements memberlist.Transport.
 func (t *netTransport) DialTimeout(address string, timeout time.Duration) (net.Conn, error) {
-	dialer := net.Dialer{Timeout: timeout, Cancel: t.stopping} //nolint:staticcheck // memberlist passes no context
-	conn, err := dialer.Dial("tcp", address)
-	if err != nil {
-		return nil, err
-	}
-	s := &closableConn{Conn: conn, closed: make(chan struct{})}
-	go s.closeOn(t.stopping)
-	return s, nil
+	return t.dial(address, timeout)
 }
 
-// closableConn is a connection that its user or the node's stop closes.
-type closableConn struct {
+type outgoingConn struct {
 	net.Conn
-	once   sync.Once
-	closed chan struct{}
+	stopWatching func() bool
 }
 
-// closeOn closes the connection when stopping is closed, and returns when the connection is closed.
-func (s *closableConn) closeOn(stopping <-chan struct{}) {
-	select {
-	case <-stopping:
-		_ = s.Close()
-	case <-s.closed:
-	}
-}
-
-// Close implements net.Conn. It may be called more than once.
-func (s *closableConn) Close() error {
-	var err error
-	s.once.Do(func() {
-		close(s.closed)
-		err = s.Conn.Close()
-	})
-	return err
+func (c outgoingConn) Close() error {
+	c.stopWatching()
+	return c.Conn.Close()
 }
