@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
@@ -25,8 +26,11 @@ type hostSettings struct{ n *Node }
 
 func (s hostSettings) Leads() bool { return s.n.catalog.Status().Leader == s.n.id }
 
-func (s hostSettings) Read(ctx context.Context, prefix string) ([]catalog.Setting, error) {
-	return s.n.catalog.Settings(ctx, prefix, true)
+func (s hostSettings) Read(prefix string) ([]catalog.Setting, error) {
+	if s.n.catalog.ID() == "" {
+		return nil, errors.New("this server has no catalog yet")
+	}
+	return slices.Collect(s.n.catalog.Local().Settings(prefix, "")), nil
 }
 
 func (s hostSettings) Write(ctx context.Context, key string, value []byte) error {

@@ -34,6 +34,11 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.ID)
 	}
+	// After a quick restart, the others have not noticed that this node was gone. It still has its place in their rings.
+	isLastRun := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
+	if isLastRun && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
+		d.noteChange()
+	}
 	return nil
 }
 

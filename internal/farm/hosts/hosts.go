@@ -61,8 +61,8 @@ type Gossip interface {
 
 // Settings are the settings of the catalog.
 type Settings interface {
-	// Read returns the settings whose keys begin with prefix. Recent writes may be missing, because it needs no quorum.
-	Read(ctx context.Context, prefix string) ([]catalog.Setting, error)
+	// Read returns the settings whose keys begin with prefix, from this server's own replica. It does not block.
+	Read(prefix string) ([]catalog.Setting, error)
 	// Write stores a setting, or deletes it when value is empty.
 	Write(ctx context.Context, key string, value []byte) error
 	// Leads reports whether this node is the leader of the catalog.
@@ -126,7 +126,7 @@ func (k *Keeper) Run(ctx context.Context) error {
 
 // update writes the entries that have changed, and takes forgotten hosts out of the ring.
 func (k *Keeper) update(ctx context.Context) error {
-	stored, err := k.read(ctx)
+	stored, err := k.read()
 	if err != nil {
 		return err
 	}
@@ -161,8 +161,8 @@ func (k *Keeper) update(ctx context.Context) error {
 	return nil
 }
 
-func (k *Keeper) read(ctx context.Context) (list, error) {
-	settings, err := k.parts.Settings.Read(ctx, settingPrefix)
+func (k *Keeper) read() (list, error) {
+	settings, err := k.parts.Settings.Read(settingPrefix)
 	if err != nil {
 		return nil, err
 	}

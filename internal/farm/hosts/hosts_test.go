@@ -111,7 +111,7 @@ func (f *farm) Leads() (leads bool) {
 	return leads
 }
 
-func (f *farm) Read(_ context.Context, prefix string) (all []catalog.Setting, _ error) {
+func (f *farm) Read(prefix string) (all []catalog.Setting, _ error) {
 	f.locked(func() {
 		for key, value := range f.settings {
 			if strings.HasPrefix(key, prefix) && len(value) > 0 {

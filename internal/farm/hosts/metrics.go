@@ -1,14 +1,10 @@
 package hosts
 
 import (
-	"context"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 )
-
-// collectTimeout is how long a scrape waits on a server that has no catalog yet.
-const collectTimeout = 100 * time.Millisecond
 
 // Describe implements prometheus.Collector. It sends nothing, because only servers have the metrics.
 func (*Keeper) Describe(chan<- *prometheus.Desc) {}
@@ -18,9 +14,7 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 	if !k.parts.Self.Server {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), collectTimeout)
-	defer cancel()
-	stored, _ := k.read(ctx) // without a catalog, the list is empty
+	stored, _ := k.read() // without a catalog, the list is empty
 	missing := 0
 	for _, h := range k.updated(stored, k.parts.Gossip.Members(), time.Now()) {
 		if h.MissingSince != 0 {

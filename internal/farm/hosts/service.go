@@ -31,8 +31,8 @@ type service struct {
 }
 
 // ListMissing applies the leader's rules to this server's copy of the list, so its answer is right without a leader too.
-func (s service) ListMissing(ctx context.Context, _ *hostspb.ListMissingRequest) (*hostspb.ListMissingReply, error) {
-	stored, err := s.k.read(ctx)
+func (s service) ListMissing(context.Context, *hostspb.ListMissingRequest) (*hostspb.ListMissingReply, error) {
+	stored, err := s.k.read()
 	if err != nil {
 		return nil, err
 	}
