@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -166,7 +167,7 @@ func (t *Tracker) Holder(d oci.Digest, without []string) string {
 
 // Holders returns at most limit live nodes that have the whole blob, as far as this node knows. Nodes in without are left out.
 func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
-	return t.holders.find(d, without, limit)
+	return t.holders.find(d, slices.Concat(without, t.liarsAbout(d)), limit)
 }
 
 // AddHolder records that a node has the whole blob, as if the node had announced it.
