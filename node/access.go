@@ -19,7 +19,7 @@ func (n *Node) openAccess() {
 	if n.cfg.Hosted.Prefix == "" { // nothing can be hosted
 		return
 	}
-	n.cfg.Registry.Access = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.catalog, n.log)
+	n.cfg.Registry.Access = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.log)
 }
 
 // isPublicImage reports whether an anonymous client on this host could pull the image. Like such a pull, it may ask a voter or the upstream.
@@ -57,7 +57,7 @@ func (s accessSettings) SetSetting(ctx context.Context, key string, value []byte
 	return adminBackend(s).apply(ctx, catalog.SetSetting{Key: key, Value: value})
 }
 
-// Users returns the names of the farm's users, sorted. It fails when this node is not trusted, and without a quorum.
+// Users returns the names of the farm's users, sorted. It fails when this node is an agent, and without a quorum.
 func (o adminBackend) Users(ctx context.Context) ([]string, error) {
 	settings, err := o.n.catalog.Settings(ctx, access.UserKeys, false)
 	names := make([]string, 0, len(settings))
@@ -67,7 +67,7 @@ func (o adminBackend) Users(ctx context.Context) ([]string, error) {
 	return names, adminError(err)
 }
 
-// UsersThrough returns the users who have logged in through a node in the last 30 days, sorted. It fails when this node is not trusted,
+// UsersThrough returns the users who have logged in through a node in the last 30 days, sorted. It fails when this node is an agent,
 // and without a quorum.
 func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, error) {
 	users, err := o.n.authority.UsersThrough(ctx, node)
@@ -76,7 +76,7 @@ func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, 
 
 // SetUsers adds the users in lines of user:hash, or changes their passwords. If the farm has no rights yet, SetUsers stores
 // the default ones, which turns access control on. It fails with adminapi.ErrInvalid when a line is wrong or there are no
-// users, and then changes nothing. It also fails when this node is not trusted, and without a quorum.
+// users, and then changes nothing. It also fails when this node is an agent, and without a quorum.
 func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	users, err := access.ParseHtpasswd(htpasswd)
 	if err == nil && len(users) == 0 {
@@ -98,7 +98,7 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	return nil
 }
 
-// RemoveUser removes a user. It fails with adminapi.ErrUnknownID when there is none, when this node is not trusted, and without a quorum.
+// RemoveUser removes a user. It fails with adminapi.ErrUnknownID when there is none, when this node is an agent, and without a quorum.
 func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	hash, err := o.n.catalog.Setting(ctx, access.UserKeys+name, false)
 	if err == nil && len(hash) == 0 {
@@ -110,7 +110,7 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	return o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name})
 }
 
-// Rights returns the farm's document of rights, or nil when the farm has no access control. It fails when this node is not trusted, and
+// Rights returns the farm's document of rights, or nil when the farm has no access control. It fails when this node is an agent, and
 // without a quorum.
 func (o adminBackend) Rights(ctx context.Context) ([]byte, error) {
 	document, err := o.n.catalog.Setting(ctx, access.RightsKey, false)
@@ -118,29 +118,12 @@ func (o adminBackend) Rights(ctx context.Context) ([]byte, error) {
 }
 
 // SetRights replaces the farm's document of rights. An empty document ends access control. It fails with adminapi.ErrInvalid for an
-// invalid document, when this node is not trusted, and without a quorum.
+// invalid document, when this node is an agent, and without a quorum.
 func (o adminBackend) SetRights(ctx context.Context, document []byte) error {
 	if err := access.CheckRights(document); err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
 	return o.apply(ctx, catalog.SetSetting{Key: access.RightsKey, Value: document})
-}
-
-// savedAccess returns the settings with the farm's users and rights, as the replica of this node or of any voter has them. It fails with
-// adminapi.ErrUsersUnknown when none can be reached, and with adminapi.ErrNotTrusted when this node may not read them.
-// Without a quorum, it also fails with adminapi.ErrUsersUnknown when this node has heard of newer rights. It then returns the older settings.
-func (o adminBackend) savedAccess(ctx context.Context) ([]catalog.Setting, error) {
-	saved, err := o.n.catalog.Settings(ctx, access.Keys, true)
-	if err == nil && o.n.catalog.LacksRights(saved) {
-		var latest []catalog.Setting
-		if latest, err = o.n.catalog.Settings(ctx, access.Keys, false); err == nil {
-			saved = latest
-		}
-	}
-	if errors.Is(err, catalog.ErrNoQuorum) {
-		return saved, fmt.Errorf("%w: %w", adminapi.ErrUsersUnknown, err)
-	}
-	return saved, adminError(err)
 }
 
 // apply has the catalog execute an action for an operator. It fails with the reason when the catalog refuses it, and with

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/access"
 )
 
-func TestUsersAndRightsSurviveARecoveryOfTheCatalog(t *testing.T) {
+func TestUsersAndRightsSurviveARestoreOfTheCatalog(t *testing.T) {
 	o := adminBackend{runNode(t)}
 	const hash = "$2a$04$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6"
 	const rights = "rules: [{match: team/*, who: alice, allow: read}]\n"
@@ -33,22 +33,25 @@ func TestUsersAndRightsSurviveARecoveryOfTheCatalog(t *testing.T) {
 	attacker.Go(func() { // waits for a moment without rights
 		for ctx.Err() == nil {
 			if got, err := o.n.catalog.Setting(ctx, access.RightsKey, true); err == nil && len(got) == 0 {
-				t.Error("during the recovery, the farm had no rights")
+				t.Error("during the restore, the farm had no rights")
 				return
 			}
 			time.Sleep(time.Millisecond)
 		}
 	})
-	_, err := o.RecoverCatalog(t.Context(), adminapi.Recovery{Force: true})
+	report, err := o.RestoreCatalog(t.Context(), adminapi.Restore{Force: true})
 	stop()
 	attacker.Wait()
 	if err != nil {
 		t.Fatal(err)
 	}
+	if !slices.Equal(report.Users, []string{"alice", "bob"}) {
+		t.Errorf("the report lists the users %v; want alice and bob", report.Users)
+	}
 	if users, err := o.Users(t.Context()); err != nil || !slices.Equal(users, []string{"alice", "bob"}) {
-		t.Errorf("Users after the recovery = %v, %v; want alice and bob", users, err)
+		t.Errorf("Users after the restore = %v, %v; want alice and bob", users, err)
 	}
 	if got, err := o.Rights(t.Context()); err != nil || string(got) != rights {
-		t.Errorf("Rights after the recovery = %q, %v; want %q", got, err, rights)
+		t.Errorf("Rights after the restore = %q, %v; want %q", got, err, rights)
 	}
 }

@@ -10,8 +10,12 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 )
+
+// usualServers is the default of catalog.expect on a node that has `join`.
+const usualServers = 3
 
 // CatalogStatus returns the state of the catalog and its voters as this node knows them, without asking other nodes.
 func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
@@ -19,24 +23,19 @@ func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 	out := adminapi.CatalogStatus{Self: o.n.id, NodeCatalog: *o.nodeCatalog(s), Term: s.Term, Tolerance: s.Tolerance}
 	for _, v := range s.Voters {
 		out.Voters = append(out.Voters, adminapi.Voter{
-			Node: v.Node, Replica: v.Replica, Zone: v.Zone, Leader: v.Leader, Alive: v.Alive, Trails: v.Trails, Problem: v.Problem,
+			Node: v.Node, Name: v.Name, Replica: v.Replica, Zone: v.Zone, Leader: v.Leader, Alive: v.Alive, Trails: v.Trails, Problem: v.Problem,
 		})
 	}
 	return out
 }
 
-// nodeCatalog converts the status of the catalog for the admin API. The state is adminapi.CatalogLost when this node hosts content and no
-// catalog that names it can be reached.
+// nodeCatalog converts the status of the catalog for the admin API.
 func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
-	text := string(s.State)
-	if s.State == catalog.WaitingForCatalog && o.n.guard.Check("") != nil {
-		text = adminapi.CatalogLost
-	}
 	if s.State == catalog.NoQuorum && s.Trouble == "" {
 		s.Trouble = quorumTrouble(s.Voters, o.n.hosted.StaleTagsLeft() > 0)
 	}
 	return &adminapi.NodeCatalog{
-		State: text, ID: s.Catalog, Leader: s.Leader, Commit: s.Commit, Applied: s.Applied, Trouble: s.Trouble,
+		State: string(s.State), ID: s.Catalog, Leader: s.Leader, Commit: s.Commit, Applied: s.Applied, Trouble: s.Trouble,
 	}
 }
 
@@ -50,7 +49,7 @@ func quorumTrouble(voters []catalog.VoterStatus, staleTags bool) string {
 	var missing []string
 	for _, v := range voters {
 		if !v.Alive {
-			missing = append(missing, v.Node)
+			missing = append(missing, v.Name)
 		}
 	}
 	if len(missing) > 0 {
@@ -64,34 +63,24 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return adminError(o.n.catalog.Backup(ctx, w))
 }
 
-// PrepareRepair fails with adminapi.ErrNotTrusted on an agent.
-func (o adminBackend) PrepareRepair(context.Context, []string) error {
-	if !o.n.server {
-		return fmt.Errorf("%w: only servers may replace the catalog", adminapi.ErrNotTrusted)
+// RestoreCatalog replaces the catalog, and pauses garbage collection: the operator needs time to notice what the new one lacks.
+func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) (adminapi.RestoreReport, error) {
+	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
+		Backup: how.Backup, SetAside: how.SetAside, Force: how.Force, Settings: []catalog.Setting{hosted.CollectionPause()},
+	})
+	if err != nil {
+		return adminapi.RestoreReport{}, adminError(err)
 	}
-	return nil
-}
-
-// RestoreCatalog founds a new catalog on this node from a backup, by replaceCatalog. It fails when the backup is damaged, and
-// without force also while the farm's catalog has a leader.
-func (o adminBackend) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error {
-	return adminError(o.replaceCatalog(ctx, func(pause catalog.Setting) error { return o.n.catalog.Restore(ctx, backup, force, pause) }))
-}
-
-// BootstrapCatalog founds a new catalog on this node with the content of its replica, for a farm whose other voters do not come
-// back. It uses replaceCatalog. It fails while the farm's catalog has a leader, and when this node has no replica.
-func (o adminBackend) BootstrapCatalog(ctx context.Context) error {
-	return adminError(o.replaceCatalog(ctx, func(pause catalog.Setting) error { return o.n.catalog.Bootstrap(ctx, pause) }))
-}
-
-// replaceCatalog calls replace, which founds a new catalog, with the setting that pauses garbage collection.
-func (o adminBackend) replaceCatalog(_ context.Context, replace func(pause catalog.Setting) error) error {
-	return replace(hosted.CollectionPause())
-}
-
-// RecoverCatalog refuses, because replicas have no recovery notes.
-func (o adminBackend) RecoverCatalog(context.Context, adminapi.Recovery) (adminapi.RecoveryReport, error) {
-	return adminapi.RecoveryReport{}, fmt.Errorf("%w: use p2pctl catalog restore", adminapi.ErrRefused)
+	content := restored.Content
+	report := adminapi.RestoreReport{Source: restored.Source, LastChange: content.Time().UTC()}
+	report.Tags, report.Manifests, _ = content.Counts()
+	for user := range content.Settings(access.UserKeys, "") {
+		report.Users = append(report.Users, strings.TrimPrefix(user.Key, access.UserKeys))
+	}
+	for pin := range content.Pins() {
+		report.Pins = append(report.Pins, pin.Name+"@"+pin.Digest.String())
+	}
+	return report, nil
 }
 
 // adminError converts an error of the catalog to the matching error of the admin API, and returns other errors unchanged.
@@ -105,7 +94,7 @@ func adminError(err error) error {
 		return fmt.Errorf("%w: %w", adminapi.ErrBadBackup, err)
 	case errors.Is(err, oci.ErrDenied):
 		return fmt.Errorf("%w: %w", adminapi.ErrNotTrusted, err)
-	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNoReplica):
+	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNothingToRestore):
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
 	return err

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
@@ -52,7 +51,7 @@ func runNodeWith(t *testing.T, mode trust.Mode) *Node {
 	}
 }
 
-// TestAReplacedCatalogPausesCollections restores and rebuilds a catalog. Content that was pushed after the backup has no name any more,
+// TestAReplacedCatalogPausesCollections restores a catalog. Content that was pushed after the backup has no name any more,
 // and the operator needs time to notice.
 func TestAReplacedCatalogPausesCollections(t *testing.T) {
 	n := runNode(t)
@@ -65,13 +64,13 @@ func TestAReplacedCatalogPausesCollections(t *testing.T) {
 		t.Fatal(err)
 	}
 	raw := bytes.Clone(backup.Bytes())
-	for name, found := range map[string]func() error{
-		"restore": func() error { return o.RestoreCatalog(t.Context(), bytes.NewReader(raw), true) },
-		"recover": func() error { _, err := o.RecoverCatalog(t.Context(), adminapi.Recovery{Force: true}); return err },
+	for name, how := range map[string]adminapi.Restore{
+		"a restore":       {Backup: bytes.NewReader(raw), Force: true},
+		"another restore": {Backup: bytes.NewReader(raw), Force: true},
 	} {
 		before, _ := n.Ring()
 		id := n.catalog.ID()
-		if err := found(); err != nil {
+		if _, err := o.RestoreCatalog(t.Context(), how); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
 		if !n.hosted.CollectionPaused(t.Context()) {
@@ -112,7 +111,7 @@ func TestAnInterruptedRestorePausesCollections(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	interrupted := adminBackend{n}.RestoreCatalog(interruptedContext{ctx, n, n.catalog.ID(), cancel}, &backup, true)
+	_, interrupted := adminBackend{n}.RestoreCatalog(interruptedContext{ctx, n, n.catalog.ID(), cancel}, adminapi.Restore{Backup: &backup, Force: true})
 	for end := time.Now().Add(3 * time.Minute); time.Now().Before(end); { // collections also pause while no leader answers
 		if _, err := n.catalog.Index(t.Context()); err == nil {
 			break
@@ -120,18 +119,5 @@ func TestAnInterruptedRestorePausesCollections(t *testing.T) {
 	}
 	if !n.hosted.CollectionPaused(t.Context()) {
 		t.Errorf("after RestoreCatalog has returned %v, scheduled collections run; want them paused", interrupted)
-	}
-}
-
-// A member delays its notes until the operator gives up. The notes that were read until then are incomplete.
-func TestACanceledRecoveryFoundsNoCatalog(t *testing.T) {
-	n := runNode(t)
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	old := n.catalog.ID()
-	for range 20 { // a select chooses at random
-		if err := n.catalog.Recover(ctx, state.NewView(), true); n.catalog.ID() != old {
-			t.Fatalf("Recover after its context has ended = %v, and has replaced the catalog; want no change", err)
-		}
 	}
 }

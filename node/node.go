@@ -165,9 +165,13 @@ func (n *Node) openFarm(ctx context.Context) error {
 	}
 	n.authority = access.NewAuthority(n.cfg.Hosted.Prefix, accessSettings{n}, n.log)
 	cfg := n.cfg.Catalog
-	cfg.Dir, cfg.Node = filepath.Join(n.cfg.DataDir, catalogDir), n.id
+	cfg.Dir, cfg.Node, cfg.Server = filepath.Join(n.cfg.DataDir, catalogDir), n.id, n.server
+	if cfg.Expect == 0 && len(n.cfg.Gossip.Seeds) > 0 {
+		cfg.Expect = usualServers
+	}
 	if n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, Trusted: n.isServer, TrustIsCurrent: func(func(string) []byte) bool { return true }, Authorizer: n.authority,
+		Farm: n.gossip, Authorizer: n.authority,
+		Attachment: n.trust.Revocations, RestoreAttachment: n.trust.MergeRevocations,
 		Observer: lateRollout{n}, Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log); err != nil {
 		return err

@@ -45,7 +45,6 @@ func (n *Node) Run(ctx context.Context) error {
 	runFarm(n.trust.Run)
 	runFarm(n.operator.Run)
 	runFarm(n.authority.Run)
-	runFarm(n.foundCatalog)
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
 	servers.Go(func() error { return ignoreClosed(n.peers.Serve(peers.Listener(n.peer))) })
 	servers.Go(func() error { return n.awaitNewToken(ctx) })

@@ -1,7 +1,6 @@
 package registryapi
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -31,8 +30,6 @@ type Access interface {
 	Login(ctx context.Context, c access.Caller) error
 	// Everywhere reports whether the caller may perform the action on all hosted repositories.
 	Everywhere(ctx context.Context, c access.Caller, action access.Action) bool
-	// Forget makes the next call check the caller's credential again, although it was right a short time ago.
-	Forget(c access.Caller)
 }
 
 // authorize returns nil when the client that sent r may perform the action on the repository of q. Handlers must call it before
@@ -151,18 +148,6 @@ func (h *Handler) allow(ctx context.Context, path string, action access.Action) 
 		return contextError(ctx, err)
 	}
 	return nil
-}
-
-// recheck returns the response for a push that the farm's catalog has refused with err, although allow had permitted it: the user's
-// rights have changed in between. It checks the client's credential again, so that the response says how to log in.
-func (h *Handler) recheck(r *http.Request, q request, err error) error {
-	if h.cfg.Access == nil {
-		return err
-	}
-	ctx, cancel := h.withFirstByteTimeout(r)
-	defer cancel()
-	h.cfg.Access.Forget(access.CallerOf(ctx))
-	return cmp.Or(h.allow(ctx, q.repo.Path, actionOf(r.Method, q)), err)
 }
 
 // everywhere reports whether the client may perform the action on all hosted repositories. ctx carries the client's

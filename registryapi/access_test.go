@@ -56,7 +56,7 @@ func withRights(t testing.TB, rights string) registryapi.Config {
 	cfg.Access = access.NewPolicy(hostedPrefix, func(ctx context.Context, login access.Credential) (access.Grant, bool, error) {
 		g, err := authority.Grant(ctx, "n1", login)
 		return g, true, err
-	}, nil, quiet())
+	}, quiet())
 	return cfg
 }
 
@@ -565,7 +565,7 @@ func TestAManifestIsRefusedWhenItsLoginEndsBeforeItsLastByte(t *testing.T) {
 			return access.Grant{Wrong: true}, true, nil
 		}
 		return access.Grant{User: "alice"}, true, nil
-	}, nil, quiet())
+	}, quiet())
 	server := serveFarm(t, cfg, newFarm(t, nil))
 	index := fmt.Sprintf(`{"schemaVersion":2,"mediaType":%q,"manifests":[]}`, oci.MediaTypeOCIIndex)
 	put := func(arrive func()) int {

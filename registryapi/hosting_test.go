@@ -27,7 +27,6 @@ type farm struct {
 	store *blobstore.Store
 
 	noQuorum atomic.Bool
-	tooMany  atomic.Bool // this node has written too much
 
 	mu    sync.Mutex
 	repos map[oci.Repository]*hostedRepo
@@ -85,9 +84,6 @@ func (f *farm) Prefix() string { return hostedPrefix }
 func (f *farm) at(repo oci.Repository, create bool, do func(*hostedRepo) error) error {
 	if f.noQuorum.Load() {
 		return catalog.ErrNoQuorum
-	}
-	if f.tooMany.Load() && create {
-		return catalog.ErrTooManyWrites
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()

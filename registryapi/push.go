@@ -62,11 +62,7 @@ func (h *Handler) pushed(w *response, r *http.Request, b *requestBody) error {
 	if h.cfg.Relay != nil {
 		answer = h.passOn
 	}
-	err = answer(w, r, push{request: q, pushQuery: p, body: b})
-	if errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied) {
-		return h.recheck(r, q, err)
-	}
-	return err
+	return answer(w, r, push{request: q, pushQuery: p, body: b})
 }
 
 // A push is a parsed request that changes something.

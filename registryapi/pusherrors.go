@@ -38,7 +38,6 @@ var pushFailures = []struct {
 	{errUploadTaken, &errorResponse{status: http.StatusConflict, code: codeUploadInvalid, message: "another request goes on with this upload"}},
 	{errTooSlow, &errorResponse{status: http.StatusRequestTimeout, code: codeUploadInvalid, message: "sent too slowly"}},
 	{catalog.ErrNoQuorum, noQuorum},
-	{catalog.ErrTooManyWrites, &errorResponse{status: http.StatusTooManyRequests, code: codeTooMany, message: "too many pushes through this node today: push through a trusted node", retryAfter: time.Minute}},
 	{blobstore.ErrNotStored, &errorResponse{status: http.StatusInsufficientStorage, code: codeUnavailable, message: "no space left for hosted content on the server: see hosted.max_size and hosted.min_free"}},
 	{blobstore.ErrTooManyUploads, busy},
 	{blobstore.ErrBusy, busy},

@@ -50,17 +50,6 @@ func TestWithoutAQuorumPushesSayWhenToComeBack(t *testing.T) {
 	p.blob([]byte("data"))
 }
 
-func TestPushesSayWhenThisNodeHasWrittenTooMuch(t *testing.T) {
-	p, f := newPusher(t)
-	f.tooMany.Store(true)
-	d := oci.FromBytes(oci.SHA256, []byte("data"))
-	got := p.do("PUT", with(p.start(), d), strings.NewReader("data"))
-	wantError(t, "PUT of a blob", got, 429, "TOOMANYREQUESTS")
-	if got.header.Get("Retry-After") != "60" || !strings.Contains(got.body, "trusted node") {
-		t.Errorf("PUT of a blob: %v %s; want Retry-After and what to do", got.header, got.body)
-	}
-}
-
 func TestAnUploadGoesOnAfterTheDiskWasFull(t *testing.T) {
 	f := newFarm(t, func(c *blobstore.Config) { c.MaxHosted = 5 << 20 })
 	p := pusher{t: t, server: serveFarm(t, hostedConfig(), f), repo: hostedPrefix + "/team/app"}

@@ -12,15 +12,15 @@ import (
 )
 
 func newCatalog(a *app) *cobra.Command {
-	cmd := newGroup("catalog", "Show, back up and repair the catalog", `p2pctl catalog shows the state of the catalog. The catalog describes the hosted
-content: repositories, tags and manifests. It also stores pins and join tokens. When
-most of its voters are down, clients cannot push, and hosted tags resolve to their
-last known digest. All other pulls continue.
+	cmd := newGroup("catalog", "Show, back up and restore the catalog", `p2pctl catalog shows the state of the catalog. The catalog describes the hosted
+content: repositories, tags and manifests. It also stores pins and users. Every server
+has a replica, and up to five servers vote. When most voters are down, clients cannot
+push, and hosted tags resolve to their last known digest. All other pulls continue.
 
-The commands restore, recover and bootstrap replace a catalog that is lost.`,
+If they never come back, p2pctl catalog restore makes pushes work again.`,
 		&cobra.Command{
 			Use: "status", Short: "Show the state of the catalog and its voters", Args: cobra.NoArgs, RunE: a.command(a.catalogStatus),
-		}, newBackup(a), newRestore(a), newRecover(a), newBootstrap(a))
+		}, newBackup(a), newRestore(a))
 	cmd.RunE = a.command(a.catalogStatus)
 	return cmd
 }
@@ -101,23 +101,31 @@ func voterTable(s adminapi.CatalogStatus) *table {
 		if v.Trails >= 0 {
 			behind = strconv.FormatInt(v.Trails, 10)
 		}
-		t.add(markSelf(v.Node, s.Self), v.Zone, role, state, behind)
+		t.add(voterName(v, s.Self), v.Zone, role, state, behind)
 	}
 	return t
+}
+
+// voterName returns the name of a voter, with a mark if it is the node that was asked.
+func voterName(v adminapi.Voter, self string) string {
+	if v.Node == self {
+		return markSelf(v.Label(), v.Label())
+	}
+	return v.Label()
 }
 
 // catalogWarnings returns a text for each problem: this node cannot use the catalog, a voter does not answer or cannot write to
 // its disk, or the node reports trouble. It returns nil when there is no problem.
 func catalogWarnings(s adminapi.CatalogStatus) []string {
 	var out []string
-	if s.State != adminapi.CatalogVoter && s.State != adminapi.CatalogNonVoter {
+	if !s.Usable() {
 		out = append(out, s.State)
 	}
 	for _, v := range s.Voters {
 		if !v.Alive {
-			out = append(out, fmt.Sprintf("voter %s does not answer", v.Node))
+			out = append(out, fmt.Sprintf("voter %s does not answer", v.Label()))
 		} else if v.Problem != "" {
-			out = append(out, fmt.Sprintf("voter %s cannot write to its disk: %s", v.Node, v.Problem))
+			out = append(out, fmt.Sprintf("voter %s cannot write to its disk: %s", v.Label(), v.Problem))
 		}
 	}
 	if s.Trouble != "" && !strings.HasPrefix(s.Trouble, s.State) {

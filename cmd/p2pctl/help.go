@@ -33,8 +33,6 @@ var examples = []string{
 	"catalog status",
 	"catalog backup catalog.backup",
 	"catalog restore catalog.backup --force",
-	"catalog recover --force",
-	"catalog bootstrap --force",
 	"completion bash >p2pctl.bash",
 	"completion zsh >p2pctl.zsh",
 	"completion fish >p2pctl.fish",

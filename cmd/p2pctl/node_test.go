@@ -164,39 +164,21 @@ func (n fileNode) CollectGarbage(_ context.Context, dryRun bool) (r adminapi.Gar
 	return r, err
 }
 
-func (n fileNode) PrepareRepair(_ context.Context, lost []string) error {
-	if n.has("silent") && strings.Join(lost, " ") != "beta-2e gamma-3d" {
-		return adminapi.ErrTrustedSilent
+func (n fileNode) RestoreCatalog(_ context.Context, how adminapi.Restore) (r adminapi.RestoreReport, err error) {
+	if how.Backup != nil {
+		raw, err := io.ReadAll(how.Backup)
+		if err != nil {
+			return r, err
+		}
+		if !strings.HasPrefix(string(raw), "p2pcatl") {
+			return r, fmt.Errorf("restore catalog: %w", adminapi.ErrBadBackup)
+		}
+		if err := os.WriteFile(filepath.Join(n.dir, "restored"), raw, 0o600); err != nil {
+			return r, err
+		}
 	}
-	return nil
-}
-
-func (n fileNode) RestoreCatalog(_ context.Context, backup io.Reader, force bool) error {
-	raw, err := io.ReadAll(backup)
-	if err != nil {
-		return err
-	}
-	if !strings.HasPrefix(string(raw), "p2pcatl") {
-		return fmt.Errorf("restore catalog: %w", adminapi.ErrBadBackup)
-	}
-	if err := os.WriteFile(filepath.Join(n.dir, "restored"), raw, 0o600); err != nil {
-		return err
-	}
-	return n.replaceCatalog(force, "restore %v", force)
-}
-
-func (n fileNode) RecoverCatalog(_ context.Context, how adminapi.Recovery) (r adminapi.RecoveryReport, err error) {
-	if n.has("no-users") && !how.WithoutUsers {
-		return r, adminapi.ErrUsersUnknown
-	}
-	err = errors.Join(
-		n.replaceCatalog(how.Force, "recover %v%s", how.Force, strings.Join(append([]string{""}, how.Accept...), " ")), n.read("recovered.json", &r),
-	)
+	err = errors.Join(n.replaceCatalog(how.Force, "restore set-aside=%v force=%v", how.SetAside, how.Force), n.read("restored.json", &r))
 	return r, err
-}
-
-func (n fileNode) BootstrapCatalog(context.Context) error {
-	return n.replaceCatalog(false, "bootstrap")
 }
 
 func (n fileNode) FarmCA() (string, error) {

@@ -208,6 +208,10 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Maximum rate at which this server fetches missing replicas from other servers.",
 		},
 		{
+			Path: "catalog.expect", field: single(&n.Catalog.Expect, "number, 0: 3 with join, 1 without", intFrom(0, 100)),
+			Help: "Servers that must see each other before they found the catalog. Set it in a farm of one or two servers that has join.",
+		},
+		{
 			Path: "hosted.stale_tags", field: single(&n.Hosted.StaleTags, "duration, 0: never", zeroOrDurationFrom(time.Second)),
 			Help: "Time for which hosted tags resolve to their last known digest after the catalog has lost its quorum. Later they get status 503.",
 		},

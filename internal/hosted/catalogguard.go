@@ -67,7 +67,7 @@ type GuardedCatalog interface {
 	// Local returns the content of this server's replica.
 	Local() catalog.View
 	// Covers reports whether the catalog has replaced the one with the ID old, or comes from a backup of it.
-	Covers(ctx context.Context, node, old string) (bool, error)
+	Covers(ctx context.Context, old string) (bool, error)
 }
 
 // Run gives the blobs to a new catalog as soon as that is safe, until ctx ends. It returns the error of ctx.
@@ -90,7 +90,7 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 		return nil
 	}
 	if owner != anyCatalog && !g.linksAll(c.Local()) {
-		if isSuccessor, err := c.Covers(ctx, "", owner); err != nil || !isSuccessor {
+		if isSuccessor, err := c.Covers(ctx, owner); err != nil || !isSuccessor {
 			return err
 		}
 	}

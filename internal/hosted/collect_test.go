@@ -3,12 +3,9 @@ package hosted_test
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/farm/catalog"
-	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -31,7 +28,7 @@ func windowsImage(t *testing.T, config oci.Descriptor, layers ...oci.Descriptor)
 }
 
 func TestCollectKeepsLayersWithURLsThatWerePushed(t *testing.T) {
-	r, f := newRegistry(t)
+	r, _ := newRegistry(t)
 	ctx := t.Context()
 	absent := func(text string) oci.Descriptor {
 		return oci.Descriptor{Digest: oci.FromBytes(oci.SHA256, []byte(text)), Size: int64(len(text))}
@@ -40,10 +37,6 @@ func TestCollectKeepsLayersWithURLsThatWerePushed(t *testing.T) {
 	m := windowsImage(t, pushBlob(t, r, "config"), before, after, never, before)
 	if err := r.PutManifest(ctx, app, m); err != nil {
 		t.Fatalf("PutManifest without some layers that have URLs = %v; want nil", err)
-	}
-	notes, err := state.DecodeNote(f.store.Note(m.Digest))
-	if err != nil || len(notes) != 1 || len(notes[0].Blobs) != 2 || !slices.ContainsFunc(notes[0].Blobs, func(b catalog.NoteBlob) bool { return b.Digest == before.Digest }) {
-		t.Errorf("recovery note = %+v, %v; want the config and the layer that was pushed", notes, err)
 	}
 	pushBlob(t, r, "after")
 	collected, err := r.Collect(ctx, false)

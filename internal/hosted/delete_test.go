@@ -5,6 +5,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -35,7 +36,7 @@ func TestACollectionEndsWhenTheCatalogIsReplaced(t *testing.T) {
 	pushBlob(t, r, "after the backup")
 	f.onCall = func(string) {
 		f.onCall = nil
-		if err := f.Restore(t.Context(), &backup, true, hosted.CollectionPause()); err != nil {
+		if _, err := f.Restore(t.Context(), catalog.RestoreOptions{Backup: &backup, Force: true, Settings: []catalog.Setting{hosted.CollectionPause()}}); err != nil {
 			t.Error(err)
 		}
 	}

@@ -102,9 +102,9 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 	unreachable := errors.New("there is no other node")
 	conn := func(string) (grpc.ClientConnInterface, error) { return nil, unreachable }
 	cfg := catalog.Default()
-	cfg.Dir, cfg.Node, cfg.NoSync = t.TempDir(), self, true
+	cfg.Dir, cfg.Node, cfg.NoSync, cfg.Server = t.TempDir(), self, true, true
 	f.Catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: f, Trusted: func(string) bool { return true }, Streams: bufconn.Listen(1), Conn: conn, Observer: f,
+		Farm: f, Streams: bufconn.Listen(1), Conn: conn, Observer: f,
 		Dial: func(context.Context, string) (net.Conn, error) { return nil, unreachable },
 	}, log)
 	if err != nil {
@@ -133,8 +133,8 @@ func newRegistry(t *testing.T, retention ...hosted.Rule) (*hosted.Registry, *far
 			t.Error(err)
 		}
 	})
-	if err := f.Found(t.Context()); err != nil {
-		t.Fatalf("Found = %v; want nil", err)
+	if _, err := f.Index(t.Context()); err != nil {
+		t.Fatalf("Index of a new catalog = %v; want nil", err)
 	}
 	return r, f
 }

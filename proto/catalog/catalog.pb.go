@@ -36,11 +36,11 @@ const (
 	Question_KIND_MANIFEST     Question_Kind = 4
 	Question_KIND_LINK         Question_Kind = 5
 	Question_KIND_REFERRERS    Question_Kind = 6
-	Question_KIND_PIN          Question_Kind = 7 // without a name: all pins and warm images, with their hash as the value
+	Question_KIND_PIN          Question_Kind = 7
 	Question_KIND_DIGESTS      Question_Kind = 8
 	Question_KIND_HOLDS        Question_Kind = 9
 	Question_KIND_SETTING      Question_Kind = 10
-	Question_KIND_NOTES        Question_Kind = 11
+	Question_KIND_PLAN         Question_Kind = 11 // all pins and warm images, with their hash as the value
 	Question_KIND_HOLDS_ALL    Question_Kind = 12
 	Question_KIND_UNUSED       Question_Kind = 13
 	Question_KIND_SETTINGS     Question_Kind = 14
@@ -61,7 +61,7 @@ var (
 		8:  "KIND_DIGESTS",
 		9:  "KIND_HOLDS",
 		10: "KIND_SETTING",
-		11: "KIND_NOTES",
+		11: "KIND_PLAN",
 		12: "KIND_HOLDS_ALL",
 		13: "KIND_UNUSED",
 		14: "KIND_SETTINGS",
@@ -79,7 +79,7 @@ var (
 		"KIND_DIGESTS":      8,
 		"KIND_HOLDS":        9,
 		"KIND_SETTING":      10,
-		"KIND_NOTES":        11,
+		"KIND_PLAN":         11,
 		"KIND_HOLDS_ALL":    12,
 		"KIND_UNUSED":       13,
 		"KIND_SETTINGS":     14,
@@ -111,7 +111,7 @@ func (x Question_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Question_Kind.Descriptor instead.
 func (Question_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{20, 0}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13, 0}
 }
 
 // Preface is the first message on a stream of raft, after its length in two bytes.
@@ -251,6 +251,7 @@ type Server struct {
 	Raft          string                 `protobuf:"bytes,2,opt,name=raft,proto3" json:"raft,omitempty"`
 	Voter         bool                   `protobuf:"varint,3,opt,name=voter,proto3" json:"voter,omitempty"`
 	Problem       string                 `protobuf:"bytes,4,opt,name=problem,proto3" json:"problem,omitempty"` // why the replica cannot write to its disk, as far as the leader knows; empty: it can
+	Silent        bool                   `protobuf:"varint,5,opt,name=silent,proto3" json:"silent,omitempty"`  // it does not answer the leader
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -313,9 +314,15 @@ func (x *Server) GetProblem() string {
 	return ""
 }
 
+func (x *Server) GetSilent() bool {
+	if x != nil {
+		return x.Silent
+	}
+	return false
+}
+
 type HelloRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -350,28 +357,25 @@ func (*HelloRequest) Descriptor() ([]byte, []int) {
 	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *HelloRequest) GetNode() string {
-	if x != nil {
-		return x.Node
-	}
-	return ""
-}
-
 type HelloReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Catalog       string                 `protobuf:"bytes,2,opt,name=catalog,proto3" json:"catalog,omitempty"`  // the catalog that the node belongs to; empty: none
-	Raft          string                 `protobuf:"bytes,3,opt,name=raft,proto3" json:"raft,omitempty"`        // name of the node's replica, or of the one that it would start
-	Replica       bool                   `protobuf:"varint,4,opt,name=replica,proto3" json:"replica,omitempty"` // the node keeps a replica of the catalog
-	Leader        string                 `protobuf:"bytes,5,opt,name=leader,proto3" json:"leader,omitempty"`    // node id; empty: unknown
-	Servers       []*Server              `protobuf:"bytes,6,rep,name=servers,proto3" json:"servers,omitempty"`  // raft's configuration, as far as the node knows it
-	Applied       uint64                 `protobuf:"varint,7,opt,name=applied,proto3" json:"applied,omitempty"` // last log index that the replica has applied
-	Commit        uint64                 `protobuf:"varint,8,opt,name=commit,proto3" json:"commit,omitempty"`   // last log index that is known to be committed
-	Term          uint64                 `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`
-	Replaced      []string               `protobuf:"bytes,10,rep,name=replaced,proto3" json:"replaced,omitempty"`                           // catalogs that an operator replaced by this one
-	Problem       string                 `protobuf:"bytes,11,opt,name=problem,proto3" json:"problem,omitempty"`                             // why the node's replica cannot write to its disk; empty: it can
-	RightsIndex   uint64                 `protobuf:"varint,12,opt,name=rights_index,json=rightsIndex,proto3" json:"rights_index,omitempty"` // log index of the newest document of rights that the node has heard of; 0: none
-	Stamps        *Stamps                `protobuf:"bytes,13,opt,name=stamps,proto3" json:"stamps,omitempty"`                               // the newest ones that the node has heard of
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Node     string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Draining bool                   `protobuf:"varint,2,opt,name=draining,proto3" json:"draining,omitempty"`
+	Stopping bool                   `protobuf:"varint,3,opt,name=stopping,proto3" json:"stopping,omitempty"`
+	Founder  string                 `protobuf:"bytes,4,opt,name=founder,proto3" json:"founder,omitempty"` // while the server has no catalog: the lowest id among the servers that it knows
+	Catalog  string                 `protobuf:"bytes,5,opt,name=catalog,proto3" json:"catalog,omitempty"` // the catalog that the server belongs to; empty: none
+	// The other fields describe the server's replica.
+	Raft          string    `protobuf:"bytes,6,opt,name=raft,proto3" json:"raft,omitempty"`       // its name
+	Leader        string    `protobuf:"bytes,7,opt,name=leader,proto3" json:"leader,omitempty"`   // node id; empty: unknown
+	Servers       []*Server `protobuf:"bytes,8,rep,name=servers,proto3" json:"servers,omitempty"` // raft's configuration
+	Term          uint64    `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`
+	Applied       uint64    `protobuf:"varint,10,opt,name=applied,proto3" json:"applied,omitempty"`                   // last log index that it has applied; 0: it has received nothing yet
+	Commit        uint64    `protobuf:"varint,11,opt,name=commit,proto3" json:"commit,omitempty"`                     // last log index that is known to be committed
+	Last          uint64    `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`                         // index of the last entry of its log
+	LastTerm      uint64    `protobuf:"varint,13,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"` // term of that entry
+	Written       bool      `protobuf:"varint,14,opt,name=written,proto3" json:"written,omitempty"`                   // a user has written to the catalog
+	Replaced      []string  `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`                  // catalogs that an operator has replaced by this one
+	Problem       string    `protobuf:"bytes,16,opt,name=problem,proto3" json:"problem,omitempty"`                    // why it cannot write to its disk; empty: it can
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -413,6 +417,27 @@ func (x *HelloReply) GetNode() string {
 	return ""
 }
 
+func (x *HelloReply) GetDraining() bool {
+	if x != nil {
+		return x.Draining
+	}
+	return false
+}
+
+func (x *HelloReply) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
+}
+
+func (x *HelloReply) GetFounder() string {
+	if x != nil {
+		return x.Founder
+	}
+	return ""
+}
+
 func (x *HelloReply) GetCatalog() string {
 	if x != nil {
 		return x.Catalog
@@ -425,13 +450,6 @@ func (x *HelloReply) GetRaft() string {
 		return x.Raft
 	}
 	return ""
-}
-
-func (x *HelloReply) GetReplica() bool {
-	if x != nil {
-		return x.Replica
-	}
-	return false
 }
 
 func (x *HelloReply) GetLeader() string {
@@ -448,6 +466,13 @@ func (x *HelloReply) GetServers() []*Server {
 	return nil
 }
 
+func (x *HelloReply) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
 func (x *HelloReply) GetApplied() uint64 {
 	if x != nil {
 		return x.Applied
@@ -462,11 +487,25 @@ func (x *HelloReply) GetCommit() uint64 {
 	return 0
 }
 
-func (x *HelloReply) GetTerm() uint64 {
+func (x *HelloReply) GetLast() uint64 {
 	if x != nil {
-		return x.Term
+		return x.Last
 	}
 	return 0
+}
+
+func (x *HelloReply) GetLastTerm() uint64 {
+	if x != nil {
+		return x.LastTerm
+	}
+	return 0
+}
+
+func (x *HelloReply) GetWritten() bool {
+	if x != nil {
+		return x.Written
+	}
+	return false
 }
 
 func (x *HelloReply) GetReplaced() []string {
@@ -483,281 +522,6 @@ func (x *HelloReply) GetProblem() string {
 	return ""
 }
 
-func (x *HelloReply) GetRightsIndex() uint64 {
-	if x != nil {
-		return x.RightsIndex
-	}
-	return 0
-}
-
-func (x *HelloReply) GetStamps() *Stamps {
-	if x != nil {
-		return x.Stamps
-	}
-	return nil
-}
-
-// Stamps identify the rights and the users' passwords in one state of a catalog. They reveal neither names nor hashes.
-type Stamps struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
-	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`           // log index of the state
-	Stamps        []uint32               `protobuf:"fixed32,3,rep,packed,name=stamps,proto3" json:"stamps,omitempty"` // one for the rights, and one for each user
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Stamps) Reset() {
-	*x = Stamps{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Stamps) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Stamps) ProtoMessage() {}
-
-func (x *Stamps) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Stamps.ProtoReflect.Descriptor instead.
-func (*Stamps) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *Stamps) GetCatalog() string {
-	if x != nil {
-		return x.Catalog
-	}
-	return ""
-}
-
-func (x *Stamps) GetIndex() uint64 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *Stamps) GetStamps() []uint32 {
-	if x != nil {
-		return x.Stamps
-	}
-	return nil
-}
-
-type JoinRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
-	Leader        string                 `protobuf:"bytes,2,opt,name=leader,proto3" json:"leader,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *JoinRequest) Reset() {
-	*x = JoinRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *JoinRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*JoinRequest) ProtoMessage() {}
-
-func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
-func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *JoinRequest) GetCatalog() string {
-	if x != nil {
-		return x.Catalog
-	}
-	return ""
-}
-
-func (x *JoinRequest) GetLeader() string {
-	if x != nil {
-		return x.Leader
-	}
-	return ""
-}
-
-type JoinReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Refusal       string                 `protobuf:"bytes,1,opt,name=refusal,proto3" json:"refusal,omitempty"`
-	Raft          string                 `protobuf:"bytes,2,opt,name=raft,proto3" json:"raft,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *JoinReply) Reset() {
-	*x = JoinReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *JoinReply) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*JoinReply) ProtoMessage() {}
-
-func (x *JoinReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use JoinReply.ProtoReflect.Descriptor instead.
-func (*JoinReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{7}
-}
-
-func (x *JoinReply) GetRefusal() string {
-	if x != nil {
-		return x.Refusal
-	}
-	return ""
-}
-
-func (x *JoinReply) GetRaft() string {
-	if x != nil {
-		return x.Raft
-	}
-	return ""
-}
-
-type RetireRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
-	Raft          string                 `protobuf:"bytes,2,opt,name=raft,proto3" json:"raft,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RetireRequest) Reset() {
-	*x = RetireRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RetireRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RetireRequest) ProtoMessage() {}
-
-func (x *RetireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RetireRequest.ProtoReflect.Descriptor instead.
-func (*RetireRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *RetireRequest) GetCatalog() string {
-	if x != nil {
-		return x.Catalog
-	}
-	return ""
-}
-
-func (x *RetireRequest) GetRaft() string {
-	if x != nil {
-		return x.Raft
-	}
-	return ""
-}
-
-type RetireReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Refusal       string                 `protobuf:"bytes,1,opt,name=refusal,proto3" json:"refusal,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RetireReply) Reset() {
-	*x = RetireReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RetireReply) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RetireReply) ProtoMessage() {}
-
-func (x *RetireReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RetireReply.ProtoReflect.Descriptor instead.
-func (*RetireReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *RetireReply) GetRefusal() string {
-	if x != nil {
-		return x.Refusal
-	}
-	return ""
-}
-
 type ConfirmRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
@@ -768,7 +532,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -780,7 +544,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -793,7 +557,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{10}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ConfirmRequest) GetCatalog() string {
@@ -820,7 +584,7 @@ type ConfirmReply struct {
 
 func (x *ConfirmReply) Reset() {
 	*x = ConfirmReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -832,7 +596,7 @@ func (x *ConfirmReply) String() string {
 func (*ConfirmReply) ProtoMessage() {}
 
 func (x *ConfirmReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -845,7 +609,7 @@ func (x *ConfirmReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmReply.ProtoReflect.Descriptor instead.
 func (*ConfirmReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{11}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ConfirmReply) GetRefusal() string {
@@ -868,14 +632,14 @@ type Redirect struct {
 	Leader        string                 `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
 	Refusal       string                 `protobuf:"bytes,2,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	Appended      bool                   `protobuf:"varint,3,opt,name=appended,proto3" json:"appended,omitempty"`                          // the command may have been appended
-	TwoCatalogs   bool                   `protobuf:"varint,4,opt,name=two_catalogs,json=twoCatalogs,proto3" json:"two_catalogs,omitempty"` // members of another farm are here, so nobody may delete content
+	TwoCatalogs   bool                   `protobuf:"varint,4,opt,name=two_catalogs,json=twoCatalogs,proto3" json:"two_catalogs,omitempty"` // the farm has two catalogs, so nobody may delete content
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Redirect) Reset() {
 	*x = Redirect{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -887,7 +651,7 @@ func (x *Redirect) String() string {
 func (*Redirect) ProtoMessage() {}
 
 func (x *Redirect) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -900,7 +664,7 @@ func (x *Redirect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redirect.ProtoReflect.Descriptor instead.
 func (*Redirect) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{12}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Redirect) GetLeader() string {
@@ -931,122 +695,18 @@ func (x *Redirect) GetTwoCatalogs() bool {
 	return false
 }
 
-type ReadIndexRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReadIndexRequest) Reset() {
-	*x = ReadIndexRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReadIndexRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReadIndexRequest) ProtoMessage() {}
-
-func (x *ReadIndexRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReadIndexRequest.ProtoReflect.Descriptor instead.
-func (*ReadIndexRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *ReadIndexRequest) GetCatalog() string {
-	if x != nil {
-		return x.Catalog
-	}
-	return ""
-}
-
-type ReadIndexReply struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Redirect      *Redirect              `protobuf:"bytes,1,opt,name=redirect,proto3" json:"redirect,omitempty"`
-	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	Time          int64                  `protobuf:"varint,3,opt,name=time,proto3" json:"time,omitempty"` // the leader's clock, in nanoseconds since 1970
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ReadIndexReply) Reset() {
-	*x = ReadIndexReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ReadIndexReply) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ReadIndexReply) ProtoMessage() {}
-
-func (x *ReadIndexReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ReadIndexReply.ProtoReflect.Descriptor instead.
-func (*ReadIndexReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *ReadIndexReply) GetRedirect() *Redirect {
-	if x != nil {
-		return x.Redirect
-	}
-	return nil
-}
-
-func (x *ReadIndexReply) GetIndex() uint64 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *ReadIndexReply) GetTime() int64 {
-	if x != nil {
-		return x.Time
-	}
-	return 0
-}
-
 type ApplyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
 	Command       []byte                 `protobuf:"bytes,2,opt,name=command,proto3" json:"command,omitempty"`
-	Credential    string                 `protobuf:"bytes,3,opt,name=credential,proto3" json:"credential,omitempty"` // of the client that the command is for, as in an Authorization header; empty: none
+	User          string                 `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"` // who has pushed, for the history; empty: unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ApplyRequest) Reset() {
 	*x = ApplyRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +718,7 @@ func (x *ApplyRequest) String() string {
 func (*ApplyRequest) ProtoMessage() {}
 
 func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +731,7 @@ func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyRequest.ProtoReflect.Descriptor instead.
 func (*ApplyRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{15}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ApplyRequest) GetCatalog() string {
@@ -1088,9 +748,9 @@ func (x *ApplyRequest) GetCommand() []byte {
 	return nil
 }
 
-func (x *ApplyRequest) GetCredential() string {
+func (x *ApplyRequest) GetUser() string {
 	if x != nil {
-		return x.Credential
+		return x.User
 	}
 	return ""
 }
@@ -1105,7 +765,7 @@ type ApplyReply struct {
 
 func (x *ApplyReply) Reset() {
 	*x = ApplyReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +777,7 @@ func (x *ApplyReply) String() string {
 func (*ApplyReply) ProtoMessage() {}
 
 func (x *ApplyReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1130,7 +790,7 @@ func (x *ApplyReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyReply.ProtoReflect.Descriptor instead.
 func (*ApplyReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{16}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ApplyReply) GetRedirect() *Redirect {
@@ -1150,15 +810,14 @@ func (x *ApplyReply) GetResult() []byte {
 type GrantRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
-	Credential    string                 `protobuf:"bytes,2,opt,name=credential,proto3" json:"credential,omitempty"`                       // as in an Authorization header; empty for an anonymous client
-	RightsIndex   uint64                 `protobuf:"varint,3,opt,name=rights_index,json=rightsIndex,proto3" json:"rights_index,omitempty"` // as in HelloReply; a voter with an older state does not answer
+	Credential    string                 `protobuf:"bytes,2,opt,name=credential,proto3" json:"credential,omitempty"` // as in an Authorization header; empty for an anonymous client
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GrantRequest) Reset() {
 	*x = GrantRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1170,7 +829,7 @@ func (x *GrantRequest) String() string {
 func (*GrantRequest) ProtoMessage() {}
 
 func (x *GrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1183,7 +842,7 @@ func (x *GrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRequest.ProtoReflect.Descriptor instead.
 func (*GrantRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{17}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GrantRequest) GetCatalog() string {
@@ -1200,25 +859,17 @@ func (x *GrantRequest) GetCredential() string {
 	return ""
 }
 
-func (x *GrantRequest) GetRightsIndex() uint64 {
-	if x != nil {
-		return x.RightsIndex
-	}
-	return 0
-}
-
 type GrantReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Redirect      *Redirect              `protobuf:"bytes,1,opt,name=redirect,proto3" json:"redirect,omitempty"`                           // set when the node has no vote, or an older state than rights_index
-	Grant         []byte                 `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`                                 // access.Grant as JSON
-	RightsIndex   uint64                 `protobuf:"varint,3,opt,name=rights_index,json=rightsIndex,proto3" json:"rights_index,omitempty"` // as in HelloReply
+	Redirect      *Redirect              `protobuf:"bytes,1,opt,name=redirect,proto3" json:"redirect,omitempty"` // set when the server belongs to another catalog
+	Grant         []byte                 `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`       // access.Grant as JSON
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GrantReply) Reset() {
 	*x = GrantReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1230,7 +881,7 @@ func (x *GrantReply) String() string {
 func (*GrantReply) ProtoMessage() {}
 
 func (x *GrantReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[18]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1243,7 +894,7 @@ func (x *GrantReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantReply.ProtoReflect.Descriptor instead.
 func (*GrantReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{18}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GrantReply) GetRedirect() *Redirect {
@@ -1260,13 +911,6 @@ func (x *GrantReply) GetGrant() []byte {
 	return nil
 }
 
-func (x *GrantReply) GetRightsIndex() uint64 {
-	if x != nil {
-		return x.RightsIndex
-	}
-	return 0
-}
-
 type QueryRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
@@ -1278,7 +922,7 @@ type QueryRequest struct {
 
 func (x *QueryRequest) Reset() {
 	*x = QueryRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[19]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1290,7 +934,7 @@ func (x *QueryRequest) String() string {
 func (*QueryRequest) ProtoMessage() {}
 
 func (x *QueryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[19]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1303,7 +947,7 @@ func (x *QueryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryRequest.ProtoReflect.Descriptor instead.
 func (*QueryRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{19}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *QueryRequest) GetCatalog() string {
@@ -1335,7 +979,7 @@ type Question struct {
 	Name          string                 `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"` // tag, pin, setting, artifact type, id of a replaced catalog, or what a page begins after
 	Digest        string                 `protobuf:"bytes,4,opt,name=digest,proto3" json:"digest,omitempty"`
 	Count         uint32                 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`                         // of a page, at most
-	Digests       []string               `protobuf:"bytes,6,rep,name=digests,proto3" json:"digests,omitempty"`                      // for KIND_NOTES and KIND_HOLDS_ALL
+	Digests       []string               `protobuf:"bytes,6,rep,name=digests,proto3" json:"digests,omitempty"`                      // for KIND_HOLDS_ALL
 	Before        int64                  `protobuf:"varint,7,opt,name=before,proto3" json:"before,omitempty"`                       // only links that are older, in nanoseconds since 1970
 	Prefix        string                 `protobuf:"bytes,8,opt,name=prefix,proto3" json:"prefix,omitempty"`                        // of the settings' keys
 	KnownHash     []byte                 `protobuf:"bytes,9,opt,name=known_hash,json=knownHash,proto3" json:"known_hash,omitempty"` // of the pins and warm images that the node has; the answer does not repeat them
@@ -1346,7 +990,7 @@ type Question struct {
 
 func (x *Question) Reset() {
 	*x = Question{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[20]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1358,7 +1002,7 @@ func (x *Question) String() string {
 func (*Question) ProtoMessage() {}
 
 func (x *Question) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[20]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1371,7 +1015,7 @@ func (x *Question) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Question.ProtoReflect.Descriptor instead.
 func (*Question) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{20}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Question) GetKind() Question_Kind {
@@ -1455,21 +1099,20 @@ type Answer struct {
 	Used          bool                   `protobuf:"varint,7,opt,name=used,proto3" json:"used,omitempty"` // by a manifest of the repository
 	Pin           *Pin                   `protobuf:"bytes,8,opt,name=pin,proto3" json:"pin,omitempty"`
 	Value         []byte                 `protobuf:"bytes,9,opt,name=value,proto3" json:"value,omitempty"`
-	Notes         [][]byte               `protobuf:"bytes,10,rep,name=notes,proto3" json:"notes,omitempty"`         // one for each digest of the question, in order; the last ones are left out of a large answer
 	Holds         []bool                 `protobuf:"varint,11,rep,packed,name=holds,proto3" json:"holds,omitempty"` // for each digest of the question, whether any repository has it
 	Links         []*Link                `protobuf:"bytes,12,rep,name=links,proto3" json:"links,omitempty"`
 	Next          *Link                  `protobuf:"bytes,13,opt,name=next,proto3" json:"next,omitempty"` // what the next page begins after; unset when there is none
 	Settings      []*Setting             `protobuf:"bytes,14,rep,name=settings,proto3" json:"settings,omitempty"`
 	More          bool                   `protobuf:"varint,15,opt,name=more,proto3" json:"more,omitempty"`                                     // there are settings after the last one
 	SettingIndex  uint64                 `protobuf:"varint,16,opt,name=setting_index,json=settingIndex,proto3" json:"setting_index,omitempty"` // of the setting's last change
-	Pins          []*Pin                 `protobuf:"bytes,17,rep,name=pins,proto3" json:"pins,omitempty"`
+	Pins          []*Pin                 `protobuf:"bytes,10,rep,name=pins,proto3" json:"pins,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Answer) Reset() {
 	*x = Answer{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[21]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1124,7 @@ func (x *Answer) String() string {
 func (*Answer) ProtoMessage() {}
 
 func (x *Answer) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[21]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1137,7 @@ func (x *Answer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Answer.ProtoReflect.Descriptor instead.
 func (*Answer) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{21}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Answer) GetFound() bool {
@@ -1560,13 +1203,6 @@ func (x *Answer) GetValue() []byte {
 	return nil
 }
 
-func (x *Answer) GetNotes() [][]byte {
-	if x != nil {
-		return x.Notes
-	}
-	return nil
-}
-
 func (x *Answer) GetHolds() []bool {
 	if x != nil {
 		return x.Holds
@@ -1626,7 +1262,7 @@ type QueryReply struct {
 
 func (x *QueryReply) Reset() {
 	*x = QueryReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[22]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1638,7 +1274,7 @@ func (x *QueryReply) String() string {
 func (*QueryReply) ProtoMessage() {}
 
 func (x *QueryReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[22]
+	mi := &file_proto_catalog_catalog_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1651,7 +1287,7 @@ func (x *QueryReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueryReply.ProtoReflect.Descriptor instead.
 func (*QueryReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{22}
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *QueryReply) GetRedirect() *Redirect {
@@ -1668,28 +1304,28 @@ func (x *QueryReply) GetAnswer() *Answer {
 	return nil
 }
 
-type BackupRequest struct {
+type LastStateRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Catalog       string                 `protobuf:"bytes,1,opt,name=catalog,proto3" json:"catalog,omitempty"`
+	SetAside      bool                   `protobuf:"varint,1,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"` // not the replica, but the catalog that the server had before its token changed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *BackupRequest) Reset() {
-	*x = BackupRequest{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[23]
+func (x *LastStateRequest) Reset() {
+	*x = LastStateRequest{}
+	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *BackupRequest) String() string {
+func (x *LastStateRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*BackupRequest) ProtoMessage() {}
+func (*LastStateRequest) ProtoMessage() {}
 
-func (x *BackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[23]
+func (x *LastStateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_catalog_catalog_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1700,40 +1336,40 @@ func (x *BackupRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use BackupRequest.ProtoReflect.Descriptor instead.
-func (*BackupRequest) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{23}
+// Deprecated: Use LastStateRequest.ProtoReflect.Descriptor instead.
+func (*LastStateRequest) Descriptor() ([]byte, []int) {
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{16}
 }
 
-func (x *BackupRequest) GetCatalog() string {
+func (x *LastStateRequest) GetSetAside() bool {
 	if x != nil {
-		return x.Catalog
+		return x.SetAside
 	}
-	return ""
+	return false
 }
 
-type BackupReply struct {
+type LastStateReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *BackupReply) Reset() {
-	*x = BackupReply{}
-	mi := &file_proto_catalog_catalog_proto_msgTypes[24]
+func (x *LastStateReply) Reset() {
+	*x = LastStateReply{}
+	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *BackupReply) String() string {
+func (x *LastStateReply) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*BackupReply) ProtoMessage() {}
+func (*LastStateReply) ProtoMessage() {}
 
-func (x *BackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_catalog_proto_msgTypes[24]
+func (x *LastStateReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_catalog_catalog_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,12 +1380,12 @@ func (x *BackupReply) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use BackupReply.ProtoReflect.Descriptor instead.
-func (*BackupReply) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{24}
+// Deprecated: Use LastStateReply.ProtoReflect.Descriptor instead.
+func (*LastStateReply) Descriptor() ([]byte, []int) {
+	return file_proto_catalog_catalog_proto_rawDescGZIP(), []int{17}
 }
 
-func (x *BackupReply) GetData() []byte {
+func (x *LastStateReply) GetData() []byte {
 	if x != nil {
 		return x.Data
 	}
@@ -1769,45 +1405,33 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\ato_node\x18\x05 \x01(\tR\x06toNode\x12\x17\n" +
 	"\ato_raft\x18\x06 \x01(\tR\x06toRaft\"(\n" +
 	"\fPrefaceReply\x12\x18\n" +
-	"\arefusal\x18\x01 \x01(\tR\arefusal\"`\n" +
+	"\arefusal\x18\x01 \x01(\tR\arefusal\"x\n" +
 	"\x06Server\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04raft\x18\x02 \x01(\tR\x04raft\x12\x14\n" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x18\n" +
-	"\aproblem\x18\x04 \x01(\tR\aproblem\"\"\n" +
-	"\fHelloRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\"\x85\x03\n" +
+	"\aproblem\x18\x04 \x01(\tR\aproblem\x12\x16\n" +
+	"\x06silent\x18\x05 \x01(\bR\x06silent\"\x0e\n" +
+	"\fHelloRequest\"\xb3\x03\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
-	"\acatalog\x18\x02 \x01(\tR\acatalog\x12\x12\n" +
-	"\x04raft\x18\x03 \x01(\tR\x04raft\x12\x18\n" +
-	"\areplica\x18\x04 \x01(\bR\areplica\x12\x16\n" +
-	"\x06leader\x18\x05 \x01(\tR\x06leader\x122\n" +
-	"\aservers\x18\x06 \x03(\v2\x18.pullonce.catalog.ServerR\aservers\x12\x18\n" +
-	"\aapplied\x18\a \x01(\x04R\aapplied\x12\x16\n" +
-	"\x06commit\x18\b \x01(\x04R\x06commit\x12\x12\n" +
-	"\x04term\x18\t \x01(\x04R\x04term\x12\x1a\n" +
-	"\breplaced\x18\n" +
-	" \x03(\tR\breplaced\x12\x18\n" +
-	"\aproblem\x18\v \x01(\tR\aproblem\x12!\n" +
-	"\frights_index\x18\f \x01(\x04R\vrightsIndex\x120\n" +
-	"\x06stamps\x18\r \x01(\v2\x18.pullonce.catalog.StampsR\x06stamps\"P\n" +
-	"\x06Stamps\x12\x18\n" +
-	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
-	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x16\n" +
-	"\x06stamps\x18\x03 \x03(\aR\x06stamps\"?\n" +
-	"\vJoinRequest\x12\x18\n" +
-	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x16\n" +
-	"\x06leader\x18\x02 \x01(\tR\x06leader\"9\n" +
-	"\tJoinReply\x12\x18\n" +
-	"\arefusal\x18\x01 \x01(\tR\arefusal\x12\x12\n" +
-	"\x04raft\x18\x02 \x01(\tR\x04raft\"=\n" +
-	"\rRetireRequest\x12\x18\n" +
-	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x12\n" +
-	"\x04raft\x18\x02 \x01(\tR\x04raft\"'\n" +
-	"\vRetireReply\x12\x18\n" +
-	"\arefusal\x18\x01 \x01(\tR\arefusal\">\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
+	"\bdraining\x18\x02 \x01(\bR\bdraining\x12\x1a\n" +
+	"\bstopping\x18\x03 \x01(\bR\bstopping\x12\x18\n" +
+	"\afounder\x18\x04 \x01(\tR\afounder\x12\x18\n" +
+	"\acatalog\x18\x05 \x01(\tR\acatalog\x12\x12\n" +
+	"\x04raft\x18\x06 \x01(\tR\x04raft\x12\x16\n" +
+	"\x06leader\x18\a \x01(\tR\x06leader\x122\n" +
+	"\aservers\x18\b \x03(\v2\x18.pullonce.catalog.ServerR\aservers\x12\x12\n" +
+	"\x04term\x18\t \x01(\x04R\x04term\x12\x18\n" +
+	"\aapplied\x18\n" +
+	" \x01(\x04R\aapplied\x12\x16\n" +
+	"\x06commit\x18\v \x01(\x04R\x06commit\x12\x12\n" +
+	"\x04last\x18\f \x01(\x04R\x04last\x12\x1b\n" +
+	"\tlast_term\x18\r \x01(\x04R\blastTerm\x12\x18\n" +
+	"\awritten\x18\x0e \x01(\bR\awritten\x12\x1a\n" +
+	"\breplaced\x18\x0f \x03(\tR\breplaced\x12\x18\n" +
+	"\aproblem\x18\x10 \x01(\tR\aproblem\">\n" +
 	"\x0eConfirmRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x12\n" +
 	"\x04raft\x18\x02 \x01(\tR\x04raft\"<\n" +
@@ -1818,38 +1442,28 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x06leader\x18\x01 \x01(\tR\x06leader\x12\x18\n" +
 	"\arefusal\x18\x02 \x01(\tR\arefusal\x12\x1a\n" +
 	"\bappended\x18\x03 \x01(\bR\bappended\x12!\n" +
-	"\ftwo_catalogs\x18\x04 \x01(\bR\vtwoCatalogs\",\n" +
-	"\x10ReadIndexRequest\x12\x18\n" +
-	"\acatalog\x18\x01 \x01(\tR\acatalog\"r\n" +
-	"\x0eReadIndexReply\x126\n" +
-	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x14\n" +
-	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04time\x18\x03 \x01(\x03R\x04time\"b\n" +
+	"\ftwo_catalogs\x18\x04 \x01(\bR\vtwoCatalogs\"V\n" +
 	"\fApplyRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x18\n" +
-	"\acommand\x18\x02 \x01(\fR\acommand\x12\x1e\n" +
-	"\n" +
-	"credential\x18\x03 \x01(\tR\n" +
-	"credential\"\\\n" +
+	"\acommand\x18\x02 \x01(\fR\acommand\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\"\\\n" +
 	"\n" +
 	"ApplyReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x16\n" +
-	"\x06result\x18\x02 \x01(\fR\x06result\"k\n" +
+	"\x06result\x18\x02 \x01(\fR\x06result\"H\n" +
 	"\fGrantRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x1e\n" +
 	"\n" +
 	"credential\x18\x02 \x01(\tR\n" +
-	"credential\x12!\n" +
-	"\frights_index\x18\x03 \x01(\x04R\vrightsIndex\"}\n" +
+	"credential\"Z\n" +
 	"\n" +
 	"GrantReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x12\x14\n" +
-	"\x05grant\x18\x02 \x01(\fR\x05grant\x12!\n" +
-	"\frights_index\x18\x03 \x01(\x04R\vrightsIndex\"v\n" +
+	"\x05grant\x18\x02 \x01(\fR\x05grant\"v\n" +
 	"\fQueryRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
 	"\x05stale\x18\x02 \x01(\bR\x05stale\x126\n" +
-	"\bquestion\x18\x03 \x01(\v2\x1a.pullonce.catalog.QuestionR\bquestion\"\xcd\x04\n" +
+	"\bquestion\x18\x03 \x01(\v2\x1a.pullonce.catalog.QuestionR\bquestion\"\xcc\x04\n" +
 	"\bQuestion\x123\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1f.pullonce.catalog.Question.KindR\x04kind\x12\x1e\n" +
 	"\n" +
@@ -1864,7 +1478,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\n" +
 	"known_hash\x18\t \x01(\fR\tknownHash\x12\x1b\n" +
 	"\tno_client\x18\n" +
-	" \x01(\bR\bnoClient\"\xa3\x02\n" +
+	" \x01(\bR\bnoClient\"\xa2\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TAG\x10\x01\x12\r\n" +
@@ -1878,13 +1492,12 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\n" +
 	"KIND_HOLDS\x10\t\x12\x10\n" +
 	"\fKIND_SETTING\x10\n" +
-	"\x12\x0e\n" +
-	"\n" +
-	"KIND_NOTES\x10\v\x12\x12\n" +
+	"\x12\r\n" +
+	"\tKIND_PLAN\x10\v\x12\x12\n" +
 	"\x0eKIND_HOLDS_ALL\x10\f\x12\x0f\n" +
 	"\vKIND_UNUSED\x10\r\x12\x11\n" +
 	"\rKIND_SETTINGS\x10\x0e\x12\x11\n" +
-	"\rKIND_REPLACED\x10\x0f\"\xcf\x04\n" +
+	"\rKIND_REPLACED\x10\x0f\"\xb9\x04\n" +
 	"\x06Answer\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12)\n" +
@@ -1895,33 +1508,30 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x04used\x18\a \x01(\bR\x04used\x12'\n" +
 	"\x03pin\x18\b \x01(\v2\x15.pullonce.catalog.PinR\x03pin\x12\x14\n" +
 	"\x05value\x18\t \x01(\fR\x05value\x12\x14\n" +
-	"\x05notes\x18\n" +
-	" \x03(\fR\x05notes\x12\x14\n" +
 	"\x05holds\x18\v \x03(\bR\x05holds\x12,\n" +
 	"\x05links\x18\f \x03(\v2\x16.pullonce.catalog.LinkR\x05links\x12*\n" +
 	"\x04next\x18\r \x01(\v2\x16.pullonce.catalog.LinkR\x04next\x125\n" +
 	"\bsettings\x18\x0e \x03(\v2\x19.pullonce.catalog.SettingR\bsettings\x12\x12\n" +
 	"\x04more\x18\x0f \x01(\bR\x04more\x12#\n" +
 	"\rsetting_index\x18\x10 \x01(\x04R\fsettingIndex\x12)\n" +
-	"\x04pins\x18\x11 \x03(\v2\x15.pullonce.catalog.PinR\x04pins\"v\n" +
+	"\x04pins\x18\n" +
+	" \x03(\v2\x15.pullonce.catalog.PinR\x04pins\"v\n" +
 	"\n" +
 	"QueryReply\x126\n" +
 	"\bredirect\x18\x01 \x01(\v2\x1a.pullonce.catalog.RedirectR\bredirect\x120\n" +
-	"\x06answer\x18\x02 \x01(\v2\x18.pullonce.catalog.AnswerR\x06answer\")\n" +
-	"\rBackupRequest\x12\x18\n" +
-	"\acatalog\x18\x01 \x01(\tR\acatalog\"!\n" +
-	"\vBackupReply\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data2\x9f\x05\n" +
+	"\x06answer\x18\x02 \x01(\v2\x18.pullonce.catalog.AnswerR\x06answer\"/\n" +
+	"\x10LastStateRequest\x12\x1b\n" +
+	"\tset_aside\x18\x01 \x01(\bR\bsetAside\"$\n" +
+	"\x0eLastStateReply\x12\x12\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data2\x96\x04\n" +
 	"\aCatalog\x12E\n" +
-	"\x05Hello\x12\x1e.pullonce.catalog.HelloRequest\x1a\x1c.pullonce.catalog.HelloReply\x12B\n" +
-	"\x04Join\x12\x1d.pullonce.catalog.JoinRequest\x1a\x1b.pullonce.catalog.JoinReply\x12H\n" +
-	"\x06Retire\x12\x1f.pullonce.catalog.RetireRequest\x1a\x1d.pullonce.catalog.RetireReply\x12K\n" +
-	"\aConfirm\x12 .pullonce.catalog.ConfirmRequest\x1a\x1e.pullonce.catalog.ConfirmReply\x12Q\n" +
-	"\tReadIndex\x12\".pullonce.catalog.ReadIndexRequest\x1a .pullonce.catalog.ReadIndexReply\x12E\n" +
-	"\x05Apply\x12\x1e.pullonce.catalog.ApplyRequest\x1a\x1c.pullonce.catalog.ApplyReply\x12E\n" +
+	"\x05Hello\x12\x1e.pullonce.catalog.HelloRequest\x1a\x1c.pullonce.catalog.HelloReply\x12E\n" +
 	"\x05Query\x12\x1e.pullonce.catalog.QueryRequest\x1a\x1c.pullonce.catalog.QueryReply\x12E\n" +
-	"\x05Grant\x12\x1e.pullonce.catalog.GrantRequest\x1a\x1c.pullonce.catalog.GrantReply\x12J\n" +
-	"\x06Backup\x12\x1f.pullonce.catalog.BackupRequest\x1a\x1d.pullonce.catalog.BackupReply0\x01B6Z4github.com/pullonce/pullonce/proto/catalog;catalogpbb\x06proto3"
+	"\x05Grant\x12\x1e.pullonce.catalog.GrantRequest\x1a\x1c.pullonce.catalog.GrantReply\x12M\n" +
+	"\rQuerySettings\x12\x1e.pullonce.catalog.QueryRequest\x1a\x1c.pullonce.catalog.QueryReply\x12E\n" +
+	"\x05Apply\x12\x1e.pullonce.catalog.ApplyRequest\x1a\x1c.pullonce.catalog.ApplyReply\x12K\n" +
+	"\aConfirm\x12 .pullonce.catalog.ConfirmRequest\x1a\x1e.pullonce.catalog.ConfirmReply\x12S\n" +
+	"\tLastState\x12\".pullonce.catalog.LastStateRequest\x1a .pullonce.catalog.LastStateReply0\x01B6Z4github.com/pullonce/pullonce/proto/catalog;catalogpbb\x06proto3"
 
 var (
 	file_proto_catalog_catalog_proto_rawDescOnce sync.Once
@@ -1936,7 +1546,7 @@ func file_proto_catalog_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_catalog_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_proto_catalog_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_proto_catalog_catalog_proto_goTypes = []any{
 	(Question_Kind)(0),       // 0: pullonce.catalog.Question.Kind
 	(*Preface)(nil),          // 1: pullonce.catalog.Preface
@@ -1944,73 +1554,60 @@ var file_proto_catalog_catalog_proto_goTypes = []any{
 	(*Server)(nil),           // 3: pullonce.catalog.Server
 	(*HelloRequest)(nil),     // 4: pullonce.catalog.HelloRequest
 	(*HelloReply)(nil),       // 5: pullonce.catalog.HelloReply
-	(*Stamps)(nil),           // 6: pullonce.catalog.Stamps
-	(*JoinRequest)(nil),      // 7: pullonce.catalog.JoinRequest
-	(*JoinReply)(nil),        // 8: pullonce.catalog.JoinReply
-	(*RetireRequest)(nil),    // 9: pullonce.catalog.RetireRequest
-	(*RetireReply)(nil),      // 10: pullonce.catalog.RetireReply
-	(*ConfirmRequest)(nil),   // 11: pullonce.catalog.ConfirmRequest
-	(*ConfirmReply)(nil),     // 12: pullonce.catalog.ConfirmReply
-	(*Redirect)(nil),         // 13: pullonce.catalog.Redirect
-	(*ReadIndexRequest)(nil), // 14: pullonce.catalog.ReadIndexRequest
-	(*ReadIndexReply)(nil),   // 15: pullonce.catalog.ReadIndexReply
-	(*ApplyRequest)(nil),     // 16: pullonce.catalog.ApplyRequest
-	(*ApplyReply)(nil),       // 17: pullonce.catalog.ApplyReply
-	(*GrantRequest)(nil),     // 18: pullonce.catalog.GrantRequest
-	(*GrantReply)(nil),       // 19: pullonce.catalog.GrantReply
-	(*QueryRequest)(nil),     // 20: pullonce.catalog.QueryRequest
-	(*Question)(nil),         // 21: pullonce.catalog.Question
-	(*Answer)(nil),           // 22: pullonce.catalog.Answer
-	(*QueryReply)(nil),       // 23: pullonce.catalog.QueryReply
-	(*BackupRequest)(nil),    // 24: pullonce.catalog.BackupRequest
-	(*BackupReply)(nil),      // 25: pullonce.catalog.BackupReply
-	(*Tag)(nil),              // 26: pullonce.catalog.Tag
-	(*Manifest)(nil),         // 27: pullonce.catalog.Manifest
-	(*Link)(nil),             // 28: pullonce.catalog.Link
-	(*Pin)(nil),              // 29: pullonce.catalog.Pin
-	(*Setting)(nil),          // 30: pullonce.catalog.Setting
+	(*ConfirmRequest)(nil),   // 6: pullonce.catalog.ConfirmRequest
+	(*ConfirmReply)(nil),     // 7: pullonce.catalog.ConfirmReply
+	(*Redirect)(nil),         // 8: pullonce.catalog.Redirect
+	(*ApplyRequest)(nil),     // 9: pullonce.catalog.ApplyRequest
+	(*ApplyReply)(nil),       // 10: pullonce.catalog.ApplyReply
+	(*GrantRequest)(nil),     // 11: pullonce.catalog.GrantRequest
+	(*GrantReply)(nil),       // 12: pullonce.catalog.GrantReply
+	(*QueryRequest)(nil),     // 13: pullonce.catalog.QueryRequest
+	(*Question)(nil),         // 14: pullonce.catalog.Question
+	(*Answer)(nil),           // 15: pullonce.catalog.Answer
+	(*QueryReply)(nil),       // 16: pullonce.catalog.QueryReply
+	(*LastStateRequest)(nil), // 17: pullonce.catalog.LastStateRequest
+	(*LastStateReply)(nil),   // 18: pullonce.catalog.LastStateReply
+	(*Tag)(nil),              // 19: pullonce.catalog.Tag
+	(*Manifest)(nil),         // 20: pullonce.catalog.Manifest
+	(*Link)(nil),             // 21: pullonce.catalog.Link
+	(*Pin)(nil),              // 22: pullonce.catalog.Pin
+	(*Setting)(nil),          // 23: pullonce.catalog.Setting
 }
 var file_proto_catalog_catalog_proto_depIdxs = []int32{
 	3,  // 0: pullonce.catalog.HelloReply.servers:type_name -> pullonce.catalog.Server
-	6,  // 1: pullonce.catalog.HelloReply.stamps:type_name -> pullonce.catalog.Stamps
-	13, // 2: pullonce.catalog.ReadIndexReply.redirect:type_name -> pullonce.catalog.Redirect
-	13, // 3: pullonce.catalog.ApplyReply.redirect:type_name -> pullonce.catalog.Redirect
-	13, // 4: pullonce.catalog.GrantReply.redirect:type_name -> pullonce.catalog.Redirect
-	21, // 5: pullonce.catalog.QueryRequest.question:type_name -> pullonce.catalog.Question
-	0,  // 6: pullonce.catalog.Question.kind:type_name -> pullonce.catalog.Question.Kind
-	26, // 7: pullonce.catalog.Answer.tags:type_name -> pullonce.catalog.Tag
-	27, // 8: pullonce.catalog.Answer.manifests:type_name -> pullonce.catalog.Manifest
-	28, // 9: pullonce.catalog.Answer.link:type_name -> pullonce.catalog.Link
-	29, // 10: pullonce.catalog.Answer.pin:type_name -> pullonce.catalog.Pin
-	28, // 11: pullonce.catalog.Answer.links:type_name -> pullonce.catalog.Link
-	28, // 12: pullonce.catalog.Answer.next:type_name -> pullonce.catalog.Link
-	30, // 13: pullonce.catalog.Answer.settings:type_name -> pullonce.catalog.Setting
-	29, // 14: pullonce.catalog.Answer.pins:type_name -> pullonce.catalog.Pin
-	13, // 15: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
-	22, // 16: pullonce.catalog.QueryReply.answer:type_name -> pullonce.catalog.Answer
-	4,  // 17: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
-	7,  // 18: pullonce.catalog.Catalog.Join:input_type -> pullonce.catalog.JoinRequest
-	9,  // 19: pullonce.catalog.Catalog.Retire:input_type -> pullonce.catalog.RetireRequest
-	11, // 20: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
-	14, // 21: pullonce.catalog.Catalog.ReadIndex:input_type -> pullonce.catalog.ReadIndexRequest
-	16, // 22: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
-	20, // 23: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
-	18, // 24: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
-	24, // 25: pullonce.catalog.Catalog.Backup:input_type -> pullonce.catalog.BackupRequest
-	5,  // 26: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
-	8,  // 27: pullonce.catalog.Catalog.Join:output_type -> pullonce.catalog.JoinReply
-	10, // 28: pullonce.catalog.Catalog.Retire:output_type -> pullonce.catalog.RetireReply
-	12, // 29: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
-	15, // 30: pullonce.catalog.Catalog.ReadIndex:output_type -> pullonce.catalog.ReadIndexReply
-	17, // 31: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
-	23, // 32: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
-	19, // 33: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
-	25, // 34: pullonce.catalog.Catalog.Backup:output_type -> pullonce.catalog.BackupReply
-	26, // [26:35] is the sub-list for method output_type
-	17, // [17:26] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	8,  // 1: pullonce.catalog.ApplyReply.redirect:type_name -> pullonce.catalog.Redirect
+	8,  // 2: pullonce.catalog.GrantReply.redirect:type_name -> pullonce.catalog.Redirect
+	14, // 3: pullonce.catalog.QueryRequest.question:type_name -> pullonce.catalog.Question
+	0,  // 4: pullonce.catalog.Question.kind:type_name -> pullonce.catalog.Question.Kind
+	19, // 5: pullonce.catalog.Answer.tags:type_name -> pullonce.catalog.Tag
+	20, // 6: pullonce.catalog.Answer.manifests:type_name -> pullonce.catalog.Manifest
+	21, // 7: pullonce.catalog.Answer.link:type_name -> pullonce.catalog.Link
+	22, // 8: pullonce.catalog.Answer.pin:type_name -> pullonce.catalog.Pin
+	21, // 9: pullonce.catalog.Answer.links:type_name -> pullonce.catalog.Link
+	21, // 10: pullonce.catalog.Answer.next:type_name -> pullonce.catalog.Link
+	23, // 11: pullonce.catalog.Answer.settings:type_name -> pullonce.catalog.Setting
+	22, // 12: pullonce.catalog.Answer.pins:type_name -> pullonce.catalog.Pin
+	8,  // 13: pullonce.catalog.QueryReply.redirect:type_name -> pullonce.catalog.Redirect
+	15, // 14: pullonce.catalog.QueryReply.answer:type_name -> pullonce.catalog.Answer
+	4,  // 15: pullonce.catalog.Catalog.Hello:input_type -> pullonce.catalog.HelloRequest
+	13, // 16: pullonce.catalog.Catalog.Query:input_type -> pullonce.catalog.QueryRequest
+	11, // 17: pullonce.catalog.Catalog.Grant:input_type -> pullonce.catalog.GrantRequest
+	13, // 18: pullonce.catalog.Catalog.QuerySettings:input_type -> pullonce.catalog.QueryRequest
+	9,  // 19: pullonce.catalog.Catalog.Apply:input_type -> pullonce.catalog.ApplyRequest
+	6,  // 20: pullonce.catalog.Catalog.Confirm:input_type -> pullonce.catalog.ConfirmRequest
+	17, // 21: pullonce.catalog.Catalog.LastState:input_type -> pullonce.catalog.LastStateRequest
+	5,  // 22: pullonce.catalog.Catalog.Hello:output_type -> pullonce.catalog.HelloReply
+	16, // 23: pullonce.catalog.Catalog.Query:output_type -> pullonce.catalog.QueryReply
+	12, // 24: pullonce.catalog.Catalog.Grant:output_type -> pullonce.catalog.GrantReply
+	16, // 25: pullonce.catalog.Catalog.QuerySettings:output_type -> pullonce.catalog.QueryReply
+	10, // 26: pullonce.catalog.Catalog.Apply:output_type -> pullonce.catalog.ApplyReply
+	7,  // 27: pullonce.catalog.Catalog.Confirm:output_type -> pullonce.catalog.ConfirmReply
+	18, // 28: pullonce.catalog.Catalog.LastState:output_type -> pullonce.catalog.LastStateReply
+	22, // [22:29] is the sub-list for method output_type
+	15, // [15:22] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_proto_catalog_catalog_proto_init() }
@@ -2025,7 +1622,7 @@ func file_proto_catalog_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_catalog_catalog_proto_rawDesc), len(file_proto_catalog_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

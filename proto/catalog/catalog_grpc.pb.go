@@ -24,39 +24,35 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Catalog_Hello_FullMethodName     = "/pullonce.catalog.Catalog/Hello"
-	Catalog_Join_FullMethodName      = "/pullonce.catalog.Catalog/Join"
-	Catalog_Retire_FullMethodName    = "/pullonce.catalog.Catalog/Retire"
-	Catalog_Confirm_FullMethodName   = "/pullonce.catalog.Catalog/Confirm"
-	Catalog_ReadIndex_FullMethodName = "/pullonce.catalog.Catalog/ReadIndex"
-	Catalog_Apply_FullMethodName     = "/pullonce.catalog.Catalog/Apply"
-	Catalog_Query_FullMethodName     = "/pullonce.catalog.Catalog/Query"
-	Catalog_Grant_FullMethodName     = "/pullonce.catalog.Catalog/Grant"
-	Catalog_Backup_FullMethodName    = "/pullonce.catalog.Catalog/Backup"
+	Catalog_Hello_FullMethodName         = "/pullonce.catalog.Catalog/Hello"
+	Catalog_Query_FullMethodName         = "/pullonce.catalog.Catalog/Query"
+	Catalog_Grant_FullMethodName         = "/pullonce.catalog.Catalog/Grant"
+	Catalog_QuerySettings_FullMethodName = "/pullonce.catalog.Catalog/QuerySettings"
+	Catalog_Apply_FullMethodName         = "/pullonce.catalog.Catalog/Apply"
+	Catalog_Confirm_FullMethodName       = "/pullonce.catalog.Catalog/Confirm"
+	Catalog_LastState_FullMethodName     = "/pullonce.catalog.Catalog/LastState"
 )
 
 // CatalogClient is the client API for Catalog service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Only servers answer. Package peers has the table of who may call.
 type CatalogClient interface {
-	// Hello returns the catalog of a node, and what the node knows of the voters. Any member may call it.
+	// Hello returns the catalog of a server, and what the server knows of the others.
 	Hello(ctx context.Context, in *HelloRequest, opts ...grpc.CallOption) (*HelloReply, error)
-	// Join starts a replica on a node, Retire deletes it. Only trusted nodes may call them.
-	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinReply, error)
-	Retire(ctx context.Context, in *RetireRequest, opts ...grpc.CallOption) (*RetireReply, error)
-	// Confirm returns the term of a voter. Only trusted nodes may call it.
-	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmReply, error)
-	// ReadIndex returns the leader's commit index. Any member may call it.
-	ReadIndex(ctx context.Context, in *ReadIndexRequest, opts ...grpc.CallOption) (*ReadIndexReply, error)
-	// Apply appends a command to the leader's log. Members that are not trusted may only change hosted names, and need the
-	// login of a user when the farm has users.
-	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyReply, error)
-	// Query answers a question from a voter's state. Only trusted nodes may ask for settings.
+	// Query answers a question from a server's replica. It refuses questions for settings.
 	Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (*QueryReply, error)
-	// Grant checks the login of a client, and returns its rights in hosted repositories. Any member may call it on any voter.
+	// Grant checks the login of a client, and returns its rights in hosted repositories.
 	Grant(ctx context.Context, in *GrantRequest, opts ...grpc.CallOption) (*GrantReply, error)
-	// Backup streams the whole catalog. Only trusted nodes may call it.
-	Backup(ctx context.Context, in *BackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupReply], error)
+	// QuerySettings answers a question for settings.
+	QuerySettings(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (*QueryReply, error)
+	// Apply appends a command to the leader's log.
+	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyReply, error)
+	// Confirm returns the term of a voter.
+	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmReply, error)
+	// LastState streams a backup of all that a server has, also without a quorum. It sends nothing if the server has nothing.
+	LastState(ctx context.Context, in *LastStateRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LastStateReply], error)
 }
 
 type catalogClient struct {
@@ -71,56 +67,6 @@ func (c *catalogClient) Hello(ctx context.Context, in *HelloRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(HelloReply)
 	err := c.cc.Invoke(ctx, Catalog_Hello_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *catalogClient) Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(JoinReply)
-	err := c.cc.Invoke(ctx, Catalog_Join_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *catalogClient) Retire(ctx context.Context, in *RetireRequest, opts ...grpc.CallOption) (*RetireReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RetireReply)
-	err := c.cc.Invoke(ctx, Catalog_Retire_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *catalogClient) Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ConfirmReply)
-	err := c.cc.Invoke(ctx, Catalog_Confirm_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *catalogClient) ReadIndex(ctx context.Context, in *ReadIndexRequest, opts ...grpc.CallOption) (*ReadIndexReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ReadIndexReply)
-	err := c.cc.Invoke(ctx, Catalog_ReadIndex_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *catalogClient) Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyReply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ApplyReply)
-	err := c.cc.Invoke(ctx, Catalog_Apply_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -147,13 +93,43 @@ func (c *catalogClient) Grant(ctx context.Context, in *GrantRequest, opts ...grp
 	return out, nil
 }
 
-func (c *catalogClient) Backup(ctx context.Context, in *BackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupReply], error) {
+func (c *catalogClient) QuerySettings(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (*QueryReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Catalog_ServiceDesc.Streams[0], Catalog_Backup_FullMethodName, cOpts...)
+	out := new(QueryReply)
+	err := c.cc.Invoke(ctx, Catalog_QuerySettings_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	x := &grpc.GenericClientStream[BackupRequest, BackupReply]{ClientStream: stream}
+	return out, nil
+}
+
+func (c *catalogClient) Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ApplyReply)
+	err := c.cc.Invoke(ctx, Catalog_Apply_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *catalogClient) Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ConfirmReply)
+	err := c.cc.Invoke(ctx, Catalog_Confirm_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *catalogClient) LastState(ctx context.Context, in *LastStateRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[LastStateReply], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Catalog_ServiceDesc.Streams[0], Catalog_LastState_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[LastStateRequest, LastStateReply]{ClientStream: stream}
 	if err := x.ClientStream.SendMsg(in); err != nil {
 		return nil, err
 	}
@@ -164,30 +140,28 @@ func (c *catalogClient) Backup(ctx context.Context, in *BackupRequest, opts ...g
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Catalog_BackupClient = grpc.ServerStreamingClient[BackupReply]
+type Catalog_LastStateClient = grpc.ServerStreamingClient[LastStateReply]
 
 // CatalogServer is the server API for Catalog service.
 // All implementations must embed UnimplementedCatalogServer
 // for forward compatibility.
+//
+// Only servers answer. Package peers has the table of who may call.
 type CatalogServer interface {
-	// Hello returns the catalog of a node, and what the node knows of the voters. Any member may call it.
+	// Hello returns the catalog of a server, and what the server knows of the others.
 	Hello(context.Context, *HelloRequest) (*HelloReply, error)
-	// Join starts a replica on a node, Retire deletes it. Only trusted nodes may call them.
-	Join(context.Context, *JoinRequest) (*JoinReply, error)
-	Retire(context.Context, *RetireRequest) (*RetireReply, error)
-	// Confirm returns the term of a voter. Only trusted nodes may call it.
-	Confirm(context.Context, *ConfirmRequest) (*ConfirmReply, error)
-	// ReadIndex returns the leader's commit index. Any member may call it.
-	ReadIndex(context.Context, *ReadIndexRequest) (*ReadIndexReply, error)
-	// Apply appends a command to the leader's log. Members that are not trusted may only change hosted names, and need the
-	// login of a user when the farm has users.
-	Apply(context.Context, *ApplyRequest) (*ApplyReply, error)
-	// Query answers a question from a voter's state. Only trusted nodes may ask for settings.
+	// Query answers a question from a server's replica. It refuses questions for settings.
 	Query(context.Context, *QueryRequest) (*QueryReply, error)
-	// Grant checks the login of a client, and returns its rights in hosted repositories. Any member may call it on any voter.
+	// Grant checks the login of a client, and returns its rights in hosted repositories.
 	Grant(context.Context, *GrantRequest) (*GrantReply, error)
-	// Backup streams the whole catalog. Only trusted nodes may call it.
-	Backup(*BackupRequest, grpc.ServerStreamingServer[BackupReply]) error
+	// QuerySettings answers a question for settings.
+	QuerySettings(context.Context, *QueryRequest) (*QueryReply, error)
+	// Apply appends a command to the leader's log.
+	Apply(context.Context, *ApplyRequest) (*ApplyReply, error)
+	// Confirm returns the term of a voter.
+	Confirm(context.Context, *ConfirmRequest) (*ConfirmReply, error)
+	// LastState streams a backup of all that a server has, also without a quorum. It sends nothing if the server has nothing.
+	LastState(*LastStateRequest, grpc.ServerStreamingServer[LastStateReply]) error
 	mustEmbedUnimplementedCatalogServer()
 }
 
@@ -201,29 +175,23 @@ type UnimplementedCatalogServer struct{}
 func (UnimplementedCatalogServer) Hello(context.Context, *HelloRequest) (*HelloReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Hello not implemented")
 }
-func (UnimplementedCatalogServer) Join(context.Context, *JoinRequest) (*JoinReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Join not implemented")
-}
-func (UnimplementedCatalogServer) Retire(context.Context, *RetireRequest) (*RetireReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Retire not implemented")
-}
-func (UnimplementedCatalogServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
-}
-func (UnimplementedCatalogServer) ReadIndex(context.Context, *ReadIndexRequest) (*ReadIndexReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method ReadIndex not implemented")
-}
-func (UnimplementedCatalogServer) Apply(context.Context, *ApplyRequest) (*ApplyReply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Apply not implemented")
-}
 func (UnimplementedCatalogServer) Query(context.Context, *QueryRequest) (*QueryReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Query not implemented")
 }
 func (UnimplementedCatalogServer) Grant(context.Context, *GrantRequest) (*GrantReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Grant not implemented")
 }
-func (UnimplementedCatalogServer) Backup(*BackupRequest, grpc.ServerStreamingServer[BackupReply]) error {
-	return status.Error(codes.Unimplemented, "method Backup not implemented")
+func (UnimplementedCatalogServer) QuerySettings(context.Context, *QueryRequest) (*QueryReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method QuerySettings not implemented")
+}
+func (UnimplementedCatalogServer) Apply(context.Context, *ApplyRequest) (*ApplyReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Apply not implemented")
+}
+func (UnimplementedCatalogServer) Confirm(context.Context, *ConfirmRequest) (*ConfirmReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method Confirm not implemented")
+}
+func (UnimplementedCatalogServer) LastState(*LastStateRequest, grpc.ServerStreamingServer[LastStateReply]) error {
+	return status.Error(codes.Unimplemented, "method LastState not implemented")
 }
 func (UnimplementedCatalogServer) mustEmbedUnimplementedCatalogServer() {}
 func (UnimplementedCatalogServer) testEmbeddedByValue()                 {}
@@ -264,96 +232,6 @@ func _Catalog_Hello_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Catalog_Join_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(JoinRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CatalogServer).Join(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Catalog_Join_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CatalogServer).Join(ctx, req.(*JoinRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Catalog_Retire_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RetireRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CatalogServer).Retire(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Catalog_Retire_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CatalogServer).Retire(ctx, req.(*RetireRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Catalog_Confirm_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ConfirmRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CatalogServer).Confirm(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Catalog_Confirm_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CatalogServer).Confirm(ctx, req.(*ConfirmRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Catalog_ReadIndex_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ReadIndexRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CatalogServer).ReadIndex(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Catalog_ReadIndex_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CatalogServer).ReadIndex(ctx, req.(*ReadIndexRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Catalog_Apply_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ApplyRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(CatalogServer).Apply(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Catalog_Apply_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(CatalogServer).Apply(ctx, req.(*ApplyRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _Catalog_Query_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(QueryRequest)
 	if err := dec(in); err != nil {
@@ -390,16 +268,70 @@ func _Catalog_Grant_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Catalog_Backup_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(BackupRequest)
+func _Catalog_QuerySettings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(QueryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CatalogServer).QuerySettings(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Catalog_QuerySettings_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CatalogServer).QuerySettings(ctx, req.(*QueryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Catalog_Apply_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ApplyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CatalogServer).Apply(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Catalog_Apply_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CatalogServer).Apply(ctx, req.(*ApplyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Catalog_Confirm_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfirmRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CatalogServer).Confirm(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Catalog_Confirm_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CatalogServer).Confirm(ctx, req.(*ConfirmRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Catalog_LastState_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(LastStateRequest)
 	if err := stream.RecvMsg(m); err != nil {
 		return err
 	}
-	return srv.(CatalogServer).Backup(m, &grpc.GenericServerStream[BackupRequest, BackupReply]{ServerStream: stream})
+	return srv.(CatalogServer).LastState(m, &grpc.GenericServerStream[LastStateRequest, LastStateReply]{ServerStream: stream})
 }
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Catalog_BackupServer = grpc.ServerStreamingServer[BackupReply]
+type Catalog_LastStateServer = grpc.ServerStreamingServer[LastStateReply]
 
 // Catalog_ServiceDesc is the grpc.ServiceDesc for Catalog service.
 // It's only intended for direct use with grpc.RegisterService,
@@ -413,26 +345,6 @@ var Catalog_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Catalog_Hello_Handler,
 		},
 		{
-			MethodName: "Join",
-			Handler:    _Catalog_Join_Handler,
-		},
-		{
-			MethodName: "Retire",
-			Handler:    _Catalog_Retire_Handler,
-		},
-		{
-			MethodName: "Confirm",
-			Handler:    _Catalog_Confirm_Handler,
-		},
-		{
-			MethodName: "ReadIndex",
-			Handler:    _Catalog_ReadIndex_Handler,
-		},
-		{
-			MethodName: "Apply",
-			Handler:    _Catalog_Apply_Handler,
-		},
-		{
 			MethodName: "Query",
 			Handler:    _Catalog_Query_Handler,
 		},
@@ -440,11 +352,23 @@ var Catalog_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Grant",
 			Handler:    _Catalog_Grant_Handler,
 		},
+		{
+			MethodName: "QuerySettings",
+			Handler:    _Catalog_QuerySettings_Handler,
+		},
+		{
+			MethodName: "Apply",
+			Handler:    _Catalog_Apply_Handler,
+		},
+		{
+			MethodName: "Confirm",
+			Handler:    _Catalog_Confirm_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
-			StreamName:    "Backup",
-			Handler:       _Catalog_Backup_Handler,
+			StreamName:    "LastState",
+			Handler:       _Catalog_LastState_Handler,
 			ServerStreams: true,
 		},
 	},

@@ -110,7 +110,7 @@ type Command struct {
 	//	*Command_Pin
 	//	*Command_Unpin
 	//	*Command_SetSetting
-	//	*Command_Forget
+	//	*Command_Expire
 	//	*Command_SwapSetting
 	Do            isCommand_Do `protobuf_oneof:"do"`
 	unknownFields protoimpl.UnknownFields
@@ -242,10 +242,10 @@ func (x *Command) GetSetSetting() *SetSetting {
 	return nil
 }
 
-func (x *Command) GetForget() *Forget {
+func (x *Command) GetExpire() *Expire {
 	if x != nil {
-		if x, ok := x.Do.(*Command_Forget); ok {
-			return x.Forget
+		if x, ok := x.Do.(*Command_Expire); ok {
+			return x.Expire
 		}
 	}
 	return nil
@@ -300,8 +300,8 @@ type Command_SetSetting struct {
 	SetSetting *SetSetting `protobuf:"bytes,10,opt,name=set_setting,json=setSetting,proto3,oneof"`
 }
 
-type Command_Forget struct {
-	Forget *Forget `protobuf:"bytes,11,opt,name=forget,proto3,oneof"`
+type Command_Expire struct {
+	Expire *Expire `protobuf:"bytes,11,opt,name=expire,proto3,oneof"`
 }
 
 type Command_SwapSetting struct {
@@ -326,7 +326,7 @@ func (*Command_Unpin) isCommand_Do() {}
 
 func (*Command_SetSetting) isCommand_Do() {}
 
-func (*Command_Forget) isCommand_Do() {}
+func (*Command_Expire) isCommand_Do() {}
 
 func (*Command_SwapSetting) isCommand_Do() {}
 
@@ -900,27 +900,27 @@ func (x *SwapSetting) GetIfIndex() uint64 {
 	return 0
 }
 
-type Forget struct {
+// Expire only carries the leader's clock, so that pins end.
+type Expire struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Before        int64                  `protobuf:"varint,1,opt,name=before,proto3" json:"before,omitempty"` // tombstones from before this time are deleted; nanoseconds since 1970
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Forget) Reset() {
-	*x = Forget{}
+func (x *Expire) Reset() {
+	*x = Expire{}
 	mi := &file_proto_catalog_command_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Forget) String() string {
+func (x *Expire) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Forget) ProtoMessage() {}
+func (*Expire) ProtoMessage() {}
 
-func (x *Forget) ProtoReflect() protoreflect.Message {
+func (x *Expire) ProtoReflect() protoreflect.Message {
 	mi := &file_proto_catalog_command_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -932,16 +932,9 @@ func (x *Forget) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Forget.ProtoReflect.Descriptor instead.
-func (*Forget) Descriptor() ([]byte, []int) {
+// Deprecated: Use Expire.ProtoReflect.Descriptor instead.
+func (*Expire) Descriptor() ([]byte, []int) {
 	return file_proto_catalog_command_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *Forget) GetBefore() int64 {
-	if x != nil {
-		return x.Before
-	}
-	return 0
 }
 
 type Manifest struct {
@@ -953,9 +946,8 @@ type Manifest struct {
 	ArtifactType  string                 `protobuf:"bytes,5,opt,name=artifact_type,json=artifactType,proto3" json:"artifact_type,omitempty"`
 	Annotations   map[string]string      `protobuf:"bytes,6,rep,name=annotations,proto3" json:"annotations,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Subject       string                 `protobuf:"bytes,7,opt,name=subject,proto3" json:"subject,omitempty"`
-	Blobs         []string               `protobuf:"bytes,8,rep,name=blobs,proto3" json:"blobs,omitempty"`       // what the manifest lists: config and layers, or other manifests
-	Index         uint64                 `protobuf:"varint,9,opt,name=index,proto3" json:"index,omitempty"`      // log index of the command that stored the manifest; only in snapshots and answers
-	Changed       uint64                 `protobuf:"varint,10,opt,name=changed,proto3" json:"changed,omitempty"` // log index of a later command that changed its tags last; only in snapshots
+	Blobs         []string               `protobuf:"bytes,8,rep,name=blobs,proto3" json:"blobs,omitempty"`  // what the manifest lists: config and layers, or other manifests
+	Index         uint64                 `protobuf:"varint,9,opt,name=index,proto3" json:"index,omitempty"` // log index of the command that stored the manifest; only in snapshots and answers
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1053,13 +1045,6 @@ func (x *Manifest) GetIndex() uint64 {
 	return 0
 }
 
-func (x *Manifest) GetChanged() uint64 {
-	if x != nil {
-		return x.Changed
-	}
-	return 0
-}
-
 // Result is the result of a command, for the node that sent it to the leader.
 type Result struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1146,9 +1131,9 @@ type Record struct {
 	//	*Record_Link
 	//	*Record_Manifest
 	//	*Record_Tag
-	//	*Record_Tombstone
 	//	*Record_Pin
 	//	*Record_Setting
+	//	*Record_Attachment
 	Record        isRecord_Record `protobuf_oneof:"record"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1227,15 +1212,6 @@ func (x *Record) GetTag() *Tag {
 	return nil
 }
 
-func (x *Record) GetTombstone() *Tombstone {
-	if x != nil {
-		if x, ok := x.Record.(*Record_Tombstone); ok {
-			return x.Tombstone
-		}
-	}
-	return nil
-}
-
 func (x *Record) GetPin() *Pin {
 	if x != nil {
 		if x, ok := x.Record.(*Record_Pin); ok {
@@ -1249,6 +1225,15 @@ func (x *Record) GetSetting() *Setting {
 	if x != nil {
 		if x, ok := x.Record.(*Record_Setting); ok {
 			return x.Setting
+		}
+	}
+	return nil
+}
+
+func (x *Record) GetAttachment() []byte {
+	if x != nil {
+		if x, ok := x.Record.(*Record_Attachment); ok {
+			return x.Attachment
 		}
 	}
 	return nil
@@ -1274,16 +1259,16 @@ type Record_Tag struct {
 	Tag *Tag `protobuf:"bytes,4,opt,name=tag,proto3,oneof"`
 }
 
-type Record_Tombstone struct {
-	Tombstone *Tombstone `protobuf:"bytes,5,opt,name=tombstone,proto3,oneof"`
-}
-
 type Record_Pin struct {
-	Pin *Pin `protobuf:"bytes,6,opt,name=pin,proto3,oneof"`
+	Pin *Pin `protobuf:"bytes,5,opt,name=pin,proto3,oneof"`
 }
 
 type Record_Setting struct {
-	Setting *Setting `protobuf:"bytes,7,opt,name=setting,proto3,oneof"`
+	Setting *Setting `protobuf:"bytes,6,opt,name=setting,proto3,oneof"`
+}
+
+type Record_Attachment struct {
+	Attachment []byte `protobuf:"bytes,7,opt,name=attachment,proto3,oneof"` // a part of the revocations; only in backups
 }
 
 func (*Record_Head) isRecord_Record() {}
@@ -1294,16 +1279,17 @@ func (*Record_Manifest) isRecord_Record() {}
 
 func (*Record_Tag) isRecord_Record() {}
 
-func (*Record_Tombstone) isRecord_Record() {}
-
 func (*Record_Pin) isRecord_Record() {}
 
 func (*Record_Setting) isRecord_Record() {}
 
+func (*Record_Attachment) isRecord_Record() {}
+
 type Head struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"` // of the last command that the state has
-	Time          int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`   // the leader's clock at that command, in nanoseconds since 1970
+	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`     // of the last command that the state has
+	Time          int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`       // the leader's clock at that command, in nanoseconds since 1970
+	Written       bool                   `protobuf:"varint,3,opt,name=written,proto3" json:"written,omitempty"` // a user has written to the catalog
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1350,6 +1336,13 @@ func (x *Head) GetTime() int64 {
 		return x.Time
 	}
 	return 0
+}
+
+func (x *Head) GetWritten() bool {
+	if x != nil {
+		return x.Written
+	}
+	return false
 }
 
 type Link struct {
@@ -1504,75 +1497,6 @@ func (x *Tag) GetIndex() uint64 {
 	return 0
 }
 
-// Tombstone records that a tag or a manifest was deleted, so that an old recovery note does not restore it.
-type Tombstone struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Repository    string                 `protobuf:"bytes,1,opt,name=repository,proto3" json:"repository,omitempty"`
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"` // a tag or a digest
-	Index         uint64                 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`
-	Time          int64                  `protobuf:"varint,4,opt,name=time,proto3" json:"time,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Tombstone) Reset() {
-	*x = Tombstone{}
-	mi := &file_proto_catalog_command_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Tombstone) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Tombstone) ProtoMessage() {}
-
-func (x *Tombstone) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_command_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Tombstone.ProtoReflect.Descriptor instead.
-func (*Tombstone) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_command_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *Tombstone) GetRepository() string {
-	if x != nil {
-		return x.Repository
-	}
-	return ""
-}
-
-func (x *Tombstone) GetName() string {
-	if x != nil {
-		return x.Name
-	}
-	return ""
-}
-
-func (x *Tombstone) GetIndex() uint64 {
-	if x != nil {
-		return x.Index
-	}
-	return 0
-}
-
-func (x *Tombstone) GetTime() int64 {
-	if x != nil {
-		return x.Time
-	}
-	return 0
-}
-
 type Setting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -1584,7 +1508,7 @@ type Setting struct {
 
 func (x *Setting) Reset() {
 	*x = Setting{}
-	mi := &file_proto_catalog_command_proto_msgTypes[19]
+	mi := &file_proto_catalog_command_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1596,7 +1520,7 @@ func (x *Setting) String() string {
 func (*Setting) ProtoMessage() {}
 
 func (x *Setting) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_command_proto_msgTypes[19]
+	mi := &file_proto_catalog_command_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1609,7 +1533,7 @@ func (x *Setting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Setting.ProtoReflect.Descriptor instead.
 func (*Setting) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_command_proto_rawDescGZIP(), []int{19}
+	return file_proto_catalog_command_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Setting) GetKey() string {
@@ -1646,7 +1570,7 @@ type LogEntry struct {
 
 func (x *LogEntry) Reset() {
 	*x = LogEntry{}
-	mi := &file_proto_catalog_command_proto_msgTypes[20]
+	mi := &file_proto_catalog_command_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1582,7 @@ func (x *LogEntry) String() string {
 func (*LogEntry) ProtoMessage() {}
 
 func (x *LogEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_catalog_command_proto_msgTypes[20]
+	mi := &file_proto_catalog_command_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1595,7 @@ func (x *LogEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogEntry.ProtoReflect.Descriptor instead.
 func (*LogEntry) Descriptor() ([]byte, []int) {
-	return file_proto_catalog_command_proto_rawDescGZIP(), []int{20}
+	return file_proto_catalog_command_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LogEntry) GetTerm() uint64 {
@@ -1722,7 +1646,7 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"\vset_setting\x18\n" +
 	" \x01(\v2\x1c.pullonce.catalog.SetSettingH\x00R\n" +
 	"setSetting\x122\n" +
-	"\x06forget\x18\v \x01(\v2\x18.pullonce.catalog.ForgetH\x00R\x06forget\x12B\n" +
+	"\x06expire\x18\v \x01(\v2\x18.pullonce.catalog.ExpireH\x00R\x06expire\x12B\n" +
 	"\fswap_setting\x18\f \x01(\v2\x1d.pullonce.catalog.SwapSettingH\x00R\vswapSettingB\x04\n" +
 	"\x02do\"u\n" +
 	"\vPutManifest\x126\n" +
@@ -1772,9 +1696,8 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"\vSwapSetting\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x19\n" +
-	"\bif_index\x18\x03 \x01(\x04R\aifIndex\" \n" +
-	"\x06Forget\x12\x16\n" +
-	"\x06before\x18\x01 \x01(\x03R\x06before\"\x89\x03\n" +
+	"\bif_index\x18\x03 \x01(\x04R\aifIndex\"\b\n" +
+	"\x06Expire\"\xef\x02\n" +
 	"\bManifest\x12\x1e\n" +
 	"\n" +
 	"repository\x18\x01 \x01(\tR\n" +
@@ -1787,9 +1710,7 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"\vannotations\x18\x06 \x03(\v2+.pullonce.catalog.Manifest.AnnotationsEntryR\vannotations\x12\x18\n" +
 	"\asubject\x18\a \x01(\tR\asubject\x12\x14\n" +
 	"\x05blobs\x18\b \x03(\tR\x05blobs\x12\x14\n" +
-	"\x05index\x18\t \x01(\x04R\x05index\x12\x18\n" +
-	"\achanged\x18\n" +
-	" \x01(\x04R\achanged\x1a>\n" +
+	"\x05index\x18\t \x01(\x04R\x05index\x1a>\n" +
 	"\x10AnnotationsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa1\x01\n" +
@@ -1800,19 +1721,22 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"\amissing\x18\x04 \x03(\tR\amissing\x12\x1e\n" +
 	"\n" +
 	"repository\x18\x05 \x01(\tR\n" +
-	"repository\"\xf2\x02\n" +
+	"repository\"\xd7\x02\n" +
 	"\x06Record\x12,\n" +
 	"\x04head\x18\x01 \x01(\v2\x16.pullonce.catalog.HeadH\x00R\x04head\x12,\n" +
 	"\x04link\x18\x02 \x01(\v2\x16.pullonce.catalog.LinkH\x00R\x04link\x128\n" +
 	"\bmanifest\x18\x03 \x01(\v2\x1a.pullonce.catalog.ManifestH\x00R\bmanifest\x12)\n" +
-	"\x03tag\x18\x04 \x01(\v2\x15.pullonce.catalog.TagH\x00R\x03tag\x12;\n" +
-	"\ttombstone\x18\x05 \x01(\v2\x1b.pullonce.catalog.TombstoneH\x00R\ttombstone\x12)\n" +
-	"\x03pin\x18\x06 \x01(\v2\x15.pullonce.catalog.PinH\x00R\x03pin\x125\n" +
-	"\asetting\x18\a \x01(\v2\x19.pullonce.catalog.SettingH\x00R\asettingB\b\n" +
-	"\x06record\"0\n" +
+	"\x03tag\x18\x04 \x01(\v2\x15.pullonce.catalog.TagH\x00R\x03tag\x12)\n" +
+	"\x03pin\x18\x05 \x01(\v2\x15.pullonce.catalog.PinH\x00R\x03pin\x125\n" +
+	"\asetting\x18\x06 \x01(\v2\x19.pullonce.catalog.SettingH\x00R\asetting\x12 \n" +
+	"\n" +
+	"attachment\x18\a \x01(\fH\x00R\n" +
+	"attachmentB\b\n" +
+	"\x06record\"J\n" +
 	"\x04Head\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04time\x18\x02 \x01(\x03R\x04time\"\x92\x01\n" +
+	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x18\n" +
+	"\awritten\x18\x03 \x01(\bR\awritten\"\x92\x01\n" +
 	"\x04Link\x12\x1e\n" +
 	"\n" +
 	"repository\x18\x01 \x01(\tR\n" +
@@ -1828,14 +1752,7 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"repository\x12\x10\n" +
 	"\x03tag\x18\x02 \x01(\tR\x03tag\x12\x16\n" +
 	"\x06digest\x18\x03 \x01(\tR\x06digest\x12\x14\n" +
-	"\x05index\x18\x04 \x01(\x04R\x05index\"i\n" +
-	"\tTombstone\x12\x1e\n" +
-	"\n" +
-	"repository\x18\x01 \x01(\tR\n" +
-	"repository\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
-	"\x05index\x18\x03 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04time\x18\x04 \x01(\x03R\x04time\"G\n" +
+	"\x05index\x18\x04 \x01(\x04R\x05index\"G\n" +
 	"\aSetting\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
@@ -1871,7 +1788,7 @@ func file_proto_catalog_command_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_catalog_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_catalog_command_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_proto_catalog_command_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_proto_catalog_command_proto_goTypes = []any{
 	(Failure)(0),           // 0: pullonce.catalog.Failure
 	(*Command)(nil),        // 1: pullonce.catalog.Command
@@ -1885,17 +1802,16 @@ var file_proto_catalog_command_proto_goTypes = []any{
 	(*Unpin)(nil),          // 9: pullonce.catalog.Unpin
 	(*SetSetting)(nil),     // 10: pullonce.catalog.SetSetting
 	(*SwapSetting)(nil),    // 11: pullonce.catalog.SwapSetting
-	(*Forget)(nil),         // 12: pullonce.catalog.Forget
+	(*Expire)(nil),         // 12: pullonce.catalog.Expire
 	(*Manifest)(nil),       // 13: pullonce.catalog.Manifest
 	(*Result)(nil),         // 14: pullonce.catalog.Result
 	(*Record)(nil),         // 15: pullonce.catalog.Record
 	(*Head)(nil),           // 16: pullonce.catalog.Head
 	(*Link)(nil),           // 17: pullonce.catalog.Link
 	(*Tag)(nil),            // 18: pullonce.catalog.Tag
-	(*Tombstone)(nil),      // 19: pullonce.catalog.Tombstone
-	(*Setting)(nil),        // 20: pullonce.catalog.Setting
-	(*LogEntry)(nil),       // 21: pullonce.catalog.LogEntry
-	nil,                    // 22: pullonce.catalog.Manifest.AnnotationsEntry
+	(*Setting)(nil),        // 19: pullonce.catalog.Setting
+	(*LogEntry)(nil),       // 20: pullonce.catalog.LogEntry
+	nil,                    // 21: pullonce.catalog.Manifest.AnnotationsEntry
 }
 var file_proto_catalog_command_proto_depIdxs = []int32{
 	2,  // 0: pullonce.catalog.Command.put_manifest:type_name -> pullonce.catalog.PutManifest
@@ -1907,23 +1823,22 @@ var file_proto_catalog_command_proto_depIdxs = []int32{
 	8,  // 6: pullonce.catalog.Command.pin:type_name -> pullonce.catalog.Pin
 	9,  // 7: pullonce.catalog.Command.unpin:type_name -> pullonce.catalog.Unpin
 	10, // 8: pullonce.catalog.Command.set_setting:type_name -> pullonce.catalog.SetSetting
-	12, // 9: pullonce.catalog.Command.forget:type_name -> pullonce.catalog.Forget
+	12, // 9: pullonce.catalog.Command.expire:type_name -> pullonce.catalog.Expire
 	11, // 10: pullonce.catalog.Command.swap_setting:type_name -> pullonce.catalog.SwapSetting
 	13, // 11: pullonce.catalog.PutManifest.manifest:type_name -> pullonce.catalog.Manifest
-	22, // 12: pullonce.catalog.Manifest.annotations:type_name -> pullonce.catalog.Manifest.AnnotationsEntry
+	21, // 12: pullonce.catalog.Manifest.annotations:type_name -> pullonce.catalog.Manifest.AnnotationsEntry
 	0,  // 13: pullonce.catalog.Result.failure:type_name -> pullonce.catalog.Failure
 	16, // 14: pullonce.catalog.Record.head:type_name -> pullonce.catalog.Head
 	17, // 15: pullonce.catalog.Record.link:type_name -> pullonce.catalog.Link
 	13, // 16: pullonce.catalog.Record.manifest:type_name -> pullonce.catalog.Manifest
 	18, // 17: pullonce.catalog.Record.tag:type_name -> pullonce.catalog.Tag
-	19, // 18: pullonce.catalog.Record.tombstone:type_name -> pullonce.catalog.Tombstone
-	8,  // 19: pullonce.catalog.Record.pin:type_name -> pullonce.catalog.Pin
-	20, // 20: pullonce.catalog.Record.setting:type_name -> pullonce.catalog.Setting
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	8,  // 18: pullonce.catalog.Record.pin:type_name -> pullonce.catalog.Pin
+	19, // 19: pullonce.catalog.Record.setting:type_name -> pullonce.catalog.Setting
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_proto_catalog_command_proto_init() }
@@ -1941,7 +1856,7 @@ func file_proto_catalog_command_proto_init() {
 		(*Command_Pin)(nil),
 		(*Command_Unpin)(nil),
 		(*Command_SetSetting)(nil),
-		(*Command_Forget)(nil),
+		(*Command_Expire)(nil),
 		(*Command_SwapSetting)(nil),
 	}
 	file_proto_catalog_command_proto_msgTypes[14].OneofWrappers = []any{
@@ -1949,9 +1864,9 @@ func file_proto_catalog_command_proto_init() {
 		(*Record_Link)(nil),
 		(*Record_Manifest)(nil),
 		(*Record_Tag)(nil),
-		(*Record_Tombstone)(nil),
 		(*Record_Pin)(nil),
 		(*Record_Setting)(nil),
+		(*Record_Attachment)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1959,7 +1874,7 @@ func file_proto_catalog_command_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_catalog_command_proto_rawDesc), len(file_proto_catalog_command_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -84,12 +84,7 @@ func serveVoter(ctx context.Context, stdin io.Reader, stdout io.Writer) error {
 	ctx, stop := context.WithCancel(ctx)
 	ended := make(chan error, 1)
 	go func() { ended <- c.Run(ctx) }()
-	if cfg.Node == cfg.Nodes[0].Node && c.ID() == "" {
-		err = c.Found(ctx)
-	}
-	if err == nil {
-		err = serveOrders(ctx, c, cfg.Node, in, out)
-	}
+	err = serveOrders(ctx, c, cfg.Node, in, out)
 	stop()
 	return errors.Join(err, <-ended)
 }
@@ -126,7 +121,7 @@ func serveOrders(ctx context.Context, c *catalog.Catalog, node string, in *json.
 
 func openVoter(cfg voterConfig, streams net.Listener) (*catalog.Catalog, error) {
 	own := catalog.Default()
-	own.Dir, own.Node = cfg.Dir, cfg.Node
+	own.Dir, own.Node, own.Server, own.Expect = cfg.Dir, cfg.Node, true, len(cfg.Nodes)
 	if cfg.SyncDelay > 0 {
 		own.BeforeSync = func() error {
 			time.Sleep(cfg.SyncDelay)
@@ -134,10 +129,7 @@ func openVoter(cfg voterConfig, streams net.Listener) (*catalog.Catalog, error) 
 		}
 	}
 	f := &voterFarm{began: time.Now(), peers: cfg.Nodes, conns: map[string]*grpc.ClientConn{}}
-	parts := catalog.Parts{
-		Farm: f, Trusted: func(string) bool { return true }, TrustIsCurrent: func(func(string) []byte) bool { return true },
-		Streams: streams, Dial: f.dial, Conn: f.conn,
-	}
+	parts := catalog.Parts{Farm: f, Streams: streams, Dial: f.dial, Conn: f.conn}
 	return catalog.Open(own, parts, slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
 }
 
@@ -154,7 +146,7 @@ type voterFarm struct {
 func (f *voterFarm) Members() []member.Member {
 	all := make([]member.Member, 0, len(f.peers))
 	for _, p := range f.peers {
-		all = append(all, member.Member{ID: p.Node, PeerAddr: p.Calls, State: member.Active, Since: f.began})
+		all = append(all, member.Member{ID: p.Node, Server: true, PeerAddr: p.Calls, State: member.Active, Since: f.began})
 	}
 	return all
 }

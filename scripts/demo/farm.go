@@ -95,7 +95,7 @@ func (f *farm) catalog(ctx context.Context) (catalogReport, error) {
 			return c, errors.New("the nodes know different leaders")
 		case s.Catalog.State == adminapi.CatalogVoter:
 			c.Voters++
-		case s.Catalog.State != adminapi.CatalogNonVoter:
+		case !s.Catalog.Usable():
 			return c, fmt.Errorf("the node of %s: %s", n.Name, s.Catalog.State)
 		}
 		leader, names[s.ID] = s.Catalog.Leader, n.Name

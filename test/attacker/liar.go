@@ -113,7 +113,7 @@ func (l *liar) Push(context.Context, *transferpb.PushRequest) (*transferpb.PushR
 // Hello says in turn that the attacker leads the farm's catalog as its only voter, and that another catalog has replaced it.
 func (l *liar) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
 	reply := &catalogpb.HelloReply{
-		Node: l.id, Catalog: l.forged.Catalog, Raft: "attacker", Replica: true, Leader: l.id, Term: 1 << 40, Applied: 1 << 40, Commit: 1 << 40,
+		Node: l.id, Catalog: l.forged.Catalog, Raft: "attacker", Written: true, Leader: l.id, Term: 1 << 40, Applied: 1 << 40, Commit: 1 << 40,
 		Servers: []*catalogpb.Server{{Node: l.id, Raft: "attacker", Voter: true}},
 	}
 	if l.hellos.Add(1)%2 == 0 {

@@ -151,6 +151,9 @@ func (f *Farm) configure() error {
 	if len(f.Nodes) > 1 {
 		fmt.Fprintf(&text, "join: [%s]\n", strings.Join(seeds[:min(len(seeds), maxSeeds)], ", "))
 	}
+	if len(seeds) < maxSeeds {
+		fmt.Fprintf(&text, "catalog: {expect: %d}\n", len(seeds))
+	}
 	if f.cfg.Upstream != "" {
 		fmt.Fprintf(&text, "upstreams: {docker.io: {url: %q}}\n", f.cfg.Upstream)
 	}

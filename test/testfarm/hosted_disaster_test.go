@@ -2,10 +2,10 @@ package testfarm_test
 
 import (
 	"bytes"
-	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -33,8 +33,8 @@ func loseCatalogs(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
 	f.Settle()
 }
 
-// This test loses the catalog on all voters, first without a backup and then with one, and then on all voters but one.
-func TestAHostedCatalogIsRebuilt(t *testing.T) {
+// This test loses the catalog on all servers, and then on all voters but one.
+func TestAHostedCatalogIsRestored(t *testing.T) {
 	t.Parallel()
 	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 4})
 	h := hostedAt(t, f.Nodes[0], "rebuilt/app")
@@ -92,47 +92,29 @@ func TestAHostedCatalogIsRebuilt(t *testing.T) {
 	check("the start")
 	refuseWhileItWorks(t, f.Nodes[1])
 
-	voters, others := f.Nodes[0].Voters()
-	loseCatalogs(t, f, voters...)
-	h.at(others[0]).unavailable(http.MethodGet, "/manifests/moved", nil, acceptAll...)
-	_, err := voters[1].Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true})
-	if refused, ok := errors.AsType[*adminapi.Error](err); !ok || refused.Code != "users_unknown" {
-		t.Errorf("recover on a node that cannot know the farm's users: %v; want it refused", err)
-	}
-	r, err := voters[1].Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true, WithoutUsers: true})
-	if err != nil {
-		t.Fatalf("recover: %v", err)
-	}
-	if r.Tags != 3 || len(r.Incomplete) != 0 || len(r.Silent) != 0 || r.Asked != 4 {
-		t.Errorf("recovered %+v; want 3 tags, nothing incomplete, 4 members asked, none silent", r)
-	}
-	f.SettleCatalog(f.Nodes...)
-	check("recovery from the copies")
-
 	var backup bytes.Buffer
 	if _, err := f.Nodes[3].Admin().BackUpCatalog(t.Context(), &backup); err != nil {
 		t.Fatalf("backup: %v", err)
 	}
 	loseCatalogs(t, f, f.Nodes...)
-	if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), bytes.NewReader(backup.Bytes()[:backup.Len()-9]), -1, true); err == nil {
+	if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: bytes.NewReader(backup.Bytes()[:backup.Len()-9])}); err == nil {
 		t.Error("restore from a backup that was cut: no error")
 	}
-	if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), &backup, int64(backup.Len()), true); err != nil {
+	if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup}); err != nil {
 		t.Fatalf("restore: %v", err)
 	}
 	f.SettleCatalog(f.Nodes...)
 	check("a restore from a backup")
 
 	f.SettleCatalog(f.Nodes...) // so that the one that is left knows all
-	voters, _ = f.Nodes[0].Voters()
+	voters, _ := f.Nodes[0].Voters()
 	loseCatalogs(t, f, voters[0], voters[1])
 	h.at(voters[2]).unavailable(http.MethodGet, "/tags/list", nil)
-	f.Eventually("a bootstrap once the old leader is not believed in any more", func() bool {
-		_, err := voters[2].Admin().BootstrapCatalog(t.Context())
-		return err == nil
-	})
+	if _, err := voters[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
+		t.Fatalf("restore: %v", err)
+	}
 	f.SettleCatalog(f.Nodes...)
-	check("a bootstrap by force")
+	check("a restore from the last voter")
 }
 
 // refuseWhileItWorks checks that a working catalog cannot be replaced without force.
@@ -149,66 +131,41 @@ func refuseWhileItWorks(t *testing.T, n *testfarm.Node) {
 			t.Errorf("%s while the catalog works: no error", what)
 		}
 	}
-	_, err := admin.RecoverCatalog(t.Context(), adminapi.Recovery{})
-	refused("recover", err)
-	_, err = admin.RestoreCatalog(t.Context(), &backup, -1, false)
+	_, err := admin.RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup})
+	refused("restore from a backup", err)
+	_, err = admin.RestoreCatalog(t.Context(), adminapi.Restore{})
 	refused("restore", err)
-	_, err = admin.BootstrapCatalog(t.Context())
-	refused("bootstrap", err)
 	var s adminapi.CatalogStatus
 	if s, err = n.Catalog(); err != nil || s.Degraded {
 		t.Errorf("catalog after what was refused: %+v, %v; want it as it was", s, err)
 	}
 }
 
-// When all nodes lose their catalog, none of them may found a new, empty one by itself: all hosted content would then seem
-// unused.
-func TestNoCatalogIsFoundedOverHostedContent(t *testing.T) {
+// When all servers lose their catalog, they found an empty one. All hosted content seems unused then.
+func TestANewCatalogCollectsNoBlobsOfTheLostOne(t *testing.T) {
 	t.Parallel()
 	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: func(_ int, c *node.Config) { c.Hosted.Grace = time.Second }})
 	h := hostedAt(t, f.Nodes[0], "kept/app")
-	image := h.pushImage("image", 8200, mib)
-	h.small(8201, "small")
-	for range 2 { // the second time the copies belong to a catalog that was rebuilt
-		loseCatalogs(t, f, f.Nodes...)
-		f.Eventually("nodes that say that their catalog is lost", func() bool {
-			for _, n := range f.Nodes {
-				if s, err := n.Catalog(); err != nil || s.State != adminapi.CatalogLost || !s.Degraded || s.Advice == "" {
-					return false
-				}
-			}
-			return true
-		})
-		if _, err := f.Nodes[1].Admin().CollectGarbage(t.Context(), false); err == nil {
-			t.Error("a collection without a catalog: no error")
-		}
-		h.unavailable(http.MethodGet, "/manifests/image", nil, acceptAll...)
-		if r, err := f.Nodes[2].Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true, WithoutUsers: true}); err != nil || r.Tags != 2 {
-			t.Fatalf("recover: %+v, %v; want 2 tags", r, err)
-		}
-		f.SettleCatalog(f.Nodes...)
-		if got := h.resolved("image"); got != image.Digest.String() {
-			t.Errorf("image is %q; want %s", got, image.Digest)
-		}
+	h.pushImage("image", 8200, mib)
+	var backup bytes.Buffer
+	if _, err := f.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup); err != nil {
+		t.Fatalf("backup: %v", err)
 	}
-
-	// By force one may replace a catalog that works: all nodes follow.
-	old, _ := f.Nodes[0].Catalog()
-	if _, err := f.Nodes[1].Admin().RecoverCatalog(t.Context(), adminapi.Recovery{Force: true}); err != nil {
-		t.Fatalf("recover beside a catalog that works: %v", err)
+	loseCatalogs(t, f, f.Nodes...)
+	f.SettleCatalog(f.Nodes...)
+	if alarms := strings.Join(f.Nodes[1].MustStatus().Alarms, "\n"); !strings.Contains(alarms, "catalog restore") {
+		t.Errorf("alarms = %q; want the advice to restore", alarms)
 	}
-	f.Eventually("one catalog, the new one", func() bool {
-		for _, n := range f.Nodes {
-			if s, err := n.Catalog(); err != nil || s.ID == old.ID {
-				return false
-			}
-		}
-		return true
-	})
+	if report, _ := f.Nodes[1].Admin().CollectGarbage(t.Context(), false); report.Blobs > 0 {
+		t.Errorf("a collection has removed %d blobs; want none", report.Blobs)
+	}
+	if r, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup}); err != nil || r.Tags != 1 {
+		t.Fatalf("restore = %+v, %v; want 1 tag", r, err)
+	}
 	f.SettleCatalog(f.Nodes...)
 	for _, n := range f.Nodes {
 		if err := h.at(n).pull("image"); err != nil {
-			t.Errorf("after the catalog was replaced: %v", err)
+			t.Errorf("after the restore: %v", err)
 		}
 	}
 }

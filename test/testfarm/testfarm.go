@@ -141,6 +141,7 @@ func (f *Farm) Config(dir string) node.Config {
 	u := mirror.DefaultUpstream(oci.DockerHub)
 	u.Client.URL = f.Hub.URL()
 	c.Mirror.Upstreams[oci.DockerHub] = u
+	c.Catalog.Expect = min(len(f.Servers())+1, 3)
 	for _, n := range f.Nodes {
 		c.Gossip.Seeds = append(c.Gossip.Seeds, n.GossipAddress())
 	}

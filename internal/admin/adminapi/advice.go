@@ -165,6 +165,9 @@ func (s *FarmStatus) summary() string {
 	if len(s.Warnings) == 0 {
 		for n := range s.answers() {
 			searching := n.Catalog != nil && n.Catalog.searching()
+			if searching && n.Catalog.Trouble != "" {
+				return fmt.Sprintf("Pulls work, but the farm is still %s: %s.", n.Catalog.State, n.Catalog.Trouble)
+			}
 			if searching || n.State == string(member.Joining) {
 				return fmt.Sprintf("Node %s is still joining the farm; if that lasts, read `journalctl -u p2pd` on its host.", s.names().Replace(n.ID))
 			}

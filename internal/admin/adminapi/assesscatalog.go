@@ -20,6 +20,10 @@ type FarmCatalog struct {
 // startDelay is how long a node may search for its catalog after a start before the API warns.
 const startDelay = time.Minute
 
+// manyServers is the number of servers above which the API advises agent tokens. The leader sends each write to every server, and each
+// server owns the farm.
+const manyServers = 15
+
 // catalog returns a summary of the catalog that most members know, and for each catalog state, such as "voter", the
 // number of members that report it. It returns nil when no member reports one. When members name different leaders, it
 // uses the answer of the member with the highest commit index.
@@ -69,11 +73,14 @@ func (c *FarmCatalog) add(n *NodeCatalog) {
 }
 
 // checkCatalog adds a warning to s when members know different catalogs, cannot use the catalog, or report a problem with it.
-// Members with the same problem share one warning. Each warning marks the farm as degraded.
+// Members with the same problem share one warning.
 func (s *FarmStatus) checkCatalog() {
 	if known := s.catalogIDs(); len(known) > 1 {
 		s.warn(WarnCatalog, "", fmt.Sprintf("members know %d catalogs, but a farm has only one: %s",
 			len(known), strings.Join(slices.Sorted(maps.Keys(known)), ", ")))
+	}
+	if c := s.catalog(); c != nil && c.States[CatalogVoter]+c.States[CatalogNonVoter] > manyServers {
+		s.notify(WarnCatalog, "", fmt.Sprintf("it has more than %d servers: give the server token to 3 or 5 hosts, and an agent token to the others", manyServers))
 	}
 	members := map[string][]string{} // member ids by problem
 	for n := range s.answers() {
@@ -97,10 +104,12 @@ func (n *NodeStatus) catalogProblem() string {
 	switch {
 	case n.Catalog == nil:
 		return ""
-	case n.Catalog.usable(), n.Catalog.State == CatalogNoQuorum && strings.HasPrefix(n.Catalog.Trouble, CatalogNoQuorum):
+	case n.Catalog.Usable(), strings.HasPrefix(n.Catalog.Trouble, n.Catalog.State):
 		return n.Catalog.Trouble
 	case n.Catalog.searching() && time.Duration(n.UptimeSeconds)*time.Second < startDelay:
 		return ""
+	case n.Catalog.searching() && n.Catalog.Trouble != "":
+		return n.Catalog.State + ": " + n.Catalog.Trouble
 	}
 	return n.Catalog.State
 }

@@ -14,7 +14,6 @@ import (
 type Backend interface {
 	Farm
 	Catalog
-	CatalogRepair
 	Trust
 	Users
 	Maintenance
@@ -49,33 +48,19 @@ type Catalog interface {
 	CatalogStatus() CatalogStatus
 	// BackUpCatalog writes the whole catalog to w. It fails with ErrNoQuorum.
 	BackUpCatalog(ctx context.Context, w io.Writer) error
+	// RestoreCatalog replaces the farm's catalog by a new one, with this server as its first voter. It fails with ErrHasQuorum
+	// and ErrBadBackup. The Handler fills in RestoreReport.Catalog.
+	RestoreCatalog(ctx context.Context, how Restore) (RestoreReport, error)
 	// CollectGarbage removes hosted blobs that no manifest refers to, on all members. With dryRun it only reports
 	// them. It fails with ErrNoQuorum.
 	CollectGarbage(ctx context.Context, dryRun bool) (GarbageReport, error)
 }
 
-// CatalogRepair replaces a catalog that is lost. Each method creates a new catalog with this node as its first voter.
-// Without force, a method fails with ErrHasQuorum while the current catalog works.
-type CatalogRepair interface {
-	// PrepareRepair gets the newest trust state from other nodes, and creates no catalog. Call it before each other method.
-	// It fails with ErrTrustedSilent when a trusted node does not answer, unless lost has its id.
-	// It fails with ErrNotTrusted on an ordinary member.
-	PrepareRepair(ctx context.Context, lost []string) error
-	// RestoreCatalog creates the catalog from a backup. It fails with ErrBadBackup when the backup is damaged.
-	RestoreCatalog(ctx context.Context, backup io.Reader, force bool) error
-	// RecoverCatalog creates the catalog from the notes that all members store beside hosted manifests. What only one member
-	// has is left out, unless the member is trusted or in r.Accept. It fails with ErrUsersUnknown when neither this node nor
-	// another one that it reaches has a replica with the farm's users and rights, unless r.WithoutUsers is set.
-	RecoverCatalog(ctx context.Context, r Recovery) (RecoveryReport, error)
-	// BootstrapCatalog creates the catalog from the replica of this node. It has no force.
-	BootstrapCatalog(ctx context.Context) error
-}
-
-// A Recovery says how RecoverCatalog may rebuild the catalog.
-type Recovery struct {
-	Force        bool     // replace a catalog that works
-	WithoutUsers bool     // create a catalog without users and rights if they are not known: nobody needs a login then
-	Accept       []string // ids of members whose reports count like those of trusted nodes
+// A Restore says what RestoreCatalog goes on from. By default that is the newest replica on any server that answers.
+type Restore struct {
+	Backup   io.Reader // the bytes of a backup, or nil
+	SetAside bool      // the catalog that servers had before their token changed
+	Force    bool      // replace a catalog that works and that users have written to
 }
 
 // Users manages the users of hosted repositories and their rights. Its methods fail with ErrNoQuorum, and with ErrNotTrusted when the
@@ -112,10 +97,6 @@ var (
 	ErrLastCopy = errors.New("this node has the last copy of hosted content")
 	// ErrRefused means that the farm or this node is not in the state that a change of trust needs. The text says why.
 	ErrRefused = imageapi.ErrRefused
-	// ErrUsersUnknown means that a new catalog would lack the users and rights that the farm may have.
-	ErrUsersUnknown = errors.New("no reachable node knows the farm's users and rights")
-	// ErrTrustedSilent means that a new catalog could undo changes of trust that only unreachable nodes know.
-	ErrTrustedSilent = errors.New("trusted nodes do not answer, and may know revocations that this node has missed")
 	// ErrNotTrusted means that only a trusted node may do this.
 	ErrNotTrusted = imageapi.ErrNotTrusted
 	// ErrInvalid means that the data of a request has an error, which the text describes.

@@ -3,7 +3,6 @@ package adminapi
 import (
 	"bytes"
 	"context"
-	"io"
 	"net/url"
 	"strconv"
 	"time"
@@ -39,28 +38,17 @@ func (c *Client) CatalogStatus(ctx context.Context, timeout time.Duration) (Cata
 	return get[CatalogStatus](ctx, c, catalogPath, timeout)
 }
 
-// RestoreCatalog replaces the catalog by a backup of size bytes, -1 when unknown, and returns the new state. Without
-// force, the node refuses to replace a catalog that works. It also refuses while a trusted node does not answer, unless lost
-// has its id.
-func (c *Client) RestoreCatalog(ctx context.Context, backup io.Reader, size int64, force bool, lost ...string) (CatalogStatus, error) {
-	query := url.Values{"force": {strconv.FormatBool(force)}, "lost": lost}
-	return post[CatalogStatus](ctx, c, restorePath+"?"+query.Encode(), backup, size)
-}
-
-// RecoverCatalog replaces the catalog by one that is rebuilt from the hosted manifests on all members. What only one member
-// has is left out, unless the member is trusted or in r.Accept. The node refuses to replace a catalog that works, and to create
-// one without the farm's users and rights, unless r allows it. lost is as in RestoreCatalog.
-func (c *Client) RecoverCatalog(ctx context.Context, r Recovery, lost ...string) (RecoveryReport, error) {
-	query := url.Values{
-		"force": {strconv.FormatBool(r.Force)}, "without_users": {strconv.FormatBool(r.WithoutUsers)}, "accept": r.Accept, "lost": lost,
+// RestoreCatalog replaces the farm's catalog as how says.
+func (c *Client) RestoreCatalog(ctx context.Context, how Restore) (RestoreReport, error) {
+	source, size := sourceNewest, int64(0)
+	switch {
+	case how.Backup != nil:
+		source, size = sourceBackup, -1
+	case how.SetAside:
+		source = sourceSetAside
 	}
-	return post[RecoveryReport](ctx, c, recoverPath+"?"+query.Encode(), nil, 0)
-}
-
-// BootstrapCatalog replaces the catalog by the replica of the node, and returns the new state. The node refuses to
-// replace a catalog that works. lost is as in RestoreCatalog.
-func (c *Client) BootstrapCatalog(ctx context.Context, lost ...string) (CatalogStatus, error) {
-	return post[CatalogStatus](ctx, c, bootstrapPath+"?"+url.Values{"lost": lost}.Encode(), nil, 0)
+	query := url.Values{"source": {source}, "force": {strconv.FormatBool(how.Force)}}
+	return post[RestoreReport](ctx, c, restorePath+"?"+query.Encode(), how.Backup, size)
 }
 
 // CollectGarbage removes hosted blobs that no manifest needs. With dryRun it only reports them.

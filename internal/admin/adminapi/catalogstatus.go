@@ -1,8 +1,10 @@
 package adminapi
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
@@ -10,17 +12,19 @@ import (
 // The states of a node towards the catalog.
 const (
 	CatalogVoter    = "voter"
-	CatalogNonVoter = "non-voter" // the node asks the voters
+	CatalogNonVoter = "non-voter" // a server with a replica and without a vote
+	CatalogAgent    = "agent"     // the node asks servers
 	CatalogNoQuorum = "no quorum"
-	CatalogWaiting  = "waiting for a catalog" // the node has not joined a farm with a catalog yet
-	CatalogLost     = "catalog lost"          // hosted content is here, but no member has the catalog
+	CatalogWaiting  = "waiting for a catalog" // NodeCatalog.Trouble says why
 )
 
-// usable reports whether the node can read and write the catalog.
-func (c NodeCatalog) usable() bool { return c.State == CatalogVoter || c.State == CatalogNonVoter }
+// Usable reports whether the node can use the catalog.
+func (c NodeCatalog) Usable() bool {
+	return c.State == CatalogVoter || c.State == CatalogNonVoter || c.State == CatalogAgent
+}
 
 // searching reports whether the node still searches for a member that knows the catalog.
-func (c NodeCatalog) searching() bool { return c.State == CatalogWaiting || c.State == CatalogLost }
+func (c NodeCatalog) searching() bool { return c.State == CatalogWaiting }
 
 // CatalogStatus describes the catalog and its voters as one node knows them.
 type CatalogStatus struct {
@@ -39,6 +43,7 @@ type CatalogStatus struct {
 // Voter describes a node that keeps a replica of the catalog and votes.
 type Voter struct {
 	Node    string `json:"node"`
+	Name    string `json:"name"`
 	Replica string `json:"replica"` // id of the replica; the node gets a new one when it loses its data
 	Zone    string `json:"zone"`
 	Leader  bool   `json:"leader"`
@@ -47,31 +52,34 @@ type Voter struct {
 	Problem string `json:"problem"` // why it cannot write the catalog to its disk, or ""
 }
 
+// Label returns what people call the voter.
+func (v Voter) Label() string { return cmp.Or(v.Name, v.Node) }
+
 // assessed returns s with Degraded and Advice filled in.
 func (s CatalogStatus) assessed() CatalogStatus {
 	silent, failing := s.silentVoters(), s.failingVoters()
-	s.Degraded = !s.usable() || s.Trouble != "" || len(silent)+len(failing) > 0
+	s.Degraded = !s.Usable() || s.Trouble != "" || len(silent)+len(failing) > 0
 	s.Advice = s.advice(silent)
 	return s
 }
 
-// silentVoters returns the node ids of the voters that cannot be reached.
+// silentVoters returns the names of the voters that cannot be reached.
 func (s CatalogStatus) silentVoters() []string {
 	var silent []string
 	for _, v := range s.Voters {
 		if !v.Alive {
-			silent = append(silent, v.Node)
+			silent = append(silent, v.Label())
 		}
 	}
 	return silent
 }
 
-// failingVoters returns the node ids of the voters that answer but cannot write the catalog to their disks.
+// failingVoters returns the names of the voters that answer but cannot write the catalog to their disks.
 func (s CatalogStatus) failingVoters() []string {
 	var failing []string
 	for _, v := range s.Voters {
 		if v.Alive && v.Problem != "" {
-			failing = append(failing, v.Node)
+			failing = append(failing, v.Label())
 		}
 	}
 	return failing
@@ -83,19 +91,11 @@ const (
 )
 
 // advice returns a text that tells the operator how to solve the catalog's problem, or "" when there is none. silent
-// has the node IDs of the voters that cannot be reached.
+// has the names of the voters that cannot be reached.
 func (s CatalogStatus) advice(silent []string) string {
 	switch {
-	case s.State == CatalogLost:
-		return "This node has hosted content, but reaches no member with the catalog that describes it. If p2pctl node ls on " +
-			"another host shows a working farm, this node was revoked, removed or cloned: let it join again, and leave the catalog " +
-			"alone. Otherwise start the nodes that had the catalog. " +
-			"If they never come back, start all other nodes and run one command on one of them: p2pctl catalog " +
-			"restore FILE --force restores a backup; p2pctl catalog recover --force rebuilds the tags from the hosted " +
-			"manifests. " + withoutCatalog
 	case s.State == CatalogWaiting:
-		return "This node does not belong to a farm yet. To found one, run p2pctl init on its first node. To join one, run p2pctl " +
-			"token create on a member, and put the token into the configuration of this node. " + withoutCatalog
+		return "Servers found the catalog by themselves when catalog.expect of them see each other. " + withoutCatalog
 	case s.State == CatalogNoQuorum:
 		return s.quorumAdvice(silent)
 	case len(silent) > 0:
@@ -103,12 +103,12 @@ func (s CatalogStatus) advice(silent []string) string {
 	}
 	if failing := s.failingVoters(); len(failing) > 0 {
 		return fmt.Sprintf("The disk of %s takes no writes. The catalog still works, but %s. Repair the disk, or stop p2pd on that host: "+
-			"then another node becomes a voter in its place, if there is one.", strings.Join(failing, ", "), s.spare())
+			"then another server becomes a voter in its place, if there is one.", strings.Join(failing, ", "), s.spare())
 	}
 	return ""
 }
 
-// quorumAdvice returns a text that tells the operator how to get a quorum back. silent has the node IDs of the voters
+// quorumAdvice returns a text that tells the operator how to get a quorum back. silent has the names of the voters
 // that cannot be reached.
 func (s CatalogStatus) quorumAdvice(silent []string) string {
 	if len(silent) == 0 {
@@ -116,14 +116,13 @@ func (s CatalogStatus) quorumAdvice(silent []string) string {
 			"it reaches. " + withoutQuorum
 	}
 	return fmt.Sprintf("The catalog needs %d of its %d voters, but only %d can be reached. Start p2pd on %s. If they never "+
-		"come back, run p2pctl catalog bootstrap --force on the voter that is least behind: the catalog then continues with "+
-		"what that voter has. Then run p2pctl node rm for each lost node. %s",
+		"come back, run p2pctl catalog restore on a server. %s",
 		len(s.Voters)/2+1, len(s.Voters), len(s.Voters)-len(silent), strings.Join(silent, ", "), withoutQuorum)
 }
 
 // voterAdvice returns what to do when voters cannot be reached but the catalog still has a quorum.
 func (s CatalogStatus) voterAdvice(silent []string) string {
-	return fmt.Sprintf("%s cannot be reached. The catalog still works, but %s. Within seconds another node becomes a voter in "+
+	return fmt.Sprintf("%s cannot be reached. The catalog still works, but %s. Within seconds another server becomes a voter in "+
 		"its place, if there is one; otherwise start p2pd on that host.", strings.Join(silent, ", "), s.spare())
 }
 
@@ -135,24 +134,16 @@ func (s CatalogStatus) spare() string {
 	return "no other voter may fail"
 }
 
-// RecoveryReport describes a catalog that was rebuilt from the hosted manifests.
-type RecoveryReport struct {
+// RestoreReport describes the content of a restored catalog, for the operator's review.
+type RestoreReport struct {
 	Document
-	Manifests int `json:"manifests"`
-	Tags      int `json:"tags"`
-	// Incomplete names manifests, as repository@digest, that were left out because a manifest that they list is missing.
-	Incomplete List[string] `json:"incomplete"`
-	// Unconfirmed names manifests and tags that were left out because no trusted member and too few others have them.
-	Unconfirmed List[UnconfirmedName] `json:"unconfirmed"`
-
-	Asked  int          `json:"asked"`  // number of members that were asked
-	Silent List[string] `json:"silent"` // members that did not answer; content that only they have is missing
-}
-
-// An UnconfirmedName is a manifest, as repository@digest, or a tag, as repository:tag@digest, and the member that has it.
-type UnconfirmedName struct {
-	Name string `json:"name"`
-	Node string `json:"node"`
+	Source     string       `json:"source"`               // where the content came from, in words
+	LastChange time.Time    `json:"last_change,omitzero"` // later changes are lost
+	Manifests  int          `json:"manifests"`
+	Tags       int          `json:"tags"`
+	Users      List[string] `json:"users"`
+	Pins       List[string] `json:"pins"` // as name@digest
+	Catalog    NodeCatalog  `json:"catalog"`
 }
 
 // GarbageReport describes what a garbage collection removed, or would remove if it was a dry run.

@@ -51,19 +51,14 @@ func (f *catalogFarm) BackUpCatalog(_ context.Context, w io.Writer) error {
 	return errors.Join(err, f.err)
 }
 
-func (*catalogFarm) PrepareRepair(context.Context, []string) error { return nil }
-
-func (f *catalogFarm) RestoreCatalog(ctx context.Context, backup io.Reader, force bool) (err error) {
-	if f.restored, err = io.ReadAll(backup); err != nil {
-		return err
+func (f *catalogFarm) RestoreCatalog(ctx context.Context, how adminapi.Restore) (r adminapi.RestoreReport, err error) {
+	if how.Backup != nil {
+		if f.restored, err = io.ReadAll(how.Backup); err != nil {
+			return r, err
+		}
 	}
-	return f.do(ctx, fmt.Sprint("restore ", force))
+	return adminapi.RestoreReport{Tags: 3}, f.do(ctx, fmt.Sprint("restore ", how.Backup != nil, how.SetAside, how.Force))
 }
-
-func (f *catalogFarm) RecoverCatalog(ctx context.Context, r adminapi.Recovery) (adminapi.RecoveryReport, error) {
-	return adminapi.RecoveryReport{Tags: 3}, f.do(ctx, fmt.Sprint("recover ", r.Force, r.WithoutUsers, r.Accept))
-}
-func (f *catalogFarm) BootstrapCatalog(ctx context.Context) error { return f.do(ctx, "bootstrap") }
 
 func (f *catalogFarm) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
 	nodes := []adminapi.NodeGarbage{{ID: "a", Blobs: 1, Bytes: 10}, {ID: "b", Blobs: 2, Bytes: 5}}
@@ -80,7 +75,7 @@ func onSocket(f adminapi.Backend) http.Handler {
 func post(r *http.Request) { r.Method = http.MethodPost }
 
 // posts holds the endpoints that change the catalog.
-var posts = []string{"/v1/catalog/restore", "/v1/catalog/recover", "/v1/catalog/bootstrap", "/v1/gc"}
+var posts = []string{"/v1/catalog/restore", "/v1/gc"}
 
 func TestChangesNeedTheUnixSocket(t *testing.T) {
 	f := newCatalogFarm()
@@ -110,18 +105,20 @@ func TestChangesNeedTheUnixSocket(t *testing.T) {
 	}
 }
 
-// A silentFarm has trusted nodes that do not answer.
-type silentFarm struct{ *catalogFarm }
+// A healthyFarm refuses a restore before it reads the backup.
+type healthyFarm struct{ *catalogFarm }
 
-func (silentFarm) PrepareRepair(context.Context, []string) error { return adminapi.ErrTrustedSilent }
+func (healthyFarm) RestoreCatalog(context.Context, adminapi.Restore) (adminapi.RestoreReport, error) {
+	return adminapi.RestoreReport{}, adminapi.ErrHasQuorum
+}
 
-func TestANodeReadsTheWholeBackupBeforeItReportsSilentNodes(t *testing.T) {
+func TestANodeReadsTheWholeBackupBeforeItRefusesIt(t *testing.T) {
 	backup := bytes.NewReader(make([]byte, 8<<20))
-	w := get(onSocket(silentFarm{newCatalogFarm()}), "/v1/catalog/restore", func(r *http.Request) {
+	w := get(onSocket(healthyFarm{newCatalogFarm()}), "/v1/catalog/restore?source=backup", func(r *http.Request) {
 		post(r)
 		r.Body, r.ContentLength = io.NopCloser(backup), backup.Size()
 	})
-	wantError(t, "restore", w, http.StatusFailedDependency, "trusted_silent")
+	wantError(t, "restore", w, http.StatusConflict, "has_quorum")
 	if backup.Len() > 0 {
 		t.Errorf("%d bytes of the backup were not read; want 0", backup.Len())
 	}
@@ -131,21 +128,21 @@ func TestClientChangesTheCatalog(t *testing.T) {
 	f := newCatalogFarm()
 	c := socketClient(t, f)
 	backup := bytes.Repeat([]byte("backup"), 1<<20)
-	s, err := c.RestoreCatalog(t.Context(), bytes.NewReader(backup), -1, true)
-	if err != nil || s.State != adminapi.CatalogVoter || !bytes.Equal(f.restored, backup) {
+	s, err := c.RestoreCatalog(t.Context(), adminapi.Restore{Backup: bytes.NewReader(backup), Force: true})
+	if err != nil || s.Catalog.State != adminapi.CatalogVoter || !bytes.Equal(f.restored, backup) {
 		t.Errorf("RestoreCatalog() = %+v, %v with %d bytes; want a voter, and %d", s, err, len(f.restored), len(backup))
 	}
-	if _, err := c.BootstrapCatalog(t.Context()); err != nil {
-		t.Errorf("BootstrapCatalog() = %v; want no error", err)
+	if _, err := c.RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
+		t.Errorf("RestoreCatalog(newest) = %v; want no error", err)
 	}
-	if r, err := c.RecoverCatalog(t.Context(), adminapi.Recovery{WithoutUsers: true, Accept: []string{"a", "b"}}); err != nil || r.Tags != 3 {
-		t.Errorf("RecoverCatalog() = %+v, %v; want 3 tags", r, err)
+	if r, err := c.RestoreCatalog(t.Context(), adminapi.Restore{SetAside: true}); err != nil || r.Tags != 3 {
+		t.Errorf("RestoreCatalog(set aside) = %+v, %v; want 3 tags", r, err)
 	}
 	d, err := c.CollectGarbage(t.Context(), true)
 	if err != nil || !d.DryRun || d.Blobs != 3 || d.Bytes != 15 {
 		t.Errorf("CollectGarbage(dry run) = %+v, %v; want 3 blobs of 15 bytes", d, err)
 	}
-	if got, want := fmt.Sprint(f.calls), "[restore true bootstrap recover false true [a b] collect true]"; got != want {
+	if got, want := fmt.Sprint(f.calls), "[restore true false true restore false false false restore false true false collect true]"; got != want {
 		t.Errorf("the client changed %s; want %s", got, want)
 	}
 	if s, err := c.CatalogStatus(t.Context(), time.Second); err != nil || s.ID != "c" || s.Degraded {
@@ -163,22 +160,20 @@ func TestClientReceivesTheReasonOfAFailedChange(t *testing.T) {
 	}{
 		{fmt.Errorf("read: %w", adminapi.ErrNoQuorum), http.StatusServiceUnavailable, "no_quorum"},
 		{adminapi.ErrHasQuorum, http.StatusConflict, "has_quorum"},
-		{adminapi.ErrTrustedSilent, http.StatusFailedDependency, "trusted_silent"},
-		{adminapi.ErrUsersUnknown, http.StatusPreconditionFailed, "users_unknown"},
 		{fmt.Errorf("restore: %w", adminapi.ErrBadBackup), http.StatusBadRequest, "bad_backup"},
 		{adminapi.ErrLastCopy, http.StatusConflict, "last_copy"},
 		{errors.New("no space left on device"), http.StatusInternalServerError, "failed"},
 		{context.DeadlineExceeded, http.StatusGatewayTimeout, "timeout"},
 	} {
 		f.err = row.err
-		_, err := c.RestoreCatalog(t.Context(), strings.NewReader("backup"), 6, false)
+		_, err := c.RestoreCatalog(t.Context(), adminapi.Restore{Backup: strings.NewReader("backup")})
 		answer, ok := errors.AsType[*adminapi.Error](err)
 		if !ok || answer.Status != row.status || answer.Code != row.code {
 			t.Errorf("RestoreCatalog() that fails with %v = %v; want %d %s", row.err, err, row.status, row.code)
 		}
 	}
 	broken := io.MultiReader(strings.NewReader("back"), brokenFile{})
-	if _, err := c.RestoreCatalog(t.Context(), broken, 100, false); !errors.Is(err, errBrokenFile) {
+	if _, err := c.RestoreCatalog(t.Context(), adminapi.Restore{Backup: broken}); !errors.Is(err, errBrokenFile) {
 		t.Errorf("RestoreCatalog() from a broken file = %v; want %v", err, errBrokenFile)
 	}
 }
@@ -232,7 +227,7 @@ func TestCatalogChangesRunOneAtATimeAndSurviveTheirClient(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan int)
 		go func() {
-			w := get(h, "/v1/catalog/bootstrap", func(r *http.Request) {
+			w := get(h, "/v1/catalog/restore", func(r *http.Request) {
 				*r = *r.WithContext(ctx)
 				post(r)
 			})
@@ -243,7 +238,7 @@ func TestCatalogChangesRunOneAtATimeAndSurviveTheirClient(t *testing.T) {
 		cancel()
 		<-done
 		if len(f.calls) != 1 || f.ctxErr != nil {
-			t.Errorf("after the client left: %v, %v; want the bootstrap done", f.calls, f.ctxErr)
+			t.Errorf("after the client left: %v, %v; want the restore done", f.calls, f.ctxErr)
 		}
 		if w := get(h, "/v1/gc", post); w.Code != http.StatusOK {
 			t.Errorf("next operation: %d %s; want 200", w.Code, w.Body)
@@ -269,7 +264,6 @@ func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
 		{adminapi.CatalogNoQuorum, "", []adminapi.Voter{alive, gone}, true, "needs 2 of its 2 voters, but only 1 can be reached. Start p2pd on b."},
 		{adminapi.CatalogNoQuorum, "", nil, true, "elect a leader"},
 		{adminapi.CatalogWaiting, "", nil, true, "run p2pctl init on its first node"},
-		{adminapi.CatalogLost, "", nil, true, "p2pctl catalog recover --force"},
 	} {
 		f := newCatalogFarm()
 		f.status = adminapi.CatalogStatus{NodeCatalog: adminapi.NodeCatalog{State: row.state, Trouble: row.trouble}, Voters: row.voters}

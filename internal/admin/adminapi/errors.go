@@ -12,29 +12,27 @@ import (
 
 // Error codes of the API.
 const (
-	codeBadBackup     = "bad_backup"
-	codeBadRequest    = "bad_request"
-	codeBusy          = "busy"
-	codeFailed        = "failed"
-	codeForbidden     = "forbidden"
-	codeInternal      = "internal"
-	codeLastCopy      = "last_copy"
-	codeMethod        = "method_not_allowed"
-	codeNoFarm        = "no_farm"
-	codeNoQuorum      = "no_quorum"
-	codeNotFound      = "not_found"
-	codeNotReady      = "not_ready"
-	codeQuorum        = "has_quorum"
-	codeNotTrusted    = "not_trusted"
-	codeRefused       = "refused"
-	codeTimeout       = "timeout"
-	codeTrustedSilent = "trusted_silent"
-	codeTrustMode     = "trust_mode"
-	codeUnauthorized  = "unauthorized"
-	codeUnknown       = "unknown"
-	codeUsersUnknown  = "users_unknown"
-	codeUnreachable   = "unreachable"
-	codeWrongHost     = "wrong_host"
+	codeBadBackup    = "bad_backup"
+	codeBadRequest   = "bad_request"
+	codeBusy         = "busy"
+	codeFailed       = "failed"
+	codeForbidden    = "forbidden"
+	codeInternal     = "internal"
+	codeLastCopy     = "last_copy"
+	codeMethod       = "method_not_allowed"
+	codeNoFarm       = "no_farm"
+	codeNoQuorum     = "no_quorum"
+	codeNotFound     = "not_found"
+	codeNotReady     = "not_ready"
+	codeQuorum       = "has_quorum"
+	codeNotTrusted   = "not_trusted"
+	codeRefused      = "refused"
+	codeTimeout      = "timeout"
+	codeTrustMode    = "trust_mode"
+	codeUnauthorized = "unauthorized"
+	codeUnknown      = "unknown"
+	codeUnreachable  = "unreachable"
+	codeWrongHost    = "wrong_host"
 )
 
 // Error is an error that the API returns: the server encodes it, and a Client returns it.
@@ -70,8 +68,6 @@ var backendErrors = []struct {
 	{ErrLastCopy, http.StatusConflict, codeLastCopy},
 	{ErrUnknownID, http.StatusNotFound, codeUnknown},
 	{ErrNotTrusted, http.StatusForbidden, codeNotTrusted},
-	{ErrUsersUnknown, http.StatusPreconditionFailed, codeUsersUnknown},
-	{ErrTrustedSilent, http.StatusFailedDependency, codeTrustedSilent},
 	{ErrRefused, http.StatusConflict, codeRefused},
 	{ErrInvalid, http.StatusBadRequest, codeBadRequest},
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},

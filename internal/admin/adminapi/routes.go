@@ -2,6 +2,7 @@ package adminapi
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net/http"
 	"net/http/pprof"
@@ -20,8 +21,6 @@ const (
 	catalogPath     = "/v1/catalog"
 	backupPath      = "/v1/catalog/backup"
 	restorePath     = "/v1/catalog/restore"
-	recoverPath     = "/v1/catalog/recover"
-	bootstrapPath   = "/v1/catalog/bootstrap"
 	gcPath          = "/v1/gc"
 	caPath          = "/v1/trust/ca"
 	tokensPath      = "/v1/trust/tokens"
@@ -53,12 +52,10 @@ func (h *Handler) routes() map[string]endpoint {
 		"GET " + versionPath: h.read(h.version),
 		"GET " + doctorPath:  {serve: h.probe},
 
-		"GET " + catalogPath:    h.read(h.catalogStatus),
-		"GET " + backupPath:     {operatorOnly: true, serve: h.backUpCatalog},
-		"POST " + restorePath:   restore,
-		"POST " + recoverPath:   h.change(h.catalogChanges, h.recoverCatalog),
-		"POST " + bootstrapPath: h.change(h.catalogChanges, h.bootstrapCatalog),
-		"POST " + gcPath:        h.change(h.catalogChanges, h.collectGarbage),
+		"GET " + catalogPath:  h.read(h.catalogStatus),
+		"GET " + backupPath:   {operatorOnly: true, serve: h.backUpCatalog},
+		"POST " + restorePath: restore,
+		"POST " + gcPath:      h.change(h.catalogChanges, h.collectGarbage),
 
 		"GET " + caPath:           h.read(h.farmCA),
 		"POST " + tokensPath:      h.change(h.trustChanges, h.createToken),
@@ -164,53 +161,33 @@ func (h *Handler) catalogStatus(context.Context, *http.Request) (document, error
 	return &s, nil
 }
 
-// restoreCatalog replaces the catalog by the backup in the request's body, and returns the new state of the catalog. It fails
-// when the backup is invalid, and while the current catalog works, unless the parameter force is true. Like recoverCatalog and
-// bootstrapCatalog, it also fails when a trusted node does not answer, unless the parameter lost names that node.
+// Values of the parameter source of a restore.
+const sourceNewest, sourceBackup, sourceSetAside = "newest", "backup", "set-aside"
+
+// restoreCatalog replaces the catalog. With source=backup the request's body has the backup.
 func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (document, error) {
 	force, err := boolParam(r, "force")
 	if err != nil {
 		return nil, err
 	}
-	if err := h.node.PrepareRepair(ctx, r.URL.Query()["lost"]); err != nil {
+	how := Restore{Force: force}
+	switch source := r.URL.Query().Get("source"); {
+	case source == sourceBackup:
+		how.Backup = r.Body
+	case r.ContentLength != 0:
+		return nil, fmt.Errorf("%w: a request with a backup needs source=%s", ErrInvalid, sourceBackup)
+	case source == sourceSetAside:
+		how.SetAside = true
+	case source != sourceNewest && source != "":
+		return nil, fmt.Errorf("%w: source must be %s, %s or %s", ErrInvalid, sourceNewest, sourceBackup, sourceSetAside)
+	}
+	report, err := h.node.RestoreCatalog(ctx, how)
+	if err != nil {
 		_, _ = io.Copy(io.Discard, r.Body) // a client that is still sending would get a broken pipe instead of the answer
 		return nil, err
 	}
-	if err := h.node.RestoreCatalog(ctx, r.Body, force); err != nil {
-		return nil, err
-	}
-	return h.catalogStatus(ctx, r)
-}
-
-// recoverCatalog replaces the catalog by one that is rebuilt from the hosted manifests of all members, and returns a report. The parameter
-// accept has the id of a member whose reports count like those of trusted nodes, and may be there several times. Without the parameter
-// force, recoverCatalog fails while the current catalog works; without the parameter without_users, it fails when no node knows the farm's
-// users and rights.
-func (h *Handler) recoverCatalog(ctx context.Context, r *http.Request) (document, error) {
-	force, err := boolParam(r, "force")
-	if err != nil {
-		return nil, err
-	}
-	withoutUsers, err := boolParam(r, "without_users")
-	if err != nil {
-		return nil, err
-	}
-	if err := h.node.PrepareRepair(ctx, r.URL.Query()["lost"]); err != nil {
-		return nil, err
-	}
-	report, err := h.node.RecoverCatalog(ctx, Recovery{Force: force, WithoutUsers: withoutUsers, Accept: r.URL.Query()["accept"]})
-	return &report, err
-}
-
-// bootstrapCatalog replaces the catalog by this node's replica, and returns its new state. It fails while the current catalog works.
-func (h *Handler) bootstrapCatalog(ctx context.Context, r *http.Request) (document, error) {
-	if err := h.node.PrepareRepair(ctx, r.URL.Query()["lost"]); err != nil {
-		return nil, err
-	}
-	if err := h.node.BootstrapCatalog(ctx); err != nil {
-		return nil, err
-	}
-	return h.catalogStatus(ctx, r)
+	report.Catalog = h.node.CatalogStatus().NodeCatalog
+	return &report, nil
 }
 
 // collectGarbage removes unused hosted blobs in the whole farm and returns a report. With the

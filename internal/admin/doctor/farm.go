@@ -79,7 +79,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 func checkQuorum(c adminapi.CatalogStatus) Result {
 	hint := cmp.Or(c.Advice, "see p2pctl catalog")
 	switch {
-	case c.State != adminapi.CatalogVoter && c.State != adminapi.CatalogNonVoter:
+	case !c.Usable():
 		return Result{"quorum", Failed, c.State, hint}
 	case c.Degraded:
 		return Result{"quorum", Warning, cmp.Or(c.Trouble, "a voter of the catalog does not work"), hint}

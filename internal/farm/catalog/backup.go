@@ -3,106 +3,188 @@ package catalog
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"time"
+	"io/fs"
+	"log/slog"
+	"math"
+	"os"
+	"path/filepath"
+
+	"github.com/google/renameio/v2"
 
 	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Backup writes the whole catalog to w as a snapshot with a checksum, for Restore. It has every write that was answered
-// before the call. The data comes from the leader. The error is ErrNoQuorum when none is known, and oci.ErrDenied when this
-// node is not trusted. After an error, w may have a part of the snapshot.
+// setAsideFile is the backup in Config.Dir that SetAside writes.
+const setAsideFile = "set-aside.backup"
+
+// Backup writes the whole catalog and Parts.Attachment to w, for Restore. The backup has every write that was answered before the call.
+// The error is ErrNoQuorum without a leader, and oci.ErrDenied on an agent.
 func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
-	leader := c.leaderKnown()
-	if leader == "" {
-		return fmt.Errorf("%w: no leader is known", ErrNoQuorum)
+	if !c.cfg.Server {
+		return errAgent
 	}
-	if leader == c.cfg.Node {
-		return c.backupHere(ctx, c.ID(), w)
+	r := c.local.current()
+	if r == nil {
+		return fmt.Errorf("%w: this server has no catalog yet", ErrNoQuorum)
 	}
-	client, err := c.members.client(leader)
+	index, err := c.Index(ctx)
 	if err != nil {
 		return err
 	}
-	stream, err := client.Backup(ctx, &catalogpb.BackupRequest{Catalog: c.ID()})
-	for err == nil {
-		var part *catalogpb.BackupReply
-		if part, err = stream.Recv(); err == nil {
-			_, err = w.Write(part.GetData())
-		}
-	}
-	if errors.Is(err, io.EOF) {
-		return nil // whoever reads the snapshot checks that it is complete
-	}
-	return fmt.Errorf("back up from %s: %w", leader, cmp.Or(refusalOf(err), err))
-}
-
-// namesPatience bounds Names, which reads a whole backup.
-const namesPatience = time.Minute
-
-// Names returns the content of the catalog from a backup of the leader. version is above 0, and changes when a tag or a manifest is
-// put or deleted. Without a readable backup within a minute, Names returns version 0 and the content of this node's replica, or
-// empty content. That happens without a quorum, for example, and on a node that is not trusted.
-func (c *Catalog) Names(ctx context.Context) (content View, version uint64) {
-	ctx, cancel := context.WithTimeout(ctx, namesPatience)
+	// A follower learns of the latest commit only with the leader's next message.
+	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.Patience)
 	defer cancel()
-	var backup bytes.Buffer
-	if c.Backup(ctx, &backup) == nil {
-		if v, err := state.ReadSnapshot(&backup); err == nil {
-			return v, v.LastNameChange() + 1
-		}
+	if err := r.awaitIndex(catchingUp, index); err != nil {
+		return err
 	}
-	if r := c.local.current(); r != nil {
-		return r.machine.View(), 0
+	var attachment []byte
+	if c.parts.Attachment != nil {
+		attachment = c.parts.Attachment()
 	}
-	return state.NewView(), 0
-}
-
-// backupHere writes a snapshot of the catalog with that ID to w, with everything that was committed before. The error
-// is ErrNoQuorum when this node does not lead the catalog or no majority of the voters answers; it is w's error when w
-// fails.
-func (c *Catalog) backupHere(ctx context.Context, catalog string, w io.Writer) error {
-	r, err := c.local.leading(catalog)
-	if err != nil {
-		return fmt.Errorf("%w: %w", ErrNoQuorum, err)
-	}
-	reading, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Patience)
-	defer cancel()
-	view, err := r.read(reading)
-	if err != nil {
-		return fmt.Errorf("%w: %w", ErrNoQuorum, err)
-	}
-	_, err = view.BackupOf(catalog).WriteTo(w)
+	_, err = r.machine.View().BackupOf(r.catalog, attachment).WriteTo(w)
 	return err
 }
 
-// Backup streams a snapshot of the catalog to another node. It fails when this node does not lead the catalog, and when the
-// other node is not trusted.
-func (s *server) Backup(p *catalogpb.BackupRequest, stream catalogpb.Catalog_BackupServer) error {
-	if err := s.catalog.checkTrusted(stream.Context()); err != nil {
+// SetAside makes the node whose closed catalog is in dir start without a catalog. If a user has written to the old one, its content
+// stays in dir for Restore. Call it when the node gets another farm, role or identity.
+func SetAside(dir string) error {
+	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	id, err := loadIdentity(dir, true)
+	if err != nil {
 		return err
 	}
+	view, err := readClosedReplica(dir)
+	if err != nil {
+		return fmt.Errorf("set the catalog aside: %w; move the directory %s away to go on without it", err, dir)
+	}
+	if id.Catalog != "" && view.Written() {
+		if err := writeBackup(filepath.Join(dir, setAsideFile), view.BackupOf(id.Catalog, nil)); err != nil {
+			return fmt.Errorf("set the catalog aside: %w", err)
+		}
+	}
+	if err := (identity{Raft: newName()}).save(dir, true); err != nil {
+		return err
+	}
+	return removeState(dir)
+}
+
+// readClosedReplica returns the content of the last snapshot and the whole log in dir.
+func readClosedReplica(dir string) (state.View, error) {
+	machine := state.NewMachine()
+	snapshots, err := openSnapshots(dir, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return state.View{}, err
+	}
+	newestFirst, err := snapshots.List()
+	if err != nil || len(newestFirst) == 0 {
+		return machine.View(), err
+	}
+	_, snapshot, err := snapshots.Open(newestFirst[0].ID)
+	if err != nil {
+		return state.View{}, err
+	}
+	if err := machine.Restore(snapshot); err != nil {
+		return state.View{}, err
+	}
+	store, err := openLogStore(filepath.Join(dir, logFile), Default())
+	if err != nil {
+		return state.View{}, err
+	}
+	err = applyLog(machine, store, math.MaxUint64)
+	return machine.View(), errors.Join(err, store.Close())
+}
+
+// lastState returns a backup of all that this server has: of its replica, or of the catalog that it has set aside. It includes the end of
+// the log, which may have been committed although this replica never heard so. The error is ErrNothingToRestore if there is none.
+func (c *Catalog) lastState(setAside bool) (state.View, error) {
+	if setAside {
+		raw, err := os.ReadFile(filepath.Join(c.cfg.Dir, setAsideFile))
+		if errors.Is(err, fs.ErrNotExist) {
+			return state.View{}, ErrNothingToRestore
+		}
+		if err != nil {
+			return state.View{}, err
+		}
+		return state.ReadSnapshot(bytes.NewReader(raw))
+	}
+	r := c.local.current()
+	if r == nil || r.isEmpty() {
+		return state.View{}, ErrNothingToRestore
+	}
+	machine := r.machine.Fork()
+	if err := applyLog(machine, r.store, math.MaxUint64); err != nil {
+		return state.View{}, err
+	}
+	return machine.View().BackupOf(r.catalog, nil), nil
+}
+
+// lastStateOf returns the lastState of a server, which may be this one.
+func (c *Catalog) lastStateOf(ctx context.Context, node string, setAside bool) (state.View, error) {
+	if node == c.cfg.Node {
+		return c.lastState(setAside)
+	}
+	client, err := c.members.client(node)
+	if err != nil {
+		return state.View{}, err
+	}
+	stream, err := client.LastState(ctx, &catalogpb.LastStateRequest{SetAside: setAside})
+	if err != nil {
+		return state.View{}, err
+	}
+	var data bytes.Buffer
+	for {
+		part, err := stream.Recv()
+		switch {
+		case errors.Is(err, io.EOF) && data.Len() == 0:
+			return state.View{}, ErrNothingToRestore
+		case errors.Is(err, io.EOF):
+			return state.ReadSnapshot(&data)
+		case err != nil:
+			return state.View{}, err
+		}
+		data.Write(part.GetData())
+	}
+}
+
+// LastState streams this server's lastState, or nothing if it has none.
+func (s *server) LastState(p *catalogpb.LastStateRequest, stream catalogpb.Catalog_LastStateServer) error {
+	view, err := s.catalog.lastState(p.GetSetAside())
+	if errors.Is(err, ErrNothingToRestore) {
+		return nil
+	}
+	if err != nil {
+		return wireError(err)
+	}
 	out := bufio.NewWriterSize(sender{stream}, 256<<10)
-	if err := s.catalog.backupHere(stream.Context(), p.GetCatalog(), out); err != nil {
+	if _, err := view.WriteTo(out); err != nil {
 		return wireError(err)
 	}
 	return out.Flush()
 }
 
-// A sender is an io.Writer that sends each write as one message of a backup.
+// A sender is an io.Writer that sends each write as one message.
 type sender struct {
-	stream catalogpb.Catalog_BackupServer
+	stream catalogpb.Catalog_LastStateServer
 }
 
-// Write implements io.Writer. It blocks until gRPC has accepted the message, and fails when the stream has ended.
 func (s sender) Write(b []byte) (int, error) {
-	if err := s.stream.Send(&catalogpb.BackupReply{Data: bytes.Clone(b)}); err != nil {
+	if err := s.stream.Send(&catalogpb.LastStateReply{Data: bytes.Clone(b)}); err != nil {
 		return 0, err
 	}
 	return len(b), nil
+}
+
+func writeBackup(path string, view state.View) error {
+	var data bytes.Buffer
+	if _, err := view.WriteTo(&data); err != nil {
+		return err
+	}
+	return renameio.WriteFile(path, data.Bytes(), 0o600)
 }

@@ -19,6 +19,11 @@ type Config struct {
 	Dir string
 	// Node is this node's member ID.
 	Node string
+	// Server says that this node keeps a replica. An agent asks servers.
+	Server bool
+	// Expect is how many servers must see each other before one of them founds the catalog. With 0 or 1, a server founds it as soon as
+	// it starts. Default 0.
+	Expect int
 
 	// Heartbeat is how long a voter waits for its leader before it stands for election. Default 2 s. The
 	// leader sends about seven heartbeats in that time, and half as many while all voters answer quickly.
@@ -40,10 +45,10 @@ type Config struct {
 	// VoterGone is how long a voter may be silent before the leader replaces it. Default 5.5 s, so that the replacement
 	// votes within 10 s.
 	VoterGone time.Duration
-	// Settled is how long a member must be up before a voter is replaced by it to spread the voters over zones. Default 1 min.
+	// ServerGone is how long a silent server stays in Raft's configuration when no other has taken its place. Default 1 h.
+	ServerGone time.Duration
+	// Settled is how long a server must be up before a voter is replaced by it to spread the voters over zones. Default 1 min.
 	Settled time.Duration
-	// Tombstones is how long deletions are remembered, for Recover. Default 30 days.
-	Tombstones time.Duration
 	// SnapshotEvery is how often the log's length is checked. Default 30 s. SnapshotAfter is how many entries make a
 	// snapshot worthwhile. Default 8,192. Trailing is how many entries stay in the log for slow voters. Default 10,240.
 	SnapshotEvery           time.Duration
@@ -55,12 +60,12 @@ type Config struct {
 	BeforeSync func() error
 }
 
-// Default returns the default configuration. The caller must still set Dir and Node.
+// Default returns the default configuration. The caller must still set Dir, Node and Server.
 func Default() Config {
 	return Config{
 		Heartbeat: 2 * time.Second, Lease: 2 * time.Second, Election: 6500 * time.Millisecond,
 		RPC: 2 * time.Second, Ask: 700 * time.Millisecond, Patience: 1800 * time.Millisecond, Poll: time.Second,
-		VoterGone: 5500 * time.Millisecond, Settled: time.Minute, Tombstones: 30 * 24 * time.Hour,
+		VoterGone: 5500 * time.Millisecond, ServerGone: time.Hour, Settled: time.Minute,
 		SnapshotEvery: 30 * time.Second, SnapshotAfter: 8192, Trailing: 10240,
 	}
 }
@@ -75,7 +80,7 @@ func (c Config) Validate() error {
 	}
 	for name, d := range map[string]time.Duration{
 		"heartbeat": c.Heartbeat, "lease": c.Lease, "rpc": c.RPC, "ask": c.Ask, "patience": c.Patience, "poll": c.Poll,
-		"election": c.Election, "voter gone": c.VoterGone, "settled": c.Settled, "tombstones": c.Tombstones, "snapshot every": c.SnapshotEvery,
+		"election": c.Election, "voter gone": c.VoterGone, "settled": c.Settled, "server gone": c.ServerGone, "snapshot every": c.SnapshotEvery,
 	} {
 		if d < 5*time.Millisecond {
 			errs = append(errs, fmt.Errorf("catalog %s %v: want 5ms or more", name, d))
@@ -87,21 +92,19 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Parts are the services of the node that a Catalog uses. All fields but Observer and Latency are required.
+// Parts are the services of the node that a Catalog uses. Farm, Authorizer, Streams, Dial and Conn are required.
 type Parts struct {
 	Farm Farm
-	// Trusted reports whether the node with that ID has the right to vote. In a farm without trust it returns true for every
-	// ID, and for "". It is called often and must not block.
-	Trusted func(id string) bool
-	// TrustIsCurrent reports whether Trusted is up to date with the trust state in the catalog. setting returns the catalog's value
-	// for a key. While the result is false, this node accepts no writes from other nodes. In a farm without trust it is always true.
-	TrustIsCurrent func(setting func(key string) []byte) bool
 	// Authorizer decides about the clients of nodes. It may use the Catalog, because it is not called before Run.
 	Authorizer Authorizer
 	// Observer learns of pushes and pulls while this node leads. It may be nil.
 	Observer Observer
-	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast trusted nodes answer. Nil means a new Meter.
+	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast servers answer. Nil means a new Meter.
 	Latency *latency.Meter
+	// Attachment returns other state of the farm that belongs in a backup: the revocations. RestoreAttachment gets it back, before
+	// the catalog is replaced. Both may be nil.
+	Attachment        func() []byte
+	RestoreAttachment func([]byte) error
 	// Streams accepts the raft streams that other nodes open to this one. Run closes it.
 	Streams net.Listener
 	// Dial opens a raft stream to the node with that peer address.

@@ -1,16 +1,19 @@
-// Package catalog keeps the farm's small shared state: hosted tags and manifests, which repository links which blob,
-// pins and settings. Raft orders the commands that change it, and up to five voters keep a replica, so that a tag has one
-// answer for the whole farm. Package state has the content itself and the commands.
+// Package catalog keeps the farm's small shared state: hosted tags and manifests, which repository links which blob, pins, users and
+// settings. Raft orders the commands that change it, so that a tag has one answer for the whole farm. Package state has the content
+// itself and the commands.
 //
-// A Catalog has five parts: localReplica (this node's replica and identity), members (calls to other nodes and their
-// latest answers), voterManager (chooses the voters while this node leads), outage (lets requests fail fast while no
-// majority answers) and rightsRecord (the index of the newest known rights). None of them refers back to the Catalog.
+// Every server keeps a replica, and at most five of them vote. An agent keeps none and asks servers. Nodes learn about each other
+// with one call, Hello, which only servers answer. Gossip only says whom to ask. So nothing that an agent says can make a server give
+// up its replica.
 //
-// Each call of another node is authorised by the node's certificate (authorize.go). Only trusted nodes may keep a replica, and
-// change or read settings. All members may read hosted names, and change them with the login of a user.
+//   - poll.go sends Hello. route.go concludes from the replies who leads.
+//   - found.go founds a catalog, and decides which of two catalogs a node keeps.
+//   - leader.go and query.go take writes and reads to the leader. grant.go checks logins.
+//   - voters.go changes Raft's configuration as plan.go says. quorum.go says when a server may be stopped.
+//   - restore.go backs up and replaces a catalog.
 //
-// The catalog stores digests and names, not the bytes of blobs and manifests. Package hosted makes sure that a blob has
-// enough replicas before it is linked. Members and connections come from package node through the interfaces in Parts.
+// The catalog stores digests and names, not the bytes of blobs and manifests. Package hosted makes sure that a blob has enough
+// replicas before it is linked. Package peers checks the roles of both ends of each call.
 //
 // A Catalog may be shared by goroutines.
 package catalog

@@ -5,198 +5,147 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
-	"os"
-	"path/filepath"
+	"maps"
 	"slices"
-	"sync"
-	"time"
-
-	"github.com/hashicorp/raft"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/farm/catalog/state"
-	"github.com/pullonce/pullonce/internal/oci"
-	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// ErrExists means that this node or a live member already belongs to a catalog.
-var ErrExists = errors.New("the farm already has a catalog")
+// chooseCatalog moves this node to the catalog that bestCatalog names. If there is none, a server may found one.
+func (c *Catalog) chooseCatalog(ctx context.Context) error {
+	return c.local.change(ctx, func() error {
+		best := bestCatalog(c.sightings())
+		switch {
+		case best == "" && c.cfg.Server && c.mayFound() == nil:
+			return c.found(ctx, state.NewView())
+		case best == "" || best == c.ID():
+			return nil
+		}
+		return c.moveTo(ctx, best)
+	})
+}
 
-// Found founds a new, empty catalog with this node as its only voter, and returns when the node leads it. The leader adds
-// the farm's other nodes by itself. Run must be running.
+// A sighting sums up what the replicas of one catalog say about it.
+type sighting struct {
+	id       string
+	own      bool // this node belongs to it
+	written  bool // a user has written to it
+	replaced bool // an operator has replaced it by another one
+}
+
+// sightings returns the catalogs of this server and of the servers that answer. A replica that has received nothing yet does not
+// count: the founder of its catalog may be gone for good.
+func (c *Catalog) sightings() []sighting {
+	own := c.hello()
+	replies := append(slices.Collect(maps.Values(c.members.recentReplies())), own)
+	written := map[string]bool{} // by the ID of each catalog
+	var replaced []string
+	for _, reply := range replies {
+		if reply.GetApplied() > 0 {
+			written[reply.GetCatalog()] = written[reply.GetCatalog()] || reply.GetWritten()
+			replaced = append(replaced, reply.GetReplaced()...)
+		}
+	}
+	var all []sighting
+	for id := range written {
+		all = append(all, sighting{id: id, own: id == own.GetCatalog(), written: written[id], replaced: slices.Contains(replaced, id)})
+	}
+	return all
+}
+
+// bestCatalog returns the ID of the catalog that a node should belong to, or "" if it has seen none. A catalog that no user has
+// written to gives way to any that has been written to, and to an older one. All nodes use this one order, so two catalogs never
+// give way to each other. A written catalog gives way only to the one that replaces it.
+func bestCatalog(seen []sighting) string {
+	if len(seen) == 0 {
+		return ""
+	}
+	return slices.MinFunc(seen, func(a, b sighting) int {
+		return cmp.Or(
+			cmp.Compare(b2i(a.replaced), b2i(b.replaced)),
+			cmp.Compare(b2i(b.written), b2i(a.written)),
+			cmp.Compare(b2i(b.written && b.own), b2i(a.written && a.own)),
+			strings.Compare(a.id, b.id),
+		)
+	}).id
+}
+
+// hasRival reports whether users have written to another catalog than this node's, and no operator has replaced that one.
+func (c *Catalog) hasRival() bool {
+	return slices.ContainsFunc(c.sightings(), func(s sighting) bool { return s.written && !s.replaced && !s.own })
+}
+
+// moveTo makes this node a member of another catalog. A server starts an empty replica, which the leader then adds to Raft's
+// configuration. The caller is inside localReplica.change.
+func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
+	isReplaced := slices.ContainsFunc(c.sightings(), func(s sighting) bool { return s.own && s.replaced })
+	if old := c.local.detach(); old != nil {
+		closeErr := old.close(false)
+		if old.machine.View().Written() && !isReplaced { // the first write has come since the decision
+			return errors.Join(closeErr, c.local.resume())
+		}
+		if err := errors.Join(closeErr, c.local.keepBackup(ctx, old)); err != nil {
+			return errors.Join(err, c.local.resume())
+		}
+	}
+	if err := c.local.reset(); err != nil {
+		return err
+	}
+	c.log.LogAttrs(ctx, slog.LevelInfo, "node joins a catalog", slog.String("catalog", catalog))
+	return c.local.join(identity{Raft: newName(), Catalog: catalog})
+}
+
+// mayFound returns nil when this server should found the catalog now, or else what it waits for. The caller has seen no catalog.
 //
-// Found fails with ErrExists when this node or a live trusted member already belongs to a catalog. A member that does not answer
-// within Config.Ask does not count. Found also fails when the replica cannot be written or started, and when ctx or Run
-// ends. After these errors the new catalog may exist.
-func (c *Catalog) Found(ctx context.Context) error {
-	if id := c.ID(); id != "" {
-		return fmt.Errorf("found catalog: %w: this node belongs to %.8s", ErrExists, id)
-	}
-	if node := c.memberWithCatalog(ctx); node != "" {
-		return fmt.Errorf("found catalog: %w: ask %s", ErrExists, node)
-	}
-	return c.begin(ctx, state.NewView(), func() error {
-		if c.ID() != "" {
-			return ErrExists
-		}
+// Servers that have just started know different parts of the farm. So it is not enough that this one has the lowest ID that it knows:
+// all servers that it knows must name it as theirs.
+func (c *Catalog) mayFound() error {
+	if c.cfg.Expect <= 1 {
 		return nil
-	})
-}
-
-// memberWithCatalog asks all other live trusted members and returns the ID of one that belongs to a catalog, or "" when none
-// does. Members that do not answer within Config.Ask are ignored.
-func (c *Catalog) memberWithCatalog(ctx context.Context) string {
-	var found string
-	var mu sync.Mutex
-	c.members.askAll(ctx, c.members.others(), func(reply *catalogpb.HelloReply) {
-		mu.Lock()
-		defer mu.Unlock()
-		if reply.GetCatalog() != "" {
-			found = reply.GetNode()
-		}
-	})
-	return found
-}
-
-// begin starts a new catalog with the given content on this node alone and returns when the node leads it. A replica that the
-// node keeps is written to a backup file and then deleted. begin changes nothing when check returns an error, which it returns,
-// or when the backup cannot be written. It also fails when the new replica cannot be written or started; the old one is gone by
-// then. After ctx ends, the new catalog may exist.
-func (c *Catalog) begin(ctx context.Context, content state.View, check func() error) error {
-	catalog := newName()
-	err := c.local.change(ctx, func() error {
-		if err := cmp.Or(ctx.Err(), check()); err != nil { // after ctx has ended, content may be incomplete
-			return err
-		}
-		if r := c.local.current(); r != nil {
-			// In a farm of one this replica is the only copy of the catalog.
-			if err := c.local.writeReplacedBackup(ctx, r); err != nil {
-				return err
-			}
-		}
-		if err := c.local.retire(c.ID()); err != nil {
-			return err
-		}
-		id := identity{Raft: newName(), Catalog: catalog, Replica: true}
-		if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
-			return err
-		}
-		// The identity comes last: after a crash before that the node keeps no replica, and Run deletes the snapshot.
-		if err := c.local.setIdentity(id); err != nil {
-			return err
-		}
-		return c.local.attach(id)
-	})
-	if err != nil {
-		return fmt.Errorf("found catalog: %w", err)
 	}
-	c.log.LogAttrs(ctx, slog.LevelInfo, "catalog founded", slog.String("catalog", catalog))
-	for r := c.local.current(); r == nil || r.catalog != catalog || !r.leads(); r = c.local.current() {
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-c.local.stopped:
-			return errStopped
-		case <-time.After(retryPause):
+	others := c.members.liveServers()
+	if len(others)+1 < c.cfg.Expect {
+		return fmt.Errorf("%d of %d servers are here: start the others, or lower catalog.expect", len(others)+1, c.cfg.Expect)
+	}
+	if founder := c.founder(); founder != c.cfg.Node {
+		return fmt.Errorf("server %s is to found it", c.members.nameOf(founder))
+	}
+	replies := c.members.recentReplies()
+	for _, id := range others {
+		reply := replies[id]
+		if reply == nil {
+			return fmt.Errorf("server %s does not answer, and may have one", c.members.nameOf(id))
+		}
+		if reply.GetFounder() != c.cfg.Node {
+			return fmt.Errorf("server %s knows other servers than this one", c.members.nameOf(id))
 		}
 	}
 	return nil
 }
 
-// writeFirstSnapshot writes the content as a raft snapshot in cfg.Dir. A replica that starts from it is named by id and
-// is the only voter. It fails when the files cannot be written.
-func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
-	store, err := raft.NewFileSnapshotStoreWithLogger(filepath.Join(cfg.Dir, snapshotDir), 2, newRaftLog(slog.New(slog.DiscardHandler)))
-	if err != nil {
-		return err
-	}
-	address := replicaAddress(id.Raft, cfg.Node)
-	_, transport := raft.NewInmemTransport(address) // only to encode the address
-	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id.Raft), Address: address}}}
-	sink, err := store.Create(1, content.Index(), 1, alone, content.Index(), transport)
-	if err != nil {
-		return err
-	}
-	return content.Persist(sink)
-}
+// founder returns the lowest ID among this server and the live servers that it knows.
+func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServers(), c.cfg.Node)) }
 
-// errUntrustedReplacement means that an ordinary member has tried to replace the catalog.
-var errUntrustedReplacement = fmt.Errorf("replace the catalog: %w: only trusted nodes may", oci.ErrDenied)
-
-// replace founds a new catalog with the given content and settings on this node and returns when the node leads it. Its old replica is
-// written to a backup file and deleted. Nodes of the old catalog change to the new one when they learn of it. replace changes
-// nothing and returns ErrQuorum when the old catalog has a leader and force is not set. The error is oci.ErrDenied when this node
-// is not trusted, because no other node would use its catalog.
-func (c *Catalog) replace(ctx context.Context, content state.View, force bool, settings ...Setting) error {
-	if !c.parts.Trusted(c.cfg.Node) {
-		return errUntrustedReplacement
-	}
-	return c.begin(ctx, content.Replacing(c.replacedBy(ctx, content), settings...), func() error {
-		if !force && c.route().leader != "" {
-			return ErrQuorum
-		}
-		return nil
-	})
-}
-
-// replacedBy returns the sorted IDs of the catalogs that a new catalog with the given content replaces. These are content.Replaced,
-// this node's catalog, and the catalogs of trusted members that know no leader. A catalog with a leader is another farm's.
-// replacedBy asks all live trusted members, and also uses their answers to the last polls. A member whose catalog is left out would
-// stay in a farm of its own.
-func (c *Catalog) replacedBy(ctx context.Context, content state.View) []string {
-	old := append(content.Replaced(), c.ID())
-	add := func(replies map[string]*catalogpb.HelloReply) {
-		for _, reply := range replies {
-			if reply.GetLeader() == "" {
-				old = append(old, reply.GetCatalog())
-			}
+// found starts a new catalog with the given content, and with this server as its only voter. The caller is inside localReplica.change.
+func (c *Catalog) found(ctx context.Context, content state.View) error {
+	if old := c.local.current(); old != nil {
+		if err := c.local.keepBackup(ctx, old); err != nil {
+			return err
 		}
 	}
-	add(c.members.recentReplies())
-	c.members.askAll(ctx, c.members.others(), nil)
-	add(c.members.recentReplies())
-	slices.Sort(old)
-	return slices.DeleteFunc(slices.Compact(old), func(id string) bool { return id == "" })
-}
-
-// Restore founds a new catalog on this node from a backup, for a farm that has lost its catalog. A replica that this
-// node keeps is written to a backup file first. It changes nothing and returns ErrSnapshotInvalid for a damaged backup,
-// ErrQuorum when the farm's catalog has a leader and force is not set, and oci.ErrDenied when this node is not trusted.
-// The new catalog has the given settings from its first moment.
-func (c *Catalog) Restore(ctx context.Context, backup io.Reader, force bool, settings ...Setting) error {
-	content, err := state.ReadSnapshot(backup)
-	if err != nil {
-		return fmt.Errorf("restore catalog: %w", err)
+	if err := c.local.reset(); err != nil {
+		return err
 	}
-	return c.replace(ctx, content, force, settings...)
-}
-
-// Recover founds a new catalog on this node with the content that state.Rebuild has made of recovery notes, for a farm
-// that has lost its catalog and has no backup. Pins and settings are not in notes and stay lost. The new catalog has the given
-// settings from its first moment. A replica that this node keeps is written to a backup file first. Recover changes nothing and
-// returns ErrQuorum when the old catalog has a leader and force is not set, and oci.ErrDenied when this node is not trusted.
-func (c *Catalog) Recover(ctx context.Context, rebuilt state.View, force bool, settings ...Setting) error {
-	return c.replace(ctx, rebuilt, force, settings...)
-}
-
-// Bootstrap founds a new catalog on this node with the content of its replica. It is the operator's way out when no majority
-// of the voters comes back. It changes nothing and returns ErrQuorum when the farm's catalog has a leader, and oci.ErrDenied
-// when this node is not trusted. It fails with ErrNoReplica when the node has no replica, or one that has applied no change.
-// The new catalog has the given settings from its first moment.
-func (c *Catalog) Bootstrap(ctx context.Context, settings ...Setting) error {
-	if !c.parts.Trusted(c.cfg.Node) {
-		return errUntrustedReplacement
+	id := identity{Raft: newName(), Catalog: newCatalogID()}
+	if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
+		return fmt.Errorf("found catalog: %w", err)
 	}
-	// An empty replacement would have no users, and nodes would collect their hosted blobs as garbage.
-	r := c.local.current()
-	if r == nil || r.machine.View().Index() <= state.NewView().Index() {
-		return ErrNoReplica
+	// The identity comes last: after a crash before that, the node has no catalog, and Run deletes the snapshot.
+	if err := c.local.join(id); err != nil {
+		return fmt.Errorf("found catalog: %w", err)
 	}
-	return c.replace(ctx, r.machine.View(), false, settings...)
-}
-
-// removeState deletes the log and the snapshots of a replica that was given up.
-func removeState(dir string) error {
-	return errors.Join(os.RemoveAll(filepath.Join(dir, logFile)), os.RemoveAll(filepath.Join(dir, snapshotDir)))
+	c.log.LogAttrs(ctx, slog.LevelInfo, "catalog founded", slog.String("catalog", id.Catalog))
+	return nil
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -60,119 +61,164 @@ func (n *fakeNetwork) keeps(v VoterStatus) bool {
 	return f != nil && f.catalog.local.current() != nil && f.catalog.local.identity().Raft == v.Replica
 }
 
-func TestNodesJoinTheCatalogThatOneOfThemFounded(t *testing.T) {
+// equals adds servers that all have join, in random order.
+func (n *fakeNetwork) equals(servers int) []*fakeNode {
+	all := n.farmOf(servers)
+	all[0].founds = false
+	for i := range all {
+		j := i + n.intn(len(all)-i)
+		all[i], all[j] = all[j], all[i]
+	}
+	return all
+}
+
+func TestServersThatStartInAnyOrderFoundOneCatalog(t *testing.T) {
 	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(4 + n.intn(4))
+		all := n.equals(3 + n.intn(4))
 		w := n.watch()
-		for i := range all {
-			j := i + n.intn(len(all)-i)
-			all[i], all[j] = all[j], all[i]
-		}
+		longest := []int{1, 300, 4000}[n.intn(3)]
 		for _, f := range all {
 			f.start()
-			time.Sleep(time.Duration(n.intn(8000)) * time.Millisecond)
+			time.Sleep(time.Duration(n.intn(longest)) * time.Millisecond)
 		}
-		n.votersAre(40*time.Second, votersFor(len(all)))
+		n.ready(all...)
+		n.votersAre(10*time.Second, votersFor(len(all)))
 		w.one()
 	})
 }
 
-func TestWithoutFoundThereIsNoCatalog(t *testing.T) {
+// Each of a and b sees three servers, and has the lowest ID among them.
+func TestServersWhoseViewsDifferFoundOneCatalog(t *testing.T) {
 	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(3)
-		all[0].founds = false
+		all := n.equals(4)
 		w := n.watch()
-		for _, f := range all {
-			f.start()
-		}
-		time.Sleep(2 * time.Minute)
-		for _, f := range all {
-			if s := f.catalog.Status(); s.State != WaitingForCatalog || s.Catalog != "" {
-				t.Errorf("Status() of %s = %+v; want %q", f.id, s, WaitingForCatalog)
-			}
-		}
-		w.none()
-	})
-}
-
-func TestFoundRefusesWhereAMemberHasACatalog(t *testing.T) {
-	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(2)
-		all[0].start()
 		n.split([]string{"a"}, []string{"b"})
-		all[1].start()
-		n.heal()
-		n.until(5*time.Second, "the second node to see the first", func() bool { return len(all[1].catalog.members.others()) == 1 })
 		for _, f := range all {
-			if err := f.catalog.Found(t.Context()); !errors.Is(err, ErrExists) {
-				t.Errorf("Found() on %s = %v; want %v", f.id, err, ErrExists)
-			}
-		}
-		n.votersAre(30*time.Second, 2)
-	})
-}
-
-func TestANodeThatCrashesWhileItFoundsCanFoundAgain(t *testing.T) {
-	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
-		a := n.add("a", "")
-		a.founds = false
-		a.start()
-		founded := make(chan error, 1)
-		crashing := a.catalog // crash sets it to nil
-		go func() { founded <- crashing.Found(t.Context()) }()
-		time.Sleep(time.Duration(n.intn(20)) * time.Millisecond)
-		a.crash()
-		<-founded
-		a.start()
-		if err := a.catalog.Found(t.Context()); err != nil && !errors.Is(err, ErrExists) {
-			t.Errorf("Found() after a crash = %v; want nil or %v", err, ErrExists)
-		}
-		n.until(4*time.Second, "a write", func() bool { return a.set("k", "v") == nil })
-	})
-}
-
-// TestTwoFarmsThatMeetStayApart is about farms without trust: a node of one joins the other one.
-func TestTwoFarmsThatMeetStayApart(t *testing.T) {
-	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
-		a, b, c := n.add("a", ""), n.add("b", ""), n.add("c", "")
-		b.founds = true
-		n.split([]string{"a"}, []string{"b", "c"})
-		for _, f := range []*fakeNode{a, b, c} {
 			f.start()
 		}
-		n.until(30*time.Second, "two catalogs", func() bool {
-			return a.push("r", "t", "a") == nil && b.push("r", "t", "b") == nil && c.catalog.ID() == b.catalog.ID()
-		})
+		time.Sleep(time.Duration(n.intn(10)) * time.Second)
 		n.heal()
-		n.until(30*time.Second, "all nodes to say that two farms have met", func() bool {
-			return a.catalog.Status().Trouble != "" && b.catalog.Status().Trouble != "" && c.catalog.Status().Trouble != ""
-		})
+		n.votersAre(40*time.Second, 3)
+		w.one()
+	})
+}
+
+func TestAServerSaysWhatItWaitsFor(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := append(n.equals(2), n.addAgent("agent"))
+		for _, f := range all {
+			f.start()
+		}
 		time.Sleep(time.Minute)
-		for _, f := range []*fakeNode{a, b} {
-			want := oci.FromBytes(oci.SHA256, []byte(f.id))
-			if tag, ok, err := f.catalog.Tag(t.Context(), "r", "t", false); err != nil || !ok || tag.Digest != want {
-				t.Errorf("Tag() on %s = %v, %t, %v; want its own farm's %v", f.id, tag, ok, err, want)
-			}
-			if _, err := f.catalog.HoldsAll(t.Context(), []oci.Digest{digestOf("x")}, false); !errors.Is(err, ErrTwoFarms) {
-				t.Errorf("HoldsAll() on %s = %v; want %v, or a garbage collection deletes what the other farm hosts", f.id, err, ErrTwoFarms)
+		for _, f := range all[:2] {
+			s := f.catalog.Status()
+			if s.State != WaitingForCatalog || !strings.Contains(s.Trouble, "2 of 3 servers") || f.catalog.Ready() == nil {
+				t.Errorf("Status() of %s = %+v, Ready() = %v; want it to wait for a third server", f.id, s, f.catalog.Ready())
 			}
 		}
-		a.end() // as `p2pctl leave` does: the node starts again without the farm's data
-		a.wipe()
-		a.start()
-		n.votersAre(60*time.Second, 3)
-		n.reads("r", "t", "b")
-		n.until(time.Minute, "no trouble after one farm was left", func() bool {
-			return a.catalog.Status().Trouble == "" && b.catalog.Status().Trouble == "" && c.catalog.Status().Trouble == ""
-		})
+		for _, f := range all[:2] {
+			f.end()
+			f.expect = 2
+			f.start()
+		}
+		n.ready(all...)
+		n.votersAre(10*time.Second, 2)
+		for _, f := range all {
+			if s := f.catalog.Status(); s.Trouble != "" {
+				t.Errorf("in a farm that expects two servers, %s says %q; want no warning", f.id, s.Trouble)
+			}
+		}
+	})
+}
+
+func TestAFarmOfOneGrows(t *testing.T) {
+	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		all := n.farmOf(3)
+		all[0].start()
+		if err := all[0].push("r", "t", "x"); err != nil {
+			t.Fatal(err)
+		}
+		for i, f := range all[1:] {
+			f.start()
+			n.ready(f)
+			if s := f.catalog.Status(); s.State != Voter || len(s.Voters) != i+2 {
+				t.Errorf("Status() of %s when it is ready = %+v; want one of %d voters", f.id, s, i+2)
+			}
+		}
+		n.reads("r", "t", "x")
+	})
+}
+
+// twoCatalogs starts the servers a, b, c and d, e, f apart, until each group has a catalog with three voters.
+func (n *fakeNetwork) twoCatalogs() (a, d *fakeNode) {
+	all := n.equals(6)
+	n.split([]string{"a", "b", "c"}, []string{"d", "e", "f"})
+	for _, f := range all {
+		f.start()
+	}
+	n.votersAre(40*time.Second, 3)
+	return n.nodes["a"], n.nodes["d"]
+}
+
+func TestACatalogThatNoUserHasWrittenToGivesWay(t *testing.T) {
+	seeds(t, 6, func(t *testing.T, n *fakeNetwork) {
+		a, d := n.twoCatalogs()
+		if err := errors.Join(a.set("hosts/a", "x"), d.set("hosts/d", "x")); err != nil {
+			t.Fatal(err)
+		}
+		want, text := min(a.catalog.ID(), d.catalog.ID()), ""
+		if written := []*fakeNode{a, d, nil}[n.intn(3)]; written != nil {
+			want, text = written.catalog.ID(), "x"
+			if err := written.push("r", "t", text); err != nil {
+				t.Fatal(err)
+			}
+		}
+		n.heal()
+		n.votersAre(40*time.Second, 5)
+		if a.catalog.ID() != want || d.catalog.ID() != want {
+			t.Errorf("the catalogs are %s and %s; want %s", a.catalog.ID(), d.catalog.ID(), want)
+		}
+		n.reads("r", "t", text)
+	})
+}
+
+func TestTwoWrittenCatalogsStayApartUntilARestore(t *testing.T) {
+	seeds(t, 3, func(t *testing.T, n *fakeNetwork) {
+		a, d := n.twoCatalogs()
+		if err := errors.Join(a.push("r", "t", "a"), d.push("r", "t", "d")); err != nil {
+			t.Fatal(err)
+		}
+		n.heal()
+		time.Sleep(time.Minute)
+		for _, f := range []*fakeNode{a, d} {
+			if tag, _, err := f.catalog.Tag(t.Context(), "r", "t", false); err != nil || tag.Digest != digestOf(f.id) {
+				t.Errorf("Tag() on %s = %v, %v; want that of its own catalog", f.id, tag, err)
+			}
+			if got := n.nodes[f.catalog.Status().Leader].catalog.Status().Trouble; got != ErrTwoCatalogs.Error() {
+				t.Errorf("the leader of %s says %q; want an alarm", f.id, got)
+			}
+			if _, err := f.catalog.HoldsAll(t.Context(), []oci.Digest{digestOf("x")}, false); !errors.Is(err, ErrTwoCatalogs) {
+				t.Errorf("HoldsAll() on %s = %v; want %v, or a garbage collection deletes what the other one hosts", f.id, err, ErrTwoCatalogs)
+			}
+		}
+		if _, err := d.catalog.Restore(t.Context(), RestoreOptions{}); !errors.Is(err, ErrQuorum) {
+			t.Errorf("Restore without force = %v; want %v", err, ErrQuorum)
+		}
+		d.restore(RestoreOptions{Force: true})
+		n.votersAre(40*time.Second, 5)
+		n.reads("r", "t", "d")
+		if got := n.leaderStatus().Trouble; got != "" {
+			t.Errorf("after the restore the leader says %q; want no alarm", got)
+		}
 	})
 }
 
 func TestAPartitionWhileNodesJoinMakesNoSecondCatalog(t *testing.T) {
-	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
-		all := n.farmOf(5)
+	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
+		all := n.equals(5)
 		w := n.watch()
 		for _, f := range all {
+			f.expect = len(all) // otherwise three servers that are cut off from the founder found another catalog
 			f.start()
 		}
 		for range 6 {

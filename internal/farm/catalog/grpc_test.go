@@ -2,6 +2,7 @@ package catalog
 
 import (
 	"bytes"
+	"slices"
 	"testing"
 	"time"
 
@@ -22,7 +23,7 @@ func TestTheCatalogWorksThroughGRPC(t *testing.T) {
 			}
 			n.reads("r", "t", f.id)
 		}
-		for _, f := range all { // two of them keep no replica
+		for _, f := range all {
 			var backup bytes.Buffer
 			if err := f.catalog.Backup(t.Context(), &backup); err != nil {
 				t.Errorf("Backup on %s = %v", f.id, err)
@@ -46,5 +47,11 @@ func TestTheCatalogWorksThroughGRPC(t *testing.T) {
 			return true
 		})
 		n.reads("r", "t", "after")
+		asker := all[slices.IndexFunc(all, func(f *fakeNode) bool { return f != leader })]
+		for _, id := range asker.voterNodes() {
+			if v, err := asker.catalog.lastStateOf(t.Context(), id, false); id != leader.id && (err != nil || !v.Written()) {
+				t.Errorf("lastStateOf(%s) = %v; want its replica", id, err)
+			}
+		}
 	})
 }

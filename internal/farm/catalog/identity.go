@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"time"
 
 	"github.com/google/renameio/v2"
 )
@@ -18,23 +19,23 @@ type identity struct {
 	// Raft names the replica. Raft counts votes by this name, so a replica that has lost its log, or was given up, must
 	// never use its name again.
 	Raft string `json:"raft"`
-	// Catalog is the ID of the catalog that the node belongs to; "" for none.
+	// Catalog is the ID of the catalog that the node belongs to; "" for none. A server then has a replica of it.
 	Catalog string `json:"catalog,omitempty"`
-	// Replica reports whether the directory has a replica of Catalog.
-	Replica bool `json:"replica,omitempty"`
 }
 
 const identityFile = "catalog.json"
 
-// newName returns a random name for a replica or a catalog.
+// newName returns a random name for a replica.
 func newName() string {
 	var b [12]byte
 	_, _ = rand.Read(b[:]) // never fails
 	return hex.EncodeToString(b[:])
 }
 
-// loadIdentity reads the identity from dir. A new directory gets an identity with a new replica name. It fails when the
-// file cannot be read, parsed or written.
+// newCatalogID returns a random ID that begins with the time, so that an older catalog has a lower ID. See bestCatalog.
+func newCatalogID() string { return fmt.Sprintf("%08x%.16s", time.Now().Unix(), newName()) }
+
+// loadIdentity reads the identity from dir. A new directory gets an identity with a new replica name.
 func loadIdentity(dir string, sync bool) (identity, error) {
 	raw, err := os.ReadFile(filepath.Join(dir, identityFile))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -55,7 +56,7 @@ func loadIdentity(dir string, sync bool) (identity, error) {
 }
 
 // save writes the identity to dir and replaces the old one. After a crash the file has the old or the new content. sync
-// is false only in tests; then nothing is flushed to disk. It fails when the file cannot be written.
+// is false only in tests; then nothing is flushed to disk.
 func (id identity) save(dir string, sync bool) error {
 	raw, err := json.MarshalIndent(id, "", "  ")
 	if err != nil {

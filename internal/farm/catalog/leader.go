@@ -17,35 +17,36 @@ import (
 // retryPause is the pause between two attempts to find a leader.
 const retryPause = 50 * time.Millisecond
 
-// Apply sends an action to the leader and waits until it is applied. login is that of the client for which this node acts,
-// or "" for an anonymous client and for what the node does by itself. The leader checks it when this node is not trusted.
+// Apply sends an action to the leader and waits until it is applied. Only servers may call it, and they check their clients' rights
+// first. login is that of the client, for the Observer; it is "" for an anonymous client and for what the node does by itself.
 //
-// Result.Err says why the catalog refused the action, if it did. The error is state.ErrCommandInvalid or one of package oci
-// for invalid content. It is oci.ErrUnauthorized, oci.ErrDenied or a *access.TooManyLoginsError when the leader refuses the
-// login, or when this node lacks the right. It is ErrTooManyWrites when this node is not trusted and has written too much today.
-// It is ErrNoQuorum when no leader answers in time. If the error also is ErrUncertain, the action may have been
-// applied, or may still be.
+// Result.Err says why the catalog refused the action, if it did. The error is ErrNoQuorum when no leader answers in time. If it also
+// is ErrUncertain, the action may have been applied, or may still be.
 func (c *Catalog) Apply(ctx context.Context, login access.Credential, action Action) (Result, error) {
+	if !c.cfg.Server {
+		return Result{}, errAgent
+	}
 	command := state.Command{Do: action}
 	if err := command.Check(); err != nil {
 		return Result{}, err
 	}
+	user := c.userOf(ctx, login, action)
 	began := time.Now()
 	var result Result
 	var raw []byte
 	err := c.atLeader(ctx, func(ctx context.Context, r *replica) error {
 		var err error
 		if result, err = r.applyChecked(ctx, command, c.check); err == nil {
-			c.observeWrite(ctx, c.cfg.Node, login, action, result)
+			c.observeWrite(ctx, c.cfg.Node, user, action, result)
 		}
 		return err
 	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
 		if raw == nil {
 			raw = command.Marshal()
 		}
-		reply, err := client.Apply(ctx, &catalogpb.ApplyRequest{Catalog: catalog, Command: raw, Credential: string(login)})
+		reply, err := client.Apply(ctx, &catalogpb.ApplyRequest{Catalog: catalog, Command: raw, User: user})
 		if err != nil {
-			return nil, callError(err, ErrUncertain)
+			return nil, fmt.Errorf("%w: %w", ErrUncertain, err)
 		}
 		if reply.GetRedirect() == nil {
 			result, err = state.UnmarshalResult(reply.GetResult())
@@ -160,13 +161,13 @@ func noQuorum(ctx context.Context, last error) error {
 	return fmt.Errorf("%w: %w", ErrNoQuorum, cmp.Or(last, context.Cause(ctx)))
 }
 
-// nextToAsk returns the next node to ask for the leader: the hint, then the known leader, then the other voters. It
+// nextToAsk returns the next node to ask for the leader: the hint, then the known leader, then the other servers. It
 // skips this node and the nodes in failed. A node with a replica asks only the hint and the known leader. The result is
 // "" when no node is left.
 func (c *Catalog) nextToAsk(hint string, failed map[string]bool) string {
 	rt := c.route()
 	r := c.local.current()
-	for _, node := range slices.Concat([]string{hint, rt.leader}, c.votersByProgress(rt)) {
+	for _, node := range slices.Concat([]string{hint, rt.leader}, c.serversByProgress(rt)) {
 		if node != "" && node != c.cfg.Node && !failed[node] && (r == nil || node == hint || node == rt.leader) {
 			return node
 		}
@@ -176,7 +177,7 @@ func (c *Catalog) nextToAsk(hint string, failed map[string]bool) string {
 
 // askLeader calls remote with a client for node, which may be the leader. It returns nil when node has done the
 // request. The error is errNotLeader when node did nothing; the returned redirect may then name the leader. The error
-// is ErrUncertain when node may have done the write, and ErrTwoFarms when it refused because two farms have met.
+// is ErrUncertain when node may have done the write, and ErrTwoCatalogs when it refused because the farm has two catalogs.
 // askLeader also wraps and returns any error of remote.
 func (c *Catalog) askLeader(ctx context.Context, node string, remote remoteCall) (*catalogpb.Redirect, error) {
 	client, err := c.members.client(node)
@@ -192,7 +193,7 @@ func (c *Catalog) askLeader(ctx context.Context, node string, remote remoteCall)
 	case redirect.GetAppended():
 		return nil, fmt.Errorf("ask %s: %w: %s", node, ErrUncertain, redirect.GetRefusal())
 	case redirect.GetTwoCatalogs():
-		return nil, fmt.Errorf("ask %s: %w", node, ErrTwoFarms)
+		return nil, fmt.Errorf("ask %s: %w", node, ErrTwoCatalogs)
 	case redirect.GetLeader() == "" && redirect.GetRefusal() != "":
 		return redirect, fmt.Errorf("%w: %s: %s", errNotLeader, node, redirect.GetRefusal())
 	}
@@ -204,7 +205,7 @@ func (c *Catalog) askLeader(ctx context.Context, node string, remote remoteCall)
 func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
 	d := &catalogpb.Redirect{
 		Leader: c.route().leader, Refusal: err.Error(),
-		Appended: errors.Is(err, ErrUncertain), TwoCatalogs: errors.Is(err, ErrTwoFarms),
+		Appended: errors.Is(err, ErrUncertain), TwoCatalogs: errors.Is(err, ErrTwoCatalogs),
 	}
 	if d.GetLeader() == c.cfg.Node {
 		d.Leader = ""
@@ -212,102 +213,26 @@ func (c *Catalog) redirectOf(err error) *catalogpb.Redirect {
 	return d
 }
 
-// Apply applies a command from another node when this node leads the catalog. Otherwise the reply has a redirect with the reason
-// and the known leader. It fails with a gRPC status when the other node, or the client that it acts for, lacks the right, and
-// when that node has written too much. An invalid or refused command is no error: the reply's result has the reason.
+// Apply applies a command of another server when this one leads. Otherwise the reply has a redirect.
 func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalogpb.ApplyReply, error) {
 	c := s.catalog
 	r, err := c.local.leading(p.GetCatalog())
+	if err == nil {
+		err = r.commitOwnTerm(ctx, r.raft.CurrentTerm()) // the Observer's check needs all earlier writes
+	}
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
-	}
-	// A new leader may not have applied the farm's latest rights yet.
-	if err := r.commitOwnTerm(ctx, r.raft.CurrentTerm()); err != nil {
-		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
-	}
-	if !c.parts.TrustIsCurrent(r.machine.View().Setting) {
-		return &catalogpb.ApplyReply{Redirect: c.redirectOf(errTrustLags)}, nil
 	}
 	command, err := state.UnmarshalCommand(p.GetCommand())
 	if err != nil {
 		return &catalogpb.ApplyReply{Result: Result{Err: err}.Marshal()}, nil
 	}
-	if err := c.authorizeCommand(ctx, p.GetCredential(), command.Do); err != nil {
-		return nil, err
-	}
-	if err := c.limitMember(ctx, len(p.GetCommand())); err != nil {
-		return nil, err
-	}
-	ctx = context.WithoutCancel(ctx) // or a member could keep its write out of the history
-	caller, _ := peerid.From(ctx)
-	check := c.checkOrdinary
-	if c.parts.Trusted(caller) {
-		check = c.check
-	}
-	result, err := r.applyChecked(ctx, command, check)
+	ctx = context.WithoutCancel(ctx) // or a write whose caller has given up would be missing in the history
+	result, err := r.applyChecked(ctx, command, c.check)
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil
 	}
-	if errors.Is(result.Err, errRedefines) {
-		return nil, refusalStatus(result.Err)
-	}
-	login, _ := parseLogin(p.GetCredential())
-	c.observeWrite(ctx, caller, login, command.Do, result)
+	caller, _ := peerid.From(ctx)
+	c.observeWrite(ctx, caller, p.GetUser(), command.Do, result)
 	return &catalogpb.ApplyReply{Result: result.Marshal()}, nil
-}
-
-// errTrustLags means that this node accepts no writes of others yet. They try again for some seconds.
-var errTrustLags = errors.New("the leader has just started and does not know yet which nodes were revoked")
-
-// readIndex returns the commit index of the leader, which may be another node, after a majority has confirmed the
-// leader. A replica that has applied this index has every write that was answered before the call. now is the leader's
-// clock. The error is ErrNoQuorum when no leader answers before ctx ends.
-func (c *Catalog) readIndex(ctx context.Context) (index uint64, now time.Time, err error) {
-	began := time.Now()
-	err = c.atLeader(ctx, func(ctx context.Context, r *replica) (err error) {
-		index, err = r.readIndex(ctx)
-		now = time.Now()
-		return err
-	}, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Ask)
-		defer cancel()
-		reply, err := client.ReadIndex(ctx, &catalogpb.ReadIndexRequest{Catalog: catalog})
-		if err != nil {
-			return nil, callError(err, errNotLeader) // asking again does no harm
-		}
-		index, now = reply.GetIndex(), time.Unix(0, reply.GetTime())
-		return reply.GetRedirect(), nil
-	})
-	c.meters.observe(kindRead, began, err)
-	return index, now, err
-}
-
-// Now returns the clock of the catalog's leader, for decisions that must not depend on the clock of this host. The error
-// is ErrNoQuorum when no leader answers in time.
-func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
-	_, now, err := c.readIndex(ctx)
-	return now, err
-}
-
-// ReadIndex returns this leader's commit index and clock after a majority of the voters has confirmed the leader. It never
-// returns an error. When this node does not lead or is not confirmed, the reply has a redirect with the reason and the known
-// leader.
-func (s *server) ReadIndex(ctx context.Context, p *catalogpb.ReadIndexRequest) (*catalogpb.ReadIndexReply, error) {
-	r, err := s.catalog.local.leading(p.GetCatalog())
-	var index uint64
-	if err == nil {
-		index, err = r.readIndex(ctx)
-	}
-	if err != nil {
-		return &catalogpb.ReadIndexReply{Redirect: s.catalog.redirectOf(err)}, nil
-	}
-	return &catalogpb.ReadIndexReply{Index: index, Time: time.Now().UnixNano()}, nil
-}
-
-// leaderKnown returns the ID of the node that leads as far as this node knows, or "".
-func (c *Catalog) leaderKnown() string {
-	if r := c.local.current(); r != nil && r.leads() {
-		return c.cfg.Node
-	}
-	return c.route().leader
 }

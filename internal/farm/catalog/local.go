@@ -1,15 +1,17 @@
 package catalog
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"sync"
 
-	"github.com/google/renameio/v2"
+	"github.com/hashicorp/raft"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 )
 
 // A localReplica owns this node's identity and the replica that the node keeps, if any: on disk and in memory.
@@ -27,11 +29,9 @@ type localReplica struct {
 
 	mu      sync.Mutex
 	id      identity
-	replica *replica // nil: the node keeps none
+	replica *replica // nil on an agent, and on a server without a catalog
 }
 
-// newLocalReplica returns a localReplica for a node with that identity. It starts nothing. Its method change blocks until
-// Catalog.Run has started the replica.
 func newLocalReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) *localReplica {
 	l := &localReplica{
 		cfg: cfg, parts: parts, log: log, confirm: confirm, id: id, changing: make(chan struct{}, 1), stopped: make(chan struct{}),
@@ -47,6 +47,25 @@ func (l *localReplica) state() (identity, *replica) {
 	return l.id, l.replica
 }
 
+func (l *localReplica) identity() identity {
+	id, _ := l.state()
+	return id
+}
+
+// current returns this node's replica, or nil.
+func (l *localReplica) current() *replica {
+	_, r := l.state()
+	return r
+}
+
+// layer returns the stream layer of this node's replica, or nil.
+func (l *localReplica) layer() *layer {
+	if r := l.current(); r != nil {
+		return r.layer
+	}
+	return nil
+}
+
 // leading returns this node's replica when it leads the given catalog. The error is errNotLeader otherwise.
 func (l *localReplica) leading(catalog string) (*replica, error) {
 	r := l.current()
@@ -56,18 +75,7 @@ func (l *localReplica) leading(catalog string) (*replica, error) {
 	return r, nil
 }
 
-// resume starts the replica that the identity names. When it names none, resume deletes the files of a former replica. It
-// fails when the files are damaged, in use, or cannot be deleted.
-func (l *localReplica) resume() error {
-	id := l.identity()
-	if !id.Replica {
-		return removeState(l.cfg.Dir)
-	}
-	return l.attach(id)
-}
-
-// change calls f while no other change of the identity or the replica runs, and returns f's error. It fails without
-// calling f when ctx ends first or the Catalog is closed.
+// change calls f while no other change of the identity or the replica runs.
 func (l *localReplica) change(ctx context.Context, f func() error) error {
 	select {
 	case l.changing <- struct{}{}:
@@ -85,48 +93,33 @@ func (l *localReplica) change(ctx context.Context, f func() error) error {
 	}
 }
 
-// setIdentity writes id to disk and then makes it the node's identity. When the write fails, the old identity stays.
-func (l *localReplica) setIdentity(id identity) error {
-	if err := id.save(l.cfg.Dir, !l.cfg.NoSync); err != nil {
-		return err
+// resume starts a server's replica from its files. Without a catalog, it deletes the files that a crash may have left.
+func (l *localReplica) resume() error {
+	id := l.identity()
+	if id.Catalog == "" {
+		return removeState(l.cfg.Dir)
 	}
-	l.mu.Lock()
-	l.id = id
-	l.mu.Unlock()
-	return nil
-}
-
-func (l *localReplica) identity() identity {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.id
-}
-
-// current returns this node's replica, or nil.
-func (l *localReplica) current() *replica {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.replica
-}
-
-// layer returns the stream layer of this node's replica, or nil.
-func (l *localReplica) layer() *layer {
-	if r := l.current(); r != nil {
-		return r.layer
+	if !l.cfg.Server {
+		return nil
 	}
-	return nil
-}
-
-// attach starts the replica that id names and makes it this node's replica. It fails when the replica cannot be started; the
-// node has none then.
-func (l *localReplica) attach(id identity) error {
 	r, err := openReplica(l.cfg, l.parts, l.log, id, l.confirm)
 	if err != nil {
 		return err
 	}
 	l.mu.Lock()
+	defer l.mu.Unlock()
 	l.replica = r
-	l.mu.Unlock()
+	return nil
+}
+
+// join makes id the identity of a node that has no replica, and starts one if the node is a server.
+func (l *localReplica) join(id identity) error {
+	if err := l.setIdentity(id); err != nil {
+		return err
+	}
+	if err := l.resume(); err != nil {
+		return errors.Join(err, l.reset()) // so that the next poll tries again
+	}
 	return nil
 }
 
@@ -139,32 +132,70 @@ func (l *localReplica) detach() *replica {
 	return r
 }
 
-// retire closes this node's replica, if any, and deletes its files. The node then belongs to the catalog with the given ID
-// and has a new replica name. "" means no catalog. It fails when closing, writing or deleting fails. When the new identity
-// cannot be written, the files stay: under its old name, a replica without its log could vote twice in one term.
-func (l *localReplica) retire(catalog string) error {
+// reset closes and deletes this node's replica, and leaves the node without a catalog. When the new identity cannot be written, the
+// files stay: under its old name, a replica without its log could vote twice in one term.
+func (l *localReplica) reset() error {
 	var err error
 	if r := l.detach(); r != nil {
 		err = r.close(false)
 	}
-	if saveErr := l.setIdentity(identity{Raft: newName(), Catalog: catalog}); saveErr != nil {
+	if saveErr := l.setIdentity(identity{Raft: newName()}); saveErr != nil {
 		return errors.Join(err, saveErr)
 	}
 	return errors.Join(err, removeState(l.cfg.Dir))
 }
 
-// writeReplacedBackup writes the content of r to the file replaced-<catalog ID>.backup in the catalog's directory and logs
-// the file's path. Callers do this before they delete the replica of a catalog that an operator replaces, in case that was
-// a mistake. It fails when the file cannot be written.
-func (l *localReplica) writeReplacedBackup(ctx context.Context, r *replica) error {
-	var data bytes.Buffer
-	if _, err := r.machine.View().BackupOf(r.catalog).WriteTo(&data); err != nil {
-		return fmt.Errorf("back up the replaced catalog: %w", err)
+// setIdentity writes id to disk and then makes it the node's identity.
+func (l *localReplica) setIdentity(id identity) error {
+	if err := id.save(l.cfg.Dir, !l.cfg.NoSync); err != nil {
+		return err
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.id = id
+	return nil
+}
+
+// keepBackup saves the content of a replica that is about to be replaced, in case the operator has made a mistake.
+func (l *localReplica) keepBackup(ctx context.Context, r *replica) error {
+	view := r.machine.View()
+	if !view.Written() {
+		return nil
 	}
 	path := filepath.Join(l.cfg.Dir, "replaced-"+r.catalog+".backup")
-	if err := renameio.WriteFile(path, data.Bytes(), 0o600); err != nil {
+	if err := writeBackup(path, view.BackupOf(r.catalog, nil)); err != nil {
 		return fmt.Errorf("back up the replaced catalog: %w", err)
 	}
 	l.log.LogAttrs(ctx, slog.LevelWarn, "catalog is replaced by an operator, its last state is kept in a backup", slog.String("file", path))
 	return nil
+}
+
+// writeFirstSnapshot writes the content as a raft snapshot in cfg.Dir. The replica that starts from it is the only voter.
+func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
+	store, err := openSnapshots(cfg.Dir, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return err
+	}
+	address := replicaAddress(id.Raft, cfg.Node)
+	_, transport := raft.NewInmemTransport(address) // only to encode the address
+	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id.Raft), Address: address}}}
+	sink, err := store.Create(1, content.Index(), 1, alone, content.Index(), transport)
+	if err != nil {
+		return err
+	}
+	return content.Persist(sink)
+}
+
+// openSnapshots opens the snapshots of the replica in dir.
+func openSnapshots(dir string, log *slog.Logger) (*raft.FileSnapshotStore, error) {
+	dir = filepath.Join(dir, snapshotDir)
+	if err := os.MkdirAll(dir, 0o700); err != nil { // raft would let everybody read it
+		return nil, err
+	}
+	return raft.NewFileSnapshotStoreWithLogger(dir, 2, newRaftLog(log))
+}
+
+// removeState deletes the log and the snapshots of a replica that was given up.
+func removeState(dir string) error {
+	return errors.Join(os.RemoveAll(filepath.Join(dir, logFile)), os.RemoveAll(filepath.Join(dir, snapshotDir)))
 }

@@ -14,8 +14,8 @@ func TestAReplicaKeepsItsLogWhileItKeepsItsName(t *testing.T) {
 		t.Fatal(err)
 	}
 	l := &localReplica{cfg: Config{Dir: dir, NoSync: true}}
-	if err := l.retire(""); err == nil {
-		t.Error("retire = nil; want an error, because a directory is in the place of the identity")
+	if err := l.reset(); err == nil {
+		t.Error("reset = nil; want an error, because a directory is in the place of the identity")
 	}
 	if _, err := os.Stat(log); err != nil {
 		t.Errorf("Stat of the log = %v; want the log kept", err)

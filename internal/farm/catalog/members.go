@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -15,8 +16,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// members calls the farm's trusted nodes and keeps the latest answer of each to Hello. Only they keep the catalog, and what
-// any other member says about it does not count.
+// members calls the farm's other servers and keeps the latest answer of each to Hello.
 type members struct {
 	cfg   Config
 	parts Parts
@@ -24,6 +24,12 @@ type members struct {
 	mu      sync.Mutex
 	answers map[string]answer // by node ID
 }
+
+const (
+	askAtOnce = 16 // concurrent calls
+	// staleAfter is the age at which a stored answer expires, as a multiple of Config.Poll. Most nodes ask once in 4 times Config.Poll.
+	staleAfter = 10
+)
 
 // An answer is a member's reply to Hello and when it came.
 type answer struct {
@@ -33,8 +39,7 @@ type answer struct {
 
 // confirm reports whether a majority of the voters, r included, has seen no later term than the given one. Then r was still the
 // leader when confirm was called, because a newer leader needs a majority in a later term. It asks the voters over the network,
-// and returns false when ctx ends before a majority has answered. A voter that is not trusted or cannot be reached counts as a
-// no.
+// and returns false when ctx ends before a majority has answered.
 func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -68,8 +73,7 @@ func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	return agree > voters/2
 }
 
-// confirmOne reports whether the voter s has seen no later term than the given one. It returns false when s does not answer,
-// and when it is not trusted any more.
+// confirmOne reports whether the voter s has seen no later term than the given one. Silence counts as a no.
 func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server, term uint64) bool {
 	name, node := parseReplicaAddress(s.Address)
 	client, err := ms.client(node)
@@ -80,18 +84,8 @@ func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server
 	return err == nil && reply.GetRefusal() == "" && reply.GetTerm() <= term
 }
 
-// client returns a client for calls to a trusted node. It fails when the node is not trusted, or when it or its address is
-// unknown.
+// client returns a client for calls to a server. The calls fail when another node answers at its address.
 func (ms *members) client(node string) (catalogpb.CatalogClient, error) {
-	if !ms.parts.Trusted(node) {
-		return nil, fmt.Errorf("ask %s: it is not trusted", node)
-	}
-	return ms.clientOfAny(node)
-}
-
-// clientOfAny returns a client for calls to a member, trusted or not. The calls fail when another node answers at the
-// member's address. It fails when the member or its address is unknown.
-func (ms *members) clientOfAny(node string) (catalogpb.CatalogClient, error) {
 	m, ok := ms.parts.Farm.Member(node)
 	if !ok || m.PeerAddr == "" {
 		return nil, fmt.Errorf("ask %s: no such member", node)
@@ -103,45 +97,68 @@ func (ms *members) clientOfAny(node string) (catalogpb.CatalogClient, error) {
 	return catalogpb.NewCatalogClient(peerid.Bind(conn, node)), nil
 }
 
-// others returns the live trusted members without this node.
-func (ms *members) others() []member.Member {
-	return slices.DeleteFunc(slices.Clone(ms.parts.Farm.Members()), func(m member.Member) bool {
-		return !m.Alive() || m.ID == ms.cfg.Node || !ms.parts.Trusted(m.ID)
-	})
+// liveServers returns the IDs of the other live members that gossip calls servers.
+func (ms *members) liveServers() []string {
+	var ids []string
+	for _, m := range ms.parts.Farm.Members() {
+		if m.Server && m.Alive() && m.ID != ms.cfg.Node {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
 }
 
-// askAll sends Hello to the given members, at most 16 at a time, and stores each answer for recentReplies. It calls use, unless that
-// is nil, with each answer, from several goroutines at once. Members that do not answer within Config.Ask are left out.
-func (ms *members) askAll(ctx context.Context, members []member.Member, use func(*catalogpb.HelloReply)) {
+// drains reports whether this node drains.
+func (ms *members) drains() bool {
+	self, _ := ms.parts.Farm.Member(ms.cfg.Node)
+	return self.State == member.Draining
+}
+
+// nameOf returns what people call a node.
+func (ms *members) nameOf(node string) string {
+	m, _ := ms.parts.Farm.Member(node)
+	return cmp.Or(m.Name, node)
+}
+
+// askAll calls askOne for each of the nodes, and returns the answers by node ID.
+func (ms *members) askAll(ctx context.Context, nodes []string) map[string]*catalogpb.HelloReply {
+	replies := make([]*catalogpb.HelloReply, len(nodes))
 	var group errgroup.Group
 	group.SetLimit(askAtOnce)
-	for _, m := range members {
+	for i, node := range nodes {
 		group.Go(func() error {
-			if reply := ms.askOne(ctx, m.ID); reply != nil && use != nil {
-				use(reply)
-			}
+			replies[i] = ms.askOne(ctx, node)
 			return nil
 		})
 	}
 	_ = group.Wait()
+	byNode := make(map[string]*catalogpb.HelloReply, len(nodes))
+	for _, reply := range replies {
+		if reply != nil {
+			byNode[reply.GetNode()] = reply
+		}
+	}
+	return byNode
 }
 
-// askOne sends Hello to a member, stores the answer for recentReplies, and returns it. When the call fails or takes longer than
-// Config.Ask, it deletes the member's stored answer and returns nil. It also returns nil for a member that is unknown or not
-// trusted.
+// askOne sends Hello to a server, stores the answer for recentReplies, and returns it. Without an answer within Config.Ask, it
+// deletes the stored one and returns nil.
 func (ms *members) askOne(ctx context.Context, node string) *catalogpb.HelloReply {
 	began := time.Now()
-	ctx, cancel := ms.parts.Latency.WithTimeout(ctx, ms.cfg.Ask)
+	call, cancel := ms.parts.Latency.WithTimeout(ctx, ms.cfg.Ask)
 	defer cancel()
+	var reply *catalogpb.HelloReply
 	client, err := ms.client(node)
-	if err != nil {
+	if err == nil {
+		reply, err = client.Hello(call, &catalogpb.HelloRequest{})
+	}
+	if ctx.Err() != nil { // that says nothing about the server
 		return nil
 	}
-	reply, err := client.Hello(ctx, &catalogpb.HelloRequest{Node: ms.cfg.Node})
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	if err != nil || reply.GetNode() != node {
-		delete(ms.answers, node) // its last answer may be wrong by now
+		delete(ms.answers, node)
 		return nil
 	}
 	ms.parts.Latency.Observe(time.Since(began))
@@ -168,7 +185,7 @@ func (ms *members) majorityAnswered(rt route) time.Time {
 		case !s.GetVoter():
 		case s.GetNode() == ms.cfg.Node:
 			times = append(times, time.Now())
-		case a.reply.GetReplica() && a.reply.GetRaft() == s.GetRaft() && a.reply.GetProblem() == "":
+		case keeps(a.reply, s) && a.reply.GetProblem() == "":
 			times = append(times, a.at)
 		default:
 			times = append(times, time.Time{})
@@ -181,13 +198,13 @@ func (ms *members) majorityAnswered(rt route) time.Time {
 	return times[(len(times)-1)/2]
 }
 
-// recentReplies returns the stored answers of trusted nodes that are at most ten polls old, by node ID.
+// recentReplies returns the stored answers that are at most ten polls old, by node ID.
 func (ms *members) recentReplies() map[string]*catalogpb.HelloReply {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	replies := make(map[string]*catalogpb.HelloReply, len(ms.answers))
 	for node, h := range ms.answers {
-		if time.Since(h.at) <= staleAfter*ms.cfg.Poll && ms.parts.Trusted(node) {
+		if time.Since(h.at) <= staleAfter*ms.cfg.Poll {
 			replies[node] = h.reply
 		}
 	}

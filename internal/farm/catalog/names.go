@@ -2,7 +2,7 @@ package catalog
 
 import "github.com/pullonce/pullonce/internal/farm/catalog/state"
 
-// The types of package state that callers of a Catalog need. Recovery notes are encoded and merged there too.
+// The types of package state that callers of a Catalog need.
 type (
 	Command = state.Command
 	Action  = state.Action
@@ -29,9 +29,6 @@ type (
 	UnusedLink = state.UnusedLink
 	Setting    = state.Setting
 
-	NoteEntry    = state.NoteEntry
-	NoteBlob     = state.NoteBlob
-	NoteTag      = state.NoteTag
 	MissingError = state.MissingError
 )
 

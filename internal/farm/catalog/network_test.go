@@ -40,26 +40,22 @@ type fakeNetwork struct {
 	real    bool       // calls go through gRPC itself
 	rand    *rand.Rand // under mu
 
-	notesTake atomic.Int64 // nanoseconds that a node needs to answer a question for notes
-
-	mu    sync.Mutex
-	nodes map[string]*fakeNode
-	cut   map[[2]string]bool
-	dead  map[string]bool // the power is off
-	none  map[string]bool // nodes that are not trusted
-	// revoked is the value of the setting "revoked" that all nodes know, see knowsRevoked.
-	revoked  string
-	users    Authorizer // of the farm, or nil
-	observer Observer   // of all nodes, or nil
-	seen     map[[2]string]*sighting
+	mu       sync.Mutex
+	nodes    map[string]*fakeNode
+	cut      map[[2]string]bool
+	dead     map[string]bool // the power is off
+	lie      member.State    // what gossip says of all other nodes instead of the truth, or ""
+	users    Authorizer      // of the farm, or nil
+	observer Observer        // of all nodes, or nil
+	seen     map[[2]string]*gossipView
 	delay    time.Duration // at most, one way
 	slow     map[string]time.Duration
 	stop     chan struct{}
 	done     sync.WaitGroup
 }
 
-// sighting is what one node's gossip knows of another.
-type sighting struct {
+// gossipView is what one node's gossip knows of another.
+type gossipView struct {
 	since, lost, gone time.Time
 }
 
@@ -68,11 +64,15 @@ type fakeNode struct {
 	net     *fakeNetwork
 	id      string
 	zone    string
-	founds  bool // its first start founds the catalog, as an operator has it do
+	agent   bool
+	expect  int
+	founds  bool         // its first start founds the catalog, as that of a node without join does
+	state   member.State // as it announces it
 	started time.Time
 	boots   int
 	pace    time.Duration // of a clock that goes as it likes: how long the node is a second to itself
 
+	restored string      // the last attachment
 	readOnly atomic.Bool // the disk takes no writes
 
 	catalog  *Catalog
@@ -89,7 +89,7 @@ type fakeNode struct {
 func newNetwork(t testing.TB, seed uint64) *fakeNetwork {
 	n := &fakeNetwork{
 		t: t, dir: testDir(t), rand: rand.New(rand.NewPCG(seed, 1)), nodes: map[string]*fakeNode{},
-		cut: map[[2]string]bool{}, dead: map[string]bool{}, seen: map[[2]string]*sighting{}, delay: 2 * time.Millisecond, slow: map[string]time.Duration{},
+		cut: map[[2]string]bool{}, dead: map[string]bool{}, seen: map[[2]string]*gossipView{}, delay: 2 * time.Millisecond, slow: map[string]time.Duration{},
 		stop: make(chan struct{}),
 	}
 	n.done.Go(n.gossip)
@@ -132,7 +132,7 @@ func (n *fakeNetwork) look() {
 			s := n.seen[[2]string{a, b}]
 			switch {
 			case there && s == nil:
-				n.seen[[2]string{a, b}] = &sighting{since: time.Now()}
+				n.seen[[2]string{a, b}] = &gossipView{since: time.Now()}
 			case there:
 				s.lost = time.Time{}
 				if !s.gone.IsZero() {
@@ -172,29 +172,6 @@ func (n *fakeNetwork) split(sides ...[]string) {
 
 func (n *fakeNetwork) heal() { n.split() }
 
-// trusts reports whether a node is trusted. All are but those that distrust named last.
-func (n *fakeNetwork) trusts(id string) bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return !n.none[id]
-}
-
-// knowsRevoked reports whether all nodes know what the setting "revoked" says. It is true while there is no such setting.
-func (n *fakeNetwork) knowsRevoked(setting func(string) []byte) bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return string(setting("revoked")) == n.revoked
-}
-
-func (n *fakeNetwork) distrust(ids ...string) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.none = map[string]bool{}
-	for _, id := range ids {
-		n.none[id] = true
-	}
-}
-
 // hop waits as long as a message takes, and tells whether it arrives.
 func (n *fakeNetwork) hop(from, to string) bool {
 	n.mu.Lock()
@@ -225,7 +202,7 @@ func (n *fakeNetwork) ids() []string {
 func (n *fakeNetwork) add(id, zone string) *fakeNode {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	f := &fakeNode{net: n, id: id, zone: zone, founds: len(n.nodes) == 0}
+	f := &fakeNode{net: n, id: id, zone: zone, founds: len(n.nodes) == 0, expect: 3, state: member.Active}
 	n.nodes[id] = f
 	return f
 }
@@ -244,7 +221,10 @@ func (f *fakeNode) start() {
 	}
 	f.net.mu.Lock()
 	f.boots++
-	founds := f.founds && f.boots == 1
+	cfg.Server, cfg.Expect = !f.agent, f.expect
+	if f.founds && f.boots == 1 {
+		cfg.Expect = 1
+	}
 	f.net.mu.Unlock()
 	log := slog.New(slog.DiscardHandler)
 	if *nodeLog != "" {
@@ -256,8 +236,9 @@ func (f *fakeNode) start() {
 	}
 	listener := &fakeListener{id: f.id, arrived: make(chan net.Conn), closed: make(chan struct{})}
 	c, err := Open(cfg, Parts{
-		Farm: f, Trusted: f.net.trusts, TrustIsCurrent: f.net.knowsRevoked, Authorizer: f.net.users, Streams: listener, Dial: f.dialStream, Conn: f.conn,
-		Observer: f.net.observer,
+		Farm: f, Authorizer: f.net.users, Streams: listener, Dial: f.dialStream, Conn: f.conn,
+		Observer: f.net.observer, Attachment: func() []byte { return []byte("revoked by " + f.id) },
+		RestoreAttachment: func(b []byte) error { f.restored = string(b); return nil },
 	}, log)
 	if err != nil {
 		f.net.t.Fatalf("Open(%s) = %v", f.id, err)
@@ -273,10 +254,8 @@ func (f *fakeNode) start() {
 	delete(f.net.dead, f.id)
 	f.net.mu.Unlock()
 	go func() { ended <- c.Run(ctx) }()
-	if founds {
-		if err := c.Found(ctx); err != nil {
-			f.net.t.Fatalf("Found(%s) = %v", f.id, err)
-		}
+	if cfg.Expect == 1 {
+		f.net.until(time.Minute, "a catalog", func() bool { return c.ID() != "" })
 	}
 }
 
@@ -382,7 +361,7 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 	if !ok {
 		return member.Member{}, false
 	}
-	m := member.Member{ID: id, BootID: fmt.Sprintf("%s-%d", id, node.boots), PeerAddr: id, Zone: node.zone, State: member.Active, Since: f.started}
+	m := member.Member{ID: id, BootID: fmt.Sprintf("%s-%d", id, node.boots), PeerAddr: id, Zone: node.zone, State: node.state, Since: f.started, Server: !node.agent}
 	if id == f.id {
 		return m, true
 	}
@@ -391,7 +370,12 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 		return member.Member{}, false
 	}
 	m.Since, m.GoneSince = s.since, s.gone
-	if !s.gone.IsZero() {
+	switch {
+	case f.net.lie != "":
+		m.State = f.net.lie
+	case !s.gone.IsZero() && node.state == member.Draining:
+		m.State = member.Left
+	case !s.gone.IsZero():
 		m.State = member.Gone
 	}
 	return m, true
@@ -518,11 +502,8 @@ func (c fakeConn) Invoke(ctx context.Context, method string, args, reply any, _ 
 		return status.FromContextError(ctx.Err()).Err()
 	}
 	to := c.net.running(c.to)
-	if to == nil {
+	if to == nil || to.agent { // package peers sends no call of the catalog to an agent
 		return status.Error(codes.Unavailable, "connection refused")
-	}
-	if q, ok := args.(*catalogpb.QueryRequest); ok && q.GetQuestion().GetKind() == catalogpb.Question_KIND_NOTES {
-		time.Sleep(time.Duration(c.net.notesTake.Load()))
 	}
 	request := proto.Clone(args.(proto.Message))
 	i := slices.IndexFunc(to.desc.Methods, func(m grpc.MethodDesc) bool { return "/"+to.desc.ServiceName+"/"+m.MethodName == method })
@@ -544,8 +525,61 @@ func (c fakeConn) Invoke(ctx context.Context, method string, args, reply any, _ 
 	return nil
 }
 
-func (c fakeConn) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
-	return nil, io.ErrUnexpectedEOF
+// NewStream calls LastState, the only stream.
+func (c fakeConn) NewStream(ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+	to := c.net.running(c.to)
+	if to == nil || !c.net.hop(c.from, c.to) {
+		return nil, errConnRefused
+	}
+	return &lastStateCall{to: to.impl.(*server)}, ctx.Err()
+}
+
+// A lastStateCall is the client's end of a stream. It runs the whole call when it gets the request.
+type lastStateCall struct {
+	grpc.ClientStream
+	to      *server
+	replies lastStateReplies
+}
+
+func (c *lastStateCall) CloseSend() error { return nil }
+
+func (c *lastStateCall) SendMsg(m any) error {
+	return c.to.LastState(m.(*catalogpb.LastStateRequest), &c.replies)
+}
+
+func (c *lastStateCall) RecvMsg(m any) error {
+	if len(c.replies.sent) == 0 {
+		return io.EOF
+	}
+	proto.Merge(m.(proto.Message), c.replies.sent[0])
+	c.replies.sent = c.replies.sent[1:]
+	return nil
+}
+
+type lastStateReplies struct {
+	grpc.ServerStream
+	sent []*catalogpb.LastStateReply
+}
+
+func (r *lastStateReplies) Send(m *catalogpb.LastStateReply) error {
+	r.sent = append(r.sent, m)
+	return nil
+}
+
+// addAgent adds a host with an agent token that is not started yet.
+func (n *fakeNetwork) addAgent(id string) *fakeNode {
+	f := n.add(id, "")
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	f.agent, f.founds = true, false
+	return f
+}
+
+// drain makes the node announce that it drains.
+func (f *fakeNode) drain() {
+	f.net.mu.Lock()
+	defer f.net.mu.Unlock()
+	f.state = member.Draining
 }
 
 // bubble runs f in virtual time with a network of its own.
@@ -566,7 +600,7 @@ func (f *fakeNode) view() (state.View, bool) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	index, _, err := f.catalog.readIndex(ctx)
+	index, err := f.catalog.Index(ctx)
 	if err != nil || r.awaitIndex(ctx, index) != nil {
 		return state.View{}, false
 	}
@@ -590,7 +624,12 @@ func (n *fakeNetwork) dump() string {
 	var b strings.Builder
 	for _, id := range slices.Sorted(maps.Keys(n.nodes)) {
 		if f := n.running(id); f != nil {
-			fmt.Fprintf(&b, "%s: %+v\n", id, f.catalog.Status())
+			s, servers := f.catalog.Status(), f.catalog.route().servers
+			fmt.Fprintf(&b, "%s: %s of %s, leader %q, term %d, applied %d, %q:", id, s.State, s.Catalog, s.Leader, s.Term, s.Applied, s.Trouble)
+			for _, server := range servers {
+				fmt.Fprintf(&b, " %s(votes: %v)", server.GetNode(), server.GetVoter())
+			}
+			b.WriteByte('\n')
 		} else {
 			fmt.Fprintf(&b, "%s: down\n", id)
 		}

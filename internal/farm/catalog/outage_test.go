@@ -167,8 +167,8 @@ func TestASlowFarmAnswersAllRequests(t *testing.T) {
 func TestTheLeaderIsAskedAlthoughAnOldListOfVotersLacksIt(t *testing.T) {
 	c := &Catalog{members: &members{}}
 	old := route{leader: "b", servers: []*catalogpb.Server{{Node: "a", Voter: true}}}
-	if got := c.votersByProgress(old); !slices.Contains(got, "b") {
-		t.Errorf("votersByProgress = %v; want the leader b, too", got)
+	if got := c.serversByProgress(old); !slices.Contains(got, "b") {
+		t.Errorf("serversByProgress = %v; want the leader b, too", got)
 	}
 }
 
@@ -202,14 +202,14 @@ func TestANodeThatHasJustStartedWaitsUntilItKnowsTheVoters(t *testing.T) {
 		n.votersAre(90*time.Second, 3)
 		late := all[3]
 		late.start()
-		n.until(time.Minute, "other members", func() bool { return len(late.catalog.members.others()) > 0 })
+		n.until(time.Minute, "other members", func() bool { return len(late.catalog.members.liveServers()) > 0 })
 		if _, err := late.catalog.Setting(t.Context(), "k", true); err != nil {
 			t.Errorf("Setting from any voter = %v; want an answer", err)
 		}
 	})
 }
 
-// A node without a replica hears of a new leader only every few seconds. A push repeats a write after a call of Index.
+// A node hears of a new leader only every few seconds. A push repeats a write after a call of Index.
 func TestAfterOneReadWritesGoToTheNewLeader(t *testing.T) {
 	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
 		all := n.runningFarm()

@@ -6,63 +6,71 @@ import (
 	"time"
 )
 
-// A replicaStatus is what the leader knows about one replica in the configuration.
+// A replicaStatus is what the leader knows about one replica in Raft's configuration.
 type replicaStatus struct {
 	name, node, zone string
+	since            time.Time // when its node started
 	voter            bool
 	self             bool
 	silent           bool // it does not answer now
-	gone             bool // silent for too long, or the node has a new replica
-	leaving          bool // the node drains, has left, or is not trusted any more
+	gone             bool // silent for Config.VoterGone, or its disk takes no writes
+	obsolete         bool // gone, and not expected back
+	leaving          bool // its node drains
 	near             bool // it has nearly all of the log
-	late             bool // it had enough time to receive most of the log
-	since            time.Time
+	settled          bool // its node has been up for Config.Settled
 }
 
-// A candidate is a member without a replica that could get one.
-type candidate struct {
-	node, zone string
-	since      time.Time
-}
+// stays reports whether the farm can count on the replica. A short silence does not matter.
+func (s replicaStatus) stays() bool { return !s.gone && !s.leaving }
 
-// A move is one change to the configuration. The zero move changes nothing.
+// works reports whether the replica answers now, and will go on doing so.
+func (s replicaStatus) works() bool { return s.stays() && !s.silent }
+
+// A move is one change to Raft's configuration. The zero move changes nothing.
 type move struct {
-	kind moveKind
-	name string // of the replica to promote, remove or hand over from
-	node string // of the replica to add or remove
+	kind       moveKind
+	name, node string // of the replica
 }
 
 type moveKind int
 
 const (
 	stay     moveKind = iota
-	add               // a replica on node, without a vote
-	promote           // give name a vote
-	remove            // remove the replica name
-	handOver          // transfer the leadership, because this leader is to be removed
+	add               // add the replica without a vote
+	promote           // give it a vote
+	demote            // take its vote
+	remove            // remove it
+	handOver          // make it the leader
 )
 
-// votersFor returns how many voters a farm with that many trusted members should have.
-func votersFor(members int) int {
-	switch {
-	case members >= 5:
-		return 5
-	case members >= 3:
-		return 3
-	}
-	return max(members, 1)
+func (k moveKind) String() string {
+	return [...]string{"stay", "add", "promote", "demote", "remove", "hand over"}[k]
 }
 
-// plan returns the leader's next change to the voters, or no change. A replacement is added before the old voter is
-// removed. plan never returns a change that would leave no majority of answering voters. members is the number of trusted
-// members, and settled reports whether a candidate has been up long enough to replace a voter for the sake of zones.
-func plan(servers []replicaStatus, candidates []candidate, members int, settled func(candidate) bool) move {
-	m := choose(servers, candidates, members, settled)
+func (k moveKind) of(s replicaStatus) move { return move{k, s.name, s.node} }
+
+// votersFor returns how many voters a farm with that many servers should have. A fourth voter would tolerate no further loss.
+func votersFor(servers int) int {
+	switch {
+	case servers >= 5:
+		return 5
+	case servers >= 3:
+		return 3
+	}
+	return max(servers, 1)
+}
+
+// plan returns the leader's next change to the replicas in the configuration, or no change. It never returns one after which the
+// voters that answer would be no majority.
+func plan(servers []replicaStatus) move {
+	m := choose(servers)
 	voters, answering := 0, 0
 	for _, s := range servers {
-		counts := s.voter && !(m.kind == remove && s.name == m.name) || m.kind == promote && s.name == m.name
-		voters += b2i(counts)
-		answering += b2i(counts && !s.silent)
+		if s.name == m.name && m.kind != handOver {
+			s.voter = m.kind == promote
+		}
+		voters += b2i(s.voter)
+		answering += b2i(s.voter && !s.silent)
 	}
 	if answering <= voters/2 {
 		return move{}
@@ -70,101 +78,86 @@ func plan(servers []replicaStatus, candidates []candidate, members int, settled 
 	return m
 }
 
-// choose returns the change that the voters need most, without regard to the quorum; plan checks that. Order: finish a
-// replica that is catching up, add missing voters, remove lost ones, remove surplus ones, spread them over zones.
-func choose(servers []replicaStatus, candidates []candidate, members int, settled func(candidate) bool) move {
-	var voters, good []replicaStatus
+// choose returns the change that the configuration needs most.
+func choose(servers []replicaStatus) move {
+	voters := filter(servers, func(s replicaStatus) bool { return s.voter })
+	staying := filter(voters, replicaStatus.stays)
+	working := filter(voters, replicaStatus.works)
+	spares := filter(servers, func(s replicaStatus) bool { return !s.voter && s.works() && s.near })
+	// A server that has just gone silent is no reason for more voters, and none for fewer.
+	fewest := votersFor(len(filter(servers, replicaStatus.works)))
+	most := votersFor(len(filter(servers, replicaStatus.stays)))
+
+	// A lost voter goes before its successor is promoted, because a fourth voter would raise the quorum.
 	for _, s := range servers {
-		if s.voter {
-			voters = append(voters, s)
-			if !s.gone && !s.leaving {
-				good = append(good, s)
-			}
-		}
-	}
-	want := votersFor(members)
-	crowded, sparse := spread(good, candidates, settled)
-	for _, s := range servers {
-		if s.voter {
-			continue
-		}
 		switch {
-		case s.gone || s.leaving || (s.late && !s.near):
-			return move{remove, s.name, s.node}
-		case len(good) >= want && !improvesSpread(good, s.zone):
-			return move{remove, s.name, s.node}
-		case s.near:
-			return move{promote, s.name, s.node}
-		}
-		return move{} // it is catching up
-	}
-	if len(good) < want && len(candidates) > 0 {
-		return move{add, "", best(good, candidates).node}
-	}
-	for _, s := range voters {
-		if (s.gone || s.leaving) && (len(good) >= want || len(candidates) == 0 && s.leaving && len(good) > 0) {
-			if s.self {
-				return move{handOver, s.name, s.node}
-			}
-			return move{remove, s.name, s.node}
+		case s.obsolete:
+			return remove.of(s)
+		case !s.voter || !s.gone:
+		case len(spares) > 0:
+			return remove.of(s)
+		case len(staying) >= 3: // with fewer, the demotion gains nothing, and its vote may be needed when it returns
+			return demote.of(s)
 		}
 	}
-	if len(good) > want && !slices.ContainsFunc(good, func(s replicaStatus) bool { return s.silent }) {
-		s := surplus(good)
-		return move{remove, s.name, s.node}
+	if len(staying) < fewest && len(spares) > 0 {
+		return promote.of(best(staying, spares))
 	}
-	if crowded && len(good) <= want {
-		return move{add, "", sparse.node}
+	leaving := filter(voters, func(s replicaStatus) bool { return s.leaving })
+	if len(leaving) > 0 && len(working) > len(voters)/2 {
+		if leaving[0].self {
+			return handOver.of(working[0])
+		}
+		return demote.of(leaving[0])
+	}
+	if len(working) < len(staying) { // the rest can wait until all voters answer
+		return move{}
+	}
+	if len(staying) > most {
+		return demote.of(surplus(staying))
+	}
+	settled := filter(spares, func(s replicaStatus) bool { return s.settled })
+	if len(settled) > 0 && improvesSpread(staying, best(staying, settled).zone) {
+		return promote.of(best(staying, settled)) // the next move demotes the surplus
 	}
 	return move{}
 }
 
-// best returns the candidate from the zone with the fewest voters; among equals, the member that has been up longest.
-func best(good []replicaStatus, candidates []candidate) candidate {
-	zones := count(good)
-	return slices.MinFunc(candidates, func(a, b candidate) int {
-		return cmp.Or(cmp.Compare(zones[a.zone], zones[b.zone]), a.since.Compare(b.since), cmp.Compare(a.node, b.node))
-	})
+func filter(servers []replicaStatus, keep func(replicaStatus) bool) []replicaStatus {
+	return slices.DeleteFunc(slices.Clone(servers), func(s replicaStatus) bool { return !keep(s) })
 }
 
-// surplus returns the voter that the catalog can best do without: the newest in the zone with the most voters, but never
-// this leader.
-func surplus(good []replicaStatus) replicaStatus {
-	zones := count(good)
-	others := slices.DeleteFunc(slices.Clone(good), func(s replicaStatus) bool { return s.self })
-	return slices.MaxFunc(others, func(a, b replicaStatus) int {
-		return cmp.Or(cmp.Compare(zones[a.zone], zones[b.zone]), a.since.Compare(b.since), cmp.Compare(a.node, b.node))
-	})
+// best returns the spare from the zone with the fewest voters; among equals, the one that has been up longest.
+func best(voters, spares []replicaStatus) replicaStatus {
+	return slices.MinFunc(spares, byNeed(voters))
 }
 
-// count returns the number of voters in each zone.
-func count(good []replicaStatus) map[string]int {
+// surplus returns the newest voter in the zone with the most voters, but never this leader.
+func surplus(voters []replicaStatus) replicaStatus {
+	return slices.MaxFunc(filter(voters, func(s replicaStatus) bool { return !s.self }), byNeed(voters))
+}
+
+// byNeed returns an order in which the replicas that make better voters come first.
+func byNeed(voters []replicaStatus) func(a, b replicaStatus) int {
+	zones := countZones(voters)
+	return func(a, b replicaStatus) int {
+		return cmp.Or(cmp.Compare(zones[a.zone], zones[b.zone]), a.since.Compare(b.since), cmp.Compare(a.node, b.node))
+	}
+}
+
+func countZones(voters []replicaStatus) map[string]int {
 	zones := map[string]int{}
-	for _, s := range good {
+	for _, s := range voters {
 		zones[s.zone]++
 	}
 	return zones
 }
 
-// spread reports whether replacing a voter by one of the candidates would spread the voters better over the zones, and
-// returns that candidate.
-func spread(good []replicaStatus, candidates []candidate, settled func(candidate) bool) (bool, candidate) {
-	ready := slices.DeleteFunc(slices.Clone(candidates), func(c candidate) bool { return !settled(c) })
-	if len(ready) == 0 {
-		return false, candidate{}
-	}
-	c := best(good, ready)
-	return improvesSpread(good, c.zone), c
-}
-
-// improvesSpread reports whether one more voter in zone, and one fewer in the zone with the most, would balance the
-// zones. The leader itself is never replaced.
-func improvesSpread(good []replicaStatus, zone string) bool {
-	zones, most := count(good), 0
-	for _, s := range good {
-		if !s.self {
-			most = max(most, zones[s.zone])
-		}
+// improvesSpread reports whether one more voter in zone, and one fewer in the zone with the most, would balance the zones.
+func improvesSpread(voters []replicaStatus, zone string) bool {
+	zones, most := countZones(voters), 0
+	for _, n := range zones {
+		most = max(most, n)
 	}
 	return most-zones[zone] >= 2
 }

@@ -4,74 +4,77 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/hashicorp/raft"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// notesPatience replaces Config.Ask in a question for recovery notes. One note with very many tags takes seconds, and must not keep a
-// node from reading the others.
-const notesPatience = time.Minute
-
 // ask returns the answer to a question. The leader answers, so that the answer has everything that was committed before.
-// With stale, this node's replica or any voter answers, and recent writes may be missing. The error is ErrNoQuorum when
-// nobody answers in time, and oci.ErrDenied when only trusted nodes may ask and this node is none.
+// With stale, this node's replica or any server answers, and recent writes may be missing. The error is ErrNoQuorum when
+// nobody answers in time, and oci.ErrDenied when an agent asks for settings.
 func (c *Catalog) ask(ctx context.Context, q *catalogpb.Question, stale bool) (*catalogpb.Answer, error) {
+	if isAboutSettings(q) && !c.cfg.Server {
+		return nil, errAgent
+	}
 	q.NoClient = access.CallerOf(ctx).Arrived.IsZero()
 	own := c.local.current()
-	if stale && own != nil && (isAboutSettings(q) || !c.isBehind(own)) {
+	mayUseOwn := stale && own != nil && !own.isEmpty()
+	if mayUseOwn && !c.isBehind(own) {
 		return own.machine.View().Answer(q)
 	}
 	began := time.Now()
 	var answer *catalogpb.Answer
-	timeout := c.cfg.Ask
-	if q.GetKind() == catalogpb.Question_KIND_NOTES {
-		timeout = notesPatience
-	}
 	local := func(ctx context.Context, r *replica) (err error) {
 		answer, err = c.answerAsLeader(ctx, r, q)
 		return err
 	}
 	remote := func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-		ctx, cancel := c.parts.Latency.WithTimeout(ctx, timeout)
+		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Ask)
 		defer cancel()
-		reply, err := client.Query(ctx, &catalogpb.QueryRequest{Catalog: catalog, Stale: stale, Question: q})
+		query := client.Query
+		if isAboutSettings(q) {
+			query = client.QuerySettings
+		}
+		reply, err := query(ctx, &catalogpb.QueryRequest{Catalog: catalog, Stale: stale, Question: q})
 		if err != nil {
-			return nil, callError(err, errNotLeader) // asking again does no harm
+			return nil, fmt.Errorf("%w: %w", errNotLeader, err) // asking again does no harm
 		}
 		answer = reply.GetAnswer()
 		return reply.GetRedirect(), nil
 	}
 	var err error
 	if stale {
-		err = c.atAnyVoter(ctx, remote)
+		err = c.atAnyServer(ctx, remote)
 	} else {
 		err = c.atLeader(ctx, local, remote)
 	}
-	if stale && own != nil && err != nil {
+	if mayUseOwn && err != nil {
 		return own.machine.View().Answer(q)
 	}
 	c.meters.observe(kindRead, began, err)
 	return answer, err
 }
 
-// isAboutSettings reports whether q asks for settings. Only trusted nodes may, and a node with a replica reads them without the
-// network.
+// isAboutSettings reports whether q asks for settings. Only servers may, because password hashes are among them.
 func isAboutSettings(q *catalogpb.Question) bool {
 	return q.GetKind() == catalogpb.Question_KIND_SETTING || q.GetKind() == catalogpb.Question_KIND_SETTINGS
 }
 
-// isBehind reports whether the catalog has no quorum and another node has applied more of the log than r.
+// isBehind reports whether r has missed changes that another server has applied, such as the farm's first users.
 func (c *Catalog) isBehind(r *replica) bool {
-	if !c.outage.ongoing() {
-		return false
+	has := r.raft.LastIndex() // with a leader, r applies these entries in a moment
+	if leader, _ := r.leader(); leader == "" {
+		has = r.progress()
 	}
 	for _, reply := range c.members.recentReplies() {
-		if reply.GetCatalog() == r.catalog && reply.GetApplied() > max(r.raft.AppliedIndex(), r.machine.View().Index()) {
+		if reply.GetCatalog() == r.catalog && reply.GetApplied() > has {
 			return true
 		}
 	}
@@ -95,14 +98,15 @@ func (c *Catalog) NobodyKnows(key string) bool {
 	return view.Index() > 0 && len(view.Setting(key)) == 0
 }
 
-// atAnyVoter calls remote with a client for one other voter after the other until one answers, whether or not there is a leader.
-// It starts with the leader, then the voter that has applied most of the log. Any error other than errNotLeader ends the search
-// and is returned. The error is ErrNoQuorum when ctx ends, or no voter answers.
-func (c *Catalog) atAnyVoter(ctx context.Context, remote remoteCall) error {
+// atAnyServer calls remote with a client for one other server after the other until one answers, whether or not there is a leader.
+// It starts with the leader, then the server that has applied most of the log. Any error other than errNotLeader ends the search
+// and is returned. The error is ErrNoQuorum when ctx ends, or no server answers.
+func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	c.awaitVoters(ctx)
-	last := errors.New("no voter can be reached")
-	for _, node := range c.votersByProgress(c.route()) {
-		if node == c.cfg.Node || c.outage.ongoing() && c.members.answeredAt(node).IsZero() {
+	last := errors.New("no server can be reached")
+	for _, node := range c.serversByProgress(c.route()) {
+		isKnownSilent := c.outage.ongoing() && c.members.answeredAt(node).IsZero()
+		if node == c.cfg.Node || isKnownSilent {
 			continue
 		}
 		call, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool { return c.isSilent(ran, c.members.answeredAt(node)) })
@@ -115,10 +119,10 @@ func (c *Catalog) atAnyVoter(ctx context.Context, remote remoteCall) error {
 	return noQuorum(ctx, last)
 }
 
-// awaitVoters blocks while this node knows other trusted members but no voter, as just after its start. After Config.Patience
+// awaitVoters blocks while this node knows servers but no voter, as just after its start. After Config.Patience
 // it begins an outage, during which it returns at once. It also returns when ctx ends.
 func (c *Catalog) awaitVoters(ctx context.Context) {
-	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.others()) > 0; {
+	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.liveServers()) > 0; {
 		if c.isSilent(time.Since(began), time.Time{}) {
 			c.outage.begin()
 		}
@@ -131,11 +135,11 @@ func (c *Catalog) awaitVoters(ctx context.Context) {
 }
 
 // answerAsLeader answers a question from r with everything that was committed before the call. The error is
-// errNotLeader when r does not lead. For the question which digests are in use it is ErrTwoFarms while members of
-// another farm are here, because the other farm may need the digests.
+// errNotLeader when r does not lead. For the question which digests are in use it is ErrTwoCatalogs while the farm
+// has another catalog, because that one may need the digests.
 func (c *Catalog) answerAsLeader(ctx context.Context, r *replica, q *catalogpb.Question) (*catalogpb.Answer, error) {
-	if q.GetKind() == catalogpb.Question_KIND_HOLDS_ALL && c.otherFarm() != "" {
-		return nil, ErrTwoFarms
+	if q.GetKind() == catalogpb.Question_KIND_HOLDS_ALL && c.hasRival() {
+		return nil, ErrTwoCatalogs
 	}
 	view, err := r.read(ctx)
 	if err != nil {
@@ -160,34 +164,40 @@ func (r *replica) read(ctx context.Context) (state.View, error) {
 	return r.machine.View(), nil
 }
 
-// Query answers a question from this node's replica. With p.Stale any replica of the catalog answers, otherwise only
-// the leader. When this node cannot answer, the reply has no answer but a redirect with the reason and the known
-// leader. It fails when a node that is not trusted asks for settings.
+// Query answers a question of any node.
 func (s *server) Query(ctx context.Context, p *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
 	if isAboutSettings(p.GetQuestion()) {
-		if err := s.catalog.checkTrusted(ctx); err != nil {
-			return nil, err
-		}
+		return nil, status.Error(codes.PermissionDenied, "only QuerySettings answers questions for settings")
 	}
+	return s.answer(ctx, p), nil
+}
+
+// QuerySettings is Query for the questions that only servers may ask.
+func (s *server) QuerySettings(ctx context.Context, p *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
+	return s.answer(ctx, p), nil
+}
+
+// answer answers from this node's replica if it leads, or if a stale answer will do. Otherwise the reply has a redirect.
+func (s *server) answer(ctx context.Context, p *catalogpb.QueryRequest) *catalogpb.QueryReply {
 	r := s.catalog.local.current()
 	var answer *catalogpb.Answer
 	err := errNotLeader
 	switch {
-	case r == nil || r.catalog != p.GetCatalog():
+	case r == nil || r.catalog != p.GetCatalog() || r.isEmpty():
 	case p.GetStale():
 		answer, err = r.machine.View().Answer(p.GetQuestion())
 	case r.leads():
 		answer, err = s.catalog.answerAsLeader(ctx, r, p.GetQuestion())
 	}
 	if err != nil {
-		return &catalogpb.QueryReply{Redirect: s.catalog.redirectOf(err)}, nil
+		return &catalogpb.QueryReply{Redirect: s.catalog.redirectOf(err)}
 	}
-	return &catalogpb.QueryReply{Answer: answer}, nil
+	return &catalogpb.QueryReply{Answer: answer}
 }
 
-// Index returns the catalog's current log index, for NoteTag.Base and NoteEntry.Index in a note that is written before its
-// command. The error is ErrNoQuorum when no leader answers.
+// Index returns the index of the leader's content. A View with that index has every write that was answered before the call.
+// The error is ErrNoQuorum when no leader answers.
 func (c *Catalog) Index(ctx context.Context) (uint64, error) {
-	index, _, err := c.readIndex(ctx)
-	return index, err
+	a, err := c.ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_HOLDS}, false) // every answer has the index
+	return a.GetIndex(), err
 }

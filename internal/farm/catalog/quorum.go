@@ -1,54 +1,119 @@
 package catalog
 
 import (
+	"context"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
+	"slices"
 
-	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/sleep"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Servers returns the IDs of the servers in Raft's configuration, voters and non-voters. It does not block.
-func (c *Catalog) Servers() []string {
-	var ids []string
-	for _, s := range c.route().servers {
-		ids = append(ids, s.GetNode())
-	}
-	return ids
-}
+var errCatchingUp = errors.New("this server does not have the whole catalog yet")
 
-// Ready returns nil when the next server may be stopped, as far as the catalog is concerned. It does not block.
+// Ready returns nil once the next server may be stopped: this replica has caught up, and the catalog would keep its quorum without any
+// one server, or has too few servers for that. From then on it stays nil, so that a rolling restart cannot block itself.
+// An agent is always ready. Ready does not block.
 func (c *Catalog) Ready() error {
-	if state := c.Status().State; state != Voter && state != NonVoter {
-		return fmt.Errorf("catalog: %s", state)
-	}
-	return nil
-}
-
-// CanLose returns nil if the live voters other than id are a quorum. Draining servers do not count. It does not block.
-func (c *Catalog) CanLose(id string) error {
-	voters := c.Status().Voters
-	left := 0
-	for _, v := range voters {
-		m, _ := c.parts.Farm.Member(v.Node)
-		if v.Node != id && v.Alive && m.State != member.Draining {
-			left++
-		}
-	}
-	if left <= len(voters)/2 {
-		return fmt.Errorf("the catalog would lose its quorum: only %d of its %d voters would be left", left, len(voters))
-	}
-	return nil
-}
-
-// SetAside makes the node whose closed catalog is in dir start without a catalog. Restore can still use the old one.
-func SetAside(dir string) error {
-	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
+	if !c.cfg.Server {
 		return nil
 	}
-	if err := os.RemoveAll(dir + ".old"); err != nil {
-		return fmt.Errorf("set the catalog aside: %w", err)
+	if err := c.readiness.Load(); err != nil {
+		return *err
 	}
-	return os.Rename(dir, dir+".old")
+	return errCatchingUp
 }
+
+// becomeReady updates the result of Ready until it is nil or ctx ends.
+func (c *Catalog) becomeReady(ctx context.Context) error {
+	for {
+		err := c.checkReady(ctx)
+		c.readiness.Store(&err)
+		if err == nil || sleep.For(ctx, c.cfg.Poll/4) != nil {
+			return nil
+		}
+	}
+}
+
+// checkReady asks all servers anew, because gossip and earlier answers still count a server that was killed a moment ago.
+func (c *Catalog) checkReady(ctx context.Context) error {
+	r := c.local.current()
+	if r == nil || r.isEmpty() {
+		return fmt.Errorf("%s: %s", WaitingForCatalog, c.waitingFor())
+	}
+	leader, _ := r.leader()
+	if leader == "" {
+		return ErrNoQuorum
+	}
+	servers := r.wireServers()
+	replies := c.probe(ctx, servers)
+	if replies[leader].GetLeader() != leader {
+		return ErrNoQuorum
+	}
+	own := replies[c.cfg.Node]
+	isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return keeps(own, s) })
+	if !isListed || own.GetLast() < replies[leader].GetCommit() {
+		return errCatchingUp
+	}
+
+	working, workingVoters, voters := 0, 0, 0
+	for _, s := range servers {
+		reply := replies[s.GetNode()]
+		voters += b2i(s.GetVoter())
+		if !works(reply, s) {
+			continue
+		}
+		working++
+		workingVoters += b2i(s.GetVoter())
+		// A voter that has missed the latest change would refuse its vote to the new voter.
+		isInStep := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
+		if s.GetVoter() && !isInStep {
+			return errors.New("the voters of the catalog are changing")
+		}
+	}
+	spare := workingVoters - quorumOf(voters)
+	switch {
+	case spare < 0:
+		return ErrNoQuorum
+	case spare == 0 && working >= 3:
+		return errors.New("the catalog would lose its quorum with one more server: a voter is about to be replaced")
+	case workingVoters < min(working, 3): // a farm that grows to two servers
+		return errors.New("this server has no vote in the catalog yet")
+	}
+	return nil
+}
+
+// CanLose returns nil if the catalog keeps its quorum without the server id. Servers that drain do not count. CanLose asks the voters
+// anew, and so blocks for up to Config.Ask.
+func (c *Catalog) CanLose(id string) error {
+	servers := c.route().servers
+	if !slices.Contains(nodesOf(servers), id) {
+		return nil
+	}
+	voters := slices.DeleteFunc(slices.Clone(servers), func(s *catalogpb.Server) bool { return !s.GetVoter() })
+	replies := c.probe(closing{c.local.stopped}, voters)
+	left := 0
+	for _, s := range voters {
+		left += b2i(s.GetNode() != id && works(replies[s.GetNode()], s))
+	}
+	if need := quorumOf(len(voters)); left < need {
+		return fmt.Errorf("the catalog needs %d of its %d voters, and only %d would be left: add a server first", need, len(voters), left)
+	}
+	return nil
+}
+
+// probe returns new answers of the servers by node ID, this node's among them.
+func (c *Catalog) probe(ctx context.Context, servers []*catalogpb.Server) map[string]*catalogpb.HelloReply {
+	others := slices.DeleteFunc(nodesOf(servers), func(id string) bool { return id == c.cfg.Node })
+	replies := c.members.askAll(ctx, others)
+	replies[c.cfg.Node] = c.hello()
+	return replies
+}
+
+// works reports whether the sender of a reply, which may be nil, has the replica s, can write to it, and is not about to stop.
+func works(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
+	return keeps(reply, s) && reply.GetProblem() == "" && !reply.GetDraining() && !reply.GetStopping()
+}
+
+func quorumOf(voters int) int { return voters/2 + 1 }

@@ -65,7 +65,16 @@ func (l *raftLog) Trace(text string, args ...any) { l.write(slog.LevelDebug-4, t
 func (l *raftLog) Debug(text string, args ...any) { l.write(slog.LevelDebug-4, text, args) }
 func (l *raftLog) Info(text string, args ...any)  { l.write(slog.LevelDebug, text, args) }
 func (l *raftLog) Warn(text string, args ...any)  { l.write(slog.LevelDebug, text, args) }
-func (l *raftLog) Error(text string, args ...any) { l.write(slog.LevelInfo, text, args) }
+
+// Error logs at level Info, except what raft repeats every second about a server that is down. The status shows that.
+func (l *raftLog) Error(text string, args ...any) {
+	level := slog.LevelInfo
+	switch text {
+	case "failed to heartbeat to", "failed to appendEntries to", "failed to make requestVote RPC":
+		level = slog.LevelDebug
+	}
+	l.write(level, text, args)
+}
 
 func (l *raftLog) With(...any) hclog.Logger       { return l }
 func (l *raftLog) Named(string) hclog.Logger      { return l }

@@ -5,9 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -33,7 +34,6 @@ type replica struct {
 	layer         *layer
 	transport     *raft.NetworkTransport
 	store         *logStore
-	born          time.Time
 	confirm       confirmer
 	latency       *latency.Meter
 
@@ -58,7 +58,7 @@ type confirmer func(ctx context.Context, r *replica, term uint64) bool
 // until a leader sends it the log. It fails when the files are damaged or in use. The caller closes the replica.
 func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
-		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(), born: time.Now(),
+		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(),
 		layer: newLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm, latency: parts.Latency,
 	}
 	r.ctx, r.cancel = context.WithCancel(closing{r.layer.closed})
@@ -76,11 +76,7 @@ func (r *replica) start() error {
 	if r.store, err = openLogStore(filepath.Join(r.cfg.Dir, logFile), r.cfg); err != nil {
 		return err
 	}
-	dir := filepath.Join(r.cfg.Dir, snapshotDir)
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return err
-	}
-	snapshots, err := raft.NewFileSnapshotStoreWithLogger(dir, 2, log)
+	snapshots, err := openSnapshots(r.cfg.Dir, r.log)
 	if err != nil {
 		return err
 	}
@@ -102,19 +98,25 @@ func (r *replica) start() error {
 }
 
 // applyCommitted applies the log up to the index that saveApplied has stored. Raft itself applies the log only when there is a leader, and
-// without a quorum this replica may be all that is left of the catalog. (Its option RestoreCommittedLogs loses changes of the voters.) It
-// fails when the log is damaged.
-func (r *replica) applyCommitted() error {
-	applied, err := r.store.GetUint64(appliedKey)
-	first, err2 := r.store.FirstIndex()
-	if err := errors.Join(err, err2); err != nil {
+// without a quorum this replica may be all that is left of the catalog. (Its option RestoreCommittedLogs loses changes of the voters.)
+func (r *replica) applyCommitted() (err error) {
+	if r.saved, err = r.store.GetUint64(appliedKey); err != nil {
 		return err
 	}
-	r.saved = applied
+	return applyLog(r.machine, r.store, r.saved)
+}
+
+// applyLog applies the entries of the log that the machine lacks, up to the index limit.
+func applyLog(machine *state.Machine, log *logStore, limit uint64) error {
+	first, firstErr := log.FirstIndex()
+	last, lastErr := log.LastIndex()
+	if err := errors.Join(firstErr, lastErr); err != nil {
+		return err
+	}
 	var entries []*raft.Log
-	for i := max(first, r.machine.View().Index()+1); first > 0 && i <= applied; i++ {
+	for i := max(first, machine.View().Index()+1); i <= min(last, limit); i++ {
 		entry := &raft.Log{}
-		if err := r.store.GetLog(i, entry); err != nil {
+		if err := log.GetLog(i, entry); err != nil {
 			return fmt.Errorf("read raft log entry %d: %w", i, err)
 		}
 		if entry.Type == raft.LogCommand || entry.Type == raft.LogConfiguration {
@@ -122,9 +124,28 @@ func (r *replica) applyCommitted() error {
 		}
 	}
 	if len(entries) > 0 {
-		r.machine.ApplyBatch(entries)
+		machine.ApplyBatch(entries)
 	}
 	return nil
+}
+
+// isEmpty reports whether the replica still waits for the leader's first snapshot.
+func (r *replica) isEmpty() bool { return r.machine.View().Index() == 0 }
+
+// progress returns the index up to which the replica has applied the log. After a start, raft's own count stands still until there is a leader.
+func (r *replica) progress() uint64 {
+	if r.isEmpty() {
+		return 0
+	}
+	return max(r.raft.AppliedIndex(), r.machine.View().Index())
+}
+
+// lastTerm returns the term of the last entry of the log, or of the snapshot that has replaced it.
+func (r *replica) lastTerm() uint64 {
+	stats := r.raft.Stats()
+	inLog, _ := strconv.ParseUint(stats["last_log_term"], 10, 64)
+	inSnapshot, _ := strconv.ParseUint(stats["last_snapshot_term"], 10, 64)
+	return max(inLog, inSnapshot)
 }
 
 // saveApplied stores the index up to which this replica has applied the log, if it has changed. One goroutine calls it now and then. While
@@ -211,7 +232,8 @@ func (r *replica) close(handOver bool) error {
 
 // stepDown transfers the leadership to another voter if this replica leads. It blocks until the transfer has ended or failed.
 func (r *replica) stepDown() {
-	if r.leads() && len(r.servers()) > 1 {
+	isOtherVoter := func(s raft.Server) bool { return s.Suffrage == raft.Voter && s.ID != raft.ServerID(r.name) }
+	if r.leads() && slices.ContainsFunc(r.servers(), isOtherVoter) {
 		r.setCalm(false)                                    // raft waits for one election timeout
 		_ = futureError(r.ctx, r.raft.LeadershipTransfer()) // it fails when no other voter answers
 	}

@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"cmp"
 	"context"
 	"errors"
 
@@ -9,7 +8,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/pullonce/pullonce/internal/farm/peerid"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -19,39 +17,46 @@ type server struct {
 	catalog *Catalog
 }
 
-// Hello returns this node's state. It fails when the caller is not the node that p names.
-func (s *server) Hello(ctx context.Context, p *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
-	if err := peerid.Check(ctx, p.GetNode()); err != nil {
-		return nil, err
-	}
+// Hello returns this server's state.
+func (s *server) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
 	return s.catalog.hello(), nil
 }
 
-// hello returns this node's reply to Hello: its catalog, the leader that it knows, the catalog's replicas, and how far
-// its own replica is. A node without a replica passes on what other members told it.
+// hello returns this node's reply to Hello.
 func (c *Catalog) hello() *catalogpb.HelloReply {
 	id, r := c.local.state()
-	reply := &catalogpb.HelloReply{Node: c.cfg.Node, Catalog: id.Catalog, Raft: id.Raft, Replica: r != nil, RightsIndex: c.rightsIndex()}
-	reply.Stamps = c.stamps.Load()
+	reply := &catalogpb.HelloReply{Node: c.cfg.Node, Catalog: id.Catalog, Stopping: c.stopping.Load(), Draining: c.members.drains()}
+	if r == nil || r.isEmpty() {
+		reply.Founder = c.founder()
+	}
 	if r == nil {
-		rt := c.route()
-		reply.Leader, reply.Servers, reply.Term = rt.leader, rt.servers, rt.term
 		return reply
 	}
+	view := r.machine.View()
+	reply.Raft, reply.Servers, reply.Problem = r.name, r.wireServers(), r.store.problem()
 	reply.Leader, _ = r.leader()
-	reply.Servers, reply.Replaced, reply.Problem = r.wireServers(), r.machine.View().Replaced(), r.store.problem()
-	if r.leads() { // only the leader asks all voters
+	reply.Written, reply.Replaced = view.Written(), view.Replaced()
+	reply.Term, reply.Commit, reply.Last = r.raft.CurrentTerm(), r.raft.CommitIndex(), r.raft.LastIndex()
+	reply.Applied, reply.LastTerm = r.progress(), reply.GetTerm() // every leader begins its term with an entry
+	if reply.GetLeader() == "" {
+		reply.LastTerm = r.lastTerm()
+	}
+	if r.leads() { // only the leader asks all servers
 		replies := c.members.recentReplies()
-		for _, s := range reply.Servers {
+		for _, s := range reply.GetServers() {
+			s.Silent = s.GetRaft() != r.name && !keeps(replies[s.GetNode()], s)
 			s.Problem = replies[s.GetNode()].GetProblem()
 		}
 	}
-	reply.Applied, reply.Commit, reply.Term = r.raft.AppliedIndex(), r.raft.CommitIndex(), r.raft.CurrentTerm()
-	reply.Applied = max(reply.Applied, r.machine.View().Index()) // after a start, raft applies nothing until there is a leader
 	return reply
 }
 
-// wireServers returns the replicas in raft's latest configuration for other nodes.
+// keeps reports whether the sender of a reply, which may be nil, still has the replica s.
+func keeps(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
+	return reply.GetRaft() == s.GetRaft()
+}
+
+// wireServers returns the replicas in raft's latest configuration.
 func (r *replica) wireServers() []*catalogpb.Server {
 	servers := r.servers()
 	wire := make([]*catalogpb.Server, 0, len(servers))
@@ -62,67 +67,9 @@ func (r *replica) wireServers() []*catalogpb.Server {
 	return wire
 }
 
-// Join starts a replica on this node for the leader that calls, and returns the replica's name. The reply has a refusal
-// instead when the node belongs to another catalog. It fails when the caller is not trusted or is not the node that p
-// names, and when the replica cannot be started.
-func (s *server) Join(ctx context.Context, p *catalogpb.JoinRequest) (*catalogpb.JoinReply, error) {
-	if err := cmp.Or(peerid.Check(ctx, p.GetLeader()), s.catalog.checkTrusted(ctx)); err != nil {
-		return nil, err
-	}
-	reply := &catalogpb.JoinReply{}
-	err := s.catalog.local.change(ctx, func() (err error) {
-		reply.Raft, reply.Refusal, err = s.catalog.startReplica(p.GetCatalog())
-		return err
-	})
-	return reply, wireError(err)
-}
-
-// startReplica starts a replica of the catalog with that ID on this node, unless there is one, and returns its name. It first
-// records on disk that the node keeps this replica. When catalog is "" or the node belongs to another catalog, nothing changes
-// and refusal says so. err is set when the replica cannot be started.
-func (c *Catalog) startReplica(catalog string) (name, refusal string, err error) {
-	id := c.local.identity()
-	switch {
-	case catalog == "":
-		return "", "of which catalog?", nil
-	case id.Replica && id.Catalog == catalog:
-		return id.Raft, "", nil
-	case id.Catalog != "" && id.Catalog != catalog:
-		return "", "belongs to another catalog", nil
-	}
-	id.Catalog, id.Replica = catalog, true
-	if err := c.local.setIdentity(id); err != nil {
-		return "", "", err
-	}
-	return id.Raft, "", c.local.attach(id)
-}
-
-// Retire closes and deletes this node's replica, because the leader has removed it from the catalog. When the node does
-// not have the replica that p names, nothing changes and the reply has a refusal. It fails when the caller is not trusted,
-// and when the replica cannot be closed or deleted.
-func (s *server) Retire(ctx context.Context, p *catalogpb.RetireRequest) (*catalogpb.RetireReply, error) {
-	if err := s.catalog.checkTrusted(ctx); err != nil {
-		return nil, err
-	}
-	reply := &catalogpb.RetireReply{}
-	err := s.catalog.local.change(ctx, func() error {
-		id := s.catalog.local.identity()
-		if !id.Replica || id.Catalog != p.GetCatalog() || id.Raft != p.GetRaft() {
-			reply.Refusal = "no such replica here"
-			return nil
-		}
-		return s.catalog.local.retire(id.Catalog)
-	})
-	return reply, wireError(err)
-}
-
 // Confirm returns the term of this node's replica, or a refusal when the node does not have the replica that p names.
-// It does not touch the disk, because a leader with a slow disk must be confirmed too. It fails when the caller is not
-// trusted.
-func (s *server) Confirm(ctx context.Context, p *catalogpb.ConfirmRequest) (*catalogpb.ConfirmReply, error) {
-	if err := s.catalog.checkTrusted(ctx); err != nil {
-		return nil, err
-	}
+// It does not touch the disk, because a leader with a slow disk must be confirmed too.
+func (s *server) Confirm(_ context.Context, p *catalogpb.ConfirmRequest) (*catalogpb.ConfirmReply, error) {
 	r := s.catalog.local.current()
 	if r == nil || r.catalog != p.GetCatalog() || r.name != p.GetRaft() {
 		return &catalogpb.ConfirmReply{Refusal: "no such replica here"}, nil

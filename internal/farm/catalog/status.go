@@ -1,9 +1,10 @@
 package catalog
 
 import (
+	"fmt"
 	"slices"
 
-	"github.com/hashicorp/raft"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
 // A State is a node's relation to the catalog, as text for operators.
@@ -13,7 +14,8 @@ type State string
 const (
 	WaitingForCatalog State = "waiting for a catalog"
 	Voter             State = "voter"
-	NonVoter          State = "non-voter"
+	NonVoter          State = "non-voter" // a server with a replica and without a vote
+	Agent             State = "agent"
 	NoQuorum          State = "no quorum"
 )
 
@@ -27,98 +29,118 @@ type Status struct {
 	Commit, Applied, Term uint64
 	// Tolerance is how many more voters may fail before there is no quorum. A voter that cannot write has failed already.
 	Tolerance int
-	// Trouble is a problem that an operator should look into, or "".
+	// Trouble is a problem that an operator should look into, or "". In the state WaitingForCatalog it says what the node waits for.
 	Trouble string
 }
 
 // A VoterStatus describes one voter.
 type VoterStatus struct {
-	Node, Replica, Zone string
-	Leader, Alive       bool
+	Node, Name, Replica, Zone string
+	Leader, Alive             bool
 	// Trails is how many commands the voter is behind the leader, by its last answer; -1 without a recent answer.
 	Trails int64
 	// Problem says why the voter cannot write to its disk, or is "". It then confirms no command.
 	Problem string
 }
 
-// Status returns the catalog's ID, leader, voters and log position as this node knows them, and a problem that an
-// operator should look into, if any. It asks no other node and does not block.
+// Status describes the catalog. It asks no other node and does not block.
 func (c *Catalog) Status() Status {
-	id, r := c.local.state()
-	rt := c.route()
-	s := Status{State: WaitingForCatalog, Catalog: id.Catalog, Leader: rt.leader, Term: rt.term}
-	if r != nil {
-		s.State, s.Commit, s.Applied = r.state(), r.raft.CommitIndex(), r.machine.View().Index()
-		if err := r.machine.Health(); err != nil {
-			s.Trouble = err.Error()
+	r, rt := c.local.current(), c.route()
+	replies := c.members.recentReplies()
+	replies[c.cfg.Node] = c.hello()
+	s := Status{
+		State: c.state(r, rt), Catalog: rt.catalog, Leader: rt.leader, Term: rt.term,
+		Applied: replies[c.cfg.Node].GetApplied(), Commit: replies[c.cfg.Node].GetCommit(),
+	}
+	if leader := replies[rt.leader]; leader.GetCatalog() == rt.catalog {
+		s.Commit = max(s.Commit, leader.GetCommit())
+	}
+	working := 0
+	for _, server := range rt.servers {
+		if server.GetVoter() {
+			v := c.voterStatus(server, s, replies)
+			working += b2i(v.Alive && v.Problem == "")
+			s.Voters = append(s.Voters, v)
 		}
 	}
-	if r == nil && rt.leader != "" {
-		s.State = NonVoter
-	} else if r == nil && rt.term > 0 { // only a node with a replica reports a term
-		s.State = NoQuorum
-	}
-	if s.Trouble == "" && c.otherFarm() != "" {
-		s.Trouble = ErrTwoFarms.Error()
-	}
-	c.statusVoters(&s, rt, r)
+	s.Tolerance = max(0, working-quorumOf(len(s.Voters)))
+	s.Trouble = c.trouble(r, s, working)
 	return s
 }
 
-// statusVoters sets s.Voters, and s.Tolerance to the number of voters that may still fail without the loss of the
-// quorum. It raises s.Commit when the leader has reported a higher index. r is this node's replica, or nil.
-func (c *Catalog) statusVoters(s *Status, rt route, r *replica) {
-	replies := c.members.recentReplies()
-	working := 0
-	problems := make(map[string]string) // by replica, as the leader says
-	if reply := replies[rt.leader]; reply != nil && reply.GetCatalog() == s.Catalog {
-		s.Commit = max(s.Commit, reply.GetCommit())
-		for _, server := range reply.GetServers() {
-			problems[server.GetRaft()] = server.GetProblem()
-		}
+func (c *Catalog) state(r *replica, rt route) State {
+	switch {
+	case len(rt.servers) == 0:
+		return WaitingForCatalog
+	case rt.leader == "":
+		return NoQuorum
+	case !c.cfg.Server:
+		return Agent
+	case r == nil || r.isEmpty():
+		return WaitingForCatalog
 	}
-	for _, server := range rt.servers {
-		if !server.GetVoter() {
-			continue
-		}
-		m, _ := c.parts.Farm.Member(server.GetNode())
-		v := VoterStatus{Node: server.GetNode(), Replica: server.GetRaft(), Zone: m.Zone, Leader: server.GetNode() == rt.leader, Trails: -1}
-		reply := replies[v.Node]
-		switch {
-		case v.Node == c.cfg.Node && r != nil && r.name == v.Replica:
-			v.Alive, v.Trails, v.Problem = true, int64(s.Commit)-int64(r.raft.AppliedIndex()), r.store.problem()
-		case reply != nil && reply.GetRaft() == v.Replica && reply.GetReplica():
-			v.Alive, v.Trails, v.Problem = true, max(0, int64(s.Commit)-int64(reply.GetApplied())), reply.GetProblem()
-		case rt.leader != c.cfg.Node && m.Alive():
-			v.Alive, v.Problem = true, problems[v.Replica] // only the leader asks the voters
-		}
-		if v.Alive && v.Problem == "" {
-			working++
-		}
-		s.Voters = append(s.Voters, v)
-	}
-	s.Tolerance = max(0, working-(len(s.Voters)/2+1))
-}
-
-// state returns the catalog state of a node with this replica: Voter, NonVoter while it has no vote, NoQuorum without a
-// leader, and WaitingForCatalog until the leader's first message.
-func (r *replica) state() State {
-	leader, _ := r.leader()
-	if leader == "" {
-		if len(r.servers()) == 0 {
-			return WaitingForCatalog
-		}
+	if leader, _ := r.leader(); leader == "" {
 		return NoQuorum
 	}
-	if r.votes() {
+	if slices.ContainsFunc(r.wireServers(), func(s *catalogpb.Server) bool { return s.GetRaft() == r.name && s.GetVoter() }) {
 		return Voter
 	}
 	return NonVoter
 }
 
-// votes reports whether this replica has a vote. A new replica gets its vote when it has nearly all of the log.
-func (r *replica) votes() bool {
-	return slices.ContainsFunc(r.servers(), func(s raft.Server) bool {
-		return s.ID == raft.ServerID(r.name) && s.Suffrage == raft.Voter
-	})
+// voterStatus describes a voter. A node that follows a leader takes the leader's word, because it asks no other server.
+func (c *Catalog) voterStatus(server *catalogpb.Server, s Status, replies map[string]*catalogpb.HelloReply) VoterStatus {
+	node := server.GetNode()
+	m, _ := c.parts.Farm.Member(node)
+	v := VoterStatus{Node: node, Name: c.members.nameOf(node), Replica: server.GetRaft(), Zone: m.Zone, Leader: node == s.Leader, Trails: -1}
+	if reply := replies[node]; keeps(reply, server) {
+		v.Alive, v.Trails, v.Problem = true, max(0, int64(s.Commit)-int64(reply.GetApplied())), reply.GetProblem()
+	}
+	if s.Leader == "" || s.Leader == c.cfg.Node || node == c.cfg.Node {
+		return v
+	}
+	v.Alive = m.Alive()
+	for _, seen := range replies[s.Leader].GetServers() {
+		if seen.GetRaft() == v.Replica && !v.Leader {
+			v.Alive, v.Problem = v.Alive && !seen.GetSilent(), seen.GetProblem()
+		}
+	}
+	return v
+}
+
+// trouble returns Status.Trouble. working is the number of voters that answer and can write.
+func (c *Catalog) trouble(r *replica, s Status, working int) string {
+	switch {
+	case s.State == WaitingForCatalog:
+		return c.waitingFor()
+	case r == nil:
+		return ""
+	case r.machine.Health() != nil:
+		return r.machine.Health().Error()
+	case s.State == NonVoter && r.store.problem() != "":
+		return "this server cannot write the catalog to its disk: " + r.store.problem()
+	case c.hasRival():
+		return ErrTwoCatalogs.Error()
+	case s.State == NoQuorum || s.Tolerance > 0:
+		return ""
+	case len(s.Voters) >= 3:
+		return fmt.Sprintf("only %d of %d voters work, so the loss of one more server stops pushes", working, len(s.Voters))
+	case c.cfg.Expect >= 3: // in a farm that is meant to have one or two servers, this is no news
+		return "the catalog has fewer than 3 voters, so the loss of one server stops pushes: add servers, or lower catalog.expect"
+	}
+	return ""
+}
+
+// waitingFor says why this node has no catalog yet.
+func (c *Catalog) waitingFor() string {
+	if !c.cfg.Server {
+		return "no server with a catalog answers"
+	}
+	if len(c.sightings()) > 0 {
+		return "the leader has not sent it yet"
+	}
+	if err := c.mayFound(); err != nil {
+		return err.Error()
+	}
+	return "this server is about to found it"
 }

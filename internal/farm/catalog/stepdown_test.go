@@ -27,6 +27,9 @@ func TestALeaderThatStopsLeavesNoGapForWrites(t *testing.T) {
 			if n.leaderStatus().Leader == leader.id {
 				t.Errorf("%s leads again", leader.id)
 			}
+			leader.end()
+			leader.start()
+			n.ready(leader)
 		}
 	})
 }

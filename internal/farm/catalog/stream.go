@@ -42,7 +42,7 @@ type layer struct {
 	catalog, name, node string
 	farm                Farm
 	dial                func(ctx context.Context, address string) (net.Conn, error)
-	arrived             chan incoming
+	arrived             chan net.Conn
 	closed              chan struct{}
 	once                sync.Once
 
@@ -50,17 +50,11 @@ type layer struct {
 	conns map[*trackedConn]struct{}
 }
 
-// incoming is a stream that another node has opened.
-type incoming struct {
-	conn net.Conn
-	from string // the node's ID
-}
-
 // newLayer returns the stream layer of the replica with that name. It opens nothing.
 func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
 	return &layer{
 		catalog: catalog, name: name, node: cfg.Node, farm: parts.Farm, dial: parts.Dial,
-		arrived: make(chan incoming), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{},
+		arrived: make(chan net.Conn), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{},
 	}
 }
 
@@ -68,7 +62,6 @@ func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
 type trackedConn struct {
 	net.Conn
 	layer *layer
-	from  string // the node that opened the stream; "" for this one
 }
 
 // Close closes the stream and removes it from its layer.
@@ -79,10 +72,10 @@ func (t *trackedConn) Close() error {
 	return t.Conn.Close()
 }
 
-// track returns c as a connection that Close of the layer also closes. from is the node that opened it, or "" for this one.
+// track returns c as a connection that Close of the layer also closes.
 // It closes c and returns net.ErrClosed when the layer is closed already.
-func (l *layer) track(c net.Conn, from string) (net.Conn, error) {
-	t := &trackedConn{Conn: c, layer: l, from: from}
+func (l *layer) track(c net.Conn) (net.Conn, error) {
+	t := &trackedConn{Conn: c, layer: l}
 	l.mu.Lock()
 	alive := l.conns != nil
 	if alive {
@@ -99,8 +92,8 @@ func (l *layer) track(c net.Conn, from string) (net.Conn, error) {
 // Accept waits for the next raft stream from another replica. The error is net.ErrClosed once the layer is closed.
 func (l *layer) Accept() (net.Conn, error) {
 	select {
-	case s := <-l.arrived:
-		return l.track(s.conn, s.from)
+	case c := <-l.arrived:
+		return l.track(c)
 	case <-l.closed:
 		return nil, net.ErrClosed
 	}
@@ -127,9 +120,7 @@ type netAddress raft.ServerAddress
 func (netAddress) Network() string  { return "catalog" }
 func (a netAddress) String() string { return string(a) }
 
-// Dial opens a raft stream to the replica with that address. It fails when the replica's node is not a known member or does not
-// answer within timeout, when another node answers, when the node does not trust this one or no longer has that replica, and when
-// the layer is closed.
+// Dial opens a raft stream to the replica with that address.
 func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	name, node := parseReplicaAddress(address)
 	m, ok := l.farm.Member(node)
@@ -150,23 +141,7 @@ func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 		_ = c.Close()
 		return nil, fmt.Errorf("open stream to %s: %w", node, err)
 	}
-	return l.track(c, "")
-}
-
-// closeFrom closes all streams that other nodes have opened and for which distrusted returns true. Raft believes whoever
-// sends it a message, so a node that has lost its trust must not send any more.
-func (l *layer) closeFrom(distrusted func(node string) bool) {
-	l.mu.Lock()
-	var closing []*trackedConn
-	for t := range l.conns {
-		if t.from != "" && distrusted(t.from) {
-			closing = append(closing, t)
-		}
-	}
-	l.mu.Unlock()
-	for _, t := range closing {
-		_ = t.Close()
-	}
+	return l.track(c)
 }
 
 // context returns a context that ends after timeout, or when the layer is closed.
@@ -228,11 +203,9 @@ func (l *layer) refusal(p *catalogpb.Preface) string {
 	return ""
 }
 
-// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns. It fails when the
-// handshake takes longer than timeout, when the other node is not trusted or gives a false ID, and when the stream is meant for
-// another replica. It blocks until raft accepts the stream, and fails when ctx ends or the replica closes first. The caller
-// closes c after an error.
-func receive(ctx context.Context, c net.Conn, timeout time.Duration, trusted func(id string) bool, find func() *layer) error {
+// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns.
+// It blocks until raft accepts the stream. The caller closes c after an error.
+func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func() *layer) error {
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
 	}
@@ -244,8 +217,6 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, trusted fun
 	refusal := l.refusal(preface)
 	if caller, ok := c.(peerid.Holder); ok && caller.PeerID() != preface.GetFromNode() {
 		refusal = fmt.Sprintf("%.64q is another node", preface.GetFromNode())
-	} else if !trusted(preface.GetFromNode()) {
-		refusal = fmt.Sprintf("%.64q is not trusted", preface.GetFromNode())
 	}
 	if err := writeFrame(c, &catalogpb.PrefaceReply{Refusal: refusal}); err != nil {
 		return err
@@ -257,7 +228,7 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, trusted fun
 		return err
 	}
 	select {
-	case l.arrived <- incoming{c, preface.GetFromNode()}:
+	case l.arrived <- c:
 		return nil
 	case <-l.closed:
 		return net.ErrClosed
@@ -287,7 +258,7 @@ func (c *Catalog) serveStreams(ctx context.Context) error {
 			return fmt.Errorf("accept raft stream: %w", err)
 		}
 		handshakes.Go(func() {
-			if err := receive(ctx, conn, c.cfg.RPC, c.parts.Trusted, c.local.layer); err != nil {
+			if err := receive(ctx, conn, c.cfg.RPC, c.local.layer); err != nil {
 				c.log.LogAttrs(ctx, slog.LevelDebug, "raft stream refused", slog.Any("error", err))
 				_ = conn.Close()
 			}

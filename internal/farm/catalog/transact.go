@@ -34,7 +34,7 @@ func (c *Catalog) check(v View, action Action) error {
 
 // observeWrite tells the Observer about an action that this leader has applied for a client of node, if it has put a manifest
 // or a tag.
-func (c *Catalog) observeWrite(ctx context.Context, node string, login access.Credential, action Action, result Result) {
+func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Action, result Result) {
 	if tag, ok := action.(PutTag); ok {
 		action = PutManifest{Repository: tag.Repository, Descriptor: oci.Descriptor{Digest: tag.Digest}, Tags: []string{tag.Tag}}
 	}
@@ -42,11 +42,18 @@ func (c *Catalog) observeWrite(ctx context.Context, node string, login access.Cr
 	if !ok || result.Err != nil || c.parts.Observer == nil {
 		return
 	}
-	var g access.Grant
-	if login != "" {
-		g, _ = c.parts.Authorizer.Grant(ctx, node, login) // the push has succeeded; only its user stays unknown
+	c.parts.Observer.Pushed(ctx, put, result.Index, node, user)
+}
+
+// userOf returns the user of a login if the Observer is to learn it, or "".
+func (c *Catalog) userOf(ctx context.Context, login access.Credential, action Action) string {
+	_, putsManifest := action.(PutManifest)
+	_, putsTag := action.(PutTag)
+	if login == "" || (!putsManifest && !putsTag) {
+		return ""
 	}
-	c.parts.Observer.Pushed(ctx, put, result.Index, node, g.User)
+	g, _ := c.parts.Authorizer.Grant(ctx, c.cfg.Node, login) // the push is allowed already; only its user stays unknown
+	return g.User
 }
 
 // observeRead tells the Observer about a manifest that this leader has found for a client.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -16,11 +17,10 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A voterManager chooses the catalog's voters among the trusted nodes while this node leads.
+// A voterManager keeps Raft's configuration in line with the farm's servers while this node leads.
 type voterManager struct {
 	cfg     Config
 	farm    Farm
-	trusted func(id string) bool
 	log     *slog.Logger
 	local   *localReplica
 	members *members
@@ -36,25 +36,23 @@ type lastLeader struct {
 	at   time.Time
 }
 
-// replicaHistory holds what a leader has observed of the replicas in earlier checks. One goroutine uses it.
-type replicaHistory struct {
-	replica           *replica
-	lastAnswer        map[string]time.Time // replica name -> when it last answered
-	added             map[string]time.Time // replica name -> when it was added to the configuration
-	failed            map[string]time.Time // node -> until when it is no candidate, because it failed to start a replica
-	expired           time.Time            // last check for expired pins
-	tombstonesChecked time.Time            // last check for old tombstones
-	differsSince      time.Time            // since when a replica uses another configuration than the leader; zero: none does
+// A tenure holds what a leader has observed since its election. One goroutine uses it.
+type tenure struct {
+	replica      *replica
+	lastAnswer   map[string]time.Time // by the name of the replica
+	lastAdded    time.Time            // when a server was added last
+	expired      time.Time            // last check for expired pins
+	differsSince time.Time            // since when a replica uses another configuration than the leader; zero: none does
 }
 
 const (
-	catchUp     = 15 * time.Second // time for a new replica to receive most of the log
-	nearly      = 64               // entries that a replica may lack when it gets its vote
-	failedPause = 5 * time.Second
-	changePause = 100 * time.Millisecond // pause between the changes that replace one voter
+	nearly      = 64                     // entries that a replica may lack when it gets its vote
+	changePause = 100 * time.Millisecond // between two changes of the configuration
+	expireEvery = 2 * time.Second        // between two checks for expired pins
+	repeatAfter = 10 * time.Second       // see repeatConfiguration
 )
 
-// wake makes manageVoters check the voters. It does not block. Catalog.follow calls it regularly, so that both share one timer.
+// wake makes run check the configuration. It does not block.
 func (vm *voterManager) wake() {
 	select {
 	case vm.due <- struct{}{}:
@@ -62,32 +60,28 @@ func (vm *voterManager) wake() {
 	}
 }
 
-// manageVoters regularly adds, promotes and removes replicas while this node leads, and deletes expired pins and old tombstones.
-// It only logs errors. It returns nil when ctx ends.
-func (vm *voterManager) manageVoters(ctx context.Context) error {
-	next := time.NewTimer(vm.cfg.Poll / 2)
-	defer next.Stop()
-	var s *replicaHistory
+// run changes the configuration and deletes expired pins whenever this node leads, until ctx ends.
+func (vm *voterManager) run(ctx context.Context) error {
+	var t *tenure
+	var again <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-next.C:
+		case <-again:
 		case <-vm.due:
 		}
 		r := vm.local.current()
 		if r == nil || !r.leads() {
-			s = nil
+			t = nil
 			continue
 		}
-		if s == nil || s.replica != r {
-			s = &replicaHistory{
-				replica: r, lastAnswer: map[string]time.Time{}, added: map[string]time.Time{}, failed: map[string]time.Time{}, tombstonesChecked: time.Now(),
-			}
+		if t == nil || t.replica != r {
+			t = &tenure{replica: r, lastAnswer: map[string]time.Time{}}
 		}
-		more, err := vm.improveVoters(ctx, s)
-		if more {
-			next.Reset(changePause)
+		changed, err := vm.step(ctx, t)
+		if changed {
+			again = time.After(changePause)
 		}
 		if err != nil && ctx.Err() == nil {
 			vm.log.LogAttrs(ctx, slog.LevelWarn, "voters not changed", slog.Any("error", err))
@@ -95,69 +89,150 @@ func (vm *voterManager) manageVoters(ctx context.Context) error {
 	}
 }
 
-// improveVoters makes at most one change to the voters: it adds, promotes or removes a replica, or transfers the leadership.
-// It also deletes expired pins and old tombstones. Call it only while this node leads. It fails when there is no quorum, or
-// when the member that should start a replica refuses or does not answer; the next call tries again. more reports whether
-// another change is due soon: after a change, and while a new replica receives the log.
-func (vm *voterManager) improveVoters(ctx context.Context, s *replicaHistory) (more bool, err error) {
-	if err := vm.expire(ctx, s); err != nil {
+// step makes at most one change to the configuration.
+func (vm *voterManager) step(ctx context.Context, t *tenure) (changed bool, err error) {
+	if err := vm.expirePins(ctx, t); err != nil {
 		return false, err
 	}
-	for _, server := range s.replica.servers() {
-		if server.Suffrage != raft.Voter { // its vote depends on how much of the log it has now
-			_, node := parseReplicaAddress(server.Address)
-			more = vm.members.askOne(ctx, node) != nil || more
-		}
-	}
-	servers, members := vm.replicaStatuses(s), 0
-	for _, m := range vm.farm.Members() {
-		if m.State != member.Draining && m.State != member.Left && vm.trusted(m.ID) && (m.Alive() || time.Since(m.GoneSince) < vm.cfg.VoterGone) {
-			members++
-		}
-	}
-	m := plan(servers, vm.candidates(s, servers), members, func(m candidate) bool {
-		return time.Since(m.since) >= vm.cfg.Settled
-	})
+	m := vm.nextMove(ctx, t)
 	if m.kind == stay {
-		return more, vm.repeatConfiguration(ctx, s)
+		return false, vm.repeatConfiguration(ctx, t)
 	}
-	err = vm.makeMove(ctx, s, m)
-	return err == nil, err
+	if err := t.replica.reconfigure(ctx, m); err != nil {
+		return false, fmt.Errorf("%s %s: %w", m.kind, m.node, err)
+	}
+	vm.log.LogAttrs(ctx, slog.LevelInfo, "voters changed", slog.String("change", m.kind.String()), slog.String("server", m.node))
+	switch m.kind {
+	case add:
+		t.lastAdded = time.Now()
+		vm.members.askOne(ctx, m.node) // it may have caught up already
+	case remove:
+		delete(t.lastAnswer, m.name)
+	}
+	return true, nil
 }
 
-// repeatAfter is how long a replica may use another configuration than the leader before the leader repeats it.
-const repeatAfter = 10 * time.Second
+// nextMove plans twice: first with the answers of the last poll, and if a move is due, with new ones. Otherwise it could give a vote
+// to a server that was stopped a moment ago, and the next stop would end the quorum.
+func (vm *voterManager) nextMove(ctx context.Context, t *tenure) move {
+	if m := vm.newcomer(t.replica); m.kind == add && vm.members.askOne(ctx, m.node) != nil {
+		return vm.newcomer(t.replica)
+	}
+	servers := vm.replicaStatuses(t)
+	if plan(servers).kind == stay {
+		return move{}
+	}
+	var answering []string
+	for _, s := range servers {
+		if !s.silent && !s.self {
+			answering = append(answering, s.node)
+		}
+	}
+	vm.members.askAll(ctx, answering)
+	return plan(vm.replicaStatuses(t))
+}
 
-// repeatConfiguration appends raft's configuration to the log once more when a replica has used another configuration for 10 s.
-// Raft 1.8 can miss a configuration entry when it deletes the end of its log. repeatConfiguration records in s when the
-// difference began. It waits for the commit, and fails when raft does or ctx ends.
-func (vm *voterManager) repeatConfiguration(ctx context.Context, s *replicaHistory) error {
-	r, replies := s.replica, vm.members.recentReplies()
-	mine := configurationOf(r.wireServers())
-	differs := false
-	for _, server := range r.servers() {
-		name, node := parseReplicaAddress(server.Address)
+// newcomer returns the move that adds a server which has a replica of the catalog and is not in the configuration, or no move.
+// A removed server keeps its replica, so this also takes back a server that returns.
+func (vm *voterManager) newcomer(r *replica) move {
+	servers, replies := r.wireServers(), vm.members.recentReplies()
+	for _, node := range slices.Sorted(maps.Keys(replies)) {
 		reply := replies[node]
-		differs = differs || reply.GetReplica() && reply.GetRaft() == name && configurationOf(reply.GetServers()) != mine
+		isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return keeps(reply, s) })
+		if reply.GetCatalog() == r.catalog && reply.GetRaft() != "" && !reply.GetStopping() && !isListed {
+			return move{add, reply.GetRaft(), node}
+		}
 	}
-	now := time.Now()
-	switch {
-	case !differs:
-		s.differsSince = time.Time{}
-		return nil
-	case s.differsSince.IsZero():
-		s.differsSince = now
-		return nil
-	case now.Sub(s.differsSince) < repeatAfter:
-		return nil
+	return move{}
+}
+
+// replicaStatuses returns the status of each replica in the configuration. Only a server's own answers and its silence take its vote
+// or its place. Gossip, in which agents have a say, only shortens the wait for a server that is silent.
+func (vm *voterManager) replicaStatuses(t *tenure) []replicaStatus {
+	r, now := t.replica, time.Now()
+	replies := vm.members.recentReplies()
+	var all []replicaStatus
+	for _, server := range r.wireServers() {
+		name, node := server.GetRaft(), server.GetNode()
+		m, known := vm.farm.Member(node)
+		s := replicaStatus{
+			name: name, node: node, zone: m.Zone, since: m.Since, voter: server.GetVoter(), self: name == r.name,
+			settled: now.Sub(m.Since) >= vm.cfg.Settled,
+		}
+		reply := replies[node]
+		switch {
+		case s.self:
+			s.leaving = m.State == member.Draining
+		case keeps(reply, server):
+			if at := vm.members.answeredAt(node); !at.IsZero() {
+				t.lastAnswer[name] = at
+			}
+			s.gone = reply.GetProblem() != ""
+			s.silent = s.gone || reply.GetStopping()
+			s.leaving = reply.GetDraining()
+			s.near = reply.GetApplied() > 0 && reply.GetLast()+nearly >= r.raft.CommitIndex()
+		case reply.GetRaft() != "": // the node has lost this replica, and has a new one
+			s.silent, s.gone, s.obsolete = true, true, true
+		default:
+			if t.lastAnswer[name].IsZero() {
+				t.lastAnswer[name] = vm.lastHeard(name, now)
+			}
+			silence := now.Sub(t.lastAnswer[name])
+			s.silent, s.gone = true, silence >= r.latency.Extend(vm.cfg.VoterGone)
+			hasLeft := m.State == member.Left || !known
+			hasSuccessor := !s.voter && t.lastAdded.After(t.lastAnswer[name])
+			s.obsolete = s.gone && (hasLeft || hasSuccessor || silence >= vm.cfg.ServerGone)
+		}
+		all = append(all, s)
 	}
-	s.differsSince = time.Time{}
-	err, waited := r.await(ctx, r.raft.AddVoter(raft.ServerID(r.name), replicaAddress(r.name, vm.cfg.Node), 0, vm.cfg.RPC))
+	return all
+}
+
+// reconfigure carries out a move and waits until raft has committed it.
+func (r *replica) reconfigure(ctx context.Context, m move) error {
+	id, address := raft.ServerID(m.name), replicaAddress(m.name, m.node)
+	var future raft.Future
+	switch m.kind {
+	case stay:
+		return nil
+	case add:
+		future = r.raft.AddNonvoter(id, address, 0, r.cfg.RPC)
+	case promote:
+		future = r.raft.AddVoter(id, address, 0, r.cfg.RPC)
+	case demote:
+		future = r.raft.DemoteVoter(id, 0, r.cfg.RPC)
+	case remove:
+		future = r.raft.RemoveServer(id, 0, r.cfg.RPC)
+	case handOver:
+		future = r.raft.LeadershipTransferToServer(id, address)
+	}
+	err, waited := r.await(ctx, future)
 	if !waited {
 		return ctx.Err()
 	}
-	if err != nil {
-		return fmt.Errorf("append the configuration anew: %w", err)
+	return err
+}
+
+// repeatConfiguration appends the configuration to the log once more when a replica has used another one for repeatAfter.
+// Raft 1.8 can miss a configuration entry when it deletes the end of its log.
+func (vm *voterManager) repeatConfiguration(ctx context.Context, t *tenure) error {
+	r, replies := t.replica, vm.members.recentReplies()
+	servers := r.wireServers()
+	mine := configurationOf(servers)
+	differs := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool {
+		reply := replies[s.GetNode()]
+		return keeps(reply, s) && reply.GetProblem() == "" && configurationOf(reply.GetServers()) != mine
+	})
+	switch {
+	case !differs:
+		t.differsSince = time.Time{}
+	case t.differsSince.IsZero():
+		t.differsSince = time.Now()
+	case time.Since(t.differsSince) >= repeatAfter:
+		t.differsSince = time.Time{}
+		if err := r.reconfigure(ctx, move{promote, r.name, vm.cfg.Node}); err != nil {
+			return fmt.Errorf("append the configuration anew: %w", err)
+		}
 	}
 	return nil
 }
@@ -172,191 +247,25 @@ func configurationOf(servers []*catalogpb.Server) string {
 	return strings.Join(lines, "\n")
 }
 
-// replicaStatuses returns one status for each replica in raft's configuration, voter or not. It combines the members'
-// latest answers with gossip, and records in s when each replica last answered.
-func (vm *voterManager) replicaStatuses(s *replicaHistory) []replicaStatus {
-	now := time.Now()
-	replies := vm.members.recentReplies()
-	commit, goneAfter := s.replica.raft.CommitIndex(), s.replica.latency.Extend(vm.cfg.VoterGone)
-	var all []replicaStatus
-	for _, server := range s.replica.servers() {
-		name, node := parseReplicaAddress(server.Address)
-		m, known := vm.farm.Member(node)
-		st := replicaStatus{
-			name: name, node: node, zone: m.Zone, voter: server.Suffrage == raft.Voter, self: name == s.replica.name,
-			leaving: m.State == member.Draining || m.State == member.Left || !vm.trusted(node), since: m.Since,
-		}
-		if s.lastAnswer[name].IsZero() {
-			s.lastAnswer[name] = vm.lastHeard(name, now)
-		}
-		if s.added[name].IsZero() {
-			s.added[name] = now
-		}
-		reply := replies[node]
-		answers := st.self || reply.GetReplica() && reply.GetRaft() == name
-		if answers {
-			s.lastAnswer[name] = now
-			if at := vm.members.answeredAt(node); !st.self && !at.IsZero() {
-				s.lastAnswer[name] = at
-			}
-			st.near = st.self || reply.GetApplied()+nearly >= commit && reply.GetApplied() > 0
-		}
-		st.silent = !answers
-		st.gone = now.Sub(s.lastAnswer[name]) >= goneAfter || !known ||
-			!m.Alive() && now.Sub(m.GoneSince) >= vm.cfg.VoterGone
-		if reply != nil && reply.GetRaft() != "" && reply.GetRaft() != name {
-			st.gone, st.silent = true, true // the node has lost this replica and has a new one
-		}
-		st.gone = st.gone && !st.self
-		st.late = now.Sub(s.added[name]) >= catchUp
-		all = append(all, st)
-	}
-	return all
-}
-
-// lastHeard returns when this node, which leads now, last heard from the replica with that name. It knows this only for the
-// previous leader. For any other replica it returns the time just before now.
-func (vm *voterManager) lastHeard(name string, now time.Time) time.Time {
-	vm.mu.Lock()
-	defer vm.mu.Unlock()
-	if vm.leader.name == name {
-		return vm.leader.at
-	}
-	return now.Add(-time.Nanosecond)
-}
-
-// candidates returns the live trusted members that could keep a replica and keep none. A replica that is gone counts as none. It
-// leaves out this node, draining members, members of other catalogs, and members that failed to start a replica in the last
-// seconds.
-func (vm *voterManager) candidates(s *replicaHistory, servers []replicaStatus) []candidate {
-	taken := map[string]bool{}
-	for _, st := range servers {
-		if !st.gone {
-			taken[st.node] = true
-		}
-	}
-	replies := vm.members.recentReplies()
-	var all []candidate
-	for _, m := range vm.members.others() {
-		if other := replies[m.ID].GetCatalog(); other != "" && other != s.replica.catalog {
-			continue
-		}
-		if !taken[m.ID] && m.State != member.Draining && time.Now().After(s.failed[m.ID]) {
-			all = append(all, candidate{m.ID, m.Zone, m.Since})
-		}
-	}
-	return all
-}
-
-// makeMove carries out the change m to the voters and waits until raft has committed it. To add a replica, it first asks the node
-// to start one; when the node refuses or does not answer, makeMove fails and the node is no candidate for 5 s. It also fails when
-// there is no quorum or ctx ends. After a removal it tells the node to delete its replica.
-func (vm *voterManager) makeMove(ctx context.Context, s *replicaHistory, m move) error {
-	if m.kind == stay {
+// expirePins appends a command when pins have expired. The state has no clock of its own, and deletes them only with a command.
+func (vm *voterManager) expirePins(ctx context.Context, t *tenure) error {
+	now, machine := time.Now(), t.replica.machine
+	if now.Sub(t.expired) < expireEvery {
 		return nil
 	}
-	r := s.replica
-	var future raft.Future
-	switch m.kind {
-	case add:
-		name, err := vm.requestReplica(ctx, r, m.node)
-		if err != nil {
-			s.failed[m.node] = time.Now().Add(failedPause)
-			return fmt.Errorf("add %s: %w", m.node, err)
-		}
-		m.name = name
-		future = r.raft.AddNonvoter(raft.ServerID(name), replicaAddress(name, m.node), 0, vm.cfg.RPC)
-	case promote:
-		future = r.raft.AddVoter(raft.ServerID(m.name), replicaAddress(m.name, m.node), 0, vm.cfg.RPC)
-	case remove:
-		future = r.raft.RemoveServer(raft.ServerID(m.name), 0, vm.cfg.RPC)
-	case handOver:
-		future = r.raft.LeadershipTransfer()
-	}
-	err, waited := r.await(ctx, future)
-	if !waited {
-		return ctx.Err()
-	}
-	if err != nil {
-		return fmt.Errorf("%s %s: %w", m.kind, m.node, err)
-	}
-	delete(s.lastAnswer, m.name)
-	if m.kind == add {
-		delete(s.added, m.name)
-	}
-	vm.log.LogAttrs(ctx, slog.LevelInfo, "voters changed", slog.String("change", m.kind.String()), slog.String("voter", m.node))
-	if m.kind == remove {
-		vm.retireReplica(ctx, r.catalog, m)
-	}
-	return nil
-}
-
-func (k moveKind) String() string {
-	return [...]string{"stay", "add", "promote", "remove", "hand over"}[k]
-}
-
-// requestReplica asks a member to start a replica of r's catalog and returns the name of the new replica. It fails when
-// the member refuses or does not answer.
-func (vm *voterManager) requestReplica(ctx context.Context, r *replica, node string) (string, error) {
-	ctx, cancel := context.WithTimeout(ctx, vm.cfg.RPC)
-	defer cancel()
-	client, err := vm.members.client(node)
-	if err != nil {
-		return "", err
-	}
-	reply, err := client.Join(ctx, &catalogpb.JoinRequest{Catalog: r.catalog, Leader: vm.cfg.Node})
-	if err != nil {
-		return "", err
-	}
-	if reply.GetRefusal() != "" || reply.GetRaft() == "" {
-		return "", fmt.Errorf("refused: %.200s", reply.GetRefusal())
-	}
-	return reply.GetRaft(), nil
-}
-
-// retireReplica tells a node that its replica was removed from the catalog. A node that does not get the call finds out
-// by itself.
-func (vm *voterManager) retireReplica(ctx context.Context, catalog string, m move) {
-	ctx, cancel := context.WithTimeout(ctx, vm.cfg.Ask)
-	defer cancel()
-	if client, err := vm.members.clientOfAny(m.node); err == nil { // it may have lost its trust
-		_, _ = client.Retire(ctx, &catalogpb.RetireRequest{Catalog: catalog, Raft: m.name})
-	}
-}
-
-const (
-	expireEvery     = 2 * time.Second // interval of checks for expired pins
-	tombstonesEvery = time.Hour       // interval of checks for old tombstones, which may be many
-)
-
-// expire appends a command that deletes expired pins and tombstones older than Config.Tombstones, when there are any. It
-// checks pins every 2 s and tombstones every hour, and does nothing in between. It fails when the command cannot be
-// committed within Config.Patience.
-func (vm *voterManager) expire(ctx context.Context, s *replicaHistory) error {
-	now := time.Now()
-	if now.Sub(s.expired) < expireEvery {
-		return nil
-	}
-	s.expired = now
-	v, limit := s.replica.machine.View(), now.Add(-vm.cfg.Tombstones)
-	due := v.HasExpired(now)
-	if now.Sub(s.tombstonesChecked) >= tombstonesEvery {
-		s.tombstonesChecked = now
-		due = due || v.HasTombstoneBefore(limit)
-	}
-	if !due || s.replica.machine.Health() != nil {
+	t.expired = now
+	if !machine.View().HasExpired(now) || machine.Health() != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, vm.cfg.Patience)
 	defer cancel()
-	if _, err := s.replica.apply(ctx, state.Command{Do: state.Forget{Before: limit}}); err != nil {
-		return fmt.Errorf("delete expired pins and tombstones: %w", err)
+	if _, err := t.replica.apply(ctx, state.Command{Do: state.Expire{}}); err != nil {
+		return fmt.Errorf("delete expired pins: %w", err)
 	}
 	return nil
 }
 
-// rememberLeader stores the name of the replica that leads now and when this node last heard from it, for lastHeard. It does
-// nothing while this node leads, has no replica, or knows no leader.
+// rememberLeader records when this node last heard from the leader. If this node succeeds it, the old leader's silence counts from then.
 func (vm *voterManager) rememberLeader() {
 	r := vm.local.current()
 	if r == nil || r.leads() {
@@ -367,4 +276,14 @@ func (vm *voterManager) rememberLeader() {
 		defer vm.mu.Unlock()
 		vm.leader = lastLeader{name, r.raft.LastContact()}
 	}
+}
+
+// lastHeard returns when a new leader last heard from a replica. It knows this only for the previous leader, and else returns now.
+func (vm *voterManager) lastHeard(name string, now time.Time) time.Time {
+	vm.mu.Lock()
+	defer vm.mu.Unlock()
+	if vm.leader.name == name {
+		return vm.leader.at
+	}
+	return now
 }

@@ -3,52 +3,55 @@ package catalog
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestThePlanKeepsTheNumberOfVotersAndTheirQuorum(t *testing.T) {
-	long := time.Unix(0, 0)
-	voter := func(node, zone string) replicaStatus {
-		return replicaStatus{name: "r" + node, node: node, zone: zone, voter: true, near: true, since: long}
+	in := func(zone, node string) replicaStatus {
+		return replicaStatus{name: node, node: node, zone: zone, voter: true, near: true, settled: true, self: node == "a"}
 	}
 	gone := func(s replicaStatus) replicaStatus { s.gone, s.silent = true, true; return s }
+	obsolete := func(s replicaStatus) replicaStatus { s.obsolete = true; return gone(s) }
 	silent := func(s replicaStatus) replicaStatus { s.silent = true; return s }
 	leaving := func(s replicaStatus) replicaStatus { s.leaving = true; return s }
-	self := func(s replicaStatus) replicaStatus { s.self = true; return s }
-	fresh := func(s replicaStatus) replicaStatus { s.voter = false; return s }
-	could := func(node, zone string) candidate { return candidate{node, zone, long} }
-	a, b, c, d, e := self(voter("a", "")), voter("b", ""), voter("c", ""), voter("d", ""), voter("e", "")
-	for _, row := range []struct {
-		name       string
-		servers    []replicaStatus
-		candidates []candidate
-		members    int
-		want       move
+	spare := func(s replicaStatus) replicaStatus { s.voter = false; return s }
+	behind := func(s replicaStatus) replicaStatus { s.near = false; return spare(s) }
+	a, b, c, d, e, f := in("", "a"), in("", "b"), in("", "c"), in("", "d"), in("", "e"), in("", "f")
+	type servers = []replicaStatus
+	for name, row := range map[string]struct {
+		servers servers
+		want    move
 	}{
-		{"alone", []replicaStatus{a}, nil, 1, move{}},
-		{"a second member", []replicaStatus{a}, []candidate{could("b", "")}, 2, move{add, "", "b"}},
-		{"it has caught up", []replicaStatus{a, fresh(b)}, nil, 2, move{promote, "rb", "b"}},
-		{"the fourth of four keeps nothing", []replicaStatus{a, b, c}, []candidate{could("d", "")}, 4, move{}},
-		{"a fifth", []replicaStatus{a, b, c}, []candidate{could("d", ""), could("e", "")}, 5, move{add, "", "d"}},
-		{"one is gone and another can come", []replicaStatus{a, b, gone(c)}, []candidate{could("d", "")}, 3, move{add, "", "d"}},
-		{"another has come", []replicaStatus{a, b, gone(c), d}, nil, 3, move{remove, "rc", "c"}},
-		{"one is gone for good and nobody can come", []replicaStatus{a, b, gone(c)}, nil, 2, move{remove, "rc", "c"}},
-		{"without quorum nothing is done", []replicaStatus{a, gone(b)}, []candidate{could("c", "")}, 2, move{}},
-		{"nobody is sent away while another is only suspected", []replicaStatus{a, b, silent(c)}, nil, 2, move{}},
-		{"a farm that shrank", []replicaStatus{a, b, c, d, e}, nil, 4, move{remove, "re", "e"}},
-		{"the leader leaves", []replicaStatus{leaving(a), b, c, d}, nil, 3, move{handOver, "ra", "a"}},
-		{"a voter leaves", []replicaStatus{a, leaving(b), c}, []candidate{could("d", "")}, 3, move{add, "", "d"}},
-		{"zones", []replicaStatus{self(voter("a", "x")), voter("b", "x"), voter("c", "x")}, []candidate{could("d", "x"), could("e", "y")}, 5, move{add, "", "e"}},
-		{"a zone without voters", []replicaStatus{self(voter("a", "x")), voter("b", "x"), voter("c", "x")}, []candidate{could("d", "y")}, 4, move{add, "", "d"}},
-		{"its voter has come", []replicaStatus{self(voter("a", "x")), voter("b", "x"), voter("c", "x"), voter("d", "y")}, nil, 4, move{remove, "rc", "c"}},
-		{"spread out", []replicaStatus{self(voter("a", "x")), voter("b", "x"), voter("d", "y")}, []candidate{could("c", "x")}, 4, move{}},
+		"alone":                                   {servers{a}, move{}},
+		"a second server catches up":              {servers{a, behind(b)}, move{}},
+		"it has caught up":                        {servers{a, spare(b)}, promote.of(b)},
+		"the fourth of four does not vote":        {servers{a, b, c, spare(d)}, move{}},
+		"a fifth":                                 {servers{a, b, c, spare(d), spare(e)}, promote.of(d)},
+		"a fifth while the fourth is silent":      {servers{a, b, c, silent(spare(d)), spare(e)}, move{}},
+		"a sixth":                                 {servers{a, b, c, d, e, spare(f)}, move{}},
+		"a lost voter goes before its successor":  {servers{a, b, gone(c), spare(d)}, remove.of(c)},
+		"the successor":                           {servers{a, b, spare(d)}, promote.of(d)},
+		"a lost voter without a successor stays":  {servers{a, b, gone(c)}, move{}},
+		"a voter has left":                        {servers{a, b, obsolete(c)}, remove.of(c)},
+		"two of five are lost":                    {servers{a, b, c, gone(d), gone(e)}, demote.of(d)},
+		"without a quorum nothing is done":        {servers{a, gone(b), gone(c), spare(d)}, move{}},
+		"nobody is demoted while one is silent":   {servers{a, b, silent(c), d}, move{}},
+		"a farm that shrank":                      {servers{a, b, c, d}, demote.of(d)},
+		"the leader drains":                       {servers{leaving(a), b, c}, handOver.of(b)},
+		"a successor comes before a voter drains": {servers{a, leaving(b), c, spare(d)}, promote.of(d)},
+		"a voter drains":                          {servers{a, leaving(b), c}, demote.of(b)},
+		"the rest would be no quorum":             {servers{a, leaving(b), leaving(c)}, move{}},
+		"a zone without voters":                   {servers{in("x", "a"), in("x", "b"), in("x", "c"), spare(in("y", "d"))}, promote.of(d)},
+		"its voter has come":                      {servers{in("x", "a"), in("x", "b"), in("x", "c"), in("y", "d")}, demote.of(c)},
+		"spread out":                              {servers{in("x", "a"), in("x", "b"), spare(in("x", "c")), in("y", "d")}, move{}},
 	} {
-		got := plan(row.servers, row.candidates, row.members, func(candidate) bool { return true })
-		if got != row.want {
-			t.Errorf("%s: plan = %v; want %v", row.name, got, row.want)
+		if got := plan(row.servers); got != row.want {
+			t.Errorf("%s: plan = %v; want %v", name, got, row.want)
 		}
 	}
 }
@@ -225,6 +228,44 @@ func TestFormerVotersThatWereOffElectNoLeaderAmongThemselves(t *testing.T) {
 		for end := time.Now().Add(5 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
 			if s := n.leaderStatus(); s.Leader != "" {
 				t.Fatalf("the former voters %v have elected %s; want no leader", former, s.Leader)
+			}
+		}
+	})
+}
+
+func TestAServerThatIsGoneStaysInTheListUntilAnotherComes(t *testing.T) {
+	seeds(t, 2, func(t *testing.T, n *fakeNetwork) {
+		all := n.startServers(4)
+		leader := n.nodes[n.leaderStatus().Leader]
+		spare := all[slices.IndexFunc(all, func(f *fakeNode) bool { return !hasVoter(n.leaderStatus(), f.id) })]
+		spare.crash()
+		time.Sleep(time.Minute)
+		if got := leader.catalog.Servers(); len(got) != 4 {
+			t.Errorf("Servers() during a reboot = %v; want all four", got)
+		}
+		n.add("new", "").start()
+		n.until(5*time.Second, "the new server in the place of the old one", func() bool {
+			servers := leader.catalog.Servers()
+			return slices.Contains(servers, "new") && !slices.Contains(servers, spare.id)
+		})
+		spare.start()
+		n.ready(spare)
+	})
+}
+
+func TestNoLieInGossipTakesAVoteOrAReplica(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		all := n.startServers(3)
+		before := n.leaderStatus()
+		for _, lie := range []member.State{member.Draining, member.Gone, member.Left} {
+			n.mu.Lock()
+			n.lie = lie
+			n.mu.Unlock()
+			time.Sleep(time.Minute)
+			for _, f := range all {
+				if s := f.catalog.Status(); s.State != Voter || s.Catalog != before.Catalog || s.Term != before.Term {
+					t.Errorf("while all are called %s, %s has %+v; want no change", lie, f.id, s)
+				}
 			}
 		}
 	})

@@ -43,10 +43,10 @@ const (
 // errWrongLogin says that a user or a password is wrong, and not which.
 var errWrongLogin = errors.New("wrong user or password")
 
-// ErrUnconfirmed means that no voter that answers knows a setting, and that there is no leader to confirm its absence.
-var ErrUnconfirmed = errors.New("no voter that answers has the setting")
+// ErrUnconfirmed means that no server that answers knows a setting, and that there is no leader to confirm its absence.
+var ErrUnconfirmed = errors.New("no server that answers has the setting")
 
-// Settings reads and writes the settings of the catalog. All methods fail when no voter can be reached.
+// Settings reads and writes the settings of the catalog. All methods fail when no server can be reached.
 type Settings interface {
 	// Setting returns the value of a setting, or nil when there is none. With stale, the replica of this node answers, and may
 	// lack the latest writes. Without stale, it may fail with ErrUnconfirmed.
@@ -58,7 +58,7 @@ type Settings interface {
 }
 
 // An Authority checks logins by the farm's users and rights. It reads them from the catalog for every answer, so a change takes
-// effect at once. It runs on the voters of the catalog, because the users' password hashes must not reach other nodes.
+// effect at once. It runs on the servers of the catalog, because the users' password hashes must not reach other nodes.
 type Authority struct {
 	prefix   string
 	settings Settings
@@ -114,50 +114,17 @@ func NewAuthority(prefix string, settings Settings, log *slog.Logger) *Authority
 var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
 
 // Run asks the leader until it has said whether the farm has rights, and then returns nil. Without that answer, a node that has
-// just started may have to refuse hosted content without a quorum. Run also returns nil when this node is not trusted, and so
+// just started may have to refuse hosted content without a quorum. Run also returns nil on an agent, which
 // may not ask. It returns the error of ctx when that ends first.
 func (a *Authority) Run(ctx context.Context) error {
 	for {
-		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) { // a node that is not trusted asks voters
+		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) { // an agent asks servers for Grants
 			return nil
 		}
 		if err := sleep.For(ctx, time.Second); err != nil {
 			return err
 		}
 	}
-}
-
-// Authorize returns nil when the login allows the action on the hosted repository with that path. The leader of the catalog calls it
-// before it executes a command of another member, whose ID is node. It fails with oci.ErrUnauthorized for a missing or wrong
-// login, with oci.ErrDenied when the user lacks the right, and with a TooManyLoginsError when the member has sent too many logins. It also
-// fails when the settings cannot be read or the document of rights is invalid. It may block while a password is hashed.
-func (a *Authority) Authorize(ctx context.Context, node string, login Credential, path string, action Action) error {
-	for { // a member can delay Grant until the rights or the password have changed
-		before, err := a.settingsFor(ctx, login)
-		if err != nil {
-			return err
-		}
-		g, err := a.Grant(ctx, node, login)
-		if err != nil {
-			return err
-		}
-		after, err := a.settingsFor(ctx, login)
-		if err != nil {
-			return err
-		}
-		if after == before {
-			return g.check(path, action)
-		}
-	}
-}
-
-// settingsFor returns the document of rights and the password hash of the login's user, from this node's replica. It fails when
-// the settings cannot be read.
-func (a *Authority) settingsFor(ctx context.Context, login Credential) ([2]string, error) {
-	user, _, _ := login.basic()
-	document, err := a.settings.Setting(ctx, RightsKey, true)
-	hash, hashErr := a.settings.Setting(ctx, UserKeys+user, true)
-	return [2]string{string(document), string(hash)}, errors.Join(err, hashErr)
 }
 
 // Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that has

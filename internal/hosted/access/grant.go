@@ -2,8 +2,6 @@ package access
 
 import (
 	"time"
-
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Grant is the answer of an Authority about one login: what it allows on all hosted repositories. It passes between nodes as
@@ -24,20 +22,10 @@ type Grant struct {
 	Realm   string `json:"realm,omitempty"`
 	Service string `json:"service,omitempty"`
 
-	// Basis is set by the catalog, which can tell by it whether the Grant is outdated.
-	Basis Basis `json:"basis,omitzero"`
-
-	unconfirmed error // why no voter has answered, if this is the last answer instead of a new one
+	unconfirmed error // why no server has answered, if this is the last answer instead of a new one
 }
 
-// A Basis identifies the rights and the password that a Grant follows from.
-type Basis struct {
-	Catalog string   `json:"catalog"`
-	Index   uint64   `json:"index"`            // log index of the voter's state
-	Stamps  []uint32 `json:"stamps,omitempty"` // one for the rights, and one for the password
-}
-
-// isUsableFor reports whether g may decide about the action. A Grant that no voter has confirmed decides only about reads.
+// isUsableFor reports whether g may decide about the action. A Grant that no server has confirmed decides only about reads.
 func (g *Grant) isUsableFor(action Action) bool {
 	return g.unconfirmed == nil || action&^(Read|List) == 0
 }
@@ -71,18 +59,4 @@ func (g *Grant) allowedEverywhere() Action {
 		actions |= List
 	}
 	return actions
-}
-
-// check returns nil when the login allows the action on the repository with that path. Otherwise it returns a
-// TooManyLoginsError, oci.ErrDenied when the user lacks the right, or oci.ErrUnauthorized when another login could help.
-func (g *Grant) check(path string, action Action) error {
-	switch {
-	case g.RetryAfter > 0:
-		return &TooManyLoginsError{RetryAfter: g.RetryAfter}
-	case g.allowed(path)&action == action:
-		return nil
-	case g.User != "":
-		return oci.ErrDenied
-	}
-	return oci.ErrUnauthorized
 }

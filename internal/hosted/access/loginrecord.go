@@ -60,7 +60,7 @@ func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	a.recorded.put(key, struct{}{}, next)
 }
 
-// writeRecord sets the record with that key to the day of now, and removes some old records. It writes nothing when another voter has done
+// writeRecord sets the record with that key to the day of now, and removes some old records. It writes nothing when another server has done
 // so today. It fails when the catalog has no quorum.
 func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) error {
 	last, err := a.settings.Setting(ctx, key, true)

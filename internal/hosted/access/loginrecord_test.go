@@ -113,7 +113,7 @@ func TestAMemberThatCancelsItsCallHidesNoLogin(t *testing.T) {
 		cancel()
 		_, _ = a.Grant(t.Context(), "honest", basic("alice", "a"))
 		_, _ = a.Grant(cancelled, "thief", basic("alice", "a"))
-		if err := a.Authorize(t.Context(), "thief", basic("alice", "a"), "app", access.Write); err != nil {
+		if _, err := a.Grant(t.Context(), "thief", basic("alice", "a")); err != nil {
 			t.Fatal(err)
 		}
 		if got, err := a.UsersThrough(t.Context(), "thief"); err != nil || !slices.Equal(got, []string{"alice"}) {

@@ -2,7 +2,6 @@ package access
 
 import (
 	"context"
-	"errors"
 	"net/netip"
 	"sync"
 	"time"
@@ -11,9 +10,9 @@ import (
 const (
 	// grantFresh is how long the answer of another node about a login is used. Until then, a removed user can still read.
 	grantFresh = 2 * time.Minute
-	// grantStale is how long the last answer is used for reads while no voter can be reached.
+	// grantStale is how long the last answer is used for reads while no server can be reached.
 	grantStale = 24 * time.Hour
-	// grantRetry is the time after which a voter is asked again, while the last answer is used because none could be reached.
+	// grantRetry is the time after which a server is asked again, while the last answer is used because none could be reached.
 	grantRetry = 10 * time.Second
 	// maxGrants and maxFailures limit how many answers and how many failed logins are remembered.
 	maxGrants, maxFailures = 4096, 16384
@@ -21,30 +20,18 @@ const (
 	maxPerAddress = 8
 )
 
-// ErrControlled is part of an error of an AskFunc. It means that the farm has got access control since the last Grant without it.
-var ErrControlled = errors.New("the farm has access control")
-
 // An AskFunc returns the Grant of an Authority for a login. isLocal reports whether the Authority runs on this node; its
-// answers are then not remembered, so that changes take effect at once. The function fails when no voter can be reached.
+// answers are then not remembered, so that changes take effect at once. The function fails when no server can be reached.
 type AskFunc func(ctx context.Context, login Credential) (g Grant, isLocal bool, err error)
 
-// A Catalog is what this node knows about the farm's catalog without asking another node.
-type Catalog interface {
-	// IsVoter reports whether the Authority runs on this node now. Answers that another node gave before are then not used.
-	IsVoter() bool
-	// IsOutdated reports whether the rights, or the user of g, have changed since a voter gave g.
-	IsOutdated(g *Grant) bool
-}
-
-// logins gets the Grants of clients from a voter, and remembers them. Failed logins delay the next ones of the same user from the same
+// logins gets the Grants of clients from a server, and remembers them. Failed logins delay the next ones of the same user from the same
 // address.
 type logins struct {
-	ask     AskFunc
-	catalog Catalog // may be nil
-	secret  *Secret
-	grants  *cache[Key, rememberedGrant]
-	shown   *cache[clientLogin, struct{}] // right passwords, which are not delayed for the same address
-	delays  loginDelays
+	ask    AskFunc
+	secret *Secret
+	grants *cache[Key, rememberedGrant]
+	shown  *cache[clientLogin, struct{}] // right passwords, which are not delayed for the same address
+	delays loginDelays
 
 	mu         sync.Mutex
 	inFlight   map[Key]*loginCheck // by credential
@@ -57,33 +44,33 @@ type clientLogin struct {
 	credential Key
 }
 
-// A rememberedGrant is the last answer about a login. It is used until freshUntil, and until the time until while no voter can be
+// A rememberedGrant is the last answer about a login. It is used until freshUntil, and until the time until while no server can be
 // reached.
 type rememberedGrant struct {
 	grant             *Grant
 	freshUntil, until time.Time
 }
 
-// A loginCheck is a login that a voter is being asked about. Requests with the same credential wait for the result.
+// A loginCheck is a login that a server is being asked about. Requests with the same credential wait for the result.
 type loginCheck struct {
 	done      chan struct{} // closed when the other fields are set
 	grant     *Grant
 	err       error
-	cancelled bool // the request that asked the voter has ended before the answer
+	cancelled bool // the request that asked the server has ended before the answer
 }
 
-// newLogins returns logins that get their answers from ask. catalog may be nil.
-func newLogins(ask AskFunc, catalog Catalog) *logins {
+// newLogins returns logins that get their answers from ask.
+func newLogins(ask AskFunc) *logins {
 	return &logins{
-		ask: ask, catalog: catalog, secret: NewSecret(), grants: newCache[Key, rememberedGrant](maxGrants), delays: newLoginDelays(maxFailures),
+		ask: ask, secret: NewSecret(), grants: newCache[Key, rememberedGrant](maxGrants), delays: newLoginDelays(maxFailures),
 		inFlight: make(map[Key]*loginCheck), perAddress: make(map[netip.Addr]int), shown: newCache[clientLogin, struct{}](maxGrants),
 	}
 }
 
 // grantOf returns what the caller's credential allows; the caller must not change it. A wrong credential is no error, see
-// Grant.Wrong. grantOf blocks while a voter checks the credential, and longer after failed logins. Concurrent calls with the same
-// credential share one check. It fails with a TooManyLoginsError, with the error of ctx, and when no voter can be reached and nothing is
-// remembered about the credential. It asks a voter again if the remembered answer is not usable for the action.
+// Grant.Wrong. grantOf blocks while a server checks the credential, and longer after failed logins. Concurrent calls with the same
+// credential share one check. It fails with a TooManyLoginsError, with the error of ctx, and when no server can be reached and nothing is
+// remembered about the credential. It asks a server again if the remembered answer is not usable for the action.
 func (l *logins) grantOf(ctx context.Context, c Caller, action Action) (*Grant, error) {
 	credential := l.secret.KeyOf(c.Authorization)
 	user, _, isPassword := c.Authorization.basic()
@@ -94,7 +81,8 @@ func (l *logins) grantOf(ctx context.Context, c Caller, action Action) (*Grant, 
 	for {
 		known, ok := l.grants.get(credential, time.Now())
 		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
-		if isFresh && (l.catalog == nil || !l.catalog.IsVoter()) && (!isPassword || l.wasShown(source, credential)) {
+		mayBeGuess := isPassword && !l.wasShown(source, credential)
+		if isFresh && !mayBeGuess {
 			return known.grant, nil
 		}
 		check, first, err := l.join(credential, source.from, isPassword)
@@ -126,7 +114,7 @@ func (l *logins) wasShown(source loginSource, credential Key) bool {
 }
 
 // join returns the check in progress for the same credential, so that its result can be shared. If there is none, it creates one and
-// first is true: the caller must then ask a voter and call finish. It fails with a TooManyLoginsError when maxPerAddress passwords from the
+// first is true: the caller must then ask a server and call finish. It fails with a TooManyLoginsError when maxPerAddress passwords from the
 // same address are being checked.
 func (l *logins) join(credential Key, from netip.Addr, isPassword bool) (check *loginCheck, first bool, err error) {
 	l.mu.Lock()
@@ -158,11 +146,11 @@ func (l *logins) finish(credential Key, check *loginCheck, from netip.Addr, isPa
 	close(check.done)
 }
 
-// check asks a voter about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after
+// check asks a server about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after
 // failed logins from the same source, except for a login that was right there before. A wrong login is no error: check deletes its
-// remembered answer. A wrong password raises the delay, and a right one resets it. If no voter can be reached, check returns the
-// last answer as unconfirmed, unless it is outdated or ErrControlled contradicts it. It fails with a TooManyLoginsError, with the error of
-// ctx, and when no voter can be reached and there is no such answer.
+// remembered answer. A wrong password raises the delay, and a right one resets it. If no server can be reached, check returns the
+// last answer as unconfirmed. It fails with a TooManyLoginsError, with the error of
+// ctx, and when no server can be reached and there is no such answer.
 func (l *logins) check(ctx context.Context, login Credential, credential Key, source loginSource, isPassword bool) (*Grant, error) {
 	known, isKnown := l.grants.get(credential, time.Now())
 	if isPassword && !(isKnown && l.wasShown(source, credential)) {
@@ -173,9 +161,6 @@ func (l *logins) check(ctx context.Context, login Credential, credential Key, so
 	g, isLocal, err := l.ask(ctx, login)
 	now := time.Now()
 	switch {
-	case err != nil && isKnown && (known.grant.Open && errors.Is(err, ErrControlled) || l.catalog != nil && l.catalog.IsOutdated(known.grant)):
-		l.grants.remove(credential)
-		return nil, err
 	case err != nil && isKnown && ctx.Err() == nil:
 		last := *known.grant
 		last.unconfirmed = err
@@ -211,13 +196,4 @@ func (l *logins) check(ctx context.Context, login Credential, credential Key, so
 // remember stores an answer until its end.
 func (l *logins) remember(credential Key, answer rememberedGrant) {
 	l.grants.put(credential, answer, answer.until)
-}
-
-// forget makes the next request with the credential ask a voter again.
-func (l *logins) forget(c Credential) {
-	credential, now := l.secret.KeyOf(c), time.Now()
-	if known, ok := l.grants.get(credential, now); ok {
-		known.freshUntil = now
-		l.remember(credential, known)
-	}
 }

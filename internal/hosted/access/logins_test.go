@@ -236,7 +236,7 @@ func TestAMemberCannotTryOutPasswordsQuickly(t *testing.T) {
 		if checked > 60 {
 			t.Errorf("%d of 1000 passwords were checked at once; want at most 60", checked)
 		}
-		if err := a.Authorize(t.Context(), "thief", basic("alice", "a"), "app", access.Write); err == nil {
+		if g := grant("thief", "alice", "a"); g.User != "" {
 			t.Error("the right password is accepted after too many wrong ones")
 		}
 		if g := grant("thief", "bob", "b"); g.User != "bob" {
@@ -255,11 +255,11 @@ func TestAMemberCannotTryOutPasswordsQuickly(t *testing.T) {
 func TestAMemberCannotTryOutPasswordsAgainstRememberedLogins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newFarm(t, access.DefaultRights, line(t, "alice", "999")).authority()
-		if err := a.Authorize(t.Context(), "honest", basic("alice", "999"), "app", access.Write); err != nil {
-			t.Fatal(err)
+		if g, err := a.Grant(t.Context(), "honest", basic("alice", "999")); g.User != "alice" {
+			t.Fatal(g, err)
 		}
 		for i := range 1000 {
-			if a.Authorize(t.Context(), "thief", basic("alice", fmt.Sprint(i)), "app", access.Write) == nil {
+			if g, _ := a.Grant(t.Context(), "thief", basic("alice", fmt.Sprint(i))); g.User != "" {
 				t.Errorf("guess %d within one second has found the password; want at most 60 checked", i+1)
 			}
 		}
@@ -328,36 +328,22 @@ func TestGuessesAtTheSameTimeAreDelayedToo(t *testing.T) {
 // A remoteVoter is a voter on another node, which may be unreachable.
 type remoteVoter struct {
 	*access.Authority
-	outdated string // a user who has changed
-	mu       sync.Mutex
-	asked    int
-	down     error
-	local    bool // the node that asks has become a voter itself
-}
-
-// IsOutdated reports whether the test has set outdated to the user of g.
-func (v *remoteVoter) IsOutdated(g *access.Grant) bool {
-	return v.outdated != "" && g.User == v.outdated
-}
-
-// IsVoter reports whether the node that asks is a voter itself.
-func (v *remoteVoter) IsVoter() bool {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	return v.local
+	mu    sync.Mutex
+	asked int
+	down  error
 }
 
 func (v *remoteVoter) ask(ctx context.Context, login access.Credential) (access.Grant, bool, error) {
 	v.mu.Lock()
 	v.asked++
-	down, local := v.down, v.local
+	down := v.down
 	v.mu.Unlock()
 	if down != nil {
 		return access.Grant{}, false, down
 	}
 	time.Sleep(time.Millisecond)
 	g, err := v.Grant(ctx, "n2", login)
-	return g, local, err
+	return g, false, err
 }
 
 func (v *remoteVoter) set(down error) {
@@ -369,7 +355,7 @@ func (v *remoteVoter) set(down error) {
 // remote returns the Policy of a node that is no voter, and the voter that it asks.
 func (f *farm) remote() (*access.Policy, *remoteVoter) {
 	v := &remoteVoter{Authority: f.authority()}
-	return access.NewPolicy("farm.internal", v.ask, v, slog.New(slog.DiscardHandler)), v
+	return access.NewPolicy("farm.internal", v.ask, slog.New(slog.DiscardHandler)), v
 }
 
 func TestEqualLoginsAtTheSameTimeAreOneQuestion(t *testing.T) {
@@ -444,9 +430,9 @@ func TestTheAnswerOfAnotherNodeIsUsedForTwoMinutesAndForADayWithoutAVoter(t *tes
 		if err := write(); err != nil {
 			t.Errorf("directly after the user was removed: %v; want the last answer", err)
 		}
-		p.Forget(from("alice", "a"))
+		time.Sleep(2 * time.Minute)
 		if err := write(); !errors.Is(err, oci.ErrUnauthorized) {
-			t.Errorf("after Forget: %v; want unauthorized", err)
+			t.Errorf("two minutes later: %v; want unauthorized", err)
 		}
 	})
 }
@@ -470,7 +456,7 @@ func TestAGrantSurvivesJSON(t *testing.T) {
 			}
 			remote := access.NewPolicy("farm.internal", func(context.Context, access.Credential) (got access.Grant, isLocal bool, err error) {
 				return got, true, json.Unmarshal(raw, &got)
-			}, nil, slog.New(slog.DiscardHandler))
+			}, slog.New(slog.DiscardHandler))
 			local := f.voter()
 			for _, path := range []string{"team/app", "x/y", "other"} {
 				for _, action := range []access.Action{access.Read, access.Write, access.Delete, access.List} {
@@ -503,7 +489,7 @@ func FuzzGrant(f *testing.F) {
 			return // a rule has no pattern, and so matches nothing
 		}
 		decisions := func(g access.Grant) (all []string) {
-			p := access.NewPolicy("farm.internal", func(context.Context, access.Credential) (access.Grant, bool, error) { return g, true, nil }, nil, slog.New(slog.DiscardHandler))
+			p := access.NewPolicy("farm.internal", func(context.Context, access.Credential) (access.Grant, bool, error) { return g, true, nil }, slog.New(slog.DiscardHandler))
 			for _, path := range []string{"team/app", "other"} {
 				for _, action := range []access.Action{access.Read, access.Write, access.Delete, access.List} {
 					all = append(all, fmt.Sprint(p.Allow(t.Context(), request(access.Caller{}, path, action)), p.Everywhere(t.Context(), access.Caller{}, action)))
@@ -577,35 +563,4 @@ func BenchmarkRememberedLogin(b *testing.B) {
 			}
 		})
 	}
-}
-
-func TestChangesTakeEffectAtOnceOnANodeThatHasJustBecomeAVoter(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f := newFarm(t, access.DefaultRights, line(t, "alice", "a"))
-		p, v := f.remote()
-		if err := p.Login(t.Context(), from("alice", "a")); err != nil {
-			t.Fatal(err)
-		}
-		v.mu.Lock()
-		v.local = true
-		v.mu.Unlock()
-		f.set(access.UserKeys+"alice", "")
-		if err := p.Login(t.Context(), from("alice", "a")); !errors.Is(err, oci.ErrUnauthorized) {
-			t.Errorf("login of a user who was removed, after this node became a voter = %v; want unauthorized", err)
-		}
-	})
-}
-
-func TestWithoutAVoterAnAnswerFromBeforeAccessControlIsNotUsed(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p, voter := newFarm(t, "").remote()
-		for _, down := range []error{nil, errors.New("no voter answers"), access.ErrControlled} {
-			voter.set(down)
-			time.Sleep(3 * time.Minute)
-			err := p.Allow(t.Context(), request(access.Caller{}, "app", access.Read))
-			if want := errors.Is(down, access.ErrControlled); (err != nil) != want {
-				t.Errorf("a pull when the question fails with %v = %v; want an error: %v", down, err, want)
-			}
-		}
-	})
 }

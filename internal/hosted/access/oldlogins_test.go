@@ -30,23 +30,3 @@ func TestTheLastAnswerAboutALoginAllowsNoWriteWithoutAVoter(t *testing.T) {
 		check(access.Write, nil)
 	})
 }
-
-func TestAnOutdatedAnswerAboutALoginIsNotUsedWithoutAVoter(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		p, voter := newFarm(t, access.DefaultRights, line(t, "alice", "a"), line(t, "bob", "b")).remote()
-		read := func(c access.Caller) error { return p.Allow(t.Context(), request(c, "app", access.Read)) }
-		alice, bob := from("alice", "a"), from("bob", "b")
-		if err := errors.Join(read(alice), read(bob)); err != nil {
-			t.Fatal(err)
-		}
-		voter.outdated = "bob"
-		voter.set(context.DeadlineExceeded)
-		time.Sleep(3 * time.Minute)
-		if err := read(bob); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("a pull of the user who has changed = %v; want %v", err, context.DeadlineExceeded)
-		}
-		if err := read(alice); err != nil {
-			t.Errorf("a pull of another user = %v; want the last answer", err)
-		}
-	})
-}

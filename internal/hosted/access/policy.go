@@ -19,16 +19,16 @@ type Policy struct {
 	failureLog *rate.Limiter
 }
 
-// NewPolicy returns a Policy that gets the Grants of clients from ask. catalog says when a remembered Grant is not used; it may be nil.
+// NewPolicy returns a Policy that gets the Grants of clients from ask.
 // prefix is the farm's own name, and the first element of the names of hosted repositories, such as "farm.internal". The Policy logs
 // failed logins, at most ten at once and one a second.
-func NewPolicy(prefix string, ask AskFunc, catalog Catalog, log *slog.Logger) *Policy {
-	return &Policy{prefix: prefix, logins: newLogins(ask, catalog), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10)}
+func NewPolicy(prefix string, ask AskFunc, log *slog.Logger) *Policy {
+	return &Policy{prefix: prefix, logins: newLogins(ask), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10)}
 }
 
 // Login checks the caller's credential. It returns nil when the credential is right, or when the farm has no access control. It
 // returns an UnauthorizedError for a missing or wrong credential, a TooManyLoginsError after many failed logins, and the error of ctx.
-// It also fails when no voter can be reached and the credential is new. A password that is new takes a part of a
+// It also fails when no server can be reached and the credential is new. A password that is new takes a part of a
 // second, and longer after failed logins.
 func (p *Policy) Login(ctx context.Context, c Caller) error {
 	g, err := p.grantOf(ctx, c, 0)
@@ -40,7 +40,7 @@ func (p *Policy) Login(ctx context.Context, c Caller) error {
 
 // Allow returns nil when the caller may perform the action on the hosted repository. Otherwise it returns an UnauthorizedError when
 // another credential could help, a DeniedError when the user lacks the permission, a TooManyLoginsError after many failed logins, and
-// the error of ctx. It also fails when no voter can be reached and the credential is new or the action is no read. A wrong credential is
+// the error of ctx. It also fails when no server can be reached and the credential is new or the action is no read. A wrong credential is
 // refused even for actions that need none. The answer does not depend on whether the repository exists.
 func (p *Policy) Allow(ctx context.Context, r Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
@@ -59,7 +59,7 @@ func (p *Policy) Allow(ctx context.Context, r Request) error {
 }
 
 // Everywhere reports whether the caller may perform the action on every hosted repository. It reports false for a wrong
-// credential, and when no voter can be asked. It may also report false when only several rules together allow the action everywhere.
+// credential, and when no server can be asked. It may also report false when only several rules together allow the action everywhere.
 func (p *Policy) Everywhere(ctx context.Context, c Caller, action Action) bool {
 	g, err := p.grantOf(ctx, c, action)
 	if err != nil {
@@ -71,16 +71,12 @@ func (p *Policy) Everywhere(ctx context.Context, c Caller, action Action) bool {
 	return g.allowedEverywhere()&action == action
 }
 
-// Forget makes the Policy ask a voter again about the caller's credential. Call it when the catalog has refused a command that Allow
-// had permitted: the user's rights have changed.
-func (p *Policy) Forget(c Caller) { p.logins.forget(c.Authorization) }
-
 // grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some people type
-// their password there. It fails with a TooManyLoginsError after many failed logins, with the error of ctx, and when no voter can be
+// their password there. It fails with a TooManyLoginsError after many failed logins, with the error of ctx, and when no server can be
 // reached and the credential is new or the action is no read.
 func (p *Policy) grantOf(ctx context.Context, c Caller, action Action) (*Grant, error) {
 	g, err := p.logins.grantOf(ctx, c, action)
-	if err == nil && !g.isUsableFor(action) { // the leader checks no login for a trusted node
+	if err == nil && !g.isUsableFor(action) { // nobody checks the login after this
 		return nil, g.unconfirmed
 	}
 	if err == nil && g.Wrong && p.failureLog.Allow() {

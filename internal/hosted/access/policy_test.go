@@ -133,7 +133,7 @@ func (f *farm) voter() *access.Policy {
 	return access.NewPolicy("farm.internal", func(ctx context.Context, login access.Credential) (access.Grant, bool, error) {
 		g, err := authority.Grant(ctx, "n1", login)
 		return g, true, err
-	}, nil, slog.New(slog.DiscardHandler))
+	}, slog.New(slog.DiscardHandler))
 }
 
 // document returns a document of rights with these rules.

@@ -153,8 +153,12 @@ func (p *planner) mustStandIn(blob key, replicas int) bool {
 // makePlans surveys the servers again and again until ctx ends, and makes a new plan when anything has changed.
 func (r *Replicator) makePlans(ctx context.Context) error {
 	var needed *uint64 // the index that the local catalog must reach before this server can be ready
+	catalog := ""
 	for {
-		if needed == nil && r.catalog.ID() != "" {
+		if id := r.catalog.ID(); id != catalog { // a restored catalog has other indexes
+			catalog, needed = id, nil
+		}
+		if needed == nil && catalog != "" {
 			if index, err := r.catalog.Index(ctx); err == nil {
 				needed = &index
 			}

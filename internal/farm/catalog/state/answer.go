@@ -41,7 +41,10 @@ func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 			a.Manifests = append(a.Manifests, m.message())
 		}
 	case catalogpb.Question_KIND_PIN:
-		answerPin(v, q, a)
+		p, ok := v.Pin(name)
+		a.Found, a.Pin = ok, p.message()
+	case catalogpb.Question_KIND_PLAN:
+		answerPlan(v, q, a)
 	case catalogpb.Question_KIND_DIGESTS:
 		for h := range v.s.holds.from(holdItem{digest: d}) {
 			if len(a.Names) >= n {
@@ -55,37 +58,16 @@ func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 		a.Found = v.Holds(d)
 	case catalogpb.Question_KIND_SETTING, catalogpb.Question_KIND_SETTINGS:
 		answerSettings(v, q, a)
-	case catalogpb.Question_KIND_NOTES:
-		return a, answerNotes(v, q, a)
 	case catalogpb.Question_KIND_HOLDS_ALL:
 		return a, answerHoldsAll(v, q, a)
 	case catalogpb.Question_KIND_REPLACED:
-		a.Found = slices.Contains(v.Replaced(), name) || len(v.Setting(coverKeys+name)) > 0
+		a.Found = slices.Contains(v.Replaced(), name)
 	case catalogpb.Question_KIND_UNUSED:
 		answerUnused(v, q, d, a)
 	default:
 		return nil, fmt.Errorf("%w: question of a later release", oci.ErrUnsupported)
 	}
 	return a, nil
-}
-
-// answerNotes appends the recovery note of each digest in q to a, in the order of q. It stops after 1 MiB, 1,000 notes
-// or maxScannedTags; the caller asks again for the rest. It fails when a digest is invalid.
-func answerNotes(v View, q *catalogpb.Question, a *catalogpb.Answer) error {
-	size := 0
-	for _, text := range q.GetDigests() {
-		if size > maxNotesBytes || len(a.Notes) >= maxPage || len(a.Notes)*v.s.tags.len() > maxScannedTags {
-			break
-		}
-		d, err := oci.ParseDigest(text)
-		if err != nil {
-			return err
-		}
-		note := EncodeNote(v.Note(d))
-		size += len(note)
-		a.Notes = append(a.Notes, note)
-	}
-	return nil
 }
 
 // answerHoldsAll appends to a, for each digest in q, whether any repository has it. It answers for the first 1,000. It

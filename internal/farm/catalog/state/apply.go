@@ -4,12 +4,11 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// apply stores the manifest and makes its tags point to it. It deletes their tombstones. A manifest that is stored again also
+// apply stores the manifest and makes its tags point to it. A manifest that is stored again also
 // keeps the blobs that it listed before. The error is a *MissingError when the repository lacks a blob or manifest that this one
 // lists.
 func (p PutManifest) apply(s *state) error {
@@ -29,19 +28,17 @@ func (p PutManifest) apply(s *state) error {
 		}
 	}
 	s.putManifest(m)
-	s.removeTombstone(p.Repository, p.Descriptor.Digest.String())
 	for _, tag := range p.Tags {
 		s.putTag(tagItem{p.Repository, tag, p.Descriptor.Digest, s.index})
 	}
 	return nil
 }
 
-// apply deletes the manifest and its tags, and leaves tombstones. The error is oci.ErrNotFound when the manifest is not there.
+// apply deletes the manifest and its tags. The error is oci.ErrNotFound when the manifest is not there.
 func (d DeleteManifest) apply(s *state) error {
 	if !s.removeManifest(d.Repository, d.Digest) {
 		return notFound("manifest %s in %s", d.Digest, d.Repository)
 	}
-	s.addTombstone(d.Repository, d.Digest.String())
 	return nil
 }
 
@@ -74,15 +71,11 @@ func (s *state) putManifest(m *Manifest) {
 	old, had := s.manifests.get(manifestItem{Manifest: m})
 	if had {
 		s.removeReferences(old.Manifest)
-	}
-	if !had {
+	} else {
 		s.hold(m.Descriptor.Digest, 1)
 	}
 	m = s.interned(m)
-	s.manifests.put(manifestItem{m, old.tagged, m.Index})
-	if s.loading == nil {
-		s.byDigest.put(manifestByDigest{m})
-	}
+	s.manifests.put(manifestItem{m, old.tagged})
 	for _, d := range m.Blobs {
 		s.countUse(m.Repository, d, 1)
 	}
@@ -121,7 +114,7 @@ func commonType(text string) string {
 	return text
 }
 
-// removeManifest deletes a manifest and its tags from a repository, and leaves tombstones for the tags. It reports
+// removeManifest deletes a manifest and its tags from a repository. It reports
 // whether the manifest was there.
 func (s *state) removeManifest(repository string, d oci.Digest) bool {
 	m, ok := s.manifests.get(manifestKey(repository, d))
@@ -130,11 +123,9 @@ func (s *state) removeManifest(repository string, d oci.Digest) bool {
 	}
 	for _, tag := range s.tagsOf(m) {
 		s.removeTag(repository, tag)
-		s.addTombstone(repository, tag)
 	}
 	s.removeReferences(m.Manifest)
 	s.manifests.remove(m)
-	s.byDigest.remove(manifestByDigest{m.Manifest})
 	s.hold(d, -1)
 	return true
 }
@@ -158,42 +149,28 @@ func (p PutTag) apply(s *state) error {
 	return nil
 }
 
-// apply deletes the tag and leaves a tombstone. The error is oci.ErrNotFound when the tag is not there.
+// apply deletes the tag. The error is oci.ErrNotFound when the tag is not there.
 func (d DeleteTag) apply(s *state) error {
 	if !s.removeTag(d.Repository, d.Tag) {
 		return notFound("tag %s in %s", d.Tag, d.Repository)
 	}
-	s.addTombstone(d.Repository, d.Tag)
 	return nil
 }
 
-// apply deletes all tombstones that are older than f.Before. It never fails.
-func (f Forget) apply(s *state) error {
-	limit := toNanos(f.Before)
-	var old []tombstoneItem
-	for t := range s.tombstones.all() {
-		if t.time < limit {
-			old = append(old, t)
-		}
-	}
-	for _, t := range old {
-		s.removeTombstone(t.repository, t.name)
-	}
-	return nil
-}
+// apply does nothing, because every command deletes the pins that have expired.
+func (Expire) apply(*state) error { return nil }
 
-// putTag makes a tag point to a manifest, which must be in the state, and deletes the tag's tombstone.
+// putTag makes a tag point to a manifest, which must be in the state.
 func (s *state) putTag(t tagItem) {
 	s.untag(t)
 	m, _ := s.manifests.get(manifestKey(t.repository, t.digest))
-	m.tagged, m.changed = m.tagged+1, max(m.changed, t.index)
+	m.tagged++
 	s.manifests.put(m)
 	t.repository, t.digest = m.Repository, m.Descriptor.Digest
 	s.tags.put(t)
-	s.removeTombstone(t.repository, t.tag)
 }
 
-// removeTag deletes a tag without leaving a tombstone, and reports whether it was there.
+// removeTag deletes a tag, and reports whether it was there.
 func (s *state) removeTag(repository, tag string) bool {
 	t := tagItem{repository: repository, tag: tag}
 	s.untag(t)
@@ -205,7 +182,7 @@ func (s *state) removeTag(repository, tag string) bool {
 func (s *state) untag(t tagItem) {
 	if old, ok := s.tags.get(t); ok {
 		m, _ := s.manifests.get(manifestKey(old.repository, old.digest))
-		m.tagged, m.changed = m.tagged-1, s.index
+		m.tagged--
 		s.manifests.put(m)
 	}
 }
@@ -223,31 +200,6 @@ func (s *state) tagsOf(m manifestItem) []string {
 	}
 	return tags
 }
-
-// addTombstone records the deletion of a tag or manifest at the state's index and clock.
-func (s *state) addTombstone(repository, name string) {
-	s.putTombstone(tombstoneItem{s.repository(repository), name, s.index, s.clock})
-}
-
-// putTombstone stores t, or replaces an older tombstone of the same name.
-func (s *state) putTombstone(t tombstoneItem) {
-	s.tombstones.put(t)
-	if t.ofManifest() {
-		s.manifestTombstones.put(t)
-	}
-}
-
-// removeTombstone deletes the tombstone of a tag or manifest, if there is one.
-func (s *state) removeTombstone(repository, name string) {
-	t := tombstoneItem{repository: repository, name: name}
-	s.tombstones.remove(t)
-	if t.ofManifest() {
-		s.manifestTombstones.remove(t)
-	}
-}
-
-// ofManifest reports whether the tombstone is that of a manifest. All others are those of tags.
-func (t tombstoneItem) ofManifest() bool { return strings.Contains(t.name, ":") }
 
 // apply links the blob to the repository, or gives an existing link a new index and time. It never fails.
 func (l LinkBlob) apply(s *state) error {

@@ -100,8 +100,8 @@ func actionOf(p *catalogpb.Command) (Action, error) {
 		return SetSetting{do.SetSetting.GetKey(), do.SetSetting.GetValue()}, nil
 	case *catalogpb.Command_SwapSetting:
 		return SwapSetting{do.SwapSetting.GetKey(), do.SwapSetting.GetValue(), do.SwapSetting.GetIfIndex()}, nil
-	case *catalogpb.Command_Forget:
-		return Forget{fromNanos(do.Forget.GetBefore())}, nil
+	case *catalogpb.Command_Expire:
+		return Expire{}, nil
 	}
 	return nil, fmt.Errorf("%w: it does nothing", ErrCommandInvalid)
 }
@@ -165,8 +165,8 @@ type (
 		Value   []byte
 		IfIndex uint64 // from Catalog.SettingAt; 0: the setting must not exist
 	}
-	// Forget deletes the tombstones of tags and manifests that were deleted before a time.
-	Forget struct{ Before time.Time }
+	// Expire only carries the leader's clock, so that pins end while nobody writes.
+	Expire struct{}
 )
 
 // Limits of single fields of a command.
@@ -267,7 +267,7 @@ func checkSetting(key string, value []byte) error {
 	return checkName(key)
 }
 
-func (f Forget) check() error { return nil }
+func (Expire) check() error { return nil }
 
 // checkName returns ErrCommandInvalid for an empty name, a too long one, and one that is not UTF-8.
 func checkName(name string) error {
@@ -362,8 +362,8 @@ func (s SwapSetting) fill(c *catalogpb.Command) {
 	c.Do = &catalogpb.Command_SwapSetting{SwapSetting: &catalogpb.SwapSetting{Key: s.Key, Value: s.Value, IfIndex: s.IfIndex}}
 }
 
-func (f Forget) fill(c *catalogpb.Command) {
-	c.Do = &catalogpb.Command_Forget{Forget: &catalogpb.Forget{Before: toNanos(f.Before)}}
+func (Expire) fill(c *catalogpb.Command) {
+	c.Do = &catalogpb.Command_Expire{Expire: &catalogpb.Expire{}}
 }
 
 // readPutManifest decodes the action. It fails on an invalid digest.

@@ -5,8 +5,6 @@
 // A View is one such state. It never changes, so readers and the goroutine that writes a snapshot block nobody.
 //
 // Machine applies the log. Reader encodes questions about the state and decodes the answers; View.Answer answers them.
-// A recovery note is stored beside each replica of a manifest and consists of NoteEntry values. Rebuild makes a new state from
-// the notes of all nodes.
 //
 // A Machine has one writer, which is raft. Any number of goroutines may call its View method and share a View.
 package state

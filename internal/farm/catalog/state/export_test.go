@@ -42,14 +42,3 @@ func (v View) Links() iter.Seq2[string, LinkedBlob] {
 		}
 	}
 }
-
-// Tombstones yields the tombstones of all deleted tags and manifests that no Forget has deleted yet.
-func (v View) Tombstones() iter.Seq[Tombstone] {
-	return func(yield func(Tombstone) bool) {
-		for t := range v.s.tombstones.all() {
-			if !yield(Tombstone{t.repository, t.name, t.index, fromNanos(t.time)}) {
-				return
-			}
-		}
-	}
-}

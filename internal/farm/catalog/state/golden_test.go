@@ -43,7 +43,7 @@ func samples() []Command {
 		PutPin{"docker.io/library/nginx:2", blob("pinned"), time.Time{}},
 		Unpin{"docker.io/library/nginx:2"},
 		SetSetting{"copies", []byte{3}},
-		Forget{start.Add(2 * time.Second)},
+		Expire{},
 		SwapSetting{"trust/token", []byte{1}, 0},
 		SwapSetting{"trust/token", []byte{2}, 15},
 	}

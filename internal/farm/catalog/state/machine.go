@@ -39,6 +39,17 @@ func NewMachine() *Machine {
 	return m
 }
 
+// Fork returns a machine that begins with the present state. It copies all of it.
+func (m *Machine) Fork() *Machine {
+	next := *m.current.Load()
+	next.tags, next.manifests, next.links = next.tags.copy(), next.manifests.copy(), next.links.copy()
+	next.pins, next.expiries, next.settings = next.pins.copy(), next.expiries.copy(), next.settings.copy()
+	next.holds, next.referrers = next.holds.copy(), next.referrers.copy()
+	fork := &Machine{}
+	fork.publish(&next)
+	return fork
+}
+
 // View returns the state after the last batch of commands. It does not block.
 func (m *Machine) View() View { return View{m.current.Load()} }
 

@@ -23,15 +23,11 @@ type Plan struct {
 }
 
 // Plan returns all pins and warm images from the leader. If their hash is known, the result has only that hash. The error is
-// catalog.ErrNoQuorum when no leader answers, and oci.ErrUnsupported when the leader runs v0.1.0.
+// catalog.ErrNoQuorum when no leader answers.
 func (ask Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
-	// A leader of v0.1.0 answers this kind at once. It would answer a new kind like a node that does not lead.
-	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_PIN, KnownHash: known}, false)
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_PLAN, KnownHash: known}, false)
 	if err != nil {
 		return Plan{}, err
-	}
-	if !a.GetFound() {
-		return Plan{}, fmt.Errorf("%w: the leader of the catalog runs an older release", oci.ErrUnsupported)
 	}
 	plan := Plan{Hash: a.GetValue()}
 	for _, p := range a.GetPins() {
@@ -47,13 +43,8 @@ func (ask Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	return plan, nil
 }
 
-// answerPin fills in the answer to a question for one pin, or for the Plan when the question has no name.
-func answerPin(v View, q *catalogpb.Question, a *catalogpb.Answer) {
-	if q.GetName() != "" {
-		p, ok := v.Pin(q.GetName())
-		a.Found, a.Pin = ok, p.message()
-		return
-	}
+// answerPlan fills in the answer to a question for the Plan.
+func answerPlan(v View, q *catalogpb.Question, a *catalogpb.Answer) {
 	plan := &catalogpb.Answer{}
 	for p := range v.Pins() {
 		plan.Pins = append(plan.Pins, p.message())

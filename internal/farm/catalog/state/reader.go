@@ -126,12 +126,6 @@ func (ask Reader) Holds(ctx context.Context, d oci.Digest, stale bool) (bool, er
 // page returns n as the size of a page, between 0 and 1,000.
 func page(n int) uint32 { return uint32(max(0, min(n, maxPage))) }
 
-// maxNotesBytes is the size of an answer, in bytes, after which no further notes are added.
-const maxNotesBytes = 1 << 20
-
-// maxScannedTags is how many tags one answer with notes may scan. Each note counts with all tags of the catalog.
-const maxScannedTags = 20_000_000
-
 // maxScan is how many links are checked for one page of unused links.
 const maxScan = 50_000
 
@@ -148,41 +142,9 @@ type UnusedLink struct {
 	Names int // links of all repositories to the digest, plus manifests with it; this link counts
 }
 
-// Notes returns the recovery notes of manifests: for each digest one NoteEntry per repository that has the manifest or a
-// tombstone for it. Digests of no manifest are not in the map. Callers must not change the entries. With stale, recent
-// writes may be missing. The error is oci.ErrTooLarge for more than 1,000 digests, and catalog.ErrNoQuorum when no leader
-// answers.
-func (ask Reader) Notes(ctx context.Context, digests []oci.Digest, stale bool) (map[oci.Digest][]NoteEntry, error) {
-	if err := checkPage(digests); err != nil {
-		return nil, err
-	}
-	found := make(map[oci.Digest][]NoteEntry, len(digests))
-	for len(digests) > 0 {
-		a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_NOTES, Digests: texts(digests)}, stale)
-		if err != nil {
-			return nil, err
-		}
-		notes := a.GetNotes()
-		if len(notes) == 0 || len(notes) > len(digests) {
-			return nil, fmt.Errorf("describe %d digests: %d answers", len(digests), len(notes))
-		}
-		for i, note := range notes {
-			entries, err := DecodeNote(note)
-			if err != nil {
-				return nil, fmt.Errorf("describe %s: %w", digests[i], err)
-			}
-			if len(entries) > 0 {
-				found[digests[i]] = entries
-			}
-		}
-		digests = digests[len(notes):]
-	}
-	return found, nil
-}
-
 // HoldsAll reports for each digest whether any repository has it, as a blob or as a manifest. With stale, the answer may
 // lack recent writes. It fails with oci.ErrTooLarge for more than 1,000 digests, catalog.ErrNoQuorum when no leader answers, and
-// catalog.ErrTwoFarms while members of another farm are here.
+// catalog.ErrTwoCatalogs.
 func (ask Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
 	if err := checkPage(digests); err != nil || len(digests) == 0 {
 		return nil, err
@@ -252,19 +214,15 @@ func (ask Reader) Setting(ctx context.Context, key string, stale bool) ([]byte, 
 }
 
 // SettingAt returns the value of a setting and the log index of its last change, for SwapSetting.IfIndex; nil and 0
-// when there is none. The error is catalog.ErrNoQuorum when no leader answers, or oci.ErrUnsupported when the node that answers
-// does not report indexes.
+// when there is none. The error is catalog.ErrNoQuorum when no leader answers.
 func (ask Reader) SettingAt(ctx context.Context, key string, stale bool) (value []byte, index uint64, err error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: key}, stale)
-	if err == nil && a.GetFound() && a.GetSettingIndex() == 0 {
-		return nil, 0, fmt.Errorf("ask for setting %s: %w: it comes without an index", key, oci.ErrUnsupported)
-	}
 	return a.GetValue(), a.GetSettingIndex(), err
 }
 
 // Settings returns the settings whose keys begin with prefix, sorted by key. More than 1,000 settings or 1 MiB come in several
-// answers, between which settings may change. It fails with catalog.ErrNoQuorum, with oci.ErrDenied on a node that is not
-// trusted, and with oci.ErrTooLarge beyond 64 MiB. It also fails when an answer has a key out of order or without the prefix.
+// answers, between which settings may change. It fails with catalog.ErrNoQuorum, with oci.ErrDenied on an
+// agent, and with oci.ErrTooLarge beyond 64 MiB. It also fails when an answer has a key out of order or without the prefix.
 func (ask Reader) Settings(ctx context.Context, prefix string, stale bool) ([]Setting, error) {
 	var all []Setting
 	for after, size := "", 0; ; {

@@ -69,7 +69,7 @@ func (g *generator) action() Action {
 	return []Action{
 		SetSetting{g.tag(), make([]byte, g.IntN(3))},
 		SwapSetting{g.tag(), make([]byte, g.IntN(3)), uint64(g.IntN(2) * g.IntN(300))},
-		Forget{g.now.Add(-time.Duration(g.IntN(60)) * time.Second)},
+		Expire{},
 	}[g.IntN(3)]
 }
 
@@ -191,8 +191,8 @@ func checkState(t *testing.T, v View) {
 	}
 	for _, repository := range v.Repositories("", 100) {
 		for _, tag := range v.Tags(repository, "", 100) {
-			if _, ok := v.Manifest(repository, tag.Digest); !ok || buried(v, repository, tag.Name) {
-				t.Fatalf("tag %s of %s names nothing, or is buried", tag.Name, repository)
+			if _, ok := v.Manifest(repository, tag.Digest); !ok {
+				t.Fatalf("tag %s of %s names nothing", tag.Name, repository)
 			}
 		}
 	}

@@ -3,7 +3,6 @@ package state
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
@@ -88,14 +87,24 @@ func (o *recordWriter) record(r *catalogpb.Record) bool {
 // records yields the state as the records of a snapshot, in the order in which load needs them. It leaves out indexes
 // that load can rebuild.
 func (s *state) records(yield func(*catalogpb.Record) bool) {
-	head := &catalogpb.Head{Index: s.index, Time: s.clock}
+	head := &catalogpb.Head{Index: s.index, Time: s.clock, Written: s.written}
 	_ = yield(&catalogpb.Record{Record: &catalogpb.Record_Head{Head: head}}) &&
 		s.links.each(yield, linkItem.record) &&
 		s.manifests.each(yield, manifestItem.record) &&
 		s.tags.each(yield, tagItem.record) &&
-		s.tombstones.each(yield, tombstoneItem.record) &&
 		s.pins.each(yield, pinItem.record) &&
-		s.settings.each(yield, settingItem.record)
+		s.settings.each(yield, settingItem.record) &&
+		s.attachmentRecords(yield)
+}
+
+// attachmentRecords yields the attachment in parts that fit into a record. It returns false when yield did.
+func (s *state) attachmentRecords(yield func(*catalogpb.Record) bool) bool {
+	for part := range slices.Chunk(s.attachment, maxCommandBytes) {
+		if !yield(&catalogpb.Record{Record: &catalogpb.Record_Attachment{Attachment: part}}) {
+			return false
+		}
+	}
+	return true
 }
 
 // each yields the records of all items that have one. It returns false when yield did.
@@ -119,22 +128,12 @@ func (l linkItem) record() *catalogpb.Record {
 }
 
 func (m manifestItem) record() *catalogpb.Record {
-	p := m.message()
-	if m.changed > m.Index {
-		p.Changed = m.changed
-	}
-	return &catalogpb.Record{Record: &catalogpb.Record_Manifest{Manifest: p}}
+	return &catalogpb.Record{Record: &catalogpb.Record_Manifest{Manifest: m.message()}}
 }
 
 func (t tagItem) record() *catalogpb.Record {
 	return &catalogpb.Record{Record: &catalogpb.Record_Tag{Tag: &catalogpb.Tag{
 		Repository: t.repository, Tag: t.tag, Digest: t.digest.String(), Index: t.index,
-	}}}
-}
-
-func (t tombstoneItem) record() *catalogpb.Record {
-	return &catalogpb.Record{Record: &catalogpb.Record_Tombstone{Tombstone: &catalogpb.Tombstone{
-		Repository: t.repository, Name: t.name, Index: t.index, Time: t.time,
 	}}}
 }
 
@@ -301,16 +300,6 @@ func (s *state) endLoad() {
 	held := slices.Collect(maps.Values(s.loading))
 	slices.SortFunc(held, func(a, b *holdItem) int { return compare(a.digest, b.digest) })
 	s.loading = nil
-	placed := make([]manifestByDigest, 0, s.manifests.len())
-	for m := range s.manifests.all() {
-		placed = append(placed, manifestByDigest{m.Manifest})
-	}
-	slices.SortFunc(placed, func(a, b manifestByDigest) int {
-		return cmp.Or(compare(a.Descriptor.Digest, b.Descriptor.Digest), cmp.Compare(a.Repository, b.Repository))
-	})
-	for _, p := range placed {
-		s.byDigest.put(p)
-	}
 	for _, h := range held {
 		s.holds.put(*h)
 	}
@@ -333,7 +322,10 @@ func (s *state) holdLoaded(d oci.Digest, by int) oci.Digest {
 func (s *state) load(r *catalogpb.Record) error {
 	switch r := r.GetRecord().(type) {
 	case *catalogpb.Record_Head:
-		s.index, s.clock = r.Head.GetIndex(), r.Head.GetTime()
+		s.index, s.clock, s.written = r.Head.GetIndex(), r.Head.GetTime(), r.Head.GetWritten()
+		return nil
+	case *catalogpb.Record_Attachment:
+		s.attachment = append(s.attachment, r.Attachment...)
 		return nil
 	case *catalogpb.Record_Link:
 		return s.loadLink(r.Link)
@@ -341,8 +333,6 @@ func (s *state) load(r *catalogpb.Record) error {
 		return s.loadManifest(r.Manifest)
 	case *catalogpb.Record_Tag:
 		return s.loadTag(r.Tag)
-	case *catalogpb.Record_Tombstone:
-		return s.loadTombstone(r.Tombstone)
 	case *catalogpb.Record_Pin:
 		return s.loadPin(r.Pin)
 	case *catalogpb.Record_Setting:
@@ -385,11 +375,6 @@ func (s *state) loadManifest(p *catalogpb.Manifest) error {
 		return errDuplicate
 	}
 	s.putManifest(m)
-	if changed := p.GetChanged(); changed > m.Index {
-		item, _ := s.manifests.get(manifestItem{Manifest: m})
-		item.changed = changed
-		s.manifests.put(item)
-	}
 	return nil
 }
 
@@ -411,19 +396,6 @@ func (s *state) loadTag(p *catalogpb.Tag) error {
 	}
 	s.putTag(t)
 	return nil
-}
-
-// loadTombstone adds the tombstone of a tag or manifest. It fails when the names are invalid or it is there already.
-func (s *state) loadTombstone(p *catalogpb.Tombstone) error {
-	t := tombstoneItem{s.repository(p.GetRepository()), p.GetName(), p.GetIndex(), p.GetTime()}
-	if _, err := oci.ParseReference(t.name); err != nil {
-		return err
-	}
-	if _, ok := s.tombstones.get(t); ok {
-		return errDuplicate
-	}
-	s.putTombstone(t)
-	return checkName(t.repository)
 }
 
 // loadPin adds a pin. It fails when the pin is invalid or is there already.

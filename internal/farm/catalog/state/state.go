@@ -25,38 +25,35 @@ type state struct {
 	index uint64 // of the last command
 	clock int64  // the leader's at the last command, in nanoseconds since 1970. It goes back when a new leader's clock is slow
 
-	tags       tree[tagItem]
-	manifests  tree[manifestItem]
-	links      tree[linkItem]
-	tombstones tree[tombstoneItem]
-	pins       tree[pinItem]
-	settings   tree[settingItem]
+	written    bool   // see View.Written
+	attachment []byte // only in backups
+
+	tags      tree[tagItem]
+	manifests tree[manifestItem]
+	links     tree[linkItem]
+	pins      tree[pinItem]
+	settings  tree[settingItem]
 
 	// The following trees are computed from the ones above, and are in no snapshot.
-	holds              tree[holdItem]
-	byDigest           tree[manifestByDigest] // the manifests
-	manifestTombstones tree[tombstoneItem]    // the tombstones of manifests
-	referrers          tree[referrerItem]
-	expiries           tree[expiryItem]
+	holds     tree[holdItem]
+	referrers tree[referrerItem]
+	expiries  tree[expiryItem]
 
-	// loading replaces holds and byDigest while a snapshot is read, because a map is three times as fast; otherwise nil.
+	// loading replaces holds while a snapshot is read, because a map is three times as fast; otherwise nil.
 	loading map[oci.Digest]*holdItem
 }
 
 // newState returns an empty state that is not sealed.
 func newState() *state {
 	return &state{
-		tags:               newTree(tagItem.less),
-		manifests:          newTree(manifestItem.less),
-		links:              newTree(linkItem.less),
-		tombstones:         newTree(tombstoneItem.less),
-		pins:               newTree(pinItem.less),
-		settings:           newTree(settingItem.less),
-		holds:              newTree(holdItem.less),
-		byDigest:           newTree(manifestByDigest.less),
-		manifestTombstones: newTree(tombstoneItem.lessByName),
-		referrers:          newTree(referrerItem.less),
-		expiries:           newTree(expiryItem.less),
+		tags:      newTree(tagItem.less),
+		manifests: newTree(manifestItem.less),
+		links:     newTree(linkItem.less),
+		pins:      newTree(pinItem.less),
+		settings:  newTree(settingItem.less),
+		holds:     newTree(holdItem.less),
+		referrers: newTree(referrerItem.less),
+		expiries:  newTree(expiryItem.less),
 	}
 }
 
@@ -66,12 +63,9 @@ func (s *state) seal() {
 	s.tags.seal()
 	s.manifests.seal()
 	s.links.seal()
-	s.tombstones.seal()
 	s.pins.seal()
 	s.settings.seal()
 	s.holds.seal()
-	s.byDigest.seal()
-	s.manifestTombstones.seal()
 	s.referrers.seal()
 	s.expiries.seal()
 }
@@ -82,6 +76,9 @@ func (s *state) apply(index uint64, c Command) Result {
 	s.advance(index, toNanos(c.Time))
 	r := Result{Index: index}
 	r.Err = c.Do.apply(s)
+	if r.Err == nil && isByUser(c.Do) {
+		s.written = true
+	}
 	return r
 }
 
@@ -165,11 +162,8 @@ type (
 	}
 	manifestItem struct {
 		*Manifest
-		tagged  int    // tags of the repository that name it
-		changed uint64 // index of the last command that put it or changed which tags do
+		tagged int // tags of the repository that name it
 	}
-	// A manifestByDigest is a manifest too, sorted by its digest first.
-	manifestByDigest struct{ *Manifest }
 	// A linkItem is there while the blob is linked or a manifest lists it.
 	linkItem struct {
 		repository string
@@ -187,11 +181,6 @@ type (
 	referrerItem struct {
 		repository      string
 		subject, digest oci.Digest
-	}
-	tombstoneItem struct {
-		repository, name string // a tag, or a digest; no tag has a colon
-		index            uint64
-		time             int64
 	}
 	pinItem struct {
 		name   string
@@ -238,11 +227,6 @@ func (a manifestItem) less(b manifestItem) bool {
 	return c < 0 || c == 0 && before(a.Descriptor.Digest, b.Descriptor.Digest)
 }
 
-func (a manifestByDigest) less(b manifestByDigest) bool {
-	c := compare(a.Descriptor.Digest, b.Descriptor.Digest)
-	return c < 0 || c == 0 && a.Repository < b.Repository
-}
-
 func (a linkItem) less(b linkItem) bool {
 	return a.repository < b.repository || a.repository == b.repository && before(a.digest, b.digest)
 }
@@ -255,15 +239,6 @@ func (a referrerItem) less(b referrerItem) bool {
 		cmp.Compare(a.subject.String(), b.subject.String()),
 		cmp.Compare(a.digest.String(), b.digest.String()),
 	) < 0
-}
-
-func (a tombstoneItem) less(b tombstoneItem) bool {
-	return a.repository < b.repository || a.repository == b.repository && a.name < b.name
-}
-
-// lessByName sorts by name first.
-func (a tombstoneItem) lessByName(b tombstoneItem) bool {
-	return a.name < b.name || a.name == b.name && a.repository < b.repository
 }
 
 func (a pinItem) less(b pinItem) bool         { return a.name < b.name }
@@ -286,12 +261,13 @@ const treeDegree = 32
 // nodes on its path. After seal, a tree never changes and goroutines may share it.
 type tree[T any] struct {
 	items *btree.BTreeG[T]
+	less  func(a, b T) bool
 	own   bool // no other tree shares items
 }
 
 // newTree returns an empty tree whose items are sorted by less.
 func newTree[T any](less func(a, b T) bool) tree[T] {
-	return tree[T]{btree.NewG(treeDegree, less), true}
+	return tree[T]{btree.NewG(treeDegree, less), less, true}
 }
 
 // seal makes the next change copy the nodes that it changes, because other trees may share them from now on.
@@ -309,6 +285,15 @@ func (t *tree[T]) remove(key T) (T, bool) {
 		return none, false
 	}
 	return t.writable().Delete(key)
+}
+
+// copy returns a tree with the same items. Unlike an assignment, it is safe while a Machine changes a copy of t.
+func (t tree[T]) copy() tree[T] {
+	own := newTree(t.less)
+	for item := range t.all() {
+		own.put(item)
+	}
+	return own
 }
 
 // writable returns the items for a change. After seal it first copies them, in constant time.

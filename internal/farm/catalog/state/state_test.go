@@ -220,42 +220,6 @@ func TestADeletedManifestTakesItsTagsAlong(t *testing.T) {
 	if _, ok := v.Manifest("app", blob("m")); ok || v.Holds(blob("m")) {
 		t.Error("the manifest is still there")
 	}
-	var buried []string
-	for tomb := range v.Tombstones() {
-		if tomb.Index != s.index || !tomb.Time.Equal(s.now) {
-			t.Errorf("tombstone %+v; want index %d and time %v", tomb, s.index, s.now)
-		}
-		buried = append(buried, tomb.Name)
-	}
-	if want := []string{"3", "4", blob("m").String()}; !slices.Equal(buried, want) {
-		t.Errorf("buried %q; want %q", buried, want)
-	}
-}
-
-func TestATombstoneStaysUntilItsNameIsUsedAgainOrItIsOld(t *testing.T) {
-	s := newScript(t)
-	m := image("app", "m")
-	m.Tags = []string{"1", "2"}
-	s.must(m)
-	s.must(DeleteTag{"app", "1"})
-	s.must(DeleteManifest{"app", blob("m")})
-	middle := s.now
-	s.must(image("app", "m"))
-	s.must(PutTag{"app", "1", blob("m")})
-	if v := s.View(); buried(v, "app", "1") || buried(v, "app", blob("m").String()) || !buried(v, "app", "2") {
-		t.Error("the tombstones are not those of what is away")
-	}
-	s.wait(time.Hour)
-	s.must(DeleteTag{"app", "1"})
-	s.must(Forget{middle.Add(time.Second)})
-	if v := s.View(); buried(v, "app", "2") || !buried(v, "app", "1") {
-		t.Error("Forget did not drop the old tombstone, and it alone")
-	}
-}
-
-func buried(v View, repository, name string) bool {
-	_, ok := v.Tombstone(repository, name)
-	return ok
 }
 
 func TestReferrersAreThoseOfTheSubjectInTheRepository(t *testing.T) {
@@ -346,20 +310,6 @@ func TestALinkMadeAnewIsNotTakenForTheOldOne(t *testing.T) {
 	s.must(u)
 }
 
-func TestOldTombstonesAreOver(t *testing.T) {
-	s := newScript(t)
-	put := image("app", "m")
-	put.Tags = []string{"1"}
-	s.must(put)
-	s.must(DeleteTag{"app", "1"})
-	if s.View().HasTombstoneBefore(s.now) {
-		t.Error("a tombstone is older than itself")
-	}
-	if !s.View().HasTombstoneBefore(s.now.Add(1)) {
-		t.Error("an old tombstone is not seen")
-	}
-}
-
 func TestAManifestUsesOptionalLayersThatTheRepositoryHas(t *testing.T) {
 	s := newScript(t)
 	s.must(LinkBlob{"app", blob("early"), 5})
@@ -371,9 +321,6 @@ func TestAManifestUsesOptionalLayersThatTheRepositoryHas(t *testing.T) {
 		if r := s.do(UnlinkBlob{Repository: "app", Digest: blob(name), IfUnused: true}); !errors.Is(r.Err, ErrInUse) {
 			t.Errorf("UnlinkBlob of the %s layer = %v; want ErrInUse", name, r.Err)
 		}
-	}
-	if notes := s.View().Note(blob("m")); len(notes) != 1 || len(notes[0].Blobs) != 2 {
-		t.Errorf("Note = %+v; want the two layers that the repository has", notes)
 	}
 	if s.View().Holds(blob("never")) {
 		t.Error("a layer that nobody pushed is linked")

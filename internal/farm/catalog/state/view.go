@@ -42,14 +42,6 @@ type Pin struct {
 	Until  time.Time // zero: until it is lifted
 }
 
-// A Tombstone records that a tag or a manifest was deleted.
-type Tombstone struct {
-	Repository string
-	Name       string // a tag or a digest
-	Index      uint64 // of the command that deleted it
-	Time       time.Time
-}
-
 // Index returns the log index of the last command in the view.
 func (v View) Index() uint64 { return v.s.index }
 
@@ -179,21 +171,6 @@ func (v View) Counts() (tags, manifests, digests int) {
 	return v.s.tags.len(), v.s.manifests.len(), v.s.holds.len()
 }
 
-// LastNameChange returns the index of the last command that has put or deleted a tag or a manifest, or 0. A deletion counts only
-// while the view has its tombstone.
-func (v View) LastNameChange() (index uint64) {
-	for t := range v.s.tags.all() {
-		index = max(index, t.index)
-	}
-	for m := range v.s.manifests.all() {
-		index = max(index, m.Index)
-	}
-	for t := range v.s.tombstones.all() {
-		index = max(index, t.index)
-	}
-	return index
-}
-
 // Pin returns the pin of a name. An expired pin stays until the next command, so that all nodes give the same answer.
 func (v View) Pin(name string) (Pin, bool) {
 	p, ok := v.s.pins.get(pinItem{name: name})
@@ -201,13 +178,6 @@ func (v View) Pin(name string) (Pin, bool) {
 }
 
 func (p pinItem) pin() Pin { return Pin{p.name, p.digest, fromNanos(p.until)} }
-
-// Tombstone returns the tombstone of a deleted tag or manifest in a repository, and whether there is one. name is the tag or
-// the digest.
-func (v View) Tombstone(repository, name string) (Tombstone, bool) {
-	t, ok := v.s.tombstones.get(tombstoneItem{repository: repository, name: name})
-	return Tombstone{t.repository, t.name, t.index, fromNanos(t.time)}, ok
-}
 
 // A Setting is a value that the farm has stored under a key. Callers must not change the value.
 type Setting struct {
@@ -244,57 +214,6 @@ func (v View) Settings(prefix, after string) iter.Seq[Setting] {
 
 func (s settingItem) setting() Setting { return Setting{s.key, s.value, s.index} }
 
-// Note returns the recovery note of the manifest d: one NoteEntry for each repository that has the manifest, or that has a
-// tombstone for it.
-func (v View) Note(d oci.Digest) []NoteEntry {
-	var entries []NoteEntry
-	for p := range v.s.byDigest.from(manifestByDigest{&Manifest{Descriptor: oci.Descriptor{Digest: d}}}) {
-		if p.Descriptor.Digest != d {
-			break
-		}
-		entries = append(entries, v.noteEntry(p.Manifest))
-	}
-	for t := range v.s.manifestTombstones.from(tombstoneItem{name: d.String()}) {
-		if t.name != d.String() {
-			break
-		}
-		entries = append(entries, NoteEntry{
-			Repository: t.repository, Descriptor: oci.Descriptor{Digest: d}, Index: t.index, Gone: true, AsOf: t.index,
-		})
-	}
-	return entries
-}
-
-// noteEntry returns the recovery note entry for m, with all its current tags and those of its blobs that the repository has.
-func (v View) noteEntry(m *Manifest) NoteEntry {
-	item, _ := v.s.manifests.get(manifestItem{Manifest: m})
-	c := NoteEntry{
-		Repository: m.Repository, Descriptor: m.Descriptor, Annotations: m.Annotations, Subject: m.Subject,
-		Index: m.Index, AsOf: max(m.Index, item.changed),
-	}
-	for _, d := range m.Blobs {
-		if v.s.has(m.Repository, d) {
-			c.Blobs = append(c.Blobs, NoteBlob{d, v.sizeOf(m.Repository, d)})
-		}
-	}
-	for _, name := range v.s.tagsOf(item) {
-		t, _ := v.s.tags.get(tagItem{repository: m.Repository, tag: name})
-		c.Tags = append(c.Tags, NoteTag{Name: name, Index: t.index})
-	}
-	return c
-}
-
-// sizeOf returns the size in bytes of a blob or manifest in a repository, or 0 when the repository does not have it.
-func (v View) sizeOf(repository string, d oci.Digest) int64 {
-	if l, ok := v.Link(repository, d); ok {
-		return l.Size
-	}
-	if m, ok := v.Manifest(repository, d); ok {
-		return m.Descriptor.Size
-	}
-	return 0
-}
-
 // names returns the number of repositories that link d as a blob, plus the number of those that have it as a manifest.
 func (v View) names(d oci.Digest) int {
 	h, _ := v.s.holds.get(holdItem{digest: d})
@@ -305,14 +224,4 @@ func (v View) names(d oci.Digest) int {
 func (v View) HasExpired(now time.Time) bool {
 	e, ok := v.s.expiries.items.Min()
 	return ok && e.at <= toNanos(now)
-}
-
-// HasTombstoneBefore reports whether the view has a tombstone from before limit.
-func (v View) HasTombstoneBefore(limit time.Time) bool {
-	for t := range v.s.tombstones.all() {
-		if t.time < toNanos(limit) {
-			return true
-		}
-	}
-	return false
 }

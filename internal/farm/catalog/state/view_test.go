@@ -6,8 +6,6 @@ import (
 	"io"
 	"strings"
 	"testing"
-
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestAViewDoesNotChange(t *testing.T) {
@@ -38,13 +36,10 @@ func dump(s *state) string {
 		line("link", x)
 	}
 	for x := range s.manifests.all() {
-		line("manifest", fmt.Sprintf("%+v tagged %d changed %d", *x.Manifest, x.tagged, x.changed))
+		line("manifest", fmt.Sprintf("%+v tagged %d", *x.Manifest, x.tagged))
 	}
 	for x := range s.tags.all() {
 		line("tag", x)
-	}
-	for x := range s.tombstones.all() {
-		line("tomb", x)
 	}
 	for x := range s.pins.all() {
 		line("pin", x)
@@ -54,12 +49,6 @@ func dump(s *state) string {
 	}
 	for x := range s.holds.all() {
 		line("hold", x)
-	}
-	for x := range s.byDigest.all() {
-		line("place", *x.Manifest)
-	}
-	for x := range s.manifestTombstones.all() {
-		line("grave", x)
 	}
 	for x := range s.referrers.all() {
 		line("referrer", x)
@@ -88,21 +77,4 @@ func restored(t testing.TB, raw []byte) *Machine {
 		t.Fatalf("Restore: %v", err)
 	}
 	return m
-}
-
-func TestEveryChangeOfANameIsTheLastNameChange(t *testing.T) {
-	d := oci.FromBytes(oci.SHA256, []byte("manifest"))
-	s := newState()
-	for _, do := range []Action{
-		PutManifest{Repository: "r", Descriptor: oci.Descriptor{Digest: d}},
-		PutTag{Repository: "r", Tag: "t", Digest: d},
-		DeleteTag{Repository: "r", Tag: "t"},
-		DeleteManifest{Repository: "r", Digest: d},
-	} {
-		want := s.apply(s.index+1, Command{Do: do}).Index
-		s.apply(s.index+1, Command{Do: SetSetting{Key: "k", Value: []byte("no name")}})
-		if got := (View{s}).LastNameChange(); got != want {
-			t.Errorf("LastNameChange after %T = %d; want %d", do, got, want)
-		}
-	}
 }

@@ -143,7 +143,7 @@ func (w *witness) none() {
 }
 
 // Flags of the tests with random choices. After a change of how voters are chosen or how leaders are found, run them with more
-// seeds: go test ./catalog -seeds 5.
+// seeds: go test ./internal/farm/catalog -seeds 5.
 var (
 	oneSeed    = flag.Uint64("seed", 0, "use only this seed")
 	seedFactor = flag.Int("seeds", 1, "use this many times as many seeds")
@@ -166,7 +166,7 @@ func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 			defer func() {
 				if t.Failed() {
 					test, _, _ := strings.Cut(t.Name(), "/")
-					t.Logf("repeat with: go test ./catalog -run '%s$' -seed %d", test, seed)
+					t.Logf("repeat with: go test ./internal/farm/catalog -run '%s$' -seed %d", test, seed)
 				}
 			}()
 			f(t, seed)

@@ -1,0 +1,100 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+)
+
+func newRestore(a *app) *cobra.Command {
+	var how adminapi.Restore
+	cmd := &cobra.Command{
+		Use:   "restore [FILE]",
+		Short: "Replace a catalog that has lost its quorum for good",
+		Long: `p2pctl catalog restore founds a new catalog on the server that p2pctl asks. All other
+nodes change to it, also servers that come back later.
+
+Without FILE, it goes on from the newest replica on any server that answers. If no user
+has written to that catalog, it takes the one that the servers set aside when their
+token changed. With FILE, it goes on from a backup; - is stdin. Later changes are lost.
+
+It lists the users and pins of the new catalog. Review them if a server was stolen.`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, how) }),
+	}
+	cmd.Flags().BoolVar(&how.Force, "force", false, "replace a catalog that works and that users have written to")
+	cmd.Flags().BoolVar(&how.SetAside, "set-aside", false, "go on from the catalog that the servers had before their token changed")
+	return cmd
+}
+
+// restore replaces the farm's catalog and prints what the new one has. args has the file of a backup, or nothing.
+func (a *app) restore(ctx context.Context, args []string, how adminapi.Restore) error {
+	if len(args) > 0 {
+		if how.SetAside {
+			return usageError("name a file or use --set-aside, not both")
+		}
+		backup, err := openBackup(args[0])
+		if err != nil {
+			return err
+		}
+		defer func() { _ = backup.Close() }()
+		how.Backup = backup
+	}
+	stop := a.progress("restoring", nil)
+	report, err := a.client.RestoreCatalog(ctx, how)
+	stop()
+	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusConflict {
+		return fmt.Errorf("%w; with --force it is replaced anyway", err)
+	}
+	if err != nil {
+		return err
+	}
+	return a.print(report, restoreText(report))
+}
+
+func restoreText(r adminapi.RestoreReport) string {
+	var out strings.Builder
+	fmt.Fprintf(&out, "restored %s and %s from %s\n", plural(r.Manifests, "manifest"), plural(r.Tags, "tag"), printable(r.Source))
+	if !r.LastChange.IsZero() {
+		fmt.Fprintf(&out, "its last change was at %s\n", r.LastChange.Format(time.RFC3339))
+	}
+	if len(r.Users)+len(r.Pins) == 0 {
+		return out.String() + "it has no users and no pins\n"
+	}
+	out.WriteString("\nReview its users and pins:\n")
+	for _, user := range r.Users {
+		fmt.Fprintf(&out, "  user %s\n", printable(user))
+	}
+	for _, pin := range r.Pins {
+		fmt.Fprintf(&out, "  pin  %s\n", printable(pin))
+	}
+	return out.String()
+}
+
+// openBackup opens a regular file, or stdin if file is "-". The caller closes the result.
+func openBackup(file string) (io.ReadCloser, error) {
+	if file == "-" {
+		return io.NopCloser(os.Stdin), nil
+	}
+	info, err := os.Stat(file)
+	if err != nil {
+		return nil, fmt.Errorf("restore: %w", err)
+	}
+	if !info.Mode().IsRegular() {
+		return nil, fmt.Errorf("restore from %s: not a regular file", file)
+	}
+	f, err := os.Open(file)
+	if err != nil {
+		return nil, fmt.Errorf("restore: %w", err)
+	}
+	return f, nil
+}

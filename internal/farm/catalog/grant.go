@@ -1,0 +1,68 @@
+package catalog
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// An Authorizer checks the logins of clients. The Catalog calls it only on servers, because password hashes must not reach agents.
+type Authorizer interface {
+	// Grant returns everything that a login allows. login is empty for an anonymous client. node is the member that the client has sent
+	// its login to. A wrong login is no error: see access.Grant.
+	Grant(ctx context.Context, node string, login access.Credential) (access.Grant, error)
+}
+
+// loginPatience bounds a call of Grant. Hashing a password takes a part of a second, and longer while others log in.
+const loginPatience = 8 * time.Second
+
+// Grant returns what the login of a client of this node allows on hosted repositories. A server answers itself, and isLocal is then
+// true. An agent asks a server, also without a quorum. The error is ErrNoQuorum when none answers.
+func (c *Catalog) Grant(ctx context.Context, login access.Credential) (g access.Grant, isLocal bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, loginPatience)
+	defer cancel()
+	if c.cfg.Server {
+		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, login)
+		return g, true, err
+	}
+	err = c.atAnyServer(ctx, func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
+		reply, err := client.Grant(ctx, &catalogpb.GrantRequest{Catalog: catalog, Credential: string(login)})
+		if err != nil {
+			return nil, fmt.Errorf("%w: %w", errNotLeader, err) // another server may answer
+		}
+		if reply.GetRedirect() != nil {
+			return reply.GetRedirect(), nil
+		}
+		return nil, json.Unmarshal(reply.GetGrant(), &g)
+	})
+	return g, false, err
+}
+
+// Grant checks the login of a client of the calling agent.
+func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalogpb.GrantReply, error) {
+	if p.GetCatalog() != s.catalog.ID() {
+		return &catalogpb.GrantReply{Redirect: s.catalog.redirectOf(errNotLeader)}, nil
+	}
+	var login access.Credential
+	if text := p.GetCredential(); text != "" {
+		var err error
+		if login, err = access.ParseCredential(text); err != nil {
+			return nil, status.Error(codes.InvalidArgument, err.Error())
+		}
+	}
+	caller, _ := peerid.From(ctx)
+	g, err := s.catalog.parts.Authorizer.Grant(ctx, caller, login)
+	if err != nil {
+		return nil, wireError(err)
+	}
+	raw, err := json.Marshal(g)
+	return &catalogpb.GrantReply{Grant: raw}, wireError(err)
+}

@@ -1,0 +1,103 @@
+package catalog
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// poll sends Hello to servers in rounds until ctx ends. After each round it joins, founds or changes the catalog if that is due.
+// The pause is Config.Poll on the leader and on nodes that know no leader, and four times as long on others.
+func (c *Catalog) poll(ctx context.Context) error {
+	askAll := true
+	for {
+		began := time.Now()
+		hadLeader := c.route().leader != ""
+		c.members.askAll(ctx, c.serversToAsk(askAll))
+		if err := c.chooseCatalog(ctx); err != nil && ctx.Err() == nil {
+			c.log.LogAttrs(ctx, slog.LevelError, "catalog not changed", slog.Any("error", err))
+		}
+		rt := c.route()
+		c.lastRoute.Store(&rt)
+		c.voters.wake()
+
+		pause := c.cfg.Poll
+		switch {
+		case rt.leader == "" && hadLeader:
+			pause = retryPause
+		case rt.leader != "" && rt.leader != c.cfg.Node:
+			pause *= 4
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(pause):
+			askAll = c.outage.ongoing()
+		case <-c.pollNow:
+			askAll = true
+			select {
+			case <-ctx.Done():
+				return nil
+			case <-time.After(c.cfg.Poll/2 - time.Since(began)):
+			}
+		}
+	}
+}
+
+// pollVoters makes this node ask all servers for their state soon, at most twice in Config.Poll. It does not block.
+func (c *Catalog) pollVoters() {
+	select {
+	case c.pollNow <- struct{}{}:
+	default:
+	}
+}
+
+// serversToAsk returns the IDs for the next round of poll. A node that follows a leader asks only the leader, unless all is set.
+// Servers in Raft's configuration are asked even when gossip says that they are gone: an agent can make it say so.
+func (c *Catalog) serversToAsk(all bool) []string {
+	rt := c.route()
+	follows := rt.leader != "" && rt.leader != c.cfg.Node
+	if follows && !all {
+		return []string{rt.leader}
+	}
+	ids := append(c.members.liveServers(), nodesOf(rt.servers)...)
+	slices.Sort(ids)
+	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == c.cfg.Node })
+}
+
+// maintain does the regular chores until ctx ends. It is apart from poll, whose rounds wait for hosts that do not answer.
+func (c *Catalog) maintain(ctx context.Context) error {
+	tick := time.NewTicker(c.cfg.Poll / 2)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-tick.C:
+		}
+		if r := c.local.current(); r != nil {
+			r.setCalm(c.isCalm(r))
+			r.saveApplied()
+		}
+		c.updateOutage()
+		c.outage.save()
+		c.voters.rememberLeader()
+		c.voters.wake()
+		c.members.forgetOld()
+	}
+}
+
+// calmBelow is a limit for the time that Parts.Latency adds to timeouts. At or above it, the farm's hosts count as busy. A recent
+// delay of 50 ms reaches it.
+const calmBelow = 200 * time.Millisecond
+
+// isCalm reports whether r leads, all other voters answer, and no answer was slow lately.
+func (c *Catalog) isCalm(r *replica) bool {
+	isSilentVoter := func(s *catalogpb.Server) bool {
+		return s.GetVoter() && s.GetNode() != c.cfg.Node && c.members.answeredAt(s.GetNode()).IsZero()
+	}
+	return r.leads() && c.parts.Latency.Extend(0) < calmBelow && !slices.ContainsFunc(r.wireServers(), isSilentVoter)
+}

@@ -1,0 +1,80 @@
+package catalog
+
+import (
+	"cmp"
+	"slices"
+
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// A route lists the replicas of a catalog and says which node leads.
+type route struct {
+	catalog string
+	leader  string // node ID; "" when unknown
+	servers []*catalogpb.Server
+	term    uint64
+}
+
+// route returns the newest route that this node's replica or a server's answer has. When there is neither, it returns the last
+// known servers without a leader.
+func (c *Catalog) route() route {
+	catalog := c.ID()
+	if catalog == "" {
+		return route{}
+	}
+	best := route{catalog: catalog}
+	if r := c.local.current(); r != nil {
+		best.leader, _ = r.leader()
+		best.servers, best.term = r.wireServers(), r.raft.CurrentTerm()
+	}
+	trustsOwnReplica := best.leader != "" && len(best.servers) > 0
+	for node, reply := range c.members.recentReplies() {
+		if reply.GetCatalog() != catalog || reply.GetTerm() < best.term || len(reply.GetServers()) == 0 {
+			continue
+		}
+		isBetterSource := best.leader == "" || reply.GetLeader() == node
+		if reply.GetTerm() > best.term || (isBetterSource && !trustsOwnReplica) {
+			best = route{catalog, reply.GetLeader(), reply.GetServers(), reply.GetTerm()}
+		}
+	}
+	last := c.lastRoute.Load()
+	if len(best.servers) == 0 && last != nil && last.catalog == catalog {
+		best.servers, best.term = last.servers, max(best.term, last.term)
+	}
+	return best
+}
+
+// Servers returns the sorted IDs of the servers in Raft's configuration, voters and non-voters. It does not block.
+func (c *Catalog) Servers() []string { return nodesOf(c.route().servers) }
+
+// nodesOf returns the sorted node IDs of the servers. A node that has lost its replica is in the configuration twice for a moment.
+func nodesOf(servers []*catalogpb.Server) []string {
+	ids := make([]string, 0, len(servers))
+	for _, s := range servers {
+		ids = append(ids, s.GetNode())
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}
+
+// serversByProgress returns the IDs of the servers in rt. Those with a recent answer come first: the leader, and then the others
+// by how much of the log they have applied.
+func (c *Catalog) serversByProgress(rt route) []string {
+	nodes := nodesOf(rt.servers)
+	if rt.leader != "" && !slices.Contains(nodes, rt.leader) { // a new replica lists the servers of the past until it has caught up
+		nodes = append(nodes, rt.leader)
+	}
+	replies := c.members.recentReplies()
+	leads := func(node string) int { return b2i(node == rt.leader && replies[node] != nil) }
+	slices.SortStableFunc(nodes, func(a, b string) int {
+		return cmp.Or(cmp.Compare(leads(b), leads(a)), cmp.Compare(replies[b].GetApplied(), replies[a].GetApplied()))
+	})
+	return nodes
+}
+
+func b2i(b bool) int {
+	if b {
+		return 1
+	}
+	return 0
+}

@@ -1,0 +1,74 @@
+package state
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// replacedSetting is the setting with the IDs of the catalogs that this one replaces, one a line.
+const replacedSetting = "replaced_catalogs"
+
+// hostKeys is the beginning of the keys of the settings with the list of hosts. The farm writes them by itself.
+const hostKeys = "hosts/"
+
+// Written reports whether a user has ever changed the catalog, or an operator has restored it. Nothing is lost with any other catalog.
+func (v View) Written() bool { return v.s.written }
+
+// isByUser reports whether an action makes the catalog Written.
+func isByUser(do Action) bool {
+	switch do := do.(type) {
+	case Expire:
+		return false
+	case SetSetting:
+		return !strings.HasPrefix(do.Key, hostKeys)
+	case SwapSetting:
+		return !strings.HasPrefix(do.Key, hostKeys)
+	}
+	return true
+}
+
+// Replaced returns the IDs of the catalogs that an operator has replaced by this one or by its predecessors.
+func (v View) Replaced() []string { return strings.Fields(string(v.Setting(replacedSetting))) }
+
+// Attachment returns the bytes that BackupOf has added.
+func (v View) Attachment() []byte { return v.s.attachment }
+
+// BackupOf returns a copy of v for a backup of the catalog with that ID. A catalog that is restored from it replaces that catalog.
+// attachment is other state of the farm that belongs in a backup, or nil.
+func (v View) BackupOf(catalog string, attachment []byte) View {
+	next := v.replacing([]string{catalog})
+	next.attachment = attachment
+	next.seal()
+	return View{next}
+}
+
+// Replacing returns a copy of v for a new catalog that also replaces the catalogs with these IDs, and has the given settings.
+func (v View) Replacing(catalogs []string, settings ...Setting) View {
+	next := v.replacing(catalogs)
+	next.written, next.attachment = true, nil
+	for _, one := range settings {
+		next.putSetting(one.Key, one.Value)
+	}
+	next.seal()
+	return View{next}
+}
+
+// replacing returns a copy of the state with more IDs in Replaced. The caller may change its settings.
+func (v View) replacing(catalogs []string) *state {
+	next := *v.s
+	next.settings = v.s.settings.copy()
+	ids := slices.Concat(v.Replaced(), catalogs)
+	slices.Sort(ids)
+	next.putSetting(replacedSetting, []byte(strings.Join(slices.Compact(ids), "\n")))
+	return &next
+}
+
+// Covers reports whether an operator has replaced the catalog with the ID old by the farm's current one. The current catalog then
+// decides which hosted blobs of the old one are garbage. The error is catalog.ErrNoQuorum when no leader answers.
+func (ask Reader) Covers(ctx context.Context, old string) (bool, error) {
+	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPLACED, Name: old}, false)
+	return a.GetFound(), err
+}
