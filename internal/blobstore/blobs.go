@@ -53,10 +53,9 @@ type entry struct {
 	lastUse atomic.Int64 // Unix seconds
 
 	mu           sync.Mutex
-	metadata     metadata      // as in the metadata file with its change log
+	metadata     metadata      // as in the metadata file
 	stamp        stamp         // of the metadata file; zero when the file may differ from metadata
 	stampedAt    time.Time     // when this process wrote or read the file; zero when it took the metadata from the index
-	logged       int64         // bytes in the change log
 	list         *piece.List   // complete; nil until it is needed, and when the index has lost it
 	verification *verification // the latest one; nil before the first read
 }
@@ -234,12 +233,10 @@ func (b *blobs) savePending() {
 func (b *blobs) saveToIndex(e *entry) {
 	e.mu.Lock()
 	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
-	logged, recent := e.logged > 0, time.Since(e.stampedAt) < maxFileClockTick
+	recent := time.Since(e.stampedAt) < maxFileClockTick
 	e.mu.Unlock()
 	if recent {
 		b.saveLater(e)
-	}
-	if recent || logged {
 		k.stamp, k.metadata = stamp{}, metadata{Size: k.metadata.Size}
 	}
 	b.index.Put(blobBucket, e.digest.String(), k.marshal())
@@ -253,8 +250,7 @@ func (b *blobs) install(l *piece.List, file string, m metadata) error {
 	if err := b.dir.Chmod(file, 0o444); err != nil {
 		return err
 	}
-	m, err := b.move(d, file, m)
-	if err != nil {
+	if err := b.move(d, file, m); err != nil {
 		return errors.Join(err, b.dir.Chmod(file, 0o600))
 	}
 	e := newEntry(d, m)
@@ -266,22 +262,22 @@ func (b *blobs) install(l *piece.List, file string, m metadata) error {
 }
 
 // move writes the metadata file of d and then renames file to the path of the whole blob. Both are on disk, synced,
-// when it returns. It returns the metadata as it is on disk. When the disk fails, it undoes both steps and returns the error.
-func (b *blobs) move(d oci.Digest, file string, m metadata) (metadata, error) {
+// when it returns. When the disk fails, it undoes both steps.
+func (b *blobs) move(d oci.Digest, file string, m metadata) error {
 	if err := b.dir.MakeDirs(blobDir(d)); err != nil {
-		return m, err
+		return err
 	}
-	m, err := b.writeMetadata(d, m)
-	if err != nil {
-		return m, err
+	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
+		return err
 	}
-	if err = b.dir.Rename(file, blobPath(d)); err == nil {
+	err := b.dir.Rename(file, blobPath(d))
+	if err == nil {
 		if err = b.dir.SyncDir(blobDir(d)); err == nil {
-			return m, nil
+			return nil
 		}
 		err = errors.Join(err, b.dir.Rename(blobPath(d), file))
 	}
-	return m, errors.Join(err, b.dir.Remove(metadataPath(d)))
+	return errors.Join(err, b.dir.Remove(metadataPath(d)))
 }
 
 // add adds the entry of a new whole blob to memory and to the index. It replaces an older entry of the same digest.
@@ -336,7 +332,7 @@ func (b *blobs) remove(d oci.Digest) error {
 	if err := b.dir.Remove(blobPath(d)); err != nil {
 		return err
 	}
-	return b.removeMetadata(d)
+	return b.dir.Remove(metadataPath(d))
 }
 
 // removeVersion deletes the whole blob e. It reports false, and deletes nothing, when the blob was deleted or replaced since
@@ -369,8 +365,8 @@ func (b *blobs) forget(d oci.Digest) bool {
 }
 
 // changeMetadata replaces the metadata of whole blob d by the result of change. found is false, without an error, when there
-// is no such blob. When the disk fails, the error is ErrNotStored and nothing has changed. If the hosted mark and the notes
-// stay the same, it succeeds nevertheless and keeps the change in memory, so that the pull can continue. The caller must hold
+// is no such blob. When the disk fails, the error is ErrNotStored and nothing has changed. If the hosted mark
+// stays the same, it succeeds nevertheless and keeps the change in memory, so that the pull can continue. The caller must hold
 // the digest's lock.
 func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (found bool, err error) {
 	e, err := b.find(d)
@@ -379,7 +375,7 @@ func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (fo
 	}
 	before := e.snapshot()
 	after := change(before)
-	if err = b.setMetadata(e, after); err != nil && after.equalHosting(before) {
+	if err = b.setMetadata(e, after); err != nil && after.Hosted == before.Hosted {
 		b.rememberMetadata(e, after, stamp{})
 		return true, nil
 	}
@@ -393,21 +389,14 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 	if e.snapshot().equal(m) {
 		return nil
 	}
-	logged, err := b.logChange(e, m)
-	if err == nil && !logged {
-		if m, err = b.writeMetadata(e.digest, m); err == nil {
-			err = b.dir.SyncDir(blobDir(e.digest))
-		}
+	err := b.dir.Replace(metadataPath(e.digest), m.marshal(), true)
+	if err == nil {
+		err = b.dir.SyncDir(blobDir(e.digest))
 	}
 	if err != nil {
-		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may be the new one, so no change log may continue the old one
+		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may be the new one
 		b.alarm.raise("metadata not written", err)
 		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
-	}
-	if !logged {
-		e.mu.Lock()
-		e.logged = 0
-		e.mu.Unlock()
 	}
 	b.rememberMetadata(e, m, b.stampOf(metadataPath(e.digest)))
 	return nil

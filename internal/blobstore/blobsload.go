@@ -57,7 +57,7 @@ func (b *blobs) loadDir(algorithm, name string, indexed map[oci.Digest]indexedBl
 		names[f.Name()] = true
 	}
 	for _, f := range files {
-		blob := strings.TrimSuffix(strings.TrimSuffix(f.Name(), metadataSuffix), logSuffix)
+		blob := strings.TrimSuffix(f.Name(), metadataSuffix)
 		d, err := oci.ParseDigest(algorithm + ":" + f.Name())
 		switch {
 		case err == nil && f.Type().IsRegular() && strings.HasPrefix(f.Name(), name):
@@ -91,15 +91,9 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 			}
 		}
 	}
-	if names[file.Name()+logSuffix] {
-		if raw, err := b.dir.ReadFile(changeLogPath(d), maxMetadataBytes); err == nil {
-			e.metadata, e.logged = e.metadata.applyLog(raw)
-		}
-	}
 	if e.metadata.Size != info.Size() { // no crash does this: the bytes are synced before the file gets this name
 		b.log.Warn("blob of wrong size removed", slog.String("digest", d.String()), slog.Int64("size", info.Size()))
 		b.dir.RemoveLeftover(blobPath(d), b.log)
-		b.dir.RemoveLeftover(changeLogPath(d), b.log)
 		b.dir.RemoveLeftover(metadataPath(d), b.log)
 		return
 	}

@@ -40,9 +40,6 @@ type Config struct {
 	MaxUploads   int           // uploads in progress, with the abandoned ones; default 4096
 	UploadExpiry time.Duration // an upload that was not used for this time is deleted; default 24 h
 
-	// MakeRoom is called when the upload of a client does not fit into the space for hosted blobs. It may free some of
-	// that space, and reports whether it has. It may block while the client waits. Nil frees nothing.
-	MakeRoom func(context.Context) bool
 	// MayEvict returns those of the given blobs that the farm can do without. Run calls it before it evicts. When a new
 	// blob needs space at once, blobs are evicted without a call. Nil allows all.
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest

@@ -133,14 +133,3 @@ func (e *Extents) Ranges() (all [][2]int64) {
 	}
 	return all
 }
-
-// ChangeLogEntry returns an entry of a change log that adds to the note.
-func ChangeLogEntry(version uint64, note []byte) []byte {
-	return notesChange{Version: version, Note: note}.marshal()
-}
-
-// ApplyChangeLog returns the note that a change log gives for an empty one, and how many bytes of the log count.
-func ApplyChangeLog(raw []byte, version uint64) (note []byte, end int64) {
-	m, end := metadata{Version: version}.applyLog(raw)
-	return m.Note, end
-}

@@ -98,15 +98,3 @@ func FuzzExtents(f *testing.F) {
 		}
 	})
 }
-
-// FuzzChangeLog reads a damaged change log. The part that counts must give the same note when it is read alone.
-func FuzzChangeLog(f *testing.F) {
-	f.Add(blobstore.ChangeLogEntry(7, []byte("tag")), uint64(7))
-	f.Fuzz(func(t *testing.T, raw []byte, version uint64) {
-		note, end := blobstore.ApplyChangeLog(raw, version)
-		again, endAgain := blobstore.ApplyChangeLog(raw[:end], version)
-		if end > int64(len(raw)) || endAgain != end || !bytes.Equal(note, again) {
-			t.Errorf("%d of %d bytes count and give %q; alone %d count and give %q", end, len(raw), note, endAgain, again)
-		}
-	})
-}

@@ -1,135 +1,103 @@
 package blobstore_test
 
 import (
-	"bytes"
-	"context"
 	"errors"
 	"os"
-	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-func TestPushingACachedBlobMakesItHosted(t *testing.T) {
+func TestMetadataKeepsTheFieldsOfALaterRelease(t *testing.T) {
+	const later = `"later":{"a":[1,18446744073709551615]}`
+	dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
+	d := blobstoretest.Digest(data)
+	file := metadataFile(dir, d)
+	change := func(do func(*blobstore.Store) error) []byte {
+		s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+		if err != nil {
+			t.Fatal(err)
+		}
+		err = errors.Join(do(s), s.Close())
+		raw, readErr := os.ReadFile(file)
+		if err := errors.Join(err, readErr); err != nil {
+			t.Fatal(err)
+		}
+		return raw
+	}
+	raw := change(func(s *blobstore.Store) error { return s.Put(t.Context(), d, data, pushed) })
+	if err := os.WriteFile(file, append([]byte("{"+later+","), raw[1:]...), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	for _, hosted := range []bool{false, true} { // the store reads the file first, and then its index
+		got := string(change(func(s *blobstore.Store) error { return s.SetHosted(d, hosted) }))
+		if strings.Count(got, later) != 1 || strings.Contains(got, `"hosted"`) != hosted {
+			t.Errorf("metadata after SetHosted(%t) = %s; want that change, and %s once", hosted, got, later)
+		}
+	}
+}
+
+func TestSetHostedReportsAFullDisk(t *testing.T) {
 	bad := &fault{err: syscall.ENOSPC, ops: "create", only: ".meta"}
 	bad.off.Store(true)
 	s := openFaulty(t, bad, nil)
-	data := blobstoretest.Data(9, 100_000)
+	data := blobstoretest.Data(1, 1000)
 	d := blobstoretest.Digest(data)
-	if err := s.Put(t.Context(), d, data, blobstore.Origin{Repository: nginx}); err != nil {
+	if err := s.Put(t.Context(), d, data, blobstore.Origin{}); err != nil {
 		t.Fatal(err)
 	}
-	u := startUpload(t, s)
-	appendAll(t, u, data)
 	bad.off.Store(false)
-	if err := u.Commit(t.Context(), d, pushed); !errors.Is(err, blobstore.ErrNotStored) {
-		t.Errorf("Commit that cannot be marked = %v; want ErrNotStored", err)
-	}
-	bad.off.Store(true)
-	if err := u.Commit(t.Context(), d, pushed); err != nil {
-		t.Errorf("Commit = %v; want nil", err)
-	}
-	if info, err := s.Stat(d); err != nil || !info.Hosted || !s.Linked(nginx, d) || !s.Linked(team, d) {
-		t.Errorf("Stat = %+v, %v; want it hosted, with both links", info, err)
+	if err := s.SetHosted(d, true); !errors.Is(err, blobstore.ErrNotStored) || s.Usage().Hosted != 0 {
+		t.Errorf("SetHosted = %v, with %d hosted blobs; want ErrNotStored and none", err, s.Usage().Hosted)
 	}
 }
 
-func TestHostedBlobsAreNeverEvicted(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := openStore(t, func(c *blobstore.Config) { c.MaxBytes, c.MaxHosted, c.ScrubRate = 6*mebi, 10*mebi, 0 })
-		hosted := blobstoretest.Data(0, 4*mebi)
-		u := startUpload(t, s)
-		appendAll(t, u, hosted)
-		if err := u.Commit(t.Context(), blobstoretest.Digest(hosted), pushed); err != nil {
+func TestEachHostedSeesWhatIsHostedNow(t *testing.T) {
+	s := openStore(t, nil)
+	var digests []oci.Digest
+	for k := range uint64(4) {
+		data := blobstoretest.Data(k, 1000)
+		o := blobstore.Origin{Repository: nginx}
+		if k > 0 {
+			o = pushed
+		}
+		if err := s.Put(t.Context(), blobstoretest.Digest(data), data, o); err != nil {
 			t.Fatal(err)
 		}
-		stop := running(t, s)
-		for k := range uint64(20) {
-			time.Sleep(2 * time.Minute)
-			blobstoretest.Commit(t, s, blobstoretest.Data(k+1, mebi))
-		}
-		time.Sleep(30 * time.Second)
-		if use := s.Usage(); !has(s, hosted) || use.Bytes-use.HostedBytes > 6*mebi || use.HostedBytes != 4*mebi {
-			t.Errorf("hosted blob kept: %v, usage %+v; want it kept, and the others within their budget", has(s, hosted), use)
-		}
-		big := startUpload(t, s)
-		before := s.Usage().Blobs
-		if _, err := big.Append(t.Context(), bytes.NewReader(make([]byte, 7*mebi))); !errors.Is(err, blobstore.ErrNotStored) {
-			t.Errorf("Append of more than there is room for = %v; want ErrNotStored", err)
-		}
-		if after := s.Usage().Blobs; !has(s, hosted) || after != before {
-			t.Errorf("an upload took the room of a hosted blob, or %d cached ones", before-after)
-		}
-		if err := s.SetHosted(blobstoretest.Digest(hosted), false); err != nil {
-			t.Errorf("SetHosted = %v; want nil", err)
-		}
-		appendAll(t, big, make([]byte, mebi))
-		time.Sleep(time.Hour)
-		stop()
-		if has(s, hosted) {
-			t.Error("a blob that is not hosted any more was not evicted")
-		}
-	})
-}
-
-// A peer may hand over a replica, and be told that it is stored, after eviction has chosen the same blob.
-func TestABlobThatBecomesHostedDuringEvictionStays(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		chosen := blobstoretest.Data(0, mebi)
-		var s *blobstore.Store
-		s = openStore(t, func(c *blobstore.Config) {
-			c.MaxBytes, c.ScrubRate = 10*mebi, 0
-			c.MayEvict = func(_ context.Context, ask []oci.Digest) []oci.Digest {
-				if err := s.SetHosted(blobstoretest.Digest(chosen), true); err != nil {
-					t.Errorf("SetHosted = %v; want nil", err)
-				}
-				return ask
+		digests = append(digests, blobstoretest.Digest(data))
+	}
+	want := func(digests ...oci.Digest) {
+		t.Helper()
+		var got []oci.Digest
+		s.EachHosted(func(d oci.Digest, size int64) bool {
+			if size != 1000 {
+				t.Errorf("size of %s = %d; want 1000", d, size)
 			}
+			got = append(got, d)
+			return true
 		})
-		for k := range uint64(10) {
-			blobstoretest.Commit(t, s, blobstoretest.Data(k, mebi))
-			time.Sleep(2 * time.Minute)
+		order := func(a, b oci.Digest) int { return strings.Compare(a.String(), b.String()) }
+		slices.SortFunc(got, order)
+		digests = slices.SortedFunc(slices.Values(digests), order)
+		if !slices.Equal(got, digests) {
+			t.Errorf("hosted: %v; want %v", got, digests)
 		}
-		stop := running(t, s)
-		time.Sleep(time.Minute)
-		stop()
-		if !has(s, chosen) || s.Usage().Blobs == 10 {
-			t.Errorf("hosted blob kept: %v, %d blobs; want it kept and others gone", has(s, chosen), s.Usage().Blobs)
-		}
-	})
-}
-
-func TestTheHostedMarkSurvivesTheLossOfTheIndex(t *testing.T) {
-	dir := t.TempDir()
-	s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
-	if err != nil {
+	}
+	want(digests[1:]...)
+	before := s.HostedChanges()
+	if err := errors.Join(s.SetHosted(digests[1], true), s.Link(nginx, digests[1])); err != nil || s.HostedChanges() != before {
+		t.Errorf("what changed nothing counts as a change (%v)", err)
+	}
+	if err := errors.Join(s.SetHosted(digests[0], true), s.SetHosted(digests[1], false), s.Delete(digests[2])); err != nil {
 		t.Fatal(err)
 	}
-	data := blobstoretest.Data(1, 100_000)
-	d := blobstoretest.Digest(data)
-	if err := s.Put(t.Context(), d, data, blobstore.Origin{Repository: nginx}); err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Put(t.Context(), d, data, pushed); err != nil {
-		t.Fatalf("Put of what is cached as hosted = %v; want nil", err)
-	}
-	if err := s.Close(); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Remove(filepath.Join(dir, "index.db")); err != nil {
-		t.Fatal(err)
-	}
-	s = openDir(t, dir, nil)
-	if info, err := s.Stat(d); err != nil || !info.Hosted || !s.Linked(team, d) || !s.Linked(nginx, d) {
-		t.Errorf("Stat without the index = %+v, %v; want it hosted, with its links", info, err)
-	}
-	if err := s.SetHosted(blobstoretest.Digest([]byte("none")), true); !errors.Is(err, oci.ErrNotFound) {
-		t.Errorf("SetHosted of a blob that is not here = %v; want ErrNotFound", err)
+	want(digests[0], digests[3])
+	if s.HostedChanges() != before+3 {
+		t.Errorf("%d changes; want 3", s.HostedChanges()-before)
 	}
 }

@@ -13,7 +13,6 @@ const (
 	blobsDir       = "blobs"   // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
 	partialDir     = "partial" // partial blobs: partial/<algorithm>-<hex>
 	metadataSuffix = ".meta"   // the metadata of a whole blob
-	logSuffix      = ".log"    // changes of long metadata
 	dataSuffix     = ".data"   // the bytes of a partial blob
 	stateSuffix    = ".state"  // which of those bytes are valid
 )
@@ -29,8 +28,6 @@ const (
 func blobDir(d oci.Digest) string      { return path.Join(blobsDir, d.Algorithm(), d.Hex()[:2]) }
 func blobPath(d oci.Digest) string     { return path.Join(blobDir(d), d.Hex()) }
 func metadataPath(d oci.Digest) string { return blobPath(d) + metadataSuffix }
-
-func changeLogPath(d oci.Digest) string { return blobPath(d) + logSuffix }
 
 func partialPath(d oci.Digest, suffix string) string {
 	return path.Join(partialDir, d.Algorithm()+"-"+d.Hex()+suffix)

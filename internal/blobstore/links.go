@@ -1,16 +1,11 @@
 package blobstore
 
 import (
-	"bytes"
 	"fmt"
-	"maps"
 	"slices"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
-
-// MaxNoteBytes is the size of the largest note, and of all claims beside one blob together.
-const MaxNoteBytes = 1 << 20
 
 // Link records that repo has confirmed the blob d, so that clients may read it through repo. The blob may be whole or
 // partial; without it the error is oci.ErrNotFound. When the disk does not take the change, the link holds until the
@@ -47,12 +42,15 @@ func (s *Store) Links(d oci.Digest) []oci.Repository {
 	return slices.Clone(m.Links)
 }
 
-// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. A change of the mark deletes the notes.
+// SetHosted marks a blob as hosted, so that it is never evicted, or as cached.
 // For a whole blob, the change is on disk when the result is nil.
 // The error is oci.ErrNotFound without the blob, and ErrNotStored when the disk does not take the change.
 // Only a whole blob can become hosted: the piece list of a partial one may be false.
 func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
-	change := func(m metadata) metadata { return m.withHosted(hosted) }
+	change := func(m metadata) metadata {
+		m.Hosted = hosted
+		return m
+	}
 	if !hosted {
 		return s.changeMetadata(d, change)
 	}
@@ -61,38 +59,6 @@ func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
 		return err
 	}
 	return fmt.Errorf("mark blob %s as hosted: %w", d, oci.ErrNotFound)
-}
-
-// SetNotes replaces the notes beside a blob. They are deleted with the blob. Only the caller knows what they mean: note is
-// what this node is sure of, and claims are notes of other nodes, by node ID. Empty ones are deleted. The notes of a whole
-// blob are on disk, synced, when the result is nil. Those of a partial blob may be only in memory.
-//
-// SetNotes fails with oci.ErrNotFound when there is no such blob, with ErrNotStored when the disk does not store the
-// notes, and with oci.ErrTooLarge when note, or all claims together, have more than MaxNoteBytes. The old notes then stay.
-func (s *Store) SetNotes(d oci.Digest, note []byte, claims map[string][]byte) error {
-	size := 0
-	for _, claim := range claims {
-		size += len(claim)
-	}
-	if size = max(size, len(note)); size > MaxNoteBytes {
-		return fmt.Errorf("notes of %d bytes on blob %s: %w", size, d, oci.ErrTooLarge)
-	}
-	return s.changeMetadata(d, func(m metadata) metadata {
-		m.Note, m.Claims = bytes.Clone(note), maps.Clone(claims)
-		return m
-	})
-}
-
-// Note returns the note of a blob, or nil when there is none. The caller must not change it. It reads memory only.
-func (s *Store) Note(d oci.Digest) []byte {
-	m, _ := s.metadata(d)
-	return m.Note
-}
-
-// Claims returns the notes of other nodes beside a blob, by node ID. The caller must not change them. It reads memory only.
-func (s *Store) Claims(d oci.Digest) map[string][]byte {
-	m, _ := s.metadata(d)
-	return m.Claims
 }
 
 // metadata returns the metadata of a whole or partial blob, and false without the blob.

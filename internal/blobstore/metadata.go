@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// maxMetadataBytes bounds a metadata file that is read. The notes and maxLinks links take less than a quarter of that.
+	// maxMetadataBytes bounds a metadata file that is read. maxLinks links take less than a quarter of that.
 	maxMetadataBytes = 16 << 20
 	// maxLinks bounds the links of one blob. Anybody can add a blob to any number of repositories of a public upstream.
 	maxLinks = 1000
@@ -26,20 +26,16 @@ type Origin struct {
 	Repository oci.Repository // the repository that confirmed the blob; the store links it. The zero Repository links none
 	MediaType  string         // "" when not known
 	Hosted     bool           // pushed to the farm itself: it cannot be fetched again, so it is never evicted
-	Note       []byte         // stored when the blob has no note yet (see SetNotes)
 }
 
 // A metadata holds the facts about a blob that cannot be computed from its bytes. It is stored as JSON in a file beside
-// the blob. Copies share Links, Note and Claims, so none of them is ever changed in place.
+// the blob. Copies share Links, so that is never changed in place.
 type metadata struct {
-	Size      int64             `json:"size"`
-	MediaType string            `json:"media_type,omitempty"`
-	Origin    oci.Repository    `json:"origin,omitzero"`
-	Hosted    bool              `json:"hosted,omitempty"`
-	Links     []oci.Repository  `json:"links,omitempty"` // repositories through which the blob may be read, sorted
-	Note      []byte            `json:"note,omitempty"`
-	Claims    map[string][]byte `json:"claims,omitempty"`
-	Version   uint64            `json:"version,omitempty"` // random, new each time the file is written; see notesChange
+	Size      int64            `json:"size"`
+	MediaType string           `json:"media_type,omitempty"`
+	Origin    oci.Repository   `json:"origin,omitzero"`
+	Hosted    bool             `json:"hosted,omitempty"`
+	Links     []oci.Repository `json:"links,omitempty"` // repositories through which the blob may be read, sorted
 
 	unknown string // the fields that only a later release knows, as members of a JSON object
 }
@@ -129,52 +125,28 @@ func (m metadata) withoutLink(repo oci.Repository) metadata {
 // equal reports whether m and other hold the same facts. One must have been made from the other by adding or removing
 // links: their links are compared by number alone.
 func (m metadata) equal(other metadata) bool {
-	return len(m.Links) == len(other.Links) && m.MediaType == other.MediaType && m.equalHosting(other)
-}
-
-// equalHosting reports whether m and other agree on the facts that must never be lost: the hosted mark and the notes.
-func (m metadata) equalHosting(other metadata) bool {
-	return m.Hosted == other.Hosted && bytes.Equal(m.Note, other.Note) && maps.EqualFunc(m.Claims, other.Claims, bytes.Equal)
-}
-
-// withHosted returns m with this hosted mark. A change of the mark deletes the notes, because nobody updates those of a cached
-// blob. Release v0.1.0 leaves them there.
-func (m metadata) withHosted(hosted bool) metadata {
-	if m.Hosted != hosted {
-		m.Hosted, m.Note, m.Claims = hosted, nil, nil
-	}
-	return m
+	return len(m.Links) == len(other.Links) && m.MediaType == other.MediaType && m.Hosted == other.Hosted
 }
 
 // withOrigin returns m with the information in o about a new source of the blob: it adds a link to the repository and
-// sets the media type. It keeps the origin that m has already. A hosted blob stays hosted and keeps its notes.
+// sets the media type. It keeps the origin that m has already. A hosted blob stays hosted.
 func (m metadata) withOrigin(o Origin) metadata {
 	m.MediaType = cmp.Or(o.MediaType, m.MediaType)
 	if m.Origin == (oci.Repository{}) {
 		m.Origin = o.Repository
 	}
-	m = m.withHosted(m.Hosted || o.Hosted)
-	if len(m.Note) == 0 {
-		m.Note = bytes.Clone(o.Note)
-	}
+	m.Hosted = m.Hosted || o.Hosted
 	return m.withLink(o.Repository)
 }
 
-// merged returns m with the links of both m and other. Type, origin, note, claims and unknown fields come from other if m
+// merged returns m with the links of both m and other. Type, origin and unknown fields come from other if m
 // has none. The result is hosted if either is.
 func (m metadata) merged(other metadata) metadata {
 	m.MediaType = cmp.Or(m.MediaType, other.MediaType)
 	if m.Origin == (oci.Repository{}) {
 		m.Origin = other.Origin
 	}
-	hosted := m.Hosted || other.Hosted
-	m, other = m.withHosted(hosted), other.withHosted(hosted)
-	if len(m.Note) == 0 {
-		m.Note = other.Note
-	}
-	if len(m.Claims) == 0 {
-		m.Claims = other.Claims
-	}
+	m.Hosted = m.Hosted || other.Hosted
 	if m.unknown == "" {
 		m.unknown = other.unknown
 	}

@@ -47,11 +47,11 @@ func TestAPeerUploadBecomesAWholeBlob(t *testing.T) {
 			if want := (size + mebi - 1) / mebi; int(freed.Load()) != want {
 				t.Errorf("%d chunks freed; want %d", freed.Load(), want)
 			}
-			if err := u.Commit(t.Context(), d, blobstore.Origin{Hosted: true, Note: []byte("n")}); err != nil {
+			if err := u.Commit(t.Context(), d, blobstore.Origin{Hosted: true}); err != nil {
 				t.Fatalf("Commit = %v; want nil", err)
 			}
 			got, err := blobstoretest.Read(t, s, d)
-			if info, statErr := s.Stat(d); err != nil || !bytes.Equal(got, data) || statErr != nil || !info.Hosted || string(s.Note(d)) != "n" {
+			if info, statErr := s.Stat(d); err != nil || !bytes.Equal(got, data) || statErr != nil || !info.Hosted {
 				t.Errorf("read %d bytes of %s, %v; %+v, %v", len(got), d, err, info, statErr)
 			}
 		}

@@ -1,11 +1,9 @@
 package blobstore_test
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"os"
-	"path"
 	"path/filepath"
 	"testing"
 	"testing/synctest"
@@ -53,20 +51,20 @@ func TestAnOldIndexUndoesNoChangeInTheSameClockTick(t *testing.T) {
 		dir, data := t.TempDir(), blobstoretest.Data(1, 1000)
 		d, index := blobstoretest.Digest(data), filepath.Join(dir, "index.db")
 		s := openWithVirtualFileTimes(t, dir)
-		if err := errors.Join(s.Put(t.Context(), d, data, pushed), s.SetNotes(d, []byte("old"), nil), s.Close()); err != nil {
+		if err := errors.Join(s.Put(t.Context(), d, data, pushed), s.Close()); err != nil {
 			t.Fatal(err)
 		}
 		oldIndex, oldSize := readFile(t, index), len(readFile(t, metadataFile(dir, d)))
 
 		s = openWithVirtualFileTimes(t, dir)
-		if err := errors.Join(s.SetNotes(d, nil, nil), s.Close(), os.WriteFile(index, oldIndex, 0o600)); err != nil {
+		if err := errors.Join(s.SetHosted(d, false), s.Close(), os.WriteFile(index, oldIndex, 0o600)); err != nil {
 			t.Fatal(err)
 		}
 		padded := fmt.Appendf(nil, "%-*s", oldSize, readFile(t, metadataFile(dir, d))) // JSON may end with spaces
 		replaceFile(t, metadataFile(dir, d), padded)
 
-		if note := openWithVirtualFileTimes(t, dir).Note(d); note != nil {
-			t.Errorf("Note after a crash = %q; want none, because its deletion was acknowledged", note)
+		if openWithVirtualFileTimes(t, dir).Usage().Hosted != 0 {
+			t.Error("the blob is hosted after a crash; want it cached, because that change was acknowledged")
 		}
 	})
 }
@@ -145,45 +143,6 @@ func TestTheIndexKeepsNoCopyOfAnUnreadableMetadataFile(t *testing.T) {
 			t.Errorf("Stat = %+v, %v; want a hosted blob, as its metadata file says", info, err)
 		}
 	})
-}
-
-// A hidingDisk moves the directory away after a rename, so that the following SyncDir fails.
-type hidingDisk struct {
-	disk.Kernel
-	hide bool
-}
-
-func (h *hidingDisk) Rename(root *os.Root, from, to string) error {
-	if err := h.Kernel.Rename(root, from, to); err != nil || !h.hide {
-		return err
-	}
-	return root.Rename(path.Dir(to), "hidden")
-}
-
-// P5. After the failure, the metadata file has a newer version than memory has.
-func TestANoteSurvivesAnEarlierFailureToSyncItsDirectory(t *testing.T) {
-	dir, data, calls := t.TempDir(), blobstoretest.Data(1, 1000), &hidingDisk{}
-	d, note := blobstoretest.Digest(data), bytes.Repeat([]byte("n"), 20<<10) // long enough for a change log
-	s, err := blobstore.OpenOn(blobstore.Default(dir), quiet(t), calls)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = s.Close() })
-	if err := errors.Join(s.Put(t.Context(), d, data, pushed), s.SetNotes(d, note, nil)); err != nil {
-		t.Fatal(err)
-	}
-	calls.hide = true
-	if err := s.SetNotes(d, []byte("refused"), nil); !errors.Is(err, blobstore.ErrNotStored) {
-		t.Fatalf("SetNotes = %v; want ErrNotStored", err)
-	}
-	calls.hide = false
-	note = append(note, "acknowledged"...)
-	if err := errors.Join(os.Rename(filepath.Join(dir, "hidden"), filepath.Dir(metadataFile(dir, d))), s.SetNotes(d, note, nil), s.Close()); err != nil {
-		t.Fatal(err)
-	}
-	if got := openDir(t, dir, nil).Note(d); !bytes.Equal(got, note) {
-		t.Errorf("Note after a restart = %.20q; want the acknowledged one of %d bytes", got, len(note))
-	}
 }
 
 // afterCrash opens a store on a copy of the files in dir, without those that lost names.

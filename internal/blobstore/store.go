@@ -97,7 +97,6 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	}
 	s.uploads = upload.New(upload.Config{
 		Issuer: cfg.Issuer, MaxBytes: cfg.MaxUpload, MaxUploads: cfg.MaxUploads, Expiry: cfg.UploadExpiry, SyncInterval: cfg.SyncInterval,
-		MakeRoom: cfg.MakeRoom,
 	}, dir, s.space, s.alarm.raise, log)
 	s.space.Add(s.blobs, s.partials, s.uploads)
 	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes)
@@ -270,7 +269,7 @@ func (s *Store) demote(v *verification, i int) bool {
 	if v.hasher == nil {
 		if err = s.partials.adopt(v.list, i, current.snapshot(), blobPath(d)); err == nil {
 			s.blobs.forget(d)
-			err = s.blobs.removeMetadata(d)
+			err = s.dir.Remove(metadataPath(d))
 		} else {
 			err = errors.Join(err, s.blobs.remove(d))
 		}

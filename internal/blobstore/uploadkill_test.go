@@ -26,7 +26,7 @@ func uploadData(seed uint64) []byte {
 }
 
 // uploadUntilKilled makes uploads and prints each step that the store has acknowledged: "begun SEED ID", "at SEED
-// OFFSET", "whole SEED". Every third blob comes from a peer, with a note that changes: "whole SEED", "noted SEED".
+// OFFSET", "whole SEED". Every third blob comes from a peer.
 func uploadUntilKilled(dir, seedText string) {
 	var seed uint64
 	_, _ = fmt.Sscan(seedText, &seed)
@@ -82,16 +82,10 @@ func receiveOnce(s *blobstore.Store, seed uint64, data []byte) error {
 	if err := u.AppendChunks(context.Background(), chunks(data, mebi, &freed)); err != nil {
 		return err
 	}
-	o := pushed
-	o.Note = []byte("first")
-	if err := u.Commit(context.Background(), blobstoretest.Digest(data), o); err != nil {
+	if err := u.Commit(context.Background(), blobstoretest.Digest(data), pushed); err != nil {
 		return err
 	}
 	fmt.Println("whole", seed)
-	if err := s.SetNotes(blobstoretest.Digest(data), []byte("second"), nil); err != nil {
-		return err
-	}
-	fmt.Println("noted", seed)
 	return nil
 }
 
@@ -100,7 +94,6 @@ type promises struct {
 	ids     map[uint64]string
 	offsets map[uint64]int64
 	whole   map[uint64]bool
-	noted   map[uint64]bool
 
 	starting bool // the child may have started an upload whose ID it has not printed
 }
@@ -136,7 +129,7 @@ func killUploads(t *testing.T, dir string, round int) promises {
 	}
 	killer := time.AfterFunc(time.Duration(rand.Int64N(int64(500*time.Millisecond))), func() { _ = child.Process.Kill() })
 	defer killer.Stop()
-	said := promises{map[uint64]string{}, map[uint64]int64{}, map[uint64]bool{}, map[uint64]bool{}, false}
+	said := promises{map[uint64]string{}, map[uint64]int64{}, map[uint64]bool{}, false}
 	for lines := bufio.NewScanner(out); lines.Scan(); {
 		var what, rest string
 		var seed uint64
@@ -152,8 +145,6 @@ func killUploads(t *testing.T, dir string, round int) promises {
 			said.offsets[seed] = offset
 		case "whole":
 			said.whole[seed] = true
-		case "noted":
-			said.noted[seed] = true
 		default:
 			t.Errorf("child: %s", lines.Text())
 		}
@@ -198,9 +189,6 @@ func resumeUploads(t *testing.T, dir string, said promises) (resumed int) {
 		data := uploadData(seed)
 		d := blobstoretest.Digest(data)
 		wantBlob(t, s, d, data)
-		if note := string(s.Note(d)); seed%3 == 2 && note != "second" && (note != "first" || said.noted[seed]) {
-			t.Errorf("note %q; its change was acknowledged: %v", note, said.noted[seed])
-		}
 	}
 	if said.starting {
 		cancelEmptyUpload(t, s, dir)

@@ -62,7 +62,7 @@ func (u *Upload) writeChunks(ctx context.Context, next func(context.Context) (Ch
 		if err != nil {
 			return err
 		}
-		if err := u.write(ctx, c.Parts...); err != nil {
+		if err := u.write(c.Parts...); err != nil {
 			c.free()
 			return err
 		}

@@ -44,9 +44,6 @@ type Config struct {
 	MaxUploads   int           // of clients, with the abandoned ones
 	Expiry       time.Duration // Expire deletes an upload that was not used for this time
 	SyncInterval time.Duration // how often an upload is written to disk while bytes arrive
-	// MakeRoom is called when the upload of a client does not fit. It may free disk space for hosted blobs, and reports
-	// whether it has. It may block. Nil frees nothing.
-	MakeRoom func(context.Context) bool
 }
 
 // A reserver provides disk space, as eviction.Space does.

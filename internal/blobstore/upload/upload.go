@@ -22,8 +22,6 @@ const (
 	flushStep = 8 << 20
 	// The size of an upload is not known before its end, so disk space is reserved in growing steps.
 	minReserve, maxReserve = 1 << 20, 16 << 20
-	// makeRoomTries bounds the calls of Config.MakeRoom for one write. Others may take the space that a call frees.
-	makeRoomTries = 3
 )
 
 // An Upload is a blob that a client or a peer sends. Its size and digest are not known before the end. It belongs to
@@ -99,7 +97,7 @@ func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 	for {
 		buf := <-h.free
 		n, readErr := u.fill(ctx, r, buf)
-		if err := u.write(ctx, buf[:n]); err != nil {
+		if err := u.write(buf[:n]); err != nil {
 			return err
 		}
 		h.work <- buf[:n]
@@ -141,21 +139,17 @@ func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err 
 	return n, err
 }
 
-// write appends the parts to the upload's file and advances Offset. It does not sync. It may block until there is space
-// for the upload of a client (see Config.MakeRoom). When there is no space or the append fails, it returns
-// disk.ErrNotStored, and Offset does not change.
+// write appends the parts to the upload's file and advances Offset. It does not sync. When there is no space
+// or the append fails, it returns disk.ErrNotStored, and Offset does not change.
 //
 // For the upload of a peer, write also waits until older bytes are written to disk. If that fails, write returns
 // disk.ErrNotStored with Offset already advanced, and the upload cannot continue.
-func (u *Upload) write(ctx context.Context, parts ...[]byte) error {
+func (u *Upload) write(parts ...[]byte) error {
 	us, off, n := u.store, u.Offset(), disk.TotalSize(parts)
 	if n == 0 {
 		return nil
 	}
 	err := u.reserve(off + n)
-	for tries := 0; err != nil && tries < makeRoomTries && u.makeRoom(ctx); tries++ {
-		err = u.reserve(off + n)
-	}
 	if err == nil {
 		err = us.dir.WriteAt(u.file, off, parts...)
 		if err != nil && us.space.Relieve(err, oci.Digest{}) {
@@ -199,12 +193,6 @@ func (u *Upload) reserve(end int64) error {
 	us.setSize(u.session, u.Offset(), have+need)
 	release()
 	return nil
-}
-
-// makeRoom calls Config.MakeRoom for the upload of a client, and reports whether that has freed disk space. For the upload
-// of a peer it returns false.
-func (u *Upload) makeRoom(ctx context.Context) bool {
-	return !u.session.fromPeer && u.store.cfg.MakeRoom != nil && u.store.cfg.MakeRoom(ctx)
 }
 
 // A hasher is the goroutine that hashes the buffers of one Append in order.

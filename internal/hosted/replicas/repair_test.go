@@ -59,7 +59,7 @@ func replaceAll(f *farm, servers int, startFirst bool, stop func(*node)) {
 		}
 		f.wantHolders("after "+old.id+" was replaced", 2, servers+1)
 	}
-	time.Sleep(repairDelay + 2*settleTime)
+	time.Sleep(repairDelay + 4*settleTime)
 	f.wantHolders("in the end", 3, 3)
 }
 

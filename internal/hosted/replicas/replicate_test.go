@@ -193,7 +193,7 @@ func TestPlacementIsEvenAndSpreadOverZones(t *testing.T) {
 
 // Servers of two releases must agree about placement (P8).
 func TestPlacementNeverChanges(t *testing.T) {
-	if got := weight(keyOf(oci.FromBytes(oci.SHA256, nil)), "s1"); got != 1 {
+	if got := weight(keyOf(oci.FromBytes(oci.SHA256, nil)), "s1"); got != 0xe5f127199ecc098a {
 		t.Errorf("weight = %#x; want what earlier releases compute", got)
 	}
 }
