@@ -36,8 +36,11 @@ func isRelayed(r *http.Request) bool { return r.Context().Value(relayedKey{}) !=
 // isPartOfPush reports whether a GET or HEAD is one that only a server can answer fully: the state of an upload, or a client's
 // question whether it has to upload a blob.
 func (h *Handler) isPartOfPush(r *http.Request, q request) bool {
+	if !h.isHosted(q) {
+		return false
+	}
 	asksForBlob := q.kind == kindBlob && r.Method == http.MethodHead
-	return h.isHosted(q) && (asksForBlob || q.kind == kindUpload)
+	return asksForBlob || q.kind == kindUpload
 }
 
 // passOnRead answers a request for which isPartOfPush is true, on an agent.

@@ -17,7 +17,7 @@ type replicaCache struct {
 	byPartition []atomic.Pointer[[]string] // the longest list requested so far
 }
 
-// Replicas returns the IDs of the members that should keep the n replicas of a blob, most preferred first. It returns
+// Replicas returns the IDs of the members that should cache n copies of a pinned blob, most preferred first. It returns
 // fewer when there are fewer members, and nil when n is 0 or less.
 //
 // The first one is the blob's owner. The others have the highest weight for the blob's partition, with or without

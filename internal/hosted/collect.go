@@ -134,11 +134,11 @@ func (r *Registry) collectRegularly(ctx context.Context) {
 const (
 	// collectAfter is the catalog's setting with the time before which nothing is collected by schedule, as RFC 3339.
 	collectAfter = "collect_after"
-	// collectionPause is how long nothing is collected by schedule after a catalog was restored or recovered.
+	// collectionPause is how long nothing is collected by schedule after a catalog was restored.
 	collectionPause = 7 * 24 * time.Hour
 )
 
-// CollectionPause returns the setting that stops scheduled collections in the whole farm for a week. A restored or recovered
+// CollectionPause returns the setting that stops scheduled collections in the whole farm for a week. A restored
 // catalog starts with it: blobs that this catalog does not know may be wanted, and somebody needs time to notice. Collect still works.
 func CollectionPause() catalog.Setting {
 	return catalog.Setting{Key: collectAfter, Value: []byte(time.Now().Add(collectionPause).UTC().Format(time.RFC3339))}

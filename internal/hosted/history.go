@@ -118,7 +118,7 @@ func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) tim
 }
 
 // History returns the digests that a tag has had, the latest first. It fails with oci.ErrNotFound when the tag has had none, with
-// oci.ErrDenied on an ordinary member, and with catalog.ErrNoQuorum.
+// oci.ErrDenied on an agent, and with catalog.ErrNoQuorum.
 func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Push, error) {
 	path := image.Repository.Path
 	settings, err := r.catalog.Settings(ctx, pushesOf(path), false)
@@ -137,10 +137,11 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 		history = append(history, p.Push)
 	}
 	tag, found, err := r.catalog.Tag(ctx, path, image.Tag, false)
+	isRecorded := len(history) > 0 && history[0].Digest == tag.Digest
 	switch {
 	case err != nil:
 		return nil, err
-	case found && (len(history) == 0 || history[0].Digest != tag.Digest):
+	case found && !isRecorded:
 		history = slices.Insert(history, 0, imageapi.Push{Digest: tag.Digest})
 	case len(history) == 0:
 		return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
@@ -159,7 +160,9 @@ func oldRecords(v catalog.View) []catalog.Action {
 	for _, p := range readPushes(slices.Collect(v.Settings(pushKeys, ""))) {
 		repository, _, _ := strings.Cut(strings.TrimPrefix(p.key, pushKeys), "@")
 		same := fmt.Sprint(repository, p.Digest, p.Tags)
-		if _, exists := v.Manifest(repository, p.Digest); (seen[same] || !exists) && time.Since(p.Time) > historyFor {
+		_, exists := v.Manifest(repository, p.Digest)
+		isObsolete := seen[same] || !exists
+		if isObsolete && time.Since(p.Time) > historyFor {
 			actions = append(actions, catalog.SetSetting{Key: p.key})
 		}
 		seen[same] = true

@@ -56,7 +56,8 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 		}
 		tags := g.keepAllBut(image)
 		g.keepFormerImages(image.Digest, readPushes(slices.Collect(v.Settings(pushesOf(image.Repository.Path), ""))))
-		if g.byDigest[image.Digest] == nil || image.Tag != "" && len(tags) == 0 {
+		lacksTag := image.Tag != "" && len(tags) == 0
+		if g.byDigest[image.Digest] == nil || lacksTag {
 			return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
 		}
 		for _, t := range tags {
@@ -99,7 +100,8 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	g.below(image.Digest, own)
 	g.keepPinned()
 	for _, t := range g.tags {
-		if t.Digest == image.Digest && (image.Tag == "" || t.Name == image.Tag) {
+		isNamed := image.Tag == "" || t.Name == image.Tag
+		if t.Digest == image.Digest && isNamed {
 			tags = append(tags, t)
 		} else if !own[subjectOfTag(t)] {
 			g.keep(t.Digest, "has the tag "+t.Name)

@@ -263,7 +263,7 @@ func TestManifestsThatListEachOtherTakeNoImageWithThem(t *testing.T) {
 	})
 }
 
-// A member needs only a small command for each index, and may ask the leader for the list itself.
+// A client needs only a small push for each index.
 func TestManyIndexesOfOneHugeImageDoNotFillTheMemoryOfAList(t *testing.T) {
 	r, f := newRegistry(t)
 	put := func(name string, blobs, optional []oci.Digest) oci.Digest {

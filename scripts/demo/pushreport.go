@@ -31,7 +31,7 @@ type keptReport struct {
 	Host        string `json:"host"`
 	Blobs       int    `json:"hosted_blobs"`
 	Bytes       int64  `json:"hosted_bytes"`
-	BelowCopies int    `json:"below_copies"` // one node counts each blob
+	BelowCopies int    `json:"below_copies"` // of the whole farm
 }
 
 // A lostReport is the result after the node that received the push was killed.
@@ -63,7 +63,7 @@ func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) e
 		}
 		p.Kept = append(p.Kept, keptReport{h.Name, s.Hosted.Blobs, s.Hosted.Bytes, s.Hosted.BelowCopies})
 		p.Copies = s.Hosted.Copies
-		p.BelowCopies += s.Hosted.BelowCopies
+		p.BelowCopies = max(p.BelowCopies, s.Hosted.BelowCopies)
 	}
 	return nil
 }

@@ -75,8 +75,7 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 			t.Errorf("collection, dry run %v: %+v; want 3 links and, on 3 nodes, 3 blobs of %d bytes in all", dryRun, c, bytesGone)
 		}
 	}
-	// What became of the manifest is noted beside its copies after the answer, which counts as use of them.
-	f.Eventually("the end of notes", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
+	f.Eventually("that the blobs are old enough", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
 	before := hostedOf(t, f.Nodes[0]).Blobs
 	for _, n := range f.Nodes {
 		checked(collect(t, n, true), true)

@@ -69,7 +69,18 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 		{
 			"below copies",
 			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 2, Repairing: 1}), with("b", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 1})},
-			true, `["copies : hosted blobs with fewer than 3 copies: 3; being copied again: 1"]`,
+			true, `["copies : hosted blobs with fewer than 3 copies: 2; being copied again: 1"]`,
+		},
+		{
+			"last copies",
+			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 3, LastCopy: 2, Lost: 1})},
+			true, `["copies : hosted blobs that no live server has: 1; start the missing servers, or push their images again" ` +
+				`"copies : hosted blobs that the loss of one more server would destroy: 2"]`,
+		},
+		{
+			"no users",
+			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, Open: true})},
+			false, `["access : the farm has no users, so every client on every host can replace or delete hosted images"]`,
 		},
 		{
 			"different settings",

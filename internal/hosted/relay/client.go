@@ -81,7 +81,8 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	if server != "" && len(servers) == 0 {
 		return nil, ErrServerGone
 	}
-	mayRepeat := r.ContentLength == 0 && (r.Method == http.MethodPost || r.Method == http.MethodHead)
+	isHarmless := r.Method == http.MethodPost || r.Method == http.MethodHead
+	mayRepeat := isHarmless && r.ContentLength == 0 // a body cannot be read twice
 	var response *Response
 	err := ErrNoServer
 	for _, m := range servers {

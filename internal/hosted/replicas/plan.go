@@ -152,22 +152,14 @@ func (p *planner) mustStandIn(blob key, replicas int) bool {
 
 // makePlans surveys the servers again and again until ctx ends, and makes a new plan when anything has changed.
 func (r *Replicator) makePlans(ctx context.Context) error {
-	var needed *uint64 // the index that the local catalog must reach before this server can be ready
-	catalog := ""
+	var start catalogStart
 	for {
-		if id := r.catalog.ID(); id != catalog { // a restored catalog has other indexes
-			catalog, needed = id, nil
-		}
-		if needed == nil && catalog != "" {
-			if index, err := r.catalog.Index(ctx); err == nil {
-				needed = &index
-			}
-		}
+		start.update(ctx, r.catalog)
 		// The content comes first: a push stores a blob before it links it, so the inventories are not behind.
 		content := r.catalog.Local()
 		servers := r.serversFor(ctx, content)
 		began := time.Now()
-		isCurrent := needed != nil && content.Index() >= *needed
+		isCurrent := start.catalog != "" && content.Index() >= start.index
 		r.updatePlan(newPlanner(r.cfg, servers, r.ready.Load()), content, isCurrent)
 
 		rest := r.cfg.CheckEvery * time.Duration(1+(len(servers)-1)/serversPerCheck)
@@ -177,6 +169,24 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 		if err := sleep.For(ctx, max(rest, restFactor*time.Since(began))); err != nil {
 			return err
 		}
+	}
+}
+
+// A catalogStart is the log index that this server's replica of a catalog must reach before the server can be ready.
+type catalogStart struct {
+	catalog string // its ID; "" while the index is not known
+	index   uint64
+}
+
+// update asks the leader for the index, once for each catalog.
+func (s *catalogStart) update(ctx context.Context, c Catalog) {
+	id := c.ID()
+	if id == s.catalog {
+		return
+	}
+	*s = catalogStart{}
+	if index, err := c.Index(ctx); err == nil {
+		*s = catalogStart{id, index}
 	}
 }
 
