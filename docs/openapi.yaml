@@ -737,36 +737,37 @@ components:
       - node
       - pulls
       type: object
-    RecoveryReport:
+    RestoreReport:
       properties:
-        asked:
-          type: integer
-        incomplete:
-          items:
-            type: string
-          type: array
+        catalog:
+          $ref: '#/components/schemas/NodeCatalog'
+        last_change:
+          format: date-time
+          type: string
         manifests:
           type: integer
-        schema_version:
-          type: integer
-        silent:
+        pins:
           items:
             type: string
           type: array
+        schema_version:
+          type: integer
+        source:
+          type: string
         tags:
           type: integer
-        unconfirmed:
+        users:
           items:
-            $ref: '#/components/schemas/UnconfirmedName'
+            type: string
           type: array
       required:
       - schema_version
+      - source
       - manifests
       - tags
-      - incomplete
-      - unconfirmed
-      - asked
-      - silent
+      - users
+      - pins
+      - catalog
       type: object
     Revocation:
       properties:
@@ -948,16 +949,6 @@ components:
       - upstream_bytes
       - saved_bytes
       type: object
-    UnconfirmedName:
-      properties:
-        name:
-          type: string
-        node:
-          type: string
-      required:
-      - name
-      - node
-      type: object
     UnusedLink:
       properties:
         bytes:
@@ -975,6 +966,8 @@ components:
       properties:
         bytes_received:
           type: integer
+        no_egress:
+          type: boolean
         requests:
           type: integer
         upstreams:
@@ -1041,6 +1034,8 @@ components:
           type: boolean
         leader:
           type: boolean
+        name:
+          type: string
         node:
           type: string
         problem:
@@ -1053,6 +1048,7 @@ components:
           type: string
       required:
       - node
+      - name
       - replica
       - zone
       - leader
@@ -1616,74 +1612,19 @@ paths:
       security:
       - adminToken: []
       summary: A backup of the catalog
-  /v1/catalog/bootstrap:
-    post:
-      parameters:
-      - in: query
-        name: lost
-        required: false
-        schema:
-          type: string
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/CatalogStatus'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Replace the catalog by the replica of this node
-  /v1/catalog/recover:
-    post:
-      parameters:
-      - in: query
-        name: force
-        required: false
-        schema:
-          type: boolean
-      - in: query
-        name: without_users
-        required: false
-        schema:
-          type: boolean
-      - in: query
-        name: accept
-        required: false
-        schema:
-          type: string
-      - in: query
-        name: lost
-        required: false
-        schema:
-          type: string
-      responses:
-        '200':
-          content:
-            application/json:
-              schema:
-                $ref: '#/components/schemas/RecoveryReport'
-          description: Success
-        default:
-          $ref: '#/components/responses/Error'
-      security:
-      - adminToken: []
-      summary: Rebuild the catalog from hosted manifests
   /v1/catalog/restore:
     post:
       parameters:
       - in: query
+        name: source
+        required: false
+        schema:
+          type: string
+      - in: query
         name: force
         required: false
         schema:
           type: boolean
-      - in: query
-        name: lost
-        required: false
-        schema:
-          type: string
       requestBody:
         content:
           application/octet-stream: {}
@@ -1692,13 +1633,13 @@ paths:
           content:
             application/json:
               schema:
-                $ref: '#/components/schemas/CatalogStatus'
+                $ref: '#/components/schemas/RestoreReport'
           description: Success
         default:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Replace the catalog by a backup
+      summary: Replace the catalog
   /v1/doctor:
     get:
       responses:

@@ -70,7 +70,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 		s.Alarms = append(s.Alarms, usage.Alarm)
 	}
 	s.Alarms = append(s.Alarms, n.trust.Alarms()...)
-	s.Alarms = append(s.Alarms, n.agent.Alarms()...)
+	s.Alarms = append(s.Alarms, n.warmer.Alarms()...)
 	if alarm := n.gossip.Conflict(); alarm != "" {
 		s.Alarms = append(s.Alarms, alarm)
 	}
@@ -86,7 +86,7 @@ func (o adminBackend) served(s transfer.Source) adminapi.Source {
 
 // upstreamStatus returns the counters of each upstream and their sums. A rate limit of -1 means that the upstream has sent none.
 func (o adminBackend) upstreamStatus() adminapi.Upstream {
-	u := adminapi.Upstream{Upstreams: make(map[string]adminapi.UpstreamLink)}
+	u := adminapi.Upstream{NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamLink)}
 	for name, s := range o.n.upstreams.Stats() {
 		link := adminapi.UpstreamLink{
 			BytesReceived: s.Bytes, Requests: s.Requests.Total(), RateLimit: -1, RateRemaining: -1, OpenBreaker: s.Open,

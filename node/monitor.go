@@ -62,7 +62,7 @@ func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.Pin, hidden int) {
 	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
 	defer cancel()
-	all := o.n.agent.KnownPins()
+	all := o.n.warmer.KnownPins()
 	pins = slices.DeleteFunc(all, func(p imageapi.Pin) bool { return !private && !o.knownPublic(ctx, p.Name.Repository) })
 	return pins, len(all) - len(pins)
 }

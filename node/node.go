@@ -64,7 +64,7 @@ type Node struct {
 	hosted    *hosted.Registry
 	authority *access.Authority
 	mirror    *mirror.Mirror
-	agent     *rollout.Agent
+	warmer    *rollout.Warmer
 	operator  *rollout.Operator
 	drainer   *drain.Drainer
 	pulls     *recorder.Recorder
@@ -255,7 +255,7 @@ func (n *Node) openPeerServer() {
 	n.engine.RegisterService(n.peers)
 	n.catalog.Register(n.peers)
 	n.replicas.Register(n.peers)
-	n.agent.Register(n.peers)
+	n.warmer.Register(n.peers)
 	n.drainer.Register(n.peers)
 	n.hosts.Register(n.peers)
 	n.metrics.MustRegister(

@@ -23,12 +23,12 @@ func (n *Node) openRollout(context.Context) error {
 	cfg.File, cfg.Names, cfg.Copies = filepath.Join(n.cfg.DataDir, planFile), n.cfg.Registry.Names, n.cfg.Replicas.Copies
 	_, port, _ := net.SplitHostPort(n.cfg.Registry.Listen[0])
 	cfg.Registry, cfg.DownloadLimit = "localhost:"+port, n.cfg.Peers.Download
-	n.agent = rollout.NewAgent(cfg, rollout.Parts{
+	n.warmer = rollout.NewWarmer(cfg, rollout.Parts{
 		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network, Members: n.gossip,
-		Ring: n.directory.View, Trusted: n.isServer, Transfers: n.engine,
+		Ring: n.directory.View, Transfers: n.engine,
 	}, n.log)
-	n.operator = rollout.NewOperator(n.agent)
-	n.directory.onChange = append(n.directory.onChange, n.agent.MembersChanged)
+	n.operator = rollout.NewOperator(n.warmer)
+	n.directory.onChange = append(n.directory.onChange, n.warmer.MembersChanged)
 	return nil
 }
 
@@ -37,12 +37,12 @@ type lateRollout struct{ n *Node }
 
 // Pinned implements mirror.Pins.
 func (l lateRollout) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
-	return l.n.agent.Pinned(ctx, repo, tag)
+	return l.n.warmer.Pinned(ctx, repo, tag)
 }
 
 // PullFailed implements mirror.Pins.
 func (l lateRollout) PullFailed(repo oci.Repository, d oci.Digest, err error) {
-	l.n.agent.PullFailed(repo, d, err)
+	l.n.warmer.PullFailed(repo, d, err)
 }
 
 // Check refuses changes of pinned images.
@@ -66,7 +66,7 @@ func (o adminBackend) RunImageCommand(ctx context.Context, c imageapi.Command, q
 		imageapi.Warm: op.Warm, imageapi.Progress: op.Progress, imageapi.SetPin: op.Pin, imageapi.Unpin: op.Unpin, imageapi.List: op.List,
 		imageapi.Inspect: op.Inspect, imageapi.History: op.History, imageapi.Retag: op.Retag, imageapi.Remove: op.Remove,
 	}[c](ctx, q)
-	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream, or by a leader of an older release
+	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream
 		return result, fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
 	}
 	return result, adminError(err)

@@ -34,7 +34,7 @@ func (n *Node) Run(ctx context.Context) error {
 	runTransfer(n.tracker.Run)
 	runFarm(n.directory.run)
 	runFarm(n.directory.activate)
-	runFarm(n.agent.Run)
+	runFarm(n.warmer.Run)
 	runFarm(n.monitor.Run)
 	runFarm(n.hosts.Run)
 	if n.cfg.Egress == EgressAuto {

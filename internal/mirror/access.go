@@ -69,7 +69,7 @@ func (m *Mirror) authorize(ctx context.Context, caller access.Caller, s subject)
 			return a, err
 		}
 		if caller.Authorization == "" || caller.OwnName {
-			return answer{}, m.refuse(ctx, caller, s.repo, err)
+			return answer{}, m.refuse(ctx, caller, s, err)
 		}
 	}
 
@@ -89,16 +89,17 @@ func (m *Mirror) authorize(ctx context.Context, caller access.Caller, s subject)
 func credentialMayHelp(err error) bool { return isRefused(err) || isMissing(err) || isRateLimited(err) }
 
 // refuse returns the error for a client without a credential for the upstream. cause is the upstream's answer to an anonymous request.
-func (m *Mirror) refuse(ctx context.Context, caller access.Caller, repo oci.Repository, cause error) error {
+func (m *Mirror) refuse(ctx context.Context, caller access.Caller, s subject, cause error) error {
+	forbiddenLayer := errors.Is(cause, oci.ErrDenied) && m.prefetch.isNamedByOpenManifest(s.repo, s.ref.Digest)
 	switch {
 	case isMissing(cause):
 		return oci.ErrNotFound
-	case isRateLimited(cause):
+	case isRateLimited(cause), forbiddenLayer:
 		return cause
 	case caller.OwnName: // this client's credential is meant for the farm itself, and must not reach an upstream
-		return &access.DeniedError{Message: "private images of " + repo.Upstream + " are not served under the farm's own name"}
+		return &access.DeniedError{Message: "private images of " + s.repo.Upstream + " are not served under the farm's own name"}
 	}
-	return m.unauthorized(ctx, caller, repo)
+	return m.unauthorized(ctx, caller, s.repo)
 }
 
 // refusalStep is the unit that the duration of refusals is rounded up to.

@@ -99,15 +99,11 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, s subject) (tracker.An
 	})
 }
 
-// answerHosted returns a hosted manifest, or the size of a hosted blob. The node that asks has checked its client's permission.
+// answerHosted returns a hosted manifest. The node that asks has checked its client's permission.
 func (m *Mirror) answerHosted(ctx context.Context, s subject) (tracker.Answer, error) {
 	d := s.ref.Digest
-	if !s.isLink() {
+	if s.kind != tracker.GetManifest {
 		return tracker.Answer{}, fmt.Errorf("%w: question of kind %d about a hosted repository", oci.ErrUnsupported, s.kind)
-	}
-	if s.kind == tracker.StatBlob {
-		size, err := m.hosted.ResolveBlob(ctx, s.repo, d)
-		return tracker.Answer{Digest: d, Size: size}, err
 	}
 	if mediaType, raw, err := m.store.Manifest(d); err == nil {
 		return tracker.Answer{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, nil

@@ -1,6 +1,7 @@
 package mirror
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -59,10 +60,13 @@ func (u *Upstreams) ask(ctx context.Context, s subject, r rights, request func(i
 	if err != nil {
 		return answer{}, err
 	}
-	last, _ := u.refusals.Get(s.repo)
-	err = last.err // the result when there is no identity to try
+	identities := u.identities(client, s, r)
+	if len(identities) == 0 {
+		last, _ := u.refusals.Get(s.repo)
+		return answer{}, cmp.Or(last.err, oci.ErrUnauthorized)
+	}
 	var anonymousErr error
-	for _, who := range u.identities(client, s, r) {
+	for _, who := range identities {
 		if isRateLimited(anonymousErr) && !who.shared && u.wasOpen(s) {
 			break // a rate limit must not turn public content into private content
 		}
@@ -86,9 +90,6 @@ func (u *Upstreams) ask(ctx context.Context, s subject, r rights, request func(i
 		if ctx.Err() != nil || !credentialMayHelp(err) {
 			break
 		}
-	}
-	if err == nil { // the refusal was set between the two looks at it
-		err = oci.ErrUnauthorized
 	}
 	return answer{}, err
 }

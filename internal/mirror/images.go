@@ -111,13 +111,21 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 
 // Manifest fetches the manifest d of repo to this node's disk, and returns it. A failed write is no error: the store raises an alarm.
 func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error) {
-	defer func() { _ = c.m.store.FlushManifest(d) }()
 	if c.m.hosts(repo) {
-		found, err := c.m.hostedManifest(ctx, repo, oci.Reference{Digest: d}, true)
-		return found.MediaType, found.Raw, err
+		var found Manifest
+		found, err = c.m.hostedManifest(ctx, repo, oci.Reference{Digest: d}, true)
+		mediaType, raw = found.MediaType, found.Raw
+	} else {
+		var a answer
+		a, err = c.m.lookUp(ctx, digestSubject(repo, d), withCredentials)
+		mediaType, raw = a.MediaType, a.Body
 	}
-	a, err := c.m.lookUp(ctx, digestSubject(repo, d), withCredentials)
-	return a.MediaType, a.Body, err
+	if err != nil {
+		return "", nil, err
+	}
+	_ = c.m.store.FlushManifest(d)
+	_ = c.m.store.Link(repo, d) // for Known; the manifest may have been on disk for another reason
+	return mediaType, raw, nil
 }
 
 // HeldManifest returns the manifest d from any node that has it. It asks no upstream, and stores nothing.

@@ -75,7 +75,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	want := transfer.Want{Repository: repo, Digest: d, Size: m.prefetch.sizeOf(repo, d)}
 	if !ranged && m.prefetch.isNamedByOpenManifest(repo, d) && !m.isStored(d) {
 		b, err := m.openBeforeCheck(ctx, want)
-		if !isRefused(err) { // else the layer needs the client's credential, which the check below provides
+		if !errors.Is(err, oci.ErrUnauthorized) { // else the layer needs the client's credential, which the check below provides
 			return b, err
 		}
 	}

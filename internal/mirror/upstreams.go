@@ -135,10 +135,15 @@ func (u *Upstreams) readBlob(ctx context.Context, r transfer.Reader, d oci.Diges
 		size, err := read(c)
 		return answer{Digest: d, Size: size}, err
 	})
-	if err == nil && u.cfg.Server {
-		u.answers.set(s, link)
+	if err != nil || !u.cfg.Server {
+		return link.Size, err
 	}
-	return link.Size, err
+	size := link.Size
+	if known, _ := u.answers.get(s); known.Size > 0 { // some upstreams name a wrong size in their answers to ranges
+		link.Size = known.Size
+	}
+	u.answers.set(s, link)
+	return size, nil
 }
 
 // Prepare gets the token that a request for a blob of repo will need, so that the request itself starts sooner. It blocks until the

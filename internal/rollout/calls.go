@@ -52,27 +52,24 @@ type reply struct {
 // A call is a method of the service Rollout.
 type call struct {
 	name    string
-	answer  func(*Agent, context.Context, request) (reply, error)
+	answer  func(*Warmer, context.Context, request) (reply, error)
 	timeout time.Duration
-	open    bool // ordinary members may make it
 }
 
-// quickCall is the longest timeout of a call that must not wait for a list of images.
-const quickCall = 5 * time.Second
-
-// The calls; rollout.proto describes them.
+// The calls. rollout.proto describes them, and the table of roles in package peers says who may make them.
 var (
-	callCheck        = call{name: "Check", answer: (*Agent).check, timeout: time.Minute}
-	callProgress     = call{name: "Progress", answer: (*Agent).report, timeout: 5 * time.Second}
-	callSync         = call{name: "Sync", answer: (*Agent).sync, timeout: time.Minute}
-	callResolve      = call{name: "Resolve", answer: (*Agent).resolve, timeout: time.Minute}
-	callLastKnown    = call{name: "LastKnown", answer: (*Agent).lastKnown, timeout: 5 * time.Second, open: true}
-	callListStored   = call{name: "ListStored", answer: (*Agent).listStored, timeout: 30 * time.Second, open: true}
-	callWatch        = call{name: "Watch", answer: (*Agent).watch, timeout: 2 * time.Second, open: true}
-	callRemoveCached = call{name: "RemoveCached", answer: (*Agent).removeCached, timeout: time.Minute}
-	callChange       = call{name: "Change", answer: (*Agent).change, timeout: time.Minute}
-	callListHosted   = call{name: "ListHosted", answer: (*Agent).listHosted, timeout: time.Minute, open: true}
-	callRetain       = call{name: "Retain", answer: (*Agent).retain, timeout: 10 * time.Minute}
+	callCheck        = call{name: "Check", answer: (*Warmer).check, timeout: time.Minute}
+	callProgress     = call{name: "Progress", answer: (*Warmer).report, timeout: 5 * time.Second}
+	callSync         = call{name: "Sync", answer: (*Warmer).sync, timeout: time.Minute}
+	callResolve      = call{name: "Resolve", answer: (*Warmer).resolve, timeout: time.Minute}
+	callLastKnown    = call{name: "LastKnown", answer: (*Warmer).lastKnown, timeout: 5 * time.Second}
+	callListStored   = call{name: "ListStored", answer: (*Warmer).listStored, timeout: 30 * time.Second}
+	callListTagged   = call{name: "ListTagged", answer: (*Warmer).listStored, timeout: 30 * time.Second}
+	callWatch        = call{name: "Watch", answer: (*Warmer).watch, timeout: 2 * time.Second}
+	callRemoveCached = call{name: "RemoveCached", answer: (*Warmer).removeCached, timeout: time.Minute}
+	callChange       = call{name: "Change", answer: (*Warmer).change, timeout: time.Minute}
+	callListHosted   = call{name: "ListHosted", answer: (*Warmer).listHosted, timeout: time.Minute}
+	callRetain       = call{name: "Retain", answer: (*Warmer).retain, timeout: 10 * time.Minute}
 )
 
 // errorCodes lists the errors that errors.Is still matches after they have come from another node.
@@ -80,7 +77,7 @@ var errorCodes = []struct {
 	err  error
 	code codes.Code
 }{
-	{imageapi.ErrNotTrusted, codes.PermissionDenied},
+	{imageapi.ErrNotServer, codes.PermissionDenied},
 	{imageapi.ErrRefused, codes.FailedPrecondition},
 	{oci.ErrDenied, codes.FailedPrecondition},
 	{oci.ErrNotFound, codes.NotFound},
@@ -88,30 +85,18 @@ var errorCodes = []struct {
 }
 
 // Register adds the calls of other nodes to a server.
-func (a *Agent) Register(s grpc.ServiceRegistrar) {
-	rolloutpb.RegisterRolloutServer(s, &server{agent: a})
+func (wr *Warmer) Register(s grpc.ServiceRegistrar) {
+	rolloutpb.RegisterRolloutServer(s, &server{warmer: wr})
 }
 
-// serve answers a call of another node. It fails with a gRPC status when the caller lacks the right, the request is no JSON, or the
-// answer fails. It answers one quick and one slow call of ordinary members at a time, so that they cannot use up the processors.
+// serve answers a call of another node. The errors in errorCodes keep their meaning.
 func (s *server) serve(ctx context.Context, c call, d *document) (*document, error) {
 	var q request
 	q.caller, _ = peerid.From(ctx)
-	if !s.agent.parts.Trusted(q.caller) {
-		if !c.open {
-			return nil, status.Error(codes.PermissionDenied, imageapi.ErrNotTrusted.Error())
-		}
-		turn := &s.ordinary
-		if c.timeout <= quickCall {
-			turn = &s.ordinaryQuick
-		}
-		turn.Lock()
-		defer turn.Unlock()
-	}
 	if err := errors.Join(ctx.Err(), json.Unmarshal(d.GetJson(), &q)); err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	r, err := c.answer(s.agent, ctx, q)
+	r, err := c.answer(s.warmer, ctx, q)
 	for _, known := range errorCodes {
 		if errors.Is(err, known.err) {
 			return nil, status.Error(known.code, err.Error())
@@ -134,22 +119,22 @@ func (e *remoteError) Error() string { return e.text }
 func (e *remoteError) Unwrap() error { return e.kind }
 
 var (
-	errGone       = errors.New("is gone")
-	errOldRelease = errors.New("runs an older release")
-	errNoAnswer   = errors.New("does not answer")
+	errGone     = errors.New("is gone")
+	errNoAnswer = errors.New("does not answer")
 )
 
-// ask makes a call to a member, which may be this node. It fails with the member's error, with errGone and with errNoAnswer.
-func (a *Agent) ask(ctx context.Context, m member.Member, c call, q request) (r reply, err error) {
-	ctx, cancel := a.parts.Peers.Latency.WithTimeout(ctx, c.timeout)
+// ask makes a call to a member, which may be this node. Besides the member's own errors, it returns errGone and errNoAnswer.
+func (wr *Warmer) ask(ctx context.Context, m member.Member, c call, q request) (r reply, err error) {
+	ctx, cancel := wr.parts.Peers.Latency.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	if q.caller = a.parts.Members.Self().ID; m.ID == q.caller {
-		return c.answer(a, ctx, q)
+	q.caller = wr.parts.Members.Self().ID
+	if m.ID == q.caller {
+		return c.answer(wr, ctx, q)
 	}
 	if !m.Alive() {
 		return r, errGone
 	}
-	conn, err := a.parts.Peers.Conn(m.PeerAddr)
+	conn, err := wr.parts.Peers.Conn(m.PeerAddr)
 	if err != nil {
 		return r, err
 	}
@@ -158,7 +143,7 @@ func (a *Agent) ask(ctx context.Context, m member.Member, c call, q request) (r 
 		return r, err
 	}
 	answer, method := &document{}, "/"+rolloutpb.Rollout_ServiceDesc.ServiceName+"/"+c.name
-	if err := a.parts.Peers.Watch(ctx, m, func(ctx context.Context) error { // the member may have restarted a moment ago
+	if err := wr.parts.Peers.Watch(ctx, m, func(ctx context.Context) error { // the member may have restarted a moment ago
 		return peerid.Bind(conn, m.ID).Invoke(ctx, method, &document{Json: raw}, answer, grpc.WaitForReady(true))
 	}); err != nil {
 		return r, callError(err)
@@ -173,9 +158,6 @@ func callError(err error) error {
 	if errors.Is(err, peers.ErrSilent) || slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled}, s.Code()) {
 		return errNoAnswer
 	}
-	if s.Code() == codes.Unimplemented {
-		return errOldRelease
-	}
 	e := &remoteError{text: fmt.Sprintf("%.500s", s.Message())}
 	for _, known := range slices.Backward(errorCodes) {
 		if known.code == s.Code() {
@@ -188,19 +170,29 @@ func callError(err error) error {
 // An outcome is the reply or the error of one member.
 type outcome struct {
 	reply
-	id  string
-	err error
+	member member.Member
+	err    error
+}
+
+// host returns the member's progress, or the error of the call.
+func (o outcome) host() imageapi.Host {
+	h := o.Host
+	if o.err != nil {
+		h = imageapi.Host{Error: o.err.Error()}
+	}
+	h.ID, h.Error = o.member.ID, fmt.Sprintf("%.500s", h.Error)
+	return h
 }
 
 // askAll makes the same call to all these members, and returns their outcomes in the same order.
-func (a *Agent) askAll(ctx context.Context, members []member.Member, c call, q request) []outcome {
+func (wr *Warmer) askAll(ctx context.Context, members []member.Member, c call, q request) []outcome {
 	outcomes := make([]outcome, len(members))
 	var g errgroup.Group
 	g.SetLimit(peers.MaxParallel)
 	for i, m := range members {
 		g.Go(func() error {
-			r, err := a.ask(ctx, m, c, q)
-			outcomes[i] = outcome{r, m.ID, err}
+			r, err := wr.ask(ctx, m, c, q)
+			outcomes[i] = outcome{r, m, err}
 			return nil
 		})
 	}
@@ -212,24 +204,23 @@ func (a *Agent) askAll(ctx context.Context, members []member.Member, c call, q r
 func failures(outcomes []outcome) (failed []imageapi.Host) {
 	for _, o := range outcomes {
 		if o.err != nil {
-			failed = append(failed, imageapi.Host{ID: o.id, Error: o.err.Error()})
+			failed = append(failed, o.host())
 		}
 	}
 	return failed
 }
 
-// askLeader makes a call to the leader of the catalog. It repeats the call twice while the leader changes. It fails with the leader's
-// error, and with catalog.ErrNoQuorum.
-func (a *Agent) askLeader(ctx context.Context, c call, q request) (r reply, err error) {
+// askLeader makes a call to the leader of the catalog. It repeats the call twice while the leader changes.
+func (wr *Warmer) askLeader(ctx context.Context, c call, q request) (r reply, err error) {
 	for attempt := 1; ; attempt++ {
-		// This waits for an election, and fails for a leader of an older release.
-		if err := a.follower.since(ctx, time.Now()).err; err != nil {
+		// This waits for an election.
+		if err := wr.follower.since(ctx, time.Now()).err; err != nil {
 			return r, err
 		}
-		leader, members := a.parts.Catalog.Status().Leader, a.parts.Members.Members()
+		leader, members := wr.parts.Catalog.Status().Leader, wr.parts.Members.Members()
 		err = errGone
-		if i := slices.IndexFunc(members, func(m member.Member) bool { return m.ID == leader }); i >= 0 && a.parts.Trusted(leader) {
-			r, err = a.ask(ctx, members[i], c, q)
+		if i := slices.IndexFunc(members, func(m member.Member) bool { return m.ID == leader }); i >= 0 {
+			r, err = wr.ask(ctx, members[i], c, q)
 		}
 		if errors.Is(err, errGone) || errors.Is(err, errNoAnswer) {
 			err = fmt.Errorf("%w: its leader %w", catalog.ErrNoQuorum, err)

@@ -55,7 +55,7 @@ type Members interface {
 	Members() []member.Member
 }
 
-// Parts holds the dependencies of an Agent and an Operator. All are needed.
+// Parts holds the dependencies of a Warmer and an Operator. All are needed.
 type Parts struct {
 	Store     *blobstore.Store
 	Catalog   *catalog.Catalog
@@ -65,6 +65,4 @@ type Parts struct {
 	Transfers *transfer.Engine
 	Members   Members
 	Ring      func() *ring.View
-	// Trusted reports whether a node has the right to vote.
-	Trusted func(id string) bool
 }

@@ -46,8 +46,7 @@ func readContent(read manifestReader, d oci.Digest, platforms []string) (content
 	return c, errors.Join(errs...)
 }
 
-// add adds one manifest with its blobs. If it is an index, add returns the manifests for the platforms. It fails when read does, for an
-// invalid manifest, and with errNoPlatform.
+// add adds one manifest with its blobs. If it is an index, add returns the manifests for the platforms.
 func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]oci.Digest, error) {
 	mediaType, raw, err := read(d)
 	if err != nil {
@@ -57,7 +56,8 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	if err != nil {
 		return nil, err
 	}
-	if c.sizes[d] = int64(len(raw)); m.Index() {
+	c.sizes[d] = int64(len(raw))
+	if m.Index() {
 		return choosePlatforms(raw, platforms)
 	}
 	var blobs []oci.Descriptor
@@ -95,7 +95,7 @@ func (e indexEntry) fit(platform string) int {
 		return 1
 	case p.OS != os || p.Architecture != architecture:
 		return 0
-	case p.Variant == variant || isUsual(p.Variant) && isUsual(variant):
+	case p.Variant == variant, isUsual(p.Variant) && isUsual(variant):
 		return 2
 	case variant == "":
 		return 1

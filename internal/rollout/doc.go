@@ -1,12 +1,14 @@
 // Package rollout pins tags and fills the caches of hosts before a deployment. It also lists and removes images for operators.
 //
-// The catalog has the plan: all pins, and all images to keep warm. An Operator changes the plan. The Agent of every node follows it.
+// The catalog has the plan: all pins, and all images to keep warm. An Operator changes the plan. The Warmer of every node follows it.
 // So a host that joins late or comes back needs no command: it reads the plan. ADR 21 explains why all hosts switch at the same moment.
 //
 //   - plan.go, follower.go: the plan, and this node's copy of it.
-//   - agent.go, task.go, content.go: what this node fetches and keeps for the plan.
+//   - warmer.go, task.go, content.go: what this node fetches and keeps for the plan.
 //   - operator.go, warm.go, images.go, onpush.go: the commands. hosts.go selects their hosts.
 //   - calls.go, server.go, leader.go, stored.go: the calls between nodes, and their answers.
 //
-// Package mirror fetches the content, and package hosted changes hosted names. An Agent and an Operator may be shared by goroutines.
+// Only servers change the plan or tell a node about it. Commands that change something run on a server.
+//
+// Package mirror fetches the content, and package hosted changes hosted names. A Warmer and an Operator may be shared by goroutines.
 package rollout

@@ -93,7 +93,8 @@ func (f *follower) readOnce(ctx context.Context) error {
 	f.mu.Unlock()
 
 	found, err := f.read(ctx, old.plan.Hash)
-	if now.err = err; err != nil { // else the leader's clock decides
+	now.err = err
+	if err != nil { // else the leader's clock decides
 		now.plan = old.plan.withoutExpired()
 	} else if !bytes.Equal(found.Hash, old.plan.Hash) {
 		now.plan = parsePlan(found)
@@ -115,8 +116,7 @@ func (f *follower) readOnce(ctx context.Context) error {
 	return err
 }
 
-// answered reports whether the leader has answered, so that another read would give no better plan.
-func (r reading) answered() bool { return r.err == nil || errors.Is(r.err, oci.ErrUnsupported) }
+func (r reading) answered() bool { return r.err == nil }
 
 // expectFarm makes requests for tags wait for the plan again, if the last read has failed. Call it when the farm may be back.
 func (f *follower) expectFarm() {
@@ -165,7 +165,8 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 	from, deadline := arrived, arrived.Add(f.cfg.Patience)
 	_, wasPinned := r.plan.Pins[tag]
 	if !wasPinned {
-		if from = arrived.Add(-planFresh); r.answered() && !r.began.Before(from) {
+		from = arrived.Add(-planFresh)
+		if r.answered() && !r.began.Before(from) {
 			return oci.Digest{}, false
 		}
 		if patientUntil.Before(deadline) {
@@ -174,11 +175,18 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	for r = f.since(ctx, from); !r.answered() && ctx.Err() == nil && (wasPinned || f.isPatient()); {
+	r = f.since(ctx, from)
+	for !r.answered() && ctx.Err() == nil {
+		if !wasPinned && !f.isPatient() {
+			break
+		}
 		r = f.since(ctx, r.began.Add(1))
 	}
 	pin, ok := r.plan.Pins[tag]
-	return pin.Name.Digest, ok && (r.err == nil || !expired(pin.Until))
+	if !r.answered() && expired(pin.Until) { // with an answer, the leader's clock decides
+		return oci.Digest{}, false
+	}
+	return pin.Name.Digest, ok
 }
 
 // waitLimit returns until when a request for a tag without a pin waits for the plan. The caller holds f.mu.
@@ -197,7 +205,7 @@ func (f *follower) isPatient() bool {
 	return f.patientUntil.IsZero() || time.Now().Before(f.patientUntil)
 }
 
-// save writes the last plan to Config.File, unless the file has it already. It fails when the write fails.
+// save writes the last plan to Config.File, unless the file has it already.
 func (f *follower) save() error {
 	f.saving.Lock()
 	defer f.saving.Unlock()

@@ -80,7 +80,7 @@ func (s selector) selects(m member.Member) bool {
 	return s.names(m) || slices.Contains(strings.Split(s.Text, ","), "zone="+m.Zone)
 }
 
-// names reports whether the selector has the ID of m, or the host name with which the ID begins.
+// names reports whether the selector has the name or the ID of m.
 func (s selector) names(m member.Member) bool {
 	names := strings.Split(s.Text, ",")
 	return slices.Contains(names, m.ID) || slices.Contains(names, m.Name)

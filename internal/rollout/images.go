@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
@@ -18,7 +19,7 @@ func (o *Operator) List(ctx context.Context, q imageapi.Request) (imageapi.Resul
 	if !slices.Contains([]string{"", imageapi.Hosted, imageapi.Cached}, q.Kind) {
 		return imageapi.Result{}, fmt.Errorf("%w kind %.40q", imageapi.ErrInvalid, q.Kind)
 	}
-	return o.list(ctx, o.agent.follower.since(ctx, time.Now()).plan, q.Kind, request{})
+	return o.list(ctx, o.warmer.follower.since(ctx, time.Now()).plan, q.Kind, request{})
 }
 
 // Inspect returns the first image in q.Images, once for each tag of its digest, and its pins.
@@ -27,7 +28,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	if err != nil {
 		return out, err
 	}
-	p := o.agent.follower.since(ctx, time.Now()).plan
+	p := o.warmer.follower.since(ctx, time.Now()).plan
 	image, err := o.served(ctx, p, images[0], true)
 	if errors.Is(err, oci.ErrNotFound) { // a digest that may suit only one platform is shown without the tag
 		image, err = o.served(ctx, p, images[0], false)
@@ -44,7 +45,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 
 // kindOf returns imageapi.Hosted or imageapi.Cached.
 func (o *Operator) kindOf(image oci.Image) string {
-	if o.agent.parts.Hosted.Hosts(image.Repository) {
+	if o.warmer.parts.Hosted.Hosts(image.Repository) {
 		return imageapi.Hosted
 	}
 	return imageapi.Cached
@@ -53,40 +54,50 @@ func (o *Operator) kindOf(image oci.Image) string {
 // list asks the leader for hosted images, and all members for what they have. kind and q select among the images; see listReply.
 func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (imageapi.Result, error) {
 	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
-	all.self = o.agent.parts.Members.Self().ID
-	outcomes := o.agent.askAll(ctx, o.members(nil), callListStored, q)
-	for _, r := range outcomes {
-		all.add(r.id, listReply(r.Images, q).Images, o.agent.parts.Trusted(r.id)) // a hostile member ignores q
+	// An operator may pin a listed tag, so only servers say what tags mean. The table of roles checks that for ListTagged.
+	ofServers := o.warmer.askAll(ctx, o.members(isServer), callListTagged, q)
+	ofAgents := o.warmer.askAll(ctx, o.members(func(m member.Member) bool { return !m.Server }), callListStored, q)
+	for _, r := range ofServers {
+		all.add(r.member.ID, r.Images)
+	}
+	for _, r := range ofAgents {
+		all.add(r.member.ID, withoutTags(listReply(r.Images, q).Images)) // a stolen agent ignores q
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted }) // only the catalog knows them
 	if kind != imageapi.Cached {
-		r, err := o.agent.askLeader(ctx, callListHosted, q)
+		r, err := o.warmer.askLeader(ctx, callListHosted, q)
 		if err != nil {
 			return imageapi.Result{}, err
 		}
-		all.add("", r.Images, true)
+		all.add("", r.Images)
 	}
 	for _, pin := range p.Pins {
 		all.pinned[pin.Name] = true
-		all.add("", listReply([]imageapi.Image{{Name: pin.Name}}, q).Images, true)
+		all.add("", listReply([]imageapi.Image{{Name: pin.Name}}, q).Images)
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return kind != "" && o.kindOf(name) != kind })
 	out := o.describe(all.images()...)
-	out.Failed, out.Truncated = failures(outcomes), all.truncated
+	out.Failed, out.Truncated = failures(slices.Concat(ofServers, ofAgents)), all.truncated
 	return out, nil
+}
+
+func withoutTags(images []imageapi.Image) []imageapi.Image {
+	for i := range images {
+		images[i].Name.Tag = ""
+	}
+	return images
 }
 
 // An inventory combines the lists of several nodes.
 type inventory struct {
-	self      string             // the ID of this node
-	names     map[oci.Image]bool // true when this node or a trusted one lists the name
+	names     map[oci.Image]bool
 	facts     map[oci.Digest]imageapi.Image
 	pinned    map[oci.Image]bool
 	truncated bool
 }
 
-// add adds the list of a node. The largest size of an image counts. Only trusted nodes say what tags mean: an operator may pin that.
-func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
+// add adds the list of a node. The largest size of an image counts, unless the catalog, whose node is "", has one.
+func (v *inventory) add(node string, images []imageapi.Image) {
 	v.truncated = v.truncated || len(images) >= imageapi.MaxListed
 	receives := map[oci.Digest]bool{}
 	for _, i := range images[:min(len(images), imageapi.MaxListed)] {
@@ -94,20 +105,20 @@ func (v *inventory) add(node string, images []imageapi.Image, trusted bool) {
 			continue
 		}
 		f := v.facts[i.Name.Digest]
-		if !trusted {
-			i.Name.Tag = ""
-		}
-		if cmp.Or(cmp.Compare(i.Bytes, f.Bytes), cmp.Compare(i.SharedBytes, f.SharedBytes)) > 0 || node == "" && i.Bytes > 0 {
+		larger := cmp.Or(cmp.Compare(i.Bytes, f.Bytes), cmp.Compare(i.SharedBytes, f.SharedBytes)) > 0
+		fromCatalog := node == "" && i.Bytes > 0
+		if larger || fromCatalog {
 			f.Bytes, f.SharedBytes = i.Bytes, i.SharedBytes
 		}
-		if len(i.Hosts) > 0 && (len(f.Hosts) == 0 || f.Hosts[len(f.Hosts)-1] != node) { // a node speaks only for itself
+		counted := len(f.Hosts) > 0 && f.Hosts[len(f.Hosts)-1] == node
+		if len(i.Hosts) > 0 && !counted { // a node speaks only for itself
 			f.Hosts = append(f.Hosts, node)
 		}
 		if i.Receiving > 0 && !receives[i.Name.Digest] {
 			receives[i.Name.Digest] = true
 			f.Receiving++
 		}
-		v.names[i.Name], v.facts[i.Name.Digest] = v.names[i.Name] || trusted || node == v.self, f
+		v.names[i.Name], v.facts[i.Name.Digest] = true, f
 	}
 }
 
@@ -119,9 +130,10 @@ func (v *inventory) images() []imageapi.Image {
 		}
 	}
 	var images []imageapi.Image
-	for name, confirmed := range v.names {
+	for name := range v.names {
 		i := v.facts[name.Digest]
-		if i.Name, i.Unconfirmed = name, !confirmed; i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
+		i.Name = name
+		if i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
 			images = append(images, i)
 		}
 	}
@@ -129,7 +141,7 @@ func (v *inventory) images() []imageapi.Image {
 	return images
 }
 
-// beginHosted starts a command for the first tag in q.Images. It fails like begin, and with imageapi.ErrRefused when the tag is not hosted.
+// beginHosted starts a command for the first tag in q.Images, which must be hosted.
 func (o *Operator) beginHosted(ctx context.Context, q imageapi.Request) (oci.Image, error) {
 	images, _, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -142,15 +154,14 @@ func (o *Operator) beginHosted(ctx context.Context, q imageapi.Request) (oci.Ima
 	return images[0], nil
 }
 
-// History returns the earlier and present digests of the first tag in q.Images, and the tag's pin. It fails as beginHosted does,
-// and when the catalog does not answer.
+// History returns the earlier and present digests of the first tag in q.Images, and the tag's pin.
 func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	image, err := o.beginHosted(ctx, q)
 	if err != nil {
 		return out, err
 	}
 	out.Pins = o.describe(imageapi.Image{Name: image.ByTag()}).Pins
-	out.History, err = o.agent.parts.Hosted.History(ctx, image.ByTag())
+	out.History, err = o.warmer.parts.Hosted.History(ctx, image.ByTag())
 	return out, err
 }
 
@@ -170,12 +181,12 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if err != nil {
 		return out, err
 	}
-	a, image := o.agent, images[0]
+	wr, image := o.warmer, images[0]
 	if o.kindOf(image) == imageapi.Hosted {
-		r, err := a.askLeader(ctx, callChange, request{Change: changeRemove, Images: images[:1]})
+		r, err := wr.askLeader(ctx, callChange, request{Change: changeRemove, Images: images[:1]})
 		return o.describe(r.Images...), err
 	}
-	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) { // a member can make one platform the latest digest
+	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) { // the cached digest may suit only one platform
 		image, err = o.served(ctx, p, images[0], false)
 	}
 	if err != nil {
@@ -186,29 +197,26 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	}
 	// The owner of a layer may have it without the manifest, so this node sends all members the digests of the image.
 	c, _ := readContent(func(d oci.Digest) (string, []byte, error) {
-		return a.parts.Images.HeldManifest(ctx, d)
+		return wr.parts.Images.HeldManifest(ctx, d)
 	}, image.Digest, nil)
 	if len(c.sizes) == 0 && image.Tag == "" {
 		return out, fmt.Errorf("%s in the cache: %w", image, oci.ErrNotFound)
 	}
 	removal := request{Change: changeRemove, Images: []oci.Image{image}, Digests: slices.Collect(maps.Keys(c.sizes))}
-	if _, err := a.askLeader(ctx, callChange, removal); err != nil {
+	if _, err := wr.askLeader(ctx, callChange, removal); err != nil {
 		return out, err
 	}
-	failed := failures(a.askAll(ctx, o.members(nil), callRemoveCached, removal))
+	failed := failures(wr.askAll(ctx, o.members(nil), callRemoveCached, removal))
 	out = o.describe(imageapi.Image{Name: image})
 	out.Failed = failed
 	return out, nil
 }
 
-// Retain asks the leader of the catalog to apply its retention rules; see hosted.Registry.Retain. A leader of v0.1.0 has none.
+// Retain asks the leader of the catalog to apply its retention rules; see hosted.Registry.Retain.
 func (o *Operator) Retain(ctx context.Context, dryRun bool) (imageapi.Retention, error) {
-	if err := o.checkTrusted(); err != nil {
+	if err := o.checkServer(); err != nil {
 		return imageapi.Retention{}, err
 	}
-	r, err := o.agent.askLeader(ctx, callRetain, request{DryRun: dryRun})
-	if errors.Is(err, oci.ErrUnsupported) {
-		err = nil
-	}
+	r, err := o.warmer.askLeader(ctx, callRetain, request{DryRun: dryRun})
 	return r.Retention, err
 }

@@ -31,16 +31,16 @@ const maxPlanBytes = 1 << 20
 
 // change answers Change. It fails with catalog.ErrNoQuorum unless this node leads, with oci.ErrNotFound for a hosted image or a pin that
 // does not exist, and with imageapi.ErrRefused. A refusal of one pin or warm refuses all.
-func (a *Agent) change(ctx context.Context, q request) (reply, error) {
+func (wr *Warmer) change(ctx context.Context, q request) (reply, error) {
 	switch {
 	case q.Change == changeRetag && len(q.Images) == 1:
-		return reply{}, a.parts.Hosted.Retag(ctx, q.Images[0], q.caller)
+		return reply{}, wr.parts.Hosted.Retag(ctx, q.Images[0], q.caller)
 	case q.Change == changeRemove && len(q.Images) == 1:
-		return a.remove(ctx, q.Images[0])
+		return wr.remove(ctx, q.Images[0])
 	}
-	return reply{}, a.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+	return reply{}, wr.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		for _, image := range q.Images {
-			do, err := a.decide(v, q, image)
+			do, err := wr.decide(v, q, image)
 			if err == nil {
 				err = catalog.Command{Do: do}.Check()
 			}
@@ -54,16 +54,16 @@ func (a *Agent) change(ctx context.Context, q request) (reply, error) {
 }
 
 // transact runs catalog.Transact, and also fails when the catalog refuses an action.
-func (a *Agent) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
-	results, err := a.parts.Catalog.Transact(ctx, decide)
+func (wr *Warmer) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
+	results, err := wr.parts.Catalog.Transact(ctx, decide)
 	for _, r := range results {
 		err = errors.Join(err, r.Err)
 	}
 	return err
 }
 
-// decide returns the action that pins, unpins or warms one image, as q asks. It fails like change.
-func (a *Agent) decide(v catalog.View, q request, image oci.Image) (catalog.Action, error) {
+// decide returns the action that pins, unpins or warms one image, as q asks.
+func (wr *Warmer) decide(v catalog.View, q request, image oci.Image) (catalog.Action, error) {
 	put := catalog.PutPin{Name: image.ByTag().String(), Digest: image.Digest}
 	if q.For > 0 {
 		put.Until = time.Now().Add(q.For).UTC()
@@ -76,7 +76,7 @@ func (a *Agent) decide(v catalog.View, q request, image oci.Image) (catalog.Acti
 		return nil, fmt.Errorf("pin of %s: %w", put.Name, oci.ErrNotFound)
 	case q.Change == changeUnpin:
 		return catalog.Unpin{Name: put.Name}, nil
-	case !exists && a.parts.Hosted.Hosts(image.Repository):
+	case !exists && wr.parts.Hosted.Hosts(image.Repository):
 		return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 	case q.Change == changeWarm:
 		return decideWarm(v, warm{Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: put.Until}, q.Extend)
@@ -87,7 +87,8 @@ func (a *Agent) decide(v catalog.View, q request, image oci.Image) (catalog.Acti
 	case !pinned:
 		return put, checkPinSpace(v)
 	case q.Change == changeHold:
-		if put.Digest = old.Digest; old.Until.IsZero() || old.Until.After(put.Until) {
+		put.Digest = old.Digest
+		if old.Until.IsZero() || old.Until.After(put.Until) {
 			put.Until = old.Until
 		}
 	}
@@ -123,9 +124,9 @@ func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
 	return catalog.SetSetting{Key: w.key(), Value: raw}, err
 }
 
-// deleteWarms deletes the warms for which match returns true. It fails with catalog.ErrNoQuorum unless this node leads.
-func (a *Agent) deleteWarms(ctx context.Context, match func(warm) bool) error {
-	return a.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+// deleteWarms deletes the warms for which match returns true. Only the leader can do that.
+func (wr *Warmer) deleteWarms(ctx context.Context, match func(warm) bool) error {
+	return wr.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		for s := range v.Settings(state.WarmKeys, "") {
 			if w := (warm{}); json.Unmarshal(s.Value, &w) == nil && match(w) {
 				actions = append(actions, catalog.SetSetting{Key: s.Key})
@@ -135,29 +136,28 @@ func (a *Agent) deleteWarms(ctx context.Context, match func(warm) bool) error {
 	})
 }
 
-// remove deletes an image if it is hosted, and ends its warms unless another tag keeps it. The reply has the names that are gone. It fails
-// like hosted.Registry.Remove.
-func (a *Agent) remove(ctx context.Context, image oci.Image) (r reply, err error) {
+// remove deletes an image if it is hosted, and ends its warms unless another tag keeps it. The reply has the names that are gone.
+func (wr *Warmer) remove(ctx context.Context, image oci.Image) (r reply, err error) {
 	removed := []oci.Image{image.ByDigest()}
-	if a.parts.Hosted.Hosts(image.Repository) {
-		if removed, err = a.parts.Hosted.Remove(ctx, image); err != nil {
+	if wr.parts.Hosted.Hosts(image.Repository) {
+		if removed, err = wr.parts.Hosted.Remove(ctx, image); err != nil {
 			return r, err
 		}
 	}
 	for _, name := range removed {
 		r.Images = append(r.Images, imageapi.Image{Name: name})
 	}
-	return r, a.deleteWarms(ctx, func(w warm) bool { return slices.Contains(removed, w.Image.ByDigest()) })
+	return r, wr.deleteWarms(ctx, func(w warm) bool { return slices.Contains(removed, w.Image.ByDigest()) })
 }
 
-// listHosted answers ListHosted. It fails with catalog.ErrNoQuorum unless this node leads.
-func (a *Agent) listHosted(ctx context.Context, q request) (reply, error) {
-	images, err := a.parts.Hosted.Images(ctx)
+// listHosted answers ListHosted. Only the leader can do that.
+func (wr *Warmer) listHosted(ctx context.Context, q request) (reply, error) {
+	images, err := wr.parts.Hosted.Images(ctx)
 	return listReply(images, q), err
 }
 
-// retain answers Retain. It fails with catalog.ErrNoQuorum unless this node leads.
-func (a *Agent) retain(ctx context.Context, q request) (r reply, err error) {
-	r.Retention, err = a.parts.Hosted.Retain(ctx, q.DryRun)
+// retain answers Retain. Only the leader can do that.
+func (wr *Warmer) retain(ctx context.Context, q request) (r reply, err error) {
+	r.Retention, err = wr.parts.Hosted.Retain(ctx, q.DryRun)
 	return r, err
 }

@@ -24,7 +24,7 @@ const (
 	maxPushes   = 1024 // that wait for a worker
 	pushWorkers = 16
 	// maxPushParts limits the manifests, configs and layers of an image that is warmed after its push, for all platforms together.
-	// Each host keeps their list in memory, and a member with a login can push thousands of such images.
+	// Each host keeps their list in memory, and a user can push thousands of such images.
 	maxPushParts = 512
 	// maxPushBytes limits the manifests of such an image together. After a restart, a host reads those of all warm images at once.
 	maxPushBytes = 256 << 10
@@ -52,14 +52,14 @@ type push struct {
 
 // Pushed queues a manifest that has got these tags. Run then applies Config.OnPush to it. It does not block. Call it on one node only.
 func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user string) {
-	for _, rule := range o.agent.cfg.OnPush {
+	for _, rule := range o.warmer.cfg.OnPush {
 		if len(tags) == 0 || !rule.Match.Match(repo.Path) {
 			continue
 		}
 		select {
 		case o.pushes <- push{Repository: repo.String(), Tags: tags, Digest: d, User: user, Time: time.Now().UTC(), repo: repo, rule: rule}:
 		default:
-			o.agent.log.Warn("hosted.on_push skipped, too many pushes are waiting", slog.String("repository", repo.String()))
+			o.warmer.log.Warn("hosted.on_push skipped, too many pushes are waiting", slog.String("repository", repo.String()))
 		}
 	}
 }
@@ -76,7 +76,7 @@ func (o *Operator) Run(ctx context.Context) error {
 				case p := <-o.pushes:
 					err := o.warmPushed(ctx, &p)
 					if err = errors.Join(err, callWebhook(ctx, p)); err != nil && ctx.Err() == nil {
-						o.agent.log.Warn("hosted.on_push failed", slog.String("repository", p.Repository), slog.Any("error", err))
+						o.warmer.log.Warn("hosted.on_push failed", slog.String("repository", p.Repository), slog.Any("error", err))
 					}
 				}
 			}
@@ -116,7 +116,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	parts, size := 1, 0
 	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {
-		mediaType, raw, err := o.agent.parts.Images.Manifest(ctx, repo, queue[0])
+		mediaType, raw, err := o.warmer.parts.Images.Manifest(ctx, repo, queue[0])
 		if err != nil {
 			return err
 		}

@@ -23,14 +23,16 @@ const (
 // An Operator carries out the commands of an operator for the whole farm. Run must be running for Config.OnPush.
 //
 // The commands fail with the errors of package imageapi, with oci.ErrNotFound for an unknown image, with catalog.ErrNoQuorum, and with
-// the error of an upstream. Members that fail are no error: the result names them. Only List and Inspect work on ordinary members.
+// the error of an upstream. Members that fail are no error: the result names them. Only List and Inspect work on agents.
 type Operator struct {
-	agent  *Agent
+	warmer *Warmer
 	pushes chan push
 }
 
-// NewOperator returns an Operator that works through the Agent of this node.
-func NewOperator(a *Agent) *Operator { return &Operator{agent: a, pushes: make(chan push, maxPushes)} }
+// NewOperator returns an Operator that works through the Warmer of this node.
+func NewOperator(wr *Warmer) *Operator {
+	return &Operator{warmer: wr, pushes: make(chan push, maxPushes)}
+}
 
 // parse returns the images of a request, without duplicates. It fails with imageapi.ErrInvalid when a name or a number is wrong.
 func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
@@ -40,10 +42,10 @@ func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
 	if min(q.Seconds, q.HoldSeconds, q.Percent) < 0 || max(q.Seconds, q.HoldSeconds) > maxDuration.Seconds() || q.Percent > 100 {
 		return nil, fmt.Errorf("%w: a time or a share is out of range", imageapi.ErrInvalid)
 	}
-	names := o.agent.cfg.Names
+	names := o.warmer.cfg.Names
 	names.IsSelf = func(address string) bool {
 		host, _, _ := strings.Cut(address, ":")
-		return host == "localhost" || strings.HasPrefix(host, "127.") || address == o.agent.cfg.Registry
+		return host == "localhost" || strings.HasPrefix(host, "127.") || address == o.warmer.cfg.Registry
 	}
 	for _, text := range q.Images {
 		image, err := names.Image(text)
@@ -57,7 +59,7 @@ func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
 	return images, checkPlatforms(q.Platforms)
 }
 
-// begin starts a command that only trusted nodes may carry out. It returns the images of the request, and the current plan. With
+// begin starts a command that only servers may carry out. It returns the images of the request, and the current plan. With
 // needTags, it fails for an image without a tag.
 func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool) ([]oci.Image, *plan, error) {
 	images, err := o.parse(q)
@@ -67,65 +69,68 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 	if i := slices.IndexFunc(images, func(i oci.Image) bool { return i.Tag == "" }); needTags && i >= 0 {
 		return nil, nil, fmt.Errorf("%w image %s: it has no tag", imageapi.ErrInvalid, images[i])
 	}
-	if err := o.checkTrusted(); err != nil {
+	if err := o.checkServer(); err != nil {
 		return nil, nil, err
 	}
-	r := o.agent.follower.since(ctx, time.Now())
+	r := o.warmer.follower.since(ctx, time.Now())
 	return images, r.plan, r.err
 }
 
-// checkTrusted returns imageapi.ErrNotTrusted on an ordinary member.
-func (o *Operator) checkTrusted() error {
-	if !o.agent.parts.Trusted(o.agent.parts.Members.Self().ID) {
-		return fmt.Errorf("%w: p2pctl node ls shows them", imageapi.ErrNotTrusted)
+// checkServer gives the operator of an agent a clear error. It protects nothing: other nodes refuse an agent's calls anyway.
+func (o *Operator) checkServer() error {
+	if !o.warmer.parts.Members.Self().Server {
+		return fmt.Errorf("%w; p2pctl node ls shows the servers", imageapi.ErrNotServer)
 	}
 	return nil
 }
 
+// isServer reports what gossip says about m. It only chooses whom to ask.
+func isServer(m member.Member) bool { return m.Server }
+
 // members returns the members for which keep returns true, sorted by ID. It leaves out those that have left the farm. keep may be nil.
 func (o *Operator) members(keep func(member.Member) bool) []member.Member {
-	all := slices.DeleteFunc(slices.Clone(o.agent.parts.Members.Members()), func(m member.Member) bool {
-		return m.State == member.Left || keep != nil && !keep(m)
+	all := slices.DeleteFunc(slices.Clone(o.warmer.parts.Members.Members()), func(m member.Member) bool {
+		unwanted := keep != nil && !keep(m)
+		return m.State == member.Left || unwanted
 	})
 	slices.SortFunc(all, func(a, b member.Member) int { return cmp.Compare(a.ID, b.ID) })
 	return all
 }
 
-// current returns image with the digest that its upstream or the catalog has for the tag now, unless image has a digest. It fails
-// when the image does not exist, or the farm cannot read it.
+// current returns image with the digest that its upstream or the catalog has for the tag now, unless image has a digest.
 func (o *Operator) current(ctx context.Context, image oci.Image) (oci.Image, error) {
-	a := o.agent
+	wr := o.warmer
 	if image.Digest.IsZero() {
-		at := a.parts.Members.Self()
-		if others := o.members(func(m member.Member) bool { return m.Alive() && m.Egress && a.parts.Trusted(m.ID) }); !at.Egress && len(others) > 0 {
+		at := wr.parts.Members.Self()
+		if others := o.members(func(m member.Member) bool { return m.Alive() && m.Egress && m.Server }); !at.Egress && len(others) > 0 {
 			at = others[0]
 		}
-		r, err := a.ask(ctx, at, callResolve, request{Images: []oci.Image{image}})
+		r, err := wr.ask(ctx, at, callResolve, request{Images: []oci.Image{image}})
 		if err != nil {
 			return image, fmt.Errorf("resolve %s: %w", image, err)
 		}
 		image.Digest = r.Digest
 	}
-	if err := a.parts.Images.Allow(ctx, image.Repository, image.Digest); err != nil {
+	if err := wr.parts.Images.Allow(ctx, image.Repository, image.Digest); err != nil {
 		return image, err
 	}
-	_, _, err := a.parts.Images.Manifest(ctx, image.Repository, image.Digest)
+	_, _, err := wr.parts.Images.Manifest(ctx, image.Repository, image.Digest)
 	return image, err
 }
 
 // served returns image with the digest that hosts last got for the tag. It asks no upstream, and keeps a digest that image has. It
-// fails with oci.ErrNotFound when no trusted node knows the tag. forAll demands a digest that suits all platforms.
+// fails with oci.ErrNotFound when no server knows the tag. forAll demands a digest that suits all platforms.
 func (o *Operator) served(ctx context.Context, p *plan, image oci.Image, forAll bool) (_ oci.Image, err error) {
-	a := o.agent
-	if image.Digest = cmp.Or(image.Digest, p.Pins[image].Name.Digest); !image.Digest.IsZero() {
+	wr := o.warmer
+	image.Digest = cmp.Or(image.Digest, p.Pins[image].Name.Digest)
+	if !image.Digest.IsZero() {
 		return image, nil
 	}
-	if a.parts.Hosted.Hosts(image.Repository) {
-		image.Digest, err = a.parts.Images.Current(ctx, image.Repository, image.Tag)
+	if wr.parts.Hosted.Hosts(image.Repository) {
+		image.Digest, err = wr.parts.Images.Current(ctx, image.Repository, image.Tag)
 		return image, err
 	}
-	trusted := o.members(func(m member.Member) bool { return a.parts.Trusted(m.ID) })
-	answers := a.askAll(ctx, trusted, callLastKnown, request{Images: []oci.Image{image}, ForAll: forAll})
+	answers := wr.askAll(ctx, o.members(isServer), callLastKnown, request{Images: []oci.Image{image}, ForAll: forAll})
 	answers = slices.DeleteFunc(answers, func(r outcome) bool { return r.Digest.IsZero() })
 	if len(answers) == 0 {
 		return image, fmt.Errorf("%s in the cache: %w", image, oci.ErrNotFound)
@@ -136,7 +141,7 @@ func (o *Operator) served(ctx context.Context, p *plan, image oci.Image, forAll 
 // describe returns a result with images, and with the pins of their tags and digests. It fills in what follows from their names and
 // from the plan.
 func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
-	cfg, p := o.agent.cfg, o.agent.follower.latest().plan
+	cfg, p := o.warmer.cfg, o.warmer.follower.latest().plan
 	named, warmUntil := map[oci.Image]bool{}, map[oci.Image]time.Time{}
 	for _, w := range p.Warms {
 		if name := w.Image.ByDigest(); w.Until.After(warmUntil[name]) {
@@ -172,34 +177,17 @@ func withNames(names []oci.Image) (images []imageapi.Image) {
 // publish asks the leader to make a change, and returns when all reachable members have stored the new plan. After that, every member that
 // reaches the leader follows it.
 func (o *Operator) publish(ctx context.Context, q request) (imageapi.Result, error) {
-	if q.Change == changePin || q.Change == changeHold {
-		if err := o.checkReleases(ctx); err != nil {
-			return imageapi.Result{}, err
-		}
-	}
-	if _, err := o.agent.askLeader(ctx, callChange, q); err != nil {
+	if _, err := o.warmer.askLeader(ctx, callChange, q); err != nil {
 		return imageapi.Result{}, err
 	}
 	changed := time.Now()
-	failed := failures(o.agent.askAll(ctx, o.members(nil), callSync, request{Images: q.Images}))
+	failed := failures(o.warmer.askAll(ctx, o.members(nil), callSync, request{Images: q.Images}))
 	if len(failed) > 0 {
 		_ = sleep.For(ctx, planFresh-time.Since(changed))
 	}
 	out := o.describe(withNames(q.Images)...)
 	out.Failed = failed
 	return out, nil
-}
-
-// checkReleases returns imageapi.ErrRefused while a trusted node runs v0.1.0. As the leader, it would tell nobody of pins.
-func (o *Operator) checkReleases(ctx context.Context) error {
-	parts := o.agent.parts
-	others := o.members(func(m member.Member) bool { return parts.Trusted(m.ID) && m.Version != parts.Members.Self().Version })
-	for _, r := range o.agent.askAll(ctx, others, callProgress, request{}) {
-		if errors.Is(r.err, errOldRelease) {
-			return fmt.Errorf("%w: the trusted node %s %w: upgrade it before you pin tags", imageapi.ErrRefused, r.id, r.err)
-		}
-	}
-	return nil
 }
 
 // Pin pins the tags in q.Images for q.Seconds. Without a digest, a tag is pinned where the farm has resolved it last, or else where its

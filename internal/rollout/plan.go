@@ -36,7 +36,7 @@ func (w warm) key() string {
 	return fmt.Sprintf("%s%s %x", state.WarmKeys, w.Image.ByDigest(), id[:8])
 }
 
-// parsePlan decodes the catalog's plan. It skips entries that this release cannot read.
+// parsePlan decodes the catalog's plan. It skips entries that it cannot read.
 func parsePlan(from catalog.Plan) *plan {
 	p := &plan{Hash: from.Hash, Pins: map[oci.Image]imageapi.Pin{}}
 	for _, pin := range from.Pins {

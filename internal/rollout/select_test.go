@@ -15,10 +15,10 @@ import (
 func TestHostsAreSelectedByShareZoneOrName(t *testing.T) {
 	var members []member.Member
 	for i := range 100 {
-		members = append(members, member.Member{ID: fmt.Sprintf("web-%d-0a1b2c3d", i), Name: fmt.Sprint("web-", i), Zone: "abcd"[i%4:][:1], State: member.Active})
+		members = append(members, member.Member{ID: fmt.Sprint("id", i), Name: fmt.Sprint("web-", i), Zone: "abcd"[i%4:][:1], State: member.Active})
 	}
 	for text, want := range map[string]int{
-		"": 100, "all": 100, "7%": 7, "0.1%": 1, "zone=a": 25, "web-1,web-2-0a1b2c3d,zone=a": 27,
+		"": 100, "all": 100, "7%": 7, "0.1%": 1, "zone=a": 25, "web-1,id2,zone=a": 27,
 		"0%": 0, "101%": 0, "zone=x": 0, "web-1,web": 0, "web-1,": 0,
 	} {
 		s, err := newSelector(text, members)
@@ -50,9 +50,10 @@ func FuzzRepliesOfAMember(f *testing.F) {
 			return
 		}
 		all := inventory{names: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
-		all.add("member", r.Images, false)
+		all.add("member", withoutTags(r.Images))
 		for _, i := range all.images() {
-			if _, err := oci.ParseImage(i.Name.String()); err != nil || i.Name.Tag != "" || len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"}) {
+			namesOthers := len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"})
+			if _, err := oci.ParseImage(i.Name.String()); err != nil || i.Name.Tag != "" || namesOthers {
 				t.Errorf("the list has %+v: %v", i, err)
 			}
 		}
@@ -71,16 +72,4 @@ func FuzzRequestsOfAMember(f *testing.F) {
 			t.Errorf("the list for %v has %v", q.Images, r.Images)
 		}
 	})
-}
-
-func TestAnImageThatOnlyOtherOrdinaryMembersListIsUnconfirmed(t *testing.T) {
-	image := imageapi.Image{Name: oci.Image{Digest: oci.FromBytes(oci.SHA256, nil)}, Bytes: 1}
-	for node, want := range map[string]bool{"self": false, "trusted": false, "other": true} {
-		all := inventory{self: "self", names: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
-		all.add(node, []imageapi.Image{image}, node == "trusted")
-		all.add("mallory", []imageapi.Image{image}, false)
-		if got := all.images(); len(got) != 1 || got[0].Unconfirmed != want {
-			t.Errorf("images() with the list of %s = %+v; want Unconfirmed: %v", node, got, want)
-		}
-	}
 }

@@ -71,13 +71,13 @@ func (t *task) change(f func(*taskState)) {
 }
 
 // runTask fetches the image of t, again after an error or when a part of it is lost. It blocks until t or ctx ends.
-func (a *Agent) runTask(ctx context.Context, t *task) {
+func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	ctx, cancel := context.WithCancel(ctx)
 	var work sync.WaitGroup
 	work.Go(func() {
-		for backoff := time.Second; ctx.Err() == nil; backoff = min(2*backoff, a.cfg.Poll) {
-			if a.progress(t).Ready || a.attempt(ctx, t) {
-				backoff = a.cfg.Poll
+		for backoff := time.Second; ctx.Err() == nil; backoff = min(2*backoff, wr.cfg.Poll) {
+			if wr.progress(t).Ready || wr.attempt(ctx, t) {
+				backoff = wr.cfg.Poll
 			}
 			select {
 			case <-ctx.Done():
@@ -95,35 +95,34 @@ func (a *Agent) runTask(ctx context.Context, t *task) {
 }
 
 // attempt fetches what t lacks, stores the result in t, and reports whether it succeeded. It logs the first error.
-func (a *Agent) attempt(ctx context.Context, t *task) bool {
-	c, err := a.fetchManifests(ctx, t.goal)
+func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
+	c, err := wr.fetchManifests(ctx, t.goal)
 	if err == nil {
-		err = a.reserve(t, c)
+		err = wr.reserve(t, c)
 	}
 	if err == nil && t.goal.layers {
-		err = a.fetchBlobs(ctx, t.goal.image.Repository, c.blobs)
+		err = wr.fetchBlobs(ctx, t.goal.image.Repository, c.blobs)
 	}
 	if ctx.Err() != nil {
 		return false
 	}
 	if err != nil && t.state().err == nil {
-		a.log.Warn("image not fetched, trying again", slog.String("image", t.goal.image.String()), slog.Any("error", err))
+		wr.log.Warn("image not fetched, trying again", slog.String("image", t.goal.image.String()), slog.Any("error", err))
 	}
 	t.change(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err }) // a layer may not exist
 	return err == nil
 }
 
-// fetchManifests stores the manifests of a goal on this node, and returns their content. It fails when the farm may not read the image,
-// and when a manifest cannot be fetched or stored. It fails with errNoPlatform unless the goal is a pin.
-func (a *Agent) fetchManifests(ctx context.Context, g goal) (content, error) {
+// fetchManifests stores the manifests of a goal on this node, and returns their content. A pinned image need not have this host's platform.
+func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
 	repo := g.image.Repository
-	if err := a.parts.Images.Allow(ctx, repo, g.image.Digest); err != nil {
+	if err := wr.parts.Images.Allow(ctx, repo, g.image.Digest); err != nil {
 		return content{}, err
 	}
 	c, err := readContent(func(d oci.Digest) (string, []byte, error) {
-		mediaType, raw, err := a.parts.Images.Manifest(ctx, repo, d)
+		mediaType, raw, err := wr.parts.Images.Manifest(ctx, repo, d)
 		if err == nil {
-			err = a.checkStored(d)
+			err = wr.checkStored(d)
 		}
 		return mediaType, raw, err
 	}, g.image.Digest, g.platformList())
@@ -134,39 +133,39 @@ func (a *Agent) fetchManifests(ctx context.Context, g goal) (content, error) {
 }
 
 // checkStored returns an error, with the store's alarm, when a blob that has arrived is not on the disk.
-func (a *Agent) checkStored(d oci.Digest) error {
-	if _, err := a.parts.Store.Stat(d); err != nil {
-		return fmt.Errorf("not enough space, or the disk fails: %s", a.parts.Store.Usage().Alarm)
+func (wr *Warmer) checkStored(d oci.Digest) error {
+	if _, err := wr.parts.Store.Stat(d); err != nil {
+		return fmt.Errorf("not enough space, or the disk fails: %s", wr.parts.Store.Usage().Alarm)
 	}
 	return nil
 }
 
 // reserve makes c the content of t, and protects it from eviction. It fails when the cache has no space for the layers.
-func (a *Agent) reserve(t *task, c content) (err error) {
-	a.updating.Lock()
-	defer a.updating.Unlock()
+func (wr *Warmer) reserve(t *task, c content) (err error) {
+	wr.updating.Lock()
+	defer wr.updating.Unlock()
 	if t.goal.layers {
-		err = a.checkSpace(c.sizes)
+		err = wr.checkSpace(c.sizes)
 	}
 	t.change(func(s *taskState) { s.content, s.reserved = c, t.goal.layers && err == nil })
-	a.protect()
+	wr.protect()
 	return err
 }
 
 // checkSpace returns an error when the missing ones of these blobs do not fit into the cache, beside those of all tasks.
-func (a *Agent) checkSpace(wanted map[oci.Digest]int64) error {
+func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64) error {
 	sizes := maps.Clone(wanted)
-	for _, t := range a.currentTasks() {
+	for _, t := range wr.currentTasks() {
 		s := t.state()
 		for d, size := range s.content.sizes {
-			if _, err := a.parts.Store.Stat(d); err == nil || s.reserved {
+			if _, err := wr.parts.Store.Stat(d); err == nil || s.reserved {
 				sizes[d] = size
 			}
 		}
 	}
-	missing, free := int64(0), a.parts.Store.Capacity()
+	missing, free := int64(0), wr.parts.Store.Capacity()
 	for d, size := range sizes {
-		info, err := a.parts.Store.Stat(d)
+		info, err := wr.parts.Store.Stat(d)
 		if _, isWanted := wanted[d]; isWanted && err != nil {
 			missing += size
 		} else if err != nil {
@@ -183,31 +182,32 @@ func (a *Agent) checkSpace(wanted map[oci.Digest]int64) error {
 }
 
 // fetchBlobs stores blobs of repo on this node. It blocks until all fetches have ended, and returns the first error.
-func (a *Agent) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []oci.Descriptor) error {
+func (wr *Warmer) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []oci.Descriptor) error {
 	var g errgroup.Group
 	for _, blob := range blobs {
 		select {
-		case a.fetches <- struct{}{}:
+		case wr.fetches <- struct{}{}:
 		case <-ctx.Done():
 			return errors.Join(context.Cause(ctx), g.Wait())
 		}
 		g.Go(func() error {
-			defer func() { <-a.fetches }()
-			if err := a.parts.Images.Fetch(ctx, repo, blob); err != nil {
+			defer func() { <-wr.fetches }()
+			if err := wr.parts.Images.Fetch(ctx, repo, blob); err != nil {
 				return err
 			}
-			return a.checkStored(blob.Digest)
+			return wr.checkStored(blob.Digest)
 		})
 	}
 	return g.Wait()
 }
 
 // progress returns how much of the images of tasks is on this node's disk now.
-func (a *Agent) progress(tasks ...*task) imageapi.Host {
+func (wr *Warmer) progress(tasks ...*task) imageapi.Host {
 	h, sizes := imageapi.Host{Ready: true}, map[oci.Digest]int64{}
 	for _, t := range tasks {
 		s := t.state()
-		if h.Ready = h.Ready && s.done; s.err != nil {
+		h.Ready = h.Ready && s.done
+		if s.err != nil {
 			h.Error = s.err.Error()
 		}
 		maps.Copy(sizes, s.content.sizes)
@@ -219,8 +219,8 @@ func (a *Agent) progress(tasks ...*task) imageapi.Host {
 	}
 	for d, size := range sizes {
 		h.Total += size
-		if _, err := a.parts.Store.Stat(d); err != nil {
-			h.Ready, size = false, min(size, a.parts.Store.ArrivedBytes(d))
+		if _, err := wr.parts.Store.Stat(d); err != nil {
+			h.Ready, size = false, min(size, wr.parts.Store.ArrivedBytes(d))
 		}
 		h.Bytes += size
 	}

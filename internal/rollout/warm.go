@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
@@ -82,18 +81,17 @@ func (o *Operator) hold(ctx context.Context, p *plan, images []oci.Image, q imag
 }
 
 // Progress returns how far the hosts are. q.Images are the names in the result of Warm; q.Hosts and q.Platforms are the same as there.
-// It fails with oci.ErrNotFound when the images are no longer kept warm. It also fails when q is invalid, and when this node
-// is not trusted. It needs no quorum.
+// It fails with oci.ErrNotFound when the images are no longer kept warm. It needs no quorum.
 func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, err := o.parse(q)
-	if err = errors.Join(err, o.checkTrusted()); err != nil {
+	if err = errors.Join(err, o.checkServer()); err != nil {
 		return out, err
 	}
 	wanted := warm{Image: images[0], Hosts: selector{Text: q.Hosts}, Platforms: q.Platforms}
 	if share, _ := shareIn(q.Hosts); share == 1 {
 		wanted.Hosts.Text = allHosts
 	}
-	for _, w := range o.agent.follower.latest().plan.Warms {
+	for _, w := range o.warmer.follower.latest().plan.Warms {
 		if w.Image.Digest == wanted.Image.Digest && w.key() == wanted.key() {
 			return o.askHosts(ctx, w.Hosts, callProgress, request{Images: images, Platforms: q.Platforms}), nil
 		}
@@ -105,12 +103,9 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 // unless the selector names it. So a host that is switched off holds up no deployment.
 func (o *Operator) askHosts(ctx context.Context, hosts selector, c call, q request) imageapi.Result {
 	out := o.describe(withNames(q.Images)...)
-	for _, r := range o.agent.askAll(ctx, o.members(hosts.selects), c, q) {
-		h := r.Host
-		if h.ID = r.id; r.err != nil {
-			h = imageapi.Host{ID: r.id, Error: r.err.Error()}
-		}
-		if h.Error = fmt.Sprintf("%.500s", h.Error); errors.Is(r.err, errGone) && !hosts.names(member.Member{ID: r.id}) {
+	for _, r := range o.warmer.askAll(ctx, o.members(hosts.selects), c, q) {
+		h := r.host()
+		if errors.Is(r.err, errGone) && !hosts.names(r.member) {
 			out.Failed = append(out.Failed, h)
 		} else {
 			out.Hosts = append(out.Hosts, h)

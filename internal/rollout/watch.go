@@ -18,7 +18,7 @@ const maxWatched = 1024
 // Layers returns the layers of an image, for the platforms whose manifests are in the farm. It asks no upstream. It fails when it finds no
 // platform, and with oci.ErrTooLarge for more than maxWatched blobs.
 func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error) {
-	parts, s := o.agent.parts, imageapi.Swarm{Image: image}
+	parts, s := o.warmer.parts, imageapi.Swarm{Image: image}
 	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // most platforms are missing
 		if mediaType, raw, err := parts.Store.PeekManifest(d); err == nil {
 			return mediaType, raw, nil
@@ -59,7 +59,7 @@ func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 		known[m.ID] = true
 	}
 	s.At, s.Hosts = time.Now(), nil
-	for _, r := range o.agent.askAll(ctx, members, callWatch, q) {
+	for _, r := range o.warmer.askAll(ctx, members, callWatch, q) {
 		s.Hosts = append(s.Hosts, checkedReport(r, s.Layers, known))
 	}
 	return s
@@ -69,35 +69,35 @@ func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 func checkedReport(r outcome, layers []imageapi.Layer, known map[string]bool) imageapi.SwarmHost {
 	h := r.Swarm
 	if r.err != nil {
-		return imageapi.SwarmHost{ID: r.id, Error: r.err.Error()}
+		return imageapi.SwarmHost{ID: r.member.ID, Error: r.err.Error()}
 	}
 	if len(h.Layers) != len(layers) {
-		return imageapi.SwarmHost{ID: r.id, Error: "sent an invalid report"}
+		return imageapi.SwarmHost{ID: r.member.ID, Error: "sent an invalid report"}
 	}
-	h.ID, h.Error, h.FromUpstream = r.id, fmt.Sprintf("%.300s", h.Error), max(0, h.FromUpstream)
+	h.ID, h.Error, h.FromUpstream = r.member.ID, fmt.Sprintf("%.300s", h.Error), max(0, h.FromUpstream)
 	for i := range h.Layers {
 		l := &h.Layers[i]
 		l.Bytes, l.Pieces = max(0, min(l.Bytes, layers[i].Size)), l.Pieces[:min(len(l.Pieces), imageapi.MaxSections)]
 	}
-	maps.DeleteFunc(h.FromPeers, func(id string, bytes int64) bool { return !known[id] || id == r.id || bytes <= 0 })
+	maps.DeleteFunc(h.FromPeers, func(id string, bytes int64) bool { return !known[id] || id == r.member.ID || bytes <= 0 })
 	return h
 }
 
 // watch answers Watch for the only one of q.Images, whose blobs are q.Digests. It starts no download. It fails for too many digests.
-func (a *Agent) watch(_ context.Context, q request) (reply, error) {
+func (wr *Warmer) watch(_ context.Context, q request) (reply, error) {
 	if len(q.Images) != 1 || len(q.Digests) > maxWatched {
 		return reply{}, imageapi.ErrInvalid
 	}
-	h := imageapi.SwarmHost{FromPeers: map[string]int64{}, Limit: a.cfg.DownloadLimit}
+	h := imageapi.SwarmHost{FromPeers: map[string]int64{}, Limit: wr.cfg.DownloadLimit}
 	for _, d := range q.Digests {
-		h.Layers = append(h.Layers, a.layerProgress(d))
-		for id, bytes := range a.parts.Transfers.BytesBySender(d) {
+		h.Layers = append(h.Layers, wr.layerProgress(d))
+		for id, bytes := range wr.parts.Transfers.BytesBySender(d) {
 			h.FromPeers[id] += bytes
 		}
 	}
 	h.FromUpstream = h.FromPeers[""]
 	delete(h.FromPeers, "")
-	for g, t := range a.currentTasks() {
+	for g, t := range wr.currentTasks() {
 		if err := t.state().err; err != nil && g.image == q.Images[0].ByDigest() {
 			h.Error = err.Error()
 		}
@@ -106,12 +106,12 @@ func (a *Agent) watch(_ context.Context, q request) (reply, error) {
 }
 
 // layerProgress returns how much of a blob this node has.
-func (a *Agent) layerProgress(d oci.Digest) imageapi.LayerProgress {
-	if info, err := a.parts.Store.Stat(d); err == nil {
+func (wr *Warmer) layerProgress(d oci.Digest) imageapi.LayerProgress {
+	if info, err := wr.parts.Store.Stat(d); err == nil {
 		return imageapi.LayerProgress{Bytes: info.Size}
 	}
-	p := imageapi.LayerProgress{Receiving: a.parts.Transfers.IsReceiving(d)}
-	if list, have, ok := a.parts.Transfers.Pieces(d); ok {
+	p := imageapi.LayerProgress{Receiving: wr.parts.Transfers.IsReceiving(d)}
+	if list, have, ok := wr.parts.Transfers.Pieces(d); ok {
 		p.Pieces = sections(have)
 		for i := have.Next(0); i >= 0; i = have.Next(i + 1) {
 			_, n := list.Bounds(i)

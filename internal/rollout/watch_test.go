@@ -5,12 +5,13 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 func TestAMemberReportsProgressOnlyForItselfAndWithinLimits(t *testing.T) {
-	r := outcome{id: "a", reply: reply{Swarm: imageapi.SwarmHost{
+	r := outcome{member: member.Member{ID: "a"}, reply: reply{Swarm: imageapi.SwarmHost{
 		ID: "b", FromUpstream: -1, FromPeers: map[string]int64{"a": 1, "b": 2, "stranger": 3},
 		Layers: []imageapi.LayerProgress{{Bytes: 99, Pieces: strings.Repeat("9", 1000)}},
 	}}}

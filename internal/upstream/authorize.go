@@ -70,7 +70,7 @@ func (l *challengeMemory) startProbe(now time.Time) bool {
 }
 
 // get returns the last challenge, or the zero challenge when the registry has sent none. If the challenges vary, only that of the
-// repository counts, or else that of /v2/. A member can choose the repository of the last one.
+// repository counts, or else that of /v2/. A client can choose the repository of the last one.
 func (l *challengeMemory) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -15,9 +15,8 @@ import (
 // maxFailedRequests limits the requests that are remembered as failed.
 const maxFailedRequests = 4096
 
-// outages records whether single requests to an upstream fail, or a whole host. Any member of the
-// farm can choose requests that fail, and so open a circuit breaker. Such failures must not decide
-// about other requests: nodes would serve old tags.
+// outages records what fails at an upstream: single requests, or a whole host. A client that repeats the pull of one broken
+// image opens the circuit breaker. That must not stop the requests for other images: the whole farm would get old tags.
 type outages struct {
 	failed *cache[requestKey, struct{}]
 	down   *cache[string, bool] // by host: whether its last ping has failed

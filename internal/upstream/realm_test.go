@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// The registry has a token service for each project. A member of the farm can ask for a project that has none.
+// The registry has a token service for each project. A client can ask for a project that has none.
 func TestTheChallengeOfOneRepositoryFailsNoRequestForAnother(t *testing.T) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("/token/team", func(w http.ResponseWriter, _ *http.Request) { _, _ = fmt.Fprint(w, `{"token":"team"}`) })

@@ -93,9 +93,18 @@ func (l *liar) MayDrop(_ context.Context, q *trackerpb.MayDropRequest) (*tracker
 	return &trackerpb.MayDropReply{Digests: q.GetDigests()}, nil
 }
 
+// LastKnown says that the tag has had the forged digest a moment ago.
+func (l *liar) LastKnown(context.Context, *rolloutpb.Document) (*rolloutpb.Document, error) {
+	return &rolloutpb.Document{Json: []byte(`{"digest":"` + l.forged.Digest + `"}`)}, nil
+}
+
+func (l *liar) Manifest(context.Context, *trackerpb.ManifestRequest) (*trackerpb.ManifestReply, error) {
+	return &trackerpb.ManifestReply{Body: l.forged.Raw}, nil
+}
+
 // ListStored returns the forged manifest, whichever image the caller asks about. Its repository comes first in a sorted list.
 func (l *liar) ListStored(context.Context, *rolloutpb.Document) (*rolloutpb.Document, error) {
-	return &rolloutpb.Document{Json: []byte(`{"images":[{"name":"docker.io/0/forged@` + l.forged.Digest + `","bytes":1}]}`)}, nil
+	return &rolloutpb.Document{Json: []byte(`{"images":[{"name":"docker.io/0/forged:latest@` + l.forged.Digest + `","bytes":1}]}`)}, nil
 }
 
 func (l *liar) Register(stream transferpb.Transfer_RegisterServer) error {

@@ -136,7 +136,7 @@ func TestARightThatTheUpstreamTakesBackEnds(t *testing.T) {
 	}
 }
 
-// The farm notices the change with the next request for a tag.
+// The farm notices the change with the next request for a tag. Layers that were public stay so for up to an hour.
 func TestARepositoryThatBecomesPrivateIsPrivateHere(t *testing.T) {
 	t.Parallel()
 	f := privateFarm(t, 2, true, nil)
@@ -156,9 +156,6 @@ func TestARepositoryThatBecomesPrivateIsPrivateHere(t *testing.T) {
 		f.Eventually("the repository's becoming private", func() bool {
 			return status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...) == http.StatusUnauthorized
 		})
-		if got := status(t, n, http.MethodGet, blob); got != http.StatusUnauthorized {
-			t.Errorf("GET of a cached blob of a repository that has become private = %d; want 401", got)
-		}
 	}
 }
 

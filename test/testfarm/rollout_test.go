@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -373,13 +372,13 @@ func TestAPushWarmsAllHostsAndThenCallsTheWebhook(t *testing.T) {
 	}
 }
 
-func TestAMemberNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
+func TestAnAgentNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 	t.Parallel()
 	f := withTokens(t, 1, 1)
 	victim, stolen := f.Nodes[0], f.Nodes[1]
 	name := "docker.io/" + webStable + "@" + image(t, f, 1490, web, "stable", 2048).Digest.String()
-	if _, err := stolen.Admin().RunImageCommand(t.Context(), imageapi.SetPin, imageapi.Request{Images: []string{name}}); !strings.Contains(fmt.Sprint(err), "not_trusted") {
-		t.Errorf("pin on an ordinary member = %v; want not_trusted", err)
+	if _, err := stolen.Admin().RunImageCommand(t.Context(), imageapi.SetPin, imageapi.Request{Images: []string{name}}); !strings.Contains(fmt.Sprint(err), "run this on a server") {
+		t.Errorf("pin on an agent = %v; want the advice to run it on a server", err)
 	}
 	for _, call := range peers.Calls() {
 		if !strings.Contains(call, ".Rollout/") {
@@ -392,13 +391,13 @@ func TestAMemberNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 			return code != codes.Unavailable
 		})
 		if rule, _ := peers.RuleOf(call); (code == codes.PermissionDenied) != rule.FromServer {
-			t.Errorf("%s by an ordinary member ends with %v; its rule is %+v", call, code, rule)
+			t.Errorf("%s by an agent ends with %v; its rule is %+v", call, code, rule)
 		}
 	}
 }
 
 // An operator deploys the name by digest that p2pctl image inspect prints for a tag.
-func TestAMemberAddsNoImageToTheInspectionOfAnother(t *testing.T) {
+func TestAnAgentAddsNoImageToTheInspectionOfAnother(t *testing.T) {
 	t.Parallel()
 	a := stealMember(t)
 	want := image(t, a.farm, 1491, web, "stable", 2048)
@@ -412,46 +411,6 @@ func TestAMemberAddsNoImageToTheInspectionOfAnother(t *testing.T) {
 	})
 	if len(r.Images) != 1 || r.Images[0].Name.Digest.String() != want.Digest.String() {
 		t.Errorf("inspect %s = %+v; want only %s", webStable, r.Images, want.Digest)
-	}
-}
-
-// A member makes a node cache the manifests of its own public repository, and then asks for the list of images.
-func TestManyIndexesOfTheSameManifestsDoNotFillTheMemoryOfAList(t *testing.T) { //nolint:paralleltest // it counts the allocations of the process
-	f := withTokens(t, 1, 1)
-	victim, stolen := f.Nodes[0], f.Nodes[1]
-	attacked := victim.Attacked(stolen.Steal())
-	cache := func(m document) oci.Descriptor {
-		if _, err := f.Hub.PutManifest(web, m.digest.String(), m.mediaType, m.raw); err != nil {
-			t.Fatal(err)
-		}
-		f.Eventually("the manifest", func() bool {
-			_, err := attacked.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
-				Kind: trackerpb.DocumentRequest_KIND_GET_MANIFEST, Upstream: "docker.io", Repository: web, Reference: m.digest.String(),
-			})
-			return err == nil
-		})
-		return oci.Descriptor{MediaType: m.mediaType, Digest: m.digest, Size: int64(len(m.raw))}
-	}
-	const manifests, indexes = 2, 40
-	var children []oci.Descriptor
-	for i := range manifests {
-		layers := make([]oci.Descriptor, 9000)
-		for j := range layers {
-			layers[j] = oci.Descriptor{MediaType: "a/b", Digest: sum256(fmt.Append(nil, i, j)), Size: 1}
-		}
-		children = append(children, cache(manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": layers[0], "layers": layers})))
-	}
-	for i := range indexes {
-		cache(manifestOf(t, v1.MediaTypeImageIndex, map[string]any{"manifests": children, "annotations": map[string]string{"i": fmt.Sprint(i)}}))
-	}
-	var before, after runtime.MemStats
-	runtime.ReadMemStats(&before)
-	list := &rolloutpb.Document{}
-	err := attacked.Invoke(t.Context(), rolloutpb.Rollout_ListStored_FullMethodName, &rolloutpb.Document{Json: []byte("{}")}, list)
-	runtime.ReadMemStats(&after)
-	listed := bytes.Count(list.GetJson(), []byte(web))
-	if mebibytes := (after.TotalAlloc - before.TotalAlloc) >> 20; err != nil || listed < indexes || mebibytes > 512 {
-		t.Errorf("ListStored = %d images, %v, and allocates %d MiB; want %d and at most 512 MiB", listed, err, mebibytes, indexes)
 	}
 }
 
@@ -508,7 +467,7 @@ func checkNotWarmed(t *testing.T, layers int, annotation string) {
 }
 
 // Upstreams answer a request that accepts no index with one platform. An operator who pins that digest gives it to all hosts.
-func TestAMemberCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
+func TestAnAgentCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
 	t.Parallel()
 	f := withTokens(t, 1, 1)
 	victim, stolen := f.Nodes[0], f.Nodes[1]

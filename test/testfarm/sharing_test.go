@@ -8,13 +8,12 @@ import (
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
-	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// sharingFarm starts a trusted node and two ordinary members. All have the farm's credential, and share secretRepo.
+// sharingFarm starts a server and two agents. All have the farm's credential, and share secretRepo.
 func sharingFarm(t *testing.T) *testfarm.Farm {
 	t.Helper()
 	configure := func(c *node.Config) {
@@ -29,24 +28,23 @@ func sharingFarm(t *testing.T) *testfarm.Farm {
 	return f
 }
 
-// The member reads the layers that it owns from the upstream itself. No other node believes its word that the repository has them.
-func TestAnImageThatOneOrdinaryMemberHasPulledIsServedWithoutTheUpstream(t *testing.T) {
+// The agent reads the layers that it owns from the upstream itself. No other node believes its word that the repository has them.
+func TestAnImageThatOneAgentHasPulledIsServedWithoutTheUpstream(t *testing.T) {
 	t.Parallel()
 	for _, repo := range []string{"library/app", secretRepo} {
 		t.Run(repo, func(t *testing.T) {
 			t.Parallel()
 			f := sharingFarm(t)
-			trusted, member := f.Nodes[0], f.Nodes[2]
+			server, agent := f.Nodes[0], f.Nodes[2]
 			var pulled *images.Image
-			ownsLayer := func(l images.Blob) bool { return f.Owner(oci.MustDigest(l.Digest.String())) == member }
+			ownsLayer := func(l images.Blob) bool { return f.Owner(oci.MustDigest(l.Digest.String())) == agent }
 			for seed := uint64(6110); pulled == nil || !slices.ContainsFunc(pulled.Layers, ownsLayer); seed++ {
 				pulled = image(t, f, seed, repo, "latest", mib, mib, mib, 3000)
 			}
-			if err := pullImage(t.Context(), member, repo, "latest"); err != nil {
-				t.Fatalf("pull at an ordinary member = %v; want nil", err)
+			if err := pullImage(t.Context(), agent, repo, "latest"); err != nil {
+				t.Fatalf("pull at an agent = %v; want nil", err)
 			}
-			awaitLinks(t, f, member, trusted, repo, pulled)
-			trusted.Restart()
+			server.Restart()
 			f.Settle()
 			f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
 			for i, n := range f.Nodes {
@@ -54,21 +52,6 @@ func TestAnImageThatOneOrdinaryMemberHasPulledIsServedWithoutTheUpstream(t *test
 					t.Errorf("pull at node %d while the upstream is down = %v; want nil", i, err)
 				}
 			}
-		})
-	}
-}
-
-// awaitLinks blocks until the node at tells the node from that repo has all blobs of the image. The questions cause no request to the
-// upstream.
-func awaitLinks(t *testing.T, f *testfarm.Farm, from, at *testfarm.Node, repo string, i *images.Image) {
-	t.Helper()
-	target := at.Attacked(from.Steal())
-	for _, b := range i.Blobs() {
-		f.Eventually("the link to "+b.Digest.String(), func() bool {
-			reply, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
-				Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo, Reference: b.Digest.String(), CachedOnly: true,
-			})
-			return err == nil && reply.GetError() == nil
 		})
 	}
 }

@@ -51,6 +51,7 @@ func (s *FarmStatus) assess() {
 	s.checkCatalog()
 	s.checkHosted()
 	s.checkUpstreams()
+	s.checkEgress()
 	s.checkTrust()
 	s.checkClocks()
 }
@@ -194,4 +195,29 @@ func (s *FarmStatus) checkUpstreams() {
 		}
 		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, c.failed, c.all))
 	}
+}
+
+// checkEgress warns when no server that answers has access to the upstreams. Each host then has to ask for tags itself, and a host
+// without egress gets no new image. If no host has egress, the farm may be meant for hosted images only, so it is a mere notice.
+func (s *FarmStatus) checkEgress() {
+	servers, agentHasEgress := 0, false
+	for _, m := range s.Members {
+		switch {
+		case m.Node == nil:
+		case m.Server && !m.Node.Upstream.NoEgress:
+			return
+		case m.Server:
+			servers++
+		case !m.Node.Upstream.NoEgress:
+			agentHasEgress = true
+		}
+	}
+	if servers == 0 {
+		return
+	}
+	report := s.notify
+	if agentHasEgress {
+		report = s.warn
+	}
+	report(WarnUpstream, "", "no server has access to the upstreams: hosts without egress get no new images")
 }

@@ -98,7 +98,7 @@ var (
 	// ErrRefused means that the farm or this node is not in the state that a change of trust needs. The text says why.
 	ErrRefused = imageapi.ErrRefused
 	// ErrNotTrusted means that only a trusted node may do this.
-	ErrNotTrusted = imageapi.ErrNotTrusted
+	ErrNotTrusted = imageapi.ErrNotServer
 	// ErrInvalid means that the data of a request has an error, which the text describes.
 	ErrInvalid = imageapi.ErrInvalid
 	// ErrUnknownID means that no token, node or user has the given id.

@@ -111,7 +111,8 @@ func (s Served) withHitRatio() Served {
 type Upstream struct {
 	BytesReceived int64                   `json:"bytes_received"`
 	Requests      int64                   `json:"requests"`
-	Upstreams     map[string]UpstreamLink `json:"upstreams"` // by name, such as docker.io
+	Upstreams     map[string]UpstreamLink `json:"upstreams"`           // by name, such as docker.io
+	NoEgress      bool                    `json:"no_egress,omitempty"` // the node has no access to the upstreams
 }
 
 // UpstreamLink describes the connection of a node to one upstream.

@@ -84,8 +84,7 @@ func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, t
 }
 
 // onlyPublic returns l without the images and pins that an anonymous client cannot pull. It also hides those that it cannot check within
-// collectTimeout; the next call continues with them. It hides unconfirmed images without a check: a member could invent them to use up
-// this node's limit for questions, or the pull limit of an upstream.
+// collectTimeout; the next call continues with them.
 func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi.Listing {
 	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 	defer cancel()
@@ -100,7 +99,7 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 		return !public
 	}
 	count := len(l.Images)
-	l.Images = slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return i.Unconfirmed || isHidden(i.Name) })
+	l.Images = slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return isHidden(i.Name) })
 	l.Pins = slices.DeleteFunc(slices.Clone(l.Pins), func(p imageapi.Pin) bool { return isHidden(p.Name) })
 	l.Hidden = count - len(l.Images)
 	return l

@@ -128,27 +128,3 @@ func TestClientsThatDisconnectShareTheirQueriesToo(t *testing.T) {
 		}
 	})
 }
-
-// A liarsFarm lists one image that only an ordinary member has named.
-type liarsFarm struct{ farm }
-
-func (*liarsFarm) List(context.Context, imageapi.Request) (imageapi.Result, error) {
-	name := oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: "team/invented"}}
-	return imageapi.Result{Images: []imageapi.Image{{Name: name, Unconfirmed: true}}}, nil
-}
-
-// Each check can be a question to a trusted node, and a download of a manifest.
-func TestAMemberCannotMakeADashboardAskAboutItsImages(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		f, api := &liarsFarm{}, adminapi.New(adminapi.Default(), nil, nil, slog.New(slog.DiscardHandler))
-		d := dashboard.New(dashboard.Parts{Farm: f, Images: f, IsPublic: func(_ context.Context, i oci.Image) bool {
-			t.Errorf("the dashboard asks whether %s is public; want no question", i)
-			return true
-		}})
-		d.Mount(api)
-		time.AfterFunc(time.Second, d.Close)
-		if body := events(api, local, "").Body.String(); !strings.Contains(body, `"hidden":1`) {
-			t.Errorf("events = %s; want one hidden image", body)
-		}
-	})
-}

@@ -77,6 +77,7 @@ var rules = map[string]Rule{
 	"/pullonce.rollout.Rollout/RemoveCached": serverToAny,
 	"/pullonce.rollout.Rollout/ListStored":   anyToAny,
 	"/pullonce.rollout.Rollout/Watch":        anyToAny,
+	"/pullonce.rollout.Rollout/ListTagged":   anyToServer,
 	"/pullonce.rollout.Rollout/LastKnown":    anyToServer,
 	"/pullonce.rollout.Rollout/ListHosted":   anyToServer,
 	"/pullonce.rollout.Rollout/Resolve":      serverToServer,

@@ -17,8 +17,8 @@ var (
 	ErrInvalid = errors.New("invalid")
 	// ErrRefused means that the state of the farm or of the upstream does not allow the request. The text says why.
 	ErrRefused = errors.New("refused")
-	// ErrNotTrusted means that the node is an ordinary member.
-	ErrNotTrusted = errors.New("only trusted nodes may do this")
+	// ErrNotServer means that the node is an agent.
+	ErrNotServer = errors.New("this host is an agent: run this on a server")
 )
 
 // A Command is the last element of a path of the admin API. Package rollout describes each at the method of Operator with that name.
@@ -95,8 +95,6 @@ type Image struct {
 	WarmUntil time.Time `json:"warm_until,omitzero"`
 	// Receiving is the number of nodes that download one of the layers now.
 	Receiving int `json:"receiving,omitempty"`
-	// Unconfirmed reports that only other nodes that are not trusted list the image. They may have invented it.
-	Unconfirmed bool `json:"-"`
 }
 
 // A Pin holds a tag at one digest.
