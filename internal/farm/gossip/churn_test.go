@@ -89,7 +89,7 @@ func TestANodeThatCrashesAndReturnsAtANewAddressIsAccepted(t *testing.T) {
 		cfg := net.config(9, net.address(0))
 		cfg.ID, cfg.BootID = "node-003", "boot-2"
 		nodes[3] = net.start(t, 9, cfg)
-		eventually(t, 30*time.Second, "all have the new address", func() bool {
+		eventually(t, time.Minute, "all have the new address", func() bool {
 			return !slices.ContainsFunc(nodes, func(nd *node) bool {
 				m, _ := nd.Member("node-003")
 				return !m.Alive() || m.GossipAddr != net.address(9)

@@ -71,6 +71,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 		case <-reintroduce:
 			reintroduce = nil
 			g.contact(ctx, list, sample(gossipAddresses(g.others()), 1))
+			signal(g.selfChanged) // some members give up the old address later than this one
 		case <-round.C:
 			seeds := g.otherSeeds(ctx)
 			g.contact(ctx, list, g.joinTargets(seeds))
