@@ -186,12 +186,6 @@ func (g *Gossip) resolve(ctx context.Context, seed string) []string {
 	return out
 }
 
-// IsSelf reports whether a seed is the gossip address of this node. It looks up the seed's name, which may block for
-// some seconds. Call it only after Started.
-func (g *Gossip) IsSelf(ctx context.Context, seed string) bool {
-	return slices.ContainsFunc(g.resolve(ctx, seed), g.isOwnAddress)
-}
-
 // isOwnAddress reports whether a connection to address reaches this node.
 func (g *Gossip) isOwnAddress(address string) bool {
 	if address == g.Self().GossipAddr {

@@ -71,8 +71,9 @@ export function Catalog() {
       <${Stat} label="Leader" value=${c.leader ? hostName(c.leader) : 'none'} note="term ${c.term}, log entry ${c.commit}" />
       <${Stat} label="Voters that may fail" value=${Math.max(0, c.tolerance)} note="of ${count(c.voters.length, 'voter')}" />
       <${Stat} label="Hosted content" value=${bytes(hosted?.bytes)} note=${count(hosted?.blobs ?? 0, 'replica')} />
-      <${Stat} label="Blobs that lack replicas" value=${hosted?.below_copies ?? 0} note="${hosted?.repairing ?? 0} being copied" /></div>
-    <${Card} title="Voters"><${Table} rows=${c.voters} text=${v => v.node + v.replica} columns=${{
+      <${Stat} label="Blobs that lack replicas" value=${hosted?.below_copies ?? 0}
+        note="${hosted?.last_copy ?? 0} with one replica, ${hosted?.lost ?? 0} with none" /></div>
+    <${Card} title="Voters"><${Table} rows=${c.voters} text=${v => `${v.node}${v.replica} ${v.name}`} columns=${{
       Host: v => html`<${HostLink} id=${v.node} /> <small>${v.zone}</small>`, Role: v => (v.leader ? 'leader' : 'follower'),
       State: v => html`<${Badge} tone=${v.alive && !v.problem ? 'good' : 'bad'}>${v.alive ? v.problem || 'alive' : 'no answer'}<//>`,
       'Log entries behind': v => (v.trails < 0 ? 'unknown' : v.trails),

@@ -78,7 +78,7 @@ export function rebootRisks(member, status, catalog) {
   const hosts = node?.hosted?.blobs > 0 && !node.drain?.drained;
   return [
     catalog.voters.some(v => v.node === member.id && v.alive) && catalog.tolerance < 1 && 'The catalog would have no quorum: no pushes or pins.',
-    hosts && (status.hosted.copies < 2 || status.hosted.below_copies > 0 || !others.some(m => m.server) || status.members.some(m => m.server && !m.node)) &&
+    hosts && (status.hosted.copies < 2 || status.hosted.last_copy > 0 || !others.some(m => m.server)) &&
       'Some hosted images may have no other reachable replica.',
     node && others.length && resolves(member) && !others.some(resolves) && 'No other server reaches the internet: tags could not be resolved.',
     node?.hosted?.uploads && `${count(node.hosted.uploads, 'upload')} to this host would be interrupted.`,
