@@ -32,7 +32,7 @@ var examples = []string{
 	"ca >farm-ca.crt",
 	"catalog status",
 	"catalog backup catalog.backup",
-	"catalog restore catalog.backup --force",
+	"catalog restore",
 	"completion bash >p2pctl.bash",
 	"completion zsh >p2pctl.zsh",
 	"completion fish >p2pctl.fish",

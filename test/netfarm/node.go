@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -59,13 +60,22 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 		Name: "p2pd",
 		Args: []string{spec.Program, "--config", file},
 		// The disk of this machine may be nearly full.
-		Env: append(append([]string{"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB"}, join...), spec.Env...),
+		Env: slices.Concat([]string{"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB", h.expectEnv(spec)}, join, spec.Env),
 		Ready: func(ctx context.Context) error {
 			_, err := n.Status(ctx)
 			return err
 		},
 	})
 	return n, err
+}
+
+// expectEnv returns the variable that lets the first seed found the catalog alone. Other nodes expect no more servers than there are seeds.
+func (h *Host) expectEnv(spec NodeSpec) string {
+	expect := 1
+	if len(spec.Seeds) > 0 && spec.Seeds[0] != h {
+		expect = min(max(len(spec.Seeds), 2), 3)
+	}
+	return fmt.Sprint("P2PD_CATALOG_EXPECT=", expect)
 }
 
 // joinEnv returns the variables that make a new node found the farm or join it.

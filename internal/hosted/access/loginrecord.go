@@ -26,7 +26,7 @@ const (
 
 // UsersThrough returns the users who have logged in through a member in the last 30 days, sorted. These are the users whose passwords
 // somebody may know who has broken into that host. The list lacks clients with a token, and passwords that the member has received but
-// never had checked. It is for trusted nodes: UsersThrough fails when the settings cannot be read.
+// never had checked. It works only on servers.
 func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, error) {
 	records, err := a.settings.Settings(ctx, loginKeys+node+"/", false)
 	if err != nil {
