@@ -37,7 +37,6 @@ const (
 	Question_KIND_LINK         Question_Kind = 5
 	Question_KIND_REFERRERS    Question_Kind = 6
 	Question_KIND_PIN          Question_Kind = 7
-	Question_KIND_DIGESTS      Question_Kind = 8
 	Question_KIND_HOLDS        Question_Kind = 9
 	Question_KIND_SETTING      Question_Kind = 10
 	Question_KIND_PLAN         Question_Kind = 11 // all pins and warm images, with their hash as the value
@@ -58,7 +57,6 @@ var (
 		5:  "KIND_LINK",
 		6:  "KIND_REFERRERS",
 		7:  "KIND_PIN",
-		8:  "KIND_DIGESTS",
 		9:  "KIND_HOLDS",
 		10: "KIND_SETTING",
 		11: "KIND_PLAN",
@@ -76,7 +74,6 @@ var (
 		"KIND_LINK":         5,
 		"KIND_REFERRERS":    6,
 		"KIND_PIN":          7,
-		"KIND_DIGESTS":      8,
 		"KIND_HOLDS":        9,
 		"KIND_SETTING":      10,
 		"KIND_PLAN":         11,
@@ -1463,7 +1460,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\fQueryRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x14\n" +
 	"\x05stale\x18\x02 \x01(\bR\x05stale\x126\n" +
-	"\bquestion\x18\x03 \x01(\v2\x1a.pullonce.catalog.QuestionR\bquestion\"\xcc\x04\n" +
+	"\bquestion\x18\x03 \x01(\v2\x1a.pullonce.catalog.QuestionR\bquestion\"\xba\x04\n" +
 	"\bQuestion\x123\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1f.pullonce.catalog.Question.KindR\x04kind\x12\x1e\n" +
 	"\n" +
@@ -1478,7 +1475,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\n" +
 	"known_hash\x18\t \x01(\fR\tknownHash\x12\x1b\n" +
 	"\tno_client\x18\n" +
-	" \x01(\bR\bnoClient\"\xa2\x02\n" +
+	" \x01(\bR\bnoClient\"\x90\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TAG\x10\x01\x12\r\n" +
@@ -1487,8 +1484,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\rKIND_MANIFEST\x10\x04\x12\r\n" +
 	"\tKIND_LINK\x10\x05\x12\x12\n" +
 	"\x0eKIND_REFERRERS\x10\x06\x12\f\n" +
-	"\bKIND_PIN\x10\a\x12\x10\n" +
-	"\fKIND_DIGESTS\x10\b\x12\x0e\n" +
+	"\bKIND_PIN\x10\a\x12\x0e\n" +
 	"\n" +
 	"KIND_HOLDS\x10\t\x12\x10\n" +
 	"\fKIND_SETTING\x10\n" +

@@ -263,7 +263,7 @@ func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
 		{adminapi.CatalogVoter, "", []adminapi.Voter{alive, failing}, true, "The disk of c takes no writes"},
 		{adminapi.CatalogNoQuorum, "", []adminapi.Voter{alive, gone}, true, "needs 2 of its 2 voters, but only 1 can be reached. Start p2pd on b."},
 		{adminapi.CatalogNoQuorum, "", nil, true, "elect a leader"},
-		{adminapi.CatalogWaiting, "", nil, true, "run p2pctl init on its first node"},
+		{adminapi.CatalogWaiting, "", nil, true, "catalog.expect"},
 	} {
 		f := newCatalogFarm()
 		f.status = adminapi.CatalogStatus{NodeCatalog: adminapi.NodeCatalog{State: row.state, Trouble: row.trouble}, Voters: row.voters}

@@ -168,7 +168,8 @@ func (c *Catalog) nextToAsk(hint string, failed map[string]bool) string {
 	rt := c.route()
 	r := c.local.current()
 	for _, node := range slices.Concat([]string{hint, rt.leader}, c.serversByProgress(rt)) {
-		if node != "" && node != c.cfg.Node && !failed[node] && (r == nil || node == hint || node == rt.leader) {
+		mayLead := r == nil || node == hint || node == rt.leader
+		if mayLead && node != "" && node != c.cfg.Node && !failed[node] {
 			return node
 		}
 	}

@@ -35,8 +35,7 @@ type logStore struct {
 	failed      atomic.Pointer[error] // of the last write; nil after a success
 }
 
-// openLogStore opens the store at path, or creates it. It fails when another process has the file open, and when the file
-// is damaged. The caller closes the store.
+// openLogStore opens the store at path, or creates it. The caller closes the store.
 func openLogStore(path string, cfg Config) (s *logStore, err error) {
 	defer func() {
 		if r := recover(); r != nil { // bbolt panics when it finds a damaged page
@@ -108,7 +107,6 @@ func (s *logStore) bound(move func(*bolt.Cursor) (key, value []byte)) (index uin
 }
 
 // GetLog reads the entry with that index into l. The error is raft.ErrLogNotFound when the log does not have the entry.
-// It also fails when the stored entry cannot be decoded.
 func (s *logStore) GetLog(index uint64, l *raft.Log) error {
 	return s.db.View(func(tx *bolt.Tx) error {
 		raw := tx.Bucket(logBucket).Get(indexKey(index))
@@ -193,7 +191,7 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 
 // deleteSome deletes up to 2,048 of the entries from low to high in one transaction, and reports whether more are left. When the
 // range reaches the end of the log it deletes the last entries first, otherwise the first ones, so that a crash between two calls
-// leaves no gap. It fails when the disk does.
+// leaves no gap.
 func (s *logStore) deleteSome(low, high uint64) (more bool, err error) {
 	err = s.update(func(tx *bolt.Tx) error {
 		c := tx.Bucket(logBucket).Cursor()

@@ -55,7 +55,9 @@ func (o *outage) ongoing() bool {
 func (o *outage) update(rt route, majority time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if majority.After(o.since) || rt.leader != "" && (rt.leader != o.leader || rt.term != o.term) {
+	hasChanged := rt.leader != o.leader || rt.term != o.term
+	hasNewLeader := rt.leader != "" && hasChanged
+	if hasNewLeader || majority.After(o.since) {
 		o.since = time.Time{}
 	}
 	o.leader, o.term = rt.leader, rt.term

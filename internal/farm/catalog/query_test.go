@@ -73,12 +73,11 @@ func TestEveryNodeAnswersQuestions(t *testing.T) {
 			}
 			list, known, err := c.Tags(ctx, "r", "", 10, false)
 			names, err2 := c.Repositories(ctx, "", 10, false)
-			digests, err3 := c.Digests(ctx, oci.Digest{}, 10, false)
 			link, linked, err4 := c.Link(ctx, "r", m.Blobs[0], false)
 			holds, err5 := c.Holds(ctx, d, false)
-			if err := errors.Join(err, err2, err3, err4, err5); err != nil || !known || len(list) != 1 || len(names) != 1 ||
-				len(digests) != 3 || !linked || !link.Used || link.Size != 7 || !holds {
-				t.Errorf("on %s: %v %v %v %v %v %v %v %v", f.id, err, known, list, names, digests, linked, link, holds)
+			if err := errors.Join(err, err2, err4, err5); err != nil || !known || len(list) != 1 || len(names) != 1 ||
+				!linked || !link.Used || link.Size != 7 || !holds {
+				t.Errorf("on %s: %v %v %v %v %v %v %v", f.id, err, known, list, names, linked, link, holds)
 			}
 			layer := m.Blobs[0]
 			all, err2 := c.HoldsAll(ctx, []oci.Digest{layer, digestOf("nobody's"), d}, false)

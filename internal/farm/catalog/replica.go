@@ -54,8 +54,8 @@ type replica struct {
 // A confirmer reports whether a majority of the voters has seen no later term than the given one.
 type confirmer func(ctx context.Context, r *replica, term uint64) bool
 
-// openReplica starts the replica that id names from the files in cfg.Dir. Without files, the replica is empty and waits
-// until a leader sends it the log. It fails when the files are damaged or in use. The caller closes the replica.
+// openReplica starts the replica that id names from the files in cfg.Dir. Without files, the replica is empty and waits until a
+// leader sends it the log. The caller closes the replica.
 func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
 		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(),

@@ -32,8 +32,8 @@ func (c *Catalog) route() route {
 		if reply.GetCatalog() != catalog || reply.GetTerm() < best.term || len(reply.GetServers()) == 0 {
 			continue
 		}
-		isBetterSource := best.leader == "" || reply.GetLeader() == node
-		if reply.GetTerm() > best.term || (isBetterSource && !trustsOwnReplica) {
+		isFromLeader := reply.GetLeader() == node && !trustsOwnReplica
+		if reply.GetTerm() > best.term || best.leader == "" || isFromLeader {
 			best = route{catalog, reply.GetLeader(), reply.GetServers(), reply.GetTerm()}
 		}
 	}

@@ -165,8 +165,7 @@ func (c closing) Err() error {
 	}
 }
 
-// handshake tells the other node which replica the stream is for and waits for its answer. It fails when the other node
-// refuses, or does not answer within timeout.
+// handshake tells the other node which replica the stream is for and waits for its answer.
 func (l *layer) handshake(c net.Conn, name, node string, timeout time.Duration) error {
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
@@ -266,7 +265,7 @@ func (c *Catalog) serveStreams(ctx context.Context) error {
 	}
 }
 
-// writeFrame writes m after its length in two bytes. It fails when m has more than 4 KiB, and when w does.
+// writeFrame writes m after its length in two bytes.
 func writeFrame(w io.Writer, m proto.Message) error {
 	raw, err := proto.Marshal(m)
 	if err != nil {
@@ -279,8 +278,7 @@ func writeFrame(w io.Writer, m proto.Message) error {
 	return err
 }
 
-// readFrame reads into m what writeFrame wrote. It fails for more than 4 KiB, for bytes that are no such message, and when r
-// does.
+// readFrame reads into m what writeFrame wrote.
 func readFrame(r io.Reader, m proto.Message) error {
 	var size [2]byte
 	if _, err := io.ReadFull(r, size[:]); err != nil {

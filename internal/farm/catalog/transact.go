@@ -49,7 +49,8 @@ func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Ac
 func (c *Catalog) userOf(ctx context.Context, login access.Credential, action Action) string {
 	_, putsManifest := action.(PutManifest)
 	_, putsTag := action.(PutTag)
-	if login == "" || (!putsManifest && !putsTag) {
+	isPush := putsManifest || putsTag
+	if login == "" || !isPush {
 		return ""
 	}
 	g, _ := c.parts.Authorizer.Grant(ctx, c.cfg.Node, login) // the push is allowed already; only its user stays unknown

@@ -181,7 +181,8 @@ func (vm *voterManager) replicaStatuses(t *tenure) []replicaStatus {
 			s.silent, s.gone = true, silence >= r.latency.Extend(vm.cfg.VoterGone)
 			hasLeft := m.State == member.Left || !known
 			hasSuccessor := !s.voter && t.lastAdded.After(t.lastAnswer[name])
-			s.obsolete = s.gone && (hasLeft || hasSuccessor || silence >= vm.cfg.ServerGone)
+			staysAway := hasLeft || hasSuccessor || silence >= vm.cfg.ServerGone
+			s.obsolete = s.gone && staysAway
 		}
 		all = append(all, s)
 	}

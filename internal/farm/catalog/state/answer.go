@@ -45,15 +45,6 @@ func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 		a.Found, a.Pin = ok, p.message()
 	case catalogpb.Question_KIND_PLAN:
 		answerPlan(v, q, a)
-	case catalogpb.Question_KIND_DIGESTS:
-		for h := range v.s.holds.from(holdItem{digest: d}) {
-			if len(a.Names) >= n {
-				break
-			}
-			if h.digest != d {
-				a.Names = append(a.Names, h.digest.String())
-			}
-		}
 	case catalogpb.Question_KIND_HOLDS:
 		a.Found = v.Holds(d)
 	case catalogpb.Question_KIND_SETTING, catalogpb.Question_KIND_SETTINGS:
@@ -70,8 +61,7 @@ func (v View) Answer(q *catalogpb.Question) (*catalogpb.Answer, error) {
 	return a, nil
 }
 
-// answerHoldsAll appends to a, for each digest in q, whether any repository has it. It answers for the first 1,000. It
-// fails when a digest is invalid.
+// answerHoldsAll appends to a, for each digest in q, whether any repository has it. It answers for the first 1,000.
 func answerHoldsAll(v View, q *catalogpb.Question, a *catalogpb.Answer) error {
 	for _, text := range q.GetDigests()[:min(len(q.GetDigests()), maxPage)] {
 		d, err := oci.ParseDigest(text)
@@ -133,7 +123,7 @@ func writeTags(tags ...Tag) []*catalogpb.Tag {
 	return wire
 }
 
-// readTags decodes what writeTags encoded. It fails on an invalid digest.
+// readTags decodes what writeTags encoded.
 func readTags(wire []*catalogpb.Tag) ([]Tag, error) {
 	tags := make([]Tag, 0, len(wire))
 	for _, p := range wire {

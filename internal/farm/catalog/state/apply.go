@@ -201,7 +201,7 @@ func (s *state) tagsOf(m manifestItem) []string {
 	return tags
 }
 
-// apply links the blob to the repository, or gives an existing link a new index and time. It never fails.
+// apply links the blob to the repository, or gives an existing link a new index and time.
 func (l LinkBlob) apply(s *state) error {
 	s.link(linkItem{repository: l.Repository, digest: l.Digest, size: l.Size, index: s.index, time: s.clock})
 	return nil
@@ -260,7 +260,7 @@ func (s *state) setLink(l linkItem) {
 	s.links.put(l)
 }
 
-// apply stores the pin and replaces an older one of the same name. It never fails.
+// apply stores the pin and replaces an older one of the same name.
 func (p PutPin) apply(s *state) error {
 	s.putPin(pinItem{p.Name, s.digest(p.Digest), toNanos(p.Until)})
 	return nil
@@ -293,7 +293,7 @@ func (s *state) removePin(name string) bool {
 	return ok
 }
 
-// apply stores the setting, or deletes it when the value is empty. It never fails.
+// apply stores the setting, or deletes it when the value is empty.
 func (c SetSetting) apply(s *state) error {
 	s.putSetting(c.Key, c.Value)
 	return nil

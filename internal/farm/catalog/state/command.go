@@ -366,7 +366,7 @@ func (Expire) fill(c *catalogpb.Command) {
 	c.Do = &catalogpb.Command_Expire{Expire: &catalogpb.Expire{}}
 }
 
-// readPutManifest decodes the action. It fails on an invalid digest.
+// readPutManifest decodes the action.
 func readPutManifest(p *catalogpb.PutManifest) (Action, error) {
 	m, err := readManifest(p.GetManifest())
 	if err != nil {
@@ -386,7 +386,7 @@ func readPutManifest(p *catalogpb.PutManifest) (Action, error) {
 	return put, nil
 }
 
-// readUnlinkBlob decodes the action. It fails on an invalid digest.
+// readUnlinkBlob decodes the action.
 func readUnlinkBlob(p *catalogpb.UnlinkBlob) (Action, error) {
 	d, err := readDigest(p.GetDigest())
 	return UnlinkBlob{p.GetRepository(), d, p.GetIfUnused(), p.GetIfIndex()}, err
@@ -405,7 +405,7 @@ func (m *Manifest) message() *catalogpb.Manifest {
 	return p
 }
 
-// readManifest decodes what Manifest.message encoded. It fails on an invalid digest.
+// readManifest decodes what Manifest.message encoded.
 func readManifest(p *catalogpb.Manifest) (*Manifest, error) {
 	m := &Manifest{Repository: p.GetRepository(), Annotations: p.GetAnnotations(), Index: p.GetIndex()}
 	m.Descriptor = oci.Descriptor{MediaType: p.GetMediaType(), Size: p.GetSize(), ArtifactType: p.GetArtifactType()}

@@ -3,7 +3,6 @@ package state
 import (
 	"context"
 	"fmt"
-	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -12,14 +11,13 @@ import (
 
 // A Reader sends a question to a node that has the catalog's state, and returns the answer. With stale, any replica may
 // answer, and recent writes may be missing. Otherwise the answer has every write that was acknowledged before the call.
-// Each method asks one question. It fails when the Reader does, and when the answer cannot be decoded.
+// Each method asks one question. Its error is catalog.ErrNoQuorum when nobody answers.
 type Reader func(ctx context.Context, q *catalogpb.Question, stale bool) (*catalogpb.Answer, error)
 
 // maxPage is the largest number of items in one answer.
 const maxPage = 1000
 
-// Tag returns the manifest that a tag points to, and whether the tag exists. With stale, recent writes may be missing.
-// The error is catalog.ErrNoQuorum when no leader answers.
+// Tag returns the manifest that a tag points to, and whether the tag exists.
 func (ask Reader) Tag(ctx context.Context, repository, tag string, stale bool) (Tag, bool, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_TAG, Repository: repository, Name: tag}, stale)
 	if err != nil || !a.GetFound() {
@@ -33,7 +31,7 @@ func (ask Reader) Tag(ctx context.Context, repository, tag string, stale bool) (
 }
 
 // Tags returns up to n tags (at most 1,000) of a repository that sort after the given name, and whether the repository
-// exists. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when no leader answers.
+// exists.
 func (ask Reader) Tags(ctx context.Context, repository, after string, n int, stale bool) ([]Tag, bool, error) {
 	a, err := ask(ctx, &catalogpb.Question{
 		Kind: catalogpb.Question_KIND_TAGS, Repository: repository, Name: after, Count: page(n),
@@ -46,13 +44,13 @@ func (ask Reader) Tags(ctx context.Context, repository, after string, n int, sta
 }
 
 // Repositories returns up to n names (at most 1,000) of repositories that have a manifest and sort after the given
-// name. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when no leader answers.
+// name.
 func (ask Reader) Repositories(ctx context.Context, after string, n int, stale bool) ([]string, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_REPOSITORIES, Name: after, Count: page(n)}, stale)
 	return a.GetNames(), err
 }
 
-// Manifest returns a manifest of a repository. With stale, recent writes may be missing.
+// Manifest returns a manifest of a repository.
 // The error is oci.ErrNotFound when the repository does not have the manifest, or catalog.ErrNoQuorum.
 func (ask Reader) Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*Manifest, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_MANIFEST, Repository: repository, Digest: d.String()}, stale)
@@ -65,8 +63,7 @@ func (ask Reader) Manifest(ctx context.Context, repository string, d oci.Digest,
 	return readManifest(a.GetManifests()[0])
 }
 
-// Link returns the link of a blob in a repository, and whether there is one. With stale, recent writes may be missing.
-// The error is catalog.ErrNoQuorum when no leader answers.
+// Link returns the link of a blob in a repository, and whether there is one.
 func (ask Reader) Link(ctx context.Context, repository string, d oci.Digest, stale bool) (Link, bool, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_LINK, Repository: repository, Digest: d.String()}, stale)
 	l := a.GetLink()
@@ -74,7 +71,7 @@ func (ask Reader) Link(ctx context.Context, repository string, d oci.Digest, sta
 }
 
 // Referrers returns the manifests of a repository whose subject is d. An artifact type other than "" selects the
-// manifests of that type. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when no leader answers.
+// manifests of that type.
 func (ask Reader) Referrers(ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool) ([]*Manifest, error) {
 	a, err := ask(ctx, &catalogpb.Question{
 		Kind: catalogpb.Question_KIND_REFERRERS, Repository: repository, Digest: d.String(), Name: artifactType,
@@ -90,8 +87,7 @@ func (ask Reader) Referrers(ctx context.Context, repository string, d oci.Digest
 	return found, err
 }
 
-// Pin returns the pin of a name, and whether there is one. With stale, recent writes may be missing. The error is
-// catalog.ErrNoQuorum when no leader answers.
+// Pin returns the pin of a name, and whether there is one.
 func (ask Reader) Pin(ctx context.Context, name string, stale bool) (Pin, bool, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_PIN, Name: name}, stale)
 	if err != nil || !a.GetFound() {
@@ -101,23 +97,7 @@ func (ask Reader) Pin(ctx context.Context, name string, stale bool) (Pin, bool, 
 	return Pin{name, d, fromNanos(a.GetPin().GetUntil())}, err == nil, err
 }
 
-// Digests returns up to n digests (at most 1,000) that any repository has, as a blob or as a manifest, sorted, after the
-// given digest. With stale, recent writes may be missing. The error is catalog.ErrNoQuorum when nobody answers.
-func (ask Reader) Digests(ctx context.Context, after oci.Digest, n int, stale bool) ([]oci.Digest, error) {
-	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_DIGESTS, Digest: after.String(), Count: page(n)}, stale)
-	var all []oci.Digest
-	for _, name := range a.GetNames() {
-		d, err := oci.ParseDigest(name)
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, d)
-	}
-	return all, err
-}
-
-// Holds reports whether any repository has d, as a blob or as a manifest. With stale, recent writes may be missing. The
-// error is catalog.ErrNoQuorum when no leader answers.
+// Holds reports whether any repository has d, as a blob or as a manifest.
 func (ask Reader) Holds(ctx context.Context, d oci.Digest, stale bool) (bool, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_HOLDS, Digest: d.String()}, stale)
 	return a.GetFound(), err
@@ -158,8 +138,7 @@ func (ask Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool
 
 // Unused returns up to n links (at most 1,000) to blobs that no manifest of the repository lists, made before the given
 // time. The page starts after the given cursor; next is the cursor for the next page, nil after the last one. A page may
-// be empty although more follow. Pass Link.Index to UnlinkBlob.IfIndex, because the link may change meanwhile. The error
-// is catalog.ErrNoQuorum when no leader answers.
+// be empty although more follow. Pass Link.Index to UnlinkBlob.IfIndex, because the link may change meanwhile.
 func (ask Reader) Unused(ctx context.Context, before time.Time, after LinkCursor, n int) (links []UnusedLink, next *LinkCursor, err error) {
 	a, err := ask(ctx, &catalogpb.Question{
 		Kind: catalogpb.Question_KIND_UNUSED, Before: toNanos(before), Count: page(n),
@@ -206,15 +185,14 @@ const (
 	maxSettingsBytes = 64 << 20
 )
 
-// Setting returns the value of a setting, or nil when there is none. With stale, recent writes may be missing. The
-// error is catalog.ErrNoQuorum when no leader answers.
+// Setting returns the value of a setting, or nil when there is none.
 func (ask Reader) Setting(ctx context.Context, key string, stale bool) ([]byte, error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: key}, stale)
 	return a.GetValue(), err
 }
 
 // SettingAt returns the value of a setting and the log index of its last change, for SwapSetting.IfIndex; nil and 0
-// when there is none. The error is catalog.ErrNoQuorum when no leader answers.
+// when there is none.
 func (ask Reader) SettingAt(ctx context.Context, key string, stale bool) (value []byte, index uint64, err error) {
 	a, err := ask(ctx, &catalogpb.Question{Kind: catalogpb.Question_KIND_SETTING, Name: key}, stale)
 	return a.GetValue(), a.GetSettingIndex(), err
@@ -222,7 +200,7 @@ func (ask Reader) SettingAt(ctx context.Context, key string, stale bool) (value 
 
 // Settings returns the settings whose keys begin with prefix, sorted by key. More than 1,000 settings or 1 MiB come in several
 // answers, between which settings may change. It fails with catalog.ErrNoQuorum, with oci.ErrDenied on an
-// agent, and with oci.ErrTooLarge beyond 64 MiB. It also fails when an answer has a key out of order or without the prefix.
+// agent, and with oci.ErrTooLarge beyond 64 MiB.
 func (ask Reader) Settings(ctx context.Context, prefix string, stale bool) ([]Setting, error) {
 	var all []Setting
 	for after, size := "", 0; ; {
@@ -233,9 +211,6 @@ func (ask Reader) Settings(ctx context.Context, prefix string, stale bool) ([]Se
 			return nil, err
 		}
 		for _, p := range a.GetSettings() {
-			if p.GetKey() <= after && after != "" || !strings.HasPrefix(p.GetKey(), prefix) {
-				return nil, fmt.Errorf("list settings below %s after %s: %s is none", prefix, after, p.GetKey())
-			}
 			all = append(all, Setting{p.GetKey(), p.GetValue(), p.GetIndex()})
 			after, size = p.GetKey(), size+len(p.GetKey())+len(p.GetValue())
 		}

@@ -317,8 +317,7 @@ func (s *state) holdLoaded(d oci.Digest, by int) oci.Digest {
 	return h.digest
 }
 
-// load adds one record of a snapshot to a state between beginLoad and endLoad. It fails when the record is invalid, or
-// contradicts an earlier one.
+// load adds one record of a snapshot to a state between beginLoad and endLoad.
 func (s *state) load(r *catalogpb.Record) error {
 	switch r := r.GetRecord().(type) {
 	case *catalogpb.Record_Head:
@@ -341,7 +340,7 @@ func (s *state) load(r *catalogpb.Record) error {
 	return errors.New("empty record")
 }
 
-// loadLink adds a link. It fails when the link is invalid, has no index, or is there already.
+// loadLink adds a link.
 func (s *state) loadLink(p *catalogpb.Link) error {
 	d, err := readDigest(p.GetDigest())
 	if err != nil {
@@ -361,7 +360,7 @@ func (s *state) loadLink(p *catalogpb.Link) error {
 	return nil
 }
 
-// loadManifest adds a manifest. It fails when the manifest is invalid or is there already.
+// loadManifest adds a manifest.
 func (s *state) loadManifest(p *catalogpb.Manifest) error {
 	m, err := readManifest(p)
 	if err != nil {
@@ -378,7 +377,7 @@ func (s *state) loadManifest(p *catalogpb.Manifest) error {
 	return nil
 }
 
-// loadTag adds a tag. It fails when the tag is invalid or is there already, and when its manifest is not there.
+// loadTag adds a tag.
 func (s *state) loadTag(p *catalogpb.Tag) error {
 	d, err := readDigest(p.GetDigest())
 	if err != nil {
@@ -398,7 +397,7 @@ func (s *state) loadTag(p *catalogpb.Tag) error {
 	return nil
 }
 
-// loadPin adds a pin. It fails when the pin is invalid or is there already.
+// loadPin adds a pin.
 func (s *state) loadPin(p *catalogpb.Pin) error {
 	d, err := readDigest(p.GetDigest())
 	if err != nil {
@@ -411,7 +410,7 @@ func (s *state) loadPin(p *catalogpb.Pin) error {
 	return checkNames(p.GetName(), d)
 }
 
-// loadSetting adds a setting. It fails when the setting is invalid, has no value or index, or is there already.
+// loadSetting adds a setting.
 func (s *state) loadSetting(p *catalogpb.Setting) error {
 	c := SetSetting{p.GetKey(), p.GetValue()}
 	if err := c.check(); err != nil {

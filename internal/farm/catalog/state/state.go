@@ -200,7 +200,10 @@ type (
 )
 
 func (a tagItem) less(b tagItem) bool {
-	return a.repository < b.repository || a.repository == b.repository && compareTags(a.tag, b.tag) < 0
+	if a.repository != b.repository {
+		return a.repository < b.repository
+	}
+	return compareTags(a.tag, b.tag) < 0
 }
 
 // compareTags orders tags as the distribution specification lists them: first without regard to case, then by bytes. It
@@ -223,12 +226,17 @@ func folded(c byte) byte {
 }
 
 func (a manifestItem) less(b manifestItem) bool {
-	c := cmp.Compare(a.Repository, b.Repository)
-	return c < 0 || c == 0 && before(a.Descriptor.Digest, b.Descriptor.Digest)
+	if a.Repository != b.Repository {
+		return a.Repository < b.Repository
+	}
+	return before(a.Descriptor.Digest, b.Descriptor.Digest)
 }
 
 func (a linkItem) less(b linkItem) bool {
-	return a.repository < b.repository || a.repository == b.repository && before(a.digest, b.digest)
+	if a.repository != b.repository {
+		return a.repository < b.repository
+	}
+	return before(a.digest, b.digest)
 }
 
 func (a holdItem) less(b holdItem) bool { return before(a.digest, b.digest) }
@@ -245,7 +253,10 @@ func (a pinItem) less(b pinItem) bool         { return a.name < b.name }
 func (a settingItem) less(b settingItem) bool { return a.key < b.key }
 
 func (a expiryItem) less(b expiryItem) bool {
-	return a.at < b.at || a.at == b.at && a.pin < b.pin
+	if a.at != b.at {
+		return a.at < b.at
+	}
+	return a.pin < b.pin
 }
 
 // before reports whether a sorts before b.
