@@ -37,7 +37,8 @@ type Access interface {
 // decision takes longer than Config.FirstByteTimeout. It checks nothing, and returns nil, when q names no repository, or an
 // upload in an upstream's repository.
 func (h *Handler) authorize(w *response, r *http.Request, q request, action access.Action) error {
-	if q.repo == (oci.Repository{}) || q.kind == kindUpload && !h.isHosted(q) {
+	upstreamUpload := q.kind == kindUpload && !h.isHosted(q)
+	if q.repo == (oci.Repository{}) || upstreamUpload {
 		return nil // /v2/ and _catalog name no repository and check credentials themselves; upstreams have no uploads
 	}
 	ctx, cancel := h.untilFirstByte(w, r)
@@ -80,9 +81,8 @@ func actionOf(method string, q request) access.Action {
 	return access.Write
 }
 
-// withCaller returns r with a context that carries the client's credential and address, for later access checks. It
-// does not check whether the credential is right. It fails when the Authorization header is malformed or has an unknown
-// scheme.
+// withCaller returns r with a context that carries the client's credential and address, for later
+// access checks. It does not check whether the credential is right.
 func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	credential, err := authorizationOf(r.Header)
 	if err != nil {
@@ -106,9 +106,8 @@ func overLoopback(r *http.Request) bool {
 	return ok && local.IP.IsLoopback()
 }
 
-// authorizationOf parses the Authorization header. It returns "" when there is none. It fails with access.ErrMalformed
-// for an invalid or repeated header, because programs disagree on which of two values counts, and with access.ErrScheme
-// for an unknown scheme.
+// authorizationOf parses the Authorization header, and returns "" when there is none. It refuses a
+// repeated header, because programs disagree on which of two values counts.
 func authorizationOf(header http.Header) (access.Credential, error) {
 	lines := header["Authorization"]
 	switch len(lines) {
@@ -186,7 +185,8 @@ func (h *Handler) login(r *http.Request) error {
 // may be asked for a password; others may be asked for a token.
 func (h *Handler) challengeFor(r *http.Request, challenge string) string {
 	scheme, _, _ := strings.Cut(challenge, " ")
-	if strings.EqualFold(scheme, "Bearer") && !strings.Contains(strings.ToLower(challenge), "basic ") || h.usesFarmName(r) {
+	onlyBearer := strings.EqualFold(scheme, "Bearer") && !strings.Contains(strings.ToLower(challenge), "basic ")
+	if onlyBearer || h.usesFarmName(r) {
 		return challenge
 	}
 	return ""

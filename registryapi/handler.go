@@ -35,15 +35,14 @@ type Handler struct {
 	unknownUpstreamLog *rate.Limiter // limits warnings about upstreams that are not configured
 }
 
-// New returns a Handler that serves pulls from registry and refuses pushes. It registers its metrics with reg, which
-// may be nil. It fails when cfg is invalid or the registration does.
+// New returns a Handler that serves pulls from registry and refuses pushes. It registers its
+// metrics with reg, which may be nil.
 func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registerer) (*Handler, error) {
 	return NewHosting(cfg, registry, nil, log, reg)
 }
 
-// NewHosting returns a Handler for upstream content and for the farm's hosted repositories. If hosting is nil, it
-// serves only upstream content and refuses pushes. It fails when cfg is invalid, when hosting has another name prefix
-// than cfg.Names, and when the metrics cannot be registered with reg.
+// NewHosting returns a Handler for upstream content and for the farm's hosted repositories. If
+// hosting is nil, it serves only upstream content and refuses pushes.
 func NewHosting(cfg Config, registry Registry, hosting Hosting, log *slog.Logger, reg prometheus.Registerer) (*Handler, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("registry API: %w", err)
@@ -199,7 +198,8 @@ func drainBody(w *response, r *http.Request) {
 	_, _ = io.CopyN(io.Discard, r.Body, maxDrainedBody)
 }
 
-// base answers GET /v2/, with which clients check that this is a registry. It fails when the client has to log in.
+// base answers GET /v2/, with which clients check that this is a registry and learn whether they
+// must log in.
 func (h *Handler) base(w *response, r *http.Request) error {
 	if err := h.login(r); err != nil {
 		return err

@@ -121,7 +121,8 @@ func (h *Handler) notHosted() error {
 	}
 }
 
-// committing returns the context for a call that stores something on several nodes. It ends after Config.CommitTimeout.
+// committing returns a context that ends after Config.CommitTimeout, for a call that stores
+// something on several nodes.
 func (h *Handler) committing(r *http.Request) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(r.Context(), h.cfg.CommitTimeout, errNoCommit)
 }
@@ -155,9 +156,8 @@ func (q request) location(suffix string) string {
 	return path
 }
 
-// deleteManifest answers DELETE of a manifest. With a tag it deletes only the tag; the manifest stays. With a digest it
-// deletes the manifest from the repository. It fails when the tag or manifest does not exist, when the catalog has no
-// quorum, and after Config.CommitTimeout.
+// deleteManifest answers DELETE of a manifest. With a tag it deletes only the tag; the manifest
+// stays. With a digest it deletes the manifest from the repository.
 func (h *Handler) deleteManifest(w *response, r *http.Request, p push) error {
 	ctx, cancel := h.committing(r)
 	defer cancel()

@@ -32,8 +32,12 @@ func NewPolicy(prefix string, ask AskFunc, log *slog.Logger) *Policy {
 // second, and longer after failed logins.
 func (p *Policy) Login(ctx context.Context, c Caller) error {
 	g, err := p.grantOf(ctx, c, 0)
-	if err != nil || g.Open || c.Authorization != "" && !g.Wrong {
+	if err != nil {
 		return err
+	}
+	loggedIn := c.Authorization != "" && !g.Wrong
+	if g.Open || loggedIn {
+		return nil
 	}
 	return p.unauthorized(c, g, "", 0)
 }
