@@ -118,6 +118,7 @@ func hang(ctx context.Context) error {
 	return ctx.Err()
 }
 
+// P3.
 func TestARegistryThatHangsIsAnswered503InTime(t *testing.T) {
 	for name, path := range map[string]string{
 		"manifest": "/v2/library/app/manifests/1", "tags": "/v2/library/app/tags/list",
@@ -204,6 +205,7 @@ func TestASlowSourceThatMakesProgressIsNotAborted(t *testing.T) {
 	})
 }
 
+// P2.
 func TestAFailedBodyIsAbortedWithNothingAppended(t *testing.T) {
 	begin := strings.Repeat("begin", 20_000) // more than the server buffers
 	begun := func(after func(ctx context.Context) error) func(context.Context, io.Writer) error {
@@ -264,6 +266,7 @@ func TestAnOverrunInOneWriteSendsNothing(t *testing.T) {
 	})
 }
 
+// P4.
 func TestAStalledClientIsDisconnected(t *testing.T) {
 	b := &scripted{size: 1 << 20, write: func(_ context.Context, w io.Writer) error {
 		_, err := w.Write(make([]byte, 1<<20))
@@ -331,6 +334,7 @@ func TestAClientThatSendsHeadersSlowlyIsDisconnected(t *testing.T) {
 	})
 }
 
+// P4.
 func TestConnectionsBeyondTheLimitAreClosedAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig()

@@ -108,6 +108,7 @@ func TestSchema1IsNotFound(t *testing.T) {
 	wantError(t, "schema 1", ask(t, server, "GET", "/v2/library/old/manifests/1"), 404, "UNSUPPORTED")
 }
 
+// P7.
 func TestStaleResponsesHaveAWarningHeader(t *testing.T) {
 	registry := newMemory()
 	registry.addImage("docker.io", "library/app", "1")
@@ -181,6 +182,7 @@ func TestEmptyBlob(t *testing.T) {
 	wantError(t, "range of an empty blob", got, 416, "RANGE_INVALID")
 }
 
+// P6.
 func TestABlobIsReachableOnlyThroughARepositoryThatLinksIt(t *testing.T) {
 	registry := newMemory()
 	img := registry.addImage("docker.io", "library/app", "1")

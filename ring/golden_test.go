@@ -15,7 +15,7 @@ import (
 var update = flag.Bool("update", false, "write testdata/golden.txt anew (this moves every blob of every farm)")
 
 // TestOwnersMatchTheGoldenTable pins where blobs lie. A node of this release and one
-// of the next must agree on it, so a failure here is no reason to run -update.
+// of the next must agree on it, so a failure here is no reason to run -update (P8).
 func TestOwnersMatchTheGoldenTable(t *testing.T) {
 	got := placement()
 	if *update {

@@ -67,6 +67,7 @@ func TestTheTableMatchesTheLibrarysRing(t *testing.T) {
 	}
 }
 
+// P7.
 func TestTheSameMembersGiveTheSameRing(t *testing.T) {
 	const partitions = 509
 	rng := rand.New(rand.NewPCG(1, 2))

@@ -66,6 +66,7 @@ func stored(t *testing.T, data []byte, between func(dir string), change func(*bl
 	return openDir(t, dir, change), dir
 }
 
+// P2.
 func TestAFlippedBitCostsOnePiece(t *testing.T) {
 	const bad = 7
 	data := blobstoretest.Data(1, 20*blobstoretest.PieceSize+3)
@@ -111,6 +112,7 @@ func TestAFlippedBitCostsOnePiece(t *testing.T) {
 	}
 }
 
+// P2.
 func TestTheLastPieceOfACorruptBlobIsNotSent(t *testing.T) {
 	data := blobstoretest.Data(2, 3*blobstoretest.PieceSize)
 	d := blobstoretest.Digest(data)

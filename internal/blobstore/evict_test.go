@@ -97,6 +97,7 @@ func TestBlobsThatMayEvictRefusesStay(t *testing.T) {
 	})
 }
 
+// P4.
 func TestANewBlobEvictsOthersAtOnce(t *testing.T) {
 	s := openStore(t, func(c *blobstore.Config) { c.MaxBytes = 4 * mebi })
 	for k := range uint64(12) {
@@ -152,6 +153,7 @@ func TestEvictionBreaksNoOpenReader(t *testing.T) {
 	}
 }
 
+// P10.
 func TestNothingIsCachedBelowTheMinimumOfFreeSpace(t *testing.T) {
 	s := openStore(t, func(c *blobstore.Config) { c.MinFreeBytes = 1 << 60 })
 	data := blobstoretest.Data(1, mebi)
@@ -220,6 +222,7 @@ func TestABlobIsScrubbedAgainAfterTheScrubInterval(t *testing.T) {
 	})
 }
 
+// P10.
 func TestLastUseIsWrittenInBatches(t *testing.T) {
 	dir := t.TempDir()
 	var want time.Time

@@ -214,6 +214,7 @@ func TestAFullDiskWithinTheBudgetEvictsBlobs(t *testing.T) {
 	}
 }
 
+// P4.
 func TestARealFullDiskFailsNoPull(t *testing.T) {
 	dir := mountSmall(t)
 	cfg := blobstore.Default(dir)
@@ -244,7 +245,7 @@ func TestARealFullDiskFailsNoPull(t *testing.T) {
 }
 
 // The disk fails for good after n operations, for every n, as if the process was killed there. A store on the same
-// files then has every blob that was acknowledged before, and no wrong one.
+// files then has every blob that was acknowledged before, and no wrong one (P9).
 func TestAStopAfterAnyDiskOperationLeavesAStoreThatOpens(t *testing.T) {
 	old, arriving, small := blobstoretest.Data(1, 2*blobstoretest.PieceSize), blobstoretest.Data(2, 3*blobstoretest.PieceSize), []byte("{}")
 	base := t.TempDir()

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
+// P8.
 func TestMetadataKeepsTheFieldsOfALaterRelease(t *testing.T) {
 	const later = `"later":{"a":[1,18446744073709551615]}`
 	dir, data := t.TempDir(), blobstoretest.Data(1, 1000)

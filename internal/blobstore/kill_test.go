@@ -115,6 +115,7 @@ func arrive(s *blobstore.Store, data []byte, r *rand.Rand) error {
 	return nil
 }
 
+// P5.
 func TestAKillLosesNoCommittedBlob(t *testing.T) {
 	t.Parallel()
 	budget, least := 15*time.Second, 3

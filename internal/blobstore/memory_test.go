@@ -30,6 +30,7 @@ func memoryPartial(t *testing.T, data []byte, change func(*blobstore.Config)) *b
 	return p
 }
 
+// P4.
 func TestMemoryKeepsAWindowOfPieces(t *testing.T) {
 	data := blobstoretest.Data(4, 12*blobstoretest.PieceSize)
 	p := memoryPartial(t, data, nil)

@@ -92,6 +92,7 @@ func damages() map[string]func(t *testing.T, index string) {
 	}
 }
 
+// P9.
 func TestAnIndexThatIsDamagedIsRebuiltFromTheFiles(t *testing.T) {
 	for name, damage := range damages() {
 		t.Run(name, func(t *testing.T) {
@@ -208,6 +209,7 @@ func crash(t *testing.T, dir string, change func(*blobstore.Config)) *blobstore.
 	return openDir(t, copied, change)
 }
 
+// P9.
 func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
 	data := blobstoretest.Data(2, 10*blobstoretest.PieceSize+5)
 	l := blobstoretest.List(t, data)

@@ -98,6 +98,7 @@ type promises struct {
 	starting bool // the child may have started an upload whose ID it has not printed
 }
 
+// P5.
 func TestUploadsContinueAfterAKill(t *testing.T) {
 	t.Parallel()
 	budget, least := 10*time.Second, 5

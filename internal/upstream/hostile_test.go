@@ -28,6 +28,7 @@ func challengeTo(w http.ResponseWriter, realm string) {
 	w.WriteHeader(http.StatusUnauthorized)
 }
 
+// P6.
 func TestCredentialsAreNotSentToAForeignTokenService(t *testing.T) {
 	stolen := ""
 	foreign := serve(t, func(w http.ResponseWriter, q *http.Request) {
@@ -242,6 +243,7 @@ func TestBasicCredentialsAreSentAfterAChallenge(t *testing.T) {
 	}
 }
 
+// P6.
 func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
 	// The upstream repeats everything that it is sent, wherever it can.
 	var r *registry

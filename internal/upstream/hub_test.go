@@ -135,6 +135,7 @@ func TestAnExpiredRedirectIsRequestedAgain(t *testing.T) {
 	}
 }
 
+// P3.
 func TestAStreamResumesAtTheExactByte(t *testing.T) {
 	h := startHub(t, hub.Config{})
 	d, data := put(t, h, repo, 3<<20)
@@ -284,6 +285,7 @@ func TestTooManyRequestsIsReturnedAtOnce(t *testing.T) {
 	}
 }
 
+// P3.
 func TestNewWorksWhileTheUpstreamIsDown(t *testing.T) {
 	h := startHub(t, hub.Config{})
 	d, _ := put(t, h, repo, 1000)
@@ -321,6 +323,7 @@ func TestStatBlobTransfersNoBlob(t *testing.T) {
 	}
 }
 
+// P7.
 func TestTagsAreResolvedByHeadAlone(t *testing.T) {
 	h := startHub(t, hub.Config{})
 	d, raw := putManifest(t, h, repo, "1")

@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
+// P2.
 func TestManifestsAreCheckedAgainstTheirDigest(t *testing.T) {
 	raw := []byte(`{"schemaVersion":2}`)
 	announced := ""

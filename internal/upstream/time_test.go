@@ -362,6 +362,7 @@ func TestAStreamMayBeClosedWhileItIsRead(t *testing.T) {
 	}
 }
 
+// P10.
 func TestTheRateIsShared(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20

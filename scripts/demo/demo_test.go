@@ -47,6 +47,7 @@ func small(t *testing.T, more ...string) []string {
 	return append([]string{"-p2pd", path, "-any-ports", "-nodes", "3", "-layers", "9MiB,2MiB,1MiB", "-rate", "12MB"}, more...)
 }
 
+// P1.
 func TestAnImageCrossesTheLinkOnceForThreeHosts(t *testing.T) {
 	r, stdout := reported(t, small(t))
 	checkReport(t, r)

@@ -9,6 +9,7 @@ import (
 	"testing"
 )
 
+// P5.
 func TestAPushedImageIsThereForAllWhenItsHostIsLost(t *testing.T) {
 	r, stdout := reported(t, small(t, "-push", "-nodes", "4"))
 	checkPush(t, r)

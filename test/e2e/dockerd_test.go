@@ -18,7 +18,7 @@ import (
 // maxUpstreamRatio limits the bytes on the stand-in's sockets, with headers and TLS, divided by the size of the image.
 const maxUpstreamRatio = 1.002
 
-// Four hosts pull an uncached image at the same time. It crosses the upstream link once, in every format.
+// Four hosts pull an uncached image at the same time. It crosses the upstream link once, in every format (P1).
 func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker")

@@ -22,7 +22,7 @@ const brokenName = "broken.example"
 // errNotYet says that a condition does not hold yet.
 var errNotYet = errors.New("not yet")
 
-// The node cannot use its upstream, but the host can. The engines must still get the image, directly from the upstream.
+// The node cannot use its upstream, but the host can. The engines must still get the image, directly from the upstream (P3).
 func TestAnEngineFallsBackWhenTheNodesUpstreamFails(t *testing.T) {
 	t.Parallel()
 	for name, fault := range map[string]hub.Fault{
@@ -133,7 +133,7 @@ func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
 }
 
 // The upstream sends manifests but no blobs. Each pull must end, with or without success. When the upstream works again, a
-// later pull must succeed.
+// later pull must succeed (P3).
 func TestBlobsThatHangDoNotHoldAnEngineForGood(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")

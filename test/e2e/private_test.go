@@ -9,7 +9,7 @@ import (
 )
 
 // alice pulls a private image with each client on two hosts, and the image crosses the upstream link once. bob and anonymous
-// clients get nothing, neither before nor after that.
+// clients get nothing, neither before nor after that (P6).
 func TestPrivateImagesAreForThoseWhomTheUpstreamGivesThem(t *testing.T) {
 	t.Parallel()
 	for _, p := range []privacy{{}, {credentials: true}, {bearer: true}, {bearer: true, credentials: true}} {

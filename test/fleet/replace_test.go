@@ -12,6 +12,7 @@ import (
 	"time"
 )
 
+// P1, P13.
 func TestHostsThatStartInAnyOrderFormOneFarm(t *testing.T) {
 	for name, maxPause := range map[string]time.Duration{"at once": 1, "one by one": 2 * time.Second} {
 		t.Run(name, func(t *testing.T) {
@@ -35,6 +36,7 @@ func TestHostsThatStartInAnyOrderFormOneFarm(t *testing.T) {
 	}
 }
 
+// P1, P5, P13.
 func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 	kill := func(f *fleet, h *host) { f.kill(h) }
 	drain := func(f *fleet, h *host) {
@@ -76,6 +78,7 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 	}
 }
 
+// P1, P3.
 func TestAgentsPullOnceWhileAllServersAreDown(t *testing.T) {
 	f := startFleet(t, 3, "72h")
 	f.load.stopHosted()
@@ -99,6 +102,7 @@ func TestAgentsPullOnceWhileAllServersAreDown(t *testing.T) {
 	f.load.checkFetchedOnce()
 }
 
+// P13.
 func TestABackupBringsUsersAndPinsToAllNewHosts(t *testing.T) {
 	f := startFleet(t, 2, "72h")
 	backup := filepath.Join(f.dir, "backup")
@@ -116,6 +120,7 @@ func TestABackupBringsUsersAndPinsToAllNewHosts(t *testing.T) {
 	}
 }
 
+// P5.
 func TestOneCommandRepairsAFarmThatLostTwoOfThreeServers(t *testing.T) {
 	f := startFleet(t, 2, "72h")
 	f.load.stopHosted()

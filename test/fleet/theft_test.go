@@ -106,7 +106,7 @@ func TestAStolenAgentIsShutOut(t *testing.T) {
 	f.load.checkAllPushed()
 }
 
-// The steps are those of docs/security.md.
+// The steps are those of docs/security.md (P5).
 func TestNewTokensShutOutAStolenServer(t *testing.T) {
 	f := startFleet(t, 2, "72h")
 	thief := f.steal(f.aServer())

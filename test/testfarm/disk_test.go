@@ -44,6 +44,7 @@ func pullTogether(t *testing.T, f *testfarm.Farm, d oci.Digest) {
 	atOnce(t, steps...)
 }
 
+// P1.
 func TestHostsWithFullDisksShareWhatTheyPull(t *testing.T) {
 	t.Parallel()
 	f := testfarm.Start(t, testfarm.Options{Nodes: 3, Change: fullDisk(128 * mib)})

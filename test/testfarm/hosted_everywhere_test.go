@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// The farm has more nodes than voters and than copies.
+// The farm has more nodes than voters and than copies (P7).
 func TestHostedContentIsTheSameOnEveryNode(t *testing.T) {
 	t.Parallel()
 	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 6})

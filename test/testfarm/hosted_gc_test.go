@@ -106,7 +106,7 @@ func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
 }
 
 // Clients push images whose blobs they sent before. The grace time of these blobs ends during the push, while garbage
-// collections run. Clients send blobs again that are gone. In the end, each image whose push was answered 201 must be complete.
+// collections run. Clients send blobs again that are gone. In the end, each image whose push was answered 201 must be complete (P5).
 func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
 	t.Parallel()
 	const grace, pushers = 4 * time.Second, 12

@@ -76,6 +76,7 @@ func connectAll(t *testing.T, thief *attacker.Attacker, nodes []*testfarm.Node) 
 	return targets
 }
 
+// P12.
 func TestARevocationNeedsNoQuorumAndReachesNodesThatWereOff(t *testing.T) {
 	t.Parallel()
 	f := withTokens(t, 3, 2)
@@ -104,7 +105,7 @@ func TestARevocationNeedsNoQuorumAndReachesNodesThatWereOff(t *testing.T) {
 	f.Settle()
 }
 
-// These are the documented steps after the theft of an agent.
+// These are the documented steps after the theft of an agent (P12).
 func TestANewAgentTokenShutsOutTheThiefOfTheOldOne(t *testing.T) {
 	t.Parallel()
 	f := withTokens(t, 1, 3)
@@ -142,7 +143,7 @@ func TestANewAgentTokenShutsOutTheThiefOfTheOldOne(t *testing.T) {
 	f.Settle()
 }
 
-// These are the documented steps after the theft of a server.
+// These are the documented steps after the theft of a server (P12).
 func TestNewTokensShutOutTheThiefOfAServer(t *testing.T) {
 	t.Parallel()
 	f := withTokens(t, 1, 1)

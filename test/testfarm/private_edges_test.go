@@ -37,7 +37,7 @@ func status(t *testing.T, n *testfarm.Node, method, path string, header ...strin
 	return r.Status
 }
 
-// This test requests cached private content through other repositories, under all names.
+// This test requests cached private content through other repositories, under all names (P6).
 func TestKnowingADigestIsNoRight(t *testing.T) {
 	t.Parallel()
 	f := privateFarm(t, 3, true, nil)
@@ -298,7 +298,7 @@ func remember(c *node.Config, ttl, stale time.Duration) {
 }
 
 // TestARefusalDoesNotTellWhetherTheContentIsCached compares the times of refusals for cached blobs and for blobs that do not
-// exist. A client must not be able to tell them apart.
+// exist. A client must not be able to tell them apart (P6).
 func TestARefusalDoesNotTellWhetherTheContentIsCached(t *testing.T) {
 	t.Parallel()
 	f := privateFarm(t, 2, true, nil)

@@ -148,6 +148,7 @@ func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 	}
 }
 
+// P6.
 func TestPrivateContentIsForThoseWhomTheUpstreamGivesIt(t *testing.T) {
 	t.Parallel()
 	for name, credentials := range map[string]bool{"the farm has credentials": true, "only clients have": false} {

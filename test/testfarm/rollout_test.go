@@ -97,6 +97,7 @@ func wantStable(t *testing.T, want *images.Image, nodes ...*testfarm.Node) {
 	}
 }
 
+// P7.
 func TestAllHostsSwitchAtTheSameMoment(t *testing.T) {
 	t.Parallel()
 	f := rolloutFarm(t, 4, ttl(time.Millisecond))
@@ -139,6 +140,7 @@ func TestAllHostsSwitchAtTheSameMoment(t *testing.T) {
 	wantStable(t, later, f.Nodes...)
 }
 
+// P7.
 func TestAMemberGetsThePinsThatItMissedAndKeepsThemAlone(t *testing.T) {
 	t.Parallel()
 	f := rolloutFarm(t, 3, ttl(time.Hour))

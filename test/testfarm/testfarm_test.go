@@ -142,6 +142,7 @@ func pullImageOnce(ctx context.Context, n *testfarm.Node, repo, reference string
 	return <-errs
 }
 
+// P1.
 func TestAFarmFetchesABlobOnce(t *testing.T) {
 	t.Parallel()
 	const size = 24*mib + 123

@@ -7,6 +7,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
+// P11.
 func TestWhatAZoneHasDoesNotCrossIntoItAgain(t *testing.T) {
 	t.Parallel()
 	const size, zones = 48 * mib, 2

@@ -50,6 +50,7 @@ func TestEveryPieceIsCheckedInAnyOrder(t *testing.T) {
 	}
 }
 
+// P2.
 func TestAFlippedBitFailsItsPieceAlone(t *testing.T) {
 	data := randomBytes(10_000)
 	l := issued(t, oci.SHA256, data, 1024)
@@ -62,6 +63,7 @@ func TestAFlippedBitFailsItsPieceAlone(t *testing.T) {
 	}
 }
 
+// P2.
 func TestAForgedListFailsAtItsLastPiece(t *testing.T) {
 	data, forged := randomBytes(10_000), randomBytes(10_000)
 	forged[77] ^= 1

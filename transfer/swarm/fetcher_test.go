@@ -209,6 +209,7 @@ func TestAStalledPeerLosesItsPieceToAnother(t *testing.T) {
 	}
 }
 
+// P2.
 func TestAPeerThatSentAWrongPieceIsNeverAskedAgain(t *testing.T) {
 	f := fetcher(8)
 	f.AddPeer(1, swarm.PeerInfo{}, piece.FullBitmap(8))

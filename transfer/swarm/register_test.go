@@ -79,6 +79,7 @@ func TestNeighboursAreManyEnoughAndOneCanReachAll(t *testing.T) {
 	}
 }
 
+// P11.
 func TestOnlyTheImporterCrossesZones(t *testing.T) {
 	r := register(func(c *swarm.RegisterConfig) {
 		c.Importer = func(zone string) (swarm.Peer, bool) { return 15, zone == "b" }
@@ -116,6 +117,7 @@ func TestOnlyTheImporterCrossesZones(t *testing.T) {
 	}
 }
 
+// P11.
 func TestPushesStayInTheOwnersZone(t *testing.T) {
 	r := register()
 	r.Join(1, "b", nil, 8)
@@ -135,6 +137,7 @@ func TestPushesStayInTheOwnersZone(t *testing.T) {
 	}
 }
 
+// P1.
 func TestASuccessorReadsOnlyWhatNoNodeHas(t *testing.T) {
 	r := register()
 	r.Join(1, "a", bitmap(64, 0, 1, 2), 8)

@@ -7,6 +7,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
+// P4.
 func TestRequestsBeyondTheSlotsAreRefusedAtOnce(t *testing.T) {
 	u := swarm.NewUploads(8)
 	for p := range swarm.Peer(7) {

@@ -101,6 +101,7 @@ func TestAnOwnerThatHasTheBlobServesAllAtOnce(t *testing.T) {
 	}
 }
 
+// P3.
 func TestLosingTheOwnerCostsLittle(t *testing.T) {
 	for _, kind := range []sim.Kind{sim.Kill, sim.Cut} {
 		r := runs(t, 3, func(c *sim.Config) {
@@ -112,6 +113,7 @@ func TestLosingTheOwnerCostsLittle(t *testing.T) {
 	}
 }
 
+// P3.
 func TestLosingAPeerCostsLittle(t *testing.T) {
 	for _, kind := range []sim.Kind{sim.Kill, sim.Cut, sim.Lie} {
 		for _, at := range []float64{0, 0.5} {
@@ -128,6 +130,7 @@ func TestLosingAPeerCostsLittle(t *testing.T) {
 	}
 }
 
+// P11.
 func TestEachZoneImportsABlobOnce(t *testing.T) {
 	for _, zones := range []int{2, 4} {
 		for _, hosts := range []int{8, 64} {

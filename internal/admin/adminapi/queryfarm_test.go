@@ -87,6 +87,7 @@ func TestQueryFarmAsksAThousandMembersInRounds(t *testing.T) {
 	})
 }
 
+// P4.
 func TestQueryFarmLimitsConcurrentQueries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(thousand(func(int) time.Duration { return 20 * time.Millisecond })...)

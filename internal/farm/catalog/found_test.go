@@ -72,6 +72,7 @@ func (n *fakeNetwork) equals(servers int) []*fakeNode {
 	return all
 }
 
+// P13.
 func TestServersThatStartInAnyOrderFoundOneCatalog(t *testing.T) {
 	seeds(t, farmSeeds, func(t *testing.T, n *fakeNetwork) {
 		all := n.equals(3 + n.intn(4))
@@ -213,6 +214,7 @@ func TestTwoWrittenCatalogsStayApartUntilARestore(t *testing.T) {
 	})
 }
 
+// P7.
 func TestAPartitionWhileNodesJoinMakesNoSecondCatalog(t *testing.T) {
 	seeds(t, 5, func(t *testing.T, n *fakeNetwork) {
 		all := n.equals(5)

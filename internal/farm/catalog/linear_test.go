@@ -251,6 +251,7 @@ func record(t *testing.T, seed uint64, stale bool) *history {
 	return h
 }
 
+// P7.
 func TestTagsPinsAndSettingsAreLinearizable(t *testing.T) {
 	var operations atomic.Int64
 	t.Cleanup(func() { t.Logf("%d operations", operations.Load()) })

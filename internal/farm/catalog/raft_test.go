@@ -49,6 +49,7 @@ func startVoter(t *testing.T, dir string) voter {
 	return voter{r, m, store}
 }
 
+// P5.
 func TestRaftComesBackFromSnapshotAndLog(t *testing.T) {
 	dir := t.TempDir()
 	for round := range 4 {

@@ -29,6 +29,7 @@ func (f *fakeNode) mustPush(text string) {
 	}
 }
 
+// P5.
 func TestOneRestoreMakesPushesWorkAfterTwoOfThreeServersAreLost(t *testing.T) {
 	seeds(t, 6, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)

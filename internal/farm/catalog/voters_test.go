@@ -253,6 +253,7 @@ func TestAServerThatIsGoneStaysInTheListUntilAnotherComes(t *testing.T) {
 	})
 }
 
+// P12.
 func TestNoLieInGossipTakesAVoteOrAReplica(t *testing.T) {
 	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
 		all := n.startServers(3)

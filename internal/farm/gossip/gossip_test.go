@@ -59,6 +59,7 @@ func TestNodesJoinThroughSeedsInAnyOrder(t *testing.T) {
 	}
 }
 
+// P3.
 func TestSeedsThatAreDownAreRetriedUntilTheyAnswer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)

@@ -30,6 +30,7 @@ func TestMetadataAlwaysFits(t *testing.T) {
 	}
 }
 
+// P8.
 func TestInvalidMetadataIsRefused(t *testing.T) {
 	fits := member.Member{ID: "a", State: member.Active}
 	for what, change := range map[string]func(*member.Member){

@@ -91,6 +91,7 @@ func TestARestartMovesNoBlobs(t *testing.T) {
 	})
 }
 
+// P5.
 func TestABlobWithOneLiveReplicaIsRepairedAtOnce(t *testing.T) {
 	inFarm(t, 5, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(40, 100)

@@ -39,6 +39,7 @@ func TestAPushStoresABlobOnItsServers(t *testing.T) {
 	}
 }
 
+// P5.
 func TestAPushNeedsMinCopies(t *testing.T) {
 	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s3").kill()
@@ -52,6 +53,7 @@ func TestAPushNeedsMinCopies(t *testing.T) {
 	})
 }
 
+// P5.
 func TestAPushReplacesServersThatFail(t *testing.T) {
 	inFarm(t, 4, nil, func(_ *testing.T, f *farm) {
 		f.node("s2").kill()

@@ -84,6 +84,7 @@ func later(inside bool) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(raw, 99, protowire.BytesType), nil)
 }
 
+// P8.
 func TestAMachineStopsAtACommandOfALaterRelease(t *testing.T) {
 	for _, inside := range []bool{false, true} {
 		s := newScript(t)
