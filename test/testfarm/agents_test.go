@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -111,4 +112,23 @@ func TestStatusSaysWhenNoServerHasAccessToTheUpstreams(t *testing.T) {
 	f.Eventually("the warning", warns)
 	f.Add(func(c *node.Config) { c.Egress = node.EgressYes })
 	f.Eventually("the end of the warning", func() bool { return !warns() })
+}
+
+// An agent has no replica of the catalog. It gets pins and the list of hosted images from servers (P7).
+func TestAnAgentFollowsPinsAndListsImages(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 1, Change: forRollouts})
+	agent := f.Nodes[1]
+	pinned := image(t, f, 6420, web, "stable", 3000)
+	hostedAt(t, f.Nodes[0], "other/app").small(6421, "1")
+	if failed := operate(t, f, imageapi.SetPin, webStable, imageapi.Request{}).Failed; len(failed) > 0 {
+		t.Errorf("the pin has not reached %+v", failed)
+	}
+	image(t, f, 6422, web, "stable", 3000)
+	wantStable(t, pinned, agent)
+
+	r, err := agent.Admin().RunImageCommand(t.Context(), imageapi.List, imageapi.Request{})
+	if err != nil || len(r.Images) != 2 || len(r.Pins) != 1 {
+		t.Errorf("the list on the agent = %+v, %v; want the pinned and the hosted image", r, err)
+	}
 }
