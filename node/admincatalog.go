@@ -93,7 +93,7 @@ func adminError(err error) error {
 	case errors.Is(err, catalog.ErrSnapshotInvalid):
 		return fmt.Errorf("%w: %w", adminapi.ErrBadBackup, err)
 	case errors.Is(err, oci.ErrDenied):
-		return fmt.Errorf("%w: %w", adminapi.ErrNotTrusted, err)
+		return fmt.Errorf("%w: %w", adminapi.ErrNotServer, err)
 	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNothingToRestore):
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}

@@ -60,7 +60,7 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 		return n.drainer.Do(ctx, action)
 	}
 	if !n.server {
-		return drain.Progress{}, adminapi.ErrNotTrusted
+		return drain.Progress{}, adminapi.ErrNotServer
 	}
 	m, known := n.gossip.Member(id)
 	if !known {

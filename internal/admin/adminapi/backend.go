@@ -63,7 +63,7 @@ type Restore struct {
 	Force    bool      // replace a catalog that works and that users have written to
 }
 
-// Users manages the users of hosted repositories and their rights. Its methods fail with ErrNoQuorum, and with ErrNotTrusted when the
+// Users manages the users of hosted repositories and their rights. Its methods fail with ErrNoQuorum, and with ErrNotServer when the
 // farm does not let this node read or change them.
 type Users interface {
 	// Users returns the names of all users, sorted.
@@ -97,8 +97,8 @@ var (
 	ErrLastCopy = errors.New("this node has the last copy of hosted content")
 	// ErrRefused means that the farm or this node is not in the state that a change of trust needs. The text says why.
 	ErrRefused = imageapi.ErrRefused
-	// ErrNotTrusted means that only a trusted node may do this.
-	ErrNotTrusted = imageapi.ErrNotServer
+	// ErrNotServer means that only a server may do this.
+	ErrNotServer = imageapi.ErrNotServer
 	// ErrInvalid means that the data of a request has an error, which the text describes.
 	ErrInvalid = imageapi.ErrInvalid
 	// ErrUnknownID means that no token, node or user has the given id.

@@ -25,7 +25,7 @@ const (
 	codeNotFound     = "not_found"
 	codeNotReady     = "not_ready"
 	codeQuorum       = "has_quorum"
-	codeNotTrusted   = "not_trusted"
+	codeNotServer    = "not_server"
 	codeRefused      = "refused"
 	codeTimeout      = "timeout"
 	codeTrustMode    = "trust_mode"
@@ -67,7 +67,7 @@ var backendErrors = []struct {
 	{ErrNoFarm, http.StatusNotFound, codeNoFarm},
 	{ErrLastCopy, http.StatusConflict, codeLastCopy},
 	{ErrUnknownID, http.StatusNotFound, codeUnknown},
-	{ErrNotTrusted, http.StatusForbidden, codeNotTrusted},
+	{ErrNotServer, http.StatusForbidden, codeNotServer},
 	{ErrRefused, http.StatusConflict, codeRefused},
 	{ErrInvalid, http.StatusBadRequest, codeBadRequest},
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},
