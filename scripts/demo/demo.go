@@ -51,7 +51,6 @@ func (d *demo) run(ctx context.Context) (err error) {
 	}
 	cfg.Settings = fmt.Sprintf("cache: {max_size: %d}\n", 2*image.UniqueBytes()+64<<20)
 	if d.push {
-		// Nodes compare their copies every 2 s, so what their status says about copies is never older than that.
 		cfg.Settings += "egress: \"no\"\n"
 		d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) { return d.pushAndPull(ctx, f, dir, image) })
 		return nil

@@ -60,7 +60,7 @@ func (p *pushDemo) push(ctx context.Context) error {
 	if err := errors.Join(r.updateCopies(ctx, p.farm.Nodes), r.checkCopies()); err != nil {
 		return err
 	}
-	// Nodes that compared their copies during the push may still report that some are missing.
+	// Servers that checked their replicas during the push may still report that some are missing.
 	err := p.farm.Await(ctx, func(ctx context.Context) error {
 		if err := r.updateCopies(ctx, p.farm.Nodes); err != nil {
 			return err

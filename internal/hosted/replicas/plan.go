@@ -59,10 +59,12 @@ type planner struct {
 	wanted  int       // replicas of each blob
 }
 
-func newPlanner(cfg Config, servers []*server, isReady bool) *planner {
+// newPlanner returns a planner for the servers of the catalog. expected are further missing servers that keep their place.
+func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner {
 	p := &planner{cfg: cfg, isReady: isReady, all: servers, usable: filter(servers, (*server).isUsable)}
 	staying := filter(servers, func(s *server) bool { return !s.isLeaving() })
 	p.placed = filter(staying, func(s *server) bool { return s.isLive() || time.Since(s.missingSince) < cfg.RepairDelay })
+	p.placed = append(p.placed, expected...)
 	p.wanted = min(cfg.Copies, len(staying))
 	if i := slices.IndexFunc(servers, func(s *server) bool { return s.isSelf }); i >= 0 {
 		p.self = servers[i]
@@ -160,7 +162,7 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 		servers := r.serversFor(ctx, content)
 		began := time.Now()
 		isCurrent := start.catalog != "" && content.Index() >= start.index
-		r.updatePlan(newPlanner(r.cfg, servers, r.ready.Load()), content, isCurrent)
+		r.updatePlan(newPlanner(r.cfg, servers, r.roster.expectedBack(r.cfg.RepairDelay), r.ready.Load()), content, isCurrent)
 
 		rest := r.cfg.CheckEvery * time.Duration(1+(len(servers)-1)/serversPerCheck)
 		if !r.ready.Load() {

@@ -92,6 +92,26 @@ func TestARestartMovesNoBlobs(t *testing.T) {
 }
 
 // P5.
+// The catalog drops a missing voter within seconds when another server can vote instead.
+func TestAServerThatTheCatalogHasDroppedKeepsItsPlaceUntilItIsReplaced(t *testing.T) {
+	inFarm(t, 4, nil, func(t *testing.T, f *farm) {
+		drop := func(id string) {
+			f.node(id).kill()
+			time.Sleep(settleTime / 2)
+			f.change(func() { f.listed = slices.DeleteFunc(f.listed, func(other string) bool { return other == id }) })
+			time.Sleep(settleTime)
+		}
+		f.node("s1").push(20, 100)
+		time.Sleep(settleTime)
+		if drop("s2"); f.repaired() != 0 {
+			t.Errorf("%d replicas were repaired; want none, because the server may come back", f.repaired())
+		}
+		f.add("new").awaitReady()
+		drop("s3")
+		f.wantHolders("after an old server has made way for a new one", 3, 3)
+	})
+}
+
 func TestABlobWithOneLiveReplicaIsRepairedAtOnce(t *testing.T) {
 	inFarm(t, 5, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(40, 100)
@@ -285,6 +305,6 @@ func BenchmarkPlan(b *testing.B) {
 		servers = append(servers, &server{Member: member.Member{ID: fmt.Sprint(i)}, isSelf: i == 0, inventory: all})
 	}
 	for b.Loop() {
-		newPlanner(Default("0"), servers, true).plan(c)
+		newPlanner(Default("0"), servers, nil, true).plan(c)
 	}
 }

@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -34,7 +36,12 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 		r.local.changed(d)
 	}
 	servers := r.roster.servers()
-	required := min(r.cfg.MinCopies, max(1, len(servers)))
+	required := min(r.cfg.MinCopies, len(servers))
+	if !slices.ContainsFunc(servers, func(s *server) bool { return s.isSelf }) {
+		// This server is joining, and may still have the list from the farm's first day.
+		servers = append(servers, &server{Member: member.Member{ID: r.cfg.Node}, isSelf: true})
+		required = r.cfg.MinCopies
+	}
 	// A server that seems to be missing may be back, so it is still tried when the others are not enough.
 	spare := filter(servers, func(s *server) bool { return !s.isUsable() })
 	candidates := append(rank(keyOf(d), filter(servers, (*server).isUsable)), spare...)

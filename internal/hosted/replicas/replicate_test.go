@@ -48,6 +48,10 @@ func TestAPushNeedsMinCopies(t *testing.T) {
 		if _, err := f.node("s1").replicate(100); !errors.Is(err, ErrTooFew) {
 			t.Errorf("Replicate with one of three servers = %v; want ErrTooFew", err)
 		}
+		f.change(func() { f.listed = nil })
+		if _, err := f.node("s1").replicate(100); !errors.Is(err, ErrTooFew) {
+			t.Errorf("Replicate on a server that knows no others yet = %v; want ErrTooFew", err)
+		}
 		f.change(func() { f.listed = []string{"s1"} }) // the catalog is restored on the last server
 		f.node("s1").push(1, 100)
 	})

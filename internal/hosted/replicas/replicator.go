@@ -88,7 +88,10 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		pace:       rate.NewLimiter(rate.Inf, 0),
 		collecting: make(chan struct{}, 1), planned: make(chan struct{}, 1),
 	}
-	r.roster = &roster{self: cfg.Node, ids: parts.Catalog.Servers, member: parts.Member, local: r.local, peers: r.peers}
+	r.roster = &roster{
+		self: cfg.Node, ids: parts.Catalog.Servers, member: parts.Member, local: r.local, peers: r.peers,
+		dropped: make(map[string]*server),
+	}
 	if cfg.RepairRate > 0 {
 		r.pace = rate.NewLimiter(rate.Limit(cfg.RepairRate), partBytes)
 	}

@@ -2,6 +2,7 @@ package replicas
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -44,8 +45,10 @@ type roster struct {
 	local  *localBlobs
 	peers  *peers
 
-	mu   sync.Mutex
-	last map[string]*server // the result of the last survey, by ID
+	mu       sync.Mutex
+	last     map[string]*server // the result of the last survey, by ID
+	dropped  map[string]*server // missing servers that the catalog no longer lists, by ID
+	lastJoin time.Time          // when the catalog got a new server
 }
 
 // servers returns the servers of the catalog with their last answers, sorted by ID. It asks nobody.
@@ -106,8 +109,38 @@ func (r *roster) ask(ctx context.Context, s *server) {
 	s.missingSince, s.inventory = time.Time{}, latest
 }
 
+// remember stores the result of a survey, and notes which servers have come and gone since the last one.
 func (r *roster) remember(byID map[string]*server) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	for id := range byID {
+		isNew := r.last != nil && r.last[id] == nil && r.dropped[id] == nil
+		if isNew {
+			r.lastJoin = time.Now()
+		}
+		delete(r.dropped, id)
+	}
+	for id, s := range r.last {
+		if byID[id] == nil && !s.isLive() {
+			r.dropped[id] = s
+		}
+	}
 	r.last = byID
+}
+
+// expectedBack returns the servers that keep their place for up to delay, although the catalog has dropped them. The catalog
+// replaces a missing voter within seconds, which is less than a reboot takes. A server loses its place when the farm has
+// forgotten it, or has just got a new server.
+func (r *roster) expectedBack(delay time.Duration) []*server {
+	r.mu.Lock()
+	maps.DeleteFunc(r.dropped, func(_ string, s *server) bool { return time.Since(s.missingSince) >= delay })
+	dropped, isReplaced := slices.Collect(maps.Values(r.dropped)), time.Since(r.lastJoin) < delay
+	r.mu.Unlock()
+	if isReplaced {
+		return nil
+	}
+	return filter(dropped, func(s *server) bool {
+		_, isKnown := r.member(s.ID)
+		return isKnown && !s.isLeaving()
+	})
 }
