@@ -3,12 +3,11 @@
 //
 //	node.go         Open creates everything from the bottom up
 //	run.go          Run starts everything, and says in which order it stops and why
-//	membership.go   which farm the node belongs to; founding.go: how a farm begins
 //	directory.go    the members and the ring
-//	farmtrust.go    package trust, connected with gossip and the catalog
+//	farmtrust.go    the node's farm and role; package trust, connected with gossip
 //	listen.go       listeners; registry.go: the registry's server
 //	admin*.go       the admin API's view of the node; access.go: its users and rights of hosted content
-//	copy.go         another node with this node's identity, as after cloning a machine
+//	ready.go        when the node is ready; drain.go: the steps of a drain
 //
 // A Node runs once. Its methods may be called by several goroutines at the same time.
 package node

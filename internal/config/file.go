@@ -214,9 +214,9 @@ func (l *loader) example(prefix string) string {
 
 // movedKeys says for keys that this program once had, and for all keys below them, what replaces them.
 var movedKeys = map[string]string{
-	"registry.users_file": "users belong to the whole farm now: remove this key, and run `p2pctl user import FILE` once on a trusted node",
-	"registry.rights":     "rights belong to the whole farm now: remove this key, and run `p2pctl user rights FILE` once on a trusted node",
-	"registry.token":      "the token service belongs to the whole farm now: remove this key, and run `p2pctl user rights FILE` once on a trusted node",
+	"registry.users_file": "users belong to the whole farm now: remove this key, and run `p2pctl user import FILE` once on a server",
+	"registry.rights":     "rights belong to the whole farm now: remove this key, and run `p2pctl user rights FILE` once on a server",
+	"registry.token":      "the token service belongs to the whole farm now: remove this key, and run `p2pctl user rights FILE` once on a server",
 }
 
 // unknownKey returns the error message for a key that does not exist.

@@ -217,11 +217,11 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "hosted.retention", field: rules(&n.Hosted.Retention, "list of rules; JSON in the environment", retentionSyntax()),
-			Help: "Rules for removing old hosted tags and digests, see [retention](hosted.md#retention). Without rules, all stay. It must be the same on all trusted nodes.",
+			Help: "Rules for removing old hosted tags and digests, see [retention](hosted.md#retention). Without rules, all stay. It must be the same on all servers.",
 		},
 		{
 			Path: "hosted.on_push", field: rules(&n.Rollout.OnPush, "list of rules; JSON in the environment", onPushSyntax()),
-			Help: "Hosts to warm and webhooks to call [after a push](hosted.md#after-a-push). It must be the same on all trusted nodes.",
+			Help: "Hosts to warm and webhooks to call [after a push](hosted.md#after-a-push). It must be the same on all servers.",
 		},
 		{
 			Path: "hosted.gc_interval", field: single(&n.Hosted.CollectEvery, "duration, 0: never", zeroOrDurationFrom(time.Minute)),
