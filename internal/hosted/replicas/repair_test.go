@@ -91,7 +91,6 @@ func TestARestartMovesNoBlobs(t *testing.T) {
 	})
 }
 
-// P5.
 // The catalog drops a missing voter within seconds when another server can vote instead.
 func TestAServerThatTheCatalogHasDroppedKeepsItsPlaceUntilItIsReplaced(t *testing.T) {
 	inFarm(t, 4, nil, func(t *testing.T, f *farm) {
@@ -112,6 +111,7 @@ func TestAServerThatTheCatalogHasDroppedKeepsItsPlaceUntilItIsReplaced(t *testin
 	})
 }
 
+// P5.
 func TestABlobWithOneLiveReplicaIsRepairedAtOnce(t *testing.T) {
 	inFarm(t, 5, nil, func(_ *testing.T, f *farm) {
 		f.node("s1").push(40, 100)
