@@ -10,12 +10,12 @@ import (
 )
 
 // poll sends Hello to servers in rounds until ctx ends. After each round it joins, founds or changes the catalog if that is due.
-// The pause is Config.Poll on the leader and on nodes that know no leader, and four times as long on others.
+// The pause is Config.Poll, and four times as long while the node follows a leader.
 func (c *Catalog) poll(ctx context.Context) error {
 	askAll := true
 	for {
 		began := time.Now()
-		hadLeader := c.route().leader != ""
+		followed := c.follows(c.route())
 		c.members.askAll(ctx, c.serversToAsk(askAll))
 		if err := c.chooseCatalog(ctx); err != nil && ctx.Err() == nil {
 			c.log.LogAttrs(ctx, slog.LevelError, "catalog not changed", slog.Any("error", err))
@@ -26,10 +26,10 @@ func (c *Catalog) poll(ctx context.Context) error {
 
 		pause := c.cfg.Poll
 		switch {
-		case rt.leader == "" && hadLeader:
-			pause = retryPause
-		case rt.leader != "" && rt.leader != c.cfg.Node:
+		case c.follows(rt):
 			pause *= 4
+		case followed:
+			pause = retryPause
 		}
 		select {
 		case <-ctx.Done():
@@ -59,14 +59,16 @@ func (c *Catalog) pollVoters() {
 // Servers in Raft's configuration are asked even when gossip says that they are gone: an agent can make it say so.
 func (c *Catalog) serversToAsk(all bool) []string {
 	rt := c.route()
-	follows := rt.leader != "" && rt.leader != c.cfg.Node
-	if follows && !all {
+	if c.follows(rt) && !all {
 		return []string{rt.leader}
 	}
 	ids := append(c.members.liveServers(), nodesOf(rt.servers)...)
 	slices.Sort(ids)
 	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == c.cfg.Node })
 }
+
+// follows reports whether another node leads and has answered this one. A third server's word is not enough: it may be old.
+func (c *Catalog) follows(rt route) bool { return !c.members.answeredAt(rt.leader).IsZero() }
 
 // maintain does the regular chores until ctx ends. It is apart from poll, whose rounds wait for hosts that do not answer.
 func (c *Catalog) maintain(ctx context.Context) error {
