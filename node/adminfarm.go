@@ -52,6 +52,9 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi.MemberProbe {
 	p := adminapi.MemberProbe{Member: m, UDP: o.n.gossip.AnswersUDP(ctx, m)}
 	offset, err := o.n.network.ClockOffset(ctx, m)
+	if err == nil {
+		p.ReachesBack, err = o.n.network.PingBack(ctx, m)
+	}
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = errors.New("no answer in time")
 	}
@@ -60,8 +63,5 @@ func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi
 		return p
 	}
 	p.ClockOffset = offset.Seconds()
-	if reached, err := o.n.network.PingBack(ctx, m); err == nil {
-		p.ReachesBack = &reached
-	}
 	return p
 }

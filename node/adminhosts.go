@@ -46,6 +46,9 @@ func (o adminBackend) MissingHosts(ctx context.Context) adminapi.MissingHosts {
 
 // RemoveNode implements adminapi.Maintenance.
 func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
+	if !o.n.server {
+		return adminapi.ErrNotServer
+	}
 	err := o.n.hosts.Remove(ctx, id)
 	switch {
 	case errors.Is(err, hosts.ErrAlive):

@@ -325,5 +325,3 @@ func (n *Node) Ring() (hash uint64, members int) {
 // Transfer returns the statistics of the blobs that this node has moved since its start.
 func (n *Node) Transfer() transfer.Stats { return n.engine.Stats() }
 
-// Network returns the node's connections to its peers, with the limiters for their bandwidth.
-func (n *Node) Network() *peers.Network { return n.network }

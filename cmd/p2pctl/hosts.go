@@ -55,7 +55,7 @@ func newNodeRemove(a *app) *cobra.Command {
 		Short: "Forget a host that is gone for good",
 		Long: `p2pctl node rm forgets a missing host, so that status no longer warns about it. The host
 also loses its place in the ring. Without this command that happens after
-gossip.forget_after, or when a new host takes the name.
+gossip.forget_after, or when a new host takes the name. Run it on a server.
 
 This is no revocation: if the host starts again, it is a member again. Use p2pctl node
 revoke for a host that was stolen or broken into.`,

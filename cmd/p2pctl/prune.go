@@ -30,13 +30,6 @@ hosted.gc_grace stay. The farm also does this by itself, every hosted.gc_interva
 	return cmd
 }
 
-// newGC returns p2pctl image prune under its name in v0.1.0.
-func newGC(a *app) *cobra.Command {
-	cmd := newPrune(a)
-	cmd.Use, cmd.Hidden = "gc", true
-	return cmd
-}
-
 // collectGarbage removes unused hosted blobs from all members and prints a report. With dryRun it
 // only reports what it would remove. It returns errDegraded, after printing, when a member failed.
 func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {

@@ -154,13 +154,10 @@ func farmLine(s adminapi.FarmStatus) string {
 
 // savingsLine returns one line that compares what engines have pulled with what the farm has fetched.
 func savingsLine(s adminapi.FarmStatus) string {
-	t := s.Savings.Total
-	since := fmt.Sprintf("%s (%s today)", s.Savings.Since.UTC().Format(time.DateOnly), formatSize(max(s.Savings.Today.SavedBytes, 0)))
-	if s.Savings.Since.IsZero() { // an older node
-		t, since = adminapi.Traffic{ServedBytes: s.Totals.Served.Bytes(), UpstreamBytes: s.Totals.UpstreamBytes}, "the nodes started"
-	}
-	return fmt.Sprintf("saved %s since %s: %s served, %s fetched from upstreams",
-		formatSize(max(t.ServedBytes-t.UpstreamBytes, 0)), since, formatSize(t.ServedBytes), formatSize(t.UpstreamBytes))
+	total, today := s.Savings.Total, s.Savings.Today
+	return fmt.Sprintf("saved %s since %s (%s today): %s served, %s fetched from upstreams",
+		formatSize(max(total.ServedBytes-total.UpstreamBytes, 0)), s.Savings.Since.UTC().Format(time.DateOnly),
+		formatSize(max(today.SavedBytes, 0)), formatSize(total.ServedBytes), formatSize(total.UpstreamBytes))
 }
 
 // trustLine returns a line with the trust modes of the members, the farm's CA, and the number of revoked nodes.
@@ -252,7 +249,7 @@ func (v statusView) memberTable(s adminapi.FarmStatus, ring bool) *table {
 		}
 		t.add(slices.Concat(
 			[]string{m.Label(), m.Role(), m.PeerAddr, n.State, "now"}, release,
-			[]string{formatSize(n.Store.Bytes), free, formatSize(n.Traffic().ServedBytes), formatSize(n.Traffic().UpstreamBytes)},
+			[]string{formatSize(n.Store.Bytes), free, formatSize(n.Savings.Total.ServedBytes), formatSize(n.Savings.Total.UpstreamBytes)},
 			cellsIf(v.before != nil, memberRates(v.before[m.ID], m)...),
 			cellsIf(v.wide, formatSize(n.Store.BudgetBytes), strconv.Itoa(n.Store.Blobs),
 				formatSize(n.Served.Disk.Bytes), formatSize(n.Served.Peer.Bytes), formatSize(n.Served.Upstream.Bytes),

@@ -64,25 +64,6 @@ func TestCertificatesAndTheAdminTokenAreRead(t *testing.T) {
 	}
 }
 
-func TestKeysThatMovedToTheCatalogNameTheCommand(t *testing.T) {
-	for text, want := range map[string]string{
-		"registry: {users_file: users}":                       "p2pd.yaml:1: registry.users_file: users belong to the whole farm now: remove this key, and run `p2pctl user import FILE`",
-		"registry: {rights: [{match: a, who: b, allow: []}]}": "p2pd.yaml:1: registry.rights: rights belong to the whole farm now: remove this key, and run `p2pctl user rights FILE`",
-		"registry: {token: {realm: 'https://a'}}":             "p2pd.yaml:1: registry.token: the token service belongs to the whole farm now",
-	} {
-		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Load(%s) = %v; want an error with %q", text, err, want)
-		}
-	}
-	for variable, want := range map[string]string{
-		"P2PD_REGISTRY_USERS_FILE=users": "p2pctl user import", "P2PD_REGISTRY_TOKEN_REALM=x": "p2pctl user rights", "P2PD_REGISTRY_RIGHTS=[]": "p2pctl user rights",
-	} {
-		if _, err := config.Load(config.Sources{File: file(t, ""), Environ: []string{variable}}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Load with %s = %v; want an error with %q", variable, err, want)
-		}
-	}
-}
-
 func TestARegistryForOtherHostsNeedsATLSMode(t *testing.T) {
 	for _, listen := range []string{"0.0.0.0:5000", "10.0.0.5:5000", "[::]:5000", "127.0.0.1:5000, 10.0.0.5:5000"} {
 		s := config.Sources{File: file(t, "registry: {listen: ["+strings.ReplaceAll(`"`+listen+`"`, ", ", `", "`)+"]}")}

@@ -146,7 +146,7 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	case isSection:
 		l.section(at, value, path+".")
 	default:
-		l.problems.add(at, path, unknownKey(path))
+		l.problems.add(at, path, "no such key"+suggestion(path))
 	}
 }
 
@@ -210,23 +210,6 @@ func (l *loader) example(prefix string) string {
 		return strings.TrimPrefix(k.Path, prefix)
 	}
 	return ""
-}
-
-// movedKeys says for keys that this program once had, and for all keys below them, what replaces them.
-var movedKeys = map[string]string{
-	"registry.users_file": "users belong to the whole farm now: remove this key, and run `p2pctl user import FILE` once on a server",
-	"registry.rights":     "rights belong to the whole farm now: remove this key, and run `p2pctl user rights FILE` once on a server",
-	"registry.token":      "the token service belongs to the whole farm now: remove this key, and run `p2pctl user rights FILE` once on a server",
-}
-
-// unknownKey returns the error message for a key that does not exist.
-func unknownKey(path string) string {
-	for old, text := range movedKeys {
-		if path == old || strings.HasPrefix(path, old+".") {
-			return text
-		}
-	}
-	return "no such key" + suggestion(path)
 }
 
 // suggestion returns "; did you mean KEY?" for the first other key whose last element equals that of path, or "". The

@@ -145,21 +145,11 @@ func (l *loader) readEnvironment(vars map[string]string) {
 			k = l.find(isNamed)
 		}
 		if k == nil {
-			l.problems.add(at, "", unknownVariable(name))
+			l.problems.add(at, "", "no such key")
 			continue
 		}
 		l.setText(at, k, vars[name])
 	}
-}
-
-// unknownVariable returns the error message for a variable that belongs to no key.
-func unknownVariable(name string) string {
-	for old, text := range movedKeys {
-		if name == envName(old) || strings.HasPrefix(name, envName(old)+"_") {
-			return text
-		}
-	}
-	return "no such key"
 }
 
 // upstreamOf returns the name of the upstream that a variable configures, such as "ghcr.io" for

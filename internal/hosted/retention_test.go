@@ -185,7 +185,7 @@ func TestPlatformsAndSignaturesStayAndGoWithTheirIndex(t *testing.T) {
 	})
 }
 
-func TestImagesOfAnEarlierReleaseAgeFromTheFirstPrune(t *testing.T) {
+func TestImagesWithoutARecordOfTheirPushAgeFromTheFirstPrune(t *testing.T) {
 	withRetention(t, keeping("*", 1, 1), func(p *repository) {
 		p.f.registry = nil
 		p.push("a", "v1")

@@ -33,13 +33,13 @@ func measureShapedTrust(ctx context.Context, b *bench, s *sheet) (err error) {
 	for pair := range b.pairs() {
 		var last [2]float64
 		for turn := range 2 {
-			trusted := (pair + turn) % 2 // the one that goes first changes
-			f.trust = trusted == 1
+			withTrust := (pair + turn) % 2 // the one that goes first changes
+			f.trust = withTrust == 1
 			r, err := f.counted(ctx, s, shapedPull{image: image, tag: "1", upstream: hostRate / 2})
 			if err != nil {
 				return err
 			}
-			last[trusted] = r.last()
+			last[withTrust] = r.last()
 		}
 		without(last[0])
 		with(last[1])

@@ -41,10 +41,13 @@ func TestAHostThatDoesNotReturnAfterAPowerCutStaysInTheStatusUntilItIsRemoved(t 
 			return state == member.Gone && s.Degraded && strings.Contains(s.Summary, lost.Config.Name+" is gone")
 		})
 	}
-	if _, err := agent.Admin().RemoveNode(t.Context(), server.ID()); err == nil {
+	if _, err := agent.Admin().RemoveNode(t.Context(), lost.ID()); err == nil || !strings.Contains(err.Error(), "run this on a server") {
+		t.Errorf("RemoveNode() on an agent = %v; want the advice to use a server", err)
+	}
+	if _, err := server.Admin().RemoveNode(t.Context(), agent.ID()); err == nil {
 		t.Error("RemoveNode() of a live host = nil; want an error")
 	}
-	f.Eventually("the removal", func() bool { _, err := agent.Admin().RemoveNode(t.Context(), lost.ID()); return err == nil })
+	f.Eventually("the removal", func() bool { _, err := server.Admin().RemoveNode(t.Context(), lost.ID()); return err == nil })
 	f.Eventually("a farm that is well", func() bool { s, state := statusAt(t, agent, lost.ID()); return state == "" && !s.Degraded })
 
 	lost.Start() // a removal is no revocation

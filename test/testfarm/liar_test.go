@@ -437,7 +437,7 @@ func TestALyingPeersPiecesAreTakenFromOthers(t *testing.T) {
 		t.Errorf("the liar was asked for %d pieces; want it avoided after the first, when %d were on their way", liar.asked.Load(), most)
 	}
 	if s.FalseLists != 0 || up.sent.Load() != 0 {
-		t.Errorf("%d lists were found false and the upstream sent %d bytes; want the owner trusted", s.FalseLists, up.sent.Load())
+		t.Errorf("%d lists were found false and the upstream sent %d bytes; want the owner believed", s.FalseLists, up.sent.Load())
 	}
 }
 

@@ -61,18 +61,18 @@ func TestPullsNameTheirSourcesAndSavingsSurviveARestart(t *testing.T) {
 	})
 }
 
-func TestOnlyTrustedNodesLearnThePrivatePullsOfOthers(t *testing.T) {
+func TestOnlyServersLearnThePrivatePullsOfOthers(t *testing.T) {
 	t.Parallel()
 	f := withTokens(t, 1, 1)
-	voter, ordinary := f.Nodes[0], f.Nodes[1]
+	server, agent := f.Nodes[0], f.Nodes[1]
 	for _, n := range f.Nodes {
 		f.Eventually("a refusal", func() bool { return n.Ask(t.Context(), http.MethodGet, "team/secret/manifests/v1").Status/100 == 4 })
 	}
-	if p := lastPull(t, f, ordinary, voter, pulls.Refused, 0); p.Image != "" || p.Error != "" {
-		t.Errorf("an ordinary member got %+v; want no name", p)
+	if p := lastPull(t, f, agent, server, pulls.Refused, 0); p.Image != "" || p.Error != "" {
+		t.Errorf("an agent got %+v; want no name", p)
 	}
-	if p := lastPull(t, f, voter, ordinary, pulls.Refused, 0); p.Image != "docker.io/team/secret:v1" {
-		t.Errorf("a trusted node got %+v; want the name", p)
+	if p := lastPull(t, f, server, agent, pulls.Refused, 0); p.Image != "docker.io/team/secret:v1" {
+		t.Errorf("a server got %+v; want the name", p)
 	}
 }
 

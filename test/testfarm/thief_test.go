@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// An ordinaryThief is an attacker with the identity and the address of an agent.
-type ordinaryThief struct {
+// An agentThief is an attacker with the identity and the address of an agent.
+type agentThief struct {
 	*attacker.Attacker
 	farm    *testfarm.Farm
 	honest  []*testfarm.Node // the servers
@@ -20,11 +20,11 @@ type ordinaryThief struct {
 
 // stealMember starts a farm of three servers and an agent, and gives that one to an attacker. Other nodes that call it
 // get the attacker's lies. The node itself still runs, so that gossip and the ring have it.
-func stealMember(t *testing.T) *ordinaryThief {
+func stealMember(t *testing.T) *agentThief {
 	t.Helper()
 	f := withTokens(t, 3, 1)
 	stolen := f.Nodes[3]
-	thief := &ordinaryThief{Attacker: stolen.Steal(), farm: f, honest: f.Nodes[:3]}
+	thief := &agentThief{Attacker: stolen.Steal(), farm: f, honest: f.Nodes[:3]}
 	forged := image(t, f, 5600, "mallory/forged", "latest", 5000)
 	thief.forged = attacker.Forgery{
 		Digest: forged.Digest.String(), MediaType: forged.MediaType, Raw: forged.Raw, Catalog: thief.catalog(t),
@@ -47,7 +47,7 @@ func stealMember(t *testing.T) *ordinaryThief {
 }
 
 // catalog returns the ID of the farm's catalog.
-func (a *ordinaryThief) catalog(t *testing.T) string {
+func (a *agentThief) catalog(t *testing.T) string {
 	t.Helper()
 	s, err := a.honest[0].Catalog()
 	if err != nil {

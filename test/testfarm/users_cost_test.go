@@ -16,17 +16,17 @@ func TestOnlyTheFirstPushWithALoginHashesThePassword(t *testing.T) {
 	t.Parallel()
 	open := withTokens(t, 1, 1).Nodes[1]
 	f := withTokens(t, 1, 1)
-	trusted, member := f.Nodes[0], f.Nodes[1]
+	server, agent := f.Nodes[0], f.Nodes[1]
 	began := time.Now()
 	hash, err := bcrypt.GenerateFromPassword([]byte("a"), bcrypt.DefaultCost)
 	if err != nil {
 		t.Fatal(err)
 	}
 	hashing := time.Since(began)
-	without, with := hostedAt(t, open, "team/app"), hostedAt(t, member, "team/app")
+	without, with := hostedAt(t, open, "team/app"), hostedAt(t, agent, "team/app")
 	m := without.small(5700, "latest")
 	with.small(5700, "latest")
-	if _, err := trusted.Admin().SetUsers(t.Context(), []byte("alice:"+string(hash)+"\n")); err != nil {
+	if _, err := server.Admin().SetUsers(t.Context(), []byte("alice:"+string(hash)+"\n")); err != nil {
 		t.Fatal(err)
 	}
 	put := func(app hosted, login ...string) time.Duration {

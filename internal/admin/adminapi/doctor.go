@@ -32,7 +32,7 @@ type Probes struct {
 type MemberProbe struct {
 	member.Member
 	Error       string  `json:"error"`                // why its peer port does not answer, or ""
-	ReachesBack *bool   `json:"reaches_back"`         // it says that it reaches this node's peer port; nil when it did not try
+	ReachesBack bool    `json:"reaches_back"`         // it says that it reaches this node's peer port
 	UDP         bool    `json:"udp"`                  // it answers gossip over UDP
 	ClockOffset float64 `json:"clock_offset_seconds"` // how far its clock is ahead of this node's
 }

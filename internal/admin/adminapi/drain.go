@@ -15,7 +15,7 @@ type Maintenance interface {
 	DrainNode(ctx context.Context, id string, cancel bool) (Drain, error)
 	// DrainProgress returns the progress of a node's drain.
 	DrainProgress(ctx context.Context, id string) (Drain, error)
-	// RemoveNode forgets a host that is gone for good. It fails with ErrRefused while the host runs, and with ErrUnknownID.
+	// RemoveNode forgets a host that is gone for good. The error is ErrRefused while the host runs, and ErrNotServer on an agent.
 	RemoveNode(ctx context.Context, id string) error
 }
 

@@ -43,14 +43,6 @@ type NodeStatus struct {
 	WarningsSince map[string]time.Time `json:"warnings_since,omitempty"`
 }
 
-// Traffic returns all that the node has served and fetched. A release without Savings counts since its start.
-func (n *NodeStatus) Traffic() Traffic {
-	if n.Savings.Since.IsZero() {
-		return Traffic{n.Served.Bytes(), n.Upstream.BytesReceived, n.Served.Bytes() - n.Upstream.BytesReceived}
-	}
-	return n.Savings.Total
-}
-
 // Addresses are the addresses that a node listens on, as host:port. An address is "" when the node has no such listener.
 type Addresses struct {
 	Registry List[string] `json:"registry"`

@@ -34,15 +34,13 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	if len(members) == 0 {
 		return []Result{{"members", OK, "this node knows no other member", ""}}
 	}
-	var to, from, unknown, udp, clocks []string
+	var to, from, udp, clocks []string
 	for _, m := range members {
 		name := m.Label() + " at " + m.PeerAddr
 		switch {
 		case m.Error != "":
 			to = append(to, name+" ("+m.Error+")")
-		case m.ReachesBack == nil:
-			unknown = append(unknown, name)
-		case !*m.ReachesBack:
+		case !m.ReachesBack:
 			from = append(from, name)
 		}
 		if !m.UDP {
@@ -66,8 +64,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	}
 	add(Result{"to members", Failed, "do not answer", hint}, to, len(members), "answer")
 	add(Result{"from members", Failed, "cannot reach this node", "open TCP to " + n.Addresses.Peer + ", or correct peer.advertise"},
-		from, reached-len(unknown), "reach this node")
-	add(Result{"from members", Warning, "did not try to reach this node", "upgrade p2pd there"}, unknown, reached, "")
+		from, reached, "reach this node")
 	add(Result{"gossip", Failed, "do not answer over UDP", "open the gossip port for UDP, there and here"}, udp, len(members), "answer over UDP")
 	add(Result{"clocks", Warning, "differ from this host's clock", "check the time synchronisation, here and there: timedatectl"},
 		clocks, reached, "are within "+maxSkew.String()+" of this host's clock")

@@ -17,16 +17,15 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 		c adminapi.CatalogStatus
 	)
 	for want, fault := range map[string]func(){
-		"":                     func() {},
-		"to members failed":    func() { p.Members[0].Error = "refused" },
-		"from members failed":  func() { p.Members[0].ReachesBack = new(false) },
-		"from members warning": func() { p.Members[0].ReachesBack = nil },
-		"gossip failed":        func() { p.Members[0].UDP = false },
-		"clocks warning":       func() { p.Members[0].ClockOffset = -6 },
-		"quorum failed":        func() { c.State = adminapi.CatalogNoQuorum },
-		"quorum warning":       func() { c.Degraded = true },
-		"disk warning":         func() { p.MinFreeBytes = 1 },
-		"disk failed":          func() { n.Store.Alarm = "read-only" },
+		"":                    func() {},
+		"to members failed":   func() { p.Members[0].Error = "refused" },
+		"from members failed": func() { p.Members[0].ReachesBack = false },
+		"gossip failed":       func() { p.Members[0].UDP = false },
+		"clocks warning":      func() { p.Members[0].ClockOffset = -6 },
+		"quorum failed":       func() { c.State = adminapi.CatalogNoQuorum },
+		"quorum warning":      func() { c.Degraded = true },
+		"disk warning":        func() { p.MinFreeBytes = 1 },
+		"disk failed":         func() { n.Store.Alarm = "read-only" },
 		"docker.io warning": func() {
 			n.Upstream.Upstreams = map[string]adminapi.UpstreamLink{"docker.io": {RateLimit: 100, RateRemaining: 9}}
 		},
@@ -38,7 +37,7 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 	} {
 		n = adminapi.NodeStatus{ID: "a", Trust: adminapi.NodeTrust{CertificateEnd: time.Now().AddDate(0, 1, 0), Server: true}}
 		p = adminapi.Probes{
-			Members:   []adminapi.MemberProbe{{Member: member.Member{ID: "b", Egress: true}, ReachesBack: new(true), UDP: true}},
+			Members:   []adminapi.MemberProbe{{Member: member.Member{ID: "b", Egress: true}, ReachesBack: true, UDP: true}},
 			Upstreams: map[string]string{"docker.io": ""},
 		}
 		c.State, c.Degraded = adminapi.CatalogVoter, false

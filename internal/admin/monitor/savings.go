@@ -77,7 +77,7 @@ func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 // reported returns the savings of another member. It drops an impossible start time, which JSON
 // might be unable to encode.
 func reported(n *adminapi.NodeStatus) adminapi.Savings {
-	s := adminapi.Savings{Total: n.Traffic(), Today: n.Savings.Today}
+	s := adminapi.Savings{Total: n.Savings.Total, Today: n.Savings.Today}
 	if since := n.Savings.Since; since.Unix() > 0 && since.Before(time.Now()) {
 		s.Since = since.UTC()
 	}

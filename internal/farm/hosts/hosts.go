@@ -185,7 +185,8 @@ var (
 	ErrUnknown = errors.New("no host has this name or id")
 )
 
-// Remove forgets a missing host, and takes it out of the ring. The error is ErrAlive, ErrUnknown or catalog.ErrNoQuorum.
+// Remove forgets a missing host, and takes it out of the ring. Call it only on a server. The error may be ErrAlive, ErrUnknown or
+// catalog.ErrNoQuorum.
 func (k *Keeper) Remove(ctx context.Context, id string) error {
 	if err := k.awaitGone(ctx, id); err != nil {
 		return err
@@ -199,7 +200,7 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 	if !inGossip && !listed {
 		return ErrUnknown
 	}
-	if err := k.forget(ctx, id); err != nil {
+	if err := k.parts.Settings.Write(ctx, settingPrefix+id, nil); err != nil {
 		return err
 	}
 	k.parts.Gossip.Remove(id)

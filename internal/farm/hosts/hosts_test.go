@@ -173,7 +173,7 @@ func TestAHostThatDoesNotReturnAfterAPowerCutIsMissingWithoutAQuorum(t *testing.
 		f.locked(func() { f.noQuorum = true })
 		f.set("1", "web", "")
 		f.wantMissing(t, "web")
-		if err := f.agent.Remove(t.Context(), "1"); !errors.Is(err, catalog.ErrNoQuorum) {
+		if err := f.server.Remove(t.Context(), "1"); !errors.Is(err, catalog.ErrNoQuorum) {
 			t.Errorf("Remove() = %v; want ErrNoQuorum", err)
 		}
 		f.set("1", "web", member.Active)
@@ -225,7 +225,7 @@ func TestRemoveForgetsOnlyHostsThatDoNotRun(t *testing.T) {
 		f.set("1", "web", member.Active)
 		f.set("2", "hangs", member.Active)
 		for id, want := range map[string]error{"1": hosts.ErrAlive, "2": hosts.ErrAlive, "a": hosts.ErrAlive, "typo": hosts.ErrUnknown} {
-			if err := f.agent.Remove(t.Context(), id); !errors.Is(err, want) {
+			if err := f.server.Remove(t.Context(), id); !errors.Is(err, want) {
 				t.Errorf("Remove(%s) = %v; want %v", id, err, want)
 			}
 		}
@@ -233,7 +233,7 @@ func TestRemoveForgetsOnlyHostsThatDoNotRun(t *testing.T) {
 		time.AfterFunc(10*time.Second, func() {
 			f.locked(func() { f.members["2"] = member.Member{ID: "2", State: member.Gone, GoneSince: time.Now()} })
 		})
-		if err := errors.Join(f.server.Remove(t.Context(), "1"), f.agent.Remove(t.Context(), "2")); err != nil {
+		if err := errors.Join(f.server.Remove(t.Context(), "1"), f.server.Remove(t.Context(), "2")); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)

@@ -11,7 +11,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	hostspb "github.com/pullonce/pullonce/proto/hosts"
@@ -47,18 +46,6 @@ func (s service) ListMissing(context.Context, *hostspb.ListMissingRequest) (*hos
 		reply.Hosts = append(reply.Hosts, h)
 	}
 	return reply, nil
-}
-
-func (s service) Forget(ctx context.Context, r *hostspb.ForgetRequest) (*hostspb.ForgetReply, error) {
-	err := s.k.parts.Settings.Write(ctx, settingPrefix+r.GetId(), nil)
-	if errors.Is(err, catalog.ErrNoQuorum) {
-		return &hostspb.ForgetReply{NoQuorum: true}, nil
-	}
-	if err != nil {
-		return nil, err
-	}
-	s.k.parts.Gossip.Remove(r.GetId())
-	return &hostspb.ForgetReply{}, nil
 }
 
 // Missing returns the hosts of the list that do not run, in state Gone and in no order. It needs one server that has the catalog,
@@ -109,28 +96,6 @@ func (k *Keeper) listMissing(ctx context.Context) (*hostspb.ListMissingReply, er
 		}
 	}
 	return last.reply, last.err
-}
-
-// forget deletes a host from the list. An agent asks a server. That gives it no power: its gossip can make a host leave too.
-func (k *Keeper) forget(ctx context.Context, id string) error {
-	if k.parts.Self.Server {
-		return k.parts.Settings.Write(ctx, settingPrefix+id, nil)
-	}
-	for _, m := range k.liveServers() {
-		client, err := k.client(m)
-		if err != nil || !k.parts.Reachable(ctx, m) {
-			continue
-		}
-		reply, err := client.Forget(ctx, &hostspb.ForgetRequest{Id: id})
-		if err != nil {
-			return fmt.Errorf("ask %s: %w", m.Label(), err)
-		}
-		if reply.GetNoQuorum() {
-			return catalog.ErrNoQuorum
-		}
-		return nil
-	}
-	return fmt.Errorf("%w: %w", catalog.ErrNoQuorum, errNoServer)
 }
 
 // liveServers returns the servers that run, in random order.

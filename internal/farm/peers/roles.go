@@ -37,7 +37,6 @@ var rules = map[string]Rule{
 	"/pullonce.peers.Peers/PrivatePulls": serverToAny,
 
 	"/pullonce.hosts.Hosts/ListMissing": anyToServer,
-	"/pullonce.hosts.Hosts/Forget":      anyToServer,
 
 	"/pullonce.drain.Drain/Change": serverToAny,
 
