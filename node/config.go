@@ -149,7 +149,7 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// complete returns c with those fields of the packages' parts that must agree with other fields.
+// complete returns c with the fields filled in that follow from other fields.
 func (c Config) complete() Config {
 	if c.Name == "" {
 		c.Name = hostName()

@@ -39,7 +39,7 @@ func newDirectory(g *gossip.Gossip, partitions int, log *slog.Logger) *directory
 	return d
 }
 
-// run updates the ring after each change of the members, until ctx ends.
+// run updates the ring and calls d.onChange after each change of the members, until ctx ends.
 func (d *directory) run(ctx context.Context) error {
 	for {
 		select {

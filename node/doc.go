@@ -1,13 +1,16 @@
 // Package node puts one Pullonce node together. It creates all packages, connects them, and starts and stops them in the right
 // order; what they do is in the packages themselves.
 //
-//	node.go         Open creates everything from the bottom up
-//	run.go          Run starts everything, and says in which order it stops and why
-//	directory.go    the members and the ring
-//	farmtrust.go    the node's farm and role; package trust, connected with gossip
-//	listen.go       listeners; registry.go: the registry's server
-//	admin*.go       the admin API's view of the node; access.go: its users and rights of hosted content
-//	ready.go        when the node is ready; drain.go: the steps of a drain
+//	node.go        Open creates the parts from the bottom up. The next files have its steps:
+//	trust.go       the node's id and role, and the change to another farm
+//	farm.go        gossip, connections to peers, the catalog and the list of hosts; directory.go keeps the ring up to date
+//	blobs.go       the store, the tracker, transfers and the mirror
+//	hosted.go      pushed content, its replicas and its users
+//	rollout.go     pins and warm images
+//	drain.go       how the node leaves service; ready.go says when it is in service
+//	registry.go    the server for container engines; registrytls.go has its certificate
+//	admin.go       the servers of the admin API and of the metrics; admin_*.go answer their requests
+//	run.go         Run starts the parts, and says in which order they stop and why
 //
 // A Node runs once. Its methods may be called by several goroutines at the same time.
 package node

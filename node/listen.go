@@ -1,24 +1,16 @@
 package node
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"net"
-	"net/http"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"time"
-
-	"github.com/prometheus/client_golang/prometheus/promhttp"
-
-	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/admin/dashboard"
 )
 
 // An AddressError says that the node cannot listen on an address, and which key of the configuration has the address.
@@ -67,7 +59,7 @@ func (c Config) Busy() error {
 	return errors.Join(errs...)
 }
 
-// tryTCP listens on a TCP address for a moment. It fails when the address cannot be used.
+// tryTCP listens on a TCP address for a moment, to see whether it is free.
 func tryTCP(address string) error {
 	l, err := net.Listen(network("tcp", address), address)
 	if err != nil {
@@ -76,7 +68,7 @@ func tryTCP(address string) error {
 	return l.Close()
 }
 
-// tryBoth listens on an address over UDP and TCP for a moment. It fails when the address cannot be used for one of them.
+// tryBoth is tryTCP for UDP and TCP together.
 func tryBoth(address string) error {
 	c, err := net.ListenPacket(network("udp", address), address)
 	if err != nil {
@@ -109,75 +101,8 @@ func beyondLoopback(listeners ...net.Listener) []string {
 	return open
 }
 
-// An adminServer serves the admin API on one listener.
-type adminServer struct {
-	listener net.Listener
-	server   *http.Server
-}
-
-// openAdmin opens the listeners of the admin API and creates a server for each. Only the unix socket serves profiles: the mode of its
-// file says who may read them. It fails with an *AddressError when an address is taken, and when the admin token cannot be read.
-func (n *Node) openAdmin() error {
-	cfg := adminapi.Default()
-	cfg.Version, cfg.Socket = n.cfg.Version, n.cfg.AdminSocket
-	var err error
-	if cfg.Token, err = n.adminToken(); err != nil {
-		return err
-	}
-	cfg.Audit = &adminapi.AuditLog{Path: filepath.Join(n.cfg.DataDir, "audit.log")}
-	pages := dashboard.New(dashboard.Parts{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
-	add := func(l net.Listener, cfg adminapi.Config) {
-		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})
-		api := adminapi.New(cfg, adminBackend{n}, metrics, n.log)
-		pages.Mount(api)
-		server := adminapi.NewServer(api, n.log)
-		server.RegisterOnShutdown(pages.Close)
-		n.admin = append(n.admin, adminServer{l, server})
-	}
-	if n.cfg.AdminListen != "" {
-		l, err := net.Listen(network("tcp", n.cfg.AdminListen), n.cfg.AdminListen)
-		if err != nil {
-			return addressError("admin.listen", n.cfg.AdminListen, err)
-		}
-		if open := beyondLoopback(l); len(open) > 0 {
-			n.log.Warn("admin API is reached from other hosts, which may read what the farm has",
-				slog.Any("addresses", open), slog.String("change", "admin.listen"))
-		}
-		http := cfg
-		http.Listen = []string{l.Addr().String()}
-		add(l, http)
-	}
-	if n.cfg.AdminSocket != "" {
-		l, err := listenUnix(n.cfg.AdminSocket)
-		if err != nil {
-			return err
-		}
-		cfg.UnixSocket, cfg.Profiles = true, true
-		add(l, cfg)
-	}
-	return nil
-}
-
-// openMetrics opens the listener of metrics.listen, if that is set. Strangers can reach it, so it limits their time and number. It
-// fails with an *AddressError when the address is taken.
-func (n *Node) openMetrics(context.Context) error {
-	if n.cfg.MetricsListen == "" {
-		return nil
-	}
-	l, err := net.Listen(network("tcp", n.cfg.MetricsListen), n.cfg.MetricsListen)
-	if err != nil {
-		return addressError("metrics.listen", n.cfg.MetricsListen, err)
-	}
-	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{MaxRequestsInFlight: 4}))
-	server := adminapi.NewServer(mux, n.log)
-	server.ReadTimeout, server.WriteTimeout = 30*time.Second, 30*time.Second
-	n.admin = append(n.admin, adminServer{l, server})
-	return nil
-}
-
 // listenUnix listens on the unix socket of the admin API. It creates the directory, and replaces the socket of a process that has
-// ended. It fails when another node still listens on the socket.
+// ended, but not that of a running node.
 func listenUnix(path string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("make directory of admin.socket: %w", err)
@@ -200,8 +125,7 @@ func listenUnix(path string) (net.Listener, error) {
 	return l, nil
 }
 
-// advertised returns the address that is told to other nodes. Port 0 is replaced by the port of the listener. It fails when
-// address is not host:port.
+// advertised returns the peer address that other nodes are told: address, with port 0 replaced by the port of l.
 func advertised(address string, l net.Listener) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {

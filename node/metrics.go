@@ -17,6 +17,15 @@ func newMetrics() *prometheus.Registry {
 	return r
 }
 
+// registerMetrics adds the metrics of the parts that do not register their own.
+func (n *Node) registerMetrics() {
+	n.metrics.MustRegister(
+		n.trust.Collector(), n.gossip.Collector(), n.catalog.Collector(), n.hosts,
+		upstreamCollector{n.upstreams}, transferCollector(n.engine), replicasCollector(n.replicas),
+		n.pulls, n.monitor,
+	)
+}
+
 // A metric exports one field of a package's statistics S to Prometheus.
 type metric[S any] struct {
 	name, help string

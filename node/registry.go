@@ -7,9 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"os"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -27,9 +25,8 @@ type registryServer struct {
 	certificate *registryapi.Certificate // nil unless RegistryTLS.Mode is TLSFiles
 }
 
-// listen opens the listeners. It skips addresses of Config.OptionalListen that do not exist on this host, and fails with an
-// *AddressError for any other. It also fails when it has skipped all addresses. It logs a warning when other hosts can reach
-// the registry without TLS: every host should use its own node.
+// listen opens the listeners, but skips addresses of Config.OptionalListen that do not exist on this host. It logs a warning when
+// other hosts can reach the registry without TLS: every host should use its own node.
 func (s *registryServer) listen(cfg Config, log *slog.Logger) error {
 	listen := cfg.ListenRegistry
 	if listen == nil {
@@ -50,7 +47,8 @@ func (s *registryServer) listen(cfg Config, log *slog.Logger) error {
 		return errors.New("no address of registry.listen could be taken")
 	}
 	if open := beyondLoopback(s.listeners...); len(open) > 0 && cfg.Registry.TLS == nil {
-		log.Warn("registry is reached from other hosts without TLS", slog.Any("addresses", open), slog.String("change", "registry.tls"))
+		log.Warn("registry is reached from other hosts without TLS",
+			slog.Any("addresses", open), slog.String("change", "registry.tls"))
 	}
 	return nil
 }
@@ -136,8 +134,23 @@ func (c *requestCounter) waitIdle(ctx context.Context) {
 	}
 }
 
-// newRegistryHandler returns the handler for container engines. They can push if the farm hosts repositories. It fails when the
-// configuration of the registry is wrong.
+// openRegistry creates the server for container engines, and opens its listeners.
+func (n *Node) openRegistry() error {
+	if err := n.openRegistryTLS(); err != nil {
+		return err
+	}
+	handler, err := n.newRegistryHandler()
+	if err != nil {
+		return err
+	}
+	n.registry.http = registryapi.NewServer(n.cfg.Registry, n.registry.count(handler), n.log)
+	if err := n.registry.listen(n.cfg, n.log); err != nil {
+		return err
+	}
+	return n.updateRegistryNames()
+}
+
+// newRegistryHandler returns the handler for container engines. They can push if the farm hosts repositories.
 func (n *Node) newRegistryHandler() (*registryapi.Handler, error) {
 	if n.cfg.MirrorAuth {
 		n.cfg.Registry.BaseChallenge = n.baseChallenge
@@ -157,32 +170,4 @@ func (n *Node) baseChallenge() string {
 		challenge += fmt.Sprintf(",service=%q", u.AuthService)
 	}
 	return challenge
-}
-
-// adminToken returns the token that changes of the farm over HTTP need; "" if only the unix socket may change it. It fails when
-// the file of the token cannot be read.
-func (n *Node) adminToken() (string, error) {
-	if n.cfg.AdminTokenFile == "" {
-		return "", nil
-	}
-	raw, err := os.ReadFile(n.cfg.AdminTokenFile)
-	if err != nil {
-		return "", fmt.Errorf("read admin.token_file: %w", err)
-	}
-	return strings.TrimSpace(string(raw)), nil
-}
-
-// Reload reads credentials and certificates again. What cannot be read stays as it was, and is logged. If the registry listens
-// on all addresses of the host, its certificate is renewed for the addresses of now. Reload may be called at any time.
-func (n *Node) Reload() {
-	n.upstreams.Reload()
-	if n.registry.certificate != nil {
-		if err := n.registry.certificate.Reload(); err != nil {
-			n.log.Error("certificate of the registry not read again, using the old one", slog.Any("error", err))
-		}
-	}
-	if err := n.updateRegistryNames(); err != nil {
-		n.log.Error("certificate of the registry not renewed", slog.Any("error", err))
-	}
-	n.trust.Reload()
 }

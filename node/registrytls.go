@@ -15,13 +15,14 @@ import (
 // maxRegistryNames keeps the registry's certificate small on a host with many addresses.
 const maxRegistryNames = 32
 
-// openRegistryTLS reads the certificate of the registry, if the configuration has one. It fails when a file cannot be used. In mode
-// TLSFarm, an agent refuses clients on other hosts.
+// openRegistryTLS gives the registry the certificate that registry.tls.mode asks for. In mode TLSFarm an agent has none, so it
+// refuses clients on other hosts.
 func (n *Node) openRegistryTLS() (err error) {
 	cfg := &n.cfg.Registry
 	switch t := n.cfg.RegistryTLS; t.Mode {
 	case TLSFiles:
-		if n.registry.certificate, err = registryapi.OpenCertificate(t.CertFile, t.KeyFile, n.log); err != nil {
+		n.registry.certificate, err = registryapi.OpenCertificate(t.CertFile, t.KeyFile, n.log)
+		if err != nil {
 			return err
 		}
 		cfg.TLS = &tls.Config{GetCertificate: n.registry.certificate.GetCertificate, MinVersion: tls.VersionTLS12}
@@ -39,13 +40,15 @@ func (n *Node) updateRegistryNames() error {
 	var own []netip.Addr
 	if slices.ContainsFunc(n.registry.listeners, func(l net.Listener) bool { return listenAddress(l).IsUnspecified() }) {
 		var err error
-		if own, err = hostAddresses(); err != nil {
+		own, err = hostAddresses()
+		if err != nil {
 			return fmt.Errorf("addresses of this host: %w", err)
 		}
 	}
 	names, omitted := registryNames(n.cfg, n.registry.listeners, own)
 	if len(omitted) > 0 {
-		n.log.Warn("the registry's certificate does not have all addresses of this host", slog.Any("addresses", omitted), slog.String("change", "registry.listen"))
+		n.log.Warn("the registry's certificate does not have all addresses of this host",
+			slog.Any("addresses", omitted), slog.String("change", "registry.listen"))
 	}
 	if names == nil {
 		return nil
@@ -56,16 +59,18 @@ func (n *Node) updateRegistryNames() error {
 	return nil
 }
 
-// registryNames returns the names by which clients beyond loopback can reach the registry: localhost, the configured host names, and the
-// addresses of the listeners. A listener on all addresses stands for own, the addresses of this host. A certificate has room for
-// maxRegistryNames names; addresses beyond that are returned in omitted. Without a listener beyond loopback there are no names.
+// registryNames returns the names by which clients beyond loopback can reach the registry: localhost, the configured host names,
+// and the addresses of the listeners. A listener on all addresses stands for own, the addresses of this host. Addresses beyond
+// maxRegistryNames are returned in omitted. Without a listener beyond loopback there are no names.
 func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (names []string, omitted []netip.Addr) {
 	names = append([]string{"localhost"}, cfg.Registry.Hosts...)
 	if cfg.Hosted.Prefix != "" {
 		names = append(names, cfg.Hosted.Prefix)
 	}
 	for _, address := range cfg.Registry.Listen {
-		if host, _, err := net.SplitHostPort(address); err == nil && host != "" && net.ParseIP(host) == nil && !strings.Contains(host, "%") {
+		host, _, _ := net.SplitHostPort(address) // "" for an invalid address
+		isIP := net.ParseIP(host) != nil || strings.Contains(host, "%")
+		if host != "" && !isIP {
 			names = append(names, host)
 		}
 	}
@@ -113,7 +118,11 @@ func hostAddresses() ([]netip.Addr, error) {
 	var out []netip.Addr
 	for _, a := range list {
 		prefix, err := netip.ParsePrefix(a.String())
-		if addr := prefix.Addr().Unmap(); err == nil && (addr.IsGlobalUnicast() || addr.IsLoopback()) {
+		if err != nil {
+			continue
+		}
+		addr := prefix.Addr().Unmap()
+		if addr.IsGlobalUnicast() || addr.IsLoopback() {
 			out = append(out, addr.WithZone(""))
 		}
 	}

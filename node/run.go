@@ -18,10 +18,9 @@ import (
 // peerGrace is how long pieces on their way to other nodes may take when the node stops. Those nodes have other sources.
 const peerGrace = time.Second
 
-// Run runs the node until ctx ends or gossip or a server fails, and returns when everything has stopped. It returns nil
-// after ctx has ended, ErrRestart when the token file has another token, and
-// otherwise the error of the part that failed. A failed background task does not stop the node; Run logs its error at once
-// and returns it at the end. Run closes the node.
+// Run runs the node until ctx ends, and returns nil when everything has stopped and the node is closed. It stops earlier with
+// ErrRestart when the token file has another token, and with the error of gossip or of a listener. A failed background task does
+// not stop the node; Run logs its error at once and returns it at the end.
 func (n *Node) Run(ctx context.Context) error {
 	runStore, stopStore := newStage(ctx, n.log)
 	runTransfer, stopTransfer := newStage(ctx, n.log)
@@ -38,15 +37,19 @@ func (n *Node) Run(ctx context.Context) error {
 	runFarm(n.monitor.Run)
 	runFarm(n.hosts.Run)
 	if n.cfg.Egress == EgressAuto {
-		runFarm(egressCheck{n.gossip, n.reachesUpstream, n.log}.run)
+		runFarm(func(ctx context.Context) error { return n.gossip.WatchEgress(ctx, n.reachesUpstream) })
 	}
 	runFarm(n.catalog.Run)
-	n.runHosted(runFarm)
+	if n.server {
+		runFarm(n.replicas.Run)
+		runFarm(n.hosted.Run)
+		runFarm(func(ctx context.Context) error { return n.guard.Run(ctx, n.catalog) })
+	}
 	runFarm(n.trust.Run)
 	runFarm(n.operator.Run)
 	runFarm(n.authority.Run)
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
-	servers.Go(func() error { return ignoreClosed(n.peers.Serve(peers.Listener(n.peer))) })
+	servers.Go(func() error { return ignoreClosed(n.peerServer.Serve(peers.Listener(n.peerListener))) })
 	servers.Go(func() error { return n.awaitNewToken(ctx) })
 	servers.Go(func() error { n.stopServers(ctx); return nil })
 	n.serve(ctx, servers)
@@ -54,8 +57,8 @@ func (n *Node) Run(ctx context.Context) error {
 	// The order of shutdown: each part stops when nothing uses it any more.
 	err := servers.Wait()                  // first the servers, so that no new request arrives; gossip tells the farm at once
 	n.drainer.Close()                      // a drain uses all that follows
-	n.pulls.Close()                        // no pull continues
-	n.mirror.Stop()                        // no client waits for its questions any more
+	n.pulls.Close()                        // no pull is left to record
+	n.mirror.Stop()                        // no client waits for its requests to upstreams any more
 	err = errors.Join(err, stopFarm())     // the catalog and the replicas talk over the connections of transfer
 	err = errors.Join(err, stopTransfer()) // the last pieces go to the store
 	n.network.Close()                      // nobody talks to other nodes any more
@@ -100,23 +103,22 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 		servers.Go(func() error { return ignoreClosed(a.server.Serve(a.listener)) })
 	}
 	close(n.ready)
-	n.log.Info("node serves", slog.Any("registry", n.RegistryAddresses()), slog.String("peer", n.peer.Addr().String()))
+	n.log.Info("node serves", slog.Any("registry", n.RegistryAddresses()), slog.String("peer", n.peerListener.Addr().String()))
 }
 
-// stopServers blocks until ctx ends, and then stops all servers. Responses to clients may take Config.StopGrace to end; after
-// that their connections are closed. Before that, another voter takes over the catalog, so that pushes on other nodes go on.
+// stopServers blocks until ctx ends, and then stops the registry, the admin API and the peer port. Responses in progress get
+// Config.StopGrace to finish.
 func (n *Node) stopServers(ctx context.Context) {
 	<-ctx.Done()
 	grace, cancel := context.WithTimeout(context.WithoutCancel(ctx), n.cfg.StopGrace)
 	defer cancel()
 	n.log.Info("node stops")
-	n.catalog.StepDown()
-	// New clients are served while others still are, and while other nodes get their last pieces. Else they would get an error, or wait for
-	// the next process.
+	n.catalog.StepDown() // so that pushes on other nodes need not wait for an election
+	// The registry accepts new clients until the last moment. Otherwise they would get an error, or wait for the next process.
 	n.registry.requests.waitIdle(grace)
-	force := time.AfterFunc(peerGrace, n.peers.Stop)
+	force := time.AfterFunc(peerGrace, n.peerServer.Stop)
 	defer force.Stop()
-	n.peers.GracefulStop()
+	n.peerServer.GracefulStop()
 	n.registry.stopAccepting(grace)
 	all := []*http.Server{n.registry.http}
 	for _, a := range n.admin {

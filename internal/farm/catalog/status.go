@@ -3,6 +3,7 @@ package catalog
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
@@ -31,6 +32,25 @@ type Status struct {
 	Tolerance int
 	// Trouble is a problem that an operator should look into, or "". In the state WaitingForCatalog it says what the node waits for.
 	Trouble string
+}
+
+// NoQuorumWarning returns the text for an operator in the state NoQuorum: what stops working, which voters are missing, and what
+// to do. staleTags says that hosted tags still resolve.
+func (s Status) NoQuorumWarning(staleTags bool) string {
+	effect, todo := "pushes fail, and so do pulls of hosted tags", "see"
+	if staleTags {
+		effect = "pushes fail, and hosted tags may be out of date"
+	}
+	var missing []string
+	for _, v := range s.Voters {
+		if !v.Alive {
+			missing = append(missing, v.Name)
+		}
+	}
+	if len(missing) > 0 {
+		todo = "start p2pd on " + strings.Join(missing, ", ") + ", or see"
+	}
+	return fmt.Sprintf("%s: %s (hosted.stale_tags); %s p2pctl catalog", NoQuorum, effect, todo)
 }
 
 // A VoterStatus describes one voter.

@@ -28,9 +28,10 @@ var (
 const firstEnrollTimeout = 2 * time.Second
 
 // openTrust finds out the node's id and role. It writes nothing, because the data directory is not locked yet.
-func (n *Node) openTrust(context.Context) (err error) {
+func (n *Node) openTrust() (err error) {
 	cfg := n.cfg.Trust
-	cfg.Dir, cfg.Name, cfg.HasJoin = n.cfg.DataDir, n.cfg.Name, len(n.cfg.Gossip.Seeds) > 0
+	cfg.Dir, cfg.Name = n.cfg.DataDir, n.cfg.Name
+	cfg.HasJoin = len(n.cfg.Gossip.Seeds) > 0
 	n.trust, err = trust.Open(cfg, trust.Parts{
 		Others:        func() []member.Member { return n.directory.Others() },
 		JoinAddresses: n.joinAddresses,
@@ -47,7 +48,7 @@ func (n *Node) openTrust(context.Context) (err error) {
 
 // adoptDataDir clears away what belongs to an earlier farm, identity or role. The new identity is saved last, so that the next
 // start repeats the work after a crash.
-func (n *Node) adoptDataDir(context.Context) error {
+func (n *Node) adoptDataDir() error {
 	if n.trust.LostCatalog() {
 		if err := catalog.SetAside(filepath.Join(n.cfg.DataDir, catalogDir)); err != nil {
 			return err
@@ -80,7 +81,7 @@ func (n *Node) secureGossip(g *gossip.Config) {
 	}
 }
 
-// startTrust runs before gossip does, so that a new agent usually has the gossip key from the start.
+// startTrust lets a new agent try to enroll before gossip runs, so that it usually has the gossip key from the start.
 func (n *Node) startTrust(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, firstEnrollTimeout)
 	defer cancel()
@@ -108,18 +109,10 @@ func (n *Node) awaitNewToken(ctx context.Context) error {
 	return nil
 }
 
-// joinAddresses returns the hosts in join, and the members that this node has stored.
+// joinAddresses returns the gossip addresses at which an agent can enroll: those in join, and those of members that it has met.
 func (n *Node) joinAddresses() []string {
-	addresses := slices.Concat(n.cfg.Gossip.Seeds, readKnownAddresses(n.cfg.DataDir))
+	known := gossip.ReadAddresses(filepath.Join(n.cfg.DataDir, addressesFile))
+	addresses := slices.Concat(n.cfg.Gossip.Seeds, known)
 	slices.Sort(addresses)
 	return slices.Compact(addresses)
-}
-
-// isServer reports whether a node says in gossip that it is a server. It is a hint for whom to ask, and never a permission.
-func (n *Node) isServer(id string) bool {
-	if n.cfg.Trust.Mode == trust.None {
-		return true
-	}
-	m, ok := n.gossip.Member(id)
-	return ok && m.Server
 }

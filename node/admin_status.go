@@ -16,14 +16,20 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// An adminBackend implements adminapi.Backend for a node. It reads the state of all packages; the node does not use it.
-type adminBackend struct{ n *Node }
+// NodeStatus implements adminapi.Farm.
+func (o adminBackend) NodeStatus() adminapi.NodeStatus { return o.n.monitor.Status() }
 
-// presentStatus returns the status of this node: addresses, ring, store, traffic since the start, catalog, certificates and alarms. It asks no
-// other node.
+// FarmSavings implements adminapi.Farm.
+func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
+	return o.n.monitor.FarmSavings(s)
+}
+
+// presentStatus returns the status of this node, without the savings and the times that package monitor adds. It asks no other
+// node.
 func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	n := o.n
 	self, view := n.gossip.Self(), n.directory.View()
@@ -45,8 +51,8 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 			Hash: fmt.Sprintf("%016x", view.Hash()), Epoch: view.Epoch(), Partitions: view.Partitions(), OwnedPartitions: owned,
 		},
 		Store: adminapi.Store{
-			Blobs: usage.Blobs - usage.Hosted, Bytes: usage.Bytes - usage.HostedBytes, PartialBytes: usage.PartialBytes, MaxBytes: usage.MaxBytes,
-			FreeBytes: usage.FreeBytes, Alarm: usage.Alarm,
+			Blobs: usage.Blobs - usage.Hosted, Bytes: usage.Bytes - usage.HostedBytes, PartialBytes: usage.PartialBytes,
+			MaxBytes: usage.MaxBytes, FreeBytes: usage.FreeBytes, Alarm: usage.Alarm,
 			DiskBytes: n.cfg.DiskBytes, MinFreeBytes: n.cfg.Store.MinFreeBytes, BudgetBytes: n.store.Capacity(),
 		},
 		Served: adminapi.Served{
@@ -78,6 +84,32 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	return s
 }
 
+// hostedStatus returns the figures of the hosted content, as this node sees it.
+func (o adminBackend) hostedStatus() *adminapi.Hosted {
+	n := o.n
+	s, content := n.replicas.Stats(), n.catalog.Local()
+	return &adminapi.Hosted{
+		Prefix: n.cfg.Hosted.Prefix, Copies: n.cfg.Replicas.Copies, Blobs: s.Hosted, Bytes: s.HostedBytes,
+		BelowCopies: s.BelowCopies, LastCopy: s.LastCopy, Lost: s.Lost, Repairing: s.Repairing,
+		Uploads: n.store.Usage().Uploads,
+		Open:    !content.Empty() && len(content.Setting(access.RightsKey)) == 0,
+	}
+}
+
+// hostedAlarms returns the problems with the replicas on this server.
+func (n *Node) hostedAlarms() []string {
+	var alarms []string
+	if id := n.catalog.ID(); n.server && id != "" {
+		if err := n.guard.Check(id); err != nil {
+			alarms = append(alarms, err.Error())
+		}
+	}
+	if err := n.replicas.RepairError(); err != nil {
+		alarms = append(alarms, err.Error())
+	}
+	return alarms
+}
+
 // served returns how much this node has sent to clients from one kind of source since its start.
 func (o adminBackend) served(s transfer.Source) adminapi.Source {
 	served := o.n.mirror.Served(s)
@@ -104,8 +136,8 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 // Members returns all members that gossip knows, including this node.
 func (o adminBackend) Members() []member.Member { return o.n.gossip.Members() }
 
-// StatusOf asks another member for its status, and compares its clock with that of this host. It fails with a short text for the
-// operator when the member is gone, does not answer, or answers with something else.
+// StatusOf asks another member for its status, and compares its clock with that of this host. The error is a short text for the
+// operator.
 func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeStatus, error) {
 	n := o.n
 	m, ok := n.gossip.Member(id)

@@ -3,59 +3,44 @@ package node
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/admin/monitor"
 	"github.com/pullonce/pullonce/internal/admin/pulls"
-	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
-	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
-const (
-	// savingsFile is the file in the data directory that package monitor uses.
-	savingsFile = "savings.json"
-	// publicTimeout is how long one answer waits for the voters to say which hosted repositories are public.
-	publicTimeout = 500 * time.Millisecond
-)
+// publicTimeout is how long one answer waits for the servers to say which hosted repositories are public.
+const publicTimeout = 500 * time.Millisecond
 
-// openMonitor creates the parts that record pulls and savings. It never fails.
-func (n *Node) openMonitor(context.Context) error {
-	n.pulls = recorder.New(n.engine.Origin, n.log)
-	n.cfg.Registry.Pulls = n.pulls
-	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{
-		Status: adminBackend{n}.presentStatus, Members: n.gossip.Members, ClockSkew: n.clockSkew,
-	}, n.log)
-	n.metrics.MustRegister(n.pulls, n.monitor)
-	return nil
+// RunImageCommand implements adminapi.Images.
+func (o adminBackend) RunImageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request) (imageapi.Result, error) {
+	op := o.n.operator
+	commands := map[imageapi.Command]func(context.Context, imageapi.Request) (imageapi.Result, error){
+		imageapi.Warm: op.Warm, imageapi.Progress: op.Progress, imageapi.SetPin: op.Pin, imageapi.Unpin: op.Unpin,
+		imageapi.List: op.List, imageapi.Inspect: op.Inspect, imageapi.History: op.History,
+		imageapi.Retag: op.Retag, imageapi.Remove: op.Remove,
+	}
+	result, err := commands[c](ctx, q)
+	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream
+		return result, fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
+	}
+	return result, adminError(err)
 }
 
-// clockSkew implements monitor.Parts.ClockSkew.
-func (n *Node) clockSkew(ctx context.Context) (time.Duration, error) {
-	leader, ok := n.gossip.Member(n.catalog.Status().Leader)
-	if !ok {
-		return 0, catalog.ErrNoQuorum
+// isPublicImage reports whether an anonymous client on this host could pull the image. Like such a pull, it may ask a server
+// or the upstream.
+func (n *Node) isPublicImage(ctx context.Context, image oci.Image) bool {
+	if n.hosted.Hosts(image.Repository) {
+		return adminBackend{n}.knownPublic(ctx, image.Repository)
 	}
-	if leader.ID == n.id {
-		return 0, nil
-	}
-	offset, err := n.network.ClockOffset(ctx, leader)
-	return -offset, err
-}
-
-// NodeStatus implements adminapi.Farm.
-func (o adminBackend) NodeStatus() adminapi.NodeStatus { return o.n.monitor.Status() }
-
-// FarmSavings implements adminapi.Farm.
-func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
-	return o.n.monitor.FarmSavings(s)
+	return n.mirror.Images().IsPublic(ctx, image.Repository, image.Digest)
 }
 
 // Pins implements adminapi.Farm.
@@ -67,12 +52,14 @@ func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.P
 	return pins, len(all) - len(pins)
 }
 
-// knownPublic reports whether an anonymous client of this host may pull from repo. It asks no upstream, and reports false when in doubt.
+// knownPublic reports whether an anonymous client of this host may pull from repo. It asks no upstream, and reports false when in
+// doubt.
 func (o adminBackend) knownPublic(ctx context.Context, repo oci.Repository) bool {
 	if !o.n.hosted.Hosts(repo) {
 		return o.n.mirror.KnownPublic(repo)
 	}
-	return o.n.cfg.Registry.Access.Allow(ctx, access.Request{Caller: access.Caller{Local: true}, Repository: repo, Action: access.Read}) == nil
+	pull := access.Request{Caller: access.Caller{Local: true}, Repository: repo, Action: access.Read}
+	return o.n.cfg.Registry.Access.Allow(ctx, pull) == nil
 }
 
 // Pulls implements adminapi.Pulls.

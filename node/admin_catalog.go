@@ -14,16 +14,14 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// usualServers is the default of catalog.expect on a node that has `join`.
-const usualServers = 3
-
 // CatalogStatus returns the state of the catalog and its voters as this node knows them, without asking other nodes.
 func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 	s := o.n.catalog.Status()
 	out := adminapi.CatalogStatus{Self: o.n.id, NodeCatalog: *o.nodeCatalog(s), Term: s.Term, Tolerance: s.Tolerance}
 	for _, v := range s.Voters {
 		out.Voters = append(out.Voters, adminapi.Voter{
-			Node: v.Node, Name: v.Name, Replica: v.Replica, Zone: v.Zone, Leader: v.Leader, Alive: v.Alive, Trails: v.Trails, Problem: v.Problem,
+			Node: v.Node, Name: v.Name, Replica: v.Replica, Zone: v.Zone, Leader: v.Leader, Alive: v.Alive,
+			Trails: v.Trails, Problem: v.Problem,
 		})
 	}
 	return out
@@ -32,30 +30,11 @@ func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 // nodeCatalog converts the status of the catalog for the admin API.
 func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 	if s.State == catalog.NoQuorum && s.Trouble == "" {
-		s.Trouble = quorumTrouble(s.Voters, o.n.hosted.StaleTagsLeft() > 0)
+		s.Trouble = s.NoQuorumWarning(o.n.hosted.StaleTagsLeft() > 0)
 	}
 	return &adminapi.NodeCatalog{
 		State: string(s.State), ID: s.Catalog, Leader: s.Leader, Commit: s.Commit, Applied: s.Applied, Trouble: s.Trouble,
 	}
-}
-
-// quorumTrouble returns the warning of a node whose catalog has no quorum: what fails, which voters are missing, and what to do.
-// staleTags says that hosted tags still resolve.
-func quorumTrouble(voters []catalog.VoterStatus, staleTags bool) string {
-	effect, todo := "pushes fail, and so do pulls of hosted tags", "see"
-	if staleTags {
-		effect = "pushes fail, and hosted tags may be out of date"
-	}
-	var missing []string
-	for _, v := range voters {
-		if !v.Alive {
-			missing = append(missing, v.Name)
-		}
-	}
-	if len(missing) > 0 {
-		todo = "start p2pd on " + strings.Join(missing, ", ") + ", or see"
-	}
-	return fmt.Sprintf("%s: %s (hosted.stale_tags); %s p2pctl catalog", catalog.NoQuorum, effect, todo)
 }
 
 // BackUpCatalog writes a backup of the farm's catalog to w. Do not use the bytes in w after an error.
@@ -100,8 +79,8 @@ func adminError(err error) error {
 	return err
 }
 
-// CollectGarbage applies hosted.retention. It then removes hosted blobs that no manifest needs, on all members, and reports what each member removed. With dryRun
-// it removes nothing. It fails without a quorum; a member that fails is reported instead.
+// CollectGarbage applies hosted.retention, and then removes the hosted blobs that no manifest needs from all servers. With dryRun
+// it removes nothing. The report has the result or the error of each server.
 func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
 	retention, err := o.n.operator.Retain(ctx, dryRun)
 	if err != nil {

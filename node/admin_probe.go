@@ -23,8 +23,15 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	if n.cfg.Egress != EgressNo {
 		names = slices.Collect(maps.Keys(n.upstreams.Stats()))
 	}
-	members := slices.DeleteFunc(slices.Clone(o.Members()), func(m member.Member) bool { return m.ID == n.id || m.State == member.Left })
-	p := adminapi.Probes{Members: make([]adminapi.MemberProbe, len(members)), Upstreams: map[string]string{}, MinFreeBytes: n.cfg.Store.MinFreeBytes}
+	var members []member.Member
+	for _, m := range o.Members() {
+		if m.ID != n.id && m.State != member.Left {
+			members = append(members, m)
+		}
+	}
+	p := adminapi.Probes{
+		Members: make([]adminapi.MemberProbe, len(members)), Upstreams: map[string]string{}, MinFreeBytes: n.cfg.Store.MinFreeBytes,
+	}
 	problems := make([]string, len(names))
 	var probes sync.WaitGroup
 	for i, name := range names {

@@ -1,0 +1,76 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/drain"
+	"github.com/pullonce/pullonce/internal/farm/hosts"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+)
+
+// MissingHosts implements adminapi.Farm.
+func (o adminBackend) MissingHosts(ctx context.Context) adminapi.MissingHosts {
+	missing, err := o.n.hosts.Missing(ctx)
+	return adminapi.MissingHosts{Hosts: missing, Err: err, Expected: o.n.cfg.Hosts.ExpectsChurn()}
+}
+
+// RemoveNode implements adminapi.Maintenance.
+func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
+	if !o.n.server {
+		return adminapi.ErrNotServer
+	}
+	err := o.n.hosts.Remove(ctx, id)
+	switch {
+	case errors.Is(err, hosts.ErrAlive):
+		return fmt.Errorf("%w: %w: drain it with p2pctl node drain and stop it; then it is forgotten", adminapi.ErrRefused, err)
+	case errors.Is(err, hosts.ErrUnknown):
+		return fmt.Errorf("%w: %w: see p2pctl node ls", adminapi.ErrUnknownID, err)
+	}
+	return adminError(err)
+}
+
+// DrainNode implements adminapi.Maintenance.
+func (o adminBackend) DrainNode(ctx context.Context, id string, cancel bool) (adminapi.Drain, error) {
+	action := drain.Start
+	if cancel {
+		action = drain.Cancel
+	}
+	p, err := o.n.drainAt(ctx, id, action)
+	return adminapi.Drain(p), err
+}
+
+// DrainProgress implements adminapi.Maintenance.
+func (o adminBackend) DrainProgress(ctx context.Context, id string) (adminapi.Drain, error) {
+	p, err := o.n.drainAt(ctx, id, drain.Watch)
+	return adminapi.Drain(p), err
+}
+
+// drainAt passes an action to the drainer of the node id. Its errors are those of the admin API.
+func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (drain.Progress, error) {
+	if id == n.id {
+		return n.drainer.Do(ctx, action)
+	}
+	if !n.server {
+		return drain.Progress{}, adminapi.ErrNotServer
+	}
+	m, known := n.gossip.Member(id)
+	if !known {
+		return drain.Progress{}, adminapi.ErrUnknownID
+	}
+	if !m.Alive() {
+		const advice = "if its host is gone for good, use p2pctl node rm"
+		return drain.Progress{}, fmt.Errorf("%w: node %s does not run: %s", adminapi.ErrRefused, m.Name, advice)
+	}
+	conn, err := n.conn(m.PeerAddr)
+	if err != nil {
+		return drain.Progress{}, err
+	}
+	p, err := drain.DoRemote(ctx, peerid.Bind(conn, id), action)
+	if err != nil {
+		return p, fmt.Errorf("%w: node %s: %w", adminapi.ErrRefused, m.Name, shortError(ctx, m.PeerAddr, err))
+	}
+	return p, nil
+}

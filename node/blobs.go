@@ -1,0 +1,96 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"os"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// openStore creates and locks the data directory, and opens the blob store.
+func (n *Node) openStore() (err error) {
+	if err := os.MkdirAll(n.cfg.DataDir, 0o750); err != nil {
+		return fmt.Errorf("make data directory: %w", err)
+	}
+	cfg := n.cfg.Store
+	cfg.Issuer = n.id
+	// The store may call these before the engine and the tracker exist.
+	cfg.OnCorrupt = func(d oci.Digest, piece int) {
+		if n.engine != nil {
+			n.engine.Corrupted(d, piece)
+		}
+	}
+	cfg.OnEvict = func(d oci.Digest) {
+		if n.tracker != nil {
+			n.tracker.BlobChanged(d)
+		}
+	}
+	cfg.MayEvict = func(ctx context.Context, digests []oci.Digest) []oci.Digest {
+		if n.tracker == nil {
+			return nil
+		}
+		return n.tracker.MayDrop(ctx, digests)
+	}
+	n.store, err = blobstore.Open(cfg, n.log)
+	return err
+}
+
+// openTransfer creates the parts that fetch blobs: the clients of the upstreams, the tracker and the transfer engine.
+func (n *Node) openTransfer(self member.Member) (err error) {
+	n.cfg.Mirror.Server = n.server
+	n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.log)
+	if err != nil {
+		return err
+	}
+	n.cfg.Tracker.Self = self
+	n.tracker, err = tracker.New(n.cfg.Tracker, tracker.Parts{
+		Peers: n.network, Store: n.store, Members: n.directory, Rings: n.directory, Credentials: n.upstreams.Credentials(),
+		IsServer: n.isServer,
+	}, n.log)
+	if err != nil {
+		return err
+	}
+	n.cfg.Transfer.Self = self
+	n.engine, err = transfer.New(n.cfg.Transfer, transfer.Parts{
+		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: n.upstreams,
+		Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
+		Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) },
+	}, n.log)
+	return err
+}
+
+// openMirror creates the part that answers pulls.
+func (n *Node) openMirror() {
+	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
+		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.engine, Hosted: n.hosted, Joined: n.directory.joined,
+		Pins: lateRollout{n}, HasEgress: func() bool { return n.gossip.Self().Egress }, Metrics: n.metrics,
+	}, n.log)
+}
+
+// lateMirror passes calls to the node's mirror, which is created after the packages that call it. It implements hosted.Links and
+// tracker.Documents.
+type lateMirror struct{ n *Node }
+
+// Add records that a repository contains a blob of this size.
+func (l lateMirror) Add(repo oci.Repository, d oci.Digest, size int64) {
+	l.n.mirror.AddLink(repo, d, size)
+}
+
+// Remove deletes the record that a repository contains a blob.
+func (l lateMirror) Remove(repo oci.Repository, d oci.Digest) { l.n.mirror.RemoveLink(repo, d) }
+
+// Find reports whether a repository contains a blob, and returns the blob's size.
+func (l lateMirror) Find(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, found bool) {
+	return l.n.mirror.FindLink(ctx, repo, d)
+}
+
+// Document answers another node's question about an upstream, such as the digest of a tag.
+func (l lateMirror) Document(ctx context.Context, q tracker.Question) (tracker.Answer, error) {
+	return l.n.mirror.Document(ctx, q)
+}

@@ -1,0 +1,99 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/hosted/relay"
+	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/registryapi"
+)
+
+// openHosted creates the parts that keep hosted content. An agent runs none of them, but resolves hosted names with them.
+func (n *Node) openHosted() error {
+	n.cfg.Hosted.Node, n.cfg.Hosted.Server = n.id, n.server
+	n.cfg.Replicas.Node = n.id
+	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.store, n.log)
+	var err error
+	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Parts{
+		Store: n.store, Catalog: replicasCatalog{n.catalog, n.guard}, Changed: n.tracker.BlobChanged,
+		Member: n.gossip.Member, Conn: n.conn, Reachable: n.network.Reachable,
+	}, n.log)
+	if err != nil {
+		return err
+	}
+	n.hosted = hosted.New(n.cfg.Hosted, hosted.Parts{
+		Store: n.store, Catalog: n.catalog, Replicas: n.replicas, Links: lateMirror{n}, Ready: n.directory.waitJoined,
+	}, n.log)
+	return nil
+}
+
+// newHostingHandler returns the registry's handler for a farm that hosts repositories. An agent's handler passes pushes on to a
+// server. A server's handler takes them, also from agents on the peer port.
+func (n *Node) newHostingHandler() (*registryapi.Handler, error) {
+	n.cfg.Registry.Access = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.log)
+	if !n.server {
+		n.cfg.Registry.Relay = relay.NewClient(relay.Parts{
+			Zone: n.cfg.Zone, Members: n.directory.Others, Conn: n.conn, Network: n.network,
+		})
+	}
+	handler, err := registryapi.NewHosting(n.cfg.Registry, n.mirror, n.hosted, n.log, n.metrics)
+	if err == nil && n.server {
+		relay.Register(n.peerServer, n.registry.count(http.HandlerFunc(handler.ServeRelayed)))
+	}
+	return handler, err
+}
+
+// A replicasCatalog implements replicas.Catalog.
+type replicasCatalog struct {
+	*catalog.Catalog
+	guard *hosted.CatalogGuard
+}
+
+// Local implements replicas.Catalog.
+func (c replicasCatalog) Local() replicas.Content { return c.Catalog.Local() }
+
+// CheckOwner implements replicas.Catalog.
+func (c replicasCatalog) CheckOwner() error { return c.guard.Check(c.ID()) }
+
+// Linked implements replicas.Catalog.
+func (c replicasCatalog) Linked(ctx context.Context, digests []oci.Digest) ([]bool, error) {
+	return c.HoldsAll(ctx, digests, false)
+}
+
+// accessSettings implements access.Settings with the catalog, which may be opened later.
+type accessSettings struct{ n *Node }
+
+// Setting returns the value of a setting, or nil when there is none. With stale, it may lack the latest writes.
+func (s accessSettings) Setting(ctx context.Context, key string, stale bool) ([]byte, error) {
+	value, err := s.n.catalog.Setting(ctx, key, stale)
+	if !errors.Is(err, catalog.ErrNoQuorum) {
+		return value, err
+	}
+	servesStaleTags := s.n.hosted.StaleTagsLeft() > 0
+	if servesStaleTags && s.n.catalog.NobodyKnows(key) {
+		return value, fmt.Errorf("%w: %w", access.ErrUnconfirmed, err)
+	}
+	return value, err
+}
+
+// Settings returns the values of all settings whose keys begin with prefix, by key. With stale, it may lack the latest writes.
+func (s accessSettings) Settings(ctx context.Context, prefix string, stale bool) (map[string][]byte, error) {
+	list, err := s.n.catalog.Settings(ctx, prefix, stale)
+	values := make(map[string][]byte, len(list))
+	for _, one := range list {
+		values[one.Key] = one.Value
+	}
+	return values, err
+}
+
+// SetSetting writes a setting, or removes it when value is nil.
+func (s accessSettings) SetSetting(ctx context.Context, key string, value []byte) error {
+	return adminBackend(s).apply(ctx, catalog.SetSetting{Key: key, Value: value})
+}
