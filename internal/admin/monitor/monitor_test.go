@@ -67,7 +67,8 @@ func TestAWarningStartsWithItsProblemAlthoughNobodyAsks(t *testing.T) {
 func TestTheFarmsSavingsKeepLostMembersButNotRevokedOnes(t *testing.T) {
 	m := open(filepath.Join(t.TempDir(), "f"), &adminapi.NodeStatus{})
 	report := func(id string, served int64) adminapi.MemberStatus {
-		return adminapi.MemberStatus{Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{Served: adminapi.Served{Disk: adminapi.Source{Bytes: served}}}}
+		savings := adminapi.Savings{Total: adminapi.Traffic{ServedBytes: served}}
+		return adminapi.MemberStatus{Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{Savings: savings}}
 	}
 	if got := m.FarmSavings(&adminapi.FarmStatus{Members: []adminapi.MemberStatus{report("b", 7), report("liar", math.MaxInt64)}}); got.Total.SavedBytes < 7 {
 		t.Errorf("savings with a liar = %+v; want no overflow", got)
