@@ -32,10 +32,10 @@ type Access interface {
 	Everywhere(ctx context.Context, c access.Caller, action access.Action) bool
 }
 
-// authorize returns nil when the client that sent r may perform the action on the repository of q. Handlers must call it before
-// they read or change anything in the repository. It fails with the error for the client when access is refused, or when the
-// decision takes longer than Config.FirstByteTimeout. It checks nothing, and returns nil, when q names no repository, or an
-// upload in an upstream's repository.
+// authorize returns nil when the client that sent r may perform the action on the repository of q, and otherwise the error for
+// the client. Handlers must call it before they read or change anything in the repository. The decision may take
+// Config.FirstByteTimeout. It checks nothing, and returns nil, when q names no repository, or an upload in an upstream's
+// repository.
 func (h *Handler) authorize(w *response, r *http.Request, q request, action access.Action) error {
 	upstreamUpload := q.kind == kindUpload && !h.isHosted(q)
 	if q.repo == (oci.Repository{}) || upstreamUpload {

@@ -98,9 +98,8 @@ func contextError(ctx context.Context, err error) error {
 	return err
 }
 
-// statBlob answers HEAD of a blob with its size. If cached is true, the client already has the blob
-// and gets status 304. statBlob does not fetch the blob. It fails when the blob is unknown, or its
-// size is not known within Config.FirstByteTimeout.
+// statBlob answers HEAD of a blob with its size, without fetching the blob. If cached is true, the client already has the blob
+// and gets status 304.
 func (h *Handler) statBlob(w *response, r *http.Request, q request, etag string, cached bool) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()

@@ -41,9 +41,8 @@ type blobWriter struct {
 	clientGone bool // the client has disconnected or stopped reading
 }
 
-// start sends the status and headers; after the first call it does nothing. n is the number of
-// bytes that the caller will write next. Unless these are the whole rest of the body, start flushes
-// the headers, so that the client gets them at once. It fails when the client has disconnected.
+// start sends the status and headers; after the first call it does nothing. n is the number of bytes that the caller will write
+// next. Unless these are the whole rest of the body, start flushes the headers, so that the client gets them at once.
 func (s *blobWriter) start(n int64) error {
 	if s.started {
 		return nil

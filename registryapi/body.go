@@ -78,7 +78,7 @@ func (b *requestBody) Read(p []byte) (int, error) {
 }
 
 // extendDeadline gives the client another b.timeout, starting at now, to send a byte. It records the start of the wait for
-// isSilent. It fails with errUploadTaken when another request has interrupted this one.
+// isSilent. After interrupt it returns errUploadTaken.
 func (b *requestBody) extendDeadline(now time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()

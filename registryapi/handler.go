@@ -84,9 +84,8 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 
 var apiVersion = []string{"registry/2.0"}
 
-// serve checks the host name, the origin, the credential and the permission of r, and calls the handler for its endpoint. When
-// it returns an error, nothing of the response has been sent, and the caller must send the error response. Without Hosting,
-// methods other than GET and HEAD fail with status 405.
+// serve checks the host name, the origin, the credential and the permission of r, and calls the handler for its endpoint. When it
+// returns an error, nothing of the response has been sent, and the caller must send the error response.
 func (h *Handler) serve(w *response, r *http.Request) error {
 	pull := r.Method == http.MethodGet || r.Method == http.MethodHead
 	if pull || h.hosting == nil {

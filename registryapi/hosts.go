@@ -39,9 +39,8 @@ func newHostFilter(listen, names []string) (hostFilter, error) {
 	return h, errors.Join(problems...)
 }
 
-// addListen makes the filter accept the host of a listen address. An address without a host, or
-// with 0.0.0.0 or [::], makes it accept all IP addresses. addListen fails when address is not
-// host:port.
+// addListen makes the filter accept the host of a listen address. An address without a host, or with 0.0.0.0 or [::], makes it
+// accept all IP addresses.
 func (h *hostFilter) addListen(address string) error {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {

@@ -29,9 +29,8 @@ func (h *Handler) push(w *response, r *http.Request) error {
 	return pushFailure(err)
 }
 
-// pushed parses a push request, checks that the repository is hosted and that the client may change it, and calls the handler
-// of the endpoint. When it returns an error, nothing of the response has been sent. The status is 404 for an unknown endpoint,
-// 405 for a wrong method, and 403 for a repository that is not hosted.
+// pushed parses a push request, checks that the repository is hosted and that the client may change it, and calls the handler of
+// the endpoint. When it returns an error, nothing of the response has been sent.
 func (h *Handler) pushed(w *response, r *http.Request, b *requestBody) error {
 	q, p, err := parsePush(r.URL, h.namesFor(r))
 	w.kind, w.bytesCounter = q.kind, h.metrics.bytesByKind[q.kind]

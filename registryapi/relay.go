@@ -59,7 +59,8 @@ func (h *Handler) passOnRead(w *response, r *http.Request, q request) error {
 	return pushFailure(err)
 }
 
-// passOn has a server answer a request, on an agent. All requests of one upload go to the same server.
+// passOn relays a request of a push from this agent to a server, and the server's response to the client. All requests of one
+// upload go to the same server.
 func (h *Handler) passOn(w *response, r *http.Request, p push) error {
 	server, upload, _ := strings.Cut(p.id, serverMark)
 	if p.id != "" && upload == "" {

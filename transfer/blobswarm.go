@@ -135,7 +135,7 @@ func (s *blobSwarm) blobComplete() {
 	closeOnce(s.whole)
 }
 
-// isWhole reports whether every piece is here and checked.
+// isWhole reports whether this node has every piece, checked.
 func (s *blobSwarm) isWhole() bool {
 	select {
 	case <-s.whole:
@@ -164,7 +164,7 @@ func (s *blobSwarm) changeRole(change func(*role)) {
 	}
 }
 
-// confirm records that the upstream has sent the blob through repo.
+// confirm records that the upstream has sent the blob through repo, which proves that repo contains it.
 func (s *blobSwarm) confirm(repo oci.Repository) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -186,7 +186,7 @@ func (s *blobSwarm) origin() blobstore.Origin {
 // repository returns the repository through which the blob is fetched. It is empty while this node only serves the blob.
 func (s *blobSwarm) repository() oci.Repository { return s.reader().Repository }
 
-// reader returns for whom the blob is fetched now. It is empty while this node only serves the blob.
+// reader returns the repository and token with which the blob is fetched now. It is empty while this node only serves the blob.
 func (s *blobSwarm) reader() Reader {
 	s.mu.Lock()
 	defer s.mu.Unlock()

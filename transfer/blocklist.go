@@ -33,7 +33,7 @@ func newBlocklist() *blocklist {
 
 func (b *blocklist) addOwner(of oci.Digest, node string) { b.owners.Add(suspect{of, node}) }
 
-// about returns the nodes that must be avoided for a blob.
+// about returns the nodes that this node avoids for the blob of.
 func (b *blocklist) about(of oci.Digest) []string {
 	var nodes []string
 	for _, s := range append(b.senders.Keys(), b.owners.Keys()...) {

@@ -36,7 +36,6 @@ type blobData struct {
 	small   []byte
 }
 
-// close closes the files.
 func (d blobData) close() {
 	if d.partial != nil {
 		d.partial.Close()
@@ -94,8 +93,8 @@ func (c *content) close() {
 // errOtherList says that the pieces of the blob belong to another piece list now. A reader has to start again.
 var errOtherList = fmt.Errorf("the blob has another piece list now: %w", oci.ErrUnavailable)
 
-// readPiece returns piece i of list in a buffer that the caller recycles. It fails with errOtherList when the blob has
-// another list now, and with the store's error when the piece is missing or cannot be read.
+// readPiece returns piece i of list in a buffer that the caller recycles. The error is errOtherList when the blob has another
+// list now.
 func (c *content) readPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error) {
 	c.files.RLock()
 	defer c.files.RUnlock()
@@ -123,9 +122,8 @@ func (c *content) readPiece(ctx context.Context, list *piece.List, i int) (*[]by
 	return buf, nil
 }
 
-// writePiece stores piece i of list, which must have been checked. parts are its bytes in order. It fails with errOtherList
-// when the blob has another list now or no open partial blob, with the store's error, and with blobstore.ErrOutsideWindow when
-// the blob is kept in memory and has no space for the piece yet.
+// writePiece stores piece i of list, which must have been checked. parts are its bytes in order. A blob that is kept in memory
+// gives blobstore.ErrOutsideWindow until it has space for the piece.
 func (c *content) writePiece(list *piece.List, i int, parts ...[]byte) error {
 	c.files.RLock()
 	defer c.files.RUnlock()

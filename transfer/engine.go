@@ -88,7 +88,7 @@ func (e *Engine) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// Started returns a channel that is closed when Run has begun. Get fails before that.
+// Started returns a channel that is closed when Run has begun. Do not call Get before that.
 func (e *Engine) Started() <-chan struct{} { return e.running }
 
 // closeUnused closes the connections to nodes that are neither members nor part of a swarm. A node may register before
@@ -123,11 +123,11 @@ type Want struct {
 	token     string // that it has sent
 }
 
-// reader returns for whom the blob is read from the upstream.
+// reader returns the repository and token with which the blob is read from the upstream.
 func (w Want) reader() Reader { return Reader{Repository: w.Repository, Node: w.node, Token: w.token} }
 
-// Get starts to fetch a blob, or joins the fetch that is running. It does not block. It fails with ErrStopped. The caller
-// closes the Handle; the fetch goes on for a while after the last one was closed.
+// Get starts to fetch a blob, or joins the fetch that is running, and returns a Handle to read it. It does not block. The caller
+// closes the Handle; the fetch goes on for a while after the last one was closed. The error is ErrStopped outside of Run.
 func (e *Engine) Get(w Want) (*Handle, error) {
 	s, err := e.swarm(w)
 	if err != nil {
@@ -222,8 +222,8 @@ func (e *Engine) release(s *blobSwarm) {
 	close(s.closed)
 }
 
-// enter lets the caller work for longer than the request that it serves. Run waits until done is called, and life ends with
-// Run. It fails with ErrStopped.
+// enter registers background work that outlives its request. The work uses the context life, which ends with Run, and calls done
+// at its end: Run waits for that.
 func (e *Engine) enter() (life context.Context, done func(), err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -248,9 +248,9 @@ func (e *Engine) connectionsTo(repo oci.Repository) int {
 	return e.connections(repo)
 }
 
-// pullToken returns the token with which another node can read a blob from the upstream for r. It returns "" when none is
-// needed. It fails when only this node can read the repository: the upstream gives no token for it. It may ask the
-// upstream's token service. When this node asks for another one, it passes on the token of that node.
+// pullToken returns the token with which another node can read a blob from the upstream for r, or "" when none is needed. An
+// error means that only this node can read the repository. It may ask the upstream's token service. When this node asks for
+// another one, it passes on the token of that node.
 func (e *Engine) pullToken(ctx context.Context, r Reader) (string, error) {
 	if e.credentials == nil || r.Node != "" || e.isHosted(r.Repository) {
 		return r.Token, nil

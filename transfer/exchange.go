@@ -101,7 +101,7 @@ func (x *exchange) run() {
 	}
 }
 
-// notify makes run look for work. It never blocks.
+// notify wakes run, which then takes a step. It never blocks.
 func (x *exchange) notify() {
 	select {
 	case x.changed <- struct{}{}:
@@ -339,7 +339,8 @@ func (x *exchange) readPiece(ctx context.Context, i int) (*[]byte, error) {
 	return buf, err
 }
 
-// pieces returns a copy of the set of pieces that are here, or have been. See offered.
+// pieces returns a copy of the set of pieces that this node has received. A blob in memory may have dropped some of them since;
+// see offered.
 func (x *exchange) pieces() *piece.Bitmap {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -186,7 +186,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 	return nil
 }
 
-// hasMore reports whether piece at must still be read, and requests it if so.
+// hasMore reports whether the piece with the number at must still be read from the upstream, and requests it if so.
 func (f *feed) hasMore(at int) bool {
 	f.requestMore()
 	return at < f.to

@@ -47,7 +47,7 @@ func (h *Handle) Source() Source {
 	}
 }
 
-// Size blocks until the blob's size is known and returns it in bytes. It fails when the fetch fails.
+// Size blocks until the blob's size is known and returns it in bytes, or the error of the fetch.
 func (h *Handle) Size(ctx context.Context) (int64, error) {
 	if err := h.swarm.await(ctx, h.swarm.listed); err != nil {
 		return 0, err
@@ -119,7 +119,7 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 	return s.explain(ctx, err)
 }
 
-// checkSize fails when the client was told another size of the blob before.
+// checkSize returns an error when the client was told another size of the blob before.
 func (h *Handle) checkSize(size int64) error {
 	if h.size > 0 && size != h.size {
 		return fmt.Errorf("%s has %d bytes and not %d as was said before: %w", h.swarm.digest, size, h.size, oci.ErrUnavailable)
@@ -303,10 +303,10 @@ func (h *Handle) Close() error {
 	return err
 }
 
-// Done blocks until the blob is whole on this node. It fails when the fetch fails.
+// Done blocks until the blob is whole on this node, or returns the error of the fetch.
 func (h *Handle) Done(ctx context.Context) error { return h.swarm.await(ctx, h.swarm.whole) }
 
-// Stored blocks until the blob is whole, and the store has taken or refused it. It fails when the fetch fails.
+// Stored is like Done, but also waits until the store has taken or refused the blob.
 func (h *Handle) Stored(ctx context.Context) error { return h.swarm.await(ctx, h.swarm.stored) }
 
 // await blocks until step is closed. When the swarm ends before, it returns the reason.

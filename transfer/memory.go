@@ -207,8 +207,8 @@ type delay struct {
 	start, last, spent time.Duration
 }
 
-// isTooLong reports whether the others have waited too long. isWaiting says that they wait now. It is called at least once a
-// second.
+// isTooLong reports whether the other readers of a blob in memory have waited longer than most for a slow neighbour. isWaiting
+// says that they wait now. Call it at least once a second.
 func (d *delay) isTooLong(now, most time.Duration, isWaiting bool) bool {
 	if d.last == 0 {
 		d.start, d.last = now, now

@@ -39,8 +39,8 @@ type neighbour struct {
 	lastUpload time.Duration // when the upload limit last allowed one of its requests
 }
 
-// call returns the connection for calls to the node. They fail when another node answers at its address: an address comes
-// from other nodes, and what is wrong must be blamed on the right one.
+// call returns the connection for calls to the node, bound to its id. The address comes from other nodes, and a wrong piece must
+// be blamed on the node that has really sent it.
 func (n *neighbour) call() grpc.ClientConnInterface { return peerid.Bind(n.conn.Load(), n.node.ID) }
 
 // inUse reports whether there are streams to or from the node. The caller holds the exchange's lock.
@@ -190,8 +190,8 @@ type haveStream interface {
 	Context() context.Context
 }
 
-// talk exchanges with a neighbour which pieces each side gets, until either side ends the stream. first is the neighbour's
-// first message, and told is this node's. It always returns an error.
+// talk runs an Exchange stream, on which both nodes announce their new pieces, until either side ends it. first is the
+// neighbour's first message, and told is this node's. It always returns an error.
 func (x *exchange) talk(n *neighbour, stream haveStream, first, told *transferpb.Haves) error {
 	out, err := x.join(n, first, told)
 	if err != nil {
@@ -272,8 +272,9 @@ func (x *exchange) newSince(told *transferpb.Haves) (pieces []uint32) {
 
 var errIncompatibleList = errors.New("the blob has another piece list here")
 
-// compatiblePieces returns the pieces that a neighbour has. It fails when this node cannot check them: both lists must be
-// the same, or one side must have the whole blob, which proves its list, with pieces of the same size. The caller holds mu.
+// compatiblePieces returns the pieces in a neighbour's first message, or an error when this node could not check them. Both piece
+// lists must be the same, or one side must have the whole blob, which proves its list, with pieces of the same size. The caller
+// holds mu.
 func (x *exchange) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, error) {
 	h := first.GetHeader()
 	if h.GetSize() != x.list.Size() || h.GetPieceSize() != x.list.PieceSize() {

@@ -53,7 +53,7 @@ func (o *outbox[M]) close() { o.once.Do(func() { close(o.closed) }) }
 // errOutboxClosed says that this side has ended a stream.
 var errOutboxClosed = errors.New("stream was ended by this node")
 
-// sendAll sends the messages in order until the outbox is closed, ctx ends, or send fails. It never returns nil.
+// sendAll sends the messages in order until the outbox is closed or ctx ends. It never returns nil.
 func (o *outbox[M]) sendAll(ctx context.Context, send func(M) error) error {
 	for {
 		for _, m := range o.take() {

@@ -45,10 +45,10 @@ func (x *exchange) pushPieces(now time.Duration) {
 	}
 }
 
-// push starts to send a piece to a registered node that has not requested it. It does not block. The result goes to the
-// seeder, which chooses the next pushes. When the node is unknown or the piece is no longer here, the push is dropped and not
-// repeated. When the node's request for the piece waits for the upload limit, its answer replaces the push. When the node has
-// used up its share of the memory or of the upload slots, the seeder gets the piece back. The caller holds mu.
+// push starts to send a piece to a registered node that has not requested it. It does not block: the result goes to the seeder,
+// which chooses the next pushes. If the node has used up its share of the memory or of the upload slots, the seeder gets the
+// piece back. If the node's own request for the piece waits for the upload limit, its answer replaces the push. The caller holds
+// mu.
 func (x *exchange) push(p swarm.Push) {
 	n, s := x.neighbours.byHandle[p.Peer], x.register.Seeder()
 	if n == nil || !x.memory.canSend(p.Piece) || x.allowRequest(n, p.Piece) {

@@ -53,7 +53,8 @@ func newReadQueue(budget int64) *readQueue {
 	return &readQueue{most: most, ahead: max(2, most/8), perUpstream: most - most/4, spare: most / 2}
 }
 
-// apply adds a blob to the queue. The parameters are the fields of queueSlot. The caller calls await, and leave in the end.
+// apply adds a blob to the queue of reads from upstreams, and returns its place; see queueSlot for the parameters. The caller
+// calls await, and leave in the end.
 func (q *readQueue) apply(upstream string, small bool, wanted *atomic.Bool) *queueSlot {
 	s := &queueSlot{upstream: upstream, small: small, wanted: wanted, ready: make(chan struct{})}
 	q.mu.Lock()
@@ -63,7 +64,7 @@ func (q *readQueue) apply(upstream string, small bool, wanted *atomic.Bool) *que
 	return s
 }
 
-// await blocks until the blob may be read. When ctx ends before, it removes the blob from the queue and fails.
+// await blocks until the blob may be read. When ctx ends first, it removes the blob from the queue.
 func (q *readQueue) await(ctx context.Context, s *queueSlot) error {
 	select {
 	case <-s.ready:
@@ -112,9 +113,8 @@ func (q *readQueue) noteStarted(s *queueSlot) {
 	s.started = true
 }
 
-// giveWay blocks while a client has waited over slowStart for the first piece of another blob of the same upstream, but at
-// most for maxGiveWay. It returns at once for a blob that itself has not started and that a client waits for. It fails when
-// ctx ends.
+// giveWay pauses the read of s for as long as mustGiveWay says so, but at most for maxGiveWay. It keeps long reads from delaying
+// the first byte of another blob until its client times out.
 func (q *readQueue) giveWay(ctx context.Context, s *queueSlot) error {
 	const look = 50 * time.Millisecond
 	for waited := time.Duration(0); waited < maxGiveWay && q.mustGiveWay(s); waited += look {

@@ -235,8 +235,8 @@ func (r *registration) queueMidstates() {
 	r.out.put(&transferpb.RegisterReply{MidstatesFrom: int32(from), Midstates: states})
 }
 
-// talk sends a registered node the queued replies, midstates as they become known, and heartbeats, until the node ends the
-// call. The reason of a failed fetch travels in a last reply.
+// talk sends a registered node the queued replies, midstates as they become known, and heartbeats, until the node ends the call.
+// The error of the fetch travels in a last reply.
 func (r *registration) talk(ctx context.Context) error {
 	beat := time.NewTicker(heartbeat)
 	defer beat.Stop()

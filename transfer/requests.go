@@ -71,9 +71,7 @@ var (
 	errNotSaved = errors.New("piece not saved") // the fault is on this node
 )
 
-// fetchPiece fetches one piece from a neighbour, checks it and stores it. It fails with errBusy or errNoPiece when the
-// neighbour does not send the piece, with an *oci.MismatchError when the piece is wrong, with errNotSaved when it cannot be
-// stored, and with the error of the connection.
+// fetchPiece fetches one piece from a neighbour, checks it and stores it. requestFailed handles its errors.
 func (x *exchange) fetchPiece(ctx context.Context, n *neighbour, r swarm.Request) error {
 	id := x.list.ID()
 	head := &transferpb.PieceReply{}
@@ -98,9 +96,8 @@ func (x *exchange) fetchPiece(ctx context.Context, n *neighbour, r swarm.Request
 	}
 }
 
-// savePiece checks a piece that a peer has sent, requested or pushed, and stores it. It blocks while too many pieces are
-// being hashed or written. It fails with an *oci.MismatchError when the piece is wrong, and with errNotSaved when it could
-// not be stored.
+// savePiece checks a piece that a peer has sent, requested or pushed, and stores it. It blocks while too many pieces are being
+// hashed or written. An *oci.MismatchError is the sender's fault, and errNotSaved is not.
 func (x *exchange) savePiece(ctx context.Context, i int, data mem.BufferSlice, from *neighbour, requested bool) error {
 	_, size := x.list.Bounds(i)
 	if int64(data.Len()) != size {

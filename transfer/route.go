@@ -17,7 +17,7 @@ type route struct {
 	holders []string // ids of other holders, which are contacted when there is a piece list
 }
 
-// registered notes that this node has registered with another one; "" means with none.
+// registered records the node that this one has registered with; "" means none.
 func (r *route) registered(at string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -74,7 +74,7 @@ func (r *route) breaksCycle(waits []string) bool {
 	return min(r.at, slices.Min(r.waits)) >= r.self
 }
 
-// addTried notes a node that has sent this one on: it does not have the blob.
+// addTried records that the node id has redirected this one, and so does not have the blob.
 func (r *route) addTried(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -77,7 +77,7 @@ func (u *upstreamReader) issueList(size int64) error {
 	return u.s.useList(piece.Issue(u.s.digest, size, piece.SizeFor(size), u.cfg.Self.ID), "")
 }
 
-// checkMaxSize fails with oci.ErrUnavailable when a blob of size bytes is too large for a piece list.
+// checkMaxSize returns oci.ErrUnavailable when a blob of size bytes is too large for a piece list.
 func checkMaxSize(d oci.Digest, size int64) error {
 	if size > maxBlobBytes {
 		return fmt.Errorf("%s has too many bytes for a piece list (%d): %w", d, size, oci.ErrUnavailable)

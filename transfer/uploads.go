@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// sendPiece answers a neighbour's request for a piece. The status of the reply says whether it has the piece, this node is
-// busy, or the piece is not here. It waits a short time for the upload limit, and fails when ctx ends.
+// sendPiece answers a neighbour's request for a piece. The status of the reply says whether it has the piece, this node is busy,
+// or the piece is not here. It may wait a short time for the upload limit.
 func (x *exchange) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
 	head := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}
 	reply := &bulk.Message{Head: head}

@@ -174,7 +174,7 @@ func (a *app) examine(ctx context.Context, engines []engine.Engine, image string
 	return append(results, doctor.Farm(n, probes, catalog)...), err
 }
 
-// printResults prints the results of doctor. It then fails with exit code 1 if a check has failed, or else with 3 if one warns.
+// printResults prints the results of doctor. Its error gives exit code 1 if a check has failed, or else 3 if one warns.
 func (a *app) printResults(results []doctor.Result) error {
 	marks := map[doctor.Level]string{doctor.OK: "√", doctor.Warning: "‼", doctor.Failed: red("×", useColour(a.stdout))}
 	var text strings.Builder

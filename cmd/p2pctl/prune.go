@@ -18,7 +18,7 @@ func newPrune(a *app) *cobra.Command {
 		Short:   "Remove old hosted images, and hosted blobs that no manifest needs",
 		Example: "  p2pctl image prune --dry-run",
 		Long: `p2pctl image prune removes the hosted tags and digests that hosted.retention does not keep.
-Then it removes hosted blobs that no manifest needs, on all members. It does not touch the
+Then it removes hosted blobs that no manifest needs, on all servers. It does not touch the
 cached content of upstreams.
 
 Pushes can continue meanwhile: blobs that were pushed or used within the last
@@ -30,8 +30,8 @@ hosted.gc_grace stay. The farm also does this by itself, every hosted.gc_interva
 	return cmd
 }
 
-// collectGarbage removes unused hosted blobs from all members and prints a report. With dryRun it
-// only reports what it would remove. It returns errDegraded, after printing, when a member failed.
+// collectGarbage removes unused hosted blobs from all servers and prints a report. With dryRun it only reports what it would
+// remove. It returns errDegraded, after printing, when a server failed.
 func (a *app) collectGarbage(ctx context.Context, dryRun bool) error {
 	stop := a.progress("removing unused blobs", nil)
 	r, err := a.client.CollectGarbage(ctx, dryRun)

@@ -63,7 +63,7 @@ func (a *app) explainMissed(members int) {
 	}
 }
 
-// explainUsers names the users whose passwords the thief may have seen.
+// explainUsers prints the users who have logged in through the revoked node id: its thief may have seen their passwords.
 func (a *app) explainUsers(ctx context.Context, id string) {
 	list, err := a.client.UsersThrough(ctx, id, a.timeout)
 	switch {

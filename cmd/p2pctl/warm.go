@@ -74,8 +74,8 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	return q, nil
 }
 
-// warm warms hosts, waits for them, pins the tags if o says so, and prints the result. It fails when too few hosts get the images in time.
-// It returns errDegraded when a pin has not reached all members.
+// warm makes hosts fetch images, waits for them, pins the tags if o says so, and prints the result. Too few ready hosts are an
+// error; a pin that has not reached all members gives errDegraded.
 func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	q, err := o.request(images)
 	if err != nil {

@@ -117,16 +117,16 @@ func runNode(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) e
 	return explain(cfg, err)
 }
 
-// load returns the configuration from the flags of cmd, the environment and the file. It fails with a *config.Error.
+// load returns the configuration from the flags of cmd, the environment and the file. The error is a *config.Error.
 func load(cmd *cobra.Command) (config.Config, error) {
 	cfg, err := config.Load(config.FromProcess().FromFlags(cmd.Flags()))
 	cfg.Node.Version = version.String()
 	return cfg, err
 }
 
-// serve opens a node, prints the greeting, and runs the node until ctx ends; it then returns nil. Meanwhile it notifies
-// systemd, and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of the
-// process. It fails when the node cannot open or stops early; after node.ErrRestart, call it again.
+// serve opens a node, prints the greeting, and runs the node until ctx ends; it then returns nil. Meanwhile it notifies systemd,
+// and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of the process. After
+// node.ErrRestart, call it again.
 func serve(ctx context.Context, cfg config.Config, manager *serviceManager, hangups <-chan os.Signal, stdout, stderr io.Writer) error {
 	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	log := newLogger(cfg.Log, stderr)

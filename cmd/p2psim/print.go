@@ -60,7 +60,6 @@ func row(w io.Writer, r sim.Result, took time.Duration) {
 }
 
 // profile starts a CPU profile that is written to the file at path. The returned function stops it and closes the file.
-// It fails when the file cannot be created or a profile is already running.
 func profile(path string) (func(), error) {
 	file, err := os.Create(path)
 	if err != nil {

@@ -20,12 +20,11 @@ type Collection struct {
 	Servers []replicas.Collected
 }
 
-// Collect removes hosted content that no manifest needs. It first removes unused links from the catalog, and then has
-// all servers delete the blobs that no repository links. Content that was pushed or used within Config.Grace stays, so
-// that unfinished pushes find their blobs. With dryRun it removes nothing and returns the figures of a real run.
+// Collect removes hosted content that no manifest needs. It first removes unused links from the catalog, and then has all servers
+// delete the blobs that no repository links. Content that was pushed or used within Config.Grace stays, so that unfinished pushes
+// find their blobs. With dryRun it removes nothing and returns the figures of a real run.
 //
-// It fails with catalog.ErrNoQuorum, and with replicas.ErrCatalogReplaced. The result then lists the links that were removed before.
-// Servers that fail are listed in the result and cause no error.
+// After an error, the result lists the links that were removed before. The error of a single server is only in the result.
 func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error) {
 	if !r.cfg.Server {
 		return Collection{}, fmt.Errorf("%w: only a server collects garbage: run the command on one", oci.ErrDenied)
@@ -63,8 +62,7 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 	return out, nil
 }
 
-// unusedLinks returns the links to blobs that no manifest of the same repository needs and that are older than
-// Config.Grace. It reads them from the catalog page by page, and fails when the catalog has no quorum.
+// unusedLinks returns the links to blobs that no manifest of the same repository needs and that are older than Config.Grace.
 func (r *Registry) unusedLinks(ctx context.Context) ([]catalog.UnusedLink, error) {
 	before := time.Now().Add(-r.cfg.Grace)
 	var all []catalog.UnusedLink

@@ -30,7 +30,7 @@ func (r *Registry) DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Di
 	return nil
 }
 
-// delete applies a deletion. It fails with oci.ErrNotFound when there is nothing to delete, and with an *access.DeniedError when a
+// delete applies a deletion. The error is oci.ErrNotFound when there is nothing to delete, and an *access.DeniedError when a
 // pinned image needs it.
 func (r *Registry) delete(ctx context.Context, action catalog.Action) error {
 	if err := r.writable(ctx); err != nil { // else the leader may carry out the deletion after the client got an error

@@ -117,8 +117,8 @@ func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) tim
 	return stored
 }
 
-// History returns the digests that a tag has had, the latest first. It fails with oci.ErrNotFound when the tag has had none, with
-// oci.ErrDenied on an agent, and with catalog.ErrNoQuorum.
+// History returns the digests that a tag has had, the latest first, or oci.ErrNotFound when it has had none. Only a server may
+// call it.
 func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Push, error) {
 	path := image.Repository.Path
 	settings, err := r.catalog.Settings(ctx, pushesOf(path), false)

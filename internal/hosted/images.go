@@ -18,7 +18,7 @@ func (r *Registry) repository(path string) oci.Repository {
 	return oci.Repository{Upstream: r.cfg.Prefix, Path: path}
 }
 
-// transact runs catalog.Transact. It also fails when the catalog refuses an action.
+// transact is catalog.Transact, but the refusal of an action is an error too.
 func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
 	results, err := r.catalog.Transact(ctx, decide)
 	for _, result := range results {
@@ -27,8 +27,8 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 	return err
 }
 
-// Retag moves the tag of image to its digest, and the tag's pin too. The history names node. It fails with oci.ErrNotFound when the
-// repository lacks the manifest, and with catalog.ErrNoQuorum unless this node leads the catalog.
+// Retag moves the tag of image to its digest, and the tag's pin too. The history names node as the author. Call it on the leader
+// of the catalog.
 func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) error {
 	path := image.Repository.Path
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
@@ -43,11 +43,11 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 	})
 }
 
-// Remove deletes a tag, or without a tag all tags of the digest. It also deletes the manifest and its parts, unless other images need
-// them. A part that was pushed with a tag of its own stays. Remove returns the deleted tags and manifests. Their blobs stay until Collect.
+// Remove deletes a tag, or without a tag all tags of the digest. It also deletes the manifest and its parts, unless other images
+// need them. A part that was pushed with a tag of its own stays. Remove returns the deleted tags and manifests. Their blobs stay
+// until Collect.
 //
-// It fails with oci.ErrNotFound, with imageapi.ErrRefused when the image is pinned or an index lists the digest, and with
-// catalog.ErrNoQuorum unless this node leads the catalog.
+// Call it on the leader of the catalog. The error is imageapi.ErrRefused when the image is pinned or an index lists the digest.
 func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
 	err = r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
 		g := newGraph(v, image.Repository)
@@ -120,8 +120,7 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 const maxRecounted = 1 << 19
 
 // Images returns each hosted tag, and each manifest that has no tag and is no part of another one, with their sizes. Beyond
-// maxRecounted, a size lacks the blobs of manifests that earlier images list too. Images fails with catalog.ErrNoQuorum unless this
-// node leads the catalog.
+// maxRecounted, a size lacks the blobs of manifests that earlier images list too. Call it on the leader of the catalog.
 func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {

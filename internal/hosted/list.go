@@ -9,17 +9,17 @@ import (
 // catalogPage is the largest number of names in one answer of the catalog.
 const catalogPage = 1000
 
-// Repositories returns at most n paths of hosted repositories after last, sorted by their bytes. more reports whether
-// others follow. It fails with catalog.ErrNoQuorum.
+// Repositories returns at most n paths of hosted repositories after last, sorted by their bytes. more reports whether others
+// follow. It needs a quorum.
 func (r *Registry) Repositories(ctx context.Context, n int, last string) (paths []string, more bool, err error) {
 	return readPages(n, last, func(after string, n int) ([]string, error) {
 		return r.catalog.Repositories(ctx, after, n, false)
 	})
 }
 
-// Tags returns up to n tags of repo that follow the tag last; "" starts with the first. They are sorted without regard
-// to case, as the OCI specification says, and then by bytes. more reports whether further tags follow. Tags fails with
-// oci.ErrNameUnknown when there is no such repository, and with catalog.ErrNoQuorum.
+// Tags returns up to n tags of repo that follow the tag last; "" starts with the first. They are sorted without regard to case,
+// as the OCI specification says, and then by bytes. more reports whether further tags follow. An unknown repository gives
+// oci.ErrNameUnknown. Tags needs a quorum.
 func (r *Registry) Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error) {
 	return readPages(n, last, func(after string, n int) ([]string, error) {
 		page, known, err := r.catalog.Tags(ctx, repo.Path, after, n, false)
@@ -34,9 +34,8 @@ func (r *Registry) Tags(ctx context.Context, repo oci.Repository, n int, last st
 	})
 }
 
-// readPages collects up to n names that follow last, by calling read for one page after another. more reports whether
-// further names exist: for that, readPages reads one name beyond n. When read fails, it returns that error and no
-// names.
+// readPages collects up to n names that follow last, by calling read for one page after another. more reports whether further
+// names exist: for that, readPages reads one name beyond n.
 func readPages(n int, last string, read func(after string, n int) ([]string, error)) (names []string, more bool, err error) {
 	for len(names) <= n {
 		want := min(n+1-len(names), catalogPage)
@@ -53,8 +52,8 @@ func readPages(n int, last string, read func(after string, n int) ([]string, err
 	return names[:n], true, nil
 }
 
-// Referrers returns the manifests in repo whose subject is d. If artifactType is not empty, it returns only those of
-// that type. When there are none, the list is empty and there is no error. It fails with catalog.ErrNoQuorum.
+// Referrers returns the manifests in repo whose subject is d. If artifactType is not empty, it returns only those of that type.
+// An empty list is no error. Referrers needs a quorum.
 func (r *Registry) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]Referrer, error) {
 	manifests, err := r.catalog.Referrers(ctx, repo.Path, d, artifactType, false)
 	if err != nil {

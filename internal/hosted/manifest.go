@@ -41,11 +41,11 @@ func (m PushedManifest) Referrer() Referrer {
 	return r
 }
 
-// PutManifest stores a manifest in repo and sets its tags, all or nothing. It returns when enough servers have the manifest on disk
-// and the catalog has it. After catalog.ErrNoQuorum the tags may still have been set.
+// PutManifest stores a manifest in repo and sets its tags, all or nothing. It returns when enough servers have the manifest on
+// disk and the catalog has it. After catalog.ErrNoQuorum the tags may still have been set.
 //
-// It fails with a *catalog.MissingError when repo lacks blobs or manifests that the manifest lists; layers with URLs and the
-// subject may be missing. For a pinned tag it fails with an *access.DeniedError.
+// A *catalog.MissingError names the blobs and manifests that repo lacks; layers with URLs and the subject may be missing. A
+// pinned tag gives an *access.DeniedError.
 func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m PushedManifest) error {
 	if err := r.ready(ctx); err != nil {
 		return err

@@ -30,7 +30,7 @@ func (r *Registry) CheckPins(v catalog.View, action catalog.Action) error {
 	return nil
 }
 
-// checkTags fails when a pin holds one of the tags at another digest than d.
+// checkTags returns a refusal when a pin holds one of the tags at another digest than d.
 func (r *Registry) checkTags(v catalog.View, path string, d oci.Digest, tags ...string) error {
 	for _, tag := range tags {
 		if pin, pinned := v.Pin(r.repository(path).String() + ":" + tag); pinned && pin.Digest != d {
@@ -40,7 +40,7 @@ func (r *Registry) checkTags(v catalog.View, path string, d oci.Digest, tags ...
 	return nil
 }
 
-// checkContent fails when a pinned image of the repository needs the manifest or blob d.
+// checkContent returns a refusal when a pinned image of the repository needs the manifest or blob d.
 func (r *Registry) checkContent(v catalog.View, path string, d oci.Digest) error {
 	prefix := r.repository(path).String() + ":"
 	for pin := range v.Pins() {

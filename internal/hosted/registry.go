@@ -162,9 +162,8 @@ func (r *Registry) apply(ctx context.Context, action catalog.Action) (catalog.Re
 	return result, err
 }
 
-// applyRepeating has the catalog execute a step of a push, and fails when the catalog refuses it or has no quorum. When the leader
-// changes before it has answered, the step may have been done or not. applyRepeating then waits for the next leader, and repeats
-// the step if isSafe returns true.
+// applyRepeating is apply for a step of a push, which should survive an election. When the leader changes before it has answered,
+// the step may have been done or not. applyRepeating then waits for the next leader, and repeats the step if isSafe returns true.
 func (r *Registry) applyRepeating(ctx context.Context, action catalog.Action, isSafe func() bool) (catalog.Result, error) {
 	for repeats := 0; ; repeats++ {
 		result, err := r.apply(ctx, action)

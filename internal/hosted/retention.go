@@ -48,9 +48,9 @@ func (c Config) pullPrecision() time.Duration {
 	return precision
 }
 
-// Retain removes the tags and manifests that Config.Retention does not keep, and reports why the others stay. Their blobs stay until
-// Collect. With dryRun it changes nothing. No push or pin can come between a decision and its removal. Retain fails with
-// catalog.ErrNoQuorum unless this node leads the catalog; it may then have removed a part.
+// Retain removes the tags and manifests that Config.Retention does not keep, and reports why the others stay. Their blobs stay
+// until Collect. With dryRun it changes nothing. No push or pin can come between a decision and its removal. Call it on the
+// leader of the catalog. After an error it may have removed a part.
 func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retention, err error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {

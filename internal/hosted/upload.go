@@ -33,15 +33,15 @@ type Upload interface {
 	// catalog links it. It fails with an *oci.MismatchError when the bytes do not have that digest, with replicas.ErrTooFew,
 	// and with catalog.ErrNoQuorum. After an error Commit may be called again.
 	Commit(ctx context.Context, d oci.Digest) error
-	// Cancel removes the upload and its bytes. It fails when the disk does.
+	// Cancel removes the upload and its bytes.
 	Cancel() error
 	// Close ends the use of the upload by this caller; OpenUpload opens it again. After Commit or Cancel it does nothing.
 	Close() error
 }
 
-// StartUpload starts an upload into repo. algorithm, oci.SHA256 or oci.SHA512, is used to hash the bytes while they
-// arrive. The bytes are also forwarded to the other servers if these are few. StartUpload fails with catalog.ErrNoQuorum,
-// before the client sends anything, and with blobstore.ErrTooManyUploads.
+// StartUpload starts an upload into repo. algorithm, oci.SHA256 or oci.SHA512, is used to hash the bytes while they arrive. The
+// bytes are also forwarded to the other servers if these are few. StartUpload checks the quorum, so that a client does not send a
+// large blob in vain.
 func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (Upload, error) {
 	if err := r.writable(ctx); err != nil {
 		return nil, err
@@ -54,9 +54,9 @@ func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorit
 	return &receivingUpload{u, r}, nil
 }
 
-// OpenUpload opens an unfinished upload into repo, to continue it in another request. It also finds an upload whose
-// bytes are complete but whose Commit failed. It fails with oci.ErrNotFound when repo has no such upload, and with
-// blobstore.ErrBusy while another request uses it.
+// OpenUpload opens an unfinished upload into repo, to continue it in another request. It also finds an upload whose bytes are
+// complete but whose Commit failed. The error is oci.ErrNotFound when repo has no such upload, and blobstore.ErrBusy while
+// another request uses it.
 func (r *Registry) OpenUpload(_ context.Context, repo oci.Repository, id string) (Upload, error) {
 	if b, ok := r.unpublished.Get(id); ok && b.repo == repo {
 		return &receivedUpload{r, id, b}, nil
@@ -77,10 +77,9 @@ type receivingUpload struct {
 	registry *Registry
 }
 
-// Commit checks that the received bytes have digest d, stores them as a blob, copies it to the servers that keep it,
-// and links it to the upload's repository. It fails with an *oci.MismatchError for another digest, with
-// replicas.ErrTooFew, and with catalog.ErrNoQuorum. After the last two errors the bytes stay on this node: the client can
-// repeat the commit through OpenUpload.
+// Commit checks that the received bytes have digest d, stores them as a blob, copies it to the servers that keep it, and links it
+// to the upload's repository. Another digest gives an *oci.MismatchError. After replicas.ErrTooFew and catalog.ErrNoQuorum the
+// bytes stay on this node: the client can repeat the commit through OpenUpload.
 func (u *receivingUpload) Commit(ctx context.Context, d oci.Digest) error {
 	r, id, b := u.registry, u.ID(), receivedBlob{u.Repository(), d, u.Offset()}
 	r.replicas.MarkUsed(d) // an older replica of d must not be collected now
@@ -112,9 +111,8 @@ func (u *receivedUpload) ID() string { return u.id }
 // Offset implements Upload.
 func (u *receivedUpload) Offset() int64 { return u.size }
 
-// Append implements Upload. It drops the bytes of r: a client that got an error for its last request sends the same body
-// again. The digest of the blob has been checked, so the repeated bytes need no check. It fails with oci.ErrTooLarge when r has
-// more bytes than the blob.
+// Append implements Upload. It drops the bytes of r, up to the size of the blob: a client that got an error for its last request
+// sends the same body again. The digest of the blob has been checked, so the repeated bytes need no check.
 func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 	n, err := io.Copy(io.Discard, io.LimitReader(r, u.size+1))
 	if err == nil && n > u.size {
@@ -123,8 +121,7 @@ func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 	return n, err
 }
 
-// Commit replicates the blob that this node has already stored, and links it to the repository. It fails with an
-// *oci.MismatchError when d is not that blob's digest, and otherwise as Upload.Commit does.
+// Commit replicates the blob that this node has already stored, and links it to the repository. d must be that blob's digest.
 func (u *receivedUpload) Commit(ctx context.Context, d oci.Digest) error {
 	if d != u.digest {
 		return &oci.MismatchError{Digest: d, Piece: -1}
@@ -141,9 +138,8 @@ func (u *receivedUpload) Cancel() error {
 // Close implements Upload.
 func (u *receivedUpload) Close() error { return nil }
 
-// publish copies a blob from this node to the servers that keep it, and then links it to its repository. It fails
-// with replicas.ErrTooFew and catalog.ErrNoQuorum. After an error the upload uploadID can still be opened and committed
-// again.
+// publish copies a blob from this node to the servers that keep it, and then links it to its repository. After an error the
+// upload uploadID can still be opened and committed again.
 func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob) error {
 	if err := r.replicas.Replicate(ctx, b.digest, uploadID); err != nil {
 		return err
@@ -155,7 +151,7 @@ func (r *Registry) publish(ctx context.Context, uploadID string, b receivedBlob)
 	return nil
 }
 
-// link makes a blob visible in repo. It fails with catalog.ErrNoQuorum.
+// link records in the catalog that repo contains the blob d, which makes it visible to clients.
 func (r *Registry) link(ctx context.Context, repo oci.Repository, d oci.Digest, size int64) error {
 	link := catalog.LinkBlob{Repository: repo.Path, Digest: d, Size: size}
 	if _, err := r.applyRepeating(ctx, link, func() bool { return true }); err != nil {
@@ -186,8 +182,8 @@ func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.D
 	return err == nil, err
 }
 
-// sizeIn returns the size of blob d in bytes if repository from links it; found is false otherwise. If from is zero, a
-// link of any repository counts, but the blob must be on this node's disk. It fails when the catalog has no quorum.
+// sizeIn returns the size of blob d in bytes if repository from links it; found is false otherwise. If from is zero, a link of
+// any repository counts, but the blob must be on this node's disk.
 func (r *Registry) sizeIn(ctx context.Context, from oci.Repository, d oci.Digest) (size int64, found bool, err error) {
 	if from != (oci.Repository{}) {
 		link, found, err := r.catalog.Link(ctx, from.Path, d, false)

@@ -28,8 +28,8 @@ type content struct {
 // A manifestReader returns a manifest by its digest.
 type manifestReader func(d oci.Digest) (mediaType string, raw []byte, err error)
 
-// readContent returns the content of the image d for these platforms, or for all of them when there are none. It leaves out layers
-// that clients get from other URLs. When read fails or an index lacks a platform, it returns the rest of the content with the errors.
+// readContent returns the manifests and blobs of the image d for these platforms, or for all of them when there are none. It
+// leaves out layers that clients get from other URLs. With an error it still returns all that it has found.
 func readContent(read manifestReader, d oci.Digest, platforms []string) (content, error) {
 	c := content{sizes: map[oci.Digest]int64{}}
 	var errs []error
@@ -103,8 +103,8 @@ func (e indexEntry) fit(platform string) int {
 	return 0
 }
 
-// choosePlatforms returns the first manifest of an index that fits best for each platform. If platforms is empty, it returns all. It
-// fails with errNoPlatform and oci.ErrManifestInvalid.
+// choosePlatforms returns, for each platform, the first manifest of the index raw that fits best. If platforms is empty, it
+// returns all manifests. A missing platform gives errNoPlatform.
 func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err error) {
 	var index struct{ Manifests []indexEntry }
 	if err := json.Unmarshal(raw, &index); err != nil {

@@ -29,7 +29,7 @@ func CheckHosts(text string) error {
 	return err
 }
 
-// shareIn returns the share of hosts that text selects, above 0 and up to 1, or 0 for a list of names. It fails for an invalid text.
+// shareIn returns the share of hosts that text selects, above 0 and up to 1, or 0 for a list of names.
 func shareIn(text string) (float64, error) {
 	if text == "" || text == allHosts {
 		return 1, nil
@@ -44,8 +44,8 @@ func shareIn(text string) (float64, error) {
 	return 0, nil
 }
 
-// newSelector returns the selector for text in a farm of these members. It rounds a share of the live members up. It fails with
-// imageapi.ErrInvalid for an invalid text, and for a name or zone that no member has.
+// newSelector returns the selector for text in a farm of these members. It rounds a share of the live members up. A name or zone
+// that no member has gives imageapi.ErrInvalid.
 func newSelector(text string, members []member.Member) (selector, error) {
 	share, err := shareIn(text)
 	switch {

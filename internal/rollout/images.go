@@ -141,7 +141,7 @@ func (v *inventory) images() []imageapi.Image {
 	return images
 }
 
-// beginHosted starts a command for the first tag in q.Images, which must be hosted.
+// beginHosted checks a command that works only on hosted tags, and returns the first tag in q.Images.
 func (o *Operator) beginHosted(ctx context.Context, q imageapi.Request) (oci.Image, error) {
 	images, _, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -174,8 +174,8 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	return o.publish(ctx, request{Change: changeRetag, Images: []oci.Image{image}})
 }
 
-// Remove removes the first image in q.Images: a hosted one from the catalog, a cached one from all reachable members. The result has the
-// names that are gone. It fails with imageapi.ErrRefused for a pinned image.
+// Remove removes the first image in q.Images: a hosted one from the catalog, a cached one from all reachable members. The result
+// has the names that are gone. A pinned image gives imageapi.ErrRefused.
 func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, false)
 	if err != nil {

@@ -29,8 +29,8 @@ const (
 // maxPlanBytes limits the size of all pins. The warms have the same limit separately. Every node gets the whole plan in one message.
 const maxPlanBytes = 1 << 20
 
-// change answers Change. It fails with catalog.ErrNoQuorum unless this node leads, with oci.ErrNotFound for a hosted image or a pin that
-// does not exist, and with imageapi.ErrRefused. A refusal of one pin or warm refuses all.
+// change applies q.Change to the images in q: it pins, unpins, warms, retags or removes them. It runs on the leader of the
+// catalog. A refusal for one image refuses all.
 func (wr *Warmer) change(ctx context.Context, q request) (reply, error) {
 	switch {
 	case q.Change == changeRetag && len(q.Images) == 1:
@@ -53,7 +53,7 @@ func (wr *Warmer) change(ctx context.Context, q request) (reply, error) {
 	})
 }
 
-// transact runs catalog.Transact, and also fails when the catalog refuses an action.
+// transact is catalog.Transact, but the refusal of an action is an error too.
 func (wr *Warmer) transact(ctx context.Context, decide func(catalog.View) ([]catalog.Action, error)) error {
 	results, err := wr.parts.Catalog.Transact(ctx, decide)
 	for _, r := range results {
@@ -107,8 +107,8 @@ func checkPinSpace(v catalog.View) error {
 	return nil
 }
 
-// decideWarm returns the action that stores w. With extend, it keeps an equal warm that lasts longer. It
-// fails with imageapi.ErrRefused when the plan has no space for it.
+// decideWarm returns the action that stores w, if the plan has space for it. With extend, it keeps an equal warm that lasts
+// longer.
 func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
 	if old := (warm{}); extend && json.Unmarshal(v.Setting(w.key()), &old) == nil && old.Until.After(w.Until) {
 		w = old
@@ -150,13 +150,13 @@ func (wr *Warmer) remove(ctx context.Context, image oci.Image) (r reply, err err
 	return r, wr.deleteWarms(ctx, func(w warm) bool { return slices.Contains(removed, w.Image.ByDigest()) })
 }
 
-// listHosted answers ListHosted. Only the leader can do that.
+// listHosted returns the hosted images that q selects. It runs on the leader.
 func (wr *Warmer) listHosted(ctx context.Context, q request) (reply, error) {
 	images, err := wr.parts.Hosted.Images(ctx)
 	return listReply(images, q), err
 }
 
-// retain answers Retain. Only the leader can do that.
+// retain applies the retention rules to the hosted images. It runs on the leader.
 func (wr *Warmer) retain(ctx context.Context, q request) (r reply, err error) {
 	r.Retention, err = wr.parts.Hosted.Retain(ctx, q.DryRun)
 	return r, err

@@ -86,8 +86,8 @@ func (o *Operator) Run(ctx context.Context) error {
 	return nil
 }
 
-// warmPushed warms the hosts of the rule, if it has any. If the rule has a webhook, it waits until each host is ready or has failed, for
-// pushWait at most, and counts them in p. It fails like Warm and checkParts.
+// warmPushed warms the hosts of the push's rule, if it has any. If the rule has a webhook, it waits until each host is ready or
+// has failed, for pushWait at most, and counts them in p.
 func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	if p.rule.Warm == "" {
 		return nil
@@ -111,8 +111,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	return err
 }
 
-// checkParts fails with oci.ErrTooLarge when the image d exceeds maxPushParts or maxPushBytes. It also fails when one of its
-// manifests is invalid or cannot be fetched.
+// checkParts reads the manifests of the image d, and returns oci.ErrTooLarge when it exceeds maxPushParts or maxPushBytes.
 func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	parts, size := 1, 0
 	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {
@@ -137,8 +136,8 @@ func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Di
 	return nil
 }
 
-// callWebhook posts p to the webhook of its rule, if that has one. It fails when webhookTries attempts get no status from 200 to 299. The
-// error does not contain the URL, which may have a secret.
+// callWebhook posts p to the webhook of its rule, if that has one, up to webhookTries times. The error does not contain the URL,
+// which may have a secret.
 func callWebhook(ctx context.Context, p push) error {
 	if p.rule.Webhook == "" {
 		return nil

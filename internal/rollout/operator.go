@@ -34,7 +34,7 @@ func NewOperator(wr *Warmer) *Operator {
 	return &Operator{warmer: wr, pushes: make(chan push, maxPushes)}
 }
 
-// parse returns the images of a request, without duplicates. It fails with imageapi.ErrInvalid when a name or a number is wrong.
+// parse checks the names and numbers in a request, and returns its images without duplicates.
 func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
 	if len(q.Images) == 0 || len(q.Images) > maxImages {
 		return nil, fmt.Errorf("%w: want 1 to %d images", imageapi.ErrInvalid, maxImages)
@@ -59,8 +59,8 @@ func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
 	return images, checkPlatforms(q.Platforms)
 }
 
-// begin starts a command that only servers may carry out. It returns the images of the request, and the current plan. With
-// needTags, it fails for an image without a tag.
+// begin checks a command that only servers may carry out. It returns the images of the request, and the current plan. With
+// needTags, each image must have a tag.
 func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool) ([]oci.Image, *plan, error) {
 	images, err := o.parse(q)
 	if err != nil {
@@ -118,8 +118,8 @@ func (o *Operator) current(ctx context.Context, image oci.Image) (oci.Image, err
 	return image, err
 }
 
-// served returns image with the digest that hosts last got for the tag. It asks no upstream, and keeps a digest that image has. It
-// fails with oci.ErrNotFound when no server knows the tag. forAll demands a digest that suits all platforms.
+// served returns image with the digest that hosts last got for the tag, or oci.ErrNotFound when no server knows the tag. It asks
+// no upstream, and keeps a digest that image has. forAll demands a digest that suits all platforms.
 func (o *Operator) served(ctx context.Context, p *plan, image oci.Image, forAll bool) (_ oci.Image, err error) {
 	wr := o.warmer
 	image.Digest = cmp.Or(image.Digest, p.Pins[image].Name.Digest)
@@ -208,7 +208,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 	return o.publish(ctx, request{Change: changePin, Images: images, For: seconds(q.Seconds), IfPinned: q.IfPinned})
 }
 
-// Unpin ends the pins of the tags in q.Images. It fails with oci.ErrNotFound when one of them has none.
+// Unpin ends the pins of the tags in q.Images. A tag without a pin gives oci.ErrNotFound.
 func (o *Operator) Unpin(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -220,5 +220,4 @@ func (o *Operator) Unpin(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	return o.publish(ctx, request{Change: changeUnpin, Images: images})
 }
 
-// seconds converts seconds to a duration.
 func seconds(s float64) time.Duration { return time.Duration(s * float64(time.Second)) }

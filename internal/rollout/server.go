@@ -67,7 +67,7 @@ func (s *server) Retain(ctx context.Context, d *document) (*document, error) {
 	return s.serve(ctx, callRetain, d)
 }
 
-// check answers Check. It returns nil if this node gets the manifests of q.Images, and has space for their layers.
+// check returns nil if this node can fetch the manifests of q.Images, and has space for their layers.
 func (wr *Warmer) check(ctx context.Context, q request) (reply, error) {
 	sizes := map[oci.Digest]int64{}
 	for _, image := range q.Images {
@@ -84,7 +84,7 @@ func (wr *Warmer) check(ctx context.Context, q request) (reply, error) {
 	return reply{}, wr.checkSpace(sizes)
 }
 
-// report answers Progress.
+// report returns how much of the images in q this node has.
 func (wr *Warmer) report(ctx context.Context, q request) (reply, error) {
 	var tasks []*task
 	for _, image := range q.Images {
@@ -119,7 +119,7 @@ func (wr *Warmer) sync(ctx context.Context, q request) (reply, error) {
 	return reply{}, errors.Join(errs...)
 }
 
-// resolve answers Resolve for the only one of q.Images.
+// resolve returns the digest that the upstream or the catalog has now for the tag q.Images[0].
 func (wr *Warmer) resolve(ctx context.Context, q request) (r reply, err error) {
 	if len(q.Images) != 1 {
 		return r, imageapi.ErrInvalid
@@ -128,7 +128,7 @@ func (wr *Warmer) resolve(ctx context.Context, q request) (r reply, err error) {
 	return r, err
 }
 
-// lastKnown answers LastKnown for the only one of q.Images. The digest is zero for a tag that this node does not know.
+// lastKnown returns the digest that this node has cached for the tag q.Images[0], or the zero digest. It asks no upstream.
 func (wr *Warmer) lastKnown(_ context.Context, q request) (r reply, _ error) {
 	if len(q.Images) != 1 {
 		return r, imageapi.ErrInvalid

@@ -31,7 +31,8 @@ func (wr *Warmer) storedImages() ([]oci.Image, map[oci.Digest]content) {
 	return slices.Collect(maps.Keys(names)), contents
 }
 
-// listStored answers ListStored and ListTagged. The Hosts of an image are not empty when this node has all layers of a platform.
+// listStored returns the images on this node's disk that q selects. The Hosts of an image are not empty when this node has all
+// layers of a platform.
 func (wr *Warmer) listStored(_ context.Context, q request) (reply, error) {
 	names, contents := wr.storedImages()
 	if len(q.Images) == 1 { // it may be a part of an index
@@ -73,8 +74,8 @@ func listReply(images []imageapi.Image, q request) reply {
 	return reply{Images: images[:min(len(images), imageapi.MaxListed)]}
 }
 
-// removeCached answers RemoveCached for the only one of q.Images. It forgets all tags of the digest. It deletes the blobs in q.Digests,
-// except those that other images on this node need.
+// removeCached removes the image q.Images[0] from this node's cache. It forgets all tags of the digest. It deletes the blobs in
+// q.Digests, except those that other images on this node need.
 func (wr *Warmer) removeCached(ctx context.Context, q request) (reply, error) {
 	if len(q.Images) != 1 {
 		return reply{}, imageapi.ErrInvalid

@@ -140,7 +140,7 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 	return nil
 }
 
-// reserve makes c the content of t, and protects it from eviction. It fails when the cache has no space for the layers.
+// reserve makes c the content of t, and protects it from eviction, if the cache has space for the layers.
 func (wr *Warmer) reserve(t *task, c content) (err error) {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()

@@ -80,8 +80,8 @@ func (o *Operator) hold(ctx context.Context, p *plan, images []oci.Image, q imag
 	return err
 }
 
-// Progress returns how far the hosts are. q.Images are the names in the result of Warm; q.Hosts and q.Platforms are the same as there.
-// It fails with oci.ErrNotFound when the images are no longer kept warm. It needs no quorum.
+// Progress returns how far the hosts are. q.Images are the names in the result of Warm; q.Hosts and q.Platforms are the same as
+// there. It needs no quorum. The error is oci.ErrNotFound when the images are no longer kept warm.
 func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, err := o.parse(q)
 	if err = errors.Join(err, o.checkServer()); err != nil {

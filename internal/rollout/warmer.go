@@ -57,7 +57,8 @@ func NewWarmer(cfg Config, parts Parts, log *slog.Logger) *Warmer {
 	return wr
 }
 
-// readPlan asks the leader for the plan. It fails at once while this node belongs to no catalog.
+// readPlan asks the leader for the farm's pins and warm images. known is the hash of the plan that this node has. Without a
+// catalog it returns an error at once.
 func (wr *Warmer) readPlan(ctx context.Context, known []byte) (catalog.Plan, error) {
 	if wr.parts.Catalog.ID() == "" {
 		return catalog.Plan{}, catalog.ErrNoQuorum
@@ -210,7 +211,8 @@ func (wr *Warmer) protect() {
 	wr.parts.Store.Keep(kept)
 }
 
-// Pinned implements mirror.Pins.
+// Pinned returns the digest at which a tag is pinned, if it is. It may wait for the leader for Config.Patience. It implements
+// mirror.Pins.
 func (wr *Warmer) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	return wr.follower.pinned(ctx, oci.Image{Repository: repo, Tag: tag}, cmp.Or(access.CallerOf(ctx).Arrived, time.Now()))
 }

@@ -15,8 +15,8 @@ import (
 // maxWatched limits the blobs in one call of Watch.
 const maxWatched = 1024
 
-// Layers returns the layers of an image, for the platforms whose manifests are in the farm. It asks no upstream. It fails when it finds no
-// platform, and with oci.ErrTooLarge for more than maxWatched blobs.
+// Layers returns the layers of an image, for the platforms whose manifests are in the farm. It asks no upstream. More than
+// maxWatched blobs give oci.ErrTooLarge.
 func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error) {
 	parts, s := o.warmer.parts, imageapi.Swarm{Image: image}
 	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // most platforms are missing
@@ -83,7 +83,7 @@ func checkedReport(r outcome, layers []imageapi.Layer, known map[string]bool) im
 	return h
 }
 
-// watch answers Watch for the only one of q.Images, whose blobs are q.Digests. It starts no download. It fails for too many digests.
+// watch returns how much this node has of each blob in q.Digests, which belong to the image q.Images[0]. It starts no download.
 func (wr *Warmer) watch(_ context.Context, q request) (reply, error) {
 	if len(q.Images) != 1 || len(q.Digests) > maxWatched {
 		return reply{}, imageapi.ErrInvalid

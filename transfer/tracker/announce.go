@@ -150,8 +150,8 @@ func (a *announcer) pending(view *ring.View) map[string]map[oci.Digest]uint64 {
 	return out
 }
 
-// begin reports whether m must be sent now, and marks the member as busy if so. It sets m.full when the member needs all blobs
-// and not only the changes.
+// begin reports whether the announcement m must be sent now, and marks its recipient as busy if so. It sets m.full when the
+// recipient needs all blobs and not only the changes.
 func (a *announcer) begin(m *message) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()

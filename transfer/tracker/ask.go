@@ -226,7 +226,7 @@ func (t *Tracker) askHolder(ctx context.Context, id string, d oci.Digest) ([]byt
 	return reply.GetBody(), true
 }
 
-// client returns the client for calls to a node. It sends nothing yet. A call fails when another node answers at the address.
+// client returns the client for calls to a node, bound to its id. It sends nothing yet.
 func (t *Tracker) client(m member.Member) (trackerpb.TrackerClient, error) {
 	c, err := t.parts.Peers.Conn(m.PeerAddr)
 	if err != nil {

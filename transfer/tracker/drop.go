@@ -53,7 +53,7 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 	})
 }
 
-// release answers MayDrop as the owner of the blobs. holder is the node that wants to evict them.
+// release returns those of the blobs that the node holder may evict, because another node has them. It is MayDrop on their owner.
 func (t *Tracker) release(holder string, digests []oci.Digest) []oci.Digest {
 	var may []oci.Digest
 	for _, d := range digests {

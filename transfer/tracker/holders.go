@@ -94,7 +94,7 @@ func (h *holders) addPart(d oci.Digest, id string) {
 	}
 }
 
-// inventory returns the record of a member and creates it if necessary. The caller holds mu.
+// inventory returns the record of what a member has announced, and creates it if necessary. The caller holds mu.
 func (h *holders) inventory(id string) *inventory {
 	i := h.byNode[id]
 	if i == nil {

@@ -327,7 +327,8 @@ type FallbackLimit struct {
 // maxFallbacks is how many searches of one kind may read the upstream at once for this reason.
 const maxFallbacks = 3
 
-// NewFallbackLimit returns the limit for one kind of search.
+// NewFallbackLimit returns a limit on the reads from the upstream that this node makes in place of an owner. All searches of one
+// kind share one.
 func NewFallbackLimit() *FallbackLimit {
 	return &FallbackLimit{slots: make(chan struct{}, maxFallbacks)}
 }

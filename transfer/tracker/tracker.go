@@ -113,7 +113,7 @@ type liar struct {
 // distrustFor is how long a liar is not asked for that digest again.
 const distrustFor = 10 * time.Minute
 
-// New returns a Tracker.
+// New returns a Tracker. The caller calls Register, and then Run.
 func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -198,7 +198,7 @@ func (t *Tracker) Heard(id string, ringHash uint64) {
 // Fallbacks returns how often this node has read the upstream because no owner could be asked.
 func (t *Tracker) Fallbacks() int64 { return t.fallbacks.Load() }
 
-// pullToken returns the token that accompanies a question about a repository, or "" when none is needed. It fails when only
+// pullToken returns the token that accompanies a question about a repository, or "" when none is needed. An error means that only
 // this node can read the repository from the upstream.
 func (t *Tracker) pullToken(ctx context.Context, repo oci.Repository) (string, error) {
 	if t.parts.Credentials == nil || repo == (oci.Repository{}) {

@@ -127,9 +127,8 @@ func (s *logStore) GetLog(index uint64, l *raft.Log) error {
 // StoreLog stores one entry.
 func (s *logStore) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log{entry}) }
 
-// StoreLogs stores entries with consecutive indexes in one transaction. When there is a gap between the log and the
-// first entry, raft has installed a snapshot that contains the log, and StoreLogs deletes the old entries. It fails
-// when the disk does; then nothing is stored.
+// StoreLogs stores entries with consecutive indexes in one transaction. When there is a gap between the log and the first entry,
+// raft has installed a snapshot that contains the log, and StoreLogs deletes the old entries.
 func (s *logStore) StoreLogs(entries []*raft.Log) error {
 	if len(entries) == 0 {
 		return nil
@@ -177,8 +176,8 @@ func emptyLog(tx *bolt.Tx) (*bolt.Bucket, error) {
 // ones, and a write waits for the transaction that is under way.
 const maxDeletes = 2048
 
-// DeleteRange deletes the entries from low to high, both included, in transactions of at most 2,048 entries. It fails when
-// the disk does; some of the entries may be deleted then. The remaining entries always have consecutive indexes.
+// DeleteRange deletes the entries from low to high, both included, in transactions of at most 2,048 entries. The remaining
+// entries have consecutive indexes even after an error.
 func (s *logStore) DeleteRange(low, high uint64) error {
 	for more := true; more; {
 		var err error

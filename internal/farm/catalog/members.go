@@ -84,7 +84,7 @@ func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server
 	return err == nil && reply.GetRefusal() == "" && reply.GetTerm() <= term
 }
 
-// client returns a client for calls to a server. The calls fail when another node answers at its address.
+// client returns a client for calls to a server, bound to its id.
 func (ms *members) client(node string) (catalogpb.CatalogClient, error) {
 	m, ok := ms.parts.Farm.Member(node)
 	if !ok || m.PeerAddr == "" {

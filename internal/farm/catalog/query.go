@@ -151,8 +151,7 @@ func (c *Catalog) answerAsLeader(ctx context.Context, r *replica, q *catalogpb.Q
 }
 
 // read returns the leader's state with everything that was committed before the call. The error is errNotLeader when r does not
-// lead, or when no majority confirms it within Config.Ask. It is ErrNoQuorum when ctx ends or r is closed first. read can also fail
-// when the log has a command of a later release.
+// lead, or when no majority confirms it within Config.Ask.
 func (r *replica) read(ctx context.Context) (state.View, error) {
 	index, err := r.readIndex(ctx)
 	if err != nil {

@@ -69,7 +69,7 @@ func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm
 }
 
 // start opens the log and the snapshots or creates them, starts raft, and applies the entries known to be committed. A sole voter
-// stands for election at once. It fails when the files are damaged or in use; the caller then calls close.
+// stands for election at once. After an error the caller calls close.
 func (r *replica) start() error {
 	log := newRaftLog(r.log)
 	var err error
@@ -269,8 +269,8 @@ func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
 	return r.applyChecked(ctx, c, func(View, Action) error { return nil })
 }
 
-// applyChecked calls check with the present content and the command's action. If check fails, its error becomes Result.Err and
-// nothing is appended. Otherwise applyChecked works and fails as apply does. No Transact runs between the check and the append.
+// applyChecked is apply, but first calls check with the present content and the command's action. An error of check becomes
+// Result.Err, and nothing is appended. No Transact runs between the check and the append.
 func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, Action) error) (Result, error) {
 	if !r.leads() {
 		return Result{}, errNotLeader
@@ -367,8 +367,8 @@ func (r *replica) commitOwnTerm(ctx context.Context, term uint64) error {
 	return nil
 }
 
-// awaitIndex blocks until this replica has applied all log entries up to index. The error is ErrNoQuorum when ctx ends
-// or the replica is closed first. It fails at once when the log has a command of a later release.
+// awaitIndex blocks until this replica has applied all log entries up to index. The error is ErrNoQuorum when ctx ends or the
+// replica is closed first. A replica that a command of a later release has stopped returns its error at once.
 func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
 	const step = 500 * time.Microsecond
 	for !r.hasApplied(index) {

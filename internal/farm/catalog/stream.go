@@ -236,9 +236,8 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 	}
 }
 
-// serveStreams accepts raft streams from other nodes and passes them to this node's replica. It closes the listener and returns
-// nil when ctx ends, and returns an error when the listener fails before. If somebody else closes the listener, serveStreams
-// waits for ctx and returns nil.
+// serveStreams accepts raft streams from other nodes and passes them to this node's replica. When ctx ends, it closes the
+// listener and returns nil. If somebody else closes the listener, it still waits for ctx.
 func (c *Catalog) serveStreams(ctx context.Context) error {
 	var handshakes sync.WaitGroup
 	defer handshakes.Wait()

@@ -76,7 +76,7 @@ func (c *Catalog) observeRead(q *catalogpb.Question, a *catalogpb.Answer) {
 	}
 }
 
-// Content returns the whole content of the catalog, with every write that was answered before the call. It fails with ErrNoQuorum
+// Content returns the whole content of the catalog, with every write that was answered before the call. The error is ErrNoQuorum
 // unless this node leads.
 func (c *Catalog) Content(ctx context.Context) (View, error) {
 	r, err := c.local.leading(c.ID())
@@ -93,8 +93,8 @@ func (c *Catalog) Content(ctx context.Context) (View, error) {
 // Transact calls decide with the content of the catalog, and applies the actions that it returns, in their order. No other write
 // comes in between, so decide must not block. Transact returns a Result for each action.
 //
-// It fails with the error of decide, and with ErrNoQuorum unless this node leads. With ErrUncertain, the first actions or all of them
-// may have been applied.
+// The error is that of decide, or ErrNoQuorum unless this node leads. With ErrUncertain, the first actions or all of them may
+// have been applied.
 func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, error)) ([]Result, error) {
 	r, err := c.local.leading(c.ID())
 	if err != nil {
@@ -116,9 +116,8 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 	return results, nil
 }
 
-// appendAlone waits for earlier writes, calls decide, and passes its actions to raft. It does not wait until they are applied. The
-// caller holds r.appending. It fails with the error of decide, and with ErrNoQuorum when r loses the leadership or ctx ends before
-// decide. It fails with ErrUncertain when the term changes; raft may then have the first actions.
+// appendAlone waits for earlier writes, calls decide, and passes its actions to raft. It does not wait until they are applied.
+// With ErrUncertain the term has changed, and raft may have the first actions. The caller holds r.appending.
 func (r *replica) appendAlone(ctx context.Context, decide func(View) ([]Action, error)) ([]raft.ApplyFuture, error) {
 	term := r.raft.CurrentTerm()
 	if err, waited := r.await(ctx, r.raft.Barrier(0)); err != nil || !waited { // earlier writes may still be on their way

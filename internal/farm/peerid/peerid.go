@@ -41,7 +41,7 @@ func From(ctx context.Context) (id string, ok bool) {
 // than sender. In a farm without trust it returns nil.
 func Check(ctx context.Context, sender string) error {
 	if id, ok := From(ctx); ok && id != sender {
-		return status.Errorf(codes.PermissionDenied, "node %.64q claims to be %.64q", id, sender)
+		return status.Errorf(codes.PermissionDenied, "node %.64q has sent a message in the name of %.64q", id, sender)
 	}
 	return nil
 }

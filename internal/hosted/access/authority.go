@@ -128,10 +128,9 @@ func (a *Authority) Run(ctx context.Context) error {
 }
 
 // Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that has
-// received the login from its client; the number of logins of each member is limited. Grant records a successful password login
-// in the catalog. A wrong login and an exceeded limit are no errors: see Grant.Wrong and Grant.RetryAfter. Grant fails when the
-// settings cannot be read or the document of rights is invalid, and with the error of ctx. It may block while a password is
-// hashed.
+// received the login from its client; the number of logins of each member is limited. A wrong login and an exceeded limit are no
+// errors: see Grant.Wrong and Grant.RetryAfter. Grant may block while a password is hashed, and records a successful password
+// login in the catalog.
 func (a *Authority) Grant(ctx context.Context, node string, login Credential) (Grant, error) {
 	r, err := a.currentRights(ctx)
 	if err != nil && !errors.Is(err, ErrUnconfirmed) { // pulls go on without a quorum
@@ -164,8 +163,7 @@ func (a *Authority) Grant(ctx context.Context, node string, login Credential) (G
 	return g, nil
 }
 
-// currentRights returns the farm's rights, or nil when it has none. It parses the document only when that has changed. It fails when
-// the setting cannot be read or is invalid.
+// currentRights returns the farm's rights, or nil when it has none. It parses the document only when that has changed.
 func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 	raw, err := a.settings.Setting(ctx, RightsKey, true)
 	if err == nil && len(raw) == 0 && !a.isOpen.Load() {
@@ -190,8 +188,8 @@ func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 }
 
 // login checks a Basic credential, records that the user has logged in through the member node, and returns the user's name. A
-// successful login is remembered until the user's password changes, but at most for loginMemory. login fails with errWrongLogin, with a
-// TooManyLoginsError when the member has sent too many, when the user's hash cannot be read, and with the error of ctx.
+// successful login is remembered until the user's password changes, but at most for loginMemory. errWrongLogin and a
+// TooManyLoginsError are refusals; any other error means that login could not decide.
 func (a *Authority) login(ctx context.Context, node string, c Credential) (user string, err error) {
 	user, password, ok := c.basic()
 	if !ok || checkUserName(user) != nil {
@@ -229,8 +227,8 @@ func (a *Authority) login(ctx context.Context, node string, c Credential) (user 
 	return user, nil
 }
 
-// compare reports whether hash is that of the password. It blocks while other passwords are being hashed: at most one of each member, so
-// that no member can keep the others waiting. It fails with the error of ctx.
+// compare reports whether hash is that of the password. It blocks while other passwords are being hashed: at most one of each
+// member, so that the clients of one host cannot keep all others waiting.
 func (a *Authority) compare(ctx context.Context, limit *memberLimit, hash []byte, password string) (bool, error) {
 	for _, slots := range []chan struct{}{limit.busy, a.checks} {
 		select {

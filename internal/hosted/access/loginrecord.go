@@ -60,8 +60,8 @@ func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	a.recorded.put(key, struct{}{}, next)
 }
 
-// writeRecord sets the record with that key to the day of now, and removes some old records. It writes nothing when another server has done
-// so today. It fails when the catalog has no quorum.
+// writeRecord sets the login record with that key to the day of now, and removes some old records. It writes nothing when another
+// server has done so today.
 func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) error {
 	last, err := a.settings.Setting(ctx, key, true)
 	if err != nil || string(last) == day(now) {
@@ -82,8 +82,8 @@ func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) 
 	return errors.Join(errs...)
 }
 
-// oldRecords returns the keys of at most maxRemovedRecords records that were too old this morning. No two calls on a day return the same
-// one. Only the first call of a day reads all records. It fails when the settings cannot be read.
+// oldRecords returns the keys of at most maxRemovedRecords login records that were too old this morning. No two calls on a day
+// return the same one. Only the first call of a day reads all records.
 func (a *Authority) oldRecords(ctx context.Context, now time.Time) ([]string, error) {
 	a.oldMu.Lock()
 	isRead := a.oldAt == day(now)

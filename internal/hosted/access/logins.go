@@ -67,10 +67,9 @@ func newLogins(ask AskFunc) *logins {
 	}
 }
 
-// grantOf returns what the caller's credential allows; the caller must not change it. A wrong credential is no error, see
-// Grant.Wrong. grantOf blocks while a server checks the credential, and longer after failed logins. Concurrent calls with the same
-// credential share one check. It fails with a TooManyLoginsError, with the error of ctx, and when no server can be reached and nothing is
-// remembered about the credential. It asks a server again if the remembered answer is not usable for the action.
+// grantOf returns what the caller's credential allows; the caller must not change the result. A wrong credential is no error, see
+// Grant.Wrong. Unless a remembered answer is usable for the action, grantOf blocks while a server checks the credential, and
+// longer after failed logins. Concurrent calls with the same credential share one check.
 func (l *logins) grantOf(ctx context.Context, c Caller, action Action) (*Grant, error) {
 	credential := l.secret.KeyOf(c.Authorization)
 	user, _, isPassword := c.Authorization.basic()
@@ -113,9 +112,9 @@ func (l *logins) wasShown(source loginSource, credential Key) bool {
 	return ok
 }
 
-// join returns the check in progress for the same credential, so that its result can be shared. If there is none, it creates one and
-// first is true: the caller must then ask a server and call finish. It fails with a TooManyLoginsError when maxPerAddress passwords from the
-// same address are being checked.
+// join returns the check in progress for the same credential, so that its result can be shared. If there is none, it creates one
+// and first is true: the caller must then ask a server and call finish. More than maxPerAddress passwords at once from one
+// address give a TooManyLoginsError.
 func (l *logins) join(credential Key, from netip.Addr, isPassword bool) (check *loginCheck, first bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -146,11 +145,11 @@ func (l *logins) finish(credential Key, check *loginCheck, from netip.Addr, isPa
 	close(check.done)
 }
 
-// check asks a server about a login and remembers the answer, unless the login is wrong. Before that it waits for the delay after
-// failed logins from the same source, except for a login that was right there before. A wrong login is no error: check deletes its
-// remembered answer. A wrong password raises the delay, and a right one resets it. If no server can be reached, check returns the
-// last answer as unconfirmed. It fails with a TooManyLoginsError, with the error of
-// ctx, and when no server can be reached and there is no such answer.
+// check asks a server about a login, and remembers the answer unless the login is wrong. If no server can be reached, it returns
+// the last answer as unconfirmed.
+//
+// To slow down guessing, check first waits for the delay of the source, unless the login was right there before. A wrong password
+// raises the delay, and a right one resets it.
 func (l *logins) check(ctx context.Context, login Credential, credential Key, source loginSource, isPassword bool) (*Grant, error) {
 	known, isKnown := l.grants.get(credential, time.Now())
 	if isPassword && !(isKnown && l.wasShown(source, credential)) {

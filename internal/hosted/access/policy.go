@@ -26,10 +26,8 @@ func NewPolicy(prefix string, ask AskFunc, log *slog.Logger) *Policy {
 	return &Policy{prefix: prefix, logins: newLogins(ask), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10)}
 }
 
-// Login checks the caller's credential. It returns nil when the credential is right, or when the farm has no access control. It
-// returns an UnauthorizedError for a missing or wrong credential, a TooManyLoginsError after many failed logins, and the error of ctx.
-// It also fails when no server can be reached and the credential is new. A password that is new takes a part of a
-// second, and longer after failed logins.
+// Login returns nil when the caller's credential is right, or when the farm has no access control. A missing or wrong credential
+// gives an UnauthorizedError, and many of them a TooManyLoginsError. A new password needs a server, and takes a part of a second.
 func (p *Policy) Login(ctx context.Context, c Caller) error {
 	g, err := p.grantOf(ctx, c, 0)
 	if err != nil {
@@ -42,10 +40,11 @@ func (p *Policy) Login(ctx context.Context, c Caller) error {
 	return p.unauthorized(c, g, "", 0)
 }
 
-// Allow returns nil when the caller may perform the action on the hosted repository. Otherwise it returns an UnauthorizedError when
-// another credential could help, a DeniedError when the user lacks the permission, a TooManyLoginsError after many failed logins, and
-// the error of ctx. It also fails when no server can be reached and the credential is new or the action is no read. A wrong credential is
+// Allow returns nil when the caller may perform the action on the hosted repository. A refusal is an UnauthorizedError when
+// another credential could help, a DeniedError when the user lacks the permission, or a TooManyLoginsError. A wrong credential is
 // refused even for actions that need none. The answer does not depend on whether the repository exists.
+//
+// While no server can be reached, Allow decides only about reads with a credential that it remembers.
 func (p *Policy) Allow(ctx context.Context, r Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
 	g, err := p.grantOf(ctx, c, action)
@@ -75,9 +74,8 @@ func (p *Policy) Everywhere(ctx context.Context, c Caller, action Action) bool {
 	return g.allowedEverywhere()&action == action
 }
 
-// grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some people type
-// their password there. It fails with a TooManyLoginsError after many failed logins, with the error of ctx, and when no server can be
-// reached and the credential is new or the action is no read.
+// grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some people
+// type their password there.
 func (p *Policy) grantOf(ctx context.Context, c Caller, action Action) (*Grant, error) {
 	g, err := p.logins.grantOf(ctx, c, action)
 	if err == nil && !g.isUsableFor(action) { // nobody checks the login after this

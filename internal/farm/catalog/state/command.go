@@ -175,8 +175,7 @@ const (
 	maxSettingBytes = 64 << 10
 )
 
-// check fails for an invalid repository or tag, a zero digest, a negative size, and text that is not UTF-8. It fails with
-// oci.ErrTooLarge when the encoded command may exceed maxCommandBytes.
+// check validates the names, digests and sizes. It returns oci.ErrTooLarge when the encoded command may exceed maxCommandBytes.
 func (p PutManifest) check() error {
 	if err := checkContent(p.Repository, p.Descriptor.Digest); err != nil {
 		return err

@@ -114,8 +114,8 @@ func (m *Machine) step(s *state, entry *raft.Log) Result {
 	return s.apply(entry.Index, c)
 }
 
-// Snapshot implements raft.FSM. It does not block: the state is written later, while commands go on. It fails on a
-// stopped machine, so that raft keeps the log entries that only a later release can apply.
+// Snapshot implements raft.FSM. It does not block: the state is written later, while commands go on. A stopped machine refuses,
+// so that raft keeps the log entries that only a later release can apply.
 func (m *Machine) Snapshot() (raft.FSMSnapshot, error) {
 	if err := m.Health(); err != nil {
 		return nil, err
@@ -124,7 +124,7 @@ func (m *Machine) Snapshot() (raft.FSMSnapshot, error) {
 }
 
 // Restore implements raft.FSM: it replaces the state by a snapshot and closes r. A stopped machine (see Health) then works again.
-// Restore fails, and keeps the old state, when r fails or the snapshot is damaged or of a later release.
+// After an error the old state stays.
 func (m *Machine) Restore(r io.ReadCloser) error {
 	v, err := ReadSnapshot(r)
 	if err = errors.Join(err, r.Close()); err != nil {

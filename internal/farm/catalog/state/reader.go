@@ -122,9 +122,9 @@ type UnusedLink struct {
 	Names int // links of all repositories to the digest, plus manifests with it; this link counts
 }
 
-// HoldsAll reports for each digest whether any repository has it, as a blob or as a manifest. With stale, the answer may
-// lack recent writes. It fails with oci.ErrTooLarge for more than 1,000 digests, catalog.ErrNoQuorum when no leader answers, and
-// catalog.ErrTwoCatalogs.
+// HoldsAll reports for each of at most 1,000 digests whether any repository has it, as a blob or as a manifest. With stale, the
+// answer may lack recent writes. Without it, HoldsAll needs a quorum, and returns catalog.ErrTwoCatalogs while the farm has
+// another catalog.
 func (ask Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
 	if err := checkPage(digests); err != nil || len(digests) == 0 {
 		return nil, err
@@ -198,9 +198,8 @@ func (ask Reader) SettingAt(ctx context.Context, key string, stale bool) (value 
 	return a.GetValue(), a.GetSettingIndex(), err
 }
 
-// Settings returns the settings whose keys begin with prefix, sorted by key. More than 1,000 settings or 1 MiB come in several
-// answers, between which settings may change. It fails with catalog.ErrNoQuorum, with oci.ErrDenied on an
-// agent, and with oci.ErrTooLarge beyond 64 MiB.
+// Settings returns the settings whose keys begin with prefix, sorted by key, up to 64 MiB. More than 1,000 settings or 1 MiB come
+// in several answers, between which settings may change. An agent gets oci.ErrDenied.
 func (ask Reader) Settings(ctx context.Context, prefix string, stale bool) ([]Setting, error) {
 	var all []Setting
 	for after, size := "", 0; ; {

@@ -53,7 +53,7 @@ func (r Result) Marshal() []byte {
 }
 
 // UnmarshalResult decodes what Result.Marshal encoded. Result.Err matches the same conditions with errors.Is and has the same
-// text. UnmarshalResult itself fails only when raw cannot be decoded or has an invalid digest.
+// text.
 func UnmarshalResult(raw []byte) (Result, error) {
 	p := &catalogpb.Result{}
 	if err := proto.Unmarshal(raw, p); err != nil {

@@ -19,8 +19,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Persist implements raft.FSMSnapshot: it writes the state to sink and closes it. When writing fails, it cancels the sink
-// and returns the error.
+// Persist implements raft.FSMSnapshot: it writes the state to sink and closes it, or cancels it after an error.
 func (v View) Persist(sink raft.SnapshotSink) error {
 	if _, err := v.WriteTo(sink); err != nil {
 		_ = sink.Cancel()
@@ -36,8 +35,7 @@ func (View) Release() {}
 // length before it as a varint, the head first; a length of 0 ends them. The SHA-256 of all that comes last.
 const snapshotMagic = "p2pcatl\x01"
 
-// WriteTo writes the state as a snapshot with a checksum. Equal states give equal bytes. It returns the number of bytes
-// written and fails when w does.
+// WriteTo writes the state as a snapshot with a checksum, and returns the number of bytes written. Equal states give equal bytes.
 func (v View) WriteTo(w io.Writer) (int64, error) {
 	out := newRecordWriter(w)
 	out.write([]byte(snapshotMagic))
