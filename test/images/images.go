@@ -144,15 +144,6 @@ func RandomLayers(seed uint64, sizes ...int64) []Layer {
 	return layers
 }
 
-// FromFiles makes a Docker schema 2 image with a gzip layer for each list of files and folders.
-func FromFiles(dir string, layers [][]string) (*Image, error) {
-	spec := Spec{Docker: true, Packing: Gzip}
-	for _, files := range layers {
-		spec.Layers = append(spec.Layers, Layer{Files: files})
-	}
-	return Build(context.Background(), dir, spec)
-}
-
 // Build makes an image and writes its blobs below dir. It fails when a file cannot be read or written, or when the format does
 // not support the packing.
 func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {

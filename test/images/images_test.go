@@ -149,7 +149,7 @@ func TestALargeLayerTakesLittleMemory(t *testing.T) {
 	}
 }
 
-func TestFromFilesKeepsPathsContentAndLinks(t *testing.T) {
+func TestALayerOfFilesKeepsPathsContentAndLinks(t *testing.T) {
 	from := t.TempDir()
 	for name, text := range map[string]string{"a/one": "1", "a/b/two": "22", "three": "333"} {
 		path := filepath.Join(from, name)
@@ -163,7 +163,9 @@ func TestFromFilesKeepsPathsContentAndLinks(t *testing.T) {
 	if err := os.Symlink("one", filepath.Join(from, "a/link")); err != nil {
 		t.Fatal(err)
 	}
-	image, err := images.FromFiles(t.TempDir(), [][]string{{filepath.Join(from, "a")}, {filepath.Join(from, "three")}})
+	image, err := images.Build(t.Context(), t.TempDir(), images.Spec{Docker: true, Packing: images.Gzip, Layers: []images.Layer{
+		{Files: []string{filepath.Join(from, "a")}}, {Files: []string{filepath.Join(from, "three")}},
+	}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -108,10 +108,3 @@ func (c *cache[K, V]) clear(i int) {
 	c.slots[i] = slot[K, V]{}
 	c.free = append(c.free, i)
 }
-
-// length returns the number of values, including expired ones.
-func (c *cache[K, V]) length() int {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return len(c.index)
-}

@@ -90,6 +90,3 @@ func (p *Permissions) Forget(credential Key, repo oci.Repository) {
 	p.granted.remove(permissionKey{credential, repo})
 	p.refused.remove(permissionKey{credential, repo})
 }
-
-// Len returns the number of permissions in memory.
-func (p *Permissions) Len() int { return p.granted.length() + p.refused.length() }
