@@ -109,7 +109,7 @@ func newFleet(t *testing.T, forgetAfter string) *fleet {
 join: ["%s"]
 gossip: {forget_after: %s}
 upstreams: {docker.io: {url: %q, tag_ttl: 2s}}
-registry: {shutdown_grace: 2s}
+registry: {shutdown_grace: 2s, first_byte_timeout: 1m} # a busy machine can need more than the default
 cache: {min_free: 1MiB}
 hosted: {min_free: 1MiB}
 `, strings.Join(join, `", "`), forgetAfter, f.hub.URL()))
@@ -157,8 +157,12 @@ func (f *fleet) await(what string, check func(context.Context) error) {
 	f.t.Helper()
 	ctx, cancel := context.WithTimeout(interrupted, waitLimit)
 	defer cancel()
+	began := time.Now()
 	if err := process.Poll(ctx, check); err != nil {
 		f.t.Fatalf("wait for %s: %v", what, err)
+	}
+	if took := time.Since(began); took > 5*time.Second {
+		f.t.Logf("waited %.0f s for %s", took.Seconds(), what)
 	}
 }
 

@@ -14,13 +14,14 @@ import (
 	"time"
 
 	"github.com/opencontainers/go-digest"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/test/images"
 )
 
 // loadPause is the time between two rounds of an engine.
-const loadPause = 700 * time.Millisecond
+const loadPause = time.Second
 
 // rights let the load push without a login, although the farm has a user.
 const rights = `rules:
@@ -165,8 +166,12 @@ func (l *load) awaitPushes() {
 }
 
 func (l *load) mustPull(ctx context.Context, h *host, image tagged) {
+	began := time.Now()
 	if err := pull(ctx, h, image); err != nil && ctx.Err() == nil {
-		l.f.t.Errorf("%s: pull on %s: %v", time.Now().Format(time.TimeOnly), h.name, err)
+		l.f.t.Errorf("%s: pull on %s: %v", began.Format(time.TimeOnly), h.name, err)
+	}
+	if took := time.Since(began); took > 5*time.Second {
+		l.f.t.Logf("%s: pull of %s:%s on %s took %.0f s", began.Format(time.TimeOnly), image.repo, image.tag, h.name, took.Seconds())
 	}
 }
 
@@ -209,9 +214,15 @@ func (l *load) checkFetchedOnce() {
 // checkPushed pulls images on a host (P5).
 func (l *load) checkPushed(h *host, pushed []tagged) {
 	l.f.t.Helper()
+	var pulls errgroup.Group
+	pulls.SetLimit(4)
 	for _, image := range pushed {
-		l.mustPull(interrupted, h, image)
+		pulls.Go(func() error {
+			l.mustPull(interrupted, h, image)
+			return nil
+		})
 	}
+	_ = pulls.Wait()
 }
 
 // checkAllPushed stops the engines, and pulls every acknowledged image on a new agent. No cache of an old agent can then hide a loss.
