@@ -138,11 +138,16 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 // restricted. ctx carries the client's credential. Otherwise it returns the error of Config.Access, or the cause of ctx
 // when that has ended.
 func (h *Handler) allow(ctx context.Context, path string, action access.Action) error {
+	return h.confirm(ctx, path, action, time.Time{})
+}
+
+// confirm is allow for a server that is about to make a change: see access.Request.ConfirmAt.
+func (h *Handler) confirm(ctx context.Context, path string, action access.Action, at time.Time) error {
 	if h.cfg.Access == nil {
 		return nil
 	}
 	repo := oci.Repository{Upstream: h.hosting.Prefix(), Path: path}
-	err := h.cfg.Access.Allow(ctx, access.Request{Caller: access.CallerOf(ctx), Repository: repo, Action: action})
+	err := h.cfg.Access.Allow(ctx, access.Request{Caller: access.CallerOf(ctx), Repository: repo, Action: action, ConfirmAt: at})
 	if err != nil {
 		return contextError(ctx, err)
 	}

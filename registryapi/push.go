@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -160,6 +161,9 @@ func (q request) location(suffix string) string {
 func (h *Handler) deleteManifest(w *response, r *http.Request, p push) error {
 	ctx, cancel := h.committing(r)
 	defer cancel()
+	if err := h.confirm(ctx, p.repo.Path, access.Delete, time.Now()); err != nil {
+		return err
+	}
 	var err error
 	if p.ref.Tag != "" {
 		err = h.hosting.DeleteTag(ctx, p.repo, p.ref.Tag)
@@ -176,6 +180,9 @@ func (h *Handler) deleteManifest(w *response, r *http.Request, p push) error {
 func (h *Handler) deleteBlob(w *response, r *http.Request, p push) error {
 	ctx, cancel := h.committing(r)
 	defer cancel()
+	if err := h.confirm(ctx, p.repo.Path, access.Delete, time.Now()); err != nil {
+		return err
+	}
 	if err := h.hosting.DeleteBlob(ctx, p.repo, p.d); err != nil {
 		return contextError(ctx, err)
 	}

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/access"
@@ -49,7 +50,7 @@ func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 	ctx, cancel := h.committing(r)
 	defer cancel()
 	// A client can send a manifest so slowly that its login or its right has ended by now.
-	if err := h.allow(ctx, p.repo.Path, access.Write); err != nil {
+	if err := h.confirm(ctx, p.repo.Path, access.Write, time.Now()); err != nil {
 		return err
 	}
 	if err := h.hosting.PutManifest(ctx, p.repo, m); err != nil {

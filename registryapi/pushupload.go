@@ -40,7 +40,7 @@ func (h *Handler) startUpload(w *response, r *http.Request, p push) error {
 	}
 	_, err = u.Append(r.Context(), p.body)
 	if err == nil {
-		err = h.commit(r, u, p.digest)
+		err = h.commit(r, u, p)
 	}
 	if err != nil { // nobody knows its id
 		return errors.Join(err, u.Cancel())
@@ -64,6 +64,9 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	}
 	ctx, cancel := h.committing(r)
 	defer cancel()
+	if err := h.confirm(ctx, p.repo.Path, access.Write, access.CallerOf(ctx).Arrived); err != nil {
+		return false, err
+	}
 	mounted, err := h.hosting.Mount(ctx, p.repo, from, p.mount)
 	if errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown) || errors.Is(err, oci.ErrDenied) {
 		return false, nil
@@ -93,12 +96,16 @@ func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 	return err == nil, err
 }
 
-// commit turns an upload into blob d and replicates it, within Config.CommitTimeout. Wrong bytes
+// commit turns an upload into the blob p.digest and replicates it, within Config.CommitTimeout. Wrong bytes
 // give an *oci.MismatchError.
-func (h *Handler) commit(r *http.Request, u hosted.Upload, d oci.Digest) error {
+func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
 	ctx, cancel := h.committing(r)
 	defer cancel()
-	if err := u.Commit(ctx, d); err != nil {
+	// The rights may have changed during the upload. A token may expire meanwhile, or no large blob would ever arrive.
+	if err := h.confirm(ctx, p.repo.Path, access.Write, access.CallerOf(ctx).Arrived); err != nil {
+		return err
+	}
+	if err := u.Commit(ctx, p.digest); err != nil {
 		if _, wrong := errors.AsType[*oci.MismatchError](err); wrong {
 			return err
 		}
@@ -151,7 +158,7 @@ func (h *Handler) finishUpload(w *response, r *http.Request, p push) error {
 		if err := h.appendBody(w, r, p, u); err != nil {
 			return err
 		}
-		if err := h.commit(r, u, p.digest); err != nil {
+		if err := h.commit(r, u, p); err != nil {
 			if _, wrong := errors.AsType[*oci.MismatchError](err); wrong {
 				return errors.Join(err, u.Cancel())
 			}

@@ -2,6 +2,7 @@ package access
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -133,7 +134,8 @@ func (a *Authority) Run(ctx context.Context) error {
 // login in the catalog.
 func (a *Authority) Grant(ctx context.Context, node string, login Credential) (Grant, error) {
 	r, err := a.currentRights(ctx)
-	if err != nil && !errors.Is(err, ErrUnconfirmed) { // pulls go on without a quorum
+	mayGoOn := errors.Is(err, ErrUnconfirmed) && mayBeStale(ctx) // pulls go on without a quorum
+	if err != nil && !mayGoOn {
 		return Grant{}, err
 	}
 	if r == nil {
@@ -144,7 +146,8 @@ func (a *Authority) Grant(ctx context.Context, node string, login Credential) (G
 		g.Realm, g.Service = r.tokens.service.Realm, r.tokens.service.Service
 	}
 	if _, isToken := login.bearer(); isToken {
-		g.Token, err = r.tokens.check(login, a.prefix)
+		at, _ := ctx.Value(confirmKey{}).(time.Time)
+		g.Token, err = r.tokens.check(login, a.prefix, cmp.Or(at, time.Now()))
 	} else if login != "" {
 		g.User, err = a.login(ctx, node, login)
 	}
@@ -165,7 +168,7 @@ func (a *Authority) Grant(ctx context.Context, node string, login Credential) (G
 
 // currentRights returns the farm's rights, or nil when it has none. It parses the document only when that has changed.
 func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
-	raw, err := a.settings.Setting(ctx, RightsKey, true)
+	raw, err := a.settings.Setting(ctx, RightsKey, mayBeStale(ctx))
 	if err == nil && len(raw) == 0 && !a.isOpen.Load() {
 		// After a restart, this node's replica may not have the rights yet. So the leader must confirm that there are none.
 		raw, err = a.settings.Setting(ctx, RightsKey, false)
@@ -195,7 +198,7 @@ func (a *Authority) login(ctx context.Context, node string, c Credential) (user 
 	if !ok || checkUserName(user) != nil {
 		return "", errWrongLogin
 	}
-	hash, err := a.settings.Setting(ctx, UserKeys+user, true)
+	hash, err := a.settings.Setting(ctx, UserKeys+user, mayBeStale(ctx))
 	if err != nil {
 		return "", err
 	}

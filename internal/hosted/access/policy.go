@@ -47,7 +47,7 @@ func (p *Policy) Login(ctx context.Context, c Caller) error {
 // While no server can be reached, Allow decides only about reads with a credential that it remembers.
 func (p *Policy) Allow(ctx context.Context, r Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
-	g, err := p.grantOf(ctx, c, action)
+	g, err := p.grantFor(ctx, r)
 	switch {
 	case err != nil:
 		return err
@@ -73,6 +73,24 @@ func (p *Policy) Everywhere(ctx context.Context, c Caller, action Action) bool {
 	}
 	return g.allowedEverywhere()&action == action
 }
+
+// confirmKey is the key of Request.ConfirmAt in the context of Authority.Grant.
+type confirmKey struct{}
+
+// grantFor returns the Grant that decides about r. A confirmation shares no answer with other requests.
+func (p *Policy) grantFor(ctx context.Context, r Request) (*Grant, error) {
+	if r.ConfirmAt.IsZero() {
+		return p.grantOf(ctx, r.Caller, r.Action)
+	}
+	g, _, err := p.logins.ask(context.WithValue(ctx, confirmKey{}, r.ConfirmAt), r.Caller.Authorization)
+	if err == nil && g.RetryAfter > 0 {
+		err = &TooManyLoginsError{RetryAfter: g.RetryAfter}
+	}
+	return &g, err
+}
+
+// mayBeStale reports whether this server's own replica may decide about the login of ctx.
+func mayBeStale(ctx context.Context) bool { return ctx.Value(confirmKey{}) == nil }
 
 // grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some people
 // type their password there.

@@ -1,10 +1,18 @@
 package access
 
-import "github.com/pullonce/pullonce/internal/oci"
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
 
 // A Request is one thing that a client wants to do with a repository. Whoever answers it decides by the repository, the
 // action and the caller's credential.
 type Request struct {
+	// ConfirmAt is set when a server is about to make the change. The leader's users and rights then decide, because the server's own
+	// may be old. A token must be valid at this time.
+	ConfirmAt time.Time
+
 	Caller     Caller
 	Repository oci.Repository
 	Action     Action

@@ -79,12 +79,12 @@ func newTokens(service TokenService) (*tokens, error) {
 // check verifies the Bearer token in c and returns what it allows. It remembers valid tokens for a
 // short time. Every error is errWrongToken; a nil t accepts no token. prefix is the farm's own
 // name, with which the repository names in a token may start.
-func (t *tokens) check(c Credential, prefix string) (*token, error) {
+func (t *tokens) check(c Credential, prefix string, now time.Time) (*token, error) {
 	text, ok := c.bearer()
 	if !ok || t == nil {
 		return nil, errWrongToken
 	}
-	k, now := t.secret.KeyOf(c), time.Now()
+	k := t.secret.KeyOf(c)
 	if valid, ok := t.valid.get(k, now); ok {
 		return valid, nil
 	}
