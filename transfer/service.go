@@ -21,52 +21,37 @@ import (
 // RegisterService adds the engine's calls to the gRPC server of the peer listener, which must have the options of
 // peers.Network.
 func (e *Engine) RegisterService(s *grpc.Server) {
+	newPiece := func() *transferpb.PieceRequest { return &transferpb.PieceRequest{} }
+	newRange := func() *transferpb.RangeRequest { return &transferpb.RangeRequest{} }
+	newPush := func() *bulk.Message { return &bulk.Message{Head: &transferpb.PushRequest{}} }
 	desc := transferpb.Transfer_ServiceDesc
 	desc.Methods = slices.Clone(desc.Methods)
 	for i := range desc.Methods {
 		switch desc.Methods[i].MethodName {
 		case "Piece":
-			desc.Methods[i].Handler = handlePiece
+			desc.Methods[i].Handler = handler(transferpb.Transfer_Piece_FullMethodName, newPiece, e.answerPiece)
 		case "Range":
-			desc.Methods[i].Handler = handleRange
+			desc.Methods[i].Handler = handler(transferpb.Transfer_Range_FullMethodName, newRange, e.answerRange)
 		case "Push":
-			desc.Methods[i].Handler = handlePush
+			desc.Methods[i].Handler = handler(transferpb.Transfer_Push_FullMethodName, newPush, e.answerPush)
 		}
 	}
 	s.RegisterService(&desc, e)
 }
 
-// handlePiece replaces the generated handler, which would copy the bytes of the reply.
-//
-//nolint:revive // gRPC's order of parameters
-func handlePiece(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-	q := &transferpb.PieceRequest{}
-	if err := decode(q); err != nil {
-		return nil, err
+// handler replaces a generated handler, which would copy the bytes of a piece.
+func handler[Q, R any](call string, newRequest func() Q, answer func(context.Context, Q) (R, error)) grpc.MethodHandler {
+	handle := func(ctx context.Context, q any) (any, error) { return answer(ctx, q.(Q)) }
+	return func(srv any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor) (any, error) {
+		q := newRequest()
+		if err := decode(q); err != nil {
+			return nil, err
+		}
+		if intercept == nil {
+			return handle(ctx, q)
+		}
+		return intercept(ctx, q, &grpc.UnaryServerInfo{Server: srv, FullMethod: call}, handle)
 	}
-	return srv.(*Engine).answerPiece(ctx, q)
-}
-
-// handleRange replaces the generated handler, which would copy the bytes of the reply.
-//
-//nolint:revive // gRPC's order of parameters
-func handleRange(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-	q := &transferpb.RangeRequest{}
-	if err := decode(q); err != nil {
-		return nil, err
-	}
-	return srv.(*Engine).answerRange(ctx, q)
-}
-
-// handlePush replaces the generated handler, which would copy the bytes of the request.
-//
-//nolint:revive // gRPC's order of parameters
-func handlePush(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-	b := &bulk.Message{Head: &transferpb.PushRequest{}}
-	if err := decode(b); err != nil {
-		return nil, err
-	}
-	return srv.(*Engine).answerPush(ctx, b)
 }
 
 // answerPiece answers a neighbour's request for a piece.
