@@ -87,7 +87,7 @@ func (r *replica) start() error {
 		MaxRPCsInFlight: 1,
 	})
 	conf := r.config()
-	r.raft, err = raft.NewRaft(conf, r.machine, r.store, retryingStable{r.store, r.layer.closed, r.log}, snapshots, r.transport)
+	r.raft, err = raft.NewRaft(conf, r.machine, r.store, retryingStable{r.store, r.layer.closed, r.log}, snapshots, skippingTransport{r.transport})
 	if err == nil {
 		err = r.applyCommitted()
 	}
