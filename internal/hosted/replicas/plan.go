@@ -17,6 +17,8 @@ const (
 	serversPerCheck = 5
 	// restFactor is how many times longer a server rests than it has planned. It bounds the CPU time with many blobs.
 	restFactor = 50
+	// maxRest bounds that rest, because a plan also takes long when the host has stalled.
+	maxRest = time.Minute
 	// lostAfter is how long a missing server can delay Ready, when no other server has one of the blobs.
 	lostAfter = 30 * time.Second
 )
@@ -168,7 +170,8 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 		if !r.ready.Load() {
 			rest = r.cfg.CheckEvery / 4
 		}
-		if err := sleep.For(ctx, max(rest, restFactor*time.Since(began))); err != nil {
+		rest = max(rest, min(restFactor*time.Since(began), maxRest))
+		if err := sleep.For(ctx, rest); err != nil {
 			return err
 		}
 	}

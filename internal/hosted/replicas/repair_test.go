@@ -101,13 +101,26 @@ func TestAServerThatTheCatalogHasDroppedKeepsItsPlaceUntilItIsReplaced(t *testin
 			time.Sleep(settleTime)
 		}
 		f.node("s1").push(20, 100)
-		time.Sleep(settleTime)
+		time.Sleep(Default("").RepairDelay) // no server is new any more
 		if drop("s2"); f.repaired() != 0 {
 			t.Errorf("%d replicas were repaired; want none, because the server may come back", f.repaired())
 		}
 		f.add("new").awaitReady()
 		drop("s3")
 		f.wantHolders("after an old server has made way for a new one", 3, 3)
+	})
+}
+
+func TestANewServerTakesThePlaceOfOneThatGoesAfterIt(t *testing.T) {
+	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		f.node("s1").push(20, 100)
+		time.Sleep(Default("").RepairDelay)
+		f.add("new").awaitReady()
+		f.node("s2").kill()
+		time.Sleep(settleTime / 2)
+		f.change(func() { f.listed = slices.DeleteFunc(f.listed, func(id string) bool { return id == "s2" }) })
+		time.Sleep(settleTime)
+		f.wantHolders("after the old server has gone", 3, 3)
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
@@ -91,6 +92,9 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 	r.roster = &roster{
 		self: cfg.Node, ids: parts.Catalog.Servers, member: parts.Member, local: r.local, peers: r.peers,
 		dropped: make(map[string]*server),
+	}
+	if parts.Store.Usage().Hosted == 0 { // this server is new, and takes the place of the next one that goes
+		r.roster.lastJoin = time.Now()
 	}
 	if cfg.RepairRate > 0 {
 		r.pace = rate.NewLimiter(rate.Limit(cfg.RepairRate), partBytes)
