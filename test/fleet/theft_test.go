@@ -109,7 +109,8 @@ func TestAStolenAgentIsShutOut(t *testing.T) {
 // The steps are those of docs/security.md (P5).
 func TestNewTokensShutOutAStolenServer(t *testing.T) {
 	f := startFleet(t, 2, "72h")
-	thief := f.steal(f.aServer())
+	stolen := f.aServer()
+	thief := f.steal(stolen)
 	f.load.awaitPushes()
 	f.load.stopHosted() // the new farm has no hosted images until the restore, but pulls from the upstream go on
 
@@ -123,6 +124,7 @@ func TestNewTokensShutOutAStolenServer(t *testing.T) {
 		t.Errorf("p2pctl catalog restore = %q; want the user alice for review", review)
 	}
 	f.checkUserAndPin()
+	f.operate(f.aServer(), "node", "rm", stolen.name)
 	f.awaitWell()
 	f.load.checkAllPushed()
 }

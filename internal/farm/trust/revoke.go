@@ -185,7 +185,7 @@ func (t *Trust) syncWith(ctx context.Context, m member.Member) error {
 	if err != nil {
 		return err
 	}
-	theirs, err := trustpb.NewTrustClient(conn).Sync(ctx, t.revocations.list())
+	theirs, err := trustpb.NewTrustClient(conn).Sync(ctx, t.revocations.list(), grpc.WaitForReady(true)) // it may just have restarted
 	if err != nil {
 		return err
 	}
