@@ -59,4 +59,3 @@ func documents(t *testing.T, root fs.FS) []string {
 	}
 	return all
 }
-

@@ -70,7 +70,6 @@ func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
 	w.pullAll(t, hosts[0], done.pushes)
 }
 
-
 // A killing is a farm whose nodes are killed and started again.
 type killedFarm struct {
 	*world
