@@ -21,7 +21,8 @@ type recording struct {
 	err      error                   // why the request has failed
 }
 
-// beginRecording prepares the report of a request for a manifest or blob. It ignores other requests.
+// beginRecording stores the client and the image name of a manifest or blob request in w, for the later report to Config.Pulls.
+// For a blob it also tells Config.Pulls that the request has begun. It does nothing for other requests, or without Config.Pulls.
 func (h *Handler) beginRecording(w *response, r *http.Request, q request) {
 	isContent := q.kind == kindManifest || q.kind == kindBlob
 	if h.cfg.Pulls == nil || !isContent {
@@ -47,7 +48,8 @@ func (h *Handler) recordManifest(w *response, answer recorder.Response) {
 	}
 }
 
-// endRecording reports the end of a request for a layer, or the failure of a request for a manifest.
+// endRecording reports the outcome of the request of w to Config.Pulls: OK, cancelled, failed or refused. It does nothing when
+// beginRecording has ignored the request, or when recordManifest has reported it already.
 func (h *Handler) endRecording(w *response) {
 	answer := recorder.Response{Result: pulls.OK, Err: w.pull.err, FirstByte: w.firstByteAfter}
 	switch {

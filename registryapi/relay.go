@@ -43,7 +43,9 @@ func (h *Handler) isPartOfPush(r *http.Request, q request) bool {
 	return asksForBlob || q.kind == kindUpload
 }
 
-// passOnRead answers a request for which isPartOfPush is true, on an agent.
+// passOnRead relays a HEAD of a hosted blob, or a request for an upload's state, from this agent to a server. It sends the
+// server's response to the client. If relaying fails, the agent answers the HEAD of a blob itself; for an upload it returns the
+// error.
 func (h *Handler) passOnRead(w *response, r *http.Request, q request) error {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()

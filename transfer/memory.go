@@ -207,8 +207,9 @@ type delay struct {
 	start, last, spent time.Duration
 }
 
-// isTooLong reports whether the other readers of a blob in memory have waited longer than most for a slow neighbour. isWaiting
-// says that they wait now. Call it at least once a second.
+// isTooLong reports whether a slow neighbour has delayed the other readers of a blob in memory for too long. isWaiting says that
+// the readers wait now: the time since the last call is then added to the delay. Without isWaiting the result is false. The
+// allowed delay is the duration most, plus 1/delayShare of the time since the first call. Call it at least once a second.
 func (d *delay) isTooLong(now, most time.Duration, isWaiting bool) bool {
 	if d.last == 0 {
 		d.start, d.last = now, now
@@ -279,8 +280,9 @@ func (x *exchange) goneUntil(from, to int) int {
 	return to
 }
 
-// keepAlone checks a piece that was read for one client, and stores it if there is space on the disk. A wrong piece ends the
-// swarm, unless the list is this node's own: the list may be false.
+// keepAlone checks piece i, which readAlone has read from the upstream, and tries to store it unless the blob is kept in memory.
+// It returns an error only when the check fails. If the piece list came from another node or from the disk, the list may then be
+// false, so keepAlone also ends the swarm.
 func (s *blobSwarm) keepAlone(x *exchange, i int, data []byte) error {
 	if err := x.list.Check(i, data); err != nil {
 		if s.listSender() != "" || s.content.isRestored(x.list) {

@@ -241,7 +241,9 @@ func (e *Engine) readBlock(ctx context.Context, w Want, without []string, size, 
 	}
 }
 
-// readBlockOnce is the shared read of readBlock. It keeps the bytes in the partial blob, which it creates if necessary.
+// readBlockOnce returns the n bytes at off of a blob of size bytes. It reads them from the partial blob, from a running fetch, or
+// else from the upstream. It stores the upstream's bytes in the partial blob, which it creates if necessary. readBlock shares one
+// call among all clients that want the same block.
 func (e *Engine) readBlockOnce(ctx context.Context, w Want, without []string, size, off, n int64) ([]byte, error) {
 	p, err := e.partialFor(w.Digest, size)
 	if err != nil {

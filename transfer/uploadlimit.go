@@ -89,7 +89,8 @@ func (x *exchange) allowUploads(now time.Duration) {
 	}
 }
 
-// allowRequest gives the reserved bytes to n's request for piece i. It reports whether such a request waits. The caller holds mu.
+// allowRequest lets n's request for piece i, which waits in awaitUploadLimit, go on. It charges the piece to the upload limit, and
+// refuses other waiting requests for that piece. It returns false when no such request waits. The caller holds mu.
 func (x *exchange) allowRequest(n *neighbour, i int) bool {
 	q := &x.queue
 	k := slices.IndexFunc(q.waiting, func(u queuedUpload) bool { return u.to == n && u.piece == i })

@@ -213,9 +213,9 @@ func newClaims(self string) *claims {
 	}
 }
 
-// begin adds a user to this node's claim of a blob, which it creates if necessary. The caller ends that with release. begin
-// returns true when the upstream may be read without asking others again. That is so while this node reads the blob and, if
-// lasting is true, for claimFor after that.
+// begin adds a user to this node's claim of a blob, and creates the claim if necessary. It reports whether this node has already
+// decided to read the upstream, so that the caller need not ask other nodes. With lasting, a claim whose last user left less than
+// claimFor ago is reused. hasPieces says that this node has pieces of the blob. The caller must call release.
 func (c *claims) begin(d oci.Digest, hasPieces, lasting bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

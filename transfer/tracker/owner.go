@@ -229,7 +229,9 @@ func (r *searchRun) noteProgress() {
 	}
 }
 
-// reroute reports whether err, the answer of the node id, only says whom to ask next. It records that.
+// reroute updates the search after the node id has answered with err, and reports whether the search must go on. A MovedError
+// selects the node that it names. A RetryError selects id again, after a pause. A LostError or FalseError excludes the node. The
+// result is false for other errors, and for a FalseError of this node; here says that this node has answered.
 func (r *searchRun) reroute(ctx context.Context, id string, here bool, err error) bool {
 	moved, isMoved := errors.AsType[*MovedError](err)
 	lost, isLost := errors.AsType[*LostError](err)
