@@ -4,7 +4,10 @@
 # All keys: https://github.com/pullonce/pullonce/blob/main/docs/configuration.md
 
 # The farm to join: some of its hosts. They may be down, and a host may name itself, so that all hosts can have the same file.
-#join: ["10.0.0.11:5946", "10.0.0.12:5946"]
+#join: ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
+
+# With join, the farm waits for three servers before it takes pushes, pins and users. A smaller farm says how many it has.
+#catalog: {expect: 1}
 
 # The token makes this host a server or an agent of its farm. `p2pctl init` makes both. p2pd reads the file within seconds after you
 # have written it. While it is empty and join is not set, the node is the only server of its own farm.

@@ -136,12 +136,6 @@ func (n *Node) IsServer() bool {
 	return n.server
 }
 
-// PeerAddress returns the address of the node's peer port.
-func (n *Node) PeerAddress() string { return n.listen.peer }
-
-// GossipAddress returns the address of the node's gossip port.
-func (n *Node) GossipAddress() string { return n.listen.gossip }
-
 // secretFile returns the path of the file with the admin token.
 func (n *Node) secretFile() string { return filepath.Join(n.Dir, "admin-token") }
 

@@ -43,6 +43,12 @@ func StartHosting(t *testing.T, o Options) *Farm {
 	}
 	f := Start(t, o)
 	f.SettleCatalog(f.Nodes...)
+	for _, agent := range f.Agents() {
+		f.Eventually("an agent that knows the leader", func() bool {
+			s, err := agent.Catalog()
+			return err == nil && s.Leader != ""
+		})
+	}
 	return f
 }
 

@@ -93,8 +93,6 @@ var (
 	ErrTrustMode = errors.New("not available in this trust mode")
 	// ErrNoFarm means that this node has not joined a farm yet.
 	ErrNoFarm = errors.New("this node does not belong to a farm yet")
-	// ErrLastCopy means that this node is the last one of its farm, and has hosted content.
-	ErrLastCopy = errors.New("this node has the last copy of hosted content")
 	// ErrRefused means that the farm or this node is not in the state that a change of trust needs. The text says why.
 	ErrRefused = imageapi.ErrRefused
 	// ErrNotServer means that only a server may do this.

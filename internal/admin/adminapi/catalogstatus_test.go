@@ -161,7 +161,6 @@ func TestClientReceivesTheReasonOfAFailedChange(t *testing.T) {
 		{fmt.Errorf("read: %w", adminapi.ErrNoQuorum), http.StatusServiceUnavailable, "no_quorum"},
 		{adminapi.ErrHasQuorum, http.StatusConflict, "has_quorum"},
 		{fmt.Errorf("restore: %w", adminapi.ErrBadBackup), http.StatusBadRequest, "bad_backup"},
-		{adminapi.ErrLastCopy, http.StatusConflict, "last_copy"},
 		{errors.New("no space left on device"), http.StatusInternalServerError, "failed"},
 		{context.DeadlineExceeded, http.StatusGatewayTimeout, "timeout"},
 	} {

@@ -18,7 +18,6 @@ const (
 	codeFailed       = "failed"
 	codeForbidden    = "forbidden"
 	codeInternal     = "internal"
-	codeLastCopy     = "last_copy"
 	codeMethod       = "method_not_allowed"
 	codeNoFarm       = "no_farm"
 	codeNoQuorum     = "no_quorum"
@@ -65,7 +64,6 @@ var backendErrors = []struct {
 	{ErrBadBackup, http.StatusBadRequest, codeBadBackup},
 	{ErrTrustMode, http.StatusConflict, codeTrustMode},
 	{ErrNoFarm, http.StatusNotFound, codeNoFarm},
-	{ErrLastCopy, http.StatusConflict, codeLastCopy},
 	{ErrUnknownID, http.StatusNotFound, codeUnknown},
 	{ErrNotServer, http.StatusForbidden, codeNotServer},
 	{ErrRefused, http.StatusConflict, codeRefused},

@@ -30,7 +30,8 @@ func farm(t *testing.T, net *network, n int) []*node {
 	for i := range nodes {
 		nodes[i] = net.start(t, i, net.config(i, net.address(0), net.address(1)))
 	}
-	eventually(t, 10*time.Second, fmt.Sprintf("%d nodes know each other", n), func() bool {
+	// A broadcast can miss a node. That node then learns at its next full exchange.
+	eventually(t, 3*net.config(0).Timings.ExchangeInterval, fmt.Sprintf("%d nodes know each other", n), func() bool {
 		return !slices.ContainsFunc(nodes, func(nd *node) bool { return len(nd.RingMembers()) != n })
 	})
 	return nodes

@@ -54,10 +54,10 @@ func replaceAll(f *farm, servers int, startFirst bool, stop func(*node)) {
 		next := f.add(fmt.Sprint("new", i))
 		f.live()[0].push(2, 100)
 		next.awaitReady()
+		f.wantHolders("when "+next.id+" is ready, and one more server may go", 2, servers+1)
 		if startFirst {
 			stop(old)
 		}
-		f.wantHolders("after "+old.id+" was replaced", 2, servers+1)
 	}
 	time.Sleep(repairDelay + 4*settleTime)
 	f.wantHolders("in the end", 3, 3)
