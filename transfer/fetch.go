@@ -132,7 +132,7 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 		return "", err
 	}
 	defer func() { claim.Release(err == nil) }()
-	if err := s.takeOver(ctx, claim.Found); err != nil {
+	if err := s.takeOver(claim.Found); err != nil {
 		return "", err
 	}
 	if x := s.current(); x != nil {
@@ -157,7 +157,7 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 
 // takeOver continues the swarm of the nodes in found, which have parts of the blob. It uses the piece list with the most
 // midstates, and connects to the nodes. A change of list deletes this node's pieces.
-func (s *blobSwarm) takeOver(ctx context.Context, found []tracker.Holding) error {
+func (s *blobSwarm) takeOver(found []tracker.Holding) error {
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
 		mine, _ := s.content.get()
 		if mine == nil || !contradicts(h.List, mine) {

@@ -119,15 +119,6 @@ func drain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) {
 	}
 }
 
-// wantRefused fails the test unless err is an error of the admin API with that code, whose message contains text.
-func wantRefused(t *testing.T, what string, err error, code, text string) {
-	t.Helper()
-	refused, ok := errors.AsType[*adminapi.Error](err)
-	if !ok || refused.Code != code || !strings.Contains(refused.Message, text) {
-		t.Errorf("%s = %v; want the error %s about %q", what, err, code, text)
-	}
-}
-
 func TestAFarmIsRestartedHostByHostWithoutAFailedPullOrPush(t *testing.T) {
 	t.Parallel()
 	f, engines, end := rolling(t, 4, 810_000)

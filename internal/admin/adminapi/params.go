@@ -36,20 +36,6 @@ func durationParam(r *http.Request, name string, preset, least, most time.Durati
 	return value, nil
 }
 
-// intParam returns the value of the query parameter name, or preset when it is missing. A value
-// outside least to most is an error.
-func intParam(r *http.Request, name string, preset, least, most int) (int, error) {
-	text := r.URL.Query().Get(name)
-	if text == "" {
-		return preset, nil
-	}
-	value, err := strconv.Atoi(text)
-	if err != nil || value < least || value > most {
-		return 0, badRequest("%s must be a number from %d to %d", name, least, most)
-	}
-	return value, nil
-}
-
 // maxIDBytes is the longest id of a node.
 const maxIDBytes = 64
 

@@ -134,14 +134,6 @@ func (w *witness) complete(catalog string, keys map[string]string) {
 	}
 }
 
-// none fails the test if any catalog takes writes.
-func (w *witness) none() {
-	w.net.t.Helper()
-	if acked := w.end(); len(acked) != 0 {
-		w.net.t.Errorf("%d catalogs took writes; want none\n%s", len(acked), w.net.dump())
-	}
-}
-
 // Flags of the tests with random choices. After a change of how voters are chosen or how leaders are found, run them with more
 // seeds: go test ./internal/farm/catalog -seeds 5.
 var (

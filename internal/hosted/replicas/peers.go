@@ -164,7 +164,7 @@ func (p *peers) store(ctx context.Context, to member.Member, head *replicaspb.Pa
 		}
 		send := func(m any) error { return c.within(stallTimeout, func() error { return stream.SendMsg(m) }) }
 		err = sendParts(ctx, send, &p.buffers, head, from)
-		if err != nil && err != io.EOF { //nolint:errorlint // only gRPC's own io.EOF means that the server has answered early
+		if err != nil && err != io.EOF { // only gRPC's own io.EOF means that the server has answered early
 			return err
 		}
 		return c.within(commitTimeout, func() error {

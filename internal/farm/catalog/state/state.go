@@ -336,10 +336,3 @@ func (t tree[T]) first(key T) (item T, ok bool) {
 	}
 	return item, false
 }
-
-func b2i(b bool) int {
-	if b {
-		return 1
-	}
-	return 0
-}
