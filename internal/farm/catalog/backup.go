@@ -65,7 +65,7 @@ func SetAside(dir string) error {
 		return fmt.Errorf("set the catalog aside: %w; move the directory %s away to go on without it", err, dir)
 	}
 	if id.Catalog != "" && view.Written() {
-		if err := writeBackup(filepath.Join(dir, setAsideFile), view.BackupOf(id.Catalog, nil)); err != nil {
+		if err := writeSetAside(dir, id.Catalog, view); err != nil {
 			return fmt.Errorf("set the catalog aside: %w", err)
 		}
 	}
@@ -73,6 +73,21 @@ func SetAside(dir string) error {
 		return err
 	}
 	return removeState(dir)
+}
+
+// writeSetAside also keeps the backup under the catalog's own ID. The next SetAside overwrites setAsideFile, and after a wrong token
+// that would destroy the only copy of the right catalog.
+func writeSetAside(dir, catalog string, content state.View) error {
+	backup := content.BackupOf(catalog, nil)
+	if err := writeBackup(replacedPath(dir, catalog), backup); err != nil {
+		return err
+	}
+	return writeBackup(filepath.Join(dir, setAsideFile), backup)
+}
+
+// replacedPath returns the path of the backup of a catalog that this server has given up.
+func replacedPath(dir, catalog string) string {
+	return filepath.Join(dir, "replaced-"+catalog+".backup")
 }
 
 // readClosedReplica returns the content of the last snapshot and the whole log in dir.

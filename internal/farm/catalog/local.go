@@ -162,7 +162,7 @@ func (l *localReplica) keepBackup(ctx context.Context, r *replica) error {
 	if !view.Written() {
 		return nil
 	}
-	path := filepath.Join(l.cfg.Dir, "replaced-"+r.catalog+".backup")
+	path := replacedPath(l.cfg.Dir, r.catalog)
 	if err := writeBackup(path, view.BackupOf(r.catalog, nil)); err != nil {
 		return fmt.Errorf("back up the replaced catalog: %w", err)
 	}

@@ -170,3 +170,23 @@ func TestAReplacedCatalogIsKeptInABackup(t *testing.T) {
 		n.reads("r", "t", "old")
 	})
 }
+
+// The servers get a wrong token, somebody pushes, and they get the right token again.
+func TestASecondSetAsideKeepsTheFirstCatalog(t *testing.T) {
+	seeds(t, 1, func(t *testing.T, n *fakeNetwork) {
+		f := n.startServers(1)[0]
+		f.expect = 1
+		for _, content := range []string{"x", "y"} {
+			f.mustPush(content)
+			f.crash()
+			if err := SetAside(f.dir()); err != nil {
+				t.Fatal(err)
+			}
+			f.start()
+			n.ready(f)
+		}
+		if kept, _ := filepath.Glob(replacedPath(f.dir(), "*")); len(kept) != 2 {
+			t.Errorf("backups = %v; want one of each catalog", kept)
+		}
+	})
+}
