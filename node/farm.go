@@ -79,8 +79,12 @@ func (n *Node) openCatalog(streams *peers.StreamListener) (err error) {
 	if cfg.Expect == 0 && len(n.cfg.Gossip.Seeds) > 0 {
 		cfg.Expect = usualServers
 	}
+	var hasSearched func() bool
+	if len(n.cfg.Gossip.Seeds) > 0 {
+		hasSearched = n.gossip.HasSearched
+	}
 	n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, Authorizer: n.authority, Observer: lateRollout{n},
+		Farm: n.gossip, HasSearched: hasSearched, Authorizer: n.authority, Observer: lateRollout{n},
 		Attachment: n.trust.Revocations, RestoreAttachment: n.trust.MergeRevocations,
 		Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log)

@@ -161,3 +161,22 @@ func TestAHostThatDoesNotReturnFromAPowerCutIsMissed(t *testing.T) {
 	f.awaitWell()
 	f.load.checkAllPushed()
 }
+
+// P5, P13.
+func TestASecondServerOfASmallFarmIsReadyOnlyWithTheImages(t *testing.T) {
+	f := newFleet(t, "72h")
+	addServer := func() *host {
+		h := f.newHost(server)
+		h.env = []string{"P2PD_CATALOG_EXPECT=1"}
+		return f.start(h)
+	}
+	old := addServer()
+	f.awaitReady(f.add(agent), old)
+	f.must(f.load.push(interrupted, old))
+
+	fresh := addServer()
+	f.awaitReady(fresh)
+	f.kill(old)
+	f.operate(fresh, "catalog", "restore")
+	f.load.checkAllPushed()
+}

@@ -22,7 +22,7 @@ type Config struct {
 	// Server says that this node keeps a replica. An agent asks servers.
 	Server bool
 	// Expect is how many servers must see each other before one of them founds the catalog. With 0 or 1, a server founds it as soon as
-	// it starts. Default 0.
+	// it knows that no live server has one. Default 0.
 	Expect int
 
 	// Heartbeat is how long a voter waits for its leader before it stands for election. Default 2 s. The
@@ -101,6 +101,8 @@ type Parts struct {
 	Observer Observer
 	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast servers answer. Nil means a new Meter.
 	Latency *latency.Meter
+	// HasSearched reports whether the node has looked for its farm once. No catalog is founded before that. Nil means yes.
+	HasSearched func() bool
 	// Attachment returns other state of the farm that belongs in a backup: the revocations. RestoreAttachment gets it back, before
 	// the catalog is replaced. Both may be nil.
 	Attachment        func() []byte

@@ -102,14 +102,15 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 // Servers that have just started know different parts of the farm. So it is not enough that this one has the lowest ID that it knows:
 // all servers that it knows must name it as theirs.
 func (c *Catalog) mayFound() error {
-	if c.cfg.Expect <= 1 {
-		return nil
+	if c.parts.HasSearched != nil && !c.parts.HasSearched() {
+		return errors.New("this server still looks for its farm")
 	}
 	others := c.members.liveServers()
 	if len(others)+1 < c.cfg.Expect {
 		return fmt.Errorf("%d of %d servers are here: start the others, or lower catalog.expect", len(others)+1, c.cfg.Expect)
 	}
-	if founder := c.founder(); founder != c.cfg.Node {
+	foundsAlone := c.cfg.Expect <= 1
+	if founder := c.founder(); founder != c.cfg.Node && !foundsAlone {
 		return fmt.Errorf("server %s is to found it", c.members.nameOf(founder))
 	}
 	replies := c.members.recentReplies()
@@ -118,7 +119,7 @@ func (c *Catalog) mayFound() error {
 		if reply == nil {
 			return fmt.Errorf("server %s does not answer, and may have one", c.members.nameOf(id))
 		}
-		if reply.GetFounder() != c.cfg.Node {
+		if reply.GetFounder() != c.cfg.Node && !foundsAlone {
 			return fmt.Errorf("server %s knows other servers than this one", c.members.nameOf(id))
 		}
 	}

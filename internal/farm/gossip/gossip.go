@@ -40,6 +40,7 @@ type Gossip struct {
 	started     chan struct{}
 	joined      chan struct{}
 	joinedOnce  sync.Once
+	searched    atomic.Bool
 	changes     chan struct{} // the table has changed; runTimers passes that on to changed
 	changed     chan struct{}
 	selfChanged chan struct{}
@@ -159,6 +160,9 @@ func (g *Gossip) Started() <-chan struct{} { return g.started }
 
 // Joined returns a channel that is closed when this node has found another member, or has no seed but itself.
 func (g *Gossip) Joined() <-chan struct{} { return g.joined }
+
+// HasSearched reports whether each seed has answered or failed once. Before that, a node that is alone may still have a farm.
+func (g *Gossip) HasSearched() bool { return g.searched.Load() }
 
 // Changed returns a channel that receives a value after the members or the ring's members have changed. Several
 // changes within a short time give one value. Only one goroutine may receive from it.

@@ -75,6 +75,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 		case <-round.C:
 			seeds := g.otherSeeds(ctx)
 			g.contact(ctx, list, g.joinTargets(seeds))
+			g.searched.Store(true)
 			if !g.isAlone() {
 				retry.Reset()
 				round.Reset(t.RejoinInterval)
