@@ -111,6 +111,20 @@ func TestAServerThatTheCatalogHasDroppedKeepsItsPlaceUntilItIsReplaced(t *testin
 	})
 }
 
+func TestAServerThatAnOperatorRemovesLosesItsPlace(t *testing.T) {
+	inFarm(t, 4, nil, func(t *testing.T, f *farm) {
+		f.node("s1").push(20, 100)
+		time.Sleep(Default("").RepairDelay)
+		f.node("s2").kill()
+		time.Sleep(settleTime / 2)
+		f.change(func() { f.listed = slices.DeleteFunc(f.listed, func(id string) bool { return id == "s2" }) })
+		time.Sleep(settleTime)
+		f.node("s2").announce(member.Left)
+		time.Sleep(settleTime)
+		f.wantHolders("after the removal", 3, 3)
+	})
+}
+
 func TestANewServerTakesThePlaceOfOneThatGoesAfterIt(t *testing.T) {
 	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
 		f.node("s1").push(20, 100)

@@ -140,7 +140,7 @@ func (r *roster) expectedBack(delay time.Duration) []*server {
 		return nil
 	}
 	return filter(dropped, func(s *server) bool {
-		_, isKnown := r.member(s.ID)
-		return isKnown && !s.isLeaving()
+		now, isKnown := r.member(s.ID)
+		return isKnown && !s.isLeaving() && now.State != member.Left
 	})
 }
