@@ -223,7 +223,8 @@ func TestThePackage(t *testing.T) {
 		}},
 		{"hosts join a farm as the README says", func(*testing.T) {
 			for _, h := range hosts {
-				h.write("/etc/p2pd/p2pd.yaml", fmt.Sprintf("join: [%q, %q]\ntrust: {token_file: /etc/p2pd/token}\nupstreams: {ghcr.io: {}}\ncatalog: {expect: 1}",
+				// The machines have no internet. With egress: auto, status would warn about that.
+				h.write("/etc/p2pd/p2pd.yaml", fmt.Sprintf("join: [%q, %q]\ntrust: {token_file: /etc/p2pd/token}\nupstreams: {ghcr.io: {}}\ncatalog: {expect: 1}\negress: \"yes\"",
 					first.Addr().String()+":5946", second.Addr().String()+":5946"))
 				h.run("systemctl enable --now p2pd")
 			}
