@@ -66,13 +66,14 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) 
 func adminError(err error) error {
 	switch {
 	case errors.Is(err, catalog.ErrNoQuorum):
-		return fmt.Errorf("%w: %w", adminapi.ErrNoQuorum, err)
+		detail := strings.Replace(err.Error(), catalog.ErrNoQuorum.Error()+": ", "", 1)
+		return fmt.Errorf("%w: %s; see p2pctl catalog", adminapi.ErrNoQuorum, detail)
 	case errors.Is(err, catalog.ErrQuorum):
-		return fmt.Errorf("%w: %w", adminapi.ErrHasQuorum, err)
+		return adminapi.ErrHasQuorum
 	case errors.Is(err, catalog.ErrSnapshotInvalid):
 		return fmt.Errorf("%w: %w", adminapi.ErrBadBackup, err)
 	case errors.Is(err, oci.ErrDenied):
-		return fmt.Errorf("%w: %w", adminapi.ErrNotServer, err)
+		return adminapi.ErrNotServer
 	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNothingToRestore):
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}

@@ -53,7 +53,7 @@ func (a *app) restore(ctx context.Context, args []string, how adminapi.Restore) 
 	report, err := a.client.RestoreCatalog(ctx, how)
 	stop()
 	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusConflict {
-		return fmt.Errorf("%w; with --force it is replaced anyway", err)
+		return fmt.Errorf("%w; --force replaces it, and discards its images, pins and users", err)
 	}
 	if err != nil {
 		return err

@@ -93,6 +93,8 @@ func (a *app) removeToken(ctx context.Context, id string) error {
 	}
 	if len(r.Nodes) > 0 {
 		a.inform("these agents had joined with it, and are shut out until they get another token: %s", strings.Join(r.Nodes, ", "))
+	} else {
+		a.inform("the farm keeps no list of tokens, so compare this id with the token that you meant")
 	}
 	a.explainMissed(r.Missed)
 	return nil

@@ -56,8 +56,8 @@ func (g *CatalogGuard) Check(current string) error {
 	if owner == current && current != "" {
 		return nil
 	}
-	return fmt.Errorf("the hosted blobs on this server belong to an earlier catalog: run `p2pctl catalog restore` to get their images back, "+
-		"or write the word %s into %s and restart p2pd to give them up", anyCatalog, g.path)
+	return fmt.Errorf("the hosted blobs on this server belong to an earlier catalog: if that was this farm's, run `p2pctl catalog restore`; "+
+		"otherwise push the images again, write the word %s into %s and restart p2pd", anyCatalog, g.path)
 }
 
 // GuardedCatalog is the part of the catalog that a CatalogGuard uses.
