@@ -223,8 +223,7 @@ func TestThePackage(t *testing.T) {
 		}},
 		{"hosts join a farm as the README says", func(*testing.T) {
 			for _, h := range hosts {
-				// The machines have no internet. With egress: auto, status would warn about that.
-				h.write("/etc/p2pd/p2pd.yaml", fmt.Sprintf("join: [%q, %q]\ntrust: {token_file: /etc/p2pd/token}\nupstreams: {ghcr.io: {}}\ncatalog: {expect: 1}\negress: \"yes\"",
+				h.write("/etc/p2pd/p2pd.yaml", fmt.Sprintf("join: [%q, %q]\ntrust: {token_file: /etc/p2pd/token}\nupstreams: {ghcr.io: {}}\ncatalog: {expect: 1}",
 					first.Addr().String()+":5946", second.Addr().String()+":5946"))
 				h.run("systemctl enable --now p2pd")
 			}
@@ -245,7 +244,7 @@ func TestThePackage(t *testing.T) {
 			second.mustServe(func() {
 				second.write("/etc/p2pd/token", first.run("cat /root/tokens/server.token"))
 				second.run("systemctl reload p2pd") // lets p2pd read the new file
-				second.until("this node is a server", "p2pctl doctor || true")
+				second.until("", "test $(p2pctl node ls | grep -cw server) = 2")
 				second.until(": 2 members,", "p2pctl status")
 			})
 			if after := second.pid(); after != before {
