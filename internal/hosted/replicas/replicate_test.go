@@ -21,13 +21,6 @@ func TestAPushStoresABlobOnItsServers(t *testing.T) {
 			for _, size := range []int{0, 100, 2*partBytes + 1} {
 				f.node("s1").push(1, size)
 			}
-			all := f.live()
-			for _, n := range all {
-				n.kill()
-			}
-			for _, n := range all {
-				n.restart()
-			}
 			want := min(3, servers)
 			f.wantHolders("after the push", want, want+1)
 			time.Sleep(settleTime)
@@ -35,6 +28,15 @@ func TestAPushStoresABlobOnItsServers(t *testing.T) {
 			if f.repaired() != 0 {
 				t.Errorf("%d replicas were repaired; want none", f.repaired())
 			}
+			// A server that starts before the others may fetch a blob, because it finds too few replicas.
+			all := f.live()
+			for _, n := range all {
+				n.kill()
+			}
+			for _, n := range all {
+				n.restart()
+			}
+			f.wantHolders("after a restart of all servers", want, servers)
 		})
 	}
 }
