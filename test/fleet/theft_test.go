@@ -44,7 +44,7 @@ func (f *fleet) checkShutOut(thief *attacker.Attacker) {
 	}
 }
 
-// awaitTokens gives all hosts the present tokens, and waits until they use them.
+// awaitTokens gives all hosts the present tokens, and waits until a server sees that they use them.
 func (f *fleet) awaitTokens() {
 	f.t.Helper()
 	token, err := os.ReadFile(filepath.Join(f.tokens, string(agent)))
@@ -56,9 +56,9 @@ func (f *fleet) awaitTokens() {
 	id, ca := fields[1], fields[2]
 	for _, h := range f.hosts {
 		f.await("the new token on "+h.name, func(ctx context.Context) error {
-			s, err := h.status(ctx)
+			s, err := f.aServer().status(ctx)
 			for _, m := range s.Members {
-				if m.ID == s.Self && m.Node != nil && m.Node.Trust.CA == ca && (m.Server || m.Token == id) {
+				if m.Name == h.name && m.Node != nil && m.Node.Trust.CA == ca && (m.Server || m.Token == id) {
 					return nil
 				}
 			}
