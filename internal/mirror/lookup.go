@@ -41,7 +41,7 @@ func (m *Mirror) cached(s subject, r rights) (answer, bool) {
 	return m.withStoredBody(s, a)
 }
 
-// permits reports whether a look-up with r may return a.
+// permits reports whether the answer a may be served: private content needs a credential, and deleted content is never served.
 func (m *Mirror) permits(r rights, repo oci.Repository, a answer) bool {
 	if a.Gone {
 		return false

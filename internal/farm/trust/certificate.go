@@ -130,7 +130,7 @@ func timeless(subject pkix.Name) *x509.Certificate {
 	}
 }
 
-// issueNode returns the certificate of the node with a public key. The node chooses nothing else in it.
+// issueNode signs a node's certificate for a public key, and returns it as DER. The node chooses only the key.
 func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
 	template := timeless(pkix.Name{CommonName: token.NodeID(key), OrganizationalUnit: []string{role}, SerialNumber: tokenID})
 	// Nodes ignore the usage. It keeps clients that trust the farm's CA from taking a node for a registry.
