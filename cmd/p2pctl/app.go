@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -26,7 +25,6 @@ const (
 // app holds the global flags and what all commands share.
 type app struct {
 	socket, address string
-	tokenFile       string
 	output          string // table or json
 	timeout         time.Duration
 
@@ -109,8 +107,10 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 			return &exitError{exitUnreachable, err}
 		}
 		refused, ok := errors.AsType[*adminapi.Error](err)
-		if ok && refused.Status == http.StatusForbidden && !strings.HasPrefix(a.client.Address(), "unix:") {
-			err = fmt.Errorf("%w; use --socket, as a user who may open it, such as root", err)
+		notAllowed := ok && (refused.Status == http.StatusForbidden || refused.Status == http.StatusUnauthorized)
+		overHTTP := a.client.RequireSocket() != nil
+		if overHTTP && (notAllowed || errors.Is(err, adminapi.ErrNeedsSocket)) {
+			err = fmt.Errorf("%w; check that p2pd runs, and use sudo or --socket", err)
 		}
 		return &exitError{exitFailed, err}
 	}

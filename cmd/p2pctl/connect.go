@@ -3,11 +3,12 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"net"
+	"net/url"
 	"os"
 	"path/filepath"
-	"strings"
+	"strconv"
+	"syscall"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
@@ -16,19 +17,17 @@ import (
 const (
 	defaultHTTP = "http://127.0.0.1:5080"
 	addressEnv  = "P2PCTL_ADDRESS"
-	tokenEnv    = "P2PCTL_ADMIN_TOKEN_FILE"
-	// maxTokenBytes is the size of the largest file with an admin token.
-	maxTokenBytes = 4096
 	// dialTimeout is how long a connection to a unix socket may take. The kernel answers without the node.
 	dialTimeout = time.Second
 )
 
-// defaultSockets holds the sockets of an installed node, and of a node that was started in this directory.
-var defaultSockets = []string{"/run/p2pd/p2pd.sock", "/var/lib/p2pd/p2pd.sock", "./.p2pd/p2pd.sock"}
+// The directories of an installed node. Only root can create them.
+const runDir, stateDir = "/run/p2pd", "/var/lib/p2pd"
 
-// newClient returns a client for the node that the flags or the environment name, with the admin
-// token if a token file is given and the address is HTTP. It does not connect. It refuses to send
-// the token to another host, because HTTP is not encrypted.
+// defaultSockets holds the sockets of an installed node, and of a node that was started in this directory.
+var defaultSockets = []string{runDir + "/p2pd.sock", stateDir + "/p2pd.sock", "./.p2pd/p2pd.sock"}
+
+// newClient returns a client for the node that the flags or the environment name. It does not connect.
 func (a *app) newClient() (*adminapi.Client, error) {
 	address, err := a.nodeAddress()
 	if err != nil {
@@ -38,18 +37,25 @@ func (a *app) newClient() (*adminapi.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	path := cmp.Or(a.tokenFile, os.Getenv(tokenEnv))
-	if path == "" || strings.HasPrefix(address, "unix:") {
-		return client, nil
+	client.TrustedUsers, client.UserAgent = trustedUsers(), "p2pctl"
+	if user := os.Getenv("SUDO_USER"); user != "" {
+		client.UserAgent += " (sudo by " + url.PathEscape(user) + ")"
 	}
-	token, err := readToken(path)
-	if err != nil {
-		return nil, fmt.Errorf("admin token: %w", err)
+	return client, nil
+}
+
+// trustedUsers returns the IDs of the user of an installed node, and of the user who has called sudo.
+func trustedUsers() (uids []int) {
+	for _, dir := range []string{runDir, stateDir} {
+		var info syscall.Stat_t
+		if syscall.Stat(dir, &info) == nil {
+			uids = append(uids, int(info.Uid))
+		}
 	}
-	if !client.Loopback() {
-		return nil, fmt.Errorf("admin token: not sent to %s, because HTTP to another host is not encrypted", address)
+	if uid, err := strconv.Atoi(os.Getenv("SUDO_UID")); err == nil {
+		uids = append(uids, uid)
 	}
-	return client.WithToken(token), nil
+	return uids
 }
 
 // nodeAddress returns the address of the node from the flags, or else from the environment. If
@@ -88,22 +94,4 @@ func firstSocket(paths []string) string {
 		}
 	}
 	return ""
-}
-
-// readToken returns the admin token in a file of one line, without surrounding spaces.
-func readToken(path string) (string, error) {
-	file, err := os.Open(path)
-	if err != nil {
-		return "", err
-	}
-	defer func() { _ = file.Close() }()
-	raw, err := io.ReadAll(io.LimitReader(file, maxTokenBytes))
-	if err != nil {
-		return "", err
-	}
-	token := strings.TrimSpace(string(raw))
-	if token == "" || len(raw) == maxTokenBytes || strings.ContainsAny(token, "\r\n") {
-		return "", fmt.Errorf("%s must contain one line with the token", path)
-	}
-	return token, nil
 }

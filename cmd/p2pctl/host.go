@@ -72,6 +72,9 @@ type setupResult struct {
 func (a *app) setUp(ctx context.Context, e engine.Engine, undo, dryRun bool) error {
 	plan, apply, done := e.PlanUndo, e.Undo, e.Name+" has its original configuration.\n"
 	if !undo {
+		if err := a.client.RequireSocket(); err != nil {
+			return err
+		}
 		n, err := a.client.Node(ctx, a.timeout)
 		if err != nil {
 			return err

@@ -21,7 +21,7 @@ import (
 
 // startNode implements the script command "node DIR SOCKET", which serves the admin API on a unix socket until the script
 // ends. "node DIR http" serves it on loopback and sets P2PCTL_ADDRESS. The files in DIR determine the answers, see
-// fileNode. Over HTTP, the file admin-token holds the admin token.
+// fileNode.
 func startNode(ts *testscript.TestScript, neg bool, args []string) {
 	if neg || len(args) != 2 {
 		ts.Fatalf("usage: node DIR SOCKET|http")
@@ -30,9 +30,6 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 	cfg, network, address := adminapi.Default(), "unix", ts.MkAbs(args[1])
 	if args[1] == "http" {
 		network, address, cfg.Socket = "tcp", "127.0.0.1:0", "/run/p2pd/p2pd.sock"
-		if token, err := os.ReadFile(filepath.Join(dir, "admin-token")); err == nil {
-			cfg.Token = strings.TrimSpace(string(token))
-		}
 	} else {
 		cfg.UnixSocket = true
 	}

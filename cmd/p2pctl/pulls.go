@@ -32,7 +32,7 @@ those with this text in their names. With an ID it shows each layer, and what to
   next piece  the layer stopped arriving
   engine      the layer was here, and the engine or the disk set the speed
 
-Names of private images need the unix socket or the admin token.`,
+Names of private images need the unix socket.`,
 		Example: "  p2pctl pulls\n  p2pctl pulls nginx\n  p2pctl pulls 5f3a9c01",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {

@@ -18,8 +18,8 @@ environment. Otherwise p2pctl uses the first of these addresses where a node
 answers: /run/p2pd/p2pd.sock, /var/lib/p2pd/p2pd.sock, ./.p2pd/p2pd.sock,
 `+defaultHTTP+`.
 
-Over HTTP, commands that change the farm and backups need the node's admin token.
---admin-token-file names the file with the token, or else `+tokenEnv+`.
+Over HTTP, p2pctl only reads: any user of a host can listen on a free port. On a socket,
+the node must run as root, as you, or as the owner of /run/p2pd or /var/lib/p2pd.
 
 Exit codes: 0 success, 1 failure, 2 wrong usage, 3 success but the farm has a
 problem that an operator should solve, 4 no node answers.`,
@@ -31,7 +31,6 @@ problem that an operator should solve, 4 no node answers.`,
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.socket, "socket", "", "path of the node's unix socket")
 	flags.StringVar(&a.address, "address", "", "address of the node: unix:///path or http://host:port")
-	flags.StringVar(&a.tokenFile, "admin-token-file", "", "file with the node's admin token, for changes over HTTP")
 	flags.StringVarP(&a.output, "output", "o", "table", "output format: table or json")
 	flags.DurationVar(&a.timeout, "timeout", 2*time.Second, "how long nodes may take to report their status")
 	root.MarkFlagsMutuallyExclusive("socket", "address")

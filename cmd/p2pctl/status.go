@@ -113,7 +113,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	out.WriteString(v.memberTable(s, shows(adminapi.WarnRing)).String() + "\n")
 	out.WriteString(pinLines(s.Pins))
 	if s.HiddenPins > 0 {
-		line(plural(s.HiddenPins, "pin")+" not shown: names that may be private need the unix socket or the admin token", false)
+		line(plural(s.HiddenPins, "pin")+" not shown: names that may be private need the unix socket", false)
 	}
 	line(farmLine(s), false)
 	line(savingsLine(s), false)

@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -21,6 +22,8 @@ type Content struct {
 
 // A Change creates, replaces or deletes one file.
 type Change struct {
+	// Root is the directory that Path must not leave. Set it where a part of Path comes from the node. "": the directory of Path.
+	Root   string  `json:"root,omitempty"`
 	Path   string  `json:"path"`
 	Before Content `json:"before"`
 	After  Content `json:"after"`
@@ -47,7 +50,7 @@ func edit(path string, f func(text string) (string, error)) (Change, error) {
 		return Change{}, err
 	}
 	text, err := f(before.Text)
-	return Change{path, before, Content{text, true}}, inFile(path, err)
+	return Change{Path: path, Before: before, After: Content{text, true}}, inFile(path, err)
 }
 
 // inFile adds a path to err. It returns nil for nil.
@@ -61,7 +64,8 @@ func inFile(path string, err error) error {
 // reversed returns the changes that undo changes, last one first.
 func reversed(changes []Change) (back []Change) {
 	for _, c := range slices.Backward(changes) {
-		back = append(back, Change{c.Path, c.After, c.Before})
+		c.Before, c.After = c.After, c.Before
+		back = append(back, c)
 	}
 	return back
 }
@@ -80,40 +84,71 @@ func writeAll(changes []Change) (written []Change, err error) {
 	return written, nil
 }
 
-// write replaces the file with c.After atomically, or deletes it if c.After does not exist. It
-// follows a symbolic link, and keeps the mode and the owner. After an error the file is unchanged.
+// write replaces the file with c.After atomically, or deletes it if c.After does not exist. If the file itself is
+// a symbolic link, write follows it. After an error the file is unchanged.
 func (c Change) write() error {
-	path := c.Path
-	if !c.After.Exists {
-		if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return err
-		}
-		if filepath.Base(path) == hostsFile {
-			_ = syscall.Rmdir(filepath.Dir(path)) // an empty directory would hide _default from containerd
-		}
-		return nil
-	}
-	if target, err := filepath.EvalSymlinks(path); err == nil {
-		path = target
-	}
-	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+	dir := cmp.Or(c.Root, filepath.Dir(c.Path))
+	name, err := filepath.Rel(dir, c.Path)
+	if err != nil {
 		return err
 	}
+	if !c.After.Exists {
+		return inFile(c.Path, remove(dir, name))
+	}
+	return inFile(c.Path, replace(dir, name, c.After.Text))
+}
+
+// remove deletes a file below dir. A missing file is no error.
+func remove(dir, name string) error {
+	root, err := os.OpenRoot(dir)
+	if err == nil {
+		defer func() { _ = root.Close() }()
+		err = root.Remove(name)
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err == nil && filepath.Base(name) == hostsFile {
+		_ = syscall.Rmdir(filepath.Join(dir, filepath.Dir(name))) // an empty directory would hide _default from containerd
+	}
+	return err
+}
+
+// replace writes a file below dir. It keeps the mode and the owner of an existing one.
+func replace(dir, name, text string) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	root, err := os.OpenRoot(dir)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = root.Close() }()
+	if err := root.MkdirAll(filepath.Dir(name), 0o755); err != nil {
+		return err
+	}
+	old, _ := root.Lstat(name) // nil for a new file
+	if old != nil && old.Mode()&fs.ModeSymlink != 0 {
+		if target, err := filepath.EvalSymlinks(filepath.Join(dir, name)); err == nil {
+			return replace(filepath.Dir(target), filepath.Base(target), text)
+		}
+	}
 	mode := fs.FileMode(0o644)
-	if filepath.Base(path) == recordFile {
+	if name == recordFile {
 		mode = 0o600 // the original files may have passwords
 	}
-	f, err := renameio.NewPendingFile(path, renameio.WithTempDir(filepath.Dir(path)), renameio.WithStaticPermissions(mode), renameio.WithExistingPermissions())
+	f, err := renameio.NewPendingFile(name, renameio.WithRoot(root), renameio.WithStaticPermissions(mode), renameio.WithExistingPermissions())
 	if err != nil {
 		return err
 	}
 	defer func() { _ = f.Cleanup() }()
-	if old := new(syscall.Stat_t); syscall.Stat(path, old) == nil {
-		if err := f.Chown(int(old.Uid), int(old.Gid)); err != nil {
+	if old != nil {
+		owner := old.Sys().(*syscall.Stat_t)
+		if err := f.Chown(int(owner.Uid), int(owner.Gid)); err != nil {
 			return err
 		}
 	}
-	if _, err := f.WriteString(c.After.Text); err != nil {
+	if _, err := f.WriteString(text); err != nil {
 		return err
 	}
 	return f.CloseAtomicallyReplace()

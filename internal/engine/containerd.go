@@ -80,7 +80,7 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	}
 	changes := []Change{c}
 	for _, name := range m.Upstreams {
-		path := hostsPath(dir, name)
+		root, path := hostsPath(dir, name)
 		c, err := edit(path, func(text string) (string, error) {
 			if certificates, _ := filepath.Glob(filepath.Join(filepath.Dir(path), "*.c*rt")); text == "" && len(certificates) > 0 {
 				return "", fmt.Errorf("with this file, containerd would ignore %s: create the file and name the certificate in it", certificates[0])
@@ -90,6 +90,7 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 		if err != nil {
 			return nil, err
 		}
+		c.Root = root
 		if !slices.Contains(changes, c) {
 			changes = append(changes, c)
 		}
@@ -97,18 +98,18 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	return changes, nil
 }
 
-// hostsPath returns the path of the hosts.toml for a registry. It searches the directories of configPath like containerd, also for
-// _default, because a new directory would hide existing settings.
-func hostsPath(configPath, registry string) string {
+// hostsPath returns the path of the hosts.toml for a registry, and the directory of configPath that it is below. It searches like
+// containerd, also for _default, because a new directory would hide existing settings.
+func hostsPath(configPath, registry string) (root, path string) {
 	dirs := strings.Split(configPath, ":")
 	for _, dir := range dirs {
 		for _, name := range []string{registry, "_default"} {
 			if _, err := os.Stat(filepath.Join(dir, name)); err == nil {
-				return filepath.Join(dir, name, hostsFile)
+				return dir, filepath.Join(dir, name, hostsFile)
 			}
 		}
 	}
-	return filepath.Join(dirs[0], registry, hostsFile)
+	return dirs[0], filepath.Join(dirs[0], registry, hostsFile)
 }
 
 var (
@@ -200,7 +201,8 @@ func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 		return fmt.Errorf("%w: config_path is empty", ErrInactive)
 	}
 	for _, name := range m.Upstreams {
-		file, err := read(hostsPath(dir, name))
+		_, path := hostsPath(dir, name)
+		file, err := read(path)
 		if urls, _ := hosts(file.Text); !startsWith(urls, m) {
 			return cmp.Or(err, fmt.Errorf("%w for %s", ErrInactive, name))
 		}

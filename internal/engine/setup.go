@@ -12,8 +12,10 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/netip"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -26,6 +28,23 @@ type Mirror struct {
 }
 
 func (m Mirror) url() string { return "http://" + m.Address }
+
+var upstreamPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]*[a-z0-9])?(:[0-9]+)?$`)
+
+// Validate returns an error unless m has a loopback address, and host names as upstreams. Both come from the node, and root
+// writes them into paths and configuration files.
+func (m Mirror) Validate() error {
+	a, err := netip.ParseAddrPort(m.Address)
+	if err != nil || !a.Addr().IsLoopback() || a.Addr().Zone() != "" {
+		return fmt.Errorf("the node reports the registry address %q: want a loopback address without a zone", m.Address)
+	}
+	for _, name := range m.Upstreams {
+		if !upstreamPattern.MatchString(name) {
+			return fmt.Errorf("the node reports the upstream %q: want a host name", name)
+		}
+	}
+	return nil
+}
 
 // ErrInactive means that the engine answers, but does not use the mirror.
 var ErrInactive = errors.New("the mirror is not in its active configuration")
@@ -60,6 +79,9 @@ func Engines() []Engine {
 // Plan returns the changes that make the engine use m; none when the files have them already. It
 // writes nothing.
 func (e Engine) Plan(m Mirror) ([]Change, error) {
+	if err := m.Validate(); err != nil {
+		return nil, err
+	}
 	changes, err := e.plan(e, m)
 	return slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After }), err
 }
@@ -176,7 +198,7 @@ func (e Engine) planRecord(changes []Change) (Change, error) {
 		applied[c.Path] = c
 	}
 	raw, err := json.MarshalIndent(applied, "", "  ")
-	return Change{e.recordPath(), file, Content{string(raw), true}}, err
+	return Change{Path: e.recordPath(), Before: file, After: Content{string(raw), true}}, err
 }
 
 // needReload reports whether a change takes effect only after a reload. containerd reads hosts.toml for each pull.

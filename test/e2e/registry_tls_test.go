@@ -51,7 +51,7 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 		t.Fatal(err)
 	}
 	certs := filepath.Join(client.Dir(), "certs.d")
-	ca, err := hosts[1].Run(w.ctx, netfarm.Spec{Args: []string{w.programs.p2pctl, "ca", "--address", "http://127.0.0.1:5080"}})
+	ca, err := hosts[1].Run(w.ctx, netfarm.Spec{Args: []string{w.programs.p2pctl, "ca", "--socket", hosts[1].AdminSocket()}})
 	if err == nil {
 		err = os.MkdirAll(certs, 0o755)
 	}

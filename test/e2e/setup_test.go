@@ -34,7 +34,7 @@ func newShell(t *testing.T, w *world, h *netfarm.Host, engine string) *shell {
 	s := &shell{t, w, h, nil}
 	s.run("PATH=/usr/bin:/bin; mkdir -p bin " + engine + "; for p in sh cat cp cmp chmod chown stat mkfifo; do ln -s $(command -v $p) bin; done")
 	s.binds = map[string]string{"/etc/" + engine: filepath.Join(h.Dir(), engine)}
-	s.program("p2pctl", `exec `+w.programs.p2pctl+` --address http://127.0.0.1:5080 --timeout 30s "$@"`)
+	s.program("p2pctl", `exec `+w.programs.p2pctl+` --socket `+h.AdminSocket()+` --timeout 30s "$@"`)
 	s.program("sudo", `exec "$@"`)
 	return s
 }

@@ -133,7 +133,7 @@ gossip: {listen: "0.0.0.0:%d", advertise: "%s:%d"}
 admin: {listen: "127.0.0.1:5080", socket: %s}
 join: [%s]
 trust: {mode: %s}
-%s`, h.name, h.dataDir(), peerPort, h.addr, peerPort, gossipPort, h.addr, gossipPort, h.adminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
+%s`, h.name, h.dataDir(), peerPort, h.addr, peerPort, gossipPort, h.addr, gossipPort, h.AdminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
 	if err != nil {
 		return "", fmt.Errorf("configure the node on %s: %w", h.name, err)
 	}
@@ -142,14 +142,15 @@ trust: {mode: %s}
 
 func (h *Host) dataDir() string { return filepath.Join(h.dir, "p2pd") }
 
-func (h *Host) adminSocket() string { return filepath.Join(h.dir, "p2pd.sock") }
+// AdminSocket returns the path of the unix socket of the host's node.
+func (h *Host) AdminSocket() string { return filepath.Join(h.dir, "p2pd.sock") }
 
 // Admin returns the client for the admin API of the host's node, which does not have to run yet. All callers share one client,
 // so that a test that polls stays below the node's limit of connections.
 func (h *Host) Admin() (*adminapi.Client, error) { return h.admin() }
 
 func (h *Host) newAdmin() (*adminapi.Client, error) {
-	return adminapi.NewClient("unix://" + h.adminSocket())
+	return adminapi.NewClient("unix://" + h.AdminSocket())
 }
 
 // RemoveNodeData deletes the data of the host's node, which must not run.

@@ -38,6 +38,7 @@ type Node struct {
 	cfg    Config
 	listen addresses
 	secret string // admin token
+	socket string // of the admin API
 	admin  *adminapi.Client
 
 	mu      sync.Mutex
@@ -65,11 +66,10 @@ func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 		n.Name = n.listen.registry
 	}
 	n.Registry = "http://" + n.listen.registry
-	client, err := adminapi.NewClient("http://" + n.listen.admin)
-	if err != nil {
+	n.socket = filepath.Join(os.TempDir(), "p2pd-"+rand.Text()+".sock") // a path below n.Dir can be too long for a socket
+	if n.admin, err = adminapi.NewClient("unix://" + n.socket); err != nil {
 		return nil, err
 	}
-	n.admin = client.WithToken(n.secret)
 	if err := os.MkdirAll(n.Dir, 0o755); err != nil {
 		return nil, err
 	}
@@ -109,7 +109,7 @@ func (n *Node) environment() []string {
 	env := []string{
 		"P2PD_NAME=" + n.HostName, "P2PD_DATA_DIR=" + n.Dir,
 		"P2PD_REGISTRY_LISTEN=" + n.listen.registry, "P2PD_PEER_LISTEN=" + n.listen.peer, "P2PD_GOSSIP_LISTEN=" + n.listen.gossip,
-		"P2PD_ADMIN_LISTEN=" + n.listen.admin, "P2PD_ADMIN_SOCKET=", "P2PD_ADMIN_TOKEN_FILE=" + n.secretFile(),
+		"P2PD_ADMIN_LISTEN=" + n.listen.admin, "P2PD_ADMIN_SOCKET=" + n.socket, "P2PD_ADMIN_TOKEN_FILE=" + n.secretFile(),
 		"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB", // the disk may be nearly full
 	}
 	if !strings.Contains(n.cfg.Settings, "shutdown_grace") {
@@ -185,10 +185,10 @@ func (n *Node) Stop() error {
 	return nil
 }
 
-// Control returns a command that runs the program p2pctl with the node's address and admin token.
+// Control returns a command that runs the program p2pctl with the node's socket.
 func (n *Node) Control(ctx context.Context, p2pctl string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, p2pctl, args...)
-	cmd.Env = append(os.Environ(), "P2PCTL_ADDRESS=http://"+n.listen.admin, "P2PCTL_ADMIN_TOKEN_FILE="+n.secretFile())
+	cmd.Env = append(os.Environ(), "P2PCTL_ADDRESS="+n.admin.Address())
 	return cmd
 }
 

@@ -83,6 +83,9 @@ func (b *backupWriter) Write(p []byte) (int, error) {
 // BackUpCatalog writes a backup of the catalog to w and returns the number of bytes written. After
 // an error, w may hold a part of a backup, which is not valid.
 func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) {
+	if err := c.RequireSocket(); err != nil {
+		return 0, err
+	}
 	limited, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stall := time.AfterFunc(backupStall, cancel)

@@ -58,6 +58,9 @@ func (c *Client) CollectGarbage(ctx context.Context, dryRun bool) (GarbageReport
 
 // FarmCA returns the certificates of the farm's CA.
 func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (FarmCA, error) {
+	if err := c.RequireSocket(); err != nil {
+		return FarmCA{}, err
+	}
 	return get[FarmCA](ctx, c, caPath, timeout)
 }
 

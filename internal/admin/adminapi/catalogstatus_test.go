@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/http/httptest"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -206,15 +205,14 @@ func TestBackupIsCompleteOrFails(t *testing.T) {
 
 func TestBackupWithoutItsChecksumFails(t *testing.T) {
 	for name, trailer := range map[string]string{"no": "", "another": "sha-256=:AAAA:"} {
-		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		c := serveOnSocket(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Trailer", "Content-Digest")
 			_, _ = io.WriteString(w, "a proxy's cut")
 			w.Header().Set("Content-Digest", trailer)
 		}))
-		if _, err := client(t, server.URL).BackUpCatalog(t.Context(), io.Discard); err == nil || !strings.Contains(err.Error(), "wrong checksum") {
+		if _, err := c.BackUpCatalog(t.Context(), io.Discard); err == nil || !strings.Contains(err.Error(), "wrong checksum") {
 			t.Errorf("BackUpCatalog() with %s sum = %v; want an error", name, err)
 		}
-		server.Close()
 	}
 }
 

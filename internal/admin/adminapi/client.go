@@ -8,9 +8,10 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/netip"
 	"net/url"
+	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -27,11 +28,18 @@ const (
 //
 // A method with a timeout waits a little longer than that; 0 means no limit, as for methods without a timeout. All methods
 // fail with *UnreachableError when no node answers, and with *Error when the node refuses the request.
+//
+// Any user of a host can listen on a free port, and pose as its node. So a Client only reads over HTTP, and it checks who
+// listens on a unix socket. Set the exported fields before the first call.
 type Client struct {
+	// TrustedUsers holds the IDs of the users who may listen on the unix socket, beside root and the user of this process.
+	TrustedUsers []int
+	// UserAgent names the caller in the node's audit log.
+	UserAgent string
+
 	address string // as the caller gave it
 	base    string // beginning of all URLs
 	http    *http.Client
-	token   string // admin token, or ""
 }
 
 // UnreachableError means that no node answers at an address.
@@ -60,7 +68,7 @@ func NewClient(address string) (*Client, error) {
 		}
 		c.base = "http://localhost"
 		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", path)
+			return c.dialSocket(ctx, path)
 		}
 		return c, nil
 	}
@@ -73,32 +81,38 @@ func NewClient(address string) (*Client, error) {
 	return c, nil
 }
 
-// WithToken returns a copy of c that sends an admin token. Over HTTP, nodes require it for changes and backups.
-func (c *Client) WithToken(token string) *Client {
-	other := *c
-	other.token = token
-	return &other
+// dialSocket connects to a unix socket on which a trusted user listens. It asks the kernel about the connection, because the
+// file could be replaced after a check.
+func (c *Client) dialSocket(ctx context.Context, path string) (net.Conn, error) {
+	conn, err := new(net.Dialer).DialContext(ctx, "unix", path)
+	if err != nil {
+		return nil, err
+	}
+	uid, err := peerUser(conn)
+	trusted := uid == 0 || uid == os.Geteuid() || slices.Contains(c.TrustedUsers, uid)
+	if err == nil && !trusted {
+		err = fmt.Errorf("the socket belongs to user %d, who may pose as a node; if that is your node, run the command as that user", uid)
+	}
+	if err != nil {
+		_ = conn.Close()
+		return nil, &net.OpError{Op: "dial", Net: "unix", Err: err}
+	}
+	return conn, nil
+}
+
+// ErrNeedsSocket means that a Client for HTTP was asked for more than reading.
+var ErrNeedsSocket = errors.New("this command needs the node's unix socket, because any user can pose as a node over HTTP")
+
+// RequireSocket returns ErrNeedsSocket for a Client that uses HTTP. Call it before you write an answer to a file.
+func (c *Client) RequireSocket() error {
+	if strings.HasPrefix(c.address, "unix:") {
+		return nil
+	}
+	return ErrNeedsSocket
 }
 
 // Address returns the address that NewClient received.
 func (c *Client) Address() string { return c.address }
-
-// Loopback reports whether requests stay on this host, because the address is a unix socket, localhost or a loopback
-// address.
-func (c *Client) Loopback() bool {
-	if strings.HasPrefix(c.address, "unix:") {
-		return true
-	}
-	u, err := url.Parse(c.base)
-	if err != nil {
-		return false
-	}
-	if u.Hostname() == "localhost" {
-		return true
-	}
-	addr, err := netip.ParseAddr(u.Hostname())
-	return err == nil && addr.IsLoopback()
-}
 
 // documentPointer is a pointer to a document type T.
 type documentPointer[T any] interface {
@@ -135,6 +149,9 @@ func get[T any, P documentPointer[T]](ctx context.Context, c *Client, path strin
 //
 // After a broken connection the node may have made the change.
 func post[T any, P documentPointer[T]](ctx context.Context, c *Client, path string, data io.Reader, size int64) (answer T, err error) {
+	if err := c.RequireSocket(); err != nil {
+		return answer, err
+	}
 	source := &errorReader{Reader: data}
 	var sent io.Reader
 	if data != nil {
@@ -189,18 +206,13 @@ func (c *Client) fetch(ctx context.Context, method, path string, data io.Reader,
 	return res.StatusCode, body, err
 }
 
-// send sends a request and returns the response, whatever its status. It adds the admin token to
-// requests that may need it. The caller must close the body of the response.
+// send sends a request and returns the response, whatever its status. The caller must close the body of the response.
 func (c *Client) send(ctx context.Context, method, path string, data io.Reader, size int64) (*http.Response, error) {
 	req, err := http.NewRequestWithContext(ctx, method, c.base+path, http.NoBody)
 	if err != nil {
 		return nil, err
 	}
-	hasNames := strings.HasPrefix(path, pullsPath) || strings.HasPrefix(path, statusPath) // of private images
-	needsToken := method != http.MethodGet || hasNames || path == backupPath || strings.HasPrefix(path, usersPath)
-	if c.token != "" && needsToken {
-		req.Header.Set("Authorization", "Bearer "+c.token)
-	}
+	req.Header.Set("User-Agent", c.UserAgent)
 	if data != nil {
 		req.Body, req.ContentLength = io.NopCloser(data), size
 		req.Header.Set("Expect", "100-continue") // the node can refuse the request before the data is sent

@@ -19,6 +19,13 @@ import (
 // socketClient serves f on a unix socket until the test ends, and returns a client for it.
 func socketClient(t *testing.T, f adminapi.Backend) *adminapi.Client {
 	t.Helper()
+	cfg := adminapi.Default()
+	cfg.UnixSocket, cfg.Version = true, "v1.2.3"
+	return serveOnSocket(t, adminapi.New(cfg, f, nil, discard()))
+}
+
+func serveOnSocket(t *testing.T, h http.Handler) *adminapi.Client {
+	t.Helper()
 	dir, err := os.MkdirTemp("", "p2p") // the path of a socket has at most 108 bytes, and t.TempDir is longer
 	if err != nil {
 		t.Fatal(err)
@@ -29,9 +36,7 @@ func socketClient(t *testing.T, f adminapi.Backend) *adminapi.Client {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cfg := adminapi.Default()
-	cfg.UnixSocket, cfg.Version = true, "v1.2.3"
-	server := adminapi.NewServer(adminapi.New(cfg, f, nil, discard()), discard())
+	server := adminapi.NewServer(h, discard())
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(func() { _ = server.Close() })
 	return client(t, "unix://"+path)

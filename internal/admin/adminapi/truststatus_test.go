@@ -430,21 +430,13 @@ func TestBackupNeedsOperatorRights(t *testing.T) {
 			t.Errorf("GET %s without the token = %d; want 200", path, w.Code)
 		}
 	}
-	server := httptest.NewServer(with)
-	defer server.Close()
-	c, err := adminapi.NewClient(server.URL)
-	if err != nil {
-		t.Fatal(err)
-	}
-	var out bytes.Buffer
-	if _, err := c.BackUpCatalog(t.Context(), &out); err == nil || out.Len() > 0 {
-		t.Errorf("BackUpCatalog() without the token = %v with %d bytes; want a refusal", err, out.Len())
-	}
-	if _, err := c.WithToken(cfg.Token).BackUpCatalog(t.Context(), &out); err != nil || out.String() != "secret" {
-		t.Errorf("BackUpCatalog() with the token = %v, %q; want it", err, out.String())
-	}
-	if users, err := c.WithToken(cfg.Token).UsersThrough(t.Context(), "b", time.Second); err != nil || !slices.Equal(users.Users, []string{"user of b"}) {
-		t.Errorf("UsersThrough() with the token = %v, %v; want the user", users.Users, err)
+	for path, want := range map[string]string{"/v1/catalog/backup": "secret", "/v1/users?node=b": "user of b"} {
+		if w := get(with, path, says("", here)); w.Code != http.StatusUnauthorized {
+			t.Errorf("GET %s without the token = %d; want 401", path, w.Code)
+		}
+		if w := get(with, path, says(cfg.Token, here)); !strings.Contains(w.Body.String(), want) {
+			t.Errorf("GET %s with the token = %d %s; want %q", path, w.Code, w.Body, want)
+		}
 	}
 }
 

@@ -53,7 +53,8 @@ func MirrorOf(n adminapi.NodeStatus) (engine.Mirror, error) {
 			a = netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), a.Port())
 		}
 		if a.Addr().IsLoopback() {
-			return engine.Mirror{Address: a.String(), Upstreams: slices.Sorted(maps.Keys(n.Upstream.Upstreams))}, nil
+			m := engine.Mirror{Address: a.String(), Upstreams: slices.Sorted(maps.Keys(n.Upstream.Upstreams))}
+			return m, m.Validate()
 		}
 	}
 	return engine.Mirror{}, errors.New("registry.listen of the node has no loopback address")

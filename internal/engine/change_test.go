@@ -1,0 +1,40 @@
+package engine
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+func TestPlanRefusesWhatAFalseNodeReports(t *testing.T) {
+	for _, m := range []Mirror{
+		{Address: "127.0.0.1:5000", Upstreams: []string{"../../x"}},
+		{Address: "127.0.0.1:5000", Upstreams: []string{".."}},
+		{Address: "127.0.0.1:5000", Upstreams: []string{"a\n[b]"}},
+		{Address: "[::1%$(reboot)]:5000", Upstreams: []string{"docker.io"}},
+		{Address: "192.0.2.1:5000", Upstreams: []string{"docker.io"}},
+	} {
+		for _, e := range Engines() {
+			e.Dir = t.TempDir()
+			if changes, err := e.Plan(m); err == nil {
+				t.Errorf("Plan of %s for %+v = %v; want an error", e.Name, m, changes)
+			}
+		}
+	}
+}
+
+func TestAChangeCannotLeaveItsRoot(t *testing.T) {
+	outside := t.TempDir()
+	root, kept := filepath.Join(outside, "certs.d"), filepath.Join(outside, hostsFile)
+	must(t, os.Mkdir(root, 0o755))
+	must(t, os.Symlink(outside, filepath.Join(root, "link")))
+	must(t, os.WriteFile(kept, []byte("kept"), 0o644))
+	for _, dir := range []string{"..", "link"} {
+		for _, after := range []Content{{"new", true}, {}} {
+			err := Change{Root: root, Path: filepath.Join(root, dir, hostsFile), After: after}.write()
+			if got, _ := read(kept); err == nil || got.Text != "kept" {
+				t.Errorf("write of %v through %s = %v, and the file outside has %q; want an error", after, dir, err, got.Text)
+			}
+		}
+	}
+}
