@@ -90,12 +90,18 @@ const firstRequestGrace = 5 * time.Second
 // stopAccepting closes the listeners, and waits until each connection has had its first request, for at most firstRequestGrace or
 // until ctx ends. http.Server.Shutdown would close such connections without an answer.
 func (s *registryServer) stopAccepting(ctx context.Context) {
-	for _, l := range s.listeners {
-		_ = l.Close()
-	}
+	s.closeListeners()
 	ctx, cancel := context.WithTimeout(ctx, firstRequestGrace)
 	defer cancel()
 	s.accepted.waitIdle(ctx)
+}
+
+// closeListeners makes clients send their next request to the next process. It also ends connections that are kept alive.
+func (s *registryServer) closeListeners() {
+	s.http.SetKeepAlivesEnabled(false)
+	for _, l := range s.listeners {
+		_ = l.Close()
+	}
 }
 
 // A requestCounter counts the requests in progress. The zero value has none.

@@ -51,7 +51,13 @@ func (n *Node) Run(ctx context.Context) error {
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
 	servers.Go(func() error { return ignoreClosed(n.peerServer.Serve(peers.Listener(n.peerListener))) })
 	servers.Go(func() error { return n.awaitNewToken(ctx) })
-	servers.Go(func() error { n.stopServers(ctx); return nil })
+	servers.Go(func() error {
+		<-ctx.Done()
+		n.log.Info("node stops")
+		n.catalog.StepDown() // so that pushes on other nodes need not wait for an election
+		n.stopServers(context.WithoutCancel(ctx))
+		return nil
+	})
 	n.serve(ctx, servers)
 
 	// The order of shutdown: each part stops when nothing uses it any more.
@@ -106,15 +112,14 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 	n.log.Info("node serves", slog.Any("registry", n.RegistryAddresses()), slog.String("peer", n.peerListener.Addr().String()))
 }
 
-// stopServers blocks until ctx ends, and then stops the registry, the admin API and the peer port. Responses in progress get
-// Config.StopGrace to finish.
+// stopServers stops the registry, the admin API and the peer port. Responses in progress get Config.StopGrace to finish.
 func (n *Node) stopServers(ctx context.Context) {
-	<-ctx.Done()
-	grace, cancel := context.WithTimeout(context.WithoutCancel(ctx), n.cfg.StopGrace)
+	grace, cancel := context.WithTimeout(ctx, n.cfg.StopGrace)
 	defer cancel()
-	n.log.Info("node stops")
-	n.catalog.StepDown() // so that pushes on other nodes need not wait for an election
-	// The registry accepts new clients until the last moment. Otherwise they would get an error, or wait for the next process.
+	// The registry still accepts clients, so that they need not wait for the next process. It stops before the last quarter of the
+	// grace, because the end of the grace would cut their requests off.
+	lastAccept := time.AfterFunc(n.cfg.StopGrace*3/4, n.registry.closeListeners)
+	defer lastAccept.Stop()
 	n.registry.requests.waitIdle(grace)
 	force := time.AfterFunc(peerGrace, n.peerServer.Stop)
 	defer force.Stop()
@@ -133,7 +138,7 @@ func (n *Node) stopServers(ctx context.Context) {
 		})
 	}
 	stopping.Wait()
-	n.registry.requests.waitIdle(context.WithoutCancel(ctx)) // http.Server.Close does not wait for them
+	n.registry.requests.waitIdle(ctx) // http.Server.Close does not wait for them
 }
 
 // reachesUpstream reports whether the default upstream answers.

@@ -13,8 +13,10 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/pullonce/pullonce/internal/farm/trust"
@@ -111,5 +113,35 @@ func TestAClientThatHasConnectedIsAnsweredWhileTheNodeStops(t *testing.T) {
 			t.Errorf("response = %q; want that of the handler", got)
 		}
 		_ = tasks.Wait() // a closed bufconn.Listener has an error of its own
+	})
+}
+
+// Clients overlap, so the registry is never idle.
+func TestABusyNodeThatStopsAnswersAllClientsThatItAccepts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &Node{cfg: Default(""), peerServer: grpc.NewServer()}
+		slow := http.HandlerFunc(func(http.ResponseWriter, *http.Request) { time.Sleep(3 * time.Second) })
+		l := bufconn.Listen(4096)
+		n.registry.listeners = []net.Listener{l}
+		n.registry.http = registryapi.NewServer(n.cfg.Registry, n.registry.count(slow), slog.New(slog.DiscardHandler))
+		var tasks errgroup.Group
+		n.registry.serve(n.cfg.Registry, tasks.Go)
+		time.AfterFunc(1500*time.Millisecond, func() { n.stopServers(t.Context()) })
+		for {
+			c, err := l.Dial()
+			if err != nil {
+				break // this client waits for the next process
+			}
+			tasks.Go(func() error {
+				_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+				if got, _ := io.ReadAll(c); !bytes.HasPrefix(got, []byte("HTTP/1.1 200")) {
+					t.Errorf("response = %q; want that of the handler", got)
+				}
+				return nil
+			})
+			time.Sleep(time.Second)
+		}
+		_ = tasks.Wait()
+		time.Sleep(n.cfg.StopGrace) // until stopServers has returned
 	})
 }

@@ -44,13 +44,11 @@ func (f *fleet) checkShutOut(thief *attacker.Attacker) {
 	}
 }
 
-// awaitTokens gives all hosts the present tokens, and waits until a server sees that they use them. The engines pause
-// meanwhile: a node reopens with its new token, and can fail a request in that moment.
+// awaitTokens gives all hosts the present tokens, and waits until a server sees that they use them.
 func (f *fleet) awaitTokens() {
 	f.t.Helper()
 	token, err := os.ReadFile(filepath.Join(f.tokens, string(agent)))
 	f.must(err)
-	f.load.stop(f.hosts...)
 	for _, h := range f.hosts {
 		f.giveToken(h)
 	}
@@ -91,7 +89,6 @@ func TestAStolenAgentIsShutOut(t *testing.T) {
 	f.operate(f.aServer(), "token", "rm", string(oldToken))
 	f.checkShutOut(thief)
 	f.checkShutOut(thiefAgain)
-	f.load.start(f.hosts...)
 
 	late := f.newHost(agent)
 	f.write(late.name+"/token", string(oldToken))
@@ -121,7 +118,6 @@ func TestNewTokensShutOutAStolenServer(t *testing.T) {
 	f.add(server)
 	f.awaitTokens()
 	f.checkShutOut(thief)
-	f.load.start(f.hosts...)
 	f.load.publish()
 
 	if review := f.operate(f.aServer(), "catalog", "restore"); !strings.Contains(review, "alice") {

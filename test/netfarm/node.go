@@ -38,6 +38,8 @@ type NodeSpec struct {
 	Token string
 	// NoTrust runs the node without certificates. All nodes of a farm must agree in this.
 	NoTrust bool
+	// Socket listens at the registry's address. The node inherits it as from systemd, so clients wait while it restarts.
+	Socket *os.File
 }
 
 // StartNode starts p2pd on the host and waits until its admin API answers. When the node is new and others found the farm,
@@ -56,9 +58,14 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 		return nil, fmt.Errorf("get a token for %s: %w", h.name, err)
 	}
 	n := &Node{admin: admin}
+	args := []string{spec.Program, "--config", file}
+	var files []*os.File
+	if spec.Socket != nil {
+		args = append([]string{"sh", "-c", `LISTEN_PID=$$ LISTEN_FDS=1 exec "$@"`, "sh"}, args...)
+		files = append(files, spec.Socket)
+	}
 	n.Process, err = h.Start(ctx, Spec{
-		Name: "p2pd",
-		Args: []string{spec.Program, "--config", file},
+		Name: "p2pd", Args: args, Files: files,
 		// The disk of this machine may be nearly full.
 		Env: slices.Concat([]string{"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB", h.expectEnv(spec)}, join, spec.Env),
 		Ready: func(ctx context.Context) error {

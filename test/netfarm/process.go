@@ -32,6 +32,8 @@ type Spec struct {
 	Env []string
 	// Binds maps paths to files or directories of this machine that only this program sees there.
 	Binds map[string]string
+	// Files become the program's file descriptors from 3 on.
+	Files []*os.File
 	// OwnPIDs gives the program a process namespace. Then everything that it has started ends with it, as engines need.
 	OwnPIDs bool
 	// Ready reports with a nil error that the program can be used. Nil: as soon as it is started.
@@ -96,6 +98,7 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	}
 	cmd := exec.Command("/bin/sh", h.enterArgs(spec)...)
 	cmd.Dir, cmd.Stdout, cmd.Stderr = h.dir, stdout, log
+	cmd.ExtraFiles = spec.Files
 	cmd.Env = append([]string{
 		"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=" + h.dir, "TMPDIR=" + h.dir,
 		"SSL_CERT_FILE=" + h.farm.CAFile(),

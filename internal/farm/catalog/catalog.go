@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"os"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
@@ -33,6 +34,7 @@ type Catalog struct {
 
 	lastRoute atomic.Pointer[route] // for an agent that no server answers
 	readiness atomic.Pointer[error] // the result of Ready
+	starting  atomic.Bool           // see awaitStart
 	stopping  atomic.Bool           // StepDown was called
 }
 
@@ -76,6 +78,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 		outage: openOutage(cfg.Dir), pollNow: make(chan struct{}, 1),
 	}
 	c.Reader = c.ask
+	c.starting.Store(true)
 	return c, nil
 }
 
@@ -87,6 +90,7 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 // Run starts the replica that the directory has, or joins or founds a catalog, and serves until ctx ends. It closes the Catalog.
 // Call it once.
 func (c *Catalog) Run(ctx context.Context) error {
+	defer time.AfterFunc(startPatience, func() { c.starting.Store(false) }).Stop()
 	if err := c.local.resume(); err != nil {
 		return errors.Join(fmt.Errorf("run catalog: %w", err), c.Close())
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/sleep"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
@@ -24,11 +25,15 @@ type Authorizer interface {
 // loginPatience bounds a call of Grant. Hashing a password takes a part of a second, and longer while others log in.
 const loginPatience = 8 * time.Second
 
+// startPatience is how long a node that starts holds its clients' requests while it looks for the leader.
+const startPatience = 5 * time.Second
+
 // Grant returns what the login of a client of this node allows on hosted repositories. A server answers itself, and isLocal is then
 // true. An agent asks a server, also without a quorum. The error is ErrNoQuorum when none answers.
 func (c *Catalog) Grant(ctx context.Context, login access.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, loginPatience)
 	defer cancel()
+	c.awaitStart(ctx)
 	if c.cfg.Server {
 		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, login)
 		return g, true, err
@@ -44,6 +49,17 @@ func (c *Catalog) Grant(ctx context.Context, login access.Credential) (g access.
 		return nil, json.Unmarshal(reply.GetGrant(), &g)
 	})
 	return g, false, err
+}
+
+// awaitStart blocks until this node has found the leader for the first time, or has run for startPatience. Before that, it cannot
+// tell an outage from servers that gossip has not found yet. Every request for hosted content begins with Grant, so it waits here.
+func (c *Catalog) awaitStart(ctx context.Context) {
+	for c.starting.Load() && !c.hasLeader(c.route()) {
+		c.pollVoters()
+		if sleep.For(ctx, retryPause) != nil {
+			return
+		}
+	}
 }
 
 // Grant checks the login of a client of the calling agent.

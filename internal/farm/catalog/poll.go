@@ -23,6 +23,9 @@ func (c *Catalog) poll(ctx context.Context) error {
 		rt := c.route()
 		c.lastRoute.Store(&rt)
 		c.voters.wake()
+		if c.hasLeader(rt) {
+			c.starting.Store(false)
+		}
 
 		pause := c.cfg.Poll
 		switch {
@@ -69,6 +72,9 @@ func (c *Catalog) serversToAsk(all bool) []string {
 
 // follows reports whether another node leads and has answered this one. A third server's word is not enough: it may be old.
 func (c *Catalog) follows(rt route) bool { return !c.members.answeredAt(rt.leader).IsZero() }
+
+// hasLeader reports whether this node leads, or follows a leader.
+func (c *Catalog) hasLeader(rt route) bool { return rt.leader == c.cfg.Node || c.follows(rt) }
 
 // maintain does the regular chores until ctx ends. It is apart from poll, whose rounds wait for hosts that do not answer.
 func (c *Catalog) maintain(ctx context.Context) error {

@@ -1,0 +1,79 @@
+package e2e
+
+import (
+	"context"
+	"net"
+	"os"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+// Docker pulls a hosted image in a loop while its agent restarts. The test keeps the registry's socket open, as systemd does.
+func TestARestartFailsNoPull(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "dockerd", "docker")
+	hosts := w.hosts(t, "h", 2)
+	host, docker := hosts[1], w.dockerds(t, hosts[1:])[0]
+	server := w.nodes(t, hosts[:1], "")[0]
+	token, err := hosts[0].JoinToken(w.ctx, false)
+	if err != nil {
+		t.Fatal(err)
+	}
+	spec := netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: hosts[:1], Token: token, Socket: w.registrySocket(t, host)}
+	agent, err := host.StartNode(w.ctx, spec)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const name = atNode + "/team/app:1"
+	w.image(t, w.hub, "library/app", "1", images.Spec{Docker: true, Packing: images.Gzip, Layers: images.RandomLayers(62, 2048)})
+	hasCatalog(t, server, agent)
+	if err := w.dockerPublisher(1, atNode, docker).push(w.ctx, name); err != nil {
+		t.Fatal(err)
+	}
+
+	restarting, done := context.WithCancel(w.ctx)
+	var engine sync.WaitGroup
+	defer engine.Wait()
+	defer done()
+	engine.Go(func() {
+		for restarting.Err() == nil {
+			if err := docker.Pull(w.ctx, name); err != nil {
+				t.Error(err)
+			}
+		}
+	})
+	for range 2 {
+		if err := agent.Stop(time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		server.Signal(syscall.SIGSTOP) // so that the waiting request always comes before the server's first answer
+		time.AfterFunc(time.Second, func() { server.Signal(syscall.SIGCONT) })
+		if agent, err = host.StartNode(w.ctx, spec); err != nil {
+			t.Fatal(err)
+		}
+		if err := docker.Pull(w.ctx, name); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// registrySocket listens at the address of the host's registry until the test ends.
+func (w *world) registrySocket(t *testing.T, h *netfarm.Host) *os.File {
+	t.Helper()
+	l, err := h.Listen(w.ctx, "tcp", "127.0.0.1:5000")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	socket, err := l.(*net.TCPListener).File()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = socket.Close() })
+	return socket
+}
