@@ -55,6 +55,12 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	return p
 }
 
+// ReachedBy implements adminapi.Farm.
+func (o adminBackend) ReachedBy(ctx context.Context, id string) (bool, error) {
+	m, _ := o.n.gossip.Member(id) // without an address, the call fails
+	return o.n.network.PingBack(ctx, m)
+}
+
 // probeMember tests gossip over UDP, the member's peer port and clock, and the way back to this node.
 func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi.MemberProbe {
 	p := adminapi.MemberProbe{Member: m, UDP: o.n.gossip.AnswersUDP(ctx, m)}

@@ -1,11 +1,13 @@
 package node
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -45,7 +47,7 @@ type Config struct {
 	ListenRegistry func(network, address string) (net.Listener, error)
 
 	PeerListen     string // "ip:port" for connections from other nodes. Default "0.0.0.0:5947"
-	PeerAdvertise  string // "ip:port" at which other nodes reach PeerListen. Required. Port 0 stands for the port of PeerListen
+	PeerAdvertise  string // "ip:port" at which other nodes reach PeerListen; port 0 stands for its port. Default "": see findAddress
 	DiskBytes      int64  // size of the file system with DataDir, for the status; 0: unknown
 	MetricsListen  string // "ip:port" of a server that has only /metrics. Default "": none
 	AdminListen    string // "ip:port" of the admin API over HTTP; "": none. Default "127.0.0.1:5080"
@@ -100,8 +102,7 @@ const (
 	EgressAuto Egress = "auto" // the node checks by itself
 )
 
-// Default returns the configuration of a node that mirrors Docker Hub, with its data in dir. PeerAdvertise is missing: it depends
-// on the host.
+// Default returns the configuration of a node that mirrors Docker Hub, with its data in dir.
 func Default(dir string) Config {
 	registry := registryapi.Default()
 	registry.Listen = []string{"127.0.0.1:5000", "[::1]:5000"}
@@ -129,7 +130,7 @@ func (c Config) Validate() error {
 	if c.Partitions < 1 {
 		bad("%d partitions", c.Partitions)
 	}
-	for name, a := range map[string]string{"peer": c.PeerListen, "peer advertise": c.PeerAdvertise} {
+	for name, a := range map[string]string{"peer": c.PeerListen, "peer advertise": cmp.Or(c.PeerAdvertise, c.PeerListen)} {
 		if _, _, err := net.SplitHostPort(a); err != nil {
 			bad("%s address %q: %w", name, a, err)
 		}
@@ -155,6 +156,7 @@ func (c Config) complete() Config {
 		c.Name = hostName()
 	}
 	c.Store.Dir = c.DataDir
+	c.Gossip.AddressFile = filepath.Join(c.DataDir, addressesFile)
 	c.Replicas.Grace, c.Replicas.RepairDelay = c.Hosted.Grace, c.Gossip.HoldDown
 	c.Mirror.HostedPrefix, c.Mirror.PrefetchMin = c.Hosted.Prefix, c.Transfer.InlineMax
 	c.Registry.Names.HostedPrefix = c.Hosted.Prefix

@@ -40,7 +40,6 @@ func (n *Node) openGossip(self member.Member) (err error) {
 	cfg.Zone, cfg.PeerAddr = self.Zone, self.PeerAddr
 	cfg.Farm, cfg.Version = n.cfg.Farm, n.cfg.Version
 	cfg.Egress = n.cfg.Egress != EgressNo
-	cfg.AddressFile = filepath.Join(n.cfg.DataDir, addressesFile)
 	if n.cfg.Trust.Mode != trust.None {
 		n.secureGossip(&cfg)
 	}

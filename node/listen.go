@@ -124,16 +124,3 @@ func listenUnix(path string) (net.Listener, error) {
 	}
 	return l, nil
 }
-
-// advertised returns the peer address that other nodes are told: address, with port 0 replaced by the port of l.
-func advertised(address string, l net.Listener) (string, error) {
-	host, port, err := net.SplitHostPort(address)
-	if err != nil {
-		return "", fmt.Errorf("peer.advertise %q: %w", address, err)
-	}
-	if port != "0" {
-		return address, nil
-	}
-	_, port, err = net.SplitHostPort(l.Addr().String())
-	return net.JoinHostPort(host, port), err
-}

@@ -70,6 +70,7 @@ type Node struct {
 	pulls     *recorder.Recorder
 	monitor   *monitor.Monitor
 
+	route        *gossip.Route // nil when the configuration has all addresses
 	peerListener net.Listener
 	peerServer   *grpc.Server
 	registry     registryServer
@@ -112,6 +113,7 @@ func (n *Node) open(ctx context.Context) error {
 	}
 
 	// The farm.
+	n.findAddress(ctx)
 	self, err := n.listenForPeers(ctx)
 	if err != nil {
 		return err

@@ -19,8 +19,8 @@ import (
 const peerGrace = time.Second
 
 // Run runs the node until ctx ends, and returns nil when everything has stopped and the node is closed. It stops earlier with
-// ErrRestart when the token file has another token, and with the error of gossip or of a listener. A failed background task does
-// not stop the node; Run logs its error at once and returns it at the end.
+// ErrRestart when the node has another token or address, and with the error of gossip or of a listener. A failed background task
+// does not stop the node; Run logs its error at once and returns it at the end.
 func (n *Node) Run(ctx context.Context) error {
 	runStore, stopStore := newStage(ctx, n.log)
 	runTransfer, stopTransfer := newStage(ctx, n.log)
@@ -51,6 +51,7 @@ func (n *Node) Run(ctx context.Context) error {
 	servers.Go(func() error { return addressError("gossip.listen", n.cfg.Gossip.Listen, n.gossip.Run(ctx)) })
 	servers.Go(func() error { return ignoreClosed(n.peerServer.Serve(peers.Listener(n.peerListener))) })
 	servers.Go(func() error { return n.awaitNewToken(ctx) })
+	servers.Go(func() error { return n.awaitNewAddress(ctx) })
 	servers.Go(func() error {
 		<-ctx.Done()
 		n.log.Info("node stops")

@@ -18,8 +18,8 @@ import (
 )
 
 var (
-	// ErrRestart is returned by Run when the token file has another token. The caller opens the node again.
-	ErrRestart = errors.New("the node has another token and is to start again")
+	// ErrRestart is returned by Run when the node has another token or address. The caller opens the node again.
+	ErrRestart = errors.New("the node has another token or address, and is to start again")
 	// ErrTrustSetup means that a setting or a file of trust is wrong. Starting the node again does not help.
 	ErrTrustSetup = trust.ErrSetup
 )
@@ -111,7 +111,7 @@ func (n *Node) awaitNewToken(ctx context.Context) error {
 
 // joinAddresses returns the gossip addresses at which an agent can enroll: those in join, and those of members that it has met.
 func (n *Node) joinAddresses() []string {
-	known := gossip.ReadAddresses(filepath.Join(n.cfg.DataDir, addressesFile))
+	known := gossip.ReadAddresses(n.cfg.Gossip.AddressFile)
 	addresses := slices.Concat(n.cfg.Gossip.Seeds, known)
 	slices.Sort(addresses)
 	return slices.Compact(addresses)

@@ -130,6 +130,8 @@ func (n fileNode) MissingHosts(context.Context) (missing adminapi.MissingHosts) 
 	return missing
 }
 
+func (n fileNode) ReachedBy(context.Context, string) (bool, error) { return true, nil }
+
 func (n fileNode) StatusOf(context.Context, string) (adminapi.NodeStatus, error) {
 	return adminapi.NodeStatus{}, errors.New("connection refused")
 }

@@ -95,7 +95,7 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	return cmd
 }
 
-// runNode runs the node until ctx ends. When the node gets another token, runNode opens it again. The registry's sockets stay open
+// runNode runs the node until ctx ends. When the node gets another token or address, runNode opens it again. The registry's sockets stay open
 // meanwhile, so no client is refused.
 func runNode(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) error {
 	manager := newServiceManager(newLogger(cfg.Log, stderr))

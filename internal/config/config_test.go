@@ -54,11 +54,7 @@ func TestWithoutAConfigurationTheNodeMirrorsDockerHub(t *testing.T) {
 	hub.Client.AuthRealm, hub.Client.AuthService = "https://auth.docker.io/token", "registry.docker.io"
 	want.Mirror.Upstreams["docker.io"] = hub
 	// These values depend on the host.
-	want.PeerAdvertise, want.Gossip.Advertise = got.Node.PeerAdvertise, got.Node.Gossip.Advertise
 	want.Store, want.DiskBytes = got.Node.Store, got.Node.DiskBytes
-	if strings.HasPrefix(got.Node.PeerAdvertise, "127.") { // a host without a network
-		want.PeerListen, want.Gossip.Listen = "127.0.0.1:5947", "127.0.0.1:5946"
-	}
 	if !reflect.DeepEqual(got.Node, want) || got.Log != (config.Log{Level: slog.LevelInfo, Format: "auto"}) || len(got.SecretFiles) > 0 {
 		t.Errorf("Load without sources = %+v; want node\n%+v", got, want)
 	}
@@ -201,15 +197,6 @@ func TestEveryFlagIsRead(t *testing.T) {
 		c.Gossip.Listen != "127.0.0.2:3" || c.AdminSocket != "/tmp/s" || !reflect.DeepEqual(c.Gossip.Seeds, []string{"127.0.0.1:5946", "127.0.0.3:9"}) ||
 		c.Store.MaxBytes != 10<<30 || all.Log.Level != slog.LevelWarn || !reflect.DeepEqual(c.Trust, trust.Config{Mode: trust.Auto, Token: serverToken}) {
 		t.Errorf("Load of all flags = %+v", all)
-	}
-}
-
-func TestTheDefaultAddressToAdvertiseIsTheListenAddress(t *testing.T) {
-	s := empty(t)
-	s.Flags = map[string]string{"trust": "none", "peer-listen": "127.0.0.3:7000", "gossip-listen": "0.0.0.0:7001", "gossip-advertise": "10.9.8.7:7001"}
-	c := load(t, s).Node
-	if c.PeerAdvertise != "127.0.0.3:7000" || c.Gossip.Advertise != "10.9.8.7:7001" {
-		t.Errorf("advertise %s and %s; want the listen address and the configured one", c.PeerAdvertise, c.Gossip.Advertise)
 	}
 }
 

@@ -3,8 +3,6 @@ package config
 import (
 	"errors"
 	"fmt"
-	"net"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -26,13 +24,15 @@ const (
 	dockerHubService = "registry.docker.io"
 )
 
-// derive sets everything that depends on the host or on several keys: paths, addresses, sizes on
+// derive sets everything that depends on the host or on several keys: paths, sizes on
 // the disk, and the upstreams. It keeps all values that the user has set. isRoot reports whether
 // the program runs as root.
 func (l *loader) derive(isRoot bool) {
 	n := &l.settings.Node
 	l.derivePaths(isRoot)
-	l.deriveAddresses()
+	if l.isSet("registry.listen") {
+		n.OptionalListen = nil
+	}
 	l.deriveSizes()
 	if t := &n.RegistryTLS; t.Mode == "" && (t.CertFile != "" || t.KeyFile != "") {
 		t.Mode = node.TLSFiles
@@ -68,71 +68,6 @@ func (l *loader) derivePaths(isRoot bool) {
 		}
 		n.AdminSocket = filepath.Join(dir, socketName)
 	}
-}
-
-// deriveAddresses fills in missing peer and gossip addresses to advertise, from the listener or else from the host's own
-// address. It records a problem when it finds none. Without a network and seeds, it moves both default listeners to loopback.
-// If registry.listen is set, it clears OptionalListen.
-func (l *loader) deriveAddresses() {
-	n := &l.settings.Node
-	if l.isSet("registry.listen") {
-		n.OptionalListen = nil
-	}
-	own, hasNetwork := ownAddress(n.Gossip.Seeds)
-	for _, a := range []struct {
-		listen, advertise       *string
-		listenKey, advertiseKey string
-	}{
-		{&n.PeerListen, &n.PeerAdvertise, "peer.listen", "peer.advertise"},
-		{&n.Gossip.Listen, &n.Gossip.Advertise, "gossip.listen", "gossip.advertise"},
-	} {
-		listen, err := netip.ParseAddrPort(*a.listen)
-		if err != nil {
-			continue // the value was invalid, which is reported already
-		}
-		if !l.isSet(a.listenKey) && !hasNetwork && len(n.Gossip.Seeds) == 0 {
-			listen = netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), listen.Port())
-			*a.listen = listen.String()
-		}
-		switch {
-		case *a.advertise != "":
-		case !listen.Addr().IsUnspecified():
-			*a.advertise = *a.listen
-		case hasNetwork:
-			*a.advertise = netip.AddrPortFrom(own, listen.Port()).String()
-		default:
-			l.wrong(a.advertiseKey, "this host's address is not to be found: set it, such as 10.0.0.5:%d", listen.Port())
-		}
-	}
-}
-
-// ownAddress returns the address at which other hosts probably reach this one: the local address of the route to the first seed
-// that is an IP address, else the first IPv4 address of an interface other than loopback. It sends no packet. ok is false if
-// there is no such address.
-func ownAddress(seeds []string) (own netip.Addr, ok bool) {
-	for _, seed := range seeds {
-		a, err := netip.ParseAddrPort(seed)
-		if err != nil || a.Addr().IsLoopback() {
-			continue
-		}
-		conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(a))
-		if err != nil {
-			continue
-		}
-		local := conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
-		_ = conn.Close()
-		return local, true
-	}
-	addrs, err := net.InterfaceAddrs()
-	if err != nil {
-		return netip.Addr{}, false
-	}
-	for _, a := range addrs {
-		if p, err := netip.ParsePrefix(a.String()); err == nil && p.Addr().Is4() && !p.Addr().IsLoopback() && !p.Addr().IsLinkLocalUnicast() {
-			return p.Addr(), true
-		}
-	}
-	return netip.Addr{}, false
 }
 
 // deriveSizes converts the size limits of the cache and of hosted blobs into bytes. Percentages

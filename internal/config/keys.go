@@ -82,19 +82,19 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "peer.listen", Flag: "peer-listen", field: single(&n.PeerListen, "ip:port", listenAddress),
-			Help: "Address for connections from other nodes. On a host without a network the default is 127.0.0.1:5947.",
+			Help: "Address for connections from other nodes.",
 		},
 		{
-			Path: "peer.advertise", Flag: "peer-advertise", field: single(&n.PeerAdvertise, "ip:port", optional(advertiseAddress)), Default: "peer.listen, or the host's own address",
+			Path: "peer.advertise", Flag: "peer-advertise", field: single(&n.PeerAdvertise, "ip:port", optional(advertiseAddress)), Default: "peer.listen, or the address of the route to the farm",
 			Help: "Address at which other nodes reach peer.listen.",
 		},
 
 		{
 			Path: "gossip.listen", Flag: "gossip-listen", field: single(&n.Gossip.Listen, "ip:port", listenAddress),
-			Help: "Address for gossip over UDP and TCP, by which nodes learn about each other. On a host without a network the default is 127.0.0.1:5946.",
+			Help: "Address for gossip over UDP and TCP, by which nodes learn about each other.",
 		},
 		{
-			Path: "gossip.advertise", Flag: "gossip-advertise", field: single(&n.Gossip.Advertise, "ip:port", optional(advertiseAddress)), Default: "gossip.listen, or the host's own address",
+			Path: "gossip.advertise", Flag: "gossip-advertise", field: single(&n.Gossip.Advertise, "ip:port", optional(advertiseAddress)), Default: "gossip.listen, or the address of the route to the farm",
 			Help: "Address at which other nodes reach gossip.listen.",
 		},
 		{

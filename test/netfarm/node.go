@@ -38,6 +38,8 @@ type NodeSpec struct {
 	Token string
 	// NoTrust runs the node without certificates. All nodes of a farm must agree in this.
 	NoTrust bool
+	// FindsAddress leaves the addresses to advertise out of the configuration.
+	FindsAddress bool
 	// Socket listens at the registry's address. The node inherits it as from systemd, so clients wait while it restarts.
 	Socket *os.File
 }
@@ -131,16 +133,20 @@ func (h *Host) WriteNodeConfig(spec NodeSpec) (string, error) {
 	if spec.NoTrust {
 		mode = "none"
 	}
+	peer, gossip := fmt.Sprintf("%s:%d", h.addr, peerPort), fmt.Sprintf("%s:%d", h.addr, gossipPort)
+	if spec.FindsAddress {
+		peer, gossip = "", ""
+	}
 	file := filepath.Join(h.dir, "p2pd.yaml")
 	err := writeFile(file, fmt.Sprintf(`name: %q
 data_dir: %s
 registry: {listen: "127.0.0.1:5000"}
-peer: {listen: "0.0.0.0:%d", advertise: "%s:%d"}
-gossip: {listen: "0.0.0.0:%d", advertise: "%s:%d"}
+peer: {listen: "0.0.0.0:%d", advertise: %q}
+gossip: {listen: "0.0.0.0:%d", advertise: %q}
 admin: {listen: "127.0.0.1:5080", socket: %s}
 join: [%s]
 trust: {mode: %s}
-%s`, h.name, h.dataDir(), peerPort, h.addr, peerPort, gossipPort, h.addr, gossipPort, h.AdminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
+%s`, h.name, h.dataDir(), peerPort, peer, gossipPort, gossip, h.AdminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
 	if err != nil {
 		return "", fmt.Errorf("configure the node on %s: %w", h.name, err)
 	}

@@ -67,3 +67,17 @@ func TestWhereHostsComeAndGoAMissingOneIsNoAlarmAndLeavesTheRing(t *testing.T) {
 		return state == "" && members == 2
 	})
 }
+
+func TestANodeThatOthersCannotReachSaysSo(t *testing.T) {
+	t.Parallel()
+	const wrong = "127.0.0.1:1"
+	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Change: func(i int, c *node.Config) {
+		if i == 1 {
+			c.PeerAdvertise = wrong
+		}
+	}})
+	f.Eventually("a warning with the address", func() bool {
+		s, _ := statusAt(t, f.Nodes[1], "")
+		return s.Degraded && strings.Contains(s.Summary, "on node-1, other members cannot reach it at "+wrong)
+	})
+}

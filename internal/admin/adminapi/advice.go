@@ -32,7 +32,7 @@ var warningKinds = [...]warningKind{
 	{WarnEngine, "run `p2pctl doctor` on that host"},
 	{WarnTrust, "see `p2pctl node ls`"},
 	{WarnAccess, "add a user with `p2pctl user add`; from then on a push needs a login"},
-	{WarnRing, "if it lasts for minutes, check that gossip.listen is open for UDP and TCP"},
+	{WarnRing, "check that gossip.listen is open for UDP and TCP"},
 }
 
 // WarningKinds returns all kinds of warnings, the most urgent first.

@@ -67,8 +67,8 @@ func (s *FarmStatus) notify(kind, memberID, text string) {
 	s.Warnings = append(s.Warnings, Warning{Kind: kind, Member: memberID, Text: truncate(text)})
 }
 
-// checkMember adds warnings to s, and marks the farm as degraded, when the member did not answer, reports alarms or ring
-// disagreements, or uses another ring than most members. Where hosts come and go, a missing one gives no warning.
+// checkMember adds warnings to s, and marks the farm as degraded, when the member did not answer, or reports alarms or lasting ring
+// disagreements. Rings differ for some seconds after each restart. Where hosts come and go, a missing one gives no warning.
 func (s *FarmStatus) checkMember(m MemberStatus) {
 	if s.isExpectedLoss(m) {
 		return
@@ -85,9 +85,6 @@ func (s *FarmStatus) checkMember(m MemberStatus) {
 		if alarm != m.Node.Store.Alarm {
 			s.warn(WarnAlarm, m.ID, alarm)
 		}
-	}
-	if hash := m.Node.Ring.Hash; s.Ring.Differs(hash) {
-		s.warn(WarnRing, m.ID, fmt.Sprintf("its ring is %s, but most members have %s; this is normal for some seconds after the farm has changed", hash, s.Ring.Hash))
 	}
 	for _, id := range m.Node.RingDisagreements {
 		s.warn(WarnRing, m.ID, "its ring has differed from that of "+id+" for more than a minute")

@@ -35,6 +35,8 @@ type Farm interface {
 	MissingHosts(ctx context.Context) MissingHosts
 	// StatusOf asks another member for its status.
 	StatusOf(ctx context.Context, memberID string) (NodeStatus, error)
+	// ReachedBy asks another member whether it reaches this node at its advertised peer address.
+	ReachedBy(ctx context.Context, memberID string) (bool, error)
 	// FarmSavings returns the sum of the savings of the members in s, and of members that have answered earlier.
 	FarmSavings(s *FarmStatus) Savings
 	// Pins returns the farm's pins, sorted. Without private it leaves out those of private images, and counts them in hidden.

@@ -70,6 +70,8 @@ func (f *testFarm) Members() []member.Member {
 
 func (f *testFarm) MissingHosts(context.Context) adminapi.MissingHosts { return f.missing }
 
+func (f *testFarm) ReachedBy(context.Context, string) (bool, error) { return true, nil }
+
 func (f *testFarm) StatusOf(ctx context.Context, id string) (adminapi.NodeStatus, error) {
 	f.asked.Store(id, true)
 	now := f.atOnce.Add(1)

@@ -15,6 +15,7 @@ import (
 
 const (
 	maxQueries    = 64  // members that are asked at the same time
+	maxPingBacks  = 3   // members that are asked whether they reach this node
 	maxErrorBytes = 300 // longest error text in a document
 )
 
@@ -43,6 +44,9 @@ func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*FarmStat
 	}
 	s.assess()
 	s.checkNetwork()
+	if isUnreachable(asking, farm, self, s.Members) {
+		s.warn(WarnNetwork, self.ID, "other members cannot reach it at "+self.Addresses.Peer+": open that TCP port, or correct peer.advertise")
+	}
 	s.checkHostList()
 	s.explain()
 	s.Savings = farm.FarmSavings(s)
@@ -53,6 +57,32 @@ func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*FarmStat
 // sortedMembers returns all members ordered by id.
 func sortedMembers(farm Farm) []member.Member {
 	return slices.SortedFunc(slices.Values(farm.Members()), func(a, b member.Member) int { return strings.Compare(a.ID, b.ID) })
+}
+
+// isUnreachable reports whether other members fail to reach this node, although it reaches them. It asks only members with the
+// same ring, because others may not have heard of this node yet.
+func isUnreachable(ctx context.Context, farm Farm, self NodeStatus, members []MemberStatus) bool {
+	if self.State != string(member.Active) {
+		return false
+	}
+	failures := 0
+	for _, m := range members {
+		if m.ID == self.ID || m.Node == nil || m.Node.Ring.Hash != self.Ring.Hash {
+			continue
+		}
+		reached, err := farm.ReachedBy(ctx, m.ID)
+		if reached {
+			return false
+		}
+		if err != nil {
+			break
+		}
+		failures++
+		if failures == maxPingBacks {
+			break
+		}
+	}
+	return failures > 0
 }
 
 // queryMembers asks the live members for their status, at most maxQueries at the same time, and returns their entries by ID.

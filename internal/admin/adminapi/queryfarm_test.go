@@ -183,7 +183,7 @@ func TestAStatusWithoutAnyServerIsDegraded(t *testing.T) {
 	}
 }
 
-func TestAlarmsAndDifferentRingsDegradeTheFarm(t *testing.T) {
+func TestAlarmsAndLastingRingDifferencesDegradeTheFarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFarm(testMember{id: "a"}, testMember{id: "b"}, testMember{id: "c"}, testMember{id: "d"})
 		f.members[0].node.Ring.Hash = "00000000000000bb"
@@ -196,7 +196,6 @@ func TestAlarmsAndDifferentRingsDegradeTheFarm(t *testing.T) {
 		want := []adminapi.Warning{
 			{Kind: adminapi.WarnAlarm, Member: "b", Text: "disk full"},
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
-			{Kind: adminapi.WarnRing, Member: "a", Text: "its ring is 00000000000000bb, but most members have 00000000000000aa; this is normal for some seconds after the farm has changed"},
 			{Kind: adminapi.WarnRing, Member: "d", Text: "its ring has differed from that of a for more than a minute"},
 			{Kind: adminapi.WarnTrust, Text: "trust mode is none on 1 of 4 members: anyone who can reach their ports is a server of the farm"},
 		}
@@ -207,6 +206,14 @@ func TestAlarmsAndDifferentRingsDegradeTheFarm(t *testing.T) {
 			t.Errorf("degraded %v, ring %+v; want true and the ring of most", s.Degraded, s.Ring)
 		}
 	})
+}
+
+func TestARingThatDiffersAfterARestartRaisesNothing(t *testing.T) {
+	f := newFarm(testMember{id: "a"}, testMember{id: "b"}, testMember{id: "c"})
+	f.members[1].node.Ring.Hash = "00000000000000bb"
+	if s, _ := queryFarm(t, f); s.Degraded || len(s.Warnings) > 0 {
+		t.Errorf("degraded %v, warnings %v; want none", s.Degraded, s.Warnings)
+	}
 }
 
 func TestTrustModeNoneDoesNotDegradeTheFarm(t *testing.T) {

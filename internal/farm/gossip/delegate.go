@@ -66,6 +66,9 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 	}
 	before := d.table.update(m, time.Now())
 	d.removeIfBlocked(m)
+	if before.BootID != m.BootID { // else the short differences after two restarts would look like a lasting one
+		d.ringHashes.forget(func(id string) bool { return id != m.ID })
+	}
 	if before.State != m.State || before.BootID != m.BootID {
 		d.log.LogAttrs(context.Background(), slog.LevelInfo, "member changed", memberAttrs(m)...)
 	}

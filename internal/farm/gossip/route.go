@@ -1,0 +1,123 @@
+package gossip
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	routeCheck    = 2 * time.Second // time between two checks of a route
+	lookupTimeout = time.Second     // for the names of all seeds; it delays the start of a node while DNS is down
+)
+
+// A Route says from which of its addresses this host reaches the farm. The node advertises that address. The first interface would
+// often be a bridge such as docker0, which has the same address on all hosts.
+type Route struct {
+	From netip.Addr
+	to   netip.Addr // a seed or member; invalid when From is a guess
+}
+
+// FindRoute returns the route to the seeds of cfg. Without one it returns the route to a known member, then the default route, and
+// then any address of this host. It sends no packet, except to DNS.
+func FindRoute(ctx context.Context, cfg Config) Route {
+	if r, ok := findRoute(ctx, cfg); ok {
+		return r
+	}
+	return Route{From: anyHostAddress()}
+}
+
+// AwaitChange blocks until this host reaches the farm from another address than r.From, and returns that address. A host that
+// loses its routes keeps its address. It returns false when ctx ends.
+func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
+	for sleep.For(ctx, routeCheck) == nil {
+		if from, ok := sourceAddress(r.to); ok && from == r.From {
+			continue // so that an idle node asks no DNS server
+		}
+		found, ok := findRoute(ctx, cfg)
+		if !ok {
+			continue
+		}
+		if found.From != r.From {
+			return found.From, true
+		}
+		r = found
+	}
+	return netip.Addr{}, false
+}
+
+// findRoute prefers seeds to members. Two hosts that followed each other's addresses could swap their networks again and again.
+func findRoute(ctx context.Context, cfg Config) (Route, bool) {
+	listen, _ := netip.ParseAddrPort(cfg.Listen) // Validate reports an error
+	route := func(to netip.Addr) (Route, bool) {
+		if listen.Addr().Is4() && !to.Is4() {
+			return Route{}, false
+		}
+		from, ok := sourceAddress(to)
+		return Route{From: from, to: to}, ok
+	}
+	for _, seed := range seedAddresses(ctx, cfg.Seeds) {
+		if r, ok := route(seed); ok {
+			return r, true
+		}
+	}
+	for _, address := range ReadAddresses(cfg.AddressFile) {
+		r, ok := route(netip.MustParseAddrPort(address).Addr())
+		if ok && r.From != r.to { // a member may advertise a bridge that this host has too
+			return r, true
+		}
+	}
+	for _, outside := range []string{"192.0.2.1", "2001:db8::1"} { // reserved for documentation, so only a default route leads there
+		if r, ok := route(netip.MustParseAddr(outside)); ok {
+			return Route{From: r.From}, true
+		}
+	}
+	return Route{}, false
+}
+
+// seedAddresses returns the IP addresses of the seeds, in the same order at each call. DNS servers rotate their answers.
+func seedAddresses(ctx context.Context, seeds []string) []netip.Addr {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	var all []netip.Addr
+	for _, seed := range seeds {
+		host, _, _ := parseSeed(seed)                              // Validate reports an error
+		ips, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host) // join logs an error
+		for i := range ips {
+			ips[i] = ips[i].Unmap()
+		}
+		slices.SortFunc(ips, netip.Addr.Compare)
+		all = append(all, ips...)
+	}
+	return all
+}
+
+// sourceAddress asks the kernel from which address it would send to another host. It returns false without such a route.
+func sourceAddress(to netip.Addr) (netip.Addr, bool) {
+	if !to.IsValid() || to.IsLoopback() || to.Zone() != "" {
+		return netip.Addr{}, false
+	}
+	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, DefaultPort)))
+	if err != nil {
+		return netip.Addr{}, false
+	}
+	defer func() { _ = conn.Close() }()
+	from := conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
+	return from, from.Zone() == ""
+}
+
+// anyHostAddress returns the first IPv4 address of this host that others could reach, or else that of loopback.
+func anyHostAddress() netip.Addr {
+	all, _ := net.InterfaceAddrs()
+	for _, a := range all {
+		prefix, err := netip.ParsePrefix(a.String())
+		if err == nil && prefix.Addr().Is4() && prefix.Addr().IsGlobalUnicast() {
+			return prefix.Addr()
+		}
+	}
+	return netip.AddrFrom4([4]byte{127, 0, 0, 1})
+}

@@ -1,0 +1,56 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+)
+
+// findAddress fills in the addresses to advertise that are not configured. Each is the address of its listener. For a listener on
+// all addresses, it is the one from which this host reaches the farm.
+func (n *Node) findAddress(ctx context.Context) {
+	advertise := func(address string) string {
+		a, err := netip.ParseAddrPort(address)
+		if err != nil || !a.Addr().IsUnspecified() {
+			return address
+		}
+		if n.route == nil {
+			n.route = new(gossip.FindRoute(ctx, n.cfg.Gossip))
+		}
+		return netip.AddrPortFrom(n.route.From, a.Port()).String()
+	}
+	n.cfg.PeerAdvertise = advertise(cmp.Or(n.cfg.PeerAdvertise, n.cfg.PeerListen))
+	n.cfg.Gossip.Advertise = advertise(cmp.Or(n.cfg.Gossip.Advertise, n.cfg.Gossip.Listen))
+}
+
+// awaitNewAddress returns ErrRestart when the result of findAddress is out of date, because memberlist cannot change its address.
+// It returns nil when ctx ends.
+func (n *Node) awaitNewAddress(ctx context.Context) error {
+	if n.route == nil {
+		return nil
+	}
+	address, changed := n.route.AwaitChange(ctx, n.cfg.Gossip)
+	if !changed {
+		return nil
+	}
+	n.log.LogAttrs(ctx, slog.LevelInfo, "node restarts with another address", slog.Any("old", n.route.From), slog.Any("new", address))
+	return ErrRestart
+}
+
+// advertised returns the peer address that other nodes are told: address, with port 0 replaced by the port of l.
+func advertised(address string, l net.Listener) (string, error) {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return "", fmt.Errorf("peer.advertise %q: %w", address, err)
+	}
+	if port != "0" {
+		return address, nil
+	}
+	_, port, err = net.SplitHostPort(l.Addr().String())
+	return net.JoinHostPort(host, port), err
+}

@@ -1,0 +1,70 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+// Each host has docker0 before its real interface, no default route, and no configured address. The first has no join either.
+func TestNodesAdvertiseTheAddressOfTheirRouteToTheFarm(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	hosts := w.hosts(t, "h", 2)
+	nodes := make([]*netfarm.Node, len(hosts))
+	for i, h := range hosts {
+		// Addresses are listed in the order of their interfaces, and only lo comes before eth0.
+		w.ip(t, h, "addr add 172.17.0.1/16 dev lo")
+		spec := netfarm.NodeSpec{Program: w.programs.p2pd, FindsAddress: true}
+		if i > 0 {
+			spec.Seeds, spec.Env = hosts[:1], []string{"P2PD_JOIN=seed.example"}
+		}
+		err := h.Resolve(map[string]netip.Addr{"seed.example": hosts[0].Addr()})
+		if err == nil {
+			nodes[i], err = h.StartNode(w.ctx, spec)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.awaitAddresses(t, nodes, map[string]string{"h1": hosts[0].Addr().String(), "h2": hosts[1].Addr().String()})
+
+	w.ip(t, hosts[1], "addr flush dev eth0")
+	w.ip(t, hosts[1], "addr add 10.77.0.222/24 dev eth0")
+	w.awaitAddresses(t, nodes, map[string]string{"h1": hosts[0].Addr().String(), "h2": "10.77.0.222"})
+}
+
+// ip runs a command of iproute2's ip on a host.
+func (w *world) ip(t *testing.T, h *netfarm.Host, command string) {
+	t.Helper()
+	if _, err := h.Run(w.ctx, netfarm.Spec{Args: strings.Fields("ip " + command)}); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// awaitAddresses waits until the nodes are one farm, in which each name has its IP address.
+func (w *world) awaitAddresses(t *testing.T, nodes []*netfarm.Node, want map[string]string) {
+	t.Helper()
+	for _, n := range nodes {
+		err := process.Poll(w.ctx, func(ctx context.Context) error {
+			s, err := n.Status(ctx)
+			if err != nil {
+				return err
+			}
+			for _, m := range s.Members {
+				if m.PeerAddr != want[m.Name]+":5947" || m.GossipAddr != want[m.Name]+":5946" {
+					return fmt.Errorf("%s advertises %s and %s; want %s", m.Name, m.PeerAddr, m.GossipAddr, want[m.Name])
+				}
+			}
+			return netfarm.CheckFarm(s, len(nodes))
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+}
