@@ -66,18 +66,23 @@ func exits(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// ports VARIABLE... sets each variable to a port of $HOST that nothing listens on.
+// ports VARIABLE... sets each variable to a port of $HOST that nothing listens on, and that the story has not got before.
 func ports(ts *testscript.TestScript, neg bool, args []string) {
 	if neg {
 		ts.Fatalf("usage: ports VARIABLE...")
 	}
-	for _, name := range args {
+	for len(args) > 0 {
 		l, err := net.Listen("tcp", ts.Getenv("HOST")+":0")
 		ts.Check(err)
-		defer func() { _ = l.Close() }() // all are open at once, so that no two are the same
+		ts.Check(l.Close())
 		_, port, err := net.SplitHostPort(l.Addr().String())
 		ts.Check(err)
-		ts.Setenv(name, port)
+		if ts.Getenv("GIVEN_"+port) != "" {
+			continue
+		}
+		ts.Setenv("GIVEN_"+port, "yes")
+		ts.Setenv(args[0], port)
+		args = args[1:]
 	}
 }
 
