@@ -85,7 +85,7 @@ func (n *Node) openCatalog(streams *peers.StreamListener) (err error) {
 	n.catalog, err = catalog.Open(cfg, catalog.Parts{
 		Farm: n.gossip, HasSearched: hasSearched, Authorizer: n.authority, Observer: lateRollout{n},
 		Attachment: n.trust.Revocations, RestoreAttachment: n.trust.MergeRevocations,
-		Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
+		Disk: n.store, Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log)
 	return err
 }

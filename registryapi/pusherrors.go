@@ -38,6 +38,7 @@ var pushFailures = []struct {
 	{errUploadTaken, &errorResponse{status: http.StatusConflict, code: codeUploadInvalid, message: "another request goes on with this upload"}},
 	{errTooSlow, &errorResponse{status: http.StatusRequestTimeout, code: codeUploadInvalid, message: "sent too slowly"}},
 	{catalog.ErrNoQuorum, noQuorum},
+	{blobstore.ErrHangs, &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "the disk of the server hangs", retryAfter: retryBusy}},
 	{blobstore.ErrNotStored, &errorResponse{status: http.StatusInsufficientStorage, code: codeUnavailable, message: "no space left for hosted content on the server: see hosted.max_size and hosted.min_free"}},
 	{blobstore.ErrTooManyUploads, busy},
 	{blobstore.ErrBusy, busy},

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -27,6 +28,9 @@ type Config struct {
 	ScrubRate     int64         // bytes a second that are verified in the background; default 2 MiB, 0: none
 	SyncInterval  time.Duration // how often partial blobs and the index are written to disk; default 1 s
 	PartialTTL    time.Duration // a partial blob that was not used for this time is deleted; default 24 h
+
+	HangTimeout time.Duration // an operation of this length shows that the disk hangs, unless a probe gets through; default 3 s
+	Syscalls    disk.Syscalls // default disk.Kernel; tests replace them
 
 	MemoryWindow int64         // bytes that one partial blob keeps in memory when it cannot use the disk; default 16 MiB
 	MemoryTotal  int64         // bytes that all such partial blobs share, with at least two pieces for each; default 64 MiB
@@ -56,7 +60,7 @@ func Default(dir string) Config {
 	return Config{
 		Dir: dir, HighMark: 0.95, LowMark: 0.85,
 		ScrubInterval: 7 * 24 * time.Hour, ScrubRate: 2 << 20,
-		SyncInterval: time.Second, PartialTTL: 24 * time.Hour,
+		SyncInterval: time.Second, PartialTTL: 24 * time.Hour, HangTimeout: 3 * time.Second, Syscalls: disk.Kernel{},
 		MemoryWindow: 16 << 20, MemoryTotal: 64 << 20, MemoryStall: 10 * time.Second,
 		ManifestCache: 8 << 20, MaxRecords: 50_000, MaxRecordBytes: 64 << 20,
 		MaxUploads: 4096, UploadExpiry: 24 * time.Hour,
@@ -72,6 +76,8 @@ func (c Config) withDefaults() Config {
 	fill(&c.ScrubInterval, d.ScrubInterval)
 	fill(&c.SyncInterval, d.SyncInterval)
 	fill(&c.PartialTTL, d.PartialTTL)
+	fill(&c.HangTimeout, d.HangTimeout)
+	fill(&c.Syscalls, d.Syscalls)
 	fill(&c.MemoryWindow, d.MemoryWindow)
 	fill(&c.MemoryTotal, d.MemoryTotal)
 	fill(&c.MemoryStall, d.MemoryStall)
@@ -111,7 +117,7 @@ func (c Config) Validate() error {
 	for name, v := range map[string]time.Duration{
 		"scrub interval": f.ScrubInterval, "sync interval": f.SyncInterval,
 		"time to keep partial blobs": f.PartialTTL, "memory stall": f.MemoryStall,
-		"time to keep uploads": f.UploadExpiry,
+		"time to keep uploads": f.UploadExpiry, "hang timeout": f.HangTimeout,
 	} {
 		check(v > 0, "%s %v is negative", name, v)
 	}

@@ -16,8 +16,8 @@
 // disk are verified at the first read after a start and again once per scrub interval. When a piece is wrong, the blob
 // becomes partial, and only this piece is fetched again.
 //
-// Pushed blobs are hosted: they are never evicted. When the disk is full, broken or read-only, partial blobs are kept
-// in memory with a bounded window of pieces, so that pulls continue without caching. Usage then shows an alarm.
+// Pushed blobs are hosted: they are never evicted. When the disk is full, broken, read-only or hangs, partial blobs are
+// kept in memory with a bounded window of pieces, so that pulls continue without caching. Usage then shows an alarm.
 //
 // Fetching pieces, verifying them as they arrive and access control are left to other packages. A Store, a Blob and a
 // Partial may be shared by goroutines. A Reader, a PartialReader, an Upload and a Follower belong to one goroutine

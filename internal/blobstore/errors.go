@@ -19,6 +19,8 @@ var (
 	// ErrNotStored reports that the bytes were right but not stored: the disk is full, broken or read-only, or the
 	// budget is too small.
 	ErrNotStored = disk.ErrNotStored
+	// ErrHangs reports that the disk does not answer, see Store.Hangs. It comes together with ErrNotStored.
+	ErrHangs = disk.ErrHangs
 	// ErrDropped reports that the partial blob was dropped.
 	ErrDropped = errors.New("partial blob was dropped")
 	// ErrIncomplete reports that pieces of the partial blob are missing.

@@ -19,12 +19,13 @@ type faultyDisk struct {
 // OpenFaulty opens a store whose disk fails where fault returns an error. The operations are open, create, read, write,
 // truncate, sync and rename.
 func OpenFaulty(cfg Config, log *slog.Logger, fault func(op, name string) error) (*Store, error) {
-	return open(cfg, log, faultyDisk{fault: fault})
+	return OpenOn(cfg, log, faultyDisk{fault: fault})
 }
 
 // OpenOn opens a store that uses calls for its disk.
 func OpenOn(cfg Config, log *slog.Logger, calls disk.Syscalls) (*Store, error) {
-	return open(cfg, log, calls)
+	cfg.Syscalls = calls
+	return Open(cfg, log)
 }
 
 func (d faultyDisk) Open(root *os.Root, name string, flag int) (*os.File, error) {

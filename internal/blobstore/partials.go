@@ -73,7 +73,7 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrWhole)
 	}
 	p = newPartial(ps, l)
-	if ps.takeClosed(d) {
+	if !errors.Is(noSpace, ErrHangs) && ps.takeClosed(d) {
 		p.resume()
 	}
 	if noSpace != nil {
@@ -99,6 +99,9 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	if _, err := ps.blobs.find(d); isOpen || err == nil {
 		return func() {}, nil
 	}
+	if ps.dir.Hangs() {
+		return func() {}, ErrHangs
+	}
 	return ps.space.Reserve(need, d)
 }
 
@@ -110,7 +113,7 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	if p, err := ps.openAgain(d); err != nil || p != nil {
 		return p, err
 	}
-	if ps.takeClosed(d) {
+	if !ps.dir.Hangs() && ps.takeClosed(d) {
 		if st, err := ps.readState(d); err == nil {
 			p := newPartial(ps, st.list)
 			p.resume()

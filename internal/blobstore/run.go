@@ -57,6 +57,7 @@ func (s *Store) wakeEviction() {
 // save writes the changes of partial blobs and the index to disk. It replaces a damaged index. When the disk
 // fails, it raises an alarm.
 func (s *Store) save() {
+	defer s.dir.Watch()() // the index opens its file itself
 	s.partials.save()
 	if s.index.Damaged() {
 		if err := s.refillIndex(); err != nil {

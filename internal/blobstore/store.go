@@ -3,7 +3,6 @@ package blobstore
 import (
 	"errors"
 	"fmt"
-	"hash/maphash"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -43,15 +42,12 @@ type Store struct {
 // Open opens the store in cfg.Dir and creates it when it is missing. It finishes or deletes what a crash interrupted,
 // and builds a lost or damaged index again. The error is a *LockedError when another process has the directory open. A
 // disk that cannot be written is no error: the store then raises an alarm. The caller runs Run and calls Close.
-func Open(cfg Config, log *slog.Logger) (*Store, error) { return open(cfg, log, disk.Kernel{}) }
-
-// open opens the store as Open describes. It writes to the disk through calls, which a test can make fail.
-func open(cfg Config, log *slog.Logger, calls disk.Syscalls) (*Store, error) {
+func Open(cfg Config, log *slog.Logger) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
-	dir, err := disk.Open(cfg.Dir, calls)
+	dir, err := disk.Open(cfg.Dir, cfg.Syscalls, cfg.HangTimeout)
 	if err != nil {
 		return nil, fmt.Errorf("open blob store: %w", err)
 	}
@@ -134,6 +130,14 @@ func (s *Store) Close() error {
 	return s.closeError
 }
 
+// Hangs reports whether the disk hangs. The store then keeps new blobs in memory and refuses new uploads. Operations that have
+// begun wait for the disk. Hangs never blocks.
+func (s *Store) Hangs() bool { return s.dir.Hangs() }
+
+// WatchDisk lets the store notice a hang in an operation that another package does on the same disk. The caller calls done at
+// the end of the operation.
+func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }
+
 // Delete deletes a whole blob with its metadata, and a partial blob unless somebody has it open.
 // Open readers can continue. A missing blob is no error.
 func (s *Store) Delete(d oci.Digest) error {
@@ -162,7 +166,8 @@ func (s *Store) deleteLocked(d oci.Digest) error {
 }
 
 // put stores data as whole blob d. If the blob is whole already, put only adds o to its metadata. It fails with an
-// *oci.MismatchError when data does not have digest d, and with ErrNotStored when the disk does not store it.
+// *oci.MismatchError when data does not have digest d, and with ErrNotStored when the disk does not store it. The
+// caller must not change data afterwards: a disk that hangs may store it later.
 func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 	size := int64(len(data))
 	l := piece.Issue(d, size, piece.SizeFor(size), s.cfg.Issuer)
@@ -173,10 +178,13 @@ func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 			return fmt.Errorf("put blob %s: %w", d, err)
 		}
 	}
-	if found, err := s.addOrigin(d, o); found {
-		return err
-	}
-	if err := s.write(l, data, o); err != nil {
+	err := s.dir.Unless(func() error {
+		if found, err := s.addOrigin(d, o); found {
+			return err
+		}
+		return s.write(l, data, o)
+	}, nil)
+	if err != nil {
 		s.alarm.raise("blob not stored", err)
 		return fmt.Errorf("put blob %s: %w: %w", d, ErrNotStored, err)
 	}
@@ -282,18 +290,39 @@ func (s *Store) demote(v *verification, i int) bool {
 	return true
 }
 
-// digestLocks serializes changes to the files of a blob. Locks are held during I/O. Digests share 64 locks, so nobody
-// may hold two.
+// digestLocks serializes changes to the files of a blob. Locks are held during I/O. Each digest has its own, so that an
+// operation that hangs blocks no other blob. Nobody may hold two.
 type digestLocks struct {
-	seed  maphash.Seed
-	locks [64]sync.Mutex
+	mu    sync.Mutex
+	inUse map[oci.Digest]*digestLock
 }
 
-func newDigestLocks() *digestLocks { return &digestLocks{seed: maphash.MakeSeed()} }
+type digestLock struct {
+	sync.Mutex
+	users int // that hold it or wait for it; the mu of digestLocks guards it
+}
+
+func newDigestLocks() *digestLocks { return &digestLocks{inUse: make(map[oci.Digest]*digestLock)} }
 
 // lock blocks until nobody else changes the files of blob d. The caller must call unlock.
-func (l *digestLocks) lock(d oci.Digest) (unlock func()) {
-	mu := &l.locks[maphash.String(l.seed, d.String())%uint64(len(l.locks))]
-	mu.Lock()
-	return mu.Unlock
+func (ls *digestLocks) lock(d oci.Digest) (unlock func()) {
+	ls.mu.Lock()
+	l := ls.inUse[d]
+	if l == nil {
+		l = &digestLock{}
+		ls.inUse[d] = l
+	}
+	l.users++
+	ls.mu.Unlock()
+
+	l.Lock()
+	return func() {
+		l.Unlock()
+		ls.mu.Lock()
+		defer ls.mu.Unlock()
+		l.users--
+		if l.users == 0 {
+			delete(ls.inUse, d)
+		}
+	}
 }

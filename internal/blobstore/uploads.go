@@ -2,6 +2,8 @@ package blobstore
 
 import (
 	"context"
+	"errors"
+	"fmt"
 
 	"github.com/pullonce/pullonce/internal/blobstore/upload"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -26,24 +28,32 @@ type Follower = upload.Follower
 // take the upload, ErrTooManyUploads when Config.MaxUploads are in progress, and oci.ErrDigestInvalid for an unknown
 // algorithm.
 func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, error) {
-	return s.wrapUpload(s.uploads.Start(repo, algorithm))
+	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Start(repo, algorithm) })
 }
 
 // StartPeerUpload starts the upload of a blob that a peer sends. Nobody can resume it, and a
 // restart deletes it. The caller bounds how many there are. It reserves disk space for size bytes;
 // -1 means that the size is not known. The errors are those of StartUpload.
 func (s *Store) StartPeerUpload(algorithm string, size int64) (*Upload, error) {
-	return s.wrapUpload(s.uploads.StartPeer(algorithm, size))
+	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.StartPeer(algorithm, size) })
 }
 
 // ResumeUpload opens an upload that was started before, by this process or an earlier one. It continues at Offset. The
 // errors are oci.ErrNotFound when there is none of this id, and ErrBusy when somebody has it open.
 func (s *Store) ResumeUpload(id string) (*Upload, error) {
-	return s.wrapUpload(s.uploads.Resume(id))
+	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Resume(id) })
 }
 
-// wrapUpload returns u with the methods that need the whole store, or err if that is not nil.
-func (s *Store) wrapUpload(u *upload.Upload, err error) (*Upload, error) {
+// openUpload returns the result of open, with the methods that need the whole store. It does not wait for a disk that hangs.
+func (s *Store) openUpload(open func() (*upload.Upload, error)) (*Upload, error) {
+	var u *upload.Upload
+	err := s.dir.Unless(func() (err error) {
+		u, err = open()
+		return err
+	}, func() { _ = u.Close() })
+	if errors.Is(err, ErrHangs) {
+		return nil, fmt.Errorf("open upload: %w: %w", ErrNotStored, err)
+	}
 	if err != nil {
 		return nil, err
 	}

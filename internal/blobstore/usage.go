@@ -46,6 +46,9 @@ func (s *Store) Stats() Stats {
 // alarm. FreeBytes is -1 when the free space cannot be read.
 func (s *Store) Usage() Usage {
 	u := Usage{MaxBytes: s.cfg.MaxBytes, InMemory: int(s.partials.inMemory.Load()), Alarm: s.alarm.message()}
+	if s.Hangs() {
+		u.Alarm = "the disk of " + s.cfg.Dir + " hangs: this node stores nothing, and other nodes do its work"
+	}
 	s.blobs.mu.RLock()
 	u.Blobs, u.Bytes = len(s.blobs.entries), s.blobs.bytes
 	u.Hosted, u.HostedBytes = len(s.blobs.hosted), s.blobs.hostedBytes

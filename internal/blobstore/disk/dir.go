@@ -20,9 +20,10 @@ import (
 // TempSuffix ends the names of files that are still being written. After a crash they can be deleted.
 const TempSuffix = ".tmp"
 
-// A Dir is a directory that this process has locked. It also offers ReadAt, WriteAt, Truncate and Sync of Syscalls.
+// A Dir is a directory that this process has locked. Its Watchdog watches all operations that need the disk.
 type Dir struct {
-	Syscalls
+	*Watchdog
+	calls Syscalls
 	path  string
 	root  *os.Root
 	lock  *os.File // nil on a read-only file system
@@ -32,7 +33,7 @@ type Dir struct {
 // Open opens the data directory at path and locks it for this process. It creates the directory if
 // it is missing. It returns a *LockedError when another process has the lock. On a read-only file
 // system it succeeds without a lock. The caller must close the Dir.
-func Open(path string, calls Syscalls) (*Dir, error) {
+func Open(path string, calls Syscalls, hangTimeout time.Duration) (*Dir, error) {
 	if err := os.MkdirAll(path, 0o755); err != nil && !errors.Is(err, syscall.EROFS) {
 		return nil, err
 	}
@@ -45,7 +46,17 @@ func Open(path string, calls Syscalls) (*Dir, error) {
 		_ = root.Close()
 		return nil, err
 	}
-	return &Dir{Syscalls: calls, path: path, root: root, lock: lock}, nil
+	d := &Dir{calls: calls, path: path, root: root, lock: lock}
+	d.Watchdog = newWatchdog(hangTimeout, d.probe)
+	return d, nil
+}
+
+// probe writes the lock file again. That allocates no block, so it does not wait for the file system's journal. An error is an
+// answer too.
+func (d *Dir) probe() {
+	if d.lock != nil && d.calls.WriteAt(d.lock, 0, lockContent()) == nil {
+		_ = d.calls.Sync(d.lock)
+	}
 }
 
 // Close unlocks the directory. Open files stay usable.
@@ -62,23 +73,55 @@ func (d *Dir) Path(name string) string { return path.Join(d.path, name) }
 
 // Open opens a file with the flags of os.OpenFile.
 func (d *Dir) Open(name string, flag int) (*os.File, error) {
-	return d.Syscalls.Open(d.root, name, flag)
+	defer d.Watch()()
+	return d.calls.Open(d.root, name, flag)
+}
+
+// ReadAt fills data from offset off. A file that is too short is an error.
+func (d *Dir) ReadAt(f *os.File, data []byte, off int64) error {
+	defer d.Watch()()
+	return d.calls.ReadAt(f, data, off)
+}
+
+// WriteAt writes the parts one after the other to f, starting at offset off.
+func (d *Dir) WriteAt(f *os.File, off int64, parts ...[]byte) error {
+	defer d.Watch()()
+	return d.calls.WriteAt(f, off, parts...)
+}
+
+// Truncate sets the size of f.
+func (d *Dir) Truncate(f *os.File, size int64) error {
+	defer d.Watch()()
+	return d.calls.Truncate(f, size)
+}
+
+// Sync blocks until the data of f is on disk.
+func (d *Dir) Sync(f *os.File) error {
+	defer d.Watch()()
+	return d.calls.Sync(f)
 }
 
 // Rename moves a file and replaces the one that has the new name. SyncDir makes the change durable.
-func (d *Dir) Rename(from, to string) error { return d.Syscalls.Rename(d.root, from, to) }
+func (d *Dir) Rename(from, to string) error {
+	defer d.Watch()()
+	return d.calls.Rename(d.root, from, to)
+}
 
 // Free returns the bytes that the file system still has for ordinary processes.
-func (d *Dir) Free() (int64, error) { return d.Syscalls.Free(d.path) }
+func (d *Dir) Free() (int64, error) { return d.calls.Free(d.path) }
 
 // Chmod changes the permissions of a file.
-func (d *Dir) Chmod(name string, mode fs.FileMode) error { return d.root.Chmod(name, mode) }
+func (d *Dir) Chmod(name string, mode fs.FileMode) error {
+	defer d.Watch()()
+	return d.root.Chmod(name, mode)
+}
 
 // Stat describes a file. The error is fs.ErrNotExist when there is none.
 func (d *Dir) Stat(name string) (fs.FileInfo, error) { return d.root.Stat(name) }
 
 // Remove deletes a file or an empty directory. A missing file is no error.
 func (d *Dir) Remove(name string) error {
+	defer d.Watch()()
 	if err := d.root.Remove(name); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -123,6 +166,7 @@ func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 // MakeDirs creates the directory name and its missing parents. It syncs each parent that it
 // changes, so that the new directory survives a power cut. An existing directory is no error.
 func (d *Dir) MakeDirs(name string) error {
+	defer d.Watch()()
 	if _, err := d.root.Stat(name); err == nil {
 		return nil
 	}
@@ -140,6 +184,7 @@ func (d *Dir) MakeDirs(name string) error {
 
 // SyncDir blocks until the names in a directory have reached the disk.
 func (d *Dir) SyncDir(name string) error {
+	defer d.Watch()()
 	f, err := d.root.Open(name)
 	if err != nil {
 		return err
@@ -159,7 +204,7 @@ func (d *Dir) Replace(name string, data []byte, sync bool) error {
 		err = d.Rename(temp, name)
 	}
 	if err != nil {
-		_ = d.root.Remove(temp)
+		_ = d.Remove(temp)
 		return fmt.Errorf("write %s: %w", name, err)
 	}
 	return nil
@@ -170,7 +215,7 @@ func (d *Dir) Replace(name string, data []byte, sync bool) error {
 func (d *Dir) WriteTemp(parent string, data []byte) (name string, err error) {
 	name = fmt.Sprintf("%s/put-%d-%d%s", parent, time.Now().UnixNano(), d.temps.Add(1), TempSuffix)
 	if err := d.write(name, os.O_EXCL, data, true); err != nil {
-		_ = d.root.Remove(name)
+		_ = d.Remove(name)
 		return "", fmt.Errorf("write %s: %w", name, err)
 	}
 	return name, nil

@@ -44,9 +44,12 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 	}
 	// The process id only helps in error messages: a full disk must not keep a node from starting.
 	_ = f.Truncate(0)
-	_, _ = f.WriteAt([]byte(strconv.Itoa(os.Getpid())+"\n"), 0)
+	_, _ = f.WriteAt(lockContent(), 0)
+	_ = f.Sync() // allocates the block that probes write
 	return f, nil
 }
+
+func lockContent() []byte { return []byte(strconv.Itoa(os.Getpid()) + "\n") }
 
 // unlockFile releases the lock of f and closes f. Closing alone is not enough while this process starts a program: the child
 // holds the lock until its exec.

@@ -30,7 +30,7 @@ func calledBy(ctx context.Context, id string) context.Context {
 func TestAStreamInAnothersNameIsRefused(t *testing.T) {
 	for id, refused := range map[string]bool{"a": false, "mallory": true, "": true} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLayer("c", "rb", Config{Node: "b"}, Parts{})
+			l := newLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
 			defer l.Close()
 			here, there := net.Pipe()
 			defer here.Close()
@@ -63,7 +63,7 @@ func TestAStreamToAnotherNodeThanWasMeantIsClosed(t *testing.T) {
 		here, there := net.Pipe()
 		defer there.Close()
 		dial := func(context.Context, string) (net.Conn, error) { return certified{here, "mallory"}, nil }
-		l := newLayer("c", "ra", Config{Node: "a"}, Parts{Dial: dial, Farm: oneMember{}})
+		l := newLayer("c", "ra", Config{Node: "a"}, Parts{Disk: unwatchedDisk{}, Dial: dial, Farm: oneMember{}})
 		defer l.Close()
 		if c, err := l.Dial(replicaAddress("rb", "b"), time.Second); err == nil {
 			_ = c.Close()

@@ -70,6 +70,9 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if parts.Latency == nil {
 		parts.Latency = &latency.Meter{}
 	}
+	if parts.Disk == nil {
+		parts.Disk = unwatchedDisk{}
+	}
 	ms := &members{cfg: cfg, parts: parts, answers: map[string]answer{}}
 	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
 	c := &Catalog{

@@ -101,6 +101,8 @@ type Parts struct {
 	Observer Observer
 	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast servers answer. Nil means a new Meter.
 	Latency *latency.Meter
+	// Disk watches the disk of Config.Dir. Nil means that it never hangs.
+	Disk Disk
 	// HasSearched reports whether the node has looked for its farm once. No catalog is founded before that. Nil means yes.
 	HasSearched func() bool
 	// Attachment returns other state of the farm that belongs in a backup: the revocations. RestoreAttachment gets it back, before
@@ -114,6 +116,18 @@ type Parts struct {
 	// Conn returns a connection for calls to the node with that peer address. The caller does not close it.
 	Conn func(address string) (grpc.ClientConnInterface, error)
 }
+
+// A Disk notices when the disk hangs; see package blobstore.
+type Disk interface {
+	// WatchDisk watches one operation. The caller calls done at its end.
+	WatchDisk() (done func())
+	Hangs() bool
+}
+
+type unwatchedDisk struct{}
+
+func (unwatchedDisk) WatchDisk() func() { return func() {} }
+func (unwatchedDisk) Hangs() bool       { return false }
 
 // Farm lists the farm's members. Its methods are called often and must not block.
 type Farm interface {

@@ -29,9 +29,10 @@ var appliedKey = []byte("applied")
 // returns nil, the data is on disk. Goroutines may share a logStore.
 type logStore struct {
 	db          *bolt.DB
-	dir         string                // of the file; db.Path is not safe beside Close
-	beforeWrite func() error          // called before entries are written; nil outside of tests
-	rpc         time.Duration         // how long a leader waits for an answer
+	dir         string        // of the file; db.Path is not safe beside Close
+	beforeWrite func() error  // called before entries are written; nil outside of tests
+	rpc         time.Duration // how long a leader waits for an answer
+	disk        Disk
 	failed      atomic.Pointer[error] // of the last write; nil after a success
 }
 
@@ -56,11 +57,16 @@ func openLogStore(path string, cfg Config) (s *logStore, err error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open raft log: %w", err), db.Close())
 	}
-	return &logStore{db: db, dir: filepath.Dir(path), beforeWrite: cfg.BeforeSync, rpc: cfg.RPC}, nil
+	return &logStore{db: db, dir: filepath.Dir(path), beforeWrite: cfg.BeforeSync, rpc: cfg.RPC, disk: unwatchedDisk{}}, nil
 }
 
 // update runs change in one write transaction and returns its error. After an error it blocks for a while; see noteWrite.
-func (s *logStore) update(change func(*bolt.Tx) error) error { return s.noteWrite(s.db.Update(change)) }
+func (s *logStore) update(change func(*bolt.Tx) error) error {
+	done := s.disk.WatchDisk()
+	err := s.db.Update(change)
+	done()
+	return s.noteWrite(err)
+}
 
 // noteWrite stores err, the result of a write, in s.failed and returns it. After an error it first sleeps for 1.5 times Config.RPC,
 // so that the leader sees a timeout and no refusal. After each refusal raft would send older entries, down to a snapshot that the

@@ -76,6 +76,7 @@ func (r *replica) start() error {
 	if r.store, err = openLogStore(filepath.Join(r.cfg.Dir, logFile), r.cfg); err != nil {
 		return err
 	}
+	r.store.disk = r.layer.disk
 	snapshots, err := openSnapshots(r.cfg.Dir, r.log)
 	if err != nil {
 		return err

@@ -41,6 +41,7 @@ func parseReplicaAddress(a raft.ServerAddress) (name, node string) {
 type layer struct {
 	catalog, name, node string
 	farm                Farm
+	disk                Disk
 	dial                func(ctx context.Context, address string) (net.Conn, error)
 	arrived             chan net.Conn
 	closed              chan struct{}
@@ -53,7 +54,7 @@ type layer struct {
 // newLayer returns the stream layer of the replica with that name. It opens nothing.
 func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
 	return &layer{
-		catalog: catalog, name: name, node: cfg.Node, farm: parts.Farm, dial: parts.Dial,
+		catalog: catalog, name: name, node: cfg.Node, farm: parts.Farm, disk: parts.Disk, dial: parts.Dial,
 		arrived: make(chan net.Conn), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{},
 	}
 }
@@ -62,6 +63,16 @@ func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
 type trackedConn struct {
 	net.Conn
 	layer *layer
+}
+
+var errDiskHangs = errors.New("the disk of this server hangs")
+
+// Write sends nothing while the disk hangs. Raft's heartbeats need no disk, so a leader that cannot write would stay leader.
+func (t *trackedConn) Write(b []byte) (int, error) {
+	if t.layer.disk.Hangs() {
+		return 0, errDiskHangs
+	}
+	return t.Conn.Write(b)
 }
 
 // Close closes the stream and removes it from its layer.

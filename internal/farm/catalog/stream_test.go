@@ -28,7 +28,7 @@ func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := newLayer("c", "rb", Config{Node: "b"}, Parts{})
+				l := newLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
 				defer l.Close()
 				here, there := net.Pipe()
 				defer here.Close()

@@ -1,0 +1,105 @@
+package disk
+
+import (
+	"errors"
+	"sync"
+	"time"
+)
+
+// ErrHangs reports that the disk does not answer.
+var ErrHangs = errors.New("the disk hangs")
+
+// A Watchdog tells a disk that hangs from one that is only busy. When an operation takes long, it rewrites and syncs one
+// block. A busy disk does that soon. The disk hangs from the timeout until that probe ends. An idle disk is never probed.
+type Watchdog struct {
+	timeout time.Duration // from the start of an operation until the disk hangs
+	probe   func()
+
+	mu      sync.Mutex
+	probing bool
+	hangs   chan struct{} // closed while the disk hangs
+}
+
+func newWatchdog(timeout time.Duration, probe func()) *Watchdog {
+	return &Watchdog{timeout: timeout, probe: probe, hangs: make(chan struct{})}
+}
+
+// Watch watches one operation on the disk. The caller calls done at its end.
+func (w *Watchdog) Watch() (done func()) {
+	ended := make(chan struct{})
+	overdue := time.AfterFunc(w.timeout/3, func() {
+		for {
+			w.runProbe()
+			select {
+			case <-ended:
+				return
+			case <-time.After(w.timeout / 3):
+			}
+		}
+	})
+	return func() {
+		overdue.Stop()
+		close(ended)
+	}
+}
+
+// runProbe blocks until the disk has answered. It returns at once when another probe runs.
+func (w *Watchdog) runProbe() {
+	w.mu.Lock()
+	isRunning, hangs := w.probing, w.hangs
+	w.probing = true
+	w.mu.Unlock()
+	if isRunning {
+		return
+	}
+	late := time.AfterFunc(w.timeout*2/3, func() { close(hangs) })
+	w.probe()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.probing = false
+	if !late.Stop() {
+		w.hangs = make(chan struct{})
+	}
+}
+
+func (w *Watchdog) untilHang() <-chan struct{} {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.hangs
+}
+
+// Hangs reports whether the disk hangs now. It never blocks.
+func (w *Watchdog) Hangs() bool {
+	select {
+	case <-w.untilHang():
+		return true
+	default:
+		return false
+	}
+}
+
+// Unless returns the result of work, or ErrHangs as soon as the disk hangs. No system call can be cancelled, so work may then
+// go on in the background. If it still succeeds, Unless calls undo, which may be nil.
+func (w *Watchdog) Unless(work func() error, undo func()) error {
+	if w.Hangs() {
+		return ErrHangs
+	}
+	result, abandoned := make(chan error), make(chan struct{})
+	go func() {
+		err := work()
+		select {
+		case result <- err:
+		case <-abandoned:
+			if err == nil && undo != nil {
+				undo()
+			}
+		}
+	}()
+	select {
+	case err := <-result:
+		return err
+	case <-w.untilHang():
+		close(abandoned)
+		return ErrHangs
+	}
+}
