@@ -19,11 +19,8 @@ func (h *Handler) blob(w *response, r *http.Request, q request) error {
 	if r.Method == http.MethodHead || cached {
 		return h.statBlob(w, r, q, etag, cached)
 	}
-	ctx, cancel := context.WithCancelCause(r.Context())
-	defer cancel(nil)
-	// This timer limits the time to the first byte. blobWriter then uses it for the time between two bytes.
-	sourceTimer := time.AfterFunc(time.Until(w.start.Add(h.cfg.FirstByteTimeout)), func() { cancel(errNoFirstByte) })
-	defer sourceTimer.Stop()
+	ctx, watchdog := w.meter.Watch(r.Context(), h.cfg.FirstByteTimeout, errNoFirstByte)
+	defer watchdog.Stop()
 
 	spans := requestedSpans(r.Header, etag)
 	b, err := h.registry.Blob(ctx, q.repo, q.d, spans != nil)
@@ -45,7 +42,7 @@ func (h *Handler) blob(w *response, r *http.Request, q request) error {
 		status = http.StatusPartialContent
 	}
 	s := &blobWriter{
-		w: w, control: http.NewResponseController(w.ResponseWriter), status: status, remaining: selected.length(), sourceTimer: sourceTimer,
+		w: w, control: http.NewResponseController(w.ResponseWriter), status: status, remaining: selected.length(), watchdog: watchdog,
 		stallTimeout: h.cfg.StallTimeout, clientTimeout: h.cfg.ClientTimeout,
 	}
 	n := s.remaining
@@ -63,12 +60,13 @@ func (h *Handler) blob(w *response, r *http.Request, q request) error {
 // sendBlob sends the status, the headers and the selected bytes of b. When it returns an error, nothing of the response has
 // been sent. After a later error it logs the error and panics with http.ErrAbortHandler, which closes the connection.
 func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, selected selection) error {
+	var err error
 	if b.Size() > 0 {
-		if err := b.Ready(ctx, selected.parts); err != nil {
-			return contextError(ctx, err)
-		}
+		err = h.awaitFirstByte(ctx, s, b, selected)
 	}
-	err := s.writeSelection(ctx, b, selected)
+	if err == nil {
+		err = s.writeSelection(ctx, b, selected)
+	}
 	if err == nil {
 		err = s.start(0) // an empty blob writes nothing
 	}
@@ -88,6 +86,21 @@ func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, se
 	h.log.LogAttrs(ctx, level, "blob response aborted", slog.Int64("missing", s.remaining),
 		slog.Any("error", err))
 	panic(http.ErrAbortHandler)
+}
+
+// awaitFirstByte blocks until b has the first selected byte. Until then the client can still get an error status. But when the wait
+// outlasts Config.FirstByteTimeout by half, the blob is only slow, and the headers are sent: containerd waits 30 s for them.
+func (h *Handler) awaitFirstByte(ctx context.Context, s *blobWriter, b mirror.Blob, selected selection) error {
+	sent := make(chan struct{})
+	early := time.AfterFunc(time.Until(s.w.start.Add(h.cfg.FirstByteTimeout*3/2)), func() {
+		defer close(sent)
+		s.clientGone = s.start(-1) != nil
+	})
+	err := b.Ready(ctx, selected.parts)
+	if !early.Stop() {
+		<-sent
+	}
+	return err
 }
 
 // contextError returns the cause of ctx if that has ended, and err otherwise.

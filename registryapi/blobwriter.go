@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/progress"
 )
 
 const (
@@ -26,11 +27,11 @@ var errOverrun = errors.New("blob wrote more bytes than asked for")
 // blobWriter writes the body of a blob response. It sends the headers with the first byte, limits the time without
 // progress of the source and of the client separately, and never sends more bytes than announced.
 type blobWriter struct {
-	w           *response
-	control     *http.ResponseController
-	setHeader   func()      // sets the headers of a successful response
-	status      int         // of a successful response
-	sourceTimer *time.Timer // runs while the next bytes are awaited; it cancels the context of WriteRange
+	w         *response
+	control   *http.ResponseController
+	setHeader func()             // sets the headers of a successful response
+	status    int                // of a successful response
+	watchdog  *progress.Watchdog // runs while the next bytes are awaited; it cancels the context of WriteRange
 
 	stallTimeout  time.Duration
 	clientTimeout time.Duration
@@ -105,8 +106,8 @@ func (s *blobWriter) Write(p []byte) (int, error) {
 	if int64(len(p)) > s.part {
 		return 0, errOverrun
 	}
-	s.sourceTimer.Stop()
-	defer s.sourceTimer.Reset(s.stallTimeout)
+	s.watchdog.Pause()
+	defer s.watchdog.Restart(s.stallTimeout)
 	if err := s.start(int64(len(p))); err != nil {
 		s.clientGone = true
 		return 0, err
@@ -143,8 +144,8 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 	if limited.N > s.part {
 		return 0, errOverrun
 	}
-	s.sourceTimer.Stop()
-	defer s.sourceTimer.Reset(s.stallTimeout)
+	s.watchdog.Pause()
+	defer s.watchdog.Restart(s.stallTimeout)
 	if err := s.start(-1); err != nil { // sends the headers separately: sendFile must know the number of sent file bytes
 		s.clientGone = true
 		return 0, err

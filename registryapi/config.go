@@ -20,8 +20,8 @@ type Config struct {
 	// permitted. Other names are refused, which prevents access by web pages through DNS rebinding.
 	Hosts []string
 
-	// FirstByteTimeout limits the time until the status of a response is sent. Default 10 s: dockerd waits for 15 s and
-	// containerd for 30 s.
+	// FirstByteTimeout is the time without progress after which a client gets an error instead of a response. Default 10 s:
+	// dockerd waits for 15 s and containerd for 30 s. Package progress defines what progress is.
 	FirstByteTimeout time.Duration
 	// StallTimeout is the time without progress after which a response is aborted. Default 20 s.
 	StallTimeout time.Duration

@@ -52,8 +52,8 @@ type errorResponse struct {
 
 func (f *errorResponse) Error() string { return fmt.Sprintf("%s: %s %s", f.code, f.message, f.detail) }
 
-// errNoFirstByte is the cause of contexts that end after Config.FirstByteTimeout.
-var errNoFirstByte = fmt.Errorf("no first byte in time: %w", oci.ErrUnavailable)
+// errNoFirstByte is the cause of contexts that end because nothing moves.
+var errNoFirstByte = fmt.Errorf("no progress in time: %w", oci.ErrUnavailable)
 
 // responseFor converts an error into the response for the client. k is the kind of the request and selects the code of
 // a 404. An unknown error becomes status 500 without details. All responses to errors are chosen here, except that

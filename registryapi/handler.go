@@ -17,10 +17,11 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// untilFirstByte returns the context of a pull, which ends when the status of the answer must have been sent. All calls that
-// one pull makes before its answer share this deadline.
+// untilFirstByte returns the context of a pull, which ends after Config.FirstByteTimeout without progress. All calls that one pull
+// makes before its answer share this time.
 func (h *Handler) untilFirstByte(w *response, r *http.Request) (context.Context, context.CancelFunc) {
-	return context.WithDeadlineCause(r.Context(), w.start.Add(h.cfg.FirstByteTimeout), errNoFirstByte)
+	ctx, watchdog := w.meter.Watch(r.Context(), h.cfg.FirstByteTimeout, errNoFirstByte)
+	return ctx, watchdog.Stop
 }
 
 // Handler answers the requests of container engines. New creates one.
@@ -72,7 +73,8 @@ func NewHosting(cfg Config, registry Registry, hosting Hosting, log *slog.Logger
 // blob was already being sent, it closes the connection instead. Do not call it through an http.ServeMux, which would
 // change the path: the path must be as the client sent it.
 func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
-	w := &response{ResponseWriter: rw, start: time.Now(), bytesCounter: h.metrics.bytesByKind[kindOther]}
+	w := &response{ResponseWriter: rw, start: time.Now(), clientTimeout: h.cfg.ClientTimeout, bytesCounter: h.metrics.bytesByKind[kindOther]}
+	w.meter.Note()
 	h.metrics.inFlight.Inc()
 	defer h.finish(w, r)
 	w.Header()["Docker-Distribution-Api-Version"] = apiVersion

@@ -9,7 +9,7 @@ import (
 
 // Registry reads the content of upstream repositories. Its methods must be safe for concurrent use and return soon
 // after ctx ends. They return the errors of package oci: ErrNotFound when the content does not exist, and
-// ErrUnavailable when that could not be determined.
+// ErrUnavailable when that could not be determined. They report slow work to the progress.Meter of ctx, so that ctx lasts.
 type Registry interface {
 	// Allow decides about repositories of upstreams. The other methods are called only after it has returned nil. They may
 	// still refuse the client of ctx, with the same errors.

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/pullonce/pullonce/internal/progress"
 )
 
 // response is an http.ResponseWriter that records what was sent. It implements io.ReaderFrom, so that sendfile works.
@@ -14,6 +16,9 @@ type response struct {
 	http.ResponseWriter
 	start time.Time
 	pull  recording
+	meter progress.Meter // of what the client waits for
+
+	clientTimeout time.Duration
 
 	kind           kind
 	status         int // 0 until the header is written
@@ -29,6 +34,9 @@ func (w *response) WriteHeader(status int) {
 	if w.status == 0 {
 		w.status = status
 		w.firstByteAfter = time.Since(w.start)
+	}
+	if w.firstByteAfter > time.Second { // the wait must not use up the client's time for reading
+		_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.clientTimeout))
 	}
 	w.ResponseWriter.WriteHeader(status)
 }

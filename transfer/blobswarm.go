@@ -12,6 +12,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -66,7 +67,9 @@ func newBlobSwarm(ctx context.Context, e *Engine, d oci.Digest) *blobSwarm {
 		listed: make(chan struct{}), whole: make(chan struct{}), stored: make(chan struct{}),
 		ended: make(chan struct{}), closed: make(chan struct{}),
 	}
-	s.ctx, s.cancel = context.WithCancel(ctx)
+	meter, release := e.meters.acquire(d.String())
+	s.ctx, s.cancel = context.WithCancel(progress.With(ctx, meter))
+	context.AfterFunc(s.ctx, release)
 	return s
 }
 
@@ -119,6 +122,9 @@ func (s *blobSwarm) open(ctx context.Context) error {
 	}
 	return s.openStored()
 }
+
+// meter returns the meter of the blob's progress on this node.
+func (s *blobSwarm) meter() *progress.Meter { return progress.From(s.ctx) }
 
 // current returns the exchange of the current piece list, or nil before there is a list.
 func (s *blobSwarm) current() *exchange {

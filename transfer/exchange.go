@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
@@ -125,7 +126,7 @@ func (x *exchange) step() time.Duration {
 	if x.fetcher.Starving(now) {
 		x.neighbours.useOtherZones(x.fetcher)
 	}
-	if x.fetcher.Idle(now) > maxIdle && !x.role.passive && !x.content.isInMemory() {
+	if x.isStalled(now) {
 		x.fetcher.BlockRefusers()
 	}
 	limit := x.requestLimit()
@@ -143,6 +144,7 @@ func (x *exchange) step() time.Duration {
 	x.allowUploads(now)
 	x.pushPieces(now)
 	x.announcePieces(now)
+	x.noteWaiting()
 
 	wait := maxSleep
 	for _, at := range [...]time.Duration{x.credit.from, x.queue.credit.from} {
@@ -177,14 +179,17 @@ func (x *exchange) requestLimit() int {
 	return limit
 }
 
-// noteProgress tells package swarm which transfers still move: those whose connection has brought a byte lately. The caller
-// holds mu.
+// noteProgress tells package swarm which transfers still move: those whose connection has brought a byte lately. It also notes
+// parts of pieces on the blob's meter. The caller holds mu.
 func (x *exchange) noteProgress(now time.Duration) {
 	moves := func(p swarm.Peer) bool {
 		n := x.neighbours.byHandle[p]
 		return n != nil && n.conn.Load().Silent() < x.cfg.PieceTimeout/4
 	}
 	for r := range x.requests {
+		if n := x.neighbours.byHandle[r.Peer]; n != nil {
+			x.meter().Add(progress.Report{Moved: n.conn.Load().LastData()})
+		}
 		if moves(r.Peer) {
 			x.fetcher.Progress(r.Peer, r.Piece, now)
 		}
@@ -293,6 +298,7 @@ func (x *exchange) setWanted(off int64) {
 func (x *exchange) noteStored(i int, from swarm.Peer, requested bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	x.meter().Note()
 	var isNew bool
 	if requested && from != selfHandle {
 		isNew = x.fetcher.Received(from, i, x.now())

@@ -9,10 +9,13 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // A Handle lets one client read a blob while it is being fetched, or after that. Only Close may be called by another goroutine.
+//
+// Its methods have no timeout. While they block, the progress.Meter of their context follows the blob.
 type Handle struct {
 	swarm    *blobSwarm
 	want     Want
@@ -95,6 +98,7 @@ func (h *Handle) Ready(ctx context.Context, off int64) error {
 // ready is one attempt of Ready.
 func (h *Handle) ready(ctx context.Context, off int64) error {
 	s := h.swarm
+	defer progress.From(ctx).Follow(s.meter())()
 	if err := s.await(ctx, s.listed); err != nil {
 		return err
 	}
@@ -197,6 +201,7 @@ func (h *Handle) writeRange(ctx context.Context, w io.Writer, off, n int64) erro
 	if err := h.openReader(); err != nil {
 		return err
 	}
+	defer progress.From(ctx).Follow(h.swarm.meter())()
 	x := h.readFrom
 	step := piecesPerStep * x.list.PieceSize()
 	if x.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
@@ -311,6 +316,7 @@ func (h *Handle) Stored(ctx context.Context) error { return h.swarm.await(ctx, h
 
 // await blocks until step is closed. When the swarm ends before, it returns the reason.
 func (s *blobSwarm) await(ctx context.Context, step <-chan struct{}) error {
+	defer progress.From(ctx).Follow(s.meter())()
 	select {
 	case <-step:
 		return nil

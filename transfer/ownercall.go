@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/internal/sleep"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -77,7 +78,7 @@ func (c *ownerCall) firstRequest(without []string, token string) *transferpb.Reg
 // ownerCheck is how often a registered node looks whether it needs more neighbours.
 const ownerCheck = 100 * time.Millisecond
 
-// maxIdle is how long this node waits for the next piece from the swarm of an owner that has the whole blob. Then it leaves the
+// maxIdle is how long this node waits for progress in the swarm of an owner that has the whole blob. Then it leaves the
 // owner: it answers, but sends nothing. An owner that still waits for the upstream gets as long as it needs.
 const maxIdle = time.Minute
 
@@ -87,7 +88,7 @@ const maxIdle = time.Minute
 func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()) error {
 	look := time.NewTicker(ownerCheck)
 	defer look.Stop()
-	pieces, since := c.s.pieceCount(), time.Now()
+	since := time.Now()
 	toldWanted := false // it may have been in the first request; then it is sent twice
 	for {
 		select {
@@ -106,10 +107,10 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 		case <-look.C:
 		}
 		x := c.s.current()
-		n, waitsForUpstream := c.s.pieceCount(), x == nil || x.list.Known() < x.list.Count()
-		if n != pieces || waitsForUpstream || c.s.content.isInMemory() {
-			pieces, since = n, time.Now()
-		} else if time.Since(since) > maxIdle {
+		waitsForUpstream := x == nil || x.list.Known() < x.list.Count()
+		if waitsForUpstream || c.s.content.isInMemory() {
+			since = time.Now()
+		} else if time.Since(since) > maxIdle && time.Since(c.s.meter().Report().Moved) > maxIdle {
 			cancel()
 			<-ended // a late list of this owner must not replace that of the next one
 			c.s.e.blocklist.addOwner(c.s.digest, c.owner.ID)
@@ -204,6 +205,7 @@ func (c *ownerCall) ended(ctx context.Context, err error) error {
 func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	s, at := c.s, c.owner.ID
 	s.e.peers.MarkAlive(at)
+	s.meter().Add(decodeProgress(r.GetProgress()))
 	if r.GetError() != nil {
 		err := peers.DecodeError(r.GetError(), at, s.digest)
 		if _, wrong := errors.AsType[*oci.MismatchError](err); wrong {
@@ -292,7 +294,9 @@ func (s *blobSwarm) receiveInline(ctx context.Context, owner member.Member, data
 	n := int64(len(data))
 	s.e.origins.add(s.digest, owner.ID, n)
 	s.e.countReceived(n, owner.Zone)
-	if err := sleep.For(ctx, s.e.peers.Download.Spend(n)); err != nil {
+	wait := s.e.peers.Download.Spend(n)
+	s.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
+	if err := sleep.For(ctx, wait); err != nil {
 		return err
 	}
 	if oci.FromBytes(s.digest.Algorithm(), data) != s.digest {

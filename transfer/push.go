@@ -77,6 +77,8 @@ func (x *exchange) push(p swarm.Push) {
 		case err != nil:
 			s.Failed(p.Peer, p.Piece, now)
 		case reply.GetAccepted():
+			x.uplink.Note()
+			x.meter().Note() // other nodes get the piece from its receiver
 			s.Acked(p.Peer, p.Piece, now)
 			x.register.Have(p.Peer, []uint32{uint32(p.Piece)})
 		default:

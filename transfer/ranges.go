@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/transfer/piece"
@@ -30,15 +31,14 @@ const (
 	BlockSize = 1 << 20
 	// BlockUnit is the unit of offsets and lengths of Block in bytes. To read one more unit costs less than another request.
 	BlockUnit = 64 << 10
-	// blockTimeout limits the read of one block, however many clients wait for it.
-	blockTimeout = 30 * time.Second
-	// openTimeout is how long a block waits until the upstream has begun to send the whole blob. After that there must be
-	// time left to read the block alone.
-	openTimeout = blockTimeout / 3
+	// openTimeout is how long a block waits until the upstream has begun to send the whole blob. Then it is read alone.
+	openTimeout = 10 * time.Second
 )
 
 // ErrSwarm says that a blob comes from its swarm. Use Get instead of Block.
 var ErrSwarm = errors.New("the blob comes from its swarm")
+
+var errBlockStalled = fmt.Errorf("no byte of the block for %v: %w", maxIdle, oci.ErrUnavailable)
 
 // Block returns n bytes of a blob from off, for a client that reads a range: at most BlockSize, in whole BlockUnits or up to
 // the end of the blob. size is the confirmed size of the blob. The bytes come from this node or a holder. Otherwise the blob's
@@ -54,6 +54,7 @@ func (e *Engine) Block(ctx context.Context, w Want, size, off, n int64) (data []
 	if data := e.storedBlock(ctx, w.Digest, off, n); data != nil {
 		return data, FromDisk, nil
 	}
+	defer e.meters.follow(progress.From(ctx), w.Digest.String())()
 	redirected := false
 	token, tokenErr := e.pullToken(ctx, w.reader())
 	err = e.tracker.AskOwner(ctx, tracker.Search{
@@ -228,8 +229,14 @@ func (e *Engine) readBlock(ctx context.Context, w Want, without []string, size, 
 			return nil, fmt.Errorf("block of %s: %w", w.Digest, err)
 		}
 		defer done()
-		own, cancel := context.WithTimeout(life, blockTimeout)
-		defer cancel()
+		var wait progress.Meter
+		wait.Note()
+		blob, release := e.meters.acquire(w.Digest.String())
+		defer release()
+		defer wait.Follow(blob)()
+		own, watchdog := wait.Watch(life, maxIdle, errBlockStalled)
+		defer watchdog.Stop()
+		own = progress.With(own, blob)
 		return e.readBlockOnce(own, w, without, size, off, n)
 	})
 	select {

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
@@ -168,11 +169,15 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-beat.C:
-			if err := r.stream.Send(&transferpb.RegisterReply{WaitsFor: r.swarm.waitsFor()}); err != nil {
+			if err := r.stream.Send(r.newHeartbeat()); err != nil {
 				return err
 			}
 		}
 	}
+}
+
+func (r *registration) newHeartbeat() *transferpb.RegisterReply {
+	return &transferpb.RegisterReply{WaitsFor: r.swarm.waitsFor(), Progress: encodeProgress(r.swarm.meter().Report())}
 }
 
 // sendError tells the node why the fetch has failed. When this node is only leaving the swarm, the call ends with
@@ -197,6 +202,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 	defer r.e.recycle(buf)
 	n := int64(len(*buf))
 	if wait := r.e.peers.Upload.Spend(n); wait > 0 {
+		r.swarm.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
 		ready := make(chan struct{})
 		timer := time.AfterFunc(wait, func() { close(ready) })
 		defer timer.Stop()
@@ -264,7 +270,7 @@ func (r *registration) talk(ctx context.Context) error {
 		case <-r.out.ready:
 		case <-grown:
 		case <-beat.C:
-			r.out.put(&transferpb.RegisterReply{WaitsFor: r.swarm.waitsFor()})
+			r.out.put(r.newHeartbeat())
 		}
 	}
 }

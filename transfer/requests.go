@@ -90,6 +90,7 @@ func (x *exchange) fetchPiece(ctx context.Context, n *neighbour, r swarm.Request
 	case transferpb.PieceReply_STATUS_OK:
 		return x.savePiece(ctx, r.Piece, reply.Data, n, true)
 	case transferpb.PieceReply_STATUS_BUSY:
+		x.meter().Add(decodeProgress(head.GetProgress()))
 		return errBusy
 	default:
 		return errNoPiece

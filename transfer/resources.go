@@ -16,6 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/lru"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
@@ -28,6 +29,8 @@ type resources struct {
 	log      *slog.Logger
 	counters counters
 	origins  origins
+	meters   meterTable
+	uplink   progress.Meter // of the pieces that this node sends
 	start    time.Time
 	group    sync.WaitGroup // all goroutines that Run waits for
 
@@ -43,6 +46,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	return &resources{
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log, start: time.Now(),
 		origins: origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
+		meters:  meterTable{byName: make(map[string]*sharedMeter)},
 		hashing: make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
 		writing: semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
 	}

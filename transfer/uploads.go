@@ -22,12 +22,13 @@ func (x *exchange) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	reply := &bulk.Message{Head: head}
 	u := x.startUpload(q, head)
 	if u == nil {
+		head.Progress = encodeProgress(x.uplinkProgress())
 		return reply, nil
 	}
 	u.endWithConnection(ctx)
 	if ctx.Err() != nil || !x.awaitUploadLimit(ctx, q) {
 		u.end()
-		head.Status = transferpb.PieceReply_STATUS_BUSY
+		head.Status, head.Progress = transferpb.PieceReply_STATUS_BUSY, encodeProgress(x.uplinkProgress())
 		return reply, ctx.Err()
 	}
 	buf, err := x.readPiece(ctx, int(q.GetPiece()))
@@ -122,6 +123,7 @@ func (u *upload) Get(n int) *[]byte { return u.x.buffer(int64(n)) }
 
 // Put implements mem.BufferPool. It ends the upload. gRPC's writer calls it, so it takes no lock of the exchange.
 func (u *upload) Put(b *[]byte) {
+	u.x.uplink.Note()
 	u.x.recycle(b)
 	u.end()
 }

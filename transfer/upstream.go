@@ -207,16 +207,24 @@ func (u *upstreamReader) readPieces(ctx context.Context, from, to int) (at int, 
 
 // enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read.
 func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
-	size := u.s.manifestSize()
-	slot = u.queue.apply(u.s.repository().Upstream, size > 0 && size <= smallBlob, &u.s.wanted)
-	u.state.change(func(s *readState) { s.queued = slot.isWaiting() })
-	err = u.queue.await(ctx, slot)
-	u.state.change(func(s *readState) { s.queued = false })
+	size, upstream := u.s.manifestSize(), u.s.repository().Upstream
+	slot = u.queue.apply(upstream, size > 0 && size <= smallBlob, &u.s.wanted)
+	if slot.isWaiting() {
+		u.state.change(func(s *readState) { s.queued = true })
+		stop := u.meters.follow(u.s.meter(), upstream)
+		err = u.queue.await(ctx, slot)
+		stop()
+		u.state.change(func(s *readState) { s.queued = false })
+	}
 	if err != nil {
 		return nil, nil, err
 	}
 	u.state.change(func(s *readState) { s.slot = slot })
+	allReads, release := u.meters.acquire(upstream)
+	unfollow := allReads.Follow(u.s.meter())
 	return slot, func() {
+		unfollow()
+		release()
 		u.state.change(func(s *readState) { s.slot = nil })
 		u.queue.leave(slot)
 	}, nil

@@ -57,11 +57,11 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "registry.first_byte_timeout", field: durationField(&r.FirstByteTimeout, 100*time.Millisecond),
-			Help: "Maximum time until the first byte of a response. After it the client gets an error, so that it can use another registry.",
+			Help: "Time without progress after which a client gets an error instead of a response, so that it can use another registry. While a request to the upstream is open, upstreams.<name>.timeout applies if it is longer.",
 		},
 		{
 			Path: "registry.stall_timeout", field: durationField(&r.StallTimeout, 100*time.Millisecond),
-			Help: "Time without progress after which a response is aborted.",
+			Help: "Like registry.first_byte_timeout, for a response that has begun. The response is aborted.",
 		},
 		{
 			Path: "registry.shutdown_grace", field: durationField(&n.StopGrace, 0),
@@ -357,6 +357,10 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		{
 			Path: "auth_service", field: textField(&c.AuthService), Default: "none; " + dockerHubService + " for docker.io",
 			Help: "Name of the upstream at the token service.",
+		},
+		{
+			Path: "timeout", field: durationField(&c.Timeout, time.Second),
+			Help: "Time for which a request to the upstream may stay without a byte. Clients wait for that long. Raise it for a cache or virus scanner that is silent until it has the whole layer.",
 		},
 		{
 			Path: "max_concurrent", field: intField(&c.MaxConcurrent, 1, 10000),

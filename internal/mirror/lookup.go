@@ -2,6 +2,7 @@ package mirror
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -19,6 +20,8 @@ const (
 	// renewalWait is how long a client waits for the renewal of a link. Then it gets the old one, and the renewal goes on. Otherwise a
 	// hanging upstream would delay each cached layer by its whole timeout.
 	renewalWait = 2 * time.Second
+	// staleWait is how long a client waits for any other answer before it gets the last known one. Without one, it waits on.
+	staleWait = 8 * time.Second
 )
 
 // lookUp returns the upstream's answer about s, from this node's cache or from the server that owns s. When no server answers, this node
@@ -29,6 +32,7 @@ func (m *Mirror) lookUp(ctx context.Context, s subject, r rights) (answer, error
 	if a, ok := m.cached(s, r); ok {
 		return a, nil
 	}
+	defer m.awaitUpstream(ctx, s.repo)()
 	return m.renew(ctx, "server ", s, r, func(ctx context.Context) (answer, error) { return m.askServer(ctx, s, r) })
 }
 
@@ -68,19 +72,37 @@ func (m *Mirror) isFresh(s subject, a answer, r rights) bool {
 }
 
 // renew returns the result of request, which gets a new answer about s. Concurrent callers with the same step and rights share one call.
+// When the call is slow, renew returns the last known answer if there is one, and the call goes on.
 func (m *Mirror) renew(ctx context.Context, step string, s subject, r rights, request func(context.Context) (answer, error)) (answer, error) {
 	key := step + s.String() + r.key()
-	old, ok := m.oldLink(s, r)
-	if !ok {
-		return share(ctx, &m.requests, key, request)
+	old, hasOldLink := m.oldLink(s, r)
+	wait := staleWait
+	if hasOldLink {
+		wait = renewalWait
 	}
-	waiting, cancel := context.WithTimeout(ctx, renewalWait)
+	waiting, cancel := context.WithTimeoutCause(ctx, wait, errSlow)
 	defer cancel()
 	a, err := share(waiting, &m.requests, key, request)
-	if err != nil && waiting.Err() != nil && ctx.Err() == nil {
+	if !errors.Is(err, errSlow) {
+		return a, err
+	}
+	if hasOldLink {
 		return asStale(old), nil
 	}
-	return a, err
+	a, err = m.inOutage(ctx, s, r, errSlow)
+	if !errors.Is(err, errSlow) {
+		return a, err
+	}
+	return share(ctx, &m.requests, key, request)
+}
+
+// inOutage returns the last answer about s that any server knows, while the upstream gives none. Without one, it returns cause, or the
+// upstream's last refusal of the repository: a client sends its credential only after a refusal.
+func (m *Mirror) inOutage(ctx context.Context, s subject, r rights, cause error) (answer, error) {
+	if refusal := m.upstreams.lastRefusal(s.repo); refusal != nil && !r.credentials {
+		cause = refusal
+	}
+	return m.lastKnown(ctx, s, r, m.askAllServers(ctx, s), cause)
 }
 
 // oldLink returns the cached answer about s, however old it is, if s is a link and r permits it.
@@ -97,6 +119,7 @@ func (m *Mirror) oldLink(s subject, r rights) (answer, bool) {
 
 var (
 	errNoEgress = fmt.Errorf("no server can ask the upstream, and this host has no access to it: %w", oci.ErrUnavailable)
+	errSlow     = fmt.Errorf("no answer from the upstream yet: %w", oci.ErrUnavailable)
 	errOutdated = fmt.Errorf("the upstream gives the server no answer: %w", oci.ErrUnavailable)
 )
 

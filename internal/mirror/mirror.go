@@ -12,12 +12,14 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/lru"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
+	"github.com/pullonce/pullonce/internal/upstream"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 const (
-	// questionTimeout bounds a question to a server or to an upstream that clients wait for.
+	// questionTimeout bounds a question to a server or to an upstream, together with the longest timeout of an upstream.
 	questionTimeout = 30 * time.Second
 	// maxRepositories bounds each table in memory that has one entry for a repository.
 	maxRepositories = 20_000
@@ -91,7 +93,29 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		permissions: access.NewPermissions(maxPermissions),
 		secret:      access.NewSecret(),
 		onlyPublic:  lru.New[oci.Repository, bool](maxRepositories, 0),
-		requests:    sharedRequests{timeout: questionTimeout},
+		requests:    sharedRequests{timeout: questionTimeout + longestTimeout(cfg)},
+	}
+}
+
+func longestTimeout(cfg Config) (longest time.Duration) {
+	for _, u := range cfg.Upstreams {
+		longest = max(longest, u.Client.Timeout)
+	}
+	return longest
+}
+
+// awaitUpstream keeps the client of ctx waiting for the timeout of repo's upstream, until done is called. Use it for calls to other
+// nodes that may ask the upstream, and for requests that clients share: these do not report their progress.
+func (m *Mirror) awaitUpstream(ctx context.Context, repo oci.Repository) (done func()) {
+	timeout := upstream.Default().Timeout // a hosted repository has no upstream
+	if client, err := m.upstreams.client(repo); err == nil {
+		timeout = client.Timeout()
+	}
+	meter := progress.From(ctx)
+	closeRequest := meter.Open(timeout)
+	return func() {
+		closeRequest()
+		meter.Note()
 	}
 }
 

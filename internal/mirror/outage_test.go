@@ -284,7 +284,7 @@ func TestOldLinksAreServedSoonWhileTheUpstreamHangs(t *testing.T) {
 			time.Sleep(24 * time.Hour)
 			f.registry.MustFault(hub.Fault{Do: hub.Hang})
 			start := time.Now()
-			if err := f.stat(node, "", publicRepo, layer); err != nil || time.Since(start) > f.upstream.Client.FirstByteTimeout/2 {
+			if err := f.stat(node, "", publicRepo, layer); err != nil || time.Since(start) > f.upstream.Client.AuthTimeout/2 {
 				f.t.Errorf("the layer at node %d = %v after %v; want it long before the timeout", node, err, time.Since(start))
 			}
 		})

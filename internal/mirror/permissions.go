@@ -34,7 +34,14 @@ func (m *Mirror) checkPermission(ctx context.Context, caller access.Caller, s su
 	key := m.secret.KeyOf(caller.Authorization)
 	permission, fresh, _ := m.permissions.Get(key, s.repo)
 	if !fresh {
-		now, err := share(ctx, &m.requests, "permission "+string(key[:])+s.String(), func(ctx context.Context) (access.Permission, error) {
+		defer m.awaitUpstream(ctx, s.repo)()
+		waiting := ctx
+		if permission == access.Granted {
+			var cancel context.CancelFunc
+			waiting, cancel = context.WithTimeoutCause(ctx, staleWait, errSlow)
+			defer cancel()
+		}
+		now, err := share(waiting, &m.requests, "permission "+string(key[:])+s.String(), func(ctx context.Context) (access.Permission, error) {
 			return m.askPermission(ctx, key, caller.Authorization, s)
 		})
 		switch {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
@@ -140,23 +141,40 @@ func (m *Mirror) openStored(repo oci.Repository, d oci.Digest) (Blob, error) {
 	return &storedBlob{m: m, blob: blob, reader: reader, repo: repo}, nil
 }
 
+// firstPieceWait is how long openArriving waits for the first piece of a blob whose size it knows.
+const firstPieceWait = 10 * time.Second
+
 // openArriving starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, a false piece list can
-// be replaced without the client noticing.
+// be replaced without the client noticing. On a slow link it returns earlier, so that the client can get the headers in time.
 func (m *Mirror) openArriving(ctx context.Context, want transfer.Want) (Blob, error) {
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
 		return nil, err
 	}
 	b := &arrivingBlob{m: m, handle: h, repo: want.Repository, digest: want.Digest}
-	if err = h.Ready(ctx, 0); err == nil {
-		b.size, err = h.Size(ctx)
-	}
-	if err != nil {
+	if b.size, err = awaitSize(ctx, h); err != nil {
 		_ = h.Close()
 		return nil, err
 	}
 	m.prefetch.served(want.Digest)
 	return b, nil
+}
+
+// awaitSize returns the size of the blob of h, after its first piece has arrived or firstPieceWait has passed.
+func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
+	waiting, cancel := context.WithTimeout(ctx, firstPieceWait)
+	defer cancel()
+	if err := h.Ready(waiting, 0); err != nil && waiting.Err() == nil {
+		return 0, err
+	}
+	size, err := h.Size(ctx)
+	if err == nil && size == 0 { // the response has no last piece to hold back, so the digest must be proven now
+		err = h.Done(ctx)
+		if err == nil {
+			return h.Size(ctx)
+		}
+	}
+	return size, err
 }
 
 // joinSwarm starts or joins the fetch of a blob as soon as this node knows the ring. The caller closes the handle.

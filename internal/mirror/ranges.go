@@ -242,6 +242,7 @@ func (b *rangeBlob) read(ctx context.Context, block Span) *blockRead {
 	b.running.Go(func() {
 		defer cancel()
 		defer close(r.done)
+		defer b.m.awaitUpstream(ctx, b.want.Repository)()
 		r.data, r.source, r.err = b.m.swarms.Block(ctx, b.want, b.want.Size, block.Off, block.N)
 	})
 	return r

@@ -74,10 +74,7 @@ func (m *Mirror) resolve(ctx context.Context, s subject, r rights) (answer, erro
 			m.noteRefusal(s, r, err)
 			return answer{}, err
 		}
-		if refusal := m.upstreams.lastRefusal(s.repo); refusal != nil && !r.credentials {
-			err = refusal // a client sends its credential only after a refusal
-		}
-		return m.lastKnown(ctx, s, r, m.askAllServers(ctx, s), err)
+		return m.inOutage(ctx, s, r, err)
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/transfer"
 )
 
@@ -64,7 +65,7 @@ func (s *sharedRequests) join(ctx context.Context, key string, request func(cont
 	if r := s.inFlight[key]; r != nil {
 		return r, nil
 	}
-	own, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.timeout)
+	own, cancel := context.WithTimeout(progress.With(context.WithoutCancel(ctx), nil), s.timeout) // it is not the first caller's alone
 	r := &sharedRequest{cancel: cancel, done: make(chan struct{})}
 	if s.inFlight == nil {
 		s.inFlight = make(map[string]*sharedRequest)

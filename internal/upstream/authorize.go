@@ -298,9 +298,9 @@ func (c *Client) Challenge(path string) string {
 }
 
 // Prepare requests the token that a later request to the repository at path will need, so that this request does not
-// wait for it. It blocks for at most Config.FirstByteTimeout and ignores errors: the later request will report them.
+// wait for it. It blocks for at most Config.AuthTimeout and ignores errors: the later request will report them.
 func (c *Client) Prepare(ctx context.Context, path string) {
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.FirstByteTimeout)
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.AuthTimeout)
 	defer cancel()
 	_, _ = c.authorizer(path).authorize(ctx, path)
 }

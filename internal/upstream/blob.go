@@ -126,12 +126,12 @@ const maxPageBytes = 256 << 10
 
 // isPage reports whether the response to a request for the blob d is a web page. Some registries send blobs with the
 // headers of one, so the content decides. Short text is a page unless it matches d; longer text is one if it begins like HTML.
-// isPage blocks until these bytes have arrived, for at most Config.StallTimeout.
+// isPage blocks until these bytes have arrived, for at most Config.Timeout.
 func (a *response) isPage(d oci.Digest) bool {
 	if !a.mayBePage() || a.status != http.StatusOK {
 		return false
 	}
-	stalled := time.AfterFunc(a.client.cfg.StallTimeout, func() { a.cancel(errStalled) })
+	stalled := time.AfterFunc(a.client.cfg.Timeout, func() { a.cancel(errStalled) })
 	defer stalled.Stop()
 	const enough = 512 // for http.DetectContentType
 	buffered := bufio.NewReaderSize(a.src, maxPageBytes)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/internal/sleep"
 )
 
@@ -28,6 +29,7 @@ type bodyReader struct {
 	expected    int64 // Content-Length; -1: not known
 	firstByteBy time.Time
 	release     func()
+	meter       *progress.Meter // of the caller
 
 	timer       *time.Timer
 	received    int64         // bytes so far
@@ -76,11 +78,11 @@ func (r *bodyReader) waitForRateLimit() error {
 }
 
 // startTimer starts a timer that cancels the request with errStalled after the stall timeout. The caller stops the
-// timer when its read has ended. The first read gets less time if Config.FirstByteTimeout ends earlier.
+// timer when its read has ended. The first read gets the rest of Config.Timeout instead.
 func (r *bodyReader) startTimer(now time.Time) {
-	timeout := r.client.cfg.StallTimeout
+	timeout := min(r.client.cfg.StallTimeout, r.client.cfg.Timeout)
 	if r.received == 0 {
-		timeout = min(timeout, max(r.firstByteBy.Sub(now), minFirstRead))
+		timeout = max(r.firstByteBy.Sub(now), minFirstRead)
 	}
 	if r.timer == nil {
 		r.timer = time.AfterFunc(timeout, func() { r.cancel(errStalled) })
@@ -92,15 +94,21 @@ func (r *bodyReader) startTimer(now time.Time) {
 // count adds a read of n bytes that took the given time to the counters. It delays the next read if a rate limit is
 // exceeded. It cancels the request when the average rate is below Config.MinBytesPerSecond.
 func (r *bodyReader) count(n int, took time.Duration) {
+	if r.received > 0 { // the wait for the first byte says nothing about the rate
+		r.windowWait += took
+	}
 	r.received += int64(n)
 	r.windowBytes += int64(n)
-	r.windowWait += took
 	r.client.counters.bytes.Add(int64(n))
 	now := time.Now()
 	for _, l := range r.client.limits {
 		if until := now.Add(l.ReserveN(now, n).DelayFrom(now)); until.After(r.notBefore) {
 			r.notBefore = until
 		}
+	}
+	if n > 0 {
+		r.meter.Note()
+		r.meter.Add(progress.Report{Moved: r.notBefore})
 	}
 	if r.windowWait < 2*r.client.cfg.StallTimeout {
 		return
@@ -152,15 +160,12 @@ func (r *bodyReader) Close() error {
 	return nil
 }
 
-// readAll returns the whole body, which must have at most limit bytes and arrive within the stall
-// timeout. It always closes the body.
+// readAll returns the whole body, which must have at most limit bytes. It always closes the body.
 func (r *bodyReader) readAll(limit int64) ([]byte, error) {
 	defer func() { _ = r.Close() }()
 	if r.expected > limit {
 		return nil, fmt.Errorf("%s at %s: %w: %d bytes, the limit is %d", r.operation, r.client.cfg.Name, oci.ErrTooLarge, r.expected, limit)
 	}
-	whole := time.AfterFunc(r.client.cfg.StallTimeout, func() { r.cancel(errStalled) })
-	defer whole.Stop()
 	raw, err := io.ReadAll(io.LimitReader(r, limit+1))
 	if err != nil {
 		return nil, err

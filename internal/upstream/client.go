@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/url"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
@@ -42,8 +43,8 @@ type registry struct {
 	breakers          *cache[string, *breaker]
 	registryBreaker   *breaker // for the host of base
 	outages           outages
-	blobSlots         *semaphore.Weighted
-	requestSlots      *semaphore.Weighted
+	blobSlots         requestSlots
+	otherSlots        requestSlots
 	limits            []*rate.Limiter
 	rangeSupport      support // of Range headers
 	blobHeadSupport   support // of HEAD for blobs
@@ -76,8 +77,8 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 		breakers:          newCache[string, *breaker](maxBreakers),
 		registryBreaker:   &breaker{maxFailures: cfg.BreakerFailures, firstWait: cfg.BreakerWait},
 		outages:           outages{failed: newCache[requestKey, struct{}](maxFailedRequests), down: newCache[string, bool](maxBreakers)},
-		blobSlots:         semaphore.NewWeighted(int64(cfg.MaxConcurrent)),
-		requestSlots:      semaphore.NewWeighted(int64(cfg.MaxConcurrent)),
+		blobSlots:         requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
+		otherSlots:        requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
 	}
 	for _, l := range []*Limit{NewLimit(cfg.BytesPerSecond), cfg.Shared} {
 		if l != nil {
@@ -90,6 +91,9 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 
 // Name returns the upstream's name from the configuration.
 func (c *Client) Name() string { return c.cfg.Name }
+
+// Timeout returns Config.Timeout.
+func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
 
 // Close closes the idle connections of all identities. Open bodies stay open, and the Client stays usable.
 func (c *Client) Close() { c.transport.CloseIdleConnections() }

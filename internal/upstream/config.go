@@ -55,10 +55,12 @@ type Config struct {
 	BytesPerSecond int64
 	// Shared is a rate limit for all upstreams with the same Limit together. Default nil: none.
 	Shared *Limit
-	// FirstByteTimeout limits the time from the start of a request to the response headers. It includes connecting,
-	// token requests, redirects and retries. Default 8 s, because the registry API answers its clients within 10 s.
-	FirstByteTimeout time.Duration
-	// StallTimeout limits the time between two bytes of a body. Default 15 s.
+	// Timeout limits the time from the start of a request to the first byte of its body. It includes connecting, token
+	// requests, redirects and retries. Default 60 s, because a cache may be silent until it has fetched the content.
+	Timeout time.Duration
+	// AuthTimeout limits a ping and a token request, for which no server has to fetch anything. Default 8 s.
+	AuthTimeout time.Duration
+	// StallTimeout limits the time between two bytes of a body. A Stream then resumes on a new connection. Default 15 s.
 	StallTimeout time.Duration
 	// MinBytesPerSecond is the lowest accepted average rate of a body, measured over two StallTimeouts. A slower body
 	// counts as stalled. Default 1024; 0: no minimum.
@@ -70,7 +72,7 @@ type Config struct {
 	// IdleTimeout is the time after which an unused connection is closed. Default 90 s.
 	IdleTimeout time.Duration
 	// Retries is the maximum number of retries of one request after a connection error, a 5xx status or a short
-	// Retry-After. All of them must fit into FirstByteTimeout. Default 3.
+	// Retry-After. All of them must fit into Timeout. Default 3.
 	Retries int
 	// Resumes is the maximum number of times in a row that a Stream resumes without progress. Default 6.
 	Resumes int
@@ -99,7 +101,8 @@ func Default() Config {
 	return Config{
 		Name:              oci.DockerHub,
 		MaxConcurrent:     128,
-		FirstByteTimeout:  8 * time.Second,
+		Timeout:           time.Minute,
+		AuthTimeout:       8 * time.Second,
 		StallTimeout:      15 * time.Second,
 		MinBytesPerSecond: 1024,
 		DialTimeout:       3 * time.Second,
@@ -157,7 +160,7 @@ func (c Config) Validate() error {
 		}
 	}
 	for key, value := range map[string]time.Duration{
-		"first_byte_timeout": c.FirstByteTimeout, "stall_timeout": c.StallTimeout, "dial_timeout": c.DialTimeout,
+		"timeout": c.Timeout, "auth_timeout": c.AuthTimeout, "stall_timeout": c.StallTimeout, "dial_timeout": c.DialTimeout,
 		"tls_timeout": c.TLSTimeout, "idle_timeout": c.IdleTimeout, "retry_wait": c.RetryWait, "breaker_wait": c.BreakerWait,
 	} {
 		if value <= 0 {

@@ -1,9 +1,9 @@
 // Package upstream is the client for registries outside the farm. One Client asks one registry for manifests, tags,
 // referrers and blobs.
 //
-// Every request is bounded in time. Config.FirstByteTimeout limits the time to the response headers; it covers
-// connecting, token requests, redirects and retries together. Config.StallTimeout limits the time between two bytes
-// of a body. So a node can always answer its own client in time.
+// Every request is bounded in time. Config.Timeout limits the time to the first byte; it covers connecting, token
+// requests, redirects and retries together. Config.StallTimeout limits the time between two bytes of a body. Open
+// requests and their bytes are noted on the progress.Meter of the caller's context, so that clients keep waiting.
 //
 // A request is sent as an Identity: anonymous, the farm, or one client with its own credentials. Tokens and signed
 // URLs that one identity received are never used for another.

@@ -15,7 +15,7 @@ import (
 var ErrNoRange = fmt.Errorf("upstream does not serve the range: %w", oci.ErrUnavailable)
 
 var (
-	errNoFirstByte = errors.New("no answer within the first-byte timeout")
+	errNoFirstByte = errors.New("no answer within the timeout")
 	errStalled     = errors.New("stalled")
 	errClosed      = errors.New("body closed")
 	errBreaker     = errors.New("circuit breaker is open")

@@ -1,8 +1,13 @@
 package upstream
 
 import (
+	"context"
+	"time"
+
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/progress"
 )
 
 const (
@@ -27,11 +32,29 @@ func burstSize(bytesPerSecond int64) int {
 	return int(min(max(bytesPerSecond/8, minBurst), maxBurst))
 }
 
-// slots returns the semaphore that limits concurrent requests of kind k. Blobs have their own, so that a manifest
-// does not wait for the end of a layer.
-func (c *Client) slots(k requestKind) *semaphore.Weighted {
+// requestSlots limits concurrent requests.
+type requestSlots struct {
+	free  *semaphore.Weighted
+	meter progress.Meter // follows the requests that have a slot
+}
+
+// acquireSlot blocks until a request of kind k may be sent, and records it as open on the meter of ctx. Blobs have their own slots,
+// so that a manifest does not wait for the end of a layer. The caller calls release once.
+func (c *Client) acquireSlot(ctx context.Context, k requestKind, timeout time.Duration) (release func(), err error) {
+	slots, meter := &c.otherSlots, progress.From(ctx)
 	if k == kindBlob {
-		return c.blobSlots
+		slots = &c.blobSlots
 	}
-	return c.requestSlots
+	if !slots.free.TryAcquire(1) {
+		defer meter.Follow(&slots.meter)()
+		if err := slots.free.Acquire(ctx, 1); err != nil {
+			return nil, err
+		}
+	}
+	closeRequest, unfollow := meter.Open(timeout), slots.meter.Follow(meter)
+	return func() {
+		unfollow()
+		closeRequest()
+		slots.free.Release(1)
+	}, nil
 }

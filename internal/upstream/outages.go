@@ -55,13 +55,13 @@ func (g *registry) allow(ctx context.Context, b *breaker, req *http.Request) boo
 }
 
 // isDown reports whether the host in u fails a ping, and caches the result for outageTTL. Concurrent callers share one ping,
-// which has its own Config.FirstByteTimeout. isDown returns true when ctx ends first.
+// which has its own Config.AuthTimeout. isDown returns true when ctx ends first.
 func (g *registry) isDown(ctx context.Context, u *url.URL) bool {
 	if down, ok := g.outages.down.get(u.Host); ok {
 		return down
 	}
 	shared := g.outages.pings.DoChan(u.Host, func() (any, error) {
-		ctx, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), g.cfg.FirstByteTimeout, errNoFirstByte)
+		ctx, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), g.cfg.AuthTimeout, errNoFirstByte)
 		defer cancel()
 		down := g.pingHost(ctx, u) != outcomeSuccess
 		g.outages.down.put(u.Host, down, g.outageTTL())

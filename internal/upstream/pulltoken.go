@@ -18,13 +18,13 @@ var ErrNoPullToken = errors.New("upstream issues no token that is limited to pul
 // permissions of c's identity. Another node can use it, as ClientIdentity("Bearer "+token), without
 // learning the identity's login. The token is valid until expires, usually for some minutes.
 //
-// PullToken may ask the upstream's token service, for at most Config.FirstByteTimeout. It fails
+// PullToken may ask the upstream's token service, for at most Config.AuthTimeout. It fails
 // with ErrNoPullToken when the upstream has no token service, or when the token does not itself
 // name this repository and the action "pull" alone. A refused login gives oci.ErrUnauthorized or
 // ErrDenied.
 func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expires time.Time, err error) {
 	what := "get a pull token for " + path
-	limited, cancel := context.WithTimeoutCause(ctx, c.cfg.FirstByteTimeout, errNoFirstByte)
+	limited, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
 	a := c.authorizer(path)
 	if a.clientToken == "" && c.lastChallenge.get(path).scheme == "" {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 )
 
 // request is one request to the registry. All requests are safe to repeat.
@@ -35,15 +36,19 @@ type response struct {
 
 // open sends r and returns a response with status 200 or 206, which the caller must close. Any
 // other status is an error. It first waits for a free request slot. It retries after transient
-// errors, within Config.FirstByteTimeout.
+// errors, within Config.Timeout.
 func (c *Client) open(ctx context.Context, r request) (*response, error) {
-	slots := c.slots(r.kind)
-	if err := slots.Acquire(ctx, 1); err != nil {
+	timeout := c.cfg.Timeout
+	if r.kind == kindPing {
+		timeout = min(timeout, c.cfg.AuthTimeout)
+	}
+	release, err := c.acquireSlot(ctx, r.kind, timeout)
+	if err != nil {
 		return nil, c.wrapError(ctx, r.operation, err)
 	}
 	began := time.Now()
 	own, cancel := context.WithCancelCause(ctx)
-	deadline := time.AfterFunc(c.cfg.FirstByteTimeout, func() { cancel(errNoFirstByte) })
+	deadline := time.AfterFunc(timeout, func() { cancel(errNoFirstByte) })
 	resp, err := c.sendWithRetries(own, r)
 	if !deadline.Stop() && err == nil { // the timer has cancelled own, so the body cannot be read
 		_ = resp.Body.Close()
@@ -51,12 +56,12 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	}
 	if err != nil {
 		cancel(errClosed)
-		slots.Release(1)
+		release()
 		return nil, c.wrapError(ctx, r.operation, c.blameLongToken(err))
 	}
 	body := &bodyReader{
 		client: c, ctx: own, cancel: cancel, src: resp.Body, expected: resp.ContentLength, operation: r.operation,
-		firstByteBy: began.Add(c.cfg.FirstByteTimeout), release: func() { slots.Release(1) },
+		firstByteBy: began.Add(timeout), release: release, meter: progress.From(ctx),
 	}
 	return &response{body, resp.Header, resp.StatusCode, resp.ContentLength}, nil
 }

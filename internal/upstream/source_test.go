@@ -305,8 +305,8 @@ func TestASourceThatHangsBlocksNoCallerForLong(t *testing.T) {
 				t.Errorf("read = %v; want ErrUnavailable", err)
 			}
 		}
-		if took := time.Since(began); took > 9*time.Second || asked.Load() != 1 {
-			t.Errorf("five callers waited %v and asked %d times; want at most the first-byte timeout, and once", took, asked.Load())
+		if took := time.Since(began); took > 15*time.Second || asked.Load() != 1 {
+			t.Errorf("five callers waited %v and asked %d times; want at most the timeout of the source, and once", took, asked.Load())
 		}
 		time.Sleep(15 * time.Second) // the question itself ends
 	})

@@ -42,17 +42,21 @@ func TestARequestWithoutResponseHeadersTimesOut(t *testing.T) {
 			return reply(conn, 401, "WWW-Authenticate: Bearer realm=\"http://registry.test/token\"\r\n", "")
 		},
 	} {
+		want := time.Minute
+		if name == "hangs in the token" {
+			want = 8 * time.Second
+		}
 		synctest.Test(t, func(t *testing.T) {
 			p := &pipes{serve: serve}
 			c := p.in(t, nil)
 			var err error
 			took := elapsed(func() { _, _, err = c.Resolve(t.Context(), repo, "1", nil) })
-			if !errors.Is(err, oci.ErrUnavailable) || took != 8*time.Second {
-				t.Errorf("%s: ResolveTag = %v after %v; want ErrUnavailable after 8s", name, err, took)
+			if !errors.Is(err, oci.ErrUnavailable) || took != want {
+				t.Errorf("%s: ResolveTag = %v after %v; want ErrUnavailable after %v", name, err, took, want)
 			}
 			took = elapsed(func() { _, err = fetch(t.Context(), c, digestOf(nil), 0, -1) })
-			if !errors.Is(err, oci.ErrUnavailable) || took != 8*time.Second {
-				t.Errorf("%s: Blob = %v after %v; want ErrUnavailable after 8s", name, err, took)
+			if !errors.Is(err, oci.ErrUnavailable) || took != want {
+				t.Errorf("%s: Blob = %v after %v; want ErrUnavailable after %v", name, err, took, want)
 			}
 		})
 	}
@@ -79,7 +83,7 @@ func TestABodyThatStallsTimesOut(t *testing.T) {
 		sent string
 		want time.Duration
 	}{
-		"before its first byte": {"", 8 * time.Second}, // of the first-byte timeout, not after it
+		"before its first byte": {"", time.Minute},
 		"in the middle":         {"12345", 15 * time.Second},
 	} {
 		synctest.Test(t, func(t *testing.T) {

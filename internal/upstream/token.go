@@ -37,12 +37,9 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 		if token, ok := a.tokens.get(key); ok {
 			return token, nil
 		}
-		ctx, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), a.registry.cfg.FirstByteTimeout, errNoFirstByte)
+		ctx, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), a.registry.cfg.AuthTimeout, errNoFirstByte)
 		defer cancel()
 		token, ttl, err := a.fetchToken(ctx, ch)
-		if err != nil && ctx.Err() != nil { // callers that joined later still have time for a retry
-			err = &transient{error: err}
-		}
 		if err != nil {
 			return "", fmt.Errorf("%w: %w", errNoToken, err)
 		}

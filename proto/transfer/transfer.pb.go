@@ -76,7 +76,7 @@ func (x PieceReply_Status) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use PieceReply_Status.Descriptor instead.
 func (PieceReply_Status) EnumDescriptor() ([]byte, []int) {
-	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{7, 0}
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{8, 0}
 }
 
 // ListHeader is the part of a piece list that is fixed when it is issued.
@@ -416,6 +416,7 @@ type RegisterReply struct {
 	Redirect      string                 `protobuf:"bytes,8,opt,name=redirect,proto3" json:"redirect,omitempty"`                  // register with this node instead
 	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                    // with a redirect: what this node knows of the members
 	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"` // the nodes that this node waits for, the nearest first
+	Progress      *Progress              `protobuf:"bytes,11,opt,name=progress,proto3" json:"progress,omitempty"`                 // heartbeats: of the blob on this node
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -520,6 +521,74 @@ func (x *RegisterReply) GetWaitsFor() []string {
 	return nil
 }
 
+func (x *RegisterReply) GetProgress() *Progress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+// Progress tells a waiting node that a download is slow and not dead. Ages and times are in milliseconds.
+type Progress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	MovedAgeMs    int64                  `protobuf:"varint,1,opt,name=moved_age_ms,json=movedAgeMs,proto3" json:"moved_age_ms,omitempty"` // since a byte moved
+	OpenAgeMs     int64                  `protobuf:"varint,2,opt,name=open_age_ms,json=openAgeMs,proto3" json:"open_age_ms,omitempty"`    // since a request for bytes was open, such as one to the upstream
+	TimeoutMs     int64                  `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`      // how long that request may stay without a byte
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Progress) Reset() {
+	*x = Progress{}
+	mi := &file_proto_transfer_transfer_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Progress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Progress) ProtoMessage() {}
+
+func (x *Progress) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_transfer_transfer_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Progress.ProtoReflect.Descriptor instead.
+func (*Progress) Descriptor() ([]byte, []int) {
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Progress) GetMovedAgeMs() int64 {
+	if x != nil {
+		return x.MovedAgeMs
+	}
+	return 0
+}
+
+func (x *Progress) GetOpenAgeMs() int64 {
+	if x != nil {
+		return x.OpenAgeMs
+	}
+	return 0
+}
+
+func (x *Progress) GetTimeoutMs() int64 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
+}
+
 type Haves struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
@@ -539,7 +608,7 @@ type Haves struct {
 
 func (x *Haves) Reset() {
 	*x = Haves{}
-	mi := &file_proto_transfer_transfer_proto_msgTypes[4]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -551,7 +620,7 @@ func (x *Haves) String() string {
 func (*Haves) ProtoMessage() {}
 
 func (x *Haves) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_transfer_transfer_proto_msgTypes[4]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -564,7 +633,7 @@ func (x *Haves) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Haves.ProtoReflect.Descriptor instead.
 func (*Haves) Descriptor() ([]byte, []int) {
-	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{4}
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Haves) GetDigest() string {
@@ -658,7 +727,7 @@ type PieceRequest struct {
 
 func (x *PieceRequest) Reset() {
 	*x = PieceRequest{}
-	mi := &file_proto_transfer_transfer_proto_msgTypes[5]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -670,7 +739,7 @@ func (x *PieceRequest) String() string {
 func (*PieceRequest) ProtoMessage() {}
 
 func (x *PieceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_transfer_transfer_proto_msgTypes[5]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -683,7 +752,7 @@ func (x *PieceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PieceRequest.ProtoReflect.Descriptor instead.
 func (*PieceRequest) Descriptor() ([]byte, []int) {
-	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{5}
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PieceRequest) GetDigest() string {
@@ -744,7 +813,7 @@ type RangeRequest struct {
 
 func (x *RangeRequest) Reset() {
 	*x = RangeRequest{}
-	mi := &file_proto_transfer_transfer_proto_msgTypes[6]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -756,7 +825,7 @@ func (x *RangeRequest) String() string {
 func (*RangeRequest) ProtoMessage() {}
 
 func (x *RangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_transfer_transfer_proto_msgTypes[6]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -769,7 +838,7 @@ func (x *RangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRequest.ProtoReflect.Descriptor instead.
 func (*RangeRequest) Descriptor() ([]byte, []int) {
-	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{6}
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RangeRequest) GetDigest() string {
@@ -834,6 +903,7 @@ type PieceReply struct {
 	Load          int32                  `protobuf:"varint,2,opt,name=load,proto3" json:"load,omitempty"`
 	Error         *peers.Error           `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	Redirect      string                 `protobuf:"bytes,4,opt,name=redirect,proto3" json:"redirect,omitempty"` // of Range: ask this node instead. "" with the status absent: the blob comes from its swarm
+	Progress      *Progress              `protobuf:"bytes,5,opt,name=progress,proto3" json:"progress,omitempty"` // with the status busy: of the uploads that go first
 	Data          []byte                 `protobuf:"bytes,15,opt,name=data,proto3" json:"data,omitempty"`        // last field, so that it can follow the head uncopied
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -841,7 +911,7 @@ type PieceReply struct {
 
 func (x *PieceReply) Reset() {
 	*x = PieceReply{}
-	mi := &file_proto_transfer_transfer_proto_msgTypes[7]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -853,7 +923,7 @@ func (x *PieceReply) String() string {
 func (*PieceReply) ProtoMessage() {}
 
 func (x *PieceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_transfer_transfer_proto_msgTypes[7]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -866,7 +936,7 @@ func (x *PieceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PieceReply.ProtoReflect.Descriptor instead.
 func (*PieceReply) Descriptor() ([]byte, []int) {
-	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{7}
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PieceReply) GetStatus() PieceReply_Status {
@@ -897,6 +967,13 @@ func (x *PieceReply) GetRedirect() string {
 	return ""
 }
 
+func (x *PieceReply) GetProgress() *Progress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
 func (x *PieceReply) GetData() []byte {
 	if x != nil {
 		return x.Data
@@ -917,7 +994,7 @@ type PushRequest struct {
 
 func (x *PushRequest) Reset() {
 	*x = PushRequest{}
-	mi := &file_proto_transfer_transfer_proto_msgTypes[8]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -929,7 +1006,7 @@ func (x *PushRequest) String() string {
 func (*PushRequest) ProtoMessage() {}
 
 func (x *PushRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_transfer_transfer_proto_msgTypes[8]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -942,7 +1019,7 @@ func (x *PushRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushRequest.ProtoReflect.Descriptor instead.
 func (*PushRequest) Descriptor() ([]byte, []int) {
-	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{8}
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PushRequest) GetDigest() string {
@@ -990,7 +1067,7 @@ type PushReply struct {
 
 func (x *PushReply) Reset() {
 	*x = PushReply{}
-	mi := &file_proto_transfer_transfer_proto_msgTypes[9]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1002,7 +1079,7 @@ func (x *PushReply) String() string {
 func (*PushReply) ProtoMessage() {}
 
 func (x *PushReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_transfer_transfer_proto_msgTypes[9]
+	mi := &file_proto_transfer_transfer_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1015,7 +1092,7 @@ func (x *PushReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushReply.ProtoReflect.Descriptor instead.
 func (*PushReply) Descriptor() ([]byte, []int) {
-	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{9}
+	return file_proto_transfer_transfer_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PushReply) GetAccepted() bool {
@@ -1073,7 +1150,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x05ahead\x18\x10 \x01(\bR\x05ahead\x12\x16\n" +
 	"\x06wanted\x18\x11 \x01(\bR\x06wanted\x12\x14\n" +
 	"\x05token\x18\x12 \x01(\tR\x05token\x12%\n" +
-	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\"\xdc\x02\n" +
+	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\"\x95\x03\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +
@@ -1087,7 +1164,14 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\bredirect\x18\b \x01(\tR\bredirect\x12\x18\n" +
 	"\amembers\x18\t \x01(\fR\amembers\x12\x1b\n" +
 	"\twaits_for\x18\n" +
-	" \x03(\tR\bwaitsFor\"\xc0\x02\n" +
+	" \x03(\tR\bwaitsFor\x127\n" +
+	"\bprogress\x18\v \x01(\v2\x1b.pullonce.transfer.ProgressR\bprogress\"k\n" +
+	"\bProgress\x12 \n" +
+	"\fmoved_age_ms\x18\x01 \x01(\x03R\n" +
+	"movedAgeMs\x12\x1e\n" +
+	"\vopen_age_ms\x18\x02 \x01(\x03R\topenAgeMs\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\"\xc0\x02\n" +
 	"\x05Haves\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
 	"\x04list\x18\x02 \x01(\fR\x04list\x12\x16\n" +
@@ -1119,13 +1203,14 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x06offset\x18\x05 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06length\x18\x06 \x01(\x03R\x06length\x12\x14\n" +
 	"\x05token\x18\a \x01(\tR\x05token\x12\x12\n" +
-	"\x04node\x18\b \x01(\tR\x04node\"\x90\x02\n" +
+	"\x04node\x18\b \x01(\tR\x04node\"\xc9\x02\n" +
 	"\n" +
 	"PieceReply\x12<\n" +
 	"\x06status\x18\x01 \x01(\x0e2$.pullonce.transfer.PieceReply.StatusR\x06status\x12\x12\n" +
 	"\x04load\x18\x02 \x01(\x05R\x04load\x12+\n" +
 	"\x05error\x18\x03 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x1a\n" +
-	"\bredirect\x18\x04 \x01(\tR\bredirect\x12\x12\n" +
+	"\bredirect\x18\x04 \x01(\tR\bredirect\x127\n" +
+	"\bprogress\x18\x05 \x01(\v2\x1b.pullonce.transfer.ProgressR\bprogress\x12\x12\n" +
 	"\x04data\x18\x0f \x01(\fR\x04data\"S\n" +
 	"\x06Status\x12\x16\n" +
 	"\x12STATUS_UNSPECIFIED\x10\x00\x12\r\n" +
@@ -1161,45 +1246,48 @@ func file_proto_transfer_transfer_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_transfer_transfer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_transfer_transfer_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_proto_transfer_transfer_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_proto_transfer_transfer_proto_goTypes = []any{
 	(PieceReply_Status)(0),  // 0: pullonce.transfer.PieceReply.Status
 	(*ListHeader)(nil),      // 1: pullonce.transfer.ListHeader
 	(*Node)(nil),            // 2: pullonce.transfer.Node
 	(*RegisterRequest)(nil), // 3: pullonce.transfer.RegisterRequest
 	(*RegisterReply)(nil),   // 4: pullonce.transfer.RegisterReply
-	(*Haves)(nil),           // 5: pullonce.transfer.Haves
-	(*PieceRequest)(nil),    // 6: pullonce.transfer.PieceRequest
-	(*RangeRequest)(nil),    // 7: pullonce.transfer.RangeRequest
-	(*PieceReply)(nil),      // 8: pullonce.transfer.PieceReply
-	(*PushRequest)(nil),     // 9: pullonce.transfer.PushRequest
-	(*PushReply)(nil),       // 10: pullonce.transfer.PushReply
-	(*peers.Error)(nil),     // 11: pullonce.peers.Error
+	(*Progress)(nil),        // 5: pullonce.transfer.Progress
+	(*Haves)(nil),           // 6: pullonce.transfer.Haves
+	(*PieceRequest)(nil),    // 7: pullonce.transfer.PieceRequest
+	(*RangeRequest)(nil),    // 8: pullonce.transfer.RangeRequest
+	(*PieceReply)(nil),      // 9: pullonce.transfer.PieceReply
+	(*PushRequest)(nil),     // 10: pullonce.transfer.PushRequest
+	(*PushReply)(nil),       // 11: pullonce.transfer.PushReply
+	(*peers.Error)(nil),     // 12: pullonce.peers.Error
 }
 var file_proto_transfer_transfer_proto_depIdxs = []int32{
 	2,  // 0: pullonce.transfer.RegisterRequest.node:type_name -> pullonce.transfer.Node
 	1,  // 1: pullonce.transfer.RegisterRequest.list:type_name -> pullonce.transfer.ListHeader
-	11, // 2: pullonce.transfer.RegisterReply.error:type_name -> pullonce.peers.Error
+	12, // 2: pullonce.transfer.RegisterReply.error:type_name -> pullonce.peers.Error
 	1,  // 3: pullonce.transfer.RegisterReply.list:type_name -> pullonce.transfer.ListHeader
-	2,  // 4: pullonce.transfer.Haves.node:type_name -> pullonce.transfer.Node
-	1,  // 5: pullonce.transfer.Haves.header:type_name -> pullonce.transfer.ListHeader
-	0,  // 6: pullonce.transfer.PieceReply.status:type_name -> pullonce.transfer.PieceReply.Status
-	11, // 7: pullonce.transfer.PieceReply.error:type_name -> pullonce.peers.Error
-	3,  // 8: pullonce.transfer.Transfer.Register:input_type -> pullonce.transfer.RegisterRequest
-	5,  // 9: pullonce.transfer.Transfer.Exchange:input_type -> pullonce.transfer.Haves
-	6,  // 10: pullonce.transfer.Transfer.Piece:input_type -> pullonce.transfer.PieceRequest
-	7,  // 11: pullonce.transfer.Transfer.Range:input_type -> pullonce.transfer.RangeRequest
-	9,  // 12: pullonce.transfer.Transfer.Push:input_type -> pullonce.transfer.PushRequest
-	4,  // 13: pullonce.transfer.Transfer.Register:output_type -> pullonce.transfer.RegisterReply
-	5,  // 14: pullonce.transfer.Transfer.Exchange:output_type -> pullonce.transfer.Haves
-	8,  // 15: pullonce.transfer.Transfer.Piece:output_type -> pullonce.transfer.PieceReply
-	8,  // 16: pullonce.transfer.Transfer.Range:output_type -> pullonce.transfer.PieceReply
-	10, // 17: pullonce.transfer.Transfer.Push:output_type -> pullonce.transfer.PushReply
-	13, // [13:18] is the sub-list for method output_type
-	8,  // [8:13] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	5,  // 4: pullonce.transfer.RegisterReply.progress:type_name -> pullonce.transfer.Progress
+	2,  // 5: pullonce.transfer.Haves.node:type_name -> pullonce.transfer.Node
+	1,  // 6: pullonce.transfer.Haves.header:type_name -> pullonce.transfer.ListHeader
+	0,  // 7: pullonce.transfer.PieceReply.status:type_name -> pullonce.transfer.PieceReply.Status
+	12, // 8: pullonce.transfer.PieceReply.error:type_name -> pullonce.peers.Error
+	5,  // 9: pullonce.transfer.PieceReply.progress:type_name -> pullonce.transfer.Progress
+	3,  // 10: pullonce.transfer.Transfer.Register:input_type -> pullonce.transfer.RegisterRequest
+	6,  // 11: pullonce.transfer.Transfer.Exchange:input_type -> pullonce.transfer.Haves
+	7,  // 12: pullonce.transfer.Transfer.Piece:input_type -> pullonce.transfer.PieceRequest
+	8,  // 13: pullonce.transfer.Transfer.Range:input_type -> pullonce.transfer.RangeRequest
+	10, // 14: pullonce.transfer.Transfer.Push:input_type -> pullonce.transfer.PushRequest
+	4,  // 15: pullonce.transfer.Transfer.Register:output_type -> pullonce.transfer.RegisterReply
+	6,  // 16: pullonce.transfer.Transfer.Exchange:output_type -> pullonce.transfer.Haves
+	9,  // 17: pullonce.transfer.Transfer.Piece:output_type -> pullonce.transfer.PieceReply
+	9,  // 18: pullonce.transfer.Transfer.Range:output_type -> pullonce.transfer.PieceReply
+	11, // 19: pullonce.transfer.Transfer.Push:output_type -> pullonce.transfer.PushReply
+	15, // [15:20] is the sub-list for method output_type
+	10, // [10:15] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_proto_transfer_transfer_proto_init() }
@@ -1213,7 +1301,7 @@ func file_proto_transfer_transfer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_transfer_transfer_proto_rawDesc), len(file_proto_transfer_transfer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -51,7 +51,7 @@ func TestAnEngineFallsBackWhenTheNodesUpstreamFails(t *testing.T) {
 }
 
 // brokenUpstream is the configuration of a node with brokenName as its upstream.
-const brokenUpstream = "upstreams: {docker.io: {url: \"https://" + brokenName + "\"}}\n"
+const brokenUpstream = "upstreams: {docker.io: {url: \"https://" + brokenName + "\", timeout: 3s}}\n"
 
 // behind adds a host whose node uses a separate registry under brokenName.
 func (w *world) behind(t *testing.T, name string) (*hub.Hub, *netfarm.Host) {

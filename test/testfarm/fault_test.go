@@ -36,7 +36,7 @@ func putFile(t *testing.T, f *testfarm.Farm, repo string, d oci.Digest, path str
 // impatient lowers the time without progress after which a download from the upstream or a response is aborted.
 func impatient(_ int, c *node.Config) {
 	u := c.Mirror.Upstreams[oci.DockerHub]
-	u.Client.StallTimeout = time.Second
+	u.Client.StallTimeout, u.Client.Timeout = time.Second, 6*time.Second
 	c.Mirror.Upstreams[oci.DockerHub] = u
 	c.Registry.StallTimeout = 6 * time.Second
 }
@@ -187,7 +187,11 @@ func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
 
 func TestAnUpstreamThatHangsIsAnsweredForInTime(t *testing.T) {
 	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3, Change: func(_ int, c *node.Config) { c.Registry.FirstByteTimeout = 3 * time.Second }})
+	f := testfarm.Start(t, testfarm.Options{Nodes: 3, Change: func(_ int, c *node.Config) {
+		u := c.Mirror.Upstreams[oci.DockerHub]
+		u.Client.Timeout, c.Registry.FirstByteTimeout = 3*time.Second, 3*time.Second
+		c.Mirror.Upstreams[oci.DockerHub] = u
+	}})
 	d := put(t, f, 160, 2*mib, "library/hang")
 	image(t, f, 161, "library/hang", "latest", mib)
 	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Repo: "library/hang", Do: hub.Hang})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/ring"
 )
@@ -311,19 +312,30 @@ func (r *searchRun) enterFallback(ctx context.Context) (leave func(), err error)
 	if !r.t.cfg.UpstreamFallback {
 		return nil, errNoFallback
 	}
+	meter := progress.From(ctx)
 	select {
 	case r.Limit.slots <- struct{}{}:
-		return func() { <-r.Limit.slots }, nil
-	case <-ctx.Done():
-		return nil, context.Cause(ctx)
+	default:
+		defer meter.Follow(&r.Limit.meter)()
+		select {
+		case r.Limit.slots <- struct{}{}:
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
 	}
+	unfollow := r.Limit.meter.Follow(meter)
+	return func() {
+		unfollow()
+		<-r.Limit.slots
+	}, nil
 }
 
 // A FallbackLimit limits how much this node reads from upstreams in place of owners that cannot be asked, so that a broken
 // network does not send the whole farm to the upstream at once. Each kind of search has its own.
 type FallbackLimit struct {
 	slots chan struct{}
-	rate  *rate.Limiter // nil means no limit
+	meter progress.Meter // follows the searches that have a slot
+	rate  *rate.Limiter  // nil means no limit
 }
 
 // maxFallbacks is how many searches of one kind may read the upstream at once for this reason.

@@ -70,7 +70,7 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 // Network closes it.
 type Conn struct {
 	*grpc.ClientConn
-	lastByte     atomic.Int64  // when it last brought a byte, in nanoseconds of Unix time
+	arrivals     arrivals
 	swarmStreams chan struct{} // one element for each open bidirectional stream
 }
 
@@ -96,7 +96,29 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 
 // Silent returns the time since the last byte arrived on the connection. It is very long before the
 // first byte.
-func (c *Conn) Silent() time.Duration { return time.Since(time.Unix(0, c.lastByte.Load())) }
+func (c *Conn) Silent() time.Duration { return time.Since(time.Unix(0, c.arrivals.lastByte.Load())) }
+
+// LastData returns when more than a small message, such as a heartbeat, last arrived on the connection. It shows that a piece is on
+// its way, before gRPC has all of it.
+func (c *Conn) LastData() time.Time { return time.Unix(0, c.arrivals.lastData.Load()) }
+
+// minData is the least number of bytes in one read that count for Conn.LastData. It is less than one full TCP segment.
+const minData = 1 << 10
+
+// arrivals records when a connection has brought bytes, in nanoseconds of Unix time. A nil arrivals records nothing.
+type arrivals struct{ lastByte, lastData atomic.Int64 }
+
+// note records a read of n bytes.
+func (a *arrivals) note(n int) {
+	if a == nil || n <= 0 {
+		return
+	}
+	now := time.Now().UnixNano()
+	a.lastByte.Store(now)
+	if n >= minData {
+		a.lastData.Store(now)
+	}
+}
 
 // Conn returns the connection to the peer listener at address. It does not block: the first call to the peer dials. It
 // fails with ErrClosed after Close.
@@ -119,7 +141,7 @@ func (n *Network) Conn(address string) (*Conn, error) {
 			if err != nil || n.dialer != nil {
 				return raw, err
 			}
-			return newPlainConn(raw, &c.lastByte), nil
+			return newPlainConn(raw, &c.arrivals), nil
 		}),
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec()), grpc.MaxCallRecvMsgSize(MaxMessage)),
 		grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window),
@@ -140,7 +162,7 @@ func (n *Network) credentials(address string, c *Conn) credentials.TransportCred
 	if n.dialer == nil {
 		return insecure.NewCredentials()
 	}
-	return clientCredentials{n.dialer, address, &c.lastByte}
+	return clientCredentials{n.dialer, address, &c.arrivals}
 }
 
 // reconnect returns the backoff with which gRPC dials a lost connection again. The longest wait

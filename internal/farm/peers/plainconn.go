@@ -4,9 +4,7 @@ import (
 	"context"
 	"io"
 	"net"
-	"sync/atomic"
 	"syscall"
-	"time"
 
 	"google.golang.org/grpc/mem"
 )
@@ -18,15 +16,15 @@ type plainConn struct {
 	net.Conn
 	raw      syscall.RawConn // nil when the connection is no socket
 	unread   []byte          // bytes that peek has read and Read returns again
-	lastByte *atomic.Int64   // when the last byte arrived, in nanoseconds of Unix time; may be nil
+	arrivals *arrivals       // may be nil
 	open     context.Context //nolint:containedctx // ends when the connection closes
 	closed   context.CancelFunc
 }
 
 // newPlainConn wraps a connection without TLS, so that the handshake can look at its first bytes before gRPC reads them.
-// lastByte receives the time of the last byte that has arrived; it may be nil.
-func newPlainConn(c net.Conn, lastByte *atomic.Int64) *plainConn {
-	p := &plainConn{Conn: c, lastByte: lastByte}
+// a may be nil.
+func newPlainConn(c net.Conn, a *arrivals) *plainConn {
+	p := &plainConn{Conn: c, arrivals: a}
 	p.open, p.closed = context.WithCancel(noContext{})
 	if s, ok := c.(syscall.Conn); ok {
 		if raw, err := s.SyscallConn(); err == nil {
@@ -51,7 +49,7 @@ func (c *plainConn) Read(b []byte) (int, error) {
 		return n, nil
 	}
 	n, err := c.Conn.Read(b)
-	c.noteBytes(n)
+	c.arrivals.note(n)
 	return n, err
 }
 
@@ -67,7 +65,7 @@ func (c *plainConn) ReadOnReady(size int, pool mem.BufferPool) (*[]byte, int, er
 		n, err = c.Read(*buf)
 	} else {
 		buf, n, err = readReady(c.raw, func() *[]byte { return pool.Get(size) }, pool.Put)
-		c.noteBytes(n)
+		c.arrivals.note(n)
 	}
 	if n == 0 && buf != nil {
 		pool.Put(buf)
@@ -117,11 +115,5 @@ func (c *plainConn) skip(n int) {
 	c.unread = c.unread[n:]
 	if len(c.unread) == 0 {
 		c.unread = nil
-	}
-}
-
-func (c *plainConn) noteBytes(n int) {
-	if n > 0 && c.lastByte != nil {
-		c.lastByte.Store(time.Now().UnixNano())
 	}
 }

@@ -6,9 +6,7 @@ import (
 	"io"
 	"net"
 	"sync"
-	"sync/atomic"
 	"syscall"
-	"time"
 )
 
 const (
@@ -52,8 +50,8 @@ type recordConn struct {
 	net.Conn
 	raw      syscall.RawConn // nil when the connection is no socket
 	buffers  *ioBuffers
-	lastByte *atomic.Int64 // when the last byte arrived, in nanoseconds of Unix time; may be nil
-	gotBytes bool          // the peer has sent something
+	arrivals *arrivals // may be nil
+	gotBytes bool      // the peer has sent something
 
 	read      *[]byte // bytes r to w were read from the socket and not returned yet; nil when there are none
 	r, w      int
@@ -68,9 +66,9 @@ type recordConn struct {
 	broken   error      // the error of an earlier write; nothing may follow half a record
 }
 
-// newRecordConn wraps c. lastByte may be nil.
-func newRecordConn(c net.Conn, buffers *ioBuffers, lastByte *atomic.Int64) *recordConn {
-	r := &recordConn{Conn: c, buffers: buffers, lastByte: lastByte}
+// newRecordConn wraps c. a may be nil.
+func newRecordConn(c net.Conn, buffers *ioBuffers, a *arrivals) *recordConn {
+	r := &recordConn{Conn: c, buffers: buffers, arrivals: a}
 	if s, ok := c.(syscall.Conn); ok {
 		if raw, err := s.SyscallConn(); err == nil {
 			r.raw = raw
@@ -135,9 +133,7 @@ func (c *recordConn) fill() error {
 		return cmp.Or(err, io.ErrNoProgress)
 	}
 	c.read, c.r, c.w, c.gotBytes = buf, 0, n, true
-	if c.lastByte != nil {
-		c.lastByte.Store(time.Now().UnixNano())
-	}
+	c.arrivals.note(n)
 	return nil
 }
 

@@ -7,7 +7,6 @@ import (
 	"io"
 	"net"
 	"os"
-	"sync/atomic"
 	"syscall"
 
 	"google.golang.org/grpc/credentials"
@@ -41,10 +40,10 @@ type tlsDialer struct {
 }
 
 // client does the TLS handshake of an outgoing connection. protocol is ProtocolCalls or
-// ProtocolStream. lastByte receives the time of the last byte that has arrived; it may be nil. When
+// ProtocolStream. a records when bytes arrive; it may be nil. When
 // the handshake fails, client closes raw, and calls reportRefusal.
-func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol string, lastByte *atomic.Int64) (*tlsConn, error) {
-	records := newRecordConn(raw, d.buffers, lastByte)
+func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol string, a *arrivals) (*tlsConn, error) {
+	records := newRecordConn(raw, d.buffers, a)
 	c, peer, err := d.secure.Client(ctx, records, address, protocol)
 	if err != nil {
 		_ = raw.Close()
@@ -104,12 +103,12 @@ func (d *tlsDialer) accepts(ctx context.Context, raw net.Conn, address string) b
 type clientCredentials struct {
 	*tlsDialer
 	address  string
-	lastByte *atomic.Int64
+	arrivals *arrivals
 }
 
 // ClientHandshake implements credentials.TransportCredentials.
 func (c clientCredentials) ClientHandshake(ctx context.Context, _ string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	conn, err := c.client(ctx, raw, c.address, ProtocolCalls, c.lastByte)
+	conn, err := c.client(ctx, raw, c.address, ProtocolCalls, c.arrivals)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -282,7 +282,7 @@ func TestALiveMemberIsReachable(t *testing.T) {
 		if !e.accepts(t.Context(), "server") || !e.Reachable(t.Context(), member.Member{ID: "server", PeerAddr: "server"}) {
 			t.Error("a member is not reachable")
 		}
-		if c := e.conns["server"]; c.lastByte.Load() == 0 {
+		if c := e.conns["server"]; c.arrivals.lastByte.Load() == 0 {
 			t.Error("the connection does not know when it brought a byte")
 		}
 		e.Close()

@@ -1,0 +1,70 @@
+package progress
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// A Watchdog cancels a context when a Meter shows no progress.
+type Watchdog struct {
+	meter  *Meter
+	cancel context.CancelCauseFunc
+	cause  error
+
+	mu      sync.Mutex
+	timeout time.Duration // 0 while the Watchdog is paused
+	timer   *time.Timer
+}
+
+// Watch returns a context that carries m. It ends with cause at the deadline that m's Report gives for timeout. Call Note before,
+// to mark the start of the wait. The caller stops the Watchdog.
+func (m *Meter) Watch(ctx context.Context, timeout time.Duration, cause error) (context.Context, *Watchdog) {
+	w := &Watchdog{meter: m, cause: cause, timeout: timeout}
+	ctx, w.cancel = context.WithCancelCause(With(ctx, m))
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.timer = time.AfterFunc(w.untilCheck(), w.check)
+	return ctx, w
+}
+
+// untilCheck returns the time until the deadline, but at most the timeout: an open request may end meanwhile. The caller holds mu.
+func (w *Watchdog) untilCheck() time.Duration {
+	return min(w.timeout, time.Until(w.meter.Report().Deadline(w.timeout)))
+}
+
+func (w *Watchdog) check() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.timeout == 0 {
+		return
+	}
+	if left := w.untilCheck(); left > 0 {
+		w.timer.Reset(left)
+		return
+	}
+	w.cancel(w.cause)
+}
+
+// Pause keeps the context alive until Restart is called.
+func (w *Watchdog) Pause() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.timeout = 0
+	w.timer.Stop()
+}
+
+// Restart begins a new wait, with another timeout.
+func (w *Watchdog) Restart(timeout time.Duration) {
+	w.meter.Note()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.timeout = timeout
+	w.timer.Reset(timeout)
+}
+
+// Stop cancels the context.
+func (w *Watchdog) Stop() {
+	w.Pause()
+	w.cancel(nil)
+}

@@ -1,0 +1,104 @@
+package transfer
+
+import (
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/progress"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+)
+
+// A client waits for as long as its blob moves. Each blob has one progress.Meter on each node, and these events count on it:
+//
+//   - bytes of the blob arrive from the upstream, or from a neighbour that was asked for a piece;
+//   - the blob waits for its turn: for a rate limit, or behind downloads that move;
+//   - the owner's heartbeat, or the answer of a busy neighbour, reports such an event.
+
+// A meterTable holds the meters that are in use, by the digest of a blob or the name of an upstream.
+type meterTable struct {
+	mu     sync.Mutex
+	byName map[string]*sharedMeter
+}
+
+type sharedMeter struct {
+	progress.Meter
+	users int
+}
+
+// acquire returns the meter with a name. The caller calls release once, when it no longer uses the meter.
+func (t *meterTable) acquire(name string) (_ *progress.Meter, release func()) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	m := t.byName[name]
+	if m == nil {
+		m = &sharedMeter{}
+		t.byName[name] = m
+	}
+	m.users++
+	return &m.Meter, func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		m.users--
+		if m.users == 0 {
+			delete(t.byName, name)
+		}
+	}
+}
+
+// follow makes follower follow the meter with a name, until stop is called.
+func (t *meterTable) follow(follower *progress.Meter, name string) (stop func()) {
+	m, release := t.acquire(name)
+	unfollow := follower.Follow(m)
+	return func() {
+		unfollow()
+		release()
+	}
+}
+
+// meter returns the meter of the blob's progress on this node.
+func (x *exchange) meter() *progress.Meter { return progress.From(x.ctx) }
+
+// noteWaiting notes as progress that the blob waits for one of this node's limits. The caller holds mu.
+func (x *exchange) noteWaiting() {
+	uploadFrom := progress.Report{Moved: x.start.Add(x.queue.credit.from)}
+	x.uplink.Add(uploadFrom)
+	x.meter().Add(uploadFrom)
+	x.meter().Add(progress.Report{Moved: x.start.Add(x.credit.from)})
+
+	needsPieces := !x.role.passive && !x.role.source && len(x.requests) == 0
+	if needsPieces && x.requestable(x.list.PieceSize()) == 0 { // other blobs use the whole budget
+		x.meter().Note()
+	}
+}
+
+// isStalled reports whether this node has waited for pieces for maxIdle, and nothing has moved meanwhile. The caller holds mu.
+func (x *exchange) isStalled(now time.Duration) bool {
+	if x.role.passive || x.content.isInMemory() {
+		return false
+	}
+	return x.fetcher.Idle(now) > maxIdle && time.Since(x.meter().Report().Moved) > maxIdle
+}
+
+// uplinkProgress returns the progress of this node's uploads. A neighbour that is refused as busy waits behind them.
+func (r *resources) uplinkProgress() progress.Report {
+	report := r.uplink.Report()
+	if sending, _ := r.sending.load(""); sending > 0 {
+		report.Open, report.Timeout = time.Now(), maxIdle // only whole pieces can be seen leaving
+	}
+	return report
+}
+
+// encodeProgress converts r for another node. Nodes send each other ages, because their clocks may differ.
+func encodeProgress(r progress.Report) *transferpb.Progress {
+	age := func(t time.Time) int64 { return max(0, time.Since(t).Milliseconds()) }
+	return &transferpb.Progress{MovedAgeMs: age(r.Moved), OpenAgeMs: age(r.Open), TimeoutMs: r.Timeout.Milliseconds()}
+}
+
+// decodeProgress converts the progress of another node. p is nil in the messages of older releases.
+func decodeProgress(p *transferpb.Progress) progress.Report {
+	if p == nil {
+		return progress.Report{}
+	}
+	at := func(age int64) time.Time { return time.Now().Add(-time.Duration(age) * time.Millisecond) }
+	return progress.Report{Moved: at(p.GetMovedAgeMs()), Open: at(p.GetOpenAgeMs()), Timeout: time.Duration(p.GetTimeoutMs()) * time.Millisecond}
+}
