@@ -304,6 +304,16 @@ func (c *claims) isReading(d oci.Digest) bool {
 // blob to others, whoever owns it by the ring.
 func (t *Tracker) IsReading(d oci.Digest) bool { return t.claims.isReading(d) }
 
+// rivalNodes returns the other nodes that have claimed a blob lately.
+func (c *claims) rivalNodes(d oci.Digest) (nodes []string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, r := range c.rivals(d) {
+		nodes = append(nodes, r.node)
+	}
+	return nodes
+}
+
 // rivals returns the claims that other nodes have on a blob, and deletes those that have expired. The caller holds mu.
 func (c *claims) rivals(d oci.Digest) []rivalClaim {
 	now := time.Now()

@@ -148,3 +148,18 @@ func TestAnOwnerAsksMembersWithAnotherRingHoweverLongTheRingsDiffer(t *testing.T
 		}
 	})
 }
+
+// A node reads a blob that it does not own when only its client's password opens the repository.
+func TestASettledOwnerJoinsANodeThatHasBegunToRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTestFarm(t).nodes("a", "b")
+		time.Sleep(time.Minute)
+		_, d := ownedBy(t, all[0].known.View(), "a", "private")
+		if c, moved := claimed(all[1], t.Context(), ClaimRequest{Digest: d}); c == nil {
+			t.Fatalf("the first Claim was moved to %q", moved)
+		}
+		if _, moved := claimed(all[0], t.Context(), ClaimRequest{Digest: d}); moved != "b" {
+			t.Errorf("the owner's Claim was moved to %q; want b", moved)
+		}
+	})
+}

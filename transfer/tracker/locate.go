@@ -102,8 +102,8 @@ func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q
 // whoMayKnow returns the nodes that must be asked about a blob before this node reads it from the upstream.
 //
 // A node that does not own the blob has got no announcements of it, and asks all live members. The owner asks the members that
-// have not announced their blobs yet, those that have the blob or a part, and one member of each other ring. So a settled owner
-// asks nobody about a blob that is new to the farm.
+// have not announced their blobs yet, those that have or claim the blob or a part, and one member of each other ring. So a settled
+// owner asks nobody about a blob that is new to the farm.
 func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
 	others := slices.DeleteFunc(t.parts.Members.Others(), t.hasReplaced)
 	view := t.parts.Members.View()
@@ -116,6 +116,7 @@ func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
 	ids := slices.Concat(
 		t.holders.unannounced(others, view.Hash(), len(otherRings) > 0),
 		t.holders.withPart(d),
+		t.claims.rivalNodes(d),
 		t.holders.find(d, nil, maxHolders), // the search has passed them over, but they may only have been busy
 		otherRings,
 	)
