@@ -970,6 +970,10 @@ components:
           type: boolean
         requests:
           type: integer
+        unmirrored:
+          items:
+            type: string
+          type: array
         upstreams:
           oneOf:
           - additionalProperties:

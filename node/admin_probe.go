@@ -11,6 +11,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // probeSpacing is the time between the probes of two members, so that a large farm causes no burst of handshakes.
@@ -22,6 +23,7 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	var names []string
 	if n.cfg.Egress != EgressNo {
 		names = slices.Collect(maps.Keys(n.upstreams.Stats()))
+		names = slices.DeleteFunc(names, func(name string) bool { return name == oci.AnyUpstream })
 	}
 	var members []member.Member
 	for _, m := range o.Members() {

@@ -118,7 +118,9 @@ func (o adminBackend) served(s transfer.Source) adminapi.Source {
 
 // upstreamStatus returns the counters of each upstream and their sums. A rate limit of -1 means that the upstream has sent none.
 func (o adminBackend) upstreamStatus() adminapi.Upstream {
-	u := adminapi.Upstream{NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamLink)}
+	u := adminapi.Upstream{
+		NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamLink), Unmirrored: o.n.upstreams.Unmirrored(),
+	}
 	for name, s := range o.n.upstreams.Stats() {
 		link := adminapi.UpstreamLink{
 			BytesReceived: s.Bytes, Requests: s.Requests.Total(), RateLimit: -1, RateRemaining: -1, OpenBreaker: s.Open,

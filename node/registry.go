@@ -158,6 +158,7 @@ func (n *Node) openRegistry() error {
 
 // newRegistryHandler returns the handler for container engines. They can push if the farm hosts repositories.
 func (n *Node) newRegistryHandler() (*registryapi.Handler, error) {
+	n.cfg.Registry.OnUnknownUpstream = n.upstreams.NoteUnmirrored
 	if n.cfg.MirrorAuth {
 		n.cfg.Registry.BaseChallenge = n.baseChallenge
 	}

@@ -13,7 +13,7 @@
 # have written it. While it is empty and join is not set, the node is the only server of its own farm.
 trust: {token_file: /etc/p2pd/token}
 
-# Registries to mirror beside Docker Hub.
+# Registries to mirror beside Docker Hub. "*": {} adds every registry with a public address and TLS.
 #upstreams:
 #  ghcr.io: {}
 #  quay.io: {}

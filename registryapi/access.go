@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"slices"
 	"strings"
 	"time"
 
@@ -186,12 +187,43 @@ func (h *Handler) login(r *http.Request) error {
 	return nil
 }
 
-// challengeFor returns the challenge that may be sent to the client, or "". Only a client that uses the farm's own name
-// may be asked for a password; others may be asked for a token.
-func (h *Handler) challengeFor(r *http.Request, challenge string) string {
+// A challengePolicy says how a client may be asked to log in. It keeps a login away from a registry that it was not meant for.
+type challengePolicy uint8
+
+const (
+	bearerOnly   challengePolicy = iota // dockerd would answer a Basic challenge with the password for Docker Hub
+	anyChallenge                        // the client takes the login for the upstream in the parameter ns
+	noChallenge                         // the client takes the login for this node, and whoever wrote the image name chose the upstream
+)
+
+func (h *Handler) challengePolicyFor(q request) challengePolicy {
+	upstream := q.repo.Upstream
+	switch {
+	case upstream == "", upstream == oci.DockerHub, upstream == h.cfg.Names.HostedPrefix:
+		return bearerOnly
+	case upstream == q.query.ns:
+		return anyChallenge
+	case slices.Contains(h.cfg.Names.Upstreams, upstream):
+		return bearerOnly
+	}
+	return noChallenge
+}
+
+// withoutCredential returns r as the request of an anonymous client.
+func withoutCredential(r *http.Request) *http.Request {
+	c := access.CallerOf(r.Context())
+	c.Authorization = ""
+	return r.WithContext(mirror.WithRequest(r.Context(), c))
+}
+
+// challengeFor returns the challenge that may be sent to the client, or "". A client that uses the farm's own name may get any.
+func (h *Handler) challengeFor(w *response, r *http.Request, challenge string) string {
+	if w.challenges == anyChallenge || h.usesFarmName(r) {
+		return challenge
+	}
 	scheme, _, _ := strings.Cut(challenge, " ")
 	onlyBearer := strings.EqualFold(scheme, "Bearer") && !strings.Contains(strings.ToLower(challenge), "basic ")
-	if onlyBearer || h.usesFarmName(r) {
+	if w.challenges == bearerOnly && onlyBearer {
 		return challenge
 	}
 	return ""

@@ -48,6 +48,7 @@ func (h *Handler) blob(w *response, r *http.Request, q request) error {
 	n := s.remaining
 	s.setHeader = func() {
 		blobHeader(w.Header(), q, etag, n)
+		setBlobLocation(w.Header(), r, q)
 		if selected.boundary != "" {
 			w.Header().Set("Content-Type", "multipart/byteranges; boundary="+selected.boundary)
 		} else if status == http.StatusPartialContent {

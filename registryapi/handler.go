@@ -120,6 +120,10 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
+	w.challenges = h.challengePolicyFor(q)
+	if w.challenges == noChallenge {
+		r = withoutCredential(r)
+	}
 	if isRelayed(r) && !h.isPartOfPush(r, q) {
 		return &errorResponse{status: http.StatusForbidden, code: codeDenied, message: "agents may only pass pushes on"}
 	}
@@ -167,8 +171,13 @@ func (h *Handler) isHosted(q request) bool {
 }
 
 // parseFailure returns the error for a request whose URL could not be parsed. An invalid tag in a hosted repository
-// becomes 404, because no manifest can have that tag and the specification has no other status for it.
+// becomes 404, because no manifest can have that tag and the specification has no other status for it. It also reports
+// pulls of unknown upstreams.
 func (h *Handler) parseFailure(q request, err error) error {
+	registry := responseFor(err, q.kind).unknownUpstream
+	if q.kind == kindManifest && oci.IsRegistryHost(registry) && h.cfg.OnUnknownUpstream != nil {
+		h.cfg.OnUnknownUpstream(registry)
+	}
 	if h.isHosted(q) && errors.Is(err, oci.ErrTagInvalid) {
 		return notFoundResponse(q.kind)
 	}
@@ -232,7 +241,7 @@ func (h *Handler) writeError(w *response, r *http.Request, err error) {
 	}
 	h.log.LogAttrs(r.Context(), level, "request failed", slog.String("method", r.Method),
 		slog.String("path", r.URL.Path), slog.Int("status", f.status), slog.Any("error", err))
-	if challenge := h.challengeFor(r, f.challenge); challenge != "" {
+	if challenge := h.challengeFor(w, r, f.challenge); challenge != "" {
 		w.Header().Set("WWW-Authenticate", challenge)
 	}
 	f.write(w)

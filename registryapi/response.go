@@ -20,6 +20,7 @@ type response struct {
 
 	clientTimeout time.Duration
 
+	challenges     challengePolicy
 	kind           kind
 	status         int // 0 until the header is written
 	firstByteAfter time.Duration

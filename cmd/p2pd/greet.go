@@ -44,6 +44,9 @@ then reload Docker (systemctl reload docker) and pull as before.
 	}
 	var others strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(cfg.Mirror.Upstreams)) {
+		if name == oci.AnyUpstream {
+			name = "REGISTRY"
+		}
 		if name != defaultUpstream {
 			fmt.Fprintf(&others, "  docker pull %s/%s/…\n", address, name)
 		}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 )
 
@@ -30,6 +31,7 @@ func (l *loader) check() {
 	l.checkTLS()
 	l.checkListeners()
 	l.checkUpstreams()
+	l.checkAnyUpstream()
 	l.checkHosted()
 }
 
@@ -212,6 +214,15 @@ func (l *loader) checkUpstreams() {
 			l.wrong(prefix+"ca_file", "%v", err)
 		} else if !x509.NewCertPool().AppendCertsFromPEM(raw) {
 			l.wrong(prefix+"ca_file", "%s has no certificate in PEM form", u.Client.CAFile)
+		}
+	}
+}
+
+// checkAnyUpstream refuses the keys that would give credentials or private addresses to a registry that any client can choose.
+func (l *loader) checkAnyUpstream() {
+	for _, key := range []string{"url", "private_redirects", "username", "password_file", "credentials", "shared", "auth_realm", "auth_service"} {
+		if path := "upstreams." + oci.AnyUpstream + "." + key; l.isSet(path) {
+			l.wrong(path, "cannot be set for all registries: give the registry an entry of its own")
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const defaultFile = "/etc/p2pd/p2pd.yaml"
@@ -204,7 +205,7 @@ func (l *loader) addUpstream(at origin, name string) bool {
 	if l.settings.upstreams[name] != nil {
 		return true
 	}
-	if _, err := upstreamName(name); err != nil {
+	if _, err := upstreamName(name); err != nil && name != oci.AnyUpstream {
 		l.problems.add(at, "upstreams", err.Error())
 		return false
 	}

@@ -15,9 +15,14 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
-const hostsFile = "hosts.toml"
+const (
+	hostsFile  = "hosts.toml"
+	defaultDir = "_default" // has the hostsFile for registries without a directory of their own
+)
 
 // containerdConfig is the part of config.toml that decides where mirrors are configured.
 type containerdConfig struct {
@@ -78,15 +83,18 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
-	changes := []Change{c}
-	for _, name := range m.Upstreams {
-		root, path := hostsPath(dir, name)
-		c, err := edit(path, func(text string) (string, error) {
-			if certificates, _ := filepath.Glob(filepath.Join(filepath.Dir(path), "*.c*rt")); text == "" && len(certificates) > 0 {
-				return "", fmt.Errorf("with this file, containerd would ignore %s: create the file and name the certificate in it", certificates[0])
-			}
-			return withHost(text, m)
-		})
+	files, err := planHosts(dir, m.Upstreams, m)
+	return append([]Change{c}, files...), err
+}
+
+// planHosts returns the changes that make m the first host in the hosts.toml of each registry.
+func planHosts(configPath string, registries []string, m Mirror) (changes []Change, err error) {
+	for _, name := range registries {
+		root, path := hostsPath(configPath, name)
+		if certificate := hiddenCertificate(path); certificate != "" {
+			return nil, fmt.Errorf("%s: with this file, containerd would ignore %s: create the file and name the certificate in it", path, certificate)
+		}
+		c, err := edit(path, func(text string) (string, error) { return withHost(text, m) })
 		if err != nil {
 			return nil, err
 		}
@@ -98,12 +106,36 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	return changes, nil
 }
 
+// hiddenCertificate returns a certificate that engines use only while there is no hosts.toml at path, or "".
+func hiddenCertificate(path string) string {
+	certificates, _ := filepath.Glob(filepath.Join(filepath.Dir(path), "*.c*rt"))
+	if file, _ := read(path); file.Exists || len(certificates) == 0 {
+		return ""
+	}
+	return certificates[0]
+}
+
+// checkHosts returns ErrInactive unless m is the first host in the hosts.toml of each registry.
+func checkHosts(configPath string, registries []string, m Mirror) error {
+	for _, name := range registries {
+		_, path := hostsPath(configPath, name)
+		file, err := read(path)
+		if urls, _ := hosts(file.Text); !startsWith(urls, m) {
+			return cmp.Or(err, fmt.Errorf("%w for %s", ErrInactive, name))
+		}
+	}
+	return nil
+}
+
 // hostsPath returns the path of the hosts.toml for a registry, and the directory of configPath that it is below. It searches like
 // containerd, also for _default, because a new directory would hide existing settings.
 func hostsPath(configPath, registry string) (root, path string) {
+	if registry == oci.AnyUpstream {
+		registry = defaultDir
+	}
 	dirs := strings.Split(configPath, ":")
 	for _, dir := range dirs {
-		for _, name := range []string{registry, "_default"} {
+		for _, name := range []string{registry, defaultDir} {
 			if _, err := os.Stat(filepath.Join(dir, name)); err == nil {
 				return dir, filepath.Join(dir, name, hostsFile)
 			}
@@ -200,14 +232,7 @@ func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 	if dir == "" {
 		return fmt.Errorf("%w: config_path is empty", ErrInactive)
 	}
-	for _, name := range m.Upstreams {
-		_, path := hostsPath(dir, name)
-		file, err := read(path)
-		if urls, _ := hosts(file.Text); !startsWith(urls, m) {
-			return cmp.Or(err, fmt.Errorf("%w for %s", ErrInactive, name))
-		}
-	}
-	return nil
+	return checkHosts(dir, m.Upstreams, m)
 }
 
 // criStatus returns the encoded answer to the CRI call Status, which contains the active

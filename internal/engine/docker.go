@@ -8,12 +8,18 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// planDocker returns the change that makes m the first of registry-mirrors in daemon.json.
+const daemonFile = "daemon.json"
+
+// planDocker returns the changes that make m the first of registry-mirrors in daemon.json, and the first host in the hosts.toml of
+// other upstreams. Only Docker 28 and later with the containerd image store reads those files. They do no harm before an upgrade.
 func planDocker(e Engine, m Mirror) ([]Change, error) {
-	c, err := edit(filepath.Join(e.Dir, "daemon.json"), func(text string) (string, error) {
+	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
 		if err != nil || startsWith(mirrors, m) {
 			return text, err
@@ -21,7 +27,38 @@ func planDocker(e Engine, m Mirror) ([]Change, error) {
 		others := slices.DeleteFunc(mirrors, func(url string) bool { return sameURL(url, m.url()) })
 		return withDockerMirrors(text, append([]string{m.url()}, others...))
 	})
-	return []Change{c}, err
+	if err != nil {
+		return nil, err
+	}
+	files, err := planHosts(dockerHostsDir(e), dockerRegistries(e, m), m)
+	return append([]Change{c}, files...), err
+}
+
+func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
+
+// dockerRegistries returns the upstreams that get a hosts.toml. For a registry with a mirror in that file, Docker ignores
+// registry-mirrors, insecure-registries and the certificates beside the file. So registries that need one of these get none.
+func dockerRegistries(e Engine, m Mirror) []string {
+	var config struct {
+		Insecure []string `json:"insecure-registries"`
+	}
+	file, _ := read(filepath.Join(e.Dir, daemonFile))
+	_ = json.Unmarshal([]byte(file.Text), &config) // planDocker reports a file that is not valid
+
+	return slices.DeleteFunc(slices.Clone(m.Upstreams), func(name string) bool {
+		_, path := hostsPath(dockerHostsDir(e), name)
+		if file, _ := read(path); file.Exists {
+			return false
+		}
+		return name == oci.DockerHub || mayBeInsecure(name, config.Insecure) || hiddenCertificate(path) != ""
+	})
+}
+
+// mayBeInsecure reports whether an entry of insecure-registries can apply to the upstream. An entry is a name or a network.
+func mayBeInsecure(upstream string, entries []string) bool {
+	return slices.ContainsFunc(entries, func(entry string) bool {
+		return entry == upstream || upstream == oci.AnyUpstream || strings.Contains(entry, "/")
+	})
 }
 
 func sameURL(a, b string) bool { return strings.TrimSuffix(a, "/") == strings.TrimSuffix(b, "/") }
@@ -66,30 +103,45 @@ func withDockerMirrors(text string, mirrors []string) (string, error) {
 	return text[:start] + "\n  \"registry-mirrors\": " + string(list) + separator + text[start:], nil
 }
 
-// activeDockerMirrors returns the mirrors that the running dockerd reports.
-func activeDockerMirrors(ctx context.Context) ([]string, error) {
+// dockerInfo is what the running dockerd reports about itself.
+type dockerInfo struct {
+	ServerErrors   []string // old clients exit with 0 in spite of them
+	ServerVersion  string
+	DriverStatus   [][2]string
+	RegistryConfig struct{ Mirrors []string }
+}
+
+func askDocker(ctx context.Context) (info dockerInfo, err error) {
 	out, err := output(ctx, "docker", "info", "--format", "{{json .}}")
 	if err != nil {
-		return nil, err
-	}
-	var info struct {
-		ServerErrors   []string // old clients exit with 0 in spite of them
-		RegistryConfig struct{ Mirrors []string }
+		return info, err
 	}
 	err = json.Unmarshal(out, &info)
 	if len(info.ServerErrors) > 0 {
 		err = errors.New(info.ServerErrors[0])
 	}
-	return info.RegistryConfig.Mirrors, err
+	return info, err
 }
 
-// checkDocker returns nil if dockerd reports m as its first mirror.
-func checkDocker(ctx context.Context, _ Engine, m Mirror) error {
-	mirrors, err := activeDockerMirrors(ctx)
-	if err == nil && !startsWith(mirrors, m) {
+func (i dockerInfo) readsHostsFiles() bool {
+	text, _, _ := strings.Cut(i.ServerVersion, ".")
+	major, _ := strconv.Atoi(text)
+	return major >= 28 && slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
+}
+
+// checkDocker returns nil if dockerd reports m as its first mirror, and has the hosts.toml files that it would read.
+func checkDocker(ctx context.Context, e Engine, m Mirror) error {
+	info, err := askDocker(ctx)
+	if err != nil {
+		return err
+	}
+	if mirrors := info.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
 		return fmt.Errorf("%w: docker info lists the mirrors %q", ErrInactive, mirrors)
 	}
-	return err
+	if !info.readsHostsFiles() {
+		return nil
+	}
+	return checkHosts(dockerHostsDir(e), dockerRegistries(e, m), m)
 }
 
 // resetDocker reloads dockerd with the mirrors of c.After, and waits until dockerd reports them.
@@ -106,7 +158,8 @@ func resetDocker(ctx context.Context, e Engine, c Change) error {
 		return err
 	}
 	return e.reloadUntil(ctx, func(ctx context.Context) error {
-		got, err := activeDockerMirrors(ctx)
+		info, err := askDocker(ctx)
+		got := info.RegistryConfig.Mirrors
 		if err == nil && !slices.EqualFunc(got, want, sameURL) {
 			return fmt.Errorf("docker info still lists the mirrors %q", got)
 		}

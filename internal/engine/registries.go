@@ -12,6 +12,8 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry with the same prefix in other files, and has a copy of its keys.
@@ -19,8 +21,9 @@ const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry w
 `
 
 // registryNames returns the upstreams that Podman and CRI-O can mirror. The name becomes part of a path, which cannot have a port.
+// These engines have no mirror for all registries.
 func registryNames(m Mirror) []string {
-	return slices.DeleteFunc(slices.Clone(m.Upstreams), func(name string) bool { return strings.Contains(name, ":") })
+	return slices.DeleteFunc(slices.Clone(m.Upstreams), func(name string) bool { return name == oci.AnyUpstream || strings.Contains(name, ":") })
 }
 
 // planRegistries returns the change that writes a file into registries.conf.d. The file makes m the

@@ -19,12 +19,14 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Mirror is the node that an engine should use.
 type Mirror struct {
 	Address   string   // host:port of its registry, without TLS
-	Upstreams []string // such as docker.io
+	Upstreams []string // such as docker.io, or oci.AnyUpstream
 }
 
 func (m Mirror) url() string { return "http://" + m.Address }
@@ -39,7 +41,7 @@ func (m Mirror) Validate() error {
 		return fmt.Errorf("the node reports the registry address %q: want a loopback address without a zone", m.Address)
 	}
 	for _, name := range m.Upstreams {
-		if !upstreamPattern.MatchString(name) {
+		if !upstreamPattern.MatchString(name) && name != oci.AnyUpstream {
 			return fmt.Errorf("the node reports the upstream %q: want a host name", name)
 		}
 	}
@@ -59,7 +61,7 @@ type Engine struct {
 
 	plan  func(Engine, Mirror) ([]Change, error)
 	check func(context.Context, Engine, Mirror) error
-	// beforeUndo runs before Undo writes a file. It may be nil.
+	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
 	beforeUndo func(context.Context, Engine, Change) error
 }
 
@@ -146,7 +148,7 @@ func (e Engine) PlanUndo() ([]Change, error) {
 func (e Engine) Undo(ctx context.Context, changes []Change) error {
 	var notReloaded error
 	for _, c := range changes {
-		if e.beforeUndo != nil {
+		if e.beforeUndo != nil && needReload([]Change{c}) {
 			notReloaded = e.beforeUndo(ctx, e, c)
 		}
 		if err := c.write(); err != nil {

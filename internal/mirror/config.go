@@ -10,7 +10,8 @@ import (
 
 // A Config says which registries are mirrored and how.
 type Config struct {
-	// Upstreams are the registries outside the farm, by the name that clients use, such as "docker.io". No others are asked.
+	// Upstreams are the registries outside the farm, by the name that clients use, such as "docker.io". Others are
+	// asked only if there is an entry for oci.AnyUpstream.
 	Upstreams map[string]Upstream
 	// UpstreamRate limits what this node reads from all upstreams together, in bytes a second. Default 0: no limit.
 	UpstreamRate int64

@@ -12,7 +12,7 @@
 //	access.go       the one function that decides access; permissions.go checks a client's credential
 //	lookup.go       gets an answer from the cache (cache.go) or from a server; in an outage, the last known one
 //	resolve.go      what the server does: it asks the upstream
-//	upstreams.go    chooses the credential for that request
+//	upstreams.go    chooses the credential for that request; discover.go finds the client for a registry
 //
 // body.go and ranges.go send the bytes of a blob, and prefetch.go starts layers before the client asks for them. hosted.go serves the
 // farm's own repositories, and images.go serves operators.

@@ -73,6 +73,7 @@ func (u *Upstreams) ask(ctx context.Context, s subject, r rights, request func(i
 		asked := time.Now()
 		var a answer
 		a, err = request(who, client.As(who.Identity))
+		u.noteReach(s.repo, err)
 		if who.anonymous {
 			anonymousErr = err
 			u.noteAnonymous(s, err)
@@ -147,7 +148,7 @@ func (u *Upstreams) lastRefusal(repo oci.Repository) error {
 
 // isShared reports whether the configuration lets every client read what the farm's own credential can read in repo.
 func (u *Upstreams) isShared(repo oci.Repository) bool {
-	return slices.ContainsFunc(u.cfg.Upstreams[repo.Upstream].Shared, func(p access.Pattern) bool { return p.Match(repo.Path) })
+	return slices.ContainsFunc(u.config(repo).Shared, func(p access.Pattern) bool { return p.Match(repo.Path) })
 }
 
 // isOpen reports whether every client may have the answer a from repo.

@@ -66,7 +66,7 @@ func (m *Mirror) askPermission(ctx context.Context, key access.Key, credential a
 	if err != nil {
 		return 0, err
 	}
-	cfg := m.cfg.Upstreams[s.repo.Upstream]
+	cfg := m.upstreams.config(s.repo)
 	switch {
 	case permission == access.Granted && proof.Private:
 		m.permissions.Grant(key, s.repo, cfg.AuthTTL, cfg.AuthStale)
@@ -164,7 +164,7 @@ func (m *Mirror) unauthorized(ctx context.Context, caller access.Caller, repo oc
 		})
 		challenge = client.Challenge(repo.Path)
 	}
-	if challenge != "" && strings.HasPrefix(string(caller.Authorization), "Bearer ") {
+	if strings.HasPrefix(challenge, "Bearer ") && strings.HasPrefix(string(caller.Authorization), "Bearer ") {
 		challenge += `,error="insufficient_scope"`
 	}
 	return &access.UnauthorizedError{Challenge: challenge}

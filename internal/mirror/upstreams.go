@@ -18,7 +18,9 @@ import (
 // implements transfer.Upstream. Close it when nothing uses it any more.
 type Upstreams struct {
 	cfg         Config
-	clients     map[string]*upstream.Client // by name
+	clients     map[string]*upstream.Client          // by their name in the configuration
+	discovered  *lru.Cache[string, *upstream.Client] // of the registries that oci.AnyUpstream stands for
+	unmirrored  *lru.Cache[string, struct{}]
 	answers     *answerCache
 	credentials *ClientCredentials
 	refusals    *lru.Cache[oci.Repository, refusal]
@@ -29,7 +31,8 @@ type Upstreams struct {
 func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{
 		cfg: cfg, clients: make(map[string]*upstream.Client), answers: newAnswerCache(store, log),
-		refusals: lru.New[oci.Repository, refusal](maxRepositories, 0),
+		refusals:   lru.New[oci.Repository, refusal](maxRepositories, 0),
+		discovered: lru.New[string, *upstream.Client](maxDiscovered, 0), unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredFor),
 	}
 	u.credentials = newClientCredentials(u.client)
 	limit := upstream.NewLimit(cfg.UpstreamRate)
@@ -63,7 +66,7 @@ func (u *Upstreams) Reload() {
 // Credentials returns the credentials of clients. Packages tracker and transfer get tokens from it for other nodes.
 func (u *Upstreams) Credentials() *ClientCredentials { return u.credentials }
 
-// Stats returns the totals of each upstream by name.
+// Stats returns the totals of each upstream by its name in the configuration. All discovered registries count for oci.AnyUpstream.
 func (u *Upstreams) Stats() map[string]upstream.Stats {
 	all := make(map[string]upstream.Stats, len(u.clients))
 	for name, c := range u.clients {
@@ -84,17 +87,8 @@ func (u *Upstreams) Reachable(ctx context.Context, name string) bool {
 	return !errors.Is(err, oci.ErrUnavailable) && ctx.Err() == nil
 }
 
-// client returns the client of a repository's upstream, or oci.ErrNameUnknown when none is configured.
-func (u *Upstreams) client(repo oci.Repository) (*upstream.Client, error) {
-	c, ok := u.clients[repo.Upstream]
-	if !ok {
-		return nil, fmt.Errorf("%w: upstream %.100q is not configured", oci.ErrNameUnknown, repo.Upstream)
-	}
-	return c, nil
-}
-
 func (u *Upstreams) tagTTL(repo oci.Repository) time.Duration {
-	return u.cfg.Upstreams[repo.Upstream].TagTTL
+	return u.config(repo).TagTTL
 }
 
 // Blob implements transfer.Upstream: it opens n bytes of a blob from off, or the rest with n < 0. The caller closes the Body.
@@ -168,7 +162,7 @@ func (u *Upstreams) Connections(repo oci.Repository) int {
 	case !c.Ranges():
 		return 0
 	}
-	return u.cfg.Upstreams[repo.Upstream].Connections
+	return u.config(repo).Connections
 }
 
 // isRefused reports whether err says that the upstream wants another credential.

@@ -46,11 +46,18 @@ func ParseRepository(upstream, path string) (Repository, error) {
 	return r, CheckPath(r.String())
 }
 
-// Names converts the repository names in client requests into Repositories. The list of upstreams is closed, because
-// an open one would turn every node into a proxy into its network.
+// AnyUpstream is the name of the upstream that stands for all registries without an entry of their own.
+const AnyUpstream = "*"
+
+// IsRegistryHost reports whether name can be the host of a registry on the internet, such as "ghcr.io" or "example.com:5000".
+func IsRegistryHost(name string) bool {
+	return strings.Contains(name, ".") && !strings.Contains(name, "/") && CheckPath(name) == nil
+}
+
+// Names converts the repository names in client requests into Repositories.
 type Names struct {
 	Default      string   // upstream of names without one, for example "docker.io"
-	Upstreams    []string // names of all upstreams, including Default
+	Upstreams    []string // names of all upstreams, including Default; AnyUpstream may be among them
 	HostedPrefix string   // first element of hosted repository names; "": the farm hosts none
 	// IsSelf reports whether an address, such as "localhost:5000", belongs to this registry. Some
 	// clients send that address in place of an upstream's name. IsSelf may be nil.
@@ -81,6 +88,8 @@ func (n Names) Repository(path, ns string) (Repository, error) {
 		return n.complete(n.Default, path), nil
 	case n.isSelf(first):
 		return n.Repository(rest, "")
+	case n.Serves(first):
+		return n.complete(first, rest), nil
 	}
 	return Repository{}, fmt.Errorf("%w: upstream %q is not configured", ErrNameUnknown, first)
 }
@@ -88,7 +97,7 @@ func (n Names) Repository(path, ns string) (Repository, error) {
 // inNamespace returns the repository for a request whose parameter "ns" names the upstream.
 // containerd may repeat the upstream as the first element of path; that element is dropped.
 func (n Names) inNamespace(path, upstream string) (Repository, error) {
-	if !n.known(upstream) {
+	if !n.Serves(upstream) {
 		return Repository{}, fmt.Errorf("%w: upstream %.100q is not configured", ErrNameUnknown, upstream)
 	}
 	if first, rest, ok := strings.Cut(path, "/"); ok && canonicalUpstream(first) == upstream {
@@ -102,8 +111,19 @@ func (n Names) isSelf(name string) bool {
 	return n.IsSelf != nil && !n.known(canonicalUpstream(name)) && n.IsSelf(name)
 }
 
-// known reports whether upstream is a configured upstream or the hosted prefix.
+// Serves reports whether upstream is the hosted prefix, a configured upstream, or a registry that AnyUpstream stands for.
+func (n Names) Serves(upstream string) bool {
+	if n.known(upstream) {
+		return true
+	}
+	return slices.Contains(n.Upstreams, AnyUpstream) && IsRegistryHost(upstream)
+}
+
+// known reports whether upstream is the hosted prefix, or has an entry of its own.
 func (n Names) known(upstream string) bool {
+	if upstream == AnyUpstream {
+		return false
+	}
 	hosted := n.HostedPrefix != "" && upstream == n.HostedPrefix
 	return hosted || slices.Contains(n.Upstreams, upstream)
 }

@@ -173,3 +173,30 @@ func FuzzRepository(f *testing.F) {
 		}
 	})
 }
+
+func TestAnyUpstreamStandsForEveryOtherHost(t *testing.T) {
+	open := oci.Names{
+		Default: oci.DockerHub, Upstreams: []string{oci.AnyUpstream, oci.DockerHub},
+		IsSelf: func(address string) bool { return address == "127.0.0.1:5000" },
+	}
+	for _, c := range []struct{ path, ns, want string }{
+		{"team/app", "quay.io", "quay.io/team/app"},
+		{"example.com:5000/app", "", "example.com:5000/app"},
+		{"team/app", "", "docker.io/team/app"},
+		{"index.docker.io/app", "", "docker.io/library/app"},
+		{"quay.io/app", "127.0.0.1:5000", "quay.io/app"},
+		{"127.0.0.1:5000/team/app", "", "docker.io/team/app"},
+		{"app", "*", ""},
+		{"app", "intranet", ""},
+		{"app", "a.b:c", ""},
+		{"localhost:1/app", "", ""},
+	} {
+		got, err := open.Repository(c.path, c.ns)
+		if c.want == "" && !errors.Is(err, oci.ErrNameUnknown) {
+			t.Errorf("Repository(%q, %q) = %v, %v; want ErrNameUnknown", c.path, c.ns, got, err)
+		}
+		if c.want != "" && got.String() != c.want {
+			t.Errorf("Repository(%q, %q) = %v, %v; want %s", c.path, c.ns, got, err, c.want)
+		}
+	}
+}

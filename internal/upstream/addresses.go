@@ -8,11 +8,14 @@ import (
 	"net/http"
 	"net/netip"
 	"net/url"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
 
 	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // errInternalAddress is returned when an upstream names an address inside the node's network.
@@ -30,17 +33,31 @@ const (
 
 func (s scope) String() string { return [...]string{"public", "private", "link-local", "loopback"}[s] }
 
-// sharedAddresses are those between a provider and its customers (RFC 6598). Some networks use them like private ones.
-var sharedAddresses = netip.MustParsePrefix("100.64.0.0/10")
+// reservedAddresses are not routed on the internet. Some networks use them like private ones.
+var reservedAddresses = []netip.Prefix{
+	netip.MustParsePrefix("100.64.0.0/10"),  // between a provider and its customers, RFC 6598
+	netip.MustParsePrefix("192.0.0.0/24"),   // protocol assignments, RFC 6890
+	netip.MustParsePrefix("198.18.0.0/15"),  // benchmarks, RFC 2544
+	netip.MustParsePrefix("240.0.0.0/4"),    // future use, RFC 1112
+	netip.MustParsePrefix("64:ff9b:1::/48"), // local NAT64, RFC 8215
+	netip.MustParsePrefix("fec0::/10"),      // site-local, RFC 3879
+}
+
+// nat64 has the IPv6 addresses that a gateway translates to the IPv4 address in their last four bytes (RFC 6052).
+var nat64 = netip.MustParsePrefix("64:ff9b::/96")
 
 // scopeOf returns the scope of an IPv4 or IPv6 address.
 func scopeOf(ip netip.Addr) scope {
-	switch ip = ip.Unmap(); {
+	ip = ip.Unmap().WithZone("")
+	if nat64.Contains(ip) {
+		ip, _ = netip.AddrFromSlice(ip.AsSlice()[12:])
+	}
+	switch {
 	case ip.IsLoopback(), ip.IsUnspecified(): // a connection to 0.0.0.0 reaches this host
 		return scopeHost
 	case ip.IsLinkLocalUnicast(), ip.IsMulticast():
 		return scopeLink
-	case ip.IsPrivate(), sharedAddresses.Contains(ip):
+	case ip.IsPrivate(), slices.ContainsFunc(reservedAddresses, func(p netip.Prefix) bool { return p.Contains(ip) }):
 		return scopePrivate
 	}
 	return scopePublic
@@ -49,11 +66,14 @@ func scopeOf(ip netip.Addr) scope {
 // An addressGuard opens connections for one upstream. The upstream chooses the hosts of its redirects and of its token
 // service. The guard refuses hosts whose address has a higher scope than the registry's own. So a registry on the internet
 // cannot make this node send requests into its own network, and one in a private network can have its storage there.
+//
+// Clients choose the registries of the upstream oci.AnyUpstream. So its guard has no registry, and allows only public addresses.
 type addressGuard struct {
 	dialer     net.Dialer
 	registry   string   // the registry's host, without port
 	configured []string // "host:port" of the other servers in the configuration: they may have any address
 	least      scope    // allowed in any case
+	publicOnly bool     // the upstream is oci.AnyUpstream
 
 	mu    sync.Mutex
 	known bool  // the registry's own address was seen
@@ -65,9 +85,6 @@ type addressGuard struct {
 // cfg must be valid. proxies may be empty, but not nil.
 func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	g := &addressGuard{dialer: net.Dialer{Timeout: cfg.DialTimeout}}
-	if u, err := url.Parse(cfg.address()); err == nil {
-		g.registry = u.Hostname()
-	}
 	for _, text := range []string{proxies.HTTPProxy, proxies.HTTPSProxy, cfg.AuthRealm} {
 		if !strings.Contains(text, "://") {
 			text = "http://" + text // as package httpproxy reads it
@@ -75,6 +92,13 @@ func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 		if u, err := url.Parse(text); err == nil && u.Host != "" {
 			g.configured = append(g.configured, hostPort(u))
 		}
+	}
+	if cfg.Name == oci.AnyUpstream {
+		g.publicOnly = true
+		return g
+	}
+	if u, err := url.Parse(cfg.address()); err == nil {
+		g.registry = u.Hostname()
 	}
 	if cfg.PrivateRedirects {
 		g.least = scopePrivate
@@ -113,16 +137,14 @@ func (g *addressGuard) check(server string, ip netip.Addr) error {
 	host, _, _ := net.SplitHostPort(server) // on an error host is "", which no configuration names
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if strings.EqualFold(host, g.registry) {
+	if !g.publicOnly && strings.EqualFold(host, g.registry) {
 		if !g.known || s < g.own {
 			g.known, g.own = true, s
 		}
 		return nil
 	}
-	for _, other := range g.configured {
-		if strings.EqualFold(server, other) {
-			return nil
-		}
+	if g.isConfigured(server) {
+		return nil
 	}
 	if s > max(g.own, g.least) {
 		return fmt.Errorf("%w: %s has the %s address %s", errInternalAddress, server, s, ip)
@@ -130,16 +152,39 @@ func (g *addressGuard) check(server string, ip netip.Addr) error {
 	return nil
 }
 
-// guardProxy wraps choose, the function that selects a request's proxy, so that proxied requests
-// for an IP address are checked too. Host names pass: only the proxy resolves them.
+func (g *addressGuard) isConfigured(server string) bool {
+	return slices.ContainsFunc(g.configured, func(other string) bool { return strings.EqualFold(server, other) })
+}
+
+// guardProxy wraps choose, the function that selects a request's proxy, so that proxied requests are checked too. For a configured
+// upstream, host names pass: only the proxy resolves them.
 func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(*http.Request) (*url.URL, error) {
 	return func(r *http.Request) (*url.URL, error) {
 		proxy, err := choose(r.URL)
-		if ip, notIP := netip.ParseAddr(r.URL.Hostname()); proxy != nil && notIP == nil {
-			if err := g.check(hostPort(r.URL), ip); err != nil {
-				return nil, err
-			}
+		if err != nil {
+			return nil, err
 		}
-		return proxy, err
+		dialChecks := proxy == nil && !g.isConfigured(hostPort(r.URL))
+		if dialChecks {
+			return nil, nil
+		}
+		if g.publicOnly {
+			return proxy, checkPublic(r.Context(), r.URL.Hostname())
+		}
+		if ip, notIP := netip.ParseAddr(r.URL.Hostname()); notIP == nil {
+			return proxy, g.check(hostPort(r.URL), ip)
+		}
+		return proxy, nil
 	}
+}
+
+// checkPublic returns an error unless this node can resolve host, and all its addresses are public.
+func checkPublic(ctx context.Context, host string) error {
+	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+	for _, ip := range ips {
+		if s := scopeOf(ip); s != scopePublic {
+			return fmt.Errorf("%w: %s has the %s address %s", errInternalAddress, host, s, ip)
+		}
+	}
+	return err
 }

@@ -151,11 +151,9 @@ func (a *authorizer) setFailedChallenge(ch challenge) {
 	a.failedChallenge = ch
 }
 
-// answerChallenge returns the Authorization header for a second attempt after a 401. refused is the
-// header of the first attempt, and headers are the WWW-Authenticate headers of the response. It
-// stores the challenge and its scope for later requests, and deletes the refused token from the
-// cache. It remembers the challenge and drops the refused token. If there is no other header to
-// try, it returns oci.ErrUnauthorized.
+// answerChallenge returns the Authorization header for a second attempt after a 401. refused is the header of the first attempt,
+// and headers are the WWW-Authenticate headers of the response. It stores the challenge and its scope for later requests. If
+// there is no other header to try, it returns oci.ErrUnauthorized.
 func (a *authorizer) answerChallenge(ctx context.Context, repository, refused string, headers []string) (string, error) {
 	ch, ok := a.learnChallenge(repository, headers)
 	if !ok {
@@ -170,8 +168,30 @@ func (a *authorizer) answerChallenge(ctx context.Context, repository, refused st
 	} else if scope != usual {
 		a.scopes.put(repository, scope, maxTokenTTL)
 	}
+	return a.renew(ctx, ch, scope, refused)
+}
+
+// answerDenial returns the Authorization header for a second attempt after a 403, or "" when there is no other one to try. Some
+// registries answer an expired password or token with 403, and send no challenge.
+func (a *authorizer) answerDenial(ctx context.Context, repository, refused string) (string, error) {
+	if a.clientToken != "" {
+		return "", nil
+	}
+	authorization, err := a.renew(ctx, a.registry.lastChallenge.get(repository), a.scopeFor(repository), refused)
+	if errors.Is(err, oci.ErrUnauthorized) {
+		return "", nil
+	}
+	return authorization, err
+}
+
+// renew returns another Authorization header than refused, or else oci.ErrUnauthorized. It drops the refused token and reads the
+// credentials again, because either may have expired. refused is "" after a request without a header.
+func (a *authorizer) renew(ctx context.Context, ch challenge, scope, refused string) (string, error) {
 	if token, ok := strings.CutPrefix(refused, "Bearer "); ok {
 		a.tokens.deleteIf(tokenKey{ch.realm, ch.service, scope}, func(t string) bool { return t == token })
+	}
+	if refused != "" {
+		a.source.expire()
 	}
 	creds, err := a.credentials(ctx)
 	if err != nil {
@@ -179,20 +199,9 @@ func (a *authorizer) answerChallenge(ctx context.Context, repository, refused st
 	}
 	authorization, err := a.authorizationFor(ctx, ch, scope, creds)
 	if err == nil && authorization == refused {
-		authorization, err = a.tryNewCredentials(ctx, ch, refused, creds)
+		return "", fmt.Errorf("%w: registry refuses the credentials", oci.ErrUnauthorized)
 	}
 	return authorization, err
-}
-
-// tryNewCredentials reads the credentials again after the registry refused creds. It returns an Authorization header
-// for the new ones, or oci.ErrUnauthorized when they have not changed.
-func (a *authorizer) tryNewCredentials(ctx context.Context, ch challenge, refused string, creds Credentials) (string, error) {
-	if other, ok := a.source.afterRefusal(ctx, creds); ok {
-		if authorization, direct, err := other.authorization(ch); direct && err == nil && authorization != refused {
-			return authorization, nil
-		}
-	}
-	return "", fmt.Errorf("%w: registry refuses the credentials", oci.ErrUnauthorized)
 }
 
 // learnChallenge stores the best challenge from the WWW-Authenticate headers for a repository, or for /v2/ with "". It
@@ -274,14 +283,16 @@ func basicAuthorization(creds Credentials) string {
 
 // Challenge returns the WWW-Authenticate header with which the upstream asks for a pull token for a repository:
 // `Bearer realm="…",service="…",scope="repository:PATH:pull"`. Config.AuthRealm has priority over the upstream's
-// last challenge.
+// last challenge. For an upstream that wants passwords, it returns `Basic realm="NAME"`.
 //
-// It returns "" when the upstream has not asked for a token yet, uses Basic authentication, or names a token service
-// that must not receive credentials.
+// It returns "" when the upstream has sent no challenge yet, or names a token service that must not receive credentials.
 func (c *Client) Challenge(path string) string {
 	ch := c.lastChallenge.get(path)
 	if c.cfg.AuthRealm != "" {
 		ch = challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService}
+	}
+	if ch.scheme == schemeBasic {
+		return "Basic realm=" + quoted(c.cfg.Name)
 	}
 	if ch.scheme != schemeBearer {
 		return ""

@@ -48,7 +48,7 @@ type registry struct {
 	limits            []*rate.Limiter
 	rangeSupport      support // of Range headers
 	blobHeadSupport   support // of HEAD for blobs
-	counters          counters
+	counters          *counters
 }
 
 // New returns a Client for the upstream in cfg that uses the farm's credentials. It sends no
@@ -58,11 +58,29 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
-	base, prefix, err := parseBase(cfg.address())
+	transport, err := newTransport(cfg)
 	if err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
-	transport, err := newTransport(cfg)
+	return newClient(cfg, transport, log)
+}
+
+// Discover returns a Client for the registry at https://name. c must be the Client of the upstream oci.AnyUpstream, which reaches only
+// public addresses. The result shares the connections, rate limits and counters of c. It has no credentials, and needs no Close.
+func (c *Client) Discover(name string) (*Client, error) {
+	cfg := c.cfg
+	cfg.Name, cfg.URL, cfg.AuthRealm = name, "", ""
+	cfg.Credentials, cfg.Username, cfg.Password = nil, "", ""
+	found, err := newClient(cfg, c.transport, c.log)
+	if err != nil {
+		return nil, err
+	}
+	found.counters, found.limits = c.counters, c.limits
+	return found, nil
+}
+
+func newClient(cfg Config, transport *http.Transport, log *slog.Logger) (*Client, error) {
+	base, prefix, err := parseBase(cfg.address())
 	if err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
@@ -72,6 +90,7 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 		base:              base,
 		prefix:            prefix,
 		transport:         transport,
+		counters:          new(counters),
 		lastChallenge:     challengeMemory{byRepository: newCache[string, challenge](maxTokens)},
 		clientAuthorizers: newClientAuthorizers(),
 		breakers:          newCache[string, *breaker](maxBreakers),

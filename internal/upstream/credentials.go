@@ -181,20 +181,14 @@ func (m *cachedSource) store(s sourceResult) {
 	m.last, m.lastRequest, m.validUntil = s, now, now.Add(max(life, minSourceInterval))
 }
 
-// afterRefusal returns new credentials after the registry has refused the ones in refused. It calls the source again,
-// but at most once in minSourceInterval. ok is false when there are no other credentials: the source failed, was called
-// too recently, or returned the same ones. A nil cachedSource has none.
-func (m *cachedSource) afterRefusal(ctx context.Context, refused Credentials) (Credentials, bool) {
+// expire makes the next get call the source again, unless the last call was less than minSourceInterval ago. m may be nil.
+func (m *cachedSource) expire() {
 	if m == nil {
-		return Credentials{}, false
+		return
 	}
 	m.mu.Lock()
-	if m.last.creds.equalSecrets(refused) && time.Since(m.lastRequest) >= minSourceInterval {
-		m.validUntil = time.Time{}
-	}
-	m.mu.Unlock()
-	creds, err := m.get(ctx)
-	return creds, err == nil && !creds.equalSecrets(refused)
+	defer m.mu.Unlock()
+	m.validUntil = m.lastRequest.Add(minSourceInterval)
 }
 
 // maxCredentialFile limits the bytes that are read from a file with credentials.

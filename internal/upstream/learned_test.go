@@ -31,8 +31,8 @@ func TestChallengeReturnsTheUpstreamsChallenge(t *testing.T) {
 	basic, private, _ := people(t, func(cfg *hub.Config) { cfg.Basic = true })
 	c = client(t, basic.URL(), nil)
 	_ = read(t.Context(), c, secretRepo, private)
-	if got := c.Challenge(secretRepo); got != "" {
-		t.Errorf("Challenge of a registry that wants Basic = %q; want none", got)
+	if got := c.Challenge(secretRepo); got != `Basic realm="docker.io"` {
+		t.Errorf("Challenge of a registry that wants Basic = %q; want Basic", got)
 	}
 }
 

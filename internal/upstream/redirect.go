@@ -119,17 +119,51 @@ func (c *Client) followRedirects(ctx context.Context, r request, from *url.URL, 
 	return nil, fmt.Errorf("%w: more than %d redirects", oci.ErrUnavailable, maxRedirects)
 }
 
-// sendToRedirect sends r to a redirect target and returns the response with any status. It adds the
-// Authorization header only when the target has the registry's own scheme and host.
+// sendToRedirect sends r to a redirect target and returns the response with any status. The identity's Authorization header goes
+// only to the registry's own scheme and host.
 func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
-	authorization := ""
-	if sameOrigin(target, c.base) {
-		var err error
-		if authorization, err = r.authorizer.authorize(ctx, r.repository); err != nil {
-			return nil, err
-		}
+	if !sameOrigin(target, c.base) {
+		return c.sendToOtherHost(ctx, r, target)
+	}
+	authorization, err := r.authorizer.authorize(ctx, r.repository)
+	if err != nil {
+		return nil, err
 	}
 	return c.roundTrip(ctx, r.kind, c.newRequest(ctx, r, target, authorization))
+}
+
+// sendToOtherHost sends r to a CDN, or to another registry that wants a token of its own. That token is always anonymous. Otherwise
+// a CDN could name the registry's token service, and would get a token with the identity's rights.
+func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
+	resp, err := c.roundTrip(ctx, r.kind, c.newRequest(ctx, r, target, ""))
+	if err != nil || resp.StatusCode != http.StatusUnauthorized {
+		return resp, err
+	}
+	ch, _ := chooseChallenge(parseChallenges(resp.Header.Values("WWW-Authenticate")))
+	if ch.scheme != schemeBearer {
+		return resp, nil
+	}
+	anonymous := c.farmAuthorizers.Load().anonymous
+	if ch.scope == "" && r.repository != "" {
+		ch.scope = anonymous.defaultScope(r.repository)
+	}
+	refused := ""
+	for range 2 { // the first token can be from the cache
+		authorization, err := anonymous.renew(ctx, ch, ch.scope, refused)
+		if _, temporary := errors.AsType[*transient](err); temporary {
+			return discardOnError(resp, err)
+		}
+		if err != nil { // storage services send challenges too, but have no token service
+			break
+		}
+		discard(resp)
+		resp, err = c.roundTrip(ctx, r.kind, c.newRequest(ctx, r, target, authorization))
+		if err != nil || resp.StatusCode != http.StatusUnauthorized {
+			return resp, err
+		}
+		refused = authorization
+	}
+	return resp, nil
 }
 
 // isRedirect reports whether the response has a status that redirects to another URL.

@@ -109,8 +109,8 @@ func (c *Client) newRequest(ctx context.Context, r request, target *url.URL, aut
 }
 
 // sendToRegistry sends r to the registry itself and returns the response, which may have any
-// status. After a 401 it authenticates and sends r once more. It does the same after a 403 or 404
-// to a request without credentials, because some registries hide private content without a
+// status. After a 401 or 403 it authenticates anew and sends r once more. It does the same after a
+// 404 to a request without credentials, because some registries hide private content without a
 // challenge.
 func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response, error) {
 	if r.kind == kindPing {
@@ -127,18 +127,19 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	}
 	switch {
 	case resp.StatusCode == http.StatusUnauthorized:
-		headers := resp.Header.Values("WWW-Authenticate")
-		discard(resp)
-		authorization, err = r.authorizer.answerChallenge(ctx, r.repository, authorization, headers)
+		discard(resp) // the token request can reuse the connection
+		authorization, err = r.authorizer.answerChallenge(ctx, r.repository, authorization, resp.Header.Values("WWW-Authenticate"))
+	case resp.StatusCode == http.StatusForbidden && authorization != "":
+		authorization, err = r.authorizer.answerDenial(ctx, r.repository, authorization)
 	case mayHideContent(resp) && authorization == "" && r.authorizer.source != nil:
 		authorization, err = c.authorizeUnasked(ctx, r.authorizer, r.repository)
-		if authorization == "" && err == nil {
-			return resp, nil
-		}
-		discard(resp)
 	default:
 		return resp, nil
 	}
+	if authorization == "" && err == nil {
+		return resp, nil
+	}
+	discard(resp)
 	if err != nil {
 		return nil, err
 	}

@@ -64,7 +64,7 @@ type counters struct {
 // Stats returns the client's counters since its start, the state of the registry's circuit breaker, and the latest rate
 // limit that the upstream has announced.
 func (c *Client) Stats() Stats {
-	n := &c.counters
+	n := c.counters
 	s := Stats{
 		Bytes: n.bytes.Load(), Failures: n.failures.Load(), Retries: n.retries.Load(), Redirects: n.redirects.Load(),
 		Resumes: n.resumes.Load(), Reread: n.discarded.Load(), TooManyRequests: n.tooManyRequests.Load(), Open: c.breakerOf(c.base).isOpen(),

@@ -72,14 +72,17 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string
 		if err != nil {
 			return "", 0, err
 		}
-		if resp.StatusCode == http.StatusUnauthorized && again {
-			if other, ok := a.source.afterRefusal(ctx, creds); ok && other.Token == "" {
-				discard(resp)
-				creds = other
-				continue
-			}
+		refused := resp.StatusCode == http.StatusUnauthorized || resp.StatusCode == http.StatusForbidden
+		if !refused || !again {
+			return tokenAnswer(resp)
 		}
-		return tokenAnswer(resp)
+		a.source.expire()
+		other, err := a.credentials(ctx)
+		if err != nil || other.equalSecrets(creds) || other.Token != "" {
+			return tokenAnswer(resp)
+		}
+		discard(resp)
+		creds = other
 	}
 }
 

@@ -29,6 +29,7 @@ var warningKinds = [...]warningKind{
 	{WarnClock, "run `timedatectl` on that host"},
 	{WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{WarnQuota, "give the farm a credential for the upstream, or wait"},
+	{WarnBypass, "add them to upstreams on all hosts"},
 	{WarnEngine, "run `p2pctl doctor` on that host"},
 	{WarnTrust, "see `p2pctl node ls`"},
 	{WarnAccess, "add a user with `p2pctl user add`; from then on a push needs a login"},

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -35,6 +36,7 @@ const (
 	WarnNetwork     = "network"     // this node reaches no other member
 	WarnDisk        = "disk"        // a member's cache is reduced, because its disk is too full
 	WarnQuota       = "quota"       // an upstream allows only few more pulls
+	WarnBypass      = "bypass"      // engines pull from a registry that the farm does not mirror
 	WarnEngine      = "engine"      // a member's engine does not use it
 )
 
@@ -52,6 +54,7 @@ func (s *FarmStatus) assess() {
 	s.checkHosted()
 	s.checkUpstreams()
 	s.checkEgress()
+	s.checkBypass()
 	s.checkTrust()
 	s.checkClocks()
 }
@@ -192,6 +195,19 @@ func (s *FarmStatus) checkUpstreams() {
 		}
 		add(WarnUpstream, "", fmt.Sprintf("%s cannot be reached from %d of %d members", name, c.failed, c.all))
 	}
+}
+
+// checkBypass adds one notice that names the registries which engines pull from directly.
+func (s *FarmStatus) checkBypass() {
+	var names []string
+	for n := range s.answers() {
+		names = append(names, n.Upstream.Unmirrored...)
+	}
+	if len(names) == 0 {
+		return
+	}
+	slices.Sort(names)
+	s.notify(WarnBypass, "", "engines pull directly from registries that are not mirrored: "+strings.Join(slices.Compact(names), ", "))
 }
 
 // checkEgress warns when no server that answers has access to the upstreams. Each host then has to ask for tags itself, and a host

@@ -105,6 +105,8 @@ type Upstream struct {
 	Requests      int64                   `json:"requests"`
 	Upstreams     map[string]UpstreamLink `json:"upstreams"`           // by name, such as docker.io
 	NoEgress      bool                    `json:"no_egress,omitempty"` // the node has no access to the upstreams
+	// Unmirrored has some registries that engines have asked for within the last day, and that the node does not mirror.
+	Unmirrored []string `json:"unmirrored,omitempty"`
 }
 
 // UpstreamLink describes the connection of a node to one upstream.

@@ -1,0 +1,72 @@
+package engine
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+var everyRegistry = Mirror{"127.0.0.1:5000", []string{"*", "docker.io", "ghcr.io", "quay.io"}}
+
+// mirrored returns the names of the directories in certs.d whose hosts.toml has the mirror.
+func mirrored(e Engine) string {
+	var names []string
+	paths, _ := filepath.Glob(filepath.Join(e.Dir, "certs.d", "*", hostsFile))
+	for _, path := range paths {
+		file, _ := read(path)
+		if urls, _ := hosts(file.Text); startsWith(urls, everyRegistry) {
+			names = append(names, filepath.Base(filepath.Dir(path)))
+		}
+	}
+	return strings.Join(names, " ")
+}
+
+func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
+	for _, c := range []struct{ engine, file, text, want string }{
+		{"containerd", "config.toml", "", "_default docker.io ghcr.io quay.io"},
+		{"docker", "daemon.json", "{}", "_default ghcr.io quay.io"},
+		{"docker", "daemon.json", `{"insecure-registries": ["quay.io"]}`, "ghcr.io"},
+		{"docker", "daemon.json", `{"insecure-registries": ["10.0.0.0/8"]}`, ""},
+		{"docker", "certs.d/quay.io/ca.crt", "", "_default ghcr.io"},
+		{"docker", "certs.d/docker.io/hosts.toml", "[host.a]", "_default docker.io ghcr.io quay.io"},
+	} {
+		e, _ := engineWith(t, c.engine, c.file, c.text)
+		apply(t, e, everyRegistry)
+		if got := mirrored(e); got != c.want {
+			t.Errorf("setup %s with %s %q mirrors %q; want %q", c.engine, c.file, c.text, got, c.want)
+		}
+		if again, err := e.Plan(everyRegistry); len(again) > 0 || err != nil {
+			t.Errorf("second Plan = %v, %v; want no change", again, err)
+		}
+		changes, err := e.PlanUndo()
+		must(t, errors.Join(err, e.Undo(t.Context(), changes)))
+		if got := mirrored(e); got != "" {
+			t.Errorf("after Undo, %s still mirrors %q", c.engine, got)
+		}
+	}
+}
+
+func TestOnlyADockerThatReadsHostsFilesNeedsThem(t *testing.T) {
+	const containerdStore = `[["driver-type","io.containerd.snapshotter.v1"]]`
+	for _, c := range []struct {
+		version, driver string
+		want            error
+	}{
+		{"28.5.2", containerdStore, ErrInactive},
+		{"28.5.2", `[["Backing Filesystem","extfs"]]`, nil},
+		{"26.1.5", containerdStore, nil},
+	} {
+		e, program := engineWith(t, "docker", "docker", fmt.Sprintf(
+			"#!/bin/sh\necho '"+`{"ServerVersion":%q,"DriverStatus":%s,"RegistryConfig":{"Mirrors":["http://127.0.0.1:5000/"]}}'`, c.version, c.driver))
+		must(t, os.Chmod(program, 0o755))
+		t.Setenv("PATH", e.Dir+":"+os.Getenv("PATH"))
+		if err := checkDocker(t.Context(), e, mirror); !errors.Is(err, c.want) {
+			t.Errorf("check of Docker %s with %s = %v; want %v", c.version, c.driver, err, c.want)
+		}
+		apply(t, e, mirror)
+		must(t, checkDocker(t.Context(), e, mirror))
+	}
+}
