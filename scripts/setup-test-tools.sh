@@ -1,8 +1,11 @@
 #!/bin/sh
-# Installs the programs that the tests with real container engines need, and makes the Debian system in .cache/debian in which the
-# package is tested. It uses apt-get and needs root. When everything is there, it changes nothing. When something is still missing in
-# the end, it prints the reason, and fails if CI is "true".
+# Installs the programs that the tests with real container engines need. Engines that are newer than this system's go to .cache/engines.
+# It also makes the Debian system in .cache/debian in which the package is tested. It uses apt-get and needs root. When everything is
+# there, it changes nothing. When something is still missing in the end, it prints the reason, and fails if CI is "true".
 set -eu
+
+# The Debian release that has Docker 26.
+docker_release=trixie
 
 # program:package
 tools="
@@ -61,17 +64,51 @@ install_packages() {
 	esac
 }
 
+own_release() {
+	sed -n 's/^VERSION_CODENAME=//p' /etc/os-release
+}
+
+# debian_server prints the server that this system gets its packages from. It prints nothing while apt has no lists.
+debian_server() {
+	# shellcheck disable=SC2016 # apt-get replaces the name
+	apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' "Codename: $(own_release)" 'Component: main' | head -n 1
+}
+
 # make_debian makes a Debian system of the release that this one has, from the same server.
 make_debian() {
-	# shellcheck disable=SC2016 # apt-get replaces the name
-	server=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Codename: '"$1" 'Component: main' | head -n 1)
+	server=$(debian_server)
 	new=.cache/debian.$$
 	mkdir -p .cache
 	trap 'rm -rf "$new"' EXIT
 	trap 'exit 1' INT TERM
-	debootstrap --variant=minbase --include=systemd,ca-certificates "$1" "$new" ${server:+"$server"} &&
+	debootstrap --variant=minbase --include=systemd,ca-certificates "$(own_release)" "$new" ${server:+"$server"} &&
 		rm -rf "$new"/var/lib/apt/lists/* "$new"/var/cache/apt/archives/*.deb &&
 		mv "$new" .cache/debian
+}
+
+# unpack_docker puts Docker and its containerd from another Debian release into .cache/engines/docker-26. apt-get gets sources and lists
+# of its own, so this system's packages stay as they are. That release's runc needs a newer libc, so the engine uses this system's.
+unpack_docker() {
+	[ -n "$(debian_server)" ] || apt-get update -qq || return
+	engines=$PWD/.cache/engines
+	new=$engines/new.$$
+	trap 'rm -rf "$new"' EXIT
+	trap 'exit 1' INT TERM
+	mkdir -p "$new/lists/partial" "$new/sources.list.d" && cd "$new" || return
+	echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $(debian_server) $docker_release main" >sources.list
+	set -- -qq -o "Dir::Etc::SourceList=$new/sources.list" -o "Dir::Etc::SourceParts=$new/sources.list.d" -o "Dir::State::Lists=$new/lists" \
+		-o Dir::State::status=/dev/null -o "Dir::Cache=$new" -o Acquire::Languages=none
+	apt-get "$@" update && apt-get "$@" download docker.io docker-cli containerd || return
+	for package in ./*.deb; do
+		dpkg-deb -x "$package" . || return
+	done
+	mv usr/sbin/* usr/bin && mv usr/bin "$engines/docker-26"
+}
+
+# build_containerd builds the version in tools/containerd/go.mod. The first build takes minutes. Later ones use Go's build cache, also
+# in other clones.
+build_containerd() {
+	go build -C tools/containerd -trimpath -buildvcs=false -tags no_btrfs,no_devmapper,no_zfs -ldflags '-s -w' -o "$PWD/.cache/engines/containerd-2/" tool
 }
 
 # fail says what is missing and why.
@@ -102,9 +139,18 @@ fi
 if [ ! -d .cache/debian ]; then
 	if [ "$(id -u)" -ne 0 ]; then
 		fail .cache/debian "only root can make it"
-	elif ! (make_debian "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)") >"$log" 2>&1; then
+	elif ! (make_debian) >"$log" 2>&1; then
 		fail .cache/debian "$(grep -m 1 '^E:' "$log" || tail -n 1 "$log")"
 	fi
 	echo "setup-test-tools: made .cache/debian"
+fi
+if [ ! -d .cache/engines/docker-26 ]; then
+	if ! (unpack_docker) >"$log" 2>&1; then
+		fail "Docker 26" "$(grep -m 1 '^E:' "$log" || tail -n 1 "$log")"
+	fi
+	echo "setup-test-tools: unpacked Docker 26"
+fi
+if ! build_containerd >"$log" 2>&1; then
+	fail "containerd 2" "$(tail -n 1 "$log")"
 fi
 echo "setup-test-tools: everything is installed"

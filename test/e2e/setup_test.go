@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -157,7 +155,18 @@ printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "o
 
 func TestSetupOfContainerd(t *testing.T) {
 	t.Parallel()
-	s := newSetupShell(t, "containerd", "containerd", "ctr")
+	for name, programs := range map[string]string{"1.6": "", "2": containerd2} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSetupShell(t, "containerd", filepath.Join(programs, "containerd"))
+			s.h.UsePrograms(programs)
+			s.setUpContainerd(programs != containerd2)
+		})
+	}
+}
+
+// setUpContainerd runs the setup and its undo. reportsPath says that the daemon tells its config_path, as containerd 2 no longer does.
+func (s *shell) setUpContainerd(reportsPath bool) {
 	s.run(`PATH=$REAL; mkdir run; mkfifo restart stopped; cat >original <<END; cp original /etc/containerd/config.toml
 version = 2
 root = "$HOME/root"
@@ -170,12 +179,14 @@ END`)
 	if _, err := s.h.Start(s.w.ctx, netfarm.Spec{Name: "containerd", Binds: s.binds, OwnPIDs: true, Args: []string{
 		"sh", "-c", "while :; do containerd & cat restart; kill -KILL $!; wait; echo >stopped; done",
 	}}); err != nil {
-		t.Fatal(err)
+		s.t.Fatal(err)
 	}
 	s.program("systemctl", `test "$*" = "restart containerd" && echo >restart && cat stopped`)
 	const doctor, unchanged = `p2pctl doctor --engine containerd --image "" || true`, "; cmp original /etc/containerd/config.toml; test ! -e /etc/containerd/certs.d/docker.io"
 	s.until(doctor, "^× containerd .*config_path is empty")
-	s.run("p2pctl setup containerd --reload true --wait 1ms || true"+unchanged, "config_path is empty; the files are restored")
+	if reportsPath {
+		s.run("p2pctl setup containerd --reload true --wait 1ms || true"+unchanged, "config_path is empty; the files are restored")
+	}
 	s.run("p2pctl setup containerd --wait 3m; p2pctl setup containerd --reload false", "^2 files changed", "^0 files changed")
 	s.pullByCRI("alpine:3")
 	s.awaitServed()
@@ -186,20 +197,8 @@ END`)
 // pullByCRI has containerd pull an image as it does for the kubelet. ctr would ignore config_path.
 func (s *shell) pullByCRI(image string) {
 	s.t.Helper()
-	transport := &http.Transport{Protocols: new(http.Protocols), DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-		return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(s.binds["/run"], "containerd/containerd.sock"))
-	}}
-	transport.Protocols.SetUnencryptedHTTP2(true)
-	defer transport.CloseIdleConnections()
-	frame := fmt.Sprintf("\x00\x00\x00\x00%c\x0a%c\x0a%c%s", len(image)+4, len(image)+2, len(image), image) // PullImageRequest
-	client := http.Client{Transport: transport, Timeout: pullTime}
-	r, err := client.Post("http://localhost/runtime.v1.ImageService/PullImage", "application/grpc", strings.NewReader(frame))
-	if err != nil {
+	if _, err := netfarm.PullByCRI(s.w.ctx, filepath.Join(s.binds["/run"], "containerd/containerd.sock"), nobody, image); err != nil {
 		s.t.Fatal(err)
-	}
-	_ = r.Body.Close()
-	if refusal := r.Header.Get("Grpc-Message"); refusal != "" {
-		s.t.Fatal(refusal)
 	}
 }
 

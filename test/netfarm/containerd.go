@@ -19,27 +19,32 @@ type Containerd struct {
 
 // StartContainerd starts containerd on the host, and waits until ctr can use it. It fails after 3 minutes.
 func (h *Host) StartContainerd(ctx context.Context) (*Containerd, error) {
-	dir := filepath.Join(h.dir, "ctd")
-	c := &Containerd{host: h, address: filepath.Join(dir, "c.sock")}
+	c := &Containerd{host: h}
+	return c, c.start(ctx, `disabled_plugins = ["io.containerd.grpc.v1.cri"]`, nil)
+}
+
+// start starts the daemon. settings are added to its config.toml, and binds is as in a Spec.
+func (c *Containerd) start(ctx context.Context, settings string, binds map[string]string) (err error) {
+	dir := filepath.Join(c.host.dir, "ctd")
+	c.address = filepath.Join(dir, "c.sock")
 	config := fmt.Sprintf(`version = 2
 root = %q
 state = %q
-disabled_plugins = ["io.containerd.grpc.v1.cri"]
+%s
 [grpc]
   address = %q
-`, filepath.Join(dir, "root"), filepath.Join(dir, "state"), c.address)
+`, filepath.Join(dir, "root"), filepath.Join(dir, "state"), settings, c.address)
 	if err := writeFile(filepath.Join(dir, "config.toml"), config); err != nil {
-		return nil, fmt.Errorf("configure containerd on %s: %w", h.name, err)
+		return fmt.Errorf("configure containerd on %s: %w", c.host.name, err)
 	}
-	var err error
-	c.Process, err = h.Start(ctx, Spec{
-		Args: []string{"containerd", "--config", filepath.Join(dir, "config.toml")}, OwnPIDs: true,
+	c.Process, err = c.host.Start(ctx, Spec{
+		Args: []string{"containerd", "--config", filepath.Join(dir, "config.toml")}, OwnPIDs: true, Binds: binds,
 		Ready: func(ctx context.Context) error {
 			_, err := c.CLI(ctx, "version")
 			return err
 		},
 	})
-	return c, err
+	return err
 }
 
 // CLI runs ctr against this daemon and returns its stdout.

@@ -55,7 +55,7 @@ func (h *Host) StartDockerd(ctx context.Context, config map[string]any) (*Docker
 
 // CLI runs docker against this daemon and returns its stdout.
 func (d *Docker) CLI(ctx context.Context, args ...string) (string, error) {
-	own := []string{dockerCLI(), "--host", "unix://" + d.socket}
+	own := []string{d.host.dockerCLI(), "--host", "unix://" + d.socket}
 	if d.config != "" {
 		own = append(own, "--config", d.config)
 	}
@@ -72,15 +72,16 @@ func (d *Docker) Pull(ctx context.Context, image string) error {
 	return err
 }
 
-// ImageID returns the id of an image that was pulled, which is the digest of its configuration.
+// ImageID returns the id of an image that was pulled, which is the digest of its configuration. With the containerd image
+// store, it is the digest of its manifest or index.
 func (d *Docker) ImageID(ctx context.Context, image string) (string, error) {
 	return d.CLI(ctx, "image", "inspect", "--format", "{{.Id}}", image)
 }
 
 // dockerCLI returns the client that belongs to the installed daemon, because newer clients refuse old daemons.
-func dockerCLI() string {
+func (h *Host) dockerCLI() string {
 	const packaged = "/usr/bin/docker"
-	if _, err := os.Stat(packaged); err == nil {
+	if _, err := os.Stat(packaged); err == nil && h.programs == "" {
 		return packaged
 	}
 	return "docker"

@@ -24,6 +24,7 @@ type Host struct {
 	port      string // the bridge's end of the link
 	dir       string
 	file      *os.File // of the namespace
+	programs  string   // see UsePrograms
 	admin     func() (*adminapi.Client, error)
 
 	mu        sync.Mutex
@@ -55,6 +56,10 @@ func (h *Host) Addr() netip.Addr { return h.addr }
 
 // Dir returns the directory with the host's files.
 func (h *Host) Dir() string { return h.dir }
+
+// UsePrograms puts a directory at the start of the host's PATH, so that the host has other versions of engines than this machine.
+// Call it before the host starts programs.
+func (h *Host) UsePrograms(dir string) { h.programs = dir }
 
 // Resolve replaces the names that programs on the host can resolve, besides localhost and the host's own name. Running
 // programs see the change.

@@ -63,7 +63,7 @@ func (h *Host) startHub(ctx context.Context, cfg hub.Config, names HubNames) (*h
 	for port, listener := range map[int]*net.Listener{
 		registryPort: &cfg.RegistryListener, tokenPort: &cfg.AuthListener, cdnPort: &cfg.CDNListener,
 	} {
-		if *listener, err = h.Listen(ctx, "tcp", netip.AddrPortFrom(h.addr, uint16(port)).String()); err != nil {
+		if *listener, err = h.Listen(ctx, "tcp", fmt.Sprintf("0.0.0.0:%d", port)); err != nil {
 			break
 		}
 	}

@@ -99,10 +99,11 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	cmd := exec.Command("/bin/sh", h.enterArgs(spec)...)
 	cmd.Dir, cmd.Stdout, cmd.Stderr = h.dir, stdout, log
 	cmd.ExtraFiles = spec.Files
-	cmd.Env = append([]string{
-		"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOME=" + h.dir, "TMPDIR=" + h.dir,
-		"SSL_CERT_FILE=" + h.farm.CAFile(),
-	}, spec.Env...)
+	path := "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+	if h.programs != "" {
+		path = h.programs + ":" + path
+	}
+	cmd.Env = append([]string{"PATH=" + path, "HOME=" + h.dir, "TMPDIR=" + h.dir, "SSL_CERT_FILE=" + h.farm.CAFile()}, spec.Env...)
 	// An interrupt at the terminal must only reach this process, which then closes the farm. So the program gets a process
 	// group of its own.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

@@ -1,0 +1,231 @@
+package e2e
+
+import (
+	"time"
+	"context"
+	"net/http"
+	"net/netip"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+
+	v1 "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+// The directories of the newer engines that scripts/setup-test-tools.sh installs.
+var (
+	containerd2, _ = filepath.Abs("../../.cache/engines/containerd-2")
+	docker26, _    = filepath.Abs("../../.cache/engines/docker-26")
+)
+
+// anyRegistry makes containerd ask its node for every registry.
+var anyRegistry = map[string]string{"_default": anyToml}
+
+// containerd2Clients starts containerd 2 on a host, and returns its two clients. They log in as who.
+func (w *world) containerd2Clients(t *testing.T, h *netfarm.Host, who netfarm.Login) (ctr, cri client) {
+	t.Helper()
+	h.UsePrograms(containerd2)
+	daemon, err := h.StartCRI(w.ctx, anyRegistry)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return ctrClient("ctr 2", daemon, who), client{name: "containerd 2 by CRI", pull: func(ctx context.Context, image string) (string, error) {
+		id, err := daemon.PullByCRI(ctx, who, image)
+		return strings.TrimPrefix(id, "sha256:"), err
+	}}
+}
+
+func ctrClient(name string, daemon *netfarm.Containerd, who netfarm.Login) client {
+	return client{name: name, pull: func(ctx context.Context, image string) (_ string, err error) {
+		if who == nobody {
+			err = daemon.Pull(ctx, "default", anyRegistry, image)
+		} else {
+			err = daemon.PullAs(ctx, "default", anyRegistry, who, image)
+		}
+		if err != nil {
+			return "", err
+		}
+		return daemon.Digest(ctx, "default", image)
+	}}
+}
+
+// docker26Client starts Docker 26 on a host, with one of its two image stores.
+func (w *world) docker26Client(t *testing.T, h *netfarm.Host, containerdStore bool) client {
+	t.Helper()
+	h.UsePrograms(docker26)
+	d, err := h.StartDockerd(w.ctx, map[string]any{
+		"registry-mirrors": dockerMirror["registry-mirrors"], "features": map[string]bool{"containerd-snapshotter": containerdStore},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if containerdStore {
+		return client{name: "Docker 26 with the containerd image store", pull: func(ctx context.Context, image string) (string, error) {
+			id, err := dockerPull(ctx, d, image)
+			return "sha256:" + id, err // of the manifest
+		}}
+	}
+	return client{name: "Docker 26", pull: func(ctx context.Context, image string) (string, error) { return dockerPull(ctx, d, image) }}
+}
+
+// pullAtOnce fails the test unless all clients get the image. They pull at the same time.
+func (w *world) pullAtOnce(t *testing.T, clients []client, name string, image *images.Image) {
+	t.Helper()
+	onAll(t, clients, func(_ int, c client) error {
+		w.pulls(t, c, name, image)
+		return nil
+	})
+}
+
+// containerd 2 and Docker 26 pull each kind of image at the same time. It crosses the upstream link once (P1).
+func TestNewerEnginesPullOnce(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, containerd2+"/containerd", docker26+"/dockerd")
+	hosts := w.hosts(t, "h", 4)
+	ctr, _ := w.containerd2Clients(t, hosts[0], nobody)
+	_, cri := w.containerd2Clients(t, hosts[1], nobody)
+	clients := []client{ctr, cri, w.docker26Client(t, hosts[2], false), w.docker26Client(t, hosts[3], true)}
+	nodes := w.nodes(t, hosts, "")
+	pullOnce := func(t *testing.T, repo string, image *images.Image) {
+		t.Helper()
+		w.hub.Reset()
+		w.pullAtOnce(t, clients, "docker.io/"+repo+":1", image)
+		checkCrossedOnce(t, w.hub, map[string]*images.Image{repo + ":1": image})
+	}
+
+	for repo, spec := range map[string]images.Spec{
+		"schema2": {Docker: true, Packing: images.Gzip, Layers: images.RandomLayers(81, 5*mib, 2048)},
+		"zstd":    {Packing: images.Zstd, Layers: images.RandomLayers(82, 3*mib, 4096)},
+	} {
+		t.Run(repo, func(t *testing.T) { pullOnce(t, "team/"+repo, w.image(t, w.hub, "team/"+repo, "1", spec)) })
+	}
+	t.Run("a layer that is cut in the middle", func(t *testing.T) {
+		image := w.image(t, w.hub, "team/cut", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(83, 3*mib)})
+		w.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: image.Layers[0].Digest.String(), Do: hub.CutAt, At: mib + 1, Count: 1})
+		pullOnce(t, "team/cut", image)
+	})
+	t.Run("one platform of several", func(t *testing.T) { w.pullIndex(t, clients) })
+	t.Run("without a node", func(t *testing.T) {
+		for _, n := range nodes {
+			n.Kill()
+		}
+		image := w.image(t, w.hub, "team/direct", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(84, 4096)})
+		w.pullAtOnce(t, clients, "docker.io/team/direct:1", image)
+	})
+}
+
+// pullIndex fails the test unless the layer of this machine's platform crosses the upstream link once, and no other does.
+func (w *world) pullIndex(t *testing.T, clients []client) {
+	t.Helper()
+	var platforms []*images.Image
+	for i, architecture := range []string{runtime.GOARCH, "s390x"} {
+		platforms = append(platforms, w.image(t, w.hub, "team/multi", "", images.Spec{
+			Packing: images.Gzip, Layers: images.RandomLayers(uint64(85+i), mib), Platform: v1.Platform{OS: "linux", Architecture: architecture},
+		}))
+	}
+	index, err := images.Index(platforms...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	w.put(t, w.hub, "team/multi", "1", index)
+	known := *platforms[0]
+	known.Digest = index.Digest // engines know the image by its index, or by the platform's configuration
+	w.pullAtOnce(t, clients, "docker.io/team/multi:1", &known)
+	checkCrossed(t, w.hub, platforms[0], 1)
+	if got := w.hub.Stats().Blobs[platforms[1].Layers[0].Digest.String()].Bytes; got != 0 {
+		t.Errorf("%d bytes of another platform's layer crossed the upstream link", got)
+	}
+}
+
+// publicUpstream starts a registry with an address that is not private. The hosts can reach it.
+func (w *world) publicUpstream(t *testing.T, name string, hosts []*netfarm.Host) *hub.Hub {
+	t.Helper()
+	const address = "203.0.113.7"
+	registry := w.upstream(t, "public", hub.Config{}, netfarm.OneName(name))
+	all := w.farm.Hosts()
+	server := all[len(all)-1]
+	w.names[name] = netip.MustParseAddr(address)
+	if _, err := server.Run(w.ctx, netfarm.Spec{Args: []string{"ip", "address", "add", address, "dev", "lo"}}); err != nil {
+		t.Fatal(err)
+	}
+	onAll(t, hosts, func(_ int, h *netfarm.Host) error {
+		if _, err := h.Run(w.ctx, netfarm.Spec{Args: []string{"ip", "route", "add", address, "via", server.Addr().String()}}); err != nil {
+			return err
+		}
+		return h.Resolve(w.names)
+	})
+	return registry
+}
+
+// bypassed returns the text of the warning about registries that are not mirrored, or "".
+func (w *world) bypassed(t *testing.T, h *netfarm.Host) string {
+	t.Helper()
+	admin, err := h.Admin()
+	if err != nil {
+		t.Fatal(err)
+	}
+	status, err := admin.Status(w.ctx, 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	warnings := status.Warnings
+	if i := slices.IndexFunc(warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnBypass }); i >= 0 {
+		return warnings[i].Text
+	}
+	return ""
+}
+
+// containerd asks its node for every registry. It pulls through the farm, or the status says that it does not.
+func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "containerd", "ctr", containerd2+"/containerd")
+	cloud := w.upstream(t, "cloud", hub.Config{
+		Basic: true, Users: map[string]string{alice.User: alice.Password}, Private: map[string][]string{"team/app": {alice.User}},
+	}, netfarm.OneName("cloud.example"))
+	intranet := w.upstream(t, "intranet", hub.Config{AuthOff: true}, netfarm.OneName("intranet.example"))
+	hosts := w.hosts(t, "h", 3)
+	public := w.publicUpstream(t, "public.example", hosts)
+	old, err := hosts[0].StartContainerd(w.ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctr, _ := w.containerd2Clients(t, hosts[1], alice)
+	_, cri := w.containerd2Clients(t, hosts[2], alice)
+	clients := []client{ctrClient("ctr 1.6", old, alice), ctr, cri}
+	public.SetPassword(alice.User, alice.Password)
+	pull := func(t *testing.T, registry *hub.Hub, name string, seed uint64, wantCopies int64) {
+		t.Helper()
+		_, tag, _ := strings.Cut(name, ":")
+		image := w.image(t, registry, "team/app", tag, images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 2*mib)})
+		w.pullAtOnce(t, clients, name, image)
+		checkCrossed(t, registry, image, wantCopies)
+	}
+
+	nodes := w.nodes(t, hosts, "upstreams: {cloud.example: {}}\n")
+	t.Run("Basic authentication", func(t *testing.T) { pull(t, cloud, "cloud.example/team/app:1", 91, 1) })
+	t.Run("no upstream", func(t *testing.T) {
+		pull(t, public, "public.example/team/app:1", 92, 3)
+		if got := w.bypassed(t, hosts[0]); !strings.HasSuffix(got, ": public.example") {
+			t.Errorf("the status warns %q; want the name public.example", got)
+		}
+	})
+
+	for _, n := range nodes {
+		n.Kill()
+	}
+	w.nodes(t, hosts, `upstreams: {"*": {}}`+"\n")
+	t.Run("any public registry", func(t *testing.T) { pull(t, public, "public.example/team/app:2", 93, 1) })
+	t.Run("no private address", func(t *testing.T) {
+		pull(t, intranet, "intranet.example/team/app:1", 94, 3)
+		if got := w.bypassed(t, hosts[0]); !strings.HasSuffix(got, ": intranet.example") {
+			t.Errorf("the status warns %q; want the name intranet.example", got)
+		}
+	})
+}
