@@ -286,7 +286,7 @@ func TestSizesAreBytesOrPartsOfTheDisk(t *testing.T) {
 	}
 	disk := maxSize("100%")
 	for text, want := range map[string]int64{
-		"25%": disk / 4, "100GiB": 100 << 30, "100 GB": 100e9, "1048576": 1 << 20, "1.5MiB": 3 << 19, "64mib": 64 << 20, "3kB": 3000,
+		"25%": disk / 4, "100GiB": 100 << 30, "100 GB": 100e9, "1048576B": 1 << 20, "50G": 50 << 30, "2Mi": 2 << 20, "1.5MiB": 3 << 19, "64mib": 64 << 20, "3kB": 3000,
 	} {
 		if got := maxSize(text); got != want {
 			t.Errorf("cache.max_size %s = %d bytes of a disk of %d; want %d", text, got, disk, want)
@@ -294,6 +294,14 @@ func TestSizesAreBytesOrPartsOfTheDisk(t *testing.T) {
 	}
 	if c := load(t, empty(t)).Node.Store; c.MaxBytes != disk/5 || c.MinFreeBytes != disk/5 || c.Floor != 2<<30 || c.MinFreeFloor != disk/10 || c.MaxHosted != 0 || c.MinFreeHosted != disk/20 {
 		t.Errorf("defaults on a disk of %d bytes = %+v; want 20%%, 20%%, 2 GiB with 10%%, 0 and 5%%", disk, c)
+	}
+}
+
+func TestASizeNeedsAUnit(t *testing.T) {
+	for _, text := range []string{"cache: {max_size: 50}", "limits: {upload: 1.5}", "hosted: {max_upload: 1048576}"} {
+		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil || !strings.Contains(err.Error(), "with a unit") {
+			t.Errorf("Load(%s) = %v; want an error that asks for a unit", text, err)
+		}
 	}
 }
 

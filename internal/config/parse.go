@@ -28,15 +28,21 @@ var (
 	hostPattern   = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,250}[a-z0-9])?(:[0-9]{1,5})?$`)
 )
 
+// units has G as Docker and systemd read it, and Gi as Kubernetes does.
 var units = map[string]int64{
-	"": 1, "b": 1,
+	"b": 1,
+	"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40,
+	"ki": 1 << 10, "mi": 1 << 20, "gi": 1 << 30, "ti": 1 << 40,
 	"kb": 1e3, "mb": 1e6, "gb": 1e9, "tb": 1e12,
 	"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
 }
 
-// parseBytes parses a number of bytes, with or without a unit, such as "1.5GiB". Upper and lower
-// case are the same.
+// parseBytes parses a number of bytes with a unit, such as "1.5GiB". Upper and lower case are the same. Only 0 needs no
+// unit: who writes 50 seldom means 50 bytes.
 func parseBytes(text string) (int64, error) {
+	if text == "0" {
+		return 0, nil
+	}
 	match := sizePattern.FindStringSubmatch(text)
 	if match != nil {
 		if unit, ok := units[strings.ToLower(match[3])]; ok {
@@ -50,7 +56,7 @@ func parseBytes(text string) (int64, error) {
 			}
 		}
 	}
-	return 0, fmt.Errorf("%q is no size: want bytes such as 64MiB, 100GB or 1048576", text)
+	return 0, fmt.Errorf("%q is no size: want a number with a unit, such as 64MiB or 100GB", text)
 }
 
 // A diskShare is a number of bytes or a part of the disk. One of its fields is 0.
@@ -86,7 +92,7 @@ func parseShare(text string) (diskShare, error) {
 	}
 	n, err := parseBytes(text)
 	if err != nil {
-		return diskShare{}, fmt.Errorf("%q is no size: want a part of the disk such as 20%%, or bytes such as 100GiB", text)
+		return diskShare{}, fmt.Errorf("%q is no size: want a part of the disk such as 20%%, or a number with a unit, such as 100GiB", text)
 	}
 	return diskShare{bytes: n}, nil
 }
@@ -98,7 +104,10 @@ func formatBytes(n int64) string {
 			return fmt.Sprintf("%d%s", n/size, unit)
 		}
 	}
-	return strconv.FormatInt(n, 10)
+	if n == 0 {
+		return "0"
+	}
+	return fmt.Sprintf("%dB", n)
 }
 
 // bytesAtLeast returns a parser for sizes of at least least bytes.

@@ -49,7 +49,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	cfg.Settings = fmt.Sprintf("cache: {max_size: %d}\n", 2*image.UniqueBytes()+64<<20)
+	cfg.Settings = fmt.Sprintf("cache: {max_size: %dB}\n", 2*image.UniqueBytes()+64<<20)
 	if d.push {
 		cfg.Settings += "egress: \"no\"\n"
 		d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) { return d.pushAndPull(ctx, f, dir, image) })
