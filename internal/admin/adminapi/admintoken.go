@@ -27,6 +27,7 @@ const (
 type tokenCheck struct {
 	want    [sha256.Size]byte
 	waiting chan struct{}
+	onWrong func(r *http.Request, inARow int) // is called for each wrong token
 
 	lock        chan struct{} // guards the fields below; a channel, so that a waiting request can give up
 	failures    int           // wrong tokens in a row
@@ -34,8 +35,11 @@ type tokenCheck struct {
 }
 
 // newTokenCheck returns a check for this admin token. It keeps only a hash of the token.
-func newTokenCheck(token string) *tokenCheck {
-	return &tokenCheck{want: sha256.Sum256([]byte(token)), waiting: make(chan struct{}, maxWaiting), lock: make(chan struct{}, 1)}
+func newTokenCheck(token string, onWrong func(r *http.Request, inARow int)) *tokenCheck {
+	return &tokenCheck{
+		want: sha256.Sum256([]byte(token)), onWrong: onWrong,
+		waiting: make(chan struct{}, maxWaiting), lock: make(chan struct{}, 1),
+	}
 }
 
 // check returns nil when r carries the admin token and comes from this host. After several wrong
@@ -63,6 +67,7 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	}
 	right, err := t.compare(r.Context(), token)
 	if err == nil && !right {
+		t.onWrong(r, t.failures)
 		err = unauthorized(w, "wrong admin token")
 	}
 	return err

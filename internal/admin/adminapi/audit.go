@@ -1,9 +1,13 @@
 package adminapi
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log/slog"
+	"math/bits"
+	"net"
 	"net/http"
 	"os"
 	"sync"
@@ -16,17 +20,18 @@ import (
 // maxAuditBytes is the size at which the audit log gets the suffix ".1" and a new file begins.
 const maxAuditBytes = 16 << 20
 
-// An AuditLog is a file with one line of JSON for each change through the API. Handlers may share it.
+// An AuditLog is a file with one line of JSON for each change and backup through the API, and for wrong admin tokens. Handlers may share it.
 type AuditLog struct {
 	Path string
 	mu   sync.Mutex // held during a write
 }
 
-// An auditRecord describes one change. It includes the request's body only for image commands,
+// An auditRecord describes one request. It includes the request's body only for image commands,
 // because other bodies can contain secrets.
 type auditRecord struct {
 	Time    time.Time         `json:"time"`
 	Client  string            `json:"client"`
+	UID     *int              `json:"uid,omitempty"` // of the caller on the unix socket
 	Agent   string            `json:"user_agent,omitempty"`
 	Path    string            `json:"path"`
 	Query   string            `json:"query,omitempty"`
@@ -50,16 +55,12 @@ func (l *AuditLog) append(record auditRecord) error {
 	return errors.Join(rotation, json.NewEncoder(f).Encode(record), f.Sync(), f.Close())
 }
 
-// audit records a change that has ended with this answer and error. It leaves out invalid requests, which may contain a secret. It only
-// logs an error of the disk: an operator must be able to drain a host whose disk is full.
+// audit records a change or a backup that has ended with this answer and error. It leaves out invalid requests, which may contain a secret.
 func (h *Handler) audit(r *http.Request, answer document, failure error) {
-	if _, invalid := errors.AsType[*Error](failure); invalid || h.cfg.Audit == nil {
+	if _, invalid := errors.AsType[*Error](failure); invalid {
 		return
 	}
-	record := auditRecord{Time: time.Now().UTC(), Client: r.RemoteAddr, Agent: truncate(r.UserAgent()), Path: r.URL.Path, Query: r.URL.RawQuery}
-	if h.cfg.UnixSocket {
-		record.Client = "unix socket"
-	}
+	record := auditRecord{Agent: truncate(r.UserAgent()), Query: r.URL.RawQuery}
 	if failure != nil {
 		record.Error = truncate(failure.Error())
 	}
@@ -69,7 +70,43 @@ func (h *Handler) audit(r *http.Request, answer document, failure error) {
 			record.Images = append(record.Images, image.Name)
 		}
 	}
+	h.writeAudit(r, record)
+}
+
+// auditWrongToken records the 1st, 2nd, 4th, 8th and so on of the wrong tokens in a row, without any text of the client.
+// Otherwise any user could push older records out of the log.
+func (h *Handler) auditWrongToken(r *http.Request, inARow int) {
+	if bits.OnesCount(uint(inARow)) == 1 {
+		h.writeAudit(r, auditRecord{Error: fmt.Sprintf("wrong admin token (%d in a row)", inARow)})
+	}
+}
+
+// writeAudit adds the time, the path and the caller to a record, and appends it to the audit log. It only logs an error of
+// the disk: an operator must be able to drain a host whose disk is full.
+func (h *Handler) writeAudit(r *http.Request, record auditRecord) {
+	if h.cfg.Audit == nil {
+		return
+	}
+	record.Time, record.Path, record.Client = time.Now().UTC(), r.URL.Path, r.RemoteAddr
+	if h.cfg.UnixSocket {
+		record.Client = "unix socket"
+	}
+	if uid, ok := r.Context().Value(callerKey{}).(int); ok {
+		record.UID = &uid
+	}
 	if err := h.cfg.Audit.append(record); err != nil {
 		h.log.LogAttrs(r.Context(), slog.LevelError, "audit log was not written", slog.String("path", r.URL.Path), slog.Any("error", err))
 	}
+}
+
+// callerKey is the context key for the user ID of a client on the unix socket.
+type callerKey struct{}
+
+// withCaller is the ConnContext of a server.
+func withCaller(ctx context.Context, conn net.Conn) context.Context {
+	uid, err := peerUser(conn)
+	if err != nil {
+		return ctx
+	}
+	return context.WithValue(ctx, callerKey{}, uid)
 }

@@ -2,6 +2,7 @@ package adminapi_test
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
@@ -9,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
@@ -38,4 +40,36 @@ func TestAuditLogHasChangesWithTheirImagesAndNoSecrets(t *testing.T) {
 		!strings.HasSuffix(lines[1], `"path":"/v1/images/pin","request":{"images":["app:1"]},"error":"refused"}`) {
 		t.Errorf("audit log = %s, %v; want the new token and the refused pin", raw, err)
 	}
+}
+
+func TestAuditLogHasBackupsAndTheirCaller(t *testing.T) {
+	cfg := adminapi.Default()
+	cfg.UnixSocket, cfg.Audit = true, &adminapi.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
+	f := newTrustFarm()
+	f.backup = []byte("secret")
+	c := serveOnSocket(t, adminapi.New(cfg, f, nil, discard()))
+	c.UserAgent = "p2pctl (sudo by ann)"
+	if _, err := c.BackUpCatalog(t.Context(), io.Discard); err != nil {
+		t.Fatal(err)
+	}
+	want := fmt.Sprintf(`"uid":%d,"user_agent":"p2pctl (sudo by ann)","path":"/v1/catalog/backup"}`, os.Geteuid())
+	if raw, err := os.ReadFile(cfg.Audit.Path); !strings.Contains(string(raw), want) {
+		t.Errorf("audit log = %s, %v; want %s", raw, err, want)
+	}
+}
+
+func TestAuditLogHasWrongTokensButCannotBeFlooded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cfg := adminapi.Default()
+		cfg.Token, cfg.Audit = "the-admin-token-of-a-node", &adminapi.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
+		h := adminapi.New(cfg, newTrustFarm(), nil, discard())
+		for range 100 {
+			get(h, "/v1/trust/tokens?id=guess", bearer("Bearer guess"))
+		}
+		raw, err := os.ReadFile(cfg.Audit.Path)
+		log := string(raw)
+		if strings.Count(log, "\n") != 7 || !strings.Contains(log, "wrong admin token (64 in a row)") || strings.Contains(log, "guess") {
+			t.Errorf("audit log = %s, %v; want 7 records of 100 wrong tokens, without the token", log, err)
+		}
+	})
 }

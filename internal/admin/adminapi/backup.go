@@ -43,6 +43,7 @@ func (h *Handler) backUpCatalog(w http.ResponseWriter, r *http.Request) error {
 	}
 	out := &backupWriter{w: w, sum: sha256.New()}
 	err := h.node.BackUpCatalog(r.Context(), out)
+	h.audit(r, nil, err)
 	if err != nil && out.written == 0 {
 		return err
 	}

@@ -20,7 +20,7 @@ type Config struct {
 	// Token is the admin token, at least 16 bytes. Over HTTP, requests that change the farm must send it. "" refuses
 	// such requests.
 	Token string
-	// Audit records all changes; nil records none.
+	// Audit records changes, backups and wrong tokens; nil records none.
 	Audit *AuditLog
 	// Profiles enables /debug/pprof. It is allowed on a unix socket only, because profiles cost CPU time and show the
 	// inside of the process.

@@ -50,7 +50,7 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 		catalogChanges: make(chan struct{}, 1), trustChanges: make(chan struct{}, maxTrustChanges),
 	}
 	if cfg.Token != "" {
-		h.token = newTokenCheck(cfg.Token)
+		h.token = newTokenCheck(cfg.Token, h.auditWrongToken)
 	}
 	if cfg.Profiles && cfg.UnixSocket {
 		h.profiles = profiles()
