@@ -283,7 +283,7 @@ func memberRates(before, now adminapi.MemberStatus) []string {
 	if a == nil || a.BootID != b.BootID || seconds <= 0 {
 		return make([]string, 3)
 	}
-	rate := func(from, to int64) string { return fmt.Sprintf("%.1f MB/s", float64(to-from)/1e6/seconds) }
+	rate := func(from, to int64) string { return fmt.Sprintf("%.1f MiB/s", float64(to-from)/(1<<20)/seconds) }
 	return []string{
 		rate(a.Upstream.BytesReceived, b.Upstream.BytesReceived),
 		rate(a.Peers.BytesSent, b.Peers.BytesSent), rate(a.Peers.BytesReceived, b.Peers.BytesReceived),

@@ -35,7 +35,7 @@ func TestRatesNeedTwoAnswersOfOneProcess(t *testing.T) {
 	answer := func(boot string, second, sent int64) adminapi.MemberStatus {
 		return adminapi.MemberStatus{LastSeen: time.Unix(second, 0), Node: &adminapi.NodeStatus{BootID: boot, Peers: adminapi.Peers{BytesSent: sent}}}
 	}
-	for boot, want := range map[string]string{"same": "0.0 MB/s,2.5 MB/s,0.0 MB/s", "restarted": ",,"} {
+	for boot, want := range map[string]string{"same": "0.0 MiB/s,2.4 MiB/s,0.0 MiB/s", "restarted": ",,"} {
 		if got := strings.Join(memberRates(answer("same", 1, 1e6), answer(boot, 3, 6e6)), ","); got != want {
 			t.Errorf("rates of the %s process = %s; want %s", boot, got, want)
 		}

@@ -91,12 +91,12 @@ func (b Bytes) Source() string {
 	return Disk
 }
 
-// Rate returns the speed of the layer in MB/s, or 0 when no time has passed.
+// Rate returns the speed of the layer in MiB/s, or 0 when no time has passed.
 func (l Layer) Rate() float64 {
 	if l.Seconds <= 0 {
 		return 0
 	}
-	return float64(l.Bytes) / 1e6 / l.Seconds
+	return float64(l.Bytes) / (1 << 20) / l.Seconds
 }
 
 // A Query selects pulls. The zero Query selects all.

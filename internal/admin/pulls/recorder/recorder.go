@@ -205,7 +205,7 @@ func (r *Recorder) end(p *record, force bool) {
 	r.ended.WithLabelValues(pull.Result, pull.Bytes.Source()).Inc()
 	layers := make([]string, len(pull.Layers))
 	for i, l := range pull.Layers {
-		layers[i] = fmt.Sprintf("%.19s %s, %d B from %s, %.3f s, %.1f MB/s, waited for %s", l.Digest, l.Result, l.Bytes,
+		layers[i] = fmt.Sprintf("%.19s %s, %d B from %s, %.3f s, %.1f MiB/s, waited for %s", l.Digest, l.Result, l.Bytes,
 			strings.Join(append([]string{l.Source}, l.Peers...), " "), l.Seconds, l.Rate(), l.WaitedFor)
 	}
 	r.log.Info("pull ended", slog.String("id", pull.ID), slog.String("image", pull.Image), slog.String("engine", pull.Engine),

@@ -20,7 +20,7 @@ function Alarm({ warning: w, catalog }) {
       <small>${w.since ? `began ${ago(w.since, status.value.asked_at)} · ${clock(w.since)}` : 'beginning unknown'}</small></div>
     <h2>${prose(w.text)}</h2>
     <div class="pair">
-      <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>More in <code>docs/runbook.md#${w.kind}</code></small></div>
+      <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>More in <code>/usr/share/doc/pullonce/runbook.md#${w.kind}</code></small></div>
       ${member && html`<div><h3>If you reboot ${hostName(member.id)}</h3><${Reboot} member=${member} catalog=${catalog} /></div>`}
     </div></section>`;
 }

@@ -13,8 +13,8 @@ export const shortDigest = (name = '') => name.split(':').at(-1).slice(0, 12);
 
 export function bytes(n = 0) {
   let unit = 0;
-  for (; Math.abs(n) >= 999.5 && unit < 5; unit++) n /= 1000;
-  return `${n.toFixed(unit && Math.abs(n) < 99.95 ? 1 : 0)} ${['B', 'kB', 'MB', 'GB', 'TB', 'PB'][unit]}`;
+  for (; Math.abs(n) >= 1023.5 && unit < 5; unit++) n /= 1024;
+  return `${n.toFixed(unit && Math.abs(n) < 99.95 ? 1 : 0)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][unit]}`;
 }
 
 export function duration(seconds) {

@@ -1,7 +1,7 @@
 // The pages for hosts, images and the catalog.
 import { html } from 'htm/preact';
 import { Reboot } from './alarms.js';
-import { ago, bytes, count, duration, percent, shortDigest, shortName } from './format.js';
+import { ago, bytes, count, duration, shortDigest, shortName } from './format.js';
 import { served } from './model.js';
 import { Badge, Bar, Card, Change, Empty, HostLink, Pending, Pin, Stat, Table, prose } from './parts.js';
 import { hostName, images, link, params, status, useDocument } from './state.js';
@@ -20,7 +20,7 @@ function Host({ member: m }) {
     <p class="muted">${[roleOf(m), m.id, m.peer_address, m.zone, m.version, n && `up for ${duration(n.uptime_seconds)}`, m.error, n?.drain?.waiting].filter(Boolean).join(' · ')}</p>
     ${n && html`<div class="stats">
       <${Stat} label="Cache" value=${bytes(n.store.bytes)} note=${n.store.free_bytes >= 0 && `${bytes(n.store.free_bytes)} free on the disk`} />
-      <${Stat} label="Served to the engine" value=${bytes(served(n))} note="hit ratio ${percent(n.served.hit_ratio)}" />
+      <${Stat} label="Served to the engine" value=${bytes(served(n))} note="since the node started" />
       <${Stat} label="Sent to other hosts" value=${bytes(n.peers.bytes_sent)} note="${bytes(n.peers.bytes_received)} received" />
       <${Stat} label="From upstreams" value=${bytes(n.upstream.bytes_received)} note=${count(n.upstream.requests, 'request')} /></div>`}
     <${Card} title="If you reboot this host"><${Reboot} member=${m} catalog=${catalog} /><//>`;

@@ -13,11 +13,11 @@ function Chart() {
     const colour = (name, alpha = '') => () => getComputedStyle(document.body).getPropertyValue(`--${name}`).trim() + alpha;
     const axis = { stroke: colour('muted'), font: '12px Inter, system-ui, sans-serif', ticks: { show: false }, grid: { stroke: colour('line'), width: 1 } };
     const plot = new uPlot({
-      width: 0, height: 240, legend: { show: false }, cursor: { show: false }, scales: { y: { range: (_, min, max) => [0, Math.max(1e6, 1.1 * max)] } },
+      width: 0, height: 240, legend: { show: false }, cursor: { show: false }, scales: { y: { range: (_, min, max) => [0, Math.max(2 ** 20, 1.1 * max)] } },
       series: [{}, ...['peer', 'upstream'].map(name => ({ stroke: colour(name), fill: colour(name, '26'), width: 2, points: { show: false } }))],
       axes: [
         { ...axis, grid: { show: false }, space: 110, size: 30, incrs: [1, 5, 15, 60, 300, 900, 3600, 21600], values: (_, ticks) => ticks.map(t => new Date(1000 * t).toLocaleTimeString()) },
-        { ...axis, size: 80, space: 50, values: (_, ticks) => ticks.map(rate) },
+        { ...axis, size: 80, space: 50, incrs: Array.from({ length: 30 }, (_, i) => 2 ** (i + 16)), values: (_, ticks) => ticks.map(rate) },
       ],
     }, [[], [], []], box.current);
     const resizing = new ResizeObserver(([e]) => plot.setSize({ width: e.contentRect.width, height: 240 }));
@@ -45,15 +45,15 @@ export function Overview() {
     <div class="stats">
       <${Stat} label="Saved in total" value=${bytes(total.saved_bytes)} note=${since && `since ${clock(since)}`} />
       <${Stat} label="Saved today" value=${bytes(today.saved_bytes)} note="since 00:00 UTC" />
-      <${Stat} label="Hit ratio" value=${served(s.totals) ? percent(s.totals.served.hit_ratio) : '–'} note="bytes from a disk or a peer" />
+      <${Stat} label="Stayed inside the farm" value=${most ? percent(Math.max(0, total.saved_bytes) / most) : '–'} note="of the bytes that engines pulled" />
       <${Stat} label="Docker Hub's quota" value=${quota?.rate_remaining ?? '–'} note=${quota ? `of ${quota.rate_limit} pulls left` : 'no limit reported'} />
     </div>
     <div class="pair">
       <${Card} title="Bytes over the internet link">
         <${Amount} label="Without Pullonce" tone="peer" value=${total.served_bytes} total=${most} />
         <${Amount} label="With Pullonce" tone="upstream" value=${total.upstream_bytes} total=${most} />
-        <p class="muted">${!most ? html`Nothing was pulled yet. Run <code>p2pctl setup docker</code>, then pull an image.`
-          : total.saved_bytes > 0 ? `${percent(total.saved_bytes / most)} of the traffic stayed inside the farm.` : 'Savings begin when a second host pulls an image.'}</p>
+        ${!most && html`<p class="muted">Nothing was pulled yet. Run <code>p2pctl setup docker</code>, then pull an image.</p>`}
+        ${most > 0 && total.saved_bytes <= 0 && html`<p class="muted">Savings begin when a second host pulls an image.</p>`}
       <//>
       <${Card} title="Where engines got their bytes" aside=${html`<small>since the nodes started</small>`}>
         ${Object.entries({ disk: 'Own disk, with layers fetched ahead', peer: 'Other hosts', upstream: 'Upstream' }).map(([source, label]) => html`

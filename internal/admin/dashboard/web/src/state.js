@@ -78,11 +78,12 @@ async function listen(query, abort) {
   }
 }
 
-// follow listens, and connects again after each failure, until abort.
+// follow listens, and connects again after each failure, until abort. A failure locks the page: while the node is down, any user of its host
+// can listen on its port, and would get the admin token.
 async function follow(query, abort) {
   while (!abort.aborted) {
     const reason = await listen(query, abort).then(() => 'it has stopped', e => e.message);
-    if (!abort.aborted) offline.value = reason;
+    if (!abort.aborted) [offline.value, token.value] = [reason, ''];
     await new Promise(resolve => setTimeout(resolve, 2000));
   }
 }
@@ -90,11 +91,13 @@ async function follow(query, abort) {
 const query = computed(() => String(new URLSearchParams({
   images: ['images', 'deployment'].includes(page.value), image: (page.value === 'deployment' && watched.value) || '',
 })));
+// A hidden page with the token must notice when the stream breaks.
+const connected = computed(() => visible.value || token.value !== '');
 token.subscribe(() => { images.value = undefined; });
 effect(() => {
   const stream = new AbortController();
   void token.value; // another token needs another stream
   swarms.value = [];
-  if (visible.value) follow(query.value, stream.signal);
+  if (connected.value) follow(query.value, stream.signal);
   return () => stream.abort();
 });

@@ -1,6 +1,6 @@
 import assert from 'node:assert/strict';
 import test from 'node:test';
-import { sum } from '../src/format.js';
+import { bytes, sum } from '../src/format.js';
 import { OTHERS, deployment, graph, linkRates, rebootRisks } from '../src/model.js';
 
 const time = second => new Date(1000 * second).toISOString();
@@ -24,6 +24,10 @@ test('the slow host comes first, with its rate, time, cause and senders', () => 
 test('the picture adds up the bytes of hosts that it leaves out', () => {
   assert.equal(sum(graph(hosts, 12).edges, e => e.bytes), 2300);
   assert.equal(graph(hosts, 1).edges.find(e => e.from === OTHERS).bytes, 300);
+});
+
+test('sizes have the units of p2pctl', () => {
+  assert.deepEqual([1023, 2 ** 20, 123 * 2 ** 30].map(n => bytes(n)), ['1023 B', '1.0 MiB', '123 GiB']);
 });
 
 test('a restart does not count as traffic', () => {

@@ -1,6 +1,8 @@
 // Uses every page with the keyboard alone, against a running farm. Each step waits for a state that lasts.
 import assert from 'node:assert/strict';
+import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
+import { createServer } from 'node:http';
 import axe from 'axe-core';
 import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pull, setRate, tokenService } from './farm.js';
 
@@ -64,6 +66,8 @@ async function everyPageWorksDuringAPull() {
   await activate('link', 'redis:8');
   await page.locator('.waterfall').waitFor();
   await check('waterfall');
+  await open('Overview');
+  await eventually(async () => assert.equal((await page.locator('main').innerText()).match(/\d%/g).length, 1, 'one ratio'));
 }
 
 async function changesAndPrivateNamesNeedTheToken() {
@@ -119,8 +123,31 @@ async function aLargeFarmStaysUsable() {
   await page.unrouteAll({ behavior: 'ignoreErrors' });
 }
 
+// aBrokenStreamLocksThePage kills the node while the page is hidden, and listens on its port as another user could.
+async function aBrokenStreamLocksThePage() {
+  await page.reload();
+  await activate('button', 'Unlock');
+  await type(nodes[0].token);
+  await page.getByRole('button', { name: 'Lock', exact: true }).waitFor();
+  const setHidden = hidden => page.evaluate(value => {
+    Object.defineProperty(document, 'hidden', { value, configurable: true });
+    document.dispatchEvent(new Event('visibilitychange'));
+  }, hidden);
+  await setHidden(true);
+  process.kill(nodes[0].pid, 'SIGKILL');
+  await page.getByRole('button', { name: 'Unlock', exact: true }).waitFor();
+  const { hostname, port } = new URL(nodes[0].admin), stranger = createServer();
+  try {
+    await eventually(() => once(stranger.listen(port, hostname), 'listening'));
+    const [[request]] = await Promise.all([once(stranger, 'request'), setHidden(false)]);
+    assert.equal(request.headers.authorization, undefined);
+  } finally {
+    stranger.close().closeAllConnections();
+  }
+}
+
 try {
-  for (const step of [everyPageWorksDuringAPull, changesAndPrivateNamesNeedTheToken, aLostHostIsAnAlarm, aLargeFarmStaysUsable]) {
+  for (const step of [everyPageWorksDuringAPull, changesAndPrivateNamesNeedTheToken, aLostHostIsAnAlarm, aLargeFarmStaysUsable, aBrokenStreamLocksThePage]) {
     await step();
     assert.deepEqual(problems, []);
     console.log(`ok ${step.name}`);

@@ -11,7 +11,7 @@ await open('Overview');
 await setRate(7e6);
 const pulling = pull(nodes.slice(0, -1), 'shop/api', '2.4');
 pull(nodes.slice(-1), 'shop/api', '2.4').catch(() => {}); // the slow host is killed before it is ready
-await page.getByText(/with Pullonce: [\d.]+ MB/).waitFor();
+await page.getByText(/with Pullonce: [\d.]+ MiB/).waitFor();
 await open('Deployment');
 await page.locator('.node text', { hasText: /^[6-9]\d%/ }).first().waitFor();
 await page.screenshot({ path: 'docs/dashboard.png', clip: { x: 0, y: 0, width: 1440, height: 862 } });
