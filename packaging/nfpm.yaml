@@ -27,6 +27,7 @@ contents:
   - {src: "${BIN}/completion/p2pctl.zsh", dst: /usr/share/zsh/vendor-completions/_p2pctl, expand: true}
   - {src: "${BIN}/completion/p2pctl.fish", dst: /usr/share/fish/vendor_completions.d/p2pctl.fish, expand: true}
   - {src: "${BIN}/man/*.1.gz", dst: /usr/share/man/man1/, expand: true}
+  - {src: "docs/*.md", dst: /usr/share/doc/pullonce/}
   - {src: LICENSE, dst: /usr/share/doc/pullonce/copyright}
 scripts:
   postinstall: packaging/deb/postinst

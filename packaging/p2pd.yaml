@@ -1,7 +1,7 @@
 # Configuration of p2pd. Without any setting, the node mirrors Docker Hub on 127.0.0.1:5000, as a farm of one host.
 #
 # After a change: sudo p2pctl config check && sudo systemctl restart p2pd
-# All keys: https://github.com/pullonce/pullonce/blob/main/docs/configuration.md
+# All keys: /usr/share/doc/pullonce/configuration.md
 
 # The farm to join: some of its hosts. They may be down, and a host may name itself, so that all hosts can have the same file.
 #join: ["10.0.0.11", "10.0.0.12", "10.0.0.13"]

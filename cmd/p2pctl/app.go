@@ -22,6 +22,9 @@ const (
 	exitUnreachable = 4 // no node answers
 )
 
+// docsDir is where the package installs the documents that messages cite.
+const docsDir = "/usr/share/doc/pullonce"
+
 // app holds the global flags and what all commands share.
 type app struct {
 	socket, address string

@@ -47,7 +47,7 @@ does not report its mirrors, so only its files are checked.`,
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
 			} else if errors.Is(err, engine.ErrInactive) {
-				return fmt.Errorf("%s: %w; see the engine's log, and docs/troubleshooting.md", e.Name, err)
+				return fmt.Errorf("%s: %w; see the engine's log, and %s/troubleshooting.md", e.Name, err, docsDir)
 			}
 			return err
 		}),

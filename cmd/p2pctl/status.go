@@ -136,7 +136,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 		}
 		out.WriteString(warningText(text, v.colour))
 		if w.Advice != "" && (i+1 == len(s.Warnings) || s.Warnings[i+1].Advice != w.Advice) {
-			line("  to do: "+w.Advice+" (docs/runbook.md#"+w.Kind+")", false)
+			line("  to do: "+w.Advice+" ("+docsDir+"/runbook.md#"+w.Kind+")", false)
 		}
 	}
 	return out.String()
