@@ -18,5 +18,8 @@ trust: {token_file: /etc/p2pd/token}
 #  ghcr.io: {}
 #  quay.io: {}
 
+# Another place for the data, not below /home or /tmp. Create it first: sudo install -d -m 750 -o p2pd -g p2pd /srv/p2pd
+#data_dir: /srv/p2pd
+
 # Disk space for cached layers.
 #cache: {max_size: 20%, min_free: 20%}

@@ -86,7 +86,8 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return runNode(cmd.Context(), cfg, stdout, stderr)
+			reread := func() (config.Config, error) { return load(cmd) }
+			return runNode(cmd.Context(), cfg, reread, stdout, stderr)
 		},
 	}
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return fmt.Errorf("%w: %w", err, errUsage) })
@@ -95,21 +96,23 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	return cmd
 }
 
-// runNode runs the node until ctx ends. When the node gets another token or address, runNode opens it again. The registry's sockets stay open
-// meanwhile, so no client is refused.
-func runNode(ctx context.Context, cfg config.Config, stdout, stderr io.Writer) error {
-	manager := newServiceManager(newLogger(cfg.Log, stderr))
+// runNode runs the node until ctx ends. When the node gets another token or address, runNode opens it again. The registry's sockets stay
+// open meanwhile, so no client is refused. reread returns the configuration as it is now.
+func runNode(ctx context.Context, cfg config.Config, reread func() (config.Config, error), stdout, stderr io.Writer) error {
+	log := newLogger(cfg.Log, stderr)
+	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
 	cfg.Node.ListenRegistry = manager.listen
 	hangups := make(chan os.Signal, 1) // keeps a signal that arrives while no node is open
 	signal.Notify(hangups, syscall.SIGHUP)
 	defer signal.Stop(hangups)
-	err := serve(ctx, cfg, manager, hangups, stdout, stderr)
+	r := reloader{files: cfg.SecretFiles, hangups: hangups, afterSignal: func() { reportChanges(log, cfg, reread) }, log: log}
+	err := serve(ctx, cfg, manager, r, stdout, stderr)
 	for errors.Is(err, node.ErrRestart) {
 		if ctx.Err() != nil {
 			return nil
 		}
-		err = serve(ctx, cfg, manager, hangups, io.Discard, stderr) // without a second greeting
+		err = serve(ctx, cfg, manager, r, io.Discard, stderr) // without a second greeting
 	}
 	if err != nil {
 		manager.release()
@@ -127,7 +130,7 @@ func load(cmd *cobra.Command) (config.Config, error) {
 // serve opens a node, prints the greeting, and runs the node until ctx ends; it then returns nil. Meanwhile it notifies systemd,
 // and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of the process. After
 // node.ErrRestart, call it again.
-func serve(ctx context.Context, cfg config.Config, manager *serviceManager, hangups <-chan os.Signal, stdout, stderr io.Writer) error {
+func serve(ctx context.Context, cfg config.Config, manager *serviceManager, r reloader, stdout, stderr io.Writer) error {
 	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	log := newLogger(cfg.Log, stderr)
 	if err := requestShortTimeSlices(); err != nil {
@@ -139,7 +142,7 @@ func serve(ctx context.Context, cfg config.Config, manager *serviceManager, hang
 	}
 	greet(stdout, n, cfg.Node)
 	debug.SetGCPercent(gcPercent)
-	r := &reloader{files: cfg.SecretFiles, hangups: hangups, reload: func() { manager.reload(n, n.Reload) }, log: log}
+	r.reload = func() { manager.reload(n, n.Reload) }
 	watching, stop := context.WithCancel(ctx)
 	var watchers sync.WaitGroup
 	watchers.Go(func() { r.run(watching) })

@@ -10,6 +10,7 @@ import (
 
 	"github.com/fsnotify/fsnotify"
 
+	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/filesum"
 )
 
@@ -23,10 +24,11 @@ const (
 
 // A reloader calls reload after SIGHUP, and after a change of the files.
 type reloader struct {
-	files   []string         // may be missing
-	hangups <-chan os.Signal // SIGHUP
-	reload  func()
-	log     *slog.Logger
+	files       []string         // may be missing
+	hangups     <-chan os.Signal // SIGHUP
+	reload      func()
+	afterSignal func() // runs after the reload for a SIGHUP
+	log         *slog.Logger
 }
 
 // run watches the files until ctx ends. Without inotify it handles only SIGHUP, and logs a warning.
@@ -51,6 +53,7 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 		case <-r.hangups:
 			before = filesum.Of(r.files...)
 			r.reloadFor(ctx, "signal")
+			r.afterSignal()
 		case _, ok := <-changes:
 			if !ok {
 				changes = nil
@@ -76,6 +79,18 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 func (r *reloader) reloadFor(ctx context.Context, why string) {
 	r.reload()
 	r.log.LogAttrs(ctx, slog.LevelInfo, "credentials reloaded", slog.String("reason", why))
+}
+
+// reportChanges logs which changes of the configuration a reload has not applied, so that the operator does not rely on them.
+func reportChanges(log *slog.Logger, running config.Config, reread func() (config.Config, error)) {
+	now, err := reread()
+	if err != nil {
+		log.Error("configuration has errors, so the next start will fail", slog.Any("error", err))
+		return
+	}
+	if keys := running.ChangedKeys(now); len(keys) > 0 {
+		log.Warn("changed keys need a restart", slog.Any("keys", keys))
+	}
 }
 
 // watch returns the events in the directories of the files, and a function that ends the watch. It watches directories because

@@ -24,6 +24,8 @@ type Config struct {
 	// SecretFiles are the paths of all files with credentials or certificates, sorted. The node must read them again
 	// when they change.
 	SecretFiles []string
+
+	values values // for ChangedKeys
 }
 
 // Log configures the log.

@@ -25,11 +25,10 @@ const (
 )
 
 // derive sets everything that depends on the host or on several keys: paths, sizes on
-// the disk, and the upstreams. It keeps all values that the user has set. isRoot reports whether
-// the program runs as root.
-func (l *loader) derive(isRoot bool) {
+// the disk, and the upstreams. It keeps all values that the user has set.
+func (l *loader) derive(s Sources) {
 	n := &l.settings.Node
-	l.derivePaths(isRoot)
+	l.derivePaths(s)
 	if l.isSet("registry.listen") {
 		n.OptionalListen = nil
 	}
@@ -51,19 +50,20 @@ func (l *loader) isSet(path string) bool {
 }
 
 // derivePaths sets data_dir and admin.socket, unless the user has set them. The data directory is
-// rootDataDir for root, else userDataDir. The socket is in the data directory; for rootDataDir it
+// rootDataDir for root and the service, else userDataDir. The socket is in the data directory; for an installed node it
 // is in runSocketDir, if that exists.
-func (l *loader) derivePaths(isRoot bool) {
+func (l *loader) derivePaths(s Sources) {
 	n := &l.settings.Node
 	if !l.isSet("data_dir") {
 		n.DataDir = userDataDir
-		if isRoot {
+		if s.Root || s.Service {
 			n.DataDir = rootDataDir
 		}
 	}
 	if !l.isSet("admin.socket") {
 		dir := n.DataDir
-		if info, err := os.Stat(runSocketDir); err == nil && info.IsDir() && n.DataDir == rootDataDir {
+		installed := s.Service || n.DataDir == rootDataDir
+		if info, err := os.Stat(runSocketDir); err == nil && info.IsDir() && installed {
 			dir = runSocketDir
 		}
 		n.AdminSocket = filepath.Join(dir, socketName)

@@ -31,7 +31,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 	n, r := &s.Node, &s.Node.Registry
 	return complete([]Key{
 		{
-			Path: "data_dir", Flag: "data-dir", field: pathField(&n.DataDir), Default: rootDataDir + " for root, else " + userDataDir,
+			Path: "data_dir", Flag: "data-dir", field: pathField(&n.DataDir), Default: rootDataDir + " for root and for its owner, else " + userDataDir,
 			Help: "Directory for blobs, the index and the identity of the node. Two nodes cannot share it.",
 		},
 		{
@@ -121,7 +121,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "admin.socket", Flag: "admin-socket", field: single(&n.AdminSocket, `path, "": none`, anyText),
-			Default: "<data_dir>/p2pd.sock; /run/p2pd/p2pd.sock for data_dir /var/lib/p2pd where /run/p2pd exists",
+			Default: "<data_dir>/p2pd.sock; /run/p2pd/p2pd.sock under the package, and for data_dir /var/lib/p2pd where /run/p2pd exists",
 			Help:    "Path of the unix socket with the admin API, which p2pctl uses.",
 		},
 		{

@@ -6,6 +6,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"syscall"
 
 	"golang.org/x/net/http/httpproxy"
 
@@ -25,25 +26,47 @@ type Sources struct {
 	Flags map[string]string
 	// Root reports whether the program runs as root. The default data directory depends on it.
 	Root bool
+	// Service reports whether the program runs as the package's user, who owns /var/lib/p2pd. The defaults of the data directory and
+	// of the socket depend on it.
+	Service bool
 }
 
 // FromProcess returns the Sources of this process, without flags.
 func FromProcess() Sources {
-	return Sources{Environ: os.Environ(), Root: os.Geteuid() == 0}
+	s := Sources{Environ: os.Environ(), Root: os.Geteuid() == 0}
+	var dir syscall.Stat_t
+	if !s.Root && syscall.Stat(rootDataDir, &dir) == nil {
+		s.Service = int(dir.Uid) == os.Geteuid()
+	}
+	return s
 }
 
 // Load reads and checks a configuration. It reads the files that the configuration names, but changes nothing. If anything is
 // wrong, it returns an *Error with all problems, and the Config must not be used.
 func Load(s Sources) (Config, error) {
+	l := read(s)
+	l.settings.values = l.values()
+	l.derive(s)
+	l.check()
+	return l.settings.Config, l.problems.err()
+}
+
+// RegistryAddresses returns registry.listen. It needs no network and no other file than the configuration. Beside an *Error
+// it returns the addresses as far as they could be read, or else the default ones.
+func RegistryAddresses(s Sources) ([]string, error) {
+	l := read(s)
+	return l.settings.Node.Registry.Listen, l.problems.err()
+}
+
+// read applies the sources to the defaults.
+func read(s Sources) *loader {
 	l := &loader{settings: defaults(), origins: make(map[string]origin), invalid: make(map[string]bool), proxies: environmentProxies(s.Environ)}
 	l.keys = l.settings.keys()
 	environment := ownVariables(s.Environ)
 	l.readFile(s.File, environment["P2PD_CONFIG"])
 	l.readEnvironment(environment)
 	l.readFlags(s.Flags)
-	l.derive(s.Root)
-	l.check()
-	return l.settings.Config, l.problems.err()
+	return l
 }
 
 // A loader applies the sources one after the other to the settings. Later sources overwrite earlier ones.

@@ -36,16 +36,19 @@ type ruleError struct {
 // rules returns a field that parses a list of rules from YAML or JSON. The field replaces *target only when all
 // rules are valid, and otherwise returns all errors.
 func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
+	text := "" // of the rules that were assigned, without comments and layout
 	assign := func(n *yaml.Node) []ruleError {
 		all, errs := s.parse(n)
 		if len(errs) == 0 {
-			*target = all
+			var plain any
+			_ = n.Decode(&plain) // parse has accepted the node
+			*target, text = all, fmt.Sprint(plain)
 		}
 		return errs
 	}
 	return field{
 		unit: unit, rules: assign,
-		text: func() string { return "" },
+		text: func() string { return text },
 		set: func(texts []string) error {
 			var doc yaml.Node // YAML includes JSON
 			if err := yaml.Unmarshal([]byte(strings.Join(texts, ",")), &doc); err != nil || len(doc.Content) != 1 {

@@ -1,0 +1,38 @@
+package config
+
+import (
+	"maps"
+	"slices"
+)
+
+// values is a configuration as the user has written it, before anything is derived from the host.
+type values struct {
+	texts     map[string]string // by the path of the key
+	upstreams []string
+}
+
+func (l *loader) values() values {
+	v := values{texts: make(map[string]string), upstreams: slices.Collect(maps.Keys(l.settings.upstreams))}
+	for _, k := range l.keys {
+		v.texts[k.Path] = k.field.text()
+	}
+	return v
+}
+
+// ChangedKeys returns the sorted paths of the keys that have another value in next. An upstream that was added or removed
+// counts as one key.
+func (c Config) ChangedKeys(next Config) []string {
+	var changed []string
+	for path, text := range c.values.texts {
+		if other, ok := next.values.texts[path]; ok && other != text {
+			changed = append(changed, path)
+		}
+	}
+	for _, name := range slices.Concat(c.values.upstreams, next.values.upstreams) {
+		if slices.Contains(c.values.upstreams, name) != slices.Contains(next.values.upstreams, name) {
+			changed = append(changed, "upstreams."+name)
+		}
+	}
+	slices.Sort(changed)
+	return changed
+}
