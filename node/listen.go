@@ -50,13 +50,30 @@ func (c Config) Busy() error {
 		}
 	}
 	for _, address := range c.Registry.Listen {
-		try("registry.listen", address, tryTCP)
+		try("registry.listen", address, c.tryRegistry)
 	}
 	try("peer.listen", c.PeerListen, tryTCP)
 	try("gossip.listen", c.Gossip.Listen, tryBoth)
 	try("admin.listen", c.AdminListen, tryTCP)
 	try("metrics.listen", c.MetricsListen, tryTCP)
 	return errors.Join(errs...)
+}
+
+// listenRegistry opens a listener for an address of Registry.Listen.
+func (c Config) listenRegistry(address string) (net.Listener, error) {
+	if c.ListenRegistry != nil {
+		return c.ListenRegistry(network("tcp", address), address)
+	}
+	return net.Listen(network("tcp", address), address)
+}
+
+// tryRegistry is tryTCP for an address of the registry, which may be reserved for this node.
+func (c Config) tryRegistry(address string) error {
+	l, err := c.listenRegistry(address)
+	if err != nil {
+		return err
+	}
+	return l.Close()
 }
 
 // tryTCP listens on a TCP address for a moment, to see whether it is free.

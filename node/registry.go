@@ -28,12 +28,8 @@ type registryServer struct {
 // listen opens the listeners, but skips addresses of Config.OptionalListen that do not exist on this host. It logs a warning when
 // other hosts can reach the registry without TLS: every host should use its own node.
 func (s *registryServer) listen(cfg Config, log *slog.Logger) error {
-	listen := cfg.ListenRegistry
-	if listen == nil {
-		listen = net.Listen
-	}
 	for _, address := range cfg.Registry.Listen {
-		l, err := listen(network("tcp", address), address)
+		l, err := cfg.listenRegistry(address)
 		if err != nil {
 			if slices.Contains(cfg.OptionalListen, address) && !errors.Is(err, syscall.EADDRINUSE) {
 				log.Debug("address not available", slog.String("address", address), slog.Any("error", err))

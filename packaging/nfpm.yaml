@@ -21,6 +21,8 @@ contents:
   - {src: "${BIN}/p2pctl", dst: /usr/bin/p2pctl, expand: true}
   - {src: packaging/p2pd.yaml, dst: /etc/p2pd/p2pd.yaml, type: config, file_info: {mode: 0640}}
   - {src: packaging/systemd/p2pd.service, dst: /lib/systemd/system/p2pd.service}
+  - {src: packaging/systemd/p2pd-ports.service, dst: /lib/systemd/system/p2pd-ports.service}
+  - {src: ../p2pd-ports.service, dst: /lib/systemd/system/sockets.target.wants/p2pd-ports.service, type: symlink}
   - {src: packaging/systemd/sysusers.conf, dst: /usr/lib/sysusers.d/p2pd.conf}
   - {src: packaging/systemd/tmpfiles.conf, dst: /usr/lib/tmpfiles.d/p2pd.conf}
   - {src: "${BIN}/completion/p2pctl.bash", dst: /usr/share/bash-completion/completions/p2pctl, expand: true}

@@ -92,7 +92,7 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	}
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return fmt.Errorf("%w: %w", err, errUsage) })
 	config.AddFlags(cmd.Flags())
-	cmd.AddCommand(newCheck(stdout))
+	cmd.AddCommand(newCheck(stdout), newReserve())
 	return cmd
 }
 
@@ -117,6 +117,7 @@ func runNode(ctx context.Context, cfg config.Config, reread func() (config.Confi
 	if err != nil {
 		manager.release()
 	}
+	cfg.Node.ListenRegistry = manager.listenAnew // explain tries the addresses, and must not keep them
 	return explain(cfg, err)
 }
 

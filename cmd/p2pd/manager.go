@@ -17,6 +17,7 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 
 	"github.com/pullonce/pullonce/node"
+	"golang.org/x/sys/unix"
 )
 
 const (
@@ -50,6 +51,9 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 		_ = file.Close()
 		if tcp, ok := l.(*net.TCPListener); ok && err == nil {
 			m.sockets[l.Addr().String()] = tcp
+			if raw, err := tcp.SyscallConn(); err == nil {
+				_ = m.sharePort("", "", raw) // an older process may not have done so
+			}
 		}
 	}
 	m.send("FDSTOREREMOVE=1\nFDNAME=" + storedName)
@@ -64,7 +68,7 @@ func (m *serviceManager) listen(network, address string) (net.Listener, error) {
 	defer m.mu.Unlock()
 	m.timer.Stop()
 	if m.sockets[address] == nil {
-		l, err := net.Listen(network, address)
+		l, err := m.listenAnew(network, address)
 		if err != nil {
 			return nil, err
 		}
@@ -76,6 +80,21 @@ func (m *serviceManager) listen(network, address string) (net.Listener, error) {
 	}
 	defer func() { _ = duplicate.Close() }()
 	return net.FileListener(duplicate)
+}
+
+// listenAnew is like net.Listen, but also works on a port that "p2pd reserve" has reserved.
+func (m *serviceManager) listenAnew(network, address string) (net.Listener, error) {
+	return (&net.ListenConfig{Control: m.sharePort}).Listen(context.Background(), network, address)
+}
+
+// sharePort lets a socket share its port with other sockets of the same user. It does so only under systemd: elsewhere that
+// would only hide a second node on the port.
+func (m *serviceManager) sharePort(_, _ string, socket syscall.RawConn) (err error) {
+	if m.socket == "" {
+		return nil
+	}
+	closed := socket.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1) })
+	return errors.Join(closed, err)
 }
 
 // release closes the sockets and removes them from systemd's store. It is called when no node can serve.
@@ -169,14 +188,14 @@ func (m *serviceManager) send(state string, files ...int) {
 	if m.socket == "" {
 		return
 	}
-	if err := m.trySend(state, files...); err != nil {
+	if err := notify(m.socket, state, files...); err != nil {
 		m.log.Warn("systemd not notified", slog.String("state", state), slog.Any("error", err))
 	}
 }
 
-// trySend sends state and the file descriptors to systemd in one datagram.
-func (m *serviceManager) trySend(state string, files ...int) error {
-	c, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: m.socket, Net: "unixgram"})
+// notify sends state and the file descriptors to systemd's socket in one datagram.
+func notify(socket, state string, files ...int) error {
+	c, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: socket, Net: "unixgram"})
 	if err != nil {
 		return err
 	}

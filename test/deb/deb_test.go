@@ -27,6 +27,8 @@ const (
 	testLimit = 10 * time.Minute
 	root      = "../.."
 	debian    = root + "/.cache/debian"
+
+	podmanMirrors = "/etc/containers/registries.conf.d/zz-pullonce.conf"
 )
 
 // A host is a machine on which the package is installed.
@@ -70,7 +72,7 @@ func newHosts(t *testing.T, packages string, names ...string) []*host {
 		hosts[i] = &host{t, ctx, h, m}
 		t.Cleanup(func() {
 			if t.Failed() {
-				log, _ := m.Run(context.WithoutCancel(ctx), "journalctl -u p2pd --no-pager -n 40")
+				log, _ := m.Run(context.WithoutCancel(ctx), "journalctl -u p2pd -u p2pd-ports --no-pager -n 40")
 				t.Logf("p2pd on %s:\n%s", name, log)
 			}
 		})
@@ -172,6 +174,30 @@ func (h *host) mustRefuse() {
 	}
 }
 
+// squatter is a Perl program that tries to listen on a port in every way that covers a loopback address. It prints the ways that work.
+const squatter = `use Socket qw(:all);
+for $ip ("127.0.0.1", "0.0.0.0", "::1", "::", "::ffff:127.0.0.1") { for $addr (0, 1) { for $port (0, 1) {
+	$family = $ip =~ /:/ ? AF_INET6 : AF_INET;
+	socket(my $s, $family, SOCK_STREAM, 0) or next;
+	setsockopt($s, SOL_SOCKET, SO_REUSEADDR, $addr + 0) && setsockopt($s, SOL_SOCKET, SO_REUSEPORT, $port + 0) or die $!;
+	$pack = $family == AF_INET ? \&pack_sockaddr_in : \&pack_sockaddr_in6;
+	bind($s, $pack->($ARGV[0], inet_pton($family, $ip))) && listen($s, 1) && print "$ip, SO_REUSEADDR $addr, SO_REUSEPORT $port\n";
+}}}`
+
+// squat returns the ways in which a user without root can listen on a port.
+func (h *host) squat(port int) string {
+	h.t.Helper()
+	return h.run(fmt.Sprintf("setpriv --reuid 65534 --regid 65534 --clear-groups perl -e '%s' %d", squatter, port))
+}
+
+// mustBeReserved checks that a user without root cannot listen on a port.
+func (h *host) mustBeReserved(port int) {
+	h.t.Helper()
+	if ways := h.squat(port); ways != "" {
+		h.t.Errorf("another user can listen on port %d:\n%s", port, ways)
+	}
+}
+
 // write writes a file that only root can read, as many programs do that configure hosts.
 func (h *host) write(path, text string) {
 	h.t.Helper()
@@ -219,6 +245,7 @@ func TestThePackage(t *testing.T) {
 				h.run("apt-get install -y /packages/pullonce_1_*.deb && p2pctl config check")
 			}
 			first.run("cd /usr/share/man/man1 && test -s p2pd.1.gz && test -s p2pctl-node-ls.1.gz")
+			first.run("cd /usr/share/doc/pullonce && test -s runbook.md && test -s troubleshooting.md && test -s configuration.md")
 			first.run("systemd-analyze security --threshold=20 p2pd.service")
 		}},
 		{"hosts join a farm as the README says", func(*testing.T) {
@@ -267,15 +294,17 @@ func TestThePackage(t *testing.T) {
 			second.until("", "test $(systemctl show --property NRestarts --value p2pd) -gt 0")
 			second.run("rm -r /run/systemd/system/p2pd.service.d && systemctl daemon-reload && systemctl restart p2pd")
 		}},
-		{"connections are refused when the service is stopped", func(*testing.T) {
-			second.run("systemctl stop p2pd")
+		{"connections are refused and the port is reserved when the service is stopped", func(*testing.T) {
+			second.mustBeReserved(5000)
+			second.run("systemctl stop p2pd && systemctl daemon-reexec")
 			second.mustRefuse()
+			second.mustBeReserved(5000)
 			second.run("systemctl start p2pd")
 			if err := second.get(); err != nil {
 				second.t.Error(err)
 			}
 		}},
-		{"connections are refused when a start fails", func(t *testing.T) {
+		{"connections are refused and the port is reserved when a start fails", func(t *testing.T) {
 			other, err := second.Listen(second.ctx, "tcp", "127.0.0.1:7999")
 			if err != nil {
 				t.Fatal(err)
@@ -285,11 +314,35 @@ func TestThePackage(t *testing.T) {
 			for _, bad := range []string{"colour: red", "admin: {listen: '127.0.0.1:7999'}"} {
 				second.run(fmt.Sprintf("echo %q >>/etc/p2pd/p2pd.yaml; ! systemctl restart p2pd", bad))
 				second.mustRefuse()
+				second.mustBeReserved(5000)
 				second.run("cp -p /root/saved /etc/p2pd/p2pd.yaml && systemctl restart p2pd")
 				if err := second.get(); err != nil {
 					t.Error(err)
 				}
 			}
+		}},
+		{"the log blames no reserved port", func(*testing.T) {
+			second.until("7999 is in use", "journalctl -u p2pd")
+			second.run("! journalctl -u p2pd | grep '5000 is in use'")
+		}},
+		{"a boot reserves the port without the service", func(*testing.T) {
+			second.run("systemctl stop p2pd p2pd-ports && systemctl start sockets.target")
+			second.mustBeReserved(5000)
+			second.run("systemctl start p2pd")
+		}},
+		{"a reload names the changed keys, and a restart applies them", func(t *testing.T) {
+			second.run(`install -d -m 750 -o p2pd -g p2pd /srv/data && cat >>/etc/p2pd/p2pd.yaml <<END && systemctl reload p2pd
+data_dir: /srv/data
+registry: {listen: ["127.0.0.1:5001", "[::1]:5001"]}
+END`)
+			second.until(`need a restart","keys":["data_dir","registry.listen"]`, "journalctl -u p2pd")
+			second.run("systemctl stop p2pd && cp -a /var/lib/p2pd/trust /srv/data && systemctl start p2pd")
+			second.run("test -e /srv/data/index.db && test -S /run/p2pd/p2pd.sock && systemctl stop p2pd")
+			second.mustBeReserved(5001)
+			if second.squat(5000) == "" {
+				t.Error("the old port is still reserved")
+			}
+			second.run("cp -p /root/saved /etc/p2pd/p2pd.yaml && rm -r /srv/data && systemctl start p2pd")
 		}},
 		{"the registry answers during an upgrade", func(t *testing.T) {
 			before := first.pid()
@@ -300,9 +353,21 @@ func TestThePackage(t *testing.T) {
 			first.until(": 2 members,", "p2pctl status")
 			first.run("grep -q join /etc/p2pd/p2pd.yaml")
 		}},
-		{"the configuration and the data stay when the package is removed", func(*testing.T) {
+		{"the package stays while an engine would keep the mirror", func(*testing.T) {
+			// The machine has no Podman. A script reports the mirrors that setup writes.
+			second.write("/usr/local/bin/podman", `#!/bin/sh
+echo '{"docker.io": {"Mirrors": [{"Location": "127.0.0.1:5000"}]}, "ghcr.io": {"Mirrors": [{"Location": "127.0.0.1:5000"}]}}'`)
+			second.run("chmod +x /usr/local/bin/podman && PATH=$PATH:/usr/local/bin p2pctl setup podman")
+			second.run("cp " + podmanMirrors + " /root/mirrors && echo '# edited' >>" + podmanMirrors)
+			second.run("! apt-get remove -y pullonce && systemctl is-active p2pd p2pd-ports && cp /root/mirrors " + podmanMirrors)
+		}},
+		{"a removal undoes setup, and keeps the configuration and the data", func(t *testing.T) {
 			second.run("apt-get remove -y pullonce && test -e /etc/p2pd/p2pd.yaml && test -e /var/lib/p2pd/trust/identity.json")
+			second.run("test ! -e " + podmanMirrors)
 			second.mustRefuse()
+			if second.squat(5000) == "" {
+				t.Error("the port is still reserved")
+			}
 		}},
 		{"nothing stays when the package is purged", func(t *testing.T) {
 			second.run("apt-get purge -y pullonce")

@@ -1,0 +1,46 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/internal/config"
+)
+
+// newReserve returns the hidden command "p2pd reserve", which p2pd-ports.service runs.
+func newReserve() *cobra.Command {
+	return &cobra.Command{
+		Use:    "reserve",
+		Short:  "Keep other users from listening on the addresses of the registry",
+		Args:   cobra.NoArgs,
+		Hidden: true,
+		RunE:   func(*cobra.Command, []string) error { return reserve(os.Getenv("NOTIFY_SOCKET")) },
+	}
+}
+
+// reserve binds a socket to each address of the registry, and leaves the sockets in systemd's file descriptor store. Engines
+// trust whoever listens there, also while p2pd is stopped. The sockets do not listen, so the kernel still refuses connections.
+//
+// The new sockets replace those of an earlier call. After any error the earlier ones stay too, because engines may use them.
+func reserve(systemd string) error {
+	addresses, failure := config.RegistryAddresses(config.FromProcess())
+	var sockets []int // the end of the process closes them
+	for _, address := range addresses {
+		socket, err := bindReserved(netip.MustParseAddrPort(address))
+		if err == nil {
+			sockets = append(sockets, socket)
+		} else if !errors.Is(err, syscall.EAFNOSUPPORT) { // without IPv6, nobody can listen on ::1
+			failure = errors.Join(failure, fmt.Errorf("reserve %s: %w", address, err))
+		}
+	}
+	if failure == nil {
+		failure = notify(systemd, "FDSTOREREMOVE=1\nFDNAME=reserved")
+	}
+	// Without FDPOLL=0, systemd would drop a socket that does not listen as one that has hung up.
+	return errors.Join(failure, notify(systemd, "FDSTORE=1\nFDNAME=reserved\nFDPOLL=0", sockets...))
+}

@@ -1,0 +1,34 @@
+package main
+
+import (
+	"errors"
+	"net/netip"
+
+	"golang.org/x/sys/unix"
+)
+
+// bindReserved returns a TCP socket that is bound to an address, but does not listen. While it is open, only a socket of the
+// same user with SO_REUSEPORT can listen on that address, or on the wildcard address with that port.
+func bindReserved(a netip.AddrPort) (socket int, err error) {
+	family := unix.AF_INET6
+	var address unix.Sockaddr = &unix.SockaddrInet6{Addr: a.Addr().As16(), Port: int(a.Port())}
+	if ip := a.Addr().Unmap(); ip.Is4() {
+		family, address = unix.AF_INET, &unix.SockaddrInet4{Addr: ip.As4(), Port: int(a.Port())}
+	}
+	socket, err = unix.Socket(family, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return 0, err
+	}
+	err = errors.Join(
+		unix.SetsockoptInt(socket, unix.SOL_IP, unix.IP_FREEBIND, 1), // at boot, the host may not have the address yet
+		unix.SetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
+		unix.SetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1), // old connections must not block the bind
+		unix.Bind(socket, address),
+		unix.SetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_REUSEADDR, 0), // with it, every user could listen here
+	)
+	if err != nil {
+		_ = unix.Close(socket)
+		return 0, err
+	}
+	return socket, nil
+}
