@@ -83,7 +83,7 @@ func pullText(p pulls.Pull) string {
 	if len(p.Layers) == 0 {
 		return text + "The engine asked for no layer.\n"
 	}
-	t := newTable("LAYER", "RESULT", ">SIZE", ">START", ">SECONDS", ">MiB/S", "WAITED FOR", "SOURCE")
+	t := newTable("LAYER", "RESULT", ">SIZE", ">START", ">SECONDS", ">MiB/s", "WAITED FOR", "SOURCE")
 	for _, l := range p.Layers {
 		source := l.Source
 		if len(l.Peers) > 0 {

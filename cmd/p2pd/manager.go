@@ -93,7 +93,13 @@ func (m *serviceManager) sharePort(_, _ string, socket syscall.RawConn) (err err
 	if m.socket == "" {
 		return nil
 	}
-	closed := socket.Control(func(fd uintptr) { err = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1) })
+	closed := socket.Control(func(fd uintptr) {
+		err = errors.Join(
+			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
+			// With SO_REUSEADDR, the node would start although another user has bound the port and waits for the node to stop.
+			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 0),
+		)
+	})
 	return errors.Join(closed, err)
 }
 

@@ -9,6 +9,9 @@ import (
 
 // bindReserved returns a TCP socket that is bound to an address, but does not listen. While it is open, only a socket of the
 // same user with SO_REUSEPORT can listen on that address, or on the wildcard address with that port.
+//
+// The socket must never have SO_REUSEADDR, not even during the bind. Linux remembers that for the port, and then lets another
+// user listen who sets both options.
 func bindReserved(a netip.AddrPort) (socket int, err error) {
 	family := unix.AF_INET6
 	var address unix.Sockaddr = &unix.SockaddrInet6{Addr: a.Addr().As16(), Port: int(a.Port())}
@@ -22,9 +25,7 @@ func bindReserved(a netip.AddrPort) (socket int, err error) {
 	err = errors.Join(
 		unix.SetsockoptInt(socket, unix.SOL_IP, unix.IP_FREEBIND, 1), // at boot, the host may not have the address yet
 		unix.SetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
-		unix.SetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1), // old connections must not block the bind
 		unix.Bind(socket, address),
-		unix.SetsockoptInt(socket, unix.SOL_SOCKET, unix.SO_REUSEADDR, 0), // with it, every user could listen here
 	)
 	if err != nil {
 		_ = unix.Close(socket)

@@ -11,7 +11,7 @@ func TestChangedKeysAreThoseWithAnotherMeaning(t *testing.T) {
 	before := load(t, config.Sources{File: file(t, `
 zone: a
 cache: {max_size: 1GiB}
-hosted: {retention: [{match: team/*, keep_last: 3}]}
+hosted: {retention: [{match: team/*, keep_tags: 3}]}
 upstreams:
   a.io: {credentials: [{match: "*", helper: pass}]}
   b.io: {shared: [team/*], credentials: [{helper: pass}]}
@@ -19,7 +19,7 @@ upstreams:
 	after := load(t, config.Sources{File: file(t, `
 prefetch: true # the default
 cache: {max_size: 1024M}
-hosted: {retention: [{keep_last: 3, match: "team/*"}]}
+hosted: {retention: [{keep_tags: 3, match: "team/*"}]}
 upstreams:
   a.io: {credentials: [{match: "*", helper: other}]}
   b.io: {shared: [team/*], credentials: [{helper: pass}], tag_ttl: 7m}

@@ -248,6 +248,10 @@ func TestThePackage(t *testing.T) {
 			first.run("cd /usr/share/doc/pullonce && test -s runbook.md && test -s troubleshooting.md && test -s configuration.md")
 			first.run("systemd-analyze security --threshold=20 p2pd.service")
 		}},
+		{"a boot reserves the port without the service", func(*testing.T) {
+			second.run("systemctl start sockets.target")
+			second.mustBeReserved(5000)
+		}},
 		{"hosts join a farm as the README says", func(*testing.T) {
 			for _, h := range hosts {
 				h.write("/etc/p2pd/p2pd.yaml", fmt.Sprintf("join: [%q, %q]\ntrust: {token_file: /etc/p2pd/token}\nupstreams: {ghcr.io: {}}\ncatalog: {expect: 1}",
@@ -324,11 +328,6 @@ func TestThePackage(t *testing.T) {
 		{"the log blames no reserved port", func(*testing.T) {
 			second.until("7999 is in use", "journalctl -u p2pd")
 			second.run("! journalctl -u p2pd | grep '5000 is in use'")
-		}},
-		{"a boot reserves the port without the service", func(*testing.T) {
-			second.run("systemctl stop p2pd p2pd-ports && systemctl start sockets.target")
-			second.mustBeReserved(5000)
-			second.run("systemctl start p2pd")
 		}},
 		{"a reload names the changed keys, and a restart applies them", func(t *testing.T) {
 			second.run(`install -d -m 750 -o p2pd -g p2pd /srv/data && cat >>/etc/p2pd/p2pd.yaml <<END && systemctl reload p2pd

@@ -45,8 +45,7 @@ func TestAuditLogHasChangesWithTheirImagesAndNoSecrets(t *testing.T) {
 func TestAuditLogHasBackupsAndTheirCaller(t *testing.T) {
 	cfg := adminapi.Default()
 	cfg.UnixSocket, cfg.Audit = true, &adminapi.AuditLog{Path: filepath.Join(t.TempDir(), "audit.log")}
-	f := newTrustFarm()
-	f.backup = []byte("secret")
+	f := &catalogFarm{testFarm: newFarm(testMember{id: "a"}), backup: []byte("secret")}
 	c := serveOnSocket(t, adminapi.New(cfg, f, nil, discard()))
 	c.UserAgent = "p2pctl (sudo by ann)"
 	if _, err := c.BackUpCatalog(t.Context(), io.Discard); err != nil {
