@@ -52,7 +52,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 		},
 		Store: adminapi.Store{
 			Blobs: usage.Blobs - usage.Hosted, Bytes: usage.Bytes - usage.HostedBytes, PartialBytes: usage.PartialBytes,
-			MaxBytes: usage.MaxBytes, FreeBytes: usage.FreeBytes, Alarm: usage.Alarm,
+			MaxBytes: usage.MaxBytes, OversizeBytes: usage.Oversize, FreeBytes: usage.FreeBytes, Alarm: usage.Alarm,
 			DiskBytes: n.cfg.DiskBytes, MinFreeBytes: n.cfg.Store.MinFreeBytes, BudgetBytes: n.store.Capacity(),
 		},
 		Served: adminapi.Served{

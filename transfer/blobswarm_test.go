@@ -128,7 +128,7 @@ func (l *slowLog) Handle(context.Context, slog.Record) error {
 
 func TestNothingWaitsForTheDiskWithTheSwarmsLock(t *testing.T) {
 	disk := blobstore.Default(t.TempDir())
-	disk.MaxBytes = mib // the store logs that while it opens a larger blob
+	disk.MinFreeBytes = 1 << 60 // the store logs that while it opens a blob
 	log := &slowLog{logged: make(chan struct{}), release: make(chan struct{})}
 	store, err := blobstore.Open(disk, slog.New(log))
 	if err != nil {

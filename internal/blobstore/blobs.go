@@ -26,6 +26,7 @@ const maxFileClockTick = 3 * time.Second
 // blobs holds the whole blobs of a store: their files, the metadata files beside them, and what memory and the index
 // know of them. Whoever changes the files of a blob holds its digest's lock.
 type blobs struct {
+	cfg       Config
 	dir       *disk.Dir
 	index     *index.Index
 	locks     *digestLocks
@@ -41,6 +42,7 @@ type blobs struct {
 	hostedChanges uint64                // additions to hosted and removals from it
 	bytes         int64                 // of all entries
 	hostedBytes   int64                 // of hosted
+	oversizeBytes int64                 // of the other entries that are larger than the cache
 
 	pendingMu sync.Mutex
 	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
@@ -285,9 +287,11 @@ func (b *blobs) add(e *entry) {
 	b.mu.Lock()
 	if old := b.entries[e.digest]; old != nil {
 		b.bytes -= old.size()
+		b.oversizeBytes -= b.cfg.oversize(old.size())
 	}
 	b.entries[e.digest] = e
 	b.bytes += e.size()
+	b.oversizeBytes += b.cfg.oversize(e.size())
 	b.mu.Unlock()
 	b.updateHosted(e)
 	b.saveToIndex(e)
@@ -309,6 +313,7 @@ func (b *blobs) updateHosted(e *entry) {
 	if b.hosted[e.digest] == nil {
 		b.hostedChanges++
 		b.hostedBytes += e.size()
+		b.oversizeBytes -= b.cfg.oversize(e.size())
 	}
 	b.hosted[e.digest] = e
 }
@@ -319,6 +324,7 @@ func (b *blobs) removeHosted(d oci.Digest) {
 		delete(b.hosted, d)
 		b.hostedChanges++
 		b.hostedBytes -= e.size()
+		b.oversizeBytes += b.cfg.oversize(e.size())
 	}
 }
 
@@ -353,6 +359,7 @@ func (b *blobs) forget(d oci.Digest) bool {
 	if e != nil {
 		delete(b.entries, d)
 		b.bytes -= e.size()
+		b.oversizeBytes -= b.cfg.oversize(e.size())
 		b.removeHosted(d)
 	}
 	b.mu.Unlock()
@@ -424,7 +431,7 @@ func (b *blobs) stampOf(name string) stamp {
 func (b *blobs) DiskUsage() eviction.Usage {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
-	return eviction.Usage{Cached: b.bytes - b.hostedBytes, Hosted: b.hostedBytes}
+	return eviction.Usage{Cached: b.bytes - b.hostedBytes, Oversize: b.oversizeBytes, Hosted: b.hostedBytes}
 }
 
 // Candidates returns all whole blobs that may be evicted: those that are not hosted. Package eviction chooses among

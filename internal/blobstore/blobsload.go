@@ -100,6 +100,7 @@ func (b *blobs) loadFile(d oci.Digest, file fs.DirEntry, names map[string]bool, 
 	b.mu.Lock()
 	b.entries[d] = e
 	b.bytes += info.Size()
+	b.oversizeBytes += b.cfg.oversize(info.Size())
 	b.mu.Unlock()
 	b.updateHosted(e)
 	if !isIndexed || k.stamp != e.stamp {

@@ -15,10 +15,10 @@ type Config struct {
 	Dir    string // directory of the store; created when it is missing
 	Issuer string // id of this node, for the piece lists that the store computes
 
-	MaxBytes      int64   // bytes of cached blobs, whole and partial; 0: no limit
+	MaxBytes      int64   // bytes of cached blobs, whole and partial; arriving blobs may exceed it; 0: no limit
 	MaxHosted     int64   // bytes of hosted blobs and uploads; 0: no limit
 	MinFreeBytes  int64   // free bytes of the file system below which no blob is cached; 0: none
-	Floor         int64   // bytes of cached blobs that may stay below MinFreeBytes, and that a blob larger than MaxBytes may take while it arrives
+	Floor         int64   // bytes of cached blobs that may stay below MinFreeBytes
 	MinFreeFloor  int64   // free bytes of the file system below which Floor has no effect
 	MinFreeHosted int64   // free bytes of the file system below which nothing can be pushed; 0: none
 	HighMark      float64 // share of MaxBytes at which eviction starts; default 0.95
@@ -87,6 +87,14 @@ func (c Config) withDefaults() Config {
 	fill(&c.MaxUploads, d.MaxUploads)
 	fill(&c.UploadExpiry, d.UploadExpiry)
 	return c
+}
+
+// oversize returns size for a blob that is larger than the cache, and otherwise 0.
+func (c Config) oversize(size int64) int64 {
+	if c.MaxBytes > 0 && size > c.MaxBytes {
+		return size
+	}
+	return 0
 }
 
 // fill sets *field to value if it is zero.

@@ -17,7 +17,7 @@ import (
 func memoryPartial(t *testing.T, data []byte, change func(*blobstore.Config)) *blobstore.Partial {
 	t.Helper()
 	s := openStore(t, func(c *blobstore.Config) {
-		c.MaxBytes, c.MemoryWindow = 1, 4*blobstoretest.PieceSize
+		c.MinFreeBytes, c.MemoryWindow = 1<<60, 4*blobstoretest.PieceSize
 		if change != nil {
 			change(c)
 		}

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"log/slog"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Commit turns the partial blob into a whole one: it syncs the file, moves it to its final path, and adds o to the
@@ -135,10 +137,13 @@ func (p *Partial) end(err error) (last partialState, ended bool) {
 // Close ends the use by one caller. After the last one, the pieces stay on disk for the next OpenPartial or
 // FindPartial.
 func (p *Partial) Close() {
-	if p.removeUser() {
-		defer p.store.locks.lock(p.list.Digest())()
-		p.release()
+	if !p.removeUser() {
+		return
 	}
+	unlock := p.store.locks.lock(p.list.Digest())
+	p.release()
+	unlock()
+	p.store.space.Trim(oci.Digest{}) // blobs that have arrived together may exceed the cache
 }
 
 // removeUser counts one user less, and reports whether that was the last one.

@@ -421,6 +421,7 @@ func (ps *partials) DiskUsage() (u eviction.Usage) {
 	ps.mu.RLock()
 	for _, c := range ps.closed {
 		u.Cached += c.bytes
+		u.Oversize += ps.cfg.oversize(c.bytes)
 	}
 	ps.mu.RUnlock()
 	for _, p := range ps.allOpen() {
@@ -428,6 +429,7 @@ func (ps *partials) DiskUsage() (u eviction.Usage) {
 			continue
 		}
 		u.Cached += p.Size()
+		u.Oversize += ps.cfg.oversize(p.Size())
 		if onDisk, growing := p.diskBytes(); growing {
 			u.Promised += p.Size() - onDisk
 		}

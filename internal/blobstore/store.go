@@ -77,7 +77,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	}, log)
 	buffers := newPieceBuffers()
 	s.blobs = &blobs{
-		dir: dir, index: x, locks: s.locks, alarm: s.alarm, log: log,
+		cfg: cfg, dir: dir, index: x, locks: s.locks, alarm: s.alarm, log: log,
 		checker: &checker{
 			dir: dir, index: x, buffers: buffers, issuer: cfg.Issuer, interval: cfg.ScrubInterval, onCorrupt: s.takeOutOfService,
 		},
@@ -210,6 +210,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	if err != nil {
 		return err
 	}
+	defer s.space.Trim(l.Digest()) // blobs that are written at the same time may exceed the cache
 	defer release()
 	temp, err := s.dir.WriteTemp(partialDir, data)
 	if err != nil && s.space.Relieve(err, l.Digest()) {

@@ -56,7 +56,7 @@ func TestContractOnDisk(t *testing.T) {
 func TestContractInMemory(t *testing.T) {
 	blobstoretest.Run(t, blobstoretest.Mode{Open: func(t *testing.T) *blobstore.Store {
 		return openStore(t, func(c *blobstore.Config) {
-			c.MaxBytes = 1
+			c.MinFreeBytes = 1 << 60
 			c.MemoryWindow = 4 * blobstoretest.PieceSize
 		})
 	}})

@@ -18,6 +18,7 @@ type Usage struct {
 	Uploads      int    // uploads of clients in progress
 	UploadBytes  int64  // of all uploads
 	MaxBytes     int64  // Config.MaxBytes
+	Oversize     int64  // bytes of the last blob that was larger than MaxBytes; 0 if none has come for a day
 	FreeBytes    int64  // of the file system; -1 when it cannot be determined
 	InMemory     int    // partial blobs that are kept in memory
 	Alarm        string // why blobs cannot be stored; "" when they can
@@ -45,7 +46,7 @@ func (s *Store) Stats() Stats {
 // Usage returns the number and the size of the blobs and uploads in the store, the free disk space, and the current
 // alarm. FreeBytes is -1 when the free space cannot be read.
 func (s *Store) Usage() Usage {
-	u := Usage{MaxBytes: s.cfg.MaxBytes, InMemory: int(s.partials.inMemory.Load()), Alarm: s.alarm.message()}
+	u := Usage{MaxBytes: s.cfg.MaxBytes, Oversize: s.space.LastOversize(), InMemory: int(s.partials.inMemory.Load()), Alarm: s.alarm.message()}
 	if s.Hangs() {
 		u.Alarm = "the disk of " + s.cfg.Dir + " hangs: this node stores nothing, and other nodes do its work"
 	}

@@ -234,7 +234,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "cache.max_size", Flag: "cache-max-size", field: shareField(&s.cacheMax),
-			Help: "Maximum size of the cache. A larger layer may take up to `cache.floor` while it is downloaded.",
+			Help: "Maximum size of the cache. Layers that are being downloaded may exceed it, as far as `cache.min_free` allows.",
 		},
 		{
 			Path: "cache.min_free", field: shareField(&s.cacheFree),

@@ -1,8 +1,10 @@
 package testfarm_test
 
 import (
+	"fmt"
 	"io"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -62,16 +64,21 @@ func TestHostsWithFullDisksShareWhatTheyPull(t *testing.T) {
 func TestALayerLargerThanTheCacheCrossesOnceForHostsThatPullTogether(t *testing.T) {
 	t.Parallel()
 	f := testfarm.Start(t, testfarm.Options{Nodes: 3, Change: func(_ int, c *node.Config) {
-		c.Store.MaxBytes, c.Store.Floor = 8*mib, 128*mib
+		c.Store.MaxBytes, c.Store.Floor = 8*mib, 16*mib
 	}})
 	const size = 40 * mib
-	d := put(t, f, 1, size, "library/app")
+	small, d := put(t, f, 2, mib, "library/app"), put(t, f, 1, size, "library/app")
+	pullAt(t, "library/app", small, f.Nodes...)
 	pullTogether(t, f, d)
 	if got := crossed(f, d); got != size {
 		t.Errorf("upstream sent %d bytes; want %d", got, size)
 	}
 	for _, n := range f.Nodes {
-		f.Eventually("a cache within its limit", func() bool { return n.MustStatus().Store.Bytes <= 8*mib })
+		f.Eventually("a cache with only the small layer", func() bool { return n.MustStatus().Store.Bytes == mib })
+	}
+	const want = "the cache is too small: a layer of 40 MiB cannot stay in 8 MiB"
+	if s, _ := statusAt(t, f.Nodes[0], ""); !strings.Contains(fmt.Sprint(s.Warnings), want) {
+		t.Errorf("warnings = %v; want %q", s.Warnings, want)
 	}
 	pullAt(t, "library/app", d, f.Nodes[0]) // the upstream sends it again
 }

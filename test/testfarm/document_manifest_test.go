@@ -136,7 +136,7 @@ func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T
 
 func TestAManifestThatTheDiskDoesNotTakeIsAskedForOnce(t *testing.T) {
 	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { c.Store.MaxBytes = 1 }})
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: fullDisk(0)})
 	i := image(t, f, 899, "library/nodisk", "latest", 3000)
 	d := i.Digest.String()
 	before := f.Hub.Stats().ManifestGets

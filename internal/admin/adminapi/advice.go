@@ -28,6 +28,7 @@ var warningKinds = [...]warningKind{
 	{WarnUpstream, "check the internet link, the proxy and the upstream's status page"},
 	{WarnClock, "run `timedatectl` on that host"},
 	{WarnDisk, "free disk space on that host, or lower cache.min_free"},
+	{WarnCache, "raise cache.max_size on that host"},
 	{WarnQuota, "give the farm a credential for the upstream, or wait"},
 	{WarnBypass, "add them to upstreams on all hosts"},
 	{WarnEngine, "run `p2pctl doctor` on that host"},
@@ -65,7 +66,7 @@ func OwnWarnings(n NodeStatus) []Warning {
 	return s.Warnings
 }
 
-// checkHost adds notices about a disk that is too full for the cache, a nearly used quota, and an engine that does not use its node.
+// checkHost adds notices about a cache that is reduced or too small, a nearly used quota, and an engine that does not use its node.
 // Pulls still work, so they do not mark the farm as degraded.
 func (s *FarmStatus) checkHost(n *NodeStatus) {
 	d := n.Store
@@ -73,8 +74,11 @@ func (s *FarmStatus) checkHost(n *NodeStatus) {
 	cacheIsReduced := d.MaxBytes == 0 || d.BudgetBytes < d.MaxBytes
 	if diskIsFull && cacheIsReduced {
 		s.notify(WarnDisk, n.ID, fmt.Sprintf("cache reduced to %s: %d%% of the disk is free, cache.min_free is %.0f%%",
-			strings.Replace(humanize.IBytes(uint64(max(d.BudgetBytes, 0))), ".0 ", " ", 1),
+			formatBytes(d.BudgetBytes),
 			100*d.FreeBytes/d.DiskBytes, 100*float64(d.MinFreeBytes)/float64(d.DiskBytes)))
+	}
+	if d.OversizeBytes > 0 {
+		s.notify(WarnCache, n.ID, fmt.Sprintf("the cache is too small: a layer of %s cannot stay in %s", formatBytes(d.OversizeBytes), formatBytes(d.MaxBytes)))
 	}
 	for _, name := range slices.Sorted(maps.Keys(n.Upstream.Upstreams)) {
 		if u := n.Upstream.Upstreams[name]; u.RateRemaining >= 0 && u.RateRemaining*10 < u.RateLimit {
@@ -85,6 +89,10 @@ func (s *FarmStatus) checkHost(n *NodeStatus) {
 	if since := n.silentSince(); !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour {
 		s.notify(WarnEngine, n.ID, "its engine has sent no request for a day, so its mirror is probably not configured")
 	}
+}
+
+func formatBytes(n int64) string {
+	return strings.Replace(humanize.IBytes(uint64(max(n, 0))), ".0 ", " ", 1)
 }
 
 // silentSince returns the time of the last request of an engine, or the node's first start if there

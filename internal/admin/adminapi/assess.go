@@ -35,6 +35,7 @@ const (
 	WarnClock       = "clock"       // the clock of a member is wrong
 	WarnNetwork     = "network"     // this node reaches no other member
 	WarnDisk        = "disk"        // a member's cache is reduced, because its disk is too full
+	WarnCache       = "cache"       // a layer was larger than a member's cache
 	WarnQuota       = "quota"       // an upstream allows only few more pulls
 	WarnBypass      = "bypass"      // engines pull from a registry that the farm does not mirror
 	WarnEngine      = "engine"      // a member's engine does not use it

@@ -70,6 +70,8 @@ type Store struct {
 	DiskBytes    int64  `json:"disk_bytes"`     // size of the file system; 0 means unknown
 	MinFreeBytes int64  `json:"min_free_bytes"` // cache.min_free
 	BudgetBytes  int64  `json:"budget_bytes"`   // size that the cache may have with the present free space
+	// OversizeBytes is the size of the last layer that was larger than MaxBytes; 0 if none has come for a day.
+	OversizeBytes int64 `json:"oversize_bytes,omitempty"`
 }
 
 // Served counts what clients received, by the source of the bytes.

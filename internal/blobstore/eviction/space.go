@@ -5,6 +5,9 @@
 // ones make way for them. The function compare decides which blob goes first. Which files belong to
 // a blob is left to package blobstore.
 //
+// The size of the cache limits what stays. Only free disk space limits what arrives: a blob that passes through memory
+// instead is fetched again for each host that falls behind.
+//
 // A Space may be shared by goroutines.
 package eviction
 
@@ -15,6 +18,7 @@ import (
 	"math"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/dustin/go-humanize"
 
@@ -33,7 +37,7 @@ type Config struct {
 	MinFreeCached, MinFreeHosted int64   // bytes of the file system that are left to others
 	HighMark, LowMark            float64 // shares of MaxCached at which Evict starts and stops
 	// Floor is the size that the cache may keep although less than MinFreeCached is free, as long
-	// as MinFreeFloor is free. Arriving blobs may take Floor bytes even if MaxCached is less.
+	// as MinFreeFloor is free.
 	Floor, MinFreeFloor int64
 
 	Free     func() (int64, error)                            // bytes that the file system has left
@@ -45,8 +49,9 @@ type Config struct {
 // A Usage is the disk space of one Source in bytes.
 type Usage struct {
 	Cached   int64 // of cached blobs, those that are still arriving counted whole
+	Oversize int64 // part of Cached in blobs that are larger than the cache
 	Hosted   int64 // of hosted blobs and uploads, with the space reserved for them
-	Promised int64 // part of both that is not written yet
+	Promised int64 // part of Cached and Hosted that is not written yet
 }
 
 // A Source is a part of the store that has blobs on disk. Its methods are called without locks.
@@ -67,9 +72,17 @@ type Space struct {
 
 	kept atomic.Pointer[map[oci.Digest]int64] // see Keep
 
-	cached, hosted atomic.Int64 // bytes that are reserved and that no source counts yet
-	evicted        atomic.Int64 // blobs
-	evictedBytes   atomic.Int64
+	lastOversize atomic.Pointer[arrival] // see LastOversize
+
+	cached, oversize, hosted atomic.Int64 // bytes that are reserved and that no source counts yet
+	evicted                  atomic.Int64 // blobs
+	evictedBytes             atomic.Int64
+}
+
+// An arrival is the size of a blob in bytes, and the time when it began to arrive.
+type arrival struct {
+	size int64
+	at   time.Time
 }
 
 // New returns a Space without sources.
@@ -86,31 +99,37 @@ func (s *Space) usage() (sum Usage) {
 	for _, source := range s.sources {
 		u := source.DiskUsage()
 		sum.Cached += u.Cached
+		sum.Oversize += u.Oversize
 		sum.Hosted += u.Hosted
 		sum.Promised += u.Promised
 	}
 	return sum
 }
 
-// excess is excessOver with the budget Config.MaxCached.
-func (s *Space) excess(share float64) int64 { return s.excessOver(s.cfg.MaxCached, share) }
+// excess returns how many bytes of cached blobs must be evicted to meet both limits: see overBudget and overDisk.
+func (s *Space) excess(share float64) int64 { return max(s.overBudget(share), s.overDisk(share)) }
 
-// excessOver returns how many bytes of cached blobs must be evicted to meet two limits: share of
-// budget (0: no limit), and Config.MinFreeCached. A share below 1 also asks for more free space. A
-// cache within share of Config.Floor only has to leave Config.MinFreeFloor free.
-func (s *Space) excessOver(budget int64, share float64) int64 {
+// overBudget returns by how many bytes the cache exceeds share of Config.MaxCached. A larger blob does not count:
+// Evict deletes it anyway, so it must not displace all others.
+func (s *Space) overBudget(share float64) int64 {
+	if s.cfg.MaxCached == 0 {
+		return 0
+	}
 	u := s.usage()
-	cached := u.Cached + s.cached.Load()
-	above := func(limit int64) int64 { return cached - int64(share*float64(limit)) }
+	return max(0, u.Cached-u.Oversize+s.cached.Load()-int64(share*float64(s.cfg.MaxCached)))
+}
+
+// overDisk returns how many bytes of cached blobs must be evicted to leave Config.MinFreeCached free. A share below 1 asks for
+// more. A cache within share of Config.Floor only has to leave Config.MinFreeFloor free.
+func (s *Space) overDisk(share float64) int64 {
+	u := s.usage()
 	missing := func(minFree int64) int64 { return s.shortage(u, int64((2-share)*float64(minFree))) }
 	over := missing(s.cfg.MinFreeCached)
-	if s.cfg.Floor > 0 {
-		over = max(min(over, above(s.cfg.Floor)), missing(s.cfg.MinFreeFloor))
+	if s.cfg.Floor == 0 {
+		return over
 	}
-	if budget > 0 {
-		over = max(over, above(budget))
-	}
-	return max(0, over)
+	aboveFloor := u.Cached + s.cached.Load() + s.oversize.Load() - int64(share*float64(s.cfg.Floor))
+	return max(min(over, aboveFloor), missing(s.cfg.MinFreeFloor))
 }
 
 // shortage returns the number of bytes that must be freed so that minFree bytes stay free after all promised and
@@ -124,7 +143,7 @@ func (s *Space) shortage(u Usage, minFree int64) int64 {
 	if err != nil {
 		return 0
 	}
-	return max(0, minFree+u.Promised+s.cached.Load()+s.hosted.Load()-free)
+	return max(0, minFree+u.Promised+s.cached.Load()+s.oversize.Load()+s.hosted.Load()-free)
 }
 
 // Keep sets the blobs that are protected from eviction, and replaces the set of the last call. Only
@@ -163,24 +182,40 @@ func (s *Space) Full() bool { return s.excess(1) > 0 }
 // space. The caller calls release once a source counts the bytes; after an error, release does
 // nothing. The caller must not hold the lock of any blob.
 //
-// A blob that is larger than the cache gets space up to Config.Floor. Evict deletes it after it has
-// arrived.
+// Reserve fails only when the disk is too full. Blobs that exceed Config.MaxCached are evicted after they have arrived.
 func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error) {
-	budget := s.cfg.MaxCached
-	if budget > 0 {
-		budget = max(budget, s.cfg.Floor)
+	counter := &s.cached
+	if s.isOversize(need) {
+		counter = &s.oversize
+		s.lastOversize.Store(&arrival{need, time.Now()})
 	}
-	if budget > 0 && need > budget {
-		return func() {}, fmt.Errorf("a blob of %s does not fit into the cache of %s (cache.max_size, cache.floor)", size(need), size(budget))
-	}
-	release, err = s.reserve(&s.cached, need, keep, func() int64 { return s.excessOver(budget, 1) })
+	release, err = s.reserve(counter, need, keep, func() int64 { return s.overDisk(1) })
 	if err != nil {
-		return release, fmt.Errorf("%w: the cache has reached its limit (cache.max_size), or the disk is nearly full (cache.min_free, cache.floor)", err)
+		return release, fmt.Errorf("%w: the disk is nearly full (cache.min_free, cache.floor)", err)
 	}
-	if budget > s.cfg.MaxCached && s.Full() {
-		s.cfg.Wake()
-	}
+	s.Trim(keep)
 	return release, nil
+}
+
+// Trim evicts blobs other than keep until the cache is within Config.MaxCached, as far as it can. The caller must not hold the
+// lock of any blob.
+func (s *Space) Trim(keep oci.Digest) {
+	if over := s.overBudget(1); over > 0 {
+		s.cfg.Wake() // Evict creates a margin
+		s.free(slices.DeleteFunc(s.candidates(keep), func(c Candidate) bool { return s.isOversize(c.Size) }), over)
+	}
+}
+
+// isOversize reports whether a blob of so many bytes is larger than the cache.
+func (s *Space) isOversize(size int64) bool { return s.cfg.MaxCached > 0 && size > s.cfg.MaxCached }
+
+// LastOversize returns the size in bytes of the last blob that was larger than the cache. It is 0 if none has come for a day.
+func (s *Space) LastOversize() int64 {
+	last := s.lastOversize.Load()
+	if last == nil || time.Since(last.at) > 24*time.Hour {
+		return 0
+	}
+	return last.size
 }
 
 // ReserveHosted is Reserve for hosted blobs and uploads. It evicts cached blobs when the disk is
@@ -242,6 +277,7 @@ func (s *Space) Relieve(cause error, keep oci.Digest) (retry bool) {
 // blob. Blobs that MayEvict refuses are deleted only if the cache would otherwise exceed its limit. Evict stops early when
 // ctx ends. Blobs that cannot be deleted are logged and skipped.
 func (s *Space) Evict(ctx context.Context) {
+	s.evictOversize()
 	if s.excess(s.cfg.HighMark) == 0 {
 		return
 	}
@@ -261,6 +297,18 @@ func (s *Space) Evict(ctx context.Context) {
 		}
 	}
 	s.free(refused, s.excess(1))
+}
+
+// evictOversize deletes the blobs that are larger than the cache and have arrived. Their swarms still read the open files.
+func (s *Space) evictOversize() {
+	if s.usage().Oversize == 0 {
+		return
+	}
+	for _, c := range s.candidates(oci.Digest{}) {
+		if s.isOversize(c.Size) {
+			s.evict(c)
+		}
+	}
 }
 
 // mayEvict asks Config.MayEvict which whole blobs of batch may be deleted, and returns them. Without that function all

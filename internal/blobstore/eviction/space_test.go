@@ -20,6 +20,9 @@ func digest(name string) oci.Digest { return oci.FromBytes(oci.SHA256, []byte(na
 func (b blobs) DiskUsage() (u eviction.Usage) {
 	for _, c := range b {
 		u.Cached += c.Size
+		if c.Size > 100 {
+			u.Oversize += c.Size
+		}
 	}
 	return u
 }
@@ -60,6 +63,11 @@ func newSpace(b blobs, change func(*eviction.Config)) *eviction.Space {
 	return s
 }
 
+// nearlyFull leaves so many bytes of the disk to the cache.
+func nearlyFull(room int64) func(*eviction.Config) {
+	return func(c *eviction.Config) { c.MinFreeCached = 1<<40 - room }
+}
+
 func TestTheLeastRecentlyUsedBlobGoesFirst(t *testing.T) {
 	b := blobs{
 		"old":     {Size: 10, LastUse: 1},
@@ -88,7 +96,7 @@ func TestTheLeastRecentlyUsedBlobGoesFirst(t *testing.T) {
 
 func TestNothingIsEvictedForABlobThatCannotFit(t *testing.T) {
 	b := blobs{"cached": {Size: 10}, "kept": {Size: 60}}
-	s := newSpace(b, nil)
+	s := newSpace(b, nearlyFull(30))
 	for _, need := range []int64{101, 60} {
 		if _, err := s.Reserve(need, digest("kept")); err == nil || len(b) != 2 {
 			t.Errorf("Reserve(%d) = %v, left %v; want an error and both blobs", need, err, b.names())
@@ -97,13 +105,13 @@ func TestNothingIsEvictedForABlobThatCannotFit(t *testing.T) {
 }
 
 func TestAReservationCountsUntilItIsReleased(t *testing.T) {
-	s := newSpace(blobs{}, nil)
+	s := newSpace(blobs{}, nearlyFull(100))
 	release, err := s.Reserve(60, oci.Digest{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if _, err := s.Reserve(60, oci.Digest{}); err == nil {
-		t.Error("second Reserve = nil; want an error, since both exceed the budget")
+		t.Error("second Reserve = nil; want an error, since both exceed the free space")
 	}
 	release()
 	if _, err := s.Reserve(60, oci.Digest{}); err != nil {
@@ -160,17 +168,26 @@ func TestASmallCacheStaysOnAFullDisk(t *testing.T) {
 	}
 }
 
-func TestABlobLargerThanTheCacheIsStoredWhileItArrives(t *testing.T) {
-	woken := false
-	b := blobs{}
-	s := newSpace(b, func(c *eviction.Config) { c.Floor, c.Wake = 500, func() { woken = true } })
+func TestABlobLargerThanTheCacheIsStoredWhileItArrivesAndEvictsNoOther(t *testing.T) {
+	b := blobs{"old": {Size: 40, LastUse: 1}}
+	s := newSpace(b, nil)
 	release, err := s.Reserve(300, oci.Digest{})
-	if err != nil || !woken {
-		t.Fatalf("Reserve(300) of a cache of 100 = %v, Evict called soon: %v; want nil and true", err, woken)
+	if err != nil || s.LastOversize() != 300 {
+		t.Fatalf("Reserve(300) of a cache of 100 = %v, LastOversize = %d; want nil and 300", err, s.LastOversize())
 	}
-	b["large"] = eviction.Candidate{Size: 300}
+	s.Evict(t.Context())
+	b["large"] = eviction.Candidate{Size: 300, LastUse: 2}
 	release()
-	if s.Evict(t.Context()); len(b) != 0 {
-		t.Errorf("after Evict: %v; want none, since the cache has 100 bytes", b.names())
+	if s.Evict(t.Context()); !slices.Equal(b.names(), []string{"old"}) {
+		t.Errorf("after Evict: %v; want only the old blob", b.names())
+	}
+}
+
+func TestBlobsThatArriveTogetherMayExceedTheCache(t *testing.T) {
+	s := newSpace(blobs{}, nil)
+	for range 3 {
+		if _, err := s.Reserve(90, oci.Digest{}); err != nil {
+			t.Errorf("Reserve(90) of a cache of 100 = %v; want nil", err)
+		}
 	}
 }
