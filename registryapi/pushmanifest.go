@@ -17,6 +17,9 @@ import (
 const (
 	// maxDescriptors is how many blobs and manifests one manifest may list.
 	maxDescriptors = 10_000
+	// maxForeignLayers limits the layers with URLs. They need no upload, but each takes memory in the catalog. Engines allow
+	// fewer layers.
+	maxForeignLayers = 128
 	// maxDepth and maxValues bound the JSON of a manifest before it is parsed: the nesting, and the
 	// total number of arrays and objects.
 	maxDepth  = 32
@@ -116,6 +119,10 @@ func checkPushed(m hosted.PushedManifest, schemaVersion int) error {
 		bad = fmt.Sprintf("schema version %d", schemaVersion)
 	case len(m.Manifest.Layers)+len(m.Manifest.Manifests) > maxDescriptors:
 		bad = fmt.Sprintf("more than %d descriptors", maxDescriptors)
+	case countForeign(m.Manifest) > maxForeignLayers:
+		bad = fmt.Sprintf("more than %d layers with URLs", maxForeignLayers)
+	case len(m.Referrer().ArtifactType) > oci.MaxMediaTypeBytes:
+		bad = fmt.Sprintf("an artifact type of more than %d bytes", oci.MaxMediaTypeBytes)
 	case m.Manifest.Index() && (m.Manifest.Config != nil || len(m.Manifest.Layers) > 0):
 		bad = "an index with a config or layers"
 	case !m.Manifest.Index() && len(m.Manifest.Manifests) > 0:
@@ -127,6 +134,15 @@ func checkPushed(m hosted.PushedManifest, schemaVersion int) error {
 		return fmt.Errorf("%w: %s", oci.ErrManifestInvalid, bad)
 	}
 	return nil
+}
+
+func countForeign(m oci.Manifest) (n int) {
+	for _, layer := range m.Layers {
+		if len(layer.URLs) > 0 {
+			n++
+		}
+	}
+	return n
 }
 
 // boundedJSON reports whether text has at most maxDepth nested levels and at most maxValues objects and arrays. It

@@ -81,7 +81,10 @@ func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err er
 		return "", nil, fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound)
 	}
 	raw, err = s.dir.ReadFile(blobPath(d), oci.MaxManifestBytes)
-	return cmp.Or(m.MediaType, oci.DetectManifestType(raw)), raw, err
+	if m.MediaType == "" {
+		return oci.DetectManifestType(raw), raw, err
+	}
+	return m.MediaType, raw, err
 }
 
 // cacheManifest keeps m in memory unless its blob e was deleted or replaced meanwhile.

@@ -127,7 +127,7 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 		return nil, err
 	}
 	var images []imageapi.Image
-	contents, counted, recounted := imageapi.Contents{}, map[*catalog.Manifest]bool{}, 0
+	sizes, counted, recounted := imageapi.NewSizes(), map[*catalog.Manifest]bool{}, 0
 	follow := func(m *catalog.Manifest) bool {
 		if !counted[m] {
 			counted[m] = true
@@ -138,14 +138,21 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	}
 	for _, path := range v.Repositories("", math.MaxInt) {
 		for _, name := range newGraph(v, r.repository(path)).names() {
-			if contents[name.Digest] == nil {
-				contents[name.Digest] = map[oci.Digest]int64{}
-				addContent(v, path, name.Digest, contents[name.Digest], follow)
+			if err := ctx.Err(); err != nil {
+				return nil, err
 			}
 			images = append(images, imageapi.Image{Name: name, Kind: imageapi.Hosted})
+			if sizes.Has(name.Digest) {
+				continue
+			}
+			content := map[oci.Digest]int64{}
+			addContent(v, path, name.Digest, content, follow)
+			for d, size := range content {
+				sizes.Add(name.Digest, d, size, size > 0)
+			}
 		}
 	}
-	contents.SetSizes(images)
+	sizes.Fill(images)
 	return images, nil
 }
 

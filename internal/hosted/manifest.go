@@ -2,6 +2,8 @@ package hosted
 
 import (
 	"context"
+	"maps"
+	"slices"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
@@ -92,11 +94,31 @@ func putCommand(repo oci.Repository, m PushedManifest) catalog.PutManifest {
 		},
 	}
 	if m.Manifest.Subject != nil {
-		put.Subject, put.Annotations = m.Manifest.Subject.Digest, m.Annotations
+		put.Subject, put.Annotations = m.Manifest.Subject.Digest, shortestAnnotations(m.Annotations)
 	}
 	required, optional := listedBy(m.Manifest)
 	put.Blobs, put.Optional = digestsOf(required), digestsOf(optional)
 	return put
+}
+
+// Every server keeps the annotations of all referrers in memory. Each annotation counts with annotationOverhead more bytes.
+const maxAnnotationBytes, annotationOverhead = 4 << 10, 32
+
+// shortestAnnotations returns as many annotations as fit into maxAnnotationBytes. Clients select referrers by short ones, such as a
+// date or a fingerprint. The manifest itself keeps all.
+func shortestAnnotations(all map[string]string) map[string]string {
+	size := func(key string) int { return len(key) + len(all[key]) + annotationOverhead }
+	keys := slices.Sorted(maps.Keys(all))
+	slices.SortStableFunc(keys, func(a, b string) int { return size(a) - size(b) })
+	kept, total := map[string]string{}, 0
+	for _, key := range keys {
+		total += size(key)
+		if total > maxAnnotationBytes {
+			break
+		}
+		kept[key] = all[key]
+	}
+	return kept
 }
 
 // digestsOf returns the digests of descriptors in the same order.

@@ -6,8 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -242,6 +244,20 @@ func TestARepeatedPushDoesNotUndoALaterOne(t *testing.T) {
 	}
 	if d, _, err := r.ResolveTag(t.Context(), app, "1"); d != second.Digest {
 		t.Errorf("ResolveTag = %s, %v; want %s of the later push", d, err, second.Digest)
+	}
+}
+
+func TestTheCatalogKeepsOnlyTheShortAnnotationsOfAReferrer(t *testing.T) {
+	r, _ := newRegistry(t)
+	config := pushBlob(t, r, "config")
+	m := manifestOf(t, config)
+	m.Manifest.Subject, m.Annotations = &config, map[string]string{"a": strings.Repeat("x", 900_000), "created": "today"}
+	if err := r.PutManifest(t.Context(), app, m); err != nil {
+		t.Fatal(err)
+	}
+	found, err := r.Referrers(t.Context(), app, config.Digest, "")
+	if err != nil || len(found) != 1 || !maps.Equal(found[0].Annotations, map[string]string{"created": "today"}) {
+		t.Errorf("Referrers = %.100v, %v; want one with only the short annotation", found, err)
 	}
 }
 

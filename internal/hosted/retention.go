@@ -61,6 +61,9 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 		if !slices.ContainsFunc(r.cfg.Retention, func(rule Rule) bool { return rule.Match.Match(name) }) {
 			continue
 		}
+		if err := ctx.Err(); err != nil {
+			return out, err
+		}
 		s := r.selectKept(v, name)
 		if !dryRun && len(s.actions()) > 0 {
 			if err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {

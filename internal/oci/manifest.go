@@ -60,8 +60,8 @@ func IsSchema1(mediaType string) bool {
 	return mediaType == MediaTypeDockerSchema1 || mediaType == MediaTypeDockerSigned1
 }
 
-// maxMediaTypeBytes is the length of the longest media type (RFC 6838, section 4.2). Nodes store the type and send it to others.
-const maxMediaTypeBytes = 255
+// MaxMediaTypeBytes is the length of the longest media type (RFC 6838, section 4.2). Nodes store the type and send it to others.
+const MaxMediaTypeBytes = 255
 
 // DetectManifestType returns the media type of a manifest from its content: the mediaType field or, without one, the
 // type that the other fields imply. It returns "" when raw is not valid JSON, implies no type, or names one that is too long.
@@ -74,7 +74,7 @@ func DetectManifestType(raw []byte) string {
 		Layers        json.RawMessage
 	}
 	switch err := json.Unmarshal(raw, &fields); {
-	case err != nil, len(fields.MediaType) > maxMediaTypeBytes:
+	case err != nil, len(fields.MediaType) > MaxMediaTypeBytes:
 		return ""
 	case fields.MediaType != "":
 		return fields.MediaType

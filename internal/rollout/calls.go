@@ -27,13 +27,14 @@ import (
 type request struct {
 	Images    []oci.Image   `json:"images,omitempty"`
 	Platforms []string      `json:"platforms,omitempty"`
-	Digests   []oci.Digest  `json:"digests,omitempty"` // RemoveCached, Watch: the manifests and blobs of the images
-	ForAll    bool          `json:"for_all,omitempty"` // LastKnown: only digests that suit all platforms
-	Extend    bool          `json:"extend,omitempty"`  // Change: shorten no warm
-	DryRun    bool          `json:"dry_run,omitempty"` // Retain
-	Change    change        `json:"change,omitempty"`  // Change: what to do with Images
-	For       time.Duration `json:"for,omitempty"`     // Change: how long it lasts; 0 means no limit
-	Hosts     selector      `json:"hosts,omitzero"`    // Change: the hosts to warm
+	Digests   []oci.Digest  `json:"digests,omitempty"`   // RemoveCached, Watch: the manifests and blobs of the images
+	ForAll    bool          `json:"for_all,omitempty"`   // LastKnown: only digests that suit all platforms
+	Extend    bool          `json:"extend,omitempty"`    // Change: shorten no warm
+	Automatic bool          `json:"automatic,omitempty"` // Change: see warm.Automatic
+	DryRun    bool          `json:"dry_run,omitempty"`   // Retain
+	Change    change        `json:"change,omitempty"`    // Change: what to do with Images
+	For       time.Duration `json:"for,omitempty"`       // Change: how long it lasts; 0 means no limit
+	Hosts     selector      `json:"hosts,omitzero"`      // Change: the hosts to warm
 	IfPinned  []oci.Image   `json:"if_pinned,omitempty"`
 
 	caller string // ID of the node

@@ -11,8 +11,11 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
-// maxManifests limits the manifests of one image.
-const maxManifests = 1024
+// Limits for one image, with all its platforms. They bound the memory that a client can make a node use.
+const (
+	maxManifests = 1024
+	maxBlobs     = 32 << 10 // a blob counts for each manifest that lists it
+)
 
 // errNoPlatform means that an index has no image for a platform.
 var errNoPlatform = errors.New("the image has no platform")
@@ -23,6 +26,7 @@ type content struct {
 	blobs []oci.Descriptor     // configs and layers, each once, with digest and size only
 	// images has the blobs of each platform.
 	images [][]oci.Descriptor
+	listed int // sum of the lengths in images
 }
 
 // A manifestReader returns a manifest by its digest.
@@ -38,9 +42,16 @@ func readContent(read manifestReader, d oci.Digest, platforms []string) (content
 		if i == maxManifests {
 			return c, fmt.Errorf("%w: image with more than %d manifests", oci.ErrTooLarge, maxManifests)
 		}
-		if _, seen := c.sizes[queue[i]]; !seen {
-			children, err := c.add(read, queue[i], platforms)
-			queue, errs = append(queue, children...), append(errs, err)
+		if _, seen := c.sizes[queue[i]]; seen {
+			continue
+		}
+		children, err := c.add(read, queue[i], platforms)
+		if c.listed > maxBlobs {
+			return c, fmt.Errorf("%w: image with more than %d layers", oci.ErrTooLarge, maxBlobs)
+		}
+		errs = append(errs, err)
+		if len(queue) <= maxManifests {
+			queue = append(queue, children...)
 		}
 	}
 	return c, errors.Join(errs...)
@@ -66,7 +77,7 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 			blobs = append(blobs, oci.Descriptor{Digest: b.Digest, Size: b.Size}) // the other fields can have any length
 		}
 	}
-	c.images = append(c.images, blobs)
+	c.images, c.listed = append(c.images, blobs), c.listed+len(blobs)
 	for _, b := range blobs {
 		if _, seen := c.sizes[b.Digest]; !seen {
 			const petabyte = 1 << 50 // sums of false sizes must not overflow

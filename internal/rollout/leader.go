@@ -79,7 +79,8 @@ func (wr *Warmer) decide(v catalog.View, q request, image oci.Image) (catalog.Ac
 	case !exists && wr.parts.Hosted.Hosts(image.Repository):
 		return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 	case q.Change == changeWarm:
-		return decideWarm(v, warm{Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: put.Until}, q.Extend)
+		w := warm{Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: put.Until, Automatic: q.Automatic}
+		return decideWarm(v, w, q.Extend)
 	case q.Change != changePin && q.Change != changeHold:
 		return nil, fmt.Errorf("%w: the leader does not know the change %.40q", imageapi.ErrRefused, q.Change)
 	case moved && old.Digest != image.Digest:
@@ -110,14 +111,22 @@ func checkPinSpace(v catalog.View) error {
 // decideWarm returns the action that stores w, if the plan has space for it. With extend, it keeps an equal warm that lasts
 // longer.
 func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
-	if old := (warm{}); extend && json.Unmarshal(v.Setting(w.key()), &old) == nil && old.Until.After(w.Until) {
-		w = old
+	if old := (warm{}); extend && json.Unmarshal(v.Setting(w.key()), &old) == nil {
+		automatic := w.Automatic && old.Automatic
+		if old.Until.After(w.Until) {
+			w = old
+		}
+		w.Automatic = automatic
+	}
+	limit := maxPlanBytes
+	if w.Automatic {
+		limit /= 2
 	}
 	size := 0
 	for s := range v.Settings(state.WarmKeys, "") {
 		size += len(s.Key) + len(s.Value)
 	}
-	if size > maxPlanBytes {
+	if size > limit {
 		return nil, fmt.Errorf("%w: too many images are kept warm", imageapi.ErrRefused)
 	}
 	raw, err := json.Marshal(w)

@@ -96,7 +96,7 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 		return err
 	}
 	q := imageapi.Request{Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, Seconds: pushWarmFor.Seconds(), Extend: true}
-	r, err := o.Warm(ctx, q)
+	r, err := o.warm(ctx, q, true)
 	began, lastBusy := time.Now(), time.Now()
 	for err == nil && p.rule.Webhook != "" && r.Ready() < len(r.Hosts) {
 		if slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" }) {

@@ -28,6 +28,9 @@ type warm struct {
 	Platforms []string  `json:"platforms,omitempty"` // none: each host's own
 	Since     time.Time `json:"since"`
 	Until     time.Time `json:"until"`
+	// Automatic says that a push has caused the warm. Such warms get only half of the plan and of each cache, so that a user who
+	// may push cannot keep operators from warming.
+	Automatic bool `json:"automatic,omitempty"`
 }
 
 // key returns the key of the setting. A warm replaces an earlier one with the same digest, hosts and platforms.
@@ -60,6 +63,11 @@ func (p *plan) withoutExpired() *plan {
 		return p
 	}
 	return rest
+}
+
+// isAutomatic reports whether only pushes have asked to warm an image.
+func (p *plan) isAutomatic(image oci.Image) bool {
+	return !slices.ContainsFunc(p.Warms, func(w warm) bool { return !w.Automatic && w.Image.ByDigest() == image })
 }
 
 // expired reports whether until has passed. The zero time never does.

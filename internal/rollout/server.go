@@ -81,7 +81,7 @@ func (wr *Warmer) check(ctx context.Context, q request) (reply, error) {
 			notify(t.retry)
 		}
 	}
-	return reply{}, wr.checkSpace(sizes)
+	return reply{}, wr.checkSpace(sizes, wr.parts.Store.Capacity())
 }
 
 // report returns how much of the images in q this node has.

@@ -144,16 +144,24 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 func (wr *Warmer) reserve(t *task, c content) (err error) {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
+	automatic := !t.goal.pinned && wr.follower.latest().plan.isAutomatic(t.goal.image)
+	capacity := wr.parts.Store.Capacity()
+	if automatic {
+		capacity /= 2
+	}
 	if t.goal.layers {
-		err = wr.checkSpace(c.sizes)
+		err = wr.checkSpace(c.sizes, capacity)
+	}
+	if err != nil && automatic {
+		c = content{} // else the layers that clients pull would be protected
 	}
 	t.change(func(s *taskState) { s.content, s.reserved = c, t.goal.layers && err == nil })
 	wr.protect()
 	return err
 }
 
-// checkSpace returns an error when the missing ones of these blobs do not fit into the cache, beside those of all tasks.
-func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64) error {
+// checkSpace returns an error when the missing ones of these blobs do not fit into capacity bytes, beside those of all tasks.
+func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error {
 	sizes := maps.Clone(wanted)
 	for _, t := range wr.currentTasks() {
 		s := t.state()
@@ -163,7 +171,7 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64) error {
 			}
 		}
 	}
-	missing, free := int64(0), wr.parts.Store.Capacity()
+	missing, free := int64(0), capacity
 	for d, size := range sizes {
 		info, err := wr.parts.Store.Stat(d)
 		if _, isWanted := wanted[d]; isWanted && err != nil {

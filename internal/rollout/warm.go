@@ -15,7 +15,12 @@ import (
 //
 // First the hosts check their space. When fewer than q.Percent of them can take the images, Warm changes nothing, and the result is not
 // Started. With q.HoldSeconds, the tags are pinned at their old digests before any layer is fetched.
-func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
+	return o.warm(ctx, q, false)
+}
+
+// warm is Warm for operators and for pushes; see warm.Automatic.
+func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool) (out imageapi.Result, err error) {
 	asked, p, err := o.begin(ctx, q, q.HoldSeconds > 0)
 	if err != nil {
 		return out, err
@@ -50,7 +55,10 @@ func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (out imageapi.R
 			warms[i].Tag = ""
 		}
 	}
-	if _, err := o.publish(ctx, request{Change: changeWarm, Images: warms, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds), Extend: q.Extend}); err != nil {
+	change := request{
+		Change: changeWarm, Images: warms, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds), Extend: q.Extend, Automatic: automatic,
+	}
+	if _, err := o.publish(ctx, change); err != nil {
 		return out, err
 	}
 	out = o.describe(withNames(images)...)

@@ -37,6 +37,7 @@ type Warmer struct {
 	follower *follower
 	wake     chan struct{} // has a value when the tasks may have to change
 	fetches  chan struct{} // one element for each blob that is being fetched
+	walks    chan struct{} // has an element while eachStored runs
 	alive    atomic.Int64  // number of live members at the last change
 
 	updating sync.Mutex // one call of update at a time
@@ -50,7 +51,7 @@ type Warmer struct {
 func NewWarmer(cfg Config, parts Parts, log *slog.Logger) *Warmer {
 	wr := &Warmer{
 		cfg: cfg, parts: parts, log: log, wake: make(chan struct{}, 1), fetches: make(chan struct{}, maxFetches),
-		tasks: map[goal]*task{}, failures: map[oci.Image]time.Time{},
+		walks: make(chan struct{}, 1), tasks: map[goal]*task{}, failures: map[oci.Image]time.Time{},
 	}
 	wr.follower = newFollower(cfg, wr.readPlan, wr.planChanged)
 	wr.update()

@@ -62,8 +62,12 @@ func manifestBombs(t *testing.T, f *testfarm.Farm) {
 	h.small(3100, "fine")
 	descriptor := fmt.Sprintf(`{"mediaType":%q,"digest":%q,"size":1}`, octets, sum256([]byte("x")))
 	config := fmt.Sprintf(`"schemaVersion":2,"mediaType":%q,"config":%s`, oci.MediaTypeOCIManifest, descriptor)
+	known := strings.Replace(config, sum256([]byte("x")).String(), h.blob([]byte("y")).Digest.String(), 1)
+	foreign := strings.Replace(descriptor, "{", `{"urls":["https://example.com/x"],`, 1)
 	for name, raw := range map[string]string{
 		"descriptors": fmt.Sprintf(`{%s,"layers":[%s]}`, config, strings.Repeat(descriptor+",", 20_000)+descriptor),
+		"URLs":        fmt.Sprintf(`{%s,"layers":[%s]}`, known, strings.Repeat(foreign+",", 200)+foreign),
+		"type bytes":  fmt.Sprintf(`{%s,"layers":[],"artifactType":"a/%s"}`, known, strings.Repeat("b", 900_000)),
 		"empty ones":  fmt.Sprintf(`{%s,"layers":[%s{}]}`, config, strings.Repeat("{},", 1_000_000)),
 		"depth":       fmt.Sprintf(`{%s,"layers":[],"x":%s%s}`, config, strings.Repeat("[", 100_000), strings.Repeat("]", 100_000)),
 		"annotations": fmt.Sprintf(`{%s,"layers":[],"annotations":{%s"z":"z"}}`, config, strings.Repeat(`"a":[],`, 300_000)),

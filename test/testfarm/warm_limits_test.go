@@ -1,6 +1,8 @@
 package testfarm_test
 
 import (
+	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -8,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 func TestAPushedImageIsWarmForTwoHoursOrUntilItIsRemoved(t *testing.T) {
@@ -44,4 +47,29 @@ func TestAWarmOfChosenHostsDoesNotDependOnAMember(t *testing.T) {
 	}
 	q.Hosts = a.honest[0].ID() + "," + a.honest[1].ID()
 	a.farm.Eventually("the warm of two honest hosts", func() bool { return operate(t, a.farm, imageapi.Warm, webStable, q).Started })
+}
+
+func TestPushesLeaveRoomInTheCacheForTheOperator(t *testing.T) {
+	t.Parallel()
+	all, _ := access.ParsePattern("*")
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 1, Change: func(i int, c *node.Config) {
+		forRollouts(i, c)
+		c.Rollout.OnPush, c.Store.MaxBytes = []rollout.PushRule{{Match: all, Warm: "all"}}, 5*mib
+	}})
+	repo := hostedAt(t, f.Nodes[0], "busy")
+	for seed := range uint64(2) {
+		repo.pushImage(fmt.Sprint(seed), 1500+seed, 2*mib)
+		var name string
+		f.Eventually("the warm of the push", func() bool {
+			pushed := operate(t, f, imageapi.Inspect, fmt.Sprint(repo.name, ":", seed), imageapi.Request{}).Images[0]
+			name = pushed.Name.ByDigest().String()
+			return !pushed.WarmUntil.IsZero()
+		})
+		f.Eventually("hosts that are ready or have refused", func() bool {
+			hosts := operate(t, f, imageapi.Progress, name, imageapi.Request{}).Hosts
+			return !slices.ContainsFunc(hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" })
+		})
+	}
+	image(t, f, 1502, web, "stable", 2*mib)
+	warmAll(t, f, webStable, hour)
 }

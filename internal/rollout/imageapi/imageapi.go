@@ -158,27 +158,49 @@ type Retention struct {
 // MaxListed is the largest number of images or decisions in the answer of one node.
 const MaxListed = 5000
 
-// Contents has for the digest of each image the sizes of its manifests and blobs, in bytes.
-type Contents map[oci.Digest]map[oci.Digest]int64
+// Sizes adds up the sizes of images. It keeps no list of each image's blobs, because clients decide how long those lists are.
+type Sizes struct {
+	bytes, shared map[oci.Digest]int64 // by image
+	firstUse      map[oci.Digest]use   // by blob
+}
 
-// SetSizes sets Bytes and SharedBytes of images, by their digests. Two tags of one digest count as one image.
-func (c Contents) SetSizes(images []Image) {
-	users := map[oci.Digest]int{}
-	for _, content := range c {
-		for d := range content {
-			users[d]++
-		}
+// A use says that an image has a blob. unshared is the part of the blob's size that does not count as shared yet.
+type use struct {
+	image    oci.Digest
+	unshared int64
+}
+
+// NewSizes returns Sizes without images.
+func NewSizes() Sizes {
+	return Sizes{bytes: map[oci.Digest]int64{}, shared: map[oci.Digest]int64{}, firstUse: map[oci.Digest]use{}}
+}
+
+// Has reports whether Add was called for the image.
+func (s Sizes) Has(image oci.Digest) bool {
+	_, ok := s.bytes[image]
+	return ok
+}
+
+// Add counts a manifest or blob of size bytes for an image. Call it once for each pair. Only a blob that exists can count as shared,
+// so that a list of invented digests takes no memory.
+func (s Sizes) Add(image, blob oci.Digest, size int64, exists bool) {
+	s.bytes[image] += size
+	if !exists {
+		return
 	}
-	bytes, shared := map[oci.Digest]int64{}, map[oci.Digest]int64{} // one digest may have very many tags
-	for image, content := range c {
-		for d, size := range content {
-			bytes[image] += size
-			if users[d] > 1 {
-				shared[image] += size
-			}
-		}
+	first, isShared := s.firstUse[blob]
+	if !isShared {
+		s.firstUse[blob] = use{image, size}
+		return
 	}
+	s.shared[image] += size
+	s.shared[first.image] += first.unshared
+	s.firstUse[blob] = use{image: first.image}
+}
+
+// Fill sets Bytes and SharedBytes of images, by their digests.
+func (s Sizes) Fill(images []Image) {
 	for i, image := range images {
-		images[i].Bytes, images[i].SharedBytes = bytes[image.Name.Digest], shared[image.Name.Digest]
+		images[i].Bytes, images[i].SharedBytes = s.bytes[image.Name.Digest], s.shared[image.Name.Digest]
 	}
 }

@@ -1,0 +1,36 @@
+package rollout
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+func TestPushesLeaveRoomInThePlanForTheOperator(t *testing.T) {
+	catalog := state.NewMachine()
+	add := func(i uint64, automatic bool) error {
+		image := oci.Image{Repository: oci.Repository{Upstream: "farm.internal", Path: "app"}, Digest: oci.FromBytes(oci.SHA256, fmt.Append(nil, i))}
+		do, err := decideWarm(catalog.View(), warm{Image: image, Automatic: automatic}, automatic)
+		if err == nil {
+			catalog.Apply(&raft.Log{Index: i, Data: state.Command{Do: do}.Marshal()})
+		}
+		return err
+	}
+	const tags = 5000
+	var err error
+	for i := uint64(1); i < tags && err == nil; i++ {
+		err = add(i, true)
+	}
+	if !errors.Is(err, imageapi.ErrRefused) {
+		t.Errorf("the last warm of %d pushes = %v; want a refusal", tags, err)
+	}
+	if err := add(tags, false); err != nil {
+		t.Errorf("the operator's warm = %v; want nil", err)
+	}
+}
