@@ -873,6 +873,8 @@ components:
           type: integer
         min_free_bytes:
           type: integer
+        oversize_bytes:
+          type: integer
         partial_bytes:
           type: integer
       required:
