@@ -112,8 +112,8 @@ func TestADiscoveredRegistryCannotSendANodeIntoItsOwnNetwork(t *testing.T) {
 
 // tunnelTo returns a proxy that connects every CONNECT request to address.
 func tunnelTo(address string) http.HandlerFunc {
-	return func(w http.ResponseWriter, _ *http.Request) {
-		server, err := net.Dial("tcp", address)
+	return func(w http.ResponseWriter, q *http.Request) {
+		server, err := new(net.Dialer).DialContext(q.Context(), "tcp", address)
 		if err != nil {
 			w.WriteHeader(http.StatusBadGateway)
 			return
