@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"time"
 	"context"
 	"net/http"
 	"net/netip"
@@ -10,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 
