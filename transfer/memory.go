@@ -238,7 +238,7 @@ func (s *blobSwarm) readAlone(ctx context.Context, x *exchange, want Want, w io.
 	to := x.goneUntil(from, wanted)
 	start, _ := x.list.Bounds(from)
 	last, n := x.list.Bounds(to - 1)
-	body, err := s.e.upstream.Blob(ctx, want.reader(), s.digest, start, last+n-start)
+	body, err := s.e.openUpstream(ctx, want.reader(), s.digest, start, last+n-start)
 	if err != nil {
 		return off, err
 	}

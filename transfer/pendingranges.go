@@ -52,81 +52,69 @@ func (r *pendingRanges) begin(d oci.Digest, off, n int64) (finish func(), other 
 	}), done
 }
 
-// pending returns a channel that is closed when the read of the unit at off ends, or nil when the unit is not being read.
-func (r *pendingRanges) pending(d oci.Digest, off int64) <-chan struct{} {
+// isPending reports whether the unit at off is being read.
+func (r *pendingRanges) isPending(d oci.Digest, off int64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if done, ok := r.units[unitID{d, off}]; ok {
-		return done
-	}
-	return nil
+	return r.units[unitID{d, off}] != nil
 }
 
-// covers reports whether all n bytes from off are in the partial blob or are being read.
-func (r *pendingRanges) covers(p *blobstore.Partial, d oci.Digest, off, n int64) bool {
-	for at, end := off, off+n; at < end; {
-		start := at - at%BlockUnit
-		next := min(start+BlockUnit, end)
-		if !p.HasBytes(at, next-at) && r.pending(d, start) == nil {
-			return false
-		}
-		at = next
-	}
-	return true
-}
-
-// await blocks until none of the n bytes from off is being read as a range, or until ctx ends. It reports whether it had to
-// wait.
-func (r *pendingRanges) await(ctx context.Context, d oci.Digest, off, n int64) bool {
-	waited := false
-	for at := off - off%BlockUnit; at < off+n; at += BlockUnit {
-		if done := r.pending(d, at); done != nil {
-			waited = true
-			select {
-			case <-done:
-			case <-ctx.Done():
-				return true
-			}
+// covered returns how many of the n bytes from off are in the partial blob or are being read. off is a multiple of BlockUnit.
+func (r *pendingRanges) covered(p *blobstore.Partial, d oci.Digest, off, n int64) (bytes int64) {
+	for at := off; at < off+n; at += BlockUnit {
+		unit := min(BlockUnit, off+n-at)
+		if p.HasBytes(at, unit) || r.isPending(d, at) {
+			bytes += unit
 		}
 	}
-	return waited
+	return bytes
 }
 
-// nextRange returns the first piece in [from, to) that is not stored yet, but whose bytes clients' range requests have all
-// read or are reading. It returns to when there is none.
+// nextRange returns the first piece in [from, to) that is not stored yet, but of which clients' range requests have read, or are
+// reading, over a quarter. Less is read again, which is faster than a request of its own for the rest. It returns to when there is none.
 func (u *upstreamReader) nextRange(x *exchange, from, to int) int {
 	_, data := x.content.get()
 	if data.partial == nil {
 		return to
 	}
 	for i := from; i < to; i++ {
-		if off, n := x.list.Bounds(i); !data.partial.Has(i) && u.ranges.covers(data.partial, u.s.digest, off, n) {
+		off, n := x.list.Bounds(i)
+		if !data.partial.Has(i) && u.ranges.covered(data.partial, u.s.digest, off, n) > n/4 {
 			return i
 		}
 	}
 	return to
 }
 
-// useRange checks and stores piece i from the bytes that clients' range requests have read. While such a read runs, it only
-// waits for it. It deletes bytes that are wrong or incomplete. In both cases it returns nil, and the caller must look for the
-// gap again.
+// useRange checks and stores piece i from the bytes that clients' range requests have read, and reads the piece's other bytes from the
+// upstream. While a range of the piece is being read, it only waits for that. It deletes bytes that are wrong or cannot be completed.
+// In both cases it returns nil, and the caller must look for the gap again.
 func (u *upstreamReader) useRange(ctx context.Context, x *exchange, i int) error {
 	_, data := x.content.get()
 	if data.partial == nil {
 		return errOtherList
 	}
 	off, n := x.list.Bounds(i)
+	finish, other := u.ranges.begin(u.s.digest, off, n)
+	if finish == nil {
+		select {
+		case <-other:
+			return nil
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	defer finish()
 	buf := u.buffer(n)
 	defer u.recycle(buf)
-	ok, err := data.partial.ReadUnchecked(off, *buf)
-	if err == nil && !ok && u.ranges.await(ctx, u.s.digest, off, n) {
-		return nil // the caller looks again
+	err := u.s.e.fetchMissing(ctx, u.s.reader(), u.s.digest, data.partial, off, *buf)
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
 	}
-	usable := err == nil && ok
-	if usable && i < x.list.Known() {
-		usable = x.list.Check(i, *buf) == nil
+	if err == nil && i < x.list.Known() {
+		err = x.list.Check(i, *buf)
 	}
-	if !usable {
+	if err != nil {
 		data.partial.DropUnchecked(off, n)
 		return nil
 	}

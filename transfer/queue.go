@@ -18,13 +18,17 @@ const (
 	// slowStart is how long a client waits for the first piece of a blob before other blobs give way, and maxGiveWay for how
 	// long they do so between two of their own pieces.
 	slowStart, maxGiveWay = 500 * time.Millisecond, time.Second
+	// A blob that needs longer than slowPiece for a piece has too little of the link. Blobs that are fetched ahead then give way to
+	// it, for up to maxAheadPause between two of their pieces: upstreams close connections that are not read for a minute.
+	slowPiece, maxAheadPause = 2 * time.Second, 20 * time.Second
 )
 
 // A readQueue limits how many blobs are read from the upstreams at once. Blobs that a client waits for go before those that
 // are fetched ahead; otherwise the first comes first. Neither blobs that are fetched ahead nor those of one upstream, which may
 // hang, can take all slots. Small blobs have slots of their own.
 //
-// All blobs of an upstream share its link. While a client waits for the first piece of one, the others give way.
+// All blobs of an upstream share its link. While a client waits for the first piece of one, the others give way. While
+// that blob is slow, those that no client waits for give way.
 type readQueue struct {
 	most        int // blobs in all
 	ahead       int // blobs that no client waits for
@@ -42,9 +46,10 @@ type queueSlot struct {
 	wanted   *atomic.Bool  // a client waits for the blob
 	ready    chan struct{} // closed when the blob may be read
 	small    bool          // the blob has at most smallBlob bytes
-	resting  bool          // it waits for the blob's readers and not for the upstream
-	since    time.Time     // when the blob could be read
+	resting  bool          // it waits for the blob's readers, or after status 429
+	since    time.Time     // when the blob could be read, and later when its last piece arrived
 	started  bool          // its first piece has arrived
+	slow     bool          // its last piece took longer than slowPiece
 }
 
 // newReadQueue returns a queue with as many slots as budget bytes of memory allow.
@@ -95,7 +100,7 @@ func (q *readQueue) leave(s *queueSlot) {
 	q.admit()
 }
 
-// setResting notes that a blob waits for its readers, or no longer. Another blob may be read meanwhile. s may be nil.
+// setResting notes that a blob does not use the link, or does so again. Another blob may be read meanwhile. s may be nil.
 func (q *readQueue) setResting(s *queueSlot, resting bool) {
 	if s == nil {
 		return
@@ -106,18 +111,17 @@ func (q *readQueue) setResting(s *queueSlot, resting bool) {
 	q.admit()
 }
 
-// noteStarted notes that the first piece of a blob has arrived.
-func (q *readQueue) noteStarted(s *queueSlot) {
+// notePiece notes that a piece of a blob has arrived.
+func (q *readQueue) notePiece(s *queueSlot) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	s.started = true
+	s.started, s.slow, s.since = true, time.Since(s.since) > slowPiece, time.Now()
 }
 
-// giveWay pauses the read of s for as long as mustGiveWay says so, but at most for maxGiveWay. It keeps long reads from delaying
-// the first byte of another blob until its client times out.
+// giveWay pauses the read of s for as long as pauseFor says so.
 func (q *readQueue) giveWay(ctx context.Context, s *queueSlot) error {
 	const look = 50 * time.Millisecond
-	for waited := time.Duration(0); waited < maxGiveWay && q.mustGiveWay(s); waited += look {
+	for waited := time.Duration(0); waited < q.pauseFor(s); waited += look {
 		if err := sleep.For(ctx, look); err != nil {
 			return err
 		}
@@ -125,18 +129,25 @@ func (q *readQueue) giveWay(ctx context.Context, s *queueSlot) error {
 	return nil
 }
 
-// mustGiveWay reports whether the read of s must pause to leave bandwidth for another blob of the same upstream. That
-// blob must have a waiting client, and no first piece after running for slowStart. The result is always false while a
-// client waits for the first piece of s.
-func (q *readQueue) mustGiveWay(s *queueSlot) bool {
+// pauseFor returns for how long the read of s must pause between two pieces, to leave bandwidth for the other blobs of its upstream
+// that clients wait for.
+func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if !s.started && s.wanted.Load() {
-		return false
+	for _, r := range q.running {
+		if r == s || r.upstream != s.upstream || !r.wanted.Load() || r.resting {
+			continue
+		}
+		startsSlowly := !r.started && time.Since(r.since) > slowStart
+		isSlow := startsSlowly || r.slow || time.Since(r.since) > slowPiece
+		if isSlow && !s.wanted.Load() {
+			return maxAheadPause
+		}
+		if startsSlowly && s.started {
+			pause = maxGiveWay
+		}
 	}
-	return slices.ContainsFunc(q.running, func(r *queueSlot) bool {
-		return r != s && r.upstream == s.upstream && !r.started && r.wanted.Load() && time.Since(r.since) > slowStart
-	})
+	return pause
 }
 
 // admit lets waiting blobs be read as far as there are slots. Call it when a slot is free, and when a client has come for a

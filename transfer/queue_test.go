@@ -168,8 +168,8 @@ func TestBlobsGiveWayToOneWhoseClientWaitsForItsFirstPiece(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newReadQueue(16 * bytesPerBlob)
 		running, ahead, other := enqueue(t.Context(), p, "a", true), enqueue(t.Context(), p, "a", false), enqueue(t.Context(), p, "b", true)
-		p.noteStarted(running.slot)
-		p.noteStarted(other.slot)
+		p.notePiece(running.slot)
+		p.notePiece(other.slot)
 		starting := enqueue(t.Context(), p, "a", true)
 		took := func(b *queuedBlob) time.Duration {
 			start := time.Now()
@@ -182,12 +182,21 @@ func TestBlobsGiveWayToOneWhoseClientWaitsForItsFirstPiece(t *testing.T) {
 			t.Errorf("a blob gives way for %v to one that has just begun; want not at all", d)
 		}
 		time.Sleep(2 * slowStart)
-		if a, b, c, d := took(running), took(ahead), took(other), took(starting); a != maxGiveWay || b != maxGiveWay || c != 0 || d != 0 {
-			t.Errorf("a started blob, one ahead, one of another upstream and the waiting one give way for %v, %v, %v, %v; want %v twice, then 0", a, b, c, d, maxGiveWay)
+		if a, b, c, d := took(running), took(ahead), took(other), took(starting); a != maxGiveWay || b != maxAheadPause || c != 0 || d != 0 {
+			t.Errorf("a started blob, one ahead, one of another upstream and the waiting one give way for %v, %v, %v, %v; want %v, %v, then 0", a, b, c, d, maxGiveWay, maxAheadPause)
 		}
-		p.noteStarted(starting.slot)
+		p.notePiece(starting.slot)
 		if d := took(running); d != 0 {
 			t.Errorf("a blob gives way for %v after the other has started; want not at all", d)
+		}
+		p.leave(running.slot)
+		if d := took(ahead); d != maxAheadPause {
+			t.Errorf("a blob that is fetched ahead gives way for %v after a slow piece of a client; want %v", d, maxAheadPause)
+		}
+		p.notePiece(starting.slot)
+		p.notePiece(starting.slot)
+		if d := took(ahead); d != 0 {
+			t.Errorf("a blob that is fetched ahead gives way for %v after a fast piece of a client; want not at all", d)
 		}
 	})
 }

@@ -290,11 +290,11 @@ func (e *Engine) fillBlock(ctx context.Context, w Want, without []string, p *blo
 		return err
 	}
 	defer finish()
-	return e.fetchMissing(ctx, w, p, off, buf)
+	return e.fetchMissing(ctx, w.reader(), w.Digest, p, off, buf)
 }
 
 // fetchMissing fills buf with the bytes from off. It reads from the upstream only what p does not have, and stores that in p.
-func (e *Engine) fetchMissing(ctx context.Context, w Want, p *blobstore.Partial, off int64, buf []byte) error {
+func (e *Engine) fetchMissing(ctx context.Context, r Reader, d oci.Digest, p *blobstore.Partial, off int64, buf []byte) error {
 	stored := func(at int) bool {
 		ok, err := p.ReadUnchecked(off+int64(at), buf[at:min(at+BlockUnit, len(buf))])
 		return ok && err == nil
@@ -308,11 +308,11 @@ func (e *Engine) fetchMissing(ctx context.Context, w Want, p *blobstore.Partial,
 			at += BlockUnit
 			continue
 		}
-		if err := e.fetchBlock(ctx, w, off+int64(at), buf[at:end]); err != nil {
+		if err := e.fetchBlock(ctx, r, d, off+int64(at), buf[at:end]); err != nil {
 			return err
 		}
 		if err := p.WriteUnchecked(off+int64(at), buf[at:end]); err != nil && !errors.Is(err, blobstore.ErrOutsideWindow) {
-			e.log.Warn("block not kept", slog.String("digest", w.Digest.String()), slog.Any("error", err))
+			e.log.Warn("block not kept", slog.String("digest", d.String()), slog.Any("error", err))
 		}
 		at = end
 	}
@@ -353,8 +353,8 @@ func (e *Engine) startBlock(ctx context.Context, d oci.Digest, p *blobstore.Part
 }
 
 // fetchBlock reads a block from the upstream into buf. It returns ErrSwarm when the upstream does not support ranges.
-func (e *Engine) fetchBlock(ctx context.Context, w Want, off int64, buf []byte) error {
-	body, err := e.upstream.Blob(ctx, w.reader(), w.Digest, off, int64(len(buf)))
+func (e *Engine) fetchBlock(ctx context.Context, r Reader, d oci.Digest, off int64, buf []byte) error {
+	body, err := e.openUpstream(ctx, r, d, off, int64(len(buf)))
 	if err != nil {
 		return err
 	}
@@ -363,9 +363,9 @@ func (e *Engine) fetchBlock(ctx context.Context, w Want, off int64, buf []byte) 
 		return ErrSwarm
 	}
 	m, err := io.ReadFull(body, buf)
-	e.countUpstream(w.Digest, m)
+	e.countUpstream(d, m)
 	if err != nil {
-		return fmt.Errorf("block at %d of %s: %w: %w", off, w.Digest, oci.ErrUnavailable, err)
+		return fmt.Errorf("block at %d of %s: %w: %w", off, d, oci.ErrUnavailable, err)
 	}
 	return nil
 }
@@ -392,8 +392,10 @@ func (e *Engine) awaitBlock(ctx context.Context, d oci.Digest, p *blobstore.Part
 	case !s.isComing(off):
 		return false, nil
 	}
-	if _, err := p.ReadableUnchecked(ctx, off+int64(len(buf))-1); err != nil {
-		return false, nil
+	for at := off; at < off+int64(len(buf)); { // other ranges may have brought the block's end before its start
+		if at, err = p.ReadableUnchecked(ctx, at); err != nil {
+			return false, nil
+		}
 	}
 	ok, err = p.ReadUnchecked(off, buf)
 	return ok && err == nil, nil

@@ -119,7 +119,7 @@ func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange) error {
 	}
 }
 
-// fill gets the first pieces of the gap [from, to); a to of -1 means that the size is not known. It uses a piece whose bytes
+// fill gets the first pieces of the gap [from, to); a to of -1 means that the size is not known. It completes a piece whose bytes
 // were read as a range. Otherwise it reads the upstream up to the next such piece.
 func (u *upstreamReader) fill(ctx context.Context, from, to int) error {
 	if to < 0 {
@@ -200,7 +200,7 @@ func (u *upstreamReader) readPieces(ctx context.Context, from, to int) (at int, 
 		if err != nil {
 			return at, err
 		}
-		u.queue.noteStarted(slot)
+		u.queue.notePiece(slot)
 	}
 	return at, nil
 }
@@ -253,7 +253,7 @@ func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, err
 		list = x.list
 		off, _ = list.Bounds(from)
 	}
-	body, err := u.source.Blob(ctx, reader, u.s.digest, off, n)
+	body, err := u.s.e.openUpstream(ctx, reader, u.s.digest, off, n)
 	if _, short := errors.AsType[*oci.MismatchError](err); short && list != nil && !u.measured.Load() {
 		return Body{}, errors.Join(err, u.measure(ctx, reader, list))
 	}
@@ -326,15 +326,21 @@ func (u *upstreamReader) storePiece(ctx context.Context, x *exchange, i int, dat
 		if !errors.Is(err, blobstore.ErrOutsideWindow) || have.partial == nil {
 			return err
 		}
-		var slot *queueSlot
-		u.state.change(func(s *readState) { slot = s.slot })
-		u.queue.setResting(slot, true) // others may be read meanwhile
+		resume := u.s.rest()
 		err = have.partial.WaitWindow(ctx, i)
-		u.queue.setResting(slot, false)
+		resume()
 		if err != nil {
 			return err
 		}
 	}
+}
+
+// rest tells the queue that the blob does not use the upstream's link until resume is called. Others may be read meanwhile.
+func (s *blobSwarm) rest() (resume func()) {
+	var slot *queueSlot
+	s.reading.change(func(r *readState) { slot = r.slot })
+	s.e.queue.setResting(slot, true)
+	return func() { s.e.queue.setResting(slot, false) }
 }
 
 // readOne reads piece i of list from an open answer, in a buffer that recycleUpstream takes back.

@@ -280,7 +280,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),
-			Help: "Fetch all layers of an image as soon as a client requests the first one.",
+			Help: "When a client requests a layer, fetch the next seven of its image too, unless the upstream or the network is slow.",
 		},
 		{
 			Path: "mirror_auth", field: switchField(&n.MirrorAuth, "bearer", "off"),

@@ -15,10 +15,12 @@ type Config struct {
 	Upstreams map[string]Upstream
 	// UpstreamRate limits what this node reads from all upstreams together, in bytes a second. Default 0: no limit.
 	UpstreamRate int64
-	// Prefetch fetches all layers of an image as soon as a client asks for the first one. Default true.
+	// Prefetch fetches the next layers of an image before its client asks for them. Default true.
 	Prefetch bool
 	// PrefetchMin is a size in bytes. Layers of this size or less are not prefetched, because that would save no time.
 	PrefetchMin int64
+	// SlowPiece is how long the first piece of a layer may take. Otherwise the links are full, and prefetches pause. Default 3 s.
+	SlowPiece time.Duration
 	// HostedPrefix is the upstream name of the repositories that belong to the farm itself; "" means that there are none.
 	HostedPrefix string
 	// Server says that this node is a server, and so answers for the upstreams.
@@ -41,7 +43,7 @@ type Upstream struct {
 
 // Default returns the configuration of a mirror of Docker Hub.
 func Default() Config {
-	return Config{Prefetch: true, Upstreams: map[string]Upstream{oci.DockerHub: DefaultUpstream(oci.DockerHub)}}
+	return Config{Prefetch: true, SlowPiece: 3 * time.Second, Upstreams: map[string]Upstream{oci.DockerHub: DefaultUpstream(oci.DockerHub)}}
 }
 
 // DefaultUpstream returns the configuration of the upstream with that name, without credentials.

@@ -123,9 +123,6 @@ func (m *Mirror) hostedBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 	if err != nil {
 		return nil, err
 	}
-	if !ranged {
-		m.prefetch.start(ctx, repo, d)
-	}
 	b, err := m.openStored(repo, d)
 	if !errors.Is(err, errNotStored) {
 		return b, err

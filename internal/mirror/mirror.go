@@ -75,6 +75,7 @@ type Mirror struct {
 
 	answers     *answerCache
 	prefetch    *prefetcher
+	coverage    *coverage
 	permissions *access.Permissions
 	secret      *access.Secret                   // makes the keys of permissions
 	onlyPublic  *lru.Cache[oci.Repository, bool] // see KnownPublic
@@ -90,6 +91,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		pins: parts.Pins, joined: parts.Joined, hasEgress: parts.HasEgress, metrics: newMetrics(parts.Metrics), log: log,
 		answers:     parts.Upstreams.answers,
 		prefetch:    newPrefetcher(cfg, parts.Store, parts.Swarms, parts.Joined, log),
+		coverage:    newCoverage(),
 		permissions: access.NewPermissions(maxPermissions),
 		secret:      access.NewSecret(),
 		onlyPublic:  lru.New[oci.Repository, bool](maxRepositories, 0),

@@ -10,12 +10,18 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/lru"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/recent"
 	"github.com/pullonce/pullonce/transfer"
 )
 
 const (
-	// prefetchWithin is how long after a client has got a manifest the request for one of its layers still starts a prefetch.
-	prefetchWithin = time.Minute
+	// layersAhead is how many layers are fetched after the one that a client has requested. With the three that an engine reads at
+	// once, a pull then has ten downloads. It also bounds what a cancelled pull wastes.
+	layersAhead = 7
+	// slowFor is how long nothing is prefetched from an upstream after a slow layer.
+	slowFor = time.Minute
+	// renewManifestAfter is the age from which a manifest that a client gets again is remembered anew.
+	renewManifestAfter = time.Minute
 	// prefetchTimeout ends the prefetch of a layer that no client has requested. It is also how long a manifest is remembered.
 	prefetchTimeout = 3 * time.Minute
 	// maxRecentRepositories bounds the repositories whose latest manifests are remembered, and maxRecentManifests those of
@@ -31,7 +37,10 @@ const (
 
 // A prefetcher fetches the layers of an image before the client asks for them. Container engines fetch only three layers at
 // a time, which leaves links idle. The prefetcher remembers the manifests that clients have got lately. When a client asks for
-// the first layer of one, the prefetcher joins the swarms of all others.
+// a layer of one, the prefetcher joins the swarms of the next layers. It leaves out earlier ones: engines pull in order, and start behind
+// the layers that they have.
+//
+// A prefetch helps only while links are idle. On a slow link, it would only delay the layers that clients wait for.
 type prefetcher struct {
 	cfg    Config
 	store  *blobstore.Store
@@ -40,6 +49,7 @@ type prefetcher struct {
 	log    *slog.Logger
 
 	engineHas *lru.Cache[oci.Digest, struct{}] // blobs that this host's container engine has got
+	slow      *recent.Set[string]              // names of upstreams
 	slots     chan struct{}                    // one element for each layer that is being prefetched
 	fetches   sharedRequests                   // by digest
 
@@ -49,12 +59,12 @@ type prefetcher struct {
 
 // A recentManifest is a manifest that a client has got a moment ago.
 type recentManifest struct {
-	digest     oci.Digest
-	named      []namedBlob // its config and layers, or the manifests of an index
-	config     oci.Digest
-	at         time.Time
-	open       bool // everybody may read it
-	prefetched bool // its layers have been started, or it has none
+	digest  oci.Digest
+	named   []namedBlob // its config and layers, or the manifests of an index
+	at      time.Time
+	open    bool // everybody may read it
+	isIndex bool
+	config  oci.Digest
 }
 
 // A namedBlob holds the fields of a descriptor that have a fixed length. The author of a manifest can make the others very long.
@@ -68,6 +78,7 @@ func newPrefetcher(cfg Config, store *blobstore.Store, swarms Swarms, joined <-c
 	return &prefetcher{
 		cfg: cfg, store: store, swarms: swarms, joined: joined, log: log,
 		engineHas: lru.New[oci.Digest, struct{}](maxServed, 0),
+		slow:      recent.NewSet[string](slowFor),
 		slots:     make(chan struct{}, maxPrefetches),
 		fetches:   sharedRequests{timeout: prefetchTimeout},
 		recent:    lru.New[oci.Repository, []recentManifest](maxRecentRepositories, prefetchTimeout),
@@ -84,7 +95,7 @@ func (p *prefetcher) remember(repo oci.Repository, served Manifest, open bool) {
 	now := time.Now()
 	kept := make([]recentManifest, 0, len(list)+1)
 	for _, one := range list {
-		if one.digest == d && one.open == open && now.Sub(one.at) < prefetchWithin {
+		if one.digest == d && one.open == open && now.Sub(one.at) < renewManifestAfter {
 			return
 		}
 		if one.digest != d && now.Sub(one.at) < prefetchTimeout {
@@ -99,7 +110,7 @@ func (p *prefetcher) remember(repo oci.Repository, served Manifest, open bool) {
 	if m.Index() {
 		named = m.Manifests
 	}
-	one := recentManifest{digest: d, at: now, open: open, prefetched: m.Index()}
+	one := recentManifest{digest: d, at: now, open: open, isIndex: m.Index()}
 	for _, b := range named[:min(len(named), maxNamedBlobs)] { // the largest manifests name thousands
 		one.named = append(one.named, namedBlob{Digest: b.Digest, Size: b.Size, External: len(b.URLs) > 0})
 	}
@@ -134,46 +145,37 @@ func (p *prefetcher) sizeOf(repo oci.Repository, d oci.Digest) int64 {
 	return 0
 }
 
-// start begins to fetch the other layers of the image when a client requests the layer d. It finds them through the manifests that
-// clients got from repo recently. It skips layers that are small, that are on disk, or that the client's engine already has. It does not
-// block, and does nothing when Config.Prefetch is false. It also does nothing when d is the image's config: clients that never read whole
-// layers request the config too.
-func (p *prefetcher) start(ctx context.Context, repo oci.Repository, d oci.Digest) {
-	if !p.cfg.Prefetch {
+// start begins to fetch the next layers of the image, after a client has waited for the first piece of the blob d. It does not block.
+func (p *prefetcher) start(ctx context.Context, repo oci.Repository, d oci.Digest, waited time.Duration) {
+	if waited > p.cfg.SlowPiece {
+		p.slow.Add(repo.Upstream)
+	}
+	if !p.cfg.Prefetch || p.slow.Has(repo.Upstream) {
 		return
 	}
-	for _, layer := range p.takeLayers(repo, d) {
-		if layer.Digest == d || layer.External || layer.Size <= p.cfg.PrefetchMin {
-			continue
-		}
-		if _, has := p.engineHas.Get(layer.Digest); has {
-			continue
-		}
+	for _, layer := range p.nextLayers(repo, d) {
 		if _, err := p.store.Stat(layer.Digest); err != nil {
 			p.fetch(ctx, repo, layer)
 		}
 	}
 }
 
-// takeLayers returns all blobs of the recent manifests of repo that name d as a layer, and marks these manifests as prefetched. So
-// later calls do not return the same blobs again.
-func (p *prefetcher) takeLayers(repo oci.Repository, d oci.Digest) []namedBlob {
-	p.mu.Lock()
-	defer p.mu.Unlock()
+// nextLayers returns up to layersAhead layers that follow d in the latest manifest of repo with that layer. It leaves out those that
+// are small, or that the engine has. It returns none for a config: clients that never read whole layers request the config too.
+func (p *prefetcher) nextLayers(repo oci.Repository, d oci.Digest) []namedBlob {
 	list, _ := p.recent.Get(repo)
-	list = slices.Clone(list) // readers of the cache take no lock
-	var layers []namedBlob
-	for i, one := range list {
-		isLayer := one.indexOf(d) >= 0 && d != one.config
-		if isLayer && !one.prefetched && time.Since(one.at) <= prefetchWithin {
-			list[i].prefetched = true
-			layers = append(layers, one.named...)
+	for _, one := range slices.Backward(list) {
+		i := one.indexOf(d)
+		if i < 0 || one.isIndex || d == one.config {
+			continue
 		}
+		layers := slices.DeleteFunc(slices.Clone(one.named[i+1:]), func(layer namedBlob) bool {
+			_, has := p.engineHas.Get(layer.Digest)
+			return has || layer.External || layer.Size <= p.cfg.PrefetchMin
+		})
+		return layers[:min(len(layers), layersAhead)]
 	}
-	if len(layers) > 0 {
-		p.recent.Set(repo, list)
-	}
-	return layers
+	return nil
 }
 
 // fetch starts to fetch a layer in the background. It does nothing while this node does not know the ring: it would

@@ -3,6 +3,7 @@ package mirror
 import (
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -39,15 +40,12 @@ func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
 	if len(recent) != 1 || len(recent[0].named) != maxNamedBlobs || cap(recent[0].named) > 2*maxNamedBlobs {
 		t.Fatalf("%d manifests are remembered, the first with %d layers; want one with %d", len(recent), len(recent[0].named), maxNamedBlobs)
 	}
-	if p.isNamedByOpenManifest(repo, last) || len(p.takeLayers(repo, last)) != 0 {
+	if p.isNamedByOpenManifest(repo, last) || len(p.nextLayers(repo, last)) != 0 {
 		t.Error("a layer beyond the limit is remembered")
 	}
-	first := recent[0].named[7].Digest
-	if got := p.takeLayers(repo, first); len(got) != maxNamedBlobs {
-		t.Errorf("a remembered layer starts %d; want %d", len(got), maxNamedBlobs)
-	}
-	if got := p.takeLayers(repo, first); len(got) != 0 {
-		t.Errorf("it starts %d the second time; want none", len(got))
+	named := recent[0].named
+	if got := p.nextLayers(repo, named[20].Digest); !slices.Equal(got, named[21:21+layersAhead]) {
+		t.Errorf("a remembered layer starts %d; want the next %d", len(got), layersAhead)
 	}
 }
 

@@ -66,10 +66,22 @@ func (m *Mirror) manifestOfTag(ctx context.Context, repo oci.Repository, tag ans
 
 // Blob opens a blob of repo for the client of ctx. The bytes come from this node's disk, or from other nodes and the upstream while
 // they arrive. It blocks until the first piece is there. If ranged is true, the client wants only a part of the blob: then
-// nothing is fetched before a call of Ready or WriteRange. Otherwise Blob also starts to prefetch the image's other layers.
+// nothing is fetched before a call of Ready or WriteRange. Otherwise Blob also starts to prefetch the image's next layers.
 // ctx bounds this call only. The caller closes the Blob.
-func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (_ Blob, err error) {
-	defer func() { m.reportFailure(ctx, repo, d, err) }()
+func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (Blob, error) {
+	start := time.Now()
+	b, err := m.openBlob(ctx, repo, d, ranged)
+	if err != nil {
+		m.reportFailure(ctx, repo, d, err)
+		return nil, err
+	}
+	if !ranged {
+		m.prefetch.start(ctx, repo, d, time.Since(start))
+	}
+	return b, nil
+}
+
+func (m *Mirror) openBlob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (Blob, error) {
 	if m.hosts(repo) {
 		return m.hostedBlob(ctx, repo, d, ranged)
 	}
@@ -84,9 +96,6 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	link, err := m.authorized(ctx, blobSubject(repo, d))
 	if err != nil {
 		return nil, err
-	}
-	if !ranged {
-		m.prefetch.start(ctx, repo, d)
 	}
 	b, err := m.openStored(repo, d)
 	if !errors.Is(err, errNotStored) {
@@ -104,7 +113,6 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 // openBeforeCheck opens a layer of a manifest that everybody may read, and checks access when its first piece has arrived. By then the
 // download has given the blob's owner the link. If that owner is a server, the check costs no request to the upstream.
 func (m *Mirror) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
-	m.prefetch.start(ctx, want.Repository, want.Digest)
 	b, err := m.openArriving(ctx, want)
 	if err != nil {
 		return nil, err

@@ -35,6 +35,9 @@ func (m *Mirror) newRangeBlob(want transfer.Want) *rangeBlob {
 
 // A rangeBlob serves parts of a blob before the parts in front of them have arrived. It reads blocks through the owner of the
 // blob, and changes to the swarm as soon as that has what the client wants.
+//
+// When the ranges of this host's clients together cover the blob, they all wait for the swarm. The blob then crosses each link once, is
+// verified, and stays in the cache.
 type rangeBlob struct {
 	m     *Mirror
 	want  transfer.Want    // Size is confirmed
@@ -119,15 +122,25 @@ func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	if b.whole {
 		return b.readyAsWhole(ctx, off)
 	}
+	b.m.coverage.add(b.want.Digest, b.want.Size, parts)
 	b.swarm = b.m.swarms.Peek(b.want)
-	if b.swarm != nil && b.swarm.Near(off) {
-		return b.swarm.Ready(ctx, off)
+	if b.comesFromSwarm(off) {
+		return b.readyInSwarm(ctx, off)
 	}
-	_, _, err = b.block(ctx, off)
+	_, _, err = b.block(ctx, off, 0) // the client's other ranges may arrive meanwhile, and cover the blob
 	if errors.Is(err, transfer.ErrSwarm) {
 		return b.readyInSwarm(ctx, off)
 	}
 	return err
+}
+
+// comesFromSwarm reports whether the byte at off must come from the fetch of the whole blob, and not from a block. A client that
+// reads the rest of a blob is not kept waiting for the bytes in front of its range.
+func (b *rangeBlob) comesFromSwarm(off int64) bool {
+	if b.swarm != nil && b.swarm.Near(off) {
+		return true
+	}
+	return !b.rest && b.m.coverage.isCovered(b.want.Digest)
 }
 
 // readyAsWhole is Ready for a client that gets the whole blob. Such a response must not be completed with wrong bytes, so it
@@ -178,10 +191,18 @@ func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (
 		}
 	}
 	for n > 0 {
-		if b.swarm != nil && b.reads[b.indexOf(off)] == nil && b.swarm.Near(off) {
+		ahead := blocksAhead
+		fromSwarm := b.comesFromSwarm(off)
+		if fromSwarm && b.reads[b.indexOf(off)] == nil {
+			if err := b.joinSwarm(); err != nil {
+				return err
+			}
 			return b.sent.write(ctx, b.swarm, w, off, n)
 		}
-		data, source, err := b.block(ctx, off)
+		if fromSwarm || b.swarm != nil {
+			ahead = 0
+		}
+		data, source, err := b.block(ctx, off, ahead)
 		if errors.Is(err, transfer.ErrSwarm) {
 			err = b.readyInSwarm(ctx, off)
 		}
@@ -204,13 +225,10 @@ func (b *rangeBlob) indexOf(off int64) int {
 }
 
 // block returns the bytes from off to the end of their block, and where they came from. It blocks until they are read, and has
-// the next blocks read meanwhile. It returns transfer.ErrSwarm when the blob must be fetched as a whole.
-func (b *rangeBlob) block(ctx context.Context, off int64) ([]byte, transfer.Source, error) {
+// up to ahead further blocks read meanwhile. It returns transfer.ErrSwarm when the blob must be fetched as a whole.
+func (b *rangeBlob) block(ctx context.Context, off int64, ahead int) ([]byte, transfer.Source, error) {
 	at := b.indexOf(off)
-	last := at
-	if b.swarm == nil && !b.rest {
-		last = min(at+blocksAhead, len(b.blocks)-1)
-	}
+	last := min(at+ahead, len(b.blocks)-1)
 	for i, r := range b.reads {
 		if i < at || i > last {
 			r.cancel()

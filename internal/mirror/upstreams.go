@@ -161,6 +161,8 @@ func (u *Upstreams) Connections(repo oci.Repository) int {
 		return -1
 	case !c.Ranges():
 		return 0
+	case c.LimitsDownloads():
+		return 1
 	}
 	return u.config(repo).Connections
 }

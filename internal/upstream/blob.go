@@ -59,6 +59,9 @@ func (c *Client) getBlob(ctx context.Context, kind requestKind, path string, d o
 		kind: kind, method: http.MethodGet, repository: path, path: "blobs/" + d.String(),
 		blob: d, byteRange: byteRange(off, n), operation: what,
 	})
+	if _, limited := errors.AsType[*oci.TooManyRequestsError](err); limited {
+		c.parallelSupport.set(false)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -240,6 +243,9 @@ func (s *support) isSupported() bool {
 	defer s.mu.Unlock()
 	return !time.Now().Before(s.unsupportedUntil)
 }
+
+// LimitsDownloads reports whether the upstream has answered a request for a blob with status 429 in the last five minutes.
+func (c *Client) LimitsDownloads() bool { return !c.parallelSupport.isSupported() }
 
 // Ranges reports whether the upstream supports Range requests. It returns false for five minutes after the upstream
 // answered such a request with a whole blob.

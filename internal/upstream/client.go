@@ -47,6 +47,7 @@ type registry struct {
 	otherSlots        requestSlots
 	limits            []*rate.Limiter
 	rangeSupport      support // of Range headers
+	parallelSupport   support // of many downloads at once
 	blobHeadSupport   support // of HEAD for blobs
 	counters          *counters
 }

@@ -180,7 +180,7 @@ func (s *Stream) resume(err error) error {
 // mayResume reports whether another attempt may succeed after err, and how long to wait before it.
 func (s *Stream) mayResume(err error) (wait time.Duration, ok bool) {
 	if limit, ok := errors.AsType[*oci.TooManyRequestsError](err); ok {
-		return limit.RetryAfter, limit.RetryAfter > 0 && limit.RetryAfter <= s.client.cfg.StallTimeout
+		return limit.RetryAfter, limit.RetryAfter <= s.client.cfg.StallTimeout
 	}
 	return 0, errors.Is(err, oci.ErrUnavailable) && !errors.Is(err, ErrNoRange)
 }

@@ -130,6 +130,14 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 10 + 75*runs }, measure: measureFullDisks,
 		},
 		{
+			name: "slow-upstream", about: "12 layers of 2 MiB over an upstream link of 4 Mbit/s, against a pull without a node", shaped: true,
+			seconds: func(runs, _ int) int { return 10 + 170*runs }, measure: measureSlowUpstream,
+		},
+		{
+			name: "ranges", about: "two hosts read a cold layer in 16 ranges at once, against one host that reads it whole", shaped: true,
+			seconds: func(runs, _ int) int { return 10 + 90*runs }, measure: measureRanges,
+		},
+		{
 			name: "join", about: "a new node that joins with a token", shaped: true,
 			seconds: func(int, int) int { return 30 }, measure: measureJoin,
 		},

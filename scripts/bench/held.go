@@ -77,14 +77,14 @@ func notAgain(h *hub.Hub) error {
 }
 
 // measureTransfer measures the transfer of a blob between two nodes without a client. The second node prefetches the layer,
-// because a client has pulled the manifest and another layer, which is small.
+// because a client has pulled the manifest and the layer before it, which is small.
 func measureTransfer(ctx context.Context, b *bench, s *sheet) error {
 	both := s.line("both nodes, checking and disk write included", "CPU-s/GiB", atMost(2.0), "transport alone 1.0, SHA-256 0.6 to 0.8")
 	sender := s.line("sender", "CPU-s/GiB", nil, "")
 	receiver := s.line("receiver", "CPU-s/GiB", nil, "")
 	speed := s.line("until it is safe on the receiver's disk", "GB/s", nil, "")
 	plain := s.line("for comparison: writing as much to a file", "CPU-s/GiB", nil, "")
-	image, err := b.image(120, b.size(gib), 4<<10)
+	image, err := b.image(121, 4<<10, b.size(gib))
 	if err != nil {
 		return err
 	}
@@ -98,7 +98,7 @@ func measureTransfer(ctx context.Context, b *bench, s *sheet) error {
 			return err
 		}
 		defer func() { err = errors.Join(err, f.close()) }()
-		write, err := b.warm(ctx, image.Layers[0].Size)
+		write, err := b.warm(ctx, image.Layers[1].Size)
 		if err != nil {
 			return err
 		}
@@ -118,7 +118,7 @@ func measureTransfer(ctx context.Context, b *bench, s *sheet) error {
 		if _, err := c.manifest(ctx, repo, tag); err != nil {
 			return err
 		}
-		for _, small := range []images.Blob{image.Config, image.Layers[1]} {
+		for _, small := range []images.Blob{image.Config, image.Layers[0]} {
 			if _, err := c.blob(ctx, repo, small.Digest.String()); err != nil {
 				return err
 			}

@@ -132,6 +132,25 @@ func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
 	}
 }
 
+// The upstream is a cache that is silent for longer than registry.first_byte_timeout. podman would not try again, nor fall back.
+func TestAnEngineWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "podman")
+	image := w.image(t, w.hub, "library/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(46, 2*mib)})
+	layer := image.Layers[0]
+	w.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: layer.Digest.String(), Do: hub.Delay, Wait: 12 * time.Second})
+	hosts := w.hosts(t, "h", 1)
+	w.nodes(t, hosts, "")
+	podman, err := hosts[0].NewPodman(mirrors)
+	if err != nil {
+		t.Fatal(err)
+	}
+	w.within(t, pullTime, "podman", func(ctx context.Context) error { return podman.Pull(ctx, "docker.io/library/app:1") })
+	if got := w.hub.Stats().Blobs[layer.Digest.String()]; got.Gets != 1 || got.Bytes != layer.Size {
+		t.Errorf("the upstream saw %+v for a layer of %d bytes; want one request", got, layer.Size)
+	}
+}
+
 // The upstream sends manifests but no blobs. Each pull must end, with or without success. When the upstream works again, a
 // later pull must succeed (P3).
 func TestBlobsThatHangDoNotHoldAnEngineForGood(t *testing.T) {

@@ -109,7 +109,6 @@ func newFleet(t *testing.T, forgetAfter string) *fleet {
 join: ["%s"]
 gossip: {forget_after: %s}
 upstreams: {docker.io: {url: %q, tag_ttl: 2s}}
-registry: {first_byte_timeout: 1m} # a busy machine can need more than the default
 cache: {min_free: 1MiB}
 hosted: {min_free: 1MiB}
 `, strings.Join(join, `", "`), forgetAfter, f.hub.URL()))

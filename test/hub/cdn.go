@@ -83,6 +83,14 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 		http.Error(a, problem, http.StatusForbidden)
 		return
 	}
+	if h.cfg.MaxDownloads > 0 && q.method == http.MethodGet {
+		defer h.downloads.Add(-1)
+		if h.downloads.Add(1) > int64(h.cfg.MaxDownloads) {
+			h.stats.change(func(s *Stats) { s.RateLimited++ })
+			writeError(a, http.StatusTooManyRequests, errorCode(http.StatusTooManyRequests), "too many downloads at once")
+			return
+		}
+	}
 	h.stats.countRequest(q, r)
 	if !a.applyHeaderFaults(r, h.requestFaults(q)) {
 		return

@@ -137,6 +137,8 @@ type Config struct {
 	PullLimit int
 	// PullWindow is the period of PullLimit. 0: 6 h, as at Docker Hub.
 	PullWindow time.Duration
+	// MaxDownloads is the number of blob GETs that the CDN answers at the same time. Further ones get status 429. 0: no limit.
+	MaxDownloads int
 	// Rate limits the total rate of blob bytes, in bytes per second. 0: no limit.
 	Rate int64
 }

@@ -36,6 +36,7 @@ type Hub struct {
 	accounts  *accounts
 	faults    faultSet
 	stats     *counters
+	downloads atomic.Int64         // blob GETs that the CDN answers now
 	link      atomic.Pointer[link] // nil: unlimited
 	key       []byte               // signs tokens and redirects
 

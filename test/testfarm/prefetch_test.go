@@ -37,7 +37,7 @@ func checkStarted(t *testing.T, f *testfarm.Farm, i *images.Image, want int) {
 	}
 }
 
-func TestTheFirstLayerStartsAllOthers(t *testing.T) {
+func TestALayerStartsTheNextOnes(t *testing.T) {
 	t.Parallel()
 	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
 	i := image(t, f, 500, "library/ahead", "latest", mib, mib, mib, mib, mib, mib)
@@ -47,7 +47,8 @@ func TestTheFirstLayerStartsAllOthers(t *testing.T) {
 	if err := n.Pull(t.Context(), "library/ahead", i.Layers[2].Digest); err != nil {
 		t.Fatal(err)
 	}
-	f.Eventually("all layers", func() bool { return started(f, i) == len(i.Layers) })
+	f.Eventually("the next layers", func() bool { return started(f, i) >= 4 })
+	checkStarted(t, f, i, 4)
 	for _, l := range i.Layers {
 		if err := n.Pull(t.Context(), "library/ahead", l.Digest); err != nil {
 			t.Error(err)

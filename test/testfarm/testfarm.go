@@ -100,7 +100,7 @@ func patient(c *node.Config) {
 	c.Peers.ProbeTimeout, c.Tracker.AskTimeout = 3*time.Second, 3*time.Second
 	c.Peers.Silence, c.Transfer.Silence, c.Transfer.PieceTimeout = 3*time.Second, 3*time.Second, 5*time.Second
 	c.Store.HangTimeout = time.Minute
-	c.Registry.FirstByteTimeout = 30 * time.Second
+	c.Registry.FirstByteTimeout, c.Mirror.SlowPiece = 30*time.Second, 30*time.Second
 }
 
 func logLevel(*testing.T) slog.Level {

@@ -1,0 +1,71 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	// maxRetryAfter is the longest Retry-After that a download waits for. A longer one means that a quota is used up.
+	maxRetryAfter = 30 * time.Second
+	// maxThrottled is how long a download is repeated after status 429, while no other one of its upstream moves on this node.
+	maxThrottled = 45 * time.Second
+	// After status 429, a blob pauses for retryWanted when a client waits for it. Otherwise it pauses for retryAhead, which leaves
+	// the upstream's next free connection to a client.
+	retryWanted, retryAhead = 500 * time.Millisecond, 10 * time.Second
+)
+
+// openUpstream is Upstream.Blob, but waits while the upstream answers 429. Many upstreams limit the downloads at once, and the farm's
+// own prefetches may have used that limit up. A client must not get an error for that.
+func (e *Engine) openUpstream(ctx context.Context, r Reader, d oci.Digest, off, n int64) (Body, error) {
+	start, meter := time.Now(), progress.From(ctx)
+	body, err := e.upstream.Blob(ctx, r, d, off, n)
+	retryAfter, ok := mayRetry(err)
+	if !ok {
+		return body, err
+	}
+	defer meter.Open(maxThrottled + maxRetryAfter)()
+	defer e.meters.follow(meter, r.Repository.Upstream)()
+	s := e.find(d)
+	if s != nil {
+		defer s.rest()() // otherwise other blobs would give way to it, and keep their connections for longer
+	}
+	for ok {
+		if time.Since(start) > maxThrottled && time.Since(meter.Report().Moved) > maxThrottled {
+			break
+		}
+		if err := pauseThrottled(ctx, s, retryAfter); err != nil {
+			return Body{}, err
+		}
+		body, err = e.upstream.Blob(ctx, r, d, off, n)
+		retryAfter, ok = mayRetry(err)
+	}
+	return body, err
+}
+
+// mayRetry reports whether err is a status 429 that is worth waiting for, and returns its Retry-After.
+func mayRetry(err error) (time.Duration, bool) {
+	limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
+	if !ok {
+		return 0, false
+	}
+	return limit.RetryAfter, limit.RetryAfter <= maxRetryAfter
+}
+
+// pauseThrottled blocks until a blob may be requested again after status 429. s is nil for a blob of which only ranges are read.
+func pauseThrottled(ctx context.Context, s *blobSwarm, retryAfter time.Duration) error {
+	start := time.Now()
+	for pause := max(retryAfter, retryWanted); ; pause = retryWanted {
+		if err := sleep.For(ctx, pause); err != nil {
+			return err
+		}
+		if s == nil || s.wanted.Load() || time.Since(start) >= retryAhead {
+			return nil
+		}
+	}
+}
