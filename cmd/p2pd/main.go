@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"os"
 	"os/signal"
 	"runtime"
@@ -102,7 +103,7 @@ func runNode(ctx context.Context, cfg config.Config, reread func() (config.Confi
 	log := newLogger(cfg.Log, stderr)
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
-	cfg.Node.ListenRegistry = manager.listen
+	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) { return manager.listen(ctx, network, address) }
 	hangups := make(chan os.Signal, 1) // keeps a signal that arrives while no node is open
 	signal.Notify(hangups, syscall.SIGHUP)
 	defer signal.Stop(hangups)
@@ -117,7 +118,8 @@ func runNode(ctx context.Context, cfg config.Config, reread func() (config.Confi
 	if err != nil {
 		manager.release()
 	}
-	cfg.Node.ListenRegistry = manager.listenAnew // explain tries the addresses, and must not keep them
+	// explain tries the addresses, and must not keep them.
+	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) { return manager.listenAnew(ctx, network, address) }
 	return explain(cfg, err)
 }
 

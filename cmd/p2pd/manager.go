@@ -63,12 +63,12 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 
 // listen is like net.Listen, but reuses the previous node's socket on the address, if there is one. It keeps the socket in m
 // and returns a duplicate, so closing the result does not free the port. It also stops the timer that closes inherited sockets.
-func (m *serviceManager) listen(network, address string) (net.Listener, error) {
+func (m *serviceManager) listen(ctx context.Context, network, address string) (net.Listener, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.timer.Stop()
 	if m.sockets[address] == nil {
-		l, err := m.listenAnew(network, address)
+		l, err := m.listenAnew(ctx, network, address)
 		if err != nil {
 			return nil, err
 		}
@@ -83,8 +83,8 @@ func (m *serviceManager) listen(network, address string) (net.Listener, error) {
 }
 
 // listenAnew is like net.Listen, but also works on a port that "p2pd reserve" has reserved.
-func (m *serviceManager) listenAnew(network, address string) (net.Listener, error) {
-	return (&net.ListenConfig{Control: m.sharePort}).Listen(context.Background(), network, address)
+func (m *serviceManager) listenAnew(ctx context.Context, network, address string) (net.Listener, error) {
+	return (&net.ListenConfig{Control: m.sharePort}).Listen(ctx, network, address)
 }
 
 // sharePort lets a socket share its port with other sockets of the same user. It does so only under systemd: elsewhere that
