@@ -8,7 +8,7 @@ import { Catalog, Hosts, Images } from './lists.js';
 import { Overview } from './overview.js';
 import { Badge, Pending, notice } from './parts.js';
 import { Pulls } from './pulls.js';
-import { offline, page, request, status, token } from './state.js';
+import { hostName, offline, page, request, status, token } from './state.js';
 
 const pages = Object.entries({ Overview, Deployment, Alarms, Hosts, Images, Pulls, Catalog });
 
@@ -45,7 +45,7 @@ function App() {
     <header><b class="brand"><img src="icon.svg" alt="" />Pullonce</b>
       <nav>${pages.map(([name]) => html`<a href="#${name.toLowerCase()}" aria-current=${name === title && 'page'}>${name}
         ${name === 'Alarms' && s?.warnings.length > 0 && html` <${Badge} tone=${s.degraded ? 'bad' : 'warn'}>${s.warnings.length}<//>`}</a>`)}</nav>
-      <small class="health ${offline.value ? 'bad' : 'good'}">${s?.self}</small><${Unlock} /></header>
+      <small class="health ${offline.value ? 'bad' : 'good'}">${s && hostName(s.self)}</small><${Unlock} /></header>
     <main>
       ${offline.value && html`<p role="alert" class="card alarm bad">No connection to this node: ${offline.value}. ${s && `The data is from ${clock(s.asked_at)}.`} Every other host has this dashboard too.</p>`}
       ${s ? html`<${Page} />` : html`<${Pending} />`}
