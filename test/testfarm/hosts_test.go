@@ -81,3 +81,21 @@ func TestANodeThatOthersCannotReachSaysSo(t *testing.T) {
 		return s.Degraded && strings.Contains(s.Summary, "on node-1, other members cannot reach it at "+wrong)
 	})
 }
+
+func TestARestartRaisesNoWarningAboutTheRingOrTheAddress(t *testing.T) {
+	t.Parallel()
+	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2})
+	restarted := f.Nodes[2]
+	for range 3 {
+		restarted.Restart()
+		f.Eventually("an active node", func() bool {
+			s, state := statusAt(t, restarted, restarted.ID())
+			for _, w := range s.Warnings {
+				if w.Kind == adminapi.WarnRing || strings.Contains(w.Text, "cannot reach it") {
+					t.Errorf("warning %q; want none", w)
+				}
+			}
+			return state == member.Active
+		})
+	}
+}

@@ -343,6 +343,25 @@ func TestRingsThatDifferForLongAreReported(t *testing.T) {
 	})
 }
 
+func TestRingsThatDifferAfterEachRestartAreNoLastingDisagreement(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := newNetwork(t)
+		nodes := farm(t, net, 2)
+		nodes[0].SetRingHash(7)
+		for boot := range 4 {
+			nodes[1].stop()
+			cfg := net.config(1, net.address(0))
+			cfg.BootID = fmt.Sprint("again-", boot)
+			nodes[1] = net.start(t, 1, cfg)
+			nodes[1].SetRingHash(8)
+			always(t, 40*time.Second, "nobody is named", func() bool {
+				nodes[0].ObserveRingHash(cfg.ID, 8)
+				return len(nodes[0].Disagreements()) == 0
+			})
+		}
+	})
+}
+
 func TestFiftyNodesAgreeOnOneRing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
