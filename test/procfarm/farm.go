@@ -179,10 +179,7 @@ func (f *Farm) Close() error {
 	var group sync.WaitGroup
 	errs := make([]error, len(f.Nodes))
 	for i, n := range f.Nodes {
-		group.Go(func() {
-			errs[i] = n.Stop()
-			_ = os.Remove(n.socket) // a node that was killed leaves it behind
-		})
+		group.Go(func() { errs[i] = n.Stop() })
 	}
 	group.Wait()
 	return errors.Join(errs...)

@@ -66,7 +66,7 @@ func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 		n.Name = n.listen.registry
 	}
 	n.Registry = "http://" + n.listen.registry
-	n.socket = filepath.Join(os.TempDir(), "p2pd-"+rand.Text()+".sock") // a path below n.Dir can be too long for a socket
+	n.socket = "/tmp/p2pd-" + rand.Text() + ".sock" // a path below n.Dir or TMPDIR can be too long for a socket
 	if n.admin, err = adminapi.NewClient("unix://" + n.socket); err != nil {
 		return nil, err
 	}
@@ -174,16 +174,21 @@ func (n *Node) Kill() {
 	if p := n.running(); p != nil {
 		p.Kill()
 	}
+	n.removeSocket()
 }
 
 // Stop stops the node as an operator does, and waits until it has ended. It kills a node that takes longer than 30 s, and
 // then returns an error.
 func (n *Node) Stop() error {
+	defer n.removeSocket()
 	if p := n.running(); p != nil {
 		return p.Stop(stopGrace)
 	}
 	return nil
 }
+
+// removeSocket removes the socket that a killed process leaves behind.
+func (n *Node) removeSocket() { _ = os.Remove(n.socket) }
 
 // Control returns a command that runs the program p2pctl with the node's socket.
 func (n *Node) Control(ctx context.Context, p2pctl string, args ...string) *exec.Cmd {
