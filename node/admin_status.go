@@ -75,6 +75,9 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	if usage.Alarm != "" {
 		s.Alarms = append(s.Alarms, usage.Alarm)
 	}
+	if alarm := n.engine.Slowness(); alarm != "" {
+		s.Alarms = append(s.Alarms, alarm)
+	}
 	s.Alarms = append(s.Alarms, n.trust.Alarms()...)
 	s.Alarms = append(s.Alarms, n.warmer.Alarms()...)
 	if alarm := n.gossip.Conflict(); alarm != "" {

@@ -59,6 +59,7 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	n.cfg.Transfer.Self = self
 	n.engine, err = transfer.New(n.cfg.Transfer, transfer.Parts{
 		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: n.upstreams,
+		SetImpaired: n.directory.setImpaired,
 		Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
 		Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) },
 	}, n.log)

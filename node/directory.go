@@ -107,6 +107,13 @@ func (d *directory) update() {
 	}
 }
 
+// setImpaired tells the farm whether this node is impaired.
+func (d *directory) setImpaired(impaired bool) {
+	if err := d.gossip.UpdateSelf(func(m *member.Member) { m.Impaired = impaired }); err != nil {
+		d.log.Warn("health not announced", slog.Any("error", err))
+	}
+}
+
 // View returns the present ring. It never blocks.
 func (d *directory) View() *ring.View { return d.view.Load() }
 

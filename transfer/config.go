@@ -27,6 +27,8 @@ type Config struct {
 	Silence time.Duration
 	// PieceTimeout is how long a connection may bring no byte before a piece is requested from another node. Default: 2 s.
 	PieceTimeout time.Duration
+	// SlowAfter is how long this node's disk or link must have been in use at a low rate before it can count as slow. Default: 2 s.
+	SlowAfter time.Duration
 	// Linger is how long a fetch goes on after the last client has left. Default: 20 s.
 	Linger time.Duration
 	// MaxDelay is how long slow neighbours may delay the others, besides 5% of the time, while a blob passes through the
@@ -43,7 +45,7 @@ func Default() Config {
 	return Config{
 		Outstanding: 8, UploadSlots: 8, Budget: 64 << 20, InlineMax: 256 << 10,
 		Silence: 600 * time.Millisecond, PieceTimeout: 2 * time.Second, Linger: 20 * time.Second, MaxDelay: time.Second,
-		UpstreamConnections: 4,
+		SlowAfter: 2 * time.Second, UpstreamConnections: 4,
 	}
 }
 
@@ -57,7 +59,7 @@ func (c Config) Validate() error {
 	for name, n := range map[string]int64{
 		"Outstanding": int64(c.Outstanding), "UploadSlots": int64(c.UploadSlots), "Budget": c.Budget, "InlineMax": c.InlineMax,
 		"Silence": int64(c.Silence), "PieceTimeout": int64(c.PieceTimeout), "Linger": int64(c.Linger),
-		"MaxDelay": int64(c.MaxDelay), "UpstreamConnections": int64(c.UpstreamConnections),
+		"MaxDelay": int64(c.MaxDelay), "SlowAfter": int64(c.SlowAfter), "UpstreamConnections": int64(c.UpstreamConnections),
 	} {
 		if n <= 0 {
 			errs = append(errs, fmt.Errorf("transfer: %s is %d; it must be positive", name, n))
@@ -80,6 +82,8 @@ type Parts struct {
 	// exists in it. Nil means that there are none.
 	Hosted      func(oci.Repository) bool
 	Credentials tracker.Credentials // nil means that there are none
+	// SetImpaired announces member.Member.Impaired of this node. It may be nil.
+	SetImpaired func(bool)
 }
 
 // Members knows the members of the farm.

@@ -131,7 +131,11 @@ func (c *content) writePiece(list *piece.List, i int, parts ...[]byte) error {
 	if current != list || data.partial == nil {
 		return errOtherList
 	}
-	return data.partial.WritePiece(i, parts...)
+	done := c.r.health.watchWrite()
+	err := data.partial.WritePiece(i, parts...)
+	_, size := list.Bounds(i)
+	done(size, err == nil)
+	return err
 }
 
 // skipPiece records that piece i of list was checked and is not kept. It reports false, and does nothing, when the blob is not

@@ -66,7 +66,7 @@ var ErrStopped = fmt.Errorf("node does not run: %w", oci.ErrUnavailable)
 const closeUnusedEvery = 10 * time.Second
 
 // Run lets Get and the calls of other nodes work until ctx is done. Meanwhile it closes the connections to nodes that have
-// left. It returns ctx's error when everything that the engine has started has ended.
+// left, and announces this node's health. It returns ctx's error when everything that the engine has started has ended.
 func (e *Engine) Run(ctx context.Context) error {
 	e.mu.Lock()
 	e.ctx = ctx
@@ -79,6 +79,9 @@ func (e *Engine) Run(ctx context.Context) error {
 		case <-ctx.Done():
 		case <-tick.C:
 			e.closeUnused()
+			e.health.announce()
+		case <-e.health.changed:
+			e.health.announce()
 		}
 	}
 	e.mu.Lock()

@@ -124,7 +124,7 @@ func (x *exchange) step() time.Duration {
 	x.noteProgress(now)
 	x.followWindow(now)
 	if x.fetcher.Starving(now) {
-		x.neighbours.useOtherZones(x.fetcher)
+		x.neighbours.useStandby(x.fetcher, x.role.source)
 	}
 	if x.isStalled(now) {
 		x.fetcher.BlockRefusers()
@@ -239,7 +239,7 @@ func (x *exchange) haves(pieces, dropped []uint32) *transferpb.Haves {
 
 // isSeeding reports whether this node still has pieces that were never sent to another node. The caller holds mu.
 func (x *exchange) isSeeding() bool {
-	return x.register != nil && x.role.hasOwnPieces() && !x.register.Seeder().Done() && x.neighbours.registered() > 0
+	return x.register != nil && x.role.hasOwnPieces() && !x.register.Seeder().Done() && x.register.Seeder().HasTargets()
 }
 
 // setRole changes what this node does in the swarm. A node with the whole blob stays a source. A node that becomes a source or

@@ -23,6 +23,9 @@ import (
 func (s *blobSwarm) fetch(ctx context.Context) error {
 	for {
 		err := s.fetchForReader(ctx)
+		if err != nil && ctx.Err() == nil {
+			err = s.fetchFromImpaired(ctx, err)
+		}
 		if !isRepositoryError(err) || !s.nextReader() {
 			return err
 		}
@@ -71,7 +74,7 @@ func (s *blobSwarm) owner(view *ring.View, without []string) string {
 // removed from the blob's known holders.
 func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []string) error {
 	token, tokenErr := s.e.pullToken(ctx, s.reader())
-	err := s.register(ctx, m, without, token)
+	err := (&ownerCall{s: s, owner: m}).register(ctx, without, token)
 	if s.isWhole() {
 		return nil
 	}
@@ -81,7 +84,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	if err == nil || errors.Is(err, context.Canceled) {
 		return &tracker.RetryError{Node: m.ID, Err: errors.New("the stream ended")}
 	}
-	if _, moved := errors.AsType[*tracker.MovedError](err); moved {
+	if _, moved := errors.AsType[*tracker.MovedError](err); moved && !errors.Is(err, errStandsAside) {
 		s.e.tracker.Forget(s.digest, m.ID)
 		s.route.addTried(m.ID)
 	}
@@ -123,6 +126,11 @@ func (s *blobSwarm) fetchHere(ctx context.Context, without []string, final bool)
 // claimAndRead is one attempt of fetchHere. When another node gets ahead, it ends the read and returns that node. It does not
 // ask the nodes in passed for that.
 func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, passed []string) (ahead string, err error) {
+	self := s.e.cfg.Self.ID
+	isLastResort := q.Final || slices.Contains(q.Without, self) // the search has come back to this node
+	if !isLastResort && s.e.StandsAside(s.digest) {
+		return "", standAside(self)
+	}
 	q.HasPieces = s.current() != nil
 	claim, err := s.e.tracker.Claim(ctx, q)
 	if err != nil {
@@ -143,15 +151,23 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 	if slices.Contains(q.Without, s.e.members.View().Owner(s.digest)) {
 		s.e.counters.takeovers.Add(1)
 	}
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithCancelCause(ctx)
 	var watch sync.WaitGroup
 	watch.Go(func() {
 		ahead = claim.Overtaken(ctx, passed)
-		cancel()
+		cancel(nil)
+	})
+	watch.Go(func() {
+		if !isLastResort && s.awaitStandAside(ctx) {
+			cancel(errStandsAside)
+		}
 	})
 	err = newUpstreamReader(s).run(ctx)
-	cancel()
+	cancel(nil)
 	watch.Wait()
+	if err != nil && errors.Is(context.Cause(ctx), errStandsAside) {
+		return "", standAside(self)
+	}
 	return ahead, err
 }
 

@@ -65,7 +65,7 @@ func (m *memoryState) isGone(i int) bool {
 		return false
 	}
 	for _, n := range m.neighbours {
-		if n.otherZone != nil && n.otherZone.Has(i) {
+		if n.standby != nil && n.standby.Has(i) {
 			return false
 		}
 	}
@@ -151,8 +151,8 @@ func (m *memoryState) noteHaves(n *neighbour, h *transferpb.Haves) {
 		if i := int64(p); i < int64(m.list.Count()) {
 			m.missed.Set(int(i))
 			m.fetcher.Dropped(n.handle, int(i))
-			if n.otherZone != nil {
-				n.otherZone.Clear(int(i))
+			if n.standby != nil {
+				n.standby.Clear(int(i))
 			}
 		}
 	}

@@ -29,12 +29,13 @@ type neighbour struct {
 	exchanges     []*outbox[*transferpb.Haves]         // open Exchange streams
 	registrations []*outbox[*transferpb.RegisterReply] // open Register streams to this node
 	dialing       bool                                 // an Exchange stream is about to be opened
-	// otherZone are the pieces of a node in another zone, which are not requested as long as the own zone has enough. It is
-	// nil for a node of the own zone, and when this node fetches for its zone.
-	otherZone *piece.Bitmap
-	inMemory  bool // it drops pieces that its neighbours do not need
-	next      int  // the first piece that it lacks
-	late      bool // it is so slow that this node does not keep pieces for it
+	// standby are the pieces of a node that is asked only when no others arrive: an impaired one, or one in another zone, unless
+	// this node fetches for its zone. It is nil for all other nodes.
+	standby  *piece.Bitmap
+	impaired bool
+	inMemory bool // it drops pieces that its neighbours do not need
+	next     int  // the first piece that it lacks
+	late     bool // it is so slow that this node does not keep pieces for it
 
 	lastUpload time.Duration // when the upload limit last allowed one of its requests
 }
@@ -115,12 +116,15 @@ func (t *neighbourTable) ids(handles []swarm.Peer) []string {
 	return out
 }
 
-// useOtherZones lets f request pieces from neighbours in other zones.
-func (t *neighbourTable) useOtherZones(f *swarm.Fetcher) {
+// useStandby lets f request the standby pieces of the neighbours. A source reads those of impaired nodes from the upstream instead.
+func (t *neighbourTable) useStandby(f *swarm.Fetcher, isSource bool) {
 	for _, n := range t.byHandle {
-		if n.otherZone != nil && len(n.exchanges) > 0 {
-			f.AddPeer(n.handle, swarm.PeerInfo{}, n.otherZone)
-			n.otherZone = nil
+		if n.impaired && isSource {
+			continue
+		}
+		if n.standby != nil && len(n.exchanges) > 0 {
+			f.AddPeer(n.handle, swarm.PeerInfo{}, n.standby)
+			n.standby = nil
 		}
 	}
 }
@@ -232,9 +236,10 @@ func (x *exchange) join(n *neighbour, first, told *transferpb.Haves) (*outbox[*t
 	}
 	sameZone := n.node.Zone == x.cfg.Self.Zone
 	offered := have
-	n.otherZone = nil
-	if !sameZone && !x.role.importer {
-		n.otherZone, offered = have, nil
+	n.standby, n.impaired = nil, x.isImpaired(n.node.ID)
+	isDistant := !sameZone && !x.role.importer
+	if isDistant || n.impaired {
+		n.standby, offered = have, nil
 	}
 	if !x.fetcher.AddPeer(n.handle, swarm.PeerInfo{SameZone: sameZone, Seeding: first.GetSeeding()}, offered) {
 		return nil, status.Error(codes.ResourceExhausted, "too many neighbours")
@@ -334,19 +339,19 @@ func (x *exchange) noteHaves(n *neighbour, h *transferpb.Haves) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	pieces := h.GetPieces()
-	if n.otherZone == nil {
+	if n.standby == nil {
 		x.fetcher.Have(n.handle, pieces)
 	} else {
 		for _, i := range pieces {
-			if int64(i) < int64(n.otherZone.Len()) {
-				n.otherZone.Set(int(i))
+			if int64(i) < int64(n.standby.Len()) {
+				n.standby.Set(int(i))
 			}
 		}
 	}
 	x.memory.noteHaves(n, h)
 	x.fetcher.Load(n.handle, int(h.GetLoad()))
 	x.fetcher.SetSeeding(n.handle, h.GetSeeding())
-	if x.register != nil {
+	if x.register != nil && !n.impaired {
 		x.register.Have(n.handle, pieces)
 		x.register.Seeder().Elsewhere(pieces)
 	}

@@ -26,18 +26,22 @@ type ownerCall struct {
 	conn   *peers.Conn
 	stream transferpb.Transfer_RegisterClient
 	repo   oci.Repository // through which the blob is requested
+
+	lastResort bool  // the owner is impaired, but there is no other source
+	toldRate   int64 // the receive rate that the owner knows
 }
 
-// register joins the swarm that a node leads, and blocks until the blob is whole or the node cannot help. without are
+// register joins the swarm that the owner leads, and blocks until the blob is whole or the node cannot help. without are
 // nodes that count as lost. token lets the owner read a private repository; "" for none. When the blob is whole,
 // register returns nil, and the stream to the owner stays open in the background until the swarm ends, so that the
 // owner can send others to this node. Otherwise its error tells tracker.AskOwner which node to ask next.
-func (s *blobSwarm) register(ctx context.Context, owner member.Member, without []string, token string) error {
+func (c *ownerCall) register(ctx context.Context, without []string, token string) error {
+	s, owner := c.s, c.owner
 	conn, err := s.e.peers.Conn(owner.PeerAddr)
 	if err != nil {
 		return &tracker.LostError{Node: owner.ID, Err: err}
 	}
-	c := &ownerCall{s: s, owner: owner, conn: conn, repo: s.repository()}
+	c.conn, c.repo, c.toldRate = conn, s.repository(), s.e.health.receiveRate()
 	if !c.isAlive(ctx) {
 		return c.lost(ctx, errors.New("no answer to a probe"))
 	}
@@ -66,7 +70,7 @@ func (c *ownerCall) firstRequest(without []string, token string) *transferpb.Reg
 	q := &transferpb.RegisterRequest{
 		Ahead: !s.wanted.Load(), Digest: s.digest.String(), Upstream: c.repo.Upstream, Repository: c.repo.Path, Size: s.manifestSize(),
 		Node: encodeNode(s.e.cfg.Self), Lost: without, Tried: s.route.triedNodes(), RingHash: s.e.members.View().Hash(),
-		Token: token, DownloadLimit: s.e.peers.Download.Rate(),
+		Token: token, DownloadLimit: s.e.peers.Download.Rate(), ReceiveRate: c.toldRate, LastResort: c.lastResort,
 	}
 	if x := s.current(); x != nil {
 		q.Neighbours = int32(x.neighbourCount())
@@ -106,6 +110,11 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 			return context.Cause(ctx)
 		case <-look.C:
 		}
+		if !c.owner.Impaired && c.s.e.isImpaired(c.owner.ID) { // it has become so
+			cancel()
+			<-ended
+			return standAside(c.owner.ID)
+		}
 		x := c.s.current()
 		waitsForUpstream := x == nil || x.list.Known() < x.list.Count()
 		if waitsForUpstream || c.s.content.isInMemory() {
@@ -120,6 +129,10 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 		if !toldWanted && c.s.wanted.Load() {
 			_ = c.stream.Send(&transferpb.RegisterRequest{Wanted: true})
 			toldWanted = true
+		}
+		if rate := c.s.e.health.receiveRate(); rate > c.toldRate*5/4 {
+			_ = c.stream.Send(&transferpb.RegisterRequest{ReceiveRate: rate})
+			c.toldRate = rate
 		}
 		if x != nil {
 			if more, stalled := x.needsNeighbours(); more {
@@ -206,6 +219,9 @@ func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) err
 	s, at := c.s, c.owner.ID
 	s.e.peers.MarkAlive(at)
 	s.meter().Add(decodeProgress(r.GetProgress()))
+	if r.GetStandsAside() {
+		return standAside(at)
+	}
 	if r.GetError() != nil {
 		err := peers.DecodeError(r.GetError(), at, s.digest)
 		if _, wrong := errors.AsType[*oci.MismatchError](err); wrong {

@@ -65,8 +65,10 @@ func (x *exchange) push(p swarm.Push) {
 	x.pushes[p] = cancel
 	x.useUpload(p.Piece)
 	x.uploads.Force(p.Peer)
+	measured := x.health.watchPush(n.node)
 	x.group.Go(func() {
 		reply, err := x.sendPush(ctx, n, p.Piece)
+		measured(size, err == nil)
 		x.sending.add(n.node.ID, -size) // not in the buffer's Put: a call that fails early never puts the buffer back
 		x.mu.Lock()
 		defer x.mu.Unlock()

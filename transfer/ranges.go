@@ -191,6 +191,10 @@ func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*
 	if err != nil || q.GetNode() == "" || !isBlock(q.GetSize(), off, n) {
 		return reply, nil
 	}
+	if e.StandsAside(d) {
+		head.Redirect = e.cfg.Self.ID // the search passes over a node that names itself
+		return reply, nil
+	}
 	w := Want{Repository: repo, Digest: d, node: q.GetNode(), token: q.GetToken()}
 	data, err := e.readBlock(ctx, w, e.tracker.Lost(), q.GetSize(), off, n)
 	if err == nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -59,18 +60,22 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 	if err := stream.Send(&transferpb.RegisterReply{}); err != nil {
 		return err
 	}
+	if e.refuses(d, q) {
+		return stream.Send(errorReply(errStandsAside))
+	}
 	s, moved, err := e.swarmFor(d, repo, q)
 	if err != nil {
-		return stream.Send(&transferpb.RegisterReply{Error: peers.EncodeError(err)})
+		return stream.Send(errorReply(err))
 	}
 	if moved != "" {
 		return stream.Send(&transferpb.RegisterReply{Redirect: moved, Members: e.members.Snapshot(), Neighbours: e.otherHolders(repo, d, moved, q)})
 	}
 	defer s.addUser(-1)
 	r := &registration{
-		e: e, swarm: s, stream: stream, out: newOutbox[*transferpb.RegisterReply](),
+		e: e, swarm: s, first: q, stream: stream, out: newOutbox[*transferpb.RegisterReply](),
 		joined: make(chan struct{}), ended: make(chan error, 1),
 	}
+	r.receiveRate.Store(q.GetReceiveRate())
 	e.group.Go(func() { r.ended <- r.readReports() })
 	return r.serve(stream.Context(), q)
 }
@@ -119,12 +124,14 @@ func (e *Engine) ownerFor(d oci.Digest, q *transferpb.RegisterRequest) string {
 
 // A registration is one node that has registered with this node for a blob.
 type registration struct {
-	e      *Engine
-	swarm  *blobSwarm
-	stream transferpb.Transfer_RegisterServer
-	out    *outbox[*transferpb.RegisterReply]
-	joined chan struct{} // closed when the node is in the swarm and the fields below are set
-	ended  chan error    // gets the error with which the node has ended the stream
+	e           *Engine
+	swarm       *blobSwarm
+	first       *transferpb.RegisterRequest
+	receiveRate atomic.Int64 // the latest that the node has reported
+	stream      transferpb.Transfer_RegisterServer
+	out         *outbox[*transferpb.RegisterReply]
+	joined      chan struct{} // closed when the node is in the swarm and the fields below are set
+	ended       chan error    // gets the error with which the node has ended the stream
 
 	x         *exchange
 	neighbour *neighbour
@@ -169,6 +176,9 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-beat.C:
+			if err := r.checkHealth(); err != nil {
+				return err
+			}
 			if err := r.stream.Send(r.newHeartbeat()); err != nil {
 				return err
 			}
@@ -186,7 +196,11 @@ func (r *registration) sendError(err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, ErrStopped) || errors.Is(err, errAbandoned) {
 		return status.Error(codes.Unavailable, "leaving")
 	}
-	return r.stream.Send(&transferpb.RegisterReply{Error: peers.EncodeError(err)})
+	return r.stream.Send(errorReply(err))
+}
+
+func errorReply(err error) *transferpb.RegisterReply {
+	return &transferpb.RegisterReply{Error: peers.EncodeError(err), StandsAside: errors.Is(err, errStandsAside)}
 }
 
 // sendInline waits until a small blob is whole here and the upload limit allows it, and sends it in one message.
@@ -270,6 +284,9 @@ func (r *registration) talk(ctx context.Context) error {
 		case <-r.out.ready:
 		case <-grown:
 		case <-beat.C:
+			if err := r.checkHealth(); err != nil {
+				return r.sendError(err)
+			}
 			r.out.put(r.newHeartbeat())
 		}
 	}
@@ -283,6 +300,10 @@ func (r *registration) readReports() error {
 		q, err := r.stream.Recv()
 		if err != nil {
 			return err
+		}
+		if q.GetReceiveRate() > 0 {
+			r.receiveRate.Store(q.GetReceiveRate())
+			continue
 		}
 		if q.GetWanted() {
 			r.swarm.markWanted()
@@ -319,7 +340,12 @@ func (x *exchange) addRegistration(q *transferpb.RegisterRequest, out *outbox[*t
 	x.openRegister()
 	want := max(minNeighbours, maxNeighbours-int(q.GetNeighbours()))
 	x.register.Seeder().Pace(n.handle, pacedPushes(q.GetDownloadLimit(), x.list.PieceSize()))
-	return n, x.neighbours.ids(x.register.Join(n.handle, n.node.Zone, piecesOf(q, x.list), want)), nil
+	if !x.isImpaired(n.node.ID) {
+		return n, x.neighbours.ids(x.register.Join(n.handle, n.node.Zone, piecesOf(q, x.list), want)), nil
+	}
+	neighbours := x.register.Join(n.handle, n.node.Zone, nil, want) // others need its pieces from here
+	x.register.Seeder().RemoveTarget(n.handle)
+	return n, x.neighbours.ids(neighbours), nil
 }
 
 // pacedPushes returns how many pushes of one blob a node with a download limit gets at once. The result covers an eighth of a

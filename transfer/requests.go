@@ -27,8 +27,10 @@ func (x *exchange) request(r swarm.Request) {
 	_, size := x.list.Bounds(r.Piece)
 	x.useCredit(size)
 	x.receiving.Add(size)
+	measured := x.health.watchRequest(n.node)
 	x.group.Go(func() {
 		err := x.fetchPiece(ctx, n, r)
+		measured(size, err == nil)
 		x.receiving.Add(-size)
 		if err != nil && ctx.Err() == nil {
 			x.logBadPiece(n.node.ID, r.Piece, err)

@@ -31,6 +31,7 @@ type resources struct {
 	origins  origins
 	meters   meterTable
 	uplink   progress.Meter // of the pieces that this node sends
+	health   *health
 	start    time.Time
 	group    sync.WaitGroup // all goroutines that Run waits for
 
@@ -43,13 +44,15 @@ type resources struct {
 }
 
 func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
-	return &resources{
+	r := &resources{
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log, start: time.Now(),
 		origins: origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
 		meters:  meterTable{byName: make(map[string]*sharedMeter)},
 		hashing: make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
 		writing: semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
 	}
+	r.health = newHealth(r, parts.SetImpaired)
+	return r
 }
 
 // now returns the time for package swarm, which counts from the start of the node.

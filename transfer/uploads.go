@@ -124,6 +124,7 @@ func (u *upload) Get(n int) *[]byte { return u.x.buffer(int64(n)) }
 // Put implements mem.BufferPool. It ends the upload. gRPC's writer calls it, so it takes no lock of the exchange.
 func (u *upload) Put(b *[]byte) {
 	u.x.uplink.Note()
+	u.x.health.send.finished.Add(u.size) // it shares the link with the pushes
 	u.x.recycle(b)
 	u.end()
 }

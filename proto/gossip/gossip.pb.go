@@ -94,7 +94,8 @@ type Meta struct {
 	// Padding of random length, so that the messages of few nodes have the same length: memberlist v0.7.0 may drop one of
 	// two queued messages of equal length.
 	Padding       []byte `protobuf:"bytes,15,opt,name=padding,proto3" json:"padding,omitempty"`
-	Token         string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"` // id of the agent token that the node has joined with
+	Token         string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"`        // id of the agent token that the node has joined with
+	Impaired      bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"` // its disk hangs, or its disk or link is slow
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -232,6 +233,13 @@ func (x *Meta) GetToken() string {
 		return x.Token
 	}
 	return ""
+}
+
+func (x *Meta) GetImpaired() bool {
+	if x != nil {
+		return x.Impaired
+	}
+	return false
 }
 
 // LocalState is part of every full exchange between two nodes.
@@ -437,7 +445,7 @@ var File_proto_gossip_gossip_proto protoreflect.FileDescriptor
 
 const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xb6\x03\n" +
+	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xd2\x03\n" +
 	"\x04Meta\x12\x12\n" +
 	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -454,7 +462,8 @@ const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\rpeer_address6\x18\f \x01(\tR\fpeerAddress6\x12 \n" +
 	"\vrevocations\x18\r \x01(\x06R\vrevocations\x12\x18\n" +
 	"\apadding\x18\x0f \x01(\fR\apadding\x12\x14\n" +
-	"\x05token\x18\x0e \x01(\tR\x05token\"\x87\x01\n" +
+	"\x05token\x18\x0e \x01(\tR\x05token\x12\x1a\n" +
+	"\bimpaired\x18\x10 \x01(\bR\bimpaired\"\x87\x01\n" +
 	"\n" +
 	"LocalState\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +

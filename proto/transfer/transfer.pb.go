@@ -237,6 +237,8 @@ type RegisterRequest struct {
 	Wanted        bool                   `protobuf:"varint,17,opt,name=wanted,proto3" json:"wanted,omitempty"`                                    // later requests: one does now
 	Token         string                 `protobuf:"bytes,18,opt,name=token,proto3" json:"token,omitempty"`                                       // allows pulls from the repository at its upstream; "" when none is needed
 	DownloadLimit int64                  `protobuf:"varint,19,opt,name=download_limit,json=downloadLimit,proto3" json:"download_limit,omitempty"` // bytes a second that the sender accepts from all peers; 0 means no limit
+	ReceiveRate   int64                  `protobuf:"varint,20,opt,name=receive_rate,json=receiveRate,proto3" json:"receive_rate,omitempty"`       // bytes a second that the sender has shown it can receive; in later requests when it has grown
+	LastResort    bool                   `protobuf:"varint,21,opt,name=last_resort,json=lastResort,proto3" json:"last_resort,omitempty"`          // the sender has no other source, so an impaired node that has the blob must serve it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -404,6 +406,20 @@ func (x *RegisterRequest) GetDownloadLimit() int64 {
 	return 0
 }
 
+func (x *RegisterRequest) GetReceiveRate() int64 {
+	if x != nil {
+		return x.ReceiveRate
+	}
+	return 0
+}
+
+func (x *RegisterRequest) GetLastResort() bool {
+	if x != nil {
+		return x.LastResort
+	}
+	return false
+}
+
 type RegisterReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Error         *peers.Error           `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
@@ -412,11 +428,12 @@ type RegisterReply struct {
 	List          *ListHeader            `protobuf:"bytes,4,opt,name=list,proto3" json:"list,omitempty"` // first reply that carries anything
 	MidstatesFrom int32                  `protobuf:"varint,5,opt,name=midstates_from,json=midstatesFrom,proto3" json:"midstates_from,omitempty"`
 	Midstates     []byte                 `protobuf:"bytes,6,opt,name=midstates,proto3" json:"midstates,omitempty"`
-	Neighbours    []string               `protobuf:"bytes,7,rep,name=neighbours,proto3" json:"neighbours,omitempty"`              // node ids. Their addresses come from gossip
-	Redirect      string                 `protobuf:"bytes,8,opt,name=redirect,proto3" json:"redirect,omitempty"`                  // register with this node instead
-	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                    // with a redirect: what this node knows of the members
-	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"` // the nodes that this node waits for, the nearest first
-	Progress      *Progress              `protobuf:"bytes,11,opt,name=progress,proto3" json:"progress,omitempty"`                 // heartbeats: of the blob on this node
+	Neighbours    []string               `protobuf:"bytes,7,rep,name=neighbours,proto3" json:"neighbours,omitempty"`                        // node ids. Their addresses come from gossip
+	Redirect      string                 `protobuf:"bytes,8,opt,name=redirect,proto3" json:"redirect,omitempty"`                            // register with this node instead
+	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                              // with a redirect: what this node knows of the members
+	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`           // the nodes that this node waits for, the nearest first
+	Progress      *Progress              `protobuf:"bytes,11,opt,name=progress,proto3" json:"progress,omitempty"`                           // heartbeats: of the blob on this node
+	StandsAside   bool                   `protobuf:"varint,12,opt,name=stands_aside,json=standsAside,proto3" json:"stands_aside,omitempty"` // this node is impaired: ask its successor. It comes with an error, for older releases
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -526,6 +543,13 @@ func (x *RegisterReply) GetProgress() *Progress {
 		return x.Progress
 	}
 	return nil
+}
+
+func (x *RegisterReply) GetStandsAside() bool {
+	if x != nil {
+		return x.StandsAside
+	}
+	return false
 }
 
 // Progress tells a waiting node that a download is slow and not dead. Ages and times are in milliseconds.
@@ -1125,7 +1149,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xa7\x04\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xeb\x04\n" +
 	"\x0fRegisterRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1150,7 +1174,10 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x05ahead\x18\x10 \x01(\bR\x05ahead\x12\x16\n" +
 	"\x06wanted\x18\x11 \x01(\bR\x06wanted\x12\x14\n" +
 	"\x05token\x18\x12 \x01(\tR\x05token\x12%\n" +
-	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\"\x95\x03\n" +
+	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\x12!\n" +
+	"\freceive_rate\x18\x14 \x01(\x03R\vreceiveRate\x12\x1f\n" +
+	"\vlast_resort\x18\x15 \x01(\bR\n" +
+	"lastResort\"\xb8\x03\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +
@@ -1165,7 +1192,8 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\amembers\x18\t \x01(\fR\amembers\x12\x1b\n" +
 	"\twaits_for\x18\n" +
 	" \x03(\tR\bwaitsFor\x127\n" +
-	"\bprogress\x18\v \x01(\v2\x1b.pullonce.transfer.ProgressR\bprogress\"k\n" +
+	"\bprogress\x18\v \x01(\v2\x1b.pullonce.transfer.ProgressR\bprogress\x12!\n" +
+	"\fstands_aside\x18\f \x01(\bR\vstandsAside\"k\n" +
 	"\bProgress\x12 \n" +
 	"\fmoved_age_ms\x18\x01 \x01(\x03R\n" +
 	"movedAgeMs\x12\x1e\n" +

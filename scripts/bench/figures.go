@@ -150,6 +150,10 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 15 + 45*runs }, measure: measureDrain,
 		},
 		{
+			name: "bad-host", about: "the owner of one of five layers has a slow link, a slow disk or a frozen disk", shaped: true,
+			seconds: func(runs, _ int) int { return 120 * runs }, measure: measureBadHost,
+		},
+		{
 			name: "owner-kill", about: "the owner's process is killed half-way", shaped: true,
 			seconds: faultSeconds, measure: measureFault(ownerKilled),
 		},

@@ -45,7 +45,7 @@ func measureSlowDisk(ctx context.Context, b *bench, s *sheet) error {
 			return err
 		}
 		defer func() { err = errors.Join(err, f.Farm.Close()) }()
-		if err := disk.limit(f.Nodes[0].PID()); err != nil {
+		if err := disk.limit(f.Nodes[0].PID(), slowDiskRate); err != nil {
 			s.Skipped = fmt.Sprintf("no slow disk could be made: %v", err)
 			return nil
 		}
@@ -102,11 +102,11 @@ func newSlowDisk(ctx context.Context, b *bench, size int64) (*slowDisk, error) {
 	return d, nil
 }
 
-// limit applies the rate limit to a process. It uses version 1 or 2 of control groups, whichever controls the disk.
-func (d *slowDisk) limit(pid int) error {
-	root, file, text := "/sys/fs/cgroup/blkio", "blkio.throttle.write_bps_device", fmt.Sprintf("%s %d", d.device, slowDiskRate)
+// limit lets a process write rate bytes a second. It uses version 1 or 2 of control groups, whichever controls the disk.
+func (d *slowDisk) limit(pid int, rate int64) error {
+	root, file, text := "/sys/fs/cgroup/blkio", "blkio.throttle.write_bps_device", fmt.Sprintf("%s %d", d.device, rate)
 	if _, err := os.Stat(root); err != nil {
-		root, file, text = "/sys/fs/cgroup", "io.max", fmt.Sprintf("%s wbps=%d", d.device, slowDiskRate)
+		root, file, text = "/sys/fs/cgroup", "io.max", fmt.Sprintf("%s wbps=%d", d.device, rate)
 		if err := os.WriteFile(filepath.Join(root, "cgroup.subtree_control"), []byte("+io"), 0); err != nil {
 			return err
 		}

@@ -27,6 +27,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/registryapi"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/badlink"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -43,24 +44,27 @@ type options struct {
 	hub      hub.Config
 	upload   int64         // limits.upload of every node
 	timeout  time.Duration // of the upstream; 0 means the default
-	linkRate int64         // bytes a second of each connection between nodes; 0 means no limit
+	linkRate int64         // bytes a second of the link of each node; 0 means no limit
 }
 
 // A farm is an upstream and some nodes in one synctest bubble. It is also the list of members that they all share.
 type farm struct {
 	options
-	t       *testing.T
-	hub     *hub.Hub
-	hosts   []*host
-	members []member.Member
-	view    *ring.View
-	ports   map[string]*bufconn.Listener // by address
-	blobs   byte                         // how many were made
+	t        *testing.T
+	hub      *hub.Hub
+	hosts    []*host
+	members  []member.Member
+	view     *ring.View
+	ports    map[string]*bufconn.Listener // by address
+	impaired sync.Map                     // bool by id
+	links    map[string]*badlink.Link     // by address
+	blobs    byte                         // how many were made
 }
 
 // A host is a node and a client for it.
 type host struct {
 	store  *blobstore.Store
+	engine *transfer.Engine
 	client *http.Client
 }
 
@@ -73,10 +77,12 @@ func inFarm(t *testing.T, o options, test func(f *farm)) {
 		o.hub.RegistryURL, o.hub.AuthURL, o.hub.CDNURL = "http://hub.test", "http://hub.test", "http://hub.test"
 		f.hub = must(hub.Start(o.hub))
 		t.Cleanup(func() { _ = f.hub.Close() })
+		f.links = map[string]*badlink.Link{"hub.test:80": {}}
 		for i := range o.nodes {
 			id := fmt.Sprint("node", i)
 			f.members = append(f.members, member.Member{ID: id, BootID: id, PeerAddr: id, Egress: true})
-			f.ports[id] = bufconn.Listen(64 << 10)
+			f.ports[id], f.links[id] = bufconn.Listen(64<<10), &badlink.Link{}
+			f.links[id].Limit(o.linkRate)
 		}
 		f.view = ring.NewBuilder(64).Update(f.members)
 		for _, m := range f.members {
@@ -100,11 +106,12 @@ func (f *farm) start(self member.Member) *host {
 	store := must(blobstore.Open(blobstore.Default(f.t.TempDir()), log))
 	p, t, e, c := peers.Default(), tracker.Default(), transfer.Default(), mirror.Default()
 	p.Self, t.Self, e.Self = self, self, self
-	p.Upload, p.Dial = f.upload, f.dialPeer
+	p.Upload = f.upload
+	p.Dial = func(ctx context.Context, address string) (net.Conn, error) { return f.dial(ctx, self.ID, address) }
 	c.Server, c.PrefetchMin = self.ID == "node0", e.InlineMax
 	u := c.Upstreams[oci.DockerHub]
 	u.Client.URL, u.Client.Dial = "http://hub.test", func(ctx context.Context, _, address string) (net.Conn, error) {
-		return f.ports[address].DialContext(ctx)
+		return f.dial(ctx, self.ID, address)
 	}
 	if f.timeout > 0 {
 		u.Client.Timeout = f.timeout
@@ -117,6 +124,7 @@ func (f *farm) start(self member.Member) *host {
 	}, log))
 	engine := must(transfer.New(e, transfer.Parts{
 		Store: store, Peers: network, Tracker: owners, Members: known, Upstream: upstreams, Connections: upstreams.Connections,
+		SetImpaired: func(is bool) { time.AfterFunc(gossipDelay, func() { f.impaired.Store(self.ID, is) }) },
 	}, log))
 	joined := make(chan struct{})
 	close(joined)
@@ -146,7 +154,7 @@ func (f *farm) start(self member.Member) *host {
 		upstreams.Close()
 		_ = store.Close()
 	})
-	return &host{store: store, client: &http.Client{Transport: &http.Transport{
+	return &host{store: store, engine: engine, client: &http.Client{Transport: &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return port.DialContext(ctx) }, DisableKeepAlives: true,
 	}}}
 }
@@ -156,40 +164,13 @@ type tcpListener struct{ net.Listener }
 
 func (tcpListener) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 80} }
 
-func (f *farm) dialPeer(ctx context.Context, address string) (net.Conn, error) {
-	conn, err := f.ports[address].DialContext(ctx)
+// dial connects two hosts over their links.
+func (f *farm) dial(ctx context.Context, from, to string) (net.Conn, error) {
+	conn, err := f.ports[to].DialContext(ctx)
 	if err != nil || f.linkRate == 0 {
 		return conn, err
 	}
-	return slowConn{conn, f.linkRate}, nil
-}
-
-// A slowConn moves rate bytes a second in each direction.
-type slowConn struct {
-	net.Conn
-	rate int64
-}
-
-const segment = 4 << 10
-
-func (c slowConn) wait(n int) { time.Sleep(time.Duration(n) * time.Second / time.Duration(c.rate)) }
-
-func (c slowConn) Read(p []byte) (int, error) {
-	n, err := c.Conn.Read(p[:min(len(p), segment)])
-	c.wait(n)
-	return n, err
-}
-
-func (c slowConn) Write(p []byte) (written int, err error) {
-	for part := range slices.Chunk(p, segment) {
-		c.wait(len(part))
-		n, err := c.Conn.Write(part)
-		written += n
-		if err != nil {
-			return written, err
-		}
-	}
-	return written, nil
+	return badlink.Wrap(conn, f.links[from], f.links[to]), nil
 }
 
 // members are the members as one node sees them.
@@ -202,11 +183,23 @@ func (m members) View() *ring.View { return m.f.view }
 
 func (m members) Lookup(id string) (member.Member, bool) {
 	i := slices.IndexFunc(m.f.members, func(one member.Member) bool { return one.ID == id })
-	return m.f.members[max(i, 0)], i >= 0
+	return m.all()[max(i, 0)], i >= 0
+}
+
+// gossipDelay is how long it takes until all nodes know that one is impaired.
+const gossipDelay = 400 * time.Millisecond
+
+func (m members) all() []member.Member {
+	all := slices.Clone(m.f.members)
+	for i := range all {
+		is, _ := m.f.impaired.Load(all[i].ID)
+		all[i].Impaired = is == true
+	}
+	return all
 }
 
 func (m members) Others() []member.Member {
-	return slices.DeleteFunc(slices.Clone(m.f.members), func(one member.Member) bool { return one.ID == m.self })
+	return slices.DeleteFunc(m.all(), func(one member.Member) bool { return one.ID == m.self })
 }
 
 func (members) OtherRings() []string           { return nil }
@@ -236,17 +229,24 @@ func (f *farm) addLayer(size, owner int) layer {
 
 // addImage adds an image with the tag 1 to the upstream, and returns its layers. See addLayer for owner.
 func (f *farm) addImage(count, size, owner int) (layers []layer) {
+	for range count {
+		layers = append(layers, f.addLayer(size, owner))
+	}
+	f.addManifest(layers)
+	return layers
+}
+
+// addManifest gives the tag 1 to an image with these layers.
+func (f *farm) addManifest(layers []layer) {
 	describe := func(l layer) oci.Descriptor {
 		return oci.Descriptor{MediaType: "application/octet-stream", Digest: l.digest, Size: int64(len(l.data))}
 	}
 	var named []oci.Descriptor
-	for i := range count {
-		layers = append(layers, f.addLayer(size, owner))
-		named = append(named, describe(layers[i]))
+	for _, l := range layers {
+		named = append(named, describe(l))
 	}
 	manifest := map[string]any{"schemaVersion": 2, "mediaType": oci.MediaTypeOCIManifest, "config": describe(f.addLayer(10, -1)), "layers": named}
 	must(f.hub.PutManifest(repo, "1", oci.MediaTypeOCIManifest, must(json.Marshal(manifest))))
-	return layers
 }
 
 // headerTimeout is how long containerd waits for the headers of a response.

@@ -99,7 +99,7 @@ func patient(c *node.Config) {
 	c.Gossip.Timings.SuspicionMult = 3
 	c.Peers.ProbeTimeout, c.Tracker.AskTimeout = 3*time.Second, 3*time.Second
 	c.Peers.Silence, c.Transfer.Silence, c.Transfer.PieceTimeout = 3*time.Second, 3*time.Second, 5*time.Second
-	c.Store.HangTimeout = time.Minute
+	c.Store.HangTimeout, c.Transfer.SlowAfter = time.Minute, time.Minute
 	c.Registry.FirstByteTimeout, c.Mirror.SlowPiece = 30*time.Second, 30*time.Second
 }
 

@@ -307,6 +307,9 @@ func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 	return !waiting && len(s.pushes) == 0
 }
 
+// HasTargets reports whether any peer accepts pushes.
+func (s *Seeder) HasTargets() bool { return len(s.targets) > 0 }
+
 // Done reports whether every piece of the blob has reached at least one other node. The node is
 // then a peer like any other.
 func (s *Seeder) Done() bool {

@@ -111,7 +111,7 @@ func (t *Tracker) AskServers(ctx context.Context, q Question) []Answer {
 	var answers []Answer
 	var g errgroup.Group
 	g.SetLimit(peers.MaxParallel)
-	lost := t.Lost()
+	lost := t.parts.Peers.Lost()
 	for _, m := range t.parts.Members.Others() {
 		if !t.IsServer(m.ID) || slices.Contains(lost, m.ID) {
 			continue
@@ -173,7 +173,7 @@ func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, everywhere bool)
 	}
 	var found []string
 	for _, h := range t.locate(ctx, d, t.whoMayKnow(d, everywhere), nil) {
-		if h.Whole {
+		if h.Whole || h.standsAside {
 			found = append(found, h.Node.ID)
 		}
 	}
@@ -193,7 +193,7 @@ func (t *Tracker) askOwnerForHolders(ctx context.Context, d oci.Digest) (ids []s
 		return nil, false
 	}
 	ids = found[0].holders
-	if found[0].Whole {
+	if found[0].Whole || found[0].standsAside {
 		ids = append([]string{owner.ID}, ids...)
 	}
 	return ids, found[0].settled

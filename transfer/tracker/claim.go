@@ -50,7 +50,7 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		t.claims.start(q.Digest, nil, true)
 		return c, nil
 	}
-	passedOver := slices.Concat(q.Without, q.Avoid)
+	passedOver := slices.Concat(q.Without, q.Avoid, t.Impaired())
 	if holder := t.Holder(q.Digest, passedOver); holder != "" {
 		return nil, &MovedError{holder}
 	}
@@ -115,6 +115,9 @@ func (t *Tracker) knownPieces(d oci.Digest) int {
 func (t *Tracker) askRivals(ctx context.Context, q ClaimRequest) ([]Holding, error) {
 	mine := &rivalClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
 	nodes := t.whoMayKnow(q.Digest, q.Everybody)
+	if q.HasPieces { // an impaired node answers late, and offers only a piece list
+		nodes = slices.DeleteFunc(nodes, func(m member.Member) bool { return m.Impaired })
+	}
 	found := t.locate(ctx, q.Digest, nodes, mine)
 	if q.Everybody && len(found) < len(nodes) && !slices.ContainsFunc(found, Holding.hasAny) {
 		found = t.locate(ctx, q.Digest, nodes, mine) // the blob is nowhere else, and some nodes have not answered
@@ -157,7 +160,7 @@ func (t *Tracker) rivalsNamedBy(found []Holding, asked []member.Member) []member
 		}
 		for _, id := range named {
 			m, ok := t.parts.Members.Lookup(id)
-			if ok && !seen[id] && !t.hasReplaced(m) {
+			if ok && !seen[id] && !t.hasReplaced(m) && !m.Impaired {
 				seen[id] = true
 				more = append(more, m)
 			}

@@ -21,12 +21,13 @@ type Holding struct {
 	List  *piece.List   // of a partial blob; nil when the node has no piece
 	Have  *piece.Bitmap // the pieces; nil with List
 
-	reading bool        // the node reads the blob from the upstream
-	claim   *rivalClaim // it is about to; nil if not
-	claims  []string    // other nodes that are, as that node has heard
-	owner   string      // the blob's owner by that node's ring
-	holders []string    // some nodes that have the whole blob, as far as that node knows
-	settled bool        // that node owns the blob and knows all holders
+	standsAside bool        // the node is impaired, and hides what it has
+	reading     bool        // the node reads the blob from the upstream
+	claim       *rivalClaim // it is about to; nil if not
+	claims      []string    // other nodes that are, as that node has heard
+	owner       string      // the blob's owner by that node's ring
+	holders     []string    // some nodes that have the whole blob, as far as that node knows
+	settled     bool        // that node owns the blob and knows all holders
 }
 
 // hasAny reports whether the node has the blob or a part of it, reads it from the upstream, or is about to.
@@ -81,7 +82,7 @@ func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q
 	t.parts.Peers.MarkAlive(m.ID)
 	h := Holding{
 		Node: m, Whole: r.GetWhole(), reading: r.GetReading(), claims: r.GetClaims(), owner: r.GetOwner(),
-		holders: r.GetHolders(), settled: r.GetSettled(),
+		holders: r.GetHolders(), settled: r.GetSettled(), standsAside: r.GetStandsAside(),
 	}
 	if r.GetClaim() {
 		h.claim = &rivalClaim{node: m.ID, hasPieces: r.GetHasPieces()}

@@ -7,9 +7,21 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// Lost returns the nodes that are not worth a call: those that have lately failed a probe, and the members of the ring that are
-// gone. These keep their place on the ring for gossip's hold-down time. While hosts are replaced, they may be half of the ring.
-func (t *Tracker) Lost() []string { return append(t.parts.Peers.Lost(), t.gone()...) }
+// Lost returns the nodes that are not worth a call: those that have lately failed a probe, those that are impaired, and the members
+// of the ring that are gone. These keep their place on the ring for gossip's hold-down time. While hosts are replaced, they may be
+// half of the ring.
+func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.Impaired()) }
+
+// Impaired returns the other live members that say they are impaired.
+func (t *Tracker) Impaired() []string {
+	var ids []string
+	for _, m := range t.parts.Members.Others() {
+		if m.Impaired {
+			ids = append(ids, m.ID)
+		}
+	}
+	return ids
+}
 
 // gone returns the members of the ring that do not run any more.
 func (t *Tracker) gone() []string {

@@ -101,7 +101,7 @@ func (e *FalseError) Unwrap() error { return e.Err }
 var errNoFallback = fmt.Errorf("no other node can be reached, and this one may not read the upstream: %w", oci.ErrUnavailable)
 
 // AskOwner asks the owner of a name, then its successors, and at last serves the name on this node. It skips the nodes that
-// Lost returns. Each step may take as long as s.Ask and s.Here take. Their errors decide who is next:
+// Lost returns, but asks an impaired one when no other is left. Each step may take as long as s.Ask and s.Here take. Their errors decide who is next:
 //
 //   - nil: the search is over.
 //   - a LostError or FalseError: the next successor.
@@ -180,10 +180,15 @@ func (r *searchRun) nextNode() (id string, without []string) {
 	slices.Sort(without)
 	without = slices.Compact(without)
 	id, r.next = r.next, ""
-	if id == "" {
-		return r.Owner(r.t.parts.Members.View(), without), without
+	if id != "" {
+		return id, remove(without, id)
 	}
-	return id, remove(without, id)
+	view := r.t.parts.Members.View()
+	withoutImpaired := slices.Concat(without, r.t.Impaired())
+	if id := r.Owner(view, withoutImpaired); id != "" {
+		return id, withoutImpaired
+	}
+	return r.Owner(view, without), without
 }
 
 func (r *searchRun) ask(ctx context.Context, id string, without []string) error {

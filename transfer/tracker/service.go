@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // A service answers the tracker's calls of other nodes.
@@ -45,8 +46,15 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 
 	h := s.holding(d)
 	r.Whole = h.Whole
+	r.StandsAside = s.swarms.StandsAside(d)
+	if r.StandsAside {
+		r.Whole, r.Reading, r.Claim = false, false, false
+	}
 	if h.List == nil {
 		return r, nil
+	}
+	if r.StandsAside { // the list still counts: this node's clients and neighbours have pieces of it
+		h.Have = piece.NewBitmap(h.List.Count())
 	}
 	r.Have = h.Have.Bytes()
 	r.List, err = h.List.MarshalBinary()

@@ -54,7 +54,7 @@ func toWire(m member.Member, farm string) *gossippb.Meta {
 	return &gossippb.Meta{
 		Farm: farm, Name: m.Name, Server: m.Server, BootId: m.BootID, Zone: m.Zone, Version: m.Version,
 		State: stateToWire[m.State], Egress: m.Egress, ProtocolMin: m.ProtoMin, ProtocolMax: m.ProtoMax,
-		PeerAddress: m.PeerAddr, PeerAddress6: m.PeerAddr6, Token: m.Token, Revocations: m.Revocations,
+		PeerAddress: m.PeerAddr, PeerAddress6: m.PeerAddr6, Token: m.Token, Revocations: m.Revocations, Impaired: m.Impaired,
 	}
 }
 
@@ -70,7 +70,7 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta, farm string) (member.M
 		Zone: meta.GetZone(), Version: meta.GetVersion(), Egress: meta.GetEgress(),
 		ProtoMin: meta.GetProtocolMin(), ProtoMax: meta.GetProtocolMax(),
 		PeerAddr: meta.GetPeerAddress(), PeerAddr6: meta.GetPeerAddress6(),
-		Token: meta.GetToken(), Revocations: meta.GetRevocations(),
+		Token: meta.GetToken(), Revocations: meta.GetRevocations(), Impaired: meta.GetImpaired(),
 		State: member.Joining, // also for states that only later releases know
 	}
 	for state, wire := range stateToWire {

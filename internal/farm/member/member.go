@@ -54,6 +54,9 @@ type Member struct {
 	GoneSince time.Time `json:"gone_since,omitzero"`
 	// Egress reports whether the node can reach the upstreams.
 	Egress bool `json:"egress"`
+	// Impaired reports that the node's disk hangs, or that its disk or link is slow. It keeps its place in the ring, but gets work
+	// only when no other node can do it.
+	Impaired bool `json:"impaired,omitempty"`
 	// ProtoMin and ProtoMax are the oldest and the newest version of the peer protocol that the node speaks.
 	ProtoMin uint32 `json:"protocol_min"`
 	ProtoMax uint32 `json:"protocol_max"`

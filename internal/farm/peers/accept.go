@@ -35,7 +35,7 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	if s.n.dialer != nil {
 		return s.tlsHandshake(raw)
 	}
-	c := newPlainConn(unwrap(raw), nil)
+	c := newPlainConn(unwrap(raw), &arrivals{total: &s.n.received})
 	isStream, err := readGreeting(c, s.n.opts.Streams != nil)
 	if isStream && err == nil {
 		if err = handOver(raw, &replayConn{c.Conn, c.unread}, s.n.opts.Streams); err == nil {
@@ -58,7 +58,7 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 func (s serverCredentials) tlsHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	ctx, cancel := context.WithTimeout(noContext{}, handshakeTimeout)
 	defer cancel()
-	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw))
+	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw), &arrivals{total: &s.n.received})
 	switch {
 	case err != nil && !sentBytes && errors.Is(err, io.EOF):
 		return nil, nil, io.EOF // a port check: it is not logged

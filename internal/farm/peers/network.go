@@ -39,8 +39,9 @@ type Network struct {
 
 	lost        *recent.Set[string] // ids of nodes that did not answer a probe
 	lostCount   atomic.Int64
-	refusals    refusalLog // incoming connections that were refused
-	tlsFailures refusalLog // outgoing connections whose handshake failed
+	received    atomic.Int64 // bytes
+	refusals    refusalLog   // incoming connections that were refused
+	tlsFailures refusalLog   // outgoing connections whose handshake failed
 
 	mu     sync.Mutex
 	conns  map[string]*Conn // by address
@@ -106,13 +107,17 @@ func (c *Conn) LastData() time.Time { return time.Unix(0, c.arrivals.lastData.Lo
 const minData = 1 << 10
 
 // arrivals records when a connection has brought bytes, in nanoseconds of Unix time. A nil arrivals records nothing.
-type arrivals struct{ lastByte, lastData atomic.Int64 }
+type arrivals struct {
+	lastByte, lastData atomic.Int64
+	total              *atomic.Int64 // bytes of all connections
+}
 
 // note records a read of n bytes.
 func (a *arrivals) note(n int) {
 	if a == nil || n <= 0 {
 		return
 	}
+	a.total.Add(int64(n))
 	now := time.Now().UnixNano()
 	a.lastByte.Store(now)
 	if n >= minData {
@@ -131,7 +136,7 @@ func (n *Network) Conn(address string) (*Conn, error) {
 	if n.closed {
 		return nil, ErrClosed
 	}
-	c := &Conn{swarmStreams: make(chan struct{}, maxSwarmStreams)}
+	c := &Conn{arrivals: arrivals{total: &n.received}, swarmStreams: make(chan struct{}, maxSwarmStreams)}
 	var err error
 	c.ClientConn, err = grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(n.credentials(address, c)),
@@ -203,6 +208,9 @@ func (n *Network) Close() {
 	n.mu.Unlock()
 	n.CloseUnused(func(string) bool { return false })
 }
+
+// Received returns the bytes that have arrived on all connections since the start, also those of unfinished messages.
+func (n *Network) Received() int64 { return n.received.Load() }
 
 // Stats are totals since the start of the node.
 type Stats struct {

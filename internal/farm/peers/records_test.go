@@ -227,7 +227,7 @@ func TestABufferIsTakenOnlyWhenBytesHaveArrived(t *testing.T) {
 		if err != nil {
 			return
 		}
-		secured, _, _, err := memberDialer(t, a, "there").server(t.Context(), c)
+		secured, _, _, err := memberDialer(t, a, "there").server(t.Context(), c, nil)
 		if err != nil {
 			t.Error(err)
 		}

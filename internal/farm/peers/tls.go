@@ -58,8 +58,8 @@ func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol 
 
 // server does the handshake of an incoming connection. It returns the protocol that the peer asked for. sentBytes reports
 // whether the peer has sent anything at all.
-func (d *tlsDialer) server(ctx context.Context, raw net.Conn) (c *tlsConn, protocol string, sentBytes bool, err error) {
-	records := newRecordConn(raw, d.buffers, nil)
+func (d *tlsDialer) server(ctx context.Context, raw net.Conn, a *arrivals) (c *tlsConn, protocol string, sentBytes bool, err error) {
+	records := newRecordConn(raw, d.buffers, a)
 	secured, peer, protocol, err := d.secure.Server(ctx, records)
 	if err != nil {
 		return nil, "", records.gotBytes, err

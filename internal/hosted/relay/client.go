@@ -114,7 +114,7 @@ func (c *Client) candidates(only string) []member.Member {
 	last, _ := c.last.Load().(string)
 	rank := func(m member.Member) int {
 		switch {
-		case m.State != member.Active:
+		case m.State != member.Active || m.Impaired:
 			return 3
 		case m.ID == last:
 			return 0

@@ -22,7 +22,7 @@ const (
 //
 // It does nothing when there are more servers than Config.Copies: the placement then depends on the digest, which comes last.
 func (r *Replicator) Forward(ctx context.Context, upload string) {
-	usable := filter(r.roster.servers(), (*server).isUsable)
+	usable := filter(r.roster.servers(), (*server).takesPushes)
 	if len(usable) > r.cfg.Copies {
 		return
 	}

@@ -43,8 +43,8 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 		required = r.cfg.MinCopies
 	}
 	// A server that seems to be missing may be back, so it is still tried when the others are not enough.
-	spare := filter(servers, func(s *server) bool { return !s.isUsable() })
-	candidates := append(rank(keyOf(d), filter(servers, (*server).isUsable)), spare...)
+	spare := filter(servers, func(s *server) bool { return !s.takesPushes() })
+	candidates := append(rank(keyOf(d), filter(servers, (*server).takesPushes)), spare...)
 	if err := r.spread(ctx, d, upload, candidates, required); err != nil {
 		return fmt.Errorf("replicate %s: %w", d, err)
 	}
@@ -98,7 +98,7 @@ func (r *Replicator) spread(ctx context.Context, d oci.Digest, upload string, ca
 
 // isNeeded reports whether a server should get a blob that so many others have or are getting.
 func (r *Replicator) isNeeded(s *server, others, required int) bool {
-	if s.isUsable() {
+	if s.takesPushes() {
 		return others < r.cfg.Copies
 	}
 	return others < required

@@ -32,6 +32,9 @@ func (s *server) isLeaving() bool { return s.State == member.Draining || s.State
 // isUsable reports whether the server should get replicas, and whether those that it has count.
 func (s *server) isUsable() bool { return s.isLive() && !s.isLeaving() }
 
+// takesPushes reports whether a push should wait for the server. An impaired one fetches its replicas later.
+func (s *server) takesPushes() bool { return s.isUsable() && !s.Impaired }
+
 func (s *server) has(blob key) bool {
 	_, found := slices.BinarySearch(s.inventory.keys, blob)
 	return found

@@ -1,0 +1,63 @@
+package testfarm_test
+
+import (
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/baddisk"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// The host whose disk hangs owns blobs and tags, keeps replicas, and leads the catalog (P3).
+func TestAFarmWorksAroundADiskThatHangs(t *testing.T) {
+	t.Parallel()
+	disks := make([]baddisk.Disk, 4)
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Agents: 1, Change: func(i int, c *node.Config) {
+		c.Store.Syscalls, c.Store.HangTimeout = &disks[i], time.Second
+		c.Catalog.BeforeSync = func() error { return disks[i].Sync(nil) }
+		c.Catalog.Heartbeat, c.Catalog.Lease = 2*time.Second, 2*time.Second
+	}})
+	bad := f.Nodes[0].Leader()
+	disk := &disks[slices.Index(f.Nodes, bad)]
+	t.Cleanup(disk.Repair)
+	disk.Freeze()
+
+	for seed, owned := uint64(7300), 0; owned < 2; seed++ {
+		app := image(t, f, seed, "library/app", "1", 2*mib)
+		layer, err := oci.ParseDigest(app.Layers[0].Digest.String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		if f.Owner(layer) == bad {
+			owned++
+		}
+		for _, n := range f.Others(bad) {
+			if err := pullImageOnce(t.Context(), n, "library/app", app.Digest.String()); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	pullAt(t, "library/app", put(t, f, 7400, 3*mib, "library/app"), bad)
+	if r := hostedAt(t, bad, "team/app").do(http.MethodPost, "/blobs/uploads/", nil); !strings.Contains(string(r.Body), "disk") {
+		t.Errorf("POST of an upload at the bad host = %d %s; want an error about its disk", r.Status, r.Body)
+	}
+	hostedAt(t, f.Agents()[0], "team/app").pushImage("1", 7401, mib)
+
+	namesDisk := func() bool {
+		s, err := f.Agents()[0].Admin().Status(t.Context(), 0)
+		return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
+			return w.Member == bad.ID() && w.Degrades && strings.Contains(w.Text, "hangs")
+		})
+	}
+	if !namesDisk() {
+		t.Error("the status does not name the host and its disk")
+	}
+	disk.Repair()
+	f.Eventually("a status without the disk", func() bool { return !namesDisk() })
+}
