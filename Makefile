@@ -43,6 +43,10 @@ day: tools ## start, replace, lose, steal and upgrade hosts while they pull and 
 	$(GO) test -count=1 -timeout 30m -v ./test/fleet -day
 	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
 
+.PHONY: chaos
+chaos: ## pull while one host at a time is slow, stalled, restarted or out of disk; SEEDS=200 FIRST=1
+	$(GO) test -count=1 -timeout 2h -parallel 8 ./test/chaos -seeds $(or $(SEEDS),200) -first $(or $(FIRST),1)
+
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
 cross: ## compile everything for linux/arm64 and darwin/arm64

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // blob answers GET and HEAD of a blob, including range requests and status 304. If it returns an
@@ -104,9 +105,10 @@ func (h *Handler) awaitFirstByte(ctx context.Context, s *blobWriter, b mirror.Bl
 	return err
 }
 
-// contextError returns the cause of ctx if that has ended, and err otherwise.
+// contextError returns the cause of ctx if that has ended, unless err names the party at fault.
 func contextError(ctx context.Context, err error) error {
-	if cause := context.Cause(ctx); cause != nil {
+	_, namesCulprit := errors.AsType[oci.FarmError](err)
+	if cause := context.Cause(ctx); cause != nil && !namesCulprit {
 		return cause
 	}
 	return err

@@ -76,7 +76,7 @@ func responseFor(err error, k kind) *errorResponse {
 	}
 	for _, row := range errorTable {
 		if errors.Is(err, row.is) {
-			return row.answer
+			return row.answer.withCulprit(err)
 		}
 	}
 	if errors.Is(err, oci.ErrNotFound) {
@@ -129,6 +129,17 @@ var errorTable = []struct {
 
 // unavailable has no Retry-After, because some clients would wait for it instead of going to the upstream.
 var unavailable = &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "the upstream cannot be reached now"}
+
+// withCulprit returns f with the party at fault in the message, if f is unavailable and that party is no upstream.
+func (f *errorResponse) withCulprit(err error) *errorResponse {
+	fault, inFarm := errors.AsType[oci.FarmError](err)
+	if f != unavailable || !inFarm {
+		return f
+	}
+	named := *f
+	named.message = fault.Error()
+	return &named
+}
 
 // withUpstream returns f with the upstream's name in the message, if f is unavailable and the name is known.
 func (f *errorResponse) withUpstream(upstream string) *errorResponse {

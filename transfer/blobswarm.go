@@ -54,7 +54,7 @@ var (
 	// errAbandoned ends a fetch that nobody waits for any more.
 	errAbandoned = errors.New("nobody waits for the blob any more")
 	// errEnded is what a client gets when its fetch was ended by this node.
-	errEnded = fmt.Errorf("the fetch was ended: %w", oci.ErrUnavailable)
+	errEnded = oci.FarmError("this node has ended the download")
 )
 
 // newBlobSwarm returns the swarm of a blob, which only serves other nodes until want is called. It does nothing before run is

@@ -91,7 +91,7 @@ func (c *content) close() {
 }
 
 // errOtherList says that the pieces of the blob belong to another piece list now. A reader has to start again.
-var errOtherList = fmt.Errorf("the blob has another piece list now: %w", oci.ErrUnavailable)
+var errOtherList = oci.FarmError("the farm has started the download again")
 
 // readPiece returns piece i of list in a buffer that the caller recycles. The error is errOtherList when the blob has another
 // list now.

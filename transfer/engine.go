@@ -60,7 +60,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Engine, error) {
 }
 
 // ErrStopped says that the node does not run. A client should use another source.
-var ErrStopped = fmt.Errorf("node does not run: %w", oci.ErrUnavailable)
+var ErrStopped = oci.FarmError("this node is stopping")
 
 // closeUnusedEvery is how often connections to nodes that have left are closed.
 const closeUnusedEvery = 10 * time.Second

@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -321,7 +323,7 @@ func (s *blobSwarm) await(ctx context.Context, step <-chan struct{}) error {
 	case <-step:
 		return nil
 	case <-ctx.Done():
-		return context.Cause(ctx)
+		return s.explain(ctx, context.Cause(ctx))
 	case <-s.ended:
 	}
 	select {
@@ -335,12 +337,40 @@ func (s *blobSwarm) await(ctx context.Context, step <-chan struct{}) error {
 	return fmt.Errorf("fetch of %s ended: %w", s.digest, oci.ErrUnavailable)
 }
 
-// explain converts an error of the swarm into one for the client: errors that are only about this node or the network become
-// oci.ErrUnavailable. When a reader only knows that its partial blob is gone, it gets the reason. The error of a client that
-// has left itself stays as it is.
-func (s *blobSwarm) explain(ctx context.Context, err error) error {
-	if err == nil || ctx.Err() != nil {
+var errBrokenOff = oci.FarmError("the download broke off inside the farm")
+
+func silentError(m member.Member) error {
+	return oci.FarmError("the node " + m.Label() + " sends nothing")
+}
+
+// withCulprit adds an oci.FarmError to the error of a wait that was given up because the blob does not move. It adds none when the
+// blob waits for the upstream, or when the client has left.
+func (s *blobSwarm) withCulprit(ctx context.Context, err error) error {
+	if !errors.Is(context.Cause(ctx), oci.ErrUnavailable) {
 		return err
+	}
+	if s.e.store.Hangs() {
+		return fmt.Errorf("%w: %w", oci.FarmError("the disk of this host hangs"), err)
+	}
+	owner, isRegistered := s.e.members.Lookup(s.route.owner())
+	x := s.current()
+	upstreamIsDone := x != nil && x.list.Known() == x.list.Count()
+	upstreamIsAsked := time.Since(s.meter().Report().Open) < 4*heartbeat
+	if !isRegistered || (upstreamIsAsked && !upstreamIsDone) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", silentError(owner), err)
+}
+
+// explain converts an error of the swarm into one for the client: errors that are only about this node or the network become
+// oci.ErrUnavailable. When a reader only knows that its partial blob is gone, it gets the reason. When ctx has ended, see
+// withCulprit.
+func (s *blobSwarm) explain(ctx context.Context, err error) error {
+	if err == nil {
+		return nil
+	}
+	if ctx.Err() != nil {
+		return s.withCulprit(ctx, err)
 	}
 	isGone := func(err error) bool {
 		return errors.Is(err, blobstore.ErrDropped) || errors.Is(err, blobstore.ErrClosed)
@@ -358,7 +388,7 @@ func (s *blobSwarm) explain(ctx context.Context, err error) error {
 	_, retry := errors.AsType[*tracker.RetryError](err)
 	switch {
 	case isGone(err), lost, moved, retry, errors.Is(err, errAbandoned), errors.Is(err, ErrStopped):
-		return fmt.Errorf("fetch %s: %w: %w", s.digest, oci.ErrUnavailable, err)
+		return fmt.Errorf("fetch %s: %w: %w", s.digest, errBrokenOff, err)
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("fetch %s: %w: %v", s.digest, oci.ErrUnavailable, err) //nolint:errorlint // the fetch's context, not the client's
 	}

@@ -123,7 +123,7 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 			cancel()
 			<-ended // a late list of this owner must not replace that of the next one
 			c.s.e.blocklist.addOwner(c.s.digest, c.owner.ID)
-			return fmt.Errorf("no piece of %s for %v from the swarm of %s: %w", c.s.digest, maxIdle, c.owner.ID, oci.ErrUnavailable)
+			return silentError(c.owner)
 		}
 		// When a Send fails, the stream has ended, and receive returns why.
 		if !toldWanted && c.s.wanted.Load() {
@@ -172,7 +172,7 @@ func (c *ownerCall) receive(ctx context.Context) error {
 			return c.ended(ctx, err)
 		case id := <-c.s.route.leave:
 			if id == c.owner.ID {
-				return fmt.Errorf("%s sends pieces that do not match: %w", id, oci.ErrUnavailable)
+				return oci.FarmError("the node " + c.owner.Label() + " sends pieces that do not match")
 			}
 		case <-silence.C:
 			if !c.isAlive(ctx) {

@@ -57,7 +57,7 @@ func newUpstreamReader(s *blobSwarm) *upstreamReader {
 }
 
 // errNobody says that no member has a hosted blob, which has no upstream.
-var errNobody = fmt.Errorf("no member that answers has the blob: %w", oci.ErrUnavailable)
+var errNobody = oci.FarmError("no node that answers has the blob")
 
 // gapCheck is how often the reader looks whether it must read pieces that other nodes were expected to send.
 const gapCheck = 250 * time.Millisecond

@@ -110,7 +110,7 @@ func (m *Mirror) answerHosted(ctx context.Context, s subject) (tracker.Answer, e
 	}
 	raw, ok := m.owners.AskHolders(ctx, d, true)
 	if !ok {
-		return tracker.Answer{}, fmt.Errorf("no node that can be reached has hosted manifest %s: %w", d, oci.ErrUnavailable)
+		return tracker.Answer{}, oci.FarmError("no node that answers has the manifest " + d.String())
 	}
 	// The digest does not prove the type of a manifest without the field mediaType. Without the catalog, the other fields must do.
 	pushedAs, _ := m.hosted.ResolveManifest(ctx, s.repo, d)

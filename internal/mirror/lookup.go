@@ -118,7 +118,7 @@ func (m *Mirror) oldLink(s subject, r rights) (answer, bool) {
 }
 
 var (
-	errNoEgress = fmt.Errorf("no server can ask the upstream, and this host has no access to it: %w", oci.ErrUnavailable)
+	errNoEgress = oci.FarmError("no server can ask the upstream, and this host has no access to it")
 	errSlow     = fmt.Errorf("no answer from the upstream yet: %w", oci.ErrUnavailable)
 	errOutdated = fmt.Errorf("the upstream gives the server no answer: %w", oci.ErrUnavailable)
 )

@@ -47,6 +47,14 @@ var (
 	ErrTooLarge = errors.New("too large")
 )
 
+// A FarmError is an ErrUnavailable for which no upstream is at fault. Its text names the party that is, and clients may see it.
+type FarmError string
+
+func (e FarmError) Error() string { return string(e) }
+
+// Unwrap returns ErrUnavailable.
+func (FarmError) Unwrap() error { return ErrUnavailable }
+
 // TooManyRequestsError means that the upstream's request limit is reached.
 type TooManyRequestsError struct {
 	RetryAfter time.Duration // wait that the upstream asks for; 0: none

@@ -358,6 +358,7 @@ type Error struct {
 	Code          Error_Code             `protobuf:"varint,1,opt,name=code,proto3,enum=pullonce.peers.Error_Code" json:"code,omitempty"`
 	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	RetryAfterMs  int64                  `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	InFarm        bool                   `protobuf:"varint,4,opt,name=in_farm,json=inFarm,proto3" json:"in_farm,omitempty"` // with CODE_UNAVAILABLE: no upstream is at fault, and the text says who is
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -411,6 +412,13 @@ func (x *Error) GetRetryAfterMs() int64 {
 		return x.RetryAfterMs
 	}
 	return 0
+}
+
+func (x *Error) GetInFarm() bool {
+	if x != nil {
+		return x.InFarm
+	}
+	return false
 }
 
 // PullsRequest is a Query of package pulls.
@@ -525,11 +533,12 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\areached\x18\x01 \x01(\bR\areached\"\x0f\n" +
 	"\rStatusRequest\"!\n" +
 	"\vStatusReply\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\fR\x04json\"\xed\x02\n" +
+	"\x04json\x18\x01 \x01(\fR\x04json\"\x86\x03\n" +
 	"\x05Error\x12.\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x1a.pullonce.peers.Error.CodeR\x04code\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\x03R\fretryAfterMs\"\xf9\x01\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\x03R\fretryAfterMs\x12\x17\n" +
+	"\ain_farm\x18\x04 \x01(\bR\x06inFarm\"\xf9\x01\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eCODE_NOT_FOUND\x10\x01\x12\x15\n" +

@@ -3,6 +3,7 @@ package slow
 import (
 	"fmt"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -102,6 +103,9 @@ func TestAClientWaitsForASilentUpstreamOnlyUntilItsTimeout(t *testing.T) {
 					r, err := h.ask(http.MethodGet, path, "")
 					if err == nil && (r.status != http.StatusServiceUnavailable || r.headers != want) {
 						return fmt.Errorf("GET %s: status %d after %v; want 503 after %v", path, r.status, r.headers, want)
+					}
+					if err == nil && !strings.Contains(string(r.body), "docker.io") {
+						return fmt.Errorf("GET %s: %s; want that the upstream is at fault", path, r.body)
 					}
 					return err
 				})

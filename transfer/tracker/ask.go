@@ -75,7 +75,7 @@ func (t *Tracker) askServer(ctx context.Context, m member.Member, q Question) (A
 			return Answer{}, &LostError{m.ID, err}
 		}
 	}
-	return Answer{}, fmt.Errorf("ask %s: %w: %w", m.ID, oci.ErrUnavailable, err)
+	return Answer{}, fmt.Errorf("%w: %w", oci.FarmError("the server "+m.Label()+" does not answer"), err)
 }
 
 // checkedAnswer decodes the reply to q, and checks a manifest against its digest (P2).

@@ -98,7 +98,7 @@ type FalseError struct {
 func (e *FalseError) Error() string { return fmt.Sprintf("sent by %s: %v", e.Node, e.Err) }
 func (e *FalseError) Unwrap() error { return e.Err }
 
-var errNoFallback = fmt.Errorf("no other node can be reached, and this one may not read the upstream: %w", oci.ErrUnavailable)
+var errNoFallback = oci.FarmError("no other node can be reached, and this one may not read the upstream")
 
 // AskOwner asks the owner of a name, then its successors, and at last serves the name on this node. It skips the nodes that
 // Lost returns, but asks an impaired one when no other is left. Each step may take as long as s.Ask and s.Here take. Their errors decide who is next:

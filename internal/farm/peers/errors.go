@@ -38,6 +38,10 @@ func EncodeError(err error) *peerspb.Error {
 		e.Code = peerspb.Error_CODE_MISMATCH
 		return e
 	}
+	if fault, ok := errors.AsType[oci.FarmError](err); ok {
+		e.InFarm, e.Text = true, fault.Error()
+		return e
+	}
 	for _, c := range errorCodes {
 		if errors.Is(err, c.err) {
 			e.Code = c.code
@@ -55,6 +59,9 @@ func DecodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 		return &oci.TooManyRequestsError{RetryAfter: time.Duration(e.GetRetryAfterMs()) * time.Millisecond}
 	case peerspb.Error_CODE_MISMATCH:
 		return &oci.MismatchError{Digest: d, Piece: -1}
+	}
+	if e.GetInFarm() {
+		return oci.FarmError(fmt.Sprintf("node %s says %.200q", peer, e.GetText()))
 	}
 	for _, c := range errorCodes {
 		if c.code == e.GetCode() {

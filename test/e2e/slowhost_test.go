@@ -1,0 +1,67 @@
+package e2e
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+// The owner of a layer has a link of 5 Mbit/s. The engines on the other hosts get most of the layer without it (P3).
+func TestEnginesDoNotWaitForASlowOwner(t *testing.T) {
+	t.Parallel()
+	const size = 32 * mib
+	w := newWorld(t, "dockerd", "docker", "tc")
+	hosts := w.hosts(t, "h", 3)
+	w.nodes(t, hosts, "")
+	image := w.image(t, w.hub, "library/app", "1", images.Spec{Layers: images.RandomLayers(77, size)})
+	slow := w.ownerOf(t, hosts, image.Layers[0].Digest)
+	if err := hosts[slow].Shape(w.ctx, netfarm.Link{Rate: 5e6}); err != nil {
+		t.Fatal(err)
+	}
+	others := slices.Delete(slices.Clone(hosts), slow, slow+1)
+	onAll(t, w.dockerds(t, others), func(_ int, d *netfarm.Docker) error { return d.Pull(w.ctx, "app:1") })
+
+	s := w.nodeStatus(t, hosts[slow])
+	if s.Upstream.BytesReceived >= size || !strings.Contains(strings.Join(s.Alarms, "\n"), "this host is slow") {
+		t.Errorf("the slow owner has read %d of %d bytes, and has the alarms %q; want a part, and its link", s.Upstream.BytesReceived, size, s.Alarms)
+	}
+	if got := w.hub.Stats().BlobBytes; got >= 2*size {
+		t.Errorf("the upstream sent %d bytes; want less than two copies of %d", got, size)
+	}
+}
+
+func (w *world) nodeStatus(t *testing.T, h *netfarm.Host) adminapi.NodeStatus {
+	t.Helper()
+	admin, err := h.Admin()
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, err := admin.Node(w.ctx, testLimit)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+// ownerOf returns the index of the host that owns a blob.
+func (w *world) ownerOf(t *testing.T, hosts []*netfarm.Host, blob fmt.Stringer) int {
+	t.Helper()
+	d, err := oci.ParseDigest(blob.String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	var members []member.Member
+	for _, h := range hosts {
+		members = append(members, member.Member{ID: w.nodeStatus(t, h).ID, Egress: true})
+	}
+	owner := ring.NewBuilder(w.nodeStatus(t, hosts[0]).Ring.Partitions).Update(members).Owner(d)
+	return slices.IndexFunc(members, func(m member.Member) bool { return m.ID == owner })
+}
