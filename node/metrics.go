@@ -73,7 +73,7 @@ func transferCollector(e *transfer.Engine) prometheus.Collector {
 		{"p2pd_transfer_duplicate_pieces_total", "Pieces that arrived twice.", false, func(s transfer.Stats) float64 { return float64(s.Duplicates) }},
 		{"p2pd_transfer_mismatched_pieces_total", "Pieces of peers that did not match their list.", false, func(s transfer.Stats) float64 { return float64(s.Mismatches) }},
 		{"p2pd_transfer_false_lists_total", "Piece lists that did not lead to the digest.", false, func(s transfer.Stats) float64 { return float64(s.FalseLists) }},
-		{"p2pd_transfer_takeover_fetches_total", "Fetches taken over from a lost owner.", false, func(s transfer.Stats) float64 { return float64(s.Takeovers) }},
+		{"p2pd_transfer_takeover_fetches_total", "Fetches taken over from a lost or impaired owner.", false, func(s transfer.Stats) float64 { return float64(s.Takeovers) }},
 		{"p2pd_transfer_fallback_fetches_total", "Fetches from the upstream because no owner could be asked.", false, func(s transfer.Stats) float64 { return float64(s.Fallbacks) }},
 		{"p2pd_transfer_gone_pieces_total", "Pieces read from the upstream again, because no node could store them.", false, func(s transfer.Stats) float64 { return float64(s.GonePieces) }},
 		{"p2pd_transfer_lost_peers_total", "Times that a node could not be reached.", false, func(s transfer.Stats) float64 { return float64(s.Lost) }},
