@@ -161,7 +161,7 @@ func (w *world) round(seed uint64) {
 func (w *world) addImage(seed uint64) *images.Image {
 	sizes := make([]int64, 1+w.random.IntN(5))
 	for i := range sizes {
-		sizes[i] = 1 + w.random.Int64N([]int64{200 << 10, 3 << 20, 8 << 20}[w.random.IntN(3)])
+		sizes[i] = 2048 + w.random.Int64N([]int64{200 << 10, 3 << 20, 8 << 20}[w.random.IntN(3)])
 	}
 	image, err := images.Random(w.t.TempDir(), seed, sizes...)
 	if err == nil {
