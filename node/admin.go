@@ -39,7 +39,7 @@ func (n *Node) openAdmin() error {
 		return err
 	}
 	cfg.Token = token
-	cfg.Audit = &adminapi.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile)}
+	cfg.Audit = &adminapi.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
 	pages := dashboard.New(dashboard.Parts{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
 	add := func(l net.Listener, cfg adminapi.Config) {
 		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})

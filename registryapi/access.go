@@ -216,8 +216,11 @@ func withoutCredential(r *http.Request) *http.Request {
 	return r.WithContext(mirror.WithRequest(r.Context(), c))
 }
 
-// challengeFor returns the challenge that may be sent to the client, or "". A client that uses the farm's own name may get any.
+// challengeFor returns the challenge that may be sent to the client, or "". A client that uses the farm's own name may get any, but that of a stranger.
 func (h *Handler) challengeFor(w *response, r *http.Request, challenge string) string {
+	if w.challenges == noChallenge {
+		return ""
+	}
 	if w.challenges == anyChallenge || h.usesFarmName(r) {
 		return challenge
 	}

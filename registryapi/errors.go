@@ -122,6 +122,7 @@ var errorTable = []struct {
 	// 404 instead of 5xx: the client goes to the upstream at once and does not retry here.
 	{oci.ErrUnsupported, &errorResponse{status: http.StatusNotFound, code: codeUnsupported, message: "not served by this mirror"}},
 	{catalog.ErrNoQuorum, noQuorum},
+	{errNoFirstByte, silent},
 	{oci.ErrUnavailable, unavailable},
 	{context.DeadlineExceeded, unavailable},
 	{context.Canceled, unavailable},
@@ -130,10 +131,12 @@ var errorTable = []struct {
 // unavailable has no Retry-After, because some clients would wait for it instead of going to the upstream.
 var unavailable = &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "the upstream cannot be reached now"}
 
-// withCulprit returns f with the party at fault in the message, if f is unavailable and that party is no upstream.
+var silent = &errorResponse{status: http.StatusServiceUnavailable, code: codeUnavailable, message: "the upstream has sent nothing in time"}
+
+// withCulprit returns f with the party at fault in the message, if f blames the upstream and that party is no upstream.
 func (f *errorResponse) withCulprit(err error) *errorResponse {
 	fault, inFarm := errors.AsType[oci.FarmError](err)
-	if f != unavailable || !inFarm {
+	if !f.blamesUpstream() || !inFarm {
 		return f
 	}
 	named := *f
@@ -141,13 +144,15 @@ func (f *errorResponse) withCulprit(err error) *errorResponse {
 	return &named
 }
 
-// withUpstream returns f with the upstream's name in the message, if f is unavailable and the name is known.
+func (f *errorResponse) blamesUpstream() bool { return f == unavailable || f == silent }
+
+// withUpstream returns f with the upstream's name in the message, if f blames it and the name is known.
 func (f *errorResponse) withUpstream(upstream string) *errorResponse {
-	if f != unavailable || upstream == "" {
+	if !f.blamesUpstream() || upstream == "" {
 		return f
 	}
 	named := *f
-	named.message = upstream + " cannot be reached now"
+	named.message = strings.Replace(f.message, "the upstream", upstream, 1)
 	return &named
 }
 

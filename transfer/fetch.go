@@ -22,10 +22,7 @@ import (
 // credential of one client, it tries those of the next.
 func (s *blobSwarm) fetch(ctx context.Context) error {
 	for {
-		err := s.fetchForReader(ctx)
-		if err != nil && ctx.Err() == nil {
-			err = s.fetchFromImpaired(ctx, err)
-		}
+		err := s.fetchOrLastResort(ctx)
 		if !isRepositoryError(err) || !s.nextReader() {
 			return err
 		}
@@ -128,7 +125,7 @@ func (s *blobSwarm) fetchHere(ctx context.Context, without []string, final bool)
 func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, passed []string) (ahead string, err error) {
 	self := s.e.cfg.Self.ID
 	isLastResort := q.Final || slices.Contains(q.Without, self) // the search has come back to this node
-	if !isLastResort && s.e.StandsAside(s.digest) {
+	if !isLastResort && s.e.StandsAside() {
 		return "", standAside(self)
 	}
 	q.HasPieces = s.current() != nil

@@ -3,6 +3,7 @@ package transfer
 import (
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,6 +21,7 @@ const (
 )
 
 // health finds out whether this node is impaired: its disk hangs, or its disk or link is much slower than that of another node.
+// The only node with egress is never impaired.
 // Only this node can tell its own slowness from that of an upstream, so it judges itself. impaired.go has what follows from that.
 type health struct {
 	r                   *resources
@@ -92,21 +94,23 @@ func (h *health) receiveRate() int64 {
 	return int64(h.fastest)
 }
 
-// compare marks this node as slow if another node, which waits for it, can receive slowFactor times as fast. theirs is in bytes
-// a second.
-func (h *health) compare(theirs int64) {
+// compare marks this node as slow if a peer, which waits for it, can receive slowFactor times as fast. theirs is in bytes a second.
+func (h *health) compare(peer string, theirs int64) {
 	minBusy := h.r.peers.Latency.Extend(h.r.cfg.SlowAfter)
-	for what, m := range map[string]*speedometer{"link receives": h.receive, "link sends": h.send, "disk writes": h.disk} {
-		mine, ok := m.slowRate(minBusy)
+	check := func(what string, m *speedometer, witness string) {
+		mine, ok := m.slowRate(minBusy, witness)
 		if ok && slowFactor*mine <= float64(theirs) {
 			h.markSlow(fmt.Sprintf("its %s only %s/s, while another host takes %s/s", what, humanize.IBytes(uint64(mine)), humanize.IBytes(uint64(theirs))))
 		}
 	}
+	check("link receives", h.receive, peer)
+	check("link sends", h.send, peer)
+	check("disk writes", h.disk, "")
 }
 
 func (h *health) markSlow(what string) {
 	if h.slowness() == "" {
-		h.r.log.Warn("this node is slow, so other nodes do its work", slog.String("reason", what))
+		h.r.log.Warn("this node is slow", slog.String("reason", what))
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -123,9 +127,21 @@ func (h *health) slowness() string {
 	return h.slow
 }
 
+// isReplaceable reports whether another node can do this one's work. Of nodes that are all bad, the one with the lowest id goes on.
+func (h *health) isReplaceable() bool {
+	self, _ := h.r.members.View().Member(h.r.cfg.Self.ID)
+	lost := h.r.peers.Lost()
+	return slices.ContainsFunc(h.r.members.Others(), func(m member.Member) bool {
+		reachesAsMuch := m.Egress || !self.Egress
+		goesOn := !m.Impaired || m.ID < h.r.cfg.Self.ID
+		return reachesAsMuch && goesOn && !slices.Contains(lost, m.ID)
+	})
+}
+
 // isImpaired also sees to it that the farm learns of a change.
 func (h *health) isImpaired() bool {
-	impaired := h.r.store.Hangs() || h.slowness() != ""
+	isBad := h.r.store.Hangs() || h.slowness() != ""
+	impaired := isBad && h.isReplaceable()
 	if impaired != h.announced.Load() {
 		select {
 		case h.changed <- struct{}{}:

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"sync"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/sleep"
@@ -27,25 +29,20 @@ func standAside(node string) error {
 	return fmt.Errorf("%w: %w", errStandsAside, &tracker.MovedError{Node: node})
 }
 
-// Slowness returns a sentence for operators while this node is so slow that others do its work, and "" otherwise.
+// Slowness returns a sentence for operators while this node is slow, and "" otherwise.
 func (e *Engine) Slowness() string {
 	if what := e.health.slowness(); what != "" {
-		return "this host is slow, and other nodes do its work: " + what
+		return "this host is slow: " + what
 	}
 	return ""
 }
 
-// StandsAside reports whether this node is impaired, and another one can own the blob.
-func (e *Engine) StandsAside(d oci.Digest) bool {
-	if !e.health.isImpaired() {
-		return false
-	}
-	return tracker.Owner(e.members.View(), d.String(), append(e.tracker.Lost(), e.cfg.Self.ID)) != ""
-}
+// StandsAside reports whether this node is impaired.
+func (e *Engine) StandsAside() bool { return e.health.isImpaired() }
 
 // refuses reports whether this node stands aside for the node that has sent q.
 func (e *Engine) refuses(d oci.Digest, q *transferpb.RegisterRequest) bool {
-	if !e.StandsAside(d) {
+	if !e.StandsAside() {
 		return false
 	}
 	_, err := e.store.Stat(d)
@@ -54,7 +51,7 @@ func (e *Engine) refuses(d oci.Digest, q *transferpb.RegisterRequest) bool {
 
 // awaitStandAside blocks until this node stands aside, or ctx ends. It reports whether the former has happened.
 func (s *blobSwarm) awaitStandAside(ctx context.Context) bool {
-	for !s.e.StandsAside(s.digest) {
+	for !s.e.StandsAside() {
 		if sleep.For(ctx, ownerCheck) != nil {
 			return false
 		}
@@ -62,21 +59,37 @@ func (s *blobSwarm) awaitStandAside(ctx context.Context) bool {
 	return true
 }
 
-// fetchFromImpaired gets the blob from an impaired node, after the search has failed with cause. It returns cause
-// when none of them has the whole blob.
-func (s *blobSwarm) fetchFromImpaired(ctx context.Context, cause error) error {
-	for _, id := range s.e.tracker.Impaired() {
-		m, ok := s.e.members.Lookup(id)
-		if !ok {
-			continue
+// lastResortAfter is how long the upstream may send nothing before an impaired holder is preferred.
+const lastResortAfter = 5 * time.Second
+
+var errUpstreamSilent = fmt.Errorf("the upstream sends nothing: %w", oci.ErrUnavailable)
+
+// fetchOrLastResort is fetchForReader. When that fails, or the upstream sends nothing, it gets the blob from an impaired holder.
+func (s *blobSwarm) fetchOrLastResort(ctx context.Context) error {
+	search, cancel := context.WithCancelCause(ctx)
+	var watch sync.WaitGroup
+	watch.Go(func() {
+		for sleep.For(search, lastResortAfter) == nil {
+			isSilent := s.reading.isActive() && time.Since(s.meter().Report().Moved) >= lastResortAfter
+			if isSilent && len(s.e.tracker.LastResorts(search, s.digest)) > 0 {
+				cancel(errUpstreamSilent)
+			}
 		}
-		s.log.Info("no other source is left, so an impaired node is asked", slog.String("peer", id), slog.Any("error", cause))
+	})
+	err := s.fetchForReader(search)
+	cancel(nil)
+	watch.Wait()
+	if err == nil || ctx.Err() != nil {
+		return err
+	}
+	for _, m := range s.e.tracker.LastResorts(ctx, s.digest) {
+		s.log.Info("no other source is left, so an impaired node is asked", slog.String("peer", m.ID), slog.Any("error", err))
 		_ = (&ownerCall{s: s, owner: m, lastResort: true}).register(ctx, nil, "")
 		if s.isWhole() {
 			return nil
 		}
 	}
-	return cause
+	return err
 }
 
 // isImpaired reports whether gossip says so of another node.
@@ -90,7 +103,7 @@ func (r *registration) checkHealth() error {
 	if r.x != nil && r.e.isImpaired(r.neighbour.node.ID) {
 		r.x.stopPushes(r.neighbour)
 	}
-	r.e.health.compare(r.receiveRate.Load())
+	r.e.health.compare(r.first.GetNode().GetId(), r.receiveRate.Load())
 	if r.e.refuses(r.swarm.digest, r.first) {
 		return errStandsAside
 	}

@@ -66,7 +66,8 @@ func (x *exchange) noteWaiting() {
 	x.meter().Add(progress.Report{Moved: x.start.Add(x.credit.from)})
 
 	needsPieces := !x.role.passive && !x.role.source && len(x.requests) == 0
-	if needsPieces && x.requestable(x.list.PieceSize()) == 0 { // other blobs use the whole budget
+	othersUseBudget := x.requestable(x.list.PieceSize()) == 0
+	if needsPieces && othersUseBudget && !x.resources.store.Hangs() {
 		x.meter().Note()
 	}
 }

@@ -84,10 +84,13 @@ func (e *Engine) Block(ctx context.Context, w Want, size, off, n int64) (data []
 			return err
 		},
 	})
-	if err != nil {
-		return nil, from, err
+	if err == nil {
+		return data, from, nil
 	}
-	return data, from, nil
+	if !errors.Is(err, ErrSwarm) && len(e.tracker.LastResorts(ctx, w.Digest)) > 0 {
+		return nil, from, ErrSwarm
+	}
+	return nil, from, err
 }
 
 // isBlock reports whether a blob of size bytes has a block of n bytes at off, as Block describes.
@@ -191,7 +194,7 @@ func (e *Engine) answerRange(ctx context.Context, q *transferpb.RangeRequest) (*
 	if err != nil || q.GetNode() == "" || !isBlock(q.GetSize(), off, n) {
 		return reply, nil
 	}
-	if e.StandsAside(d) {
+	if e.StandsAside() {
 		head.Redirect = e.cfg.Self.ID // the search passes over a node that names itself
 		return reply, nil
 	}

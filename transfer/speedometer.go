@@ -91,8 +91,8 @@ func (m *speedometer) advance() (now time.Time) {
 }
 
 // slowRate returns the capacity in bytes a second. ok is false unless the resource has been below fastRate for all of
-// speedWindow, and in use for at least minBusy of it.
-func (m *speedometer) slowRate(minBusy time.Duration) (rate float64, ok bool) {
+// speedWindow, and in use for at least minBusy of it. The transfers must include one with witness, a peer that is known to be fast.
+func (m *speedometer) slowRate(minBusy time.Duration, witness string) (rate float64, ok bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.advance()
@@ -105,19 +105,22 @@ func (m *speedometer) slowRate(minBusy time.Duration) (rate float64, ok bool) {
 		rate, busy = max(rate, s.rate), max(busy, m.busy-s.busyBefore)
 		peers[s.peer] = true
 	}
-	if oldest := m.oldestOpen(peers); oldest != nil && now.Sub(oldest.start) >= minBusy { // many pieces at once finish late
+	if oldest := m.oldestOpen(now.Add(-minBusy/2), peers); oldest != nil && now.Sub(oldest.start) >= minBusy { // many pieces at once finish late
 		moved := m.total() - oldest.totalBefore + m.inTransit()
 		if moved >= minSample { // otherwise the peers are silent
 			rate, busy = max(rate, perSecond(moved, now.Sub(oldest.start))), minBusy
 		}
 	}
-	return rate, rate < fastRate && busy >= minBusy && len(peers) >= m.minPeers
+	return rate, rate < fastRate && busy >= minBusy && len(peers) >= m.minPeers && peers[witness]
 }
 
-// oldestOpen returns the transfer that has been open longest, or nil. It adds the peers of all open ones to peers. The caller
-// holds mu.
-func (m *speedometer) oldestOpen(peers map[string]bool) (oldest *sample) {
+// oldestOpen returns the transfer that has been open longest, or nil. It considers those that began before a time, and adds their
+// peers to peers. The caller holds mu.
+func (m *speedometer) oldestOpen(before time.Time, peers map[string]bool) (oldest *sample) {
 	for s := range m.open {
+		if s.start.After(before) {
+			continue
+		}
 		peers[s.peer] = true
 		if oldest == nil || s.start.Before(oldest.start) {
 			oldest = s

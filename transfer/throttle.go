@@ -15,6 +15,8 @@ const (
 	maxRetryAfter = 30 * time.Second
 	// maxThrottled is how long a download is repeated after status 429, while no other one of its upstream moves on this node.
 	maxThrottled = 45 * time.Second
+	// maxQueued is how long it is repeated in any case. All prefetches that it has waited for have ended by then.
+	maxQueued = 3 * time.Minute
 	// After status 429, a blob pauses for retryWanted when a client waits for it. Otherwise it pauses for retryAhead, which leaves
 	// the upstream's next free connection to a client.
 	retryWanted, retryAhead = 500 * time.Millisecond, 10 * time.Second
@@ -36,7 +38,8 @@ func (e *Engine) openUpstream(ctx context.Context, r Reader, d oci.Digest, off, 
 		defer s.rest()() // otherwise other blobs would give way to it, and keep their connections for longer
 	}
 	for ok {
-		if time.Since(start) > maxThrottled && time.Since(meter.Report().Moved) > maxThrottled {
+		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().Moved) > maxThrottled
+		if isStuck || time.Since(start) > maxQueued {
 			break
 		}
 		if err := pauseThrottled(ctx, s, retryAfter); err != nil {

@@ -77,3 +77,13 @@ func TestALongOperationOnADiskThatAnswersIsNoHang(t *testing.T) {
 		}
 	})
 }
+
+func TestTheWriteOfAnotherPackageDoesNotWaitForADiskThatHangs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, bad := openOnBadDisk(t)
+		bad.Freeze()
+		if err := s.UnlessDiskHangs(func() error { return bad.Sync(nil) }); !errors.Is(err, blobstore.ErrHangs) {
+			t.Errorf("UnlessDiskHangs = %v; want ErrHangs", err)
+		}
+	})
+}

@@ -138,6 +138,15 @@ func (s *Store) Hangs() bool { return s.dir.Hangs() }
 // the end of the operation.
 func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }
 
+// UnlessDiskHangs returns the result of work, which writes to the same disk, or ErrHangs as soon as the disk hangs. work may then
+// go on in the background.
+func (s *Store) UnlessDiskHangs(work func() error) error {
+	return s.dir.Unless(func() error {
+		defer s.dir.Watch()()
+		return work()
+	}, nil)
+}
+
 // Delete deletes a whole blob with its metadata, and a partial blob unless somebody has it open.
 // Open readers can continue. A missing blob is no error.
 func (s *Store) Delete(d oci.Digest) error {

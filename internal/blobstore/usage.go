@@ -48,7 +48,7 @@ func (s *Store) Stats() Stats {
 func (s *Store) Usage() Usage {
 	u := Usage{MaxBytes: s.cfg.MaxBytes, Oversize: s.space.LastOversize(), InMemory: int(s.partials.inMemory.Load()), Alarm: s.alarm.message()}
 	if s.Hangs() {
-		u.Alarm = "the disk of " + s.cfg.Dir + " hangs: this node stores nothing, and other nodes do its work"
+		u.Alarm = "the disk of " + s.cfg.Dir + " hangs: this node stores nothing"
 	}
 	s.blobs.mu.RLock()
 	u.Blobs, u.Bytes = len(s.blobs.entries), s.blobs.bytes

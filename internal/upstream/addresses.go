@@ -2,7 +2,6 @@ package upstream
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -19,7 +18,7 @@ import (
 )
 
 // errInternalAddress is returned when an upstream names an address inside the node's network.
-var errInternalAddress = errors.New("upstream names an internal address")
+var errInternalAddress = oci.FarmError("the node refuses to connect to an internal address: give the registry an entry in upstreams, or set its private_redirects")
 
 // A scope says from where an address can be reached. A higher scope is nearer to this host.
 type scope int32

@@ -22,7 +22,7 @@ func TestNodesAdvertiseTheAddressOfTheirRouteToTheFarm(t *testing.T) {
 		w.ip(t, h, "addr add 172.17.0.1/16 dev lo")
 		spec := netfarm.NodeSpec{Program: w.programs.p2pd, FindsAddress: true}
 		if i > 0 {
-			spec.Seeds, spec.Env = hosts[:1], []string{"P2PD_JOIN=seed.example"}
+			spec.Seeds, spec.Env = hosts[:1], []string{"P2PD_JOIN=172.17.0.1,seed.example"} // the first is like the address of a service
 		}
 		err := h.Resolve(map[string]netip.Addr{"seed.example": hosts[0].Addr()})
 		if err == nil {

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"slices"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -40,11 +41,12 @@ const (
 
 // options describe a farm. Its first node is the only server.
 type options struct {
-	nodes    int
-	hub      hub.Config
-	upload   int64         // limits.upload of every node
-	timeout  time.Duration // of the upstream; 0 means the default
-	linkRate int64         // bytes a second of the link of each node; 0 means no limit
+	nodes     int
+	hub       hub.Config
+	upload    int64         // limits.upload of every node
+	oneEgress bool          // only the server reaches the upstream
+	timeout   time.Duration // of the upstream; 0 means the default
+	linkRate  int64         // bytes a second of the link of each node; 0 means no limit
 }
 
 // A farm is an upstream and some nodes in one synctest bubble. It is also the list of members that they all share.
@@ -80,7 +82,7 @@ func inFarm(t *testing.T, o options, test func(f *farm)) {
 		f.links = map[string]*badlink.Link{"hub.test:80": {}}
 		for i := range o.nodes {
 			id := fmt.Sprint("node", i)
-			f.members = append(f.members, member.Member{ID: id, BootID: id, PeerAddr: id, Egress: true})
+			f.members = append(f.members, member.Member{ID: id, BootID: id, PeerAddr: id, Egress: i == 0 || !o.oneEgress})
 			f.ports[id], f.links[id] = bufconn.Listen(64<<10), &badlink.Link{}
 			f.links[id].Limit(o.linkRate)
 		}
@@ -111,6 +113,9 @@ func (f *farm) start(self member.Member) *host {
 	c.Server, c.PrefetchMin = self.ID == "node0", e.InlineMax
 	u := c.Upstreams[oci.DockerHub]
 	u.Client.URL, u.Client.Dial = "http://hub.test", func(ctx context.Context, _, address string) (net.Conn, error) {
+		if !self.Egress {
+			return nil, syscall.ENETUNREACH
+		}
 		return f.dial(ctx, self.ID, address)
 	}
 	if f.timeout > 0 {
@@ -129,7 +134,7 @@ func (f *farm) start(self member.Member) *host {
 	joined := make(chan struct{})
 	close(joined)
 	m := mirror.New(c, mirror.Parts{
-		Store: store, Upstreams: upstreams, Owners: owners, Swarms: engine, Joined: joined, HasEgress: func() bool { return true },
+		Store: store, Upstreams: upstreams, Owners: owners, Swarms: engine, Joined: joined, HasEgress: func() bool { return self.Egress },
 		Metrics: prometheus.NewRegistry(),
 	}, log)
 	peerServer := grpc.NewServer(append(network.ServerOptions(), grpc.WaitForHandlers(true))...)

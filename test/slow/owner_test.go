@@ -61,26 +61,88 @@ func TestASlowOwnerIsReplaced(t *testing.T) {
 	}
 }
 
+func getWhole(l layer) func(*host) error {
+	return func(h *host) error { return h.get(l, 0, len(l.data)) }
+}
+
 // P3.
-func TestASlowHolderServesWhenTheUpstreamDoesNot(t *testing.T) {
+func TestASlowHolderServesOnlyWhenTheUpstreamDoesNot(t *testing.T) {
 	t.Parallel()
 	inFarm(t, options{nodes: 4, linkRate: usualRate}, func(f *farm) {
-		get := func(l layer) func(*host) error { return func(h *host) error { return h.get(l, 0, len(l.data)) } }
-		f.onAll(f.hosts, get(f.addLayer(4*mib, 0))) // shows how fast the hosts are
-		first, second := f.addLayer(16*mib, 3), f.addLayer(4*mib, 3)
-		f.onAll(f.hosts[3:], get(first))
-		f.onAll(f.hosts[3:], get(second))
+		f.onAll(f.hosts, getWhole(f.addLayer(4*mib, 0))) // shows how fast the hosts are
+		large, failing, hanging, ranged := f.addLayer(16*mib, 3), f.addLayer(2*mib, 3), f.addLayer(2*mib, 3), f.addLayer(3*mib, 3)
+		for _, l := range []layer{large, failing, hanging, ranged} {
+			f.onAll(f.hosts[3:], getWhole(l))
+		}
 		f.links["node3"].Limit(slowRate)
 		time.Sleep(time.Minute)
 
 		alone := 16 * mib * time.Second / slowRate
-		if took := f.onAll(f.hosts[:3], get(first)); took > alone*3/4 {
+		if took := f.onAll(f.hosts[:3], getWhole(large)); took > alone*3/4 {
 			f.t.Errorf("the pull took %v; want much less than the %v that the holder needs", took, alone)
 		}
 		if f.hosts[3].engine.Slowness() == "" {
 			f.t.Fatal("the holder does not say that it is slow")
 		}
+		f.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: hanging.digest.String(), Do: hub.Hang})
+		f.onAll(f.hosts[:3], getWhole(hanging))
 		f.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Status, Status: http.StatusBadGateway})
-		f.onAll(f.hosts[:3], get(second))
+		f.onAll(f.hosts[:3], getWhole(failing))
+		f.onAll(f.hosts[:1], func(h *host) error { return h.get(ranged, 2*mib, 2*mib+1000) })
+	})
+}
+
+// The node is also the only server, so questions wait behind its pieces (P3).
+func TestTheOnlyNodeWithEgressGoesOnAlthoughItIsSlow(t *testing.T) {
+	t.Parallel()
+	inFarm(t, options{nodes: 5, linkRate: usualRate, oneEgress: true}, func(f *farm) {
+		f.onAll(f.hosts, getWhole(f.addLayer(4*mib, 0)))
+		time.Sleep(time.Minute)
+		f.links["node0"].Limit(slowRate)
+		layers := f.addImage(3, 8*mib, -1)
+		f.onAll(f.hosts, func(h *host) error { return h.pull(layers, 3) })
+	})
+}
+
+// P1.
+func TestSlowPeersDoNotMakeTheirOwnerSlow(t *testing.T) {
+	t.Parallel()
+	inFarm(t, options{nodes: 5, linkRate: usualRate}, func(f *farm) {
+		f.links["node3"].Limit(slowRate / 2)
+		f.links["node4"].Limit(slowRate / 2)
+		f.onAll(f.hosts, getWhole(f.addLayer(4*mib, 0)))
+		time.Sleep(2 * time.Minute)
+		f.hub.Reset()
+		l := f.addLayer(16*mib, 1)
+		f.onAll(f.hosts[2:], func(h *host) error {
+			if h == f.hosts[2] {
+				time.Sleep(8 * time.Second)
+			}
+			return getWhole(l)(h)
+		})
+		for i, h := range f.hosts[:3] {
+			if verdict := h.engine.Slowness(); verdict != "" {
+				f.t.Errorf("healthy host %d says %q", i, verdict)
+			}
+		}
+		f.checkCopies(16*mib, 1)
+	})
+}
+
+func TestABlobThatAlwaysGets429FailsAlthoughOthersMove(t *testing.T) {
+	t.Parallel()
+	inFarm(t, options{nodes: 1}, func(f *farm) {
+		h, refused := f.hosts[0], f.addLayer(mib, 0)
+		f.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: refused.digest.String(), Do: hub.Status, Status: http.StatusTooManyRequests})
+		ended := make(chan error, 1)
+		go func() { ended <- getWhole(refused)(h) }()
+		for range 10 {
+			time.Sleep(30 * time.Second)
+			f.onAll(f.hosts, getWhole(f.addLayer(1000, 0)))
+		}
+		if len(ended) == 0 {
+			f.t.Error("the client still waits after five minutes")
+		}
+		<-ended
 	})
 }

@@ -173,7 +173,7 @@ func (t *Tracker) AskHolders(ctx context.Context, d oci.Digest, everywhere bool)
 	}
 	var found []string
 	for _, h := range t.locate(ctx, d, t.whoMayKnow(d, everywhere), nil) {
-		if h.Whole || h.standsAside {
+		if h.Whole || h.lastResort {
 			found = append(found, h.Node.ID)
 		}
 	}
@@ -193,7 +193,7 @@ func (t *Tracker) askOwnerForHolders(ctx context.Context, d oci.Digest) (ids []s
 		return nil, false
 	}
 	ids = found[0].holders
-	if found[0].Whole || found[0].standsAside {
+	if found[0].Whole || found[0].lastResort {
 		ids = append([]string{owner.ID}, ids...)
 	}
 	return ids, found[0].settled

@@ -9,6 +9,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 )
 
 // claimFor is how long a node remembers that another one is about to read a blob, and how long a finished read still counts.
@@ -121,6 +122,9 @@ func (t *Tracker) askRivals(ctx context.Context, q ClaimRequest) ([]Holding, err
 	found := t.locate(ctx, q.Digest, nodes, mine)
 	if q.Everybody && len(found) < len(nodes) && !slices.ContainsFunc(found, Holding.hasAny) {
 		found = t.locate(ctx, q.Digest, nodes, mine) // the blob is nowhere else, and some nodes have not answered
+	}
+	if len(found) < len(nodes) {
+		progress.From(ctx).Note() // the client must not pay for the wait for silent nodes
 	}
 	found = append(found, t.locate(ctx, q.Digest, t.rivalsNamedBy(found, nodes), mine)...)
 	if ctx.Err() != nil {

@@ -162,7 +162,7 @@ func (n *testNode) Pieces(oci.Digest) (*piece.List, *piece.Bitmap, bool) {
 // Unfinished implements Swarms.
 func (n *testNode) Unfinished() []oci.Digest { return nil }
 
-func (n *testNode) StandsAside(oci.Digest) bool { return false }
+func (n *testNode) StandsAside() bool { return false }
 
 // keep stores a blob and announces it.
 func (n *testNode) keep(t *testing.T, data []byte) oci.Digest {

@@ -21,13 +21,13 @@ type Holding struct {
 	List  *piece.List   // of a partial blob; nil when the node has no piece
 	Have  *piece.Bitmap // the pieces; nil with List
 
-	standsAside bool        // the node is impaired, and hides what it has
-	reading     bool        // the node reads the blob from the upstream
-	claim       *rivalClaim // it is about to; nil if not
-	claims      []string    // other nodes that are, as that node has heard
-	owner       string      // the blob's owner by that node's ring
-	holders     []string    // some nodes that have the whole blob, as far as that node knows
-	settled     bool        // that node owns the blob and knows all holders
+	lastResort bool        // the node has the whole blob, but is impaired
+	reading    bool        // the node reads the blob from the upstream
+	claim      *rivalClaim // it is about to; nil if not
+	claims     []string    // other nodes that are, as that node has heard
+	owner      string      // the blob's owner by that node's ring
+	holders    []string    // some nodes that have the whole blob, as far as that node knows
+	settled    bool        // that node owns the blob and knows all holders
 }
 
 // hasAny reports whether the node has the blob or a part of it, reads it from the upstream, or is about to.
@@ -82,7 +82,7 @@ func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q
 	t.parts.Peers.MarkAlive(m.ID)
 	h := Holding{
 		Node: m, Whole: r.GetWhole(), reading: r.GetReading(), claims: r.GetClaims(), owner: r.GetOwner(),
-		holders: r.GetHolders(), settled: r.GetSettled(), standsAside: r.GetStandsAside(),
+		holders: r.GetHolders(), settled: r.GetSettled(), lastResort: r.GetLastResort(),
 	}
 	if r.GetClaim() {
 		h.claim = &rivalClaim{node: m.ID, hasPieces: r.GetHasPieces()}
@@ -98,6 +98,18 @@ func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q
 		h.List, h.Have = list, have
 	}
 	return h, nil
+}
+
+// LastResorts returns the impaired nodes that have the whole blob. It waits for Config.AskTimeout at most.
+func (t *Tracker) LastResorts(ctx context.Context, d oci.Digest) []member.Member {
+	impaired := slices.DeleteFunc(t.parts.Members.Others(), func(m member.Member) bool { return !m.Impaired })
+	var holders []member.Member
+	for _, h := range t.locate(ctx, d, impaired, nil) {
+		if h.lastResort || h.Whole {
+			holders = append(holders, h.Node)
+		}
+	}
+	return holders
 }
 
 // whoMayKnow returns the nodes that must be asked about a blob before this node reads it from the upstream.

@@ -255,6 +255,7 @@ func (r *searchRun) reroute(ctx context.Context, id string, here bool, err error
 		_ = sleep.For(ctx, retryWait)
 	case isLost:
 		r.t.log.Debug("owner is unreachable", slog.String("peer", lost.Node), slog.Any("error", lost.Err))
+		progress.From(ctx).Note() // the client must not pay for the time that this has taken
 		r.lost = append(r.lost, lost.Node)
 		if len(r.lost) >= manyLost {
 			r.lost = r.t.probeOthers(ctx, r.lost)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/ring"
 )
 
@@ -119,6 +120,28 @@ func TestANodeThatReachesNobodyNeedsPermissionToReadTheUpstream(t *testing.T) {
 			}
 		})
 	}
+}
+
+// On a busy host, each probe takes seconds (P3).
+func TestPassingOverLostNodesCountsAsProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newTestFarm(t).nodes("a", "b", "c", "d")[0]
+		var client progress.Meter
+		client.Note()
+		ctx, watchdog := client.Watch(t.Context(), 10*time.Second, oci.ErrUnavailable)
+		defer watchdog.Stop()
+		err := a.AskOwner(ctx, Search{
+			Owner: func(_ *ring.View, without []string) string { return []string{"b", "c", "d", "a"}[len(without)] },
+			Ask: func(_ context.Context, m member.Member, _ []string) error {
+				time.Sleep(5 * time.Second)
+				return &LostError{m.ID, errors.New("no answer")}
+			},
+			Here: func(context.Context, []string, bool) error { return nil }, Limit: NewFallbackLimit(),
+		})
+		if err != nil {
+			t.Errorf("AskOwner = %v; want nil", err)
+		}
+	})
 }
 
 func TestOnlyNodesThatDoNotAnswerCountAsLost(t *testing.T) {

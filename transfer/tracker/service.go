@@ -46,14 +46,14 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 
 	h := s.holding(d)
 	r.Whole = h.Whole
-	r.StandsAside = s.swarms.StandsAside(d)
-	if r.StandsAside {
-		r.Whole, r.Reading, r.Claim = false, false, false
+	standsAside := s.swarms.StandsAside()
+	if standsAside {
+		r.LastResort, r.Whole, r.Reading, r.Claim = h.Whole, false, false, false
 	}
 	if h.List == nil {
 		return r, nil
 	}
-	if r.StandsAside { // the list still counts: this node's clients and neighbours have pieces of it
+	if standsAside { // the list still counts: this node's clients and neighbours have pieces of it
 		h.Have = piece.NewBitmap(h.List.Count())
 	}
 	r.Have = h.Have.Bytes()

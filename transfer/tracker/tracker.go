@@ -145,8 +145,8 @@ type Swarms interface {
 	Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, ok bool)
 	// Unfinished returns the blobs that are in use and not whole on this node.
 	Unfinished() []oci.Digest
-	// StandsAside reports whether this node is impaired, so that another one must fetch and serve the blob.
-	StandsAside(d oci.Digest) bool
+	// StandsAside reports whether this node is impaired, so that another one must fetch and serve its blobs.
+	StandsAside() bool
 }
 
 // Register adds the tracker's calls to the gRPC server of the peer listener. Call it once, before Run.

@@ -23,7 +23,10 @@ const maxAuditBytes = 16 << 20
 // An AuditLog is a file with one line of JSON for each change and backup through the API, and for wrong admin tokens. Handlers may share it.
 type AuditLog struct {
 	Path string
-	mu   sync.Mutex // held during a write
+	// Guard calls write, and may return before it has ended: a disk that hangs must block no command. It may be nil.
+	Guard func(write func() error) error
+
+	mu sync.Mutex // held during a write
 }
 
 // An auditRecord describes one request. It includes the request's body only for image commands,
@@ -42,6 +45,13 @@ type auditRecord struct {
 
 // append writes a record and syncs the file.
 func (l *AuditLog) append(record auditRecord) error {
+	if l.Guard == nil {
+		return l.write(record)
+	}
+	return l.Guard(func() error { return l.write(record) })
+}
+
+func (l *AuditLog) write(record auditRecord) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var rotation error

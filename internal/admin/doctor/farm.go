@@ -150,5 +150,5 @@ func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 			return Result{"internet", OK, "the server " + m.Label() + " reaches an upstream", ""}
 		}
 	}
-	return Result{"internet", Failed, "no server reaches an upstream", "servers resolve the tags: give the server token to a host with internet"}
+	return Result{"internet", Failed, "no server reaches an upstream", "servers resolve the tags: unless the upstream itself is down, give the server token to a host with internet"}
 }

@@ -58,6 +58,9 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 			return Route{}, false
 		}
 		from, ok := sourceAddress(to)
+		if from == to && isVirtual(to) {
+			return Route{}, false
+		}
 		return Route{From: from, to: to}, ok
 	}
 	for _, seed := range seedAddresses(ctx, cfg.Seeds) {
@@ -108,6 +111,25 @@ func sourceAddress(to netip.Addr) (netip.Addr, bool) {
 	defer func() { _ = conn.Close() }()
 	from := conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
 	return from, from.Zone() == ""
+}
+
+// isVirtual reports whether no active network interface has an address of this host. All hosts may have such an address: kube-proxy
+// puts those of services on an interface that is down, and load balancers put theirs on loopback.
+func isVirtual(own netip.Addr) bool {
+	interfaces, _ := net.Interfaces()
+	for _, i := range interfaces {
+		if i.Flags&net.FlagUp == 0 || i.Flags&net.FlagLoopback != 0 {
+			continue
+		}
+		addresses, _ := i.Addrs()
+		for _, a := range addresses {
+			prefix, err := netip.ParsePrefix(a.String())
+			if err == nil && prefix.Addr() == own {
+				return false
+			}
+		}
+	}
+	return true
 }
 
 // anyHostAddress returns the first IPv4 address of this host that others could reach, or else that of loopback.

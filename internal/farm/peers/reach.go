@@ -123,11 +123,17 @@ func (n *Network) Unreachable(ctx context.Context, members []member.Member) []st
 	return gone
 }
 
+// hasHeard reports whether the connection to a node has brought data lately. On a slow link, a ping waits behind pieces.
+func (n *Network) hasHeard(m member.Member) bool {
+	c, err := n.Conn(m.PeerAddr)
+	return err == nil && time.Since(c.LastData()) < n.cfg.Silence
+}
+
 // ErrSilent is returned by Watch when the node does not answer probes any more.
 var ErrSilent = errors.New("node stopped answering")
 
 // Watch runs call, which may take long, and returns its error. It pings the node every Config.Silence meanwhile. When a
-// ping fails, Watch cancels the context of call, waits until call has returned, and returns ErrSilent.
+// ping fails and no data arrives, Watch cancels the context of call, waits until call has returned, and returns ErrSilent.
 func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -140,7 +146,7 @@ func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.
 		case err := <-done:
 			return err
 		case <-probe.C:
-			if !n.Reachable(ctx, m) {
+			if !n.Reachable(ctx, m) && !n.hasHeard(m) {
 				cancel(ErrSilent)
 				return errors.Join(ErrSilent, <-done)
 			}
