@@ -2,6 +2,7 @@ package swarm
 
 import (
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/transfer/piece"
@@ -232,16 +233,28 @@ func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
 }
 
 // expire gives up pushes that have made no progress for stallAfter. Overdue returns them, and the pieces are pushed again.
-// Their peers get no push for a while, as after Failed.
+// Their peers get no push for a while, as after Failed. While all targets wait for pushes, this node's own link may be the
+// cause. Starting again would then only waste it.
 func (s *Seeder) expire(now time.Duration) {
 	after := s.stallAfter()
 	for j := len(s.pushes) - 1; j >= 0; j-- {
-		if p := s.pushes[j]; now >= s.deadline(p, after) {
-			s.lost = append(s.lost, p.Push)
-			s.measure(p, now)
-			s.Failed(p.Peer, p.Piece, now)
+		p := s.pushes[j]
+		if now < s.deadline(p, after) {
+			continue
 		}
+		if !s.hasIdleTarget(p.Peer) {
+			s.pushes[j].touched = now
+			continue
+		}
+		s.lost = append(s.lost, p.Push)
+		s.measure(p, now)
+		s.Failed(p.Peer, p.Piece, now)
 	}
+}
+
+// hasIdleTarget reports whether a target other than p has no push.
+func (s *Seeder) hasIdleTarget(p Peer) bool {
+	return slices.ContainsFunc(s.targets, func(t target) bool { return t.id != p && t.unacked == 0 })
 }
 
 // measure adds the duration of a push to the usual time. It ignores pushes to paced peers.

@@ -127,6 +127,18 @@ func TestAStalledPushGoesToAnotherPeer(t *testing.T) {
 	}
 }
 
+// This node's own link may be slow, and then a push that starts again never ends.
+func TestNoPushIsGivenUpWhileAllPeersWaitForOne(t *testing.T) {
+	s := seeder(2, 1, 2)
+	s.Add(0)
+	s.Add(1)
+	s.Next(0, 8)
+	at, _ := s.NextWake(0)
+	if next, overdue := s.Next(at, 8), s.Overdue(); len(next) > 0 || len(overdue) > 0 {
+		t.Errorf("when both pushes are late: Next = %v, Overdue = %v; want none", next, overdue)
+	}
+}
+
 func TestRequestsWaitWhilePiecesHaveNotLeft(t *testing.T) {
 	s := seeder(3, 1, 2)
 	for i := range 3 {
