@@ -18,6 +18,8 @@ const (
 	slowFactor = 5
 	// slowFor is how long a node counts as slow after the last such comparison. Then it gets work again, and so a new measurement.
 	slowFor = time.Minute
+	// maxBacklog is the time that the requested pieces may need on a link that is not congested.
+	maxBacklog = 2 * time.Second
 )
 
 // health finds out whether this node is impaired: its disk hangs, or its disk or link is much slower than that of another node.
@@ -96,7 +98,10 @@ func (h *health) receiveRate() int64 {
 
 // compare marks this node as slow if a peer, which waits for it, can receive slowFactor times as fast. theirs is in bytes a second.
 func (h *health) compare(peer string, theirs int64) {
-	minBusy := h.r.peers.Latency.Extend(h.r.cfg.SlowAfter)
+	minBusy := h.r.cfg.SlowAfter
+	if !h.hasBacklog() { // then a delay comes from a busy processor, which makes any transfer slow for a moment
+		minBusy = h.r.peers.Latency.Extend(minBusy)
+	}
 	check := func(what string, m *speedometer, witness string) {
 		mine, ok := m.slowRate(minBusy, witness)
 		if ok && slowFactor*mine <= float64(theirs) {
@@ -106,6 +111,19 @@ func (h *health) compare(peer string, theirs int64) {
 	check("link receives", h.receive, peer)
 	check("link sends", h.send, peer)
 	check("disk writes", h.disk, "")
+}
+
+// noteBacklog extends the timeouts of probes while this node has requested far more than its link brings. Connections then lose
+// packets and pause for seconds. The node would take healthy owners for lost, and read their blobs from the upstream.
+func (h *health) noteBacklog() {
+	if h.hasBacklog() {
+		h.r.peers.Latency.Observe(maxBacklog)
+	}
+}
+
+func (h *health) hasBacklog() bool {
+	rate, isSlow := h.receive.slowRate(h.r.cfg.SlowAfter/2, "")
+	return isSlow && float64(h.r.receiving.Load()) > rate*maxBacklog.Seconds()
 }
 
 func (h *health) markSlow(what string) {

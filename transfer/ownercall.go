@@ -110,6 +110,7 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 			return context.Cause(ctx)
 		case <-look.C:
 		}
+		c.s.e.health.noteBacklog()
 		if !c.owner.Impaired && c.s.e.isImpaired(c.owner.ID) { // it has become so
 			cancel()
 			<-ended

@@ -91,7 +91,8 @@ func (m *speedometer) advance() (now time.Time) {
 }
 
 // slowRate returns the capacity in bytes a second. ok is false unless the resource has been below fastRate for all of
-// speedWindow, and in use for at least minBusy of it. The transfers must include one with witness, a peer that is known to be fast.
+// speedWindow, and in use for at least minBusy of it. The transfers must include one with witness, a peer that is known to be fast,
+// unless it is "".
 func (m *speedometer) slowRate(minBusy time.Duration, witness string) (rate float64, ok bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -111,7 +112,8 @@ func (m *speedometer) slowRate(minBusy time.Duration, witness string) (rate floa
 			rate, busy = max(rate, perSecond(moved, now.Sub(oldest.start))), minBusy
 		}
 	}
-	return rate, rate < fastRate && busy >= minBusy && len(peers) >= m.minPeers && peers[witness]
+	isWitnessed := witness == "" || peers[witness]
+	return rate, rate < fastRate && busy >= minBusy && len(peers) >= m.minPeers && isWitnessed
 }
 
 // oldestOpen returns the transfer that has been open longest, or nil. It considers those that began before a time, and adds their

@@ -271,6 +271,7 @@ func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, err
 	if list != nil {
 		return body, nil
 	}
+	defer context.AfterFunc(ctx, func() { _ = body.Close() })() // the disk may hang, and an open request keeps clients waiting
 	err = u.issueList(body.Size)
 	if err == nil && u.s.isWhole() {
 		err = fmt.Errorf("read %s: %w", u.s.digest, blobstore.ErrWhole) // it was stored by another way meanwhile
