@@ -14,7 +14,7 @@ func TestANodeWithACongestedLinkWaitsLongerForProbes(t *testing.T) {
 	for requested, wantsLonger := range map[int64]bool{2 << 20: false, 16 << 20: true} {
 		synctest.Test(t, func(t *testing.T) {
 			cfg := peers.Default()
-			cfg.Self = member.Member{ID: "self"}
+			cfg.Self = member.Member{ID: "self", PeerAddr: "self"}
 			network, err := peers.New(cfg, peers.Options{}, slog.New(slog.DiscardHandler))
 			if err != nil {
 				t.Fatal(err)
