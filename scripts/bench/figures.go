@@ -154,6 +154,10 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 120 * runs }, measure: measureBadHost,
 		},
 		{
+			name: "large-layer", about: "two hosts pull a layer that is eleven times their cache; one run, 33 GiB of disk", shaped: true,
+			seconds: func(int, int) int { return 180 }, measure: measureLargeLayer,
+		},
+		{
 			name: "owner-kill", about: "the owner's process is killed half-way", shaped: true,
 			seconds: faultSeconds, measure: measureFault(ownerKilled),
 		},
