@@ -367,6 +367,8 @@ components:
           type: string
         id:
           type: string
+        impaired:
+          type: boolean
         name:
           type: string
         peer_address:
@@ -429,6 +431,8 @@ components:
           type: string
         id:
           type: string
+        impaired:
+          type: boolean
         last_seen:
           format: date-time
           type: string
@@ -1345,6 +1349,8 @@ components:
           type: string
         id:
           type: string
+        impaired:
+          type: boolean
         name:
           type: string
         peer_address:

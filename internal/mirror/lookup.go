@@ -207,6 +207,10 @@ func (m *Mirror) askAllServers(ctx context.Context, s subject) []answer {
 	asked := time.Now() // before the request, so that network delay can only make an answer look older
 	var answers []answer
 	for _, a := range m.owners.AskServers(ctx, s.question()) {
+		if a.Gone { // in doubt, a deletion is the later event
+			answers = append(answers, answerIn(a, time.Now()))
+			continue
+		}
 		answers = append(answers, answerIn(a, asked))
 	}
 	return answers

@@ -18,7 +18,7 @@ func TestFiguresAreChosenByNameOrByKind(t *testing.T) {
 	}{
 		{[]string{"-only", "ttfb, once"}, "once ttfb"},
 		{[]string{"-only", "peer-lie,ttfb"}, "ttfb peer-lie"},
-		{[]string{"-shaped"}, "shaped-together shaped-rolling shaped-trust full-disks slow-upstream ranges join shaped-warm drain owner-kill owner-cut peer-kill peer-cut peer-lie"},
+		{[]string{"-shaped"}, "shaped-together shaped-rolling shaped-trust full-disks slow-upstream ranges join shaped-warm drain bad-host large-layer owner-kill owner-cut peer-kill peer-cut peer-lie"},
 	} {
 		o, err := parseOptions(c.args, io.Discard)
 		if err != nil {
