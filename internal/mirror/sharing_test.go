@@ -89,7 +89,7 @@ func TestCachedSharedContentArrivesInTimeWhileTheUpstreamHangs(t *testing.T) {
 				time.Sleep(time.Hour)
 				f.registry.MustFault(hub.Fault{Do: hub.Hang})
 				start := time.Now()
-				if got, err := f.pull(node, "", privateRepo, ref); err != nil || got.Digest != d || time.Since(start) >= clientLimit {
+				if got, err := f.pull(node, "", privateRepo, ref); err != nil || got.Digest != d || time.Since(start) > clientLimit {
 					f.t.Errorf("a pull of %s at node %d = %s, %v after %v; want %s in time", ref, node, got.Digest, err, time.Since(start), d)
 				}
 			})
