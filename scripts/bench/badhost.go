@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/ring"
@@ -137,26 +138,17 @@ func (f *shapedFarm) runWith(ctx context.Context, d defect) (r badRun, err error
 
 // imageWithOneBadLayer gives the upstream an image with the tag 1, of which the bad host owns the first layer and no other.
 func (f *shapedFarm) imageWithOneBadLayer(ctx context.Context) (*images.Image, error) {
-	statuses := f.ask(ctx)
-	if slices.Contains(statuses, nil) {
-		return nil, errors.New("a node does not answer")
-	}
-	var members []member.Member
-	for _, n := range statuses {
-		members = append(members, member.Member{ID: n.ID, Egress: true})
-	}
-	view := ring.NewBuilder(statuses[0].Ring.Partitions).Update(members)
 	var chosen []images.Blob
 	for seed := uint64(9000); len(chosen) < badLayers; seed++ {
 		one, err := f.bench.image(seed, badLayerSize)
 		if err != nil {
 			return nil, err
 		}
-		d, err := oci.ParseDigest(one.Layers[0].Digest.String())
+		owner, err := f.owner(ctx, one.Layers[0])
 		if err != nil {
 			return nil, err
 		}
-		if isBad := view.Owner(d) == members[badHost].ID; isBad == (len(chosen) == 0) {
+		if isBad := owner == badHost; isBad == (len(chosen) == 0) {
 			chosen = append(chosen, one.Layers[0])
 		}
 	}
@@ -165,6 +157,24 @@ func (f *shapedFarm) imageWithOneBadLayer(ctx context.Context) (*images.Image, e
 		return nil, err
 	}
 	return image, image.AddTo(f.hub, repo, "1")
+}
+
+// owner returns the index of the host that owns a blob.
+func (f *shapedFarm) owner(ctx context.Context, blob images.Blob) (int, error) {
+	d, err := oci.ParseDigest(blob.Digest.String())
+	if err != nil {
+		return 0, err
+	}
+	statuses := f.ask(ctx)
+	if slices.Contains(statuses, nil) {
+		return 0, errors.New("a node does not answer")
+	}
+	var members []member.Member
+	for _, n := range statuses {
+		members = append(members, member.Member{ID: n.ID, Egress: !n.Upstream.NoEgress})
+	}
+	owner := ring.NewBuilder(statuses[0].Ring.Partitions).Update(members).Owner(d)
+	return slices.IndexFunc(statuses, func(n *adminapi.NodeStatus) bool { return n.ID == owner }), nil
 }
 
 func (f *shapedFarm) pullBesideBadHost(ctx context.Context) (r badRun, err error) {

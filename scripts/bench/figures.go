@@ -138,6 +138,18 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 10 + 90*runs }, measure: measureRanges,
 		},
 		{
+			name: "zones-warm", about: "two zones of 3 hosts, 30 ms and 80 Mbit/s apart: zone a has 60 MB, and zone b pulls it", shaped: true,
+			seconds: func(runs, _ int) int { return 5 + 20*runs }, measure: measureZonesWarm,
+		},
+		{
+			name: "zones-cold", about: "the same zones: only zone a pulls a cold layer of 60 MB, whose owner is in zone b", shaped: true,
+			seconds: func(runs, _ int) int { return 5 + 30*runs }, measure: measureZonesCold,
+		},
+		{
+			name: "far-upstream", about: "100 MB from an upstream 150 ms away with 5 MB/s a connection, against a pull without a node", shaped: true,
+			seconds: func(runs, _ int) int { return 5 + 27*runs }, measure: measureFarUpstream,
+		},
+		{
 			name: "join", about: "a new node that joins with a token", shaped: true,
 			seconds: func(int, int) int { return 30 }, measure: measureJoin,
 		},

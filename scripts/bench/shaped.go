@@ -89,7 +89,6 @@ func (f *shapedFarm) addHost(ctx context.Context, name string, resolve map[strin
 
 // start starts a node without data on each host, and waits until they are one farm.
 func (f *shapedFarm) start(ctx context.Context) error {
-	f.nodes = nil
 	for _, h := range f.hosts {
 		n, err := h.StartNode(ctx, netfarm.NodeSpec{Program: f.bench.p2pd, Seeds: f.hosts[:3], Config: cacheConfig, Env: f.env, NoTrust: !f.trust})
 		if err != nil {
@@ -109,6 +108,7 @@ func (f *shapedFarm) clear() error {
 	for _, h := range f.hosts {
 		errs = append(errs, h.RemoveNodeData())
 	}
+	f.nodes = nil
 	return errors.Join(errs...)
 }
 

@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 )
@@ -64,6 +65,67 @@ func measureSlowUpstream(ctx context.Context, b *bench, s *sheet) (err error) {
 		}
 	}
 	return nil
+}
+
+// measureFarUpstream compares a pull through a node with a pull without one, when each connection to the upstream is slow.
+func measureFarUpstream(ctx context.Context, b *bench, s *sheet) (err error) {
+	image, err := b.image(192, b.size(100_000_000))
+	if err != nil {
+		return err
+	}
+	f, err := b.shapedFarm(ctx, image)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, f.Close()) }()
+	f.hosts, f.trust = f.hosts[:slowHosts], true
+	if err := f.unshape(ctx); err != nil {
+		return err
+	}
+	if _, err := f.AddWAN(ctx, 150*time.Millisecond, netfarm.Link{}, f.hubHost); err != nil {
+		return err
+	}
+	// This limits each response. Both clients speak HTTP/1.1, so a connection has one response at a time.
+	f.hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Slow, Rate: 5e6})
+
+	ratio := s.line("pull ÷ one without Pullonce", "", atMost(0.5), "")
+	with := s.line("pull through a node", "s", nil, "")
+	without := s.line("pull without Pullonce", "s", nil, "")
+	copies := s.line("copies that the nodes read from the upstream", "", nil, "")
+	for range b.runs {
+		// The pulls share no limit, so they can run at the same time.
+		var node, direct float64
+		_, err := f.timeCold(ctx, func() error {
+			var group errgroup.Group
+			start := time.Now()
+			group.Go(func() error {
+				defer func() { node = time.Since(start).Seconds() }()
+				return pullLayers(ctx, nodeClient(f.hosts[1]), image, 1)
+			})
+			group.Go(func() error {
+				defer func() { direct = time.Since(start).Seconds() }()
+				return f.pullDirectly(ctx, image)
+			})
+			return group.Wait()
+		})
+		if err != nil {
+			return err
+		}
+		ratio(node / direct)
+		with(node)
+		without(direct)
+		copies(float64(f.hub.Stats().BlobBytes)/float64(image.Layers[0].Size) - 1)
+	}
+	return nil
+}
+
+// unshape removes the limits from the links of the hosts and the upstream.
+func (f *shapedFarm) unshape(ctx context.Context) error {
+	errs := []error{f.hubHost.Shape(ctx, netfarm.Link{})}
+	for _, h := range f.hosts {
+		errs = append(errs, h.Shape(ctx, netfarm.Link{}))
+	}
+	return errors.Join(errs...)
 }
 
 // pullDirectly pulls an image from the upstream to the first host, without a node.

@@ -45,6 +45,7 @@ type Farm struct {
 
 	mu     sync.Mutex
 	hosts  []*Host
+	wan    *WAN // nil: none
 	closed bool
 }
 
@@ -129,9 +130,12 @@ func (f *Farm) newHost(name string) (*Host, error) {
 func (f *Farm) Close() error {
 	f.mu.Lock()
 	f.closed = true
-	hosts := f.hosts
-	f.hosts = nil
+	hosts, wan := f.hosts, f.wan
+	f.hosts, f.wan = nil, nil
 	f.mu.Unlock()
+	if wan != nil {
+		wan.close()
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), closeLimit)
 	defer cancel()
 	errs := make([]error, len(hosts))

@@ -47,16 +47,21 @@ func (h *Host) Shape(ctx context.Context, link Link) error {
 	for _, end := range []struct{ namespace, device string }{{h.namespace, "eth0"}, {h.farm.bridgeNamespace(), h.port}} {
 		args := []string{"tc", "-n", end.namespace, "qdisc", "del", "dev", end.device, "root"}
 		if link.Rate > 0 {
-			args = []string{
-				"tc", "-n", end.namespace, "qdisc", "replace", "dev", end.device, "root", "tbf",
-				"rate", fmt.Sprintf("%dbit", link.Rate), "burst", fmt.Sprint(tbfBurst), "latency", "50ms",
-			}
+			args = limitCommand(end.namespace, end.device, link.Rate)
 		}
 		if err := command(ctx, "", args...); err != nil {
 			return fmt.Errorf("shape the link of %s: %w", h.name, err)
 		}
 	}
 	return nil
+}
+
+// limitCommand returns the command that limits the bits a second that a device sends.
+func limitCommand(namespace, device string, rate int64) []string {
+	return []string{
+		"tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", "tbf",
+		"rate", fmt.Sprintf("%dbit", rate), "burst", fmt.Sprint(tbfBurst), "latency", "50ms",
+	}
 }
 
 // CutOff drops all packets from and to the host, as when its cable is pulled. Programs on the host keep running.

@@ -12,7 +12,9 @@ import (
 
 // inside calls do on a thread that is in the host's network namespace. Sockets and processes that do creates stay in the
 // namespace. Goroutines that it starts are not in the namespace.
-func (h *Host) inside(do func() error) error {
+func (h *Host) inside(do func() error) error { return inNamespace(h.file, do) }
+
+func inNamespace(namespace *os.File, do func() error) error {
 	done := make(chan error, 1)
 	go func() {
 		// When the thread cannot leave the namespace, it stays locked and ends with this goroutine.
@@ -24,9 +26,9 @@ func (h *Host) inside(do func() error) error {
 			return
 		}
 		defer func() { _ = own.Close() }()
-		if err := enterNetwork(h.file); err != nil {
+		if err := enterNetwork(namespace); err != nil {
 			runtime.UnlockOSThread()
-			done <- fmt.Errorf("enter the network of %s: %w", h.name, err)
+			done <- fmt.Errorf("enter the network %s: %w", namespace.Name(), err)
 			return
 		}
 		result := do()
