@@ -81,15 +81,21 @@ race: ## test the packages with shared state under the race detector
 	@# The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
 	$(GO) test -race -short -cpu 1 ./internal/farm/gossip
 
+RESULTS = $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S)-$@.json)
+
 .PHONY: bench
 bench: ## measure the figures of docs/performance.md that need no root; RUNS=3 ONLY=names JSON=file
-	@mkdir -p .cache
-	$(GO) run ./scripts/bench -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(or $(JSON),.cache/bench.json)
+	@mkdir -p .cache/bench
+	$(GO) run ./scripts/bench -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(RESULTS)
 
 .PHONY: bench-shaped
 bench-shaped: ## measure the figures with limited links; needs root and iproute2
-	@mkdir -p .cache
-	$(GO) run ./scripts/bench -shaped -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(or $(JSON),.cache/bench-shaped.json)
+	@mkdir -p .cache/bench
+	$(GO) run ./scripts/bench -shaped -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(RESULTS)
+
+.PHONY: performance
+performance: ## put the newest results of each figure from .cache/bench, or from JSON=files, into docs/performance.md
+	$(GO) run ./scripts/bench -publish $(or $(JSON),$(wildcard .cache/bench/*.json))
 
 WEB := internal/admin/dashboard/web
 $(WEB)/node_modules: $(WEB)/package-lock.json

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
@@ -169,12 +170,14 @@ func (f *shapedFarm) after(ctx context.Context, p shapedPull, h harm, pulls []ho
 	}
 }
 
+const tenLayers = "10 layers of 25 MiB"
+
 // measureTogether compares pulls that start at the same time with the theoretical bound.
 func measureTogether(ctx context.Context, b *bench, s *sheet) error {
 	return b.onShaped(ctx, s, 0, true, nil, func(name string, upstream int64) func(shapedRun) error {
-		target := atMostAim(1.08, 1.03)
-		if upstream == hostRate {
-			target = atMostAim(1.20, 1.10)
+		target := atMost(1.08)
+		if upstream == hostRate && strings.HasPrefix(name, tenLayers) {
+			target = atMost(1.15)
 		}
 		last := s.line("last host ÷ bound, "+name, "", target, "")
 		bytes := s.line("bytes from the upstream ÷ unique, "+name, "", nil, "")
@@ -269,7 +272,7 @@ func (b *bench) onShaped(ctx context.Context, s *sheet, apart time.Duration, man
 		pulls := []shapedPull{{image: one, tag: "1"}}
 		names := []string{"256 MiB layer"}
 		if many {
-			pulls, names = append(pulls, shapedPull{image: ten, tag: "2"}), append(names, "10 layers of 25 MiB")
+			pulls, names = append(pulls, shapedPull{image: ten, tag: "2"}), append(names, tenLayers)
 		}
 		var add []func(shapedRun) error
 		for _, name := range names {

@@ -56,19 +56,27 @@ func thisMachine() machine {
 }
 
 func (m machine) String() string {
-	kind := ""
-	if m.Virtual {
-		kind = "virtual, "
-	}
-	return fmt.Sprintf("%d cores of %s (%s%s), %.0f GiB, Linux %s, %s, load %.2f at the start",
-		m.Cores, m.Processor, kind, runtime.GOARCH, float64(m.Memory)/(1<<30), m.Kernel, m.Go, m.Load)
+	return fmt.Sprintf("%s, Linux %s, %s, load %.2f at the start", m.hardware(), m.Kernel, m.Go, m.Load)
 }
 
-// version returns the output of git describe for the working directory, or "unknown" when git fails.
+func (m machine) hardware() string {
+	kind := ""
+	if m.Virtual {
+		kind = "virtual "
+	}
+	return fmt.Sprintf("%d %scores of %s with %.0f GiB", m.Cores, kind, m.Processor, float64(m.Memory)/(1<<30))
+}
+
+// version returns the output of git describe for the working directory, or "unknown" when git fails. Changed documents do not
+// make it dirty, because publishing results changes them.
 func version(ctx context.Context) string {
-	out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always", "--dirty").Output()
+	out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always").Output()
 	if err != nil {
 		return "unknown"
 	}
-	return strings.TrimSpace(string(out))
+	name := strings.TrimSpace(string(out))
+	if exec.CommandContext(ctx, "git", "diff", "--quiet", "HEAD", "--", ":/", ":/!docs", ":/!*.md").Run() != nil {
+		name += "-dirty"
+	}
+	return name
 }

@@ -5,7 +5,7 @@
 //
 // Each measurement starts the programs that it needs and stops them. Most results are compared with a second program in the
 // same run, such as a plain file server or another registry, in alternating order. The results are printed as a table and
-// written as JSON. With -report, the command makes the tables of the document from these files.
+// written as JSON. With -publish, the command puts the results of such files on the page.
 package main
 
 import (
@@ -55,8 +55,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	switch {
 	case o.list:
 		return exit(stderr, list(stdout))
-	case len(o.report) > 0:
-		return exit(stderr, reportFiles(stdout, o.report))
+	case o.publish:
+		return exit(stderr, publish("docs", o.files))
 	}
 	return exit(stderr, measure(ctx, o, stdout, stderr))
 }

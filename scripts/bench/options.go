@@ -3,7 +3,6 @@
 package main
 
 import (
-	"errors"
 	"flag"
 	"fmt"
 	"io"
@@ -29,7 +28,8 @@ type options struct {
 	keep    bool
 	limit   time.Duration
 	list    bool
-	report  []string // files to make the document's tables from
+	publish bool
+	files   []string // with results to publish
 }
 
 func parseOptions(args []string, stderr io.Writer) (options, error) {
@@ -37,7 +37,6 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.SetOutput(stderr)
 	var o options
 	var only string
-	var report bool
 	set.StringVar(&only, "only", "", "measure only these `figures`, by name, separated by commas; see -list")
 	set.BoolVar(&o.shaped, "shaped", false, "measure the figures that need network namespaces and shaped links: root and iproute2")
 	set.IntVar(&o.runs, "runs", 3, "`runs` of each figure; pairs that are compared are taken at least 5 times if it is above 1")
@@ -49,15 +48,12 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.BoolVar(&o.keep, "keep", false, "leave data and logs behind")
 	set.DurationVar(&o.limit, "limit", time.Hour, "give up after this `time`")
 	set.BoolVar(&o.list, "list", false, "list the figures")
-	set.BoolVar(&report, "report", false, "print the tables of docs/performance.md from the result files that are named")
+	set.BoolVar(&o.publish, "publish", false, "put the results of the files that are named into docs/performance.md")
 	if err := set.Parse(args); err != nil {
 		return o, err
 	}
-	if report {
-		o.report = set.Args()
-		if len(o.report) == 0 {
-			return o, errors.New("-report needs files")
-		}
+	if o.publish {
+		o.files = set.Args()
 		return o, nil
 	}
 	if set.NArg() > 0 {

@@ -5,6 +5,7 @@ package main
 import (
 	"bytes"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 
@@ -18,7 +19,6 @@ func TestFiguresAreChosenByNameOrByKind(t *testing.T) {
 	}{
 		{[]string{"-only", "ttfb, once"}, "once ttfb"},
 		{[]string{"-only", "peer-lie,ttfb"}, "ttfb peer-lie"},
-		{[]string{"-shaped"}, "shaped-together shaped-rolling shaped-trust full-disks slow-upstream ranges join shaped-warm drain bad-host large-layer owner-kill owner-cut peer-kill peer-cut peer-lie"},
 	} {
 		o, err := parseOptions(c.args, io.Discard)
 		if err != nil {
@@ -32,19 +32,16 @@ func TestFiguresAreChosenByNameOrByKind(t *testing.T) {
 			t.Errorf("%v measures %q; want %q", c.args, got, c.want)
 		}
 	}
-	o, err := parseOptions(nil, io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, f := range o.chosen() {
-		if f.shaped {
-			t.Errorf("%s is measured without -shaped", f.name)
+	for _, shaped := range []bool{false, true} {
+		chosen := options{shaped: shaped}.chosen()
+		if len(chosen) == 0 || slices.ContainsFunc(chosen, func(f figure) bool { return f.shaped != shaped }) {
+			t.Errorf("-shaped=%t measures %d figures; want some, and none of the other kind", shaped, len(chosen))
 		}
 	}
 }
 
 func TestWrongUsageIsSaid(t *testing.T) {
-	for _, args := range [][]string{{"-only", "nosuch"}, {"-runs", "0"}, {"-report"}, {"stray"}, {"-nosuch"}} {
+	for _, args := range [][]string{{"-only", "nosuch"}, {"-runs", "0"}, {"stray"}, {"-nosuch"}} {
 		var stderr bytes.Buffer
 		if code := run(t.Context(), args, io.Discard, &stderr); code != exitUsage || stderr.Len() == 0 {
 			t.Errorf("bench %v: exit code %d, stderr %q; want %d and a reason", args, code, stderr.String(), exitUsage)

@@ -5,7 +5,6 @@ package main
 import (
 	"fmt"
 	"io"
-	"strings"
 	"text/tabwriter"
 	"time"
 )
@@ -60,52 +59,4 @@ func (l *line) spread() string {
 		return ""
 	}
 	return number(l.Min) + ".." + number(l.Max)
-}
-
-// reportFiles prints the tables of docs/performance.md from result files.
-func reportFiles(w io.Writer, paths []string) error {
-	for _, path := range paths {
-		r, err := readResults(path)
-		if err != nil {
-			return err
-		}
-		if err := printMarkdown(w, r); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func printMarkdown(w io.Writer, r *results) error {
-	var b strings.Builder
-	fmt.Fprintf(&b, "Measured on %s with version %s: %s. %d runs of each figure, 5 or more of pairs.\n\n",
-		r.Date.Format("2 January 2006"), r.Version, r.Machine, r.Runs)
-	if r.Quick {
-		b.WriteString("**A quick try with an eighth of the bytes: not to be quoted.**\n\n")
-	}
-	b.WriteString("| figure | what | median | min to max | target | | known of others |\n| --- | --- | --- | --- | --- | --- | --- |\n")
-	for _, s := range r.Figures {
-		for _, l := range s.Lines {
-			fmt.Fprintf(&b, "| `%s` | %s | %s | %s | %s | %s | %s |\n", s.Name, cell(l.What), withUnit(l.middle(), l.Unit),
-				strings.Replace(l.spread(), "..", " to ", 1), l.Goal, l.Verdict, cell(l.Known))
-		}
-	}
-	b.WriteString("\n")
-	for _, s := range r.Figures {
-		for _, remark := range s.remarks() {
-			fmt.Fprintf(&b, "- `%s`: %s\n", s.Name, remark)
-		}
-	}
-	b.WriteString("\n")
-	_, err := io.WriteString(w, b.String())
-	return err
-}
-
-func cell(text string) string { return strings.ReplaceAll(text, "|", `\|`) }
-
-func withUnit(text, unit string) string {
-	if unit == "" || text == "-" {
-		return text
-	}
-	return text + " " + unit
 }

@@ -59,9 +59,9 @@ type line struct {
 	Goal   *goal     `json:"goal,omitempty"`
 	Known  string    `json:"known,omitempty"` // what others were seen to reach
 	Values []float64 `json:"values"`
-	Median float64   `json:"median"`
-	Min    float64   `json:"min"`
-	Max    float64   `json:"max"`
+	Median float64   `json:"median,omitempty"`
+	Min    float64   `json:"min,omitempty"`
+	Max    float64   `json:"max,omitempty"`
 	// Verdict is "hit" or "miss" by the median, "" without a goal.
 	Verdict string `json:"verdict,omitempty"`
 }

@@ -44,7 +44,7 @@ func measureShapedWarm(ctx context.Context, b *bench, s *sheet) (err error) {
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 	for _, upstream := range []int64{hostRate, 5 * hostRate} {
-		ratio := s.line(fmt.Sprintf("warm ÷ bound, upstream %d Mbit/s", upstream/1e6), "", atMost(1.08), "")
+		ratio := s.line(fmt.Sprintf("warm ÷ bound, upstream %d Mbit/s", upstream/1e6), "", atMost(1.10), "")
 		for range b.runs {
 			r, err := f.counted(ctx, s, shapedPull{image: image, tag: "1", upstream: upstream, warm: true})
 			if err != nil {

@@ -20,7 +20,7 @@ import (
 
 var busyTime = flag.Duration("busy", 0, "how long 20 processes for each core keep the machine busy")
 
-// This measures a figure of docs/performance.md. It runs only on request, because it takes the processors from all other tests.
+// This test runs only on request, because it takes the processors from all other tests.
 func TestABusyFarmKeepsItsLeaderAndItsMembers(t *testing.T) {
 	if *busyTime == 0 {
 		t.Skip("a measurement: run it with -busy 5m")
