@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net"
 	"path/filepath"
 	"slices"
@@ -83,11 +84,18 @@ func (n *Node) openCatalog(streams *peers.StreamListener) (err error) {
 		hasSearched = n.gossip.HasSearched
 	}
 	n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, HasSearched: hasSearched, Authorizer: n.authority, Observer: lateRollout{n},
+		Farm: n.gossip, HasSearched: hasSearched, Authorizer: n.authority, Observer: lateRollout{n}, Announce: n.announceVersions,
 		Attachment: n.trust.Revocations, RestoreAttachment: n.trust.MergeRevocations,
 		Disk: n.store, Latency: &n.network.Latency, Streams: streams, Dial: n.network.DialStream, Conn: n.conn,
 	}, n.log)
 	return err
+}
+
+// announceVersions tells the agents by gossip which state this server has.
+func (n *Node) announceVersions(catalogVersion, planVersion uint64) {
+	if err := n.gossip.UpdateSelf(func(m *member.Member) { m.CatalogVersion, m.PlanVersion = catalogVersion, planVersion }); err != nil {
+		n.log.Warn("version of the catalog not announced", slog.Any("error", err))
+	}
 }
 
 // openHosts creates the keeper of the list of hosts.

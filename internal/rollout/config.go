@@ -31,7 +31,7 @@ type Config struct {
 	Copies int
 	// Patience is how long a request for a tag waits for the plan. Then this node's copy counts. Default 2 s.
 	Patience time.Duration
-	// Poll is the time after which an idle node reads the plan again. Default 1 min.
+	// Poll is the time after which an idle node compares its plan with the version in gossip. Default 1 min.
 	Poll time.Duration
 	// OnPush lists the actions after the push of a tag. All rules that match apply. Default: none.
 	OnPush []PushRule

@@ -22,6 +22,8 @@ import (
 const (
 	// retryPoll replaces Config.Poll while the catalog does not answer.
 	retryPoll = 2 * time.Second
+	// announcedPlanAge is how long a node believes gossip that the plan is unchanged. Any member can forge gossip.
+	announcedPlanAge = time.Hour
 	// alarmFor is how long a failed pull of a pinned image stays an alarm.
 	alarmFor = time.Hour
 	// maxFetches is how many blobs a node fetches for the plan at the same time.
@@ -89,7 +91,7 @@ func (wr *Warmer) Run(ctx context.Context) error {
 	work.Go(func() { wr.follower.run(ctx) })
 	for {
 		next := wr.cfg.Poll
-		if r := wr.follower.since(ctx, time.Now().Add(-planFresh)); !r.answered() {
+		if r := wr.follower.since(ctx, time.Now().Add(-wr.maxPlanAge())); !r.answered() {
 			next = min(next, retryPoll)
 		}
 		if ctx.Err() != nil {
@@ -111,6 +113,14 @@ func (wr *Warmer) Run(ctx context.Context) error {
 		case <-time.After(next):
 		}
 	}
+}
+
+// maxPlanAge returns how old the last read of the plan may be while no client asks for a tag.
+func (wr *Warmer) maxPlanAge() time.Duration {
+	if r := wr.follower.latest(); r.answered() && wr.parts.Catalog.AnnouncesPlan(r.plan.Hash) {
+		return announcedPlanAge
+	}
+	return planFresh
 }
 
 // MembersChanged tells the Warmer that members have come or gone. It does not block.

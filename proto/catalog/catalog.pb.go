@@ -362,17 +362,19 @@ type HelloReply struct {
 	Founder  string                 `protobuf:"bytes,4,opt,name=founder,proto3" json:"founder,omitempty"` // while the server has no catalog: the lowest id among the servers that it knows
 	Catalog  string                 `protobuf:"bytes,5,opt,name=catalog,proto3" json:"catalog,omitempty"` // the catalog that the server belongs to; empty: none
 	// The other fields describe the server's replica.
-	Raft          string    `protobuf:"bytes,6,opt,name=raft,proto3" json:"raft,omitempty"`       // its name
-	Leader        string    `protobuf:"bytes,7,opt,name=leader,proto3" json:"leader,omitempty"`   // node id; empty: unknown
-	Servers       []*Server `protobuf:"bytes,8,rep,name=servers,proto3" json:"servers,omitempty"` // raft's configuration
-	Term          uint64    `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`
-	Applied       uint64    `protobuf:"varint,10,opt,name=applied,proto3" json:"applied,omitempty"`                   // last log index that it has applied; 0: it has received nothing yet
-	Commit        uint64    `protobuf:"varint,11,opt,name=commit,proto3" json:"commit,omitempty"`                     // last log index that is known to be committed
-	Last          uint64    `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`                         // index of the last entry of its log
-	LastTerm      uint64    `protobuf:"varint,13,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"` // term of that entry
-	Written       bool      `protobuf:"varint,14,opt,name=written,proto3" json:"written,omitempty"`                   // a user has written to the catalog
-	Replaced      []string  `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`                  // catalogs that an operator has replaced by this one
-	Problem       string    `protobuf:"bytes,16,opt,name=problem,proto3" json:"problem,omitempty"`                    // why it cannot write to its disk; empty: it can
+	Raft     string    `protobuf:"bytes,6,opt,name=raft,proto3" json:"raft,omitempty"`       // its name
+	Leader   string    `protobuf:"bytes,7,opt,name=leader,proto3" json:"leader,omitempty"`   // node id; empty: unknown
+	Servers  []*Server `protobuf:"bytes,8,rep,name=servers,proto3" json:"servers,omitempty"` // raft's configuration
+	Term     uint64    `protobuf:"varint,9,opt,name=term,proto3" json:"term,omitempty"`
+	Applied  uint64    `protobuf:"varint,10,opt,name=applied,proto3" json:"applied,omitempty"`                   // last log index that it has applied; 0: it has received nothing yet
+	Commit   uint64    `protobuf:"varint,11,opt,name=commit,proto3" json:"commit,omitempty"`                     // last log index that is known to be committed
+	Last     uint64    `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`                         // index of the last entry of its log
+	LastTerm uint64    `protobuf:"varint,13,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"` // term of that entry
+	Written  bool      `protobuf:"varint,14,opt,name=written,proto3" json:"written,omitempty"`                   // a user has written to the catalog
+	Replaced []string  `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`                  // catalogs that an operator has replaced by this one
+	Problem  string    `protobuf:"bytes,16,opt,name=problem,proto3" json:"problem,omitempty"`                    // why it cannot write to its disk; empty: it can
+	// A hash of this reply without the positions in the log. The server announces it in gossip too. 0: it does not.
+	Version       uint64 `protobuf:"fixed64,17,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -517,6 +519,13 @@ func (x *HelloReply) GetProblem() string {
 		return x.Problem
 	}
 	return ""
+}
+
+func (x *HelloReply) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
 }
 
 type ConfirmRequest struct {
@@ -1409,7 +1418,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x18\n" +
 	"\aproblem\x18\x04 \x01(\tR\aproblem\x12\x16\n" +
 	"\x06silent\x18\x05 \x01(\bR\x06silent\"\x0e\n" +
-	"\fHelloRequest\"\xb3\x03\n" +
+	"\fHelloRequest\"\xcd\x03\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
@@ -1428,7 +1437,8 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\tlast_term\x18\r \x01(\x04R\blastTerm\x12\x18\n" +
 	"\awritten\x18\x0e \x01(\bR\awritten\x12\x1a\n" +
 	"\breplaced\x18\x0f \x03(\tR\breplaced\x12\x18\n" +
-	"\aproblem\x18\x10 \x01(\tR\aproblem\">\n" +
+	"\aproblem\x18\x10 \x01(\tR\aproblem\x12\x18\n" +
+	"\aversion\x18\x11 \x01(\x06R\aversion\">\n" +
 	"\x0eConfirmRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x12\n" +
 	"\x04raft\x18\x02 \x01(\tR\x04raft\"<\n" +

@@ -93,11 +93,13 @@ type Meta struct {
 	Revocations  uint64                 `protobuf:"fixed64,13,opt,name=revocations,proto3" json:"revocations,omitempty"`                     // a hash of the node's set of revocations
 	// Padding of random length, so that the messages of few nodes have the same length: memberlist v0.7.0 may drop one of
 	// two queued messages of equal length.
-	Padding       []byte `protobuf:"bytes,15,opt,name=padding,proto3" json:"padding,omitempty"`
-	Token         string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"`        // id of the agent token that the node has joined with
-	Impaired      bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"` // its disk hangs, or its disk or link is slow
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Padding        []byte `protobuf:"bytes,15,opt,name=padding,proto3" json:"padding,omitempty"`
+	Token          string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"`                                           // id of the agent token that the node has joined with
+	Impaired       bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"`                                    // its disk hangs, or its disk or link is slow
+	CatalogVersion uint64 `protobuf:"fixed64,20,opt,name=catalog_version,json=catalogVersion,proto3" json:"catalog_version,omitempty"` // of a server: HelloReply.version of the catalog
+	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // of the catalog's leader: the beginning of the hash of the pins and warm images
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Meta) Reset() {
@@ -240,6 +242,20 @@ func (x *Meta) GetImpaired() bool {
 		return x.Impaired
 	}
 	return false
+}
+
+func (x *Meta) GetCatalogVersion() uint64 {
+	if x != nil {
+		return x.CatalogVersion
+	}
+	return 0
+}
+
+func (x *Meta) GetPlanVersion() uint64 {
+	if x != nil {
+		return x.PlanVersion
+	}
+	return 0
 }
 
 // LocalState is part of every full exchange between two nodes.
@@ -445,7 +461,7 @@ var File_proto_gossip_gossip_proto protoreflect.FileDescriptor
 
 const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xd2\x03\n" +
+	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\x9e\x04\n" +
 	"\x04Meta\x12\x12\n" +
 	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -463,7 +479,9 @@ const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\vrevocations\x18\r \x01(\x06R\vrevocations\x12\x18\n" +
 	"\apadding\x18\x0f \x01(\fR\apadding\x12\x14\n" +
 	"\x05token\x18\x0e \x01(\tR\x05token\x12\x1a\n" +
-	"\bimpaired\x18\x10 \x01(\bR\bimpaired\"\x87\x01\n" +
+	"\bimpaired\x18\x10 \x01(\bR\bimpaired\x12'\n" +
+	"\x0fcatalog_version\x18\x14 \x01(\x06R\x0ecatalogVersion\x12!\n" +
+	"\fplan_version\x18\x15 \x01(\x06R\vplanVersion\"\x87\x01\n" +
 	"\n" +
 	"LocalState\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +

@@ -132,3 +132,24 @@ func TestAnAgentFollowsPinsAndListsImages(t *testing.T) {
 		t.Errorf("the list on the agent = %+v, %v; want the pinned and the hosted image", r, err)
 	}
 }
+
+func TestAnIdleAgentDoesNotReadThePlanButNoticesAnOutage(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 1, Change: func(i int, c *node.Config) {
+		testfarm.Hosting(i, c)
+		c.Rollout.Poll = 50 * time.Millisecond
+	}})
+	agent := f.Nodes[1]
+	image(t, f, 6430, web, "stable", 3000)
+	operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
+	f.Eventually("the agent asks nothing for longer than a plan stays fresh", func() bool {
+		const reads = "p2pd_catalog_request_seconds_count"
+		before := agent.Metric(reads)
+		time.Sleep(1500 * time.Millisecond)
+		return agent.Metric(reads) == before
+	})
+	f.Nodes[0].Stop()
+	f.Eventually("the agent says that its pins may be out of date", func() bool {
+		return strings.Contains(fmt.Sprint(agent.MustStatus().Alarms), "pins may be out of date")
+	})
+}

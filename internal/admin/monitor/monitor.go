@@ -28,6 +28,9 @@ import (
 // interval.
 const interval = time.Minute
 
+// A clock that is within smallSkew of the leader's is compared again after skewInterval.
+const smallSkew, skewInterval = 10 * time.Second, time.Hour
+
 // Parts are the functions through which a Monitor reads the state of its node.
 type Parts struct {
 	Status  func() adminapi.NodeStatus // without history
@@ -42,7 +45,11 @@ type Monitor struct {
 	parts Parts
 	log   *slog.Logger
 	skew  atomic.Int64 // the last result of ClockSkew
-	saved []byte       // the content of the file; only Run uses it
+
+	// Only Run uses these.
+	saved           []byte    // the content of the file
+	measured        time.Time // when skew was measured
+	measuredAgainst string    // ID of the leader at that time
 
 	mu      sync.Mutex
 	history history
@@ -76,9 +83,25 @@ func (m *Monitor) Run(ctx context.Context) error {
 		case <-time.After(interval):
 		}
 		m.save()
-		if skew, err := m.parts.ClockSkew(ctx); err == nil {
-			m.skew.Store(int64(skew))
-		}
+		m.measureSkew(ctx)
+	}
+}
+
+// measureSkew compares this host's clock with the leader's. While they agree, it calls the leader only once in skewInterval.
+func (m *Monitor) measureSkew(ctx context.Context) {
+	var leader string
+	if c := m.parts.Status().Catalog; c != nil {
+		leader = c.Leader
+	}
+	elapsed := time.Since(m.measured)
+	stepped := time.Since(m.measured.Round(0)) - elapsed // the wall clock against the monotonic clock
+	agrees := (time.Duration(m.skew.Load()) + stepped).Abs() < smallSkew
+	if agrees && leader == m.measuredAgainst && elapsed < skewInterval {
+		return
+	}
+	if skew, err := m.parts.ClockSkew(ctx); err == nil {
+		m.skew.Store(int64(skew))
+		m.measured, m.measuredAgainst = time.Now(), leader
 	}
 }
 

@@ -77,3 +77,18 @@ func TestTheFarmsSavingsKeepLostMembersButNotRevokedOnes(t *testing.T) {
 		t.Errorf("savings without both = %+v; want 7", got)
 	}
 }
+
+func TestOnlyAWrongClockIsComparedEveryMinute(t *testing.T) {
+	for skew, want := range map[time.Duration]int{time.Second: 2, time.Minute: 90} {
+		synctest.Test(t, func(t *testing.T) {
+			calls := 0
+			runFor(t, monitor.New(filepath.Join(t.TempDir(), "f"), monitor.Parts{
+				Status:    func() adminapi.NodeStatus { return adminapi.NodeStatus{} },
+				ClockSkew: func(context.Context) (time.Duration, error) { calls++; return skew, nil },
+			}, slog.New(slog.DiscardHandler)), 90*time.Minute+time.Second)
+			if calls != want {
+				t.Errorf("with a skew of %v the leader was asked %d times in 90 minutes; want %d", skew, calls, want)
+			}
+		})
+	}
+}

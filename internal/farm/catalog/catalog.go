@@ -105,6 +105,7 @@ func (c *Catalog) Run(ctx context.Context) error {
 	if c.cfg.Server {
 		group.Go(func() error { return c.voters.run(ctx) })
 		group.Go(func() error { return c.becomeReady(ctx) })
+		group.Go(func() error { return c.announce(ctx) })
 	}
 	err := errors.Join(group.Wait(), c.Close())
 	c.local.changing <- struct{}{} // a change that is under way ends first

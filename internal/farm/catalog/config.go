@@ -97,6 +97,8 @@ type Parts struct {
 	Farm Farm
 	// Authorizer decides about the clients of nodes. It may use the Catalog, because it is not called before Run.
 	Authorizer Authorizer
+	// Announce tells the farm this server's Member.CatalogVersion and Member.PlanVersion. If it is nil, agents poll this server.
+	Announce func(catalogVersion, planVersion uint64)
 	// Observer learns of pushes and pulls while this node leads. It may be nil.
 	Observer Observer
 	// Latency extends timeouts on busy hosts. The Catalog reports to it how fast servers answer. Nil means a new Meter.

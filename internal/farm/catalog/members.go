@@ -198,26 +198,27 @@ func (ms *members) majorityAnswered(rt route) time.Time {
 	return times[(len(times)-1)/2]
 }
 
-// recentReplies returns the stored answers that are at most ten polls old, by node ID.
+// recentReplies returns the stored answers by node ID.
 func (ms *members) recentReplies() map[string]*catalogpb.HelloReply {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	replies := make(map[string]*catalogpb.HelloReply, len(ms.answers))
 	for node, h := range ms.answers {
-		if time.Since(h.at) <= staleAfter*ms.cfg.Poll {
-			replies[node] = h.reply
-		}
+		replies[node] = h.reply
 	}
 	return replies
 }
 
-// forgetOld deletes answers that are too old to use.
+// forgetOld deletes the answers that are more than ten polls old, unless gossip confirms them.
 func (ms *members) forgetOld() {
-	ms.mu.Lock()
-	defer ms.mu.Unlock()
-	for node, h := range ms.answers {
-		if time.Since(h.at) > staleAfter*ms.cfg.Poll {
+	for node := range ms.recentReplies() {
+		if ms.isUnchanged(node) {
+			continue
+		}
+		ms.mu.Lock()
+		if time.Since(ms.answers[node].at) > staleAfter*ms.cfg.Poll {
 			delete(ms.answers, node)
 		}
+		ms.mu.Unlock()
 	}
 }

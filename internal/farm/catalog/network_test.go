@@ -72,6 +72,9 @@ type fakeNode struct {
 	boots   int
 	pace    time.Duration // of a clock that goes as it likes: how long the node is a second to itself
 
+	calledOthers                atomic.Int64
+	catalogVersion, planVersion atomic.Uint64 // as it announces them
+
 	restored string      // the last attachment
 	readOnly atomic.Bool // the disk takes no writes
 
@@ -237,6 +240,7 @@ func (f *fakeNode) start() {
 	listener := &fakeListener{id: f.id, arrived: make(chan net.Conn), closed: make(chan struct{})}
 	c, err := Open(cfg, Parts{
 		Farm: f, Authorizer: f.net.users, Streams: listener, Dial: f.dialStream, Conn: f.conn,
+		Announce: func(catalog, plan uint64) { f.catalogVersion.Store(catalog); f.planVersion.Store(plan) },
 		Observer: f.net.observer, Attachment: func() []byte { return []byte("revoked by " + f.id) },
 		RestoreAttachment: func(b []byte) error { f.restored = string(b); return nil },
 	}, log)
@@ -362,6 +366,7 @@ func (f *fakeNode) lookup(id string) (member.Member, bool) {
 		return member.Member{}, false
 	}
 	m := member.Member{ID: id, BootID: fmt.Sprintf("%s-%d", id, node.boots), PeerAddr: id, Zone: node.zone, State: node.state, Since: f.started, Server: !node.agent}
+	m.CatalogVersion, m.PlanVersion = node.catalogVersion.Load(), node.planVersion.Load()
 	if id == f.id {
 		return m, true
 	}
@@ -462,6 +467,7 @@ func (s *fakeStream) Write(b []byte) (int, error) {
 func (f *fakeNode) RegisterService(desc *grpc.ServiceDesc, impl any) { f.desc, f.impl = desc, impl }
 
 func (f *fakeNode) conn(address string) (grpc.ClientConnInterface, error) {
+	f.calledOthers.Add(1)
 	if f.net.real {
 		return f.realConn(address)
 	}

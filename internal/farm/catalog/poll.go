@@ -3,6 +3,7 @@ package catalog
 import (
 	"context"
 	"log/slog"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -10,13 +11,18 @@ import (
 )
 
 // poll sends Hello to servers in rounds until ctx ends. After each round it joins, founds or changes the catalog if that is due.
-// The pause is Config.Poll, and four times as long while the node follows a leader.
+// An agent skips the servers whose answer has not changed, unless a request waits.
 func (c *Catalog) poll(ctx context.Context) error {
 	askAll := true
 	for {
 		began := time.Now()
 		followed := c.follows(c.route())
-		c.members.askAll(ctx, c.serversToAsk(askAll))
+		servers := c.serversToAsk(askAll)
+		if !askAll {
+			servers = slices.DeleteFunc(servers, c.members.isUnchanged)
+		}
+		c.members.askAll(ctx, servers)
+		c.members.forgetOld() // only now, so that an agent has the old answer until it has the new one
 		if err := c.chooseCatalog(ctx); err != nil && ctx.Err() == nil {
 			c.log.LogAttrs(ctx, slog.LevelError, "catalog not changed", slog.Any("error", err))
 		}
@@ -27,17 +33,10 @@ func (c *Catalog) poll(ctx context.Context) error {
 			c.starting.Store(false)
 		}
 
-		pause := c.cfg.Poll
-		switch {
-		case c.follows(rt):
-			pause *= 4
-		case followed:
-			pause = retryPause
-		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(pause):
+		case <-time.After(c.pollPause(rt, followed)):
 			askAll = c.outage.ongoing()
 		case <-c.pollNow:
 			askAll = true
@@ -48,6 +47,22 @@ func (c *Catalog) poll(ctx context.Context) error {
 			}
 		}
 	}
+}
+
+// pollPause returns the time until the next round of poll. followed says whether this node followed a leader before the last round.
+func (c *Catalog) pollPause(rt route, followed bool) time.Duration {
+	pause := c.cfg.Poll
+	switch {
+	case c.follows(rt):
+		pause *= 4
+	case followed:
+		return retryPause
+	}
+	if c.cfg.Server || len(rt.servers) == 0 {
+		return pause
+	}
+	spread := pausePerMember * time.Duration(len(c.parts.Farm.Members()))
+	return max(pause, spread/2+rand.N(spread+1))
 }
 
 // pollVoters makes this node ask all servers for their state soon, at most twice in Config.Poll. It does not block.
@@ -94,7 +109,6 @@ func (c *Catalog) maintain(ctx context.Context) error {
 		c.outage.save()
 		c.voters.rememberLeader()
 		c.voters.wake()
-		c.members.forgetOld()
 	}
 }
 

@@ -19,7 +19,9 @@ type server struct {
 
 // Hello returns this server's state.
 func (s *server) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
-	return s.catalog.hello(), nil
+	reply := s.catalog.hello()
+	reply.Version = versionOf(reply)
+	return reply, nil
 }
 
 // hello returns this node's reply to Hello.

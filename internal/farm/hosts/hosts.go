@@ -32,8 +32,10 @@ import (
 const (
 	// settingPrefix and a host's ID are the key of its setting in the catalog.
 	settingPrefix = "hosts/"
-	// checkInterval is the longest time between two comparisons of the list with gossip.
+	// checkInterval is the time between two comparisons of the list with gossip while no member changes.
 	checkInterval = 5 * time.Second
+	// checkIntervalPerHost replaces checkInterval in a large farm, so that the comparisons take the same share of a core at any size.
+	checkIntervalPerHost = 10 * time.Millisecond
 	// verdictTimeout is how long Remove waits for gossip to give up a host that does not answer.
 	verdictTimeout = time.Minute
 )
@@ -106,13 +108,12 @@ func (k *Keeper) Run(ctx context.Context) error {
 	if !k.parts.Self.Server {
 		return nil
 	}
-	tick := time.NewTicker(checkInterval)
-	defer tick.Stop()
 	for {
+		pause := max(checkInterval, checkIntervalPerHost*time.Duration(len(k.parts.Gossip.Members())))
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-tick.C:
+		case <-time.After(pause):
 		case <-k.changed:
 		}
 		if !k.parts.Settings.Leads() {

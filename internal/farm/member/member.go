@@ -64,6 +64,10 @@ type Member struct {
 	Token string `json:"token_id,omitempty"`
 	// Revocations is a hash of the node's set of revocations. Nodes with different hashes exchange their sets.
 	Revocations uint64 `json:"-"`
+	// CatalogVersion is a hash of what a server says about the catalog. PlanVersion is a hash of the pins and warm images, which only
+	// the leader announces. Agents ask again when these change. They are 0 on agents and in older releases.
+	CatalogVersion uint64 `json:"-"`
+	PlanVersion    uint64 `json:"-"`
 	// RingHash identifies the ring that the node uses, as this node last heard; 0 when it has not heard yet.
 	RingHash uint64 `json:"-"`
 }

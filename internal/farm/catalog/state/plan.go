@@ -59,6 +59,13 @@ func answerPlan(v View, q *catalogpb.Question, a *catalogpb.Answer) {
 	}
 }
 
+// PlanHash returns the Plan.Hash of this content.
+func (v View) PlanHash() []byte {
+	a := &catalogpb.Answer{}
+	answerPlan(v, nil, a)
+	return a.GetValue()
+}
+
 func (p Pin) message() *catalogpb.Pin {
 	return &catalogpb.Pin{Name: p.Name, Digest: p.Digest.String(), Until: toNanos(p.Until)}
 }
