@@ -153,15 +153,31 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	if err != nil {
 		return adminapi.NodeStatus{}, shortError(ctx, m.PeerAddr, err)
 	}
-	var s adminapi.NodeStatus
-	if err := peers.DecodeReport(raw, &s); err != nil {
-		return adminapi.NodeStatus{}, fmt.Errorf("status of %s: %w", id, err)
-	}
 	offset, err := n.network.ClockOffset(ctx, m)
 	if err != nil {
 		return adminapi.NodeStatus{}, shortError(ctx, m.PeerAddr, err)
 	}
-	s.ClockOffset = offset.Seconds()
+	return decodeStatus(id, peers.StatusReport{JSON: raw, ClockOffset: offset})
+}
+
+// GatherStatus implements adminapi.Farm.
+func (o adminBackend) GatherStatus(ctx context.Context, members []member.Member) map[string]adminapi.NodeStatus {
+	gathered := map[string]adminapi.NodeStatus{}
+	for id, report := range o.n.network.GatherStatus(ctx, members) {
+		if s, err := decodeStatus(id, report); err == nil {
+			gathered[id] = s
+		}
+	}
+	return gathered
+}
+
+// decodeStatus returns the status in the report of a member, within limits.
+func decodeStatus(id string, report peers.StatusReport) (adminapi.NodeStatus, error) {
+	var s adminapi.NodeStatus
+	if err := peers.DecodeReport(report.JSON, &s); err != nil {
+		return adminapi.NodeStatus{}, fmt.Errorf("status of %s: %w", id, err)
+	}
+	s.ClockOffset = report.ClockOffset.Seconds()
 	s.Alarms = s.Alarms[:min(len(s.Alarms), maxReportedProblems)]
 	s.RingDisagreements = s.RingDisagreements[:min(len(s.RingDisagreements), maxReportedProblems)]
 	return s, nil

@@ -132,6 +132,10 @@ func (n fileNode) MissingHosts(context.Context) (missing adminapi.MissingHosts) 
 
 func (n fileNode) ReachedBy(context.Context, string) (bool, error) { return true, nil }
 
+func (n fileNode) GatherStatus(context.Context, []member.Member) map[string]adminapi.NodeStatus {
+	return nil
+}
+
 func (n fileNode) StatusOf(context.Context, string) (adminapi.NodeStatus, error) {
 	return adminapi.NodeStatus{}, errors.New("connection refused")
 }

@@ -57,6 +57,9 @@ type call struct {
 	timeout time.Duration
 }
 
+// method returns the call's name in gRPC.
+func (c call) method() string { return "/" + rolloutpb.Rollout_ServiceDesc.ServiceName + "/" + c.name }
+
 // The calls. rollout.proto describes them, and the table of roles in package peers says who may make them.
 var (
 	callCheck        = call{name: "Check", answer: (*Warmer).check, timeout: time.Minute}
@@ -143,9 +146,9 @@ func (wr *Warmer) ask(ctx context.Context, m member.Member, c call, q request) (
 	if err != nil {
 		return r, err
 	}
-	answer, method := &document{}, "/"+rolloutpb.Rollout_ServiceDesc.ServiceName+"/"+c.name
+	answer := &document{}
 	if err := wr.parts.Peers.Watch(ctx, m, func(ctx context.Context) error { // the member may have restarted a moment ago
-		return peerid.Bind(conn, m.ID).Invoke(ctx, method, &document{Json: raw}, answer, grpc.WaitForReady(true))
+		return peerid.Bind(conn, m.ID).Invoke(ctx, c.method(), &document{Json: raw}, answer, grpc.WaitForReady(true))
 	}); err != nil {
 		return r, callError(err)
 	}
@@ -188,10 +191,16 @@ func (o outcome) host() imageapi.Host {
 // askAll makes the same call to all these members, and returns their outcomes in the same order.
 func (wr *Warmer) askAll(ctx context.Context, members []member.Member, c call, q request) []outcome {
 	outcomes := make([]outcome, len(members))
+	gathered := wr.gather(ctx, members, c, q)
 	var g errgroup.Group
 	g.SetLimit(peers.MaxParallel)
 	for i, m := range members {
 		g.Go(func() error {
+			var r reply
+			if d, ok := gathered[m.ID]; ok && peers.DecodeReport(d.GetJson(), &r) == nil {
+				outcomes[i] = outcome{r, m, nil}
+				return nil
+			}
 			r, err := wr.ask(ctx, m, c, q)
 			outcomes[i] = outcome{r, m, err}
 			return nil
@@ -199,6 +208,20 @@ func (wr *Warmer) askAll(ctx context.Context, members []member.Member, c call, q
 	}
 	_ = g.Wait() // none fails
 	return outcomes
+}
+
+// gatherTimeout is how long askAll waits for forwarders before it asks the remaining members itself.
+const gatherTimeout = 2 * time.Second
+
+// gather returns the replies that other members can collect for this node; see peers.Gather.
+func (wr *Warmer) gather(ctx context.Context, members []member.Member, c call, q request) map[string]*document {
+	raw, err := json.Marshal(q)
+	if err != nil {
+		return nil
+	}
+	ctx, cancel := wr.parts.Peers.Latency.WithTimeout(ctx, gatherTimeout)
+	defer cancel()
+	return peers.Gather[document](ctx, wr.parts.Peers, members, c.method(), &document{Json: raw})
 }
 
 // failures returns the members whose calls have failed, with the reasons.

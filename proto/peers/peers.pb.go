@@ -93,7 +93,119 @@ func (x Error_Code) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Error_Code.Descriptor instead.
 func (Error_Code) EnumDescriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{6, 0}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{8, 0}
+}
+
+type ForwardRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Call          string                 `protobuf:"bytes,1,opt,name=call,proto3" json:"call,omitempty"`       // such as "/pullonce.peers.Peers/Status"; the table of roles says which calls may be forwarded
+	Request       []byte                 `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"` // the encoded request
+	Nodes         []string               `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`     // ids of the members to call
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardRequest) Reset() {
+	*x = ForwardRequest{}
+	mi := &file_proto_peers_peers_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardRequest) ProtoMessage() {}
+
+func (x *ForwardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_peers_peers_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardRequest.ProtoReflect.Descriptor instead.
+func (*ForwardRequest) Descriptor() ([]byte, []int) {
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *ForwardRequest) GetCall() string {
+	if x != nil {
+		return x.Call
+	}
+	return ""
+}
+
+func (x *ForwardRequest) GetRequest() []byte {
+	if x != nil {
+		return x.Request
+	}
+	return nil
+}
+
+func (x *ForwardRequest) GetNodes() []string {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+type ForwardReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Reply         []byte                 `protobuf:"bytes,2,opt,name=reply,proto3" json:"reply,omitempty"` // the encoded reply
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardReply) Reset() {
+	*x = ForwardReply{}
+	mi := &file_proto_peers_peers_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardReply) ProtoMessage() {}
+
+func (x *ForwardReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_peers_peers_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardReply.ProtoReflect.Descriptor instead.
+func (*ForwardReply) Descriptor() ([]byte, []int) {
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ForwardReply) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *ForwardReply) GetReply() []byte {
+	if x != nil {
+		return x.Reply
+	}
+	return nil
 }
 
 type PingRequest struct {
@@ -104,7 +216,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_proto_peers_peers_proto_msgTypes[0]
+	mi := &file_proto_peers_peers_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -116,7 +228,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[0]
+	mi := &file_proto_peers_peers_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -129,7 +241,7 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{0}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{2}
 }
 
 type PingReply struct {
@@ -142,7 +254,7 @@ type PingReply struct {
 
 func (x *PingReply) Reset() {
 	*x = PingReply{}
-	mi := &file_proto_peers_peers_proto_msgTypes[1]
+	mi := &file_proto_peers_peers_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -154,7 +266,7 @@ func (x *PingReply) String() string {
 func (*PingReply) ProtoMessage() {}
 
 func (x *PingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[1]
+	mi := &file_proto_peers_peers_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -167,7 +279,7 @@ func (x *PingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingReply.ProtoReflect.Descriptor instead.
 func (*PingReply) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{1}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *PingReply) GetNode() string {
@@ -193,7 +305,7 @@ type PingBackRequest struct {
 
 func (x *PingBackRequest) Reset() {
 	*x = PingBackRequest{}
-	mi := &file_proto_peers_peers_proto_msgTypes[2]
+	mi := &file_proto_peers_peers_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -205,7 +317,7 @@ func (x *PingBackRequest) String() string {
 func (*PingBackRequest) ProtoMessage() {}
 
 func (x *PingBackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[2]
+	mi := &file_proto_peers_peers_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -218,7 +330,7 @@ func (x *PingBackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingBackRequest.ProtoReflect.Descriptor instead.
 func (*PingBackRequest) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{2}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *PingBackRequest) GetNode() string {
@@ -237,7 +349,7 @@ type PingBackReply struct {
 
 func (x *PingBackReply) Reset() {
 	*x = PingBackReply{}
-	mi := &file_proto_peers_peers_proto_msgTypes[3]
+	mi := &file_proto_peers_peers_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -249,7 +361,7 @@ func (x *PingBackReply) String() string {
 func (*PingBackReply) ProtoMessage() {}
 
 func (x *PingBackReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[3]
+	mi := &file_proto_peers_peers_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -262,7 +374,7 @@ func (x *PingBackReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingBackReply.ProtoReflect.Descriptor instead.
 func (*PingBackReply) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{3}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PingBackReply) GetReached() bool {
@@ -280,7 +392,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_proto_peers_peers_proto_msgTypes[4]
+	mi := &file_proto_peers_peers_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -292,7 +404,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[4]
+	mi := &file_proto_peers_peers_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -305,19 +417,20 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{4}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{6}
 }
 
 type StatusReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Json          []byte                 `protobuf:"bytes,1,opt,name=json,proto3" json:"json,omitempty"`
+	TimeNs        int64                  `protobuf:"varint,2,opt,name=time_ns,json=timeNs,proto3" json:"time_ns,omitempty"` // as in PingReply
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusReply) Reset() {
 	*x = StatusReply{}
-	mi := &file_proto_peers_peers_proto_msgTypes[5]
+	mi := &file_proto_peers_peers_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -329,7 +442,7 @@ func (x *StatusReply) String() string {
 func (*StatusReply) ProtoMessage() {}
 
 func (x *StatusReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[5]
+	mi := &file_proto_peers_peers_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -342,7 +455,7 @@ func (x *StatusReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusReply.ProtoReflect.Descriptor instead.
 func (*StatusReply) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{5}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StatusReply) GetJson() []byte {
@@ -350,6 +463,13 @@ func (x *StatusReply) GetJson() []byte {
 		return x.Json
 	}
 	return nil
+}
+
+func (x *StatusReply) GetTimeNs() int64 {
+	if x != nil {
+		return x.TimeNs
+	}
+	return 0
 }
 
 // Error is an error of package oci.
@@ -365,7 +485,7 @@ type Error struct {
 
 func (x *Error) Reset() {
 	*x = Error{}
-	mi := &file_proto_peers_peers_proto_msgTypes[6]
+	mi := &file_proto_peers_peers_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -377,7 +497,7 @@ func (x *Error) String() string {
 func (*Error) ProtoMessage() {}
 
 func (x *Error) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[6]
+	mi := &file_proto_peers_peers_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -390,7 +510,7 @@ func (x *Error) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Error.ProtoReflect.Descriptor instead.
 func (*Error) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{6}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Error) GetCode() Error_Code {
@@ -432,7 +552,7 @@ type PullsRequest struct {
 
 func (x *PullsRequest) Reset() {
 	*x = PullsRequest{}
-	mi := &file_proto_peers_peers_proto_msgTypes[7]
+	mi := &file_proto_peers_peers_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -444,7 +564,7 @@ func (x *PullsRequest) String() string {
 func (*PullsRequest) ProtoMessage() {}
 
 func (x *PullsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[7]
+	mi := &file_proto_peers_peers_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -457,7 +577,7 @@ func (x *PullsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullsRequest.ProtoReflect.Descriptor instead.
 func (*PullsRequest) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{7}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PullsRequest) GetId() string {
@@ -483,7 +603,7 @@ type PullsReply struct {
 
 func (x *PullsReply) Reset() {
 	*x = PullsReply{}
-	mi := &file_proto_peers_peers_proto_msgTypes[8]
+	mi := &file_proto_peers_peers_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -495,7 +615,7 @@ func (x *PullsReply) String() string {
 func (*PullsReply) ProtoMessage() {}
 
 func (x *PullsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_proto_peers_peers_proto_msgTypes[8]
+	mi := &file_proto_peers_peers_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -508,7 +628,7 @@ func (x *PullsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullsReply.ProtoReflect.Descriptor instead.
 func (*PullsReply) Descriptor() ([]byte, []int) {
-	return file_proto_peers_peers_proto_rawDescGZIP(), []int{8}
+	return file_proto_peers_peers_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PullsReply) GetJson() []byte {
@@ -522,7 +642,14 @@ var File_proto_peers_peers_proto protoreflect.FileDescriptor
 
 const file_proto_peers_peers_proto_rawDesc = "" +
 	"\n" +
-	"\x17proto/peers/peers.proto\x12\x0epullonce.peers\"\r\n" +
+	"\x17proto/peers/peers.proto\x12\x0epullonce.peers\"T\n" +
+	"\x0eForwardRequest\x12\x12\n" +
+	"\x04call\x18\x01 \x01(\tR\x04call\x12\x18\n" +
+	"\arequest\x18\x02 \x01(\fR\arequest\x12\x14\n" +
+	"\x05nodes\x18\x03 \x03(\tR\x05nodes\"8\n" +
+	"\fForwardReply\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
+	"\x05reply\x18\x02 \x01(\fR\x05reply\"\r\n" +
 	"\vPingRequest\"8\n" +
 	"\tPingReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
@@ -531,9 +658,10 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\")\n" +
 	"\rPingBackReply\x12\x18\n" +
 	"\areached\x18\x01 \x01(\bR\areached\"\x0f\n" +
-	"\rStatusRequest\"!\n" +
+	"\rStatusRequest\":\n" +
 	"\vStatusReply\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\fR\x04json\"\x86\x03\n" +
+	"\x04json\x18\x01 \x01(\fR\x04json\x12\x17\n" +
+	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\"\x86\x03\n" +
 	"\x05Error\x12.\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x1a.pullonce.peers.Error.CodeR\x04code\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12$\n" +
@@ -557,13 +685,14 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\x05image\x18\x02 \x01(\tR\x05image\" \n" +
 	"\n" +
 	"PullsReply\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\fR\x04json2\xe6\x02\n" +
+	"\x04json\x18\x01 \x01(\fR\x04json2\xb1\x03\n" +
 	"\x05Peers\x12>\n" +
 	"\x04Ping\x12\x1b.pullonce.peers.PingRequest\x1a\x19.pullonce.peers.PingReply\x12J\n" +
 	"\bPingBack\x12\x1f.pullonce.peers.PingBackRequest\x1a\x1d.pullonce.peers.PingBackReply\x12D\n" +
 	"\x06Status\x12\x1d.pullonce.peers.StatusRequest\x1a\x1b.pullonce.peers.StatusReply\x12A\n" +
 	"\x05Pulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReply\x12H\n" +
-	"\fPrivatePulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReplyB2Z0github.com/pullonce/pullonce/proto/peers;peerspbb\x06proto3"
+	"\fPrivatePulls\x12\x1c.pullonce.peers.PullsRequest\x1a\x1a.pullonce.peers.PullsReply\x12I\n" +
+	"\aForward\x12\x1e.pullonce.peers.ForwardRequest\x1a\x1c.pullonce.peers.ForwardReply0\x01B2Z0github.com/pullonce/pullonce/proto/peers;peerspbb\x06proto3"
 
 var (
 	file_proto_peers_peers_proto_rawDescOnce sync.Once
@@ -578,36 +707,40 @@ func file_proto_peers_peers_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_peers_peers_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_peers_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_proto_peers_peers_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_proto_peers_peers_proto_goTypes = []any{
 	(Error_Code)(0),         // 0: pullonce.peers.Error.Code
-	(*PingRequest)(nil),     // 1: pullonce.peers.PingRequest
-	(*PingReply)(nil),       // 2: pullonce.peers.PingReply
-	(*PingBackRequest)(nil), // 3: pullonce.peers.PingBackRequest
-	(*PingBackReply)(nil),   // 4: pullonce.peers.PingBackReply
-	(*StatusRequest)(nil),   // 5: pullonce.peers.StatusRequest
-	(*StatusReply)(nil),     // 6: pullonce.peers.StatusReply
-	(*Error)(nil),           // 7: pullonce.peers.Error
-	(*PullsRequest)(nil),    // 8: pullonce.peers.PullsRequest
-	(*PullsReply)(nil),      // 9: pullonce.peers.PullsReply
+	(*ForwardRequest)(nil),  // 1: pullonce.peers.ForwardRequest
+	(*ForwardReply)(nil),    // 2: pullonce.peers.ForwardReply
+	(*PingRequest)(nil),     // 3: pullonce.peers.PingRequest
+	(*PingReply)(nil),       // 4: pullonce.peers.PingReply
+	(*PingBackRequest)(nil), // 5: pullonce.peers.PingBackRequest
+	(*PingBackReply)(nil),   // 6: pullonce.peers.PingBackReply
+	(*StatusRequest)(nil),   // 7: pullonce.peers.StatusRequest
+	(*StatusReply)(nil),     // 8: pullonce.peers.StatusReply
+	(*Error)(nil),           // 9: pullonce.peers.Error
+	(*PullsRequest)(nil),    // 10: pullonce.peers.PullsRequest
+	(*PullsReply)(nil),      // 11: pullonce.peers.PullsReply
 }
 var file_proto_peers_peers_proto_depIdxs = []int32{
-	0, // 0: pullonce.peers.Error.code:type_name -> pullonce.peers.Error.Code
-	1, // 1: pullonce.peers.Peers.Ping:input_type -> pullonce.peers.PingRequest
-	3, // 2: pullonce.peers.Peers.PingBack:input_type -> pullonce.peers.PingBackRequest
-	5, // 3: pullonce.peers.Peers.Status:input_type -> pullonce.peers.StatusRequest
-	8, // 4: pullonce.peers.Peers.Pulls:input_type -> pullonce.peers.PullsRequest
-	8, // 5: pullonce.peers.Peers.PrivatePulls:input_type -> pullonce.peers.PullsRequest
-	2, // 6: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
-	4, // 7: pullonce.peers.Peers.PingBack:output_type -> pullonce.peers.PingBackReply
-	6, // 8: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
-	9, // 9: pullonce.peers.Peers.Pulls:output_type -> pullonce.peers.PullsReply
-	9, // 10: pullonce.peers.Peers.PrivatePulls:output_type -> pullonce.peers.PullsReply
-	6, // [6:11] is the sub-list for method output_type
-	1, // [1:6] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	0,  // 0: pullonce.peers.Error.code:type_name -> pullonce.peers.Error.Code
+	3,  // 1: pullonce.peers.Peers.Ping:input_type -> pullonce.peers.PingRequest
+	5,  // 2: pullonce.peers.Peers.PingBack:input_type -> pullonce.peers.PingBackRequest
+	7,  // 3: pullonce.peers.Peers.Status:input_type -> pullonce.peers.StatusRequest
+	10, // 4: pullonce.peers.Peers.Pulls:input_type -> pullonce.peers.PullsRequest
+	10, // 5: pullonce.peers.Peers.PrivatePulls:input_type -> pullonce.peers.PullsRequest
+	1,  // 6: pullonce.peers.Peers.Forward:input_type -> pullonce.peers.ForwardRequest
+	4,  // 7: pullonce.peers.Peers.Ping:output_type -> pullonce.peers.PingReply
+	6,  // 8: pullonce.peers.Peers.PingBack:output_type -> pullonce.peers.PingBackReply
+	8,  // 9: pullonce.peers.Peers.Status:output_type -> pullonce.peers.StatusReply
+	11, // 10: pullonce.peers.Peers.Pulls:output_type -> pullonce.peers.PullsReply
+	11, // 11: pullonce.peers.Peers.PrivatePulls:output_type -> pullonce.peers.PullsReply
+	2,  // 12: pullonce.peers.Peers.Forward:output_type -> pullonce.peers.ForwardReply
+	7,  // [7:13] is the sub-list for method output_type
+	1,  // [1:7] is the sub-list for method input_type
+	1,  // [1:1] is the sub-list for extension type_name
+	1,  // [1:1] is the sub-list for extension extendee
+	0,  // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_proto_peers_peers_proto_init() }
@@ -621,7 +754,7 @@ func file_proto_peers_peers_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_peers_peers_proto_rawDesc), len(file_proto_peers_peers_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

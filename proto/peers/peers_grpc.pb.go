@@ -26,6 +26,7 @@ const (
 	Peers_Status_FullMethodName       = "/pullonce.peers.Peers/Status"
 	Peers_Pulls_FullMethodName        = "/pullonce.peers.Peers/Pulls"
 	Peers_PrivatePulls_FullMethodName = "/pullonce.peers.Peers/PrivatePulls"
+	Peers_Forward_FullMethodName      = "/pullonce.peers.Peers/Forward"
 )
 
 // PeersClient is the client API for Peers service.
@@ -42,6 +43,8 @@ type PeersClient interface {
 	Pulls(ctx context.Context, in *PullsRequest, opts ...grpc.CallOption) (*PullsReply, error)
 	// PrivatePulls is Pulls with the names of private images.
 	PrivatePulls(ctx context.Context, in *PullsRequest, opts ...grpc.CallOption) (*PullsReply, error)
+	// Forward makes a call to other members for the caller, and returns the replies as they arrive. It leaves out calls that fail.
+	Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ForwardReply], error)
 }
 
 type peersClient struct {
@@ -102,6 +105,25 @@ func (c *peersClient) PrivatePulls(ctx context.Context, in *PullsRequest, opts .
 	return out, nil
 }
 
+func (c *peersClient) Forward(ctx context.Context, in *ForwardRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ForwardReply], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Peers_ServiceDesc.Streams[0], Peers_Forward_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[ForwardRequest, ForwardReply]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peers_ForwardClient = grpc.ServerStreamingClient[ForwardReply]
+
 // PeersServer is the server API for Peers service.
 // All implementations must embed UnimplementedPeersServer
 // for forward compatibility.
@@ -116,6 +138,8 @@ type PeersServer interface {
 	Pulls(context.Context, *PullsRequest) (*PullsReply, error)
 	// PrivatePulls is Pulls with the names of private images.
 	PrivatePulls(context.Context, *PullsRequest) (*PullsReply, error)
+	// Forward makes a call to other members for the caller, and returns the replies as they arrive. It leaves out calls that fail.
+	Forward(*ForwardRequest, grpc.ServerStreamingServer[ForwardReply]) error
 	mustEmbedUnimplementedPeersServer()
 }
 
@@ -140,6 +164,9 @@ func (UnimplementedPeersServer) Pulls(context.Context, *PullsRequest) (*PullsRep
 }
 func (UnimplementedPeersServer) PrivatePulls(context.Context, *PullsRequest) (*PullsReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method PrivatePulls not implemented")
+}
+func (UnimplementedPeersServer) Forward(*ForwardRequest, grpc.ServerStreamingServer[ForwardReply]) error {
+	return status.Error(codes.Unimplemented, "method Forward not implemented")
 }
 func (UnimplementedPeersServer) mustEmbedUnimplementedPeersServer() {}
 func (UnimplementedPeersServer) testEmbeddedByValue()               {}
@@ -252,6 +279,17 @@ func _Peers_PrivatePulls_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Peers_Forward_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(ForwardRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(PeersServer).Forward(m, &grpc.GenericServerStream[ForwardRequest, ForwardReply]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Peers_ForwardServer = grpc.ServerStreamingServer[ForwardReply]
+
 // Peers_ServiceDesc is the grpc.ServiceDesc for Peers service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -280,6 +318,12 @@ var Peers_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Peers_PrivatePulls_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Forward",
+			Handler:       _Peers_Forward_Handler,
+			ServerStreams: true,
+		},
+	},
 	Metadata: "proto/peers/peers.proto",
 }

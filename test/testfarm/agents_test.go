@@ -153,3 +153,22 @@ func TestAnIdleAgentDoesNotReadThePlanButNoticesAnOutage(t *testing.T) {
 		return strings.Contains(fmt.Sprint(agent.MustStatus().Alarms), "pins may be out of date")
 	})
 }
+
+func TestQuestionsToTheFarmPassThroughAgents(t *testing.T) {
+	t.Parallel()
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 4, Change: func(i int, c *node.Config) {
+		forRollouts(i, c)
+		c.Peers.MaxDirect = 1
+	}})
+	image(t, f, 6440, web, "stable", 3000)
+	q := imageapi.Request{Seconds: 600, Percent: 100}
+	name := operate(t, f, imageapi.Warm, webStable, q).Images[0].Name.String()
+	f.Eventually("all hosts are ready", func() bool { return operate(t, f, imageapi.Progress, name, q).Ready() == 5 })
+	if r := operate(t, f, imageapi.Inspect, webStable, imageapi.Request{}); len(r.Images[0].Hosts) != 5 {
+		t.Errorf("inspect names the hosts %v; want all 5", r.Images[0].Hosts)
+	}
+	s, err := f.Nodes[0].Admin().Status(t.Context(), 25*time.Second)
+	if err != nil || s.Totals.Answered != 5 || s.Degraded {
+		t.Errorf("Status() = %q with %d answers, %v; want 5 healthy members", s.Summary, s.Totals.Answered, err)
+	}
+}

@@ -35,6 +35,8 @@ type Farm interface {
 	MissingHosts(ctx context.Context) MissingHosts
 	// StatusOf asks another member for its status.
 	StatusOf(ctx context.Context, memberID string) (NodeStatus, error)
+	// GatherStatus returns the status of those members that other members have asked for this node, by ID. That is most of a large farm.
+	GatherStatus(ctx context.Context, members []member.Member) map[string]NodeStatus
 	// ReachedBy asks another member whether it reaches this node at its advertised peer address.
 	ReachedBy(ctx context.Context, memberID string) (bool, error)
 	// FarmSavings returns the sum of the savings of the members in s, and of members that have answered earlier.

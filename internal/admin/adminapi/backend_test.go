@@ -16,12 +16,13 @@ import (
 
 // testMember is one member of a testFarm.
 type testMember struct {
-	id    string
-	state member.State
-	delay time.Duration // time until it answers; hangs means that it never does
-	err   error         // returned instead of its status
-	peer  string        // peer address
-	node  adminapi.NodeStatus
+	id       string
+	state    member.State
+	delay    time.Duration // time until it answers; hangs means that it never does
+	err      error         // returned instead of its status
+	gathered bool          // a forwarder delivers its status
+	peer     string        // peer address
+	node     adminapi.NodeStatus
 }
 
 const hangs = time.Duration(-1)
@@ -33,6 +34,8 @@ type testFarm struct {
 	members []testMember
 	missing adminapi.MissingHosts
 	ready   error
+	// gatherHangs makes GatherStatus wait for a frozen forwarder.
+	gatherHangs bool
 
 	asked     sync.Map // ids of the members that StatusOf was called for
 	atOnce    atomic.Int64
@@ -71,6 +74,19 @@ func (f *testFarm) Members() []member.Member {
 func (f *testFarm) MissingHosts(context.Context) adminapi.MissingHosts { return f.missing }
 
 func (f *testFarm) ReachedBy(context.Context, string) (bool, error) { return true, nil }
+
+func (f *testFarm) GatherStatus(ctx context.Context, _ []member.Member) map[string]adminapi.NodeStatus {
+	gathered := map[string]adminapi.NodeStatus{}
+	for _, m := range f.members {
+		if m.gathered {
+			gathered[m.id] = m.node
+		}
+	}
+	if f.gatherHangs {
+		<-ctx.Done()
+	}
+	return gathered
+}
 
 func (f *testFarm) StatusOf(ctx context.Context, id string) (adminapi.NodeStatus, error) {
 	f.asked.Store(id, true)

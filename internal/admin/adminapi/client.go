@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// maxAnswerBytes is the size of the largest answer that a Client reads: ten times the status of a farm of 1000 nodes.
-	maxAnswerBytes = 64 << 20
+	// maxAnswerBytes is the size of the largest answer that a Client reads: several times the status of a farm of 10,000 nodes.
+	maxAnswerBytes = 256 << 20
 	// answerSlack is added to the timeout of a request, because the node needs time of its own.
 	answerSlack = 3 * time.Second
 )

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -19,18 +20,20 @@ const (
 	maxErrorBytes = 300 // longest error text in a document
 )
 
-// QueryFarm asks all members of the farm for their status and returns the answers with totals and warnings. It returns
-// after timeout at the latest. A member that has not answered by then is listed with an error, and so is a missing host.
+// QueryFarm asks all members of the farm for their status and returns the answers with totals and warnings. It waits
+// for timeout at most. A member that has not answered by then is listed with an error, and so is a missing host.
 // Pins of private images are hidden. QueryFarm fails only when ctx ends.
 func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*FarmStatus, error) {
 	self := farm.NodeStatus()
 	s := &FarmStatus{Farm: self.Farm, AskedAt: time.Now().UTC(), Self: self.ID}
-	asking, cancel := context.WithTimeout(ctx, timeout)
+	members := farm.Members()
+	answers, waited := gatherMembers(ctx, farm, members, timeout/2)
+	asking, cancel := context.WithTimeout(ctx, timeout-waited)
 	defer cancel()
 	var listing sync.WaitGroup
 	listing.Go(func() { s.missing = farm.MissingHosts(asking) })
-	members := farm.Members()
-	answers := queryMembers(asking, farm, members, self, timeout)
+	rest := slices.DeleteFunc(slices.Clone(members), func(m member.Member) bool { return answers[m.ID] != nil })
+	maps.Copy(answers, queryMembers(asking, farm, rest, self, timeout))
 	listing.Wait()
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -85,16 +88,35 @@ func isUnreachable(ctx context.Context, farm Farm, self NodeStatus, members []Me
 	return failures > 0
 }
 
+// gatherMembers returns the entries of the members that answer through other members, by ID. waited is at most timeout: it leaves out
+// the time for decoding, so that a busy host does not report the remaining members as silent.
+func gatherMembers(ctx context.Context, farm Farm, members []member.Member, timeout time.Duration) (_ map[string]*MemberStatus, waited time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	start := time.Now()
+	gathered := farm.GatherStatus(ctx, members)
+	waited = min(time.Since(start), timeout)
+	answers := make(map[string]*MemberStatus, len(members))
+	for _, m := range members {
+		if node, ok := gathered[m.ID]; ok && node.ID == m.ID {
+			answers[m.ID] = &MemberStatus{Member: m, Millis: waited.Milliseconds()}
+			answers[m.ID].set(node)
+		}
+	}
+	return answers, waited
+}
+
 // queryMembers asks the live members for their status, at most maxQueries at the same time, and returns their entries by ID.
-// It returns when all have answered, or when ctx ends, which it does after timeout.
+// It returns when all have answered, or at the deadline of ctx. timeout is for the text of errors.
 //
 // A member that hangs must not keep others from being asked. Therefore a query gives its slot to the next one after
 // some time, and then continues without a slot. This time is so short that the last member is asked before half of the
-// timeout is over, even if all members hang.
+// time is over, even if all members hang.
 func queryMembers(ctx context.Context, farm Farm, members []member.Member, self NodeStatus, timeout time.Duration) map[string]*MemberStatus {
 	answers := make(map[string]*MemberStatus, len(members))
 	slots := make(chan struct{}, maxQueries)
-	slotTime := timeout * maxQueries / time.Duration(2*max(len(members), maxQueries))
+	deadline, _ := ctx.Deadline()
+	slotTime := time.Until(deadline) * maxQueries / time.Duration(2*max(len(members), maxQueries))
 	var queries sync.WaitGroup
 	defer queries.Wait()
 	for _, m := range members {

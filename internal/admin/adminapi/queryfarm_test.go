@@ -300,3 +300,18 @@ func TestQueryFarmStopsWithItsContext(t *testing.T) {
 		}
 	})
 }
+
+func TestQueryFarmAsksOnlyTheMembersThatNoForwarderDelivers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(testMember{id: "a"}, testMember{id: "delivered", gathered: true},
+			testMember{id: "behind", delay: 900 * time.Millisecond}, testMember{id: "forwarder", delay: hangs})
+		f.gatherHangs = true
+		s, took := queryFarm(t, f)
+		if took != 2*time.Second || s.Totals.Answered != 3 || byID(t, s, "forwarder").Answered {
+			t.Errorf("%d members have answered after %v; want all but the forwarder after 2s", s.Totals.Answered, took)
+		}
+		if _, asked := f.asked.Load("delivered"); asked {
+			t.Error("the delivered member was asked again")
+		}
+	})
+}

@@ -8,8 +8,8 @@ import (
 
 // With these limits, no report of a member makes a sum overflow.
 const (
-	maxOthers = 8000    // members whose savings are remembered
-	maxBytes  = 1 << 50 // that count of one member
+	maxOthers = 32_000  // members whose savings are remembered
+	maxBytes  = 1 << 48 // that count of one member
 )
 
 // history is the content of the file.

@@ -22,6 +22,9 @@ type Config struct {
 	// LostFor is how long a node that did not answer a probe is listed by Lost. Default: 10 s.
 	LostFor time.Duration
 
+	// MaxDirect is the largest number of agents that Gather leaves to its caller. Default: 64.
+	MaxDirect int
+
 	Upload   int64 // bytes a second to all peers; 0 means no limit
 	Download int64 // bytes a second from all peers; 0 means no limit
 
@@ -31,7 +34,7 @@ type Config struct {
 
 // Default returns the default settings. Self is empty.
 func Default() Config {
-	return Config{Silence: 600 * time.Millisecond, ProbeTimeout: time.Second, LostFor: 10 * time.Second}
+	return Config{Silence: 600 * time.Millisecond, ProbeTimeout: time.Second, LostFor: 10 * time.Second, MaxDirect: MaxParallel}
 }
 
 // Validate returns one error with all invalid settings, or nil.
@@ -55,7 +58,7 @@ type Options struct {
 	// Streams takes over each incoming connection that DialStream has opened. It must not block. With Secure, the
 	// connection implements peerid.Holder. Nil means that such connections are refused.
 	Streams func(net.Conn)
-	// Member returns the member with an ID, for Network.PingBack calls of other nodes. Nil means that none is known.
+	// Member returns the member with an ID, for the calls PingBack and Forward of other nodes. Nil means that none is known.
 	Member func(id string) (member.Member, bool)
 	// Status returns this node's status as JSON of the admin API, for Network.Status calls of other nodes. Nil means none.
 	Status func(context.Context) ([]byte, error)

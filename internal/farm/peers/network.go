@@ -3,6 +3,7 @@ package peers
 import (
 	"context"
 	"fmt"
+	"hash/maphash"
 	"log/slog"
 	"net"
 	"slices"
@@ -37,6 +38,8 @@ type Network struct {
 	// Latency extends the timeouts of probes on busy hosts. Other packages use it for their own short calls.
 	Latency latency.Meter
 
+	forwarderSeed maphash.Seed // see branches
+
 	lost        *recent.Set[string] // ids of nodes that did not answer a probe
 	lostCount   atomic.Int64
 	received    atomic.Int64 // bytes
@@ -59,7 +62,7 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 	}
 	n := &Network{
 		cfg: cfg, opts: opts, log: log, Upload: NewLimiter(cfg.Upload), Download: NewLimiter(cfg.Download),
-		lost: recent.NewSet[string](cfg.LostFor), conns: make(map[string]*Conn),
+		forwarderSeed: maphash.MakeSeed(), lost: recent.NewSet[string](cfg.LostFor), conns: make(map[string]*Conn),
 	}
 	if opts.Secure != nil {
 		n.dialer = &tlsDialer{secure: opts.Secure, buffers: newIOBuffers(), onRefused: n.logHandshakeFailure}

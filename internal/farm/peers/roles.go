@@ -19,10 +19,13 @@ type Rule struct {
 	FromServer bool
 	// ToServer is for calls whose answer the caller cannot verify, or that carry a login.
 	ToServer bool
+	// Forwardable is for questions that any member may ask, and whose answers are only reports. See Network.Gather.
+	Forwardable bool
 }
 
 var (
 	anyToAny       = Rule{}
+	forwardable    = Rule{Forwardable: true}
 	anyToServer    = Rule{ToServer: true}
 	serverToAny    = Rule{FromServer: true}
 	serverToServer = Rule{FromServer: true, ToServer: true}
@@ -32,9 +35,10 @@ var (
 var rules = map[string]Rule{
 	"/pullonce.peers.Peers/Ping":         anyToAny,
 	"/pullonce.peers.Peers/PingBack":     anyToAny,
-	"/pullonce.peers.Peers/Status":       anyToAny,
+	"/pullonce.peers.Peers/Status":       forwardable,
 	"/pullonce.peers.Peers/Pulls":        anyToAny,
 	"/pullonce.peers.Peers/PrivatePulls": serverToAny,
+	"/pullonce.peers.Peers/Forward":      anyToAny,
 
 	"/pullonce.hosts.Hosts/ListMissing": anyToServer,
 
@@ -71,11 +75,11 @@ var rules = map[string]Rule{
 	"/pullonce.relay.Relay/Pass": anyToServer,
 
 	"/pullonce.rollout.Rollout/Check":        serverToAny,
-	"/pullonce.rollout.Rollout/Progress":     serverToAny,
+	"/pullonce.rollout.Rollout/Progress":     forwardable,
 	"/pullonce.rollout.Rollout/Sync":         serverToAny,
 	"/pullonce.rollout.Rollout/RemoveCached": serverToAny,
-	"/pullonce.rollout.Rollout/ListStored":   anyToAny,
-	"/pullonce.rollout.Rollout/Watch":        anyToAny,
+	"/pullonce.rollout.Rollout/ListStored":   forwardable,
+	"/pullonce.rollout.Rollout/Watch":        forwardable,
 	"/pullonce.rollout.Rollout/ListTagged":   anyToServer,
 	"/pullonce.rollout.Rollout/LastKnown":    anyToServer,
 	"/pullonce.rollout.Rollout/ListHosted":   anyToServer,

@@ -55,7 +55,7 @@ func (s service) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb
 		return nil, errors.New("this node has no status")
 	}
 	raw, err := s.n.opts.Status(ctx)
-	return &peerspb.StatusReply{Json: raw}, err
+	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
 }
 
 // Status asks another node for its status and returns it as JSON of the admin API. It has no
@@ -67,6 +67,29 @@ func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 	}
 	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).Status(ctx, &peerspb.StatusRequest{})
 	return reply.GetJson(), err
+}
+
+// A StatusReport is the status of a member, as GatherStatus returns it.
+type StatusReport struct {
+	JSON []byte
+	// ClockOffset is how far the member's clock is ahead of this host's at least; negative when it is behind.
+	ClockOffset time.Duration
+}
+
+// GatherStatus is Gather for the status of members.
+func (n *Network) GatherStatus(ctx context.Context, members []member.Member) map[string]StatusReport {
+	began := time.Now()
+	replies := Gather[peerspb.StatusReply](ctx, n, members, peerspb.Peers_Status_FullMethodName, &peerspb.StatusRequest{})
+	ended := time.Now()
+	reports := make(map[string]StatusReport, len(replies))
+	for id, reply := range replies {
+		if reply.GetTimeNs() == 0 { // an older release; the caller needs a ping to read its clock
+			continue
+		}
+		clock := time.Unix(0, reply.GetTimeNs())
+		reports[id] = StatusReport{JSON: reply.GetJson(), ClockOffset: max(clock.Sub(ended), 0) + min(clock.Sub(began), 0)}
+	}
+	return reports
 }
 
 // Pulls implements peerspb.PeersServer.
