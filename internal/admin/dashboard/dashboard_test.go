@@ -34,6 +34,10 @@ func (*farm) FarmSavings(*adminapi.FarmStatus) adminapi.Savings        { return 
 func (*farm) Pins(context.Context, bool) ([]imageapi.Pin, int)         { return nil, 0 }
 func (*farm) Watch(_ context.Context, s imageapi.Swarm) imageapi.Swarm { return s }
 
+func (*farm) GatherStatus(context.Context, []member.Member) map[string]adminapi.NodeStatus {
+	return nil
+}
+
 func (*farm) MissingHosts(context.Context) adminapi.MissingHosts { return adminapi.MissingHosts{} }
 
 func (*farm) Layers(_ context.Context, image oci.Image) (imageapi.Swarm, error) {

@@ -1,8 +1,8 @@
 // The page that says what is wrong and what to do.
 import { html } from 'htm/preact';
-import { ago, clock } from './format.js';
-import { rebootRisks } from './model.js';
-import { Badge, Empty, HostLink, Paged, prose } from './parts.js';
+import { ago, clock, count } from './format.js';
+import { foldWarnings, rebootRisks } from './model.js';
+import { Badge, Empty, HostLink, Paged, Table, prose } from './parts.js';
 import { hostName, status, useDocument } from './state.js';
 
 // Reboot says what a reboot of a member would break.
@@ -25,8 +25,23 @@ function Alarm({ warning: w, catalog }) {
     </div></section>`;
 }
 
+const describe = w => `${w.kind} ${w.name} ${w.text}`;
+
+// Group shows many warnings of one kind as one card, with a row for each.
+function Group({ warnings }) {
+  const [first] = warnings, tone = first.degrades ? 'bad' : 'warn', hosts = new Set(warnings.map(w => w.member)).size;
+  return html`<section class="card alarm ${tone}">
+    <span><${Badge} tone=${tone}>${first.degrades ? 'alarm' : 'notice'}<//></span>
+    <h2>${count(hosts, 'host')}: ${first.kind}</h2>
+    <div><h3>What to do</h3><p>${prose(first.advice)}</p><small>More in <code>/usr/share/doc/pullonce/runbook.md#${first.kind}</code></small></div>
+    <${Table} first=${5} rows=${warnings.map((w, row) => ({ ...w, row }))} text=${w => `${w.row} ${describe(w)}`} columns=${{
+      Host: w => html`<${HostLink} id=${w.member} />`, Problem: w => prose(w.text), Began: w => w.since && ago(w.since, status.value.asked_at),
+    }} /></section>`;
+}
+
 export function Alarms() {
   const { warnings } = status.value, catalog = useDocument('catalog');
+  const card = group => (group.length > 1 ? html`<${Group} key=${group[0].kind + group[0].degrades} warnings=${group} />` : html`<${Alarm} warning=${group[0]} catalog=${catalog} />`);
   return html`<h1>Alarms</h1>${!warnings.length && html`<${Empty}>Nothing needs your attention.<//>`}
-    <${Paged} rows=${warnings} text=${w => `${w.kind} ${w.name} ${w.text}`}>${shown => shown.map(w => html`<${Alarm} warning=${w} catalog=${catalog} />`)}<//>`;
+    <${Paged} rows=${foldWarnings(warnings, 5)} text=${group => group.map(describe).join(' ')}>${shown => shown.map(card)}<//>`;
 }

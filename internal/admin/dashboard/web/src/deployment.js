@@ -1,6 +1,6 @@
 // The page that shows how one image spreads through the farm.
 import { html } from 'htm/preact';
-import { bytes, count, duration, percent, rate, shortDigest, shortName, sum } from './format.js';
+import { bytes, count, duration, percent, rate, shortDigest, shortName, someOf, sum } from './format.js';
 import { NoImages } from './lists.js';
 import { UPSTREAM, deployment, graph } from './model.js';
 import { Card, HostLink, Legend, Paged, Pending, Pin, Stat, Table, Bar } from './parts.js';
@@ -53,7 +53,7 @@ const Pieces = ({ layers, total }) => html`<div class="pieces">${layers.filter(l
 })}</div>`;
 
 function Host({ host: h }) {
-  const from = h.sources.slice(0, 3).map(s => hostName(s.id)).join(', ') + (h.sources.length > 3 ? ` +${h.sources.length - 3}` : '');
+  const from = someOf(h.sources.map(s => hostName(s.id)), 3);
   const text = {
     ready: 'ready', silent: 'unknown', idle: h.bytes ? `has ${percent(h.share)}, not pulling` : 'not pulling',
     receiving: h.speed ? `${rate(h.speed)} · ${h.partly ? 'some layers only' : `${duration(h.left)} left`}` : 'receiving',
@@ -67,12 +67,13 @@ function Progress({ swarm }) {
   const hosts = deployment(swarm, swarms.value[0], status.value), receiving = hosts.filter(h => h.state === 'receiving');
   const whole = receiving.filter(h => !h.partly), [last] = [...(whole.length ? whole : receiving)].sort((a, b) => b.left - a.left);
   const fetched = sum(hosts, h => h.from_upstream ?? 0), shared = sum(hosts, h => sum(h.sources, s => s.bytes)) - fetched;
+  const late = sum(hosts, h => toneOf(h) === 'bad');
   const layers = swarm.layers.map((l, i) => ({
     ...l, done: sum(swarm.hosts, h => h.layers?.[i].bytes === l.size), receiving: sum(swarm.hosts, h => !!h.layers?.[i].receiving),
   }));
   return html`
     <div class="stats">
-      <${Stat} label="Hosts ready" value="${sum(hosts, h => h.state === 'ready')} of ${hosts.length}" note="${receiving.length} receiving" />
+      <${Stat} label="Hosts ready" value="${sum(hosts, h => h.state === 'ready')} of ${hosts.length}" note="${receiving.length} receiving${late > 0 ? `, ${late} slow or failing` : ''}" />
       <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${hostName(last.id)} has all layers` : 'no host is receiving'} />
       <${Stat} label="From the upstream" value=${bytes(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
       <${Stat} label="From host to host" value=${bytes(shared)} note="${percent(shared / (shared + fetched))} of all bytes" />

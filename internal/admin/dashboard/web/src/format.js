@@ -7,6 +7,7 @@ export const rate = n => `${bytes(n)}/s`;
 export const ago = (time, now) => (time ? `${duration((Date.parse(now) - Date.parse(time)) / 1000)} ago` : 'never');
 export const clock = time => new Date(time).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' });
 export const sentence = (text = '') => text.replace(/^[a-z](?=[a-z]* )/, c => c.toUpperCase());
+export const someOf = (names, most) => names.slice(0, most).join(', ') + (names.length > most ? ` +${names.length - most}` : '');
 export const tagOf = name => name.split('@')[0];
 export const shortName = name => tagOf(name).replace(/^docker\.io\/(library\/)?/, '');
 export const shortDigest = (name = '') => name.split(':').at(-1).slice(0, 12);

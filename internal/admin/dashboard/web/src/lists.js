@@ -1,10 +1,10 @@
 // The pages for hosts, images and the catalog.
 import { html } from 'htm/preact';
 import { Reboot } from './alarms.js';
-import { ago, bytes, count, duration, shortDigest, shortName } from './format.js';
+import { ago, bytes, count, duration, shortDigest, shortName, someOf } from './format.js';
 import { served } from './model.js';
 import { Badge, Bar, Card, Change, Empty, HostLink, Pending, Pin, Stat, Table, prose } from './parts.js';
-import { hostName, images, link, params, status, useDocument } from './state.js';
+import { byName, hostName, images, link, params, status, useDocument } from './state.js';
 
 const stateOf = m => (m.node?.drain?.drained ? 'drained' : (m.node?.state ?? (m.state === 'gone' ? 'gone' : 'no answer')));
 const roleOf = m => (m.server ? 'server' : 'agent');
@@ -26,14 +26,32 @@ function Host({ member: m }) {
     <${Card} title="If you reboot this host"><${Reboot} member=${m} catalog=${catalog} /><//>`;
 }
 
+// Census sums up a farm whose table is too long to read.
+function Census({ members, warned }) {
+  const having = f => members.filter(f).length, distinct = f => [...new Set(members.map(f))].filter(Boolean).sort();
+  const versions = distinct(m => m.version), gone = having(m => stateOf(m) === 'gone');
+  return html`<div class="stats">
+    <${Stat} label="Hosts" value=${members.length.toLocaleString('en')} note="${count(having(m => m.server), 'server')}, ${count(distinct(m => m.zone).length || 1, 'zone')}" />
+    <${Stat} label="Without an answer" value=${having(m => !m.node)} note="${gone} of them gone" />
+    <${Stat} label="With a warning" value=${warned} note="of those that answer" />
+    <${Stat} label="Versions" value=${versions.length} note=${someOf(versions, 3)} /></div>`;
+}
+
 export function Hosts() {
   const s = status.value, chosen = s.members.find(m => m.id === params.value.id), answered = f => m => m.node && f(m.node);
   if (chosen) return html`<${Host} member=${chosen} />`;
-  const rows = [...s.members].sort((a, b) => (stateOf(a) === 'active') - (stateOf(b) === 'active') || b.server - a.server ||
-    hostName(a.id).localeCompare(hostName(b.id), 'en', { numeric: true }));
-  return html`<h1>Hosts</h1><${Card}><${Table} rows=${rows} text=${m => `${m.id} ${m.name} ${roleOf(m)} ${m.zone} ${m.peer_address} ${stateOf(m)}`} columns=${{
+  const warnings = new Map(s.members.map(m => [m.id, []]));
+  for (const w of s.warnings) warnings.get(w.member)?.push(w);
+  const of = m => warnings.get(m.id), kindsOf = m => [...new Set(of(m).map(w => w.kind))].join(', ');
+  const rank = m => [!m.node, of(m).some(w => w.degrades), stateOf(m) !== 'active', of(m).length > 0, m.server, true].indexOf(true);
+  const rows = [...s.members].sort((a, b) => rank(a) - rank(b) || b.server - a.server || byName(a, b));
+  const text = m => `${m.id} ${m.name} ${roleOf(m)} ${m.zone} ${m.peer_address} ${m.version} ${stateOf(m)} ${kindsOf(m)}`;
+  return html`<h1>Hosts</h1>${rows.length > 12 && html`<${Census} members=${rows} warned=${rows.filter(m => m.node && of(m).length).length} />`}
+  <${Card}><${Table} rows=${rows} text=${text} columns=${{
     Host: m => html`<${HostLink} id=${m.id} /> <small>${m.zone}</small>`, Role: roleOf,
-    State: m => html`<${State} member=${m} />`, Address: m => m.peer_address,
+    State: m => html`<div class="tags"><${State} member=${m} />
+      ${m.node && kindsOf(m) && html`<${Badge} tone=${of(m).some(w => w.degrades) ? 'bad' : 'warn'}>${kindsOf(m)}<//>`}</div>`,
+    Address: m => m.peer_address,
     Cache: answered(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.max_bytes)}</small>
       <${Bar} parts=${{ disk: store.bytes }} total=${store.max_bytes} />`}`),
     Served: answered(n => bytes(served(n))), 'From upstreams': answered(n => bytes(n.upstream.bytes_received)),

@@ -85,3 +85,13 @@ export function rebootRisks(member, status, catalog) {
     node?.swarms.fetching && `${count(node.swarms.fetching, 'download')} on this host would be interrupted.`,
   ].filter(Boolean);
 }
+
+// foldWarnings returns the warnings in groups, in their order. More than `most` warnings of one kind about hosts are one group.
+export function foldWarnings(warnings, most) {
+  const keyOf = w => (w.member ? `${w.kind} ${w.degrades}` : w), groups = new Map();
+  for (const w of warnings) {
+    if (!groups.has(keyOf(w))) groups.set(keyOf(w), []);
+    groups.get(keyOf(w)).push(w);
+  }
+  return [...groups.values()].flatMap(group => (group.length > most ? [group] : group.map(w => [w])));
+}

@@ -2,7 +2,7 @@
 import { signal } from '@preact/signals';
 import { html } from 'htm/preact';
 import { useState } from 'preact/hooks';
-import { sentence, tagOf } from './format.js';
+import { sentence, someOf, tagOf } from './format.js';
 import { hostName, link, request, token } from './state.js';
 
 export const notice = signal(''); // the result of the latest change
@@ -22,9 +22,9 @@ export const prose = text => sentence(text).split('`').map((part, i) => (i % 2 ?
 export const Bar = ({ parts, total }) => html`<div class="bar">
   ${Object.entries(parts).map(([tone, n]) => html`<i class=${tone} style=${{ width: `${(100 * n) / total || 0}%` }} />`)}</div>`;
 
-// Paged passes up to 50 rows to its child, a function. A long list gets a filter, which searches text(row).
-export function Paged({ rows, text, children }) {
-  const [filter, setFilter] = useState(''), [limit, setLimit] = useState(50);
+// Paged passes the first rows to its child, a function, and more on request. A long list gets a filter, which searches text(row).
+export function Paged({ rows, text, first = 50, children }) {
+  const [filter, setFilter] = useState(''), [limit, setLimit] = useState(first);
   const found = rows.filter(r => text(r).toLowerCase().includes(filter.toLowerCase()));
   return html`
     ${(rows.length > 12 || filter) && html`<input type="search" aria-label="Filter" placeholder="Filter" onInput=${e => setFilter(e.target.value)} />`}
@@ -33,7 +33,7 @@ export function Paged({ rows, text, children }) {
 }
 
 // Table shows rows. columns has a function for each heading. The first word of text(row) identifies a row. On a phone, each row becomes a block.
-export const Table = ({ rows, text, columns }) => html`<${Paged} rows=${rows} text=${text}>${shown => html`<table>
+export const Table = ({ rows, text, first, columns }) => html`<${Paged} first=${first} rows=${rows} text=${text}>${shown => html`<table>
   <thead><tr>${Object.keys(columns).map(name => html`<th>${name}</th>`)}</tr></thead>
   <tbody>${shown.map(r => html`<tr key=${text(r).split(' ')[0]}>${Object.entries(columns).map(([name, f]) => html`<td data-label=${name}>${f(r) ?? '–'}</td>`)}</tr>`)}</tbody>
 </table>`}<//>`;
@@ -44,7 +44,7 @@ export function Change({ verb, what, path, body }) {
     if (!confirm(`${verb} ${what}?`)) return;
     notice.value = `${verb} ${what}…`;
     const result = await request(path, { method: 'POST', body: body && JSON.stringify(body) }).then(r => r.json())
-      .then(r => (r.failed ? `done, except on ${r.failed.map(h => hostName(h.id)).join(', ')}` : 'done'), e => `failed: ${e.message}`);
+      .then(r => (r.failed ? `done, except on ${someOf(r.failed.map(h => hostName(h.id)), 10)}` : 'done'), e => `failed: ${e.message}`);
     notice.value = `${verb} ${what}: ${result}`;
   };
   return token.value && html`<button aria-label="${verb} ${what}" onClick=${run}>${verb}</button>`;

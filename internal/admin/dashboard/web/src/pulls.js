@@ -2,7 +2,7 @@
 import { html } from 'htm/preact';
 import { ago, bytes, clock, rate, shortDigest, shortName, sum } from './format.js';
 import { Badge, Bar, Card, Empty, Legend, Pending, Table } from './parts.js';
-import { hostName, link, params, status, useDocument } from './state.js';
+import { byName, hostName, link, params, status, useDocument } from './state.js';
 
 const sources = { disk: 'own disk', peer: 'other hosts', upstream: 'upstream' };
 const nameOf = pull => shortName(pull.image) || 'private image';
@@ -35,7 +35,7 @@ export function Pulls() {
   if (id && answer?.pulls?.length) return html`<${Waterfall} pull=${answer.pulls[0]} node=${node} />`;
   return html`
     <div class="row"><h1>Pulls</h1><label>Host <select value=${node} onChange=${e => { location.hash = link('pulls', { node: e.target.value }); }}>
-      ${s.members.map(m => html`<option key=${m.id} value=${m.id}>${hostName(m.id)}</option>`)}</select></label></div>
+      ${[...s.members].sort(byName).map(m => html`<option key=${m.id} value=${m.id}>${hostName(m.id)}</option>`)}</select></label></div>
     ${!answer?.pulls ? html`<${Pending} of=${answer} />` : !answer.pulls.length ? html`<${Empty}>No pulls since this node started.<//>` : html`
       <${Card} title="Latest first" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${answer.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
         Image: p => html`<a href=${link('pulls', { node, id: p.id })}>${nameOf(p)}</a>`, Result: p => html`<${Result} of=${p} />`,

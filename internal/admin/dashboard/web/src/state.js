@@ -17,6 +17,8 @@ export const rates = signal([]); // of [time, to engines, from upstreams]
 // hostName returns what people call the host with that ID.
 const names = computed(() => new Map(status.value?.members.map(m => [m.id, m.name])));
 export const hostName = id => names.value.get(id) || id.trim();
+const collator = new Intl.Collator('en', { numeric: true });
+export const byName = (a, b) => collator.compare(hostName(a.id), hostName(b.id));
 
 // watched is the image of the deployment page. Without a choice, it changes only to an image that more hosts receive.
 let busiest;

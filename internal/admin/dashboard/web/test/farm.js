@@ -64,3 +64,26 @@ export async function inEachLook(page, f, looks = [[390, 'dark'], [390, 'light']
     await f(`${width}-${colorScheme}`);
   }
 }
+
+// pretendLargeFarm replaces the events of a page by those of 1,000 hosts, and returns the image that they receive. 20 hosts are gone, and
+// 200 have a full disk. That stream ends at once.
+export async function pretendLargeFarm(page) {
+  const status = JSON.parse(await get(`${nodes[0].admin}/v1/status`)), ids = Array.from({ length: 1000 }, (_, i) => `host-${i}`);
+  const template = status.members.find(m => m.node), isGone = i => i % 50 === 7, size = 2 ** 28;
+  const members = ids.map((id, i) => ({ ...template, id, name: id, server: i < 3, ...(isGone(i) && { state: 'gone', node: null }) }));
+  const warn = (has, warning) => ids.filter((_, i) => has(i)).map(id => ({ member: id, name: id, since: status.asked_at, ...warning }));
+  const warnings = [
+    ...warn(isGone, { kind: 'unreachable', text: 'is gone', advice: "check the host's network", degrades: true }),
+    ...warn(i => i % 5 === 1, { kind: 'disk', text: 'cache reduced to 2 GiB', advice: 'free disk space on that host', degrades: false }),
+  ];
+  Object.assign(status, { members, warnings, self: ids[0], degraded: true, summary: 'The farm needs attention: host-7 is gone.' });
+  Object.assign(status.totals, { members: 1000, answered: 980 });
+  const hosts = ids.map((id, i) => {
+    const bytes = size * (i % 100 === 3 ? 0.125 : Math.min(1, 0.75 + (i % 4) / 8)), pieces = '9'.repeat(8 * bytes / size).padEnd(8, '0');
+    return isGone(i) ? { id, error: 'is gone' } : { id, layers: [{ bytes, receiving: true, pieces }], from_peers: { [ids.at(i - 1)]: bytes } };
+  });
+  const swarm = { image: 'docker.io/large:1', at: status.asked_at, layers: [{ digest: 'sha256:0', size }], platforms: [[0]], hosts };
+  const body = Object.entries({ status, swarm }).map(([name, data]) => `event: ${name}\ndata: ${JSON.stringify(data)}\n\n`).join('');
+  await page.route(/v1\/events/, route => route.fulfill({ body }));
+  return swarm.image;
+}

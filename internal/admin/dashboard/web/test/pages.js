@@ -4,7 +4,7 @@ import { once } from 'node:events';
 import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import axe from 'axe-core';
-import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pull, setRate, tokenService } from './farm.js';
+import { browser, eventually, get, inEachLook, loaded, newPage, nodes, pretendLargeFarm, pull, setRate, tokenService } from './farm.js';
 
 const page = await newPage(), problems = [];
 page.on('pageerror', e => problems.push(e.stack));
@@ -104,22 +104,22 @@ async function aLostHostIsAnAlarm() {
   await seeCount('tbody tr', nodes.length - 1);
 }
 
-// aLargeFarmStaysUsable replaces the events by those of 1,000 hosts. That stream ends at once, which the page must say.
 async function aLargeFarmStaysUsable() {
-  const status = JSON.parse(await get(`${nodes[0].admin}/v1/status`)), ids = Array.from({ length: 1000 }, (_, i) => `host-${i}`);
-  status.members = ids.map(id => ({ ...status.members[0], id, name: id }));
-  const hosts = ids.map((id, i) => ({ id, layers: [{ bytes: i, receiving: true, pieces: '950' }], from_peers: { [ids.at(i - 1)]: i } }));
-  const swarm = { image: 'docker.io/large:1', at: status.asked_at, layers: [{ digest: 'sha256:0', size: 1000 }], platforms: [[0]], hosts };
-  const body = Object.entries({ status, swarm }).map(([name, data]) => `event: ${name}\ndata: ${JSON.stringify(data)}\n\n`).join('');
-  await page.route(/v1\/events/, route => route.fulfill({ body }));
-  await page.goto(`/#deployment?image=${swarm.image}`);
+  await page.goto(`/#deployment?image=${await pretendLargeFarm(page)}`);
   await see('988 others');
   await seeCount('.hosts li', 50);
   await see('No connection to this node');
   await page.goto('/#hosts');
   await seeCount('tbody tr', 50);
+  await seeCount('tbody tr:has-text("gone")', 20);
+  await seeCount('tbody tr:has-text("disk")', 30);
+  await check('many hosts');
   await page.getByLabel('Filter').fill('host-999');
   await seeCount('tbody tr', 1);
+  await page.goto('/#alarms');
+  await see('200 hosts: disk');
+  await seeCount('tbody tr', 10);
+  await check('many alarms');
   await page.unrouteAll({ behavior: 'ignoreErrors' });
 }
 

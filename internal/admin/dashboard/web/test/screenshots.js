@@ -1,5 +1,5 @@
 // Writes the picture of the README, and all pages to .cache/screenshots.
-import { browser, inEachLook, loaded, newPage, nodes, pull, setRate } from './farm.js';
+import { browser, inEachLook, loaded, newPage, nodes, pretendLargeFarm, pull, setRate } from './farm.js';
 
 const page = await newPage({ colorScheme: 'dark', deviceScaleFactor: 1.5 });
 const shoot = name => inEachLook(page, look => page.screenshot({ path: `.cache/screenshots/${name}-${look}.png`, fullPage: true, scale: 'css' }));
@@ -30,5 +30,9 @@ await page.getByRole('link', { name: 'web-2' }).first().click();
 await page.getByText('If you reboot this host').waitFor();
 await page.getByText('not known yet').waitFor({ state: 'detached' });
 await shoot('host');
+await page.goto(`/#deployment?image=${await pretendLargeFarm(page)}`);
+await page.getByText('988 others').waitFor();
+await shoot('large-deployment');
+for (const title of ['Hosts', 'Alarms']) await open(title).then(() => shoot(`large-${title.toLowerCase()}`));
 await browser.close();
 process.exit();
