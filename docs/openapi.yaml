@@ -716,6 +716,8 @@ components:
           type: integer
         schema_version:
           type: integer
+        unprobed:
+          type: integer
         upstreams:
           additionalProperties:
             type: string

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -17,7 +18,27 @@ import (
 // probeSpacing is the time between the probes of two members, so that a large farm causes no burst of handshakes.
 const probeSpacing = 2 * time.Millisecond
 
-// Probe tests the connections to all members and upstreams. A node with egress: no contacts no upstream.
+// maxProbedAgents limits the agents that Probe tests. A probe is about this node's own connections, so no other node can make it.
+const maxProbedAgents = 100
+
+// sampleMembers returns all servers and a random sample of the agents, sorted by ID.
+func sampleMembers(members []member.Member) []member.Member {
+	var sample []member.Member
+	agents := 0
+	for _, i := range rand.Perm(len(members)) {
+		m := members[i]
+		if !m.Server {
+			agents++
+		}
+		if m.Server || agents <= maxProbedAgents {
+			sample = append(sample, m)
+		}
+	}
+	slices.SortFunc(sample, func(a, b member.Member) int { return cmp.Compare(a.ID, b.ID) })
+	return sample
+}
+
+// Probe tests the connections to members and upstreams. A node with egress: no contacts no upstream.
 func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	n := o.n
 	var names []string
@@ -31,8 +52,11 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 			members = append(members, m)
 		}
 	}
+	all := len(members)
+	members = sampleMembers(members)
 	p := adminapi.Probes{
-		Members: make([]adminapi.MemberProbe, len(members)), Upstreams: map[string]string{}, MinFreeBytes: n.cfg.Store.MinFreeBytes,
+		Unprobed: all - len(members),
+		Members:  make([]adminapi.MemberProbe, len(members)), Upstreams: map[string]string{}, MinFreeBytes: n.cfg.Store.MinFreeBytes,
 	}
 	problems := make([]string, len(names))
 	var probes sync.WaitGroup

@@ -83,9 +83,13 @@ func newImageInspect(a *app) *cobra.Command {
 				tags = append(tags, cmp.Or(i.Name.Tag, "-"))
 			}
 			i := r.Images[0]
+			hosts := strings.Join(i.Hosts, ", ")
+			if len(i.Hosts) > maxNamedHosts {
+				hosts = fmt.Sprintf("%d have all layers; -o json lists them", len(i.Hosts))
+			}
 			text := fmt.Sprintf("image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s its own\nhosts  %s\n",
 				i.Name.ByDigest(), i.Kind, strings.Join(tags, ", "), formatSize(i.Bytes), formatSize(i.SharedBytes), formatSize(i.Bytes-i.SharedBytes),
-				cmp.Or(printable(a.named(strings.Join(i.Hosts, ", "))), "none has all layers"))
+				cmp.Or(printable(a.named(hosts)), "none has all layers"))
 			if !i.WarmUntil.IsZero() {
 				text += "warm   until " + formatTime(i.WarmUntil) + "\n"
 			}

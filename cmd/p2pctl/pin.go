@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -129,16 +130,25 @@ func (a *app) showImageCommand(ctx context.Context, c imageapi.Command, q imagea
 	return errDegraded
 }
 
-// hostWarnings returns an empty line and a warning for each host that is not ready, or "" when all are.
+// maxNamedHosts limits the hosts that a result for people names. The result as JSON has all.
+const maxNamedHosts = 20
+
+// hostWarnings returns an empty line and a warning for each host that is not ready, or "" when all are. Of many hosts, it names
+// those with an error first.
 func (a *app) hostWarnings(hosts []imageapi.Host) string {
-	var out strings.Builder
-	for _, h := range hosts {
-		if !h.Ready {
-			out.WriteString(warningText(a.named(h.ID)+": "+hostState(h), useColour(a.stdout)))
-		}
-	}
-	if out.Len() == 0 {
+	late := slices.DeleteFunc(slices.Clone(hosts), func(h imageapi.Host) bool { return h.Ready })
+	if len(late) == 0 {
 		return ""
 	}
-	return "\n" + out.String()
+	var more string
+	if len(late) > maxNamedHosts {
+		slices.SortStableFunc(late, func(a, b imageapi.Host) int { return strings.Compare(b.Error, a.Error) })
+		more = warningText(fmt.Sprintf("and %d more hosts; -o json lists them", len(late)-maxNamedHosts), useColour(a.stdout))
+		late = late[:maxNamedHosts]
+	}
+	var out strings.Builder
+	for _, h := range late {
+		out.WriteString(warningText(a.named(h.ID)+": "+hostState(h), useColour(a.stdout)))
+	}
+	return "\n" + out.String() + more
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -15,16 +16,21 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// watchEvery is the pause between two queries of status --watch.
-const watchEvery = 2 * time.Second
+const (
+	// watchEvery is the pause between two queries of status --watch. watchPerMember replaces it in a large farm.
+	watchEvery, watchPerMember = 2 * time.Second, 2 * time.Millisecond
+	// Of a farm with more than maxListedHosts, status shows worstHosts rows, and warningsPerKind warnings of each kind.
+	maxListedHosts, worstHosts, warningsPerKind = 50, 20, 3
+)
 
 func newStatus(a *app) *cobra.Command {
-	var wide, watch bool
+	var wide, watch, all bool
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show whether the farm is well, what each host does, and what the farm has saved",
 		Long: `p2pctl status says that all is well, or what is wrong and what to do. Then it shows each host,
-the pins, and what the farm has saved.
+the pins, and what the farm has saved. Of more than 50 hosts it shows 20: those with a problem,
+then the servers.
 
   SERVED   what the engines of the host have pulled
   FETCHED  what the host has downloaded from upstreams, also for other hosts
@@ -43,7 +49,7 @@ The exit code is 3 when there is a problem that an operator should solve.`,
 		Example: "  p2pctl status\n  p2pctl status --wide\n  p2pctl status --watch",
 		Args:    cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
-			view := statusView{wide: wide, colour: useColour(a.stdout)}
+			view := statusView{wide: wide, all: all, colour: useColour(a.stdout)}
 			s, err := a.client.Status(ctx, a.timeout)
 			if err != nil {
 				return err
@@ -61,6 +67,7 @@ The exit code is 3 when there is a problem that an operator should solve.`,
 		}),
 	}
 	cmd.Flags().BoolVar(&wide, "wide", false, "show all counters, the ring, the trust state and the catalog")
+	cmd.Flags().BoolVar(&all, "all", false, "show every host and every warning of a large farm")
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status every 2 s, with rates, until interrupted")
 	return cmd
 }
@@ -85,7 +92,7 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(watchEvery):
+		case <-time.After(max(watchEvery, watchPerMember*time.Duration(len(s.Members)))):
 			s, failure = a.client.Status(ctx, a.timeout)
 		}
 	}
@@ -94,8 +101,8 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 
 // A statusView formats the status of a farm for people.
 type statusView struct {
-	wide, colour bool
-	before       map[string]adminapi.MemberStatus // the previous answers, by ID; nil shows no rates
+	wide, all, colour bool
+	before            map[string]adminapi.MemberStatus // the previous answers, by ID; nil shows no rates
 }
 
 // text returns the summary, a table of the members, the pins, the savings, and the warnings with their advice. The lines for trust, hosted
@@ -110,7 +117,17 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 		line(s.Summary, s.Degraded)
 		line("", false)
 	}
-	out.WriteString(v.memberTable(s, shows(adminapi.WarnRing)).String() + "\n")
+	members, warnings := s.Members, s.Warnings
+	if !v.all && len(members) > maxListedHosts {
+		members, warnings = worstMembers(s), foldWarnings(warnings)
+	} else {
+		members = slices.SortedFunc(slices.Values(members), compareMembers)
+	}
+	out.WriteString(v.memberTable(s, members, shows(adminapi.WarnRing)).String())
+	if hidden := len(s.Members) - len(members); hidden > 0 {
+		line(fmt.Sprintf("and %d more hosts; --all shows them", hidden), false)
+	}
+	line("", false)
 	out.WriteString(pinLines(s.Pins))
 	if s.HiddenPins > 0 {
 		line(plural(s.HiddenPins, "pin")+" not shown: names that may be private need the unix socket", false)
@@ -129,17 +146,53 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	if len(s.Warnings) > 0 {
 		line("", false)
 	}
-	for i, w := range s.Warnings {
+	for i, w := range warnings {
 		text := w.String()
 		if !w.Since.IsZero() {
 			text += " (since " + formatTime(w.Since) + ")"
 		}
 		out.WriteString(warningText(text, v.colour))
-		if w.Advice != "" && (i+1 == len(s.Warnings) || s.Warnings[i+1].Advice != w.Advice) {
+		if w.Advice != "" && (i+1 == len(warnings) || warnings[i+1].Advice != w.Advice) {
 			line("  to do: "+w.Advice+" ("+docsDir+"/runbook.md#"+w.Kind+")", false)
 		}
 	}
 	return out.String()
+}
+
+func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
+
+// worstMembers returns worstHosts members: first those with a warning, the most urgent first, and then the servers.
+func worstMembers(s adminapi.FarmStatus) []adminapi.MemberStatus {
+	urgency := map[string]int{}
+	for i, w := range s.Warnings {
+		urgency[w.Member] = max(urgency[w.Member], len(s.Warnings)-i)
+	}
+	return slices.SortedFunc(slices.Values(s.Members), func(a, b adminapi.MemberStatus) int {
+		return cmp.Or(cmp.Compare(urgency[b.ID], urgency[a.ID]), compareMembers(a, b))
+	})[:worstHosts]
+}
+
+// foldWarnings keeps warningsPerKind warnings about hosts of each kind, and adds one that counts the others. The warnings of a kind
+// follow each other.
+func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
+	for len(warnings) > 0 {
+		first, kept, omitted := warnings[0], 0, 0
+		for len(warnings) > 0 && warnings[0].Kind == first.Kind {
+			w := warnings[0]
+			warnings = warnings[1:]
+			if w.Member != "" && kept >= warningsPerKind {
+				omitted++
+				continue
+			}
+			folded = append(folded, w)
+			kept++
+		}
+		if omitted > 0 {
+			text := fmt.Sprintf("and %d more of the kind %q", omitted, first.Kind)
+			folded = append(folded, adminapi.Warning{Kind: first.Kind, Advice: first.Advice, Text: text})
+		}
+	}
+	return folded
 }
 
 // farmLine returns one line with the number of members and the size of the cache.
@@ -225,15 +278,14 @@ func leaderText(id string) string {
 	return "leader " + id
 }
 
-// memberTable returns a table with one row for each member. The row of a member that did not answer has only what gossip knows.
-func (v statusView) memberTable(s adminapi.FarmStatus, ring bool) *table {
+// memberTable returns a table with one row for each of members. The row of a member that did not answer has only what gossip knows.
+func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.MemberStatus, ring bool) *table {
 	t := newTable(slices.Concat(
 		[]string{"HOST", "ROLE", "ADDRESS", "STATE", "LAST SEEN"}, cellsIf(v.wide, "ZONE", "VERSION"),
 		[]string{">CACHED", ">DISK FREE", ">SERVED", ">FETCHED"}, cellsIf(v.before != nil, ">FETCHING", ">SENDING", ">RECEIVING"),
 		cellsIf(v.wide, ">BUDGET", ">BLOBS", ">FROM DISK", ">FROM PEERS", ">FROM UPSTREAM", ">SENT", ">RECEIVED", ">SWARMS", "LAST REQUEST"),
 		cellsIf(ring, "RING"))...)
-	byName := func(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
-	for _, m := range slices.SortedFunc(slices.Values(s.Members), byName) {
+	for _, m := range members {
 		n, release := m.Node, cellsIf(v.wide, m.Zone, m.Version)
 		if n == nil {
 			row := append([]string{m.Label(), m.Role(), m.PeerAddr, stateWithoutAnswer(m.State), timeAgo(m.LastSeen, s.AskedAt)}, release...)

@@ -2,14 +2,17 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
@@ -61,3 +64,28 @@ func (fileNode) FarmSavings(*adminapi.FarmStatus) adminapi.Savings { return admi
 func (fileNode) Pins(context.Context, bool) ([]imageapi.Pin, int) { return nil, 0 }
 
 func (fileNode) Pulls(context.Context, string, pulls.Query) ([]pulls.Pull, error) { return nil, nil }
+
+func TestTheStatusOfALargeFarmFitsOnAScreen(t *testing.T) {
+	var s adminapi.FarmStatus
+	for i := range 1000 {
+		id := fmt.Sprintf("host-%03d", i)
+		s.Members = append(s.Members, adminapi.MemberStatus{Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{}})
+		if i >= 700 {
+			s.Warnings = append(s.Warnings, adminapi.Warning{Kind: adminapi.WarnDisk, Member: id, Text: "full", Advice: "free it"})
+		}
+	}
+	s.Warnings = slices.Insert(s.Warnings, 0, adminapi.Warning{Kind: adminapi.WarnAlarm, Member: "host-500", Text: "broken"})
+	text := statusView{}.text(s)
+	lines := strings.Split(text, "\n")
+	if len(lines) > 40 || !strings.HasPrefix(lines[1], "host-500") {
+		t.Errorf("status is\n%s\nwant at most 40 lines, and host-500 first", text)
+	}
+	for _, want := range []string{"and 980 more hosts", "broken", `and 297 more of the kind "disk"`, "free it"} {
+		if !strings.Contains(text, want) {
+			t.Errorf("status is\n%s\nwant %q in it", text, want)
+		}
+	}
+	if rows := strings.Count(statusView{all: true}.text(s), "host-"); rows != 1301 {
+		t.Errorf("status --all names hosts %d times; want 1000 rows and 301 warnings", rows)
+	}
+}

@@ -205,7 +205,8 @@ type warmDisplay struct {
 func (d *warmDisplay) show(r imageapi.Result) {
 	d.erase()
 	for _, h := range r.Hosts {
-		if h.Error != "" && d.shown[h.ID] != h.Error {
+		isNew := h.Error != "" && d.shown[h.ID] != h.Error
+		if isNew && len(d.shown) < maxNamedHosts {
 			d.shown[h.ID] = h.Error
 			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(d.named(h.ID)+": "+h.Error))
 		}

@@ -23,6 +23,8 @@ type Prober interface {
 type Probes struct {
 	Document
 	Members List[MemberProbe] `json:"members"` // without this node and members that have left
+	// Unprobed is the number of agents of a large farm that are not in Members.
+	Unprobed int `json:"unprobed,omitempty"`
 	// Upstreams has the error of each upstream, or "" when it answers. It is empty with egress: no.
 	Upstreams    map[string]string `json:"upstreams"`
 	MinFreeBytes int64             `json:"min_free_bytes"` // cache.min_free

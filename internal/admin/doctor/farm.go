@@ -23,7 +23,12 @@ const (
 // Farm returns the results of the checks that need the probes of the node n: members, clocks,
 // quorum, disk, upstreams, certificate and internet access. It does no I/O.
 func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []Result {
-	return slices.Concat(checkMembers(n, p.Members), []Result{checkQuorum(c), checkDisk(n.Store, p.MinFreeBytes)},
+	members := checkMembers(n, p.Members)
+	if p.Unprobed > 0 {
+		text := fmt.Sprintf("the servers and a sample of the agents were tested, %d agents were not", p.Unprobed)
+		members = slices.Insert(members, 0, Result{"members", OK, text, ""})
+	}
+	return slices.Concat(members, []Result{checkQuorum(c), checkDisk(n.Store, p.MinFreeBytes)},
 		checkUpstreams(n, p), []Result{checkCertificate(n.Trust), checkInternet(n, p)})
 }
 

@@ -6,7 +6,7 @@
 // with one call, Hello, which only servers answer. Gossip only says whom to ask. So nothing that an agent says can make a server give
 // up its replica.
 //
-//   - poll.go sends Hello. route.go concludes from the replies who leads.
+//   - poll.go sends Hello. route.go concludes from the replies who leads. version.go spares idle agents these calls.
 //   - found.go founds a catalog, and decides which of two catalogs a node keeps.
 //   - leader.go and query.go take writes and reads to the leader. grant.go checks logins.
 //   - voters.go changes Raft's configuration as plan.go says. quorum.go says when a server may be stopped.
