@@ -138,19 +138,8 @@ func (d *directory) Others() []member.Member {
 	return out
 }
 
-// OtherRings returns one live member of each ring that differs from this node's, by the hashes that the members have announced. It
-// returns nothing when all rings are the same.
-func (d *directory) OtherRings() []string {
-	seen, me := map[uint64]bool{d.View().Hash(): true}, d.gossip.Self().ID
-	var ids []string
-	for _, m := range d.gossip.Members() {
-		if m.ID != me && m.Alive() && !seen[m.RingHash] {
-			seen[m.RingHash] = true
-			ids = append(ids, m.ID)
-		}
-	}
-	return ids
-}
+// OtherRings returns one live member of each ring that differs from this node's.
+func (d *directory) OtherRings() []string { return d.gossip.OtherRings() }
 
 // Snapshot returns the members that this node knows, encoded for Merge on another node.
 func (d *directory) Snapshot() []byte { return d.gossip.Snapshot() }

@@ -224,7 +224,7 @@ func (n *Node) GossipAddress() string {
 // Ring returns the hash of the ring as this node sees it, and the number of its members.
 func (n *Node) Ring() (hash uint64, members int) {
 	view := n.directory.View()
-	return view.Hash(), len(view.Members())
+	return view.Hash(), view.Len()
 }
 
 // Transfer returns the statistics of the blobs that this node has moved since its start.

@@ -34,7 +34,7 @@ func TestOwnersMatchTheGoldenTable(t *testing.T) {
 
 func placement() string {
 	var out strings.Builder
-	for _, n := range []int{1, 2, 5, 50} {
+	for _, n := range []int{1, 2, 5, 50, 1000} {
 		members := farm(n)
 		if n == 5 {
 			members[4].Egress = false

@@ -1,10 +1,13 @@
 package ring
 
 import (
+	"strings"
 	"sync"
 
 	"github.com/buraksezer/consistent"
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/pullonce/pullonce/internal/lru"
 )
 
 // Parameters of the consistent hash. With the number of partitions they determine the owner of every blob: a change
@@ -28,29 +31,38 @@ func (t *table) owner(p int) string {
 	return t.ids[t.owners[p]]
 }
 
-// partitionRing is a consistent hash ring whose members can change. Building a ring of a thousand members takes
-// seconds, adding or removing one takes milliseconds, and the resulting table is the same.
+// maxTables limits the cached tables of a partitionRing. A table has 64 KiB at 16,384 partitions.
+const maxTables = 16
+
+// partitionRing computes tables with one consistent hash ring whose members it changes. That takes milliseconds for each member
+// that differs from the last call, and gives the same table as a new ring.
 type partitionRing struct {
 	partitions int
+	tables     *lru.Cache[string, *table] // by their joined ids
 
 	mu      sync.Mutex
 	ring    *consistent.Consistent
 	members map[string]struct{}
 }
 
-// newPartitionRing returns a ring without members. It does no work: table builds the ring.
 func newPartitionRing(partitions int) *partitionRing {
-	return &partitionRing{partitions: partitions}
+	return &partitionRing{partitions: partitions, tables: lru.New[string, *table](maxTables, 0)}
 }
 
-// table computes the owner of each partition when the ring consists of exactly the members ids. ids must be sorted and
-// without duplicates. It returns an empty table when ids is empty.
+// table returns the owner of each partition when the ring consists of the members ids, which must be sorted.
 func (s *partitionRing) table(ids []string) *table {
 	if len(ids) == 0 {
 		return &table{}
 	}
+	key := strings.Join(ids, "\x00")
+	if t, ok := s.tables.Get(key); ok {
+		return t
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if t, ok := s.tables.Get(key); ok { // many requests need a new table at the same time
+		return t
+	}
 	s.setMembers(ids)
 	index := make(map[string]int32, len(ids))
 	for i, id := range ids {
@@ -60,11 +72,14 @@ func (s *partitionRing) table(ids []string) *table {
 	for p := range t.owners {
 		t.owners[p] = index[s.ring.GetPartitionOwner(p).String()]
 	}
+	s.tables.Set(key, t)
 	return t
 }
 
-// setMembers adds members to the ring and removes members from it until it contains exactly ids. When more than half of
-// the members differ, it builds a new ring, which is faster.
+// maxChanges is how many additions and removals cost about as much as a new ring.
+const maxChanges = 16
+
+// setMembers adds members to the ring and removes members from it until it contains exactly ids.
 func (s *partitionRing) setMembers(ids []string) {
 	wanted := make(map[string]struct{}, len(ids))
 	var added, removed []string
@@ -80,7 +95,7 @@ func (s *partitionRing) setMembers(ids []string) {
 		}
 	}
 	s.members = wanted
-	if s.ring == nil || len(added)+len(removed) > len(ids)/2+1 {
+	if s.ring == nil || len(added)+len(removed) > min(len(ids)/2+1, maxChanges) {
 		s.ring = newConsistent(s.partitions, ids)
 		return
 	}

@@ -5,6 +5,9 @@
 // same ring on every node, in whatever order they joined. A [Builder] follows the farm's members and creates an
 // immutable [View] after every change.
 //
+// Only the 128 members with the lowest hash of their ID own partitions, and only 32 of a zone import for it (ADR 27). So a ring costs
+// the same in a farm of any size, and most joins into a large farm move nothing.
+//
 // The owner of a blob fetches it from the upstream. A member without egress cannot reach an upstream, so it owns
 // nothing while any member has egress. If no member has egress, all members share the ring: they may still hold the
 // blob.
@@ -22,10 +25,18 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// DefaultPartitions is a number of partitions for farms of one to a thousand nodes. It must never change during a
+// The most members that own partitions, and that import blobs into one zone. All nodes of a farm must use the same numbers.
+const (
+	maxOwners    = 128
+	maxImporters = 32
+)
+
+// DefaultPartitions is a number of partitions for farms of any size. It must never change during a
 // farm's life, because another number moves every blob.
 const DefaultPartitions = 16384
 
@@ -60,33 +71,42 @@ func (b *Builder) View() *View { return b.view.Load() }
 
 // Update computes the View for the given members, in any order, makes it the current one and returns it. It ignores
 // members without an ID. If several members have the same ID, it uses one of them, the same on every node. When no ID,
-// zone or egress has changed, it returns the current View. It takes milliseconds when one member has changed, and
-// seconds for the first call with a thousand members.
+// zone or egress has changed, it returns the current View.
 func (b *Builder) Update(members []member.Member) *View {
-	members = normalize(members)
+	nodes := normalize(members)
 	b.updateMu.Lock()
 	defer b.updateMu.Unlock()
 	before := b.View()
-	if slices.Equal(members, before.members) {
+	if slices.Equal(nodes, before.members) {
 		return before
 	}
-	v := b.newView(members, before.epoch+1)
+	v := b.newView(nodes, before.epoch+1)
 	b.view.Store(v)
-	b.dropUnusedZones(members)
+	b.dropUnusedZones(nodes)
 	return v
 }
 
-// newView computes the partition table and the hash for members, which normalize must have returned, and returns them
-// as a View with that epoch.
-func (b *Builder) newView(members []member.Member, epoch uint64) *View {
-	v := &View{
-		builder: b,
-		members: members,
-		epoch:   epoch,
-		whole:   b.ring.table(owners(members)),
-	}
-	v.hash = viewHash(v.whole, members)
+// newView returns the View of members, which normalize must have returned.
+func (b *Builder) newView(members []node, epoch uint64) *View {
+	v := &View{builder: b, members: members, epoch: epoch, ranked: rank(members)}
+	v.whole = b.ring.table(v.Owners())
+	v.hash = v.computeHash()
 	return v
+}
+
+// rank returns the members in the order in which they become owners.
+func rank(members []node) []*node {
+	ranked := make([]*node, len(members))
+	for i := range members {
+		ranked[i] = &members[i]
+	}
+	slices.SortFunc(ranked, func(a, b *node) int {
+		if a.hash != b.hash {
+			return cmp.Compare(a.hash, b.hash)
+		}
+		return cmp.Compare(a.ID, b.ID)
+	})
+	return ranked
 }
 
 // zone returns the ring of the members in one zone. If there is none yet, it creates an empty one.
@@ -102,7 +122,7 @@ func (b *Builder) zone(name string) *partitionRing {
 }
 
 // dropUnusedZones deletes the cached rings of all zones in which none of members is.
-func (b *Builder) dropUnusedZones(members []member.Member) {
+func (b *Builder) dropUnusedZones(members []node) {
 	used := make(map[string]bool)
 	for _, m := range members {
 		used[m.Zone] = true
@@ -116,22 +136,27 @@ func (b *Builder) dropUnusedZones(members []member.Member) {
 	}
 }
 
-// normalize returns the members sorted by ID, without duplicates and without members that have no ID. It keeps only the fields
-// that the ring depends on, so that a change of any other field does not change the View.
-func normalize(members []member.Member) []member.Member {
-	kept := make([]member.Member, 0, len(members))
-	for _, m := range members {
-		if m.ID != "" {
-			kept = append(kept, member.Member{ID: m.ID, Zone: m.Zone, Egress: m.Egress})
-		}
-	}
-	slices.SortFunc(kept, compareMembers)
-	return slices.CompactFunc(kept, func(a, b member.Member) bool { return a.ID == b.ID })
+// A node is what the ring depends on of a member. A change of any other field does not change the View.
+type node struct {
+	ID, Zone string
+	Egress   bool
+	hash     uint64 // of ID
 }
 
-// compareMembers orders members by ID, then by zone, then by egress.
-func compareMembers(a, b member.Member) int {
-	return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Zone, b.Zone), compareBool(a.Egress, b.Egress))
+func (n node) member() member.Member { return member.Member{ID: n.ID, Zone: n.Zone, Egress: n.Egress} }
+
+// normalize returns the members sorted by ID, without duplicates and without members that have no ID.
+func normalize(members []member.Member) []node {
+	kept := make([]node, 0, len(members))
+	for _, m := range members {
+		if m.ID != "" {
+			kept = append(kept, node{ID: m.ID, Zone: m.Zone, Egress: m.Egress, hash: xxhash.Sum64String(m.ID)})
+		}
+	}
+	slices.SortFunc(kept, func(a, b node) int {
+		return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Zone, b.Zone), compareBool(a.Egress, b.Egress))
+	})
+	return slices.CompactFunc(kept, func(a, b node) bool { return a.ID == b.ID })
 }
 
 // compareBool orders false before true.
@@ -144,20 +169,4 @@ func compareBool(a, b bool) int {
 	default:
 		return -1
 	}
-}
-
-// owners returns the IDs of the members that may own partitions: those with egress, or all members when none has
-// egress.
-func owners(members []member.Member) []string {
-	var all, egress []string
-	for _, m := range members {
-		all = append(all, m.ID)
-		if m.Egress {
-			egress = append(egress, m.ID)
-		}
-	}
-	if len(egress) == 0 {
-		return all
-	}
-	return egress
 }

@@ -332,19 +332,46 @@ func TestLosingAMemberMovesFewOtherBlobs(t *testing.T) {
 
 func percent(n, of int) float64 { return 100 * float64(n) / float64(of) }
 
-func TestALargeFarm(t *testing.T) {
-	if testing.Short() {
-		t.Skip("a first ring of a thousand members takes seconds")
-	}
+// P14.
+func TestALargeFarmHasFewOwnersAndMostJoinsMoveNothing(t *testing.T) {
 	b := ring.NewBuilder(ring.DefaultPartitions)
-	members := farm(many)
-	v := b.Update(members)
-	lost := v.Owner(digest(1))
-	successor := v.OwnerWithout(digest(1), lost)
-	if successor == "" || successor == lost {
-		t.Errorf("OwnerWithout(%s) = %q; want another member", lost, successor)
+	members := farm(10_100)
+	v := b.Update(members[:10_000])
+	if got := len(slices.Compact(slices.Sorted(slices.Values(owners(v))))); got != 128 {
+		t.Errorf("%d members own partitions; want 128", got)
 	}
-	if got := b.Update(without(members, lost)).Owner(digest(1)); got != successor {
-		t.Errorf("after the loss of %s the owner is %q; want %q as foretold", lost, got, successor)
+	importers := map[string]bool{}
+	for i := range 2000 {
+		importers[v.ZoneOwner(digest(i), "zone-1")] = true
+	}
+	if len(importers) != 32 {
+		t.Errorf("%d members import for a zone; want 32", len(importers))
+	}
+	changes := 0
+	for n := 10_001; n <= len(members); n++ {
+		next := b.Update(members[:n])
+		changed := next.Hash() != v.Hash()
+		if moved := !slices.Equal(owners(next), owners(v)); moved != changed {
+			t.Fatalf("join %d: partitions moved = %v, but the hash changed = %v", n, moved, changed)
+		}
+		if changed {
+			changes++
+		}
+		v = next
+	}
+	if changes > 5 {
+		t.Errorf("%d of 100 joins changed the ring; want about 1", changes)
+	}
+}
+
+func TestTheSuccessorInALargeFarmIsTheNextOwner(t *testing.T) {
+	members := farm(1000)
+	v := fresh(ring.DefaultPartitions, members)
+	lost := v.Owners()[:3]
+	next := fresh(ring.DefaultPartitions, without(members, lost...))
+	for i := range 1000 {
+		if got, want := v.OwnerWithout(digest(i), lost...), next.Owner(digest(i)); got != want {
+			t.Fatalf("OwnerWithout(%s) = %q; want %q, the owner once the lost members have left", digest(i), got, want)
+		}
 	}
 }

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"math"
 	"math/rand/v2"
 	"time"
 
@@ -224,7 +223,7 @@ func (e *Engine) readBlock(ctx context.Context, w Want, without []string, size, 
 	if data := e.storedBlock(ctx, w.Digest, off, n); data != nil {
 		return data, nil
 	}
-	if holders := e.tracker.Holders(w.Digest, e.tracker.Lost(), math.MaxInt); len(holders) > 0 {
+	if holders := e.tracker.Holders(w.Digest, e.tracker.Lost(), maxNeighbours); len(holders) > 0 {
 		return nil, &tracker.MovedError{Node: holders[rand.IntN(len(holders))]} // they share the load
 	}
 	if e.isHosted(w.Repository) {

@@ -88,13 +88,13 @@ func (e *Engine) swarmFor(d oci.Digest, repo oci.Repository, q *transferpb.Regis
 	if s := e.find(d); s != nil {
 		at, serves := s.registeredWith()
 		if !serves && at == "" {
-			at = e.tracker.Holder(d, without) // this node is about to go there as well
+			at = e.tracker.Holder(d, asker.GetZone(), without) // this node is about to go there as well
 		}
 		if at != "" && !slices.Contains(without, at) {
 			return nil, at, nil // one swarm, and not a chain of them
 		}
 	} else if _, err := e.store.Stat(d); err != nil && !e.tracker.IsReading(d) {
-		if holder := e.tracker.Holder(d, without); holder != "" {
+		if holder := e.tracker.Holder(d, asker.GetZone(), without); holder != "" {
 			return nil, holder, nil
 		}
 		if owner := e.ownerFor(d, q); owner != "" {

@@ -5,7 +5,10 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
+	"math/rand/v2"
 	"slices"
+	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -25,6 +28,11 @@ const (
 	slowestRetry = 15 * time.Second
 	// maxAnnouncing is how many members are sent announcements at once.
 	maxAnnouncing = 32
+	// smallFarm is the size up to which nodes also announce that they have nothing new. An owner then knows at once that it has
+	// heard of all blobs. The cost grows with the square of the size, so in a larger farm an owner waits for settleWithin.
+	smallFarm = 16
+	// spreadPerMember spreads the announcements to a new owner over time: 10 s for 10,000 members.
+	spreadPerMember = time.Millisecond
 )
 
 var (
@@ -32,9 +40,9 @@ var (
 	errUnknown   = errors.New("the member does not know this node")
 )
 
-// An announcer tells the owners of this node's blobs that this node has them. A member gets a full announcement when the
-// ring or its boot id has changed, and otherwise only the changes. Each member is told on its own, so that a slow one delays
-// no other.
+// An announcer tells the owners of this node's blobs that this node has them. An owner gets a full announcement when it has
+// restarted or has become the owner of some of these blobs, and otherwise only the changes. Each owner is told on its own, so
+// that a slow one delays no other.
 type announcer struct {
 	t     *Tracker
 	wake  chan struct{}
@@ -49,13 +57,33 @@ type announcer struct {
 
 // A recipient is a member that is sent announcements.
 type recipient struct {
-	informed life // for which it got its last full announcement
-	busy     bool // an announcement is on its way
+	informed bool      // it needs no full announcement for boot and placement
+	told     digestSet // the blobs that it has heard of since it started
+	busy     bool      // an announcement is on its way
 
-	trying life // for which the next attempt is; for a new one there is no pause
-	next   time.Time
-	wait   time.Duration // the last pause after an error; 0 when there was none
+	boot      string // of the member at the last attempt
+	placement string // the key of the placement at the last attempt
+	next      time.Time
+	wait      time.Duration // the last pause after an error; 0 when there was none
 }
+
+type digestSet map[oci.Digest]struct{}
+
+// A placement says which live node keeps the holders of each blob: its owner, or the successor of an owner that is gone.
+type placement struct {
+	view *ring.View
+	gone []string // nil while all owners are alive
+}
+
+func (t *Tracker) placement() placement {
+	p := placement{view: t.parts.Members.View()}
+	if slices.ContainsFunc(p.view.Owners(), t.isOtherAndGone) {
+		p.gone = t.gone()
+	}
+	return p
+}
+
+func (p placement) owner(d oci.Digest) string { return Owner(p.view, d.String(), p.gone) }
 
 func newAnnouncer(t *Tracker) *announcer {
 	return &announcer{
@@ -96,23 +124,34 @@ func (a *announcer) run(ctx context.Context) {
 type message struct {
 	to        member.Member
 	ringHash  uint64
-	full      bool
-	retry     bool                                // the last attempt has failed
-	changes   map[oci.Digest]uint64               // without full
-	inventory func() map[string]*inventoryDigests // with full: what this node has, by owner
-	err       error
+	placement string // changes when any blob gets another owner
+	farmSize  int
+	changes   map[oci.Digest]uint64
+	inventory func() map[string]*inventoryDigests // what this node has, by owner
+
+	full  bool      // set by begin
+	retry bool      // set by begin: the last attempt has failed
+	told  digestSet // set by begin to that of the recipient; send updates it
+	err   error
 }
 
 // round starts an announcement to each member that needs one, and does not wait for it. It also deletes outdated records of
 // holders, claims and members.
 func (a *announcer) round(ctx context.Context) {
-	view, others := a.t.parts.Members.View(), a.t.parts.Members.Others()
-	a.t.holders.prune(view)
+	p := a.t.placement()
+	a.t.holders.prune(p)
 	a.t.claims.expire()
-	changes := a.pending(view)
-	inventory := sync.OnceValue(func() map[string]*inventoryDigests { return a.takeInventory(view) })
+	owners := p.view.Owners(p.gone...)
+	all := message{
+		ringHash: p.view.Hash(), farmSize: p.view.Len(),
+		placement: strconv.FormatUint(p.view.Hash(), 16) + strings.Join(owners, " "),
+		inventory: sync.OnceValue(func() map[string]*inventoryDigests { return a.takeInventory(p) }),
+	}
+	changes := a.pending(p)
+	others := a.recipients(p.view, owners)
 	for _, to := range others {
-		m := &message{to: to, ringHash: view.Hash(), changes: changes[to.ID], inventory: inventory}
+		m := new(all)
+		m.to, m.changes = to, changes[to.ID]
 		if !a.begin(m) {
 			continue
 		}
@@ -130,14 +169,28 @@ func (a *announcer) round(ctx context.Context) {
 	a.forget(others)
 }
 
+// recipients returns the other live owners. In a small farm it returns all other live members, so that all compare their rings.
+func (a *announcer) recipients(view *ring.View, owners []string) []member.Member {
+	if view.Len() <= smallFarm {
+		return a.t.parts.Members.Others()
+	}
+	members := make([]member.Member, 0, len(owners))
+	for _, id := range owners {
+		if m, ok := a.t.parts.Members.Lookup(id); ok && id != a.t.cfg.Self.ID {
+			members = append(members, m)
+		}
+	}
+	return members
+}
+
 // pending returns the changed blobs that were not announced yet, by their owner. The value of a blob is the number of its
 // last change. Changes of blobs that this node owns itself are deleted.
-func (a *announcer) pending(view *ring.View) map[string]map[oci.Digest]uint64 {
+func (a *announcer) pending(p placement) map[string]map[oci.Digest]uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	out := make(map[string]map[oci.Digest]uint64)
 	for d, at := range a.changed {
-		owner := view.Owner(d)
+		owner := p.owner(d)
 		if owner == a.t.cfg.Self.ID || owner == "" {
 			delete(a.changed, d)
 			continue
@@ -160,12 +213,18 @@ func (a *announcer) begin(m *message) bool {
 		r = &recipient{}
 		a.members[m.to.ID] = r
 	}
-	now := life{m.to.BootID, m.ringHash}
-	if r.trying != now {
-		r.trying, r.wait, r.next = now, 0, time.Time{}
-		r.informed = life{} // also if an earlier ring returns: changes have gone to other owners meanwhile
+	if r.boot != m.to.BootID || r.placement != m.placement {
+		if r.boot != m.to.BootID || r.told == nil {
+			r.told = digestSet{}
+		}
+		r.boot, r.placement = m.to.BootID, m.placement
+		r.informed = false // also if an earlier ring returns: changes have gone to other owners meanwhile
+		r.wait, r.next = 0, time.Time{}
+		if m.farmSize > smallFarm {
+			r.next = time.Now().Add(rand.N(time.Duration(m.farmSize) * spreadPerMember))
+		}
 	}
-	m.full, m.retry = r.informed != now, r.wait > 0
+	m.full, m.retry, m.told = !r.informed, r.wait > 0, r.told
 	hasNews := m.full || len(m.changes) > 0
 	if r.busy || !hasNews || time.Now().Before(r.next) {
 		return false
@@ -190,8 +249,8 @@ func (a *announcer) end(ctx context.Context, m *message) {
 		return
 	}
 	r.wait = 0
-	if m.full {
-		r.informed = life{m.to.BootID, m.ringHash}
+	if r.boot == m.to.BootID && r.placement == m.placement {
+		r.informed = true
 	}
 	for d, at := range m.changes {
 		if a.changed[d] == at {
@@ -204,9 +263,6 @@ func (a *announcer) end(ctx context.Context, m *message) {
 func (a *announcer) forget(others []member.Member) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if len(a.members) <= len(others) {
-		return
-	}
 	alive := make(map[string]bool, len(others))
 	for _, m := range others {
 		alive[m.ID] = true
@@ -219,14 +275,14 @@ func (a *announcer) forget(others []member.Member) {
 }
 
 // inventoryDigests are the blobs of one owner that this node has.
-type inventoryDigests struct{ whole, parts []string }
+type inventoryDigests struct{ whole, parts []oci.Digest }
 
 // takeInventory returns the digests of all blobs on this node, whole and partial, by their owner. For each owner it returns
 // at most maxAnnounced partial ones.
-func (a *announcer) takeInventory(view *ring.View) map[string]*inventoryDigests {
+func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
 	out := make(map[string]*inventoryDigests)
 	of := func(d oci.Digest) *inventoryDigests {
-		owner := view.Owner(d)
+		owner := p.owner(d)
 		if out[owner] == nil {
 			out[owner] = &inventoryDigests{}
 		}
@@ -235,12 +291,12 @@ func (a *announcer) takeInventory(view *ring.View) map[string]*inventoryDigests 
 	// Parts first: a blob that becomes whole in between must not be missed.
 	for _, d := range a.t.partialBlobs() {
 		if i := of(d); len(i.parts) < maxAnnounced {
-			i.parts = append(i.parts, d.String())
+			i.parts = append(i.parts, d)
 		}
 	}
 	a.t.parts.Store.Each(func(d oci.Digest, _ int64) bool {
 		i := of(d)
-		i.whole = append(i.whole, d.String())
+		i.whole = append(i.whole, d)
 		return true
 	})
 	return out
@@ -253,21 +309,36 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 	if !m.full {
 		return a.sendChanges(ctx, m)
 	}
+	i := m.inventory()[m.to.ID]
+	if i == nil {
+		i = &inventoryDigests{}
+	}
+	all := slices.Concat(i.whole, i.parts)
+	isNew := func(d oci.Digest) bool { _, told := m.told[d]; return !told }
+	if m.farmSize <= smallFarm || len(m.changes) > 0 || slices.ContainsFunc(all, isNew) {
+		if err := a.sendInventory(ctx, m, i); err != nil {
+			return err
+		}
+	}
+	clear(m.told) // the owner forgets the blobs that it no longer owns
+	for _, d := range all {
+		m.told[d] = struct{}{}
+	}
+	return nil
+}
+
+func (a *announcer) sendInventory(ctx context.Context, m *message, i *inventoryDigests) error {
 	if m.retry { // ask first whether the rings agree by now
 		if err := a.call(ctx, m, &trackerpb.AnnounceRequest{First: true}); err != nil {
 			return err
 		}
 	}
-	i := m.inventory()[m.to.ID]
-	if i == nil {
-		i = &inventoryDigests{}
-	}
-	digests := i.whole
+	digests := formatDigests(i.whole)
 	for first := true; ; first = false {
 		q := &trackerpb.AnnounceRequest{Digests: digests[:min(len(digests), maxAnnounced)], First: first}
 		digests = digests[len(q.GetDigests()):]
 		if len(digests) == 0 {
-			q.Last, q.Partial = true, i.parts
+			q.Last, q.Partial = true, formatDigests(i.parts)
 			return a.call(ctx, m, q)
 		}
 		if err := a.call(ctx, m, q); err != nil {
@@ -284,11 +355,14 @@ func (a *announcer) sendChanges(ctx context.Context, m *message) error {
 		for _, d := range batch {
 			if a.t.isStored(d) {
 				q.Digests = append(q.Digests, d.String())
+				m.told[d] = struct{}{}
 			} else {
+				delete(m.told, d)
 				q.Dropped = append(q.Dropped, d.String())
 			}
 		}
 		if err := a.call(ctx, m, q); err != nil && !errors.Is(err, errOtherRing) {
+			clear(m.told)
 			return err
 		}
 	}

@@ -52,7 +52,7 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		return c, nil
 	}
 	passedOver := slices.Concat(q.Without, q.Avoid, t.Impaired())
-	if holder := t.Holder(q.Digest, passedOver); holder != "" {
+	if holder := t.Holder(q.Digest, t.cfg.Self.Zone, passedOver); holder != "" {
 		return nil, &MovedError{holder}
 	}
 	reading := t.claims.begin(q.Digest, q.HasPieces, q.Lasting)

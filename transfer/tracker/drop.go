@@ -12,10 +12,10 @@ import (
 // each blob. The caller must evict these blobs: their owner no longer counts this node as a holder. An owner that does not
 // answer within messageTimeout allows everything: the blobs are only a cache.
 func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Digest {
-	view := t.parts.Members.View()
+	p := t.placement()
 	byOwner := make(map[string][]oci.Digest)
 	for _, d := range digests {
-		owner := view.Owner(d)
+		owner := p.owner(d)
 		byOwner[owner] = append(byOwner[owner], d)
 	}
 	var may []oci.Digest
@@ -38,10 +38,7 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 	if err != nil {
 		return digests
 	}
-	q := &trackerpb.MayDropRequest{Node: t.cfg.Self.ID}
-	for _, d := range digests {
-		q.Digests = append(q.Digests, d.String())
-	}
+	q := &trackerpb.MayDropRequest{Node: t.cfg.Self.ID, Digests: formatDigests(digests)}
 	ctx, cancel := context.WithTimeout(ctx, messageTimeout)
 	defer cancel()
 	reply, err := c.MayDrop(ctx, q)

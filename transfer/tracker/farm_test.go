@@ -41,6 +41,7 @@ type testFarm struct {
 	agents    []string
 	// locateTime is how long the answer to Locate takes. A test sets it before it starts nodes.
 	locateTime time.Duration
+	calls      atomic.Int64 // that nodes have received
 }
 
 func newTestFarm(t *testing.T, agents ...string) *testFarm {
@@ -103,7 +104,11 @@ func (f *testFarm) add(id string) *testNode {
 	if n.Tracker, err = New(cfg, Parts{Peers: n.network, Store: n.store, Members: n.known, Rings: n.known, IsServer: f.isServer}, log); err != nil {
 		f.t.Fatal(err)
 	}
-	s, l := grpc.NewServer(append(n.network.ServerOptions(), grpc.WaitForHandlers(true))...), bufconn.Listen(64<<10)
+	count := grpc.ChainUnaryInterceptor(func(ctx context.Context, q any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		f.calls.Add(1)
+		return handle(ctx, q)
+	})
+	s, l := grpc.NewServer(append(n.network.ServerOptions(), count, grpc.WaitForHandlers(true))...), bufconn.Listen(64<<10)
 	n.network.Register(s)
 	n.Register(s, n, n)
 	f.mu.Lock()

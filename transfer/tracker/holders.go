@@ -23,7 +23,7 @@ const (
 )
 
 // holders is what this node knows, as an owner, of which member has which blob. Nothing of it is stored on disk: the members
-// announce everything again when the ring or the owner's boot id changes.
+// announce their blobs again to a new or restarted owner.
 type holders struct {
 	self   member.Member
 	isGone func(id string) bool
@@ -33,9 +33,10 @@ type holders struct {
 	byNode   map[string]*inventory
 	clock    uint64 // counts announcements, to find what a full announcement leaves out
 
-	ringHash uint64    // the current ring
-	since    time.Time // when it became so
-	pruned   uint64    // hash of the ring for which the blobs of other owners were removed last
+	view     *ring.View // the current ring; nil at first
+	previous *ring.View // the ring before the latest changes; may be nil
+	since    time.Time  // when the ring changed last
+	pruned   uint64     // hash of the ring for which the blobs of other owners were removed last
 	pruneAt  time.Time
 }
 
@@ -60,25 +61,30 @@ func newHolders(self member.Member, isGone func(id string) bool) *holders {
 	}
 }
 
-// find returns at most limit other members that have the whole blob, are not gone, and are not in without.
-func (h *holders) find(d oci.Digest, without []string, limit int) []string {
+// find returns at most limit other members that have the whole blob, are not gone, and for which accept returns true.
+func (h *holders) find(d oci.Digest, limit int, accept func(id string) bool) []string {
 	h.mu.Lock()
-	ids := slices.Clone(h.byDigest[d])
-	h.mu.Unlock()
-	ids = slices.DeleteFunc(ids, func(id string) bool {
-		return id == h.self.ID || slices.Contains(without, id) || h.isGone(id)
-	})
-	return ids[:min(len(ids), limit)]
+	defer h.mu.Unlock()
+	var ids []string
+	for _, id := range h.byDigest[d] {
+		if len(ids) == limit {
+			break
+		}
+		if id != h.self.ID && !h.isGone(id) && accept(id) {
+			ids = append(ids, id)
+		}
+	}
+	return ids
 }
 
-// withPart returns the members that have announced a part of a blob within partFor.
+// withPart returns at most maxAsked members that have announced a part of a blob within partFor.
 func (h *holders) withPart(d oci.Digest) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var ids []string
 	now := time.Now()
 	for id, i := range h.byNode {
-		if now.Before(i.parts[d]) {
+		if len(ids) < maxAsked && now.Before(i.parts[d]) {
 			ids = append(ids, id)
 		}
 	}
@@ -114,12 +120,12 @@ func (h *holders) add(d oci.Digest, id string) {
 // put is add for a caller that holds mu.
 func (h *holders) put(d oci.Digest, id string) {
 	i := h.inventory(id)
+	if _, known := i.whole[d]; !known {
+		h.byDigest[d] = append(h.byDigest[d], id)
+	}
 	h.clock++
 	i.whole[d] = h.clock
 	delete(i.parts, d)
-	if !slices.Contains(h.byDigest[d], id) {
-		h.byDigest[d] = append(h.byDigest[d], id)
-	}
 }
 
 // remove records that members do not have the whole blob.
@@ -145,16 +151,16 @@ func (h *holders) drop(d oci.Digest, id string) {
 // unannounced returns those of the live members in others that have not announced their blobs for the current ring. An owner
 // must ask them before it reads the upstream; it is settled when there are none.
 //
-// A member that stays silent for settleWithin is left out, or it would delay every cold pull. That limit does not hold while
-// rings differ: a member with another ring tells other owners what it has.
-func (h *holders) unannounced(others []member.Member, ringHash uint64, ringsDiffer bool) []string {
+// A member that stays silent for settleWithin is left out: it has nothing to announce, or it would delay every cold pull.
+// That limit does not hold while rings differ: a member with another ring tells other owners what it has.
+func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiffer bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.noteRing(ringHash)
+	h.noteRing(view)
 	newRing := time.Since(h.since) < settleWithin
 	var ids []string
 	for _, m := range others {
-		if i := h.byNode[m.ID]; i != nil && i.life == (life{m.BootID, ringHash}) {
+		if i := h.byNode[m.ID]; i != nil && i.life == (life{m.BootID, view.Hash()}) {
 			continue
 		}
 		newMember := time.Since(m.Since) < settleWithin
@@ -165,11 +171,25 @@ func (h *holders) unannounced(others []member.Member, ringHash uint64, ringsDiff
 	return ids
 }
 
-// noteRing records the hash of the current ring. The caller holds mu.
-func (h *holders) noteRing(hash uint64) {
-	if hash != h.ringHash {
-		h.ringHash, h.since = hash, time.Now()
+// noteRing records the current ring. The caller holds mu.
+func (h *holders) noteRing(view *ring.View) {
+	if h.view != nil && h.view.Hash() != view.Hash() {
+		if h.previous == nil || time.Since(h.since) >= settleWithin {
+			h.previous = h.view
+		}
+		h.since = time.Now()
 	}
+	h.view = view
+}
+
+// previousOwner returns the owner of d before the latest changes of the ring, or "".
+func (h *holders) previousOwner(d oci.Digest) string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.previous == nil {
+		return ""
+	}
+	return h.previous.Owner(d)
 }
 
 // An announcement is one message in which a member says what it has.
@@ -181,11 +201,11 @@ type announcement struct {
 }
 
 // announced stores one message of an announcement. A full announcement consists of several messages. Its last one deletes the
-// blobs and parts that the member has not named. ringHash is that of this node's ring.
-func (h *holders) announced(ringHash uint64, a announcement) {
+// blobs and parts that the member has not named. view is this node's ring.
+func (h *holders) announced(view *ring.View, a announcement) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.noteRing(ringHash)
+	h.noteRing(view)
 	i := h.inventory(a.node)
 	if a.life != i.life {
 		i.life = life{}
@@ -213,18 +233,19 @@ func (h *holders) announced(ringHash uint64, a announcement) {
 	for _, d := range a.parts {
 		i.parts[d] = time.Now().Add(partFor)
 	}
-	if a.life.ring == ringHash {
+	if a.life.ring == view.Hash() {
 		i.life = a.life
 	}
 }
 
 // prune removes outdated records: those of members that have left the ring for good, expired parts, and blobs that other nodes
 // own now. It does its work at most once in pruneEvery.
-func (h *holders) prune(view *ring.View) {
+func (h *holders) prune(p placement) {
+	view := p.view
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	now := time.Now()
-	h.noteRing(view.Hash())
+	h.noteRing(view)
 	if now.Before(h.pruneAt) {
 		return
 	}
@@ -240,17 +261,15 @@ func (h *holders) prune(view *ring.View) {
 		delete(h.byNode, id)
 	}
 	// Right after a change, other nodes may still send requests by the old ring.
-	if h.pruned != h.ringHash && now.Sub(h.since) >= settleWithin {
-		h.pruned = h.ringHash
-		h.dropForeign(view)
+	if h.pruned != view.Hash() && now.Sub(h.since) >= settleWithin {
+		h.pruned = view.Hash()
+		h.dropForeign(p)
 	}
 }
 
-// dropForeign removes the blobs that this node owns neither for the farm nor for its zone. The caller holds mu.
-func (h *holders) dropForeign(view *ring.View) {
-	isForeign := func(d oci.Digest) bool {
-		return view.Owner(d) != h.self.ID && view.ZoneOwner(d, h.self.Zone) != h.self.ID
-	}
+// dropForeign removes the blobs that this node does not own. The caller holds mu.
+func (h *holders) dropForeign(p placement) {
+	isForeign := func(d oci.Digest) bool { return p.owner(d) != h.self.ID }
 	for id, i := range h.byNode {
 		maps.DeleteFunc(i.parts, func(d oci.Digest, _ time.Time) bool { return isForeign(d) })
 		for d := range i.whole {

@@ -1,7 +1,9 @@
 package tracker
 
 import (
+	"context"
 	"fmt"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -28,7 +30,7 @@ func TestAnOwnerLearnsWhatIsStoredAndDeleted(t *testing.T) {
 		b.keep(t, data)
 		time.Sleep(announceEvery)
 		synctest.Wait()
-		if got := a.Holder(d, nil); got != "b" {
+		if got := a.Holder(d, "", nil); got != "b" {
 			t.Errorf("holder of a blob that b stored = %q; want b", got)
 		}
 		if err := b.store.Delete(d); err != nil {
@@ -37,7 +39,7 @@ func TestAnOwnerLearnsWhatIsStoredAndDeleted(t *testing.T) {
 		b.BlobChanged(d)
 		time.Sleep(announceEvery)
 		synctest.Wait()
-		if got := a.Holder(d, nil); got != "" {
+		if got := a.Holder(d, "", nil); got != "" {
 			t.Errorf("holder of a blob that b dropped = %q; want none", got)
 		}
 	})
@@ -64,14 +66,14 @@ func TestAFullAnnouncementReplacesEarlierOnes(t *testing.T) {
 		say(&trackerpb.AnnounceRequest{
 			First: true, Last: true, Digests: []string{gone.String(), kept.String()}, Partial: []string{part.String()},
 		})
-		if a.Holder(gone, nil) != "b" || len(a.holders.withPart(part)) == 0 {
+		if a.Holder(gone, "", nil) != "b" || len(a.holders.withPart(part)) == 0 {
 			t.Error("what b said is not known")
 		}
 		say(&trackerpb.AnnounceRequest{First: true, Digests: []string{kept.String()}})
 		say(&trackerpb.AnnounceRequest{Digests: []string{late.String()}})
 		say(&trackerpb.AnnounceRequest{Last: true})
 		for d, want := range map[oci.Digest]string{gone: "", kept: "b", late: "b"} {
-			if got := a.Holder(d, nil); got != want {
+			if got := a.Holder(d, "", nil); got != want {
 				t.Errorf("holder after the second round = %q; want %q", got, want)
 			}
 		}
@@ -130,7 +132,7 @@ func TestBlobsOfAnotherOwnerAreForgottenOnceTheRingIsStable(t *testing.T) {
 		_, standIn := ownedBy(t, a.known.View(), "b", "stand-in")
 		a.AddHolder(standIn, "c")
 		time.Sleep(time.Second)
-		if got := a.Holder(standIn, nil); got != "c" {
+		if got := a.Holder(standIn, "", nil); got != "c" {
 			t.Errorf("holder of what another node owns = %q; want c while the ring may still change", got)
 		}
 		time.Sleep(settleWithin + 2*pruneEvery)
@@ -163,7 +165,7 @@ func TestAnAnnouncementIsRepeatedWhenTheRingsAgree(t *testing.T) {
 		}
 		a.known.set([]*testNode{a, b, c}, a, b, c)
 		time.Sleep(slowestRetry + time.Second)
-		if got := a.Holder(d, nil); got != "b" {
+		if got := a.Holder(d, "", nil); got != "b" {
 			t.Errorf("holder = %q; want b, once the rings agree", got)
 		}
 		if !a.isSettled() {
@@ -203,7 +205,7 @@ func TestAMemberThatDoesNotAnswerDelaysNoOther(t *testing.T) {
 		b.keep(t, data)
 		time.Sleep(announceEvery)
 		synctest.Wait()
-		if got := a.Holder(d, nil); got != "b" {
+		if got := a.Holder(d, "", nil); got != "b" {
 			t.Errorf("holder = %q; want b, who has members to tell that do not answer", got)
 		}
 	})
@@ -233,7 +235,7 @@ func TestPartsAreKeptOnceAndForADay(t *testing.T) {
 		}
 		a.stop() // the announcer would look every half second for a day
 		time.Sleep(partFor + time.Minute)
-		a.holders.prune(a.known.View())
+		a.holders.prune(a.placement())
 		if got := parts(); got != 0 {
 			t.Errorf("%d parts are kept after a day; want none", got)
 		}
@@ -263,7 +265,7 @@ func TestAHolderThatIsGoneIsNotNamedAndAllowsNoEviction(t *testing.T) {
 		all[1].keep(t, data)
 		time.Sleep(time.Second)
 		a.known.setGone("b")
-		if holder, may := a.Holder(d, nil), a.MayDrop(t.Context(), []oci.Digest{d}); holder != "" || len(may) > 0 {
+		if holder, may := a.Holder(d, "", nil), a.MayDrop(t.Context(), []oci.Digest{d}); holder != "" || len(may) > 0 {
 			t.Errorf("Holder = %q and MayDrop = %v while the only other holder is gone; want nothing", holder, may)
 		}
 	})
@@ -288,8 +290,122 @@ func TestAnOwnerLearnsOfBlobsThatWereAnnouncedByAShortLivedRing(t *testing.T) {
 		time.Sleep(time.Second)
 		b.known.set(all[:2], all...)
 		time.Sleep(time.Second)
-		if got := a.Holder(d, nil); got != "b" {
+		if got := a.Holder(d, "", nil); got != "b" {
 			t.Errorf("holder = %q; want b", got)
+		}
+	})
+}
+
+// largeFarm starts a farm in which not all members are asked, and waits until it has settled. The ring has all nodes but the last.
+func largeFarm(t *testing.T) (*testFarm, []*testNode) {
+	t.Helper()
+	f := newTestFarm(t)
+	var all []*testNode
+	for i := range maxAsked + 9 {
+		all = append(all, f.add(fmt.Sprintf("n%02d", i)))
+	}
+	for _, n := range all {
+		n.known.set(all[:len(all)-1], all...)
+	}
+	time.Sleep(2 * settleWithin)
+	return f, all
+}
+
+// movingBlob returns a blob that the last node owns once it is in the ring, and that a member beyond maxAsked has owned before.
+func movingBlob(t *testing.T, all []*testNode) ([]byte, oci.Digest) {
+	t.Helper()
+	next := &testMembers{}
+	next.set(all)
+	for i := 0; ; i++ {
+		data, d := ownedBy(t, next.View(), all[len(all)-1].id, fmt.Sprint("moving", i))
+		if all[0].known.View().Owner(d) > all[maxAsked].id {
+			return data, d
+		}
+	}
+}
+
+// P14.
+func TestAJoinIntoALargeFarmCallsOnlyTheOwnersOfBlobsThatMove(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, all := largeFarm(t)
+		holder, newcomer := all[3], all[len(all)-1]
+		data, d := movingBlob(t, all)
+		holder.keep(t, data)
+		for i, n := range all[4:14] {
+			stays, _ := ownedBy(t, n.known.View(), all[i].id, "stays")
+			n.keep(t, stays)
+		}
+		time.Sleep(time.Second)
+		before := f.calls.Load()
+		for _, n := range all {
+			n.known.set(all, all...)
+		}
+		time.Sleep(time.Minute)
+		if got := newcomer.Holder(d, "", nil); got != holder.id {
+			t.Errorf("the new owner's holder = %q; want %s", got, holder.id)
+		}
+		if got := f.calls.Load() - before; got > 6 {
+			t.Errorf("the join caused %d calls; want one for each of the few blobs that move", got)
+		}
+	})
+}
+
+// P1, P14.
+func TestANewOwnerInALargeFarmAsksThePreviousOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, all := largeFarm(t)
+		newcomer := all[len(all)-1]
+		data, d := movingBlob(t, all)
+		holder := all[maxAsked]
+		holder.keep(t, data)
+		time.Sleep(time.Second)
+		before := f.calls.Load()
+		newcomer.known.set(all, all...) // the others have not heard of it yet
+		if _, moved := claimed(newcomer, t.Context(), ClaimRequest{Digest: d}); moved != holder.id {
+			t.Errorf("Claim was moved to %q; want %s, which has the blob", moved, holder.id)
+		}
+		if got := f.calls.Load() - before; got > maxAsked+3 {
+			t.Errorf("the new owner asked %d nodes; want at most %d", got, maxAsked+3)
+		}
+	})
+}
+
+// P1.
+func TestTheSuccessorOfAnOwnerThatIsGoneLearnsTheHolders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, all := largeFarm(t)
+		owner, view := all[0], all[0].known.View()
+		data, d := ownedBy(t, view, owner.id, "orphan")
+		successor := all[slices.IndexFunc(all, func(n *testNode) bool { return n.id == view.OwnerWithout(d, owner.id) })]
+		holder := all[len(all)-1]
+		holder.keep(t, data)
+		time.Sleep(time.Second)
+		owner.stop()
+		for _, n := range all[1:] {
+			n.known.setGone(owner.id)
+		}
+		time.Sleep(2 * time.Second)
+		if got := successor.Holder(d, "", nil); got != holder.id {
+			t.Errorf("the successor's holder = %q; want %s", got, holder.id)
+		}
+	})
+}
+
+// P3, P14.
+func TestANodeThatIsCutOffFromALargeFarmProbesFewMembers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, all := largeFarm(t)
+		alone := all[len(all)-1]
+		for _, n := range all[:len(all)-1] {
+			f.cutOff(n.id, true)
+		}
+		q := Question{Kind: ResolveTag, Repository: testRepo}
+		got, err := alone.Ask(t.Context(), "tag", q, func(context.Context) (Answer, error) { return Answer{MediaType: "here"}, nil })
+		if err != nil || got.MediaType != "here" {
+			t.Errorf("Ask = %v, %v; want this node's own answer", got, err)
+		}
+		if lost := len(alone.network.Lost()); lost > maxAsked+manyLost {
+			t.Errorf("%d members were probed; want at most %d", lost, maxAsked+manyLost)
 		}
 	})
 }

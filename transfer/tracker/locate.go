@@ -102,7 +102,12 @@ func (t *Tracker) locateAt(ctx context.Context, m member.Member, d oci.Digest, q
 
 // LastResorts returns the impaired nodes that have the whole blob. It waits for Config.AskTimeout at most.
 func (t *Tracker) LastResorts(ctx context.Context, d oci.Digest) []member.Member {
-	impaired := slices.DeleteFunc(t.parts.Members.Others(), func(m member.Member) bool { return !m.Impaired })
+	var impaired []member.Member
+	for _, m := range t.parts.Members.Others() {
+		if m.Impaired {
+			impaired = append(impaired, m)
+		}
+	}
 	var holders []member.Member
 	for _, h := range t.locate(ctx, d, impaired, nil) {
 		if h.lastResort || h.Whole {
@@ -112,36 +117,60 @@ func (t *Tracker) LastResorts(ctx context.Context, d oci.Digest) []member.Member
 	return holders
 }
 
+// maxAsked limits how many members a node asks about a blob without a sign that they have it.
+const maxAsked = 32
+
 // whoMayKnow returns the nodes that must be asked about a blob before this node reads it from the upstream.
 //
-// A node that does not own the blob has got no announcements of it, and asks all live members. The owner asks the members that
-// have not announced their blobs yet, those that have or claim the blob or a part, and one member of each other ring. So a settled
-// owner asks nobody about a blob that is new to the farm.
+// The owner asks the members that have or claim the blob or a part, one member of each other ring, and the members that have not
+// announced their blobs yet. So a settled owner asks nobody about a blob that is new to the farm. Any other node has got no
+// announcements, and asks all live members.
+//
+// Of more than maxAsked such members, a node asks those with the lowest ids, so that the claims of two nodes meet there. It
+// then also asks the nodes that have got the announcements.
 func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
-	others := slices.DeleteFunc(t.parts.Members.Others(), t.hasReplaced)
-	view := t.parts.Members.View()
+	others, view := t.parts.Members.Others(), t.parts.Members.View()
+	otherRings := t.parts.Rings.OtherRings()
 	owner := view.Owner(d)
 	owns := owner == "" || owner == t.cfg.Self.ID
+	unknown := t.holders.unannounced(others, view, len(otherRings) > 0)
 	if everybody || !owns {
-		return others
+		unknown = memberIDs(others)
 	}
-	otherRings := t.parts.Rings.OtherRings()
 	ids := slices.Concat(
-		t.holders.unannounced(others, view.Hash(), len(otherRings) > 0),
 		t.holders.withPart(d),
 		t.claims.rivalNodes(d),
-		t.holders.find(d, nil, maxHolders), // the search has passed them over, but they may only have been busy
+		t.Holders(d, nil, maxHolders), // the search has passed them over, but they may only have been busy
 		otherRings,
 	)
-	slices.Sort(ids)
-	return slices.DeleteFunc(others, func(m member.Member) bool {
-		_, ask := slices.BinarySearch(ids, m.ID)
-		return !ask
-	})
+	if len(unknown) > maxAsked {
+		slices.Sort(unknown)
+		unknown = unknown[:maxAsked]
+		successor := Owner(view, d.String(), append(t.gone(), t.cfg.Self.ID))
+		ids = append(ids, t.placement().owner(d), t.holders.previousOwner(d), successor)
+	}
+	ids = slices.Sorted(slices.Values(append(ids, unknown...)))
+	var nodes []member.Member
+	for _, m := range others {
+		_, listed := slices.BinarySearch(ids, m.ID)
+		hasReplicas := everybody && m.Server
+		if (listed || hasReplicas) && !t.hasReplaced(m) {
+			nodes = append(nodes, m)
+		}
+	}
+	return nodes
+}
+
+func memberIDs(members []member.Member) []string {
+	ids := make([]string, len(members))
+	for i, m := range members {
+		ids[i] = m.ID
+	}
+	return ids
 }
 
 // isSettled reports whether this node knows all holders of the blobs that it owns.
 func (t *Tracker) isSettled() bool {
 	ringsDiffer := len(t.parts.Rings.OtherRings()) > 0
-	return len(t.holders.unannounced(t.parts.Members.Others(), t.parts.Members.View().Hash(), ringsDiffer)) == 0
+	return len(t.holders.unannounced(t.parts.Members.Others(), t.parts.Members.View(), ringsDiffer)) == 0
 }

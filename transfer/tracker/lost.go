@@ -25,8 +25,16 @@ func (t *Tracker) Impaired() []string {
 
 // gone returns the members of the ring that do not run any more.
 func (t *Tracker) gone() []string {
-	return slices.DeleteFunc(t.others(), func(id string) bool { return !t.isGone(id) })
+	var ids []string
+	for id := range t.parts.Members.View().IDs() {
+		if t.isOtherAndGone(id) {
+			ids = append(ids, id)
+		}
+	}
+	return ids
 }
+
+func (t *Tracker) isOtherAndGone(id string) bool { return id != t.cfg.Self.ID && t.isGone(id) }
 
 func (t *Tracker) isGone(id string) bool {
 	m, ok := t.parts.Members.Lookup(id)
@@ -44,20 +52,17 @@ func (t *Tracker) hasReplaced(m member.Member) bool {
 
 // others returns the ids of all members of the ring but this node.
 func (t *Tracker) others() []string {
-	var ids []string
-	for _, m := range t.parts.Members.View().Members() {
-		if m.ID != t.cfg.Self.ID {
-			ids = append(ids, m.ID)
-		}
-	}
-	return ids
+	return remove(slices.Collect(t.parts.Members.View().IDs()), t.cfg.Self.ID)
 }
 
-// probeOthers pings all members of the ring that are neither in lost nor gone. It returns lost with those that do not answer.
-// They count as lost for other searches as well.
-func (t *Tracker) probeOthers(ctx context.Context, lost []string) []string {
+// probeOthers pings at most maxAsked members of the ring that are neither in lost nor gone. It returns lost with those that do not
+// answer. They count as lost for other searches as well. cutOff reports that so many were pinged and none has answered.
+func (t *Tracker) probeOthers(ctx context.Context, lost []string) (_ []string, cutOff bool) {
 	var members []member.Member
 	for _, id := range t.others() {
+		if len(members) == maxAsked {
+			break
+		}
 		if slices.Contains(lost, id) || t.isGone(id) {
 			continue
 		}
@@ -65,5 +70,6 @@ func (t *Tracker) probeOthers(ctx context.Context, lost []string) []string {
 			members = append(members, m)
 		}
 	}
-	return slices.Concat(lost, t.parts.Peers.Unreachable(ctx, members))
+	silent := t.parts.Peers.Unreachable(ctx, members)
+	return slices.Concat(lost, silent), len(silent) == maxAsked
 }

@@ -22,7 +22,7 @@ const (
 	maxTries = 32
 	// maxRefusals is how many owners in a row may be unable to reach the upstream before this node tries it itself.
 	maxRefusals = 2
-	// manyLost is how many nodes a search may find unreachable one after the other. Then it probes all others at once: a
+	// manyLost is how many nodes a search may find unreachable one after the other. Then it probes many others at once: a
 	// node that is cut off from its farm must reach the upstream in time.
 	manyLost = 2
 	// retryWait is the pause before a node is asked again that has ended a call.
@@ -171,6 +171,7 @@ type searchRun struct {
 	tries    int      // since the last progress
 	refusals int      // answers with oci.ErrUnavailable since the last progress
 	lastErr  error    // the last such answer
+	cutOff   bool     // this node reaches no member of a large farm
 	hereErr  error    // why this node cannot reach the upstream
 }
 
@@ -182,6 +183,9 @@ func (r *searchRun) nextNode() (id string, without []string) {
 	id, r.next = r.next, ""
 	if id != "" {
 		return id, remove(without, id)
+	}
+	if r.cutOff {
+		return "", without
 	}
 	view := r.t.parts.Members.View()
 	withoutImpaired := slices.Concat(without, r.t.Impaired())
@@ -258,7 +262,7 @@ func (r *searchRun) reroute(ctx context.Context, id string, here bool, err error
 		progress.From(ctx).Note() // the client must not pay for the time that this has taken
 		r.lost = append(r.lost, lost.Node)
 		if len(r.lost) >= manyLost {
-			r.lost = r.t.probeOthers(ctx, r.lost)
+			r.lost, r.cutOff = r.t.probeOthers(ctx, r.lost)
 		}
 	default:
 		return false

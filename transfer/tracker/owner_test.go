@@ -149,7 +149,7 @@ func TestOnlyNodesThatDoNotAnswerCountAsLost(t *testing.T) {
 		f := newTestFarm(t)
 		a := f.nodes("a", "b", "c", "d")[0]
 		f.cutOff("d", true)
-		without := a.probeOthers(t.Context(), []string{"b"}) // b answers, but this search has passed it over
+		without, _ := a.probeOthers(t.Context(), []string{"b"}) // b answers, but this search has passed it over
 		slices.Sort(without)
 		if want := []string{"b", "d"}; !slices.Equal(without, want) {
 			t.Errorf("probeOthers(b) = %v; want %v", without, want)

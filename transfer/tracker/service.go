@@ -40,6 +40,7 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	}
 	var mine *rivalClaim
 	r.Reading, mine, r.Claims = s.t.claims.compare(d, q.GetNode(), theirs)
+	r.Claims = append(r.Claims, s.t.holders.withPart(d)...) // one of them may read the upstream for its zone
 	if mine != nil {
 		r.Claim, r.HasPieces = true, mine.hasPieces
 	}
@@ -94,12 +95,12 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 		return &trackerpb.AnnounceReply{}, nil
 	}
 	s.t.Heard(q.GetNode(), q.GetRingHash())
-	hash := s.t.parts.Members.View().Hash()
-	s.t.holders.announced(hash, announcement{
+	view := s.t.parts.Members.View()
+	s.t.holders.announced(view, announcement{
 		node: q.GetNode(), life: life{q.GetBoot(), q.GetRingHash()}, first: q.GetFirst(), last: q.GetLast(),
 		whole: parseDigests(q.GetDigests()), parts: parseDigests(q.GetPartial()), dropped: parseDigests(q.GetDropped()),
 	})
-	return &trackerpb.AnnounceReply{RingHash: hash}, nil
+	return &trackerpb.AnnounceReply{RingHash: view.Hash()}, nil
 }
 
 // MayDrop returns those of a holder's blobs that it may evict, because others have them.
@@ -107,11 +108,8 @@ func (s *service) MayDrop(ctx context.Context, q *trackerpb.MayDropRequest) (*tr
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
-	r := &trackerpb.MayDropReply{}
-	for _, d := range s.t.release(q.GetNode(), parseDigests(q.GetDigests())) {
-		r.Digests = append(r.Digests, d.String())
-	}
-	return r, nil
+	may := s.t.release(q.GetNode(), parseDigests(q.GetDigests()))
+	return &trackerpb.MayDropReply{Digests: formatDigests(may)}, nil
 }
 
 // parseDigests returns the valid ones among the digests that a peer has sent.
@@ -123,4 +121,12 @@ func parseDigests(texts []string) []oci.Digest {
 		}
 	}
 	return out
+}
+
+func formatDigests(digests []oci.Digest) []string {
+	texts := make([]string, len(digests))
+	for i, d := range digests {
+		texts[i] = d.String()
+	}
+	return texts
 }

@@ -158,18 +158,27 @@ func (t *Tracker) Register(s *grpc.Server, documents Documents, swarms Swarms) {
 // BlobChanged makes Run announce to a blob's owner that this node has stored or deleted the blob. It does not block.
 func (t *Tracker) BlobChanged(d oci.Digest) { t.announcer.blobChanged(d) }
 
-// Holder returns a live node that has the whole blob, or "" when this node knows of none. Nodes in without are left out. An
-// owner knows the holders that have announced themselves; other nodes know few.
-func (t *Tracker) Holder(d oci.Digest, without []string) string {
-	if ids := t.Holders(d, without, 1); len(ids) > 0 {
-		return ids[0]
+// Holder returns a live node that has the whole blob and is not impaired, or "" when this node knows of none. It prefers a node
+// of the given zone. Nodes in without are left out. An owner knows the holders that have announced themselves; other nodes know few.
+func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
+	without = slices.Concat(without, t.liarsAbout(d))
+	for _, anyZone := range []bool{false, true} {
+		found := t.holders.find(d, 1, func(id string) bool {
+			m, _ := t.parts.Members.Lookup(id)
+			inZone := anyZone || m.Zone == zone
+			return inZone && !m.Impaired && !slices.Contains(without, id)
+		})
+		if len(found) > 0 {
+			return found[0]
+		}
 	}
 	return ""
 }
 
 // Holders returns at most limit live nodes that have the whole blob, as far as this node knows. Nodes in without are left out.
 func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
-	return t.holders.find(d, slices.Concat(without, t.liarsAbout(d)), limit)
+	without = slices.Concat(without, t.liarsAbout(d))
+	return t.holders.find(d, limit, func(id string) bool { return !slices.Contains(without, id) })
 }
 
 // AddHolder records that a node has the whole blob, as if the node had announced it.

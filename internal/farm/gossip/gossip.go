@@ -212,7 +212,7 @@ func (g *Gossip) SetKey(key []byte) error {
 func (g *Gossip) isEncrypted() bool { return g.keyring.GetPrimaryKey() != nil }
 
 // UpdateSelf lets change modify this node's own entry, and announces the result to the farm. It does not wait until other
-// members have received it. ID, BootID and RingHash cannot be changed, and the state must be Joining, Active or Draining.
+// members have received it. ID and BootID cannot be changed, and the state must be Joining, Active or Draining.
 func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	g.updateMu.Lock()
 	defer g.updateMu.Unlock()

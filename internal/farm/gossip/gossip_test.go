@@ -333,8 +333,8 @@ func TestRingsThatDifferForLongAreReported(t *testing.T) {
 		eventually(t, 10*time.Minute, "the odd one is named", func() bool {
 			return slices.Equal(nodes[0].Disagreements(), []string{"node-002"})
 		})
-		if m, _ := nodes[0].Member("node-002"); m.RingHash != 8 {
-			t.Errorf("RingHash of node-002 = %d; want 8", m.RingHash)
+		if got := nodes[0].OtherRings(); !slices.Equal(got, []string{"node-002"}) {
+			t.Errorf("OtherRings() = %v; want node-002", got)
 		}
 		nodes[2].SetRingHash(7)
 		eventually(t, 10*time.Minute, "nobody is named any more", func() bool {

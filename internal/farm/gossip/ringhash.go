@@ -16,6 +16,7 @@ type ringHashes struct {
 }
 
 type hashDifference struct {
+	hash                uint64
 	firstSeen, lastSeen time.Time
 }
 
@@ -49,8 +50,14 @@ func (a *ringHashes) observe(id string, hash uint64, now time.Time) {
 	if !ok {
 		d.firstSeen = now
 	}
-	d.lastSeen = now
+	d.hash, d.lastSeen = hash, now
 	a.different[id] = d
+}
+
+func (a *ringHashes) all() map[string]hashDifference {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return maps.Clone(a.different)
 }
 
 // forget drops the members for which keep returns false.
@@ -89,16 +96,25 @@ func (a *ringHashes) stale(now time.Time, after time.Duration) []string {
 }
 
 // SetRingHash sets the hash of this node's ring (ring.View.Hash).
-func (g *Gossip) SetRingHash(hash uint64) {
-	g.ringHashes.set(hash)
-	g.table.setRingHash(g.cfg.ID, hash)
-}
+func (g *Gossip) SetRingHash(hash uint64) { g.ringHashes.set(hash) }
 
 // ObserveRingHash records the ring hash in a member's request. It does not block.
 func (g *Gossip) ObserveRingHash(id string, hash uint64) {
-	if g.table.setRingHash(id, hash) {
+	if g.table.has(id) {
 		g.ringHashes.observe(id, hash, time.Now())
 	}
+}
+
+// OtherRings returns one live member of each ring that differs from this node's. Only reports since the last change of this
+// node's ring count: in a large farm, most members never report.
+func (g *Gossip) OtherRings() []string {
+	byHash := make(map[uint64]string)
+	for id, d := range g.ringHashes.all() {
+		if m, _ := g.Member(id); m.Alive() && id != g.cfg.ID {
+			byHash[d.hash] = id
+		}
+	}
+	return slices.Collect(maps.Values(byHash))
 }
 
 // Disagreements returns the members whose ring has differed from this node's for longer than Timings.DisagreeAfter.

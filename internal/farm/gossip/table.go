@@ -54,9 +54,9 @@ func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 		t.entries[m.ID] = e
 	}
 	before = e.member
-	m.RingHash, m.Since, m.GoneSince = before.RingHash, before.Since, time.Time{}
+	m.Since, m.GoneSince = before.Since, time.Time{}
 	if !known || m.BootID != before.BootID {
-		m.Since, m.RingHash = now, 0 // after a restart it has another ring
+		m.Since = now
 	}
 	e.member = m
 	if m.State == member.Active {
@@ -246,15 +246,4 @@ func (t *table) remove(m member.Member) bool {
 	}
 	delete(t.entries, m.ID)
 	return true
-}
-
-// setRingHash stores the ring hash that a member has reported. It returns false for an unknown ID.
-func (t *table) setRingHash(id string, hash uint64) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	e, ok := t.entries[id]
-	if ok {
-		e.member.RingHash = hash
-	}
-	return ok
 }

@@ -68,8 +68,6 @@ type Member struct {
 	// the leader announces. Agents ask again when these change. They are 0 on agents and in older releases.
 	CatalogVersion uint64 `json:"-"`
 	PlanVersion    uint64 `json:"-"`
-	// RingHash identifies the ring that the node uses, as this node last heard; 0 when it has not heard yet.
-	RingHash uint64 `json:"-"`
 }
 
 // Alive reports whether the member runs: it is neither Gone nor Left.

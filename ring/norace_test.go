@@ -1,6 +1,0 @@
-//go:build !race
-
-package ring_test
-
-// many is how many members a large farm has here.
-const many = 1000
