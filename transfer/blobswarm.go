@@ -19,14 +19,15 @@ import (
 
 // A blobSwarm is this node's part in the swarm of one blob: it fetches the blob, serves it to other nodes, or both.
 type blobSwarm struct {
-	e       *Engine
-	digest  oci.Digest
-	log     *slog.Logger
-	ctx     context.Context //nolint:containedctx // of the exchange, which outlives the calls that start it
-	cancel  context.CancelFunc
-	content *content
-	route   route
-	reading readState
+	e        *Engine
+	digest   oci.Digest
+	log      *slog.Logger
+	ctx      context.Context //nolint:containedctx // of the exchange, which outlives the calls that start it
+	cancel   context.CancelFunc
+	content  *content
+	route    route
+	children children
+	reading  readState
 
 	listed   chan struct{} // closed when there is a piece list
 	whole    chan struct{} // closed when every piece is here and checked
@@ -270,10 +271,10 @@ func (s *blobSwarm) isServeOnly() bool {
 }
 
 // registeredWith returns the node that this one has registered with. serves reports that other nodes may register here
-// instead: this node reads the upstream, has the whole blob, or fetches it for its zone.
+// instead: this node reads the upstream, or has the whole blob.
 func (s *blobSwarm) registeredWith() (at string, serves bool) {
 	s.mu.Lock()
-	serves = s.role.source || s.role.importer || s.done
+	serves = s.role.source || s.done
 	s.mu.Unlock()
 	if serves || s.reading.isActive() {
 		return "", true

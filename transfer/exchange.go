@@ -362,12 +362,11 @@ func (x *exchange) isUsed() bool {
 }
 
 // needsNeighbours reports whether this node must ask its owner for more neighbours now. It is true at growing intervals, for
-// as long as there are too few. stalled reports that no piece has arrived for long.
-func (x *exchange) needsNeighbours() (more, stalled bool) {
+// as long as there are too few.
+func (x *exchange) needsNeighbours() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	now := x.now()
-	return x.fetcher.NeedsPeers(now), x.fetcher.Starving(now)
+	return x.fetcher.NeedsPeers(x.now())
 }
 
 // neighbourCount returns how many nodes exchange pieces with this one now.

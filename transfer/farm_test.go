@@ -45,8 +45,9 @@ type testFarm struct {
 	change func(id string, c *nodeConfig) // changes the configuration of a node; may be nil
 	window int64                          // if not 0, nodes can store nothing, and keep so many bytes of a blob in memory
 
-	hostile map[string]transferpb.TransferServer // what answers the calls of package transfer in place of a node, by its id
-	liars   map[string]trackerpb.TrackerServer   // the same for the calls of package tracker
+	hostile    map[string]transferpb.TransferServer // what answers the calls of package transfer in place of a node, by its id
+	liars      map[string]trackerpb.TrackerServer   // the same for the calls of package tracker
+	noUpstream []string                             // nodes that cannot reach the upstream
 
 	mu        sync.Mutex
 	listeners map[string]*bufconn.Listener // by address, which is the node's id
@@ -149,6 +150,9 @@ type freezableUpstream struct {
 }
 
 func (u freezableUpstream) Blob(ctx context.Context, r Reader, d oci.Digest, off, n int64) (Body, error) {
+	if slices.Contains(u.farm.noUpstream, u.id) {
+		return Body{}, oci.ErrUnavailable
+	}
 	body, err := u.memoryUpstream.Blob(ctx, r, d, off, n)
 	if err == nil {
 		body.ReadCloser = freezableBody{body.ReadCloser.(*upstreamBody), u}

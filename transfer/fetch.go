@@ -51,18 +51,18 @@ func (s *blobSwarm) ownerOfPrivate(*ring.View, []string) string {
 
 // owner returns the node that this one must register with, or "" when none is left. It is the blob's owner. Only one node
 // of each zone, the importer, fetches the blob from an owner in another zone; the other nodes of the zone register with the
-// importer. owner also records whether this node is the importer.
+// importer.
 func (s *blobSwarm) owner(view *ring.View, without []string) string {
 	me := s.e.cfg.Self
 	owner := tracker.Owner(view, s.digest.String(), without)
 	m, ok := view.Member(owner)
-	otherZone := ok && m.Zone != me.Zone
-	if otherZone {
-		if importer := view.ZoneOwnerWithout(s.digest, me.Zone, without...); importer != "" && importer != me.ID {
-			owner, otherZone = importer, false
-		}
+	upstreamFailedHere := slices.Contains(without, me.ID) && !s.e.StandsAside() // the next importer would ask this node again
+	if !ok || m.Zone == me.Zone || upstreamFailedHere {
+		return owner
 	}
-	s.changeRole(func(r *role) { r.importer = otherZone })
+	if importer := view.ZoneOwnerWithout(s.digest, me.Zone, without...); importer != "" && importer != me.ID {
+		return importer
+	}
 	return owner
 }
 
@@ -81,7 +81,8 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	if err == nil || errors.Is(err, context.Canceled) {
 		return &tracker.RetryError{Node: m.ID, Err: errors.New("the stream ended")}
 	}
-	if _, moved := errors.AsType[*tracker.MovedError](err); moved && !errors.Is(err, errStandsAside) {
+	mayHaveBlob := errors.Is(err, errStandsAside) || errors.Is(err, errDelegated)
+	if _, moved := errors.AsType[*tracker.MovedError](err); moved && !mayHaveBlob {
 		s.e.tracker.Forget(s.digest, m.ID)
 		s.route.addTried(m.ID)
 	}
@@ -132,7 +133,7 @@ func (s *blobSwarm) claimAndRead(ctx context.Context, q tracker.ClaimRequest, pa
 	claim, err := s.e.tracker.Claim(ctx, q)
 	if err != nil {
 		if moved, ok := errors.AsType[*tracker.MovedError](err); ok && s.isHosted() {
-			s.route.addHolders(s.e.tracker.Holders(s.digest, append(slices.Clone(q.Without), moved.Node), maxOtherHolders))
+			s.route.addNeighbours(s.e.tracker.Holders(s.digest, append(slices.Clone(q.Without), moved.Node), maxOtherHolders))
 		}
 		return "", err
 	}

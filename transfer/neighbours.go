@@ -123,7 +123,7 @@ func (t *neighbourTable) useStandby(f *swarm.Fetcher, isSource bool) {
 			continue
 		}
 		if n.standby != nil && len(n.exchanges) > 0 {
-			f.AddPeer(n.handle, swarm.PeerInfo{}, n.standby)
+			f.AddPeer(n.handle, swarm.PeerInfo{OtherZone: n.node.Zone != t.self.Zone}, n.standby)
 			n.standby = nil
 		}
 	}
@@ -234,21 +234,21 @@ func (x *exchange) join(n *neighbour, first, told *transferpb.Haves) (*outbox[*t
 	if err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
-	sameZone := n.node.Zone == x.cfg.Self.Zone
+	sameZone := x.isNear(n)
 	offered := have
 	n.standby, n.impaired = nil, x.isImpaired(n.node.ID)
 	isDistant := !sameZone && !x.role.importer
 	if isDistant || n.impaired {
 		n.standby, offered = have, nil
 	}
-	if !x.fetcher.AddPeer(n.handle, swarm.PeerInfo{SameZone: sameZone, Seeding: first.GetSeeding()}, offered) {
+	if !x.fetcher.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !sameZone, Seeding: first.GetSeeding()}, offered) {
 		return nil, status.Error(codes.ResourceExhausted, "too many neighbours")
 	}
 	x.fetcher.Load(n.handle, int(first.GetLoad()))
 	n.late = false
 	x.memory.noteHaves(n, first)
-	if x.register != nil && have.Full() {
-		x.register.Join(n.handle, n.node.Zone, have, 0)
+	if x.register != nil && have.Full() && sameZone {
+		x.register.Join(n.handle, sameZone, have, 0)
 	}
 	out := newOutbox[*transferpb.Haves]()
 	if pieces := x.newSince(told); len(pieces) > 0 {
@@ -258,6 +258,9 @@ func (x *exchange) join(n *neighbour, first, told *transferpb.Haves) (*outbox[*t
 	x.notify()
 	return out, nil
 }
+
+// isNear reports whether a neighbour is in this node's zone. The caller holds mu.
+func (x *exchange) isNear(n *neighbour) bool { return n.node.Zone == x.cfg.Self.Zone }
 
 // newSince returns the pieces that other nodes can get from here and that are not in this node's message told. The caller holds
 // mu.

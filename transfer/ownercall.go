@@ -19,7 +19,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// An ownerCall is this node's registration with another node, which leads the swarm of the blob.
+// An ownerCall is this node's registration with another node, which leads the swarm of the blob or is this node's parent in it.
 type ownerCall struct {
 	s      *blobSwarm
 	owner  member.Member
@@ -55,6 +55,7 @@ func (c *ownerCall) register(ctx context.Context, without []string, token string
 		return c.ended(ctx, err)
 	}
 	s.route.registered(owner.ID)
+	s.changeRole(func(r *role) { r.importer = owner.Zone != s.e.cfg.Self.Zone })
 	ended := make(chan error, 1)
 	s.e.group.Go(func() {
 		defer cancel()
@@ -71,6 +72,7 @@ func (c *ownerCall) firstRequest(without []string, token string) *transferpb.Reg
 		Ahead: !s.wanted.Load(), Digest: s.digest.String(), Upstream: c.repo.Upstream, Repository: c.repo.Path, Size: s.manifestSize(),
 		Node: encodeNode(s.e.cfg.Self), Lost: without, Tried: s.route.triedNodes(), RingHash: s.e.members.View().Hash(),
 		Token: token, DownloadLimit: s.e.peers.Download.Rate(), ReceiveRate: c.toldRate, LastResort: c.lastResort,
+		KnowsTree: true, Delegated: s.route.isParent(c.owner.ID),
 	}
 	if x := s.current(); x != nil {
 		q.Neighbours = int32(x.neighbourCount())
@@ -135,10 +137,8 @@ func (c *ownerCall) await(ctx context.Context, ended <-chan error, cancel func()
 			_ = c.stream.Send(&transferpb.RegisterRequest{ReceiveRate: rate})
 			c.toldRate = rate
 		}
-		if x != nil {
-			if more, stalled := x.needsNeighbours(); more {
-				_ = c.stream.Send(&transferpb.RegisterRequest{More: true, Stalled: stalled, Neighbours: int32(x.neighbourCount())})
-			}
+		if x != nil && x.needsNeighbours() {
+			_ = c.stream.Send(&transferpb.RegisterRequest{More: true, Neighbours: int32(x.neighbourCount())})
 		}
 	}
 }
@@ -254,7 +254,7 @@ func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) err
 		}
 		return &tracker.LostError{Node: at, Err: err}
 	}
-	if nodes := append(r.GetNeighbours(), s.route.takeHolders()...); len(nodes) > 0 {
+	if nodes := append(r.GetNeighbours(), s.route.takeNeighbours()...); len(nodes) > 0 {
 		x.connect(nodes)
 	}
 	return nil
@@ -274,14 +274,16 @@ func (c *ownerCall) useList(h *transferpb.ListHeader) error {
 }
 
 // moved converts a redirect to a MovedError. It also merges the owner's members, because the redirect may come from another
-// ring. For a hosted blob it records the other holders, so that the next call connects to them.
+// ring. It records the neighbours in the reply, so that the next call connects to them.
 func (c *ownerCall) moved(r *transferpb.RegisterReply) error {
 	s := c.s
 	if len(r.GetMembers()) > 0 {
 		s.e.members.Merge(r.GetMembers())
 	}
-	if s.isHosted() {
-		s.route.addHolders(r.GetNeighbours())
+	s.route.addNeighbours(r.GetNeighbours())
+	if r.GetDelegated() {
+		s.route.setParent(r.GetRedirect())
+		return fmt.Errorf("%w: %w", errDelegated, &tracker.MovedError{Node: r.GetRedirect()})
 	}
 	if slices.Contains(s.e.blocklist.about(s.digest), r.GetRedirect()) {
 		return fmt.Errorf("%s sends this node to %s, which it avoids: %w", c.owner.ID, r.GetRedirect(), oci.ErrUnavailable)

@@ -32,8 +32,8 @@ const (
 )
 
 // Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It sends the
-// piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm. Errors of
-// the fetch travel in the reply.
+// piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the swarm, or to
+// a child of this node. Errors of the fetch travel in the reply.
 func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 	q, err := stream.Recv()
 	if err != nil {
@@ -68,9 +68,14 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 		return stream.Send(errorReply(err))
 	}
 	if moved != "" {
-		return stream.Send(&transferpb.RegisterReply{Redirect: moved, Members: e.members.Snapshot(), Neighbours: e.otherHolders(repo, d, moved, q)})
+		return stream.Send(e.redirect(moved, repo, d, q))
 	}
 	defer s.addUser(-1)
+	delegation, leave := s.children.admit(e.resources, q)
+	if delegation != nil {
+		return stream.Send(delegation)
+	}
+	defer leave()
 	r := &registration{
 		e: e, swarm: s, first: q, stream: stream, out: newOutbox[*transferpb.RegisterReply](),
 		joined: make(chan struct{}), ended: make(chan error, 1),
@@ -83,43 +88,78 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 // swarmFor returns this node's swarm for a registering node, which counts as a user until the caller calls addUser(-1). It
 // starts the swarm if necessary. When another node leads the swarm, holds the blob or owns it, it returns that node as moved.
 func (e *Engine) swarmFor(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) (s *blobSwarm, moved string, err error) {
-	asker := q.GetNode()
-	without := slices.Concat(q.GetLost(), q.GetTried(), e.tracker.Lost(), []string{asker.GetId()})
-	if s := e.find(d); s != nil {
-		at, serves := s.registeredWith()
-		if !serves && at == "" {
-			at = e.tracker.Holder(d, asker.GetZone(), without) // this node is about to go there as well
-		}
-		if at != "" && !slices.Contains(without, at) {
-			return nil, at, nil // one swarm, and not a chain of them
-		}
-	} else if _, err := e.store.Stat(d); err != nil && !e.tracker.IsReading(d) {
-		if holder := e.tracker.Holder(d, asker.GetZone(), without); holder != "" {
-			return nil, holder, nil
-		}
-		if owner := e.ownerFor(d, q); owner != "" {
-			return nil, owner, nil
-		}
+	moved = e.leaderFor(d, repo, q)
+	// A node of this zone is not sent into another: this node imports the blob for it (P11).
+	imports := q.GetNode().GetZone() == e.cfg.Self.Zone && e.isInOtherZone(moved)
+	if moved != "" && !imports {
+		return nil, moved, nil
 	}
-	s, err = e.swarm(Want{Repository: repo, Digest: d, Size: max(0, q.GetSize()), Ahead: q.GetAhead(), node: asker.GetId(), token: q.GetToken()})
+	s, err = e.swarm(Want{
+		Repository: repo, Digest: d, Size: max(0, q.GetSize()), Ahead: q.GetAhead(), node: q.GetNode().GetId(), token: q.GetToken(),
+	})
 	return s, "", err
 }
 
-// ownerFor returns the node that the asking node must register with, which may be the asking node itself. It returns ""
-// when this node must serve the blob: as its owner, as the importer of their common zone, or because the asking node was
-// sent in a circle while rings differ.
-func (e *Engine) ownerFor(d oci.Digest, q *transferpb.RegisterRequest) string {
-	asker, self := q.GetNode(), e.cfg.Self
-	lost := slices.Concat(q.GetLost(), e.tracker.Lost())
-	view := e.members.View()
-	owner := tracker.Owner(view, d.String(), lost)
-	// While rings differ, a node may be sent in a circle. This node then finds out itself who has the blob.
-	circle := owner != asker.GetId() && slices.Contains(q.GetTried(), owner) && slices.Contains(q.GetTried(), self.ID)
-	importer := asker.GetZone() == self.Zone && view.ZoneOwnerWithout(d, self.Zone, lost...) == self.ID
-	if owner == self.ID || circle || importer {
+// leaderFor returns the node that the sender of q should register with, or "" for this one.
+func (e *Engine) leaderFor(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) string {
+	asker := q.GetNode()
+	without := slices.Concat(q.GetLost(), q.GetTried(), e.peers.Lost(), []string{asker.GetId()})
+	if s := e.find(d); s != nil {
+		at, serves := s.registeredWith()
+		if serves || q.GetDelegated() {
+			return ""
+		}
+		if at == "" {
+			return e.tracker.Holder(d, asker.GetZone(), without) // this node is about to go there as well
+		}
+		if slices.Contains(without, at) || e.tracker.IsLost(at) {
+			return ""
+		}
+		return at // one swarm, and not a chain of them
+	}
+	if _, err := e.store.Stat(d); err == nil || e.tracker.IsReading(d) {
 		return ""
 	}
-	return owner
+	if holder := e.tracker.Holder(d, asker.GetZone(), without); holder != "" {
+		return holder
+	}
+	return e.readerFor(d, repo, q)
+}
+
+// readerFor returns the node that should read a cold blob from the upstream, or "" for this one. It may be the sender of q.
+func (e *Engine) readerFor(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) string {
+	asker, self := q.GetNode().GetId(), e.cfg.Self.ID
+	view := e.members.View()
+	owner := tracker.Owner(view, d.String(), slices.Concat(q.GetLost(), e.tracker.Lost()))
+	cameBack := slices.Contains(q.GetTried(), self)
+	if owner != self {
+		// While rings differ, a node may be sent in a circle. This node then finds out itself who has the blob.
+		if cameBack && owner != asker && slices.Contains(q.GetTried(), owner) {
+			return ""
+		}
+		return owner
+	}
+	// Nobody in this zone wants the blob, so the zone that does reads it. Its importer comes back if it cannot.
+	if m, _ := view.Member(asker); m.Egress && e.isInOtherZone(asker) && !e.isHosted(repo) && !cameBack {
+		e.tracker.AddPart(d, asker)
+		return asker
+	}
+	return ""
+}
+
+// isInOtherZone reports whether a node is a member of another zone than this node's.
+func (r *resources) isInOtherZone(node string) bool {
+	m, ok := r.members.Lookup(node)
+	return ok && m.Zone != r.cfg.Self.Zone
+}
+
+// redirect returns the reply that sends the sender of q to another node.
+func (e *Engine) redirect(to string, repo oci.Repository, d oci.Digest, q *transferpb.RegisterRequest) *transferpb.RegisterReply {
+	reply := &transferpb.RegisterReply{Redirect: to, Neighbours: e.otherHolders(repo, d, to, q)}
+	if q.GetRingHash() != e.members.View().Hash() {
+		reply.Members = e.members.Snapshot()
+	}
+	return reply
 }
 
 // A registration is one node that has registered with this node for a blob.
@@ -341,9 +381,9 @@ func (x *exchange) addRegistration(q *transferpb.RegisterRequest, out *outbox[*t
 	want := max(minNeighbours, maxNeighbours-int(q.GetNeighbours()))
 	x.register.Seeder().Pace(n.handle, pacedPushes(q.GetDownloadLimit(), x.list.PieceSize()))
 	if !x.isImpaired(n.node.ID) {
-		return n, x.neighbours.ids(x.register.Join(n.handle, n.node.Zone, piecesOf(q, x.list), want)), nil
+		return n, x.neighbours.ids(x.register.Join(n.handle, x.isNear(n), piecesOf(q, x.list), want)), nil
 	}
-	neighbours := x.register.Join(n.handle, n.node.Zone, nil, want) // others need its pieces from here
+	neighbours := x.register.Join(n.handle, x.isNear(n), nil, want) // others need its pieces from here
 	x.register.Seeder().RemoveTarget(n.handle)
 	return n, x.neighbours.ids(neighbours), nil
 }
@@ -375,11 +415,11 @@ func (x *exchange) noteReport(n *neighbour, out *outbox[*transferpb.RegisterRepl
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if q.GetMore() {
-		more := x.register.More(n.handle, max(minNeighbours, maxNeighbours-int(q.GetNeighbours())), q.GetStalled())
+		more := x.register.More(n.handle, max(minNeighbours, maxNeighbours-int(q.GetNeighbours())))
 		out.put(&transferpb.RegisterReply{Neighbours: x.neighbours.ids(more)})
 	}
 	if q.GetComplete() {
-		x.register.Join(n.handle, n.node.Zone, piece.FullBitmap(x.list.Count()), 0)
+		x.register.Join(n.handle, x.isNear(n), piece.FullBitmap(x.list.Count()), 0)
 	}
 	x.notify()
 }
@@ -391,13 +431,8 @@ func (x *exchange) openRegister() {
 		return
 	}
 	cfg := swarm.DefaultRegister(x.list.Count())
-	cfg.Zone = x.cfg.Self.Zone
 	// With few pushes at once, each arrives sooner on a slow link and is passed on sooner.
 	cfg.Seeder.Slots, cfg.Seeder.PerPeer = pushSlots, pushesPerNode
-	cfg.Importer = func(zone string) (swarm.Peer, bool) {
-		h, ok := x.neighbours.handles[x.members.View().ZoneOwner(x.list.Digest(), zone)]
-		return h, ok
-	}
 	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
 		if a != selfHandle && b != selfHandle {
 			return false

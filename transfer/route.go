@@ -10,11 +10,12 @@ type route struct {
 	self  string
 	leave chan string // gets the node that this one has registered with when it must be left
 
-	mu      sync.Mutex
-	at      string   // the node that this one has registered with; "" for none
-	waits   []string // the nodes that it waits for
-	tried   []string // nodes that turned out to be without the blob
-	holders []string // ids of other holders, which are contacted when there is a piece list
+	mu         sync.Mutex
+	at         string   // the node that this one has registered with; "" for none
+	waits      []string // the nodes that it waits for
+	tried      []string // nodes that turned out to be without the blob
+	parent     string   // the node that this one was delegated to last
+	neighbours []string // that redirects have named; they are contacted when there is a piece list
 }
 
 // registered records the node that this one has registered with; "" means none.
@@ -83,22 +84,32 @@ func (r *route) addTried(id string) {
 	}
 }
 
-// addHolders keeps other holders of a hosted blob until there is a piece list.
-func (r *route) addHolders(holders []string) {
+func (r *route) setParent(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(holders) > 0 {
-		r.holders = holders[:min(len(holders), maxOtherHolders)]
-	}
+	r.parent = id
 }
 
-// takeHolders returns the holders that addHolders has kept, once.
-func (r *route) takeHolders() []string {
+func (r *route) isParent(id string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	holders := r.holders
-	r.holders = nil
-	return holders
+	return r.parent == id
+}
+
+// addNeighbours keeps neighbours until there is a piece list.
+func (r *route) addNeighbours(ids []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.neighbours = append(r.neighbours, ids[:min(len(ids), maxNeighbours-len(r.neighbours))]...)
+}
+
+// takeNeighbours returns the nodes that addNeighbours has kept, once.
+func (r *route) takeNeighbours() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	ids := r.neighbours
+	r.neighbours = nil
+	return ids
 }
 
 // triedNodes returns the nodes that turned out to be without the blob.

@@ -229,7 +229,7 @@ type RegisterRequest struct {
 	Have          []byte                 `protobuf:"bytes,9,opt,name=have,proto3" json:"have,omitempty"`           // bitmap of checked pieces
 	RingHash      uint64                 `protobuf:"fixed64,10,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"`
 	More          bool                   `protobuf:"varint,11,opt,name=more,proto3" json:"more,omitempty"`                                        // later requests: the sender needs more neighbours
-	Stalled       bool                   `protobuf:"varint,12,opt,name=stalled,proto3" json:"stalled,omitempty"`                                  // later requests: no neighbour has what is missing
+	Stalled       bool                   `protobuf:"varint,12,opt,name=stalled,proto3" json:"stalled,omitempty"`                                  // not used any more
 	Complete      bool                   `protobuf:"varint,13,opt,name=complete,proto3" json:"complete,omitempty"`                                // later requests: the node has the whole blob
 	Neighbours    int32                  `protobuf:"varint,14,opt,name=neighbours,proto3" json:"neighbours,omitempty"`                            // how many neighbours the sender has already
 	Tried         []string               `protobuf:"bytes,15,rep,name=tried,proto3" json:"tried,omitempty"`                                       // nodes that were found to be without the blob
@@ -239,6 +239,8 @@ type RegisterRequest struct {
 	DownloadLimit int64                  `protobuf:"varint,19,opt,name=download_limit,json=downloadLimit,proto3" json:"download_limit,omitempty"` // bytes a second that the sender accepts from all peers; 0 means no limit
 	ReceiveRate   int64                  `protobuf:"varint,20,opt,name=receive_rate,json=receiveRate,proto3" json:"receive_rate,omitempty"`       // bytes a second that the sender has shown it can receive; in later requests when it has grown
 	LastResort    bool                   `protobuf:"varint,21,opt,name=last_resort,json=lastResort,proto3" json:"last_resort,omitempty"`          // the sender has no other source, so an impaired node that has the blob must serve it
+	KnowsTree     bool                   `protobuf:"varint,22,opt,name=knows_tree,json=knowsTree,proto3" json:"knows_tree,omitempty"`             // the sender follows a delegation, and serves nodes that are delegated to it
+	Delegated     bool                   `protobuf:"varint,23,opt,name=delegated,proto3" json:"delegated,omitempty"`                              // the called node's parent has delegated the sender to it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -420,6 +422,20 @@ func (x *RegisterRequest) GetLastResort() bool {
 	return false
 }
 
+func (x *RegisterRequest) GetKnowsTree() bool {
+	if x != nil {
+		return x.KnowsTree
+	}
+	return false
+}
+
+func (x *RegisterRequest) GetDelegated() bool {
+	if x != nil {
+		return x.Delegated
+	}
+	return false
+}
+
 type RegisterReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Error         *peers.Error           `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
@@ -430,10 +446,11 @@ type RegisterReply struct {
 	Midstates     []byte                 `protobuf:"bytes,6,opt,name=midstates,proto3" json:"midstates,omitempty"`
 	Neighbours    []string               `protobuf:"bytes,7,rep,name=neighbours,proto3" json:"neighbours,omitempty"`                        // node ids. Their addresses come from gossip
 	Redirect      string                 `protobuf:"bytes,8,opt,name=redirect,proto3" json:"redirect,omitempty"`                            // register with this node instead
-	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                              // with a redirect: what this node knows of the members
+	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                              // with a redirect, when the rings differ: members that this node knows
 	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"`           // the nodes that this node waits for, the nearest first
 	Progress      *Progress              `protobuf:"bytes,11,opt,name=progress,proto3" json:"progress,omitempty"`                           // heartbeats: of the blob on this node
 	StandsAside   bool                   `protobuf:"varint,12,opt,name=stands_aside,json=standsAside,proto3" json:"stands_aside,omitempty"` // this node is impaired: ask its successor. It comes with an error, for older releases
+	Delegated     bool                   `protobuf:"varint,13,opt,name=delegated,proto3" json:"delegated,omitempty"`                        // with a redirect: this node has enough children, and names one of them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -548,6 +565,13 @@ func (x *RegisterReply) GetProgress() *Progress {
 func (x *RegisterReply) GetStandsAside() bool {
 	if x != nil {
 		return x.StandsAside
+	}
+	return false
+}
+
+func (x *RegisterReply) GetDelegated() bool {
+	if x != nil {
+		return x.Delegated
 	}
 	return false
 }
@@ -1149,7 +1173,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xeb\x04\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\"\xa8\x05\n" +
 	"\x0fRegisterRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -1177,7 +1201,10 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\x12!\n" +
 	"\freceive_rate\x18\x14 \x01(\x03R\vreceiveRate\x12\x1f\n" +
 	"\vlast_resort\x18\x15 \x01(\bR\n" +
-	"lastResort\"\xb8\x03\n" +
+	"lastResort\x12\x1d\n" +
+	"\n" +
+	"knows_tree\x18\x16 \x01(\bR\tknowsTree\x12\x1c\n" +
+	"\tdelegated\x18\x17 \x01(\bR\tdelegated\"\xd6\x03\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +
@@ -1193,7 +1220,8 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\twaits_for\x18\n" +
 	" \x03(\tR\bwaitsFor\x127\n" +
 	"\bprogress\x18\v \x01(\v2\x1b.pullonce.transfer.ProgressR\bprogress\x12!\n" +
-	"\fstands_aside\x18\f \x01(\bR\vstandsAside\"k\n" +
+	"\fstands_aside\x18\f \x01(\bR\vstandsAside\x12\x1c\n" +
+	"\tdelegated\x18\r \x01(\bR\tdelegated\"k\n" +
 	"\bProgress\x12 \n" +
 	"\fmoved_age_ms\x18\x01 \x01(\x03R\n" +
 	"movedAgeMs\x12\x1e\n" +

@@ -10,8 +10,8 @@ import (
 
 // A PeerInfo describes a neighbour.
 type PeerInfo struct {
-	// SameZone prefers the peer to others that are equally good.
-	SameZone bool
+	// OtherZone prefers other peers that are equally good. The peer is never asked for a piece that is on its way already.
+	OtherZone bool
 	// Seeding says that the peer still hands out pieces that never left it. It is asked only when no other neighbour
 	// could help for Config.Patience.
 	Seeding bool

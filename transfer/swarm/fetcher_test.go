@@ -130,9 +130,9 @@ func TestWindowConfinesRequests(t *testing.T) {
 
 func TestIdlePeersOfTheOwnZoneAreAskedFirst(t *testing.T) {
 	f := fetcher(1)
-	f.AddPeer(1, swarm.PeerInfo{SameZone: true}, bitmap(1, 0))
-	f.AddPeer(2, swarm.PeerInfo{}, bitmap(1, 0))
-	f.AddPeer(3, swarm.PeerInfo{SameZone: true}, bitmap(1, 0))
+	f.AddPeer(1, swarm.PeerInfo{}, bitmap(1, 0))
+	f.AddPeer(2, swarm.PeerInfo{OtherZone: true}, bitmap(1, 0))
+	f.AddPeer(3, swarm.PeerInfo{}, bitmap(1, 0))
 	f.Load(1, 5)
 	if got := f.Next(0, 1); len(got) != 1 || got[0].Peer != 3 {
 		t.Errorf("Next = %v; want peer 3", got)

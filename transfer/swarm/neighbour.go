@@ -10,7 +10,7 @@ import (
 // A neighbour is the state of one peer that a Fetcher can send requests to.
 type neighbour struct {
 	id        Peer
-	sameZone  bool
+	otherZone bool
 	load      int           // upload slots that the peer has in use
 	asked     int           // requests that are not overdue
 	late      int           // requests that are overdue
@@ -38,7 +38,7 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 		f.present |= 1 << s
 		f.slots[s] = neighbour{id: p, announced: len(f.news.log)}
 	}
-	f.slots[s].sameZone = info.SameZone
+	f.slots[s].otherZone = info.OtherZone
 	f.setSeeding(s, info.Seeding)
 	if have != nil {
 		for i := have.Next(0); i >= 0 && i < f.cfg.Pieces; i = have.Next(i + 1) {
@@ -246,8 +246,8 @@ func (f *Fetcher) Idle(now time.Duration) time.Duration {
 // Begin sets the time at which the node started to fetch. Starving counts from there until a piece arrives.
 func (f *Fetcher) Begin(now time.Duration) { f.lastArrival = now }
 
-// Starving reports whether pieces are missing and none has arrived for Config.StallAfter. The node then asks the owner
-// for neighbours of any zone.
+// Starving reports whether pieces are missing and none has arrived for Config.StallAfter. The node then also uses
+// neighbours that it would rather avoid.
 func (f *Fetcher) Starving(now time.Duration) bool {
 	return f.Idle(now) >= f.cfg.StallAfter
 }

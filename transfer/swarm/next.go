@@ -166,6 +166,11 @@ func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) 
 	if f.pending.overdue == 0 {
 		return Request{}, false
 	}
+	for m := free; m != 0; m &= m - 1 {
+		if s := bits.TrailingZeros64(m); f.slots[s].otherZone {
+			free &^= 1 << s
+		}
+	}
 	for i := range f.pending.all {
 		if !f.pending.all[i].overdue {
 			continue
@@ -248,7 +253,7 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 		s := bits.TrailingZeros64(m)
 		n := &f.slots[s]
 		cost := (n.load + n.asked) << 1
-		if !n.sameZone {
+		if n.otherZone {
 			cost++
 		}
 		if f.isSlow(n) {

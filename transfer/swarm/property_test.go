@@ -43,7 +43,7 @@ func (w *world) step(op, arg byte) {
 				b.Set(j)
 			}
 			w.have[p] = b
-			w.f.AddPeer(p, swarm.PeerInfo{SameZone: arg&1 == 0}, b)
+			w.f.AddPeer(p, swarm.PeerInfo{OtherZone: arg&1 == 0}, b)
 		}
 	case 2:
 		w.f.RemovePeer(p)

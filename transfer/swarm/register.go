@@ -2,6 +2,7 @@ package swarm
 
 import (
 	"math/rand/v2"
+	"slices"
 
 	"github.com/pullonce/pullonce/transfer/piece"
 )
@@ -16,11 +17,6 @@ type RegisterConfig struct {
 	// MostNeighbours is the number above which a node is no longer given to others, default 32. It is exceeded when all
 	// nodes have so many.
 	MostNeighbours int
-	// Zone is the owner's zone.
-	Zone string
-	// Importer returns the node that fetches for a zone. When it is nil or returns false, the register takes the node
-	// of that zone that joined first.
-	Importer func(zone string) (Peer, bool)
 	// Connected reports whether two nodes are connected already, for example by another swarm. Such pairs are
 	// preferred. Nil means that no nodes are.
 	Connected func(a, b Peer) bool
@@ -35,39 +31,25 @@ func DefaultRegister(pieces int) RegisterConfig {
 	}
 }
 
-// A Register is the owner's list of the nodes that fetch or have its blob. JoinOwner adds the owner itself, so that
-// others get it as a neighbour.
+// A Register is a node's list of the nodes that have registered with it, and of holders that it knows. JoinOwner adds the node
+// itself, so that others get it as a neighbour.
 type Register struct {
 	cfg     RegisterConfig
 	rng     *rand.Rand
 	members map[Peer]*member
-	zones   map[string]*zone
 	all     []*member
 	holders []Peer
-	home    int     // members of the owner's zone, without the owner
 	had     []int32 // for each piece the number of members, without the owner, that have announced it
 	owner   *member // nil until JoinOwner
 	seeder  *Seeder
-	seen    map[Peer]struct{} // members that introduce has looked at
-	result  []Peer            // of introduce
+	result  []Peer // of introduce
 }
 
 type member struct {
-	id      Peer
-	zone    string
-	have    *piece.Bitmap
-	degree  int    // number of neighbours
-	links   []Peer // its neighbours
-	atAll   int    // index in Register.all
-	atZone  int    // index in zone.members
-	stalled bool   // it may have neighbours in all zones
-	owner   bool
-}
-
-type zone struct {
-	members  []*member
-	importer *member
-	target   Peer // the member that the owner pushes to, or none; not used in the owner's zone
+	id    Peer
+	have  *piece.Bitmap
+	links []Peer // its neighbours
+	index int    // in Register.all
 }
 
 // NewRegister returns a Register without members.
@@ -76,8 +58,8 @@ func NewRegister(cfg RegisterConfig, rng *rand.Rand) *Register {
 		cfg.Seeder = DefaultSeeder(cfg.Pieces)
 	}
 	return &Register{
-		cfg: cfg, rng: rng, members: map[Peer]*member{}, zones: map[string]*zone{},
-		had: make([]int32, cfg.Pieces), seeder: NewSeeder(cfg.Seeder, rng), seen: map[Peer]struct{}{},
+		cfg: cfg, rng: rng, members: map[Peer]*member{},
+		had: make([]int32, cfg.Pieces), seeder: NewSeeder(cfg.Seeder, rng),
 	}
 }
 
@@ -87,82 +69,48 @@ func (r *Register) Seeder() *Seeder { return r.seeder }
 // JoinOwner adds the owner itself, with the pieces that it has. Others get it as a neighbour. It gets none, since they
 // contact it.
 func (r *Register) JoinOwner(p Peer, have *piece.Bitmap) {
-	r.join(p, r.cfg.Zone, have, 0, true)
+	r.owner = r.enter(p)
+	r.noteAll(r.owner, have)
 }
 
 // Join adds a node with the pieces that it has (nil means none), and returns the neighbours that it should contact: at
 // most want and at most RegisterConfig.Neighbours. They learn of the node by its first message. A node that joins again
-// keeps its neighbours, adds pieces and gets new neighbours. After the loss of an owner, a node has neighbours already
-// and wants few. The result is valid until the next call.
-func (r *Register) Join(p Peer, zone string, have *piece.Bitmap, want int) []Peer {
-	return r.join(p, zone, have, min(want, r.cfg.Neighbours), false)
-}
-
-// join adds a node with the pieces that it has (nil means none), and returns up to want new neighbours that it should contact.
-// owner says that the node is the owner itself. A known node keeps its pieces and neighbours, unless its zone or its role as
-// owner has changed. The pieces of a node other than the owner are no longer pushed.
-func (r *Register) join(p Peer, zoneName string, have *piece.Bitmap, want int, owner bool) []Peer {
-	if old, ok := r.members[p]; ok && (old.zone != zoneName || old.owner != owner) {
-		r.Leave(p)
-	}
+// keeps its neighbours, adds pieces and gets new neighbours. The result is valid until the next call.
+//
+// Only a node of the owner's zone gets pushes. A push can meet a request for the same piece, which would cross twice.
+func (r *Register) Join(p Peer, sameZone bool, have *piece.Bitmap, want int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
-		m = r.enter(p, zoneName, owner)
-	}
-	if have != nil {
-		for i := have.Next(0); i >= 0 && i < r.cfg.Pieces; i = have.Next(i + 1) {
-			r.note(m, i)
+		m = r.enter(p)
+		if sameZone {
+			r.seeder.AddTarget(p, nil)
 		}
-		r.seeder.MarkOut(r.elsewhere(m, have))
 	}
-	if m.zone != r.cfg.Zone {
-		r.retarget(m.zone)
-	}
-	return r.introduce(m, want, false)
+	r.noteAll(m, have)
+	r.seeder.MarkOut(have)
+	return r.introduce(m, min(want, r.cfg.Neighbours), false)
 }
 
-// elsewhere returns have, the pieces that the seeder need not push because m has them. For the
-// owner itself it returns nil.
-func (r *Register) elsewhere(m *member, have *piece.Bitmap) *piece.Bitmap {
-	if m.owner {
-		return nil
-	}
-	return have
-}
-
-// enter adds p, which must not be a member yet, and returns the new member without pieces and neighbours. If owner is true,
-// enter records p as the owner. Otherwise p becomes a target for pushes if it is in the owner's zone. The first such target
-// ends the pushes to other zones.
-func (r *Register) enter(p Peer, zoneName string, owner bool) *member {
-	z := r.zones[zoneName]
-	if z == nil {
-		z = &zone{target: none}
-		r.zones[zoneName] = z
-	}
-	m := &member{
-		id: p, zone: zoneName, owner: owner, have: piece.NewBitmap(r.cfg.Pieces),
-		atAll: len(r.all), atZone: len(z.members),
-	}
-	if owner {
-		r.owner = m
-	}
+func (r *Register) enter(p Peer) *member {
+	m := &member{id: p, have: piece.NewBitmap(r.cfg.Pieces), index: len(r.all)}
 	r.members[p] = m
 	r.all = append(r.all, m)
-	z.members = append(z.members, m)
-	if zoneName == r.cfg.Zone && !owner {
-		r.seeder.AddTarget(p, nil)
-		r.home++
-		if r.home == 1 {
-			r.retarget(zoneName)
-		}
-	}
 	return m
+}
+
+func (r *Register) noteAll(m *member, have *piece.Bitmap) {
+	if have == nil {
+		return
+	}
+	for i := have.Next(0); i >= 0 && i < r.cfg.Pieces; i = have.Next(i + 1) {
+		r.note(m, i)
+	}
 }
 
 // note records that a member has piece i. A member that has all pieces now is added to Holders.
 func (r *Register) note(m *member, i int) {
 	if m.have.Set(i) {
-		if !m.owner {
+		if m != r.owner {
 			r.had[i]++
 		}
 		if m.have.Full() {
@@ -172,17 +120,14 @@ func (r *Register) note(m *member, i int) {
 }
 
 // Leave removes a node that has left, died or sent wrong pieces from the swarm and from its neighbours' lists. Pieces
-// that no other node is known to have are pushed again. It does nothing when p is not in the swarm.
+// that no other node is known to have are pushed again. It does nothing when p is the owner or not in the swarm.
 func (r *Register) Leave(p Peer) {
 	m, ok := r.members[p]
-	if !ok {
+	if !ok || m == r.owner {
 		return
 	}
 	delete(r.members, p)
-	if m.owner {
-		r.owner = nil
-	}
-	for i := m.have.Next(0); !m.owner && i >= 0; i = m.have.Next(i + 1) {
+	for i := m.have.Next(0); i >= 0; i = m.have.Next(i + 1) {
 		r.had[i]--
 		if r.had[i] == 0 {
 			r.seeder.forgotten(i)
@@ -193,35 +138,13 @@ func (r *Register) Leave(p Peer) {
 	}
 	for _, q := range m.links {
 		if o := r.members[q]; o != nil {
-			o.degree--
 			o.links = without(o.links, p)
 		}
 	}
 	last := r.all[len(r.all)-1]
-	r.all[m.atAll], last.atAll = last, m.atAll
+	r.all[m.index], last.index = last, m.index
 	r.all = r.all[:len(r.all)-1]
-	z := r.zones[m.zone]
-	last = z.members[len(z.members)-1]
-	z.members[m.atZone], last.atZone = last, m.atZone
-	z.members = z.members[:len(z.members)-1]
 	r.seeder.RemoveTarget(p)
-	if z.importer == m {
-		z.importer = nil
-	}
-	if z.target == p {
-		z.target = none
-	}
-	if len(z.members) == 0 {
-		delete(r.zones, m.zone)
-	}
-	if m.zone != r.cfg.Zone {
-		r.retarget(m.zone)
-	} else if !m.owner {
-		r.home--
-		if r.home == 0 {
-			r.retarget(m.zone)
-		}
-	}
 }
 
 // without removes p from list, which it changes, and returns the rest in another order.
@@ -267,12 +190,58 @@ func (r *Register) Holders() []Peer { return r.holders }
 func (r *Register) Len() int { return len(r.all) }
 
 // More returns up to n new neighbours for a member, at most RegisterConfig.MostNeighbours, and nil for a node that is not one.
-// With stalled, the member may have neighbours in any zone from then on. The result is valid until the next call.
-func (r *Register) More(p Peer, n int, stalled bool) []Peer {
+// The result is valid until the next call.
+func (r *Register) More(p Peer, n int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
 		return nil
 	}
-	m.stalled = m.stalled || stalled
 	return r.introduce(m, min(n, r.cfg.MostNeighbours), true)
+}
+
+// introduce links m to up to about n new neighbours and returns them: up to two members with the whole blob, and then random
+// ones. It prefers members that m has a connection to. With level, it also prefers members with few neighbours.
+func (r *Register) introduce(m *member, n int, level bool) []Peer {
+	r.result = r.result[:0]
+	if n <= 0 {
+		return nil
+	}
+	if len(r.holders) > 0 {
+		for range 2 {
+			r.link(m, r.members[r.holders[r.rng.IntN(len(r.holders))]])
+		}
+	}
+	random := func() *member { return r.all[r.rng.IntN(len(r.all))] }
+	for try := 0; len(r.result) < n && try < 6*n; try++ {
+		o := random()
+		if r.cfg.Connected != nil && !r.cfg.Connected(m.id, o.id) {
+			if q := random(); r.cfg.Connected(m.id, q.id) {
+				o = q
+			}
+		}
+		if q := random(); level && len(q.links) < len(o.links) {
+			o = q
+		}
+		if len(o.links) < r.cfg.MostNeighbours || try >= 4*n {
+			r.link(m, o)
+		}
+	}
+	if len(r.result) >= n || len(r.all) > 8*n {
+		return r.result
+	}
+	for _, k := range r.rng.Perm(len(r.all)) { // random draws find few that are left, so look at each
+		if len(r.result) < n {
+			r.link(m, r.all[k])
+		}
+	}
+	return r.result
+}
+
+// link makes m and o neighbours of each other and adds o to r.result, unless they are neighbours already.
+func (r *Register) link(m, o *member) {
+	if m == o || slices.Contains(m.links, o.id) {
+		return
+	}
+	r.result = append(r.result, o.id)
+	m.links, o.links = append(m.links, o.id), append(o.links, m.id)
 }

@@ -57,24 +57,6 @@ func (s *Seeder) RemoveTarget(p Peer) {
 			s.requeue(i)
 		}
 	}
-	s.unlist(p)
-}
-
-// RetireTarget stops new pushes to a peer that works well. Pieces that were pushed to it are not pushed again. It does
-// nothing when p is not a target.
-func (s *Seeder) RetireTarget(p Peer) {
-	if !s.Target(p) {
-		return
-	}
-	for i, q := range s.to {
-		if q == p {
-			s.to[i] = none
-		}
-	}
-	s.unlist(p)
-}
-
-func (s *Seeder) unlist(p Peer) {
 	i := s.indexOf[p]
 	last := len(s.targets) - 1
 	s.swap(i, last)

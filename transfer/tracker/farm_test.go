@@ -200,7 +200,11 @@ func (m *testMembers) set(inRing []*testNode, alive ...*testNode) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.view, m.alive = ring.NewBuilder(64).Update(placed), nodes
+	partitions := 64
+	if len(placed) > maxAsked {
+		partitions = 2048
+	}
+	m.view, m.alive = ring.NewBuilder(partitions).Update(placed), nodes
 }
 
 func (m *testMembers) View() *ring.View {

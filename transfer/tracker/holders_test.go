@@ -316,12 +316,14 @@ func movingBlob(t *testing.T, all []*testNode) ([]byte, oci.Digest) {
 	t.Helper()
 	next := &testMembers{}
 	next.set(all)
-	for i := 0; ; i++ {
+	for i := range 1000 {
 		data, d := ownedBy(t, next.View(), all[len(all)-1].id, fmt.Sprint("moving", i))
 		if all[0].known.View().Owner(d) > all[maxAsked].id {
 			return data, d
 		}
 	}
+	t.Fatal("no such blob moves")
+	return nil, oci.Digest{}
 }
 
 // P14.

@@ -12,6 +12,12 @@ import (
 // half of the ring.
 func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.Impaired()) }
 
+// IsLost reports whether Lost would return the node.
+func (t *Tracker) IsLost(id string) bool {
+	m, _ := t.parts.Members.Lookup(id)
+	return m.Impaired || t.isOtherAndGone(id) || slices.Contains(t.parts.Peers.Lost(), id)
+}
+
 // Impaired returns the other live members that say they are impaired.
 func (t *Tracker) Impaired() []string {
 	var ids []string

@@ -58,20 +58,20 @@ func (s *sim) dropPeerEverywhere(dead int32, now time.Duration) {
 		if h.dead || h.fetcher == nil {
 			continue
 		}
-		s.dropPeer(h, dead)
+		s.dropPeer(h, dead, now)
 		s.act(h, max(now, h.clock))
 	}
 }
 
-// dropPeer removes the dead host from h's peers and, if h is the owner, from the list of the swarm's hosts. It stops
-// h's uploads to it.
-func (s *sim) dropPeer(h *host, dead int32) {
+// dropPeer removes the dead host from h's peers and register, and stops h's uploads to it. If it was h's parent, h registers again,
+// unless it was the owner: then takeover sees to that.
+func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 	p := swarm.Peer(dead)
 	h.fetcher.RemovePeer(p)
-	if h.register != nil {
-		h.register.Leave(p)
-	} else if h.seeder != nil {
-		h.seeder.RemoveTarget(p)
+	h.register.Leave(p)
+	h.tree.Remove(dead)
+	if h.parent == dead && !s.hosts[s.owner].dead {
+		s.join(h, s.leaderOf(h), now)
 	}
 	for i := len(h.up.flows) - 1; i >= 0; i-- {
 		if s.flows[h.up.flows[i]].dst == dead {
@@ -81,7 +81,7 @@ func (s *sim) dropPeer(h *host, dead int32) {
 	}
 }
 
-// takeover makes a random live host the new owner, and all other live hosts join it. When all have joined, the new
+// takeover makes a random live host the new owner, and the hosts without a live parent register again. When all have joined, the new
 // owner reads the pieces from the upstream that no live host has. It does nothing when no host is alive.
 func (s *sim) takeover(now time.Duration) {
 	var live []int32
@@ -96,11 +96,17 @@ func (s *sim) takeover(now time.Duration) {
 	s.upstreamQueue = nil
 	s.owner = live[s.rng.IntN(len(live))]
 	h := &s.hosts[s.owner]
-	s.becomeOwner(h)
-	s.awaitedJoins = len(live) - 1
+	s.hosts[h.parent].tree.Remove(h.id)
+	h.seeder, h.parent = h.register.Seeder(), h.id
+	s.awaitedJoins = 0
 	for _, id := range live {
-		if id != s.owner {
-			s.join(&s.hosts[id], max(now, s.hosts[id].clock))
+		orphan := &s.hosts[id]
+		if !s.hosts[orphan.parent].dead {
+			continue
+		}
+		s.join(orphan, s.leaderOf(orphan), max(now, orphan.clock))
+		if orphan.parent == s.owner {
+			s.awaitedJoins++
 		}
 	}
 	if s.awaitedJoins == 0 {
@@ -111,6 +117,11 @@ func (s *sim) takeover(now time.Duration) {
 // readMissing makes h, the new owner, read those pieces from the upstream that no live host has.
 func (s *sim) readMissing(h *host, now time.Duration) {
 	missing := h.register.Missing()
+	for i := range s.pieces {
+		if h.fetcher.Has(i) {
+			missing.Clear(i)
+		}
+	}
 	for i := missing.NextClear(0); i >= 0; i = missing.NextClear(i + 1) {
 		h.seeder.Elsewhere([]uint32{uint32(i)})
 	}

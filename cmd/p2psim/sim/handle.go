@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/transfer/swarm"
@@ -19,14 +20,13 @@ func (s *sim) deliver(id int32, now time.Duration) {
 	}
 	now = h.process(now, s.cfg.MessageCost)
 	from := swarm.Peer(m.from)
-	s.learnMidstates(h, int(m.known))
 	h.fetcher.Load(from, int(m.load))
 	h.fetcher.SetSeeding(from, m.seeding)
 	if len(m.haves) > 0 {
-		h.fetcher.Have(from, m.haves)
-		if h.register != nil {
-			h.register.Have(from, m.haves)
+		if s.mayRequest(h, m.from) {
+			h.fetcher.Have(from, m.haves)
 		}
+		h.register.Have(from, m.haves)
 		if h.seeder != nil && s.hosts[m.from].zone == h.zone {
 			h.seeder.Elsewhere(m.haves)
 		}
@@ -54,12 +54,17 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 	switch m.kind {
 	case msgJoin:
 		s.answerJoin(h, m, now)
+	case msgDelegate:
+		h.offered = append(h.offered, m.peers...)
+		s.join(h, m.piece, now)
+	case msgMidstates:
+		s.learnMidstates(h, int(m.known), now)
 	case msgJoined:
-		s.contactNeighbours(h, m, now)
+		s.learnMidstates(h, int(m.known), now)
+		s.contactNeighbours(h, slices.Concat(m.peers, h.offered), now)
+		h.offered = nil
 	case msgMore:
-		if h.register != nil {
-			s.answerPeers(h, m.from, h.register.More(from, int(m.piece), m.flag), now)
-		}
+		s.answerPeers(h, m.from, h.register.More(from, int(m.piece)), now)
 	case msgHello, msgHelloBack:
 		s.addNeighbour(h, m, now)
 	case msgRequest:
@@ -86,53 +91,61 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 		}
 	case msgAcked:
 		h.seeder.Acked(from, int(m.piece), now)
-		if h.register != nil {
-			h.register.Have(from, []uint32{uint32(m.piece)})
-		}
+		h.register.Have(from, []uint32{uint32(m.piece)})
 	case msgReportLiar:
-		if h.register != nil {
-			h.register.Leave(swarm.Peer(m.piece))
-		}
+		h.register.Leave(swarm.Peer(m.piece))
 	case msgReset:
-		s.dropPeer(h, m.from)
+		s.dropPeer(h, m.from, now)
 	case msgHave, msgAccept:
 	}
 }
 
-// answerJoin adds the sender of m to the owner's list of the swarm's hosts, and sends it neighbours. After the last
-// join that a new owner waits for, that owner starts to read the upstream. It ignores the message when h is not the
-// owner.
+// answerJoin sends neighbours to the sender of m, or delegates it to a child. After the last join that a new owner waits for, that
+// owner starts to read the upstream.
 func (s *sim) answerJoin(h *host, m message, now time.Duration) {
-	if h.register == nil {
-		return
+	if s.admit(h, m.from, now) {
+		sameZone := s.hosts[m.from].zone == h.zone
+		s.answerPeers(h, m.from, h.register.Join(swarm.Peer(m.from), sameZone, m.bitmap, int(m.piece)), now)
 	}
-	peers := h.register.Join(swarm.Peer(m.from), zoneName(s.hosts[m.from].zone), m.bitmap, int(m.piece))
-	s.answerPeers(h, m.from, peers, now)
-	if s.awaitedJoins > 0 {
-		if s.awaitedJoins--; s.awaitedJoins == 0 {
+	if h.id == s.owner && s.awaitedJoins > 0 {
+		s.learnMidstates(h, int(m.known), now)
+		s.awaitedJoins--
+		if s.awaitedJoins == 0 {
 			s.readMissing(h, now)
 		}
 	}
 }
 
-// answerPeers sends neighbours to a host, and whether it imports the blob into its zone.
+// admit reports whether h serves a host itself. Otherwise it has sent the delegation.
+func (s *sim) admit(h *host, asker int32, now time.Duration) bool {
+	if s.hosts[asker].zone != h.zone {
+		h.importers = append(h.importers, asker)
+		return true
+	}
+	parent, neighbours, delegated := h.tree.Admit(asker, func(int32) bool { return true })
+	if !delegated {
+		return true
+	}
+	id, a := s.newMessage(msgDelegate, h.id, asker)
+	a.piece = parent
+	for _, n := range neighbours {
+		a.peers = append(a.peers, swarm.Peer(n))
+	}
+	s.send(id, now)
+	return false
+}
+
+// answerPeers sends neighbours to a host.
 func (s *sim) answerPeers(h *host, to int32, peers []swarm.Peer, now time.Duration) {
 	id, a := s.newMessage(msgJoined, h.id, to)
 	a.peers = append(a.peers, peers...)
-	if p, ok := h.register.Importer(zoneName(s.hosts[to].zone)); ok {
-		a.flag = p == swarm.Peer(to)
-	}
 	s.send(id, now)
 }
 
-// contactNeighbours sends a greeting to each host in the owner's answer m that is not yet a neighbour of h. If the
-// owner asks for it (m.flag), h also starts to seed its zone.
-func (s *sim) contactNeighbours(h *host, m message, now time.Duration) {
-	if m.flag && h.seeder == nil {
-		h.seeder = swarm.NewSeeder(swarm.DefaultSeeder(s.pieces), s.rand())
-	}
-	for _, p := range m.peers {
-		if h.fetcher.HasPeer(p) {
+// contactNeighbours sends a greeting to each of peers that is not yet a neighbour of h.
+func (s *sim) contactNeighbours(h *host, peers []swarm.Peer, now time.Duration) {
+	for _, p := range peers {
+		if h.fetcher.HasPeer(p) || int32(p) == h.id {
 			continue
 		}
 		id, hello := s.newMessage(msgHello, h.id, int32(p))
@@ -141,23 +154,27 @@ func (s *sim) contactNeighbours(h *host, m message, now time.Duration) {
 	}
 }
 
-// addNeighbour adds the sender of a greeting to h's neighbours, and answers the greeting unless it was an answer itself. If h
-// seeds the sender's zone and is not the owner, the sender also becomes a target for pushes. It does nothing when the scheduler
-// refuses another neighbour.
+// addNeighbour adds the sender of a greeting to h's neighbours, and answers the greeting unless it was an answer itself. It does
+// nothing when the scheduler refuses another neighbour.
 func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
-	p := swarm.Peer(m.from)
-	same := s.hosts[m.from].zone == h.zone
-	if !h.fetcher.AddPeer(p, swarm.PeerInfo{SameZone: same, Seeding: m.seeding}, m.bitmap) {
-		return
+	offered := m.bitmap
+	if !s.mayRequest(h, m.from) {
+		offered = nil
 	}
-	if h.seeder != nil && h.register == nil && same {
-		h.seeder.AddTarget(p, m.bitmap)
+	info := swarm.PeerInfo{OtherZone: s.hosts[m.from].zone != h.zone, Seeding: m.seeding}
+	if !h.fetcher.AddPeer(swarm.Peer(m.from), info, offered) {
+		return
 	}
 	if m.kind == msgHello {
 		id, back := s.newMessage(msgHelloBack, h.id, m.from)
 		back.bitmap = h.fetcher.Bitmap()
 		s.send(id, now)
 	}
+}
+
+// mayRequest reports whether h requests pieces from a host: only importers do so across zones.
+func (s *sim) mayRequest(h *host, from int32) bool {
+	return s.hosts[from].zone == h.zone || s.hosts[h.parent].zone != h.zone
 }
 
 // answerRequest accepts a request for a piece and starts to send the piece. If h does not have the piece it answers "missing",
@@ -171,7 +188,7 @@ func (s *sim) answerRequest(h *host, m message, now time.Duration) {
 		return
 	}
 	admitted := h.uploads.Free() != 0
-	if admitted && h.seeder != nil {
+	if admitted && h.isSeeding() {
 		admitted = h.seeder.Admit(from, int(m.piece), m.lastResort)
 	}
 	if !admitted || !h.uploads.Admit(from, m.flag, now) {

@@ -1,8 +1,8 @@
 package sim
 
 import (
-	"fmt"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/transfer/piece"
@@ -19,6 +19,10 @@ type host struct {
 	uploads          *swarm.Uploads
 	seeder           *swarm.Seeder
 	register         *swarm.Register
+	tree             *swarm.Tree[int32]
+	importers        []int32      // of other zones that have registered here
+	parent           int32        // the host that it registers with
+	offered          []swarm.Peer // neighbours from delegations, until it has registered
 	up               uplink
 	downFree         time.Duration
 	cores            []time.Duration // time when each core is free
@@ -36,7 +40,7 @@ type host struct {
 }
 
 // isSeeding reports whether the host still hands out pieces that never left it.
-func (h *host) isSeeding() bool { return h.seeder != nil && !h.seeder.Done() }
+func (h *host) isSeeding() bool { return h.seeder != nil && !h.seeder.Done() && h.seeder.HasTargets() }
 
 // process simulates work that takes cost on the first free core of h. It returns the time at which this work and all
 // earlier work of h are done.
@@ -63,8 +67,6 @@ func (s *sim) newHost(id int32) host {
 
 func peer(i int) swarm.Peer { return swarm.Peer(i) }
 
-func zoneName(z int) string { return fmt.Sprintf("zone-%d", z) }
-
 // rand returns a new generator, whose seed comes from that of the simulation.
 func (s *sim) rand() *rand.Rand { return rand.New(rand.NewPCG(s.rng.Uint64(), s.rng.Uint64())) }
 
@@ -86,13 +88,13 @@ func (s *sim) startHost(id int32, now time.Duration) {
 	h.uploads = swarm.NewUploads(s.cfg.Slots)
 	h.clock = now
 	s.updateWanted(h)
+	s.openRegister(h)
 	if id != s.owner {
-		s.join(h, now)
+		s.join(h, s.leaderOf(h), now)
 		return
 	}
-	s.becomeOwner(h)
 	if s.cfg.Warm {
-		s.learnMidstates(h, s.pieces)
+		s.learnMidstates(h, s.pieces, now)
 		for i := range s.pieces {
 			h.seeder.Add(i)
 		}
@@ -104,29 +106,52 @@ func (s *sim) startHost(id int32, now time.Duration) {
 	s.readUpstream(now + s.cfg.RTT)
 }
 
-// becomeOwner makes h the swarm's owner, with an empty register.
-func (s *sim) becomeOwner(h *host) {
+// openRegister lets other hosts register with h. Only the owner and importers push pieces to them.
+func (s *sim) openRegister(h *host) {
 	cfg := swarm.DefaultRegister(s.pieces)
-	cfg.Zone = zoneName(h.zone)
 	cfg.Neighbours = s.cfg.Neighbours
-	h.register = swarm.NewRegister(cfg, s.rand())
-	h.seeder = h.register.Seeder()
+	h.register, h.tree = swarm.NewRegister(cfg, s.rand()), swarm.NewTree[int32](s.rand())
 	h.register.JoinOwner(swarm.Peer(h.id), h.fetcher.Bitmap())
+	if h.id == s.owner {
+		h.seeder, h.parent = h.register.Seeder(), h.id
+	}
 }
 
-// join registers h with the owner.
-func (s *sim) join(h *host, now time.Duration) {
-	id, m := s.newMessage(msgJoin, h.id, s.owner)
+// leaderOf returns the host that h asks first: the owner, or in other zones the importer. That is the zone's first live host.
+func (s *sim) leaderOf(h *host) int32 {
+	if h.zone == s.hosts[s.owner].zone {
+		return s.owner
+	}
+	for id := int32(h.zone); id < h.id; id += int32(s.cfg.Zones) {
+		if !s.hosts[id].dead {
+			return id
+		}
+	}
+	return s.owner
+}
+
+// join registers h with another host.
+func (s *sim) join(h *host, parent int32, now time.Duration) {
+	h.parent = parent
+	if s.hosts[parent].zone != h.zone {
+		h.seeder = h.register.Seeder()
+	}
+	id, m := s.newMessage(msgJoin, h.id, parent)
 	m.bitmap = h.fetcher.Bitmap()
 	m.piece = int32(max(0, s.cfg.Neighbours-h.fetcher.Peers()))
 	s.send(id, now)
 }
 
-// learnMidstates records that h can verify the first n pieces.
-func (s *sim) learnMidstates(h *host, n int) {
-	if n > h.knownMidstates {
-		h.knownMidstates = n
-		h.fetcher.SetKnown(n)
+// learnMidstates records that h can verify the first n pieces, and tells the hosts that have registered with it.
+func (s *sim) learnMidstates(h *host, n int, now time.Duration) {
+	if n <= h.knownMidstates {
+		return
+	}
+	h.knownMidstates = n
+	h.fetcher.SetKnown(n)
+	for _, child := range slices.Concat(h.tree.Children(), h.importers) {
+		id, _ := s.newMessage(msgMidstates, h.id, child)
+		s.send(id, now)
 	}
 }
 
@@ -162,7 +187,7 @@ func (s *sim) readUpstream(now time.Duration) {
 func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Duration) {
 	if h.id == s.owner {
 		if fromUpstream {
-			s.learnMidstates(h, piece+1)
+			s.learnMidstates(h, piece+1, now)
 		}
 		h.seeder.Add(piece)
 		s.applyFaults(now)
@@ -253,13 +278,13 @@ func (s *sim) neighbours(h *host) []int32 {
 	return list
 }
 
-// requestNeighbours asks the owner for more neighbours when the host needs some.
+// requestNeighbours asks the parent for more neighbours when the host needs some.
 func (s *sim) requestNeighbours(h *host, now time.Duration) {
 	if h.id == s.owner || !h.fetcher.NeedsPeers(now) {
 		return
 	}
-	id, m := s.newMessage(msgMore, h.id, s.owner)
-	m.flag, m.piece = h.fetcher.Starving(now), int32(max(4, 24-h.fetcher.Peers()))
+	id, m := s.newMessage(msgMore, h.id, h.parent)
+	m.piece = int32(max(4, 24-h.fetcher.Peers()))
 	s.send(id, now)
 }
 

@@ -10,9 +10,11 @@ import (
 type messageKind uint8
 
 const (
-	msgJoin       messageKind = iota // a host registers with the owner
-	msgJoined                        // the owner's answer: neighbours
-	msgMore                          // a host asks the owner for more neighbours
+	msgJoin       messageKind = iota // a host registers with the owner, an importer or a parent
+	msgDelegate                      // answer: register with a child, and contact these neighbours
+	msgMidstates                     // from a parent to its children
+	msgJoined                        // answer: midstates and neighbours
+	msgMore                          // a host asks its parent for more neighbours
 	msgHello                         // greeting between neighbours, with a bitmap
 	msgHelloBack                     // answer to the greeting, with a bitmap
 	msgHave                          // new pieces of the sender
@@ -29,11 +31,11 @@ const (
 	messageKinds
 )
 
-// message is a message between two hosts. Every message also carries the sender's load, its number of midstates, and
-// its new pieces.
+// message is a message between two hosts. Every message also carries the sender's load and its new pieces. Its number of
+// midstates counts only on a registration.
 type message struct {
 	kind       messageKind
-	flag       bool // msgRequest: urgent; msgRefuse: already stored; msgMore: stalled
+	flag       bool // msgRequest: urgent; msgRefuse: already stored
 	lastResort bool
 	seeding    bool
 	from, to   int32

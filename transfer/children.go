@@ -1,0 +1,47 @@
+package transfer
+
+import (
+	"errors"
+	"slices"
+	"sync"
+
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/swarm"
+)
+
+// errDelegated goes with the MovedError of a node that has enough children. Unlike after a redirect, that node is in the swarm.
+var errDelegated = errors.New("the node has delegated the registration")
+
+// children are the nodes that have registered with this one for a blob. See swarm.Tree.
+type children struct {
+	mu   sync.Mutex
+	tree *swarm.Tree[string] // nil before the first
+}
+
+// admit returns the reply that delegates the sender of q to a child. It returns nil when this node must serve the sender, and the
+// caller then calls leave at the end of the registration.
+//
+// Importers of other zones and nodes of older releases are always served, and never become parents.
+func (c *children) admit(r *resources, q *transferpb.RegisterRequest) (delegation *transferpb.RegisterReply, leave func()) {
+	id := q.GetNode().GetId()
+	if !q.GetKnowsTree() || q.GetNode().GetZone() != r.cfg.Self.Zone {
+		return nil, func() {}
+	}
+	usable := func(child string) bool {
+		passedOver := slices.Contains(q.GetLost(), child) || slices.Contains(q.GetTried(), child)
+		return !passedOver && !r.isImpaired(child)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.tree == nil {
+		c.tree = swarm.NewTree[string](newRand())
+	}
+	if parent, neighbours, delegated := c.tree.Admit(id, usable); delegated {
+		return &transferpb.RegisterReply{Redirect: parent, Delegated: true, Neighbours: neighbours}, nil
+	}
+	return nil, func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.tree.Remove(id)
+	}
+}

@@ -1,0 +1,76 @@
+package swarm
+
+import (
+	"math/rand/v2"
+	"slices"
+)
+
+const (
+	// MaxChildren is how many nodes may be registered with one node.
+	MaxChildren = 32
+	// crossLinks is how many neighbours from other branches a node gets with each delegation.
+	crossLinks = 8
+	// maxSample bounds the nodes from which these are drawn.
+	maxSample = 1024
+)
+
+// A Tree is one node's part of the tree of registrations (ADR 28). The swarm's source is its root. A node with MaxChildren
+// children delegates a newcomer to one of them, so no node serves more streams in a larger swarm.
+//
+// The piece list, midstates and heartbeats travel down the tree. Pieces do not: a newcomer also gets neighbours from other branches.
+// N identifies a node.
+type Tree[N comparable] struct {
+	rng      *rand.Rand
+	children []N
+	turn     int // index of the child that gets the next newcomer
+	sample   []N // a uniform sample of all nodes that have come here
+	seen     int
+}
+
+// NewTree returns a Tree without children.
+func NewTree[N comparable](rng *rand.Rand) *Tree[N] { return &Tree[N]{rng: rng} }
+
+// Admit makes n a child and returns false, unless there are MaxChildren. Then it returns the child that n must register with
+// instead, and neighbours for n. If usable returns false for all children, n becomes a child all the same.
+func (t *Tree[N]) Admit(n N, usable func(child N) bool) (parent N, neighbours []N, delegated bool) {
+	defer t.note(n)
+	if len(t.children) >= MaxChildren && !slices.Contains(t.children, n) {
+		for range t.children {
+			t.turn = (t.turn + 1) % len(t.children)
+			if child := t.children[t.turn]; usable(child) {
+				return child, t.draw(), true
+			}
+		}
+	}
+	t.children = append(t.children, n)
+	return parent, nil, false
+}
+
+// Remove undoes one Admit that has made n a child.
+func (t *Tree[N]) Remove(n N) {
+	if i := slices.Index(t.children, n); i >= 0 {
+		t.children = slices.Delete(t.children, i, i+1)
+	}
+}
+
+// Children returns the children. The slice is valid until the next call.
+func (t *Tree[N]) Children() []N { return t.children }
+
+// note adds n to the sample, by reservoir sampling (Vitter 1985).
+func (t *Tree[N]) note(n N) {
+	t.seen++
+	if len(t.sample) < maxSample {
+		t.sample = append(t.sample, n)
+	} else if i := t.rng.IntN(t.seen); i < maxSample {
+		t.sample[i] = n
+	}
+}
+
+// draw returns crossLinks random nodes of the sample. It may return a node twice.
+func (t *Tree[N]) draw() []N {
+	nodes := make([]N, crossLinks)
+	for i := range nodes {
+		nodes[i] = t.sample[t.rng.IntN(len(t.sample))]
+	}
+	return nodes
+}
