@@ -28,8 +28,8 @@ func largeSwarm(t *testing.T) (f *testFarm, all []*testNode, data []byte, d oci.
 	return f, all, data, d
 }
 
-// pullAll starts pulls on the nodes, and returns a function that waits for them.
-func pullAll(t *testing.T, nodes []*testNode, d oci.Digest, want []byte) (wait func()) {
+// startPulls starts pulls on the nodes, and returns a function that waits for them.
+func startPulls(t *testing.T, nodes []*testNode, d oci.Digest, want []byte) (wait func()) {
 	var group sync.WaitGroup
 	for _, n := range nodes {
 		group.Go(func() { n.mustGet(t, d, want) })
@@ -56,7 +56,7 @@ func TestALargeSwarmRegistersInATreeThatOutlivesAParent(t *testing.T) {
 			group.Go(func() { _, _ = n.get(t.Context(), d) })
 		}
 		time.Sleep(100 * time.Millisecond)
-		wait := pullAll(t, late, d, data)
+		wait := startPulls(t, late, d, data)
 		time.Sleep(100 * time.Millisecond)
 		for _, n := range late {
 			if parent := parentOf(n, d); parent == "" || parent == owner.cfg.Self.ID {
@@ -78,7 +78,7 @@ func TestALargeSwarmRegistersInATreeThatOutlivesAParent(t *testing.T) {
 func TestATreeOutlivesItsRoot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, all, data, d := largeSwarm(t)
-		wait := pullAll(t, all[1:], d, data)
+		wait := startPulls(t, all[1:], d, data)
 		for f.up.sent.Load() < 3*mib/2 {
 			time.Sleep(10 * time.Millisecond)
 		}

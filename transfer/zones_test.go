@@ -46,7 +46,7 @@ func TestOneNodeImportsWhatAnotherZoneHas(t *testing.T) {
 				data, d := f.ownedBy(a[0].known.View(), owner, 6*mib, "warm")
 				a[1].keep(t, data)
 				time.Sleep(time.Second)
-				pullAll(t, b, d, data)()
+				startPulls(t, b, d, data)()
 				if bytes, importers := crossed(b, d); bytes != int64(len(data)) || importers != 1 {
 					t.Errorf("%d nodes imported %d bytes; want one node and %d bytes", importers, bytes, len(data))
 				}
@@ -64,11 +64,11 @@ func TestAZoneThatDoesNotPullCarriesNothing(t *testing.T) {
 		f := newTestFarm(t)
 		a, b := twoZones(f)
 		data, d := f.ownedBy(a[0].known.View(), "b1", 6*mib, "cold")
-		pullAll(t, a, d, data)()
+		startPulls(t, a, d, data)()
 		if bytes, _ := crossed(a, d); bytes > 0 || b[0].BytesBySender(d) != nil {
 			t.Errorf("%d bytes came from zone b, whose owner got %v; want nothing", bytes, b[0].BytesBySender(d))
 		}
-		pullAll(t, b, d, data)()
+		startPulls(t, b, d, data)()
 		if got := f.up.sent.Load(); got != int64(len(data)) {
 			t.Errorf("the upstream sent %d bytes; want %d", got, len(data))
 		}
@@ -82,9 +82,9 @@ func TestTheOwnersZoneJoinsAnImporterThatReadsTheUpstream(t *testing.T) {
 		f.up.delay = 20 * time.Second // longer than a claim is remembered
 		a, b := twoZones(f)
 		data, d := f.ownedBy(a[0].known.View(), "b1", 3*mib, "late")
-		wait := pullAll(t, a, d, data)
+		wait := startPulls(t, a, d, data)
 		time.Sleep(15 * time.Second)
-		pullAll(t, b, d, data)()
+		startPulls(t, b, d, data)()
 		wait()
 		if got := f.up.sent.Load(); got != int64(len(data)) {
 			t.Errorf("the upstream sent %d bytes; want %d", got, len(data))
@@ -99,7 +99,7 @@ func TestTheOwnerReadsForAZoneThatCannotReachTheUpstream(t *testing.T) {
 		f.noUpstream = []string{"a1", "a2", "a3"}
 		a, _ := twoZones(f)
 		data, d := f.ownedBy(a[0].known.View(), "b1", 3*mib, "closed")
-		pullAll(t, a, d, data)()
+		startPulls(t, a, d, data)()
 		if bytes, _ := crossed(a, d); bytes != int64(len(data)) {
 			t.Errorf("%d bytes came from zone b; want %d", bytes, len(data))
 		}

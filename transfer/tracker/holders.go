@@ -139,9 +139,11 @@ func (h *holders) remove(d oci.Digest, ids ...string) {
 
 // drop is remove for a caller that holds mu.
 func (h *holders) drop(d oci.Digest, id string) {
-	if i := h.byNode[id]; i != nil {
-		delete(i.whole, d)
+	i := h.byNode[id]
+	if i == nil || i.whole[d] == 0 {
+		return
 	}
+	delete(i.whole, d)
 	h.byDigest[d] = remove(h.byDigest[d], id)
 	if len(h.byDigest[d]) == 0 {
 		delete(h.byDigest, d)
