@@ -97,7 +97,7 @@ var calls = map[string]func(ctx context.Context, conn *peers.Conn, node string) 
 		_, err := transferpb.NewTransferClient(conn).Range(ctx, &transferpb.RangeRequest{Node: node})
 		return err
 	},
-	"Document": nil, "Manifest": nil, "Ping": nil, "Status": nil, "Pulls": nil, "PrivatePulls": nil,
+	"Document": nil, "Manifest": nil, "Ping": nil, "Status": nil, "Pulls": nil, "PrivatePulls": nil, "Forward": nil,
 	"PingBack": nil, // takes the id from the certificate; peers.TestPingBackGoesToTheCallerOnly tests that
 }
 
