@@ -75,6 +75,7 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 type Conn struct {
 	*grpc.ClientConn
 	arrivals     arrivals
+	redial       redial
 	swarmStreams chan struct{} // one element for each open bidirectional stream
 }
 
@@ -145,6 +146,9 @@ func (n *Network) Conn(address string) (*Conn, error) {
 		grpc.WithTransportCredentials(n.credentials(address, c)),
 		grpc.WithPerRPCCredentials(checkCallee{tls: n.dialer != nil}),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			if err := c.redial.check(); err != nil {
+				return nil, err
+			}
 			raw, err := n.cfg.Dial(ctx, address)
 			if err != nil || n.dialer != nil {
 				return raw, err
@@ -170,7 +174,7 @@ func (n *Network) credentials(address string, c *Conn) credentials.TransportCred
 	if n.dialer == nil {
 		return insecure.NewCredentials()
 	}
-	return clientCredentials{n.dialer, address, &c.arrivals}
+	return clientCredentials{n.dialer, address, &c.arrivals, &c.redial}
 }
 
 // reconnect returns the backoff with which gRPC dials a lost connection again. The longest wait
@@ -180,7 +184,7 @@ func (n *Network) credentials(address string, c *Conn) credentials.TransportCred
 func reconnect() grpc.ConnectParams {
 	return grpc.ConnectParams{
 		Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 400 * time.Millisecond},
-		MinConnectTimeout: 2 * time.Second,
+		MinConnectTimeout: handshakeTimeout, // a busy peer would start again what it has nearly finished
 	}
 }
 

@@ -70,6 +70,7 @@ func (n *Network) ping(ctx context.Context, address string) (id string, reply *p
 	reply, err = client.Ping(ctx, request, grpc.Peer(answering))
 	if err != nil && ctx.Err() == nil && n.accepts(ctx, address) {
 		// gRPC does not dial for a while after a refusal. The node may have restarted since then.
+		c.redial.record(nil)
 		reply, err = client.Ping(ctx, request, grpc.Peer(answering), grpc.WaitForReady(true))
 	}
 	if err != nil {

@@ -104,11 +104,13 @@ type clientCredentials struct {
 	*tlsDialer
 	address  string
 	arrivals *arrivals
+	redial   *redial
 }
 
 // ClientHandshake implements credentials.TransportCredentials.
 func (c clientCredentials) ClientHandshake(ctx context.Context, _ string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	conn, err := c.client(ctx, raw, c.address, ProtocolCalls, c.arrivals)
+	c.redial.record(err)
 	if err != nil {
 		return nil, nil, err
 	}
