@@ -94,12 +94,8 @@ func (d *directory) update() {
 	d.updating.Lock()
 	defer d.updating.Unlock()
 	members := d.gossip.RingMembers()
-	onRing := make([]member.Member, 0, len(members))
-	for _, m := range members {
-		onRing = append(onRing, member.Member{ID: m.ID, Zone: m.Zone, Egress: m.Egress})
-	}
 	old := d.view.Load()
-	view := d.builder.Update(onRing)
+	view := d.builder.Update(members)
 	d.view.Store(view)
 	d.gossip.SetRingHash(view.Hash())
 	if old != nil && old.Hash() != view.Hash() {
@@ -128,14 +124,13 @@ func (d *directory) Lookup(id string) (member.Member, bool) {
 
 // Others returns the live members other than this node whose peer address is known.
 func (d *directory) Others() []member.Member {
+	return d.findOthers(func(*member.Member) bool { return true })
+}
+
+// findOthers returns those of Others for which keep returns true. It copies no other member.
+func (d *directory) findOthers(keep func(*member.Member) bool) []member.Member {
 	me := d.gossip.Self().ID
-	var out []member.Member
-	for _, m := range d.gossip.Members() {
-		if m.ID != me && m.Alive() && m.PeerAddr != "" {
-			out = append(out, m)
-		}
-	}
-	return out
+	return d.gossip.Find(func(m *member.Member) bool { return keep(m) && m.ID != me && m.Alive() && m.PeerAddr != "" })
 }
 
 // OtherRings returns one live member of each ring that differs from this node's.

@@ -46,13 +46,12 @@ func (b *addressBook) list() []string {
 	return b.addresses
 }
 
-// update stores the addresses of the live members, servers first. Older addresses fill the rest of the book: a node that is
+// update stores the addresses of the first live members. Older addresses fill the rest of the book: a node that is
 // being cut off must not forget its farm. Only one goroutine may call update.
 func (b *addressBook) update(live []member.Member) error {
-	servers := slices.DeleteFunc(slices.Clone(live), func(m member.Member) bool { return !m.Server })
 	old := b.list()
 	var addresses []string
-	for _, address := range slices.Concat(gossipAddresses(servers), gossipAddresses(live), old) {
+	for _, address := range slices.Concat(gossipAddresses(live), old) {
 		if len(addresses) < maxKnownAddresses && !slices.Contains(addresses, address) {
 			addresses = append(addresses, address)
 		}

@@ -70,7 +70,11 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 		d.ringHashes.forget(func(id string) bool { return id != m.ID })
 	}
 	if before.State != m.State || before.BootID != m.BootID {
-		d.log.LogAttrs(context.Background(), slog.LevelInfo, "member changed", memberAttrs(m)...)
+		level := slog.LevelInfo
+		if d.news.add() {
+			level = slog.LevelDebug // a node that joins would log every member of the farm
+		}
+		d.log.LogAttrs(context.Background(), level, "member changed", memberAttrs(m)...)
 	}
 	d.noteChange()
 }
@@ -127,6 +131,9 @@ func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 		d.mergeAbsent(a)
 	}
 	d.ObserveRingHash(state.Id, state.RingHash)
+	if list := d.list.Load(); list != nil && d.news.isBurst() {
+		dropBacklog(list)
+	}
 	if !d.isAlone() {
 		d.setJoined()
 	}

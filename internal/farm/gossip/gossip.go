@@ -6,10 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"net"
 	"net/netip"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -31,6 +31,7 @@ type Gossip struct {
 	departures memberlist.TransmitLimitedQueue // broadcasts about members that have left
 	ringHashes ringHashes
 	conflict   conflict
+	news       news
 	rejections *rejections
 
 	updateMu sync.Mutex // held while this node's own entry or its key changes
@@ -105,6 +106,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	var work sync.WaitGroup
 	work.Go(func() { g.runTimers(ctx) })
 	work.Go(func() { g.join(ctx, list) })
+	work.Go(func() { g.catchUp(ctx, list) })
 	<-ctx.Done()
 	work.Wait()
 	g.list.Store(nil)
@@ -179,9 +181,19 @@ func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
 // Member returns the member with this ID. The result is false when there is none.
 func (g *Gossip) Member(id string) (member.Member, bool) { return g.table.member(id) }
 
-// others returns the live members other than this node.
-func (g *Gossip) others() []member.Member {
-	return slices.DeleteFunc(g.Members(), func(m member.Member) bool { return !m.Alive() || m.ID == g.cfg.ID })
+// Find returns the members for which keep returns true, sorted by ID. It copies only these, so frequent callers prefer it to
+// Members. keep runs under a lock: it must not block, call the Gossip, or change or retain the member.
+func (g *Gossip) Find(keep func(*member.Member) bool) []member.Member {
+	return g.table.find(math.MaxInt, keep)
+}
+
+// isOther reports whether m is a live member other than this node.
+func (g *Gossip) isOther(m *member.Member) bool { return m.Alive() && m.ID != g.cfg.ID }
+
+// rememberAddresses updates the address book, with the servers first.
+func (g *Gossip) rememberAddresses() error {
+	servers := g.table.find(maxKnownAddresses, func(m *member.Member) bool { return m.Server && g.isOther(m) })
+	return g.known.update(append(servers, g.table.find(maxKnownAddresses, g.isOther)...))
 }
 
 // Self returns this node.
@@ -328,10 +340,11 @@ func (g *Gossip) runTimers(ctx context.Context) {
 				latest = time.Now().Add(t.SettleMax)
 			}
 			settle.Reset(min(t.Settle, time.Until(latest)))
+			continue // a join brings thousands of changes, and expireMembers looks at all members
 		case <-settle.C:
 			latest = time.Time{}
 			signal(g.changed)
-			if err := g.known.update(g.others()); err != nil {
+			if err := g.rememberAddresses(); err != nil {
 				g.log.LogAttrs(ctx, slog.LevelWarn, "addresses of members not stored", slog.Any("error", err))
 			}
 		case <-g.selfChanged:

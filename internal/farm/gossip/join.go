@@ -70,7 +70,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			}
 		case <-reintroduce:
 			reintroduce = nil
-			g.contact(ctx, list, sample(gossipAddresses(g.others()), 1))
+			g.contactAny(ctx, list)
 			signal(g.selfChanged) // some members give up the old address later than this one
 		case <-round.C:
 			seeds := g.otherSeeds(ctx)
@@ -93,7 +93,17 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 
 func (g *Gossip) setJoined() { g.joinedOnce.Do(func() { close(g.joined) }) }
 
-func (g *Gossip) isAlone() bool { return len(g.others()) == 0 }
+func (g *Gossip) isAlone() bool { return len(g.table.find(1, g.isOther)) == 0 }
+
+// contactAny exchanges member lists with a random live member.
+func (g *Gossip) contactAny(ctx context.Context, list *memberlist.Memberlist) {
+	others := slices.DeleteFunc(list.Members(), func(n *memberlist.Node) bool { return n.Name == g.cfg.ID })
+	for _, n := range sample(others, 1) {
+		if m, ok := g.Member(n.Name); ok {
+			g.contact(ctx, list, []string{m.GossipAddr})
+		}
+	}
+}
 
 // contact exchanges member lists with the nodes at these addresses. It blocks until each has answered or timed out.
 func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addresses []string) {
@@ -123,17 +133,16 @@ func (g *Gossip) otherSeeds(ctx context.Context) []string {
 // joinTargets returns the addresses for one round of join: those where another part of the farm may be, and those of members
 // whose ring differed when this node last heard from them.
 func (g *Gossip) joinTargets(seeds []string) []string {
-	live := make(map[string]bool)
-	var gone []string
-	for _, m := range g.Members() {
-		if m.Alive() {
-			live[m.GossipAddr] = true
-		} else if m.State == member.Gone {
-			gone = append(gone, m.GossipAddr)
-		}
+	gone := gossipAddresses(g.Find(func(m *member.Member) bool { return m.State == member.Gone }))
+	unused := make(map[string]bool)
+	for _, address := range slices.Concat(seeds, gone, g.known.list()) {
+		unused[address] = true
+	}
+	for _, m := range g.Find(func(m *member.Member) bool { return unused[m.GossipAddr] && m.Alive() }) {
+		delete(unused, m.GossipAddr)
 	}
 	missing := func(addresses []string, limit int) []string {
-		return sample(slices.DeleteFunc(slices.Clone(addresses), func(a string) bool { return live[a] }), limit)
+		return sample(slices.DeleteFunc(slices.Clone(addresses), func(a string) bool { return !unused[a] }), limit)
 	}
 	known := 1 // most of them belong to hosts that were replaced
 	if g.isAlone() {

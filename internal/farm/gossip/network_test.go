@@ -23,6 +23,8 @@ type network struct {
 	mu    sync.Mutex
 	nodes map[string]*transport
 	cut   func(from, to string) bool
+	// dropsPackets leaves only connections. Set it before the first node starts.
+	dropsPackets bool
 }
 
 func newNetwork(t *testing.T) *network {
@@ -78,7 +80,7 @@ func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 
 func (t *transport) WriteTo(b []byte, to string) (time.Time, error) {
 	dest, cut := t.net.reach(t.address, to)
-	if dest == nil || cut {
+	if dest == nil || cut || t.net.dropsPackets {
 		return time.Now(), nil
 	}
 	from := net.UDPAddrFromAddrPort(netip.MustParseAddrPort(t.address))

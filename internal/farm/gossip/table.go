@@ -1,8 +1,9 @@
 package gossip
 
 import (
-	"maps"
+	"math"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -16,6 +17,7 @@ type table struct {
 
 	mu      sync.Mutex
 	entries map[string]*tableEntry
+	sorted  []*tableEntry // the same entries, by ID
 }
 
 type tableEntry struct {
@@ -43,6 +45,24 @@ func newTable(holdDown time.Duration) *table {
 	return &table{holdDown: holdDown, entries: make(map[string]*tableEntry)}
 }
 
+// insert adds an entry. The caller holds mu, and gives the entry its member before it releases mu.
+func (t *table) insert(id string, e *tableEntry) {
+	t.entries[id] = e
+	t.sorted = slices.Insert(t.sorted, t.position(id), e)
+}
+
+// delete removes an entry that exists. The caller holds mu.
+func (t *table) delete(id string) {
+	delete(t.entries, id)
+	i := t.position(id)
+	t.sorted = slices.Delete(t.sorted, i, i+1)
+}
+
+func (t *table) position(id string) int {
+	i, _ := slices.BinarySearchFunc(t.sorted, id, func(e *tableEntry, id string) int { return strings.Compare(e.member.ID, id) })
+	return i
+}
+
 // update writes the announcement of a live member to the table, and returns its previous entry. An active member enters the
 // ring, and a draining one leaves it. A joining member keeps its place until the hold-down is over.
 func (t *table) update(m member.Member, now time.Time) (before member.Member) {
@@ -51,7 +71,7 @@ func (t *table) update(m member.Member, now time.Time) (before member.Member) {
 	e, known := t.entries[m.ID]
 	if !known {
 		e = &tableEntry{}
-		t.entries[m.ID] = e
+		t.insert(m.ID, e)
 	}
 	before = e.member
 	m.Since, m.GoneSince = before.Since, time.Time{}
@@ -151,7 +171,7 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 		m.State, m.Since, m.GoneSince = member.Gone, since, since
 		e = &tableEntry{member: m, inactiveSince: since}
 		e.enterRing(m)
-		t.entries[m.ID] = e
+		t.insert(m.ID, e)
 		return true
 	case sameAbsence && since.Before(e.inactiveSince):
 		e.inactiveSince = since // the hold-down ends on all nodes at the same time
@@ -184,7 +204,7 @@ func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 		if restarting {
 			e.inRing = false
 		} else {
-			delete(t.entries, id)
+			t.delete(id)
 		}
 		changed = true
 	}
@@ -193,11 +213,25 @@ func (t *table) expire(now time.Time) (changed bool, next time.Time) {
 
 // members returns all members, also absent ones, sorted by ID.
 func (t *table) members() []member.Member {
+	return t.find(math.MaxInt, func(*member.Member) bool { return true })
+}
+
+// find returns the first members for which keep returns true, at most limit, sorted by ID.
+func (t *table) find(limit int, keep func(*member.Member) bool) []member.Member {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	out := make([]member.Member, 0, len(t.entries))
-	for _, id := range slices.Sorted(maps.Keys(t.entries)) {
-		out = append(out, t.entries[id].member)
+	var found []*tableEntry // a member is large, so the result is allocated only once
+	for _, e := range t.sorted {
+		if len(found) == limit {
+			break
+		}
+		if keep(&e.member) {
+			found = append(found, e)
+		}
+	}
+	out := make([]member.Member, len(found))
+	for i, e := range found {
+		out[i] = e.member
 	}
 	return out
 }
@@ -206,9 +240,9 @@ func (t *table) members() []member.Member {
 func (t *table) ring() []member.Member {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	var out []member.Member
-	for _, id := range slices.Sorted(maps.Keys(t.entries)) {
-		if e := t.entries[id]; e.inRing {
+	out := make([]member.Member, 0, len(t.sorted))
+	for _, e := range t.sorted {
+		if e.inRing {
 			out = append(out, e.ringMember())
 		}
 	}
@@ -244,6 +278,6 @@ func (t *table) remove(m member.Member) bool {
 	if !ok || e.member.Token != m.Token {
 		return false
 	}
-	delete(t.entries, m.ID)
+	t.delete(m.ID)
 	return true
 }

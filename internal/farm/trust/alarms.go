@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/sleep"
 )
 
@@ -99,7 +100,9 @@ func (t *Trust) Alarms() []string {
 	return texts
 }
 
-func (t *Trust) isAlone() bool { return len(t.parts.Others()) == 0 }
+func (t *Trust) isAlone() bool {
+	return len(t.parts.Others(func(*member.Member) bool { return true })) == 0
+}
 
 // The first look for another farm waits until gossip has had time to join.
 const firstFarmCheck, farmCheckEvery = 2 * time.Second, 30 * time.Second

@@ -55,8 +55,8 @@ func (c Config) Validate() error {
 
 // Parts connect a Trust with the rest of the node. Open calls none of them.
 type Parts struct {
-	// Others returns the other live members.
-	Others func() []member.Member
+	// Others returns the other live members for which keep returns true. keep must not block or retain the member.
+	Others func(keep func(*member.Member) bool) []member.Member
 	// JoinAddresses returns the gossip addresses, as host:port, at which this node looks for its farm.
 	JoinAddresses func() []string
 	// Conn returns the connection to the peer listener at an address.

@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -53,7 +54,9 @@ func (h *host) open() *host {
 
 func (h *host) parts() trust.Parts {
 	return trust.Parts{
-		Others:        func() []member.Member { return append([]member.Member(nil), h.others...) },
+		Others: func(keep func(*member.Member) bool) []member.Member {
+			return slices.DeleteFunc(slices.Clone(h.others), func(m member.Member) bool { return !keep(&m) })
+		},
 		JoinAddresses: func() []string { return h.join },
 		Conn:          func(string) (grpc.ClientConnInterface, error) { return nil, errors.New("no peer port") },
 		Changed:       func() {},

@@ -15,6 +15,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protodelim"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
@@ -134,10 +135,8 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 // serverAddresses returns the gossip addresses of some live servers.
 func (t *Trust) serverAddresses() []string {
 	var addresses []string
-	for _, m := range t.parts.Others() {
-		if m.Server {
-			addresses = append(addresses, m.GossipAddr)
-		}
+	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.Server }) {
+		addresses = append(addresses, m.GossipAddr)
 	}
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 	return addresses[:min(len(addresses), maxReferrals)]

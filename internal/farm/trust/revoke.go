@@ -175,7 +175,7 @@ func (t *Trust) syncRevocations(ctx context.Context) {
 
 func (t *Trust) membersThatDiffer() []member.Member {
 	own := t.revocations.sum()
-	return slices.DeleteFunc(t.parts.Others(), func(m member.Member) bool { return m.Revocations == own || t.Blocks(m) })
+	return slices.DeleteFunc(t.parts.Others(func(m *member.Member) bool { return m.Revocations != own }), t.Blocks)
 }
 
 func (t *Trust) syncWith(ctx context.Context, m member.Member) error {

@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
@@ -98,10 +99,8 @@ func (t *Trust) verify(chain []*x509.Certificate) (holder, error) {
 // takes for alive, so there can be several.
 func (t *Trust) checkExpected(address, id string) error {
 	var expected []string
-	for _, m := range t.parts.Others() {
-		if m.PeerAddr == address {
-			expected = append(expected, m.ID)
-		}
+	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.PeerAddr == address }) {
+		expected = append(expected, m.ID)
 	}
 	if len(expected) == 0 || slices.Contains(expected, id) {
 		return nil
