@@ -103,9 +103,6 @@ func newBench(ctx context.Context, o options, log io.Writer) (*bench, error) {
 		b.p2psim = filepath.Join(dir, "p2psim")
 		err = goBuild(ctx, b.p2psim, "github.com/pullonce/pullonce/cmd/p2psim")
 	}
-	if err == nil && o.profile != "" {
-		b.p2pd, err = withSocket(dir, b.p2pd)
-	}
 	if err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
@@ -228,16 +225,20 @@ func (b *bench) farmIn(ctx context.Context, dir string, nodes int, upstream, ext
 
 // start starts a farm on the next address range. If that fails, it deletes cfg.Dir, unless -keep is set.
 func (b *bench) start(ctx context.Context, cfg procfarm.Config) (*farm, error) {
-	b.network++
-	if b.network > lastNetwork {
-		b.network = firstNetwork
-	}
-	cfg.Network = b.network
+	cfg.Network = b.nextNetwork()
 	f, err := procfarm.Start(ctx, cfg)
 	if err != nil {
 		return nil, errors.Join(err, b.drop(cfg.Dir))
 	}
 	return &farm{f, b, cfg}, nil
+}
+
+func (b *bench) nextNetwork() int {
+	b.network++
+	if b.network > lastNetwork {
+		b.network = firstNetwork
+	}
+	return b.network
 }
 
 // close stops the nodes and, unless -keep is set, deletes their data.

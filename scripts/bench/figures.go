@@ -94,6 +94,18 @@ func figures() []figure {
 			},
 		},
 		{
+			name: "scale-1000", about: "one real node among puppets, 1,000 members",
+			seconds: func(runs, _ int) int { return 70 * runs }, measure: measureScale(thousand),
+		},
+		{
+			name: "scale-10000", about: "one real node among puppets, 10,000 members",
+			seconds: func(runs, _ int) int { return 150 * runs }, measure: measureScale(tenThousand),
+		},
+		{
+			name: "start-128", about: "128 processes start at once and pull one image; then one more joins",
+			seconds: func(runs, _ int) int { return 150 * runs }, measure: measureMassStart,
+		},
+		{
 			name: "push", about: "pushing an image with a layer of 1 GiB to a farm of 3, against distribution v3",
 			seconds: func(_, pairs int) int { return 20 + 25*pairs }, measure: measurePush,
 		},

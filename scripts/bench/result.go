@@ -104,6 +104,16 @@ func (s *sheet) line(what, unit string, g *goal, known string) func(float64) {
 	}
 }
 
+// record adds a sample to the metric with that name. The first sample adds the metric to the sheet.
+func (s *sheet) record(what, unit string, g *goal, value float64) {
+	i := slices.IndexFunc(s.Lines, func(l *line) bool { return l.What == what })
+	if i < 0 {
+		s.line(what, unit, g, "")(value)
+		return
+	}
+	s.Lines[i].Values = append(s.Lines[i].Values, value)
+}
+
 // note adds a remark about the values.
 func (s *sheet) note(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)

@@ -113,6 +113,9 @@ func (f *Farm) NewTokens() {
 // Add starts one more server, on a new host with an empty disk. It does not wait until the node has joined the farm.
 func (f *Farm) Add(context.Context) (*Node, error) { return f.add(true) }
 
+// AddAgent is Add for an agent.
+func (f *Farm) AddAgent() (*Node, error) { return f.add(false) }
+
 func (f *Farm) add(server bool) (*Node, error) {
 	n, err := f.prepare(server)
 	if err != nil {

@@ -4,11 +4,14 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"io"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -217,6 +220,41 @@ func (n *Node) Joined(ctx context.Context) (adminapi.NodeStatus, error) {
 
 // AdminAccess returns the URL of the node's admin API, and its admin token.
 func (n *Node) AdminAccess() (url, token string) { return "http://" + n.listen.admin, n.secret }
+
+// GossipAddress returns the address of the node's gossip port.
+func (n *Node) GossipAddress() string { return n.listen.gossip }
+
+// Get returns a page of the node's admin socket, such as /metrics or /debug/pprof/heap.
+func (n *Node) Get(ctx context.Context, path string) ([]byte, error) {
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", n.socket) }
+	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: dial}}
+	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost"+path, nil)
+	if err != nil {
+		return nil, err
+	}
+	r, err := client.Do(q)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = r.Body.Close() }()
+	if r.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s of the node at %s: %s", path, n.Name, r.Status)
+	}
+	return io.ReadAll(r.Body)
+}
+
+// Metrics returns the node's metrics by name. The name of a metric with labels includes them, as in the text format.
+func (n *Node) Metrics(ctx context.Context) (map[string]float64, error) {
+	page, err := n.Get(ctx, "/metrics")
+	values := map[string]float64{}
+	for line := range strings.Lines(string(page)) {
+		end := strings.LastIndexByte(line, ' ')
+		if value, err := strconv.ParseFloat(strings.TrimSpace(line[end+1:]), 64); err == nil {
+			values[line[:end]] = value
+		}
+	}
+	return values, err
+}
 
 // Admin returns a client for the node's admin API, with an operator's rights.
 func (n *Node) Admin() *adminapi.Client { return n.admin }

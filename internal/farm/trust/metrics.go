@@ -17,18 +17,19 @@ func (t *Trust) Collector() prometheus.Collector {
 		expiry:      describe("certificate_expiry_seconds", "Unix time at which this node's certificate expires. Only with trust.mode files."),
 		connections: describe("connections", "Open connections with members."),
 		handshakes:  describe("handshakes", "Incoming connections whose handshake is in progress."),
+		started:     describe("started_handshakes_total", "TLS handshakes that have begun, also those that failed.", "direction"),
 		revocations: describe("revocations", "Revoked nodes and tokens that this node knows."),
 	}
 }
 
 type collector struct {
-	trust                                                 *Trust
-	refused, expiry, connections, handshakes, revocations *prometheus.Desc
+	trust                                                          *Trust
+	refused, expiry, connections, handshakes, started, revocations *prometheus.Desc
 }
 
 // Describe implements prometheus.Collector.
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{c.refused, c.expiry, c.connections, c.handshakes, c.revocations} {
+	for _, d := range []*prometheus.Desc{c.refused, c.expiry, c.connections, c.handshakes, c.started, c.revocations} {
 		ch <- d
 	}
 }
@@ -39,6 +40,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	for _, reason := range handshake.Reasons() {
 		ch <- prometheus.MustNewConstMetric(c.refused, prometheus.CounterValue, float64(t.handshaker.Refusals.Count(reason)), string(reason))
 	}
+	ch <- prometheus.MustNewConstMetric(c.started, prometheus.CounterValue, float64(t.handshaker.Incoming.Load()), "in")
+	ch <- prometheus.MustNewConstMetric(c.started, prometheus.CounterValue, float64(t.handshaker.Outgoing.Load()), "out")
 	gauge := func(d *prometheus.Desc, value int64) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(value))
 	}

@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -22,6 +23,9 @@ var ErrTimeout = errors.New("the handshake took too long")
 type Handshaker struct {
 	Timeout  time.Duration // of one handshake
 	Refusals *Refusals
+
+	// Incoming and Outgoing count the handshakes that have begun.
+	Incoming, Outgoing atomic.Int64
 }
 
 // A Side is what this node shows and wants to see in a handshake.
@@ -40,6 +44,7 @@ type Side struct {
 // in s, does not pass s.Verify, or does not finish the handshake. Server closes raw when it fails. A port check from this
 // host gives io.EOF and is not counted.
 func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Side) (*tls.Conn, error) {
+	h.Incoming.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
 	var refusal error // HandshakeContext may return another error: it depends on what the client does next
@@ -81,6 +86,7 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 //
 // The server may still refuse this node after Client has returned. The next Read fails then.
 func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Conn, error) {
+	h.Outgoing.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
 	var refusal error

@@ -1,0 +1,151 @@
+package puppets
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/sleep"
+	"github.com/pullonce/pullonce/test/procfarm"
+)
+
+// A Farm is a few real servers, puppets, and later one real agent. It belongs to one goroutine.
+type Farm struct {
+	*procfarm.Farm
+	Crowd *Crowd
+	// Leader led the catalog when StartFarm returned.
+	Leader *procfarm.Node
+}
+
+// StartFarm starts the servers of cfg and puppets, so that the farm has that many members after StartAgent. It returns when the
+// leader has entered all of them in its list of hosts. The caller closes the Farm.
+func StartFarm(ctx context.Context, cfg procfarm.Config, members int) (*Farm, error) {
+	servers, err := procfarm.Start(ctx, cfg)
+	if err != nil {
+		return nil, err
+	}
+	f := &Farm{Farm: servers}
+	if f.Crowd, err = Start(ctx, f.ServerToken, members-cfg.Nodes-1); err != nil {
+		return nil, errors.Join(err, servers.Close())
+	}
+	if err := f.join(ctx, members-1); err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, nil
+}
+
+func (f *Farm) join(ctx context.Context, members int) error {
+	for _, n := range f.Nodes {
+		if err := f.Await(ctx, func(ctx context.Context) error { return f.Crowd.Join(ctx, n.GossipAddress()) }); err != nil {
+			return err
+		}
+	}
+	return f.awaitSlowly(ctx, func(ctx context.Context) error {
+		for _, n := range f.Nodes {
+			s, err := n.Status(ctx)
+			if err == nil && s.Catalog != nil && s.Catalog.Leader == s.ID {
+				f.Leader = n
+				return hasMetric(ctx, n, "p2pd_hosts_listed", members)
+			}
+		}
+		return errors.New("the catalog has no leader")
+	})
+}
+
+// StartAgent starts the real agent with an empty disk. It returns when the agent has the farm's ring, and gossip has told the
+// puppets that the agent is active.
+func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
+	agent, err := f.AddAgent()
+	if err != nil {
+		return nil, err
+	}
+	return agent, f.awaitSlowly(ctx, func(ctx context.Context) error {
+		own, err := agent.Status(ctx)
+		if err != nil {
+			return err
+		}
+		f.Crowd.Imitate(own)
+		if !f.Crowd.KnowsActive(own.ID) {
+			return errors.New("the puppets have not heard that the agent is active")
+		}
+		leader, err := f.Leader.Status(ctx)
+		if err == nil && leader.Ring.Hash != own.Ring.Hash {
+			return errors.New("the agent and the leader have different rings")
+		}
+		return err
+	})
+}
+
+// AddPuppets lets n more puppets join, one after the other. It returns when a node knows all of them.
+func (f *Farm) AddPuppets(ctx context.Context, n int, watcher *procfarm.Node) error {
+	for range n {
+		if _, err := f.Crowd.Add(); err != nil {
+			return err
+		}
+		members := len(f.Nodes) + len(f.Crowd.all())
+		knowsAll := func(ctx context.Context) error {
+			return hasMetric(ctx, watcher, `p2pd_gossip_members{state="active"}`, members)
+		}
+		if err := f.awaitSlowly(ctx, knowsAll); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// AskStatus asks a real node for the status of the whole farm, as p2pctl status does. It fails unless all members have answered.
+func (f *Farm) AskStatus(ctx context.Context, n *procfarm.Node) error {
+	s, err := n.Admin().Status(ctx, statusTimeout)
+	if err != nil {
+		return err
+	}
+	for _, m := range s.Members {
+		if m.Node == nil {
+			return fmt.Errorf("status of %s: %s", m.Label(), m.Error)
+		}
+	}
+	return nil
+}
+
+// statusTimeout is longer than that of p2pctl, because one machine computes the answers of all members.
+const statusTimeout = 30 * time.Second
+
+// awaitSlowly is Await with a pause before each check. Frequent checks would add to the cost of the node that answers them. The
+// pause also lets a node finish one change of the members before the next.
+func (f *Farm) awaitSlowly(ctx context.Context, check func(context.Context) error) error {
+	return f.Await(ctx, func(ctx context.Context) error {
+		if err := sleep.For(ctx, 2*gossip.LAN().Settle); err != nil {
+			return err
+		}
+		return check(ctx)
+	})
+}
+
+func hasMetric(ctx context.Context, n *procfarm.Node, name string, want int) error {
+	metrics, err := n.Metrics(ctx)
+	if err == nil && int(metrics[name]) != want {
+		return fmt.Errorf("%s of %s is %v; want %d", name, n.HostName, metrics[name], want)
+	}
+	return err
+}
+
+// Close stops the real nodes and the puppets.
+func (f *Farm) Close() error {
+	defer f.Crowd.Close()
+	return f.Farm.Close()
+}
+
+// Handshakes returns how many TLS handshakes the nodes have begun as clients and as servers.
+func Handshakes(ctx context.Context, nodes ...*procfarm.Node) (outgoing, incoming float64, err error) {
+	for _, n := range nodes {
+		metrics, err := n.Metrics(ctx)
+		if err != nil {
+			return 0, 0, err
+		}
+		outgoing += metrics[`p2pd_trust_started_handshakes_total{direction="out"}`]
+		incoming += metrics[`p2pd_trust_started_handshakes_total{direction="in"}`]
+	}
+	return outgoing, incoming, nil
+}

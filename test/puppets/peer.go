@@ -1,0 +1,199 @@
+package puppets
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	grpcpeer "google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/sleep"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+	peerspb "github.com/pullonce/pullonce/proto/peers"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+)
+
+// newNetwork returns the connections of a puppet. They are those of a real node, with its windows, timeouts and backoff.
+func (p *puppet) newNetwork() (*peers.Network, error) {
+	dialer := &net.Dialer{LocalAddr: &net.TCPAddr{IP: p.ip.AsSlice()}, Control: peers.SocketOptions}
+	cfg := peers.Default()
+	cfg.Self = p.Member
+	cfg.Dial = func(ctx context.Context, address string) (net.Conn, error) {
+		return dialer.DialContext(ctx, "tcp", address)
+	}
+	return peers.New(cfg, peers.Options{Secure: handshaker(func(net.Addr) *puppet { return p })}, slog.New(slog.DiscardHandler))
+}
+
+// A handshaker implements peers.Secure with the certificate of the puppet at a local address. It believes the other side's.
+type handshaker func(local net.Addr) *puppet
+
+func (h handshaker) Client(ctx context.Context, raw net.Conn, _, _ string) (net.Conn, peerid.Peer, error) {
+	return h.handshake(ctx, raw, tls.Client)
+}
+
+func (h handshaker) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer, string, error) {
+	conn, peer, err := h.handshake(ctx, raw, tls.Server)
+	return conn, peer, peers.ProtocolCalls, err
+}
+
+func (h handshaker) handshake(ctx context.Context, raw net.Conn, side func(net.Conn, *tls.Config) *tls.Conn) (net.Conn, peerid.Peer, error) {
+	p := h(raw.LocalAddr())
+	if p == nil {
+		return nil, peerid.Peer{}, errors.New("no puppet has this address")
+	}
+	conn := side(raw, &tls.Config{
+		Certificates: []tls.Certificate{p.certificate}, NextProtos: []string{peers.ProtocolCalls}, MinVersion: tls.VersionTLS13,
+		ClientAuth: tls.RequireAnyClientCert, SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
+		InsecureSkipVerify: true, //nolint:gosec // the real node checks; a second check would only cost the machine time
+	})
+	if err := conn.HandshakeContext(ctx); err != nil {
+		return nil, peerid.Peer{}, err
+	}
+	subject := conn.ConnectionState().PeerCertificates[0].Subject
+	return conn, peerid.Peer{ID: subject.CommonName, Server: slices.Contains(subject.OrganizationalUnit, "server")}, nil
+}
+
+// newServer returns the gRPC server that answers for all puppets.
+func (c *Crowd) newServer() (*grpc.Server, error) {
+	cfg := peers.Default()
+	cfg.Self = member.Member{ID: "puppets", PeerAddr: "all"}
+	network, err := peers.New(cfg, peers.Options{Secure: handshaker(c.at)}, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return nil, err
+	}
+	unary := func(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		c.count(info.FullMethod)
+		return handle(ctx, request)
+	}
+	stream := func(service any, s grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		c.count(info.FullMethod)
+		return handle(service, s)
+	}
+	s := grpc.NewServer(append(network.ServerOptions(), grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream))...)
+	peerspb.RegisterPeersServer(s, peersService{c: c})
+	trackerpb.RegisterTrackerServer(s, trackerService{})
+	return s, nil
+}
+
+func (c *Crowd) count(method string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.calls[method]++
+}
+
+// callee returns the puppet that a call is for.
+func (c *Crowd) callee(ctx context.Context) *puppet {
+	connection, _ := grpcpeer.FromContext(ctx)
+	return c.at(connection.LocalAddr)
+}
+
+type peersService struct {
+	peerspb.UnimplementedPeersServer
+	c *Crowd
+}
+
+func (s peersService) Ping(ctx context.Context, _ *peerspb.PingRequest) (*peerspb.PingReply, error) {
+	return &peerspb.PingReply{Node: s.c.callee(ctx).ID, TimeNs: time.Now().UnixNano()}, nil
+}
+
+func (peersService) PingBack(context.Context, *peerspb.PingBackRequest) (*peerspb.PingBackReply, error) {
+	return &peerspb.PingBackReply{Reached: true}, nil
+}
+
+func (s peersService) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb.StatusReply, error) {
+	return s.c.statusOf(s.c.callee(ctx))
+}
+
+// Forward answers for the named puppets without calling them.
+func (s peersService) Forward(q *peerspb.ForwardRequest, stream grpc.ServerStreamingServer[peerspb.ForwardReply]) error {
+	if q.GetCall() != peerspb.Peers_Status_FullMethodName {
+		return fmt.Errorf("puppets do not forward %s", q.GetCall())
+	}
+	for _, id := range q.GetNodes() {
+		p := s.c.withID(id)
+		if p == nil {
+			continue // the caller asks a real agent itself
+		}
+		reply, err := s.c.statusOf(p)
+		if err != nil {
+			return err
+		}
+		raw, _ := proto.Marshal(reply) // it has no text
+		if err := stream.Send(&peerspb.ForwardReply{Node: id, Reply: raw}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Imitate makes all puppets report the status of a real agent as their own.
+func (c *Crowd) Imitate(agent adminapi.NodeStatus) { c.status.Store(&agent) }
+
+func (c *Crowd) statusOf(p *puppet) (*peerspb.StatusReply, error) {
+	model := c.status.Load()
+	if model == nil {
+		return nil, errors.New("the puppets have no status before Imitate")
+	}
+	own := *model
+	own.ID, own.Name, own.BootID, own.Addresses.Peer = p.ID, p.Name, p.BootID, p.PeerAddr
+	raw, err := json.Marshal(own)
+	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
+}
+
+// visitInterval is how often an idle agent reads the plan from the leader, and compares its clock with the leader's.
+const visitInterval = time.Hour
+
+// VisitLeader makes the calls of idle agents to the leader, until ctx ends. Each call needs a new connection, because the last
+// one has been closed as idle. It returns the first error.
+func (c *Crowd) VisitLeader(ctx context.Context, leader adminapi.NodeStatus) error {
+	puppets := c.all()
+	plan := &catalogpb.QueryRequest{Catalog: leader.Catalog.ID, Question: &catalogpb.Question{Kind: catalogpb.Question_KIND_PLAN}}
+	for i := 0; sleep.For(ctx, visitInterval/time.Duration(2*len(puppets))) == nil; i++ {
+		conn, err := puppets[i%len(puppets)].conn(leader.Addresses.Peer)
+		if err != nil {
+			return err
+		}
+		if i%2 == 0 {
+			_, err = catalogpb.NewCatalogClient(conn).Query(ctx, plan)
+		} else {
+			_, err = peerspb.NewPeersClient(conn).Ping(ctx, &peerspb.PingRequest{})
+		}
+		if err != nil && ctx.Err() == nil {
+			return fmt.Errorf("call the leader: %w", err)
+		}
+	}
+	return nil
+}
+
+func (p *puppet) conn(address string) (*peers.Conn, error) {
+	network, err := p.network()
+	if err != nil {
+		return nil, err
+	}
+	return network.Conn(address)
+}
+
+// A trackerService answers as a node with an empty cache and the caller's ring.
+type trackerService struct {
+	trackerpb.UnimplementedTrackerServer
+}
+
+func (trackerService) Announce(_ context.Context, q *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
+	return &trackerpb.AnnounceReply{RingHash: q.GetRingHash()}, nil
+}
+
+func (trackerService) Locate(context.Context, *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {
+	return &trackerpb.LocateReply{}, nil
+}
