@@ -78,6 +78,9 @@ func (c *ownerCall) firstRequest(without []string, token string) *transferpb.Reg
 		q.Neighbours = int32(x.neighbourCount())
 		q.List, q.Midstates, q.Have = encodeHeader(x.list.Header()), x.list.Midstates(1), x.offered().Bytes()
 	}
+	if q.Delegated {
+		q.Neighbours += int32(s.route.neighbourCount())
+	}
 	return q
 }
 

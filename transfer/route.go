@@ -96,11 +96,19 @@ func (r *route) isParent(id string) bool {
 	return r.parent == id
 }
 
-// addNeighbours keeps neighbours until there is a piece list.
+// addNeighbours keeps neighbours until there is a piece list. The first ones stay: in a tree, they come from the whole swarm.
 func (r *route) addNeighbours(ids []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.neighbours = append(r.neighbours, ids[:min(len(ids), maxNeighbours-len(r.neighbours))]...)
+	if len(r.neighbours) == 0 {
+		r.neighbours = ids[:min(len(ids), maxNeighbours)]
+	}
+}
+
+func (r *route) neighbourCount() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.neighbours)
 }
 
 // takeNeighbours returns the nodes that addNeighbours has kept, once.

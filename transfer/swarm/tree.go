@@ -8,8 +8,8 @@ import (
 const (
 	// MaxChildren is how many nodes may be registered with one node.
 	MaxChildren = 32
-	// crossLinks is how many neighbours from other branches a node gets with each delegation.
-	crossLinks = 8
+	// crossLinks is how many neighbours from other branches a node gets with a delegation. It uses those of the root.
+	crossLinks = 24
 	// maxSample bounds the nodes from which these are drawn.
 	maxSample = 1024
 )
@@ -23,8 +23,13 @@ type Tree[N comparable] struct {
 	rng      *rand.Rand
 	children []N
 	turn     int // index of the child that gets the next newcomer
-	sample   []N // a uniform sample of all nodes that have come here
+	sample   []sampled[N] // a uniform sample of all nodes that have come here
 	seen     int
+}
+
+type sampled[N comparable] struct {
+	node  N
+	links int // how many neighbours this Tree has given it
 }
 
 // NewTree returns a Tree without children.
@@ -60,17 +65,25 @@ func (t *Tree[N]) Children() []N { return t.children }
 func (t *Tree[N]) note(n N) {
 	t.seen++
 	if len(t.sample) < maxSample {
-		t.sample = append(t.sample, n)
+		t.sample = append(t.sample, sampled[N]{node: n})
 	} else if i := t.rng.IntN(t.seen); i < maxSample {
-		t.sample[i] = n
+		t.sample[i] = sampled[N]{node: n}
 	}
 }
 
-// draw returns crossLinks random nodes of the sample. It may return a node twice.
+// draw returns crossLinks random nodes of the sample, and may return one twice. It prefers nodes with few links: otherwise the
+// first nodes would get most of them, and a node with fewer neighbours than others gets fewer pieces.
 func (t *Tree[N]) draw() []N {
 	nodes := make([]N, crossLinks)
 	for i := range nodes {
-		nodes[i] = t.sample[t.rng.IntN(len(t.sample))]
+		best := &t.sample[t.rng.IntN(len(t.sample))]
+		for range 2 {
+			if other := &t.sample[t.rng.IntN(len(t.sample))]; other.links < best.links {
+				best = other
+			}
+		}
+		best.links++
+		nodes[i] = best.node
 	}
 	return nodes
 }

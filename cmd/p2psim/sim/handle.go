@@ -55,7 +55,9 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 	case msgJoin:
 		s.answerJoin(h, m, now)
 	case msgDelegate:
-		h.offered = append(h.offered, m.peers...)
+		if h.offered == nil {
+			h.offered = slices.Clone(m.peers)
+		}
 		s.join(h, m.piece, now)
 	case msgMidstates:
 		s.learnMidstates(h, int(m.known), now)

@@ -138,7 +138,7 @@ func (s *sim) join(h *host, parent int32, now time.Duration) {
 	}
 	id, m := s.newMessage(msgJoin, h.id, parent)
 	m.bitmap = h.fetcher.Bitmap()
-	m.piece = int32(max(0, s.cfg.Neighbours-h.fetcher.Peers()))
+	m.piece = int32(max(4, 24-h.fetcher.Peers()-len(h.offered)))
 	s.send(id, now)
 }
 
