@@ -34,9 +34,15 @@ run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its d
 SLOW := ./test/e2e ./test/procfarm ./test/deb ./test/compose ./scripts/demo ./test/testfarm
 
 # Some tests build and start programs, which the test cache does not notice. So all tests run each time. make lint runs vet.
-.PHONY: test
+# Many tests wait, so one package more runs than there are cores. Programs link faster without debug information.
+TEST = GOFLAGS="$$($(GO) env GOFLAGS) -ldflags=-w" $(GO) test -count=1 -vet=off -p $$(($$(getconf _NPROCESSORS_ONLN) + 1))
+
+.PHONY: test test-long
 test: tools ## install what the tests need, and run them
-	$(GO) test -count=1 -vet=off -timeout 20m $(SLOW) ./...
+	$(TEST) -short -timeout 20m $(SLOW) ./...
+
+test-long: tools ## run the same tests with all seeds, repetitions and sizes
+	$(TEST) -timeout 30m $(SLOW) ./...
 
 .PHONY: day
 day: tools ## start, replace, lose, steal and upgrade hosts while they pull and push, then deploy an image; needs root

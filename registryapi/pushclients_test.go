@@ -75,9 +75,6 @@ func pushedImage(t *testing.T) (p pusher, host, name, digest string) {
 }
 
 func TestCranePushesAndPulls(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds crane")
-	}
 	_, host, name, digest := pushedImage(t)
 	tool := crane(t)
 	dir := t.TempDir()

@@ -20,6 +20,10 @@ const (
 	root      = "../.."
 )
 
+// staticBuild builds programs that need no libraries. A static libc lets it reuse the packages that the other tests have compiled.
+// Without cgo, nearly all are compiled again.
+const staticBuild = `go build -ldflags '-w -linkmode external -extldflags -static' "$@" || CGO_ENABLED=0 go build "$@"`
+
 func TestAFarmOfContainersPullsOnce(t *testing.T) {
 	if err := netfarm.Missing("dockerd", "docker", "docker-compose", "runc"); err != nil {
 		if os.Getenv("CI") == "true" {
@@ -68,8 +72,8 @@ func TestAFarmOfContainersPullsOnce(t *testing.T) {
 func dockerCompose(t *testing.T, ctx context.Context, host *netfarm.Host, docker *netfarm.Docker) func(...string) (string, error) {
 	t.Helper()
 	dir := filepath.Join(host.Dir(), "build")
-	build := exec.CommandContext(ctx, "go", "build", "-o", dir+"/", "./cmd/p2pd", "./test/hub/cmd/hubd", "./test/compose/checker")
-	build.Dir, build.Env = root, append(os.Environ(), "CGO_ENABLED=0")
+	build := exec.CommandContext(ctx, "sh", "-c", staticBuild, "sh", "-o", dir+"/", "./cmd/p2pd", "./test/hub/cmd/hubd", "./test/compose/checker")
+	build.Dir = root
 	dockerfile, err := os.ReadFile("Dockerfile")
 	if err == nil {
 		err = os.MkdirAll(dir, 0o755)

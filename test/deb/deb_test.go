@@ -204,7 +204,15 @@ func (h *host) write(path, text string) {
 	h.run(fmt.Sprintf("rm -f %s; umask 077; cat >%[1]s <<'END'\n%s\nEND", path, text))
 }
 
-// makePackages builds the package twice, as versions 1 and 2, and returns their directory.
+// packagesScript builds version 1 in the directory $2. Version 2 is a copy without compression, which takes most of a build's time.
+const packagesScript = `set -e
+make -C "$1" package BIN="$2" PACKAGE_VERSION=1
+cd "$2"
+dpkg-deb --raw-extract pullonce_1_*.deb second
+sed -i 's/^Version: .*/Version: 2/' second/DEBIAN/control
+dpkg-deb -Znone --build second .`
+
+// makePackages makes the package as versions 1 and 2, and returns their directory.
 func makePackages(t *testing.T) string {
 	t.Helper()
 	for _, program := range []string{"systemd-nspawn", "nsenter", "debootstrap", "make"} {
@@ -216,11 +224,8 @@ func makePackages(t *testing.T) string {
 		unavailable(t, err)
 	}
 	dir := t.TempDir()
-	for _, version := range []string{"1", "2"} {
-		out, err := exec.CommandContext(t.Context(), "make", "-C", root, "package", "BIN="+dir, "PACKAGE_VERSION="+version).CombinedOutput()
-		if err != nil {
-			t.Fatalf("make package: %v\n%s", err, out)
-		}
+	if out, err := exec.CommandContext(t.Context(), "sh", "-c", packagesScript, "sh", root, dir).CombinedOutput(); err != nil {
+		t.Fatalf("make the packages: %v\n%s", err, out)
 	}
 	return dir
 }

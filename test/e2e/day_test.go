@@ -20,7 +20,7 @@ import (
 )
 
 var (
-	runDay    = flag.Bool("day", false, "run TestADay and all rounds of kills, as make day does")
+	runDay    = flag.Bool("day", false, "run the long stories, as make day does")
 	strictDay = flag.Bool("strict", false, "in TestADay, replace the engines by fast clients that repeat no request")
 )
 

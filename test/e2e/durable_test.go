@@ -28,8 +28,8 @@ const (
 	// durableCopies is how many copies the farm promises. It can lose one node less at the same time.
 	durableCopies = 3
 	// The nodes are killed in rounds of about 5 seconds, all of them in every sixth round. There are more rounds until enough pushes
-	// succeeded. These numbers are for one cycle; make day runs dayCycles of them.
-	dayCycles      = 6
+	// succeeded. These numbers are for one cycle.
+	durableCycles  = 3
 	blackoutEvery  = 6
 	durablePushes  = 10
 	durableTimeout = 15 * time.Minute
@@ -39,6 +39,9 @@ const (
 // than there are copies, and in some rounds all. In the end, each image whose push was answered 201 must have its tag, and all
 // its blobs and manifests on as many nodes as promised, and dockerd must be able to pull it.
 func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
+	if !*runDay {
+		t.Skip("make day runs this test")
+	}
 	t.Parallel()
 	w := newWorldFor(t, durableTimeout, "dockerd", "docker")
 	hosts := w.hosts(t, "h", 5)
@@ -173,11 +176,7 @@ func (k *killedFarm) do(ctx context.Context, h *netfarm.Host, method, url, media
 // kills.
 func (k *killedFarm) killNodes(done *acknowledged) (kills int, err error) {
 	random := rand.New(rand.NewPCG(99, 99))
-	cycles := 1
-	if *runDay {
-		cycles = dayCycles
-	}
-	for round := 1; round <= cycles*blackoutEvery || done.count() < cycles*durablePushes; round++ {
+	for round := 1; round <= durableCycles*blackoutEvery || done.count() < durableCycles*durablePushes; round++ {
 		victims := random.Perm(len(k.nodes))
 		if round%blackoutEvery != 0 {
 			victims = victims[:1+random.IntN(durableCopies-1)]

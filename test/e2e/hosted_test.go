@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -47,7 +48,7 @@ type publisher struct {
 
 const atNode = "127.0.0.1:5000/farm.internal"
 
-// Each engine pushes an image on one host, and all engines on all hosts pull it.
+// Each engine pushes an image on one host, and all engines on all hosts pull it. With -short, only those of the next host do.
 func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman", "skopeo")
@@ -76,7 +77,13 @@ func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 		}
 		path := fmt.Sprintf("/team/app%d:1", i)
 		w.within(t, pullTime, p.name+" pushes", func(ctx context.Context) error { return p.push(ctx, p.by+path) })
-		for _, other := range all {
+		pullers := all
+		if testing.Short() {
+			const perHost = 4
+			next := (i/perHost + 1) % len(hosts) * perHost
+			pullers = append(slices.Clone(all[next:next+perHost]), all[len(all)-1])
+		}
+		for _, other := range pullers {
 			w.within(t, pullTime, other.name+" pulls what "+p.name+" pushed", func(ctx context.Context) error {
 				return other.pull(ctx, other.by+path, image.Config.Digest.Hex())
 			})

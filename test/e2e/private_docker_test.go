@@ -131,7 +131,11 @@ func TestDockerGetsPrivateImagesFromTheHubUnlessAskedToLogIn(t *testing.T) {
 // password.
 func TestDockerGetsPrivateImagesThroughAFarmThatAsksItToLogIn(t *testing.T) {
 	t.Parallel()
-	for _, p := range []privacy{{bearer: true}, {bearer: true, credentials: true}} {
+	settings := []privacy{{bearer: true, credentials: true}}
+	if !testing.Short() {
+		settings = append(settings, privacy{bearer: true})
+	}
+	for _, p := range settings {
 		t.Run(p.String(), func(t *testing.T) {
 			t.Parallel()
 			f := newPrivateFarm(t, 2, p, "dockerd", "docker")
@@ -194,7 +198,7 @@ func TestWhatDockerGetsWithoutTheTokenService(t *testing.T) {
 			t.Parallel()
 			f := newPrivateFarm(t, 2, p, "dockerd", "docker", "containerd", "ctr")
 			hasCatalog(t, f.running...)
-			docker := f.dockerds(t, f.hosts)[0]
+			docker := f.dockerds(t, f.hosts[:1])[0]
 			ofAlice := f.dockersOf(t, []*netfarm.Docker{docker}, alice)[0]
 			daemon, err := f.hosts[0].StartContainerd(f.ctx)
 			if err != nil {

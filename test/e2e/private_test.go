@@ -12,7 +12,11 @@ import (
 // clients get nothing, neither before nor after that (P6).
 func TestPrivateImagesAreForThoseWhomTheUpstreamGivesThem(t *testing.T) {
 	t.Parallel()
-	for _, p := range []privacy{{}, {credentials: true}, {bearer: true}, {bearer: true, credentials: true}} {
+	settings := []privacy{{credentials: true}, {bearer: true}}
+	if !testing.Short() {
+		settings = append(settings, privacy{}, privacy{bearer: true, credentials: true})
+	}
+	for _, p := range settings {
 		t.Run(p.String(), func(t *testing.T) {
 			t.Parallel()
 			f := newPrivateFarm(t, 2, p, "containerd", "ctr", "podman", "skopeo")

@@ -19,6 +19,7 @@ import (
 
 const (
 	pollInterval = 20 * time.Millisecond
+	longestPause = 250 * time.Millisecond
 	// logTailBytes is how much of a log Process.Log returns.
 	logTailBytes = 4 << 10
 )
@@ -171,13 +172,12 @@ func (p *Process) Poll(ctx context.Context, check func(context.Context) error) e
 	})
 }
 
-// Poll calls check every 20 ms until it returns nil. It gives up when check returns an *EndedError, or when ctx is done,
-// and then returns the last error of check.
+// Poll calls check until it returns nil, with pauses of 20 to 250 ms. It gives up when check returns an *EndedError, or when ctx is
+// done, and then returns the last error of check.
 func Poll(ctx context.Context, check func(context.Context) error) error {
-	tick := time.NewTicker(pollInterval)
-	defer tick.Stop()
 	var last error // of a check that was not cut short by ctx
 	for {
+		start := time.Now()
 		err := check(ctx)
 		if err == nil {
 			return nil
@@ -188,8 +188,10 @@ func Poll(ctx context.Context, check func(context.Context) error) error {
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
+		// A check that starts a program would otherwise keep a core busy.
+		pause := min(max(3*time.Since(start), pollInterval), longestPause)
 		select {
-		case <-tick.C:
+		case <-time.After(pause):
 		case <-ctx.Done():
 			return fmt.Errorf("%w (%w)", last, ctx.Err())
 		}

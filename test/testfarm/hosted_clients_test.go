@@ -99,9 +99,6 @@ func TestHostedArtifactsByOras(t *testing.T) {
 
 // This test pushes, pulls, mounts and deletes images with go-containerregistry.
 func TestHostedImagesByCrane(t *testing.T) {
-	if testing.Short() {
-		t.Skip("builds crane")
-	}
 	t.Parallel()
 	dir := t.TempDir()
 	tool := filepath.Join(dir, "crane")

@@ -38,9 +38,6 @@ func TestTallyAndHasherMakeTheSameList(t *testing.T) {
 }
 
 func TestTallyMakesListsOfLargerPieces(t *testing.T) {
-	if testing.Short() {
-		t.Skip("hashes 4 GiB")
-	}
 	block := randomBytes(8 << 20)
 	tally := piece.NewTally(oci.SHA256)
 	for tally.Size() <= 4<<30 {

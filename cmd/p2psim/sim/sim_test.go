@@ -16,6 +16,9 @@ const (
 // runs is the worst of a few runs that differ in their seeds.
 func runs(t *testing.T, n int, change func(*sim.Config)) sim.Result {
 	t.Helper()
+	if testing.Short() {
+		n = 1
+	}
 	var worst sim.Result
 	for seed := range uint64(n) {
 		cfg := sim.Default()

@@ -147,7 +147,7 @@ func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 	t.Parallel()
 	first, last := uint64(1), uint64(count**seedFactor)
 	if testing.Short() {
-		last = min(last, 5)
+		last = min(last, 2)
 	}
 	if *oneSeed != 0 {
 		first, last = *oneSeed, *oneSeed
