@@ -100,7 +100,11 @@ func (f *farm) addOne(ctx context.Context, s *sheet) error {
 	if err != nil {
 		return err
 	}
-	if _, err := f.AddAgent(); err != nil {
+	agent, err := f.NewAgent()
+	if err != nil {
+		return err
+	}
+	if err := agent.Start(); err != nil {
 		return err
 	}
 	if err := f.Settle(ctx); err != nil {

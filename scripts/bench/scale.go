@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/procfarm"
 	"github.com/pullonce/pullonce/test/puppets"
 )
@@ -41,6 +42,7 @@ type scaleRun struct {
 	scale
 	bench *bench
 	sheet *sheet
+	hub   *hub.Hub
 	agent *procfarm.Node
 }
 
@@ -73,8 +75,8 @@ func (b *bench) scaleOnce(ctx context.Context, s *sheet, size scale) (err error)
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	r := &scaleRun{Farm: f, scale: size, bench: b, sheet: s}
-	for _, step := range []func(context.Context) error{r.start, r.idle, r.joins, r.status} {
+	r := &scaleRun{Farm: f, scale: size, bench: b, hub: h, sheet: s}
+	for _, step := range []func(context.Context) error{r.start, r.idle, r.joins, r.status, r.owner} {
 		if err := step(ctx); err != nil {
 			return err
 		}
@@ -137,6 +139,22 @@ func (r *scaleRun) status(ctx context.Context) error {
 	used, err := cpuDuring(r.agent, func() error { return r.AskStatus(ctx, r.agent) })
 	if err == nil {
 		r.sheet.record("p2pctl status: CPU of the node that is asked", "s", atMost(r.statusCPU), used.Seconds())
+	}
+	return err
+}
+
+func (r *scaleRun) owner(ctx context.Context) error {
+	pull, err := r.PreparePull(ctx, r.agent, r.hub, r.bench.size(256*mib))
+	if err != nil {
+		return err
+	}
+	defer r.bench.profiled(ctx, "scale-owner", r.agent)()
+	memory := watchMemory(ctx, r.agent.PID())
+	used, err := cpuDuring(r.agent, func() error { return pull(ctx) })
+	peak := memory.end()
+	if err == nil {
+		r.sheet.record("owner, all members pull 256 MiB: CPU", "s", atMost(r.ownerCPU), used.Seconds())
+		r.sheet.record("owner, all members pull 256 MiB: highest RssAnon", "MiB", atMost(r.ownerMemory), peak)
 	}
 	return err
 }

@@ -28,6 +28,7 @@ var promises = []string{
 	"Near: what a zone has does not cross into it again",
 	"Contained: an agent cannot forge content or tags, open private content, change the catalog, or become a server",
 	"Replaceable: hosts start in any order, and each can be replaced without a command",
+	"Flat: what a pull, a join or a restart costs an agent does not grow with the number of hosts",
 }
 
 const promisesHeader = `# Promises and their tests

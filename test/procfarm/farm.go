@@ -111,13 +111,8 @@ func (f *Farm) NewTokens() {
 }
 
 // Add starts one more server, on a new host with an empty disk. It does not wait until the node has joined the farm.
-func (f *Farm) Add(context.Context) (*Node, error) { return f.add(true) }
-
-// AddAgent is Add for an agent.
-func (f *Farm) AddAgent() (*Node, error) { return f.add(false) }
-
-func (f *Farm) add(server bool) (*Node, error) {
-	n, err := f.prepare(server)
+func (f *Farm) Add(context.Context) (*Node, error) {
+	n, err := f.prepare(true)
 	if err != nil {
 		return nil, err
 	}
@@ -125,6 +120,15 @@ func (f *Farm) add(server bool) (*Node, error) {
 		return nil, err
 	}
 	return n, n.Start()
+}
+
+// NewAgent adds an agent that does not run yet.
+func (f *Farm) NewAgent() (*Node, error) {
+	n, err := f.prepare(false)
+	if err != nil {
+		return nil, err
+	}
+	return n, f.configure()
 }
 
 // prepare adds a node that does not run yet.

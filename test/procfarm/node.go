@@ -209,11 +209,11 @@ func (n *Node) Status(ctx context.Context) (adminapi.NodeStatus, error) {
 	return s, err
 }
 
-// Joined returns the node's status, and an error while the node does not own a part of the ring.
+// Joined returns the node's status, and an error while the node is not in the ring.
 func (n *Node) Joined(ctx context.Context) (adminapi.NodeStatus, error) {
 	s, err := n.Status(ctx)
-	if err == nil && (s.State != "active" || s.Ring.OwnedPartitions == 0) {
-		err = fmt.Errorf("the node at %s is %s and owns nothing in the ring yet", n.Name, s.State)
+	if err == nil && (s.State != "active" || s.Ring.Epoch == 0) {
+		err = fmt.Errorf("the node at %s is %s and not in the ring yet", n.Name, s.State)
 	}
 	return s, err
 }

@@ -2,11 +2,21 @@ package puppets
 
 import (
 	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
+	"os"
+	"path/filepath"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/test/procfarm"
 )
@@ -57,8 +67,14 @@ func (f *Farm) join(ctx context.Context, members int) error {
 // StartAgent starts the real agent with an empty disk. It returns when the agent has the farm's ring, and gossip has told the
 // puppets that the agent is active.
 func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
-	agent, err := f.AddAgent()
+	agent, err := f.NewAgent()
 	if err != nil {
+		return nil, err
+	}
+	if err := makeOwner(agent); err != nil {
+		return nil, err
+	}
+	if err := agent.Start(); err != nil {
 		return nil, err
 	}
 	return agent, f.awaitSlowly(ctx, func(ctx context.Context) error {
@@ -76,6 +92,28 @@ func (f *Farm) StartAgent(ctx context.Context) (*procfarm.Node, error) {
 		}
 		return err
 	})
+}
+
+// makeOwner gives a new node a key whose ID has a low hash, because only such nodes own partitions in a large farm.
+func makeOwner(n *procfarm.Node) error {
+	var best *ecdsa.PrivateKey
+	lowest := uint64(math.MaxUint64)
+	for range 2000 {
+		key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+		if err != nil {
+			return err
+		}
+		if hash := xxhash.Sum64String(token.NodeID(&key.PublicKey)); hash <= lowest {
+			best, lowest = key, hash
+		}
+	}
+	raw, _ := best.Bytes() // the key is valid
+	identity, _ := json.Marshal(map[string]any{"name": n.HostName, "key": raw})
+	dir := filepath.Join(n.Dir, "trust")
+	if err := os.Mkdir(dir, 0o700); err != nil {
+		return err
+	}
+	return os.WriteFile(filepath.Join(dir, "identity.json"), identity, 0o600)
 }
 
 // AddPuppets lets n more puppets join, one after the other. It returns when a node knows all of them.

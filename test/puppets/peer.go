@@ -23,6 +23,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
 // newNetwork returns the connections of a puppet. They are those of a real node, with its windows, timeouts and backoff.
@@ -73,24 +74,19 @@ func (c *Crowd) newServer() (*grpc.Server, error) {
 	if err != nil {
 		return nil, err
 	}
-	unary := func(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-		c.count(info.FullMethod)
+	unary := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+		c.calls.Add(1)
 		return handle(ctx, request)
 	}
-	stream := func(service any, s grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-		c.count(info.FullMethod)
+	stream := func(service any, s grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+		c.calls.Add(1)
 		return handle(service, s)
 	}
 	s := grpc.NewServer(append(network.ServerOptions(), grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream))...)
 	peerspb.RegisterPeersServer(s, peersService{c: c})
 	trackerpb.RegisterTrackerServer(s, trackerService{})
+	transferpb.RegisterTransferServer(s, transferService{c: c})
 	return s, nil
-}
-
-func (c *Crowd) count(method string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.calls[method]++
 }
 
 // callee returns the puppet that a call is for.

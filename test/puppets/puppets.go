@@ -17,7 +17,6 @@ import (
 	"crypto/x509/pkix"
 	"errors"
 	"fmt"
-	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -43,11 +42,12 @@ type Crowd struct {
 	stop    context.CancelFunc
 	work    sync.WaitGroup
 	status  atomic.Pointer[adminapi.NodeStatus] // see Imitate
+	calls   atomic.Int64
+	pull    atomic.Pointer[pull] // the last one that has begun
 
 	mu      sync.Mutex
 	puppets []*puppet
 	byID    map[string]*puppet
-	calls   map[string]int
 }
 
 // A puppet is one agent.
@@ -61,7 +61,7 @@ type puppet struct {
 // Start creates n puppets for the farm of a server token. No real node knows them before Join. The caller closes the Crowd.
 func Start(ctx context.Context, server token.Token, n int) (*Crowd, error) {
 	secret := server.Secret()
-	c := &Crowd{ca: secret.CAKey(), tokenID: secret.NewAgentToken(time.Time{}).ID(), byID: map[string]*puppet{}, calls: map[string]int{}}
+	c := &Crowd{ca: secret.CAKey(), tokenID: secret.NewAgentToken(time.Time{}).ID(), byID: map[string]*puppet{}}
 	listener, err := listen(ctx)
 	if err != nil {
 		return nil, err
@@ -113,12 +113,8 @@ func (c *Crowd) Add() (string, error) {
 	return p.ID, nil
 }
 
-// Calls returns how many calls the real nodes have made to puppets, by gRPC method.
-func (c *Crowd) Calls() map[string]int {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return maps.Clone(c.calls)
-}
+// Calls returns how many calls the real nodes have made to puppets.
+func (c *Crowd) Calls() int64 { return c.calls.Load() }
 
 // OldNews returns how often the real nodes have announced a puppet that the whole farm has known from the start.
 func (c *Crowd) OldNews() int64 { return c.gossip.oldNews.Load() }

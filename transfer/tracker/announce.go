@@ -172,7 +172,10 @@ func (a *announcer) round(ctx context.Context) {
 // recipients returns the other live owners. In a small farm it returns all other live members, so that all compare their rings.
 func (a *announcer) recipients(view *ring.View, owners []string) []member.Member {
 	if view.Len() <= smallFarm {
-		return a.t.parts.Members.Others()
+		// A node that joins a large farm has its members before it has their ring.
+		if others := a.t.parts.Members.Others(); len(others) <= smallFarm {
+			return others
+		}
 	}
 	members := make([]member.Member, 0, len(owners))
 	for _, id := range owners {

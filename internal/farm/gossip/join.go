@@ -226,13 +226,17 @@ func isHostAddress(ip netip.Addr) bool {
 	})
 }
 
-// Snapshot returns the IDs and gossip addresses of the live members, encoded. A peer passes the result to Merge.
+// snapshotSize is about how many members a Snapshot has at most. One unknown member is enough to find all others.
+const snapshotSize = 256
+
+// Snapshot returns the IDs and gossip addresses of the live members, encoded. In a large farm it has a random sample. A peer
+// passes the result to Merge.
 func (g *Gossip) Snapshot() []byte {
 	s := &gossippb.Snapshot{Farm: g.cfg.Farm, GossipAddresses: make(map[string]string)}
-	for _, m := range g.Members() {
-		if m.Alive() {
-			s.GossipAddresses[m.ID] = m.GossipAddr
-		}
+	size := g.table.size()
+	inSample := func(m *member.Member) bool { return m.Alive() && rand.IntN(size) < snapshotSize }
+	for _, m := range g.Find(inSample) {
+		s.GossipAddresses[m.ID] = m.GossipAddr
 	}
 	return marshal(s)
 }

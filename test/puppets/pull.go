@@ -1,0 +1,214 @@
+package puppets
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash"
+	"math/rand/v2"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
+	peerspb "github.com/pullonce/pullonce/proto/peers"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/procfarm"
+)
+
+const (
+	repository = "library/puppets"
+	// maxArriving is how many puppets contact the owner at the same time. Their handshakes cost this process as much as the owner,
+	// so more would only wait for the processor until they time out.
+	maxArriving = 64
+)
+
+// A pull is the download of one cold blob by all puppets. The owner delegates most of them to its children. The children accept
+// its pushes, and a piece that one puppet has counts as everywhere. Real children also exchange bitmaps with the owner, and request
+// some pieces again. The puppets leave that out; it does not grow with the farm.
+type pull struct {
+	digest   oci.Digest
+	size     int64
+	owner    member.Member
+	ringHash uint64
+
+	mu     sync.Mutex
+	pushed map[int32]bool
+	bytes  int64
+	whole  chan struct{} // closed when the owner has pushed every piece
+}
+
+// PreparePull puts a blob of size bytes on the upstream that belongs to owner. The returned function lets all puppets pull it, and
+// returns when all have announced it.
+func (f *Farm) PreparePull(ctx context.Context, owner *procfarm.Node, upstream *hub.Hub, size int64) (func(context.Context) error, error) {
+	status, err := owner.Status(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if status.Ring.OwnedPartitions == 0 {
+		return nil, fmt.Errorf("%s owns no blob", owner.HostName)
+	}
+	known, err := owner.Admin().Members(ctx, statusTimeout)
+	if err != nil {
+		return nil, err
+	}
+	view := ring.NewBuilder(status.Ring.Partitions).Update(known.Members)
+	p := &pull{
+		size: size, owner: member.Member{ID: status.ID, PeerAddr: status.Addresses.Peer}, ringHash: view.Hash(),
+		pushed: map[int32]bool{}, whole: make(chan struct{}),
+	}
+	var blob []byte
+	blob, p.digest = randomBlob(size, func(d oci.Digest) bool { return view.Owner(d) == status.ID })
+	if _, err := upstream.PutBlob(repository, blob); err != nil {
+		return nil, err
+	}
+	return func(ctx context.Context) error {
+		f.Crowd.pull.Store(p)
+		return p.run(ctx, f.Crowd.all())
+	}, nil
+}
+
+// randomBlob changes the last bytes of a random blob until accept returns true for its digest.
+func randomBlob(size int64, accept func(oci.Digest) bool) ([]byte, oci.Digest) {
+	blob := make([]byte, size)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(blob) // never fails
+	front, end := blob[:size-8], blob[size-8:]
+	frontHash := sha256.New()
+	frontHash.Write(front)
+	for {
+		binary.BigEndian.PutUint64(end, rand.Uint64())
+		whole, _ := frontHash.(hash.Cloner).Clone() // SHA-256 can be cloned
+		whole.Write(end)
+		if d, _ := oci.ParseDigest(fmt.Sprintf("sha256:%x", whole.Sum(nil))); accept(d) {
+			return blob, d
+		}
+	}
+}
+
+func (p *pull) run(ctx context.Context, puppets []*puppet) error {
+	ctx, stop := context.WithCancel(ctx)
+	children, ctx := errgroup.WithContext(ctx)
+	err := p.each(ctx, puppets, func(me *puppet, conn *peers.Conn) error { return p.register(ctx, me, conn, children) })
+	if err == nil {
+		select {
+		case <-p.whole:
+		case <-ctx.Done():
+		}
+		err = p.each(ctx, puppets, func(me *puppet, conn *peers.Conn) error { return p.announce(ctx, me, conn) })
+	}
+	stop()
+	return errors.Join(children.Wait(), err)
+}
+
+// each lets all puppets call the owner.
+func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *peers.Conn) error) error {
+	calls, ctx := errgroup.WithContext(ctx)
+	calls.SetLimit(maxArriving)
+	for _, me := range puppets {
+		calls.Go(func() error {
+			conn, err := me.conn(p.owner.PeerAddr)
+			if err != nil || ctx.Err() != nil {
+				return err
+			}
+			return call(me, conn)
+		})
+	}
+	return calls.Wait()
+}
+
+// register returns when the owner has delegated the puppet, or has made it a child. A child continues in children.
+func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, children *errgroup.Group) error {
+	if _, err := peerspb.NewPeersClient(conn).Ping(ctx, &peerspb.PingRequest{}, grpc.WaitForReady(true)); err != nil {
+		return fmt.Errorf("probe the owner: %w", err)
+	}
+	stream, err := transferpb.NewTransferClient(conn).Register(ctx)
+	if err != nil {
+		return err
+	}
+	// When a Send fails, Recv returns why.
+	_ = stream.Send(&transferpb.RegisterRequest{
+		Digest: p.digest.String(), Upstream: "docker.io", Repository: repository, Size: p.size,
+		Node: &transferpb.Node{Id: me.ID, Address: me.PeerAddr}, RingHash: p.ringHash, KnowsTree: true,
+	})
+	for {
+		reply, err := receive(stream)
+		switch {
+		case err != nil:
+			return err
+		case reply.GetDelegated():
+			_, _ = stream.Recv() // the end of the call
+			return nil
+		case reply.GetList() != nil:
+			children.Go(func() error { return p.follow(ctx, stream) })
+			return nil
+		}
+	}
+}
+
+// receive returns the owner's next reply, or an error when the owner does not serve the blob.
+func receive(stream transferpb.Transfer_RegisterClient) (*transferpb.RegisterReply, error) {
+	reply, err := stream.Recv()
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("register with the owner: %w", err)
+	case reply.GetError() != nil:
+		return nil, fmt.Errorf("the owner says: %s", reply.GetError().GetText())
+	case reply.GetRedirect() != "" && !reply.GetDelegated():
+		return nil, fmt.Errorf("the owner redirects to %s", reply.GetRedirect())
+	}
+	return reply, nil
+}
+
+// follow reads the midstates and heartbeats of a child until ctx ends, and reports when the child has the blob.
+func (p *pull) follow(ctx context.Context, stream transferpb.Transfer_RegisterClient) error {
+	complete := sync.OnceFunc(func() { _ = stream.Send(&transferpb.RegisterRequest{Complete: true}) })
+	for {
+		_, err := receive(stream)
+		select {
+		case <-p.whole:
+			if err != nil {
+				return nil
+			}
+			complete()
+		case <-ctx.Done():
+			return nil
+		default:
+			if err != nil {
+				return err
+			}
+		}
+	}
+}
+
+func (p *pull) announce(ctx context.Context, me *puppet, conn *peers.Conn) error {
+	q := &trackerpb.AnnounceRequest{Node: me.ID, Boot: me.BootID, RingHash: p.ringHash, Digests: []string{p.digest.String()}}
+	_, err := trackerpb.NewTrackerClient(conn).Announce(ctx, q, grpc.WaitForReady(true))
+	return err
+}
+
+type transferService struct {
+	transferpb.UnimplementedTransferServer
+	c *Crowd
+}
+
+func (s transferService) Push(_ context.Context, q *transferpb.PushRequest) (*transferpb.PushReply, error) {
+	p := s.c.pull.Load()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.pushed[q.GetPiece()] {
+		p.pushed[q.GetPiece()] = true
+		p.bytes += int64(len(q.GetData()))
+		if p.bytes == p.size {
+			close(p.whole)
+		}
+	}
+	return &transferpb.PushReply{Accepted: true}, nil
+}
