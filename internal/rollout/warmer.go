@@ -22,6 +22,8 @@ import (
 const (
 	// retryPoll replaces Config.Poll while the catalog does not answer.
 	retryPoll = 2 * time.Second
+	// retryPollPerMember replaces retryPoll in a large farm, so that idle nodes do not overrun servers that try to elect a leader.
+	retryPollPerMember = 5 * time.Millisecond
 	// announcedPlanAge is how long a node believes gossip that the plan is unchanged. Any member can forge gossip.
 	announcedPlanAge = time.Hour
 	// alarmFor is how long a failed pull of a pinned image stays an alarm.
@@ -92,7 +94,7 @@ func (wr *Warmer) Run(ctx context.Context) error {
 	for {
 		next := wr.cfg.Poll
 		if r := wr.follower.since(ctx, time.Now().Add(-wr.maxPlanAge())); !r.answered() {
-			next = min(next, retryPoll)
+			next = min(next, max(retryPoll, time.Duration(wr.alive.Load())*retryPollPerMember))
 		}
 		if ctx.Err() != nil {
 			return nil
