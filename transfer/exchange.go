@@ -123,6 +123,7 @@ func (x *exchange) step() time.Duration {
 	x.returned.release(x.uploads)
 	x.noteProgress(now)
 	x.followWindow(now)
+	x.noteImpaired(now)
 	if x.fetcher.Starving(now) {
 		x.neighbours.useStandby(x.fetcher, x.role.source)
 	}

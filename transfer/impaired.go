@@ -122,3 +122,20 @@ func (x *exchange) stopPushes(n *neighbour) {
 	}
 	x.notify()
 }
+
+// noteImpaired moves the pieces of neighbours that have become impaired to standby. The caller holds mu.
+func (x *exchange) noteImpaired(now time.Duration) {
+	if now-x.neighbours.checked < ownerCheck {
+		return
+	}
+	x.neighbours.checked = now
+	for _, n := range x.neighbours.byHandle {
+		if n.impaired || len(n.exchanges) == 0 || !x.isImpaired(n.node.ID) {
+			continue
+		}
+		n.impaired = true
+		if n.standby == nil {
+			n.standby = x.fetcher.Withdraw(n.handle)
+		}
+	}
+}

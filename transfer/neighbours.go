@@ -55,10 +55,14 @@ type neighbourTable struct {
 	network  *peers.Network
 	handles  map[string]swarm.Peer // by node id; a handle stays the same when its node leaves and returns
 	byHandle map[swarm.Peer]*neighbour
+	checked  time.Duration // when noteImpaired last looked at them
 }
 
 func newNeighbourTable(self member.Member, network *peers.Network) neighbourTable {
-	return neighbourTable{self, network, map[string]swarm.Peer{self.ID: selfHandle}, make(map[swarm.Peer]*neighbour)}
+	return neighbourTable{
+		self: self, network: network,
+		handles: map[string]swarm.Peer{self.ID: selfHandle}, byHandle: make(map[swarm.Peer]*neighbour),
+	}
 }
 
 // add returns the record of a node, and creates it if necessary. It updates the address and connection of a node without

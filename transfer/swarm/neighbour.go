@@ -110,6 +110,19 @@ func (f *Fetcher) Dropped(p Peer, piece int) {
 	f.removeHolder(s, int32(piece))
 }
 
+// Withdraw is Dropped for all pieces of neighbour p, and returns them. AddPeer gives them back.
+func (f *Fetcher) Withdraw(p Peer) *piece.Bitmap {
+	pieces := piece.NewBitmap(f.cfg.Pieces)
+	s, ok := f.slotOf[p]
+	for i, holders := range f.holders {
+		if ok && holders&(1<<s) != 0 {
+			pieces.Set(i)
+			f.Dropped(p, i)
+		}
+	}
+	return pieces
+}
+
 // Held reports whether a neighbour has announced a piece.
 func (f *Fetcher) Held(piece int) bool { return f.holders[piece] != 0 }
 

@@ -53,6 +53,8 @@ type Seeder struct {
 	result  []Push // of Next
 	lost    []Push // result of Overdue
 	usual   estimate
+
+	delivered bool // a push has been acknowledged
 }
 
 type push struct {
@@ -179,6 +181,7 @@ func (s *Seeder) nextWaiting() (i int, again, ok bool) {
 
 // Acked records that p has received and verified a pushed piece.
 func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
+	s.delivered = true
 	if j := s.find(p, piece); j >= 0 {
 		s.measure(s.pushes[j], now)
 		s.drop(j)

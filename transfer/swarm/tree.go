@@ -22,7 +22,7 @@ const (
 type Tree[N comparable] struct {
 	rng      *rand.Rand
 	children []N
-	turn     int // index of the child that gets the next newcomer
+	turn     int          // index of the child that gets the next newcomer
 	sample   []sampled[N] // a uniform sample of all nodes that have come here
 	seen     int
 }
