@@ -31,14 +31,15 @@ const (
 // A bench holds the options, built programs and test images of one run of this command. It is not safe for concurrent use.
 type bench struct {
 	options
-	log     io.Writer
-	dir     string
-	p2pd    string // programs
-	p2psim  string
-	network int
-	made    map[string]*images.Image
-	folders int
-	memory  reserve
+	log      io.Writer
+	dir      string
+	p2pd     string // programs
+	p2psim   string
+	baseline string // folder with the programs of baselineCommit; empty until buildBaseline
+	network  int
+	made     map[string]*images.Image
+	folders  int
+	memory   reserve
 }
 
 // A figure is one named benchmark. Its measure function records one or more metrics (see line) in a sheet.

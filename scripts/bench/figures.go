@@ -45,11 +45,15 @@ func figures() []figure {
 		},
 		{
 			name: "farm-4", about: "4 nodes take a blob that one other node holds, each serving it to a client",
-			seconds: func(runs, _ int) int { return 18 * runs }, measure: measureFarm(4),
+			seconds: func(runs, _ int) int { return 10 + 32*runs }, measure: withSpeedRun(measureFarm(4)),
 		},
 		{
 			name: "farm-8", about: "8 nodes take a blob that one other node holds, each serving it to a client",
-			seconds: func(runs, _ int) int { return 30 * runs }, measure: measureFarm(8),
+			seconds: func(runs, _ int) int { return 10 + 45*runs }, measure: withSpeedRun(measureFarm(8)),
+		},
+		{
+			name: "stream", about: "one node takes a blob from another over TLS and serves it, against a bare program",
+			seconds: func(runs, _ int) int { return 10 * runs }, measure: withSpeedRun(measureStream),
 		},
 		{
 			name: "ttfb", about: "time to first byte that a node adds to that of the upstream",

@@ -8,8 +8,6 @@ import (
 	"fmt"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 )
@@ -161,83 +159,4 @@ func cpuEach(ctx context.Context, f *farm) ([]time.Duration, error) {
 		}
 	}
 	return used, nil
-}
-
-// measureFarm returns a measurement in which the given number of nodes pull one blob at the same time. One additional node already
-// holds the blob. The measurement fails if the farm fetches the blob from the upstream again.
-func measureFarm(nodes int) func(context.Context, *bench, *sheet) error {
-	return func(ctx context.Context, b *bench, s *sheet) error {
-		cost := s.line("all nodes, per GiB delivered", "CPU-s/GiB", atMostAim(2.2, 1.8), "Kraken 2.3 to 3.4")
-		first := s.line("first byte of the slowest", "ms", below(50), "Kraken 3,500 to 13,000")
-		speed := s.line("delivered to all clients together", "GB/s", nil, "")
-		plain := s.line("for comparison: writing as much to a file", "CPU-s/GiB", nil, "")
-		image, err := b.image(120, b.size(gib))
-		if err != nil {
-			return err
-		}
-		h, err := b.hub(0, image)
-		if err != nil {
-			return err
-		}
-		for range b.runs {
-			p, err := b.farmPull(ctx, nodes, h, image)
-			if err != nil {
-				return errors.Join(err, h.Close())
-			}
-			cost(p.cost)
-			first(millis(p.first))
-			speed(p.speed)
-			plain(p.plain)
-		}
-		return h.Close()
-	}
-}
-
-func (b *bench) farmPull(ctx context.Context, nodes int, h *hub.Hub, image *images.Image) (p coldPull, err error) {
-	f, err := b.heldFarm(ctx, nodes, h, image)
-	if err != nil {
-		return p, err
-	}
-	defer func() { err = errors.Join(err, f.close()) }()
-	blob := image.Layers[0]
-	if p.plain, err = b.warm(ctx, blob.Size); err != nil {
-		return p, err
-	}
-	before, err := quiet(ctx, f.pids()...)
-	if err != nil {
-		return p, err
-	}
-	if err := b.memory.hold(ctx); err != nil {
-		return p, err
-	}
-	defer b.profiled(ctx, fmt.Sprintf("farm-%d", nodes), f.Nodes...)()
-	start := time.Now()
-	firsts := make([]time.Duration, nodes)
-	group, groupCtx := errgroup.WithContext(ctx)
-	for i, n := range f.Nodes[1:] {
-		group.Go(func() error {
-			c := newClient(n.Registry)
-			defer c.close()
-			t, err := c.blob(groupCtx, repo, blob.Digest.String())
-			firsts[i] = t.first
-			return err
-		})
-	}
-	if err := group.Wait(); err != nil {
-		return p, err
-	}
-	p.took = time.Since(start)
-	if err := f.allStored(ctx, blob.Size); err != nil {
-		return p, err
-	}
-	after, err := quiet(ctx, f.pids()...)
-	if err != nil {
-		return p, err
-	}
-	for _, first := range firsts {
-		p.first = max(p.first, first)
-	}
-	delivered := int64(nodes) * blob.Size
-	p.served = served{perSecond(delivered, p.took), (after - before).Seconds() / gibs(delivered)}
-	return p, notAgain(h)
 }

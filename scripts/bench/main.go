@@ -38,6 +38,12 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if len(args) > 0 && args[0] == plainCommand {
 		return exit(stderr, servePlain(ctx, args[1:], stdout))
 	}
+	if len(args) == 2 && args[0] == bareHolderCommand {
+		return exit(stderr, serveBareHolder(ctx, args[1], stdout))
+	}
+	if len(args) == 3 && args[0] == bareReceiverCommand {
+		return exit(stderr, serveBareReceiver(ctx, args[1], args[2], stdout))
+	}
 	if len(args) == 1 && args[0] == voterCommand {
 		return exit(stderr, serveVoter(ctx, os.Stdin, stdout))
 	}

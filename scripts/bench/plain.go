@@ -79,11 +79,16 @@ type plainServer struct {
 }
 
 func startPlain(ctx context.Context, dir string) (*plainServer, error) {
+	return startServer(ctx, plainCommand, dir)
+}
+
+// startServer runs this program with a command that serves HTTP and prints its address.
+func startServer(ctx context.Context, args ...string) (*plainServer, error) {
 	self, err := os.Executable()
 	if err != nil {
 		return nil, err
 	}
-	cmd := exec.CommandContext(ctx, self, plainCommand, dir)
+	cmd := exec.CommandContext(ctx, self, args...)
 	cmd.Stderr = os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	stdout, err := cmd.StdoutPipe()

@@ -31,14 +31,29 @@ type reserve struct {
 
 // hold allocates nearly all free memory. It then starts a goroutine that gives memory back when little is free, until r.rest is called
 // or ctx ends. It fails when it cannot read how much memory is free.
-func (r *reserve) hold(ctx context.Context) error {
+func (r *reserve) hold(ctx context.Context) error { return r.holdAbove(ctx, reserveFloor) }
+
+// holdSome is hold for a measurement that needs only so many bytes. It is much faster, and it works because the kernel uses the
+// pages first that were released last.
+func (r *reserve) holdSome(ctx context.Context, bytes int64) error {
+	r.rest()
+	free, err := freeMemory()
+	if err != nil {
+		return err
+	}
+	held := int64(len(r.chunks)) * reserveChunk
+	return r.holdAbove(ctx, max(reserveFloor, free+held-bytes))
+}
+
+// holdAbove allocates free memory down to floor bytes, and keeps that much free.
+func (r *reserve) holdAbove(ctx context.Context, floor int64) error {
 	r.rest()
 	for ctx.Err() == nil {
 		free, err := freeMemory()
 		if err != nil {
 			return err
 		}
-		if free < reserveFloor+reserveChunk {
+		if free < floor+reserveChunk {
 			break
 		}
 		chunk, err := unix.Mmap(-1, 0, reserveChunk, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
@@ -52,12 +67,12 @@ func (r *reserve) hold(ctx context.Context) error {
 		r.chunks = append(r.chunks, chunk)
 	}
 	ctx, r.stop = context.WithCancel(ctx)
-	r.group.Go(func() { r.feed(ctx) })
+	r.group.Go(func() { r.feed(ctx, floor+reserveChunk) })
 	return nil
 }
 
-// feed releases chunks when little memory is free, until ctx is done.
-func (r *reserve) feed(ctx context.Context) {
+// feed releases chunks when less than floor bytes are free, until ctx is done.
+func (r *reserve) feed(ctx context.Context, floor int64) {
 	tick := time.NewTicker(reserveLook)
 	defer tick.Stop()
 	for {
@@ -67,7 +82,7 @@ func (r *reserve) feed(ctx context.Context) {
 		case <-tick.C:
 		}
 		for len(r.chunks) > 0 {
-			if free, err := freeMemory(); err != nil || free >= reserveFloor {
+			if free, err := freeMemory(); err != nil || free >= floor {
 				break
 			}
 			r.letGo()

@@ -1,0 +1,205 @@
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/sleep"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/procfarm"
+)
+
+// A speedRun measures what the data path costs. All files are in memory, so that no disk decides.
+type speedRun struct {
+	*bench
+	dir  string
+	hub  *hub.Hub
+	blob images.Blob
+}
+
+// withSpeedRun returns a measurement that calls measure with a new speedRun.
+func withSpeedRun(measure func(context.Context, *speedRun, *sheet) error) func(context.Context, *bench, *sheet) error {
+	return func(ctx context.Context, b *bench, s *sheet) (err error) {
+		dir, err := os.MkdirTemp("/dev/shm", "p2p-bench-")
+		if err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+		image, err := images.Random(dir, 120, b.size(512*mib))
+		if err != nil {
+			return err
+		}
+		h, err := b.hub(0, image)
+		if err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, h.Close()) }()
+		s.note("a blob of %d MiB; files in memory", image.Layers[0].Size/mib)
+		return measure(ctx, &speedRun{b, dir, h, image.Layers[0]}, s)
+	}
+}
+
+// measureFarm returns a measurement in which the given number of nodes pull one blob at the same time, from one more node that
+// holds it. It alternates between this version and baselineCommit.
+func measureFarm(nodes int) func(context.Context, *speedRun, *sheet) error {
+	return func(ctx context.Context, r *speedRun, s *sheet) error {
+		if err := r.buildBaseline(ctx); err != nil {
+			return err
+		}
+		for _, withTLS := range []bool{true, false} {
+			add := farmLines(s, nodes, withTLS)
+			for run := range r.runs {
+				var pulls [2]coldPull
+				for turn := range 2 {
+					version := (run + turn) % 2 // the one that goes first changes
+					launch := []launcher{r.launchCurrent, r.launchBaseline}[version]
+					var err error
+					if pulls[version], err = r.pullHeld(ctx, launch, nodes, withTLS); err != nil {
+						return err
+					}
+				}
+				add(pulls[0], pulls[1])
+			}
+		}
+		return nil
+	}
+}
+
+// farmLines adds the lines of a comparison, and returns a function that adds a pair of results.
+func farmLines(s *sheet, nodes int, withTLS bool) func(now, baseline coldPull) {
+	kind, most := "without TLS", 0.8
+	if withTLS {
+		kind, most = "with TLS", 0.75
+	}
+	var firstGoal *goal
+	if nodes == 4 {
+		firstGoal = atMost(50)
+	}
+	cpu := s.line("CPU ÷ "+baselineCommit+", "+kind, "", atMost(most), "")
+	wall := s.line("wall time ÷ "+baselineCommit+", "+kind, "", atMost(most), "")
+	cost := s.line("all nodes, per GiB delivered, "+kind, "CPU-s/GiB", nil, "")
+	speed := s.line("delivered to all clients together, "+kind, "GB/s", nil, "")
+	first := s.line("first byte of the slowest, "+kind, "ms", firstGoal, "Kraken 3,500 to 13,000")
+	return func(now, baseline coldPull) {
+		cpu(now.cost / baseline.cost)
+		wall(baseline.speed / now.speed)
+		cost(now.cost)
+		speed(now.speed)
+		first(millis(now.first))
+	}
+}
+
+// measureStream compares one stream between two nodes, over TLS and on to a client, with the bare program.
+func measureStream(ctx context.Context, r *speedRun, s *sheet) error {
+	ratio := s.line("CPU ÷ the bare program", "", atMost(1.05), "")
+	nodes := s.line("two nodes", "CPU-s/GiB", nil, "")
+	bare := s.line("the bare program", "CPU-s/GiB", nil, "")
+	for range r.runs {
+		ours, err := r.pullHeld(ctx, r.launchCurrent, 1, true)
+		if err != nil {
+			return err
+		}
+		least, err := r.pullBare(ctx)
+		if err != nil {
+			return err
+		}
+		ratio(ours.cost / least.cost)
+		nodes(ours.cost)
+		bare(least.cost)
+	}
+	return nil
+}
+
+// pullHeld lets the given number of nodes pull the blob from one more node that holds it. It fails if the farm asks the upstream.
+func (r *speedRun) pullHeld(ctx context.Context, launch launcher, nodes int, withTLS bool) (p coldPull, err error) {
+	err = r.withHolder(ctx, launch, nodes, withTLS, func(farm *servers) error {
+		p, err = r.timePull(ctx, farm)
+		return errors.Join(err, notAgain(r.hub))
+	})
+	return p, err
+}
+
+func (r *speedRun) farmConfig(nodes int, withTLS bool) procfarm.Config {
+	return procfarm.Config{Nodes: nodes, Dir: filepath.Join(r.dir, "farm"), Upstream: r.hub.URL(), NoTrust: !withTLS, Settings: cacheConfig}
+}
+
+// withHolder calls use with a new farm whose first node has the blob, and whose other nodes are empty.
+func (r *speedRun) withHolder(ctx context.Context, launch launcher, others int, withTLS bool, use func(*servers) error) (err error) {
+	cfg := r.farmConfig(1, withTLS)
+	defer func() { err = errors.Join(err, os.RemoveAll(cfg.Dir)) }()
+	// The first node pulls alone. In a farm, the blob's owner would get a copy too.
+	alone, err := launch(ctx, cfg)
+	if err != nil {
+		return err
+	}
+	_, err = r.pullAll(ctx, alone.URLs)
+	if err == nil {
+		_, err = quiet(ctx, alone.PIDs...)
+	}
+	if err := errors.Join(err, alone.stop()); err != nil {
+		return err
+	}
+	cfg.Nodes += others
+	farm, err := launch(ctx, cfg)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, farm.stop()) }()
+	r.hub.Reset()
+	announced := time.Now().Add(announceTime)
+	if _, err := r.pullAll(ctx, farm.URLs[:1]); err != nil {
+		return fmt.Errorf("the holder: %w", err)
+	}
+	if err := sleep.For(ctx, time.Until(announced)); err != nil {
+		return err
+	}
+	return use(farm)
+}
+
+// timePull pulls the blob through all servers but the holder at once. The cost is that of all servers, until they are idle.
+func (r *speedRun) timePull(ctx context.Context, s *servers) (p coldPull, err error) {
+	if err := r.memory.holdSome(ctx, int64(len(s.URLs))*r.blob.Size); err != nil {
+		return p, err
+	}
+	defer r.profiled(ctx, fmt.Sprintf("pull-%d", len(s.URLs)-1), s.nodes...)()
+	before, err := cpuOf(s.PIDs...)
+	if err != nil {
+		return p, err
+	}
+	start := time.Now()
+	if p.first, err = r.pullAll(ctx, s.URLs[1:]); err != nil {
+		return p, err
+	}
+	p.took = time.Since(start)
+	after, err := quiet(ctx, s.PIDs...)
+	delivered := int64(len(s.URLs)-1) * r.blob.Size
+	p.served = served{perSecond(delivered, p.took), (after - before).Seconds() / gibs(delivered)}
+	return p, err
+}
+
+// pullAll pulls the blob from all registries at once, and returns the longest time to a first byte.
+func (r *speedRun) pullAll(ctx context.Context, urls []string) (time.Duration, error) {
+	firsts := make([]time.Duration, len(urls))
+	group, ctx := errgroup.WithContext(ctx)
+	for i, url := range urls {
+		group.Go(func() error {
+			c := newClient(url)
+			defer c.close()
+			t, err := c.blob(ctx, repo, r.blob.Digest.String())
+			firsts[i] = t.first
+			return err
+		})
+	}
+	err := group.Wait()
+	return slices.Max(firsts), err
+}
