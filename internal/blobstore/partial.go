@@ -24,7 +24,8 @@ type Partial struct {
 	// writing is read-locked while a piece is written and recorded. Commit, Fail, Drop and WriteUnchecked lock it,
 	// since they need that no piece is half written. It is held during I/O; readers of the blob never wait for it.
 	writing sync.RWMutex
-	saving  sync.Mutex // held by whoever writes the state file
+	saving  sync.Mutex    // held by whoever writes the state file
+	writer  chan struct{} // has a value during a write of a piece, see writeAt
 
 	mu       sync.Mutex
 	set      *pieceSet
@@ -47,7 +48,7 @@ func newPartial(ps *partials, l *piece.List) *Partial {
 	set := newPieceSet(l)
 	return &Partial{
 		store: ps, list: l, set: set, window: newWindow(set, ps.cfg.MemoryStall, ps.memoryShare),
-		lastUse: time.Now(), metadata: metadata{Size: l.Size()},
+		writer: make(chan struct{}, 1), lastUse: time.Now(), metadata: metadata{Size: l.Size()},
 	}
 }
 
@@ -134,9 +135,9 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 		return nil
 	}
 	if !inMemory {
-		err := p.store.dir.WriteAt(p.file, off, parts...)
+		err := p.writeAt(off, parts)
 		if err != nil && p.store.space.Relieve(err, p.list.Digest()) {
-			err = p.store.dir.WriteAt(p.file, off, parts...)
+			err = p.writeAt(off, parts)
 		}
 		if err == nil {
 			p.recordVerified(i)
@@ -151,6 +152,13 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	}
 	p.notify()
 	return nil
+}
+
+// writeAt writes to the file, one goroutine at a time. The kernel permits only one writer too, but the others spin while they wait.
+func (p *Partial) writeAt(off int64, parts [][]byte) error {
+	p.writer <- struct{}{}
+	defer func() { <-p.writer }()
+	return p.store.dir.WriteAt(p.file, off, parts...)
 }
 
 // recordVerified records that piece i is on disk and verified.

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/farm/bulk"
@@ -32,6 +33,7 @@ type Network struct {
 	opts   Options
 	log    *slog.Logger
 	dialer *tlsDialer // nil without TLS
+	frames bulk.FramePool
 
 	// Upload and Download limit the bytes of pieces and documents. Whoever sends or receives them asks the Limiter.
 	Upload, Download Limiter
@@ -158,6 +160,7 @@ func (n *Network) Conn(address string) (*Conn, error) {
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec()), grpc.MaxCallRecvMsgSize(MaxMessage)),
 		grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window),
 		grpc.WithReadBufferSize(n.readBufferSize()), grpc.WithWriteBufferSize(ioBuffer),
+		experimental.WithBufferPool(&n.frames),
 		grpc.WithIdleTimeout(idleTimeout),
 		grpc.WithConnectParams(reconnect()),
 		grpc.WithDisableServiceConfig(),

@@ -7,6 +7,7 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/pullonce/pullonce/internal/farm/bulk"
@@ -47,6 +48,7 @@ func (n *Network) ServerOptions() []grpc.ServerOption {
 		grpc.Creds(serverCredentials{insecure.NewCredentials(), n}),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.ForceServerCodecV2(bulk.NewCodec()),
+		experimental.BufferPool(&n.frames),
 		grpc.MaxRecvMsgSize(MaxMessage), grpc.MaxHeaderListSize(maxHeader), grpc.MaxConcurrentStreams(maxStreams),
 		grpc.InitialWindowSize(window), grpc.InitialConnWindowSize(window),
 		grpc.ReadBufferSize(n.readBufferSize()), grpc.WriteBufferSize(ioBuffer),
