@@ -3,8 +3,10 @@ package transfer
 import (
 	"context"
 	"fmt"
+	"io"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -37,12 +39,17 @@ type feed struct {
 	depth    int // pieces of one request that may wait in memory
 	pacer    pacer
 
+	arrived atomic.Int64 // bytes of all requests
+	running atomic.Int64 // requests that use a connection
+	widest  atomic.Int64 // the largest width at which a request was sent that has brought a piece
+
 	firstStored chan struct{} // closed when piece 0 from this feed is stored
 }
 
 // An upstreamRequest reads a run of pieces from one answer of the upstream.
 type upstreamRequest struct {
 	from, to int
+	width    int // of the feed, when the request was sent
 	pieces   chan *[]byte
 	err      error // set before pieces is closed
 	taken    int
@@ -59,6 +66,7 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 		return nil, nil //nolint:nilnil // there is nothing to read
 	}
 	ctx, cancel := context.WithCancel(ctx)
+	sent := time.Now()
 	body, err := u.open(ctx, from, n)
 	if err != nil {
 		u.setAsked(0)
@@ -74,7 +82,7 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 	if f.depth < shortRequest || body.Skip > 0 {
 		most = 1 // many blobs fill the link together; without ranges, every request sends the blob from the start
 	}
-	f.pacer = newPacer(most)
+	f.pacer = newPacer(most, time.Since(sent))
 	end := to
 	if body.End >= 0 && body.End < x.list.Size() {
 		end = int(body.End / x.list.PieceSize())
@@ -139,10 +147,12 @@ func (u *upstreamReader) firstBytes(connections int) int64 {
 
 // start reads a request in a goroutine of its own, from an open answer or, when body is empty, from a new one.
 func (f *feed) start(r *upstreamRequest, body Body) {
-	r.pieces = make(chan *[]byte, f.depth)
+	r.pieces, r.width = make(chan *[]byte, f.depth), f.width
+	f.running.Add(1)
 	f.requests = append(f.requests, r)
 	f.group.Go(func() {
 		defer close(r.pieces)
+		defer f.running.Add(-1)
 		r.err = f.read(r, body)
 	})
 }
@@ -165,9 +175,12 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 	defer stop()
 	defer func() { _ = body.Close() }()
 	for i := r.from; i < r.to; i++ {
-		buf, err := f.u.readOne(body, f.x.list, i)
+		buf, err := f.u.readOne(countingReader{body, &f.arrived}, f.x.list, i)
 		if err != nil {
 			return err
+		}
+		if int64(r.width) > f.widest.Load() {
+			f.widest.Store(int64(r.width))
 		}
 		select {
 		case r.pieces <- buf:
@@ -186,11 +199,26 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 	return nil
 }
 
+// A countingReader adds the bytes that it reads to total.
+type countingReader struct {
+	io.Reader
+	total *atomic.Int64
+}
+
+func (r countingReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	r.total.Add(int64(n))
+	return n, err
+}
+
 // hasMore reports whether the piece with the number at must still be read from the upstream, and requests it if so.
 func (f *feed) hasMore(at int) bool {
 	f.requestMore()
 	return at < f.to
 }
+
+// hasWaiting reports whether the next piece has arrived.
+func (f *feed) hasWaiting() bool { return len(f.requests) > 0 && len(f.requests[0].pieces) > 0 }
 
 // next blocks until the next piece has arrived, and returns it in a buffer that recycleUpstream takes back.
 func (f *feed) next(ctx context.Context) (*[]byte, error) {
@@ -204,7 +232,9 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 		case buf, ok := <-r.pieces:
 			if ok {
 				r.taken++
-				f.width = f.pacer.noteBytes(len(*buf), time.Now())
+				if f.widest.Load() >= int64(f.width) { // a trial does not count the time that a new connection needs to start
+					f.width = f.pacer.noteTotal(f.arrived.Load(), time.Now())
+				}
 				return buf, nil
 			}
 		case <-ctx.Done():
@@ -251,7 +281,12 @@ func (f *feed) hasFreeConnection() bool {
 	if f.width == 1 && open == 1 {
 		return f.unread() <= early
 	}
-	return open < f.width
+	if f.width == 1 {
+		return open == 0
+	}
+	// A request that is complete leaves its connection to the next one, while its pieces wait for the earlier ones.
+	hasMemory := open < f.width || f.u.buffered.Load() < f.u.cfg.Budget/4
+	return hasMemory && f.running.Load() < int64(f.width)
 }
 
 // unread returns how many pieces of the open requests have not been taken.
@@ -277,53 +312,67 @@ func (f *feed) close() {
 }
 
 const (
-	// trialTime is how long a number of connections is tried before its speed is compared.
-	trialTime = 1500 * time.Millisecond
+	// firstTrial is how long the speed of one connection is measured. Several need longer, because they pause between requests.
+	firstTrial, laterTrial = 700 * time.Millisecond, 2 * time.Second
+	// distantAnswer is the time to its first answer from which an upstream counts as distant.
+	distantAnswer = 100 * time.Millisecond
+	// fastConnection is the rate in bytes a second from which a trial of all connections cannot starve the first one.
+	fastConnection = 2e6
 	// minGain is how many times faster more connections must be to be kept.
 	minGain = 1.2
 )
 
-// A pacer finds out how many connections fill the link. It doubles their number for as long as that is faster.
+// A pacer finds out how many connections fill the link. It doubles their number for as long as that is faster. To a
+// distant upstream each new connection needs a second to gain speed, so there it tries all at once, unless the link may be slow.
 type pacer struct {
+	distant bool
 	most    int
 	width   int // in use now
 	best    int // the fastest number so far
 	rate    float64
 	settled bool
-	since   time.Time
-	bytes   int64
+	since   time.Time // when the trial began; zero between trials
+	before  int64     // bytes that had arrived by then
 }
 
-// newPacer returns a pacer that starts with one connection and tries up to most.
-func newPacer(most int) pacer { return pacer{most: most, width: 1, best: 1, settled: most < 2} }
+// newPacer returns a pacer that starts with one connection and tries up to most. The first answer took answerTime.
+func newPacer(most int, answerTime time.Duration) pacer {
+	return pacer{distant: answerTime >= distantAnswer, most: most, width: 1, best: 1, settled: most < 2}
+}
 
-// noteBytes counts n bytes that have arrived by now. It returns how many connections should be used from now on. This
-// changes after each trialTime until the fastest number is found.
-func (p *pacer) noteBytes(n int, now time.Time) int {
+// noteTotal takes the bytes that have arrived by now, also those that were read ahead. It returns how many connections should be used from now on. This
+// changes after each trial until the fastest number is found.
+func (p *pacer) noteTotal(total int64, now time.Time) int {
 	if p.settled {
 		return p.width
 	}
 	if p.since.IsZero() {
-		p.since = now
+		p.since, p.before = now, total
 		return p.width
 	}
-	p.bytes += int64(n)
 	spent := now.Sub(p.since)
-	if spent < trialTime {
+	trial := laterTrial
+	if p.width == 1 {
+		trial = firstTrial
+	}
+	if spent < trial {
 		return p.width
 	}
-	p.compare(float64(p.bytes) / spent.Seconds())
-	p.since, p.bytes = now, 0
+	p.compare(float64(total-p.before) / spent.Seconds())
+	p.since = time.Time{}
 	return p.width
 }
 
 // compare ends a trial in which rate bytes a second have arrived. When this is clearly faster than with fewer connections,
-// the next trial uses twice as many, up to most. Otherwise the fastest number stays.
+// the next trial uses more, up to most. Otherwise the fastest number stays.
 func (p *pacer) compare(rate float64) {
 	if p.width == 1 || rate >= minGain*p.rate {
 		p.rate, p.best = rate, p.width
 		if p.width < p.most {
 			p.width = min(2*p.width, p.most)
+			if p.distant && rate >= fastConnection {
+				p.width = p.most
+			}
 			return
 		}
 	}

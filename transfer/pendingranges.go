@@ -118,5 +118,8 @@ func (u *upstreamReader) useRange(ctx context.Context, x *exchange, i int) error
 		data.partial.DropUnchecked(off, n)
 		return nil
 	}
-	return u.usePiece(ctx, x, piece.NewHasher(x.list), i, *buf)
+	if err := u.checkPiece(x, piece.NewHasher(x.list), i, *buf); err != nil {
+		return err
+	}
+	return u.storePiece(ctx, x, i, *buf)
 }

@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -183,27 +186,66 @@ func (u *upstreamReader) readPieces(ctx context.Context, from, to int) (at int, 
 		return from, err
 	}
 	defer f.close()
+	w := &pieceWriter{u: u, x: f.x, slot: slot, next: from}
+	err = u.useFeed(ctx, f, w)
+	err = cmp.Or(w.wait(), err)
+	return w.next, err
+}
+
+// useFeed checks the feed's pieces and passes them to w.
+func (u *upstreamReader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 	var h *piece.Hasher
-	for at = from; f.hasMore(at); at++ {
-		if err := u.queue.giveWay(ctx, slot); err != nil {
-			return at, err
+	for i := w.next; f.hasMore(i); i++ {
+		if err := u.queue.giveWay(ctx, w.slot); err != nil {
+			return err
 		}
 		buf, err := f.next(ctx)
 		if err != nil {
-			return at, err
+			return err
 		}
 		if h == nil || h.Next() != f.x.list.Known() {
 			h = piece.NewHasher(f.x.list)
 		}
-		err = u.usePiece(ctx, f.x, h, at, *buf)
-		u.recycleUpstream(buf)
-		if err != nil {
-			return at, err
+		if err := cmp.Or(u.checkPiece(f.x, h, i, *buf), w.wait()); err != nil {
+			u.recycleUpstream(buf)
+			return err
 		}
-		u.queue.notePiece(slot)
+		w.start(ctx, buf)
+		// Going on takes the memory of one more piece. It gains time only when that piece is here already.
+		if i == 0 || !f.hasWaiting() {
+			if err := w.wait(); err != nil {
+				return err
+			}
+		}
 	}
-	return at, nil
+	return nil
 }
+
+// A pieceWriter stores one piece from the upstream while its caller hashes the next. Hashing in order cannot be spread over
+// processors, so its goroutine must do nothing else.
+type pieceWriter struct {
+	u     *upstreamReader
+	x     *exchange
+	slot  *queueSlot
+	group errgroup.Group
+	next  int // the first piece that is not stored; valid after wait
+}
+
+// start begins to store the next piece, and takes over its buffer. The caller has called wait before.
+func (w *pieceWriter) start(ctx context.Context, buf *[]byte) {
+	w.group.Go(func() error {
+		defer w.u.recycleUpstream(buf)
+		if err := w.u.storePiece(ctx, w.x, w.next, *buf); err != nil {
+			return err
+		}
+		w.u.queue.notePiece(w.slot)
+		w.next++
+		return nil
+	})
+}
+
+// wait blocks until no piece is being stored, and returns the first error of all pieces.
+func (w *pieceWriter) wait() error { return w.group.Wait() }
 
 // enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read.
 func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
@@ -283,9 +325,9 @@ func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, err
 	return body, nil
 }
 
-// usePiece checks and stores piece i from the upstream. The next piece of the chain extends the piece list; an earlier one must
+// checkPiece checks piece i from the upstream. The next piece of the chain extends the piece list; an earlier one must
 // match it. When it does not match a list from another node, the list may be false, and the swarm ends.
-func (u *upstreamReader) usePiece(ctx context.Context, x *exchange, h *piece.Hasher, i int, data []byte) error {
+func (u *upstreamReader) checkPiece(x *exchange, h *piece.Hasher, i int, data []byte) error {
 	known := x.list.Known()
 	var err error
 	switch {
@@ -303,10 +345,6 @@ func (u *upstreamReader) usePiece(ctx context.Context, x *exchange, h *piece.Has
 	if err != nil {
 		return fmt.Errorf("upstream %s: %w", u.s.repository().Upstream, err)
 	}
-	if err := u.storePiece(ctx, x, i, data); err != nil {
-		return err
-	}
-	x.listGrew()
 	return nil
 }
 
@@ -321,6 +359,7 @@ func (u *upstreamReader) storePiece(ctx context.Context, x *exchange, i int, dat
 		err := x.content.writePiece(x.list, i, data)
 		if err == nil {
 			x.noteStored(i, selfHandle, false)
+			x.listGrew()
 			return nil
 		}
 		_, have := x.content.get()
