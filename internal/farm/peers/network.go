@@ -6,6 +6,7 @@ import (
 	"hash/maphash"
 	"log/slog"
 	"net"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -76,6 +77,7 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 // Network closes it.
 type Conn struct {
 	*grpc.ClientConn
+	extra        extraConns
 	arrivals     arrivals
 	redial       redial
 	swarmStreams chan struct{} // one element for each open bidirectional stream
@@ -144,7 +146,18 @@ func (n *Network) Conn(address string) (*Conn, error) {
 	}
 	c := &Conn{arrivals: arrivals{total: &n.received}, swarmStreams: make(chan struct{}, maxSwarmStreams)}
 	var err error
-	c.ClientConn, err = grpc.NewClient("passthrough:///"+address,
+	if c.ClientConn, err = n.newClient(address, c, idleTimeout); err != nil {
+		return nil, err
+	}
+	c.extra.most = max(0, min(maxConnections, runtime.GOMAXPROCS(0)/2)-1) // hashing and writing need cores too
+	c.extra.open = func() (*grpc.ClientConn, error) { return n.newClient(address, c, extraIdleTimeout) }
+	n.conns[address] = c
+	return c, nil
+}
+
+// newClient returns one gRPC connection of c, which closes its socket when it is idle for that long.
+func (n *Network) newClient(address string, c *Conn, idle time.Duration) (*grpc.ClientConn, error) {
+	return grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(n.credentials(address, c)),
 		grpc.WithPerRPCCredentials(checkCallee{tls: n.dialer != nil}),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
@@ -161,15 +174,10 @@ func (n *Network) Conn(address string) (*Conn, error) {
 		grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window),
 		grpc.WithReadBufferSize(n.readBufferSize()), grpc.WithWriteBufferSize(ioBuffer),
 		experimental.WithBufferPool(&n.frames),
-		grpc.WithIdleTimeout(idleTimeout),
+		grpc.WithIdleTimeout(idle),
 		grpc.WithConnectParams(reconnect()),
 		grpc.WithDisableServiceConfig(),
 	)
-	if err != nil {
-		return nil, err
-	}
-	n.conns[address] = c
-	return c, nil
 }
 
 // credentials returns the gRPC credentials for the connection c to address.
