@@ -92,8 +92,6 @@ func TestRangesReadAheadFromADistantUpstreamOnlyWhileThatIsFaster(t *testing.T) 
 			direct := (connectTime + delay).Seconds() + float64(c.size)/float64(min(c.perConnection, c.link))
 			if ratio := time.Since(start).Seconds() / direct; ratio > c.mostTime {
 				t.Errorf("%s: the pull took %.2f of the direct time; want at most %.2f", c.name, ratio, c.mostTime)
-			} else {
-				t.Logf("%s: %.2f of the direct time", c.name, ratio)
 			}
 			if sent := f.up.sent.Load(); sent != want.Size || up.mostOpen > c.mostOpen {
 				t.Errorf("%s: %d bytes over %d connections; want %d over at most %d", c.name, sent, up.mostOpen, want.Size, c.mostOpen)

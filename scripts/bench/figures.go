@@ -56,6 +56,10 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 10 * runs }, measure: withSpeedRun(measureStream),
 		},
 		{
+			name: "busiest", about: "the goroutine that uses most CPU, which limits one blob on a large host",
+			seconds: func(runs, _ int) int { return 20 * runs }, measure: withSpeedRun(measureBusiest),
+		},
+		{
 			name: "ttfb", about: "time to first byte that a node adds to that of the upstream",
 			seconds: func(runs, _ int) int { return 10 + 5*runs }, measure: measureFirstByte,
 		},

@@ -24,7 +24,7 @@ func (b *bench) profiled(ctx context.Context, name string, nodes ...*procfarm.No
 	for i, n := range nodes {
 		path := filepath.Join(b.profile, fmt.Sprintf("%s-%d.prof", name, i))
 		group.Go(func() {
-			if err := profileNode(ctx, n, path); err != nil {
+			if err := profileNode(ctx, n, "profile", path); err != nil {
 				_, _ = fmt.Fprintf(b.log, "  no profile %s: %v\n", path, err)
 			}
 		})
@@ -32,11 +32,12 @@ func (b *bench) profiled(ctx context.Context, name string, nodes ...*procfarm.No
 	return group.Wait
 }
 
-func profileNode(ctx context.Context, n *procfarm.Node, path string) error {
+// profileNode writes a recording of net/http/pprof, such as "profile" or "trace", to path.
+func profileNode(ctx context.Context, n *procfarm.Node, kind, path string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
-	raw, err := n.Get(ctx, fmt.Sprintf("/debug/pprof/profile?seconds=%d", profileSeconds))
+	raw, err := n.Get(ctx, fmt.Sprintf("/debug/pprof/%s?seconds=%d", kind, profileSeconds))
 	if err != nil {
 		return err
 	}
