@@ -32,7 +32,7 @@ type resources struct {
 	meters   meterTable
 	uplink   progress.Meter // of the pieces that this node sends
 	health   *health
-	checker  *piece.Checker
+	checker  *checker
 	start    time.Time
 	group    sync.WaitGroup // all goroutines that Run waits for
 
@@ -49,7 +49,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log, start: time.Now(),
 		origins: origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
 		meters:  meterTable{byName: make(map[string]*sharedMeter)},
-		checker: piece.NewChecker(),
+		checker: newChecker(),
 		hashing: make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
 		writing: semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
 	}
@@ -214,5 +214,5 @@ func (r *resources) hashPiece(ctx context.Context, list *piece.List, i int, part
 		return errors.Join(errNotSaved, ctx.Err())
 	}
 	defer func() { <-r.hashing }()
-	return r.checker.Check(list, i, parts...)
+	return r.checker.check(list, i, parts...)
 }

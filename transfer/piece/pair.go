@@ -6,80 +6,53 @@ import (
 	"encoding/binary"
 	"math"
 	"math/big"
-	"sync/atomic"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-const (
-	// partnerWait is how long a piece waits for a second one.
-	partnerWait = 2 * time.Millisecond
-	// busyGap is the longest time between two pieces at which waiting pays. On a slower link, hashing costs little.
-	busyGap = 20 * time.Millisecond
-	// minPieces is the size of the smallest blob for which the saved work outweighs the wait.
-	minPieces = 16
-	// maxRun limits the bytes of one call to blocksOfTwo, which the Go scheduler cannot interrupt.
-	maxRun = 64 << 10
-)
+// maxRun limits the bytes of one call to blocksOfTwo, which the Go scheduler cannot interrupt.
+const maxRun = 64 << 10
 
-// A Checker checks pieces, two at once when they arrive together. Each SHA instruction of x86 waits for the result of the one before,
-// so a second piece fills the gaps at nearly no cost. A Checker may be shared by goroutines.
-type Checker struct {
-	offers   chan *check
-	previous atomic.Int64 // when the last piece came, in nanoseconds of Unix time
+// An Unchecked holds the arguments of List.Check.
+type Unchecked struct {
+	List  *List
+	Index int
+	Parts [][]byte
 }
 
-// NewChecker returns a Checker.
-func NewChecker() *Checker { return &Checker{offers: make(chan *check)} }
-
-// A check is a piece that waits for its result.
-type check struct {
-	lane
-	want    []byte // the midstate after the piece
-	matches chan bool
-}
-
-// Check is List.Check. While pieces arrive fast, it waits up to 2 ms for another piece, which may be of any blob.
-func (c *Checker) Check(l *List, i int, parts ...[]byte) error {
-	now := time.Now().UnixNano()
-	isBusy := time.Duration(now-c.previous.Swap(now)) < busyGap
-	if !isBusy || !isPairable(l, i, parts) {
-		return l.Check(i, parts...)
-	}
-	start, end := l.ends(i)
-	mine := &check{lane: newLane(start, parts), want: end, matches: make(chan bool, 1)}
-	timeout := time.NewTimer(partnerWait)
-	defer timeout.Stop()
-	select {
-	case c.offers <- mine:
-	case other := <-c.offers:
-		hashTwo(&mine.lane, &other.lane)
-		other.matches <- bytes.Equal(other.midstate(), other.want)
-		mine.matches <- bytes.Equal(mine.midstate(), mine.want)
-	case <-timeout.C:
-		return l.Check(i, parts...)
-	}
-	if !<-mine.matches {
-		return &oci.MismatchError{Digest: l.Digest(), Piece: i}
-	}
-	return nil
-}
-
-// isPairable reports whether the parts are a full piece between two SHA-256 midstates. A client waits for the first piece, and the
-// last one needs padding.
-func isPairable(l *List, i int, parts [][]byte) bool {
-	if !canPair || l.alg.stateSize != sha256.Size || l.Count() < minPieces {
+// CanPair reports whether CheckTwo takes u. That needs the SHA extensions of x86, and a full piece between two SHA-256 midstates.
+func (u Unchecked) CanPair() bool {
+	if !canPair || u.List.alg.stateSize != sha256.Size {
 		return false
 	}
-	if i == 0 || i == l.Count()-1 {
+	if u.Index == 0 || u.Index == u.List.Count()-1 {
 		return false
 	}
 	var n int64
-	for _, part := range parts {
+	for _, part := range u.Parts {
 		n += int64(len(part))
 	}
-	return n == l.PieceSize() && n%sha256.BlockSize == 0
+	return n == u.List.PieceSize() && n%sha256.BlockSize == 0
+}
+
+// CheckTwo is List.Check for two pieces, in little more than the time of one. Each SHA instruction waits for the result of the one
+// before, and the second piece fills the gaps. It panics unless CanPair is true for both.
+func CheckTwo(a, b Unchecked) (errA, errB error) {
+	if !a.CanPair() || !b.CanPair() {
+		panic("piece: these pieces cannot be paired")
+	}
+	startA, endA := a.List.ends(a.Index)
+	startB, endB := b.List.ends(b.Index)
+	laneA, laneB := newLane(startA, a.Parts), newLane(startB, b.Parts)
+	hashTwo(&laneA, &laneB)
+	return a.compare(laneA.midstate(), endA), b.compare(laneB.midstate(), endB)
+}
+
+func (u Unchecked) compare(got, want []byte) error {
+	if !bytes.Equal(got, want) {
+		return &oci.MismatchError{Digest: u.List.Digest(), Piece: u.Index}
+	}
+	return nil
 }
 
 // A laneState is a SHA-256 chaining value, with its words in laneOrder.

@@ -3,13 +3,9 @@ package piece
 import (
 	"bytes"
 	"crypto/sha256"
-	"errors"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"testing"
-	"testing/synctest"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -60,51 +56,6 @@ func FuzzTwoLanesHashAsTheStandardLibraryDoes(f *testing.F) {
 			t.Errorf("midstates %x and %x; want %x and %x", laneA.midstate(), laneB.midstate(), wantA, wantB)
 		}
 	})
-}
-
-func TestEachPieceOfAPairGetsItsOwnResultWithoutWaiting(t *testing.T) {
-	needPairs(t)
-	data := noise(1, minPieces*MinSize)
-	pieces := slices.Collect(slices.Chunk(data, MinSize))
-	list := Issue(oci.FromBytes(oci.SHA256, data), int64(len(data)), MinSize, "a")
-	hasher := NewHasher(list)
-	for _, p := range pieces {
-		if err := hasher.Piece(p); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for wrong := range 3 { // 0 for none
-		synctest.Test(t, func(t *testing.T) {
-			c, start := NewChecker(), time.Now()
-			if err := c.Check(list, 0, pieces[0]); err != nil {
-				t.Fatal(err)
-			}
-			var group sync.WaitGroup
-			for i := 1; i <= 2; i++ {
-				p := bytes.Clone(pieces[i])
-				if i == wrong {
-					p[MinSize-1]++
-				}
-				group.Go(func() {
-					err := c.Check(list, i, p[:100], p[100:])
-					if _, got := errors.AsType[*oci.MismatchError](err); got != (i == wrong) {
-						t.Errorf("Check of piece %d while piece %d is wrong = %v", i, wrong, err)
-					}
-				})
-				synctest.Wait()
-			}
-			group.Wait()
-			if waited := time.Since(start); waited > 0 {
-				t.Errorf("two pieces waited %v; want them paired at once", waited)
-			}
-			if err := c.Check(list, 1, pieces[1], []byte{0}); err == nil {
-				t.Error("Check of a piece with one more byte = nil")
-			}
-			if err := c.Check(list, 1, pieces[2]); err == nil {
-				t.Error("Check of a wrong piece without a partner = nil")
-			}
-		})
-	}
 }
 
 func BenchmarkHashTwo(b *testing.B) {
