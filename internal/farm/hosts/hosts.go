@@ -20,6 +20,7 @@ import (
 	"slices"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -36,6 +37,8 @@ const (
 	checkInterval = 5 * time.Second
 	// checkIntervalPerHost replaces checkInterval in a large farm, so that the comparisons take the same share of a core at any size.
 	checkIntervalPerHost = 10 * time.Millisecond
+	// writesAtOnce lets Raft store many hosts with one sync of the disk, when a large farm starts.
+	writesAtOnce = 32
 	// verdictTimeout is how long Remove waits for gossip to give up a host that does not answer.
 	verdictTimeout = time.Minute
 )
@@ -138,27 +141,34 @@ func (k *Keeper) update(ctx context.Context) error {
 			k.parts.Gossip.Remove(m.ID)
 		}
 	}
+	writes, ctx := errgroup.WithContext(ctx)
+	writes.SetLimit(writesAtOnce)
 	for id, h := range hosts {
-		if proto.Equal(h, stored[id]) {
-			continue
-		}
-		value, err := proto.Marshal(h)
-		if err != nil {
-			return err
-		}
-		if err := k.parts.Settings.Write(ctx, settingPrefix+id, value); err != nil {
-			return err
+		if !proto.Equal(h, stored[id]) && ctx.Err() == nil {
+			writes.Go(func() error { return k.store(ctx, h) })
 		}
 	}
 	for id, h := range stored {
-		if hosts[id] != nil {
-			continue
+		if hosts[id] == nil && ctx.Err() == nil {
+			writes.Go(func() error { return k.forget(ctx, h) })
 		}
-		if err := k.parts.Settings.Write(ctx, settingPrefix+id, nil); err != nil {
-			return err
-		}
-		k.log.LogAttrs(ctx, slog.LevelInfo, "host forgotten", slog.String("name", h.Name), slog.String("member", id))
 	}
+	return writes.Wait()
+}
+
+func (k *Keeper) store(ctx context.Context, h *hostspb.Host) error {
+	value, err := proto.Marshal(h)
+	if err != nil {
+		return err
+	}
+	return k.parts.Settings.Write(ctx, settingPrefix+h.Id, value)
+}
+
+func (k *Keeper) forget(ctx context.Context, h *hostspb.Host) error {
+	if err := k.parts.Settings.Write(ctx, settingPrefix+h.Id, nil); err != nil {
+		return err
+	}
+	k.log.LogAttrs(ctx, slog.LevelInfo, "host forgotten", slog.String("name", h.Name), slog.String("member", h.Id))
 	return nil
 }
 
