@@ -2013,6 +2013,11 @@ paths:
         required: false
         schema:
           type: string
+      - in: query
+        name: brief
+        required: false
+        schema:
+          type: boolean
       responses:
         '200':
           content:

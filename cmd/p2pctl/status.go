@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -19,8 +18,8 @@ import (
 const (
 	// watchEvery is the pause between two queries of status --watch. watchPerMember replaces it in a large farm.
 	watchEvery, watchPerMember = 2 * time.Second, 2 * time.Millisecond
-	// Of a farm with more than maxListedHosts, status shows worstHosts rows, and warningsPerKind warnings of each kind.
-	maxListedHosts, worstHosts, warningsPerKind = 50, 20, 3
+	// Of a farm with more than adminapi.BriefMembers, status shows worstHosts rows, and warningsPerKind warnings of each kind.
+	worstHosts, warningsPerKind = 20, 3
 )
 
 func newStatus(a *app) *cobra.Command {
@@ -50,7 +49,7 @@ The exit code is 3 when there is a problem that an operator should solve.`,
 		Args:    cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			view := statusView{wide: wide, all: all, colour: useColour(a.stdout)}
-			s, err := a.client.Status(ctx, a.timeout)
+			s, err := a.farmStatus(ctx, view)
 			if err != nil {
 				return err
 			}
@@ -70,6 +69,14 @@ The exit code is 3 when there is a problem that an operator should solve.`,
 	cmd.Flags().BoolVar(&all, "all", false, "show every host and every warning of a large farm")
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status every 2 s, with rates, until interrupted")
 	return cmd
+}
+
+// farmStatus asks the node for the status, with all members only if the output has them.
+func (a *app) farmStatus(ctx context.Context, view statusView) (adminapi.FarmStatus, error) {
+	if view.all || a.output == "json" {
+		return a.client.Status(ctx, a.timeout)
+	}
+	return a.client.BriefStatus(ctx, a.timeout)
 }
 
 // watchStatus prints s, and then a new status with rates after each watchEvery, until ctx ends. It
@@ -92,8 +99,8 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(max(watchEvery, watchPerMember*time.Duration(len(s.Members)))):
-			s, failure = a.client.Status(ctx, a.timeout)
+		case <-time.After(max(watchEvery, watchPerMember*time.Duration(s.Totals.Members))):
+			s, failure = a.farmStatus(ctx, view)
 		}
 	}
 	return nil
@@ -118,14 +125,15 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 		line("", false)
 	}
 	members, warnings := s.Members, s.Warnings
-	if !v.all && len(members) > maxListedHosts {
-		members, warnings = worstMembers(s), foldWarnings(warnings)
+	isBrief := !v.all && s.Totals.Members > adminapi.BriefMembers
+	if isBrief {
+		members, warnings = s.Worst(worstHosts), foldWarnings(warnings)
 	} else {
 		members = slices.SortedFunc(slices.Values(members), compareMembers)
 	}
 	out.WriteString(v.memberTable(s, members, shows(adminapi.WarnRing)).String())
-	if hidden := len(s.Members) - len(members); hidden > 0 {
-		line(fmt.Sprintf("and %d more hosts; --all shows them", hidden), false)
+	if isBrief {
+		line(fmt.Sprintf("and %d more hosts; --all shows them", s.Totals.Members-len(members)), false)
 	}
 	line("", false)
 	out.WriteString(pinLines(s.Pins))
@@ -160,17 +168,6 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 }
 
 func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
-
-// worstMembers returns worstHosts members: first those with a warning, the most urgent first, and then the servers.
-func worstMembers(s adminapi.FarmStatus) []adminapi.MemberStatus {
-	urgency := map[string]int{}
-	for i, w := range s.Warnings {
-		urgency[w.Member] = max(urgency[w.Member], len(s.Warnings)-i)
-	}
-	return slices.SortedFunc(slices.Values(s.Members), func(a, b adminapi.MemberStatus) int {
-		return cmp.Or(cmp.Compare(urgency[b.ID], urgency[a.ID]), compareMembers(a, b))
-	})[:worstHosts]
-}
 
 // foldWarnings keeps warningsPerKind warnings about hosts of each kind, and adds one that counts the others. The warnings of a kind
 // follow each other.

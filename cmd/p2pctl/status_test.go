@@ -66,7 +66,7 @@ func (fileNode) Pins(context.Context, bool) ([]imageapi.Pin, int) { return nil, 
 func (fileNode) Pulls(context.Context, string, pulls.Query) ([]pulls.Pull, error) { return nil, nil }
 
 func TestTheStatusOfALargeFarmFitsOnAScreen(t *testing.T) {
-	var s adminapi.FarmStatus
+	s := adminapi.FarmStatus{Totals: adminapi.Totals{Members: 1000}}
 	for i := range 1000 {
 		id := fmt.Sprintf("host-%03d", i)
 		s.Members = append(s.Members, adminapi.MemberStatus{Member: member.Member{ID: id}, Node: &adminapi.NodeStatus{}})

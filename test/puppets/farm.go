@@ -135,7 +135,7 @@ func (f *Farm) AddPuppets(ctx context.Context, n int, watcher *procfarm.Node) er
 
 // AskStatus asks a real node for the status of the whole farm, as p2pctl status does. It fails unless all members have answered.
 func (f *Farm) AskStatus(ctx context.Context, n *procfarm.Node) error {
-	s, err := n.Admin().Status(ctx, statusTimeout)
+	s, err := n.Admin().BriefStatus(ctx, statusTimeout)
 	if err != nil {
 		return err
 	}

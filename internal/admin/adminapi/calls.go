@@ -10,11 +10,19 @@ import (
 
 // Status returns the status of the whole farm. Members may take timeout to answer; 0 leaves the choice to the node.
 func (c *Client) Status(ctx context.Context, timeout time.Duration) (FarmStatus, error) {
-	path := statusPath
+	return c.status(ctx, url.Values{}, timeout)
+}
+
+// BriefStatus is Status with at most BriefMembers members; see FarmStatus.Worst. The totals and warnings cover all members.
+func (c *Client) BriefStatus(ctx context.Context, timeout time.Duration) (FarmStatus, error) {
+	return c.status(ctx, url.Values{"brief": {"true"}}, timeout)
+}
+
+func (c *Client) status(ctx context.Context, params url.Values, timeout time.Duration) (FarmStatus, error) {
 	if timeout > 0 {
-		path += "?timeout=" + timeout.String()
+		params.Set("timeout", timeout.String())
 	}
-	return get[FarmStatus](ctx, c, path, timeout)
+	return get[FarmStatus](ctx, c, statusPath+"?"+params.Encode(), timeout)
 }
 
 // Node returns the status of the node.

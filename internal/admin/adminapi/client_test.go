@@ -3,6 +3,7 @@ package adminapi_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -152,4 +153,17 @@ func TestNewClientRejectsInvalidAddresses(t *testing.T) {
 			t.Errorf("NewClient(%q) = %v; want an error", address, c.Address())
 		}
 	}
+}
+
+func TestABriefStatusHasTheWorstMembersAndTheTotalsOfAll(t *testing.T) {
+	var members []testMember
+	for i := range 200 {
+		members = append(members, testMember{id: fmt.Sprintf("m%03d", i)})
+	}
+	members[199].node.Alarms = []string{"broken"}
+	s, err := socketClient(t, newFarm(members...)).BriefStatus(t.Context(), 25*time.Second)
+	if err != nil || len(s.Members) != adminapi.BriefMembers || s.Totals.Answered != 200 {
+		t.Fatalf("BriefStatus() has %d members and %d answers, %v; want 50 and 200", len(s.Members), s.Totals.Answered, err)
+	}
+	byID(t, &s, "m199")
 }

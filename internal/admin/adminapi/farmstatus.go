@@ -1,7 +1,9 @@
 package adminapi
 
 import (
+	"cmp"
 	"iter"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -33,6 +35,21 @@ type FarmStatus struct {
 	HiddenPins int                `json:"hidden_pins"`
 
 	missing MissingHosts
+}
+
+// BriefMembers is the largest number of members in a brief status.
+const BriefMembers = 50
+
+// Worst returns up to n members: first those with a warning, the most urgent first, and then the servers.
+func (s *FarmStatus) Worst(n int) []MemberStatus {
+	urgency := map[string]int{}
+	for i, w := range s.Warnings {
+		urgency[w.Member] = max(urgency[w.Member], len(s.Warnings)-i)
+	}
+	sorted := slices.SortedStableFunc(slices.Values(s.Members), func(a, b MemberStatus) int {
+		return cmp.Or(cmp.Compare(urgency[b.ID], urgency[a.ID]), cmp.Compare(b.Role(), a.Role()), cmp.Compare(a.Label(), b.Label()))
+	})
+	return sorted[:min(n, len(sorted))]
 }
 
 // MemberStatus is a member with the status that it returned.

@@ -31,7 +31,7 @@ var operations = []struct {
 	{"GET /readyz", "Whether the node has joined its farm", nil, health{}},
 	{"GET /metrics", "Prometheus metrics of this node", nil, "text/plain"},
 	{"GET /v1/events?images=true&image=NAME", "The events status (FarmStatus), images (imageapi.Listing) and swarm (imageapi.Swarm)", nil, "text/event-stream"},
-	{"GET /v1/status?timeout=2s", "The status of all members", nil, FarmStatus{}},
+	{"GET /v1/status?timeout=2s&brief=false", "The status of all members", nil, FarmStatus{}},
 	{"GET /v1/pulls?id=ID&image=NAME&node=ID", "The last pulls of a host", nil, PullList{}},
 	{"GET /v1/doctor", "Test the connections to all members and upstreams", nil, Probes{}},
 	{"GET /v1/node", "The status of this node", nil, nodeDocument{}},

@@ -7,6 +7,8 @@ import (
 	"net/http"
 	"net/http/pprof"
 	"runtime"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/version"
@@ -101,6 +103,10 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+	brief, err := boolParam(r, "brief")
+	if err != nil {
+		return err
+	}
 	operator, err := h.mayKnowPrivateNames(w, r)
 	if err != nil {
 		return err
@@ -116,6 +122,10 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	s, err := QueryFarm(r.Context(), h.node, timeout)
 	if err != nil {
 		return err
+	}
+	if brief {
+		s.Members = s.Worst(BriefMembers)
+		slices.SortFunc(s.Members, func(a, b MemberStatus) int { return strings.Compare(a.ID, b.ID) })
 	}
 	if operator {
 		s.Pins, s.HiddenPins = h.node.Pins(r.Context(), true)
