@@ -123,9 +123,10 @@ func (x *exchange) stopPushes(n *neighbour) {
 	x.notify()
 }
 
-// noteImpaired moves the pieces of neighbours that have become impaired to standby. The caller holds mu.
+// noteImpaired makes a source read from the upstream the pieces of neighbours that have become impaired. Other nodes keep their
+// requests: they have no better source yet, and would only start them again. The caller holds mu.
 func (x *exchange) noteImpaired(now time.Duration) {
-	if now-x.neighbours.checked < ownerCheck {
+	if !x.role.source || now-x.neighbours.checked < ownerCheck {
 		return
 	}
 	x.neighbours.checked = now
