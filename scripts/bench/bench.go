@@ -273,16 +273,6 @@ func stored(ctx context.Context, n *procfarm.Node, bytes int64) error {
 	})
 }
 
-// allStored waits until each node has stored at least the given number of bytes. It waits up to storeTime for each node, then fails.
-func (f *farm) allStored(ctx context.Context, bytes int64) error {
-	for _, n := range f.Nodes {
-		if err := stored(ctx, n, bytes); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // gibs converts bytes to GiB.
 func gibs(bytes int64) float64 { return float64(bytes) / gib }
 

@@ -72,7 +72,6 @@ type coldPull struct {
 	first    time.Duration
 	took     time.Duration
 	upstream float64 // bytes from the upstream ÷ the blob's
-	plain    float64 // CPU-s per GiB of writing to a file just before
 }
 
 func (b *bench) pullCold(ctx context.Context, c *cache, h *hub.Hub, blob images.Blob, clients int) (p coldPull, err error) {

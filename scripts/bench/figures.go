@@ -40,10 +40,6 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 10 * runs }, measure: measureTransfer,
 		},
 		{
-			name: "transfer-tls", about: "a blob from one node to another over TLS, against HTTPS with http.ServeContent",
-			seconds: func(_, pairs int) int { return 15 + 12*pairs }, measure: measureTransferTLS,
-		},
-		{
 			name: "farm-4", about: "4 nodes take a blob that one other node holds, each serving it to a client",
 			seconds: func(runs, _ int) int { return 10 + 32*runs }, measure: withSpeedRun(measureFarm(4)),
 		},
@@ -66,10 +62,6 @@ func figures() []figure {
 		{
 			name: "manifest-load", about: "manifest GETs over 64 connections, against a static handler",
 			seconds: func(_, pairs int) int { return 5 + 10*pairs }, measure: measureManifestLoad,
-		},
-		{
-			name: "tag", about: "HEAD of a tag whose tag_ttl is over, in a farm of 3",
-			seconds: func(_, pairs int) int { return 10 + 10*pairs }, measure: measureTag,
 		},
 		{
 			name: "memory", about: "memory of a node that 8 clients pull cold blobs through",

@@ -23,7 +23,6 @@ type options struct {
 	quick   bool
 	dir     string // for data; the bench makes a folder of its own in it
 	json    string // file for the results
-	before  string // path of an earlier p2pd to compare with; empty: none
 	profile string // folder for CPU profiles of the nodes; empty: none
 	keep    bool
 	limit   time.Duration
@@ -43,7 +42,6 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.BoolVar(&o.quick, "quick", false, "one run, with an eighth of the bytes: to try, not to quote")
 	set.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for data, about 30 GiB")
 	set.StringVar(&o.json, "json", "", "write the results to this `file` as JSON")
-	set.StringVar(&o.before, "before", "", "compare with this earlier p2pd `program`; only the figure tag does")
 	set.StringVar(&o.profile, "profile", "", "write CPU profiles of the nodes to this `folder`; they cost a few percent")
 	set.BoolVar(&o.keep, "keep", false, "leave data and logs behind")
 	set.DurationVar(&o.limit, "limit", time.Hour, "give up after this `time`")

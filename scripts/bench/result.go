@@ -16,11 +16,9 @@ import (
 type goal struct {
 	Op    string  `json:"op"` // "<", "<=", ">", ">=" or "="
 	Value float64 `json:"value"`
-	Aim   float64 `json:"aim,omitempty"` // better than asked for; 0: none
 }
 
 func atMost(v float64) *goal           { return &goal{Op: "<=", Value: v} }
-func atMostAim(v, aim float64) *goal   { return &goal{Op: "<=", Value: v, Aim: aim} }
 func below(v float64) *goal            { return &goal{Op: "<", Value: v} }
 func atLeast(v float64) *goal          { return &goal{Op: ">=", Value: v} }
 func above(v float64) *goal            { return &goal{Op: ">", Value: v} }
@@ -45,11 +43,7 @@ func (g *goal) String() string {
 	if g == nil {
 		return ""
 	}
-	text := g.Op + " " + number(g.Value)
-	if g.Aim != 0 {
-		text += ", aim " + number(g.Aim)
-	}
-	return text
+	return g.Op + " " + number(g.Value)
 }
 
 // A line is one metric of a figure and one row of the result table. It holds all samples and their median, minimum and maximum.
