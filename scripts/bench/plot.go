@@ -28,7 +28,7 @@ func plots() []plot {
 
 // The layout of a plot, in pixels.
 const (
-	plotWidth = 900
+	plotWidth = 960
 	barsLeft  = 470
 	barsWidth = 320
 	rowHeight = 20
