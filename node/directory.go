@@ -30,6 +30,10 @@ type directory struct {
 
 	updating sync.Mutex // one update at a time; the first one of a large farm takes seconds
 	builder  *ring.Builder
+
+	othersMu      sync.Mutex
+	others        []member.Member
+	othersVersion uint64 // of gossip
 }
 
 // newDirectory returns a directory with the ring of the members that g knows now.
@@ -122,9 +126,15 @@ func (d *directory) Lookup(id string) (member.Member, bool) {
 	return m, true
 }
 
-// Others returns the live members other than this node whose peer address is known.
+// Others returns the live members other than this node whose peer address is known. Pulls call it, so all callers share one
+// slice until the members change. They must not modify it.
 func (d *directory) Others() []member.Member {
-	return d.findOthers(func(*member.Member) bool { return true })
+	d.othersMu.Lock()
+	defer d.othersMu.Unlock()
+	if version := d.gossip.Version(); version != d.othersVersion {
+		d.others, d.othersVersion = d.findOthers(func(*member.Member) bool { return true }), version
+	}
+	return d.others
 }
 
 // findOthers returns those of Others for which keep returns true. It copies no other member.

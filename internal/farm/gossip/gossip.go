@@ -42,6 +42,7 @@ type Gossip struct {
 	joined      chan struct{}
 	joinedOnce  sync.Once
 	searched    atomic.Bool
+	version     atomic.Uint64
 	changes     chan struct{} // the table has changed; runTimers passes that on to changed
 	changed     chan struct{}
 	selfChanged chan struct{}
@@ -169,6 +170,9 @@ func (g *Gossip) HasSearched() bool { return g.searched.Load() }
 // Changed returns a channel that receives a value after the members or the ring's members have changed. Several
 // changes within a short time give one value. Only one goroutine may receive from it.
 func (g *Gossip) Changed() <-chan struct{} { return g.changed }
+
+// Version returns a number that grows with each change of the members, without the delay of Changed.
+func (g *Gossip) Version() uint64 { return g.version.Load() }
 
 // Members returns all members, sorted by ID. It includes this node, and members that left or went away less than
 // HoldDown ago.
@@ -305,7 +309,10 @@ func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
 }
 
 // noteChange makes Changed receive a value soon. It does not block.
-func (g *Gossip) noteChange() { signal(g.changes) }
+func (g *Gossip) noteChange() {
+	g.version.Add(1)
+	signal(g.changes)
+}
 
 // signal sends a value unless the channel's buffer is full.
 func signal(c chan<- struct{}) {
