@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -26,15 +27,22 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
-// newNetwork returns the connections of a puppet. They are those of a real node, with its windows, timeouts and backoff.
-func (p *puppet) newNetwork() (*peers.Network, error) {
-	dialer := &net.Dialer{LocalAddr: &net.TCPAddr{IP: p.ip.AsSlice()}, Control: peers.SocketOptions}
+// newNetwork returns the connections of all puppets. They are those of a real node, with its windows, timeouts and backoff. One
+// Network shares its buffers among the puppets, so its addresses begin with the caller: "127.100.0.1/127.0.0.1:5947".
+func (c *Crowd) newNetwork() (*peers.Network, error) {
 	cfg := peers.Default()
-	cfg.Self = p.Member
+	cfg.Self = member.Member{ID: "puppets", PeerAddr: "all"}
 	cfg.Dial = func(ctx context.Context, address string) (net.Conn, error) {
-		return dialer.DialContext(ctx, "tcp", address)
+		from, to, _ := strings.Cut(address, "/")
+		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}, Control: peers.SocketOptions}
+		return dialer.DialContext(ctx, "tcp", to)
 	}
-	return peers.New(cfg, peers.Options{Secure: handshaker(func(net.Addr) *puppet { return p })}, slog.New(slog.DiscardHandler))
+	return peers.New(cfg, peers.Options{Secure: handshaker(c.at)}, slog.New(slog.DiscardHandler))
+}
+
+// conn returns the connection from a puppet to a peer address.
+func (p *puppet) conn(address string) (*peers.Conn, error) {
+	return p.network.Conn(p.ip.String() + "/" + address)
 }
 
 // A handshaker implements peers.Secure with the certificate of the puppet at a local address. It believes the other side's.
@@ -67,13 +75,7 @@ func (h handshaker) handshake(ctx context.Context, raw net.Conn, side func(net.C
 }
 
 // newServer returns the gRPC server that answers for all puppets.
-func (c *Crowd) newServer() (*grpc.Server, error) {
-	cfg := peers.Default()
-	cfg.Self = member.Member{ID: "puppets", PeerAddr: "all"}
-	network, err := peers.New(cfg, peers.Options{Secure: handshaker(c.at)}, slog.New(slog.DiscardHandler))
-	if err != nil {
-		return nil, err
-	}
+func (c *Crowd) newServer() *grpc.Server {
 	unary := func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		c.calls.Add(1)
 		return handle(ctx, request)
@@ -82,11 +84,11 @@ func (c *Crowd) newServer() (*grpc.Server, error) {
 		c.calls.Add(1)
 		return handle(service, s)
 	}
-	s := grpc.NewServer(append(network.ServerOptions(), grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream))...)
+	s := grpc.NewServer(append(c.network.ServerOptions(), grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream))...)
 	peerspb.RegisterPeersServer(s, peersService{c: c})
 	trackerpb.RegisterTrackerServer(s, trackerService{})
 	transferpb.RegisterTransferServer(s, transferService{c: c})
-	return s, nil
+	return s
 }
 
 // callee returns the puppet that a call is for.
@@ -171,14 +173,6 @@ func (c *Crowd) VisitLeader(ctx context.Context, leader adminapi.NodeStatus) err
 		}
 	}
 	return nil
-}
-
-func (p *puppet) conn(address string) (*peers.Conn, error) {
-	network, err := p.network()
-	if err != nil {
-		return nil, err
-	}
-	return network.Conn(address)
 }
 
 // A trackerService answers as a node with an empty cache and the caller's ring.

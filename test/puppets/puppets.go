@@ -37,6 +37,7 @@ type Crowd struct {
 	ca      *ecdsa.PrivateKey
 	tokenID string
 	gossip  *gossiper
+	network *peers.Network
 	server  *grpc.Server
 	port    uint16 // of the peer listener
 	stop    context.CancelFunc
@@ -55,7 +56,7 @@ type puppet struct {
 	member.Member
 	ip          netip.Addr
 	certificate tls.Certificate
-	network     func() (*peers.Network, error) // its outgoing connections
+	network     *peers.Network
 }
 
 // Start creates n puppets for the farm of a server token. No real node knows them before Join. The caller closes the Crowd.
@@ -67,12 +68,13 @@ func Start(ctx context.Context, server token.Token, n int) (*Crowd, error) {
 		return nil, err
 	}
 	c.port = portOf(listener.Addr())
-	if c.server, err = c.newServer(); err == nil {
+	if c.network, err = c.newNetwork(); err == nil {
 		c.gossip, err = newGossiper(ctx, secret.GossipKey())
 	}
 	if err != nil {
 		return nil, errors.Join(err, listener.Close())
 	}
+	c.server = c.newServer()
 	ctx, c.stop = context.WithCancel(ctx)
 	c.work.Go(func() { _ = c.server.Serve(peers.Listener(listener)) }) // until Close
 	c.work.Go(func() { c.gossip.run(ctx) })
@@ -90,11 +92,7 @@ func (c *Crowd) Close() {
 	c.stop()
 	c.server.Stop()
 	c.work.Wait()
-	for _, p := range c.all() {
-		if network, err := p.network(); err == nil {
-			network.Close()
-		}
-	}
+	c.network.Close()
 }
 
 // Join makes the puppets members of the farm of the real node at a gossip address. The other real nodes learn of them from Join
@@ -154,7 +152,7 @@ func (c *Crowd) newPuppet() (*puppet, error) {
 		ID: id, Name: fmt.Sprintf("puppet-%d.example.com", i), BootID: rand.Text(), Token: c.tokenID,
 		PeerAddr: netip.AddrPortFrom(p.ip, c.port).String(),
 	}
-	p.network = sync.OnceValues(p.newNetwork)
+	p.network = c.network
 	c.puppets, c.byID[id] = append(c.puppets, p), p
 	return p, c.gossip.add(p)
 }

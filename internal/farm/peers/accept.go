@@ -63,7 +63,7 @@ func (s serverCredentials) tlsHandshake(raw net.Conn) (net.Conn, credentials.Aut
 	case err != nil && !sentBytes && errors.Is(err, io.EOF):
 		return nil, nil, io.EOF // a port check: it is not logged
 	case err == nil && protocol == ProtocolCalls:
-		return c, connInfo{AuthInfo: tlsInfo{}, open: c.open, peer: c.peer}, nil
+		return c, connInfo{AuthInfo: tlsInfo{}, open: c.open, peer: c.peer, use: s.n.idle.watch(c.open, raw)}, nil
 	case err == nil && protocol == ProtocolStream && !c.peer.Server:
 		err = errStreamWithAgent
 	case err == nil && protocol == ProtocolStream && s.n.opts.Streams != nil:
@@ -97,6 +97,7 @@ type connInfo struct {
 	credentials.AuthInfo
 	open context.Context //nolint:containedctx // it lives as long as the connection
 	peer peerid.Peer     // empty without TLS
+	use  *connUse        // only of an incoming connection with TLS
 }
 
 // PeerID implements peerid.Holder.

@@ -44,6 +44,7 @@ type Network struct {
 	forwarderSeed maphash.Seed // see branches
 
 	lost        *recent.Set[string] // ids of nodes that did not answer a probe
+	idle        idleConns
 	lostCount   atomic.Int64
 	received    atomic.Int64 // bytes
 	refusals    refusalLog   // incoming connections that were refused
@@ -64,7 +65,8 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 		cfg.Dial = func(ctx context.Context, address string) (net.Conn, error) { return d.DialContext(ctx, "tcp", address) }
 	}
 	n := &Network{
-		cfg: cfg, opts: opts, log: log, Upload: NewLimiter(cfg.Upload), Download: NewLimiter(cfg.Download),
+		idle: idleConns{limit: maxIdleConns},
+		cfg:  cfg, opts: opts, log: log, Upload: NewLimiter(cfg.Upload), Download: NewLimiter(cfg.Download),
 		forwarderSeed: maphash.MakeSeed(), lost: recent.NewSet[string](cfg.LostFor), conns: make(map[string]*Conn),
 	}
 	if opts.Secure != nil {

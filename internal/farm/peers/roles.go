@@ -121,7 +121,7 @@ func authorize(ctx context.Context, call string) error {
 	return status.Errorf(codes.PermissionDenied, "only servers may call %s", call)
 }
 
-// checkCallers returns the interceptors that apply Rule.FromServer. Without TLS every node is a server.
+// checkCallers returns the interceptors that apply Rule.FromServer and note which connections are in use. Without TLS every node is a server.
 func (n *Network) checkCallers() []grpc.ServerOption {
 	if n.dialer == nil {
 		return nil
@@ -130,12 +130,14 @@ func (n *Network) checkCallers() []grpc.ServerOption {
 		if err := authorize(ctx, info.FullMethod); err != nil {
 			return nil, err
 		}
+		defer n.idle.beginCall(ctx)()
 		return handle(ctx, request)
 	}
 	stream := func(service any, s grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 		if err := authorize(s.Context(), info.FullMethod); err != nil {
 			return err
 		}
+		defer n.idle.beginCall(s.Context())()
 		return handle(service, s)
 	}
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}

@@ -1,0 +1,72 @@
+package peers
+
+import (
+	"container/list"
+	"context"
+	"io"
+	"sync"
+
+	"google.golang.org/grpc/peer"
+)
+
+// maxIdleConns limits the incoming connections without a call. Each takes about 40 KiB, and every host that pulls a blob leaves
+// one at the blob's owner.
+const maxIdleConns = 2048
+
+// idleConns closes the incoming connection that has been idle longest when there are too many. gRPC cannot end one connection
+// gracefully, so a call that is just on its way fails as after a restart of this node.
+type idleConns struct {
+	limit int
+
+	mu    sync.Mutex
+	conns list.List // of *connUse, idle longest first
+}
+
+// A connUse counts the calls on one connection. idleConns.mu guards it.
+type connUse struct {
+	conn  io.Closer
+	calls int
+	place *list.Element // nil while there are calls
+}
+
+// watch adds a new connection, until open ends.
+func (l *idleConns) watch(open context.Context, conn io.Closer) *connUse {
+	u := &connUse{conn: conn}
+	l.add(u, 0)
+	context.AfterFunc(open, func() { l.add(u, 1) }) // a closed connection is never idle again
+	return u
+}
+
+// beginCall marks the connection of an incoming call as in use until end is called.
+func (l *idleConns) beginCall(ctx context.Context) (end func()) {
+	caller, _ := peer.FromContext(ctx)
+	u := caller.AuthInfo.(connInfo).use
+	l.add(u, 1)
+	return func() { l.add(u, -1) }
+}
+
+func (l *idleConns) add(u *connUse, calls int) {
+	if surplus := l.update(u, calls); surplus != nil {
+		_ = surplus.Close()
+	}
+}
+
+// update changes the number of calls on a connection. It returns a connection that the caller must close, or nil.
+func (l *idleConns) update(u *connUse, calls int) io.Closer {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if u.place != nil {
+		l.conns.Remove(u.place)
+		u.place = nil
+	}
+	u.calls += calls
+	if u.calls == 0 {
+		u.place = l.conns.PushBack(u)
+	}
+	if l.conns.Len() <= l.limit {
+		return nil
+	}
+	oldest := l.conns.Remove(l.conns.Front()).(*connUse)
+	oldest.place = nil
+	return oldest.conn
+}
