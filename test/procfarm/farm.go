@@ -20,6 +20,7 @@ import (
 	"github.com/google/renameio/v2"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/test/process"
 )
 
@@ -222,7 +223,14 @@ func (f *Farm) Ended() error {
 // Settle waits until every node knows all others, and all have the same ring. It fails after 3 minutes, or when the process
 // of a node has ended.
 func (f *Farm) Settle(ctx context.Context) error {
-	if err := f.Await(ctx, f.settled); err != nil {
+	check := func(ctx context.Context) error {
+		// In a large farm, frequent questions would use up the first server's share of the processors.
+		if err := sleep.For(ctx, time.Duration(len(f.Nodes))*10*time.Millisecond); err != nil {
+			return err
+		}
+		return f.settled(ctx)
+	}
+	if err := f.Await(ctx, check); err != nil {
 		return fmt.Errorf("wait until %d nodes have one ring: %w", len(f.Nodes), err)
 	}
 	return nil
