@@ -226,7 +226,9 @@ func (n *Node) GossipAddress() string { return n.listen.gossip }
 
 // Get returns a page of the node's admin socket, such as /metrics or /debug/pprof/heap.
 func (n *Node) Get(ctx context.Context, path string) ([]byte, error) {
-	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return new(net.Dialer).DialContext(ctx, "unix", n.socket) }
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", n.socket)
+	}
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: dial}}
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost"+path, nil)
 	if err != nil {
