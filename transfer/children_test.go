@@ -8,7 +8,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
@@ -86,6 +88,43 @@ func TestATreeOutlivesItsRoot(t *testing.T) {
 		wait()
 		if got := f.up.sent.Load(); got > int64(len(data))+mib {
 			t.Errorf("the upstream sent %d bytes; want %d, and the piece that was lost with the owner", got, len(data))
+		}
+	})
+}
+
+func TestASuccessorDeepInTheTreeReadsForNodesWithoutEgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newTestFarm(t)
+		f.up.pace = 200 * time.Millisecond
+		for i := range swarm.MaxChildren {
+			f.noUpstream = append(f.noUpstream, fmt.Sprintf("n%02d", i))
+		}
+		ids := slices.Concat([]string{"root"}, f.noUpstream, []string{"successor"})
+		all := f.nodes(ids...)
+		var members []member.Member
+		for _, id := range ids {
+			members = append(members, member.Member{ID: id, Egress: !slices.Contains(f.noUpstream, id)})
+		}
+		view := ring.NewBuilder(64).Update(members)
+		for _, n := range all {
+			n.known.mu.Lock()
+			n.known.view = view
+			n.known.mu.Unlock()
+		}
+		time.Sleep(time.Minute) // until the partitions are settled
+		data, d := f.ownedBy(view, "root", 4*mib, "tree")
+		var waits []func()
+		for i := 1; i < len(all); i++ {
+			waits = append(waits, startPulls(t, all[i:i+1], d, data))
+			time.Sleep(5 * time.Millisecond)
+		}
+		time.Sleep(time.Second)
+		if parent := parentOf(all[len(all)-1], d); parent == "root" {
+			t.Fatal("the successor is registered with the root; want another parent")
+		}
+		all[0].stop()
+		for _, wait := range waits {
+			wait()
 		}
 	})
 }

@@ -176,7 +176,7 @@ func (c *ownerCall) receive(ctx context.Context) error {
 			return c.ended(ctx, err)
 		case id := <-c.s.route.leave:
 			if id == c.owner.ID {
-				return oci.FarmError("the node " + c.owner.Label() + " sends pieces that do not match")
+				return oci.FarmError("the node " + c.owner.Label() + " sends pieces that do not match, or waits for this node")
 			}
 		case <-silence.C:
 			if !c.isAlive(ctx) {

@@ -109,6 +109,8 @@ func (e *Engine) leaderFor(d oci.Digest, repo oci.Repository, q *transferpb.Regi
 		if serves || q.GetDelegated() {
 			return ""
 		}
+		// When the root is lost, this node can be its successor. Its parent then comes here, and the two must not wait for each other.
+		s.route.leaveOwner(asker.GetId())
 		if at == "" {
 			return e.tracker.Holder(d, asker.GetZone(), without) // this node is about to go there as well
 		}
