@@ -139,7 +139,7 @@ type message struct {
 // holders, claims and members.
 func (a *announcer) round(ctx context.Context) {
 	p := a.t.placement()
-	a.t.holders.prune(p)
+	a.t.holders.prune(p, a.t.parts.Members.Lookup)
 	a.t.claims.expire()
 	owners := p.view.Owners(p.gone...)
 	all := message{

@@ -45,7 +45,15 @@ type inventory struct {
 	whole map[oci.Digest]uint64    // and when, by holders.clock
 	parts map[oci.Digest]time.Time // and until when that counts
 	begun uint64                   // when its current full announcement began
+	boot  string                   // of the member at its last announcement
+	heard time.Time                // when this node last learned of a blob there
 	life  life                     // for which the inventory is complete; zero while it is not
+}
+
+// isOutdated reports whether m has restarted and has announced nothing since. In a large farm, a node with an empty cache is silent.
+// An announcement can arrive before gossip shows the restart, so the boot ID alone does not decide.
+func (i *inventory) isOutdated(m member.Member) bool {
+	return i.boot != m.BootID && m.Since.After(i.heard)
 }
 
 // A life is one run of a member together with the ring that it used.
@@ -105,6 +113,7 @@ func (h *holders) inventory(id string) *inventory {
 	i := h.byNode[id]
 	if i == nil {
 		i = &inventory{whole: make(map[oci.Digest]uint64), parts: make(map[oci.Digest]time.Time)}
+		i.heard = time.Now()
 		h.byNode[id] = i
 	}
 	return i
@@ -124,7 +133,7 @@ func (h *holders) put(d oci.Digest, id string) {
 		h.byDigest[d] = append(h.byDigest[d], id)
 	}
 	h.clock++
-	i.whole[d] = h.clock
+	i.whole[d], i.heard = h.clock, time.Now()
 	delete(i.parts, d)
 }
 
@@ -209,6 +218,7 @@ func (h *holders) announced(view *ring.View, a announcement) {
 	defer h.mu.Unlock()
 	h.noteRing(view)
 	i := h.inventory(a.node)
+	i.boot, i.heard = a.life.boot, time.Now()
 	if a.life != i.life {
 		i.life = life{}
 	}
@@ -240,9 +250,9 @@ func (h *holders) announced(view *ring.View, a announcement) {
 	}
 }
 
-// prune removes outdated records: those of members that have left the ring for good, expired parts, and blobs that other nodes
-// own now. It does its work at most once in pruneEvery.
-func (h *holders) prune(p placement) {
+// prune removes outdated records: those of members that have left the ring for good or have restarted, expired parts, and blobs
+// that other nodes own now. It does its work at most once in pruneEvery.
+func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool)) {
 	view := p.view
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -254,7 +264,9 @@ func (h *holders) prune(p placement) {
 	h.pruneAt = now.Add(pruneEvery)
 	for id, i := range h.byNode {
 		maps.DeleteFunc(i.parts, func(_ oci.Digest, until time.Time) bool { return now.After(until) })
-		if _, onRing := view.Member(id); onRing || !h.isGone(id) {
+		_, onRing := view.Member(id)
+		hasLeft := !onRing && h.isGone(id)
+		if m, _ := lookup(id); !hasLeft && !i.isOutdated(m) {
 			continue
 		}
 		for d := range i.whole {

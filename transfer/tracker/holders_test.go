@@ -235,7 +235,7 @@ func TestPartsAreKeptOnceAndForADay(t *testing.T) {
 		}
 		a.stop() // the announcer would look every half second for a day
 		time.Sleep(partFor + time.Minute)
-		a.holders.prune(a.placement())
+		a.holders.prune(a.placement(), a.parts.Members.Lookup)
 		if got := parts(); got != 0 {
 			t.Errorf("%d parts are kept after a day; want none", got)
 		}
@@ -408,6 +408,28 @@ func TestANodeThatIsCutOffFromALargeFarmProbesFewMembers(t *testing.T) {
 		}
 		if lost := len(alone.network.Lost()); lost > maxAsked+manyLost {
 			t.Errorf("%d members were probed; want at most %d", lost, maxAsked+manyLost)
+		}
+	})
+}
+
+func TestAHolderThatRestartsWithAnEmptyCacheNoLongerCounts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, all := largeFarm(t)
+		all = slices.Clone(all[:len(all)-1])
+		owner, wiped, last := all[0], all[5], all[6]
+		data, d := ownedBy(t, owner.known.View(), owner.id, "wiped")
+		wiped.keep(t, data)
+		last.keep(t, data)
+		time.Sleep(time.Minute)
+		wiped.stop()
+		all[5] = f.add(wiped.id)
+		all[5].known.self.BootID, all[5].known.self.Since = "second", time.Now()
+		for _, n := range all {
+			n.known.set(all, all...)
+		}
+		time.Sleep(5 * time.Minute)
+		if may := last.MayDrop(t.Context(), []oci.Digest{d}); len(may) > 0 {
+			t.Errorf("the last copy may be evicted; the owner's holders: %v", owner.Holders(d, nil, 9))
 		}
 	})
 }
