@@ -44,7 +44,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "zone", Flag: "zone", field: single(&n.Zone, "text", label(false)),
-			Help: "Location of the host, such as a rack or a data center. Nodes prefer peers in their own zone.",
+			Help: "Location of the host, such as a data center. A layer crosses into each zone once, and spreads there.",
 		},
 
 		{

@@ -102,8 +102,12 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 150 * runs }, measure: measureScale(tenThousand),
 		},
 		{
+			name: "start-32", about: "32 processes start at once and pull one image; then one more joins",
+			seconds: func(runs, _ int) int { return 60 * runs }, measure: measureMassStart(32),
+		},
+		{
 			name: "start-128", about: "128 processes start at once and pull one image; then one more joins",
-			seconds: func(runs, _ int) int { return 150 * runs }, measure: measureMassStart,
+			seconds: func(runs, _ int) int { return 150 * runs }, measure: measureMassStart(128),
 		},
 		{
 			name: "push", about: "pushing an image with a layer of 1 GiB to a farm of 3, against distribution v3",

@@ -15,25 +15,25 @@ import (
 )
 
 const (
-	massNodes, quickMassNodes = 128, 32
-	massServers               = 3
+	massServers = 3
 	// afterJoin is the time in which the work that a join causes on other nodes ends.
 	afterJoin = 10 * time.Second
 )
 
-// measureMassStart starts a farm of real processes at once, lets all of them pull one image, and adds one more node.
-func measureMassStart(ctx context.Context, b *bench, s *sheet) error {
-	nodes := massNodes
-	if b.quick {
-		nodes = quickMassNodes
-	}
-	s.note("%d p2pd processes with TLS on one machine, %d of them servers", nodes, massServers)
-	for range b.runs {
-		if err := b.massStartOnce(ctx, s, nodes); err != nil {
-			return err
+// measureMassStart starts a farm of that many real processes at once, lets all of them pull one image, and adds one more node.
+func measureMassStart(nodes int) func(context.Context, *bench, *sheet) error {
+	return func(ctx context.Context, b *bench, s *sheet) error {
+		if b.quick {
+			nodes /= 4
 		}
+		s.note("%d p2pd processes with TLS on one machine, %d of them servers", nodes, massServers)
+		for range b.runs {
+			if err := b.massStartOnce(ctx, s, nodes); err != nil {
+				return err
+			}
+		}
+		return nil
 	}
-	return nil
 }
 
 func (b *bench) massStartOnce(ctx context.Context, s *sheet, nodes int) (err error) {
