@@ -2,6 +2,8 @@
 # Installs the programs that the tests with real container engines need. Engines that are newer than this system's go to .cache/engines.
 # It also makes the Debian system in .cache/debian in which the package is tested. It uses apt-get and needs root. When everything is
 # there, it changes nothing. When something is still missing in the end, it prints the reason, and fails if CI is "true".
+#
+# With the name of a group (kube, ansible, docs or release), it installs only that group, into .cache/tools/GROUP/bin. This needs micromamba.
 set -eu
 
 # The Debian release that has Docker 26.
@@ -111,6 +113,32 @@ build_containerd() {
 	go build -C tools/containerd -trimpath -buildvcs=false -tags no_btrfs,no_devmapper,no_zfs -ldflags '-s -w' -o "$PWD/.cache/engines/containerd-2/" tool
 }
 
+# group_packages prints the conda-forge packages of a group.
+group_packages() {
+	case $1 in
+	kube) echo kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 kubernetes-helm=4.2.0 runc=1.4.1 cni-plugins=1.3.0 ;;
+	ansible) echo ansible-core=2.20.3 ansible-lint=26.3.0 ;;
+	docs) echo mkdocs-material=9.7.6 ;;
+	release) echo actionlint cosign=3.0.4 kubernetes-helm=4.2.0 ;;
+	*) return 1 ;;
+	esac
+}
+
+# install_group installs a group unless it has these packages already. The programs contain their path, so they cannot be moved into place.
+install_group() {
+	prefix=$(mkdir -p .cache/tools && cd .cache/tools && pwd -P)/$1
+	packages=$(group_packages "$1") || {
+		echo "setup-test-tools: unknown group $1: want kube, ansible, docs or release" >&2
+		exit 2
+	}
+	[ "$(cat "$prefix/installed" 2>/dev/null)" != "$packages" ] || return 0
+	command -v micromamba >/dev/null 2>&1 || fail "$packages" "there is no micromamba"
+	rm -rf "$prefix"
+	# shellcheck disable=SC2086 # one word for each package
+	micromamba create -q -y -p "$prefix" --override-channels -c conda-forge $packages >"$log" 2>&1 || fail "$packages" "$(tail -n 3 "$log")"
+	echo "$packages" >"$prefix/installed"
+}
+
 # fail says what is missing and why.
 fail() {
 	echo "setup-test-tools: missing: $1 ($2); tests that need it are skipped" >&2
@@ -124,6 +152,10 @@ cd "$(dirname "$0")/.."
 left=$(missing)
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
+if [ $# -gt 0 ]; then
+	install_group "$1"
+	exit
+fi
 if [ -n "$left" ]; then
 	if [ "$(id -u)" -ne 0 ]; then
 		fail "${left% }" "only root can install them"
