@@ -9,7 +9,6 @@ LDFLAGS := -X github.com/pullonce/pullonce/internal/version.release=$(VERSION)
 BUF      := $(GO) tool -modfile=tools/buf/go.mod buf
 GOFUMPT  := $(GO) tool -modfile=tools/gofumpt/go.mod gofumpt
 GOLANGCI := $(GO) tool -modfile=tools/golangci-lint/go.mod golangci-lint
-NFPM     := $(GO) tool -modfile=tools/nfpm/go.mod nfpm
 
 .PHONY: build
 build: ## build p2pd, p2pctl and p2psim into bin/
@@ -18,13 +17,19 @@ build: ## build p2pd, p2pctl and p2psim into bin/
 # A commit after v1.2.0 gets version 1.2.0+3.gabcdef, and a candidate before it 1.2.0~rc1. Without any tag, commits count from 0.
 PACKAGE_VERSION ?= $(shell { git describe --tags --dirty 2>/dev/null || echo v0-$$(git rev-list --count HEAD)-g$$(git rev-parse --short HEAD); } | \
 	sed -E 's/^v//; s/-(alpha|beta|rc)/~\1/; s/-/+/; s/-/./g')
-.PHONY: package
+RELEASE = SOURCE_DATE_EPOCH=$$(git log -1 --format=%ct 2>/dev/null || echo 0) $(GO) run ./scripts/release \
+	-version '$(VERSION)' -package-version '$(PACKAGE_VERSION)' -image '$(IMAGE)'
+
+.PHONY: package image release
 package: ## build a Debian package of p2pd and p2pctl into bin/
-	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl
-	@mkdir -p $(BIN)/completion
-	for shell in bash zsh fish; do $(BIN)/p2pctl completion $$shell >$(BIN)/completion/p2pctl.$$shell || exit 1; done
-	rm -rf $(BIN)/man && mkdir $(BIN)/man && $(BIN)/p2pctl man $(BIN)/man && cp packaging/p2pd.1 $(BIN)/man && gzip -9n $(BIN)/man/*
-	BIN=$(BIN) PACKAGE_VERSION='$(PACKAGE_VERSION)' PACKAGE_ARCH=$$($(GO) env GOARCH) $(NFPM) package --config packaging/nfpm.yaml --packager deb --target $(BIN)/
+	@$(RELEASE) -out $(BIN) deb
+
+image: ## build bin/pullonce-image.tar, for docker load or ctr import; IMAGE=name:tag
+	@$(RELEASE) -out $(BIN) image
+
+release: ## build all files of a release, for all platforms, into bin/release/
+	rm -rf $(BIN)/release
+	@$(RELEASE) -out $(BIN)/release all
 
 .PHONY: run
 run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its data in ./.p2pd

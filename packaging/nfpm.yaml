@@ -1,4 +1,4 @@
-# The Debian package; see "make package".
+# The .deb and the .rpm. scripts/release sets the variables.
 name: pullonce
 version: ${PACKAGE_VERSION}
 version_schema: none
@@ -13,25 +13,27 @@ description: |
   hosts share layers while they download them, so that an image crosses the
   internet once for all of them. p2pctl shows and changes the farm.
 depends:
-  - libc6 (>= 2.34)
   - ca-certificates
   - systemd
+umask: 0o022
+rpm: {buildhost: pullonce, summary: Peer-to-peer cache for container images}
 contents:
   - {src: "${BIN}/p2pd", dst: /usr/bin/p2pd, expand: true}
   - {src: "${BIN}/p2pctl", dst: /usr/bin/p2pctl, expand: true}
-  - {src: packaging/p2pd.yaml, dst: /etc/p2pd/p2pd.yaml, type: config, file_info: {mode: 0640}}
-  - {src: packaging/systemd/p2pd.service, dst: /lib/systemd/system/p2pd.service}
-  - {src: packaging/systemd/p2pd-ports.service, dst: /lib/systemd/system/p2pd-ports.service}
-  - {src: ../p2pd-ports.service, dst: /lib/systemd/system/sockets.target.wants/p2pd-ports.service, type: symlink}
+  - {src: packaging/p2pd.yaml, dst: /etc/p2pd/p2pd.yaml, type: config|noreplace, file_info: {mode: 0640}}
+  - {src: packaging/systemd/p2pd.service, dst: /usr/lib/systemd/system/p2pd.service}
+  - {src: packaging/systemd/p2pd-ports.service, dst: /usr/lib/systemd/system/p2pd-ports.service}
+  - {src: ../p2pd-ports.service, dst: /usr/lib/systemd/system/sockets.target.wants/p2pd-ports.service, type: symlink}
   - {src: packaging/systemd/sysusers.conf, dst: /usr/lib/sysusers.d/p2pd.conf}
   - {src: packaging/systemd/tmpfiles.conf, dst: /usr/lib/tmpfiles.d/p2pd.conf}
-  - {src: "${BIN}/completion/p2pctl.bash", dst: /usr/share/bash-completion/completions/p2pctl, expand: true}
-  - {src: "${BIN}/completion/p2pctl.zsh", dst: /usr/share/zsh/vendor-completions/_p2pctl, expand: true}
-  - {src: "${BIN}/completion/p2pctl.fish", dst: /usr/share/fish/vendor_completions.d/p2pctl.fish, expand: true}
-  - {src: "${BIN}/man/*.1.gz", dst: /usr/share/man/man1/, expand: true}
+  - {src: "${MANUALS}/completion/p2pctl.bash", dst: /usr/share/bash-completion/completions/p2pctl, expand: true}
+  - {src: "${MANUALS}/completion/p2pctl.zsh", dst: /usr/share/zsh/vendor-completions/_p2pctl, expand: true, packager: deb}
+  - {src: "${MANUALS}/completion/p2pctl.zsh", dst: /usr/share/zsh/site-functions/_p2pctl, expand: true, packager: rpm}
+  - {src: "${MANUALS}/completion/p2pctl.fish", dst: /usr/share/fish/vendor_completions.d/p2pctl.fish, expand: true}
+  - {src: "${MANUALS}/man/*.1.gz", dst: /usr/share/man/man1/, expand: true}
   - {src: "docs/*.md", dst: /usr/share/doc/pullonce/}
   - {src: LICENSE, dst: /usr/share/doc/pullonce/copyright}
 scripts:
-  postinstall: packaging/deb/postinst
-  preremove: packaging/deb/prerm
-  postremove: packaging/deb/postrm
+  postinstall: packaging/scripts/postinst
+  preremove: packaging/scripts/prerm
+  postremove: packaging/scripts/postrm

@@ -1,0 +1,53 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"regexp"
+
+	"go.yaml.in/yaml/v4"
+)
+
+const chartDir = "packaging/helm/pullonce"
+
+// A chart holds the versions in Chart.yaml. AppVersion is the tag of the image that the chart installs.
+type chart struct {
+	Version    string `yaml:"version"`
+	AppVersion string `yaml:"appVersion"`
+}
+
+func readChart() (c chart, err error) {
+	text, err := os.ReadFile(chartDir + "/Chart.yaml")
+	if err != nil {
+		return c, err
+	}
+	return c, yaml.Unmarshal(text, &c)
+}
+
+// releaseTag matches the git tag of a release, and no later commit.
+var releaseTag = regexp.MustCompile(`^v(\d+\.\d+\.\d+(-(alpha|beta|rc)\.?\d+)?)$`)
+
+// check returns an error if version is that of a release, and the chart has another.
+func (c chart) check(version string) error {
+	tag := releaseTag.FindStringSubmatch(version)
+	if tag == nil || c == (chart{tag[1], tag[1]}) {
+		return nil
+	}
+	return fmt.Errorf("set version and appVersion in %s/Chart.yaml to %s before you tag %s", chartDir, tag[1], version)
+}
+
+// writeChart writes the chart's archive. That of helm package would have the times of the checkout's files.
+func (r *release) writeChart() error {
+	c, err := readChart()
+	if err != nil {
+		return err
+	}
+	if err := c.check(r.version); err != nil {
+		return err
+	}
+	files, err := readTree(chartDir, "pullonce/", 0o644)
+	if err != nil {
+		return err
+	}
+	return r.write("pullonce-"+c.Version+".tgz", compress(archive(files, r.date)))
+}

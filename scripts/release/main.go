@@ -1,0 +1,64 @@
+// Command release builds what users install: programs, packages, the image and the chart. Run it from the root of the checkout, with
+// make release, make package or make image.
+//
+// The same commit and the same Go version give the same bytes. All files get the time in SOURCE_DATE_EPOCH, see
+// https://reproducible-builds.org/specs/source-date-epoch/.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"os/signal"
+	"runtime"
+	"strconv"
+	"syscall"
+	"time"
+)
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	err := run(ctx, os.Args[1:], os.Stdout)
+	stop()
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "release:", err)
+		os.Exit(1)
+	}
+}
+
+func run(ctx context.Context, args []string, stdout io.Writer) (err error) {
+	r := &release{stdout: stdout}
+	flags := flag.NewFlagSet("release", flag.ContinueOnError)
+	flags.StringVar(&r.out, "out", "bin", "directory for the results")
+	flags.StringVar(&r.version, "version", "devel", "version that the programs report")
+	flags.StringVar(&r.packageVersion, "package-version", "0", "version of the packages and archives")
+	flags.StringVar(&r.image, "image", "", "name and tag of the image; default: pullonce, with the chart's appVersion")
+	if err := flags.Parse(args); err != nil {
+		return err
+	}
+	seconds, err := strconv.ParseInt(os.Getenv("SOURCE_DATE_EPOCH"), 10, 64)
+	if err != nil {
+		return fmt.Errorf("read SOURCE_DATE_EPOCH: %w", err)
+	}
+	r.date = time.Unix(seconds, 0).UTC()
+	if err := os.MkdirAll(r.out, 0o755); err != nil {
+		return err
+	}
+	if r.work, err = os.MkdirTemp("", "pullonce-release"); err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(r.work)) }()
+
+	switch flags.Arg(0) {
+	case "all":
+		return r.all(ctx)
+	case "deb":
+		return r.packages(ctx, runtime.GOARCH, "deb")
+	case "image":
+		return r.writeImage(ctx, runtime.GOARCH)
+	}
+	return fmt.Errorf("cannot build %q: want all, deb or image", flags.Arg(0))
+}

@@ -1,0 +1,150 @@
+package main
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"time"
+)
+
+const checksumFile = "SHA256SUMS"
+
+// A release builds files of one version into one directory.
+type release struct {
+	version, packageVersion string
+	image                   string // name and tag, or ""
+	date                    time.Time
+	out, work               string
+	stdout                  io.Writer
+}
+
+// all builds every file of a release. The checksums cover the whole directory, so it must be empty.
+func (r *release) all(ctx context.Context) error {
+	if old, _ := os.ReadDir(r.out); len(old) > 0 {
+		return fmt.Errorf("%s is not empty", r.out)
+	}
+	if err := r.writeChart(); err != nil {
+		return err
+	}
+	architectures := []string{"amd64", "arm64"}
+	for _, arch := range architectures {
+		if err := r.writePrograms(ctx, "linux", arch); err != nil {
+			return err
+		}
+		if err := r.writePrograms(ctx, "darwin", arch); err != nil {
+			return err
+		}
+		if err := r.packages(ctx, arch, "deb", "rpm"); err != nil {
+			return err
+		}
+	}
+	if err := r.writeImage(ctx, architectures...); err != nil {
+		return err
+	}
+	if err := r.writeSBOM(ctx); err != nil {
+		return err
+	}
+	return r.writeChecksums()
+}
+
+// build returns a directory with the static programs for a platform. macOS gets only p2pctl.
+func (r *release) build(ctx context.Context, system, arch string) (dir string, err error) {
+	dir = filepath.Join(r.work, system+"-"+arch)
+	if _, err := os.Stat(dir); err == nil {
+		return dir, nil
+	}
+	link := "-s -w -X github.com/pullonce/pullonce/internal/version.release=" + r.version
+	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", link, "-o", dir + "/", "./cmd/p2pctl"}
+	if system == "linux" {
+		args = append(args, "./cmd/p2pd")
+	}
+	env := []string{"CGO_ENABLED=0", "GOOS=" + system, "GOARCH=" + arch, "GOAMD64=v1", "GOARM64=v8.0"}
+	return dir, command(ctx, env, "go", args...)
+}
+
+// writePrograms writes an archive with the programs for a platform.
+func (r *release) writePrograms(ctx context.Context, system, arch string) error {
+	dir, err := r.build(ctx, system, arch)
+	if err != nil {
+		return err
+	}
+	files, err := readTree(dir, "", 0o755)
+	if err != nil {
+		return err
+	}
+	license, err := os.ReadFile("LICENSE")
+	if err != nil {
+		return err
+	}
+	files = append(files, file{name: "LICENSE", mode: 0o644, data: license})
+	return r.write(fmt.Sprintf("pullonce_%s_%s_%s.tar.gz", r.packageVersion, system, arch), compress(archive(files, r.date)))
+}
+
+// manualsScript writes the completions and manual pages with the p2pctl in $1 to the directory $2.
+const manualsScript = `set -e
+umask 022
+mkdir -p "$2/completion" "$2/man"
+for shell in bash zsh fish; do "$1/p2pctl" completion $shell >"$2/completion/p2pctl.$shell"; done
+"$1/p2pctl" man "$2/man"
+cp packaging/p2pd.1 "$2/man"
+gzip -9nf "$2"/man/*.1`
+
+// packages writes a package for each format: deb or rpm.
+func (r *release) packages(ctx context.Context, arch string, formats ...string) error {
+	native, err := r.build(ctx, runtime.GOOS, runtime.GOARCH)
+	if err != nil {
+		return err
+	}
+	if err := command(ctx, nil, "sh", "-c", manualsScript, "sh", native, r.work); err != nil {
+		return err
+	}
+	programs, err := r.build(ctx, "linux", arch)
+	if err != nil {
+		return err
+	}
+	env := []string{"BIN=" + programs, "MANUALS=" + r.work, "PACKAGE_VERSION=" + r.packageVersion, "PACKAGE_ARCH=" + arch}
+	for _, format := range formats {
+		err := command(ctx, env, "go", "tool", "-modfile=tools/nfpm/go.mod", "nfpm", "package",
+			"--config", "packaging/nfpm.yaml", "--packager", format, "--target", r.out+"/")
+		if err != nil {
+			return err
+		}
+		fmt.Fprintf(r.stdout, "%s: the %s package for %s\n", r.out, format, arch)
+	}
+	return nil
+}
+
+// writeChecksums writes the file that sha256sum --check reads.
+func (r *release) writeChecksums() error {
+	files, err := readTree(r.out, "", 0o644)
+	if err != nil {
+		return err
+	}
+	var text []byte
+	for _, f := range files {
+		text = fmt.Appendf(text, "%x  %s\n", sha256.Sum256(f.data), f.name)
+	}
+	return r.write(checksumFile, text)
+}
+
+func (r *release) write(name string, data []byte) error {
+	path := filepath.Join(r.out, name)
+	fmt.Fprintln(r.stdout, path)
+	return os.WriteFile(path, data, 0o644)
+}
+
+// command runs a program with env added to the environment. The error has its output.
+func command(ctx context.Context, env []string, program string, args ...string) error {
+	cmd := exec.CommandContext(ctx, program, args...)
+	cmd.Env = append(os.Environ(), env...)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%s %s: %w\n%s", program, strings.Join(args, " "), err, out)
+	}
+	return nil
+}

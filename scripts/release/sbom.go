@@ -1,0 +1,97 @@
+package main
+
+import (
+	"context"
+	"debug/buildinfo"
+	"encoding/json"
+	"maps"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+)
+
+// dashboardLock lists the packages that the dashboard is built from. p2pd contains those that are not only for development.
+const dashboardLock = "internal/admin/dashboard/web/package-lock.json"
+
+// A component is one entry of a software bill of materials (CycloneDX 1.6, "components").
+type component struct {
+	Type    string `json:"type"`
+	Name    string `json:"name"`
+	Version string `json:"version"`
+	URL     string `json:"purl,omitempty"`
+}
+
+// libraries are components by their package URL.
+type libraries map[string]component
+
+func (l libraries) add(ecosystem, name, version string) {
+	purl := "pkg:" + ecosystem + "/" + strings.ReplaceAll(name, "@", "%40") + "@" + url.QueryEscape(version)
+	l[purl] = component{"library", name, version, purl}
+}
+
+// addModules adds the Go modules that the linker has recorded in a program.
+func (l libraries) addModules(program string) error {
+	info, err := buildinfo.ReadFile(program)
+	if err != nil {
+		return err
+	}
+	l.add("golang", "stdlib", strings.TrimPrefix(info.GoVersion, "go"))
+	for _, module := range info.Deps {
+		if module.Replace != nil {
+			module = module.Replace
+		}
+		l.add("golang", module.Path, module.Version)
+	}
+	return nil
+}
+
+func (l libraries) addDashboard() error {
+	text, err := os.ReadFile(dashboardLock)
+	if err != nil {
+		return err
+	}
+	var lock struct {
+		Packages map[string]struct {
+			Version string
+			Dev     bool
+		}
+	}
+	if err := json.Unmarshal(text, &lock); err != nil {
+		return err
+	}
+	const folder = "node_modules/"
+	for path, p := range lock.Packages {
+		if at := strings.LastIndex(path, folder); at >= 0 && !p.Dev {
+			l.add("npm", path[at+len(folder):], p.Version)
+		}
+	}
+	return nil
+}
+
+// writeSBOM writes the list of all libraries in the Linux programs.
+func (r *release) writeSBOM(ctx context.Context) error {
+	dir, err := r.build(ctx, "linux", "amd64")
+	if err != nil {
+		return err
+	}
+	found := libraries{}
+	for _, program := range []string{"p2pd", "p2pctl"} {
+		if err := found.addModules(filepath.Join(dir, program)); err != nil {
+			return err
+		}
+	}
+	if err := found.addDashboard(); err != nil {
+		return err
+	}
+	var components []component
+	for _, purl := range slices.Sorted(maps.Keys(found)) {
+		components = append(components, found[purl])
+	}
+	return r.write("pullonce_"+r.packageVersion+".cdx.json", encode(map[string]any{
+		"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1,
+		"metadata":   map[string]any{"timestamp": r.date, "component": component{Type: "application", Name: "pullonce", Version: r.version}},
+		"components": components,
+	}))
+}
