@@ -127,6 +127,10 @@ dashboard-screenshots: dashboard ## write docs/dashboard.png, and all pages to .
 dashboard-figures: $(WEB)/node_modules ## measure the first paint, and the CPU time of nodes while a dashboard is open
 	$(GO) run ./scripts/browser -nodes 5 $(WEB)/test/figures.js
 
+.PHONY: docs
+docs: ## build the site of the documents into bin/site; see it with python3 -m http.server -d bin/site
+	./scripts/site.sh $(BIN)/site
+
 .PHONY: proto
 proto: ## generate Go code from proto/
 	$(BUF) generate

@@ -5,6 +5,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strings"
 	"testing"
 )
 
@@ -39,6 +40,21 @@ func TestEveryFileThatADocumentNamesExists(t *testing.T) {
 			if _, err := fs.Stat(root, found[1]); err != nil {
 				t.Errorf("%s names %s: %v", document, found[1], err)
 			}
+		}
+	}
+}
+
+func TestAnOperatorReadsAtMost4000WordsBeforeProduction(t *testing.T) {
+	words := func(document string) int {
+		text, err := os.ReadFile("../../" + document)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return len(strings.Fields(string(text)))
+	}
+	for _, page := range []string{"docs/docker.md"} {
+		if n := words("README.md") + words(page) + words("docs/checklist.md"); n > 4000 {
+			t.Errorf("README.md, %s and docs/checklist.md have %d words; want at most 4000", page, n)
 		}
 	}
 }

@@ -128,7 +128,7 @@ func TestSetupOfDocker(t *testing.T) {
 	s.run(`p2pctl doctor --image "" || echo exit $?`, `^× docker .*\n +→ run sudo p2pctl setup docker$`, "^exit 1$")
 	s.run("p2pctl setup docker --dry-run; cmp original"+file, `^\+.*"registry-mirrors"`)
 
-	s.run(documented(t, "quickstart.md", "sudo (p2pctl setup|docker pull)"), "^1 file changed")
+	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull)"), "^1 file changed")
 	s.awaitServed()
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
 	s.until(documented(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull", `^√ docker.io .* of 1000 pulls`, `"level": "ok"`)

@@ -22,7 +22,7 @@ import (
 
 const mib = 1 << 20
 
-// dockerMirror is the daemon.json of the README.
+// dockerMirror is the daemon.json of docs/engines.md.
 var dockerMirror = map[string]any{"registry-mirrors": []string{"http://127.0.0.1:5000"}}
 
 // A world is a farm of hosts and a stand-in for Docker Hub.

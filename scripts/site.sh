@@ -1,0 +1,19 @@
+#!/bin/sh
+# Builds the site of the documents into the directory $1. It fails when a link is broken, or a page is missing in mkdocs.yml.
+set -eu
+
+cd "$(dirname "$0")/.."
+if ! command -v mkdocs >/dev/null 2>&1; then
+	./scripts/setup-test-tools.sh docs
+	PATH=$PWD/.cache/tools/docs/bin:$PATH
+fi
+if ! command -v mkdocs >/dev/null 2>&1; then
+	echo "site: skipped: install mkdocs-material, or micromamba" >&2
+	exit 0 # with CI=true, setup-test-tools.sh has failed already
+fi
+
+SITE_SOURCE=$(mktemp -d)
+export SITE_SOURCE
+trap 'rm -rf "$SITE_SOURCE"' EXIT
+tar -c ./*.md LICENSE docs packaging test/PROMISES.md | tar -x -C "$SITE_SOURCE"
+NO_MKDOCS_2_WARNING=true mkdocs build --site-dir "$1"

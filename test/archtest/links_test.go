@@ -1,0 +1,99 @@
+package archtest_test
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"testing/fstest"
+)
+
+var (
+	codeBlock = regexp.MustCompile("(?ms)^ *```.*?^ *```")
+	codeSpan  = regexp.MustCompile("`[^`\n]*`")
+	link      = regexp.MustCompile(`\]\(([^)\s]+)\)`)
+	heading   = regexp.MustCompile(`(?m)^#+ (.*)`)
+	// notInAnchor matches the characters of a heading that GitHub leaves out of its anchor.
+	notInAnchor = regexp.MustCompile(`[^\pL\pN_ -]`)
+)
+
+// prose returns a document without its code blocks.
+func prose(t *testing.T, root fs.FS, document string) string {
+	t.Helper()
+	text, err := fs.ReadFile(root, document)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return codeBlock.ReplaceAllString(string(text), "")
+}
+
+func anchors(text string) []string {
+	var all []string
+	for _, found := range heading.FindAllStringSubmatch(text, -1) {
+		words := notInAnchor.ReplaceAllString(strings.ToLower(found[1]), "")
+		all = append(all, strings.ReplaceAll(words, " ", "-"))
+	}
+	return all
+}
+
+// linkProblems returns the broken links of the documents, and the pages in docs that no other document links to.
+// It does not follow links to other hosts.
+func linkProblems(t *testing.T, root fs.FS, documents []string) []string {
+	t.Helper()
+	var problems []string
+	linked := map[string]bool{}
+	for _, document := range documents {
+		text := codeSpan.ReplaceAllString(prose(t, root, document), "")
+		for _, found := range link.FindAllStringSubmatch(text, -1) {
+			if strings.Contains(found[1], "://") {
+				continue
+			}
+			file, anchor, _ := strings.Cut(found[1], "#")
+			target := document
+			if file != "" {
+				target = path.Join(path.Dir(document), file)
+				linked[target] = true
+			}
+			if _, err := fs.Stat(root, target); err != nil {
+				problems = append(problems, fmt.Sprintf("%s: no file for %s", document, found[1]))
+			} else if anchor != "" && !slices.Contains(anchors(prose(t, root, target)), anchor) {
+				problems = append(problems, fmt.Sprintf("%s: no heading for %s", document, found[1]))
+			}
+		}
+	}
+	for _, document := range documents {
+		if strings.HasPrefix(document, "docs/") && !linked[document] {
+			problems = append(problems, document+": no document links to it")
+		}
+	}
+	return problems
+}
+
+func TestAllLinksWorkAndReachEveryPage(t *testing.T) {
+	root := os.DirFS("../..")
+	for _, problem := range linkProblems(t, root, documents(t, root)) {
+		t.Error(problem)
+	}
+}
+
+func TestBrokenLinksAreFound(t *testing.T) {
+	root := fstest.MapFS{
+		"README.md": {Data: []byte("[a](docs/a.md#what-p2pd-does-and-why) [b](docs/b.md) [c](docs/a.md#comment) `[d](code)`")},
+		"docs/a.md": {Data: []byte("## What `p2pd` does, and why\n```\n# comment\n```\n[up](../README.md) [self](#gone)")},
+		"docs/c.md": {},
+	}
+	got := linkProblems(t, root, []string{"README.md", "docs/a.md", "docs/c.md"})
+	want := []string{
+		"README.md: no file for docs/b.md",
+		"README.md: no heading for docs/a.md#comment",
+		"docs/a.md: no heading for #gone",
+		"docs/c.md: no document links to it",
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("linkProblems = %q; want %q", got, want)
+	}
+}
