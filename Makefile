@@ -31,6 +31,11 @@ release: ## build all files of a release, for all platforms, into bin/release/
 	rm -rf $(BIN)/release
 	@$(RELEASE) -out $(BIN)/release all
 
+.PHONY: release-test
+release-test: tools ## build a release twice, compare and inspect its files, and check the workflows
+	./scripts/setup-test-tools.sh release
+	$(GO) test -count=1 -timeout 30m ./scripts/release -release
+
 .PHONY: run
 run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its data in ./.p2pd
 	exec $(BIN)/p2pd --data-dir ./.p2pd

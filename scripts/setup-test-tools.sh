@@ -33,6 +33,8 @@ debootstrap:debootstrap
 systemd-nspawn:systemd-container
 nsenter:util-linux
 promtool:prometheus
+rpm:rpm
+file:file
 "
 
 # A user's PATH may lack the directories of daemons and network tools.

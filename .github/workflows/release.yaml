@@ -1,0 +1,46 @@
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]+.[0-9]+.[0-9]+*"]
+
+permissions: {}
+
+jobs:
+  release:
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write # the release
+      packages: write # the image and the chart
+      id-token: write # cosign signs with the identity of this workflow
+    env:
+      GH_TOKEN: ${{ github.token }}
+      IMAGE_REPOSITORY: ghcr.io/${{ github.repository }}
+      CHART_REPOSITORY: ghcr.io/${{ github.repository_owner }}/charts
+    steps:
+      - uses: actions/checkout@v5
+        with: {fetch-depth: 0, persist-credentials: false}
+      - uses: actions/setup-go@v6
+        with: {go-version-file: go.mod, cache: false}
+      - uses: sigstore/cosign-installer@v4.0.0
+      - uses: azure/setup-helm@v4
+
+      - run: make release
+
+      - name: Sign the checksums
+        run: cosign sign-blob --yes --bundle bin/release/SHA256SUMS.sigstore.json bin/release/SHA256SUMS
+
+      - name: Push and sign the image and the chart
+        run: |
+          crane() { go tool -modfile=tools/crane/go.mod crane "$@"; }
+          version=${GITHUB_REF_NAME#v}
+          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
+          mkdir bin/layout
+          tar -C bin/layout -xf bin/release/pullonce-image.tar
+          image=$(crane push bin/layout "$IMAGE_REPOSITORY:$version")
+          helm push "bin/release/pullonce-$version.tgz" "oci://$CHART_REPOSITORY"
+          chart=$(crane digest --full-ref "$CHART_REPOSITORY/pullonce:$version")
+          cosign sign --yes "$image" "$chart"
+
+      - name: Draft the release
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." bin/release/*

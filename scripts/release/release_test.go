@@ -1,0 +1,133 @@
+package main
+
+import (
+	"bytes"
+	"flag"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+var buildAll = flag.Bool("release", false, "build a whole release twice; make release-test sets it")
+
+func TestAnArchiveIgnoresTheTimesAndModesOfItsSources(t *testing.T) {
+	var archives [2][]byte
+	for i, mode := range []os.FileMode{0o600, 0o664} {
+		dir := t.TempDir()
+		path := filepath.Join(dir, "file")
+		if err := os.WriteFile(path, []byte("text"), mode); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.Chtimes(path, time.Time{}, time.Unix(int64(i), 0)); err != nil {
+			t.Fatal(err)
+		}
+		files, err := readTree(dir, "prefix/", 0o644)
+		if err != nil || len(files) != 1 || files[0].name != "prefix/file" {
+			t.Fatalf("readTree = %v, %v; want prefix/file", files, err)
+		}
+		archives[i] = compress(archive(files, time.Unix(1e9, 0)))
+	}
+	if !bytes.Equal(archives[0], archives[1]) {
+		t.Error("the archives differ")
+	}
+}
+
+func TestAnImageNameGetsItsRegistry(t *testing.T) {
+	for name, want := range map[string]string{
+		"pullonce:1":             "docker.io/library/pullonce:1",
+		"team/pullonce:1":        "docker.io/team/pullonce:1",
+		"localhost/pullonce:1":   "localhost/pullonce:1",
+		"host:5000/pullonce:1":   "host:5000/pullonce:1",
+		"host:5000/pullonce":     "",
+		"pullonce@sha256:abcdef": "",
+	} {
+		if got, _, err := parseImageName(name); got != want || (err == nil) != (want != "") {
+			t.Errorf("parseImageName(%q) = %q, %v; want %q", name, got, err, want)
+		}
+	}
+}
+
+func TestATagNeedsAChartOfItsVersion(t *testing.T) {
+	c := chart{Version: "1.2.0", AppVersion: "1.2.0"}
+	for version, want := range map[string]bool{"v1.2.0": true, "v1.2.1": false, "v1.2.0-rc1": false, "v1.1.0-3-gabcdef0": true, "abcdef0": true} {
+		if err := c.check(version); (err == nil) != want {
+			t.Errorf("check(%q) = %v; want success: %v", version, err, want)
+		}
+	}
+}
+
+// inspections are shell scripts that run in the directory of a release of version 7, with the text that each must print.
+var inspections = []struct{ script, want string }{
+	{"sha256sum --check --quiet SHA256SUMS && wc -l <SHA256SUMS", "11"},
+	{"tar -xOf pullonce_7_linux_amd64.tar.gz p2pd | file -", "x86-64, version 1 (SYSV), statically linked"},
+	{"tar -xOf pullonce_7_linux_arm64.tar.gz p2pd | file -", "aarch64, version 1 (SYSV), statically linked"},
+	{"tar -xOf pullonce_7_darwin_arm64.tar.gz p2pctl | file -", "Mach-O 64-bit arm64"},
+	{"dpkg-deb --fsys-tarfile pullonce_7_arm64.deb | tar -xO ./usr/bin/p2pd | file -", "aarch64"},
+	{"rpm -qp --queryformat '%{ARCH} %{VERSION}' pullonce-7-1.aarch64.rpm", "aarch64 7"},
+	{"rpm -qpc pullonce-7-1.x86_64.rpm", "/etc/p2pd/p2pd.yaml"},
+	{"rpm -qpl pullonce-7-1.x86_64.rpm", "/usr/lib/systemd/system/p2pd.service"},
+	{"skopeo --override-arch arm64 inspect --format '{{.Architecture}}' oci-archive:pullonce-image.tar", "arm64"},
+	{"skopeo --override-arch amd64 inspect --config oci-archive:pullonce-image.tar", "65532:65532"},
+	{"helm template pullonce-*.tgz --set image.repository=example.com/pullonce", "kind: DaemonSet"},
+	{"cat pullonce_7.cdx.json", `"pkg:golang/github.com/hashicorp/raft@v`},
+	{"cat pullonce_7.cdx.json", `"pkg:npm/preact@`},
+}
+
+func TestAReleaseIsCompleteAndReproducible(t *testing.T) {
+	if !*buildAll {
+		t.Skip("make release-test runs this test")
+	}
+	root, err := filepath.Abs("../..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("PATH", os.Getenv("PATH")+":"+root+"/.cache/tools/release/bin")
+	for _, program := range []string{"actionlint", "helm", "rpm", "skopeo", "dpkg-deb", "file"} {
+		if _, err := exec.LookPath(program); err != nil && os.Getenv("CI") == "true" {
+			t.Fatal(err)
+		} else if err != nil {
+			t.Skip(err)
+		}
+	}
+	shell(t, root, "actionlint")
+
+	// The second build has sources in another place, with other times.
+	other := t.TempDir()
+	shell(t, root, "git ls-files -z | tar --null -T - -c | tar -xm -C "+other)
+	first, second := buildRelease(t, root), buildRelease(t, other)
+	if a, b := shell(t, first, "cat "+checksumFile), shell(t, second, "cat "+checksumFile); a != b {
+		t.Errorf("two builds differ:\n%s\n%s", a, b)
+	}
+	for _, i := range inspections {
+		if out := shell(t, first, i.script); !strings.Contains(out, i.want) {
+			t.Errorf("%s = %q; want %q in it", i.script, out, i.want)
+		}
+	}
+}
+
+// buildRelease builds version 7 from a checkout, and returns the directory with its files.
+func buildRelease(t *testing.T, checkout string) string {
+	t.Helper()
+	t.Chdir(checkout)
+	t.Setenv("SOURCE_DATE_EPOCH", "1700000000")
+	out := t.TempDir()
+	if err := run(t.Context(), []string{"-out", out, "-version", "7", "-package-version", "7", "all"}, io.Discard); err != nil {
+		t.Fatal(err)
+	}
+	return out
+}
+
+func shell(t *testing.T, dir, script string) string {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), "sh", "-c", script)
+	cmd.Dir = dir
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Errorf("%s: %v\n%s", script, err, out)
+	}
+	return string(out)
+}
