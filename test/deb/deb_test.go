@@ -1,4 +1,4 @@
-// Package deb tests the Debian package in machines with a running systemd, as the README and docs/upgrade.md describe its use.
+// Package deb tests the Debian package in machines with a running systemd, as docs/docker.md and docs/upgrade.md describe its use.
 //
 // The tests need root, and the programs and the Debian system that scripts/setup-test-tools.sh installs. Without them they are
 // skipped, or fail when CI is "true".
@@ -257,7 +257,7 @@ func TestThePackage(t *testing.T) {
 			second.run("systemctl start sockets.target")
 			second.mustBeReserved(5000)
 		}},
-		{"hosts join a farm as the README says", func(*testing.T) {
+		{"hosts join a farm by their tokens", func(*testing.T) {
 			for _, h := range hosts {
 				h.write("/etc/p2pd/p2pd.yaml", fmt.Sprintf("join: [%q, %q]\ntrust: {token_file: /etc/p2pd/token}\nupstreams: {ghcr.io: {}}\ncatalog: {expect: 1}",
 					first.Addr().String()+":5946", second.Addr().String()+":5946"))

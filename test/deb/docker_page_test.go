@@ -1,0 +1,158 @@
+package deb
+
+import (
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+// startDocker starts the Docker in /packages/docker-26 as a service. Docker only pulls, so it needs no network and no real runc.
+// The machine has no sudo, and the test is root.
+const startDocker = `set -e
+ln -s /packages/docker-26/* /usr/bin
+ln -s true /usr/bin/runc
+ln -s env /usr/bin/sudo
+cat >/etc/systemd/system/docker.service <<'END'
+[Service]
+Type=notify
+ExecStart=/usr/bin/dockerd --bridge=none --iptables=false --ip-forward=false --storage-driver=vfs
+ExecReload=/bin/sh -c 'kill -HUP $MAINPID'
+END
+systemctl start docker || { journalctl -u docker --no-pager >&2; exit 1; }`
+
+// A page holds the code blocks of a document that the test has not used yet.
+type page struct {
+	t      *testing.T
+	blocks []string
+}
+
+func readPage(t *testing.T, name string) *page {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join(root, name))
+	if err != nil {
+		t.Fatal(err)
+	}
+	p := &page{t: t}
+	for _, found := range regexp.MustCompile("(?ms)^```\\w*\n(.*?)^```").FindAllStringSubmatch(string(text), -1) {
+		p.blocks = append(p.blocks, found[1])
+	}
+	return p
+}
+
+// next returns the next block, which must contain a text.
+func (p *page) next(text string) string {
+	p.t.Helper()
+	if len(p.blocks) == 0 || !strings.Contains(p.blocks[0], text) {
+		p.t.Fatalf("the remaining blocks are %q; want %q in the first", p.blocks, text)
+	}
+	block := p.blocks[0]
+	p.blocks = p.blocks[1:]
+	return block
+}
+
+// follow runs commands in the operator's directory, and stops at the first that fails.
+func follow(commands string) string { return "set -e; cd /root\n" + commands }
+
+// startRegistries starts stand-ins for Docker Hub and ghcr.io beside two machines, which then resolve and trust both.
+// It returns Docker Hub.
+func startRegistries(t *testing.T, first, second *host) *hub.Hub {
+	t.Helper()
+	dockerHub, err := first.StartHub(first.ctx, hub.Config{}, netfarm.DockerHub())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := second.StartHub(second.ctx, hub.Config{}, netfarm.OneName("ghcr.io")); err != nil {
+		t.Fatal(err)
+	}
+	authorities, err := os.ReadFile(filepath.Join(first.Dir(), "..", "ca.pem"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	names := netfarm.DockerHub().At(first.Host)
+	maps.Copy(names, netfarm.OneName("ghcr.io").At(second.Host))
+	for _, h := range []*host{first, second} {
+		h.run(fmt.Sprintf("echo '%s' >>/etc/ssl/certs/ca-certificates.crt", authorities))
+		for name, addr := range names {
+			h.run(fmt.Sprintf("echo %s %s >>/etc/hosts", addr, name))
+		}
+	}
+	return dockerHub
+}
+
+func addImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint64) *images.Image {
+	t.Helper()
+	image, err := images.Build(t.Context(), t.TempDir(), images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 1<<20)})
+	if err == nil {
+		err = image.AddTo(registry, repo, tag)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return image
+}
+
+// The test runs every code block of docs/docker.md in its order, on one server and one agent.
+func TestTheStartPageForDockerHosts(t *testing.T) {
+	page := readPage(t, "docs/docker.md")
+	docker := os.DirFS(root + "/.cache/engines/docker-26")
+	if _, err := fs.Stat(docker, "dockerd"); err != nil {
+		unavailable(t, err)
+	}
+	page.next("make package")
+	packages := makePackages(t)
+	if err := os.CopyFS(filepath.Join(packages, "docker-26"), docker); err != nil {
+		t.Fatal(err)
+	}
+	hosts := newHosts(t, packages, "server", "agent")
+	server, agent := hosts[0], hosts[1]
+	dockerHub := startRegistries(t, server, agent)
+	addImage(t, dockerHub, "library/alpine", "3", 1)
+	addImage(t, dockerHub, "library/hello-world", "latest", 2)
+	app := addImage(t, dockerHub, "library/app", "latest", 3)
+
+	start := page.next("docker pull")
+	for _, h := range hosts {
+		h.run(startDocker)
+		h.run("cp /packages/pullonce_1_*.deb /root")
+		h.run(follow(start))
+		h.until("alpine:3", "p2pctl pulls")
+	}
+
+	server.run(follow(page.next("p2pctl init")))
+	server.run("cp /root/tokens/server.token /root")
+	agent.write("/root/agent.token", server.run("cat /root/tokens/agent.token"))
+	config := strings.Replace(page.next("join:"), `"10.0.0.11", "10.0.0.12", "10.0.0.13"`, server.Addr().String(), 1)
+	for _, h := range hosts {
+		h.write("/etc/p2pd/p2pd.yaml", config+"catalog: {expect: 1}")
+	}
+	join := page.next("agent.token")
+	agent.run(follow(join)) // "in any order": the agent does not need its server yet
+	server.run(follow(strings.Replace(join, "agent.token", "server.token", 1)))
+	look := page.next("p2pctl doctor")
+	for _, h := range hosts {
+		h.until(": 2 members,", follow(look))
+	}
+
+	for _, h := range hosts {
+		h.run("docker pull app")
+	}
+	layer := app.Layers[0]
+	if got := dockerHub.Stats().Blobs[layer.Digest.String()].Bytes; got != layer.Size {
+		t.Errorf("Docker Hub sent %d bytes of the layer; want %d, once", got, layer.Size)
+	}
+
+	agent.run(follow(page.next("purge")))
+	agent.run("! docker info | grep 127.0.0.1:5000 && test ! -e /var/lib/p2pd && test ! -e /etc/p2pd/token")
+	if len(page.blocks) > 0 {
+		t.Errorf("the test has not run %q", page.blocks)
+	}
+}
