@@ -38,26 +38,30 @@ func replaceBetween(t *testing.T, text, start, end, content string) string {
 
 // tables returns a heading and a table for each section of keys.
 func tables() string {
-	out := new(strings.Builder)
-	last := ""
+	var titles []string
+	rows := map[string]string{}
 	for _, k := range config.Keys() {
-		if title := sectionTitle(k.Path); title != last {
-			last = title
-			fmt.Fprintf(out, "\n## %s\n\n| key | meaning | unit | default | flag | environment |\n| --- | --- | --- | --- | --- | --- |\n", title)
+		title := sectionTitle(k.Path)
+		if rows[title] == "" {
+			titles = append(titles, title)
 		}
 		flag := ""
 		if k.Flag != "" {
 			flag = "`--" + k.Flag + "`"
 		}
 		escape := strings.NewReplacer("|", `\|`, "<", "&lt;", ">", "&gt;").Replace
-		fmt.Fprintf(out, "| `%s` | %s | %s | %s | %s | `%s` |\n", k.Path, escape(k.Help), escape(k.Unit), escape(k.Default), flag, k.Env)
+		rows[title] += fmt.Sprintf("| `%s` | %s | %s | %s | %s | `%s` |\n", k.Path, escape(k.Help), escape(k.Unit), escape(k.Default), flag, k.Env)
+	}
+	out := new(strings.Builder)
+	for _, title := range titles {
+		fmt.Fprintf(out, "\n## %s\n\n| key | meaning | unit | default | flag | environment |\n| --- | --- | --- | --- | --- | --- |\n%s", title, rows[title])
 	}
 	return out.String() + "\n"
 }
 
 func sectionTitle(path string) string {
 	switch path {
-	case "data_dir", "farm", "zone":
+	case "data_dir", "name", "farm", "zone":
 		return "Node"
 	case "join":
 		return "Gossip"
