@@ -19,7 +19,8 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
 extra_css: [docs/site.css]
-plugins: [search]
+plugins:
+  - search: {separator: '[\s\-.,:;/()]+'} # "forget_after" finds gossip.forget_after
 markdown_extensions:
   - sane_lists
   - pymdownx.highlight
