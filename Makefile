@@ -59,6 +59,11 @@ day: tools ## start, replace, lose, steal and upgrade hosts while they pull and 
 	$(GO) test -count=1 -timeout 30m -v ./test/fleet -day
 	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
 
+.PHONY: kube
+kube: tools ## install, upgrade and uninstall the Helm chart in a real cluster, and replace its nodes; needs root
+	./scripts/setup-test-tools.sh kube
+	$(GO) test -count=1 -vet=off -timeout 30m -v ./test/kube -kube
+
 .PHONY: chaos
 chaos: ## pull while one host at a time is slow, stalled, restarted or out of disk; SEEDS=200 FIRST=1
 	$(GO) test -count=1 -timeout 2h -parallel 8 ./test/chaos -seeds $(or $(SEEDS),200) -first $(or $(FIRST),1)

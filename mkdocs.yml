@@ -32,6 +32,7 @@ nav:
       - Overview: README.md
       - docs/demo.md
       - docs/docker.md
+      - docs/kubernetes.md
       - docs/checklist.md
   - Guides:
       - Container engines: docs/engines.md

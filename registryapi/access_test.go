@@ -294,6 +294,9 @@ func TestTheBaseChallengeIsForWhoBringsNothingToTheMirror(t *testing.T) {
 			t.Errorf("%s /v2/ with a token: %d; want 200", method, a.status)
 		}
 	}
+	if a := send(t, server, "localhost:5000", "GET", "/livez", nil); a.status != http.StatusOK {
+		t.Errorf("GET /livez: %d; want 200 without a login", a.status)
+	}
 	if a := send(t, server, "farm.internal", "GET", "/v2/", nil); !strings.HasPrefix(a.header.Get("WWW-Authenticate"), "Basic") {
 		t.Errorf("/v2/ by the farm's own name: %q; want its own challenge", a.header.Get("WWW-Authenticate"))
 	}

@@ -73,6 +73,9 @@ func NewHosting(cfg Config, registry Registry, hosting Hosting, log *slog.Logger
 // blob was already being sent, it closes the connection instead. Do not call it through an http.ServeMux, which would
 // change the path: the path must be as the client sent it.
 func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
+	if r.Method == http.MethodGet && r.URL.Path == livePath && r.ContentLength == 0 {
+		return
+	}
 	w := &response{ResponseWriter: rw, start: time.Now(), clientTimeout: h.cfg.ClientTimeout, bytesCounter: h.metrics.bytesByKind[kindOther]}
 	w.meter.Note()
 	h.metrics.inFlight.Inc()
@@ -83,6 +86,9 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 		drainBody(w, r)
 	}
 }
+
+// livePath answers liveness probes with status 200. /v2/ does not suit them, because it can ask for a login.
+const livePath = "/livez"
 
 var apiVersion = []string{"registry/2.0"}
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"os"
 	"os/exec"
 	"slices"
 	"strings"
@@ -17,6 +18,9 @@ import (
 	"github.com/pullonce/pullonce/internal/engine"
 )
 
+// hostsDirEnv has the default of setup --hosts-dir, and the directory that doctor checks in a pod.
+const hostsDirEnv = "P2PCTL_HOSTS_DIR"
+
 func engineNames() (names []string) {
 	for _, e := range engine.Engines() {
 		names = append(names, e.Name)
@@ -26,6 +30,8 @@ func engineNames() (names []string) {
 
 func newSetup(a *app) *cobra.Command {
 	undo, dryRun, reload, wait := false, false, "", 30*time.Second
+	var hostsDir, socket string
+	var given engine.Mirror
 	cmd := &cobra.Command{
 		Use:   "setup " + strings.Join(engineNames(), "|"),
 		Short: "Make a container engine pull through the node of this host",
@@ -35,15 +41,24 @@ engine whether the mirror is active. If not, it restores the files. A second run
 nothing. Run it as root, and again after you have added an upstream.
 
 containerd is restarted if its config_path was empty; containers keep running. CRI-O
-does not report its mirrors, so only its files are checked.`,
+does not report its mirrors, so only its files are checked.
+
+In a pod, --hosts-dir names the directory of containerd's config_path. Then setup changes
+only files below it, and restarts nothing.`,
 		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			e := engine.Engines()[slices.Index(engineNames(), args[0])]
+			if hostsDir != "" {
+				if e.Name != "containerd" {
+					return usageError("--hosts-dir is only for containerd")
+				}
+				e = engine.HostsDir(hostsDir, socket)
+			}
 			e.Wait = wait
 			if reload != "" {
 				e.Reload = reload
 			}
-			err := a.setUp(ctx, e, undo, dryRun)
+			err := a.setUp(ctx, e, given, undo, dryRun)
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
 			} else if errors.Is(err, engine.ErrInactive) {
@@ -56,6 +71,11 @@ does not report its mirrors, so only its files are checked.`,
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show the change")
 	cmd.Flags().StringVar(&reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
 	cmd.Flags().DurationVar(&wait, "wait", wait, "how long the engine may take to report the change")
+	cmd.Flags().StringVar(&hostsDir, "hosts-dir", os.Getenv(hostsDirEnv), "change only this `directory` of hosts.toml files (or "+hostsDirEnv+")")
+	cmd.Flags().StringVar(&socket, "containerd-socket", "", "with --hosts-dir: test at this `socket` that containerd reads the directory")
+	cmd.Flags().StringVar(&given.Address, "mirror", "", "`address` of the registry of a node that does not run yet")
+	cmd.Flags().StringSliceVar(&given.Upstreams, "upstreams", nil, "with --mirror: the upstreams of that node")
+	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
 	return cmd
 }
 
@@ -69,17 +89,10 @@ type setupResult struct {
 
 // setUp prints the changes that add the mirror to an engine, or remove it with undo. Without dryRun
 // it then makes them.
-func (a *app) setUp(ctx context.Context, e engine.Engine, undo, dryRun bool) error {
+func (a *app) setUp(ctx context.Context, e engine.Engine, given engine.Mirror, undo, dryRun bool) error {
 	plan, apply, done := e.PlanUndo, e.Undo, e.Name+" has its original configuration.\n"
 	if !undo {
-		if err := a.client.RequireSocket(); err != nil {
-			return err
-		}
-		n, err := a.client.Node(ctx, a.timeout)
-		if err != nil {
-			return err
-		}
-		m, err := doctor.MirrorOf(n)
+		m, err := a.mirror(ctx, given)
 		if err != nil {
 			return err
 		}
@@ -107,6 +120,21 @@ func (a *app) setUp(ctx context.Context, e engine.Engine, undo, dryRun bool) err
 	return a.print(result, plural(len(changes), "file")+" changed. "+done)
 }
 
+// mirror returns given if the flags have set it. Otherwise it asks the node.
+func (a *app) mirror(ctx context.Context, given engine.Mirror) (engine.Mirror, error) {
+	if given.Address != "" {
+		return given, nil
+	}
+	if err := a.client.RequireSocket(); err != nil {
+		return engine.Mirror{}, err
+	}
+	n, err := a.client.Node(ctx, a.timeout)
+	if err != nil {
+		return engine.Mirror{}, err
+	}
+	return doctor.MirrorOf(n)
+}
+
 func newDoctor(a *app) *cobra.Command {
 	var names []string
 	image := "docker.io/library/hello-world:latest"
@@ -130,6 +158,9 @@ warnings only.`,
 			if err != nil {
 				return err
 			}
+			if inPod() {
+				results = doctor.ForPod(results)
+			}
 			return a.printResults(results)
 		}),
 	}
@@ -146,6 +177,9 @@ func selectEngines(names []string) ([]engine.Engine, error) {
 		if !slices.Contains(engineNames(), name) {
 			return nil, usageError("unknown engine %q: want %s", name, strings.Join(engineNames(), ", "))
 		}
+	}
+	if dir := os.Getenv(hostsDirEnv); dir != "" {
+		return []engine.Engine{engine.HostsDir(dir, "")}, nil
 	}
 	if len(names) == 0 {
 		for _, name := range engineNames() {

@@ -25,7 +25,7 @@ Exit codes: 0 success, 1 failure, 2 wrong usage, 3 success but the farm has a
 problem that an operator should solve, 4 no node answers.`,
 		newStatus(a), newPulls(a), newWarm(a), newPin(a), newUnpin(a), newImage(a),
 		newInit(a), newCatalog(a), newToken(a), newUser(a), newNode(a),
-		newCA(a), newConfig(a), newSetup(a), newDoctor(a), newVersion(a), newMan(a))
+		newCA(a), newConfig(a), newSetup(a), newDoctor(a), newVersion(a), newMan(a), newKube(a))
 	root.SilenceUsage, root.SilenceErrors = true, true
 	root.PersistentPreRunE = func(*cobra.Command, []string) error { return a.prepare() }
 	flags := root.PersistentFlags()

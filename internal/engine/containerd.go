@@ -239,7 +239,12 @@ func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 // configuration as JSON. The answer is empty when the call is refused. criStatus fails when nothing
 // answers at the socket.
 func criStatus(ctx context.Context, socket string) ([]byte, error) {
-	const verbose = "\x00\x00\x00\x00\x02\x08\x01" // a gRPC frame with StatusRequest{verbose: true}
+	return criCall(ctx, socket, "RuntimeService/Status", "\x08\x01") // StatusRequest{verbose: true}
+}
+
+// criCall sends an encoded request of less than 256 bytes by gRPC, and returns the encoded answer. A refusal is an empty answer.
+func criCall(ctx context.Context, socket, method, request string) ([]byte, error) {
+	frame := string([]byte{0, 0, 0, 0, byte(len(request))}) + request
 	transport := &http.Transport{Protocols: new(http.Protocols), DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}}
@@ -247,7 +252,7 @@ func criStatus(ctx context.Context, socket string) ([]byte, error) {
 	defer transport.CloseIdleConnections()
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://localhost/runtime.v1.RuntimeService/Status", strings.NewReader(verbose))
+	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://localhost/runtime.v1."+method, strings.NewReader(frame))
 	if err != nil {
 		return nil, err
 	}

@@ -209,6 +209,9 @@ func needReload(changes []Change) bool {
 }
 
 func (e Engine) reload(ctx context.Context) error {
+	if e.Reload == "" {
+		return nil // a pod has no shell
+	}
 	_, err := output(ctx, "sh", "-c", e.Reload)
 	return err
 }

@@ -103,11 +103,20 @@ func (m *Machine) firstProcess() (int, error) {
 
 // removeCgroups removes the cgroups with a name, as soon as they have no processes.
 func removeCgroups(ctx context.Context, name string) error {
+	var cgroups []string
+	for _, parent := range cgroupDirs {
+		cgroups = append(cgroups, filepath.Join(parent, name))
+	}
+	return RemoveCgroups(ctx, cgroups...)
+}
+
+// RemoveCgroups removes the directories of cgroups and of their children, as soon as they have no processes.
+func RemoveCgroups(ctx context.Context, cgroups ...string) error {
 	return process.Poll(ctx, func(context.Context) error {
 		var errs []error
-		for _, parent := range cgroupDirs {
+		for _, cgroup := range cgroups {
 			var dirs []string
-			_ = filepath.WalkDir(filepath.Join(parent, name), func(path string, entry os.DirEntry, err error) error {
+			_ = filepath.WalkDir(cgroup, func(path string, entry os.DirEntry, err error) error {
 				if err == nil && entry.IsDir() {
 					dirs = append(dirs, path)
 				}

@@ -61,6 +61,16 @@ func (h *Host) Listen(ctx context.Context, network, address string) (net.Listene
 	return listener, err
 }
 
+// ListenPacket is Listen for UDP.
+func (h *Host) ListenPacket(ctx context.Context, address string) (net.PacketConn, error) {
+	var conn net.PacketConn
+	err := h.inside(func() (err error) {
+		conn, err = new(net.ListenConfig).ListenPacket(ctx, "udp", address)
+		return err
+	})
+	return conn, err
+}
+
 // Client returns an HTTP client that connects from the host. It opens a new connection for each request.
 func (h *Host) Client() *http.Client {
 	return &http.Client{Transport: &http.Transport{DialContext: h.Dial, DisableKeepAlives: true, DisableCompression: true}}

@@ -44,6 +44,24 @@ type Result struct {
 // hostTimeout limits the test pull, and the connections to the node's ports.
 const hostTimeout = time.Minute
 
+// noEngine is the name of the check that warns about a host without an engine.
+const noEngine = "engine"
+
+// ForPod returns the results with advice for a pod of the Helm chart, which has no systemd and sees no engine's program.
+func ForPod(results []Result) (adapted []Result) {
+	advice := strings.NewReplacer(
+		"journalctl -u p2pd", "kubectl logs of this pod",
+		"run sudo p2pctl setup containerd", "delete this pod: the next one sets containerd up again",
+	)
+	for _, r := range results {
+		if r.Check != noEngine {
+			r.Hint = advice.Replace(r.Hint)
+			adapted = append(adapted, r)
+		}
+	}
+	return adapted
+}
+
 // MirrorOf returns the node's loopback registry address and upstreams, for the setup of the host's
 // engines. A node without such an address gives an error.
 func MirrorOf(n adminapi.NodeStatus) (engine.Mirror, error) {
@@ -82,7 +100,7 @@ func Host(ctx context.Context, n adminapi.NodeStatus, engines []engine.Engine, i
 // the host may not use both.
 func checkEngines(ctx context.Context, engines []engine.Engine, m engine.Mirror) (results []Result) {
 	if len(engines) == 0 {
-		return []Result{{"engine", Warning, "no container engine is installed", "install one, then run p2pctl setup"}}
+		return []Result{{noEngine, Warning, "no container engine is installed", "install one, then run p2pctl setup"}}
 	}
 	level, errs := Failed, make([]error, len(engines))
 	for i, e := range engines {

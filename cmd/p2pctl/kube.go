@@ -1,0 +1,229 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/kube"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	// apiHostEnv is set in every container of a Kubernetes cluster.
+	apiHostEnv = "KUBERNETES_SERVICE_HOST"
+	// imageUser is the user and group of p2pd in the image.
+	imageUser = 65532
+	// zoneWait is how long a pod waits for the API server before it starts without a zone.
+	zoneWait = 30 * time.Second
+	// cleanWait is how long an uninstall waits for nodes, which may be down.
+	cleanWait = 2 * time.Minute
+	kubePoll  = 500 * time.Millisecond
+)
+
+// newKube returns the steps that the pods of the Helm chart run. The image has no shell for them. People do not call them.
+func newKube(a *app) *cobra.Command {
+	group := newGroup("kube", "Steps of the Helm chart", "The pods of the Helm chart run these commands.",
+		newKubePrepare(a), newKubeUntaint(a),
+		&cobra.Command{
+			Use: "tokens SERVER-SECRET AGENT-SECRET", Short: "Make the tokens, unless their Secrets exist", Args: cobra.ExactArgs(2),
+			RunE: a.command(func(ctx context.Context, args []string) error { return makeTokenSecrets(ctx, args[0], args[1]) }),
+		},
+		&cobra.Command{
+			Use: "clean DIR", Short: "Delete the data directory of an agent", Args: cobra.ExactArgs(1),
+			RunE: a.command(func(_ context.Context, args []string) error { return os.RemoveAll(args[0]) }),
+		},
+		&cobra.Command{
+			Use: "idle", Short: "Wait for a signal; the pods of a DaemonSet must not end", Args: cobra.NoArgs,
+			Run: func(cmd *cobra.Command, _ []string) { <-cmd.Context().Done() },
+		},
+		&cobra.Command{
+			Use: "await DAEMONSET", Short: "Wait until a DaemonSet has cleaned all nodes that are up", Args: cobra.ExactArgs(1),
+			RunE: a.command(func(ctx context.Context, args []string) error { return a.awaitDaemonSet(ctx, args[0]) }),
+		})
+	for _, cmd := range append(group.Commands(), group) {
+		cmd.Hidden = true
+	}
+	return group
+}
+
+func inPod() bool { return os.Getenv(apiHostEnv) != "" }
+
+func openKube() (*kube.Client, error) {
+	return kube.Open(net.JoinHostPort(os.Getenv(apiHostEnv), os.Getenv("KUBERNETES_SERVICE_PORT")), kube.AccountDir)
+}
+
+// retryFor repeats try until it succeeds. After limit it returns the last error.
+func retryFor(ctx context.Context, limit time.Duration, try func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	for {
+		err := try(ctx)
+		if err == nil || sleep.For(ctx, kubePoll) != nil {
+			return err
+		}
+	}
+}
+
+// makeTokenSecrets is init for a cluster: it creates the missing Secrets, and checks that both belong to one farm.
+func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) error {
+	client, err := openKube()
+	if err != nil {
+		return err
+	}
+	_, serverErr := client.Token(ctx, serverSecret)
+	_, agentErr := client.Token(ctx, agentSecret)
+	if errors.Is(serverErr, kube.ErrNotFound) && agentErr == nil {
+		return fmt.Errorf("the Secret %s belongs to a farm whose Secret %s is missing: put that back, or delete both", agentSecret, serverSecret)
+	}
+	server, err := keepTokenSecret(ctx, client, serverSecret, token.NewSecret().ServerToken())
+	if err != nil {
+		return err
+	}
+	if !server.IsServer() {
+		return fmt.Errorf("the Secret %s has no server token", serverSecret)
+	}
+	agent, err := keepTokenSecret(ctx, client, agentSecret, server.Secret().NewAgentToken(time.Time{}))
+	if err != nil {
+		return err
+	}
+	if agent.IsServer() || agent.Farm() != server.Farm() {
+		return fmt.Errorf("the Secret %s has no agent token of the farm in %s: delete it to get a new one", agentSecret, serverSecret)
+	}
+	return nil
+}
+
+// keepTokenSecret stores fresh in a Secret unless that exists, and returns the token in the Secret.
+func keepTokenSecret(ctx context.Context, client *kube.Client, secret string, fresh token.Token) (token.Token, error) {
+	text, err := client.Token(ctx, secret)
+	if errors.Is(err, kube.ErrNotFound) {
+		return fresh, client.CreateToken(ctx, secret, fresh.Text())
+	}
+	if err != nil {
+		return token.Token{}, err
+	}
+	kept, err := token.Parse(text)
+	if err != nil {
+		return token.Token{}, fmt.Errorf("key token of the Secret %s: %w", secret, err)
+	}
+	return kept, nil
+}
+
+func newKubePrepare(a *app) *cobra.Command {
+	var node, label, dataDir string
+	cmd := &cobra.Command{
+		Use: "prepare FROM TO", Short: "Copy the configuration, and add the zone of the Node", Args: cobra.ExactArgs(2),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			if dataDir != "" {
+				if err := giveToImageUser(dataDir); err != nil {
+					return err
+				}
+			}
+			config, err := os.ReadFile(args[0])
+			if err != nil {
+				return err
+			}
+			zone, err := zoneOf(ctx, node, label)
+			if err != nil {
+				a.inform("starting without a zone: %v", err)
+			}
+			if zone != "" {
+				config = fmt.Appendf(config, "\nzone: %q\n", zone)
+			}
+			return os.WriteFile(args[1], config, 0o644)
+		}),
+	}
+	cmd.Flags().StringVar(&node, "node", "", "name of the Node")
+	cmd.Flags().StringVar(&label, "zone-label", "", "label of the Node that has its zone")
+	cmd.Flags().StringVar(&dataDir, "own", "", "`directory` to give to the user of p2pd")
+	return cmd
+}
+
+// giveToImageUser makes a hostPath private to p2pd. The kubelet creates it for root, and ignores fsGroup there.
+func giveToImageUser(dir string) error {
+	var info syscall.Stat_t
+	if err := syscall.Stat(dir, &info); err == nil && info.Uid == imageUser {
+		return nil
+	}
+	if err := os.Chmod(dir, 0o700); err != nil {
+		return err
+	}
+	return os.Chown(dir, imageUser, imageUser)
+}
+
+func zoneOf(ctx context.Context, node, label string) (zone string, err error) {
+	if label == "" {
+		return "", nil
+	}
+	client, err := openKube()
+	if err != nil {
+		return "", err
+	}
+	err = retryFor(ctx, zoneWait, func(ctx context.Context) (err error) {
+		zone, err = client.NodeLabel(ctx, node, label)
+		return err
+	})
+	return zone, err
+}
+
+func newKubeUntaint(a *app) *cobra.Command {
+	wait := time.Minute
+	cmd := &cobra.Command{
+		Use: "untaint NODE KEY READY-URL", Short: "Remove a taint when the agent is ready, then wait for a signal", Args: cobra.ExactArgs(3),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			node, key, url := args[0], args[1], args[2]
+			client, err := openKube()
+			if err != nil {
+				return err
+			}
+			if err := retryFor(ctx, wait, func(ctx context.Context) error { return checkReady(ctx, url) }); err != nil {
+				a.inform("the agent is not ready, so pods may pull from the upstreams: %v", err)
+			}
+			// After a minute of errors the container ends, which makes them visible. The kubelet starts it again.
+			if err := retryFor(ctx, time.Minute, func(ctx context.Context) error { return client.RemoveTaint(ctx, node, key) }); err != nil {
+				return err
+			}
+			a.inform("node %s is free of the taint %s", node, key)
+			<-ctx.Done()
+			return nil
+		}),
+	}
+	cmd.Flags().DurationVar(&wait, "wait", wait, "time after which the taint is removed although the agent is not ready")
+	return cmd
+}
+
+func checkReady(ctx context.Context, url string) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
+	if err != nil {
+		return err
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
+	_ = response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s answers %s", url, response.Status)
+	}
+	return nil
+}
+
+// awaitDaemonSet succeeds also when it gives up, because a node that is down must not block the uninstall.
+func (a *app) awaitDaemonSet(ctx context.Context, name string) error {
+	client, err := openKube()
+	if err != nil {
+		return err
+	}
+	if err := retryFor(ctx, cleanWait, func(ctx context.Context) error { return client.CheckDaemonSet(ctx, name) }); err != nil {
+		a.inform("some nodes are not clean: %v", err)
+	}
+	return nil
+}

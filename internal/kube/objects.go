@@ -1,0 +1,78 @@
+package kube
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+)
+
+// secretKey is the key of the only value in the chart's Secrets.
+const secretKey = "token"
+
+// Token returns the value "token" of a Secret. A missing Secret gives ErrNotFound.
+func (c *Client) Token(ctx context.Context, secret string) (string, error) {
+	var found struct{ Data map[string][]byte }
+	err := c.call(ctx, http.MethodGet, c.secretsPath()+"/"+secret, nil, &found)
+	return string(found.Data[secretKey]), err
+}
+
+// CreateToken creates a Secret with the value "token". It never replaces a Secret.
+func (c *Client) CreateToken(ctx context.Context, secret, token string) error {
+	return c.call(ctx, http.MethodPost, c.secretsPath(), map[string]any{
+		"metadata":   map[string]string{"name": secret},
+		"stringData": map[string]string{secretKey: token},
+	}, nil)
+}
+
+func (c *Client) secretsPath() string { return "/api/v1/namespaces/" + c.namespace + "/secrets" }
+
+const nodesPath = "/api/v1/nodes/"
+
+// NodeLabel returns the value of a label of a Node, or "" if the Node lacks the label.
+func (c *Client) NodeLabel(ctx context.Context, node, label string) (string, error) {
+	var found struct {
+		Metadata struct{ Labels map[string]string }
+	}
+	err := c.call(ctx, http.MethodGet, nodesPath+node, nil, &found)
+	return found.Metadata.Labels[label], err
+}
+
+// RemoveTaint removes all taints with a key from a Node. It fails when another program changes the taints at the same moment.
+func (c *Client) RemoveTaint(ctx context.Context, node, key string) error {
+	var found struct {
+		Spec struct{ Taints []struct{ Key string } }
+	}
+	if err := c.call(ctx, http.MethodGet, nodesPath+node, nil, &found); err != nil {
+		return err
+	}
+	var patch []map[string]string
+	for i, taint := range slices.Backward(found.Spec.Taints) {
+		if taint.Key != key {
+			continue
+		}
+		// Kubernetes changes the taints of a new Node, too. The test keeps the index from naming another taint.
+		path := fmt.Sprintf("/spec/taints/%d", i)
+		patch = append(patch, map[string]string{"op": "test", "path": path + "/key", "value": key})
+		patch = append(patch, map[string]string{"op": "remove", "path": path})
+	}
+	if len(patch) == 0 {
+		return nil
+	}
+	return c.call(ctx, http.MethodPatch, nodesPath+node, patch, nil)
+}
+
+// CheckDaemonSet returns nil if a DaemonSet has a ready pod on each of its Nodes.
+func (c *Client) CheckDaemonSet(ctx context.Context, name string) error {
+	var found struct {
+		Status struct{ ObservedGeneration, DesiredNumberScheduled, NumberReady int }
+	}
+	if err := c.call(ctx, http.MethodGet, "/apis/apps/v1/namespaces/"+c.namespace+"/daemonsets/"+name, nil, &found); err != nil {
+		return err
+	}
+	status := found.Status
+	if status.ObservedGeneration == 0 || status.NumberReady < status.DesiredNumberScheduled {
+		return fmt.Errorf("%s is ready on %d of %d nodes", name, status.NumberReady, status.DesiredNumberScheduled)
+	}
+	return nil
+}

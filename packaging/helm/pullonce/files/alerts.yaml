@@ -1,0 +1,102 @@
+# Alerts for Pullonce. They expect one job for each farm, whose name begins with p2pd. See docs/monitoring.md.
+groups:
+  - name: pullonce
+    rules:
+      - alert: PullonceNodeDown
+        expr: up{job=~"p2pd.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#unreachable
+      - alert: PullonceNodeIsolated
+        expr: p2pd_gossip_members{state="active"} <= 1 and ignoring (state) p2pd_gossip_members{state="gone"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches no other member"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#network
+      - alert: PullonceAlarm
+        expr: p2pd_monitor_alarms{kind="alarm"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports a problem: run p2pctl status"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#alarm
+      - alert: PullonceNoQuorum
+        expr: p2pd_catalog_state{state="no quorum"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reaches no quorum of the catalog"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
+      - alert: PullonceQuorumAtRisk
+        expr: p2pd_catalog_tolerance_voters == 0 and p2pd_catalog_voters >= 3 and p2pd_catalog_leader == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} leads a catalog that cannot lose another voter"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
+      - alert: PullonceReplicasEndangered
+        expr: p2pd_replicas_below_copies_blobs > 0
+        for: 30m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows hosted blobs with too few replicas"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#copies
+      - alert: PullonceUpstreamUnreachable
+        expr: p2pd_monitor_alarms{kind="upstream"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach an upstream"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#upstream
+      - alert: PullonceClockSkew
+        expr: abs(p2pd_monitor_clock_skew_seconds - on (job) group_left quantile by (job) (0.5, p2pd_monitor_clock_skew_seconds)) > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has another time than most hosts"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#clock
+      - alert: PullonceCacheReduced
+        expr: p2pd_monitor_alarms{kind="disk"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has less free disk space than cache.min_free"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#disk
+      - alert: PullonceQuotaLow
+        expr: p2pd_upstream_quota_remaining_pulls < p2pd_upstream_quota_pulls / 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has nearly used the quota of {{ $labels.upstream }}"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#quota
+      - alert: PullonceEngineSilent
+        expr: p2pd_monitor_alarms{kind="engine"} > 0
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.instance }} has had no request from its engine for a day"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#engine
+      - alert: PullonceCertificateExpires
+        expr: p2pd_trust_certificate_expiry_seconds - time() < 5 * 86400
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has a certificate that expires within five days"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#trust
+      - alert: PullonceRingsDiffer
+        expr: p2pd_monitor_alarms{kind="ring"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has another ring than its peers"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#ring
+      - alert: PulloncePullsFail
+        expr: sum by (job, instance) (rate(p2pd_pulls_total{result="failed"}[10m])) > sum by (job, instance) (rate(p2pd_pulls_total[10m])) / 10
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails more than a tenth of its pulls"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#pulls

@@ -1,0 +1,145 @@
+{{/* Templates whose comment names a role take (list $ ROLE). All others take the root context. */}}
+
+{{/* The labels that select the pods of a role. */}}
+{{- define "pullonce.selector" -}}
+app.kubernetes.io/name: pullonce
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The name, namespace and labels of an object of a role. */}}
+{{- define "pullonce.metadata" -}}
+name: {{ (first .).Release.Name }}-{{ last . }}
+namespace: {{ (first .).Release.Namespace | quote }}
+labels:
+  {{- include "pullonce.selector" . | nindent 2 }}
+{{- end }}
+
+{{- define "pullonce.hostedPrefix" -}}
+{{ dig "hosted" "prefix" "farm.internal" .Values.config }}
+{{- end }}
+
+{{/* The name of the Secret with the token of a role. */}}
+{{- define "pullonce.tokenSecret" -}}
+{{ get (first .).Values.tokens (print (last .) "Secret") | default (printf "%s-%s-token" (first .).Release.Name (last .)) }}
+{{- end }}
+
+{{/* What all containers have in common. */}}
+{{- define "pullonce.container" -}}
+{{- $registry := .Values.image.repository | splitList "/" | first }}
+{{- $agentPort := toString .Values.agent.ports.registry }}
+{{- if has $registry (list (include "pullonce.hostedPrefix" .) (print "localhost:" $agentPort) (print "127.0.0.1:" $agentPort)) }}
+{{- fail "image.repository must not be in the farm: a new node needs the image before its agent runs" }}
+{{- end -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{- define "pullonce.unprivileged" -}}
+securityContext:
+  runAsNonRoot: true
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* For containers that write the node's files. It takes a list of capabilities. */}}
+{{- define "pullonce.root" -}}
+securityContext:
+  runAsUser: 0
+  runAsGroup: 0
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL], add: {{ toJson . }}}
+{{- end }}
+
+{{- define "pullonce.smallResources" -}}
+resources:
+  requests: {cpu: 5m, memory: 16Mi}
+{{- end }}
+
+{{/* What all pods have in common. On the host's network they work before the pod network does. */}}
+{{- define "pullonce.pod" -}}
+hostNetwork: true
+enableServiceLinks: false
+securityContext:
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The nodes on which the pods of a role run. */}}
+{{- define "pullonce.placement" -}}
+{{- $ := first . }}
+{{- $values := eq (last .) "agent" | ternary $.Values.agent $.Values.servers }}
+{{- $tolerations := $values.tolerations }}
+{{- if $.Values.startupTaint.enabled }}
+{{- $tolerations = append $tolerations (dict "key" $.Values.startupTaint.key "operator" "Exists") }}
+{{- end -}}
+priorityClassName: {{ $values.priorityClassName | quote }}
+nodeSelector: {{ toJson $values.nodeSelector }}
+tolerations: {{ toJson $tolerations }}
+affinity: {{ toJson $values.affinity }}
+{{- end }}
+
+{{/* The annotations of a hook. It takes (list EVENTS WEIGHT). */}}
+{{- define "pullonce.hook" -}}
+annotations:
+  helm.sh/hook: {{ first . }}
+  helm.sh/hook-weight: {{ last . | quote }}
+  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end }}
+
+{{/* A hook that runs p2pctl with rights of its own. It takes a dict of root, name, events, rules and args. */}}
+{{- define "pullonce.job" -}}
+{{- $metadata := include "pullonce.metadata" (list .root .name) }}
+{{- $account := printf "%s-%s" .root.Release.Name .name -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- $metadata | nindent 2 }}
+  {{- include "pullonce.hook" (list .events 0) | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- $metadata | nindent 2 }}
+  {{- include "pullonce.hook" (list .events 0) | nindent 2 }}
+rules: {{ toJson .rules }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- $metadata | nindent 2 }}
+  {{- include "pullonce.hook" (list .events 1) | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ .root.Release.Namespace | quote }}}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- $metadata | nindent 2 }}
+  {{- include "pullonce.hook" (list .events 2) | nindent 2 }}
+spec:
+  backoffLimit: 3
+  template:
+    spec:
+      {{- include "pullonce.pod" .root | nindent 6 }}
+      {{- include "pullonce.placement" (list .root "server") | nindent 6 }}
+      serviceAccountName: {{ $account }}
+      restartPolicy: Never
+      containers:
+        - name: p2pctl
+          {{- include "pullonce.container" .root | nindent 10 }}
+          {{- include "pullonce.unprivileged" . | nindent 10 }}
+          {{- include "pullonce.smallResources" . | nindent 10 }}
+          command: [p2pctl]
+          args: {{ toJson .args }}
+{{- end }}

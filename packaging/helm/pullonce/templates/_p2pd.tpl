@@ -1,0 +1,244 @@
+{{/* p2pd.yaml of a role. */}}
+{{- define "pullonce.config" -}}
+{{- $ := first . }}
+{{- $server := eq (last .) "server" }}
+{{- $values := $server | ternary $.Values.servers $.Values.agent }}
+{{- $ports := $values.ports }}
+{{- $registry := dict "listen" (list (printf "127.0.0.1:%v" $ports.registry)) }}
+{{- if and $server $.Values.registryService.enabled }}
+{{- $_ := set $registry "listen" (append $registry.listen (printf "0.0.0.0:%v" $.Values.registryService.hostPort)) }}
+{{- $files := dict "cert_file" "/etc/p2pd/tls/tls.crt" "key_file" "/etc/p2pd/tls/tls.key" }}
+{{- $_ = set $registry "tls" (empty $.Values.registryService.tlsSecret | ternary (dict "mode" "farm") $files) }}
+{{- end }}
+{{- $config := dict
+  "data_dir" "/var/lib/p2pd"
+  "join" (list (printf "%s-server.%s.svc.%s:%v" $.Release.Name $.Release.Namespace $.Values.clusterDomain $.Values.servers.ports.gossip))
+  "trust" (dict "token_file" "/etc/p2pd/token/token")
+  "catalog" (dict "expect" (min 3 $.Values.servers.replicas))
+  "registry" $registry
+  "admin" (dict "listen" (printf "127.0.0.1:%v" $ports.admin))
+  "gossip" (dict "listen" (printf "0.0.0.0:%v" $ports.gossip))
+  "peer" (dict "listen" (printf "0.0.0.0:%v" $ports.peer))
+}}
+{{- if $.Values.monitoring.podMonitor }}
+{{- $_ := set $config "metrics" (dict "listen" (printf "0.0.0.0:%v" $ports.metrics)) }}
+{{- end }}
+{{- mergeOverwrite $config (deepCopy $.Values.config) (deepCopy $values.config) | toYaml }}
+{{- end }}
+
+{{/* The pod template of a role. */}}
+{{- define "pullonce.template" -}}
+{{- $ := first . }}
+{{- $role := last . }}
+{{- $server := eq $role "server" }}
+{{- $values := $server | ternary $.Values.servers $.Values.agent }}
+{{- $config := include "pullonce.config" . | fromYaml }}
+{{- $claim := and $server (not (empty $.Values.servers.storageClass)) }}
+{{- $setup := and (not $server) $.Values.containerd.setup }}
+{{- $exposed := and $server $.Values.registryService.enabled }}
+{{- $containerd := $.Values.containerd -}}
+metadata:
+  labels:
+    {{- include "pullonce.selector" . | nindent 4 }}
+  annotations:
+    checksum/config: {{ toJson $config | sha256sum }}
+    kubectl.kubernetes.io/default-container: p2pd
+    {{- with $.Values.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  {{- include "pullonce.pod" $ | nindent 2 }}
+  {{- include "pullonce.placement" . | nindent 2 }}
+  {{- if $server }}
+  topologySpreadConstraints:
+    - maxSkew: 1
+      topologyKey: {{ $.Values.zoneLabel | default "topology.kubernetes.io/zone" }}
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels:
+          {{- include "pullonce.selector" . | nindent 10 }}
+  {{- end }}
+  dnsPolicy: ClusterFirstWithHostNet
+  dnsConfig:
+    options: [{name: ndots, value: "1"}]
+  serviceAccountName: {{ $.Release.Name }}-{{ $role }}
+  # p2pd talks to the internet, so it gets no access to the Kubernetes API.
+  automountServiceAccountToken: false
+  initContainers:
+    {{- if and (not $server) $.Values.startupTaint.enabled }}
+    # This sidecar starts first, so that it frees the node also when a later container fails.
+    - name: untaint
+      restartPolicy: Always
+      {{- include "pullonce.container" $ | nindent 6 }}
+      {{- include "pullonce.unprivileged" $ | nindent 6 }}
+      {{- include "pullonce.smallResources" $ | nindent 6 }}
+      command: [p2pctl, kube, untaint]
+      args:
+        - $(NODE)
+        - {{ $.Values.startupTaint.key }}
+        - http://127.0.0.1:{{ $values.ports.admin }}/readyz
+        - --wait={{ $.Values.startupTaint.timeout }}
+      env:
+        - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+      volumeMounts:
+        - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+    {{- end }}
+    - name: prepare
+      {{- include "pullonce.container" $ | nindent 6 }}
+      {{- if $claim }}
+      {{- include "pullonce.unprivileged" $ | nindent 6 }}
+      {{- else }}
+      {{- include "pullonce.root" (list "CHOWN") | nindent 6 }}
+      {{- end }}
+      {{- include "pullonce.smallResources" $ | nindent 6 }}
+      command: [p2pctl, kube, prepare, /etc/p2pd/p2pd.yaml, /run/p2pd/p2pd.yaml]
+      args:
+        - --node=$(NODE)
+        {{- if not (hasKey $config "zone") }}
+        - --zone-label={{ $.Values.zoneLabel }}
+        {{- end }}
+        {{- if not $claim }}
+        - --own=/var/lib/p2pd
+        {{- end }}
+      env:
+        - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+      volumeMounts:
+        - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+        - {name: config, mountPath: /etc/p2pd, readOnly: true}
+        - {name: run, mountPath: /run/p2pd}
+        - {name: data, mountPath: /var/lib/p2pd}
+    {{- if $setup }}
+    - name: setup
+      {{- include "pullonce.container" $ | nindent 6 }}
+      {{- include "pullonce.root" list | nindent 6 }}
+      {{- include "pullonce.smallResources" $ | nindent 6 }}
+      command: [p2pctl, setup, containerd]
+      args:
+        - --hosts-dir={{ $containerd.hostsDir }}
+        - --mirror=127.0.0.1:{{ $values.ports.registry }}
+        - --upstreams={{ $config.upstreams | default dict | keys | concat (list "docker.io" (include "pullonce.hostedPrefix" $)) | compact | uniq | sortAlpha | join "," }}
+        {{- if $containerd.socket }}
+        - --containerd-socket=/run/containerd.sock
+        {{- end }}
+      volumeMounts:
+        - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}}
+        {{- if $containerd.socket }}
+        - {name: containerd, mountPath: /run/containerd.sock}
+        {{- end }}
+    {{- end }}
+    {{- range $.Values.extraInitContainers }}
+    - {{ toJson . }}
+    {{- end }}
+  containers:
+    - name: p2pd
+      {{- include "pullonce.container" $ | nindent 6 }}
+      {{- include "pullonce.unprivileged" $ | nindent 6 }}
+      resources: {{ toJson $values.resources }}
+      env:
+        - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+        - {name: P2PD_CONFIG, value: /run/p2pd/p2pd.yaml}
+        # The name must follow the data: under another name, a data directory gets a new identity.
+        {{- if $claim }}
+        - {name: P2PD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        {{- else }}
+        - {name: P2PD_NAME, value: "$(NODE){{ if $server }}-server{{ end }}"}
+        {{- end }}
+        {{- if $setup }}
+        - {name: P2PCTL_HOSTS_DIR, value: {{ $containerd.hostsDir | quote }}}
+        {{- end }}
+        {{- if $.Values.caBundleConfigMap }}
+        - {name: SSL_CERT_DIR, value: /etc/p2pd/ca}
+        {{- end }}
+        {{- with $.Values.proxy.url }}
+        - {name: HTTPS_PROXY, value: {{ quote . }}}
+        - {name: HTTP_PROXY, value: {{ quote . }}}
+        - {name: NO_PROXY, value: {{ quote $.Values.proxy.noProxy }}}
+        {{- end }}
+        {{- range $.Values.extraEnv }}
+        - {{ toJson . }}
+        {{- end }}
+      # These are ports of the node, so the scheduler puts at most one pod of a role there.
+      ports:
+        - {name: registry, containerPort: {{ $values.ports.registry }}}
+        - {name: admin, containerPort: {{ $values.ports.admin }}}
+        - {name: gossip, containerPort: {{ $values.ports.gossip }}}
+        - {name: peer, containerPort: {{ $values.ports.peer }}}
+        {{- if $.Values.monitoring.podMonitor }}
+        - {name: metrics, containerPort: {{ $values.ports.metrics }}}
+        {{- end }}
+        {{- if $exposed }}
+        - {name: https, containerPort: {{ $.Values.registryService.hostPort }}}
+        {{- end }}
+      startupProbe:
+        httpGet: {host: 127.0.0.1, port: registry, path: /livez}
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 300
+      # containerd waits for a mirror that is silent, but skips one that refuses connections.
+      livenessProbe:
+        httpGet: {host: 127.0.0.1, port: registry, path: /livez}
+        periodSeconds: 5
+        timeoutSeconds: 5
+        failureThreshold: 4
+        terminationGracePeriodSeconds: 2
+      readinessProbe:
+        httpGet: {host: 127.0.0.1, port: admin, path: /readyz}
+        periodSeconds: 2
+        timeoutSeconds: 5
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/p2pd}
+        - {name: run, mountPath: /run/p2pd}
+        - {name: tmp, mountPath: /tmp}
+        - {name: token, mountPath: /etc/p2pd/token, readOnly: true}
+        {{- if $setup }}
+        - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}, readOnly: true}
+        {{- end }}
+        {{- if $.Values.credentialsSecret }}
+        - {name: credentials, mountPath: /etc/p2pd/credentials, readOnly: true}
+        {{- end }}
+        {{- if $.Values.caBundleConfigMap }}
+        - {name: ca, mountPath: /etc/p2pd/ca, readOnly: true}
+        {{- end }}
+        {{- if and $exposed $.Values.registryService.tlsSecret }}
+        - {name: tls, mountPath: /etc/p2pd/tls, readOnly: true}
+        {{- end }}
+        {{- range $.Values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
+    {{- range $.Values.extraContainers }}
+    - {{ toJson . }}
+    {{- end }}
+  volumes:
+    - {name: run, emptyDir: {}}
+    - {name: tmp, emptyDir: {}}
+    - {name: config, configMap: {name: {{ $.Release.Name }}-{{ $role }}}}
+    - {name: token, secret: {secretName: {{ include "pullonce.tokenSecret" . | quote }}, defaultMode: 288}} # 0440
+    - name: account
+      projected:
+        sources:
+          - serviceAccountToken: {path: token}
+          - configMap: {name: kube-root-ca.crt}
+          - downwardAPI:
+              items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]
+    {{- if not $claim }}
+    - {name: data, hostPath: {path: {{ printf "%s/%s" $.Values.hostPath $role | quote }}, type: DirectoryOrCreate}}
+    {{- end }}
+    {{- if $setup }}
+    - {name: hosts, hostPath: {path: {{ $containerd.hostsDir | quote }}, type: DirectoryOrCreate}}
+    {{- end }}
+    {{- if and $setup $containerd.socket }}
+    - {name: containerd, hostPath: {path: {{ $containerd.socket | quote }}, type: Socket}}
+    {{- end }}
+    {{- with $.Values.credentialsSecret }}
+    - {name: credentials, secret: {secretName: {{ quote . }}, defaultMode: 288}}
+    {{- end }}
+    {{- with $.Values.caBundleConfigMap }}
+    - {name: ca, configMap: {name: {{ quote . }}}}
+    {{- end }}
+    {{- if and $exposed $.Values.registryService.tlsSecret }}
+    - {name: tls, secret: {secretName: {{ quote $.Values.registryService.tlsSecret }}, defaultMode: 288}}
+    {{- end }}
+    {{- range $.Values.extraVolumes }}
+    - {{ toJson . }}
+    {{- end }}
+{{- end }}

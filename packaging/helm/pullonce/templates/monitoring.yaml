@@ -1,0 +1,26 @@
+{{- $metadata := include "pullonce.metadata" (list $ "monitoring") | fromYaml }}
+{{- $_ := mergeOverwrite $metadata.labels .Values.monitoring.labels }}
+{{- if .Values.monitoring.podMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata: {{ toJson $metadata }}
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: pullonce
+      app.kubernetes.io/instance: {{ .Release.Name | quote }}
+  podMetricsEndpoints:
+    - port: metrics
+      # The alerts expect one job for each farm, whose name begins with p2pd.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: p2pd-{{ .Release.Name }}}
+{{- end }}
+{{- if .Values.monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: {{ toJson $metadata }}
+spec:
+  {{- .Files.Get "files/alerts.yaml" | nindent 2 }}
+{{- end }}

@@ -1,0 +1,36 @@
+{{- range $role := list "agent" "server" }}
+{{- $global := printf "%s-%s-%s" $.Release.Namespace $.Release.Name $role }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "pullonce.metadata" (list $ $role) | nindent 2 }}
+data:
+  p2pd.yaml: |
+    {{- include "pullonce.config" (list $ $role) | nindent 4 }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "pullonce.metadata" (list $ $role) | nindent 2 }}
+  annotations: {{ toJson $.Values.serviceAccountAnnotations }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+  {{- if and (eq $role "agent") $.Values.startupTaint.enabled }}
+  # The policy in taint.yaml limits this right.
+  - {apiGroups: [""], resources: [nodes], verbs: [patch]}
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $global }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $.Release.Name }}-{{ $role }}, namespace: {{ $.Release.Namespace | quote }}}
+{{- end }}

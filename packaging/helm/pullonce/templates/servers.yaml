@@ -1,0 +1,60 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "pullonce.metadata" (list $ "server") | nindent 2 }}
+spec:
+  replicas: {{ .Values.servers.replicas }}
+  serviceName: {{ .Release.Name }}-server
+  # No server is ready before it has met the others. Updates still replace one at a time.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "pullonce.selector" (list $ "server") | nindent 6 }}
+  template:
+    {{- include "pullonce.template" (list $ "server") | nindent 4 }}
+  {{- with .Values.servers.storageClass }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        storageClassName: {{ quote . }}
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: {{ quote $.Values.servers.size }}}
+  {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "pullonce.metadata" (list $ "server") | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "pullonce.selector" (list $ "server") | nindent 4 }}
+  ports:
+    - {name: gossip, port: {{ .Values.servers.ports.gossip }}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "pullonce.metadata" (list $ "server") | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "pullonce.selector" (list $ "server") | nindent 6 }}
+{{- if .Values.registryService.enabled }}
+{{- $_ := dig "hosted" "prefix" "" .Values.config | required "registryService needs config.hosted.prefix: the name by which pods reach the Service" }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "pullonce.metadata" (list $ "registry") | nindent 2 }}
+spec:
+  # The requests of an upload then go to the server that has its first part.
+  sessionAffinity: ClientIP
+  selector:
+    {{- include "pullonce.selector" (list $ "server") | nindent 4 }}
+  ports:
+    - {name: https, port: 443, targetPort: https}
+{{- end }}

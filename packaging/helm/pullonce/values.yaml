@@ -1,0 +1,114 @@
+# docs/kubernetes.md is the guide to these values.
+
+image:
+  # Required. Nodes must be able to pull it while the farm is down.
+  repository: ""
+  # Default: the appVersion of the chart.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# Keys of p2pd.yaml for all pods, see docs/configuration.md. They override what the chart derives from other values.
+config:
+  gossip:
+    forget_after: 15m
+  upstreams:
+    docker.io: {}
+    # Every registry with a public address. null mirrors only the listed ones.
+    "*": {}
+
+containerd:
+  # false: you point the engines at http://127.0.0.1:<agent.ports.registry> yourself.
+  setup: true
+  # The directory in containerd's config_path.
+  hostsDir: /etc/containerd/certs.d
+  # An init container tests here that containerd reads hostsDir. "": no test, and no mount of the socket.
+  socket: /run/containerd/containerd.sock
+
+# Directory on each node. Agents use agent/ below it, and servers use server/.
+hostPath: /var/lib/pullonce
+# Label of a node that has its zone. "": no zones.
+zoneLabel: topology.kubernetes.io/zone
+clusterDomain: cluster.local
+
+agent:
+  # Ports on the node. Only peer and gossip must be open between the nodes.
+  ports: {registry: 5000, admin: 5080, metrics: 5081, gossip: 5946, peer: 5947}
+  # Like config, for agents only.
+  config: {}
+  # Measured among 1,000 members: 15 MiB and under 1% of a core when idle, and 119 MiB at most during a pull.
+  # A CPU limit would slow down every pull.
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+  priorityClassName: system-node-critical
+  nodeSelector:
+    kubernetes.io/os: linux
+  tolerations:
+    - operator: Exists
+  affinity: {}
+  maxUnavailable: 10%
+
+servers:
+  # At most one runs on a node. With fewer than 3, set storageClass: a pod that moves leaves its hostPath behind.
+  replicas: 3
+  # "": the data is below hostPath.
+  storageClass: ""
+  size: 50Gi
+  ports: {registry: 5010, admin: 5090, metrics: 5091, gossip: 5956, peer: 5957}
+  # Like config, for servers only.
+  config: {}
+  # A server also keeps the catalog in memory: 284 MiB with 100,000 tags.
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+  priorityClassName: system-cluster-critical
+  nodeSelector:
+    kubernetes.io/os: linux
+  tolerations: []
+  affinity: {}
+
+# Secrets with the key "token". Default names: <release>-server-token and <release>-agent-token.
+tokens:
+  # A Job creates the Secrets that do not exist.
+  create: true
+  serverSecret: ""
+  agentSecret: ""
+
+# Give new nodes this taint. The agent removes it when it has joined the farm, or after the timeout.
+startupTaint:
+  enabled: false
+  # The Cluster Autoscaler knows that taints with this prefix go away.
+  key: startup-taint.cluster-autoscaler.kubernetes.io/pullonce
+  timeout: 60s
+
+# The Service <release>-registry, on port 443, for pods that push images. It needs config.hosted.prefix.
+registryService:
+  enabled: false
+  # Port on the nodes of the servers.
+  hostPort: 5443
+  # A Secret of type kubernetes.io/tls. "": a certificate of the farm's own CA.
+  tlsSecret: ""
+
+# A Secret with credentials for upstreams. Its keys become files in /etc/p2pd/credentials, which config.upstreams can name.
+credentialsSecret: ""
+# A ConfigMap with CA certificates in PEM, trusted in addition to the public ones.
+caBundleConfigMap: ""
+# For requests to upstreams.
+proxy:
+  url: ""
+  noProxy: ""
+
+monitoring:
+  # Both need the Prometheus Operator. podMonitor opens the metrics ports on the nodes.
+  podMonitor: false
+  alerts: false
+  # Labels by which your Prometheus selects these two objects.
+  labels: {}
+
+# For the pods of agents and servers. extraEnv and extraVolumeMounts go to the container p2pd.
+podAnnotations: {}
+serviceAccountAnnotations: {}
+extraEnv: []
+extraInitContainers: []
+extraContainers: []
+extraVolumes: []
+extraVolumeMounts: []

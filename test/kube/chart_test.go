@@ -1,0 +1,59 @@
+package kube_test
+
+import (
+	"bytes"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+)
+
+const allValues = "testdata/all-values.yaml"
+
+func helm(t *testing.T, args ...string) (string, error) {
+	t.Helper()
+	out, err := exec.CommandContext(t.Context(), tool(t, "tools/kube/bin/helm"), args...).CombinedOutput()
+	return string(out), err
+}
+
+// A chart can read only its own files.
+func TestTheChartHasACopyOfTheAlerts(t *testing.T) {
+	original, err := os.ReadFile("../../packaging/prometheus/alerts.yaml")
+	must(t, err)
+	if copied, _ := os.ReadFile(chart + "/files/alerts.yaml"); !bytes.Equal(copied, original) {
+		t.Error("copy packaging/prometheus/alerts.yaml to packaging/helm/pullonce/files")
+	}
+}
+
+func TestAllValuesRenderTheSameEachTime(t *testing.T) {
+	if out, err := helm(t, "lint", "--strict", chart, "-f", allValues); err != nil {
+		t.Fatalf("helm lint: %v\n%s", err, out)
+	}
+	first, err := helm(t, "template", "pullonce", chart, "-f", allValues)
+	must(t, err)
+	if second, _ := helm(t, "template", "pullonce", chart, "-f", allValues); first != second {
+		t.Error("two runs of helm template differ")
+	}
+	for _, want := range []string{
+		"--upstreams=docker.io,ghcr.io,pullonce-registry.pullonce.svc\n", "--mirror=127.0.0.1:6000", "expect: 1", "listen: 0.0.0.0:5091",
+		"cert_file: /etc/p2pd/tls/tls.crt", `storageClassName: "fast"`, "kind: PodMonitor", "alert: PullonceNodeDown",
+	} {
+		if !strings.Contains(first, want) {
+			t.Errorf("the manifests lack %q", want)
+		}
+	}
+}
+
+func TestTheChartRefusesValuesThatCannotWork(t *testing.T) {
+	for values, want := range map[string]string{
+		"image.tag=1": "repository",
+		"image.repository=farm.internal/pullonce":           "must not be in the farm",
+		"image.repository=a/b,server.replicas=1":            "server",
+		"image.repository=a/b,servers.replicas=0":           "replicas",
+		"image.repository=a/b,registryService.enabled=true": "needs config.hosted.prefix",
+	} {
+		if out, err := helm(t, "template", chart, "--set", values); err == nil || !strings.Contains(out, want) {
+			t.Errorf("helm template --set %s: %v, %.200q; want an error about %q", values, err, out, want)
+		}
+	}
+}

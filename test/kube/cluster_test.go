@@ -1,0 +1,351 @@
+package kube_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+var enabled = flag.Bool("kube", false, "run the tests that need Kubernetes and Helm")
+
+const (
+	// apiAddress is the first address of the Service network, at which pods expect the API server.
+	apiAddress = "10.96.0.1"
+	// waitLimit is reached only by a broken cluster, however busy the machine is.
+	waitLimit = 5 * time.Minute
+)
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func absolute(t *testing.T, path string) string {
+	t.Helper()
+	path, err := filepath.Abs(path)
+	must(t, err)
+	return path
+}
+
+// need skips the test after an error about a missing tool, except in CI.
+func need(t *testing.T, err error) {
+	t.Helper()
+	if !*enabled {
+		t.Skip("run make kube")
+	}
+	if err != nil && os.Getenv("CI") != "true" {
+		t.Skip(err)
+	}
+	must(t, err)
+}
+
+// tool returns the path of a program below .cache.
+func tool(t *testing.T, path string) string {
+	t.Helper()
+	path, err := exec.LookPath(absolute(t, "../../.cache/"+path))
+	need(t, err)
+	return path
+}
+
+func writeFiles(t *testing.T, dir string, files map[string]string) {
+	t.Helper()
+	for name, text := range files {
+		path := filepath.Join(dir, name)
+		must(t, os.MkdirAll(filepath.Dir(path), 0o755))
+		must(t, os.WriteFile(path, []byte(text), 0o644))
+	}
+}
+
+// eventually fails the test unless check succeeds within waitLimit.
+func eventually(t *testing.T, what string, check func(context.Context) error) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), waitLimit)
+	defer cancel()
+	for {
+		err := check(ctx)
+		if err == nil {
+			return
+		}
+		select {
+		case <-ctx.Done():
+			t.Fatalf("waiting until %s: %v", what, err)
+		case <-time.After(500 * time.Millisecond): // faster polls take CPU time from the cluster
+		}
+	}
+}
+
+type cluster struct {
+	farm    *netfarm.Farm
+	control *netfarm.Host
+	hub     *hub.Hub
+	hubHost *netfarm.Host
+	tools   string // directory of the Kubernetes programs
+	path    string
+	api     *http.Client
+	nodes   map[string]*node
+}
+
+type node struct {
+	*netfarm.Host
+	init *process.Process
+}
+
+// newCluster starts a stand-in for Docker Hub and a control plane without nodes.
+func newCluster(t *testing.T, registry hub.Config) *cluster {
+	t.Helper()
+	need(t, netfarm.Missing("unshare"))
+	c := &cluster{tools: filepath.Dir(tool(t, "tools/kube/bin/kubelet")), nodes: map[string]*node{}}
+	c.path = filepath.Dir(tool(t, "engines/containerd-2/containerd")) + ":" + c.tools
+	var err error
+	c.farm, err = netfarm.New(t.Context(), netfarm.Config{})
+	must(t, err)
+	t.Log("files of the cluster:", c.farm.Dir())
+	t.Cleanup(func() {
+		if err := errors.Join(c.farm.Close(), c.removeCgroups()); err != nil {
+			t.Error(err)
+		}
+	})
+	c.control, err = c.farm.AddHost(t.Context(), "control", netfarm.Link{})
+	must(t, err)
+	c.control.UsePrograms(c.path)
+	c.run(t, "ip", "address", "add", apiAddress+"/32", "dev", "lo")
+	// The stand-in has a host of its own, because it needs port 443, too.
+	c.hubHost, err = c.farm.AddHost(t.Context(), "hub", netfarm.Link{})
+	must(t, err)
+	c.hub, err = c.hubHost.StartHub(t.Context(), registry, netfarm.DockerHub())
+	must(t, err)
+	c.startControlPlane(t)
+	c.serveDNS(t)
+	return c
+}
+
+// kubeconfig is the administrator's. Kubelets use it too: on a busy machine, the Node authorizer learns too late of a pod's Secrets.
+func (c *cluster) kubeconfig() string {
+	return fmt.Sprintf(`current-context: c
+contexts: [{name: c, context: {cluster: c, user: u, namespace: %s}}]
+clusters: [{name: c, cluster: {server: "https://%s", certificate-authority: %s/tls.crt}}]
+users: [{name: u, user: {token: admin}}]
+`, namespace, apiAddress, c.control.Dir())
+}
+
+func (c *cluster) startControlPlane(t *testing.T) {
+	t.Helper()
+	// One certificate serves as the CA, for TLS, and for signing the tokens of service accounts.
+	config, authority, err := hub.SelfSigned(apiAddress)
+	must(t, err)
+	key, err := x509.MarshalPKCS8PrivateKey(config.Certificates[0].PrivateKey)
+	must(t, err)
+	writeFiles(t, c.control.Dir(), map[string]string{
+		"tls.crt": string(authority), "tls.key": string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})),
+		"tokens.csv": "admin,admin,0,system:masters\n", ".kube/config": c.kubeconfig(),
+	})
+	c.api = clientAt(t, c.control, apiAddress, authority)
+
+	start := func(command string, ready func(context.Context) error) {
+		_, err := c.control.Start(t.Context(), netfarm.Spec{Args: strings.Fields(command), Ready: ready})
+		must(t, err)
+	}
+	start("etcd --data-dir etcd", nil)
+	start(`kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 --advertise-address `+c.control.Addr().String()+`
+		--tls-cert-file tls.crt --tls-private-key-file tls.key --token-auth-file tokens.csv --authorization-mode RBAC
+		--service-cluster-ip-range 10.96.0.0/24 --kubelet-preferred-address-types InternalIP
+		--kubelet-client-certificate tls.crt --kubelet-client-key tls.key --service-account-issuer https://kubernetes.default.svc
+		--service-account-key-file tls.crt --service-account-signing-key-file tls.key`,
+		func(ctx context.Context) error { return c.get(ctx, "/readyz", nil) })
+	const client = " --kubeconfig .kube/config --leader-elect=false --secure-port 0"
+	start("kube-controller-manager --root-ca-file tls.crt --flex-volume-plugin-dir flex"+client, nil)
+	start("kube-scheduler"+client, nil)
+}
+
+// get decodes an object of the API into result, which may be nil.
+func (c *cluster) get(ctx context.Context, path string, result any) error {
+	raw, err := c.call(ctx, http.MethodGet, path, "", nil)
+	if err != nil || result == nil {
+		return err
+	}
+	return json.Unmarshal(raw, result)
+}
+
+func (c *cluster) call(ctx context.Context, method, path, body string, header http.Header) ([]byte, error) {
+	request, err := http.NewRequestWithContext(ctx, method, "https://"+apiAddress+path, strings.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	maps.Copy(request.Header, header)
+	request.Header.Set("Authorization", "Bearer admin")
+	response, err := c.api.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	raw, err := io.ReadAll(response.Body)
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s %s: %s: %s", method, path, response.Status, bytes.TrimSpace(raw))
+	}
+	return raw, err
+}
+
+// try runs a program, such as kubectl or helm, as the cluster's administrator.
+func (c *cluster) try(ctx context.Context, args ...string) (string, error) {
+	return c.control.Run(ctx, netfarm.Spec{Args: args})
+}
+
+func (c *cluster) run(t *testing.T, args ...string) string {
+	t.Helper()
+	out, err := c.try(t.Context(), args...)
+	if err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	return out
+}
+
+func (c *cluster) apply(t *testing.T, manifest string) {
+	t.Helper()
+	writeFiles(t, c.control.Dir(), map[string]string{"manifest.yaml": manifest})
+	c.run(t, "kubectl", "apply", "--validate=false", "-f", "manifest.yaml")
+}
+
+const containerdConfig = `version = 3
+[plugins.'io.containerd.cri.v1.images']
+  pinned_images = {sandbox = 'docker.io/library/pause:1'}
+  registry = {config_path = '/etc/containerd/certs.d'}
+[plugins.'io.containerd.cri.v1.runtime']
+  restrict_oom_score_adj = true # the test may lack CAP_SYS_RESOURCE
+  cni = {bin_dirs = ['%s/../lib/cni']}
+[plugins.'io.containerd.internal.v1.opt']
+  path = '/run/opt'
+`
+
+const kubeletConfig = `apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+cgroupDriver: cgroupfs
+cgroupsPerQOS: false
+enforceNodeAllocatable: []
+failSwapOn: false
+oomScoreAdj: 0
+protectKernelDefaults: true
+configMapAndSecretChangeDetectionStrategy: Get # a watch may take only one second to start
+makeIPTablesUtilChains: false
+imageGCHighThresholdPercent: 100
+evictionHard: {memory.available: 1Mi}
+volumePluginDir: /run/flex
+clusterDomain: cluster.local
+clusterDNS: [%s]
+authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}
+authorization: {mode: AlwaysAllow}
+`
+
+// ownHostsFile is a hosts.toml that every node has before the chart is installed.
+const ownHostsFile = "# by the operator\nserver = \"https://registry-1.docker.io\"\n"
+
+func zoneOf(name string) string { return fmt.Sprint("zone", name[1]%2) }
+
+// addNode starts a node with a name from n1 to n9. It does not wait for it.
+func (c *cluster) addNode(t *testing.T, name string, kubeletArgs ...string) {
+	t.Helper()
+	host, err := c.farm.AddHost(t.Context(), name, netfarm.Link{})
+	must(t, err)
+	host.UsePrograms(c.path)
+	must(t, host.Resolve(netfarm.DockerHub().At(c.hubHost)))
+	_, err = host.Run(t.Context(), netfarm.Spec{Args: []string{"ip", "route", "replace", "default", "via", c.control.Addr().String()}})
+	must(t, err)
+	writeFiles(t, host.Dir(), map[string]string{
+		"kubeconfig":                 c.kubeconfig(),
+		"kubelet.yaml":               fmt.Sprintf(kubeletConfig, c.control.Addr()),
+		"etc/machine-id":             strings.Repeat(name[1:], 32) + "\n",
+		"etc/resolv.conf":            "nameserver 127.0.0.1\n",
+		"etc/cni/net.d/1.conflist":   `{"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}`,
+		"etc/containerd/config.toml": fmt.Sprintf(containerdConfig, c.tools),
+
+		"etc/containerd/certs.d/docker.io/hosts.toml": ownHostsFile,
+	})
+	n := &node{Host: host}
+	c.nodes[name] = n
+	kubeletArgs = append(kubeletArgs, "--node-labels=topology.kubernetes.io/zone="+zoneOf(name))
+	n.init, err = host.Start(t.Context(), netfarm.Spec{
+		Name: "node", Args: []string{"sh", absolute(t, "testdata/node.sh"), "join", name}, OwnPIDs: true,
+		Env: []string{"CGROUPS=" + strings.Join(c.cgroups(name), " "), "KUBELET_ARGS=" + strings.Join(kubeletArgs, " ")},
+	})
+	must(t, err)
+}
+
+// live returns the names of the nodes that run, sorted.
+func (c *cluster) live() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(c.nodes)), func(name string) bool {
+		select {
+		case <-c.nodes[name].init.Done():
+			return true
+		default:
+			return false
+		}
+	})
+}
+
+// cgroups returns the cgroups of a node. With cgroup v1 they are children of this process's own, so that its limits still hold.
+func (c *cluster) cgroups(node string) (dirs []string) {
+	name := filepath.Base(c.farm.Dir()) + "-" + node
+	if _, err := os.Stat("/sys/fs/cgroup/cgroup.controllers"); err == nil {
+		return []string{"/sys/fs/cgroup/" + name}
+	}
+	own, _ := os.ReadFile("/proc/self/cgroup")
+	for line := range strings.Lines(string(own)) {
+		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
+		if controller := strings.TrimPrefix(fields[1], "name="); controller != "" {
+			dirs = append(dirs, filepath.Join("/sys/fs/cgroup", controller, fields[2], name))
+		}
+	}
+	return dirs
+}
+
+func (c *cluster) removeCgroups() error {
+	ctx, cancel := context.WithTimeout(context.Background(), waitLimit)
+	defer cancel()
+	var errs []error
+	for name := range c.nodes {
+		errs = append(errs, netfarm.RemoveCgroups(ctx, c.cgroups(name)...))
+	}
+	return errors.Join(errs...)
+}
+
+// endpoints returns the addresses that a Service publishes.
+func (c *cluster) endpoints(ctx context.Context, service string) (addresses []netip.Addr, err error) {
+	var list struct {
+		Items []struct {
+			Endpoints []struct {
+				Addresses  []netip.Addr
+				Conditions struct{ Ready bool }
+			}
+		}
+	}
+	err = c.get(ctx, "/apis/discovery.k8s.io/v1/namespaces/"+namespace+"/endpointslices?labelSelector=kubernetes.io/service-name="+service, &list)
+	for _, slice := range list.Items {
+		for _, endpoint := range slice.Endpoints {
+			if endpoint.Conditions.Ready {
+				addresses = append(addresses, endpoint.Addresses...)
+			}
+		}
+	}
+	return addresses, err
+}

@@ -1,0 +1,419 @@
+package kube_test
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"oras.land/oras-go/v2/registry/remote/auth"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+)
+
+const (
+	chart        = "../../packaging/helm/pullonce"
+	namespace    = "pullonce"
+	startupTaint = "startup-taint.cluster-autoscaler.kubernetes.io/pullonce"
+	agents       = "app.kubernetes.io/component=agent"
+	servers      = "app.kubernetes.io/component=server"
+)
+
+var hubUser = auth.Credential{Username: "alice", Password: "secret"}
+
+// life is a cluster with the images that its workloads use.
+type life struct {
+	*cluster
+	public, private, pushed, newer *images.Image
+}
+
+// The steps build on each other. Nodes download each layer once (P1), and replacing them loses nothing (P5, P13).
+func TestTheLifeOfAChart(t *testing.T) {
+	l := life{cluster: newCluster(t, hub.Config{
+		Users: map[string]string{hubUser.Username: hubUser.Password}, Private: map[string][]string{"team/private": {hubUser.Username}},
+	})}
+	workload := newWorkloads(t)
+	l.public, l.private, l.pushed, l.newer = workload(1, 3<<20, 1<<20), workload(2, 2<<20), workload(3, 1<<20), workload(4, 1<<20)
+	must(t, workload(0).AddTo(l.hub, "library/pause", "1"))
+	must(t, l.public.AddTo(l.hub, "team/public", "1"))
+	must(t, l.private.AddTo(l.hub, "team/private", "1"))
+	for i := 1; i <= 4; i++ {
+		l.addNode(t, fmt.Sprint("n", i))
+	}
+	l.publishPullonce(t)
+
+	for _, step := range []struct {
+		name string
+		run  func(*testing.T)
+	}{
+		{"install", l.install},
+		{"deploy", l.deploy},
+		{"push and pin", l.pushAndPin},
+		{"upgrade", l.upgrade},
+		{"rights of an agent", l.checkRights},
+		{"push with TLS and a login", l.pushFromOutside},
+		{"replace all nodes", l.replaceNodes},
+		{"frozen agent", l.freezeAgent},
+		{"agent that does not get ready", l.untaintAfterTimeout},
+		{"directory that containerd does not read", l.setUpWrongDirectory},
+		{"new tokens", l.changeTokens},
+		{"all values", l.submitAllValues},
+		{"uninstall", l.uninstall},
+		{"one server on a volume", l.installWithVolume},
+	} {
+		if !t.Run(step.name, step.run) {
+			l.report(t)
+			return
+		}
+	}
+}
+
+func (l life) report(t *testing.T) {
+	for _, command := range []string{
+		"kubectl get nodes,pods -o wide",
+		"kubectl get events --field-selector type=Warning",
+		"kubectl logs -l app.kubernetes.io/name=pullonce --all-containers --prefix --ignore-errors --tail 5",
+	} {
+		out, err := l.try(t.Context(), strings.Fields(command)...)
+		t.Logf("%s: %v\n%s", command, err, out)
+	}
+}
+
+func (l life) install(t *testing.T) {
+	l.apply(t, `{apiVersion: v1, kind: Namespace, metadata: {name: pullonce, labels: {pod-security.kubernetes.io/enforce: privileged}}}`)
+	authority := "--from-file=" + l.farm.CAFile()
+	l.run(t, "kubectl", "create", "configmap", "hub-ca", authority)
+	l.run(t, "helm", "install", "pullonce", absolute(t, chart), "--set", "image.repository=pullonce/pullonce,caBundleConfigMap=hub-ca", "--wait",
+		"--set", `config.upstreams.docker\.io.auth_realm=`+l.hub.TokenURL())
+	l.awaitFarm(t)
+
+	for _, p := range l.awaitPods(t, agents, 4) {
+		response, err := l.nodes[p.Spec.NodeName].Client().Get("http://127.0.0.1:5080/v1/node")
+		must(t, err)
+		var status adminapi.NodeStatus
+		must(t, errors.Join(json.NewDecoder(response.Body).Decode(&status), response.Body.Close()))
+		if node := p.Spec.NodeName; status.Name != node || status.Zone != zoneOf(node) || status.Server {
+			t.Errorf("the agent on %s has the name %q, zone %q and server = %v; want its node's name and zone", node, status.Name, status.Zone, status.Server)
+		}
+	}
+	// doctor may warn, for example about this machine's disk.
+	out, _ := l.try(t.Context(), "kubectl", "exec", "daemonset/pullonce-agent", "--", "p2pctl", "doctor", "--image", "docker.io/library/pause:1")
+	if strings.Contains(out, "×") || !strings.Contains(out, "√ containerd") || !strings.Contains(out, "√ test pull") {
+		t.Errorf("p2pctl doctor in an agent's pod: want a good containerd, a test pull and no failure; got\n%s", out)
+	}
+}
+
+const workloadManifest = `{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: %[1]s}, spec: {
+  selector: {matchLabels: {workload: %[1]s}},
+  template: {metadata: {labels: {workload: %[1]s}}, spec: {
+    hostNetwork: true, terminationGracePeriodSeconds: 0, automountServiceAccountToken: false, imagePullSecrets: [%[3]s],
+    containers: [{name: app, image: "%[2]s"}]}}}}
+`
+
+func (l life) deploy(t *testing.T) {
+	l.run(t, "kubectl", "create", "secret", "docker-registry", "login", "--docker-username", hubUser.Username, "--docker-password", hubUser.Password)
+	l.apply(t, fmt.Sprintf(workloadManifest, "public", "team/public:1", ""))
+	l.apply(t, fmt.Sprintf(workloadManifest, "private", "team/private:1", "{name: login}"))
+	l.awaitPods(t, "workload", 2*4)
+	l.checkPulls(t)
+}
+
+// checkPulls fails unless the stand-in has sent each layer of the workloads once, and no pull has failed.
+func (l life) checkPulls(t *testing.T) {
+	t.Helper()
+	sent := l.hub.Stats().Blobs
+	for _, layer := range slices.Concat(l.public.Layers[1:], l.private.Layers[1:]) { // the first layer is also the sandbox's
+		if got := sent[layer.Digest.String()].Bytes; got != layer.Size {
+			t.Errorf("the upstream has sent %d bytes of the layer %s; want %d", got, layer.Digest, layer.Size)
+		}
+	}
+	var events struct{ Items []struct{ Message string } }
+	must(t, l.get(t.Context(), "/api/v1/events", &events))
+	for _, event := range events.Items {
+		if strings.Contains(event.Message, "ImagePull") || strings.Contains(event.Message, "Failed to pull") {
+			t.Errorf("a pull has failed: %s", event.Message)
+		}
+	}
+}
+
+func (l life) pushAndPin(t *testing.T) {
+	repo := repository(t, "127.0.0.1:5000/farm.internal/team/pushed", l.nodes["n1"].Client(), auth.EmptyCredential)
+	repo.PlainHTTP = true
+	must(t, push(t.Context(), repo, l.pushed, "1"))
+	l.run(t, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "pin", "team/public:1")
+	must(t, l.newer.AddTo(l.hub, "team/public", "1")) // only the pin keeps new nodes at the old image
+}
+
+func (l life) upgrade(t *testing.T) {
+	tokens := []string{"kubectl", "get", "secrets", "pullonce-server-token", "pullonce-agent-token", "-o", "jsonpath={.items[*].data}"}
+	before := l.run(t, tokens...)
+	l.run(t, "helm", "upgrade", "pullonce", absolute(t, chart), "--reset-then-reuse-values", "--wait", "--set", "image.tag=next,agent.maxUnavailable=2",
+		"--set", "startupTaint.enabled=true,registryService.enabled=true,config.hosted.prefix=farm.internal",
+		"--set", `config.upstreams.docker\.io.tag_ttl=1s`)
+	for _, p := range l.awaitPods(t, "app.kubernetes.io/name=pullonce", 4+3) {
+		if image := p.Spec.Containers[0].Image; image != "pullonce/pullonce:next" {
+			t.Errorf("%s runs %s after the upgrade", p.Metadata.Name, image)
+		}
+	}
+	if l.run(t, tokens...) != before {
+		t.Error("the upgrade has changed the tokens")
+	}
+}
+
+// checkRights tries requests as the agent on n1.
+func (l life) checkRights(t *testing.T) {
+	agent := http.Header{
+		"Impersonate-User": {"system:serviceaccount:pullonce:pullonce-agent"},
+		"Impersonate-Extra-authentication.kubernetes.io%2fnode-name": {"n1"},
+		"Content-Type": {"application/merge-patch+json"},
+	}
+	_, err := l.call(t.Context(), http.MethodGet, "/api/v1/namespaces/pullonce/secrets/pullonce-server-token", "", agent)
+	if err == nil || !strings.Contains(err.Error(), "403") {
+		t.Errorf("an agent reads the server token: %v; want status 403", err)
+	}
+	l.run(t, "kubectl", "taint", "node", "n1", "other:PreferNoSchedule")
+	for _, c := range []struct{ node, patch, refusal string }{
+		{"n2", `{"metadata": {"labels": {"a": "b"}}}`, "only its own node"},
+		{"n1", `{"metadata": {"labels": {"a": "b"}}}`, "nothing but taints"},
+		{"n1", `{"metadata": {"labels": null}}`, "nothing but taints"},
+		{"n1", `{"spec": {"unschedulable": true}}`, "nothing but taints"},
+		{"n1", `{"spec": {"taints": null}}`, "only remove the startup taint"},
+	} {
+		_, err := l.call(t.Context(), http.MethodPatch, "/api/v1/nodes/"+c.node+"?dryRun=All", c.patch, agent)
+		if err == nil || !strings.Contains(err.Error(), c.refusal) {
+			t.Errorf("the agent of n1 patches %s with %s: %v; want the refusal %q", c.node, c.patch, err, c.refusal)
+		}
+	}
+}
+
+// pushFromOutside pushes to an endpoint of the registry's Service, as a pod that builds images does.
+func (l life) pushFromOutside(t *testing.T) {
+	l.run(t, "sh", "-c", "echo a-long-password | kubectl exec -i pullonce-server-0 -- p2pctl user add builder")
+	authority := l.run(t, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "ca")
+	addresses, err := l.endpoints(t.Context(), "pullonce-registry")
+	if err != nil || len(addresses) == 0 {
+		t.Fatalf("the registry's Service has the endpoints %v, %v", addresses, err)
+	}
+	client := clientAt(t, l.control, addresses[0].String(), []byte(authority))
+	const name = "farm.internal:5443/team/built"
+	if push(t.Context(), repository(t, name, client, auth.EmptyCredential), l.pushed, "1") == nil {
+		t.Error("a push without a login has succeeded")
+	}
+	repo := repository(t, name, client, auth.Credential{Username: "builder", Password: "a-long-password"})
+	// The replica of this server may not have the new user yet.
+	eventually(t, "the user has pushed", func(ctx context.Context) error { return push(ctx, repo, l.pushed, "1") })
+}
+
+func (l life) replaceNodes(t *testing.T) {
+	for i, old := range l.live() {
+		l.addNode(t, fmt.Sprint("n", 5+i), "--register-with-taints="+startupTaint+":NoSchedule")
+		l.run(t, "kubectl", "drain", old, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout", waitLimit.String())
+		l.nodes[old].init.Kill()
+		l.run(t, "kubectl", "delete", "node", old)
+		l.awaitFarm(t)
+		l.awaitPods(t, "workload", 2*4)
+	}
+	l.apply(t, fmt.Sprintf(workloadManifest, "pushed", "farm.internal/team/pushed:1", ""))
+	for workload, image := range map[string]*images.Image{"public": l.public, "pushed": l.pushed} {
+		for _, p := range l.awaitPods(t, "workload="+workload, 4) {
+			if got := p.Status.ContainerStatuses[0].ImageID; !strings.HasSuffix(got, image.Digest.String()) {
+				t.Errorf("%s runs %s; want %s", p.Metadata.Name, got, image.Digest)
+			}
+		}
+	}
+	l.checkPulls(t)
+}
+
+func (l life) freezeAgent(t *testing.T) {
+	frozen := l.awaitPods(t, agents, 4)[0]
+	must(t, syscall.Kill(l.processOf(t, frozen), syscall.SIGSTOP))
+	eventually(t, "the kubelet has restarted the frozen agent", func(ctx context.Context) error {
+		var now pod
+		if err := l.get(ctx, podsPath+"/"+frozen.Metadata.Name, &now); err != nil {
+			return err
+		}
+		if now.Status.ContainerStatuses[0].RestartCount == frozen.Status.ContainerStatuses[0].RestartCount {
+			return errors.New("no restart")
+		}
+		return nil
+	})
+}
+
+func (l life) untaintAfterTimeout(t *testing.T) {
+	l.run(t, "kubectl", "taint", "node", "n5", startupTaint+":NoSchedule", "other:PreferNoSchedule")
+	l.apply(t, `{apiVersion: v1, kind: Pod, metadata: {name: late}, spec: {hostNetwork: true, nodeName: n5, serviceAccountName: pullonce-agent,
+  containers: [{name: untaint, image: "pullonce/pullonce:next",
+    command: [p2pctl, kube, untaint, n5, `+startupTaint+`, "http://127.0.0.1:1/readyz", --wait=1s]}]}}`)
+	eventually(t, "only the other taint is left", func(ctx context.Context) error {
+		var n struct {
+			Spec struct{ Taints []struct{ Key string } }
+		}
+		err := l.get(ctx, "/api/v1/nodes/n5", &n)
+		if taints := n.Spec.Taints; len(taints) != 1 || taints[0].Key != "other" {
+			return errors.Join(err, fmt.Errorf("n5 has the taints %v", taints))
+		}
+		return nil
+	})
+}
+
+func (l life) setUpWrongDirectory(t *testing.T) {
+	l.apply(t, `{apiVersion: v1, kind: Pod, metadata: {name: wrong}, spec: {hostNetwork: true, restartPolicy: Never,
+  volumes: [{name: dir, hostPath: {path: /etc/wrong, type: DirectoryOrCreate}}, {name: socket, hostPath: {path: /run/containerd/containerd.sock}}],
+  containers: [{name: setup, image: "pullonce/pullonce:next", securityContext: {runAsUser: 0},
+    volumeMounts: [{name: dir, mountPath: /etc/wrong}, {name: socket, mountPath: /run/c.sock}],
+    command: [p2pctl, setup, containerd, --hosts-dir=/etc/wrong, --containerd-socket=/run/c.sock, "--mirror=127.0.0.1:5000", --upstreams=docker.io]}]}}`)
+	l.run(t, "kubectl", "wait", "pod/wrong", "--for=jsonpath={.status.containerStatuses[0].state.terminated}", "--timeout", waitLimit.String())
+	if out := l.run(t, "kubectl", "logs", "wrong"); !strings.Contains(out, "containerd does not read /etc/wrong: set its config_path") {
+		t.Errorf("setup says %q; want advice about config_path", out)
+	}
+}
+
+func (l life) changeTokens(t *testing.T) {
+	printCA := []string{"kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "ca"}
+	old := l.run(t, printCA...)
+	l.run(t, "kubectl", "delete", "secret", "pullonce-server-token", "pullonce-agent-token")
+	l.run(t, "helm", "upgrade", "pullonce", absolute(t, chart), "--reuse-values")
+	l.run(t, "kubectl", "annotate", "pods", "--all", "changed=now") // or the kubelet reads the Secrets up to 90 s later
+	eventually(t, "the catalog is restored in a new farm", func(ctx context.Context) error {
+		if now, err := l.try(ctx, printCA...); err != nil || now == old {
+			return errors.Join(err, errors.New("the farm has its old CA"))
+		}
+		_, err := l.try(ctx, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "catalog", "restore")
+		return err
+	})
+	for _, name := range l.live() {
+		repo := repository(t, "127.0.0.1:5000/farm.internal/team/pushed", l.nodes[name].Client(), auth.EmptyCredential)
+		repo.PlainHTTP = true
+		eventually(t, name+" resolves the pushed image", func(ctx context.Context) error {
+			_, err := repo.Resolve(ctx, "1")
+			return err
+		})
+	}
+	l.awaitFarm(t)
+}
+
+// submitAllValues lets the API server check the objects that the other steps do not create. It lacks the types of Prometheus.
+func (l life) submitAllValues(t *testing.T) {
+	manifests := l.run(t, "helm", "template", "other", absolute(t, chart), "-f", absolute(t, allValues),
+		"--set", "monitoring.podMonitor=false,monitoring.alerts=false")
+	writeFiles(t, l.control.Dir(), map[string]string{"all.yaml": manifests})
+	l.run(t, "kubectl", "create", "--dry-run=server", "--validate=strict", "-f", "all.yaml")
+}
+
+func (l life) uninstall(t *testing.T) {
+	l.run(t, "helm", "uninstall", "pullonce")
+	withData := 0
+	for _, name := range l.live() {
+		dir := l.nodes[name].Dir()
+		hostsDir := os.DirFS(dir + "/etc/containerd/certs.d")
+		top, _ := fs.Glob(hostsDir, "*")
+		text, _ := fs.ReadFile(hostsDir, "docker.io/hosts.toml")
+		if len(top) != 1 || string(text) != ownHostsFile {
+			t.Errorf("certs.d of %s has %v, and for docker.io %q; want only the operator's file", name, top, text)
+		}
+		left, _ := fs.Glob(os.DirFS(dir+"/lib/pullonce"), "*")
+		if slices.Equal(left, []string{"server"}) {
+			withData++
+		} else if len(left) > 0 {
+			t.Errorf("%s still has %v; want at most the data of a server", name, left)
+		}
+	}
+	if withData < 3 {
+		t.Errorf("%d nodes have the data of a server; want 3", withData)
+	}
+	eventually(t, "only the tokens are left", func(ctx context.Context) error {
+		out, err := l.try(ctx, "kubectl", "get", "-o", "name", "all,secrets,configmaps,serviceaccounts,poddisruptionbudgets,roles,rolebindings,"+
+			"clusterroles,clusterrolebindings,validatingadmissionpolicies,validatingadmissionpolicybindings")
+		left := slices.DeleteFunc(strings.Fields(out), func(name string) bool { return !strings.Contains(name, "pullonce") })
+		if !slices.Equal(left, []string{"secret/pullonce-agent-token", "secret/pullonce-server-token"}) {
+			return errors.Join(err, fmt.Errorf("the cluster has %v", left))
+		}
+		return nil
+	})
+}
+
+// installWithVolume installs the chart again, with the tokens that the uninstall has left.
+func (l life) installWithVolume(t *testing.T) {
+	volume := filepath.Join(l.nodes["n5"].Dir(), "lib/volume")
+	must(t, os.Mkdir(volume, 0o755))
+	l.apply(t, `{apiVersion: v1, kind: PersistentVolume, metadata: {name: volume}, spec: {
+  storageClassName: local, capacity: {storage: 50Gi}, accessModes: [ReadWriteOnce], local: {path: /var/lib/volume},
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [n5]}]}]}}}}`)
+	l.run(t, "helm", "install", "pullonce", absolute(t, chart), "--wait",
+		"--set", "image.repository=pullonce/pullonce,servers.replicas=1,servers.storageClass=local")
+	l.awaitPods(t, servers, 1)
+	if files, err := os.ReadDir(volume); len(files) == 0 {
+		t.Errorf("the server has written nothing to its volume: %v", err)
+	}
+}
+
+const podsPath = "/api/v1/namespaces/" + namespace + "/pods"
+
+type pod struct {
+	Metadata struct{ Name, DeletionTimestamp string }
+	Spec     struct {
+		NodeName   string
+		Containers []struct{ Image string }
+	}
+	Status struct {
+		ContainerStatuses []struct {
+			Ready                bool
+			RestartCount         int
+			ImageID, ContainerID string
+		}
+	}
+}
+
+func (p pod) ready() bool {
+	return p.Metadata.DeletionTimestamp == "" && len(p.Status.ContainerStatuses) > 0 && p.Status.ContainerStatuses[0].Ready
+}
+
+// awaitPods waits until a number of pods with a label are ready on live nodes, and returns them.
+func (c *cluster) awaitPods(t *testing.T, selector string, want int) (ready []pod) {
+	t.Helper()
+	eventually(t, "the pods with "+selector+" are ready", func(ctx context.Context) error {
+		var list struct{ Items []pod }
+		if err := c.get(ctx, podsPath+"?labelSelector="+selector, &list); err != nil {
+			return err
+		}
+		ready = slices.DeleteFunc(list.Items, func(p pod) bool { return !p.ready() || !slices.Contains(c.live(), p.Spec.NodeName) })
+		if len(ready) != want {
+			return fmt.Errorf("%d of %d are", len(ready), want)
+		}
+		return nil
+	})
+	return ready
+}
+
+func (c *cluster) awaitFarm(t *testing.T) {
+	t.Helper()
+	c.awaitPods(t, servers, 3)
+	c.awaitPods(t, agents, 4)
+}
+
+// processOf returns the ID that the first container of a pod has on this machine.
+func (c *cluster) processOf(t *testing.T, p pod) int {
+	t.Helper()
+	container := strings.TrimPrefix(p.Status.ContainerStatuses[0].ContainerID, "containerd://")
+	files, _ := filepath.Glob("/proc/[0-9]*/cgroup")
+	for _, file := range files {
+		if cgroups, _ := os.ReadFile(file); strings.Contains(string(cgroups), container) {
+			pid, err := strconv.Atoi(filepath.Base(filepath.Dir(file)))
+			must(t, err)
+			return pid
+		}
+	}
+	t.Fatalf("pod %s has no process", p.Metadata.Name)
+	return 0
+}

@@ -1,0 +1,28 @@
+# Every value that changes a template, set to something else than its default.
+image: {repository: registry.example.com/pullonce, tag: "1", pullPolicy: Always}
+imagePullSecrets: [{name: login}]
+config:
+  hosted: {prefix: pullonce-registry.pullonce.svc}
+  upstreams:
+    "*": null
+    ghcr.io: {username: robot, password_file: /etc/p2pd/credentials/ghcr}
+containerd: {hostsDir: /etc/cri/conf.d/hosts, socket: ""}
+hostPath: /data/pullonce
+zoneLabel: rack
+clusterDomain: example.local
+agent: {ports: {registry: 6000}, config: {egress: "no"}, maxUnavailable: 1, priorityClassName: ""}
+servers: {replicas: 1, storageClass: fast, size: 1Gi, tolerations: [{key: infra, operator: Exists}]}
+tokens: {serverSecret: own-server, agentSecret: own-agent}
+startupTaint: {enabled: true, key: example.com/starting, timeout: 2m}
+registryService: {enabled: true, tlsSecret: certificate}
+credentialsSecret: upstreams
+caBundleConfigMap: corporate-ca
+proxy: {url: "http://proxy.example.com:3128", noProxy: .corp.example}
+monitoring: {podMonitor: true, alerts: true, labels: {release: prometheus}}
+podAnnotations: {example.com/pod: "1"}
+serviceAccountAnnotations: {example.com/account: "1"}
+extraEnv: [{name: GOMAXPROCS, value: "4"}]
+extraInitContainers: [{name: first, image: first}]
+extraContainers: [{name: second, image: second}]
+extraVolumes: [{name: extra, emptyDir: {}}]
+extraVolumeMounts: [{name: extra, mountPath: /extra}]
