@@ -18,7 +18,7 @@ import (
 var cgroupDirs = []string{"/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"}
 
 // machineScript boots the system in directory $2. What the system writes is in memory below $1, and is gone when it ends. The other
-// arguments are its cgroups, and then those of systemd-nspawn.
+// arguments are its cgroups, and then those of systemd-nspawn. That program ends with code 133 when the system reboots.
 const machineScript = `set -e
 dir=$1 system=$2
 shift 2
@@ -28,7 +28,7 @@ mount -t overlay -o "lowerdir=$system,upperdir=$dir/new,workdir=$dir/work" overl
 mount --bind "$dir/run" /run
 while [ "$1" != -- ]; do mkdir "$1"; echo $$ >"$1/cgroup.procs"; shift; done
 shift
-exec systemd-nspawn --directory="$dir/root" "$@"`
+until setpriv --pdeathsig KILL systemd-nspawn --directory="$dir/root" "$@"; do [ $? = 133 ]; done`
 
 // A Machine is a Linux system with a running systemd on a host.
 type Machine struct {
@@ -39,7 +39,7 @@ type Machine struct {
 
 // StartMachine boots the system in a directory, which debootstrap has made, and waits until systemd has started all services. The
 // machine has the network of the host. The directory itself does not change. binds maps paths in the machine to directories of this
-// machine, which it can read. It needs systemd-nspawn and nsenter.
+// machine, which it can read. The machine can reboot. It needs systemd-nspawn, nsenter and setpriv.
 func (h *Host) StartMachine(ctx context.Context, system string, binds map[string]string) (*Machine, error) {
 	dir := filepath.Join(h.dir, "machine")
 	if err := os.Mkdir(dir, 0o755); err != nil {
@@ -90,7 +90,15 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 
 // firstProcess returns the ID that the machine's systemd has outside of the machine.
 func (m *Machine) firstProcess() (int, error) {
-	raw, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", m.PID()))
+	nspawn, err := onlyChild(m.PID())
+	if err != nil {
+		return 0, err
+	}
+	return onlyChild(nspawn)
+}
+
+func onlyChild(pid int) (int, error) {
+	raw, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", pid))
 	if err != nil {
 		return 0, err
 	}
