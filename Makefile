@@ -64,6 +64,11 @@ kube: tools ## install, upgrade and uninstall the Helm chart in a real cluster, 
 	./scripts/setup-test-tools.sh kube
 	$(GO) test -count=1 -vet=off -timeout 30m -v ./test/kube -kube
 
+.PHONY: ansible
+ansible: tools ## lint the Ansible role, and set up hosts with it, with cloud-init's commands and with Compose; needs root
+	./scripts/setup-test-tools.sh ansible
+	$(TEST) -timeout 30m -v -run '^(TestTheRole|TestTheService)' ./test/deb ./test/compose -ansible
+
 .PHONY: chaos
 chaos: ## pull while one host at a time is slow, stalled, restarted or out of disk; SEEDS=200 FIRST=1
 	$(GO) test -count=1 -timeout 2h -parallel 8 ./test/chaos -seeds $(or $(SEEDS),200) -first $(or $(FIRST),1)

@@ -33,6 +33,7 @@ nav:
       - docs/demo.md
       - docs/docker.md
       - docs/kubernetes.md
+      - docs/ansible.md
       - docs/checklist.md
   - Guides:
       - Container engines: docs/engines.md

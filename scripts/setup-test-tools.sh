@@ -32,6 +32,7 @@ shellcheck:shellcheck
 debootstrap:debootstrap
 systemd-nspawn:systemd-container
 nsenter:util-linux
+ssh:openssh-client
 promtool:prometheus
 rpm:rpm
 file:file
@@ -78,15 +79,17 @@ debian_server() {
 	apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' "Codename: $(own_release)" 'Component: main' | head -n 1
 }
 
-# make_debian makes a Debian system of the release that this one has, from the same server.
+# make_debian makes a Debian system of the release that this one has, from the same server. Ansible needs its Python and its sshd,
+# which does not start at boot.
 make_debian() {
 	server=$(debian_server)
 	new=.cache/debian.$$
 	mkdir -p .cache
 	trap 'rm -rf "$new"' EXIT
 	trap 'exit 1' INT TERM
-	debootstrap --variant=minbase --include=systemd,ca-certificates "$(own_release)" "$new" ${server:+"$server"} &&
-		rm -rf "$new"/var/lib/apt/lists/* "$new"/var/cache/apt/archives/*.deb &&
+	debootstrap --variant=minbase --include=systemd,ca-certificates,python3-apt,openssh-server,curl "$(own_release)" "$new" ${server:+"$server"} &&
+		rm -rf "$new"/var/lib/apt/lists/* "$new"/var/cache/apt/archives/*.deb .cache/debian &&
+		rm -f "$new"/etc/systemd/system/multi-user.target.wants/ssh.service &&
 		mv "$new" .cache/debian
 }
 
@@ -170,7 +173,7 @@ if [ -n "$left" ]; then
 	fi
 	echo "setup-test-tools: installed the missing programs"
 fi
-if [ ! -d .cache/debian ]; then
+if [ ! -e .cache/debian/usr/sbin/sshd ]; then
 	if [ "$(id -u)" -ne 0 ]; then
 		fail .cache/debian "only root can make it"
 	elif ! (make_debian) >"$log" 2>&1; then

@@ -1,4 +1,4 @@
-// Package compose runs docker-compose.test.yml with its own Docker daemon in a network namespace.
+// Package compose runs docker-compose.test.yml, and with -ansible also packaging/compose, with Docker daemons in network namespaces.
 package compose
 
 import (
@@ -24,26 +24,33 @@ const (
 // Without cgo, nearly all are compiled again.
 const staticBuild = `go build -ldflags '-w -linkmode external -extldflags -static' "$@" || CGO_ENABLED=0 go build "$@"`
 
-func TestAFarmOfContainersPullsOnce(t *testing.T) {
+// newFarm returns a network without hosts, and a context that ends with the test.
+func newFarm(t *testing.T) (context.Context, *netfarm.Farm) {
+	t.Helper()
 	if err := netfarm.Missing("dockerd", "docker", "docker-compose", "runc"); err != nil {
 		if os.Getenv("CI") == "true" {
 			t.Fatal(err)
 		}
 		t.Skipf("containers cannot be run here: %v", err)
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
+	ctx, stop := signal.NotifyContext(t.Context(), os.Interrupt, syscall.SIGTERM)
+	t.Cleanup(stop)
 	ctx, cancel := context.WithTimeout(ctx, testLimit)
-	defer cancel()
+	t.Cleanup(cancel)
 	farm, err := netfarm.New(ctx, netfarm.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer func() {
+	t.Cleanup(func() {
 		if err := farm.Close(); err != nil {
 			t.Error(err)
 		}
-	}()
+	})
+	return ctx, farm
+}
+
+func TestAFarmOfContainersPullsOnce(t *testing.T) {
+	ctx, farm := newFarm(t)
 	host, err := farm.AddHost(ctx, "compose", netfarm.Link{})
 	if err != nil {
 		t.Fatal(err)

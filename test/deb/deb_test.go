@@ -1,4 +1,5 @@
 // Package deb tests the Debian package in machines with a running systemd, as docs/docker.md and docs/upgrade.md describe its use.
+// With -ansible it also tests the Ansible role and the user data for cloud-init, which install that package.
 //
 // The tests need root, and the programs and the Debian system that scripts/setup-test-tools.sh installs. Without them they are
 // skipped, or fail when CI is "true".
@@ -24,7 +25,7 @@ import (
 )
 
 const (
-	testLimit = 10 * time.Minute
+	testLimit = 20 * time.Minute
 	root      = "../.."
 	debian    = root + "/.cache/debian"
 
@@ -36,6 +37,7 @@ type host struct {
 	t   *testing.T
 	ctx context.Context // the test's own
 	*netfarm.Host
+	farm    *netfarm.Farm
 	machine *netfarm.Machine
 }
 
@@ -69,7 +71,7 @@ func newHosts(t *testing.T, packages string, names ...string) []*host {
 		if err != nil {
 			t.Fatal(err)
 		}
-		hosts[i] = &host{t, ctx, h, m}
+		hosts[i] = &host{t, ctx, h, farm, m}
 		t.Cleanup(func() {
 			if t.Failed() {
 				log, _ := m.Run(context.WithoutCancel(ctx), "journalctl -u p2pd -u p2pd-ports --no-pager -n 40")
@@ -241,10 +243,7 @@ func unavailable(t *testing.T, err error) {
 func TestThePackage(t *testing.T) {
 	hosts := newHosts(t, makePackages(t), "first", "second")
 	first, second := hosts[0], hosts[1]
-	steps := []struct {
-		name string
-		do   func(*testing.T)
-	}{
+	runSteps(t, hosts, []step{
 		{"the configuration of the package is valid", func(*testing.T) {
 			for _, h := range hosts {
 				h.run("apt-get install -y /packages/pullonce_1_*.deb && p2pctl config check")
@@ -380,7 +379,17 @@ echo '{"docker.io": {"Mirrors": [{"Location": "127.0.0.1:5000"}]}, "ghcr.io": {"
 				t.Errorf("files after the purge:\n%s", left)
 			}
 		}},
-	}
+	})
+}
+
+type step struct {
+	name string
+	do   func(*testing.T)
+}
+
+// runSteps runs subtests that build on each other, up to the first failure.
+func runSteps(t *testing.T, hosts []*host, steps []step) {
+	t.Helper()
 	for _, step := range steps {
 		if !t.Run(step.name, func(t *testing.T) {
 			for _, h := range hosts {

@@ -26,8 +26,10 @@ cat >/etc/systemd/system/docker.service <<'END'
 Type=notify
 ExecStart=/usr/bin/dockerd --bridge=none --iptables=false --ip-forward=false --storage-driver=vfs
 ExecReload=/bin/sh -c 'kill -HUP $MAINPID'
+[Install]
+WantedBy=multi-user.target
 END
-systemctl start docker || { journalctl -u docker --no-pager >&2; exit 1; }`
+systemctl enable --now docker || { journalctl -u docker --no-pager >&2; exit 1; }`
 
 // A page holds the code blocks of a document that the test has not used yet.
 type page struct {
@@ -62,10 +64,11 @@ func (p *page) next(text string) string {
 // follow runs commands in the operator's directory, and stops at the first that fails.
 func follow(commands string) string { return "set -e; cd /root\n" + commands }
 
-// startRegistries starts stand-ins for Docker Hub and ghcr.io beside two machines, which then resolve and trust both.
+// startRegistries starts stand-ins for Docker Hub and ghcr.io beside the first two machines. All machines then resolve and trust both.
 // It returns Docker Hub.
-func startRegistries(t *testing.T, first, second *host) *hub.Hub {
+func startRegistries(t *testing.T, hosts ...*host) *hub.Hub {
 	t.Helper()
+	first, second := hosts[0], hosts[1]
 	dockerHub, err := first.StartHub(first.ctx, hub.Config{}, netfarm.DockerHub())
 	if err != nil {
 		t.Fatal(err)
@@ -73,13 +76,13 @@ func startRegistries(t *testing.T, first, second *host) *hub.Hub {
 	if _, err := second.StartHub(second.ctx, hub.Config{}, netfarm.OneName("ghcr.io")); err != nil {
 		t.Fatal(err)
 	}
-	authorities, err := os.ReadFile(filepath.Join(first.Dir(), "..", "ca.pem"))
+	authorities, err := os.ReadFile(first.farm.CAFile())
 	if err != nil {
 		t.Fatal(err)
 	}
 	names := netfarm.DockerHub().At(first.Host)
 	maps.Copy(names, netfarm.OneName("ghcr.io").At(second.Host))
-	for _, h := range []*host{first, second} {
+	for _, h := range hosts {
 		h.run(fmt.Sprintf("echo '%s' >>/etc/ssl/certs/ca-certificates.crt", authorities))
 		for name, addr := range names {
 			h.run(fmt.Sprintf("echo %s %s >>/etc/hosts", addr, name))
@@ -100,19 +103,25 @@ func addImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint64) *i
 	return image
 }
 
-// The test runs every code block of docs/docker.md in its order, on one server and one agent.
-func TestTheStartPageForDockerHosts(t *testing.T) {
-	page := readPage(t, "docs/docker.md")
+// makePackagesWithDocker is like makePackages, and adds the programs that startDocker needs.
+func makePackagesWithDocker(t *testing.T) string {
+	t.Helper()
 	docker := os.DirFS(root + "/.cache/engines/docker-26")
 	if _, err := fs.Stat(docker, "dockerd"); err != nil {
 		unavailable(t, err)
 	}
-	page.next("make package")
 	packages := makePackages(t)
 	if err := os.CopyFS(filepath.Join(packages, "docker-26"), docker); err != nil {
 		t.Fatal(err)
 	}
-	hosts := newHosts(t, packages, "server", "agent")
+	return packages
+}
+
+// The test runs every code block of docs/docker.md in its order, on one server and one agent.
+func TestTheStartPageForDockerHosts(t *testing.T) {
+	page := readPage(t, "docs/docker.md")
+	page.next("make package")
+	hosts := newHosts(t, makePackagesWithDocker(t), "server", "agent")
 	server, agent := hosts[0], hosts[1]
 	dockerHub := startRegistries(t, server, agent)
 	addImage(t, dockerHub, "library/alpine", "3", 1)

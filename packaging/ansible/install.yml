@@ -1,0 +1,21 @@
+# Brings all hosts to the state that the inventory describes.
+
+# The first servers get ready only together, so they cannot take turns.
+- name: Set up the hosts that are not ready members yet
+  hosts: pullonce_servers:pullonce_agents
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Look for a ready member
+      ansible.builtin.import_role:
+        name: pullonce
+        tasks_from: probe
+
+    - name: Set up the host
+      ansible.builtin.include_role:
+        name: pullonce
+      when: pullonce_is_new
+
+- name: Update the other hosts in turn
+  ansible.builtin.import_playbook: upgrade.yml

@@ -1,0 +1,25 @@
+# Drains and reboots the hosts. The first host that does not drain, or does not get ready again, ends the run.
+
+- name: Reboot the servers, one at a time
+  hosts: pullonce_servers
+  serial: 1
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Reboot the host
+      ansible.builtin.include_role:
+        name: pullonce
+        tasks_from: reboot
+
+- name: Reboot the agents in batches
+  hosts: pullonce_agents:!pullonce_servers
+  serial: "{{ pullonce_batch | default('25%') }}"
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Reboot the host
+      ansible.builtin.include_role:
+        name: pullonce
+        tasks_from: reboot

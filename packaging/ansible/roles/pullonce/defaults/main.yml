@@ -1,0 +1,26 @@
+# The directory on the control node with the .deb or .rpm files. Each host gets the newest file for its architecture.
+pullonce_package_dir: "{{ role_path }}/../../../../bin"
+
+# The directory on the control node with server.token and agent.token. The first run creates it.
+pullonce_token_dir: "{{ inventory_dir }}/pullonce-tokens"
+
+# Further keys of p2pd.yaml. They override the keys that the role sets.
+pullonce_config: {}
+
+# The host's zone, such as a data center.
+pullonce_zone: ""
+
+# A list of docker, containerd, podman and crio. auto stands for Podman if it is installed, and the other engines if they run.
+pullonce_engines: auto
+
+# Whether a reboot or a removal first drains the node. A server cannot drain in a farm with fewer than three servers.
+pullonce_drain: true
+
+# Whether tokens.yml carries pushed images, pins and users over from the old catalog.
+pullonce_restore: true
+
+# The node's admin API, as the host itself reaches it.
+pullonce_admin_url: http://127.0.0.1:5080
+
+# How often the role asks whether a node is ready, with pauses of 2 s. A new server first copies all pushed images.
+pullonce_ready_retries: 150

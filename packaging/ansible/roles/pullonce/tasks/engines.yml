@@ -1,0 +1,20 @@
+# Docker runs a containerd that pulls nothing, so that one does not count.
+- name: Find the engines # noqa: command-instead-of-module
+  ansible.builtin.shell: |
+    if systemctl --quiet is-active docker; then
+      echo docker
+    elif systemctl --quiet is-active containerd; then
+      echo containerd
+    fi
+    if systemctl --quiet is-active crio; then echo crio; fi
+    if command -v podman >/dev/null; then echo podman; fi
+  register: pullonce_found_engines
+  changed_when: false
+  check_mode: false
+  when: pullonce_engines == 'auto'
+
+- name: Make the engines pull through the node
+  ansible.builtin.command: p2pctl setup {{ item }} -o json
+  loop: "{{ pullonce_found_engines.stdout_lines if pullonce_engines == 'auto' else pullonce_engines }}"
+  register: pullonce_setup
+  changed_when: pullonce_setup.rc == 0 and (pullonce_setup.stdout | from_json).changed

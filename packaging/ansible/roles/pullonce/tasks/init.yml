@@ -1,0 +1,25 @@
+# Writes two new tokens to pullonce_token_source. A host makes them, so the control node needs no p2pctl.
+- name: Run p2pctl init
+  ansible.builtin.command: p2pctl init -o json
+  register: pullonce_init
+  changed_when: false
+  no_log: true
+
+- name: Create the directory for the tokens
+  ansible.builtin.file:
+    path: "{{ pullonce_token_source }}"
+    state: directory
+    mode: "0700"
+  delegate_to: localhost
+  become: false
+
+# server.token comes last, because later runs take it as the sign that both exist.
+- name: Keep the tokens on the control node
+  ansible.builtin.copy:
+    content: "{{ (pullonce_init.stdout | from_json)[item ~ '_token'] }}\n"
+    dest: "{{ pullonce_token_source }}/{{ item }}.token"
+    mode: "0600"
+  loop: [agent, server]
+  delegate_to: localhost
+  become: false
+  no_log: true

@@ -1,0 +1,60 @@
+- name: Require servers
+  ansible.builtin.assert:
+    that: groups.pullonce_servers | default([]) | length > 0
+    fail_msg: The inventory needs the group pullonce_servers, best with three hosts.
+    quiet: true
+
+- name: Install the package
+  ansible.builtin.import_tasks: package.yml
+
+- name: Make the tokens of a new farm
+  when: (pullonce_token_dir ~ '/server.token') is not file
+  run_once: true # noqa: run-once[task]
+  block:
+    - name: Look for tokens on the servers
+      ansible.builtin.stat:
+        path: /etc/p2pd/token
+        get_checksum: false
+      delegate_to: "{{ item }}"
+      loop: "{{ groups.pullonce_servers }}"
+      register: pullonce_server_tokens
+
+    # New tokens would split the farm.
+    - name: Require the tokens of an existing farm
+      ansible.builtin.assert:
+        that: pullonce_server_tokens.results | map(attribute='stat.size', default=0) | sum == 0
+        fail_msg: The farm has tokens already. Put its server.token and agent.token into {{ pullonce_token_dir }}.
+        quiet: true
+
+    - name: Make the tokens
+      ansible.builtin.import_tasks: init.yml
+      vars:
+        pullonce_token_source: "{{ pullonce_token_dir }}"
+
+- name: Write the token
+  ansible.builtin.import_tasks: token.yml
+  vars:
+    pullonce_token_source: "{{ pullonce_token_dir }}"
+
+- name: Write the configuration
+  ansible.builtin.template:
+    src: p2pd.yaml.j2
+    dest: /etc/p2pd/p2pd.yaml
+    owner: root
+    group: p2pd
+    mode: "0640"
+    validate: p2pctl config check %s
+  register: pullonce_config_file
+
+# No handler: the node must have its configuration before the next task, and one task saves a new host a second start.
+- name: Run p2pd with this configuration
+  ansible.builtin.systemd_service:
+    name: p2pd
+    enabled: true
+    state: "{{ 'restarted' if pullonce_config_file is changed or pullonce_token_file is changed else 'started' }}"
+
+- name: Wait for the node
+  ansible.builtin.import_tasks: ready.yml
+
+- name: Set up the engines
+  ansible.builtin.import_tasks: engines.yml

@@ -1,0 +1,34 @@
+- name: Gather facts
+  ansible.builtin.import_tasks: facts.yml
+
+- name: Find the packages on the control node
+  ansible.builtin.find:
+    paths: "{{ pullonce_package_dir }}"
+    patterns: "{{ pullonce_package_pattern }}"
+  delegate_to: localhost
+  become: false
+  register: pullonce_packages
+
+- name: Require a package
+  ansible.builtin.assert:
+    that: pullonce_packages.matched > 0
+    fail_msg: "{{ pullonce_package_dir | realpath }} has no {{ pullonce_package_pattern }}. Build the package, or set pullonce_package_dir."
+    quiet: true
+
+- name: Copy the newest package
+  ansible.builtin.copy:
+    src: "{{ (pullonce_packages.files | max(attribute='mtime')).path }}"
+    dest: "{{ pullonce_package_copy }}"
+    mode: "0644"
+
+# An upgrade restarts p2pd.
+- name: Install the .deb
+  ansible.builtin.apt:
+    deb: "{{ pullonce_package_copy }}"
+  when: pullonce_format == 'deb'
+
+- name: Install the .rpm
+  ansible.builtin.dnf:
+    name: "{{ pullonce_package_copy }}"
+    disable_gpg_check: true # the file comes from the control node and has no signature
+  when: pullonce_format == 'rpm'

@@ -1,0 +1,18 @@
+# Sets pullonce_is_new. A node without a token is ready too, but as a farm of its own.
+- name: Ask whether the node is ready
+  ansible.builtin.uri:
+    url: "{{ pullonce_admin_url }}/readyz"
+    use_proxy: false
+  register: pullonce_probe
+  failed_when: false
+  check_mode: false
+
+- name: Look for the host's token
+  ansible.builtin.stat:
+    path: /etc/p2pd/token
+    get_checksum: false
+  register: pullonce_old_token
+
+- name: Note whether the host is new
+  ansible.builtin.set_fact:
+    pullonce_is_new: "{{ pullonce_probe.status != 200 or pullonce_old_token.stat.size | default(0) == 0 }}"

@@ -1,0 +1,36 @@
+- name: Gather facts
+  ansible.builtin.import_tasks: facts.yml
+
+- name: Look for the package
+  ansible.builtin.stat:
+    path: /usr/bin/p2pctl
+    get_checksum: false
+  register: pullonce_program
+
+# The package drains too, but goes on after a failure. Here the data is deleted, so a failure must end the run.
+- name: Take the node out of service
+  ansible.builtin.import_tasks: drain.yml
+  when: pullonce_program.stat.exists
+
+# The package takes the mirror out of the engines.
+- name: Purge the .deb
+  ansible.builtin.apt:
+    name: pullonce
+    state: absent
+    purge: true
+  when: pullonce_format == 'deb'
+
+- name: Remove the .rpm
+  ansible.builtin.dnf:
+    name: pullonce
+    state: absent
+  when: pullonce_format == 'rpm'
+
+- name: Delete the remaining files
+  ansible.builtin.file:
+    path: "{{ item }}"
+    state: absent
+  loop:
+    - /etc/p2pd
+    - /var/lib/p2pd
+    - "{{ pullonce_package_copy }}"

@@ -1,0 +1,57 @@
+# The new tokens stay in the directory "next" until all hosts have them, so that a second attempt uses the same ones.
+- name: Move the hosts to the new tokens
+  vars:
+    pullonce_token_source: "{{ pullonce_token_dir }}/next"
+  block:
+    - name: Require that all hosts answer
+      ansible.builtin.ping:
+
+    - name: Make the new tokens
+      ansible.builtin.import_tasks: init.yml
+      when: (pullonce_token_source ~ '/server.token') is not file
+      run_once: true # noqa: run-once[task]
+
+    - name: Write the token
+      ansible.builtin.import_tasks: token.yml
+
+    # The third field of an agent token is the fingerprint of the farm's CA.
+    - name: Wait until the node uses the new token
+      ansible.builtin.uri:
+        url: "{{ pullonce_admin_url }}/v1/node"
+        use_proxy: false
+      register: pullonce_node
+      until: pullonce_node.json.trust.ca | default('') == lookup('ansible.builtin.file', pullonce_token_source ~ '/agent.token').split('.')[2]
+      retries: "{{ pullonce_ready_retries }}"
+      delay: 2
+
+    - name: Wait for the node
+      ansible.builtin.import_tasks: ready.yml
+
+- name: Finish the rotation
+  run_once: true # noqa: run-once[task]
+  block:
+    - name: Bring back pushed images, pins and users
+      ansible.builtin.command: p2pctl catalog restore --set-aside
+      delegate_to: "{{ groups.pullonce_servers | first }}"
+      register: pullonce_restored
+      changed_when: pullonce_restored.rc == 0
+      failed_when:
+        - pullonce_restored.rc != 0
+        - "'has a catalog to go on from' not in pullonce_restored.stderr" # the old catalog was empty
+      when: pullonce_restore | bool
+
+    - name: Show the users and pins for review
+      ansible.builtin.debug:
+        var: pullonce_restored.stdout_lines
+      when: pullonce_restore | bool
+
+    - name: Replace the old tokens on the control node
+      ansible.builtin.shell: mv next/agent.token next/server.token . && rmdir next
+      args:
+        chdir: "{{ pullonce_token_dir }}"
+      changed_when: true
+      delegate_to: localhost
+      become: false
+
+- name: Wait for the restored catalog
+  ansible.builtin.import_tasks: ready.yml

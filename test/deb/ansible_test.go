@@ -1,0 +1,288 @@
+package deb
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"go.yaml.in/yaml/v4"
+
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+var withAnsible = flag.Bool("ansible", false, "run the tests of the Ansible role, which take minutes")
+
+const (
+	ansibleTools = root + "/.cache/tools/ansible/bin"
+	playbooks    = root + "/packaging/ansible"
+	userData     = root + "/packaging/cloud-init/user-data.yaml"
+
+	hostedImage = "127.0.0.1:5000/farm.internal/team/app:1"
+)
+
+// ansibleConfig says how Ansible reaches the machines. It also shows as much as a user can ask for, so that a leaked token is seen.
+const ansibleConfig = `[defaults]
+remote_user = root
+private_key_file = key
+host_key_checking = false
+interpreter_python = /usr/bin/python3
+timeout = 60
+verbosity = 1
+[diff]
+always = true
+[ssh_connection]
+pipelining = true
+ssh_args = -F none -o ControlMaster=auto -o ControlPersist=60s -o UserKnownHostsFile=/dev/null
+`
+
+// requireAnsible returns the directory with Ansible's programs.
+func requireAnsible(t *testing.T) string {
+	t.Helper()
+	if !*withAnsible {
+		t.Skip("run make ansible")
+	}
+	tools, err := filepath.Abs(ansibleTools)
+	check(t, err)
+	if _, err := os.Stat(tools); err != nil {
+		unavailable(t, fmt.Errorf("no Ansible: %w", err))
+	}
+	return tools
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func readFile(t *testing.T, path string) string {
+	t.Helper()
+	text, err := os.ReadFile(path)
+	check(t, err)
+	return string(text)
+}
+
+// A controller is Ansible's control node. Its directory stands for the operator's checkout.
+type controller struct {
+	ctx context.Context // the test's own
+	*netfarm.Host
+}
+
+// newController adds a control node beside the hosts, and lets it log in to them.
+func newController(t *testing.T, tools string, hosts []*host) controller {
+	t.Helper()
+	own, err := hosts[0].farm.AddHost(hosts[0].ctx, "control", netfarm.Link{})
+	check(t, err)
+	own.UsePrograms(tools)
+	c := controller{hosts[0].ctx, own}
+	check(t, os.CopyFS(c.path("packaging/ansible"), os.DirFS(playbooks)))
+	c.write(t, "ansible.cfg", ansibleConfig)
+	c.run(t, "mkdir bin; ssh-keygen -q -t ed25519 -N '' -f key")
+	for _, h := range hosts {
+		h.run("mkdir -p /root/.ssh && systemctl enable --now ssh")
+		h.write("/root/.ssh/authorized_keys", readFile(t, c.path("key.pub")))
+	}
+	return c
+}
+
+func (c controller) path(name string) string { return filepath.Join(c.Dir(), name) }
+
+func (c controller) write(t *testing.T, name, text string) {
+	t.Helper()
+	check(t, os.WriteFile(c.path(name), []byte(text), 0o644))
+}
+
+func (c controller) try(script string) (string, error) {
+	return c.Run(c.ctx, netfarm.Spec{
+		Args: []string{"sh", "-ec", script}, Env: []string{"LC_ALL=C.UTF-8"},
+		OwnPIDs: true, // ends the SSH connections that Ansible keeps open
+	})
+}
+
+// anyToken matches a token of either role.
+var anyToken = regexp.MustCompile(`pullonce-(server|agent)\.[0-9a-z]{12}`)
+
+// run runs a script that must succeed and must print no token, and returns its output.
+func (c controller) run(t *testing.T, script string) string {
+	t.Helper()
+	out, err := c.try(script)
+	if err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	if anyToken.MatchString(out) {
+		t.Errorf("%s has printed a token:\n%s", script, out)
+	}
+	return out
+}
+
+// mustFail runs a script that must fail with a message.
+func (c controller) mustFail(t *testing.T, message, script string) {
+	t.Helper()
+	if out, err := c.try(script); err == nil || !strings.Contains(out, message) {
+		t.Fatalf("%s = %v; want a failure with %q:\n%s", script, err, message, out)
+	}
+}
+
+// nextPlay returns the command of the next block that runs a playbook. The test has built the package already.
+func (p *page) nextPlay(playbook string) string {
+	p.t.Helper()
+	return strings.TrimSpace(strings.TrimPrefix(p.next(playbook), "make package"))
+}
+
+// commandsOf returns the commands of user data as one script, as cloud-init runs them.
+func commandsOf(t *testing.T, text string) string {
+	t.Helper()
+	var config struct{ Runcmd []string }
+	check(t, yaml.Unmarshal([]byte(text), &config))
+	return strings.Join(config.Runcmd, "\n")
+}
+
+// mustTakeTurns checks that each host has reported to systemd that it serves before the next one began to stop.
+func mustTakeTurns(t *testing.T, hosts []*host) {
+	t.Helper()
+	previous := ""
+	for _, h := range hosts {
+		times := strings.Fields(h.run("for p in ActiveExit ActiveEnter; do systemctl show p2pd --timestamp=us+utc -P ${p}Timestamp | cut -d' ' -f2,3 | tr ' ' T; done"))
+		if len(times) != 2 || times[0] < previous {
+			t.Fatalf("%s has stopped and started at %q; want both after %q", h.Name(), times, previous)
+		}
+		previous = times[1]
+	}
+}
+
+func TestTheRolePassesAnsibleLint(t *testing.T) {
+	tools := requireAnsible(t)
+	dir := t.TempDir() // ansible-lint writes a cache into the project
+	check(t, os.CopyFS(dir, os.DirFS(playbooks)))
+	t.Parallel()
+	lint := exec.CommandContext(t.Context(), filepath.Join(tools, "ansible-lint"), "--offline", "--strict", "--profile=production")
+	lint.Dir = dir
+	lint.Env = append(os.Environ(), "PATH="+tools+":"+os.Getenv("PATH"), "HOME="+t.TempDir(), "LC_ALL=C.UTF-8")
+	if out, err := lint.CombinedOutput(); err != nil {
+		t.Errorf("ansible-lint: %v\n%s", err, out)
+	}
+}
+
+// The test runs the commands of docs/ansible.md. Its steps are the life of one farm, so they stay in one function.
+func TestTheRoleRunsAFarm(t *testing.T) {
+	tools := requireAnsible(t)
+	t.Parallel()
+	page := readPage(t, "docs/ansible.md")
+	inventory, install, settings := page.next("pullonce_servers"), page.nextPlay("install.yml"), page.next("pullonce_config")
+	upgrade, reboot := page.nextPlay("upgrade.yml"), page.nextPlay("reboot.yml")
+	remove, rotate := strings.TrimSuffix(page.nextPlay("remove.yml"), " --limit 10.0.0.29"), page.nextPlay("tokens.yml")
+	firstBoot := commandsOf(t, readFile(t, userData))
+	if shown := commandsOf(t, page.next("#cloud-config")); shown != firstBoot {
+		t.Errorf("the page shows the commands\n%s\nwant those of %s", shown, userData)
+	}
+
+	packages := makePackagesWithDocker(t)
+	hosts := newHosts(t, packages, "a", "b", "c")
+	a, b, c := hosts[0], hosts[1], hosts[2]
+	dockerHub := startRegistries(t, a, b, c)
+	layer := addImage(t, dockerHub, "library/app", "1", 1).Layers[0]
+	mustHaveSentOnce := func(t *testing.T) {
+		t.Helper()
+		if got := dockerHub.Stats().Blobs[layer.Digest.String()].Bytes; got != layer.Size {
+			t.Errorf("Docker Hub sent %d bytes of the layer; want %d, once", got, layer.Size)
+		}
+	}
+	for _, h := range hosts {
+		h.run("echo " + h.Name() + " >/etc/hostname && hostname --file /etc/hostname")
+		h.run(startDocker)
+	}
+	control := newController(t, tools, hosts)
+	// localize gives the first two servers of the page their real addresses, and applies further replacements.
+	localize := func(text string, more ...string) string {
+		return strings.NewReplacer(append(more, "10.0.0.11", a.Addr().String(), "10.0.0.12", b.Addr().String())...).Replace(text)
+	}
+
+	runSteps(t, hosts, []step{
+		{"one command makes a farm whose engines download each layer once", func(t *testing.T) {
+			control.write(t, "inventory.yml", localize(inventory+settings, "10.0.0.13", c.Addr().String(), "10.0.0.[21:29]:", ""))
+			control.run(t, "cp "+packages+"/pullonce_1_*.deb bin; "+install)
+			for _, h := range hosts {
+				h.until(": 3 members,", "p2pctl status")
+				h.run("test -s /etc/docker/certs.d/ghcr.io/hosts.toml && docker pull app:1")
+			}
+			mustHaveSentOnce(t)
+		}},
+		{"a second run changes nothing", func(t *testing.T) {
+			if out := control.run(t, install); strings.Count(out, " changed=0 ") != len(hosts) {
+				t.Errorf("want changed=0 for all hosts:\n%s", out)
+			}
+		}},
+		{"a control node without the tokens makes no second farm", func(t *testing.T) {
+			control.mustFail(t, "The farm has tokens already", upgrade+" -e pullonce_token_dir="+t.TempDir())
+		}},
+		{"a farm without pushed images takes new tokens", func(t *testing.T) {
+			control.run(t, rotate)
+			a.until("", "docker tag app:1 "+hostedImage+" && docker push "+hostedImage)
+		}},
+		{"an upgrade takes one server after the other", func(t *testing.T) {
+			b.mustServe(func() { control.run(t, "cp "+packages+"/pullonce_2_*.deb bin; "+upgrade) })
+			for _, h := range hosts {
+				h.run("test $(dpkg-query -Wf '${Version}' pullonce) = 2")
+			}
+			mustTakeTurns(t, hosts)
+		}},
+		{"each host drains, reboots and is ready again", func(t *testing.T) {
+			for _, h := range hosts {
+				h.run("touch /run/old-boot")
+			}
+			if out := control.run(t, reboot); strings.Count(out, `"stdout": "node `) != len(hosts) {
+				t.Errorf("want a drain of each host:\n%s", out)
+			}
+			for _, h := range hosts {
+				h.run("test ! -e /run/old-boot && curl -f http://127.0.0.1:5080/readyz")
+			}
+		}},
+		{"a removed host keeps nothing, and the farm forgets it", func(t *testing.T) {
+			control.mustFail(t, "with --limit", remove)
+			control.run(t, remove+" --limit "+c.Addr().String())
+			c.run("test ! -e /usr/bin/p2pd && test ! -e /var/lib/p2pd && test ! -e /etc/p2pd && ! docker info | grep 127.0.0.1:5000")
+			a.until(": 2 members,", "p2pctl status || true")
+		}},
+		{"a server stays up if the farm cannot lose it", func(t *testing.T) {
+			control.mustFail(t, "stays in service", reboot+" --limit "+b.Addr().String())
+		}},
+		{"the user data makes an agent", func(t *testing.T) {
+			token := strings.TrimSpace(readFile(t, control.path("pullonce-tokens/agent.token")))
+			url := "file://$(ls /packages/pullonce_2_*.deb)"
+			c.run(localize(firstBoot, "https://files.example.com/pullonce.deb", url, "AGENT_TOKEN", token, ", 10.0.0.13", ""))
+			c.until("", "curl -f http://127.0.0.1:5080/readyz")
+			c.run("docker rmi app:1 && docker pull app:1")
+			mustHaveSentOnce(t)
+		}},
+		{"a changed inventory changes the running farm in turn", func(t *testing.T) {
+			control.write(t, "inventory.yml", localize(inventory+settings, "10.0.0.13:", "", "10.0.0.[21:29]", c.Addr().String()))
+			control.run(t, install)
+			mustTakeTurns(t, hosts)
+			c.run("grep -q ^pullonce-agent /etc/p2pd/token && grep -q 'expect: 2' /etc/p2pd/p2pd.yaml")
+		}},
+		{"new tokens keep the pushed image", func(t *testing.T) {
+			old := a.run("cat /etc/p2pd/token")
+			control.run(t, rotate)
+			for h, file := range map[*host]string{a: "server.token", b: "server.token", c: "agent.token"} {
+				kept := readFile(t, control.path("pullonce-tokens/"+file))
+				if kept == old || h.run("cat /etc/p2pd/token") != kept {
+					t.Errorf("%s and the control node do not have the same new %s", h.Name(), file)
+				}
+			}
+			c.until("", "docker pull "+hostedImage)
+		}},
+		{"without the drain, the whole farm can be removed", func(t *testing.T) {
+			control.run(t, remove+" --limit all -e pullonce_drain=false")
+			for _, h := range hosts {
+				h.run("test ! -e /usr/bin/p2pd && test ! -e /var/lib/p2pd")
+			}
+		}},
+	})
+}
