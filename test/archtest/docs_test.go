@@ -52,7 +52,7 @@ func TestAnOperatorReadsAtMost4000WordsBeforeProduction(t *testing.T) {
 		}
 		return len(strings.Fields(string(text)))
 	}
-	for _, page := range []string{"docs/docker.md"} {
+	for _, page := range []string{"docs/docker.md", "docs/kubernetes.md", "docs/ansible.md"} {
 		if n := words("README.md") + words(page) + words("docs/checklist.md"); n > 4000 {
 			t.Errorf("README.md, %s and docs/checklist.md have %d words; want at most 4000", page, n)
 		}
