@@ -582,6 +582,8 @@ components:
           $ref: '#/components/schemas/Drain'
         farm:
           type: string
+        has_pins:
+          type: boolean
         hosted:
           $ref: '#/components/schemas/Hosted'
         id:
@@ -1408,6 +1410,8 @@ components:
           $ref: '#/components/schemas/Drain'
         farm:
           type: string
+        has_pins:
+          type: boolean
         hosted:
           $ref: '#/components/schemas/Hosted'
         id:

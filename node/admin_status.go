@@ -79,6 +79,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 		s.Alarms = append(s.Alarms, alarm)
 	}
 	s.Alarms = append(s.Alarms, n.trust.Alarms()...)
+	s.HasPins = n.warmer.HasPins()
 	s.Alarms = append(s.Alarms, n.warmer.Alarms()...)
 	if alarm := n.gossip.Conflict(); alarm != "" {
 		s.Alarms = append(s.Alarms, alarm)

@@ -177,14 +177,14 @@ func zoneOf(ctx context.Context, node, label string) (zone string, err error) {
 func newKubeUntaint(a *app) *cobra.Command {
 	wait := time.Minute
 	cmd := &cobra.Command{
-		Use: "untaint NODE KEY READY-URL", Short: "Remove a taint when the agent is ready, then wait for a signal", Args: cobra.ExactArgs(3),
+		Use: "untaint NODE KEY", Short: "Remove a taint when the agent at --address is ready, then wait for a signal", Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			node, key, url := args[0], args[1], args[2]
+			node, key := args[0], args[1]
 			client, err := openKube()
 			if err != nil {
 				return err
 			}
-			if err := retryFor(ctx, wait, func(ctx context.Context) error { return checkReady(ctx, url) }); err != nil {
+			if err := retryFor(ctx, wait, a.checkReady); err != nil {
 				a.inform("the agent is not ready, so pods may pull from the upstreams: %v", err)
 			}
 			// After a minute of errors the container ends, which makes them visible. The kubelet starts it again.
@@ -200,7 +200,16 @@ func newKubeUntaint(a *app) *cobra.Command {
 	return cmd
 }
 
-func checkReady(ctx context.Context, url string) error {
+// checkReady returns nil when the agent is ready and has the pins. Without them, the first pods would get a pinned tag from its upstream.
+func (a *app) checkReady(ctx context.Context) error {
+	n, err := a.client.Node(ctx, a.timeout)
+	if err != nil {
+		return err
+	}
+	if !n.HasPins {
+		return errors.New("it has not got the pins of the farm")
+	}
+	url := a.address + "/readyz"
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {
 		return err

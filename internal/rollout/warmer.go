@@ -237,6 +237,9 @@ func (wr *Warmer) KnownPins() []imageapi.Pin {
 	})
 }
 
+// HasPins reports whether the leader has answered this node's last question for the pins. A new node knows no pin before that.
+func (wr *Warmer) HasPins() bool { return wr.follower.latest().answered() }
+
 // PullFailed implements mirror.Pins. It raises an alarm when d belongs to a pinned image.
 func (wr *Warmer) PullFailed(repo oci.Repository, d oci.Digest, err error) {
 	for _, pin := range wr.follower.latest().plan.Pins {

@@ -90,6 +90,14 @@ func (l life) report(t *testing.T) {
 	}
 }
 
+func (l life) logAgentOf(t *testing.T, node string) {
+	files, _ := filepath.Glob(l.nodes[node].Dir() + "/log/pods/*_pullonce-agent-*/*/*.log")
+	for _, file := range files {
+		text, _ := os.ReadFile(file)
+		t.Logf("%s:\n%s", file, text)
+	}
+}
+
 func (l life) install(t *testing.T) {
 	l.apply(t, `{apiVersion: v1, kind: Namespace, metadata: {name: pullonce, labels: {pod-security.kubernetes.io/enforce: privileged}}}`)
 	authority := "--from-file=" + l.farm.CAFile()
@@ -229,6 +237,7 @@ func (l life) replaceNodes(t *testing.T) {
 		for _, p := range l.awaitPods(t, "workload="+workload, 4) {
 			if got := p.Status.ContainerStatuses[0].ImageID; !strings.HasSuffix(got, image.Digest.String()) {
 				t.Errorf("%s runs %s; want %s", p.Metadata.Name, got, image.Digest)
+				l.logAgentOf(t, p.Spec.NodeName)
 			}
 		}
 	}
@@ -254,7 +263,7 @@ func (l life) untaintAfterTimeout(t *testing.T) {
 	l.run(t, "kubectl", "taint", "node", "n5", startupTaint+":NoSchedule", "other:PreferNoSchedule")
 	l.apply(t, `{apiVersion: v1, kind: Pod, metadata: {name: late}, spec: {hostNetwork: true, nodeName: n5, serviceAccountName: pullonce-agent,
   containers: [{name: untaint, image: "pullonce/pullonce:next",
-    command: [p2pctl, kube, untaint, n5, `+startupTaint+`, "http://127.0.0.1:1/readyz", --wait=1s]}]}}`)
+    command: [p2pctl, kube, untaint, n5, `+startupTaint+`, "--address=http://127.0.0.1:1", --wait=1s]}]}}`)
 	eventually(t, "only the other taint is left", func(ctx context.Context) error {
 		var n struct {
 			Spec struct{ Taints []struct{ Key string } }

@@ -29,6 +29,8 @@ type NodeStatus struct {
 	Savings  Savings   `json:"savings"`
 	// LastEngineRequest is when an engine last asked for a manifest or blob, also before a restart; zero when none ever has.
 	LastEngineRequest time.Time `json:"last_engine_request,omitzero"`
+	// HasPins is true when the node's last request for the farm's pins has succeeded.
+	HasPins bool `json:"has_pins,omitempty"`
 
 	Catalog *NodeCatalog `json:"catalog,omitempty"` // nil when the node uses no catalog
 	Hosted  *Hosted      `json:"hosted,omitempty"`

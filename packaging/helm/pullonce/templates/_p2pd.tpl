@@ -76,7 +76,7 @@ spec:
       args:
         - $(NODE)
         - {{ $.Values.startupTaint.key }}
-        - http://127.0.0.1:{{ $values.ports.admin }}/readyz
+        - --address=http://127.0.0.1:{{ $values.ports.admin }}
         - --wait={{ $.Values.startupTaint.timeout }}
       env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
