@@ -118,12 +118,12 @@ spec:
         - --mirror=127.0.0.1:{{ $values.ports.registry }}
         - --upstreams={{ $config.upstreams | default dict | keys | concat (list "docker.io" (include "pullonce.hostedPrefix" $)) | compact | uniq | sortAlpha | join "," }}
         {{- if $containerd.socket }}
-        - --containerd-socket=/run/containerd.sock
+        - --containerd-socket=/run/containerd/{{ base $containerd.socket }}
         {{- end }}
       volumeMounts:
         - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}}
         {{- if $containerd.socket }}
-        - {name: containerd, mountPath: /run/containerd.sock}
+        - {name: containerd, mountPath: /run/containerd, readOnly: true}
         {{- end }}
     {{- end }}
     {{- range $.Values.extraInitContainers }}
@@ -227,7 +227,8 @@ spec:
     - {name: hosts, hostPath: {path: {{ $containerd.hostsDir | quote }}, type: DirectoryOrCreate}}
     {{- end }}
     {{- if and $setup $containerd.socket }}
-    - {name: containerd, hostPath: {path: {{ $containerd.socket | quote }}, type: Socket}}
+    # With the socket itself as volume, a wrong path would stop all containers, also the one that removes the startup taint.
+    - {name: containerd, hostPath: {path: {{ dir $containerd.socket | quote }}, type: DirectoryOrCreate}}
     {{- end }}
     {{- with $.Values.credentialsSecret }}
     - {name: credentials, secret: {secretName: {{ quote . }}, defaultMode: 288}}

@@ -2,5 +2,5 @@
   ansible.builtin.command: p2pctl node drain
   register: pullonce_drained
   changed_when: pullonce_drained.rc == 0
-  failed_when: pullonce_drained.rc not in [0, 4] # 4: p2pd does not run, so the farm does without it already
+  failed_when: pullonce_drained.rc not in pullonce_drain_codes
   when: pullonce_drain | bool

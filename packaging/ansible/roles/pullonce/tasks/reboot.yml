@@ -1,5 +1,7 @@
 - name: Take the node out of service
   ansible.builtin.import_tasks: drain.yml
+  vars:
+    pullonce_drain_codes: [0, 4] # 4: p2pd does not run, so the farm does without it already
 
 - name: Reboot
   ansible.builtin.reboot:

@@ -10,6 +10,9 @@
 # The package drains too, but goes on after a failure. Here the data is deleted, so a failure must end the run.
 - name: Take the node out of service
   ansible.builtin.import_tasks: drain.yml
+  vars:
+    # 4: p2pd does not run. A stopped server may have the only copy of a pushed image.
+    pullonce_drain_codes: "{{ [0] if inventory_hostname in groups.pullonce_servers else [0, 4] }}"
   when: pullonce_program.stat.exists
 
 # The package takes the mirror out of the engines.
