@@ -1,4 +1,4 @@
-# `make` builds the programs, `make demo` shows a farm, `make test` runs the tests. `make lint test day` is what a change must pass.
+# `make` builds the programs, `make demo` shows a farm, `make test` runs the tests. `.ci/run` is what a change must pass.
 
 GO      ?= go
 BIN     := bin
