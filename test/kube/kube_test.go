@@ -70,6 +70,7 @@ func TestTheLifeOfAChart(t *testing.T) {
 		{"new tokens", l.changeTokens},
 		{"all values", l.submitAllValues},
 		{"uninstall", l.uninstall},
+		{"clean a node later", l.cleanLater},
 		{"one server on a volume", l.installWithVolume},
 	} {
 		if !t.Run(step.name, step.run) {
@@ -102,8 +103,7 @@ func (l life) install(t *testing.T) {
 	l.apply(t, `{apiVersion: v1, kind: Namespace, metadata: {name: pullonce, labels: {pod-security.kubernetes.io/enforce: privileged}}}`)
 	authority := "--from-file=" + l.farm.CAFile()
 	l.run(t, "kubectl", "create", "configmap", "hub-ca", authority)
-	l.run(t, "helm", "install", "pullonce", absolute(t, chart), "--set", "image.repository=pullonce/pullonce,caBundleConfigMap=hub-ca", "--wait",
-		"--set", `config.upstreams.docker\.io.auth_realm=`+l.hub.TokenURL())
+	l.follow(t, "helm install", "--set", "caBundleConfigMap=hub-ca", "--set", `config.upstreams.docker\.io.auth_realm=`+l.hub.TokenURL())
 	l.awaitFarm(t)
 
 	for _, p := range l.awaitPods(t, agents, 4) {
@@ -116,7 +116,7 @@ func (l life) install(t *testing.T) {
 		}
 	}
 	// doctor may warn, for example about this machine's disk.
-	out, _ := l.try(t.Context(), "kubectl", "exec", "daemonset/pullonce-agent", "--", "p2pctl", "doctor", "--image", "docker.io/library/pause:1")
+	out, _ := l.try(t.Context(), "sh", "-c", documented(t, "p2pctl doctor")+" --image docker.io/library/pause:1")
 	if strings.Contains(out, "×") || !strings.Contains(out, "√ containerd") || !strings.Contains(out, "√ test pull") {
 		t.Errorf("p2pctl doctor in an agent's pod: want a good containerd, a test pull and no failure; got\n%s", out)
 	}
@@ -166,7 +166,7 @@ func (l life) pushAndPin(t *testing.T) {
 func (l life) upgrade(t *testing.T) {
 	tokens := []string{"kubectl", "get", "secrets", "pullonce-server-token", "pullonce-agent-token", "-o", "jsonpath={.items[*].data}"}
 	before := l.run(t, tokens...)
-	l.run(t, "helm", "upgrade", "pullonce", absolute(t, chart), "--reset-then-reuse-values", "--wait", "--set", "image.tag=next,agent.maxUnavailable=2",
+	l.follow(t, "image.tag=next", "--set", "agent.maxUnavailable=2",
 		"--set", "startupTaint.enabled=true,registryService.enabled=true,config.hosted.prefix=farm.internal",
 		"--set", `config.upstreams.docker\.io.tag_ttl=1s`)
 	for _, p := range l.awaitPods(t, "app.kubernetes.io/name=pullonce", 4+3) {
@@ -290,15 +290,16 @@ func (l life) setUpWrongDirectory(t *testing.T) {
 
 func (l life) changeTokens(t *testing.T) {
 	printCA := []string{"kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "ca"}
+	restore := documented(t, "catalog restore")
 	old := l.run(t, printCA...)
-	l.run(t, "kubectl", "delete", "secret", "pullonce-server-token", "pullonce-agent-token")
-	l.run(t, "helm", "upgrade", "pullonce", absolute(t, chart), "--reuse-values")
+	l.follow(t, "delete secret")
+	l.follow(t, "--reuse-values")
 	l.run(t, "kubectl", "annotate", "pods", "--all", "changed=now") // or the kubelet reads the Secrets up to 90 s later
 	eventually(t, "the catalog is restored in a new farm", func(ctx context.Context) error {
 		if now, err := l.try(ctx, printCA...); err != nil || now == old {
 			return errors.Join(err, errors.New("the farm has its old CA"))
 		}
-		_, err := l.try(ctx, "kubectl", "exec", "pullonce-server-0", "--", "p2pctl", "catalog", "restore")
+		_, err := l.try(ctx, "sh", "-c", restore)
 		return err
 	})
 	for _, name := range l.live() {
@@ -321,7 +322,7 @@ func (l life) submitAllValues(t *testing.T) {
 }
 
 func (l life) uninstall(t *testing.T) {
-	l.run(t, "helm", "uninstall", "pullonce")
+	l.follow(t, "helm uninstall")
 	withData := 0
 	for _, name := range l.live() {
 		dir := l.nodes[name].Dir()
@@ -350,6 +351,18 @@ func (l life) uninstall(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+// cleanLater removes the cache of a node that the uninstall has missed.
+func (l life) cleanLater(t *testing.T) {
+	cache := filepath.Join(l.nodes["n5"].Dir(), "lib/pullonce/agent")
+	writeFiles(t, cache, map[string]string{"index.db": "left behind"})
+	l.follow(t, "templates/clean.yaml")
+	l.follow(t, "rollout status", "--timeout", waitLimit.String())
+	l.follow(t, "delete daemonset", "--cascade=foreground")
+	if _, err := os.Stat(cache); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("stat of the cache = %v; want that it is gone", err)
+	}
 }
 
 // installWithVolume installs the chart again, with the tokens that the uninstall has left.
