@@ -10,14 +10,14 @@ import (
 // secretKey is the key of the only value in the chart's Secrets.
 const secretKey = "token"
 
-// Token returns the value "token" of a Secret. A missing Secret gives ErrNotFound.
+// Token returns the value under the key "token" of a Secret. A missing Secret gives ErrNotFound.
 func (c *Client) Token(ctx context.Context, secret string) (string, error) {
 	var found struct{ Data map[string][]byte }
 	err := c.call(ctx, http.MethodGet, c.secretsPath()+"/"+secret, nil, &found)
 	return string(found.Data[secretKey]), err
 }
 
-// CreateToken creates a Secret with the value "token". It never replaces a Secret.
+// CreateToken creates a Secret that holds token under the key "token". It fails if the Secret exists.
 func (c *Client) CreateToken(ctx context.Context, secret, token string) error {
 	return c.call(ctx, http.MethodPost, c.secretsPath(), map[string]any{
 		"metadata":   map[string]string{"name": secret},

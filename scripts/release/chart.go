@@ -27,7 +27,7 @@ func readChart() (c chart, err error) {
 // releaseTag matches the git tag of a release, and no later commit.
 var releaseTag = regexp.MustCompile(`^v(\d+\.\d+\.\d+(-(alpha|beta|rc)\.?\d+)?)$`)
 
-// check returns an error if version is that of a release, and the chart has another.
+// check returns an error if version is a release tag, such as v1.2.0, and Chart.yaml names another version.
 func (c chart) check(version string) error {
 	tag := releaseTag.FindStringSubmatch(version)
 	if tag == nil || c == (chart{tag[1], tag[1]}) {
