@@ -1,0 +1,66 @@
+// Package engineapi defines the messages between a node and the p2pengine on its host.
+//
+// p2pengine posts a Report to the node's unix socket, and gets Orders as the answer. The node holds the answer back until the orders
+// differ from Report.Version, for MaxWait at most. When p2pengine has news before that, it cancels the request and posts again.
+// Both messages have the whole state, so either program may restart at any time. All types are plain values.
+package engineapi
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// MaxWait is how long a node holds back orders that have not changed.
+const MaxWait = 10 * time.Second
+
+// Orders say which images the engine must have. They follow from the farm's plan, which only servers change.
+type Orders struct {
+	// Version is equal for equal orders, and never empty.
+	Version string `json:"version"`
+	// Grant is a secret that lets a client of this host read the repositories in Images, also private ones.
+	Grant  string  `json:"grant"`
+	Images []Order `json:"images,omitempty"`
+	// Pins are all pinned tags, with their digests. p2pengine only reports on them.
+	Pins []oci.Image `json:"pins,omitempty"`
+}
+
+// An Order asks for one image in the engine.
+type Order struct {
+	Image oci.Image `json:"image"` // with a digest, without a tag
+	// Pull allows the pull of an image that the engine lacks. It is false until the node has all layers, and it is this host's turn.
+	Pull bool `json:"pull,omitempty"`
+	// Bytes is the size of the compressed layers.
+	Bytes int64 `json:"bytes,omitempty"`
+	// Tags are the engine's own tags in the image's repository that must name the image, as soon as the engine has it.
+	Tags []string `json:"tags,omitempty"`
+}
+
+// A Report says what the engine has and runs.
+type Report struct {
+	// Version is that of the last orders, or "". The other fields were read after those orders had arrived, and after their tags
+	// were moved. Pulls may still run.
+	Version string `json:"version"`
+	// Engine is "docker", "podman" or "containerd".
+	Engine string `json:"engine"`
+	// Error says why the engine does not answer. The following fields are then empty.
+	Error string `json:"error,omitempty"`
+	// NoMirror says that the engine is known not to pull through the node.
+	NoMirror bool `json:"no_mirror,omitempty"`
+	// Images has the state of each Order.Image.
+	Images map[oci.Image]ImageState `json:"images,omitempty"`
+	// Tags has the digest of each tag in Orders.Pins that the engine has, by the name without a digest. It is the pinned digest
+	// whenever the tag names that image, and zero when the image has no digest, as after a build on the host.
+	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
+	// Running counts the running containers by their image. An image has its name in the farm and its digest, but no tag. An image
+	// without a digest is left out.
+	Running map[oci.Image]int `json:"running,omitempty"`
+}
+
+// An ImageState says how far an Order is.
+type ImageState struct {
+	// Present says that the engine has unpacked the image.
+	Present bool `json:"present,omitempty"`
+	// Error says why the last pull, or the move of a tag, has failed. p2pengine tries again later, and clears Error when it begins.
+	Error string `json:"error,omitempty"`
+}
