@@ -69,9 +69,8 @@ type Config struct {
 	Rollout    rollout.Config
 
 	Egress Egress // whether the node can reach the upstreams. Default EgressAuto
-	// MirrorAuth sends clients to the token service of the default upstream when they check /v2/. That upstream needs an
-	// AuthRealm. Default false.
-	MirrorAuth bool
+	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthAuto.
+	MirrorAuth MirrorAuth
 	// StopGrace is the time that responses in progress get to finish when the node stops. Default 20 s.
 	StopGrace time.Duration
 }
@@ -113,7 +112,7 @@ func Default(dir string) Config {
 		Partitions: 16384, Trust: trust.Config{Mode: trust.Auto}, Gossip: gossip.Default(), Hosts: hosts.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
 		Mirror: mirror.Default(), Hosted: hosted.Default(), Replicas: replicas.Default(""), Catalog: catalog.Default(),
-		Rollout: rollout.Default(), Egress: EgressAuto, StopGrace: 20 * time.Second,
+		Rollout: rollout.Default(), Egress: EgressAuto, MirrorAuth: MirrorAuthAuto, StopGrace: 20 * time.Second,
 	}
 }
 

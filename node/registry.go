@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
@@ -155,22 +154,9 @@ func (n *Node) openRegistry() error {
 // newRegistryHandler returns the handler for container engines. They can push if the farm hosts repositories.
 func (n *Node) newRegistryHandler() (*registryapi.Handler, error) {
 	n.cfg.Registry.OnUnknownUpstream = n.upstreams.NoteUnmirrored
-	if n.cfg.MirrorAuth {
-		n.cfg.Registry.BaseChallenge = n.baseChallenge
-	}
+	n.cfg.Registry.BaseChallenge = n.baseChallenge
 	if n.cfg.Hosted.Prefix == "" {
 		return registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	}
 	return n.newHostingHandler()
-}
-
-// baseChallenge returns the challenge that sends clients to the token service of the default upstream. It is built from the
-// configuration alone: an answer from the network must not decide where an engine sends its user's password.
-func (n *Node) baseChallenge() string {
-	u := n.cfg.Mirror.Upstreams[n.cfg.Registry.Names.Default].Client
-	challenge := fmt.Sprintf("Bearer realm=%q", u.AuthRealm)
-	if u.AuthService != "" {
-		challenge += fmt.Sprintf(",service=%q", u.AuthService)
-	}
-	return challenge
 }

@@ -181,7 +181,7 @@ func (h *Handler) login(r *http.Request) error {
 	if h.cfg.BaseChallenge == nil || c.Authorization != "" {
 		return nil
 	}
-	if challenge := h.cfg.BaseChallenge(); challenge != "" {
+	if challenge := h.cfg.BaseChallenge(r); challenge != "" {
 		return &access.UnauthorizedError{Challenge: challenge}
 	}
 	return nil

@@ -283,7 +283,7 @@ func TestTheBaseChallengeIsForWhoBringsNothingToTheMirror(t *testing.T) {
 	const challenge = `Bearer realm="https://auth.docker.io/token",service="registry.docker.io"`
 	said := challenge
 	cfg := withUsers(t)
-	cfg.BaseChallenge = func() string { return said }
+	cfg.BaseChallenge = func(*http.Request) string { return said }
 	server := serveFarm(t, cfg, newFarm(t, nil))
 	for _, method := range []string{"GET", "HEAD"} {
 		a := send(t, server, "localhost:5000", method, "/v2/", nil)
@@ -314,7 +314,7 @@ func TestTheBaseChallengeIsForWhoBringsNothingToTheMirror(t *testing.T) {
 func TestNoHostButTheFarmsOwnNameAsksForAPassword(t *testing.T) {
 	cfg := withUsers(t)
 	cfg.Hosts = []string{"registry.example"}
-	cfg.BaseChallenge = func() string { return `Basic realm="x"` }
+	cfg.BaseChallenge = func(*http.Request) string { return `Basic realm="x"` }
 	f := newFarm(t, nil)
 	f.fault = func(context.Context) error { return &access.UnauthorizedError{Challenge: `Basic realm="hub"`} }
 	server := serveFarm(t, cfg, f)

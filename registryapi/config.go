@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"net/http"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -51,7 +52,7 @@ type Config struct {
 	Relay Relay
 	// BaseChallenge returns the Bearer challenge for a request to /v2/ without credentials, or "" for none. Clients then get a
 	// token from the upstream's token service. It does not apply to requests to the farm's own host name. Default nil: none.
-	BaseChallenge func() string
+	BaseChallenge func(*http.Request) string
 	// OnUnknownUpstream is called when a client wants to pull an image of a registry that Names does not serve. It may be nil.
 	OnUnknownUpstream func(registry string)
 	// TLS is used for all connections except those over loopback, see Listener. Default nil: no TLS.

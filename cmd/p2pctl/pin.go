@@ -36,7 +36,7 @@ is 3 when some could not be reached. They get the pin when they come back.`,
 			if digest != "" {
 				args[0] = withDigest(args[0], digest)
 			}
-			return a.showImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: args, Seconds: until.Seconds()}, pinnedText)
+			return a.showImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: args, Seconds: until.Seconds()}, a.pinnedText)
 		}),
 	}
 	cmd.Flags().StringVar(&digest, "digest", "", "digest for the tag")
@@ -53,8 +53,8 @@ func withDigest(image, digest string) string {
 }
 
 // pinnedText returns the text for people after tags were pinned.
-func pinnedText(r imageapi.Result) string {
-	return pinLines(r.Pins) + missedPinLine(r) + "\n" + pinLimits + "This name is safe in all cases:\n" + pullLines(r, "")
+func (a *app) pinnedText(r imageapi.Result) string {
+	return pinLines(r.Pins) + missedPinLine(r) + "\n" + pinLimits + "This name is safe in all cases:\n" + pullLines(r, "") + a.privateWarnings(r)
 }
 
 // pinLimits says where a pin has no effect.

@@ -122,7 +122,7 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r adminapi.Ima
 	}
 	r.Pins, r.Failed = pinned.Pins, pinned.Failed
 	late := slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return slices.Contains(r.Failed, h) })
-	if err := a.print(r, warmedText(r.Result)+missedPinLine(r.Result)+a.hostWarnings(slices.Concat(late, r.Failed))); err != nil || len(r.Failed) == 0 {
+	if err := a.print(r, warmedText(r.Result)+missedPinLine(r.Result)+a.privateWarnings(pinned.Result)+a.hostWarnings(slices.Concat(late, r.Failed))); err != nil || len(r.Failed) == 0 {
 		return err
 	}
 	return errDegraded

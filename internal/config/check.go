@@ -185,13 +185,13 @@ func overlap(a, b netip.Addr) bool {
 }
 
 // checkUpstreams records a problem in l when the default upstream is not configured, or has no auth_realm although mirror_auth
-// is on. It also records a username without a password file or the reverse, and password or CA files that cannot be used.
+// is bearer. It also records a username without a password file or the reverse, and password or CA files that cannot be used.
 func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default
 	if upstreams[defaultUpstream] == nil {
 		l.wrong("default_upstream", "%s is not among the upstreams", defaultUpstream)
-	} else if n.MirrorAuth && upstreams[defaultUpstream].Client.AuthRealm == "" {
+	} else if n.MirrorAuth == node.MirrorAuthBearer && upstreams[defaultUpstream].Client.AuthRealm == "" {
 		l.wrong("mirror_auth", "upstreams.%s.auth_realm is missing: the token service that clients are sent to", defaultUpstream)
 	}
 	for _, name := range slices.Sorted(maps.Keys(upstreams)) {

@@ -130,8 +130,8 @@ func TestSharedIsABoolOrAListOfPatterns(t *testing.T) {
 }
 
 func TestMirrorAuthNeedsATokenService(t *testing.T) {
-	for text, want := range map[string]bool{"off": false, "bearer": true, "false": false} {
-		if got := load(t, config.Sources{File: file(t, "mirror_auth: "+text)}).Node.MirrorAuth; got != want {
+	for text, want := range map[string]string{"auto": "auto", "off": "off", "bearer": "bearer", "false": "off"} {
+		if got := load(t, config.Sources{File: file(t, "mirror_auth: "+text)}).Node.MirrorAuth; string(got) != want {
 			t.Errorf("mirror_auth: %s is %v; want %v", text, got, want)
 		}
 	}

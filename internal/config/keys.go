@@ -283,8 +283,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "When a client requests a layer, fetch the next seven of its image too, unless the upstream or the network is slow.",
 		},
 		{
-			Path: "mirror_auth", field: switchField(&n.MirrorAuth, "bearer", "off"),
-			Help: "Whether container engines must log in for the default upstream. off: they pull private images directly from the upstream. bearer: see the notes.",
+			Path: "mirror_auth", field: wordField(&n.MirrorAuth, node.MirrorAuthAuto, node.MirrorAuthBearer, node.MirrorAuthOff),
+			Help: "Which clients are asked for a token of the default upstream, so that they pull private images through the farm. auto: Docker, while a private tag is pinned. bearer: all. off: none. See the notes.",
 		},
 
 		{

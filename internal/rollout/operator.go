@@ -187,6 +187,7 @@ func (o *Operator) publish(ctx context.Context, q request) (imageapi.Result, err
 	}
 	out := o.describe(withNames(q.Images)...)
 	out.Failed = failed
+	o.markPrivate(out.Images)
 	return out, nil
 }
 

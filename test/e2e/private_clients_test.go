@@ -33,7 +33,7 @@ import (
 //     and sends that. It uses the login for N.
 //   - oras-go 2.6 does not request /v2/. After 401 it fetches a token with the login for N, and repeats the request.
 //
-// So with mirror_auth off, private images come through the farm for ctr, crane and oras, and from Docker Hub for podman, skopeo and
+// So by default and without pins, private images come through the farm for ctr, crane and oras, and from Docker Hub for podman, skopeo and
 // dockerd. With mirror_auth bearer they come through the farm for all clients.
 
 // A privateClient pulls images with a user's login.

@@ -5,7 +5,6 @@ import (
 	"net/http"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
@@ -19,13 +18,11 @@ import (
 // of this pull. When the mirror or the token service fails, dockerd starts the pull anew at the next endpoint, so users see the
 // error of Docker Hub.
 //
-//   - mirror_auth off: the node answers 401 for private images, and dockerd gets them from Docker Hub with the user's token.
-//   - mirror_auth bearer: dockerd gets all images from the node with a token, which is anonymous without a login. The same is true
-//     for names that begin with 127.0.0.1:5000.
+//   - Without a challenge, the node answers 401 for private images, and dockerd gets them from Docker Hub with the user's token.
+//   - After a challenge, dockerd gets all images from the node with a token, which is anonymous without a login. The same is true
+//     for names that begin with 127.0.0.1:5000. If the token service is down, it gets nothing.
 //
-// While the token service is down, dockerd still gets cached public images and hosted images with mirror_auth off. With mirror_auth
-// bearer it gets nothing: after 0.1 s when connections are refused, and after 15 s for each endpoint when the service hangs.
-// containerd does not request /v2/, so it gets public images in both modes. Nobody gets private images with a token.
+// containerd does not request /v2/, so it gets public images in both cases.
 
 // dockerPulls returns a function that pulls an image with docker and then deletes it there.
 func dockerPulls(docker *netfarm.Docker, image string) func(context.Context) error {
@@ -189,9 +186,9 @@ func (f *privateFarm) checkChallenge(t *testing.T) {
 	}
 }
 
-// The farm has public, private and hosted images when the token service stops. The first comment of this file says what dockerd
-// still gets.
-func TestWhatDockerGetsWithoutTheTokenService(t *testing.T) {
+// A private tag is pinned, and then moves at Docker Hub. Docker gets the pinned digest. While the token service is down, it still
+// gets cached public images and hosted images.
+func TestDockerGetsAPrivatePinAndSurvivesTheTokenService(t *testing.T) {
 	t.Parallel()
 	for _, p := range []privacy{{credentials: true}, {credentials: true, bearer: true}} {
 		t.Run(p.String(), func(t *testing.T) {
@@ -204,7 +201,7 @@ func TestWhatDockerGetsWithoutTheTokenService(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			f.private(t, "team/secret", 84)
+			pinned := f.private(t, "team/secret", 84)
 			f.open(t, "library/app", 85)
 			const pushed = "127.0.0.1:5000/farm.internal/team/app:1"
 			push := func(ctx context.Context) error {
@@ -220,9 +217,18 @@ func TestWhatDockerGetsWithoutTheTokenService(t *testing.T) {
 				_, err := docker.CLI(ctx, "rmi", "app:1", pushed)
 				return err
 			}
+			pullPinned := func(ctx context.Context) error {
+				if err := ofAlice.Pull(ctx, "team/secret:1"); err != nil {
+					return err
+				}
+				id, err := ofAlice.ImageID(ctx, "team/secret:1")
+				return isImage(pinned, id, err)
+			}
+			f.pinPrivate(t, "warm", "--pin", "team/secret:1")
+			f.open(t, "team/secret", 86)
+			f.within(t, pullTime, "docker of alice, pinned", pullPinned)
 			f.within(t, pullTime, "docker, push", push)
 			f.within(t, pullTime, "docker, what was pushed", dockerPulls(docker, pushed))
-			f.within(t, pullTime, "docker of alice, private", dockerPulls(ofAlice, "team/secret:1"))
 
 			for name, fault := range map[string]hub.Fault{
 				"reset": {Kind: hub.Token, Do: hub.Down},
@@ -230,12 +236,9 @@ func TestWhatDockerGetsWithoutTheTokenService(t *testing.T) {
 				"hangs": {Kind: hub.Token, Do: hub.Hang},
 			} {
 				id := f.hub.MustFault(fault)
-				f.gets(t, name+": docker, cached public", !p.bearer, dockerPulls(docker, "app:1"))
-				f.gets(t, name+": docker, what was pushed", !p.bearer, dockerPulls(docker, pushed))
-				if fault.Do != hub.Hang { // that takes 15 s more
-					f.gets(t, name+": docker of alice, cached private", false, dockerPulls(ofAlice, "team/secret:1"))
-				}
-				f.gets(t, name+": ctr, cached public", true, func(ctx context.Context) error {
+				f.within(t, pullTime, name+": docker, cached public", dockerPulls(docker, "app:1"))
+				f.within(t, pullTime, name+": docker, what was pushed", dockerPulls(docker, pushed))
+				f.within(t, pullTime, name+": ctr, cached public", func(ctx context.Context) error {
 					_, err := ctrPull(ctx, daemon, nobody, "docker.io/library/app:1")
 					return err
 				})
@@ -243,21 +246,26 @@ func TestWhatDockerGetsWithoutTheTokenService(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			f.within(t, pullTime, "docker, public again", dockerPulls(docker, "app:1"))
-			f.within(t, pullTime, "docker of alice, private again", dockerPulls(ofAlice, "team/secret:1"))
+			f.within(t, pullTime, "docker of alice, pinned, right after the outage", pullPinned)
+			f.pinPrivate(t, "pin", "team/secret:1")
+			if said := f.recorders[0].take(); said.with("Basic") > 0 {
+				t.Errorf("the node was sent a password:\n%s", said)
+			}
 		})
 	}
 }
 
-// gets fails the test unless pull ends within pullTime, with success if want is true.
-func (f *privateFarm) gets(t *testing.T, what string, want bool, pull func(context.Context) error) {
+// pinPrivate runs p2pctl on the last host, and fails the test unless it warns of engines that miss the pin.
+func (f *privateFarm) pinPrivate(t *testing.T, args ...string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(f.ctx, pullTime)
-	defer cancel()
-	start := time.Now()
-	err := pull(ctx)
-	t.Logf("%s: after %v: %v", what, time.Since(start).Round(10*time.Millisecond), err)
-	if ctx.Err() != nil || (err == nil) != want {
-		t.Errorf("%s: %v; want an image: %t, within %v", what, err, want, pullTime)
+	h := f.hosts[len(f.hosts)-1]
+	out, err := h.Run(f.ctx, netfarm.Spec{Args: append([]string{f.programs.p2pctl, "--socket", h.AdminSocket()}, args...)})
+	if err != nil {
+		t.Fatalf("p2pctl %v: %v", args, err)
+	}
+	for _, want := range []string{"Podman", "upstreams.docker.io.shared", "--engine"} {
+		if !strings.Contains(out, want) {
+			t.Errorf("p2pctl %v printed\n%s\nwant a warning with %q", args, out, want)
+		}
 	}
 }

@@ -41,7 +41,7 @@ type privacy struct {
 }
 
 func (p privacy) String() string {
-	text := "mirror_auth off"
+	text := "default mirror_auth"
 	if p.bearer {
 		text = "mirror_auth bearer"
 	}
@@ -58,7 +58,7 @@ func newPrivateFarm(t *testing.T, n int, p privacy, needs ...string) *privateFar
 	for _, user := range []netfarm.Login{alice, bob, farmLogin} {
 		w.hub.SetPassword(user.User, user.Password)
 	}
-	upstream, mirror := p.upstream+"auth_realm: "+tokenRealm+", auth_service: registry.docker.io", "off"
+	upstream, mirror := p.upstream+"auth_realm: "+tokenRealm+", auth_service: registry.docker.io", ""
 	if p.credentials {
 		file := filepath.Join(w.farm.Dir(), "farm-password")
 		if err := os.WriteFile(file, []byte(farmLogin.Password), 0o600); err != nil {
@@ -67,13 +67,13 @@ func newPrivateFarm(t *testing.T, n int, p privacy, needs ...string) *privateFar
 		upstream += fmt.Sprintf(", username: %s, password_file: %s", farmLogin.User, file)
 	}
 	if p.bearer {
-		mirror = "bearer"
+		mirror = "mirror_auth: bearer\n"
 	}
 	f := &privateFarm{world: w, hosts: w.hosts(t, "h", n)}
 	for _, h := range f.hosts {
 		f.recorders = append(f.recorders, w.recorder(t, h))
 	}
-	f.running = w.nodes(t, f.hosts, fmt.Sprintf("mirror_auth: \"%s\"\nupstreams: {docker.io: {%s}}\n", mirror, upstream), listenBehindRecorder)
+	f.running = w.nodes(t, f.hosts, fmt.Sprintf("%supstreams: {docker.io: {%s}}\n", mirror, upstream), listenBehindRecorder)
 	return f
 }
 

@@ -42,11 +42,20 @@ func (p *Policy) Login(ctx context.Context, c Caller) error {
 
 // Allow returns nil when the caller may perform the action on the hosted repository. A refusal is an UnauthorizedError when
 // another credential could help, a DeniedError when the user lacks the permission, or a TooManyLoginsError. A wrong credential is
-// refused even for actions that need none. The answer does not depend on whether the repository exists.
+// refused even for actions that need none, unless it may be a token for an upstream. The answer does not depend on whether the
+// repository exists.
 //
 // While no server can be reached, Allow decides only about reads with a credential that it remembers.
 func (p *Policy) Allow(ctx context.Context, r Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
+	// After the challenge of a mirror, Docker sends the upstream's token with every request.
+	if _, hasToken := c.Authorization.bearer(); hasToken && !c.OwnName && action == Read {
+		anonymous := r
+		anonymous.Caller.Authorization = ""
+		if p.Allow(ctx, anonymous) == nil {
+			return nil
+		}
+	}
 	g, err := p.grantFor(ctx, r)
 	switch {
 	case err != nil:

@@ -199,7 +199,7 @@ func TestWrongCredentialsAreRefusedWhereNoneAreNeeded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // failed logins wait
 		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
 		for _, authorization := range []access.Credential{basic("alice", "b"), "Bearer x"} {
-			c := access.Caller{Authorization: authorization}
+			c := access.Caller{Authorization: authorization, OwnName: authorization == "Bearer x"} // under other names, a token may be an upstream's
 			if err := p.Allow(t.Context(), request(c, "team/app", access.Read)); !errors.Is(err, oci.ErrUnauthorized) {
 				t.Errorf("Allow by wrong credentials: %v; want unauthorized", err)
 			}

@@ -86,6 +86,8 @@ type Image struct {
 	Kind string    `json:"kind,omitempty"`
 	// Pull is the argument for docker pull on a host of the farm. It names the digest.
 	Pull string `json:"pull,omitempty"`
+	// Private says that clients need a login for the upstream: the image is neither public nor shared. Only SetPin reports it.
+	Private bool `json:"private,omitempty"`
 	// Bytes is the size of the manifests, configs and layers. Of a cached image, only platforms on the same host count.
 	Bytes int64 `json:"bytes,omitempty"`
 	// SharedBytes is the part of Bytes that other images need too.
