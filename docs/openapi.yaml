@@ -303,6 +303,10 @@ components:
       type: object
     ImageResult:
       properties:
+        engines:
+          items:
+            $ref: '#/components/schemas/imageapi.Engine'
+          type: array
         failed:
           items:
             $ref: '#/components/schemas/imageapi.Host'
@@ -580,10 +584,10 @@ components:
           type: number
         drain:
           $ref: '#/components/schemas/Drain'
+        engine:
+          $ref: '#/components/schemas/imageapi.EngineStatus'
         farm:
           type: string
-        has_pins:
-          type: boolean
         hosted:
           $ref: '#/components/schemas/Hosted'
         id:
@@ -593,8 +597,12 @@ components:
           type: string
         name:
           type: string
+        next_pin_end:
+          $ref: '#/components/schemas/imageapi.PinEnd'
         peers:
           $ref: '#/components/schemas/Peers'
+        pin_count:
+          type: integer
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:
@@ -618,6 +626,10 @@ components:
           $ref: '#/components/schemas/Swarms'
         trust:
           $ref: '#/components/schemas/NodeTrust'
+        unkept:
+          items:
+            $ref: '#/components/schemas/imageapi.Unkept'
+          type: array
         upstream:
           $ref: '#/components/schemas/Upstream'
         uptime_seconds:
@@ -1094,6 +1106,54 @@ components:
       - advice
       - degrades
       type: object
+    engineapi.ImageState:
+      properties:
+        error:
+          type: string
+        present:
+          type: boolean
+      type: object
+    engineapi.Order:
+      properties:
+        bytes:
+          type: integer
+        image:
+          type: string
+        pull:
+          type: boolean
+        tags:
+          items:
+            type: string
+          type: array
+      required:
+      - image
+      type: object
+    engineapi.Report:
+      properties:
+        engine:
+          type: string
+        error:
+          type: string
+        images:
+          additionalProperties:
+            $ref: '#/components/schemas/engineapi.ImageState'
+          type: object
+        no_mirror:
+          type: boolean
+        running:
+          additionalProperties:
+            type: integer
+          type: object
+        tags:
+          additionalProperties:
+            type: string
+          type: object
+        version:
+          type: string
+      required:
+      - version
+      - engine
+      type: object
     errorBody:
       properties:
         error:
@@ -1124,6 +1184,40 @@ components:
       - remove
       - reason
       type: object
+    imageapi.Engine:
+      properties:
+        error:
+          type: string
+        id:
+          type: string
+        name:
+          type: string
+        no_mirror:
+          type: boolean
+        running:
+          additionalProperties:
+            type: integer
+          type: object
+        tags:
+          additionalProperties:
+            type: string
+          type: object
+      required:
+      - id
+      type: object
+    imageapi.EngineStatus:
+      properties:
+        error:
+          type: string
+        missed_pins:
+          items:
+            type: string
+          type: array
+        name:
+          type: string
+        no_mirror:
+          type: boolean
+      type: object
     imageapi.Host:
       properties:
         bytes:
@@ -1134,6 +1228,8 @@ components:
           type: string
         ready:
           type: boolean
+        step:
+          type: string
         total:
           type: integer
       required:
@@ -1154,6 +1250,8 @@ components:
           type: string
         name:
           type: string
+        private:
+          type: boolean
         pull:
           type: string
         receiving:
@@ -1189,6 +1287,10 @@ components:
       type: object
     imageapi.Listing:
       properties:
+        engines:
+          items:
+            $ref: '#/components/schemas/imageapi.Engine'
+          type: array
         failed:
           items:
             $ref: '#/components/schemas/imageapi.Host'
@@ -1230,14 +1332,29 @@ components:
       required:
       - name
       type: object
+    imageapi.PinEnd:
+      properties:
+        at:
+          format: date-time
+          type: string
+        digest:
+          type: string
+      required:
+      - digest
+      - at
+      type: object
     imageapi.Push:
       properties:
         current:
           type: boolean
         digest:
           type: string
+        engine_hosts:
+          type: string
         node:
           type: string
+        pin:
+          type: boolean
         removed:
           type: boolean
         retag:
@@ -1252,7 +1369,11 @@ components:
       type: object
     imageapi.Request:
       properties:
+        engine:
+          type: boolean
         extend:
+          type: boolean
+        hold:
           type: boolean
         hold_seconds:
           type: number
@@ -1267,6 +1388,8 @@ components:
             type: string
           type: array
         kind:
+          type: string
+        parallel:
           type: string
         percent:
           type: number
@@ -1321,6 +1444,8 @@ components:
       type: object
     imageapi.SwarmHost:
       properties:
+        engine:
+          $ref: '#/components/schemas/imageapi.Engine'
         error:
           type: string
         from_peers:
@@ -1339,6 +1464,18 @@ components:
           type: integer
       required:
       - id
+      type: object
+    imageapi.Unkept:
+      properties:
+        digest:
+          type: string
+        pinned:
+          type: boolean
+        reason:
+          type: string
+      required:
+      - digest
+      - reason
       type: object
     member.Member:
       properties:
@@ -1408,10 +1545,10 @@ components:
           type: number
         drain:
           $ref: '#/components/schemas/Drain'
+        engine:
+          $ref: '#/components/schemas/imageapi.EngineStatus'
         farm:
           type: string
-        has_pins:
-          type: boolean
         hosted:
           $ref: '#/components/schemas/Hosted'
         id:
@@ -1421,8 +1558,12 @@ components:
           type: string
         name:
           type: string
+        next_pin_end:
+          $ref: '#/components/schemas/imageapi.PinEnd'
         peers:
           $ref: '#/components/schemas/Peers'
+        pin_count:
+          type: integer
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:
@@ -1448,6 +1589,10 @@ components:
           $ref: '#/components/schemas/Swarms'
         trust:
           $ref: '#/components/schemas/NodeTrust'
+        unkept:
+          items:
+            $ref: '#/components/schemas/imageapi.Unkept'
+          type: array
         upstream:
           $ref: '#/components/schemas/Upstream'
         uptime_seconds:
@@ -1485,6 +1630,27 @@ components:
       - savings
       - ring_disagreements
       - alarms
+      type: object
+    ordersDocument:
+      properties:
+        grant:
+          type: string
+        images:
+          items:
+            $ref: '#/components/schemas/engineapi.Order'
+          type: array
+        pins:
+          items:
+            type: string
+          type: array
+        schema_version:
+          type: integer
+        version:
+          type: string
+      required:
+      - schema_version
+      - version
+      - grant
       type: object
     pulls.Bytes:
       properties:
@@ -1670,6 +1836,25 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: Test the connections to all members and upstreams
+  /v1/engine:
+    post:
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/engineapi.Report'
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ordersDocument'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: The orders for p2pengine, in exchange for its report
   /v1/events:
     get:
       parameters:
@@ -1742,7 +1927,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The digests that a hosted tag has had
+      summary: The digests that a tag has had
   /v1/images/inspect:
     post:
       requestBody:
@@ -1800,6 +1985,25 @@ paths:
       security:
       - adminToken: []
       summary: Hold tags at their digests
+  /v1/images/previous:
+    post:
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/imageapi.Request'
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: The digest that a rollback goes to
   /v1/images/progress:
     post:
       requestBody:

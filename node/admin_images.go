@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
@@ -25,13 +26,18 @@ func (o adminBackend) RunImageCommand(ctx context.Context, c imageapi.Command, q
 	commands := map[imageapi.Command]func(context.Context, imageapi.Request) (imageapi.Result, error){
 		imageapi.Warm: op.Warm, imageapi.Progress: op.Progress, imageapi.SetPin: op.Pin, imageapi.Unpin: op.Unpin,
 		imageapi.List: op.List, imageapi.Inspect: op.Inspect, imageapi.History: op.History,
-		imageapi.Retag: op.Retag, imageapi.Remove: op.Remove,
+		imageapi.Previous: op.Previous, imageapi.Retag: op.Retag, imageapi.Remove: op.Remove,
 	}
 	result, err := commands[c](ctx, q)
 	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream
 		return result, fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
 	}
 	return result, adminError(err)
+}
+
+// EngineOrders implements adminapi.Images.
+func (o adminBackend) EngineOrders(ctx context.Context, r engineapi.Report) engineapi.Orders {
+	return o.n.warmer.EngineOrders(ctx, r)
 }
 
 // isPublicImage reports whether an anonymous client on this host could pull the image. Like such a pull, it may ask a server

@@ -79,7 +79,8 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 		s.Alarms = append(s.Alarms, alarm)
 	}
 	s.Alarms = append(s.Alarms, n.trust.Alarms()...)
-	s.HasPins = n.warmer.HasPins()
+	s.Engine, s.Unkept = n.warmer.EngineStatus(), n.warmer.Unkept()
+	s.PinCount, s.NextPinEnd = len(n.warmer.KnownPins()), n.warmer.NextPinEnd()
 	s.Alarms = append(s.Alarms, n.warmer.Alarms()...)
 	if alarm := n.gossip.Conflict(); alarm != "" {
 		s.Alarms = append(s.Alarms, alarm)

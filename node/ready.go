@@ -4,6 +4,7 @@ import "errors"
 
 var (
 	errStarting = errors.New("the node is starting")
+	errNoPins   = errors.New("this node has not got the pins of its farm")
 	errAlone    = errors.New("this node has not joined its farm: no host in join answers")
 )
 
@@ -19,6 +20,9 @@ func (o adminBackend) Ready() error {
 	}
 	if !isClosed(n.directory.joined) {
 		return errStarting
+	}
+	if n.warmer.LacksPins() {
+		return errNoPins
 	}
 	if !n.server {
 		return nil

@@ -4,7 +4,9 @@ import (
 	"context"
 	"net"
 	"path/filepath"
+	"time"
 
+	"github.com/pullonce/pullonce/internal/engine"
 	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout"
@@ -16,10 +18,15 @@ func (n *Node) openRollout() {
 	cfg.File = filepath.Join(n.cfg.DataDir, planFile)
 	cfg.Names, cfg.Copies, cfg.DownloadLimit = n.cfg.Registry.Names, n.cfg.Replicas.Copies, n.cfg.Peers.Download
 	_, port, _ := net.SplitHostPort(n.cfg.Registry.Listen[0])
-	cfg.Registry = "localhost:" + port
+	cfg.Registry, cfg.MaxKept = "localhost:"+port, n.cfg.Store.MaxHosted
 	n.warmer = rollout.NewWarmer(cfg, rollout.Parts{
 		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network, Members: n.gossip,
-		Ring: n.directory.View, Transfers: n.engine,
+		Transfers: n.engine, Joined: n.directory.waitJoined,
+		HasClients: func() bool { return !n.pulls.LastRequest().IsZero() },
+		LacksMirror: func() bool {
+			const trustedFor = 24 * time.Hour // a request proves more than the files do
+			return n.cfg.HostFiles != nil && time.Since(n.pulls.LastRequest()) > trustedFor && engine.LacksMirror(n.cfg.HostFiles, port)
+		},
 	}, n.log)
 	n.operator = rollout.NewOperator(n.warmer)
 	n.directory.onChange = append(n.directory.onChange, n.warmer.MembersChanged)
@@ -32,6 +39,9 @@ type lateRollout struct{ n *Node }
 func (l lateRollout) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	return l.n.warmer.Pinned(ctx, repo, tag)
 }
+
+// Keeps implements mirror.Pins.
+func (l lateRollout) Keeps(repo oci.Repository, d oci.Digest) bool { return l.n.warmer.Keeps(repo, d) }
 
 // PullFailed implements mirror.Pins.
 func (l lateRollout) PullFailed(repo oci.Repository, d oci.Digest, err error) {

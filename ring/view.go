@@ -15,13 +15,12 @@ import (
 // View is the ring for one set of members. It never changes. Its methods return the ID of a member, or "" when no
 // member qualifies.
 type View struct {
-	builder  *Builder
-	members  []node  // sorted by ID
-	ranked   []*node // see rank
-	whole    *table
-	hash     uint64
-	epoch    uint64
-	replicas replicaCache
+	builder *Builder
+	members []node  // sorted by ID
+	ranked  []*node // see rank
+	whole   *table
+	hash    uint64
+	epoch   uint64
 }
 
 // Owners returns the members that own partitions when the lost members do not count, sorted by ID. They have egress, unless no

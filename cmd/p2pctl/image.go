@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -19,7 +21,8 @@ func newImage(a *app) *cobra.Command {
 It does not change the storage of container engines.
 
 IMAGE is a name as for docker pull, such as team/web:stable, ghcr.io/org/app@sha256:4f2a…,
-farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2.`,
+farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2. The first six hex
+digits of a digest are enough.`,
 		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a))
 }
 
@@ -53,7 +56,7 @@ platform. The exit code is 3 when a member does not answer.`,
 	return cmd
 }
 
-// imagesText returns a table of images. It has whole digests, because other commands need them.
+// imagesText returns a table of images. It has whole digests, because engines need them.
 func imagesText(r imageapi.Result) string {
 	pins := map[oci.Image]string{}
 	for _, pin := range r.Pins {
@@ -75,7 +78,7 @@ func imagesText(r imageapi.Result) string {
 
 func newImageInspect(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "inspect IMAGE", Short: "Show the size and the pins of an image, and which hosts have it", Args: cobra.ExactArgs(1),
+		Use: "inspect IMAGE", Short: "Show the size and the pins of an image, and which hosts have and run it", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image inspect team/web:stable",
 		RunE: a.runForImage(imageapi.Inspect, func(r imageapi.Result) string {
 			var tags []string
@@ -96,15 +99,57 @@ func newImageInspect(a *app) *cobra.Command {
 			for line := range strings.Lines(pinLines(r.Pins)) {
 				text = fmt.Sprint(text, "pin    ", line)
 			}
-			return text
+			return text + a.enginesText(r)
 		}),
 	}
 }
 
+// enginesText returns a table of what the engines have and run in the repository of the first image, or "" when no host reports that.
+// Hosts in the same state share a row, so that a host which was left behind stands out among thousands.
+func (a *app) enginesText(r imageapi.Result) string {
+	type state struct{ tag, runs string }
+	hosts := map[state][]string{}
+	for _, e := range r.Engines {
+		s := state{runs: cmp.Or(e.Error, runningText(e))}
+		for _, pin := range r.Pins {
+			if d, hasTag := e.Tags[pin.Name.ByTag()]; hasTag {
+				s.tag = shortDigest(d)
+			}
+		}
+		hosts[s] = append(hosts[s], a.named(e.ID))
+	}
+	if len(hosts) == 0 {
+		return ""
+	}
+	t := newTable("CONTAINERS RUN", "ENGINE'S TAG", "HOSTS")
+	for _, s := range slices.SortedFunc(maps.Keys(hosts), func(x, y state) int { return cmp.Compare(fmt.Sprint(x), fmt.Sprint(y)) }) {
+		names := hosts[s]
+		slices.Sort(names)
+		if len(names) > maxNamedHosts {
+			names = append(names[:maxNamedHosts], fmt.Sprintf("and %d more", len(names)-maxNamedHosts))
+		}
+		t.add(s.runs, s.tag, strings.Join(names, ", "))
+	}
+	return "\n" + t.String()
+}
+
+// runningText returns the digests that the containers of an engine run.
+func runningText(e imageapi.Engine) string {
+	if e.Name == "" {
+		return "unknown"
+	}
+	var digests []string
+	for image := range e.Running {
+		digests = append(digests, shortDigest(image.Digest))
+	}
+	slices.Sort(digests)
+	return cmp.Or(strings.Join(digests, " and "), "nothing")
+}
+
 func newImageHistory(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "history IMAGE", Short: "Show the digests that a hosted tag has had", Args: cobra.ExactArgs(1),
-		Example: "  p2pctl image history farm.internal/team/api:latest",
+		Use: "history IMAGE", Short: "Show the last 20 pins of a tag, and the pushes of a hosted one", Args: cobra.ExactArgs(1),
+		Example: "  p2pctl image history team/web:stable",
 		RunE: a.runForImage(imageapi.History, func(r imageapi.Result) string {
 			t := newTable("DIGEST", "TIME (UTC)", "USER", "HOST", "STATE")
 			for _, p := range r.History {
@@ -114,6 +159,8 @@ func newImageHistory(a *app) *cobra.Command {
 				}
 				if p.Retag {
 					p.User = "(retag)"
+				} else if p.Pin {
+					p.User = strings.TrimSpace(p.User + " (pin)")
 				}
 				if p.Current {
 					state = "current"
@@ -130,11 +177,8 @@ func newImageHistory(a *app) *cobra.Command {
 func newRetag(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "retag IMAGE DIGEST", Short: "Move a hosted tag, and its pin, to another digest", Args: cobra.ExactArgs(2),
-		Example: "  p2pctl image retag farm.internal/team/api:latest sha256:4f2a…",
+		Example: "  p2pctl image retag farm.internal/team/api:latest 4f2a9c",
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			if _, err := oci.ParseDigest(args[1]); err != nil {
-				return usageError("%q is no digest: p2pctl image history and ls show the digests", args[1])
-			}
 			return a.showImageCommand(ctx, imageapi.Retag, imageapi.Request{Images: []string{withDigest(args[0], args[1])}}, func(r imageapi.Result) string {
 				name := r.Images[0].Name
 				return fmt.Sprintf("%s is now %s\n%s\nRunning containers do not change. Pull the image and restart them:\n%s",
@@ -180,7 +224,7 @@ func retentionText(r imageapi.Retention, dryRun bool) string {
 	}
 	for _, d := range r.Decisions {
 		if d.Remove || dryRun {
-			t.add(d.Name.ByTag().String(), d.Name.Digest.Hex()[:12], map[bool]string{true: "remove", false: "keep"}[d.Remove], d.Reason)
+			t.add(d.Name.ByTag().String(), shortDigest(d.Name.Digest), map[bool]string{true: "remove", false: "keep"}[d.Remove], d.Reason)
 		}
 	}
 	text := fmt.Sprintf("%s %s and %s (hosted.retention); their layers stay for hosted.gc_grace\n\n", action, plural(r.Tags, "tag"), plural(r.Manifests, "manifest"))

@@ -200,15 +200,8 @@ func newKubeUntaint(a *app) *cobra.Command {
 	return cmd
 }
 
-// checkReady returns nil when the agent is ready and has the pins. Without them, the first pods would get a pinned tag from its upstream.
+// checkReady returns nil when the agent is ready.
 func (a *app) checkReady(ctx context.Context) error {
-	n, err := a.client.Node(ctx, a.timeout)
-	if err != nil {
-		return err
-	}
-	if !n.HasPins {
-		return errors.New("it has not got the pins of the farm")
-	}
 	url := a.address + "/readyz"
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,11 +13,9 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
-
-// defaultUntil is how long pins and warm images last.
-const defaultUntil = 2 * time.Hour
 
 func newPin(a *app) *cobra.Command {
 	var digest string
@@ -29,8 +28,9 @@ upstream. Without --digest, that is the digest which hosts have got last. A pinn
 hosted tag cannot be pushed. p2pctl image ls shows the pins.
 
 The command returns when all members have stored the pin and the manifests. The exit code
-is 3 when some could not be reached. They get the pin when they come back.`,
-		Example: "  p2pctl pin team/web:stable --until 8h\n  p2pctl pin team/web:stable --digest sha256:4f2a…",
+is 3 when some could not be reached. They get the pin when they come back. It is also 3 when
+an engine does not pull through Pullonce.`,
+		Example: "  p2pctl pin team/web:stable\n  p2pctl pin team/web:stable --digest 4f2a9c --until 8h",
 		Args:    cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			if digest != "" {
@@ -39,8 +39,8 @@ is 3 when some could not be reached. They get the pin when they come back.`,
 			return a.showImageCommand(ctx, imageapi.SetPin, imageapi.Request{Images: args, Seconds: until.Seconds()}, a.pinnedText)
 		}),
 	}
-	cmd.Flags().StringVar(&digest, "digest", "", "digest for the tag")
-	cmd.Flags().DurationVar(&until, "until", defaultUntil, "time after which the pin ends; 0: when p2pctl unpin ends it")
+	cmd.Flags().StringVar(&digest, "digest", "", "digest for the tag; six hex digits are enough")
+	cmd.Flags().DurationVar(&until, "until", 0, "time after which the pin ends (default: when p2pctl unpin ends it)")
 	return cmd
 }
 
@@ -65,7 +65,7 @@ func missedPinLine(r imageapi.Result) string {
 	if len(r.Failed) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("The pin is not stored on %s, see the warnings. A member that is away gets it when it is back.\n", plural(len(r.Failed), "member"))
+	return fmt.Sprintf("The pin does not hold yet on %s, see the warnings. A member that is away gets it when it is back.\n", plural(len(r.Failed), "member"))
 }
 
 // pinLines returns a line for each pin.
@@ -124,10 +124,44 @@ func (a *app) showImageCommand(ctx context.Context, c imageapi.Command, q imagea
 	if err != nil {
 		return err
 	}
+	if c == imageapi.SetPin {
+		return cmp.Or(a.print(r, text(r.Result)+a.hostWarnings(slices.Concat(r.Failed, engineWarnings(r.Result)))), pinVerdict(r.Result))
+	}
 	if err := a.print(r, text(r.Result)+a.hostWarnings(r.Failed)); err != nil || len(r.Failed) == 0 {
 		return err
 	}
 	return errDegraded
+}
+
+// pinVerdict returns errDegraded when a pin does not hold on some host.
+func pinVerdict(r imageapi.Result) error {
+	if len(r.Failed) > 0 || slices.ContainsFunc(r.Engines, func(e imageapi.Engine) bool { return e.NoMirror }) {
+		return errDegraded
+	}
+	return nil
+}
+
+// engineWarnings returns a host with an error for each engine that does not use its node, or has another digest for a pinned tag.
+func engineWarnings(r imageapi.Result) (hosts []imageapi.Host) {
+	for _, e := range r.Engines {
+		if e.NoMirror {
+			hosts = append(hosts, imageapi.Host{ID: e.ID, Error: "its engine does not pull through Pullonce; run p2pctl doctor there"})
+		}
+		for _, pin := range r.Pins {
+			if d, hasTag := e.Tags[pin.Name.ByTag()]; hasTag && d != pin.Name.Digest {
+				hosts = append(hosts, imageapi.Host{ID: e.ID, Error: fmt.Sprintf("its engine has %s at %s until it pulls the tag", pin.Name.ByTag(), shortDigest(d))})
+			}
+		}
+	}
+	return hosts
+}
+
+// shortDigest returns the first 12 hex digits of d, as engines show them.
+func shortDigest(d oci.Digest) string {
+	if d.IsZero() {
+		return "a local build"
+	}
+	return d.Hex()[:12]
 }
 
 // maxNamedHosts limits the hosts that a result for people names. The result as JSON has all.

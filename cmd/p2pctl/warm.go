@@ -12,51 +12,63 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/internal/sleep"
 )
 
-// warmOptions are the flags of p2pctl warm.
+// warmFor is how long warm images are safe from eviction, without --until.
+const warmFor = 2 * time.Hour
+
+// warmOptions are the flags of p2pctl warm and p2pctl rollback.
 type warmOptions struct {
-	hosts, wait    string
-	platforms      []string
-	pin            bool
-	until, timeout time.Duration
+	hosts, wait, parallel string
+	platforms             []string
+	pin, engine           bool
+	until, timeout        time.Duration
+}
+
+// addFlags adds the flags that warm and rollback share.
+func (o *warmOptions) addFlags(flags *pflag.FlagSet) {
+	flags.StringVar(&o.hosts, "hosts", "all", "all, a share such as 50%, zone=NAME, or names of hosts or nodes with commas")
+	flags.BoolVar(&o.engine, "engine", false, "also pull the images into the container engines; needs p2pengine on the hosts")
+	flags.StringVar(&o.parallel, "parallel", "25%", "with --engine: number or share of the hosts that unpack at the same time")
+	flags.DurationVar(&o.until, "until", 0, "time after which the pins end, and layers can be evicted (default: pins have no end, layers stay for 2h)")
+	flags.StringVar(&o.wait, "wait", "95%", "share of the hosts that must have the images; 0% does not wait")
+	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute, "how long to wait for the hosts")
 }
 
 func newWarm(a *app) *cobra.Command {
 	var o warmOptions
 	cmd := &cobra.Command{
 		Use:   "warm IMAGE...",
-		Short: "Fill the caches of hosts with images before a deployment",
-		Long: `p2pctl warm fills Pullonce's cache on the hosts, each for its own platform. It does not
-change the storage of container engines, and starts no container. It asks the upstream for
-the digest of a tag now, whatever tag_ttl says. Hosts that join before --until are warmed too.
+		Short: "Bring images to the hosts before a deployment",
+		Long: `p2pctl warm fills Pullonce's cache on the hosts, each for its own platform. With --engine,
+the container engines then pull and unpack the images. It starts no container. It asks the
+upstream for the digest of a tag now, whatever tag_ttl says. Hosts that join later are warmed too.
 
 With --pin, the tag stays at its old digest meanwhile. When enough hosts have the new
-image, all hosts switch at the same moment. After a timeout or Ctrl-C, nothing has switched.
+image, all hosts switch at the same moment, and with --engine so do the tags in their engines.
+After a timeout or Ctrl-C, nothing has switched.
 
-Exit codes: 0 enough hosts have the images; 1 they do not; 3 they do, but the pin has not
-reached all members. Hosts that are gone do not count for --wait, unless --hosts names them.`,
-		Example: "  p2pctl warm team/web:stable --pin\n  p2pctl warm farm.internal/team/api:v2 --hosts zone=a --wait 100%",
+Exit codes: 0 enough hosts have the images; 1 they do not; 3 they do, but the pin does not
+hold on all hosts. Hosts that are gone do not count for --wait, unless --hosts names them.`,
+		Example: "  p2pctl warm team/web:stable --engine --pin\n  p2pctl warm farm.internal/team/api:v2 --hosts zone=a --wait 100%",
 		Args:    cobra.MinimumNArgs(1),
 		RunE:    a.command(func(ctx context.Context, args []string) error { return a.warm(ctx, args, o) }),
 	}
-	flags := cmd.Flags()
-	flags.StringVar(&o.hosts, "hosts", "all", "all, a share such as 50%, zone=NAME, or names of hosts or nodes with commas")
-	flags.StringSliceVar(&o.platforms, "platform", nil, "platforms to fetch instead of each host's own, such as linux/arm64")
-	flags.BoolVar(&o.pin, "pin", false, "pin the tags when enough hosts have the images")
-	flags.DurationVar(&o.until, "until", defaultUntil, "time for which the layers stay in the caches, and the pins last")
-	flags.StringVar(&o.wait, "wait", "95%", "share of the hosts that must have the images; 0% does not wait")
-	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute, "how long to wait for the hosts")
+	o.addFlags(cmd.Flags())
+	cmd.Flags().StringSliceVar(&o.platforms, "platform", nil, "platforms to fetch instead of each host's own, such as linux/arm64")
+	cmd.Flags().BoolVar(&o.pin, "pin", false, "pin the tags when enough hosts have the images")
 	return cmd
 }
 
 // request checks the flags and returns the request that starts to warm images.
 func (o warmOptions) request(images []string) (imageapi.Request, error) {
-	q := imageapi.Request{Images: images, Hosts: o.hosts, Platforms: o.platforms, Seconds: o.until.Seconds()}
+	q := imageapi.Request{Images: images, Hosts: o.hosts, Platforms: o.platforms, Engine: o.engine, Parallel: o.parallel, Hold: o.pin}
+	q.Seconds = cmp.Or(o.until, warmFor).Seconds()
 	number, isShare := strings.CutSuffix(o.wait, "%")
 	percent, err := strconv.ParseFloat(number, 64)
 	q.Percent = percent
@@ -65,10 +77,10 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	if err != nil || lacksUnit || !inRange {
 		return q, usageError("--wait %s: want a share from 0%% to 100%%", o.wait)
 	}
-	if o.until <= 0 || o.timeout <= 0 {
+	if o.until < 0 || o.timeout <= 0 {
 		return q, usageError("--until and --timeout must be above 0")
 	}
-	if o.pin {
+	if o.pin && o.until > 0 {
 		q.HoldSeconds = max(o.until, o.timeout+time.Minute).Seconds()
 	}
 	return q, nil
@@ -106,26 +118,31 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 		return cmp.Or(a.print(r, readyLine(r.Result)+"\n"+pinLines(r.Pins)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed))), err)
 	}
 	if !o.pin {
-		return a.print(r, warmedText(r.Result)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed)))
+		return a.print(r, warmedText(r.Result, o.engine)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed, engineWarnings(r.Result))))
 	}
 	for _, pin := range started.Pins {
 		q.IfPinned = append(q.IfPinned, pin.Name)
 	}
+	q.Seconds = o.until.Seconds()
 	return a.switchTags(ctx, q, r)
 }
 
-// switchTags pins the images of q, and prints that together with r, their progress. It returns errDegraded when a member has failed.
+// switchTags pins the images of q, and prints that together with r, their progress. It returns errDegraded when a pin does not hold on
+// some host.
 func (a *app) switchTags(ctx context.Context, q imageapi.Request, r adminapi.ImageResult) error {
 	pinned, err := a.imageCommand(ctx, imageapi.SetPin, q)
 	if err != nil {
 		return err
 	}
-	r.Pins, r.Failed = pinned.Pins, pinned.Failed
-	late := slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return slices.Contains(r.Failed, h) })
-	if err := a.print(r, warmedText(r.Result)+missedPinLine(r.Result)+a.privateWarnings(pinned.Result)+a.hostWarnings(slices.Concat(late, r.Failed))); err != nil || len(r.Failed) == 0 {
-		return err
+	late := slices.DeleteFunc(slices.Concat(r.Hosts, r.Failed), func(h imageapi.Host) bool {
+		return slices.ContainsFunc(pinned.Failed, func(failed imageapi.Host) bool { return failed.ID == h.ID })
+	})
+	r.Pins, r.Failed, r.Engines = pinned.Pins, pinned.Failed, pinned.Engines
+	warnings := a.hostWarnings(slices.Concat(late, r.Failed, engineWarnings(r.Result)))
+	if !q.Engine {
+		warnings = a.privateWarnings(pinned.Result) + warnings
 	}
-	return errDegraded
+	return cmp.Or(a.print(r, warmedText(r.Result, q.Engine)+missedPinLine(r.Result)+warnings), pinVerdict(r.Result))
 }
 
 // awaitHosts shows the progress on stderr until q.Percent of the hosts are ready. It returns the
@@ -153,12 +170,15 @@ func (a *app) awaitHosts(ctx context.Context, q imageapi.Request, last adminapi.
 }
 
 // warmedText returns the text for people after enough hosts have got the images.
-func warmedText(r imageapi.Result) string {
+func warmedText(r imageapi.Result, inEngines bool) string {
 	var out strings.Builder
 	for _, i := range r.Images {
 		fmt.Fprintf(&out, "%s stays in the caches until %s\n", i.Name, formatTime(i.WarmUntil))
 	}
 	out.WriteString(readyLine(r) + "\n" + pinLines(r.Pins) + "\n")
+	if inEngines {
+		return out.String() + "The engines of the ready hosts have unpacked this. Running containers do not change:\n" + pullLines(r, "")
+	}
 	if len(r.Pins) > 0 {
 		out.WriteString(pinLimits)
 	}
@@ -182,7 +202,7 @@ func hostState(h imageapi.Host) string {
 	if h.Total == 0 {
 		return cmp.Or(h.Error, "starting")
 	}
-	return cmp.Or(h.Error, formatSize(h.Bytes)+" of "+formatSize(h.Total))
+	return cmp.Or(h.Error, h.Step, formatSize(h.Bytes)+" of "+formatSize(h.Total))
 }
 
 const (

@@ -103,6 +103,9 @@ func runNode(ctx context.Context, cfg config.Config, reread func() (config.Confi
 	log := newLogger(cfg.Log, stderr)
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
+	if manager.socket != "" { // the host's engine is meant to use a node that is installed as a service
+		cfg.Node.HostFiles = os.DirFS("/")
+	}
 	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) { return manager.listen(ctx, network, address) }
 	hangups := make(chan os.Signal, 1) // keeps a signal that arrives while no node is open
 	signal.Notify(hangups, syscall.SIGHUP)

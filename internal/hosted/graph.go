@@ -54,10 +54,12 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 			g.pins[tag] = p.Digest
 		}
 	}
-	for s := range v.Settings(state.WarmKeys+repo.String()+"@", "") {
-		name, _, _ := strings.Cut(strings.TrimPrefix(s.Key, state.WarmKeys), " ")
-		if image, err := oci.ParseImage(name); err == nil {
-			g.warm = append(g.warm, image.Digest)
+	for _, keys := range []string{state.WarmKeys, state.RunningKeys} {
+		for s := range v.Settings(keys+repo.String()+"@", "") {
+			name, _, _ := strings.Cut(strings.TrimPrefix(s.Key, keys), " ")
+			if image, err := oci.ParseImage(name); err == nil {
+				g.warm = append(g.warm, image.Digest)
+			}
 		}
 	}
 	return g

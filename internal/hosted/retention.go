@@ -146,7 +146,7 @@ func (r *Registry) selectKept(v catalog.View, repository string) *selection {
 	s.keepPinned()
 	s.keepTags()
 	for _, d := range s.warm {
-		s.keep(d, "is kept warm")
+		s.keep(d, "is warm or running")
 	}
 	s.keepDigests()
 	s.keepParts()
@@ -171,7 +171,7 @@ func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 	case rule == nil:
 		return "no rule matches"
 	case slices.Contains(s.warm, d):
-		return "is kept warm"
+		return "is warm or running"
 	case pushed.IsZero() && pulled.IsZero():
 		return "its age is not known, and counts from the first prune"
 	case time.Since(cmp.Or(pushed, pulled)) < rule.KeepPushed:

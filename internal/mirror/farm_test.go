@@ -66,6 +66,9 @@ func (f *farm) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool
 	return f.pinned()
 }
 
+// Keeps implements mirror.Pins.
+func (f *farm) Keeps(oci.Repository, oci.Digest) bool { return false }
+
 // PullFailed implements mirror.Pins.
 func (f *farm) PullFailed(oci.Repository, oci.Digest, error) {}
 

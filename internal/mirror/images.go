@@ -102,7 +102,7 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 		return explainRefusal(repo, err)
 	}
 	// Without an answer, the image may still be in the farm.
-	if err := probe(ctx, client.As(upstream.Farm()), s); err != nil && !isUnreachable(err) {
+	if err := probe(ctx, client.As(upstream.Farm()), s); err != nil && !isUnreachable(err) && !m.isKeptAfterDeletion(s, err) {
 		return explainRefusal(repo, err)
 	}
 	m.upstreams.credentials.warmed.Set(repo, struct{}{})
@@ -135,6 +135,18 @@ func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType strin
 		return "", nil, fmt.Errorf("no node that can be reached has manifest %s: %w", d, oci.ErrUnavailable)
 	}
 	return cmp.Or(oci.DetectManifestType(raw), oci.MediaTypeOCIManifest), raw, nil
+}
+
+// Size returns the size in bytes that repo has for a blob, or -1 if its upstream does not say. It fetches nothing.
+func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
+	if c.m.hosts(repo) {
+		return c.m.hosted.ResolveBlob(ctx, repo, d)
+	}
+	if info, err := c.m.store.Stat(d); err == nil {
+		return info.Size, nil
+	}
+	link, err := c.m.lookUp(ctx, blobSubject(repo, d), withCredentials)
+	return link.Size, err
 }
 
 // Fetch blocks until this node has a blob and its link, so that it can serve the blob in an outage.

@@ -13,6 +13,8 @@ import (
 type Pins interface {
 	// Pinned returns the digest at which a tag is pinned, and false when it is not. It may block for two seconds.
 	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
+	// Keeps reports whether d belongs to a pinned, running or warm image of repo that this node keeps.
+	Keeps(repo oci.Repository, d oci.Digest) bool
 	// PullFailed reports that a client did not get a manifest or a blob.
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
 }
@@ -54,6 +56,12 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 	}
 	r.followed = ref
 	return ref
+}
+
+// isKeptAfterDeletion reports whether err says that the upstream has deleted a manifest or blob which the farm keeps. The last known
+// answer then counts, as in an outage. A refusal is no deletion, so content that has become private is not served.
+func (m *Mirror) isKeptAfterDeletion(s subject, err error) bool {
+	return isMissing(err) && s.isLink() && m.pins != nil && m.pins.Keeps(s.repo, s.ref.Digest)
 }
 
 // reportFailure tells Pins that the pull of d has ended with err, unless err is nil or the client has caused it.

@@ -70,6 +70,9 @@ func (m *Mirror) resolve(ctx context.Context, s subject, r rights) (answer, erro
 			m.keep(s, a)
 			return a, nil
 		}
+		if m.isKeptAfterDeletion(s, err) {
+			return m.lastKnown(ctx, s, r, m.askAllServers(ctx, s), err)
+		}
 		if !isUnreachable(err) {
 			m.noteRefusal(s, r, err)
 			return answer{}, err

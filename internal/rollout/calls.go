@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -36,6 +37,10 @@ type request struct {
 	For       time.Duration `json:"for,omitempty"`       // Change: how long it lasts; 0 means no limit
 	Hosts     selector      `json:"hosts,omitzero"`      // Change: the hosts to warm
 	IfPinned  []oci.Image   `json:"if_pinned,omitempty"`
+	User      string        `json:"user,omitempty"`     // Change: for the history of pins
+	Engine    bool          `json:"engine,omitempty"`   // Change, Progress: see warm.Engine
+	Parallel  int           `json:"parallel,omitempty"` // Change, Turn: see warm.Parallel
+	Turn      turnStep      `json:"turn,omitempty"`
 
 	caller string // ID of the node
 }
@@ -47,7 +52,11 @@ type reply struct {
 	Digest    oci.Digest         `json:"digest,omitzero"` // Resolve, LastKnown
 	Age       time.Duration      `json:"age,omitempty"`   // LastKnown: time since the upstream gave Digest
 	Retention imageapi.Retention `json:"retention,omitzero"`
-	Swarm     imageapi.SwarmHost `json:"swarm,omitzero"` // Watch
+	Swarm     imageapi.SwarmHost `json:"swarm,omitzero"`  // Watch
+	Engine    imageapi.Engine    `json:"engine,omitzero"` // Check, Progress, Sync, ListStored, ListTagged
+	// NoEngine says that the node has no p2pengine, and that no engine has ever pulled through it (Check, Progress).
+	NoEngine bool `json:"no_engine,omitempty"`
+	HasTurn  bool `json:"has_turn,omitempty"`
 }
 
 // A call is a method of the service Rollout.
@@ -74,6 +83,8 @@ var (
 	callChange       = call{name: "Change", answer: (*Warmer).change, timeout: time.Minute}
 	callListHosted   = call{name: "ListHosted", answer: (*Warmer).listHosted, timeout: time.Minute}
 	callRetain       = call{name: "Retain", answer: (*Warmer).retain, timeout: 10 * time.Minute}
+	callTurn         = call{name: "Turn", answer: (*Warmer).turn, timeout: 2 * turnWait}
+	callRunning      = call{name: "Running", answer: (*Warmer).recordRunning, timeout: time.Minute}
 )
 
 // errorCodes lists the errors that errors.Is still matches after they have come from another node.
@@ -232,6 +243,18 @@ func failures(outcomes []outcome) (failed []imageapi.Host) {
 		}
 	}
 	return failed
+}
+
+// engines returns what the members know about their engines.
+func engines(outcomes []outcome) (known []imageapi.Engine) {
+	for _, o := range outcomes {
+		if e := o.Engine; e.IsKnown() {
+			e.ID, e.Name, e.Error = o.member.ID, fmt.Sprintf("%.20s", e.Name), fmt.Sprintf("%.500s", e.Error)
+			known = append(known, e)
+		}
+	}
+	slices.SortFunc(known, func(a, b imageapi.Engine) int { return strings.Compare(a.ID, b.ID) })
+	return known
 }
 
 // askLeader makes a call to the leader of the catalog. It repeats the call twice while the leader changes.

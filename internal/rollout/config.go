@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"context"
 	"runtime"
 	"time"
 
@@ -12,7 +13,6 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/transfer"
 )
 
@@ -27,8 +27,10 @@ type Config struct {
 	Registry string
 	// Platform is that of this host, as "os/architecture[/variant]". Default: Linux on this program's architecture.
 	Platform string
-	// Copies is the number of nodes that fetch the layers of a pinned image.
+	// Copies is the number of servers that keep the layers of a pinned or running image.
 	Copies int
+	// MaxKept limits the bytes of such images and of hosted blobs together, on this server. 0 means no limit.
+	MaxKept int64
 	// Patience is how long a request for a tag waits for the plan. Then this node's copy counts. Default 2 s.
 	Patience time.Duration
 	// Poll is the time after which an idle node compares its plan with the version in gossip. Default 1 min.
@@ -64,5 +66,10 @@ type Parts struct {
 	Peers     *peers.Network
 	Transfers *transfer.Engine
 	Members   Members
-	Ring      func() *ring.View
+	// Joined blocks until this node knows the members, or has waited long enough for them.
+	Joined func(context.Context) error
+	// HasClients reports whether an engine has ever pulled through this node.
+	HasClients func() bool
+	// LacksMirror reports whether the node knows, without p2pengine, that this host's engine does not use it.
+	LacksMirror func() bool
 }

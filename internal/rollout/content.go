@@ -15,6 +15,7 @@ import (
 const (
 	maxManifests = 1024
 	maxBlobs     = 32 << 10 // a blob counts for each manifest that lists it
+	petabyte     = 1 << 50  // the largest size of a blob, so that sums of false sizes do not overflow
 )
 
 // errNoPlatform means that an index has no image for a platform.
@@ -80,7 +81,6 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	c.images, c.listed = append(c.images, blobs), c.listed+len(blobs)
 	for _, b := range blobs {
 		if _, seen := c.sizes[b.Digest]; !seen {
-			const petabyte = 1 << 50 // sums of false sizes must not overflow
 			c.sizes[b.Digest], c.blobs = min(b.Size, petabyte), append(c.blobs, b)
 		}
 	}

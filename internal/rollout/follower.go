@@ -23,6 +23,8 @@ const (
 	planFresh = time.Second
 	// quickRead is how long a request for a tag without a pin waits for the plan, after a read has failed.
 	quickRead = 250 * time.Millisecond
+	// firstPlanWait is how long requests for tags wait on a node that has never had a plan. Clients wait 10 s for the first byte.
+	firstPlanWait = 6 * time.Second
 	// retryRead is the least time between a failed read of the plan and the next one.
 	retryRead = 100 * time.Millisecond
 )
@@ -43,7 +45,10 @@ type follower struct {
 	last reading
 	// patientUntil is zero while reads succeed. After this time, requests for tags without a pin wait only for quickRead.
 	patientUntil time.Time
-	running      time.Time // when the read in progress began; zero without one
+	// firstPlanBy is zero until a request has waited for the first plan. Later requests wait only until the same time.
+	firstPlanBy time.Time
+	hasPlan     bool      // from the leader or from Config.File
+	running     time.Time // when the read in progress began; zero without one
 }
 
 // A reading is the result of one read of the plan.
@@ -64,7 +69,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	}
 	return &follower{
 		cfg: cfg, read: read, changed: changed, wanted: make(chan struct{}, 1), renewed: make(chan struct{}, 1),
-		saved: stored, patientUntil: time.Now().Add(cfg.Patience),
+		saved: stored, hasPlan: len(stored.Pins)+len(stored.Warms) > 0, patientUntil: time.Now().Add(cfg.Patience),
 		last: reading{plan: stored, err: errNotRead, next: make(chan struct{})},
 	}
 }
@@ -107,7 +112,7 @@ func (f *follower) readOnce(ctx context.Context) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now.answered() {
-		f.patientUntil = time.Time{}
+		f.patientUntil, f.hasPlan = time.Time{}, true
 	} else if f.patientUntil.IsZero() {
 		f.patientUntil = now.began
 	}
@@ -124,6 +129,25 @@ func (f *follower) expectFarm() {
 	defer f.mu.Unlock()
 	if !f.last.answered() {
 		f.patientUntil = time.Now().Add(f.cfg.Patience)
+	}
+}
+
+// lacksPlan reports whether this node has neither read the plan nor found it on its disk.
+func (f *follower) lacksPlan() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return !f.hasPlan
+}
+
+// awaitFirstPlan blocks until a read has succeeded, for firstPlanWait after the arrival of the first request at most.
+func (f *follower) awaitFirstPlan(ctx context.Context, arrived time.Time) {
+	f.mu.Lock()
+	f.firstPlanBy = cmp.Or(f.firstPlanBy, arrived.Add(firstPlanWait))
+	ctx, cancel := context.WithDeadline(ctx, f.firstPlanBy)
+	f.mu.Unlock()
+	defer cancel()
+	for f.lacksPlan() && ctx.Err() == nil {
+		f.since(ctx, time.Now())
 	}
 }
 

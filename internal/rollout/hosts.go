@@ -44,6 +44,26 @@ func shareIn(text string) (float64, error) {
 	return 0, nil
 }
 
+// parallelLimit returns the limit that imageapi.Request.Parallel sets for so many hosts, or 0 for none. It rounds a share up.
+func parallelLimit(text string, hosts int) (int, error) {
+	if n, err := strconv.Atoi(text); err == nil && n > 0 {
+		return n, nil
+	}
+	share, err := shareIn(text)
+	if err != nil || share == 0 {
+		return 0, fmt.Errorf("%w parallel %.80q: want a number above 0, or a share such as 25%%", imageapi.ErrInvalid, text)
+	}
+	if share == 1 {
+		return 0, nil
+	}
+	return max(1, roundUp(share*float64(hosts))), nil
+}
+
+func roundUp(x float64) int {
+	const roundingError = 1e-9
+	return int(math.Ceil(x - roundingError))
+}
+
 // newSelector returns the selector for text in a farm of these members. It rounds a share of the live members up. A name or zone
 // that no member has gives imageapi.ErrInvalid.
 func newSelector(text string, members []member.Member) (selector, error) {
@@ -61,8 +81,7 @@ func newSelector(text string, members []member.Member) (selector, error) {
 			}
 		}
 		slices.Sort(hashes)
-		const roundingError = 1e-9
-		return selector{text, hashes[int(math.Ceil(share*float64(len(hashes)-1)-roundingError))]}, nil
+		return selector{text, hashes[roundUp(share*float64(len(hashes)-1))]}, nil
 	}
 	for name := range strings.SplitSeq(text, ",") {
 		if !slices.ContainsFunc(members, selector{Text: name}.selects) {

@@ -24,7 +24,7 @@ func (o *Operator) List(ctx context.Context, q imageapi.Request) (imageapi.Resul
 
 // Inspect returns the first image in q.Images, once for each tag of its digest, and its pins.
 func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
-	images, err := o.parse(q)
+	images, err := o.parse(ctx, q)
 	if err != nil {
 		return out, err
 	}
@@ -77,7 +77,8 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (i
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return kind != "" && o.kindOf(name) != kind })
 	out := o.describe(all.images()...)
-	out.Failed, out.Truncated = failures(slices.Concat(ofServers, ofAgents)), all.truncated
+	outcomes := slices.Concat(ofServers, ofAgents)
+	out.Failed, out.Engines, out.Truncated = failures(outcomes), engines(outcomes), all.truncated
 	return out, nil
 }
 
@@ -141,37 +142,16 @@ func (v *inventory) images() []imageapi.Image {
 	return images
 }
 
-// beginHosted checks a command that works only on hosted tags, and returns the first tag in q.Images.
-func (o *Operator) beginHosted(ctx context.Context, q imageapi.Request) (oci.Image, error) {
-	images, _, err := o.begin(ctx, q, true)
-	if err != nil {
-		return oci.Image{}, err
-	}
-	if o.kindOf(images[0]) != imageapi.Hosted {
-		return oci.Image{}, fmt.Errorf("%w: %s belongs to an upstream: p2pctl image ls shows its cached digests, and p2pctl pin --digest goes back to one",
-			imageapi.ErrRefused, images[0].ByTag())
-	}
-	return images[0], nil
-}
-
-// History returns the earlier and present digests of the first tag in q.Images, and the tag's pin.
-func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
-	image, err := o.beginHosted(ctx, q)
-	if err != nil {
-		return out, err
-	}
-	out.Pins = o.describe(imageapi.Image{Name: image.ByTag()}).Pins
-	out.History, err = o.warmer.parts.Hosted.History(ctx, image.ByTag())
-	return out, err
-}
-
 // Retag moves the first tag in q.Images to the digest in that name, together with its pin. The tag must be hosted.
 func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
-	image, err := o.beginHosted(ctx, q)
+	images, _, err := o.begin(ctx, q, true)
 	if err != nil {
 		return imageapi.Result{}, err
 	}
-	return o.publish(ctx, request{Change: changeRetag, Images: []oci.Image{image}})
+	if o.kindOf(images[0]) != imageapi.Hosted {
+		return imageapi.Result{}, fmt.Errorf("%w: %s belongs to an upstream: p2pctl rollback pins it at an earlier digest", imageapi.ErrRefused, images[0].ByTag())
+	}
+	return o.publish(ctx, request{Change: changeRetag, Images: images[:1]})
 }
 
 // Remove removes the first image in q.Images: a hosted one from the catalog, a cached one from all reachable members. The result

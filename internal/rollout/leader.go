@@ -48,6 +48,13 @@ func (wr *Warmer) change(ctx context.Context, q request) (reply, error) {
 				return nil, err
 			}
 			actions = append(actions, do)
+			if put, isPin := do.(catalog.PutPin); isPin {
+				record, err := recordPin(v, put, q)
+				if err != nil {
+					return nil, err
+				}
+				actions = append(actions, record)
+			}
 		}
 		return actions, nil
 	})
@@ -79,7 +86,10 @@ func (wr *Warmer) decide(v catalog.View, q request, image oci.Image) (catalog.Ac
 	case !exists && wr.parts.Hosted.Hosts(image.Repository):
 		return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 	case q.Change == changeWarm:
-		w := warm{Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: put.Until, Automatic: q.Automatic}
+		w := warm{
+			Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: put.Until,
+			Automatic: q.Automatic, Engine: q.Engine, Parallel: q.Parallel,
+		}
 		return decideWarm(v, w, q.Extend)
 	case q.Change != changePin && q.Change != changeHold:
 		return nil, fmt.Errorf("%w: the leader does not know the change %.40q", imageapi.ErrRefused, q.Change)
@@ -89,7 +99,8 @@ func (wr *Warmer) decide(v catalog.View, q request, image oci.Image) (catalog.Ac
 		return put, checkPinSpace(v)
 	case q.Change == changeHold:
 		put.Digest = old.Digest
-		if old.Until.IsZero() || old.Until.After(put.Until) {
+		endsEarlier := !put.Until.IsZero() && old.Until.After(put.Until)
+		if old.Until.IsZero() || endsEarlier {
 			put.Until = old.Until
 		}
 	}
@@ -109,12 +120,17 @@ func checkPinSpace(v catalog.View) error {
 }
 
 // decideWarm returns the action that stores w, if the plan has space for it. With extend, it keeps an equal warm that lasts
-// longer.
+// longer. A warm of the caches does not cancel an equal one of the engines.
 func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
-	if old := (warm{}); extend && json.Unmarshal(v.Setting(w.key()), &old) == nil {
+	var old warm
+	exists := json.Unmarshal(v.Setting(w.key()), &old) == nil && !expired(old.Until)
+	if exists && old.Engine && !w.Engine {
+		w.Engine, w.Parallel = true, old.Parallel
+	}
+	if exists && extend {
 		automatic := w.Automatic && old.Automatic
 		if old.Until.After(w.Until) {
-			w = old
+			w.Since, w.Until = old.Since, old.Until
 		}
 		w.Automatic = automatic
 	}
@@ -133,16 +149,47 @@ func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
 	return catalog.SetSetting{Key: w.key(), Value: raw}, err
 }
 
-// deleteWarms deletes the warms for which match returns true. Only the leader can do that.
-func (wr *Warmer) deleteWarms(ctx context.Context, match func(warm) bool) error {
+// forget deletes the warms of these images, and the records that they run. Only the leader can do that.
+func (wr *Warmer) forget(ctx context.Context, images []oci.Image) error {
 	return wr.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
-		for s := range v.Settings(state.WarmKeys, "") {
-			if w := (warm{}); json.Unmarshal(s.Value, &w) == nil && match(w) {
-				actions = append(actions, catalog.SetSetting{Key: s.Key})
+		for _, image := range images {
+			for _, keys := range []string{state.WarmKeys, state.RunningKeys} {
+				for s := range v.Settings(keys+image.String()+" ", "") {
+					actions = append(actions, catalog.SetSetting{Key: s.Key})
+				}
 			}
 		}
 		return actions, nil
 	})
+}
+
+// deleteExpired deletes the warms, the records of running images and the histories of pins that have expired, if this node is the leader.
+// It ignores errors: the next call tries again.
+func (wr *Warmer) deleteExpired(ctx context.Context) {
+	if !wr.parts.Members.Self().Server || len(expiredSettings(wr.parts.Catalog.Local())) == 0 {
+		return
+	}
+	_ = wr.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+		for _, key := range expiredSettings(v) {
+			actions = append(actions, catalog.SetSetting{Key: key})
+		}
+		return actions, nil
+	})
+}
+
+func expiredSettings(v catalog.View) []string {
+	keys := oldPinHistories(v)
+	for s := range v.Settings(state.WarmKeys, "") {
+		if w := (warm{}); json.Unmarshal(s.Value, &w) == nil && expired(w.Until) {
+			keys = append(keys, s.Key)
+		}
+	}
+	for r, until := range runningImages(v) {
+		if expired(until) {
+			keys = append(keys, r.key())
+		}
+	}
+	return keys
 }
 
 // remove deletes an image if it is hosted, and ends its warms unless another tag keeps it. The reply has the names that are gone.
@@ -156,7 +203,7 @@ func (wr *Warmer) remove(ctx context.Context, image oci.Image) (r reply, err err
 	for _, name := range removed {
 		r.Images = append(r.Images, imageapi.Image{Name: name})
 	}
-	return r, wr.deleteWarms(ctx, func(w warm) bool { return slices.Contains(removed, w.Image.ByDigest()) })
+	return r, wr.forget(ctx, removed)
 }
 
 // listHosted returns the hosted images that q selects. It runs on the leader.

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
@@ -35,22 +34,17 @@ func NewOperator(wr *Warmer) *Operator {
 }
 
 // parse checks the names and numbers in a request, and returns its images without duplicates.
-func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
+func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.Image, _ error) {
 	if len(q.Images) == 0 || len(q.Images) > maxImages {
 		return nil, fmt.Errorf("%w: want 1 to %d images", imageapi.ErrInvalid, maxImages)
 	}
 	if min(q.Seconds, q.HoldSeconds, q.Percent) < 0 || max(q.Seconds, q.HoldSeconds) > maxDuration.Seconds() || q.Percent > 100 {
 		return nil, fmt.Errorf("%w: a time or a share is out of range", imageapi.ErrInvalid)
 	}
-	names := o.warmer.cfg.Names
-	names.IsSelf = func(address string) bool {
-		host, _, _ := strings.Cut(address, ":")
-		return host == "localhost" || strings.HasPrefix(host, "127.") || address == o.warmer.cfg.Registry
-	}
 	for _, text := range q.Images {
-		image, err := names.Image(text)
+		image, err := o.resolveName(ctx, text)
 		if err != nil {
-			return nil, fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
+			return nil, err
 		}
 		if !slices.Contains(images, image) {
 			images = append(images, image)
@@ -62,7 +56,7 @@ func (o *Operator) parse(q imageapi.Request) (images []oci.Image, _ error) {
 // begin checks a command that only servers may carry out. It returns the images of the request, and the current plan. With
 // needTags, each image must have a tag.
 func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool) ([]oci.Image, *plan, error) {
-	images, err := o.parse(q)
+	images, err := o.parse(ctx, q)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -181,17 +175,18 @@ func (o *Operator) publish(ctx context.Context, q request) (imageapi.Result, err
 		return imageapi.Result{}, err
 	}
 	changed := time.Now()
-	failed := failures(o.warmer.askAll(ctx, o.members(nil), callSync, request{Images: q.Images}))
+	synced := o.warmer.askAll(ctx, o.members(nil), callSync, request{Images: q.Images})
+	failed := failures(synced)
 	if len(failed) > 0 {
 		_ = sleep.For(ctx, planFresh-time.Since(changed))
 	}
 	out := o.describe(withNames(q.Images)...)
-	out.Failed = failed
+	out.Failed, out.Engines = failed, engines(synced)
 	o.markPrivate(out.Images)
 	return out, nil
 }
 
-// Pin pins the tags in q.Images for q.Seconds. Without a digest, a tag is pinned where the farm has resolved it last, or else where its
+// Pin pins the tags in q.Images for q.Seconds, or without an end. Without a digest, a tag is pinned where the farm has resolved it last, or else where its
 // upstream has it now. Pin returns when all reachable members have stored the pins and the manifests.
 func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, p, err := o.begin(ctx, q, true)
@@ -206,7 +201,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 			return imageapi.Result{}, err
 		}
 	}
-	return o.publish(ctx, request{Change: changePin, Images: images, For: seconds(q.Seconds), IfPinned: q.IfPinned})
+	return o.publish(ctx, request{Change: changePin, Images: images, For: seconds(q.Seconds), IfPinned: q.IfPinned, User: q.User})
 }
 
 // Unpin ends the pins of the tags in q.Images. A tag without a pin gives oci.ErrNotFound.

@@ -31,6 +31,9 @@ type warm struct {
 	// Automatic says that a push has caused the warm. Such warms get only half of the plan and of each cache, so that a user who
 	// may push cannot keep operators from warming.
 	Automatic bool `json:"automatic,omitempty"`
+	// Engine asks for the image in the hosts' engines too. At most Parallel of them pull at the same time; 0 means no limit.
+	Engine   bool `json:"engine,omitempty"`
+	Parallel int  `json:"parallel,omitempty"`
 }
 
 // key returns the key of the setting. A warm replaces an earlier one with the same digest, hosts and platforms.

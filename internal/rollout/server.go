@@ -67,6 +67,20 @@ func (s *server) Retain(ctx context.Context, d *document) (*document, error) {
 	return s.serve(ctx, callRetain, d)
 }
 
+func (s *server) Turn(ctx context.Context, d *document) (*document, error) {
+	return s.serve(ctx, callTurn, d)
+}
+
+func (s *server) Running(ctx context.Context, d *document) (*document, error) {
+	return s.serve(ctx, callRunning, d)
+}
+
+// engineReply returns a reply that describes this host's engine.
+func (wr *Warmer) engineReply(q request) reply {
+	e := wr.describeEngine(q.Images)
+	return reply{Engine: e, NoEngine: !e.IsKnown() && !wr.parts.HasClients()}
+}
+
 // check returns nil if this node can fetch the manifests of q.Images, and has space for their layers.
 func (wr *Warmer) check(ctx context.Context, q request) (reply, error) {
 	sizes := map[oci.Digest]int64{}
@@ -81,7 +95,7 @@ func (wr *Warmer) check(ctx context.Context, q request) (reply, error) {
 			notify(t.retry)
 		}
 	}
-	return reply{}, wr.checkSpace(sizes, wr.parts.Store.Capacity())
+	return wr.engineReply(q), wr.checkSpace(sizes, wr.parts.Store.Capacity())
 }
 
 // report returns how much of the images in q this node has.
@@ -101,10 +115,15 @@ func (wr *Warmer) report(ctx context.Context, q request) (reply, error) {
 		}
 		tasks = append(tasks, t)
 	}
-	return reply{Host: wr.progress(tasks...)}, nil
+	r := wr.engineReply(q)
+	r.Host = wr.progress(tasks...)
+	if q.Engine {
+		r.Host = wr.withEngineProgress(r.Host, q.Images)
+	}
+	return r, nil
 }
 
-// sync reads the latest plan, stores it, and fetches the manifests of the pinned images in q.Images. The reply is empty.
+// sync reads the latest plan, stores it, and fetches the manifests of the pinned images in q.Images. It waits for the engine's tags.
 func (wr *Warmer) sync(ctx context.Context, q request) (reply, error) {
 	if err := wr.follower.since(ctx, time.Now()).err; err != nil {
 		return reply{}, err
@@ -116,7 +135,8 @@ func (wr *Warmer) sync(ctx context.Context, q request) (reply, error) {
 			errs = append(errs, t.state().err, ctx.Err())
 		}
 	}
-	return reply{}, errors.Join(errs...)
+	errs = append(errs, wr.awaitEngineTags(ctx, q.Images))
+	return wr.engineReply(q), errors.Join(errs...)
 }
 
 // resolve returns the digest that the upstream or the catalog has now for the tag q.Images[0].

@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -96,7 +97,11 @@ func (wr *Warmer) listStored(ctx context.Context, q request) (reply, error) {
 		return reply{}, err
 	}
 	sizes.Fill(images)
-	return listReply(images, q), nil
+	r := listReply(images, q)
+	if len(q.Images) > 0 {
+		r.Engine = wr.describeEngine(q.Images)
+	}
+	return r, nil
 }
 
 func (wr *Warmer) isStored(d oci.Digest) bool {
@@ -109,10 +114,14 @@ func (wr *Warmer) hasAll(blobs []oci.Descriptor) bool {
 	return !slices.ContainsFunc(blobs, func(b oci.Descriptor) bool { return !wr.isStored(b.Digest) })
 }
 
-// listReply returns a reply with up to imageapi.MaxListed images. If q names an image, only those with its repository and digest count.
+// listReply returns a reply with up to imageapi.MaxListed images. If q names an image, only those with its repository count, and with
+// its digest if it has one.
 func listReply(images []imageapi.Image, q request) reply {
 	if len(q.Images) > 0 {
-		images = slices.DeleteFunc(images, func(i imageapi.Image) bool { return i.Name.ByDigest() != q.Images[0].ByDigest() })
+		wanted := q.Images[0]
+		images = slices.DeleteFunc(images, func(i imageapi.Image) bool {
+			return i.Name.Repository != wanted.Repository || i.Name.Digest != cmp.Or(wanted.Digest, i.Name.Digest)
+		})
 	}
 	return reply{Images: images[:min(len(images), imageapi.MaxListed)]}
 }

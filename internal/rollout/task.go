@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,7 +24,11 @@ type goal struct {
 	platforms string    // with commas
 	layers    bool      // false: only the manifests. Layers that a client pulls stay too
 	pinned    bool
+	running   bool // containers run the image, on any host
 }
+
+// isKept reports whether a server has the goal for the sake of the farm.
+func (g goal) isKept() bool { return g.layers && (g.pinned || g.running) }
 
 func (g goal) platformList() []string { return strings.Split(g.platforms, ",") }
 
@@ -72,10 +77,14 @@ func (t *task) change(f func(*taskState)) {
 
 // runTask fetches the image of t, again after an error or when a part of it is lost. It blocks until t or ctx ends.
 func (wr *Warmer) runTask(ctx context.Context, t *task) {
+	maxBackoff := wr.cfg.Poll
+	if t.goal.running { // containers also run images that the farm cannot get
+		maxBackoff *= 60
+	}
 	ctx, cancel := context.WithCancel(ctx)
 	var work sync.WaitGroup
 	work.Go(func() {
-		for backoff := time.Second; ctx.Err() == nil; backoff = min(2*backoff, wr.cfg.Poll) {
+		for backoff := time.Second; ctx.Err() == nil; backoff = min(2*backoff, maxBackoff) {
 			if wr.progress(t).Ready || wr.attempt(ctx, t) {
 				backoff = wr.cfg.Poll
 			}
@@ -110,6 +119,7 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 		wr.log.Warn("image not fetched, trying again", slog.String("image", t.goal.image.String()), slog.Any("error", err))
 	}
 	t.change(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err }) // a layer may not exist
+	wr.engine.broadcast()
 	return err == nil
 }
 
@@ -129,7 +139,25 @@ func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
 	if g.pinned && errors.Is(err, errNoPlatform) {
 		err = nil
 	}
+	if err == nil && g.layers {
+		err = wr.correctSizes(ctx, repo, c)
+	}
 	return c, err
+}
+
+// correctSizes replaces the sizes that manifests declare by those that the repository has, because a manifest can name any blob with any
+// size. It stops at the first blob that does not exist.
+func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c content) error {
+	for _, blob := range c.blobs {
+		size, err := wr.parts.Images.Size(ctx, repo, blob.Digest)
+		if err != nil {
+			return fmt.Errorf("layer %s: %w", blob.Digest, err)
+		}
+		if size >= 0 {
+			c.sizes[blob.Digest] = min(size, petabyte)
+		}
+	}
+	return nil
 }
 
 // checkStored returns an error, with the store's alarm, when a blob that has arrived is not on the disk.
@@ -144,13 +172,16 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 func (wr *Warmer) reserve(t *task, c content) (err error) {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
-	automatic := !t.goal.pinned && wr.follower.latest().plan.isAutomatic(t.goal.image)
+	automatic := !t.goal.pinned && wr.follower.latest().plan.isAutomatic(t.goal.image) // running images are, too
 	capacity := wr.parts.Store.Capacity()
 	if automatic {
 		capacity /= 2
 	}
 	if t.goal.layers {
 		err = wr.checkSpace(c.sizes, capacity)
+	}
+	if err == nil && t.goal.isKept() {
+		err = wr.checkKeptSpace(t.goal, c.sizes)
 	}
 	if err != nil && automatic {
 		c = content{} // else the layers that clients pull would be protected
@@ -182,21 +213,27 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 			free -= info.Size // the size in a manifest may be false
 		}
 	}
+	return checkFits(missing, free, "the cache has %s beside pinned and warm images (cache.max_size, cache.min_free)")
+}
+
+var errNoSpace = errors.New("not enough space")
+
+// checkFits returns errNoSpace when missing bytes do not fit into free ones. limit is a format that describes the free size.
+func checkFits(missing, free int64, limit string) error {
 	if free = max(0, free); missing > free {
-		return fmt.Errorf("not enough space: %s are needed, and the cache has %s beside pinned and warm images (cache.max_size, cache.min_free)",
-			humanize.IBytes(uint64(missing)), humanize.IBytes(uint64(free)))
+		return fmt.Errorf("%w: %s are needed, and "+limit, errNoSpace, humanize.IBytes(uint64(missing)), humanize.IBytes(uint64(free)))
 	}
 	return nil
 }
 
-// fetchBlobs stores blobs of repo on this node. It blocks until all fetches have ended, and returns the first error.
+// fetchBlobs stores blobs of repo on this node. It starts no fetch after the first error, and returns that when all fetches have ended.
 func (wr *Warmer) fetchBlobs(ctx context.Context, repo oci.Repository, blobs []oci.Descriptor) error {
-	var g errgroup.Group
+	g, untilError := errgroup.WithContext(ctx)
 	for _, blob := range blobs {
 		select {
 		case wr.fetches <- struct{}{}:
-		case <-ctx.Done():
-			return errors.Join(context.Cause(ctx), g.Wait())
+		case <-untilError.Done():
+			return cmp.Or(g.Wait(), context.Cause(ctx))
 		}
 		g.Go(func() error {
 			defer func() { <-wr.fetches }()

@@ -14,14 +14,15 @@ import (
 // when the hosts have begun; pass the names in the result to Progress.
 //
 // First the hosts check their space. When fewer than q.Percent of them can take the images, Warm changes nothing, and the result is not
-// Started. With q.HoldSeconds, the tags are pinned at their old digests before any layer is fetched.
+// Started. With q.Hold, the tags are pinned at their old digests before any layer is fetched.
 func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	return o.warm(ctx, q, false)
 }
 
 // warm is Warm for operators and for pushes; see warm.Automatic.
 func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool) (out imageapi.Result, err error) {
-	asked, p, err := o.begin(ctx, q, q.HoldSeconds > 0)
+	q.Hold = q.Hold || q.HoldSeconds > 0
+	asked, p, err := o.begin(ctx, q, q.Hold)
 	if err != nil {
 		return out, err
 	}
@@ -29,8 +30,8 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	if err != nil {
 		return out, err
 	}
-	if q.Seconds <= 0 {
-		return out, fmt.Errorf("%w: an image cannot stay warm for ever", imageapi.ErrInvalid)
+	if err := checkWarm(q); err != nil {
+		return out, err
 	}
 	images := make([]oci.Image, len(asked))
 	for i := range asked {
@@ -38,13 +39,13 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 			return out, err
 		}
 	}
-	checked := o.askHosts(ctx, hosts, callCheck, request{Images: images, Platforms: q.Platforms})
+	checked := o.askHosts(ctx, hosts, callCheck, request{Images: images, Platforms: q.Platforms, Engine: q.Engine})
 	// A host that does not answer comes back soon, or gossip finds it gone.
 	able := len(slices.DeleteFunc(slices.Clone(checked.Hosts), func(h imageapi.Host) bool { return h.Error != "" && h.Error != errNoAnswer.Error() }))
 	if !imageapi.Enough(able, len(checked.Hosts), q.Percent) {
 		return checked, nil
 	}
-	if q.HoldSeconds > 0 {
+	if q.Hold {
 		if err := o.hold(ctx, p, images, q); err != nil {
 			return out, err
 		}
@@ -57,13 +58,27 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	}
 	change := request{
 		Change: changeWarm, Images: warms, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds), Extend: q.Extend, Automatic: automatic,
+		Engine: q.Engine,
 	}
+	change.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // checkWarm has accepted it
 	if _, err := o.publish(ctx, change); err != nil {
 		return out, err
 	}
 	out = o.describe(withNames(images)...)
-	out.Started, out.Hosts, out.Failed = true, checked.Hosts, checked.Failed
+	out.Started, out.Hosts, out.Failed, out.Engines = true, checked.Hosts, checked.Failed, checked.Engines
 	return out, nil
+}
+
+// checkWarm returns imageapi.ErrInvalid for options that no warm can have.
+func checkWarm(q imageapi.Request) error {
+	if q.Seconds <= 0 {
+		return fmt.Errorf("%w: an image cannot stay warm for ever", imageapi.ErrInvalid)
+	}
+	if q.Engine && len(q.Platforms) > 0 {
+		return fmt.Errorf("%w: an engine pulls only the platform of its host", imageapi.ErrInvalid)
+	}
+	_, err := parallelLimit(q.Parallel, 1)
+	return err
 }
 
 // hold pins the tags of images where the farm has resolved them last, for q.HoldSeconds. It skips a tag that the farm does not know, or whose
@@ -84,14 +99,14 @@ func (o *Operator) hold(ctx context.Context, p *plan, images []oci.Image, q imag
 	if len(held) == 0 {
 		return nil
 	}
-	_, err := o.publish(ctx, request{Change: changeHold, Images: held, For: seconds(q.HoldSeconds)})
+	_, err := o.publish(ctx, request{Change: changeHold, Images: held, For: seconds(q.HoldSeconds), User: q.User})
 	return err
 }
 
 // Progress returns how far the hosts are. q.Images are the names in the result of Warm; q.Hosts and q.Platforms are the same as
 // there. It needs no quorum. The error is oci.ErrNotFound when the images are no longer kept warm.
 func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
-	images, err := o.parse(q)
+	images, err := o.parse(ctx, q)
 	if err = errors.Join(err, o.checkServer()); err != nil {
 		return out, err
 	}
@@ -101,19 +116,25 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 	}
 	for _, w := range o.warmer.follower.latest().plan.Warms {
 		if w.Image.Digest == wanted.Image.Digest && w.key() == wanted.key() {
-			return o.askHosts(ctx, w.Hosts, callProgress, request{Images: images, Platforms: q.Platforms}), nil
+			return o.askHosts(ctx, w.Hosts, callProgress, request{Images: images, Platforms: q.Platforms, Engine: q.Engine}), nil
 		}
 	}
 	return out, fmt.Errorf("%s among the warm images: %w", images[0], oci.ErrNotFound)
 }
 
-// askHosts makes a call to the selected hosts, and returns their answers as Result.Hosts. A member that is gone is in Result.Failed instead,
-// unless the selector names it. So a host that is switched off holds up no deployment.
+// askHosts makes a call to the selected hosts, and returns their answers as Result.Hosts. Two kinds of members hold up no deployment: one
+// that is gone, and for q.Engine a server on which no engine is known. They are in Result.Failed instead, unless the selector names them.
 func (o *Operator) askHosts(ctx context.Context, hosts selector, c call, q request) imageapi.Result {
 	out := o.describe(withNames(q.Images)...)
-	for _, r := range o.warmer.askAll(ctx, o.members(hosts.selects), c, q) {
-		h := r.host()
-		if errors.Is(r.err, errGone) && !hosts.names(r.member) {
+	outcomes := o.warmer.askAll(ctx, o.members(hosts.selects), c, q)
+	out.Engines = engines(outcomes)
+	for _, r := range outcomes {
+		h, isOptional := r.host(), errors.Is(r.err, errGone)
+		if q.Engine && r.err == nil && r.Engine.Name == "" {
+			h.Ready, h.Error = false, "has no p2pengine"
+			isOptional = r.member.Server && r.NoEngine
+		}
+		if isOptional && !hosts.names(r.member) {
 			out.Failed = append(out.Failed, h)
 		} else {
 			out.Hosts = append(out.Hosts, h)

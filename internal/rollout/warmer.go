@@ -3,6 +3,7 @@ package rollout
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -39,6 +40,8 @@ type Warmer struct {
 	parts    Parts
 	log      *slog.Logger
 	follower *follower
+	engine   *engineLink
+	turns    *turns        // used only on the leader
 	wake     chan struct{} // has a value when the tasks may have to change
 	fetches  chan struct{} // one element for each blob that is being fetched
 	walks    chan struct{} // has an element while eachStored runs
@@ -54,7 +57,8 @@ type Warmer struct {
 // NewWarmer returns a Warmer with the plan from the last run of this node. The images of that plan are safe from eviction at once.
 func NewWarmer(cfg Config, parts Parts, log *slog.Logger) *Warmer {
 	wr := &Warmer{
-		cfg: cfg, parts: parts, log: log, wake: make(chan struct{}, 1), fetches: make(chan struct{}, maxFetches),
+		cfg: cfg, parts: parts, log: log, engine: newEngineLink(), turns: newTurns(),
+		wake: make(chan struct{}, 1), fetches: make(chan struct{}, maxFetches),
 		walks: make(chan struct{}, 1), tasks: map[goal]*task{}, failures: map[oci.Image]time.Time{},
 	}
 	wr.follower = newFollower(cfg, wr.readPlan, wr.planChanged)
@@ -79,6 +83,11 @@ func (wr *Warmer) planChanged(old, now *plan) {
 			wr.parts.Images.ExpireTag(w.Image, w.Since)
 		}
 	}
+	for name, pin := range old.Pins {
+		if _, isPinned := now.Pins[name]; !isPinned {
+			wr.log.Warn("pin has ended, so the tag can move", slog.String("image", pin.Name.String()))
+		}
+	}
 	for name, pin := range now.Pins {
 		if old.Pins[name].Name != pin.Name {
 			wr.parts.Images.ExpireTag(pin.Name, time.Now())
@@ -91,6 +100,8 @@ func (wr *Warmer) Run(ctx context.Context) error {
 	var work sync.WaitGroup
 	defer work.Wait()
 	work.Go(func() { wr.follower.run(ctx) })
+	work.Go(func() { wr.feedEngine(ctx) })
+	work.Go(func() { wr.reportRunning(ctx) })
 	for {
 		next := wr.cfg.Poll
 		if r := wr.follower.since(ctx, time.Now().Add(-wr.maxPlanAge())); !r.answered() {
@@ -107,7 +118,7 @@ func (wr *Warmer) Run(ctx context.Context) error {
 				work.Go(func() { wr.runTask(ctx, t) })
 			}
 		}
-		wr.deleteExpiredWarms(ctx)
+		wr.deleteExpired(ctx)
 		select {
 		case <-ctx.Done():
 		case <-wr.wake:
@@ -127,29 +138,16 @@ func (wr *Warmer) maxPlanAge() time.Duration {
 
 // MembersChanged tells the Warmer that members have come or gone. It does not block.
 func (wr *Warmer) MembersChanged() {
-	alive := int64(len(wr.liveMembers()))
-	if before := wr.alive.Swap(alive); alive > before {
-		wr.follower.expectFarm()
-	} else if alive < before && len(wr.follower.latest().plan.Pins) > 0 {
-		notify(wr.wake) // this node may have to replace one that kept pinned layers
-	}
-}
-
-// liveMembers returns the IDs of the members that run.
-func (wr *Warmer) liveMembers() map[string]bool {
-	alive := map[string]bool{}
+	var alive int64
 	for _, m := range wr.parts.Members.Members() {
 		if m.Alive() {
-			alive[m.ID] = true
+			alive++
 		}
 	}
-	return alive
-}
-
-// deleteExpiredWarms deletes expired warms from the catalog, if this node is its leader. It ignores errors: the next call tries again.
-func (wr *Warmer) deleteExpiredWarms(ctx context.Context) {
-	if slices.ContainsFunc(wr.follower.latest().plan.Warms, func(w warm) bool { return expired(w.Until) }) {
-		_ = wr.deleteWarms(ctx, func(w warm) bool { return expired(w.Until) })
+	if before := wr.alive.Swap(alive); alive > before {
+		wr.follower.expectFarm()
+	} else if alive < before && wr.parts.Members.Self().Server {
+		notify(wr.wake) // this server may have to replace one that kept images
 	}
 }
 
@@ -161,13 +159,11 @@ func (wr *Warmer) goals(p *plan, self member.Member) map[goal]bool {
 			goals[wr.warmGoal(w.Image, w.Platforms)] = true
 		}
 	}
-	ring, alive := wr.parts.Ring(), wr.liveMembers()
 	for _, pin := range p.Pins {
-		g := wr.pinGoal(pin.Name)
-		goals[g] = true
-		keepers := ring.Replicas(g.image.Digest, wr.cfg.Copies, func(id string) bool { return alive[id] })
-		g.layers = true
-		if slices.Contains(keepers, self.ID) && !wr.parts.Hosted.Hosts(g.image.Repository) { // hosted layers have replicas
+		goals[wr.pinGoal(pin.Name)] = true
+	}
+	if self.Server {
+		for _, g := range wr.serverGoals(p, self) {
 			goals[g] = true
 		}
 	}
@@ -205,6 +201,7 @@ func (wr *Warmer) update() map[goal]*task {
 	wr.tasks = tasks
 	wr.mu.Unlock()
 	wr.protect()
+	wr.engine.broadcast()
 	return tasks
 }
 
@@ -224,10 +221,14 @@ func (wr *Warmer) protect() {
 	wr.parts.Store.Keep(kept)
 }
 
-// Pinned returns the digest at which a tag is pinned, if it is. It may wait for the leader for Config.Patience. It implements
-// mirror.Pins.
+// Pinned returns the digest at which a tag is pinned, if it is. It may wait for the leader for Config.Patience, and on a new node for
+// firstPlanWait. It implements mirror.Pins.
 func (wr *Warmer) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
-	return wr.follower.pinned(ctx, oci.Image{Repository: repo, Tag: tag}, cmp.Or(access.CallerOf(ctx).Arrived, time.Now()))
+	name, arrived := oci.Image{Repository: repo, Tag: tag}, cmp.Or(access.CallerOf(ctx).Arrived, time.Now())
+	if wr.follower.lacksPlan() && wr.parts.Joined(ctx) == nil && wr.isPlanAnnounced() {
+		wr.follower.awaitFirstPlan(ctx, arrived)
+	}
+	return wr.follower.pinned(ctx, name, arrived)
 }
 
 // KnownPins returns the pins that this node knows, sorted by name. It asks no other node.
@@ -237,8 +238,23 @@ func (wr *Warmer) KnownPins() []imageapi.Pin {
 	})
 }
 
-// HasPins reports whether the leader has answered this node's last question for the pins. A new node knows no pin before that.
-func (wr *Warmer) HasPins() bool { return wr.follower.latest().answered() }
+// LacksPins reports whether the farm has a catalog, and this node has never got its pins.
+func (wr *Warmer) LacksPins() bool { return wr.follower.lacksPlan() && wr.isPlanAnnounced() }
+
+func (wr *Warmer) isPlanAnnounced() bool {
+	return slices.ContainsFunc(wr.parts.Members.Members(), func(m member.Member) bool { return m.Alive() && m.PlanVersion != 0 })
+}
+
+// NextPinEnd returns the pin that ends first, or the zero value when no pin has an end.
+func (wr *Warmer) NextPinEnd() (next imageapi.PinEnd) {
+	for _, pin := range wr.follower.latest().plan.Pins {
+		isEarlier := next.At.IsZero() || pin.Until.Before(next.At)
+		if time.Now().Before(pin.Until) && isEarlier {
+			next = imageapi.PinEnd{Digest: shortDigest(pin.Name), At: pin.Until}
+		}
+	}
+	return next
+}
 
 // PullFailed implements mirror.Pins. It raises an alarm when d belongs to a pinned image.
 func (wr *Warmer) PullFailed(repo oci.Repository, d oci.Digest, err error) {
@@ -272,7 +288,7 @@ func (wr *Warmer) Alarms() []string {
 		alarms = append(alarms, "pins may be out of date: "+r.err.Error())
 	}
 	for g, t := range wr.currentTasks() {
-		if err := t.state().err; g.pinned && err != nil {
+		if err := t.state().err; g.pinned && err != nil && !errors.Is(err, errNoSpace) { // see Unkept
 			alarms = append(alarms, fmt.Sprintf("the pinned image %.19s cannot be fetched or stored", g.image.Digest))
 		}
 	}

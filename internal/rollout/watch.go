@@ -88,7 +88,7 @@ func (wr *Warmer) watch(_ context.Context, q request) (reply, error) {
 	if len(q.Images) != 1 || len(q.Digests) > maxWatched {
 		return reply{}, imageapi.ErrInvalid
 	}
-	h := imageapi.SwarmHost{FromPeers: map[string]int64{}, Limit: wr.cfg.DownloadLimit}
+	h := imageapi.SwarmHost{FromPeers: map[string]int64{}, Limit: wr.cfg.DownloadLimit, Engine: wr.describeEngine(q.Images)}
 	for _, d := range q.Digests {
 		h.Layers = append(h.Layers, wr.layerProgress(d))
 		for id, bytes := range wr.parts.Transfers.BytesBySender(d) {

@@ -74,7 +74,7 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\n" +
 	"\x1bproto/rollout/rollout.proto\x12\x10pullonce.rollout\"\x1e\n" +
 	"\bDocument\x12\x12\n" +
-	"\x04json\x18\x01 \x01(\fR\x04json2\xb5\x06\n" +
+	"\x04json\x18\x01 \x01(\fR\x04json2\xb8\a\n" +
 	"\aRollout\x12?\n" +
 	"\x05Check\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.Document\x12B\n" +
 	"\bProgress\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.Document\x12>\n" +
@@ -90,7 +90,9 @@ const file_proto_rollout_rollout_proto_rawDesc = "" +
 	"\x06Change\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.Document\x12D\n" +
 	"\n" +
 	"ListHosted\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.Document\x12@\n" +
-	"\x06Retain\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.DocumentB6Z4github.com/pullonce/pullonce/proto/rollout;rolloutpbb\x06proto3"
+	"\x06Retain\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.Document\x12>\n" +
+	"\x04Turn\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.Document\x12A\n" +
+	"\aRunning\x12\x1a.pullonce.rollout.Document\x1a\x1a.pullonce.rollout.DocumentB6Z4github.com/pullonce/pullonce/proto/rollout;rolloutpbb\x06proto3"
 
 var (
 	file_proto_rollout_rollout_proto_rawDescOnce sync.Once
@@ -121,20 +123,24 @@ var file_proto_rollout_rollout_proto_depIdxs = []int32{
 	0,  // 9: pullonce.rollout.Rollout.Change:input_type -> pullonce.rollout.Document
 	0,  // 10: pullonce.rollout.Rollout.ListHosted:input_type -> pullonce.rollout.Document
 	0,  // 11: pullonce.rollout.Rollout.Retain:input_type -> pullonce.rollout.Document
-	0,  // 12: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.Document
-	0,  // 13: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.Document
-	0,  // 14: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.Document
-	0,  // 15: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.Document
-	0,  // 16: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.Document
-	0,  // 17: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.Document
-	0,  // 18: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.Document
-	0,  // 19: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.Document
-	0,  // 20: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.Document
-	0,  // 21: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.Document
-	0,  // 22: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.Document
-	0,  // 23: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.Document
-	12, // [12:24] is the sub-list for method output_type
-	0,  // [0:12] is the sub-list for method input_type
+	0,  // 12: pullonce.rollout.Rollout.Turn:input_type -> pullonce.rollout.Document
+	0,  // 13: pullonce.rollout.Rollout.Running:input_type -> pullonce.rollout.Document
+	0,  // 14: pullonce.rollout.Rollout.Check:output_type -> pullonce.rollout.Document
+	0,  // 15: pullonce.rollout.Rollout.Progress:output_type -> pullonce.rollout.Document
+	0,  // 16: pullonce.rollout.Rollout.Sync:output_type -> pullonce.rollout.Document
+	0,  // 17: pullonce.rollout.Rollout.Resolve:output_type -> pullonce.rollout.Document
+	0,  // 18: pullonce.rollout.Rollout.LastKnown:output_type -> pullonce.rollout.Document
+	0,  // 19: pullonce.rollout.Rollout.ListStored:output_type -> pullonce.rollout.Document
+	0,  // 20: pullonce.rollout.Rollout.ListTagged:output_type -> pullonce.rollout.Document
+	0,  // 21: pullonce.rollout.Rollout.Watch:output_type -> pullonce.rollout.Document
+	0,  // 22: pullonce.rollout.Rollout.RemoveCached:output_type -> pullonce.rollout.Document
+	0,  // 23: pullonce.rollout.Rollout.Change:output_type -> pullonce.rollout.Document
+	0,  // 24: pullonce.rollout.Rollout.ListHosted:output_type -> pullonce.rollout.Document
+	0,  // 25: pullonce.rollout.Rollout.Retain:output_type -> pullonce.rollout.Document
+	0,  // 26: pullonce.rollout.Rollout.Turn:output_type -> pullonce.rollout.Document
+	0,  // 27: pullonce.rollout.Rollout.Running:output_type -> pullonce.rollout.Document
+	14, // [14:28] is the sub-list for method output_type
+	0,  // [0:14] is the sub-list for method input_type
 	0,  // [0:0] is the sub-list for extension type_name
 	0,  // [0:0] is the sub-list for extension extendee
 	0,  // [0:0] is the sub-list for field type_name

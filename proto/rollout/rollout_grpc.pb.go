@@ -33,6 +33,8 @@ const (
 	Rollout_Change_FullMethodName       = "/pullonce.rollout.Rollout/Change"
 	Rollout_ListHosted_FullMethodName   = "/pullonce.rollout.Rollout/ListHosted"
 	Rollout_Retain_FullMethodName       = "/pullonce.rollout.Rollout/Retain"
+	Rollout_Turn_FullMethodName         = "/pullonce.rollout.Rollout/Turn"
+	Rollout_Running_FullMethodName      = "/pullonce.rollout.Rollout/Running"
 )
 
 // RolloutClient is the client API for Rollout service.
@@ -63,6 +65,10 @@ type RolloutClient interface {
 	ListHosted(ctx context.Context, in *Document, opts ...grpc.CallOption) (*Document, error)
 	// Retain applies the rules of retention.
 	Retain(ctx context.Context, in *Document, opts ...grpc.CallOption) (*Document, error)
+	// Turn takes, renews or releases the caller's turn to unpack an image in its engine.
+	Turn(ctx context.Context, in *Document, opts ...grpc.CallOption) (*Document, error)
+	// Running records that containers on the caller's host run some images.
+	Running(ctx context.Context, in *Document, opts ...grpc.CallOption) (*Document, error)
 }
 
 type rolloutClient struct {
@@ -193,6 +199,26 @@ func (c *rolloutClient) Retain(ctx context.Context, in *Document, opts ...grpc.C
 	return out, nil
 }
 
+func (c *rolloutClient) Turn(ctx context.Context, in *Document, opts ...grpc.CallOption) (*Document, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Document)
+	err := c.cc.Invoke(ctx, Rollout_Turn_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *rolloutClient) Running(ctx context.Context, in *Document, opts ...grpc.CallOption) (*Document, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Document)
+	err := c.cc.Invoke(ctx, Rollout_Running_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RolloutServer is the server API for Rollout service.
 // All implementations must embed UnimplementedRolloutServer
 // for forward compatibility.
@@ -221,6 +247,10 @@ type RolloutServer interface {
 	ListHosted(context.Context, *Document) (*Document, error)
 	// Retain applies the rules of retention.
 	Retain(context.Context, *Document) (*Document, error)
+	// Turn takes, renews or releases the caller's turn to unpack an image in its engine.
+	Turn(context.Context, *Document) (*Document, error)
+	// Running records that containers on the caller's host run some images.
+	Running(context.Context, *Document) (*Document, error)
 	mustEmbedUnimplementedRolloutServer()
 }
 
@@ -266,6 +296,12 @@ func (UnimplementedRolloutServer) ListHosted(context.Context, *Document) (*Docum
 }
 func (UnimplementedRolloutServer) Retain(context.Context, *Document) (*Document, error) {
 	return nil, status.Error(codes.Unimplemented, "method Retain not implemented")
+}
+func (UnimplementedRolloutServer) Turn(context.Context, *Document) (*Document, error) {
+	return nil, status.Error(codes.Unimplemented, "method Turn not implemented")
+}
+func (UnimplementedRolloutServer) Running(context.Context, *Document) (*Document, error) {
+	return nil, status.Error(codes.Unimplemented, "method Running not implemented")
 }
 func (UnimplementedRolloutServer) mustEmbedUnimplementedRolloutServer() {}
 func (UnimplementedRolloutServer) testEmbeddedByValue()                 {}
@@ -504,6 +540,42 @@ func _Rollout_Retain_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Rollout_Turn_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Document)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RolloutServer).Turn(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Rollout_Turn_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RolloutServer).Turn(ctx, req.(*Document))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Rollout_Running_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Document)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RolloutServer).Running(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Rollout_Running_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RolloutServer).Running(ctx, req.(*Document))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Rollout_ServiceDesc is the grpc.ServiceDesc for Rollout service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -558,6 +630,14 @@ var Rollout_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Retain",
 			Handler:    _Rollout_Retain_Handler,
+		},
+		{
+			MethodName: "Turn",
+			Handler:    _Rollout_Turn_Handler,
+		},
+		{
+			MethodName: "Running",
+			Handler:    _Rollout_Running_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

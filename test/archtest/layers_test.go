@@ -12,7 +12,7 @@ var layers = [][]string{
 	{"internal/version", "internal/browser", "internal/filesum", "internal/lru", "internal/progress", "internal/sleep", "internal/kube", "internal/farm/portcheck"},
 	{"internal/recent", "internal/farm/bulk", "internal/farm/latency", "internal/farm/peerid"},
 	{"internal/oci", "internal/farm/member"},
-	{"transfer/piece", "internal/rollout/imageapi", "internal/admin/pulls", "internal/engine"},
+	{"transfer/piece", "internal/rollout/imageapi", "internal/rollout/engineapi", "internal/admin/pulls", "internal/engine"},
 	{"transfer/swarm", "ring", "internal/blobstore", "internal/hosted/access"},
 	{"internal/farm/peers"},
 	{"transfer/tracker", "internal/upstream", "internal/farm/catalog", "internal/farm/gossip", "internal/farm/trust", "internal/farm/drain"},

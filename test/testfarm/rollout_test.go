@@ -416,15 +416,11 @@ func TestAnAgentAddsNoImageToTheInspectionOfAnother(t *testing.T) {
 	}
 }
 
-// With hosted.on_push, the right to push to one repository is enough to warm such an image.
-func TestAWarmImageWhoseLayerDoesNotExistTakesNoSpaceFromOthers(t *testing.T) {
+func TestAWarmImageWhoseLayerCannotBeFetchedTakesNoSpaceFromOthers(t *testing.T) {
 	t.Parallel()
 	f := rolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes, c.Store.Floor = 5*mib, 0 })
-	missing := oci.Descriptor{MediaType: "a/b", Digest: sum256([]byte("missing")), Size: 4 * mib}
-	m := manifestOf(t, v1.MediaTypeImageManifest, map[string]any{"config": missing, "layers": []any{}})
-	if _, err := f.Hub.PutManifest(web, "false", m.mediaType, m.raw); err != nil {
-		t.Fatal(err)
-	}
+	missing := image(t, f, 1462, web, "false", 4*mib).Layers[0].Digest.String()
+	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: missing, Do: hub.Status, Status: http.StatusNotFound})
 	r := operate(t, f, imageapi.Warm, web+":false", imageapi.Request{Seconds: hour, Percent: 100})
 	f.Eventually("the failure of the fetch", func() bool {
 		return operate(t, f, imageapi.Progress, r.Images[0].Name.String(), imageapi.Request{}).Hosts[0].Error != ""

@@ -32,6 +32,8 @@ var warningKinds = [...]warningKind{
 	{WarnQuota, "give the farm a credential for the upstream, or wait"},
 	{WarnBypass, "add them to upstreams on all hosts"},
 	{WarnEngine, "run `p2pctl doctor` on that host"},
+	{WarnKept, "raise hosted.max_size or cache.max_size on that server"},
+	{WarnPin, "pin the tag again without --until, or make sure that its upstream has the right digest"},
 	{WarnTrust, "see `p2pctl node ls`"},
 	{WarnAccess, "add a user with `p2pctl user add`; from then on a push needs a login"},
 	{WarnRing, "check that gossip.listen is open for UDP and TCP"},
@@ -66,7 +68,7 @@ func OwnWarnings(n NodeStatus) []Warning {
 	return s.Warnings
 }
 
-// checkHost adds notices about a cache that is reduced or too small, a nearly used quota, and an engine that does not use its node.
+// checkHost adds notices about a cache that is reduced or too small, and a nearly used quota.
 // Pulls still work, so they do not mark the farm as degraded.
 func (s *FarmStatus) checkHost(n *NodeStatus) {
 	d := n.Store
@@ -86,18 +88,11 @@ func (s *FarmStatus) checkHost(n *NodeStatus) {
 			break
 		}
 	}
-	if since := n.silentSince(); !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour {
-		s.notify(WarnEngine, n.ID, "its engine has sent no request for a day, so its mirror is probably not configured")
-	}
 }
 
 func formatBytes(n int64) string {
 	return strings.Replace(humanize.IBytes(uint64(max(n, 0))), ".0 ", " ", 1)
 }
-
-// silentSince returns the time of the last request of an engine, or the node's first start if there
-// was none.
-func (n *NodeStatus) silentSince() time.Time { return cmp.Or(n.LastEngineRequest, n.Savings.Since) }
 
 // checkNetwork adds a warning when this node misses other members and reaches none. A catalog without a quorum
 // also shows that members are missing. A refused connection proves that the network works.
@@ -157,7 +152,7 @@ func (s *FarmStatus) startOf(w Warning) (first time.Time) {
 		case w.Kind == WarnUnreachable, w.Kind == WarnNetwork:
 			since = m.GoneSince
 		case m.Node == nil:
-		case w.Kind == WarnEngine:
+		case w.Kind == WarnEngine && !m.Node.Engine.NoMirror && m.Node.Engine.Name == "":
 			since = m.Node.silentSince()
 		default:
 			since = m.Node.WarningsSince[w.Kind]

@@ -38,7 +38,9 @@ const (
 	WarnCache       = "cache"       // a layer was larger than a member's cache
 	WarnQuota       = "quota"       // an upstream allows only few more pulls
 	WarnBypass      = "bypass"      // engines pull from a registry that the farm does not mirror
-	WarnEngine      = "engine"      // a member's engine does not use it
+	WarnEngine      = "engine"      // a member's engine does not use it, or does not follow a pin
+	WarnPin         = "pin"         // a pin ends soon
+	WarnKept        = "kept"        // a server has no space for a pinned or running image
 )
 
 // assess fills in the totals, the summaries, the warnings and Degraded from the answers in s.Members.
@@ -56,6 +58,7 @@ func (s *FarmStatus) assess() {
 	s.checkUpstreams()
 	s.checkEgress()
 	s.checkBypass()
+	s.checkPinEnds()
 	s.checkTrust()
 	s.checkClocks()
 }
@@ -82,6 +85,8 @@ func (s *FarmStatus) checkMember(m MemberStatus) {
 		return
 	}
 	s.checkHost(m.Node)
+	s.checkEngine(m.Node)
+	s.checkKept(m.Node)
 	if alarm := m.Node.Store.Alarm; alarm != "" {
 		s.warn(WarnAlarm, m.ID, alarm)
 	}

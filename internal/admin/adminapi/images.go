@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"net/http"
 
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
@@ -16,6 +17,8 @@ const imagesPath = "/v1/images/"
 type Images interface {
 	// RunImageCommand carries out a command. It fails with ErrNoQuorum, oci.ErrNotFound, and the errors of package imageapi.
 	RunImageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request) (imageapi.Result, error)
+	// EngineOrders takes the report of p2pengine, and returns its orders. It blocks for engineapi.MaxWait at most.
+	EngineOrders(ctx context.Context, r engineapi.Report) engineapi.Orders
 }
 
 // ImageResult is the answer to a command for images.
@@ -27,13 +30,13 @@ type ImageResult struct {
 
 // imageRoutes returns the endpoints of the commands for images. All are for operators, because names of images can be private.
 func (h *Handler) imageRoutes() map[string]endpoint {
-	routes := map[string]endpoint{}
+	routes := map[string]endpoint{"POST " + enginePath: {operatorOnly: true, hasBody: true, serve: h.engineOrders}}
 	for _, c := range []imageapi.Command{imageapi.Warm, imageapi.SetPin, imageapi.Unpin, imageapi.Retag, imageapi.Remove} {
 		e := h.change(h.trustChanges, h.imageCommand(c))
 		e.hasBody = true
 		routes["POST "+imagesPath+string(c)] = e
 	}
-	for _, c := range []imageapi.Command{imageapi.Progress, imageapi.List, imageapi.Inspect, imageapi.History} {
+	for _, c := range []imageapi.Command{imageapi.Progress, imageapi.List, imageapi.Inspect, imageapi.History, imageapi.Previous} {
 		routes["POST "+imagesPath+string(c)] = endpoint{operatorOnly: true, hasBody: true, serve: func(w http.ResponseWriter, r *http.Request) error {
 			answer, err := h.imageCommand(c)(r.Context(), r)
 			if err == nil {

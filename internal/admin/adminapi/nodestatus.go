@@ -1,6 +1,10 @@
 package adminapi
 
-import "time"
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
 
 // NodeStatus describes one node, as the node itself sees it. Counters other than Savings start at zero when the node starts.
 type NodeStatus struct {
@@ -28,9 +32,12 @@ type NodeStatus struct {
 	Swarms   Swarms    `json:"swarms"`
 	Savings  Savings   `json:"savings"`
 	// LastEngineRequest is when an engine last asked for a manifest or blob, also before a restart; zero when none ever has.
-	LastEngineRequest time.Time `json:"last_engine_request,omitzero"`
-	// HasPins is true when the node's last request for the farm's pins has succeeded.
-	HasPins bool `json:"has_pins,omitempty"`
+	LastEngineRequest time.Time             `json:"last_engine_request,omitzero"`
+	Engine            imageapi.EngineStatus `json:"engine,omitzero"`
+	// PinCount is the number of pins that the node knows. NextPinEnd is the first of them to end; zero when none has an end.
+	PinCount   int               `json:"pin_count,omitempty"`
+	NextPinEnd imageapi.PinEnd   `json:"next_pin_end,omitzero"`
+	Unkept     []imageapi.Unkept `json:"unkept,omitempty"`
 
 	Catalog *NodeCatalog `json:"catalog,omitempty"` // nil when the node uses no catalog
 	Hosted  *Hosted      `json:"hosted,omitempty"`

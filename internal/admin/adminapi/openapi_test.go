@@ -16,6 +16,7 @@ import (
 	"github.com/invopop/jsonschema"
 	"go.yaml.in/yaml/v4"
 
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
@@ -60,7 +61,9 @@ var operations = []struct {
 	{"POST /v1/images/unpin", "End pins", imageapi.Request{}, ImageResult{}},
 	{"POST /v1/images/list", "The images of the farm", imageapi.Request{}, ImageResult{}},
 	{"POST /v1/images/inspect", "One image", imageapi.Request{}, ImageResult{}},
-	{"POST /v1/images/history", "The digests that a hosted tag has had", imageapi.Request{}, ImageResult{}},
+	{"POST /v1/images/history", "The digests that a tag has had", imageapi.Request{}, ImageResult{}},
+	{"POST /v1/images/previous", "The digest that a rollback goes to", imageapi.Request{}, ImageResult{}},
+	{"POST /v1/engine", "The orders for p2pengine, in exchange for its report", engineapi.Report{}, ordersDocument{}},
 	{"POST /v1/images/retag", "Move a hosted tag", imageapi.Request{}, ImageResult{}},
 	{"POST /v1/images/remove", "Remove an image", imageapi.Request{}, ImageResult{}},
 }

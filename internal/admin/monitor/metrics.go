@@ -29,6 +29,12 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_monitor_saved_bytes", "Bytes served minus bytes fetched from upstreams, across restarts. Negative on a host that fetches for others: sum it over the farm.",
 		float64(s.Savings.Total.SavedBytes), nil)
 	gauge("p2pd_monitor_clock_skew_seconds", "How far this host's clock is ahead of the catalog's leader. Measured once an hour, and once a minute while it is off by 10 s or more.", time.Duration(m.skew.Load()).Seconds(), nil)
+	pinLeft := math.NaN()
+	if !s.NextPinEnd.At.IsZero() {
+		pinLeft = time.Until(s.NextPinEnd.At).Seconds()
+	}
+	gauge("p2pd_rollout_pins", "Pinned tags that this node knows.", float64(s.PinCount), nil)
+	gauge("p2pd_rollout_pin_remaining_seconds", "Time until the next pin ends; NaN when no pin has an end.", pinLeft, nil)
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
 		gauge("p2pd_upstream_quota_pulls", "Pulls that the upstream allows in its period; NaN until it says so.", orNaN(u.RateLimit), labels)

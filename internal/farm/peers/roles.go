@@ -83,6 +83,8 @@ var rules = map[string]Rule{
 	"/pullonce.rollout.Rollout/ListTagged":   anyToServer,
 	"/pullonce.rollout.Rollout/LastKnown":    anyToServer,
 	"/pullonce.rollout.Rollout/ListHosted":   anyToServer,
+	"/pullonce.rollout.Rollout/Turn":         anyToServer,
+	"/pullonce.rollout.Rollout/Running":      anyToServer,
 	"/pullonce.rollout.Rollout/Resolve":      serverToServer,
 	"/pullonce.rollout.Rollout/Change":       serverToServer,
 	"/pullonce.rollout.Rollout/Retain":       serverToServer,

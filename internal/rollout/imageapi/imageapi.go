@@ -33,13 +33,14 @@ const (
 	List     Command = "list"
 	Inspect  Command = "inspect"
 	History  Command = "history"
+	Previous Command = "previous"
 	Retag    Command = "retag"
 	Remove   Command = "remove"
 )
 
 // A Request has the parameters of a command. Each command uses some of the fields.
 type Request struct {
-	// Images are names as oci.Names.Image parses them.
+	// Images are names as oci.Names.Image parses them. A digest may be short: six or more hex digits.
 	Images []string `json:"images,omitempty"`
 	// Hosts selects the hosts to warm: "all" or "", "50%", "zone=a", or a list of node IDs, host names and zones with commas.
 	Hosts string `json:"hosts,omitempty"`
@@ -51,8 +52,16 @@ type Request struct {
 	Seconds float64 `json:"seconds,omitempty"`
 	// Extend keeps the end of an earlier warm of the same images and hosts, if that is later.
 	Extend bool `json:"extend,omitempty"`
-	// HoldSeconds pins the tags at their old digests for at least so long before the hosts are warmed. 0 means no pin.
+	// Hold pins the tags at their old digests before the hosts are warmed, without an end. A HoldSeconds above 0 does the same for at
+	// least that time.
+	Hold        bool    `json:"hold,omitempty"`
 	HoldSeconds float64 `json:"hold_seconds,omitempty"`
+	// Engine makes the engines of the hosts pull the images too. A host then is ready when its engine has them.
+	Engine bool `json:"engine,omitempty"`
+	// Parallel limits the engines that pull at the same time: a number, or a share of the hosts such as "25%". "" means no limit.
+	Parallel string `json:"parallel,omitempty"`
+	// User is the login that has sent the request, for the history of pins. It is "" for an operator of a server.
+	User string `json:"-"`
 	// IfPinned are pins that must be unchanged. Otherwise the command is refused.
 	IfPinned []oci.Image `json:"if_pinned,omitempty"`
 	// Kind limits a list to Hosted or to Cached images. "" means both.
@@ -76,6 +85,8 @@ type Result struct {
 	Hosts []Host `json:"hosts,omitempty"`
 	// Failed are the members that did not answer, or could not do their part.
 	Failed []Host `json:"failed,omitempty"`
+	// Engines has the hosts that know something about their engines, sorted by ID.
+	Engines []Engine `json:"engines,omitempty"`
 	// Truncated says that there are more images than an answer can have.
 	Truncated bool `json:"truncated,omitempty"`
 }
@@ -105,7 +116,7 @@ type Pin struct {
 	Until time.Time `json:"until,omitzero"` // by the clock of the catalog's leader; zero: until it is lifted
 }
 
-// A Push is an entry in the history of a hosted tag.
+// A Push is an entry in the history of a tag: a push, a retag or a pin.
 type Push struct {
 	Digest  oci.Digest `json:"digest"`
 	Time    time.Time  `json:"time,omitzero"`     // zero when it was not recorded
@@ -114,14 +125,18 @@ type Push struct {
 	Retag   bool       `json:"retag,omitempty"`   // an operator moved the tag
 	Current bool       `json:"current,omitempty"` // the tag has this digest now
 	Removed bool       `json:"removed,omitempty"` // the repository no longer has the manifest
+	Pin     bool       `json:"pin,omitempty"`     // the tag was pinned at this digest
+	// EngineHosts are the hosts whose engines were warmed for the pin, as in Request.Hosts; "" for none.
+	EngineHosts string `json:"engine_hosts,omitempty"`
 }
 
 // A Host says how far one node is.
 type Host struct {
 	ID    string `json:"id"`
-	Ready bool   `json:"ready"` // everything is on its disk
-	Bytes int64  `json:"bytes"` // on its disk
-	Total int64  `json:"total"` // 0 while it does not have the manifests
+	Ready bool   `json:"ready"`          // everything is on its disk or, with Request.Engine, in its engine
+	Step  string `json:"step,omitempty"` // with Request.Engine: Queued, Unpacking or ""
+	Bytes int64  `json:"bytes"`          // on its disk
+	Total int64  `json:"total"`          // 0 while it does not have the manifests
 	Error string `json:"error,omitempty"`
 }
 

@@ -31,6 +31,7 @@ type SwarmHost struct {
 	FromUpstream int64            `json:"from_upstream,omitempty"`
 	Limit        int64            `json:"limit,omitempty"` // limits.download, in bytes a second
 	Error        string           `json:"error,omitempty"`
+	Engine       Engine           `json:"engine,omitzero"`
 }
 
 // LayerProgress says how much of a layer a node has.

@@ -23,7 +23,7 @@ func isByUser(do Action) bool {
 	case Expire:
 		return false
 	case SetSetting:
-		return !strings.HasPrefix(do.Key, hostKeys)
+		return !strings.HasPrefix(do.Key, hostKeys) && !strings.HasPrefix(do.Key, RunningKeys)
 	case SwapSetting:
 		return !strings.HasPrefix(do.Key, hostKeys)
 	}

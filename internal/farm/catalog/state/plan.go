@@ -15,6 +15,10 @@ import (
 // every member may read them. "REPOSITORY@DIGEST", a space and an ID follow.
 const WarmKeys = "warm/"
 
+// RunningKeys is the beginning of the keys of the settings that say which images containers run. "REPOSITORY@DIGEST", a space and a
+// platform follow. Nodes write them without an operator.
+const RunningKeys = "running/"
+
 // A Plan is the part of the catalog that every node follows.
 type Plan struct {
 	Hash  []byte // equal for equal plans

@@ -1,0 +1,163 @@
+package rollout
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/farm/catalog/state"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+const (
+	// pinKeys begins the keys of the settings with the last pins of a tag. The tag's name follows. The value is JSON, the latest first.
+	pinKeys = "pins/"
+	// maxPinHistory is how many pins of a tag the catalog remembers.
+	maxPinHistory = 20
+	// pinHistoryFor is how long after its last pin a tag that is not pinned keeps its history.
+	pinHistoryFor = 90 * 24 * time.Hour
+)
+
+// parsePins decodes the history of a tag's pins. A damaged one is empty.
+func parsePins(raw []byte) []imageapi.Push {
+	var history []imageapi.Push
+	if json.Unmarshal(raw, &history) != nil {
+		return nil
+	}
+	return history
+}
+
+// recordPin returns the action that adds a pin to the history of its tag. A pin at the same digest as the last one adds no entry.
+func recordPin(v catalog.View, put catalog.PutPin, q request) (catalog.Action, error) {
+	history := parsePins(v.Setting(pinKeys + put.Name))
+	if old, pinned := v.Pin(put.Name); pinned && len(history) == 0 { // an earlier release has made it
+		history = []imageapi.Push{{Digest: old.Digest, Pin: true}}
+	}
+	if len(history) == 0 || history[0].Digest != put.Digest {
+		history = slices.Insert(history, 0, imageapi.Push{Digest: put.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.caller})
+	}
+	name, err := oci.ParseImage(put.Name)
+	if err != nil {
+		return nil, err
+	}
+	for s := range v.Settings(state.WarmKeys+name.At(put.Digest).ByDigest().String(), "") {
+		if w := (warm{}); json.Unmarshal(s.Value, &w) == nil && w.Engine && history[0].EngineHosts != allHosts {
+			history[0].EngineHosts = w.Hosts.Text
+		}
+	}
+	raw, err := json.Marshal(history[:min(len(history), maxPinHistory)])
+	return catalog.SetSetting{Key: pinKeys + put.Name, Value: raw}, err
+}
+
+// oldPinHistories returns the keys of the histories that have outlived pinHistoryFor.
+func oldPinHistories(v catalog.View) (keys []string) {
+	for s := range v.Settings(pinKeys, "") {
+		if _, pinned := v.Pin(strings.TrimPrefix(s.Key, pinKeys)); pinned {
+			continue
+		}
+		if history := parsePins(s.Value); len(history) == 0 || time.Since(history[0].Time) > pinHistoryFor {
+			keys = append(keys, s.Key)
+		}
+	}
+	return keys
+}
+
+// History returns the digests that the first tag in q.Images was pinned at or, if it is hosted, pushed with. It also returns the tag's pin.
+func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	images, p, err := o.begin(ctx, q, true)
+	if err != nil {
+		return out, err
+	}
+	tag := images[0].ByTag()
+	out.Pins = o.describe(imageapi.Image{Name: tag}).Pins
+	out.History, err = o.history(ctx, p, tag)
+	return out, err
+}
+
+// history returns the pins and pushes of a tag, the latest first. A tag without any gives oci.ErrNotFound.
+func (o *Operator) history(ctx context.Context, p *plan, tag oci.Image) ([]imageapi.Push, error) {
+	raw, err := o.warmer.parts.Catalog.Setting(ctx, pinKeys+tag.String(), false)
+	if err != nil {
+		return nil, err
+	}
+	history := parsePins(raw)
+	if o.kindOf(tag) == imageapi.Hosted {
+		pushes, err := o.warmer.parts.Hosted.History(ctx, tag)
+		if err != nil && !errors.Is(err, oci.ErrNotFound) {
+			return nil, err
+		}
+		history = mergeHistories(history, pushes)
+	}
+	current, err := o.served(ctx, p, tag, true)
+	if err != nil && !errors.Is(err, oci.ErrNotFound) {
+		return nil, err
+	}
+	if pin, pinned := p.Pins[tag]; pinned && len(history) == 0 { // an earlier release has made it
+		history = []imageapi.Push{{Digest: pin.Name.Digest, Pin: true}}
+	}
+	if len(history) == 0 {
+		return nil, fmt.Errorf("earlier pins of %s: %w", tag, oci.ErrNotFound)
+	}
+	latest := slices.IndexFunc(history, func(entry imageapi.Push) bool { return entry.Digest == current.Digest })
+	for i := range history {
+		history[i].Current = i == latest
+	}
+	return history, nil
+}
+
+// mergeHistories merges two histories by their times. It keeps the order of each, because some entries have no time.
+func mergeHistories(pins, pushes []imageapi.Push) (all []imageapi.Push) {
+	for len(pins) > 0 && len(pushes) > 0 {
+		if pins[0].Time.After(pushes[0].Time) {
+			all, pins = append(all, pins[0]), pins[1:]
+		} else {
+			all, pushes = append(all, pushes[0]), pushes[1:]
+		}
+	}
+	return slices.Concat(all, pins, pushes)
+}
+
+// Previous returns the first tag in q.Images at the digest that a rollback goes to, and the tag's history. That is the digest in the
+// name, or else the latest one in the history before the present one. It changes nothing.
+func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
+	images, p, err := o.begin(ctx, q, true)
+	if err != nil {
+		return out, err
+	}
+	image := images[0]
+	history, err := o.history(ctx, p, image.ByTag())
+	if err != nil && !errors.Is(err, oci.ErrNotFound) {
+		return out, err
+	}
+	if image.Digest.IsZero() {
+		image.Digest = previousDigest(history)
+	}
+	if image.Digest.IsZero() {
+		return out, fmt.Errorf("%w: the farm knows no earlier digest of %s; name one with --to", imageapi.ErrRefused, image)
+	}
+	out = o.describe(imageapi.Image{Name: image})
+	out.History = history
+	return out, nil
+}
+
+// previousDigest returns the latest digest in a history that differs from the present one and still exists, or the zero digest.
+func previousDigest(history []imageapi.Push) oci.Digest {
+	skipped := map[oci.Digest]bool{}
+	for _, entry := range history {
+		if entry.Current || entry.Removed {
+			skipped[entry.Digest] = true
+		}
+	}
+	for _, entry := range history {
+		if !skipped[entry.Digest] {
+			return entry.Digest
+		}
+	}
+	return oci.Digest{}
+}

@@ -1,0 +1,55 @@
+package imageapi
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// The values of Host.Step.
+const (
+	Queued    = "queued"    // the cache has the images, and the host waits for its turn
+	Unpacking = "unpacking" // the engine pulls them
+)
+
+// An Engine is a host's report about its container engine, for the repositories of a command. Nobody verifies it.
+type Engine struct {
+	ID string `json:"id"` // of the node
+	// Name is "docker", "podman" or "containerd". Without p2pengine it is "", and only NoMirror is known.
+	Name  string `json:"name,omitempty"`
+	Error string `json:"error,omitempty"` // why the engine does not answer
+	// NoMirror says that the engine is known not to pull through its node. Pins do not hold there.
+	NoMirror bool `json:"no_mirror,omitempty"`
+	// Tags has the engine's own digest of each pinned tag that it has. It is empty for an image that was built on the host.
+	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
+	// Running counts the running containers, by the name with the digest.
+	Running map[oci.Image]int `json:"running,omitempty"`
+}
+
+// IsKnown reports whether anything is known about the engine.
+func (e Engine) IsKnown() bool { return e.Name != "" || e.NoMirror }
+
+// An EngineStatus is the part of Engine that everybody may read.
+type EngineStatus struct {
+	Name     string `json:"name,omitempty"`
+	Error    string `json:"error,omitempty"`
+	NoMirror bool   `json:"no_mirror,omitempty"`
+	// MissedPins has the beginnings of the pinned digests whose tags have other digests in the engine.
+	MissedPins []string `json:"missed_pins,omitempty"`
+}
+
+// An Unkept is a pinned or running image that a server should keep, and has no space for.
+type Unkept struct {
+	Digest string `json:"digest"` // its beginning
+	Pinned bool   `json:"pinned,omitempty"`
+	Reason string `json:"reason"`
+}
+
+// MaxUnkept is the largest number of Unkept images that a server reports. Pinned ones come first.
+const MaxUnkept = 100
+
+// A PinEnd says when a pin ends.
+type PinEnd struct {
+	Digest string    `json:"digest"` // its beginning
+	At     time.Time `json:"at"`
+}

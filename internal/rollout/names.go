@@ -1,0 +1,76 @@
+package rollout
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// withShortDigest matches a name whose digest has too few hex digits for SHA-256. The algorithm may be missing, too.
+var withShortDigest = regexp.MustCompile(`^([^@]+)@(?:sha256:([0-9a-f]{6,63})|([0-9a-f]{6,64}))$`)
+
+// parseName parses the name of an image as an operator gives it. If the name has a short digest, the image has none, and short has its
+// hex digits.
+func (o *Operator) parseName(text string) (image oci.Image, short string, err error) {
+	names := o.warmer.cfg.Names
+	names.IsSelf = func(address string) bool {
+		host, _, _ := strings.Cut(address, ":")
+		return host == "localhost" || strings.HasPrefix(host, "127.") || address == o.warmer.cfg.Registry
+	}
+	whole := text
+	if m := withShortDigest.FindStringSubmatch(text); m != nil {
+		whole, short = m[1]+"@"+oci.FromBytes(oci.SHA256, nil).String(), m[2]+m[3] // any digest keeps the tag from becoming "latest"
+	}
+	if image, err = names.Image(whole); err != nil {
+		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
+	}
+	if short != "" {
+		image.Digest = oci.Digest{}
+	}
+	return image, short, nil
+}
+
+// resolveName is parseName, but it completes a short digest. That must match exactly one digest that the farm knows in the repository.
+func (o *Operator) resolveName(ctx context.Context, text string) (oci.Image, error) {
+	image, short, err := o.parseName(text)
+	if err != nil || short == "" {
+		return image, err
+	}
+	known, err := o.knownDigests(ctx, image)
+	if err != nil {
+		return image, err
+	}
+	maps.DeleteFunc(known, func(d oci.Digest, _ bool) bool { return !strings.HasPrefix(d.Hex(), short) })
+	switch len(known) {
+	case 0:
+		return image, fmt.Errorf("a digest of %s that begins with %s: %w; give the whole digest", image.Repository, short, oci.ErrNotFound)
+	case 1:
+		return image.At(slices.Collect(maps.Keys(known))[0]), nil
+	}
+	return image, fmt.Errorf("%w digest %s: %d digests of %s begin with it", imageapi.ErrInvalid, short, len(known), image.Repository)
+}
+
+// knownDigests returns the digests in the repository of image: those of stored images, and those of earlier pins.
+func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.Digest]bool, error) {
+	all := request{Images: []oci.Image{{Repository: image.Repository}}}
+	listed, err := o.list(ctx, o.warmer.follower.latest().plan, o.kindOf(image), all)
+	if err != nil {
+		return nil, err
+	}
+	known := map[oci.Digest]bool{}
+	for _, i := range listed.Images {
+		known[i.Name.Digest] = true
+	}
+	for s := range o.warmer.parts.Catalog.Local().Settings(pinKeys+image.Repository.String()+":", "") {
+		for _, pin := range parsePins(s.Value) {
+			known[pin.Digest] = true
+		}
+	}
+	return known, nil
+}
