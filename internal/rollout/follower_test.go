@@ -147,3 +147,23 @@ func TestAnOutageDelaysOtherTagsOnlyAtItsStartAndItsEnd(t *testing.T) {
 		wantPin(t, f, v1, time.Second+2*retryRead)
 	})
 }
+
+// P7.
+func TestANewNodeWaitsLongerForItsFirstPlanButOnlyOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		late, never := &leader{digest: v1, failsIn: time.Millisecond}, &leader{failsIn: time.Millisecond}
+		f := follow(t, late, t.TempDir())
+		time.AfterFunc(firstPlanWait-time.Second, func() { late.set(v1, 0) })
+		f.awaitFirstPlan(t.Context(), time.Now())
+		if got := f.latest().plan.Pins[stable].Name.Digest; got != v1 || f.lacksPlan() {
+			t.Errorf("after the wait the pin is %q; want %s", got, v1)
+		}
+		f, start := follow(t, never, t.TempDir()), time.Now()
+		for range 3 {
+			f.awaitFirstPlan(t.Context(), time.Now())
+		}
+		if time.Since(start) != firstPlanWait {
+			t.Errorf("three requests without a leader took %v; want %v", time.Since(start), firstPlanWait)
+		}
+	})
+}
