@@ -164,11 +164,10 @@ func TestACorruptReplicaIsRepaired(t *testing.T) {
 		}
 		bad = bad.restart()
 		to, _ := f.member("s3")
-		if _, err := f.add("s4").peers.fetch(t.Context(), member.Member{ID: "s2", PeerAddr: "s2"}, d, f.node("s4").local, bad.pace); err == nil {
+		reader := f.start("reader", t.TempDir()) // the catalog must not list it, or the blob may no longer belong on s2
+		if _, err := reader.peers.fetch(t.Context(), member.Member{ID: "s2", PeerAddr: "s2"}, d, reader.local, bad.pace); err == nil {
 			t.Fatal("fetch of a corrupt replica = nil; want an error")
 		}
-		f.node("s4").kill()
-		f.change(func() { f.listed = f.listed[:3] })
 		time.Sleep(settleTime)
 		if err := errors.Join(f.node("s3").store.Delete(d), bad.peers.send(t.Context(), to, d, bad.local)); err != nil {
 			t.Errorf("send from the server that had the corrupt replica = %v; want nil", err)
