@@ -124,14 +124,20 @@ func (x *exchange) stopPushes(n *neighbour) {
 }
 
 // noteImpaired makes a source read from the upstream the pieces of neighbours that have become impaired. Other nodes keep their
-// requests: they have no better source yet, and would only start them again. The caller holds mu.
+// requests, because they may have no better source yet. They also request each piece from the first healthy neighbour that gets
+// it. The caller holds mu.
 func (x *exchange) noteImpaired(now time.Duration) {
-	if !x.role.source || now-x.neighbours.checked < ownerCheck {
+	if now-x.neighbours.checked < ownerCheck {
 		return
 	}
 	x.neighbours.checked = now
 	for _, n := range x.neighbours.byHandle {
-		if n.impaired || len(n.exchanges) == 0 || !x.isImpaired(n.node.ID) {
+		if len(n.exchanges) == 0 {
+			continue
+		}
+		isImpaired := x.isImpaired(n.node.ID)
+		x.fetcher.SetImpaired(n.handle, isImpaired)
+		if !x.role.source || !isImpaired || n.impaired {
 			continue
 		}
 		n.impaired = true

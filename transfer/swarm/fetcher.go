@@ -55,13 +55,14 @@ type Fetcher struct {
 	order       *order        // pieces that can be requested now, by how many neighbours have them
 
 	// Neighbours have a slot each. A set of neighbours is a mask with one bit for each slot.
-	slots   [MaxNeighbours]neighbour
-	slotOf  map[Peer]int8
-	present uint64   // slots in use
-	seeding uint64   // neighbours that still hand out pieces that never left them
-	useless uint64   // neighbours without a piece that can be requested now
-	holders []uint64 // for each piece the neighbours that have it
-	blocked map[Peer]struct{}
+	slots    [MaxNeighbours]neighbour
+	slotOf   map[Peer]int8
+	present  uint64   // slots in use
+	seeding  uint64   // neighbours that still hand out pieces that never left them
+	impaired uint64   // neighbours that say they are slow
+	useless  uint64   // neighbours without a piece that can be requested now
+	holders  []uint64 // for each piece the neighbours that have it
+	blocked  map[Peer]struct{}
 
 	pending     pending
 	usual       estimate      // time from request to arrival

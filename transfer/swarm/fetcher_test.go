@@ -347,3 +347,37 @@ func TestTheSameSeedMakesTheSameChoices(t *testing.T) {
 		t.Error("two runs with one seed differ")
 	}
 }
+
+func TestAPieceOfAnImpairedNeighbourIsAlsoRequestedFromTheFirstHealthyOne(t *testing.T) {
+	const count, slow, alsoSlow, healthy = 40, 1, 2, 3
+	f := fetcher(count)
+	f.AddPeer(slow, swarm.PeerInfo{}, piece.FullBitmap(count))
+	open := pieces(f.Next(0, 2))
+	f.AddPeer(alsoSlow, swarm.PeerInfo{}, bitmap(count, open...))
+	f.AddPeer(healthy, swarm.PeerInfo{}, nil)
+	f.SetImpaired(slow, true)
+	f.SetImpaired(alsoSlow, true)
+	if got := f.Next(ms, 1); len(got) != 1 || got[0].Duplicate || len(f.Cancels()) != 0 {
+		t.Fatalf("Next while only impaired neighbours have pieces = %v; want a new piece, and no request cancelled", got)
+	}
+	f.Have(healthy, []uint32{uint32(open[0])})
+	want := []swarm.Request{{Peer: healthy, Piece: open[0], Duplicate: true}}
+	if got := f.Next(2*ms, 1); !slices.Equal(got, want) {
+		t.Errorf("Next after a healthy neighbour has got the piece = %v; want %v", got, want)
+	}
+}
+
+func TestRequestsToAnImpairedNeighbourLeaveRoomForOthers(t *testing.T) {
+	const count, slow, healthy = 40, 1, 2
+	f := fetcher(count)
+	f.AddPeer(slow, swarm.PeerInfo{}, piece.FullBitmap(count))
+	f.AddPeer(healthy, swarm.PeerInfo{}, piece.FullBitmap(count))
+	f.SetImpaired(slow, true)
+	f.Busy(healthy, 0, 0, 10*ms)
+	for now := time.Duration(0); now < 10*ms; now += ms {
+		f.Next(now, count)
+	}
+	if got := f.Next(10*ms, 1); len(got) != 1 || got[0].Peer != healthy {
+		t.Errorf("Next when the healthy neighbour is no longer busy = %v; want a request to it", got)
+	}
+}

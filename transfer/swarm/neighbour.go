@@ -64,6 +64,7 @@ func (f *Fetcher) RemovePeer(p Peer) {
 	bit := uint64(1) << s
 	f.present &^= bit
 	f.seeding &^= bit
+	f.impaired &^= bit
 	f.useless &^= bit
 	for i, h := range f.holders {
 		if h&bit != 0 {
@@ -140,6 +141,22 @@ func (f *Fetcher) setSeeding(s int8, seeding bool) {
 		f.seeding |= 1 << s
 	}
 }
+
+// SetImpaired records whether neighbour p says that it is slow. Such a neighbour is asked last. A request to it goes on, but is
+// overdue as soon as a healthy neighbour has the piece. SetImpaired ignores unknown neighbours.
+func (f *Fetcher) SetImpaired(p Peer, impaired bool) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	f.impaired &^= 1 << s
+	if impaired {
+		f.impaired |= 1 << s
+	}
+}
+
+// isImpaired reports whether the neighbour in slot s says that it is slow.
+func (f *Fetcher) isImpaired(s int) bool { return f.impaired&(1<<s) != 0 }
 
 // addHolder records that the neighbour in slot s has a piece.
 func (f *Fetcher) addHolder(s int8, piece int32) {

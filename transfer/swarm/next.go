@@ -97,7 +97,12 @@ func (f *Fetcher) available(now time.Duration) uint64 {
 	most := f.requestsPerPeer()
 	for m := f.present; m != 0; m &= m - 1 {
 		s := bits.TrailingZeros64(m)
-		if n := &f.slots[s]; n.busyUntil > now || n.asked >= most {
+		n := &f.slots[s]
+		open := n.asked
+		if f.isImpaired(s) { // its requests are overdue at once, and would leave no room for those to other neighbours
+			open += n.late
+		}
+		if n.busyUntil > now || open >= most {
 			free &^= 1 << s
 		}
 	}
@@ -256,7 +261,7 @@ func (f *Fetcher) bestPeer(peers uint64) int8 {
 		if n.otherZone {
 			cost++
 		}
-		if f.isSlow(n) {
+		if f.isSlow(n) || f.isImpaired(s) {
 			cost += 1 << 20
 		}
 		switch {

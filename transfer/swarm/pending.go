@@ -115,13 +115,19 @@ func (f *Fetcher) overdueAt(pd *pendingPiece) time.Duration {
 	return pd.sent + max(f.usual.limit(), f.cfg.HaveEvery)
 }
 
-// expirePending marks requests as overdue that take longer than usual. It ends those for which no byte has arrived for
-// Config.StallAfter, adds them to Cancels, and pauses requests to their neighbours. After the same time it stops waiting for a
-// piece that Expect has announced, so that the piece can be requested.
+// hasBetterSource reports whether a piece is on its way from an impaired neighbour although a healthy one has it. overdueAt
+// misses this case: the impaired neighbour's own pieces have made the usual time long.
+func (f *Fetcher) hasBetterSource(pd *pendingPiece) bool {
+	return pd.slot != notRequested && f.isImpaired(int(pd.slot)) && f.holders[pd.piece]&^f.impaired != 0
+}
+
+// expirePending marks requests as overdue that take longer than usual or have a better source. It ends those for which no byte
+// has arrived for Config.StallAfter, adds them to Cancels, and pauses requests to their neighbours. After the same time it stops
+// waiting for a piece that Expect has announced, so that the piece can be requested.
 func (f *Fetcher) expirePending(now time.Duration) {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := &f.pending.all[i]
-		if !pd.overdue && now >= f.overdueAt(pd) {
+		if !pd.overdue && (now >= f.overdueAt(pd) || f.hasBetterSource(pd)) {
 			pd.overdue = true
 			f.pending.overdue++
 			if pd.slot != notRequested {
