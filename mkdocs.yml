@@ -39,6 +39,7 @@ nav:
       - Container engines: docs/engines.md
       - Private registry: docs/hosted.md
       - docs/rollouts.md
+      - docs/ci.md
       - Upgrades and reboots: docs/upgrade.md
       - Monitoring: docs/monitoring.md
       - Dashboard: docs/dashboard.md

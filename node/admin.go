@@ -39,7 +39,7 @@ func (n *Node) openAdmin() error {
 		return err
 	}
 	cfg.Token = token
-	cfg.Audit = &adminapi.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
+	cfg.Audit = n.audit
 	pages := dashboard.New(dashboard.Parts{Farm: adminBackend{n}, Images: n.operator, IsPublic: n.isPublicImage})
 	add := func(l net.Listener, cfg adminapi.Config) {
 		metrics := promhttp.HandlerFor(n.metrics, promhttp.HandlerOpts{})
@@ -103,8 +103,9 @@ func (n *Node) openMetricsServer() error {
 	return nil
 }
 
-// openMonitor creates the parts that record pulls and savings.
+// openMonitor creates the parts that record pulls, savings and the changes of operators.
 func (n *Node) openMonitor() {
+	n.audit = &adminapi.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
 	n.pulls = recorder.New(n.engine.Origin, n.log)
 	n.cfg.Registry.Pulls = n.pulls
 	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{

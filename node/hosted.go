@@ -19,6 +19,7 @@ import (
 func (n *Node) openHosted() error {
 	n.cfg.Hosted.Node, n.cfg.Hosted.Server = n.id, n.server
 	n.cfg.Replicas.Node = n.id
+	n.policy = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.log)
 	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.store, n.log)
 	var err error
 	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Parts{
@@ -37,7 +38,7 @@ func (n *Node) openHosted() error {
 // newHostingHandler returns the registry's handler for a farm that hosts repositories. An agent's handler passes pushes on to a
 // server. A server's handler takes them, also from agents on the peer port.
 func (n *Node) newHostingHandler() (*registryapi.Handler, error) {
-	n.cfg.Registry.Access = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.log)
+	n.cfg.Registry.Access = n.policy
 	if !n.server {
 		n.cfg.Registry.Relay = relay.NewClient(relay.Parts{
 			Zone: n.cfg.Zone, Members: n.directory.Others, Conn: n.conn, Network: n.network,

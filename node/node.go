@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/monitor"
 	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
 	"github.com/pullonce/pullonce/internal/blobstore"
@@ -63,6 +64,7 @@ type Node struct {
 	replicas  *replicas.Replicator
 	hosted    *hosted.Registry
 	authority *access.Authority
+	policy    *access.Policy
 	mirror    *mirror.Mirror
 	warmer    *rollout.Warmer
 	operator  *rollout.Operator
@@ -75,6 +77,7 @@ type Node struct {
 	peerServer   *grpc.Server
 	registry     registryServer
 	admin        []adminServer
+	audit        *adminapi.AuditLog
 	ready        chan struct{} // closed when the registry and the admin API accept requests
 }
 

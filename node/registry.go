@@ -144,7 +144,7 @@ func (n *Node) openRegistry() error {
 	if err != nil {
 		return err
 	}
-	n.registry.http = registryapi.NewServer(n.cfg.Registry, n.registry.count(handler), n.log)
+	n.registry.http = registryapi.NewServer(n.cfg.Registry, n.withDeployAPI(n.registry.count(handler)), n.log)
 	if err := n.registry.listen(n.cfg, n.log); err != nil {
 		return err
 	}

@@ -33,7 +33,7 @@ func (a *app) newClient() (*adminapi.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	client, err := adminapi.NewClient(address)
+	client, err := clientFor(address)
 	if err != nil {
 		return nil, err
 	}
@@ -67,7 +67,7 @@ func (a *app) nodeAddress() (string, error) {
 	}
 	if a.socket == "" {
 		if address := os.Getenv(addressEnv); address != "" {
-			if _, err := adminapi.NewClient(address); err != nil {
+			if _, err := clientFor(address); err != nil {
 				return "", fmt.Errorf("%s: %w", addressEnv, err)
 			}
 			return address, nil

@@ -21,6 +21,10 @@ answers: /run/p2pd/p2pd.sock, /var/lib/p2pd/p2pd.sock, ./.p2pd/p2pd.sock,
 Over HTTP, p2pctl only reads: any user of a host can listen on a free port. On a socket,
 the node must run as root, as you, or as the owner of /run/p2pd or /var/lib/p2pd.
 
+From outside the farm, a user with the right to deploy names servers as https://host:port,
+with commas, and sets `+caFileEnv+`, `+userEnv+`, and `+passwordEnv+` or
+`+passwordFileEnv+`. See `+docsDir+`/ci.md.
+
 Exit codes: 0 success, 1 failure, 2 wrong usage, 3 success but the farm has a
 problem that an operator should solve, 4 no node answers.`,
 		newStatus(a), newPulls(a), newWarm(a), newPin(a), newUnpin(a), newRollback(a), newImage(a),
@@ -30,7 +34,7 @@ problem that an operator should solve, 4 no node answers.`,
 	root.PersistentPreRunE = func(*cobra.Command, []string) error { return a.prepare() }
 	flags := root.PersistentFlags()
 	flags.StringVar(&a.socket, "socket", "", "path of the node's unix socket")
-	flags.StringVar(&a.address, "address", "", "address of the node: unix:///path or http://host:port")
+	flags.StringVar(&a.address, "address", "", "address of the node: unix:///path, http://host:port or https://host:port")
 	flags.StringVarP(&a.output, "output", "o", "table", "output format: table or json")
 	flags.DurationVar(&a.timeout, "timeout", 2*time.Second, "how long nodes may take to report their status")
 	root.MarkFlagsMutuallyExclusive("socket", "address")

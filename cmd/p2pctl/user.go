@@ -194,6 +194,7 @@ repositories. With FILE, it replaces that document:
   - {match: team/*, who: [alice, ci], allow: [read, write]}
   - {match: team/*, who: "*", allow: read}              # all users, but nobody without a login
   - {match: public/*, who: anonymous, allow: read}      # everybody
+  - {match: docker.io/team/*, who: ci, allow: deploy}   # warm and pin; only here match has the registry
   token:                                  # optional: an external token service
     realm: https://auth.example.com/token
     service: farm
@@ -202,7 +203,8 @@ repositories. With FILE, it replaces that document:
       -----BEGIN PUBLIC KEY-----
 
 If any rule matches a repository, only the users in its rules have access. Everybody may
-read all other repositories, and users may write and delete there.`,
+read all other repositories, and users may write and delete there. Rules for deploy do not
+count for that.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.userRights(ctx, args, remove) }),
 	}

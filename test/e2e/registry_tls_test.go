@@ -17,7 +17,7 @@ import (
 )
 
 // A host without a node pulls from a node's registry over TLS, and pushes to it as a user. It trusts the CA that p2pctl prints.
-// Without this CA it gets nothing.
+// Without this CA it gets nothing. With the right to deploy, the user also runs p2pctl there.
 func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "podman")
@@ -100,4 +100,29 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 	if err := wants(image.Config.Digest.Hex())(podman.ImageID(w.ctx, pulled)); err != nil {
 		t.Error(err)
 	}
+
+	if _, err := admin.SetRights(w.ctx, []byte("rules: [{match: farm.internal/team/*, who: alice, allow: deploy}]")); err != nil {
+		t.Fatal(err)
+	}
+	password := filepath.Join(client.Dir(), "password")
+	if err := os.WriteFile(password, []byte("secret\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	p2pctl := func(login string, args ...string) (string, error) {
+		return client.Run(w.ctx, netfarm.Spec{Args: append([]string{w.programs.p2pctl}, args...), Env: []string{
+			"P2PCTL_ADDRESS=https://" + byAddress(0) + ",https://" + byAddress(1),
+			"P2PCTL_CA_FILE=" + filepath.Join(certs, "ca.crt"), "P2PCTL_USER=alice", login,
+		}})
+	}
+	const app, byVariable = "farm.internal/team/app:1", "P2PCTL_PASSWORD=secret"
+	if out, err := p2pctl(byVariable, "warm", "--pin", "--wait=100%", app); err != nil || !strings.Contains(out, app+" is pinned") {
+		t.Errorf("warm --pin from outside the farm: %v\n%s", err, out)
+	}
+	if out, err := p2pctl("P2PCTL_PASSWORD_FILE="+password, "image", "inspect", app); err != nil || !strings.Contains(out, hosts[1].Name()) {
+		t.Errorf("image inspect from outside the farm: %v\n%s\nwant the name of %s", err, out, hosts[1].Name())
+	}
+	_, err = p2pctl(byVariable, "pin", "app:1")
+	refused("pin of another repository", "no right to deploy docker.io/library/app", err)
+	_, err = p2pctl(byVariable, "status")
+	refused("status from outside the farm", "needs root on a server", err)
 }

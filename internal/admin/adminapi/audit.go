@@ -36,6 +36,7 @@ type auditRecord struct {
 	Client  string            `json:"client"`
 	UID     *int              `json:"uid,omitempty"` // of the caller on the unix socket
 	Agent   string            `json:"user_agent,omitempty"`
+	User    string            `json:"user,omitempty"` // a deployer
 	Path    string            `json:"path"`
 	Query   string            `json:"query,omitempty"`
 	Request *imageapi.Request `json:"request,omitempty"`
@@ -98,6 +99,7 @@ func (h *Handler) writeAudit(r *http.Request, record auditRecord) {
 		return
 	}
 	record.Time, record.Path, record.Client = time.Now().UTC(), r.URL.Path, r.RemoteAddr
+	record.User = deployerOf(r.Context()).User
 	if h.cfg.UnixSocket {
 		record.Client = "unix socket"
 	}

@@ -40,6 +40,7 @@ type Client struct {
 	address string // as the caller gave it
 	base    string // beginning of all URLs
 	http    *http.Client
+	login   *Login // nil unless the connection has TLS
 }
 
 // UnreachableError means that no node answers at an address.
@@ -56,12 +57,7 @@ func (e *UnreachableError) Unwrap() error { return e.Err }
 // NewClient returns a client for the node at address, which is unix:///path or http://host:port. It
 // does not connect yet. The client ignores proxy settings.
 func NewClient(address string) (*Client, error) {
-	transport := &http.Transport{
-		DisableCompression: true, MaxIdleConns: 1, IdleConnTimeout: 10 * time.Second,
-		ExpectContinueTimeout: time.Second,
-	}
-	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	c := &Client{address: address, http: &http.Client{Transport: transport, CheckRedirect: noRedirect}}
+	c, transport := newClient(address)
 	if path, ok := strings.CutPrefix(address, "unix://"); ok {
 		if !filepath.IsAbs(path) {
 			return nil, fmt.Errorf("address %q: want unix:///path", address)
@@ -73,12 +69,26 @@ func NewClient(address string) (*Client, error) {
 		return c, nil
 	}
 	u, err := url.Parse(address)
-	if err != nil || u.Scheme != "http" || u.Hostname() == "" || u.User != nil || strings.Trim(u.Path, "/") != "" ||
-		u.RawQuery != "" || u.Fragment != "" {
+	if err != nil || u.Scheme != "http" || !isOnlyHost(u) {
 		return nil, fmt.Errorf("address %q: want unix:///path or http://host:port", address)
 	}
 	c.base = "http://" + u.Host
 	return c, nil
+}
+
+// newClient returns a Client without a base, and its transport.
+func newClient(address string) (*Client, *http.Transport) {
+	transport := &http.Transport{
+		DisableCompression: true, MaxIdleConns: 1, IdleConnTimeout: 10 * time.Second,
+		ExpectContinueTimeout: time.Second,
+	}
+	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	return &Client{address: address, http: &http.Client{Transport: transport, CheckRedirect: noRedirect}}, transport
+}
+
+// isOnlyHost reports whether u has a host, and no login, path or query.
+func isOnlyHost(u *url.URL) bool {
+	return u.Hostname() != "" && u.User == nil && strings.Trim(u.Path, "/") == "" && u.RawQuery == "" && u.Fragment == ""
 }
 
 // dialSocket connects to a unix socket on which a trusted user listens. It asks the kernel about the connection, because the
@@ -103,9 +113,9 @@ func (c *Client) dialSocket(ctx context.Context, path string) (net.Conn, error) 
 // ErrNeedsSocket means that a Client for HTTP was asked for more than reading.
 var ErrNeedsSocket = errors.New("this command needs the node's unix socket, because any user can pose as a node over HTTP")
 
-// RequireSocket returns ErrNeedsSocket for a Client that uses HTTP. Call it before you write an answer to a file.
+// RequireSocket returns ErrNeedsSocket for a Client that uses HTTP without TLS. Call it before you write an answer to a file.
 func (c *Client) RequireSocket() error {
-	if strings.HasPrefix(c.address, "unix:") {
+	if strings.HasPrefix(c.address, "unix:") || c.IsForDeployer() {
 		return nil
 	}
 	return ErrNeedsSocket
@@ -213,6 +223,9 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 		return nil, err
 	}
 	req.Header.Set("User-Agent", c.UserAgent)
+	if c.login != nil {
+		req.SetBasicAuth(c.login.User, c.login.Password)
+	}
 	if data != nil {
 		req.Body, req.ContentLength = io.NopCloser(data), size
 		req.Header.Set("Expect", "100-continue") // the node can refuse the request before the data is sent

@@ -20,6 +20,9 @@ type Config struct {
 	// Token is the admin token, at least 16 bytes. Over HTTP, requests that change the farm must send it. "" refuses
 	// such requests.
 	Token string
+	// Deployers makes the Handler serve only users with the right to deploy, and only their commands. It needs TLS, and accepts any
+	// host name. Default nil: the Handler serves operators.
+	Deployers Deployers
 	// Audit records changes, backups and wrong tokens; nil records none.
 	Audit *AuditLog
 	// Profiles enables /debug/pprof. It is allowed on a unix socket only, because profiles cost CPU time and show the

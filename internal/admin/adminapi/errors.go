@@ -66,6 +66,7 @@ var backendErrors = []struct {
 	{ErrNoFarm, http.StatusNotFound, codeNoFarm},
 	{ErrUnknownID, http.StatusNotFound, codeUnknown},
 	{ErrNotServer, http.StatusForbidden, codeNotServer},
+	{errNoRight, http.StatusForbidden, codeForbidden},
 	{ErrRefused, http.StatusConflict, codeRefused},
 	{ErrInvalid, http.StatusBadRequest, codeBadRequest},
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},

@@ -55,6 +55,10 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 	if cfg.Profiles && cfg.UnixSocket {
 		h.profiles = profiles()
 	}
+	if cfg.Deployers != nil {
+		h.endpoints = h.deployRoutes()
+		return h
+	}
 	h.endpoints = h.routes()
 	maps.Copy(h.endpoints, h.imageRoutes())
 	if metrics != nil {
@@ -93,7 +97,8 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // serve checks the host name, the origin and the permission of a request and passes it to its endpoint. It refuses a body
 // unless the endpoint takes one. When serve returns an error, no response has been sent, and the caller must send one.
 func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
-	if !h.cfg.UnixSocket && !h.hosts.allow(r.Host) {
+	overPlainHTTP := !h.cfg.UnixSocket && h.cfg.Deployers == nil
+	if overPlainHTTP && !h.hosts.allow(r.Host) {
 		return &Error{http.StatusMisdirectedRequest, codeWrongHost, "this node does not have that host name"}
 	}
 	// A link on another site may open the dashboard. That page has no data, and no other page can embed it.
@@ -139,6 +144,8 @@ func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error)
 		return get, nil
 	case hasPost && r.Method == http.MethodPost:
 		return post, nil
+	case len(allowed) == 0 && h.cfg.Deployers != nil:
+		return endpoint{}, &Error{http.StatusNotFound, codeNotFound, "this command needs root on a server"}
 	case len(allowed) == 0:
 		return endpoint{}, &Error{http.StatusNotFound, codeNotFound, "no such endpoint"}
 	}

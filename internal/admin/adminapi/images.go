@@ -59,6 +59,9 @@ func (h *Handler) imageCommand(c imageapi.Command) call {
 		if err := json.Unmarshal(body, &q); err != nil {
 			return nil, badRequest("the body is no request: %s", truncate(err.Error()))
 		}
+		if err := h.checkDeployer(ctx, q); err != nil {
+			return &ImageResult{request: &q}, err
+		}
 		result, err := h.node.RunImageCommand(ctx, c, q)
 		return &ImageResult{Result: result, request: &q}, err
 	}

@@ -162,7 +162,7 @@ func (a *Authority) Grant(ctx context.Context, node string, login Credential) (G
 	if err != nil {
 		return Grant{}, err
 	}
-	g.Rules = r.rules.forUser(g.User)
+	g.Rules, g.Deploy = r.rules.forUser(g.User), r.deploy.patternsFor(g.User)
 	return g, nil
 }
 

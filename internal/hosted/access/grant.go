@@ -17,6 +17,8 @@ type Grant struct {
 	User  string `json:"user,omitempty"`  // "" for anonymous clients and for tokens
 	Rules Rules  `json:"rules,omitempty"` // all rules of the farm, each with what it allows this login
 	Token *token `json:"token,omitempty"` // nil unless the login is a token
+	// Deploy matches the whole names of the repositories that the user may deploy.
+	Deploy []Pattern `json:"deploy,omitempty"`
 
 	// Realm and Service tell clients where they get a token. They are empty when the farm has no token service.
 	Realm   string `json:"realm,omitempty"`

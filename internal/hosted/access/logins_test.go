@@ -508,7 +508,7 @@ func TestInvalidRightsAreRefused(t *testing.T) {
 		"rules: [{match: a, who: [b]}]":                    "rule 1: want the keys match, who and allow",
 		"rules: [{match: a*, who: b, allow: read}]":        "rule 1: pattern",
 		"rules: [{match: a, who: '', allow: read}]":        "rule 1: who has an empty name",
-		"rules: [{match: a, who: b, allow: [read, all]}]":  `rule 1: "all": want read, write or delete`,
+		"rules: [{match: a, who: b, allow: [read, all]}]":  `rule 1: "all": want read, write, delete or deploy`,
 		"rules: [{match: a, who: b, allow: read, x: y}]":   "x",
 		"rules: [{match: a, match: b, who: b, allow: []}]": "match",
 		"rules: {match: a}":                                "",

@@ -11,7 +11,8 @@ import (
 // rights are the farm's document of rights, parsed.
 type rights struct {
 	raw    []byte
-	rules  Rules
+	rules  Rules   // for hosted paths
+	deploy Rules   // for whole names
 	tokens *tokens // nil: the farm has no token service
 }
 
@@ -71,7 +72,11 @@ func parseRights(document []byte) (*rights, error) {
 		if err != nil {
 			problems = append(problems, fmt.Errorf("rule %d: %w", i+1, err))
 		}
-		r.rules = append(r.rules, rule)
+		if rule.Allow == Deploy {
+			r.deploy = append(r.deploy, rule)
+		} else {
+			r.rules = append(r.rules, rule)
+		}
 	}
 	if d.Token != nil {
 		var err error
@@ -104,6 +109,9 @@ func (d ruleDocument) parse() (Rule, error) {
 			return r, err
 		}
 		r.Allow |= action
+	}
+	if r.Allow&Deploy != 0 {
+		return r, checkDeployRule(r)
 	}
 	return r, nil
 }

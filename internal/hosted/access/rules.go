@@ -15,11 +15,13 @@ const (
 	Write                     // push and mount
 	Delete                    // delete tags, manifests and blobs
 	List                      // see the repository's name in the list of all repositories
+	Deploy                    // warm and pin, also images of upstreams; see Policy.Deployer
 
+	// allActions are the actions of the Registry API.
 	allActions = Read | Write | Delete | List
 )
 
-// ParseAction converts "read", "write" or "delete" into an Action.
+// ParseAction converts "read", "write", "delete" or "deploy" into an Action.
 func ParseAction(text string) (Action, error) {
 	switch text {
 	case "read":
@@ -28,8 +30,10 @@ func ParseAction(text string) (Action, error) {
 		return Write, nil
 	case "delete":
 		return Delete, nil
+	case "deploy":
+		return Deploy, nil
 	}
-	return 0, fmt.Errorf("%.40q: want read, write or delete", text)
+	return 0, fmt.Errorf("%.40q: want read, write, delete or deploy", text)
 }
 
 // String returns the names of all actions in a, separated by commas, such as "read, list". It returns "" for none.
@@ -38,7 +42,7 @@ func (a Action) String() string {
 	for _, one := range []struct {
 		action Action
 		name   string
-	}{{Read, "read"}, {Write, "write"}, {Delete, "delete"}, {List, "list"}} {
+	}{{Read, "read"}, {Write, "write"}, {Delete, "delete"}, {List, "list"}, {Deploy, "deploy"}} {
 		if a&one.action != 0 {
 			names = append(names, one.name)
 		}

@@ -1,0 +1,41 @@
+package main
+
+import (
+	"fmt"
+	"os"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+)
+
+// The variables for a server's https address. There are no flags for them: other users of a host can read a command line.
+const (
+	caFileEnv       = "P2PCTL_CA_FILE"
+	userEnv         = "P2PCTL_USER"
+	passwordEnv     = "P2PCTL_PASSWORD"
+	passwordFileEnv = "P2PCTL_PASSWORD_FILE"
+)
+
+// clientFor returns a client for the node at address. For https, it reads the farm's CA and the login that the environment names.
+func clientFor(address string) (*adminapi.Client, error) {
+	if !strings.HasPrefix(address, "https://") {
+		return adminapi.NewClient(address)
+	}
+	login := adminapi.Login{User: os.Getenv(userEnv), Password: os.Getenv(passwordEnv)}
+	if path := os.Getenv(passwordFileEnv); path != "" {
+		raw, err := os.ReadFile(path)
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", passwordFileEnv, err)
+		}
+		login.Password = strings.TrimRight(string(raw), "\r\n")
+	}
+	caFile := os.Getenv(caFileEnv)
+	if caFile == "" || login.User == "" || login.Password == "" {
+		return nil, fmt.Errorf("an https address needs %s, %s, and %s or %s in the environment", caFileEnv, userEnv, passwordEnv, passwordFileEnv)
+	}
+	ca, err := os.ReadFile(caFile)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", caFileEnv, err)
+	}
+	return adminapi.NewDeployClient(address, ca, login)
+}

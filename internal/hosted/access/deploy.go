@@ -1,0 +1,66 @@
+package access
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Deployer is a user who may warm and pin some repositories. The zero Deployer may do nothing.
+type Deployer struct {
+	User  string
+	names []Pattern
+}
+
+// May reports whether the user may deploy from repo.
+func (d Deployer) May(repo oci.Repository) bool {
+	return slices.ContainsFunc(d.names, func(p Pattern) bool { return p.Match(repo.String()) })
+}
+
+// Deployer checks the caller's password as Login does, and returns what the user may deploy. With confirm, the leader's users and
+// rights decide. A refusal is an UnauthorizedError, a TooManyLoginsError, or a DeniedError for a user who may deploy nothing.
+func (p *Policy) Deployer(ctx context.Context, c Caller, confirm bool) (Deployer, error) {
+	g, err := p.grantOf(ctx, c, Deploy) // a confirmation alone would not slow down wrong passwords
+	if err == nil && g.User != "" && confirm {
+		g, err = p.grantFor(ctx, Request{Caller: c, ConfirmAt: time.Now()})
+	}
+	switch {
+	case err != nil:
+		return Deployer{}, err
+	case g.User == "":
+		return Deployer{}, &UnauthorizedError{Message: "wrong user or password"}
+	case len(g.Deploy) == 0:
+		return Deployer{}, &DeniedError{Message: "no rule allows this user to deploy; see p2pctl user rights on a server"}
+	}
+	return Deployer{User: g.User, names: g.Deploy}, nil
+}
+
+// checkDeployRule returns an error unless r is a valid rule for Deploy. Such a rule matches whole names, and all others match
+// hosted paths. A hosted path can begin with docker.io too, so no rule may do both.
+func checkDeployRule(r Rule) error {
+	registry, _, hasPath := strings.Cut(r.Match.String(), "/")
+	hasRegistry := hasPath && strings.ContainsAny(registry, ".:")
+	switch {
+	case r.Allow != Deploy:
+		return errors.New("deploy needs a rule of its own, because its match begins with the registry")
+	case !hasRegistry && !r.Match.all:
+		return errors.New("for deploy, match begins with the registry, such as docker.io/team/* or farm.internal/team/*")
+	case slices.Contains(r.Who, WhoAnonymous):
+		return errors.New("only users can have the right to deploy")
+	}
+	return nil
+}
+
+// patternsFor returns the patterns of the rules that allow a user anything.
+func (r Rules) patternsFor(user string) (patterns []Pattern) {
+	for _, rule := range r {
+		if rule.allowed(user) != 0 {
+			patterns = append(patterns, rule.Match)
+		}
+	}
+	return patterns
+}

@@ -1,0 +1,46 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// withDeployAPI returns a handler that serves the admin API for deployers, and passes all other requests to registry. Deployers
+// send passwords, so their API exists only on connections with TLS (ADR 36).
+func (n *Node) withDeployAPI(registry http.Handler) http.Handler {
+	cfg := adminapi.Default()
+	cfg.Audit, cfg.Deployers = n.audit, adminBackend{n}
+	api := adminapi.New(cfg, adminBackend{n}, nil, n.log)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.TLS != nil && strings.HasPrefix(r.URL.Path, "/v1/") {
+			api.ServeHTTP(w, r)
+			return
+		}
+		registry.ServeHTTP(w, r)
+	})
+}
+
+// Deployer implements adminapi.Deployers.
+func (o adminBackend) Deployer(ctx context.Context, c access.Caller, confirm bool) (access.Deployer, error) {
+	if !o.n.server {
+		return access.Deployer{}, adminapi.ErrNotServer
+	}
+	d, err := o.n.policy.Deployer(ctx, c, confirm)
+	if errors.Is(err, catalog.ErrNoQuorum) {
+		return d, adminError(err)
+	}
+	return d, err
+}
+
+// Repositories implements adminapi.Deployers.
+func (o adminBackend) Repositories(q imageapi.Request) ([]oci.Repository, error) {
+	return o.n.operator.Repositories(q)
+}
