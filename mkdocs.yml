@@ -40,6 +40,7 @@ nav:
       - Private registry: docs/hosted.md
       - docs/rollouts.md
       - docs/ci.md
+      - Offline sites and backups: docs/offline.md
       - Upgrades and reboots: docs/upgrade.md
       - Monitoring: docs/monitoring.md
       - Dashboard: docs/dashboard.md

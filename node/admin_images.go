@@ -29,10 +29,18 @@ func (o adminBackend) RunImageCommand(ctx context.Context, c imageapi.Command, q
 		imageapi.Previous: op.Previous, imageapi.Retag: op.Retag, imageapi.Remove: op.Remove,
 	}
 	result, err := commands[c](ctx, q)
-	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream
-		return result, fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
+	return result, imageError(err)
+}
+
+// imageError converts the error of a command for images to the matching error of the admin API.
+func imageError(err error) error {
+	if errors.Is(err, adminapi.ErrInvalid) {
+		return err
 	}
-	return result, adminError(err)
+	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream
+		return fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
+	}
+	return adminError(err)
 }
 
 // EngineOrders implements adminapi.Images.

@@ -124,14 +124,7 @@ func (h *Handler) hostedReferrers(w *response, r *http.Request, q request) error
 	if q.query.artifactType != "" {
 		w.Header().Set("OCI-Filters-Applied", "artifactType")
 	}
-	if found == nil {
-		found = []hosted.Referrer{}
-	}
-	body, err := json.Marshal(struct {
-		SchemaVersion int               `json:"schemaVersion"`
-		MediaType     string            `json:"mediaType"`
-		Manifests     []hosted.Referrer `json:"manifests"`
-	}{2, oci.MediaTypeOCIIndex, found})
+	body, err := hosted.IndexOf(found)
 	if err != nil {
 		return err
 	}

@@ -1,29 +1,14 @@
 package registryapi
 
 import (
-	"encoding/json"
 	"fmt"
 	"io"
 	"net/http"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
-)
-
-const (
-	// maxDescriptors is how many blobs and manifests one manifest may list.
-	maxDescriptors = 10_000
-	// maxForeignLayers limits the layers with URLs. They need no upload, but each takes memory in the catalog. Engines allow
-	// fewer layers.
-	maxForeignLayers = 128
-	// maxDepth and maxValues bound the JSON of a manifest before it is parsed: the nesting, and the
-	// total number of arrays and objects.
-	maxDepth  = 32
-	maxValues = 4*maxDescriptors + 10_000
 )
 
 // putManifest answers PUT of a manifest: it stores the manifest and sets its tag, if any. With a
@@ -42,7 +27,7 @@ func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 	if len(raw) > oci.MaxManifestBytes {
 		return fmt.Errorf("manifest: %w", oci.ErrTooLarge)
 	}
-	m, err := parsePushed(r.Header.Get("Content-Type"), raw, p.ref)
+	m, err := hosted.ParsePushed(r.Header.Get("Content-Type"), raw, p.ref)
 	if err != nil {
 		return err
 	}
@@ -68,103 +53,4 @@ func (h *Handler) putManifest(w *response, r *http.Request, p push) error {
 		header.Add("OCI-Tag", tag)
 	}
 	return h.answer(w, http.StatusCreated, p.location("/manifests/"+m.Digest.String()))
-}
-
-// parsePushed parses and checks the bytes of a pushed manifest. If ref is a digest, the bytes must
-// match it.
-func parsePushed(contentType string, raw []byte, ref oci.Reference) (hosted.PushedManifest, error) {
-	m := hosted.PushedManifest{Raw: raw, Digest: oci.FromBytes(oci.SHA256, raw)}
-	if !ref.Digest.IsZero() {
-		m.Digest = oci.FromBytes(ref.Digest.Algorithm(), raw)
-		if m.Digest != ref.Digest {
-			return hosted.PushedManifest{}, &oci.MismatchError{Digest: ref.Digest, Piece: -1}
-		}
-	}
-	if !boundedJSON(raw) {
-		return hosted.PushedManifest{}, fmt.Errorf("%w: too deep or too many values", oci.ErrManifestInvalid)
-	}
-	mediaType, _, _ := strings.Cut(contentType, ";") // parameters are ignored
-	var err error
-	if m.Manifest, err = oci.ParseManifest(strings.ToLower(strings.TrimSpace(mediaType)), raw); err != nil {
-		return hosted.PushedManifest{}, err
-	}
-	var more struct {
-		SchemaVersion int               `json:"schemaVersion"`
-		MediaType     string            `json:"mediaType"`
-		Annotations   map[string]string `json:"annotations"`
-	}
-	if err := json.Unmarshal(raw, &more); err != nil {
-		return hosted.PushedManifest{}, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
-	}
-	m.MediaType, m.Annotations = m.Manifest.MediaType, more.Annotations
-	// Nodes store one type for each digest. If the bytes allowed two types, a push could change the manifests of other repositories.
-	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
-		return hosted.PushedManifest{}, fmt.Errorf("%w: a Docker manifest without the field mediaType", oci.ErrManifestInvalid)
-	}
-	if m.Manifest.Index() && oci.DetectManifestType(raw) != m.MediaType {
-		return hosted.PushedManifest{}, fmt.Errorf("%w: an index without the fields mediaType and manifests", oci.ErrManifestInvalid)
-	}
-	return m, checkPushed(m, more.SchemaVersion)
-}
-
-// checkPushed returns an oci.ErrManifestInvalid when the media type, the schema version or the number of descriptors is not
-// acceptable, or when the fields do not fit the media type. An image must have a config and list no manifests, and an index
-// must not have a config or layers.
-func checkPushed(m hosted.PushedManifest, schemaVersion int) error {
-	bad := ""
-	switch {
-	case !slices.Contains(oci.ManifestTypes(), m.MediaType):
-		bad = fmt.Sprintf("media type %.100q", m.MediaType)
-	case schemaVersion != 2:
-		bad = fmt.Sprintf("schema version %d", schemaVersion)
-	case len(m.Manifest.Layers)+len(m.Manifest.Manifests) > maxDescriptors:
-		bad = fmt.Sprintf("more than %d descriptors", maxDescriptors)
-	case countForeign(m.Manifest) > maxForeignLayers:
-		bad = fmt.Sprintf("more than %d layers with URLs", maxForeignLayers)
-	case len(m.Referrer().ArtifactType) > oci.MaxMediaTypeBytes:
-		bad = fmt.Sprintf("an artifact type of more than %d bytes", oci.MaxMediaTypeBytes)
-	case m.Manifest.Index() && (m.Manifest.Config != nil || len(m.Manifest.Layers) > 0):
-		bad = "an index with a config or layers"
-	case !m.Manifest.Index() && len(m.Manifest.Manifests) > 0:
-		bad = "an image that lists manifests"
-	case !m.Manifest.Index() && m.Manifest.Config == nil:
-		bad = "an image without a config"
-	}
-	if bad != "" {
-		return fmt.Errorf("%w: %s", oci.ErrManifestInvalid, bad)
-	}
-	return nil
-}
-
-func countForeign(m oci.Manifest) (n int) {
-	for _, layer := range m.Layers {
-		if len(layer.URLs) > 0 {
-			n++
-		}
-	}
-	return n
-}
-
-// boundedJSON reports whether text has at most maxDepth nested levels and at most maxValues objects and arrays. It
-// protects the JSON parser from costly input, and does not check that text is valid JSON.
-func boundedJSON(text []byte) bool {
-	depth, values, quoted := 0, 0, false
-	for i := 0; i < len(text); i++ {
-		switch c := text[i]; {
-		case quoted && c == '\\':
-			i++
-		case c == '"':
-			quoted = !quoted
-		case quoted:
-		case c == '{' || c == '[':
-			depth++
-			values++
-		case c == '}' || c == ']':
-			depth--
-		}
-		if depth > maxDepth || values > maxValues {
-			return false
-		}
-	}
-	return true
 }

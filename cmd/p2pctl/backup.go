@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 
@@ -20,7 +21,7 @@ func newBackup(a *app) *cobra.Command {
 		Short: "Back up the catalog to FILE, or to stdout if FILE is -",
 		Long: `p2pctl catalog backup saves the whole catalog: hosted repositories with their tags
 and manifests, pins, users with their password hashes, and revocations. It does not
-save the blobs or the tokens. Run it on a server.
+save the tokens. For the blobs, use p2pctl image export --hosted. Run it on a server.
 
 The command creates or replaces FILE only when the backup is complete. Only its
 owner can read the file. On stdout, the backup is complete if the exit code is 0.`,
@@ -43,16 +44,19 @@ func (a *app) backUp(ctx context.Context, file string) error {
 		_, err := a.client.BackUpCatalog(ctx, a.stdout)
 		return err
 	}
-	n, err := a.backUpToFile(ctx, file)
+	n, err := a.saveToFile(file, func(w io.Writer) error {
+		_, err := a.client.BackUpCatalog(ctx, w)
+		return err
+	})
 	if err != nil {
 		return err
 	}
 	return a.print(backupResult{header, file, n}, fmt.Sprintf("saved %s to %s\n", formatSize(n), printable(file)))
 }
 
-// backUpToFile saves the catalog to a file, which it replaces, and returns the size in bytes. After
+// saveToFile replaces a file by the output of write, and returns the size in bytes. After
 // an error the old file is unchanged.
-func (a *app) backUpToFile(ctx context.Context, file string) (int64, error) {
+func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error) {
 	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
 		return 0, fmt.Errorf("save to %s: not a regular file", file)
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -66,8 +70,7 @@ func (a *app) backUpToFile(ctx context.Context, file string) (int64, error) {
 	buffer := bufio.NewWriterSize(pending, 1<<20)
 	out := &countingWriter{w: buffer}
 	defer a.progress("saving", out.n.Load)()
-	n, err := a.client.BackUpCatalog(ctx, out)
-	if err != nil {
+	if err := write(out); err != nil {
 		return 0, err
 	}
 	if err = buffer.Flush(); err == nil {
@@ -76,5 +79,5 @@ func (a *app) backUpToFile(ctx context.Context, file string) (int64, error) {
 	if err != nil {
 		return 0, fmt.Errorf("save to %s: %w", file, err)
 	}
-	return n, nil
+	return out.n.Load(), nil
 }

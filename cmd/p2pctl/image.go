@@ -23,7 +23,8 @@ It does not change the storage of container engines.
 IMAGE is a name as for docker pull, such as team/web:stable, ghcr.io/org/app@sha256:4f2a…,
 farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2. The first six hex
 digits of a digest are enough.`,
-		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a))
+		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a),
+		newExport(a), newImport(a))
 }
 
 // runForImage returns the RunE function of a command whose only argument is an image. That function
@@ -65,6 +66,9 @@ func imagesText(r imageapi.Result) string {
 	t := newTable("IMAGE", "DIGEST", ">SIZE", ">HOSTS", "KEPT")
 	for _, i := range r.Images {
 		kept := pins[i.Name]
+		if i.Kind == imageapi.Imported {
+			kept = strings.TrimSuffix("imported, "+kept, ", ")
+		}
 		if kept == "" && !i.WarmUntil.IsZero() {
 			kept = "warm until " + formatTime(i.WarmUntil)
 		}
@@ -194,6 +198,8 @@ func newImageRemove(a *app) *cobra.Command {
 		Long: `p2pctl image rm removes an image, unless it is pinned. Layers that other images need stay.
 
 A cached image is deleted on all hosts, and the next pull asks the upstream.
+
+An imported image goes together with its pin, and its tag follows the upstream again.
 
 A hosted image is gone for good. With a tag, only that tag goes while another one names the
 same digest. With a digest, all its tags go.`,

@@ -50,12 +50,12 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 	}
 	g.breakCycles()
 	for p := range v.Pins() {
-		if tag, ok := strings.CutPrefix(p.Name, repo.String()+":"); ok {
+		if tag, ok := strings.CutPrefix(p.Name, nameOf(repo).String()+":"); ok {
 			g.pins[tag] = p.Digest
 		}
 	}
 	for _, keys := range []string{state.WarmKeys, state.RunningKeys} {
-		for s := range v.Settings(keys+repo.String()+"@", "") {
+		for s := range v.Settings(keys+nameOf(repo).String()+"@", "") {
 			name, _, _ := strings.Cut(strings.TrimPrefix(s.Key, keys), " ")
 			if image, err := oci.ParseImage(name); err == nil {
 				g.warm = append(g.warm, image.Digest)
@@ -83,15 +83,8 @@ func (g *graph) breakCycles() {
 	maps.DeleteFunc(g.isPart, func(d oci.Digest, _ bool) bool { return !reached[d] })
 }
 
-// subjectOfTag returns the digest in a tag such as "sha256-HEX.sig", and zero for other tags. Cosign stores signatures under such tags,
-// and clients without the referrers API their lists (OCI distribution specification, "Referrers Tag Schema").
 func subjectOfTag(t catalog.Tag) oci.Digest {
-	name, _, _ := strings.Cut(t.Name, ".")
-	d, _ := oci.ParseDigest(strings.Replace(name, "-", ":", 1))
-	if d == t.Digest { // some tools tag an image with its own digest
-		return oci.Digest{}
-	}
-	return d
+	return oci.Image{Tag: t.Name, Digest: t.Digest}.TagSubject()
 }
 
 // keep marks a manifest and all its parts as staying. The first reason for a manifest counts.

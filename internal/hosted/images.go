@@ -119,7 +119,7 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 // indexes of one huge manifest with few bytes.
 const maxRecounted = 1 << 19
 
-// Images returns each hosted tag, and each manifest that has no tag and is no part of another one, with their sizes. Beyond
+// Images returns each hosted or imported tag, and each manifest that has no tag and is no part of another one, with their sizes. Beyond
 // maxRecounted, a size lacks the blobs of manifests that earlier images list too. Call it on the leader of the catalog.
 func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	v, err := r.catalog.Content(ctx)
@@ -141,7 +141,11 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 			if err := ctx.Err(); err != nil {
 				return nil, err
 			}
-			images = append(images, imageapi.Image{Name: name, Kind: imageapi.Hosted})
+			image := imageapi.Image{Name: name, Kind: imageapi.Hosted}
+			if repo, isImport := oci.ImportedAt(path); isImport {
+				image.Name.Repository, image.Kind = repo, imageapi.Imported
+			}
+			images = append(images, image)
 			if sizes.Has(name.Digest) {
 				continue
 			}

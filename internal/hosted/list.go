@@ -2,6 +2,9 @@ package hosted
 
 import (
 	"context"
+	"encoding/json"
+	"slices"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -10,10 +13,16 @@ import (
 const catalogPage = 1000
 
 // Repositories returns at most n paths of hosted repositories after last, sorted by their bytes. more reports whether others
-// follow. It needs a quorum.
+// follow. It leaves out those that keep imports, and needs a quorum.
 func (r *Registry) Repositories(ctx context.Context, n int, last string) (paths []string, more bool, err error) {
 	return readPages(n, last, func(after string, n int) ([]string, error) {
-		return r.catalog.Repositories(ctx, after, n, false)
+		page, err := r.catalog.Repositories(ctx, after, n, false)
+		firstImport := slices.IndexFunc(page, func(path string) bool { return strings.HasPrefix(path, oci.ImportPaths) })
+		if firstImport < 0 {
+			return page, err
+		}
+		rest, err := r.catalog.Repositories(ctx, oci.ImportPaths+"~", n-firstImport, false) // "~" sorts after every name
+		return append(page[:firstImport], rest...), err
 	})
 }
 
@@ -67,4 +76,13 @@ func (r *Registry) Referrers(ctx context.Context, repo oci.Repository, d oci.Dig
 		})
 	}
 	return out, nil
+}
+
+// IndexOf returns the OCI index that lists these referrers.
+func IndexOf(referrers []Referrer) ([]byte, error) {
+	return json.Marshal(struct {
+		SchemaVersion int        `json:"schemaVersion"`
+		MediaType     string     `json:"mediaType"`
+		Manifests     []Referrer `json:"manifests"`
+	}{2, oci.MediaTypeOCIIndex, append([]Referrer{}, referrers...)})
 }

@@ -58,6 +58,9 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 	}
 	var decisions []imageapi.Decision
 	for _, name := range v.Repositories("", math.MaxInt) {
+		if _, isImport := oci.ImportedAt(name); isImport {
+			continue
+		}
 		if !slices.ContainsFunc(r.cfg.Retention, func(rule Rule) bool { return rule.Match.Match(name) }) {
 			continue
 		}

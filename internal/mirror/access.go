@@ -29,6 +29,9 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	default:
 		s = blobSubject(repo, target.Blob)
 	}
+	if m.sourceOf(ctx, s) != repo { // everybody may read an import
+		return nil
+	}
 	a, err := m.authorize(ctx, r.Caller, s)
 	if err != nil {
 		m.reportFailure(ctx, repo, s.ref.Digest, err)

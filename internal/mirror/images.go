@@ -21,6 +21,9 @@ func (m *Mirror) Images() Images { return Images{m} }
 // IsPublic reports whether clients without a login may read a manifest of an upstream. It may ask the upstream, and reports false
 // when that fails. Unlike in Allow, such a failure does not count as a failed pull.
 func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
+	if c.Source(ctx, repo, d) != repo {
+		return true
+	}
 	if _, err := c.m.upstreams.client(repo); err != nil {
 		return false
 	}
@@ -31,6 +34,7 @@ func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest)
 // Current asks the upstream or the catalog for the digest of a tag now. It ignores pins, and leaves the cache of tags unchanged.
 // It returns oci.ErrDenied when the farm's own credential cannot read the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
+	repo = c.m.sourceOf(ctx, manifestSubject(repo, oci.Reference{Tag: tag}, nil))
 	if c.m.hosts(repo) {
 		d, _, err := c.m.hosted.ResolveTag(ctx, repo, tag)
 		return d, err
@@ -84,13 +88,13 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 	return last.Digest, time.Since(last.At)
 }
 
-// Allow returns nil when this node may fetch the image d: it is hosted, public or shared, or the farm's own credential can read it. In
+// Allow returns nil when this node may fetch the image d: it is hosted, imported, public or shared, or the farm's own credential can read it. In
 // the last case, other nodes get a token of that credential during the next minutes. Call Allow before Manifest and Fetch.
 //
 // It returns oci.ErrDenied when the farm has no credential that can read d, and oci.ErrNotFound when the upstream hides or lacks d.
 func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	m, s := c.m, digestSubject(repo, d)
-	if m.hosts(repo) {
+	if m.hosts(m.sourceOf(ctx, s)) {
 		return nil
 	}
 	client, err := m.upstreams.client(repo)
@@ -111,6 +115,7 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 
 // Manifest fetches the manifest d of repo to this node's disk, and returns it. A failed write is no error: the store raises an alarm.
 func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error) {
+	repo = c.Source(ctx, repo, d)
 	if c.m.hosts(repo) {
 		var found Manifest
 		found, err = c.m.hostedManifest(ctx, repo, oci.Reference{Digest: d}, true)
@@ -152,6 +157,7 @@ func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (in
 // Fetch blocks until this node has a blob and its link, so that it can serve the blob in an outage.
 func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) (err error) {
 	m, d := c.m, blob.Digest
+	repo = m.sourceOf(ctx, blobSubject(repo, d))
 	if m.hosts(repo) { // the size in a manifest may be false, and the swarm also serves other repositories
 		if blob.Size, err = m.hosted.ResolveBlob(ctx, repo, d); err != nil {
 			return err

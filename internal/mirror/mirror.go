@@ -41,14 +41,15 @@ type Swarms interface {
 	Block(ctx context.Context, w transfer.Want, size, off, n int64) ([]byte, transfer.Source, error)
 }
 
-// Parts holds the dependencies of a Mirror. All are needed, except Pins, and Hosted in a farm that hosts nothing.
+// Parts holds the dependencies of a Mirror. All are needed, except Pins and Imports, and Hosted in a farm that hosts nothing.
 type Parts struct {
 	Store     *blobstore.Store
 	Upstreams *Upstreams
 	Owners    Owners
 	Swarms    Swarms
 	Hosted    Hosted
-	Pins      Pins // nil: nothing is pinned
+	Pins      Pins    // nil: nothing is pinned
+	Imports   Imports // nil: nothing is imported
 	// Joined is closed when this node knows the ring. Pulls of content that is not on this node wait for it.
 	Joined <-chan struct{}
 	// HasEgress reports whether this node can reach the upstreams.
@@ -68,6 +69,7 @@ type Mirror struct {
 	swarms    Swarms
 	hosted    Hosted
 	pins      Pins
+	imports   Imports
 	joined    <-chan struct{}
 	hasEgress func() bool
 	metrics   *metrics
@@ -89,6 +91,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	return &Mirror{
 		cfg: cfg, store: parts.Store, upstreams: parts.Upstreams, owners: parts.Owners, swarms: parts.Swarms, hosted: parts.Hosted,
 		pins: parts.Pins, joined: parts.Joined, hasEgress: parts.HasEgress, metrics: newMetrics(parts.Metrics), log: log,
+		imports:     parts.Imports,
 		answers:     parts.Upstreams.answers,
 		prefetch:    newPrefetcher(cfg, parts.Store, parts.Swarms, parts.Joined, log),
 		coverage:    newCoverage(),

@@ -25,6 +25,7 @@ type Manifest struct {
 // for prefetching.
 func (m *Mirror) Manifest(ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool) (_ Manifest, err error) {
 	ref = m.followPin(ctx, repo, ref)
+	repo = m.sourceOf(ctx, manifestSubject(repo, ref, accept))
 	defer func() { m.reportFailure(ctx, repo, ref.Digest, err) }()
 	if m.hosts(repo) {
 		return m.hostedManifest(ctx, repo, ref, headOnly)
@@ -70,6 +71,7 @@ func (m *Mirror) manifestOfTag(ctx context.Context, repo oci.Repository, tag ans
 // ctx bounds this call only. The caller closes the Blob.
 func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (Blob, error) {
 	start := time.Now()
+	repo = m.sourceOf(ctx, blobSubject(repo, d))
 	b, err := m.openBlob(ctx, repo, d, ranged)
 	if err != nil {
 		m.reportFailure(ctx, repo, d, err)
@@ -195,6 +197,7 @@ func (m *Mirror) joinSwarm(ctx context.Context, want transfer.Want) (*transfer.H
 
 // StatBlob returns the size of a blob in bytes, for the client of ctx. It rarely has to fetch the blob for that; see checkSize.
 func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
+	repo = m.sourceOf(ctx, blobSubject(repo, d))
 	if m.hosts(repo) {
 		return m.hosted.StatBlob(ctx, repo, d)
 	}
@@ -242,13 +245,22 @@ type Page struct {
 // Tags returns a page of the tags of repo for the client of ctx: at most n after the tag last, in the upstream's order. With n = 0 the
 // upstream chooses the size.
 func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last string) (Page, error) {
-	return m.list(ctx, subject{kind: tracker.ListTags, repo: repo, n: n, last: last})
+	s := subject{kind: tracker.ListTags, repo: repo, n: n, last: last}
+	if m.imports != nil && m.imports.HasImports(ctx, repo, false) {
+		return m.tagsWithImports(ctx, s)
+	}
+	return m.list(ctx, s)
 }
 
 // Referrers returns the index of the manifests in repo whose subject is d, for the client of ctx. An artifactType other than "" leaves
 // out all others if the upstream can filter.
 func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) (Page, error) {
-	return m.list(ctx, subject{kind: tracker.ListReferrers, repo: repo, ref: oci.Reference{Digest: d}, last: artifactType})
+	s := subject{kind: tracker.ListReferrers, repo: repo, ref: oci.Reference{Digest: d}, last: artifactType}
+	if source := m.sourceOf(ctx, s); source != repo {
+		raw, err := m.imports.ReferrersIndex(ctx, source, d, artifactType)
+		return Page{Raw: raw, Filtered: true}, err
+	}
+	return m.list(ctx, s)
 }
 
 func (m *Mirror) list(ctx context.Context, s subject) (Page, error) {

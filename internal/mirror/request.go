@@ -24,6 +24,9 @@ type clientRequest struct {
 	followed oci.Reference // the result of followPin; zero before the first call
 	allowed  subject       // zero until Allow has succeeded
 	answer   answer        // about allowed
+
+	sourceFor subject        // zero before the first call of sourceOf
+	source    oci.Repository // its result
 }
 
 type clientRequestKey struct{}
@@ -73,6 +76,6 @@ func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.D
 	clientLost := connectionFailed && !isUnreachable(err)
 	clientLeft := errors.Is(context.Cause(ctx), context.Canceled)
 	if !clientLost && !clientLeft {
-		m.pins.PullFailed(repo, d, err)
+		m.pins.PullFailed(m.pulledAs(repo), d, err)
 	}
 }

@@ -74,6 +74,17 @@ type Names struct {
 // It fails with ErrNameInvalid for an invalid path, and with ErrNameUnknown when the upstream is
 // not configured.
 func (n Names) Repository(path, ns string) (Repository, error) {
+	r, err := n.repository(path, ns)
+	if err == nil {
+		err = n.checkNotReserved(r)
+	}
+	if err != nil {
+		return Repository{}, err
+	}
+	return r, nil
+}
+
+func (n Names) repository(path, ns string) (Repository, error) {
 	if err := CheckPath(path); err != nil {
 		return Repository{}, err
 	}
@@ -87,7 +98,7 @@ func (n Names) Repository(path, ns string) (Repository, error) {
 	case !hasSlash || !looksLikeHost(first):
 		return n.complete(n.Default, path), nil
 	case n.isSelf(first):
-		return n.Repository(rest, "")
+		return n.repository(rest, "")
 	case n.Serves(first):
 		return n.complete(first, rest), nil
 	}

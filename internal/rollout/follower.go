@@ -234,7 +234,8 @@ func (f *follower) save() error {
 	f.saving.Lock()
 	defer f.saving.Unlock()
 	p := f.latest().plan
-	if p == f.saved || len(p.Pins)+len(p.Warms)+len(f.saved.Pins)+len(f.saved.Warms) == 0 {
+	staysEmpty := p.isEmpty() && f.saved.isEmpty()
+	if p == f.saved || staysEmpty {
 		return nil
 	}
 	raw, err := json.Marshal(p)

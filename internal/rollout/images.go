@@ -54,6 +54,7 @@ func (o *Operator) kindOf(image oci.Image) string {
 // list asks the leader for hosted images, and all members for what they have. kind and q select among the images; see listReply.
 func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (imageapi.Result, error) {
 	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+	all.kinds = map[oci.Image]string{}
 	// An operator may pin a listed tag, so only servers say what tags mean. The table of roles checks that for ListTagged.
 	ofServers := o.warmer.askAll(ctx, o.members(isServer), callListTagged, q)
 	ofAgents := o.warmer.askAll(ctx, o.members(func(m member.Member) bool { return !m.Server }), callListStored, q)
@@ -64,12 +65,15 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, q request) (i
 		all.add(r.member.ID, withoutTags(listReply(r.Images, q).Images)) // a stolen agent ignores q
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted }) // only the catalog knows them
-	if kind != imageapi.Cached {
+	if kind != imageapi.Cached || len(p.Imports) > 0 {
 		r, err := o.warmer.askLeader(ctx, callListHosted, q)
-		if err != nil {
+		if err != nil && kind != imageapi.Cached { // without a quorum, imports show as cached images
 			return imageapi.Result{}, err
 		}
 		all.add("", r.Images)
+		for _, i := range r.Images {
+			all.kinds[i.Name.ByDigest()] = i.Kind
+		}
 	}
 	for _, pin := range p.Pins {
 		all.pinned[pin.Name] = true
@@ -94,6 +98,7 @@ type inventory struct {
 	names     map[oci.Image]bool
 	facts     map[oci.Digest]imageapi.Image
 	pinned    map[oci.Image]bool
+	kinds     map[oci.Image]string // by digest, as the catalog has them
 	truncated bool
 }
 
@@ -133,7 +138,7 @@ func (v *inventory) images() []imageapi.Image {
 	var images []imageapi.Image
 	for name := range v.names {
 		i := v.facts[name.Digest]
-		i.Name = name
+		i.Name, i.Kind = name, v.kinds[name.ByDigest()]
 		if i.Bytes > 0 || v.pinned[name] { // else a node only knows the tag
 			images = append(images, i)
 		}
@@ -154,8 +159,8 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 	return o.publish(ctx, request{Change: changeRetag, Images: images[:1]})
 }
 
-// Remove removes the first image in q.Images: a hosted one from the catalog, a cached one from all reachable members. The result
-// has the names that are gone. A pinned image gives imageapi.ErrRefused.
+// Remove removes the first image in q.Images: a hosted or imported one from the catalog, a cached one from all reachable members. The result
+// has the names that are gone. A pinned image gives imageapi.ErrRefused, unless it is imported.
 func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, false)
 	if err != nil {
@@ -165,6 +170,9 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if o.kindOf(image) == imageapi.Hosted {
 		r, err := wr.askLeader(ctx, callChange, request{Change: changeRemove, Images: images[:1]})
 		return o.describe(r.Images...), err
+	}
+	if out, err := o.removeImport(ctx, p, image); !errors.Is(err, oci.ErrNotFound) {
+		return out, err
 	}
 	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) { // the cached digest may suit only one platform
 		image, err = o.served(ctx, p, images[0], false)

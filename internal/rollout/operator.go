@@ -145,7 +145,7 @@ func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
 	var out imageapi.Result
 	for _, i := range images {
 		named[i.Name.ByTag()], named[i.Name.ByDigest()] = true, true
-		i.Kind, i.Pull, i.WarmUntil = o.kindOf(i.Name), i.Name.ByDigest().String(), warmUntil[i.Name.ByDigest()]
+		i.Kind, i.Pull, i.WarmUntil = cmp.Or(i.Kind, o.kindOf(i.Name)), i.Name.ByDigest().String(), warmUntil[i.Name.ByDigest()]
 		if i.Name.Repository.Upstream != oci.DockerHub { // dockerd uses its mirror only for Docker Hub
 			i.Pull = cfg.Registry + "/" + i.Pull
 		}

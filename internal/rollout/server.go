@@ -149,9 +149,12 @@ func (wr *Warmer) resolve(ctx context.Context, q request) (r reply, err error) {
 }
 
 // lastKnown returns the digest that this node has cached for the tag q.Images[0], or the zero digest. It asks no upstream.
-func (wr *Warmer) lastKnown(_ context.Context, q request) (r reply, _ error) {
+func (wr *Warmer) lastKnown(ctx context.Context, q request) (r reply, _ error) {
 	if len(q.Images) != 1 {
 		return r, imageapi.ErrInvalid
+	}
+	if r.Digest = wr.parts.Images.ImportedTag(ctx, q.Images[0].Repository, q.Images[0].Tag); !r.Digest.IsZero() {
+		return r, nil
 	}
 	r.Digest, r.Age = wr.parts.Images.LastKnown(q.Images[0].Repository, q.Images[0].Tag, q.ForAll)
 	return r, nil

@@ -69,7 +69,11 @@ func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 		all = append(all, w.dockerPublisher(i, by, docker[i]))
 		all = append(all, w.toolPublishers(t, i, by, registries, h)...)
 	}
-	all = append(all, w.containerdPublisher(t, hosts[2]))
+	containerd, err := hosts[2].StartContainerd(w.ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	all = append(all, containerdPublisher(containerd))
 
 	for i, p := range all {
 		if p.push == nil {
@@ -89,6 +93,7 @@ func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 			})
 		}
 	}
+	w.checkArchives(t, hosts, docker[2], containerd)
 }
 
 func (w *world) dockerPublisher(i int, by string, d *netfarm.Docker) publisher {
@@ -183,12 +188,7 @@ func (w *world) toolPublishers(t *testing.T, i int, by, registries string, h *ne
 }
 
 // containerdPublisher returns ctr with a hosts.toml for farm.internal.
-func (w *world) containerdPublisher(t *testing.T, h *netfarm.Host) publisher {
-	t.Helper()
-	daemon, err := h.StartContainerd(w.ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+func containerdPublisher(daemon *netfarm.Containerd) publisher {
 	const namespace = "farm"
 	registries := map[string]string{"docker.io": hubToml, "farm.internal": farmToml}
 	return publisher{

@@ -18,6 +18,7 @@ type Backend interface {
 	Users
 	Maintenance
 	Images
+	Archives
 	Pulls
 	Prober
 

@@ -17,6 +17,7 @@ import (
 const (
 	maxFarmQueries  = 4  // requests for the farm's status that run at the same time; others wait
 	maxBackups      = 2  // backups that run at the same time
+	maxArchives     = 4  // exports and imports that run at the same time
 	maxTrustChanges = 16 // changes of the trust state that run at the same time
 
 	// writeTimeout is how long a client may take to receive an answer that is ready.
@@ -38,7 +39,7 @@ type Handler struct {
 	profiles  http.Handler // nil when profiles are disabled
 
 	// Each channel limits how many requests of one kind run at the same time.
-	farmQueries, probes, pullQueries, backups, catalogChanges, trustChanges chan struct{}
+	farmQueries, probes, pullQueries, backups, archives, catalogChanges, trustChanges chan struct{}
 }
 
 // New returns a Handler for node. metrics serves /metrics; if it is nil, the path does not exist. cfg must be valid.
@@ -47,6 +48,7 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 		cfg: cfg, node: node, log: log, hosts: newAllowedHosts(cfg),
 		probes: make(chan struct{}, maxFarmQueries), pullQueries: make(chan struct{}, maxFarmQueries),
 		farmQueries: make(chan struct{}, maxFarmQueries), backups: make(chan struct{}, maxBackups),
+		archives:       make(chan struct{}, maxArchives),
 		catalogChanges: make(chan struct{}, 1), trustChanges: make(chan struct{}, maxTrustChanges),
 	}
 	if cfg.Token != "" {
@@ -61,6 +63,7 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 	}
 	h.endpoints = h.routes()
 	maps.Copy(h.endpoints, h.imageRoutes())
+	maps.Copy(h.endpoints, h.archiveRoutes())
 	if metrics != nil {
 		h.endpoints["GET /metrics"] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
 			metrics.ServeHTTP(w, r)
@@ -120,7 +123,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if r.ContentLength != 0 && !e.hasBody {
 		return badRequest("this request must not have a body")
 	}
-	if e.hasBody {
+	if e.hasBody && !e.anySize {
 		r.Body = newUploadReader(w, r.Body)
 	}
 	setWriteTimeout(w, writeTimeout)
@@ -172,6 +175,7 @@ func (h *Handler) authorize(e endpoint, w http.ResponseWriter, r *http.Request) 
 type endpoint struct {
 	operatorOnly bool // it changes the farm or returns secrets
 	hasBody      bool
+	anySize      bool // the body has no limit of size or time
 	// serve sends the answer. When it returns an error, it has sent nothing.
 	serve func(w http.ResponseWriter, r *http.Request) error
 }
@@ -257,6 +261,10 @@ func writeJSON(w http.ResponseWriter, status int, v any) {
 // setWriteTimeout sets the deadline for writing the answer to d from now.
 func setWriteTimeout(w http.ResponseWriter, d time.Duration) {
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(d)) // test recorders have no deadlines
+}
+
+func clearWriteTimeout(w http.ResponseWriter) {
+	_ = http.NewResponseController(w).SetWriteDeadline(time.Time{})
 }
 
 // discardBody closes the connection after the answer, so that the server does not wait for the rest of the body.

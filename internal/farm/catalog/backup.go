@@ -25,21 +25,8 @@ const setAsideFile = "set-aside.backup"
 // Backup writes the whole catalog and Parts.Attachment to w, for Restore. The backup has every write that was answered before the call.
 // The error is ErrNoQuorum without a leader, and oci.ErrDenied on an agent.
 func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
-	if !c.cfg.Server {
-		return errAgent
-	}
-	r := c.local.current()
-	if r == nil {
-		return fmt.Errorf("%w: this server has no catalog yet", ErrNoQuorum)
-	}
-	index, err := c.Index(ctx)
+	r, err := c.caughtUp(ctx)
 	if err != nil {
-		return err
-	}
-	// A follower learns of the latest commit only with the leader's next message.
-	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.Patience)
-	defer cancel()
-	if err := r.awaitIndex(catchingUp, index); err != nil {
 		return err
 	}
 	var attachment []byte
@@ -48,6 +35,35 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 	}
 	_, err = r.machine.View().BackupOf(r.catalog, attachment).WriteTo(w)
 	return err
+}
+
+// Latest returns the whole content of this server's replica, with every write that was answered before the call. Its errors are those
+// of Backup.
+func (c *Catalog) Latest(ctx context.Context) (View, error) {
+	r, err := c.caughtUp(ctx)
+	if err != nil {
+		return View{}, err
+	}
+	return r.machine.View(), nil
+}
+
+// caughtUp returns this server's replica as soon as it has every write that was answered before the call.
+func (c *Catalog) caughtUp(ctx context.Context) (*replica, error) {
+	if !c.cfg.Server {
+		return nil, errAgent
+	}
+	r := c.local.current()
+	if r == nil {
+		return nil, fmt.Errorf("%w: this server has no catalog yet", ErrNoQuorum)
+	}
+	index, err := c.Index(ctx)
+	if err != nil {
+		return nil, err
+	}
+	// A follower learns of the latest commit only with the leader's next message.
+	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.Patience)
+	defer cancel()
+	return r, r.awaitIndex(catchingUp, index)
 }
 
 // SetAside makes the node whose closed catalog is in dir start without a catalog. If a user has written to the old one, its content

@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"iter"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
@@ -24,6 +25,8 @@ type Plan struct {
 	Hash  []byte // equal for equal plans
 	Pins  []Pin
 	Warms []Setting // all with WarmKeys
+	// Imports are the paths of the repositories that keep imported images, sorted.
+	Imports []string
 }
 
 // Plan returns all pins and warm images from the leader. If their hash is known, the result has only that hash. The error is
@@ -33,7 +36,7 @@ func (ask Reader) Plan(ctx context.Context, known []byte) (Plan, error) {
 	if err != nil {
 		return Plan{}, err
 	}
-	plan := Plan{Hash: a.GetValue()}
+	plan := Plan{Hash: a.GetValue(), Imports: a.GetNames()}
 	for _, p := range a.GetPins() {
 		d, err := oci.ParseDigest(p.GetDigest())
 		if err != nil {
@@ -56,11 +59,22 @@ func answerPlan(v View, q *catalogpb.Question, a *catalogpb.Answer) {
 	for s := range v.Settings(WarmKeys, "") {
 		plan.Settings = append(plan.Settings, &catalogpb.Setting{Key: s.Key, Value: s.Value})
 	}
+	plan.Names = v.imports()
 	hash := sha256.Sum256(marshal(plan))
 	a.Found, a.Value = true, hash[:]
 	if !bytes.Equal(hash[:], q.GetKnownHash()) {
-		a.Pins, a.Settings = plan.GetPins(), plan.GetSettings()
+		a.Pins, a.Settings, a.Names = plan.GetPins(), plan.GetSettings(), plan.GetNames()
 	}
+}
+
+// imports returns Plan.Imports.
+func (v View) imports() (paths []string) {
+	next := v.Repositories(oci.ImportPaths, 1)
+	for len(next) > 0 && strings.HasPrefix(next[0], oci.ImportPaths) {
+		paths = append(paths, next[0])
+		next = v.Repositories(next[0], 1)
+	}
+	return paths
 }
 
 // PlanHash returns the Plan.Hash of this content.

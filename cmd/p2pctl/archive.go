@@ -1,0 +1,155 @@
+package main
+
+import (
+	"archive/tar"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"sync"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+func newExport(a *app) *cobra.Command {
+	var q imageapi.Export
+	var file string
+	cmd := &cobra.Command{
+		Use: "export [IMAGE...]", Short: "Write images to an archive, for another site or as a backup",
+		Example: "  p2pctl image export nginx:1 team/web:stable --file images.tar\n  p2pctl image export --hosted --imported --file backup.tar",
+		Long: `p2pctl image export writes images as a tar file in the OCI image layout, with their
+signatures and other referrers. Run it on a server. It fetches what the farm lacks
+from the upstreams. A pinned tag has the digest of its pin.
+
+The command creates or replaces the file only when the archive is complete. Only its
+owner can read it. The exit code is 3 when a broken image or a referrer is left out.`,
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			q.Images = args
+			return a.export(ctx, q, file)
+		}),
+	}
+	cmd.Flags().StringVarP(&file, "file", "f", "-", "the archive; - is stdout")
+	cmd.Flags().StringSliceVar(&q.Platforms, "platform", nil, "only these platforms, such as linux/amd64 (default: all)")
+	cmd.Flags().BoolVar(&q.Hosted, "hosted", false, "all hosted images")
+	cmd.Flags().BoolVar(&q.Imported, "imported", false, "all imported images")
+	return cmd
+}
+
+// exportResult is the result of an export to a file.
+type exportResult struct {
+	backupResult
+	imageapi.Exported
+}
+
+func (a *app) export(ctx context.Context, q imageapi.Export, file string) (err error) {
+	if all := q.Hosted || q.Imported; all == (len(q.Images) > 0) {
+		return usageError("name images, or use --hosted or --imported")
+	}
+	if file == "-" && isTerminal(a.stdout) {
+		return usageError("name the archive with --file, or redirect stdout")
+	}
+	result := exportResult{backupResult: backupResult{Document: header, File: file}}
+	write := func(w io.Writer) (err error) {
+		result.Exported, err = a.client.ExportImages(ctx, q, w)
+		return err
+	}
+	if file == "-" {
+		err = write(a.stdout)
+	} else if result.Bytes, err = a.saveToFile(file, write); err == nil {
+		err = a.print(result, fmt.Sprintf("saved %s to %s (%s)\n", plural(result.Images, "image"), printable(file), formatSize(result.Bytes)))
+	}
+	if err != nil || len(result.Warnings) == 0 {
+		return err
+	}
+	for _, warning := range result.Warnings {
+		a.inform("%s", warning)
+	}
+	return errDegraded
+}
+
+func newImport(a *app) *cobra.Command {
+	var options imageapi.Import
+	cmd := &cobra.Command{
+		Use: "import FILE", Short: "Add the images in an archive to the farm", Args: cobra.ExactArgs(1),
+		Example: "  p2pctl image import images.tar\n  p2pctl image import layout --name docker.io/library/nginx:1",
+		Long: `p2pctl image import reads an OCI image layout: a tar file, also with gzip, a directory, or
+stdin for -. Run it as root on a server. A damaged or incomplete archive changes no tag.
+
+An image of an upstream gets replicas and a pin without an end. Every client of the farm
+may then pull it without a login, and the upstream is not asked. p2pctl image rm removes it.
+
+A hosted image is restored as if it were pushed.`,
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.importArchive(ctx, args[0], options) }),
+	}
+	cmd.Flags().StringVar(&options.Name, "name", "", "repository, or repository and tag, instead of the names in the archive")
+	cmd.Flags().BoolVar(&options.Partial, "partial", false, "accept an image of which the archive has only some platforms")
+	return cmd
+}
+
+func (a *app) importArchive(ctx context.Context, file string, options imageapi.Import) error {
+	archive, closeArchive, err := openArchive(file)
+	if err != nil {
+		return fmt.Errorf("import: %w", err)
+	}
+	defer closeArchive()
+	sent := &countingWriter{w: io.Discard}
+	stop := a.progress("importing", sent.n.Load)
+	r, err := a.client.ImportImages(ctx, options, io.TeeReader(archive, sent))
+	stop()
+	if err != nil {
+		return err
+	}
+	if err := a.print(r, importText(r)+a.hostWarnings(r.Failed)); err != nil || len(r.Failed) == 0 {
+		return err
+	}
+	return errDegraded
+}
+
+// openArchive opens a file, or stdin for "-". It returns a directory as a tar file.
+func openArchive(file string) (_ io.Reader, closeArchive func(), _ error) {
+	if file == "-" {
+		return os.Stdin, func() {}, nil
+	}
+	if info, err := os.Stat(file); err != nil || !info.IsDir() {
+		f, err := os.Open(file)
+		return f, func() { _ = f.Close() }, err
+	}
+	r, w := io.Pipe()
+	var packing sync.WaitGroup
+	packing.Go(func() {
+		out := tar.NewWriter(w)
+		err := out.AddFS(os.DirFS(file))
+		if err == nil {
+			err = out.Close()
+		}
+		_ = w.CloseWithError(err)
+	})
+	return r, func() {
+		_ = r.Close()
+		packing.Wait()
+	}, nil
+}
+
+func importText(r adminapi.ImageResult) string {
+	var out strings.Builder
+	hasImports := false
+	for _, i := range r.Images {
+		if i.Kind == imageapi.Imported {
+			hasImports = true
+			fmt.Fprintf(&out, "imported %s\n", i.Name)
+		} else {
+			fmt.Fprintf(&out, "restored %s\n", i.Name)
+		}
+	}
+	if r.Truncated {
+		out.WriteString("and more\n")
+	}
+	if hasImports {
+		out.WriteString("Every client of the farm may pull the imported images, until p2pctl image rm.\n")
+	}
+	return out.String()
+}

@@ -1,0 +1,200 @@
+package hosted
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// StorageOf returns the hosted repository that keeps the images of repo: repo itself, or for an upstream's repository the one with
+// its imports.
+func (r *Registry) StorageOf(repo oci.Repository) oci.Repository {
+	if r.Hosts(repo) {
+		return repo
+	}
+	return oci.ImportRepository(r.cfg.Prefix, repo)
+}
+
+// nameOf is the reverse of StorageOf: it returns the repository under which clients pull from a hosted one.
+func nameOf(storage oci.Repository) oci.Repository {
+	if repo, isImport := oci.ImportedAt(storage.Path); isImport {
+		return repo
+	}
+	return storage
+}
+
+// StoreBlob stores the blob d on this server, in no repository. Garbage collection removes it unless LinkStored follows within
+// Config.Grace. Other bytes than those of d give an *oci.MismatchError.
+func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, content io.Reader) error {
+	u, err := r.store.StartUpload(r.repository(oci.ImportPaths+"upload"), d.Algorithm())
+	if err != nil {
+		return err
+	}
+	if _, err = u.Append(ctx, content); err == nil {
+		r.replicas.MarkUsed(d)
+		err = u.Commit(ctx, d, blobstore.Origin{Hosted: true})
+	}
+	if err != nil {
+		return errors.Join(err, u.Cancel())
+	}
+	return u.Close()
+}
+
+// LinkStored copies a blob from this server to those that keep it, and adds it to a hosted repository.
+func (r *Registry) LinkStored(ctx context.Context, repo oci.Repository, d oci.Digest, size int64) error {
+	return r.publish(ctx, "", receivedBlob{repo, d, size})
+}
+
+// SetTags moves the tags of hosted and imported images to their digests. A pin of one hosted tag at another digest refuses all.
+// Unlike a push, SetTags starts nothing of hosted.on_push. The history names node as the author. Call it on the leader of the catalog.
+func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string) error {
+	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+		for _, image := range images {
+			put := catalog.PutTag{Repository: r.StorageOf(image.Repository).Path, Tag: image.Tag, Digest: image.Digest}
+			if _, ok := v.Manifest(put.Repository, image.Digest); !ok {
+				return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
+			}
+			if err := errors.Join(catalog.Command{Do: put}.Check(), r.CheckPins(v, put)); err != nil {
+				return nil, fmt.Errorf("%w: %s", imageapi.ErrRefused, err.Error())
+			}
+			actions = append(actions, put)
+			if r.Hosts(image.Repository) {
+				push := imageapi.Push{Digest: image.Digest, Time: time.Now().UTC(), Node: node}
+				record := pushRecord{Push: push, Tags: []string{image.Tag}}
+				actions = append(actions, record.store(put.Repository, v.Index()+uint64(len(actions))))
+			}
+		}
+		return actions, nil
+	})
+}
+
+// RemoveImport deletes an imported tag with its pin, or without a tag a digest with all its tags. It also deletes their manifests,
+// unless other imports need them. It returns the deleted tags and manifests, or oci.ErrNotFound when image is not imported. Call it on
+// the leader of the catalog.
+func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
+	err = r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
+		g := newGraph(v, r.StorageOf(image.Repository))
+		pins, tags, err := g.selectImport(image)
+		if err != nil {
+			return nil, err
+		}
+		for _, pin := range pins {
+			actions = append(actions, catalog.Unpin{Name: oci.Image{Repository: image.Repository, Tag: pin.Name}.String()})
+		}
+		named := slices.Concat(pins, tags)
+		if image.Tag == "" && g.byDigest[image.Digest] != nil {
+			named = append(named, catalog.Tag{Digest: image.Digest})
+		}
+		if len(named) == 0 {
+			return nil, fmt.Errorf("import of %s: %w", image, oci.ErrNotFound)
+		}
+		g.keepOtherImports(named)
+		if reason := g.kept[image.Digest]; image.Tag == "" && reason != "" {
+			return nil, fmt.Errorf("%w: %s: %s", imageapi.ErrRefused, image, reason)
+		}
+		removed = g.removedNames(image.Repository, named)
+		return append(actions, g.removals(tags)...), nil
+	})
+	return removed, err
+}
+
+// selectImport returns the pins and the imported tags that image names. It leaves out pins of digests that are not imported.
+func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error) {
+	isNamed := func(t catalog.Tag) bool {
+		tagFits := image.Tag == "" || t.Name == image.Tag
+		digestFits := image.Digest.IsZero() || t.Digest == image.Digest
+		return tagFits && digestFits
+	}
+	for _, t := range g.tags {
+		if isNamed(t) {
+			tags = append(tags, t)
+		} else if d, pinned := g.pins[t.Name]; pinned && isNamed(catalog.Tag{Name: t.Name, Digest: d}) {
+			// Without its pin, the tag would jump to the later import.
+			return nil, nil, fmt.Errorf("%w: %s:%s is pinned at this earlier import: run p2pctl unpin first", imageapi.ErrRefused, image.Repository, t.Name)
+		}
+	}
+	for name, d := range g.pins {
+		if pin := (catalog.Tag{Name: name, Digest: d}); isNamed(pin) && g.byDigest[d] != nil {
+			pins = append(pins, pin)
+		}
+	}
+	return pins, tags, nil
+}
+
+// keepOtherImports keeps everything except the manifests that only the named tags and pins need.
+func (g *graph) keepOtherImports(named []catalog.Tag) {
+	own, goes := map[oci.Digest]bool{}, map[oci.Image]bool{}
+	for _, t := range named {
+		g.below(t.Digest, own)
+		goes[oci.Image{Tag: t.Name, Digest: t.Digest}] = true
+	}
+	for tag, d := range g.pins {
+		if !goes[oci.Image{Tag: tag, Digest: d}] {
+			g.keep(d, "pinned as "+tag)
+		}
+	}
+	for _, t := range g.tags {
+		if !goes[oci.Image{Tag: t.Name, Digest: t.Digest}] && !own[subjectOfTag(t)] {
+			g.keep(t.Digest, "has the tag "+t.Name)
+		}
+	}
+	for d := range g.byDigest {
+		if !own[d] {
+			g.keep(d, "is another image")
+		}
+	}
+}
+
+// removedNames returns the names in repo of these tags, and then those of their manifests that are not kept. Each occurs once.
+func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Image {
+	var tags, manifests []oci.Image
+	for _, t := range named {
+		image := oci.Image{Repository: repo, Tag: t.Name, Digest: t.Digest}
+		if t.Name != "" && !slices.Contains(tags, image) {
+			tags = append(tags, image)
+		}
+		if g.kept[t.Digest] == "" && !slices.Contains(manifests, image.ByDigest()) {
+			manifests = append(manifests, image.ByDigest())
+		}
+	}
+	return append(tags, manifests...)
+}
+
+// Contents returns the names that lead to all hosted and imported manifests in v: those that no index lists and no tag names, and
+// the tags. Each repository's tags are in the order in which they were set, because retention depends on that order.
+func (r *Registry) Contents(v catalog.View) []oci.Image {
+	var names []oci.Image
+	for _, path := range v.Repositories("", math.MaxInt) {
+		g := newGraph(v, r.repository(path))
+		repo, reached := nameOf(g.repo), map[oci.Digest]bool{}
+		var tags []oci.Image
+		for _, t := range slices.Backward(g.tags) {
+			if pinned := g.pins[t.Name]; repo != g.repo && g.byDigest[pinned] != nil {
+				t.Digest = pinned // an import pins its tags, and must not undo a rollback
+			}
+			reached[t.Digest] = true
+			tags = append(tags, oci.Image{Repository: repo, Tag: t.Name, Digest: t.Digest})
+		}
+		for _, m := range g.manifests {
+			for _, d := range m.Blobs {
+				reached[d] = true
+			}
+		}
+		for _, m := range slices.Backward(g.manifests) {
+			if d := m.Descriptor.Digest; !reached[d] {
+				names = append(names, oci.Image{Repository: repo, Digest: d})
+			}
+		}
+		names = append(names, tags...)
+	}
+	return names
+}

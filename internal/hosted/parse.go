@@ -1,0 +1,121 @@
+package hosted
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	// maxDescriptors is how many blobs and manifests one manifest may list.
+	maxDescriptors = 10_000
+	// maxForeignLayers limits the layers with URLs. They need no upload, but each takes memory in the catalog. Engines allow
+	// fewer layers.
+	maxForeignLayers = 128
+	// maxDepth and maxValues bound the JSON of a manifest before it is parsed: the nesting, and the
+	// total number of arrays and objects.
+	maxDepth  = 32
+	maxValues = 4*maxDescriptors + 10_000
+)
+
+// ParsePushed parses and checks the bytes of a pushed manifest. If ref is a digest, the bytes must
+// match it.
+func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManifest, error) {
+	m := PushedManifest{Raw: raw, Digest: oci.FromBytes(oci.SHA256, raw)}
+	if !ref.Digest.IsZero() {
+		m.Digest = oci.FromBytes(ref.Digest.Algorithm(), raw)
+		if m.Digest != ref.Digest {
+			return PushedManifest{}, &oci.MismatchError{Digest: ref.Digest, Piece: -1}
+		}
+	}
+	if !boundedJSON(raw) {
+		return PushedManifest{}, fmt.Errorf("%w: too deep or too many values", oci.ErrManifestInvalid)
+	}
+	mediaType, _, _ := strings.Cut(contentType, ";") // parameters are ignored
+	var err error
+	if m.Manifest, err = oci.ParseManifest(strings.ToLower(strings.TrimSpace(mediaType)), raw); err != nil {
+		return PushedManifest{}, err
+	}
+	var more struct {
+		SchemaVersion int               `json:"schemaVersion"`
+		MediaType     string            `json:"mediaType"`
+		Annotations   map[string]string `json:"annotations"`
+	}
+	if err := json.Unmarshal(raw, &more); err != nil {
+		return PushedManifest{}, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
+	}
+	m.MediaType, m.Annotations = m.Manifest.MediaType, more.Annotations
+	// Nodes store one type for each digest. If the bytes allowed two types, a push could change the manifests of other repositories.
+	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
+		return PushedManifest{}, fmt.Errorf("%w: a Docker manifest without the field mediaType", oci.ErrManifestInvalid)
+	}
+	if m.Manifest.Index() && oci.DetectManifestType(raw) != m.MediaType {
+		return PushedManifest{}, fmt.Errorf("%w: an index without the fields mediaType and manifests", oci.ErrManifestInvalid)
+	}
+	return m, checkPushed(m, more.SchemaVersion)
+}
+
+// checkPushed returns an oci.ErrManifestInvalid when the media type, the schema version or the number of descriptors is not
+// acceptable, or when the fields do not fit the media type. An image must have a config and list no manifests, and an index
+// must not have a config or layers.
+func checkPushed(m PushedManifest, schemaVersion int) error {
+	bad := ""
+	switch {
+	case !slices.Contains(oci.ManifestTypes(), m.MediaType):
+		bad = fmt.Sprintf("media type %.100q", m.MediaType)
+	case schemaVersion != 2:
+		bad = fmt.Sprintf("schema version %d", schemaVersion)
+	case len(m.Manifest.Layers)+len(m.Manifest.Manifests) > maxDescriptors:
+		bad = fmt.Sprintf("more than %d descriptors", maxDescriptors)
+	case countForeign(m.Manifest) > maxForeignLayers:
+		bad = fmt.Sprintf("more than %d layers with URLs", maxForeignLayers)
+	case len(m.Referrer().ArtifactType) > oci.MaxMediaTypeBytes:
+		bad = fmt.Sprintf("an artifact type of more than %d bytes", oci.MaxMediaTypeBytes)
+	case m.Manifest.Index() && (m.Manifest.Config != nil || len(m.Manifest.Layers) > 0):
+		bad = "an index with a config or layers"
+	case !m.Manifest.Index() && len(m.Manifest.Manifests) > 0:
+		bad = "an image that lists manifests"
+	case !m.Manifest.Index() && m.Manifest.Config == nil:
+		bad = "an image without a config"
+	}
+	if bad != "" {
+		return fmt.Errorf("%w: %s", oci.ErrManifestInvalid, bad)
+	}
+	return nil
+}
+
+func countForeign(m oci.Manifest) (n int) {
+	for _, layer := range m.Layers {
+		if len(layer.URLs) > 0 {
+			n++
+		}
+	}
+	return n
+}
+
+// boundedJSON reports whether text has at most maxDepth nested levels and at most maxValues objects and arrays. It
+// protects the JSON parser from costly input, and does not check that text is valid JSON.
+func boundedJSON(text []byte) bool {
+	depth, values, quoted := 0, 0, false
+	for i := 0; i < len(text); i++ {
+		switch c := text[i]; {
+		case quoted && c == '\\':
+			i++
+		case c == '"':
+			quoted = !quoted
+		case quoted:
+		case c == '{' || c == '[':
+			depth++
+			values++
+		case c == '}' || c == ']':
+			depth--
+		}
+		if depth > maxDepth || values > maxValues {
+			return false
+		}
+	}
+	return true
+}

@@ -1,0 +1,38 @@
+package oci
+
+import (
+	"fmt"
+	"strings"
+)
+
+// ImportPaths begins the paths of the hosted repositories that keep imported images of upstreams (ADR 35). Names refuses these
+// repositories, so no client can read or change them under the hosted prefix.
+const ImportPaths = "pullonce.imports/"
+
+// ImportRepository returns the hosted repository that keeps the imports of an upstream's repository.
+func ImportRepository(hostedPrefix string, r Repository) Repository {
+	upstream := strings.Replace(r.Upstream, ":", "__", 1) // a path has no colon
+	return Repository{Upstream: hostedPrefix, Path: ImportPaths + upstream + "/" + r.Path}
+}
+
+// ImportedAt returns the upstream's repository whose imports the hosted repository with this path keeps. It returns false for
+// other paths.
+func ImportedAt(path string) (Repository, bool) {
+	name, ok := strings.CutPrefix(path, ImportPaths)
+	if !ok {
+		return Repository{}, false
+	}
+	upstream, path, _ := strings.Cut(name, "/")
+	if host, port, _ := strings.Cut(upstream, "__"); isPort(port) {
+		upstream = host + ":" + port
+	}
+	return Repository{Upstream: upstream, Path: path}, true
+}
+
+// checkNotReserved returns ErrNameInvalid for a hosted repository that keeps imports.
+func (n Names) checkNotReserved(r Repository) error {
+	if r.Upstream == n.HostedPrefix && strings.HasPrefix(r.Path, ImportPaths) {
+		return fmt.Errorf("%w: %s is reserved for p2pctl image import", ErrNameInvalid, ImportPaths)
+	}
+	return nil
+}

@@ -1,0 +1,349 @@
+package archive
+
+import (
+	"archive/tar"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+const (
+	// maxReferrers bounds the referrers of one image. An upstream could invent a referrer for each one.
+	maxReferrers = 4096
+	maxWarnings  = 100
+)
+
+// cosignSuffixes end the tags under which cosign stores signatures, attestations and SBOMs.
+var cosignSuffixes = []string{".sig", ".att", ".sbom"}
+
+// An Export writes one archive. Set the exported fields, add images, and call Write.
+type Export struct {
+	Images   mirror.Images
+	Registry *hosted.Registry
+	// Resolve adds the present digest to a tag.
+	Resolve func(ctx context.Context, tag oci.Image) (oci.Image, error)
+	// Choose returns the manifests of the wanted platforms in an index. nil means all.
+	Choose func(index []byte) ([]oci.Digest, error)
+
+	entries  []entry
+	named    map[oci.Image]bool
+	files    []file
+	hasFile  map[oci.Digest]bool
+	warnings []string
+}
+
+// A file is a manifest or a blob for the archive.
+type file struct {
+	source    oci.Repository
+	digest    oci.Digest
+	size      int64
+	mediaType string // "" for a blob
+}
+
+// A tree has the files of one image.
+type tree struct {
+	source  oci.Repository
+	files   []file // the image's own manifest comes first
+	seen    map[oci.Digest]bool
+	omitted []string
+}
+
+// Add adds an image with a digest, with the signatures and other referrers of all its manifests. When those cannot be read, the image
+// stays in the archive, and Summary has a warning.
+func (x *Export) Add(ctx context.Context, image oci.Image) error {
+	source := x.Images.Source(ctx, image.Repository, image.Digest)
+	subjects, err := x.add(ctx, image, source, x.Choose)
+	if err != nil {
+		return fmt.Errorf("export %s: %w", image.ByTag(), err)
+	}
+	if err := x.addReferrers(ctx, image.Repository, source, subjects); err != nil {
+		x.warn("signatures or other referrers of %s may be missing: %v", image, err)
+	}
+	return ctx.Err()
+}
+
+// AddStored adds a name of hosted.Registry.Contents. It leaves out an image that is incomplete in the farm, with a warning: one
+// broken image must not prevent a backup.
+func (x *Export) AddStored(ctx context.Context, image oci.Image) error {
+	_, err := x.add(ctx, image, x.Registry.StorageOf(image.Repository), nil)
+	if errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrManifestInvalid) {
+		x.warn("%s is left out: %v", image, err)
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("export %s: %w", image, err)
+	}
+	return nil
+}
+
+func (x *Export) warn(format string, args ...any) {
+	if len(x.warnings) < maxWarnings {
+		x.warnings = append(x.warnings, fmt.Sprintf(format, args...))
+	}
+}
+
+// add adds an image whose content is in source, and returns the digests of its manifests. After an error it has added nothing.
+func (x *Export) add(ctx context.Context, image oci.Image, source oci.Repository, choose func([]byte) ([]oci.Digest, error)) ([]oci.Digest, error) {
+	if x.named == nil {
+		x.named, x.hasFile = map[oci.Image]bool{}, map[oci.Digest]bool{}
+	}
+	if x.named[image] {
+		return nil, nil
+	}
+	t := &tree{source: source, seen: map[oci.Digest]bool{}}
+	if err := x.Images.Allow(ctx, source, image.Digest); err != nil {
+		return nil, err
+	}
+	if err := x.walk(ctx, t, image.Digest, choose, 0); err != nil {
+		return nil, err
+	}
+	x.named[image] = true
+	x.entries = append(x.entries, t.entry(image))
+	var manifests []oci.Digest
+	for _, f := range t.files {
+		if f.mediaType != "" {
+			manifests = append(manifests, f.digest)
+		}
+		if !x.hasFile[f.digest] {
+			x.hasFile[f.digest] = true
+			x.files = append(x.files, f)
+		}
+	}
+	return manifests, nil
+}
+
+// entry returns the entry of index.json that gives t a name.
+func (t *tree) entry(image oci.Image) entry {
+	e := entry{MediaType: t.files[0].mediaType, Digest: image.Digest, Size: t.files[0].size}
+	e.Annotations.Ref, e.Annotations.Omitted = image.String(), strings.Join(t.omitted, ",")
+	if image.Tag != "" {
+		e.Annotations.Ref, e.Annotations.Name = image.ByTag().String(), image.ByTag().String()
+	}
+	return e
+}
+
+// walk adds the manifest d and all that it lists to t.
+func (x *Export) walk(ctx context.Context, t *tree, d oci.Digest, choose func([]byte) ([]oci.Digest, error), depth int) error {
+	if t.seen[d] {
+		return nil
+	}
+	if depth > maxDepth || len(x.files)+len(t.files)+len(t.omitted) >= maxFiles {
+		return fmt.Errorf("%w: an archive has at most %d files, and %d levels of indexes", oci.ErrTooLarge, maxFiles, maxDepth)
+	}
+	mediaType, raw, err := x.Images.Manifest(ctx, t.source, d)
+	if err != nil {
+		return err
+	}
+	m, err := hosted.ParsePushed(mediaType, raw, oci.Reference{Digest: d}) // the import checks the same
+	if err != nil {
+		return err
+	}
+	t.seen[d] = true
+	t.files = append(t.files, file{t.source, d, int64(len(raw)), m.MediaType})
+	manifests, blobs := partsOf(m.Manifest)
+	for _, blob := range blobs {
+		if err := x.addBlob(ctx, t, blob); err != nil {
+			return err
+		}
+	}
+	wanted, err := x.wantedIn(ctx, t, raw, manifests, choose)
+	if err != nil {
+		return err
+	}
+	for _, child := range manifests {
+		if !wanted[child.Digest] {
+			t.omitted = append(t.omitted, child.Digest.String())
+		} else if err := x.walk(ctx, t, child.Digest, nil, depth+1); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addBlob adds a blob to t, unless clients get it from a URL. The catalog knows hosted blobs, so their faults show before Write.
+func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err error) {
+	if t.seen[blob.Digest] {
+		return nil
+	}
+	size, hasURL := blob.Size, len(blob.URLs) > 0
+	if x.Registry.Hosts(t.source) {
+		size, err = x.Registry.ResolveBlob(ctx, t.source, blob.Digest)
+	} else if hasURL {
+		return nil
+	}
+	switch {
+	case hasURL && errors.Is(err, oci.ErrNotFound):
+		return nil
+	case err != nil:
+		return err
+	case size != blob.Size:
+		return fmt.Errorf("%w: it lists %s with %d bytes instead of %d", oci.ErrManifestInvalid, blob.Digest, blob.Size, size)
+	}
+	t.seen[blob.Digest] = true
+	t.files = append(t.files, file{source: t.source, digest: blob.Digest, size: size})
+	return nil
+}
+
+// wantedIn returns which of the manifests of an index belong in the archive.
+func (x *Export) wantedIn(ctx context.Context, t *tree, raw []byte, manifests []oci.Descriptor, choose func([]byte) ([]oci.Digest, error)) (map[oci.Digest]bool, error) {
+	if len(manifests) == 0 {
+		return nil, nil
+	}
+	if choose != nil {
+		return choosePlatforms(raw, choose)
+	}
+	wanted := map[oci.Digest]bool{}
+	for _, child := range manifests {
+		if x.Registry.Hosts(t.source) { // an import may have only some platforms
+			if _, err := x.Registry.ResolveManifest(ctx, t.source, child.Digest); errors.Is(err, oci.ErrNotFound) {
+				continue
+			}
+		}
+		wanted[child.Digest] = true
+	}
+	if len(wanted) == 0 {
+		return nil, fmt.Errorf("manifests of the index: %w", oci.ErrNotFound)
+	}
+	return wanted, nil
+}
+
+// choosePlatforms returns the manifests that choose selects in an index, and the attestations that BuildKit has stored for them.
+func choosePlatforms(raw []byte, choose func([]byte) ([]oci.Digest, error)) (map[oci.Digest]bool, error) {
+	chosen, err := choose(raw)
+	if err != nil {
+		return nil, err
+	}
+	var index struct {
+		Manifests []struct {
+			Digest      oci.Digest
+			Annotations map[string]string
+		}
+	}
+	if err := json.Unmarshal(raw, &index); err != nil {
+		return nil, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
+	}
+	wanted := map[oci.Digest]bool{}
+	for _, m := range index.Manifests {
+		attested, _ := oci.ParseDigest(m.Annotations["vnd.docker.reference.digest"])
+		wanted[m.Digest] = slices.Contains(chosen, m.Digest) || slices.Contains(chosen, attested)
+	}
+	return wanted, nil
+}
+
+// addReferrers adds the referrers of these manifests to repo, and their referrers in turn. source has the content of repo.
+func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, subjects []oci.Digest) error {
+	var gone []error // a list can name a manifest that was deleted
+	for before := len(x.entries); len(subjects) > 0; subjects = subjects[1:] {
+		referrers, err := x.referrersOf(ctx, source, subjects[0])
+		if err != nil {
+			return err
+		}
+		for _, referrer := range referrers {
+			if len(x.entries)-before+len(gone) >= maxReferrers {
+				return fmt.Errorf("%w: more than %d", oci.ErrTooLarge, maxReferrers)
+			}
+			referrer.Repository = repo
+			manifests, err := x.add(ctx, referrer, source, nil)
+			if errors.Is(err, oci.ErrNotFound) {
+				gone = append(gone, err)
+			} else if err != nil {
+				return err
+			}
+			subjects = append(subjects, manifests...)
+		}
+	}
+	return errors.Join(gone...)
+}
+
+// referrersOf returns the manifests in source whose subject is d, and those under cosign's tags for d.
+func (x *Export) referrersOf(ctx context.Context, source oci.Repository, d oci.Digest) (found []oci.Image, _ error) {
+	listed, err := x.Images.Referrers(ctx, source, d)
+	if err != nil {
+		return nil, err
+	}
+	for _, referrer := range listed {
+		found = append(found, oci.Image{Digest: referrer.Digest})
+	}
+	for _, suffix := range cosignSuffixes {
+		tag := d.Algorithm() + "-" + d.Hex() + suffix
+		if oci.CheckTag(tag) != nil { // too long with SHA-512
+			continue
+		}
+		tagged, err := x.Resolve(ctx, oci.Image{Repository: source, Tag: tag})
+		if err == nil {
+			found = append(found, tagged)
+		} else if !errors.Is(err, oci.ErrNotFound) {
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+// Summary describes what Write will write.
+func (x *Export) Summary() imageapi.Exported {
+	return imageapi.Exported{Images: len(x.entries), Warnings: x.warnings}
+}
+
+// Write writes the archive. index.json comes last, so that no tool takes the output of a failed Write for an archive.
+func (x *Export) Write(ctx context.Context, w io.Writer) error {
+	names, err := json.Marshal(index{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: append([]entry{}, x.entries...)})
+	if err != nil {
+		return err
+	}
+	const otherFiles = 2
+	if len(names) > maxIndexBytes || len(x.files)+otherFiles > maxFiles {
+		return fmt.Errorf("%w: an import would refuse an archive of %d images and %d files", oci.ErrTooLarge, len(x.entries), len(x.files))
+	}
+	out := tar.NewWriter(w)
+	if err := writeSmallFile(out, layoutFile, []byte(`{"imageLayoutVersion":"1.0.0"}`)); err != nil {
+		return err
+	}
+	for _, f := range x.files {
+		if err := x.writeFile(ctx, out, f); err != nil {
+			return fmt.Errorf("export %s: %w", f.digest, err)
+		}
+	}
+	if err := writeSmallFile(out, indexFile, names); err != nil {
+		return err
+	}
+	return out.Close()
+}
+
+func (x *Export) writeFile(ctx context.Context, out *tar.Writer, f file) error {
+	if f.mediaType == "" {
+		if err := out.WriteHeader(fileHeader(blobPath(f.digest), f.size)); err != nil {
+			return err
+		}
+		return x.Images.WriteBlob(ctx, out, f.source, oci.Descriptor{Digest: f.digest, Size: f.size})
+	}
+	// The blobs of a manifest follow it. For private ones, other nodes get the farm's token only for some minutes after Allow.
+	if err := x.Images.Allow(ctx, f.source, f.digest); err != nil {
+		return err
+	}
+	_, raw, err := x.Images.Manifest(ctx, f.source, f.digest)
+	if err != nil {
+		return err
+	}
+	return writeSmallFile(out, blobPath(f.digest), raw)
+}
+
+func fileHeader(name string, size int64) *tar.Header {
+	return &tar.Header{Typeflag: tar.TypeReg, Name: name, Size: size, Mode: 0o644}
+}
+
+func writeSmallFile(out *tar.Writer, name string, content []byte) error {
+	if err := out.WriteHeader(fileHeader(name, int64(len(content)))); err != nil {
+		return err
+	}
+	_, err := out.Write(content)
+	return err
+}

@@ -1,0 +1,364 @@
+package archive
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+const (
+	// maxReferences bounds how often indexes and repositories refer to manifests. A small archive can have billions of such pairs.
+	maxReferences = 1 << 20
+	// maxImports bounds the names of upstreams in one archive. Each adds to the plan, which every node has.
+	maxImports = 5000
+	// parallelLinks is how many blobs are copied to other servers at the same time.
+	parallelLinks = 4
+)
+
+// errMissing means that an archive lacks a file that one of its images needs.
+var errMissing = errors.New("lacks")
+
+// An Import adds the images of one archive to hosted repositories. Set the exported fields, and call Run once on a server.
+type Import struct {
+	Options  imageapi.Import
+	Registry *hosted.Registry
+	Store    *blobstore.Store
+	// ParseName parses a name as operators give it.
+	ParseName func(text string) (oci.Image, error)
+
+	sizes      map[oci.Digest]int64 // of the files in the archive
+	omitted    map[oci.Digest]bool  // see entry
+	manifests  map[oci.Digest]*manifest
+	references int
+
+	// nameless has the referrers without a repository, by their subject. They go to each repository that has the subject.
+	nameless map[oci.Digest][]entry
+	placed   map[oci.Image]bool       // by digest
+	order    []oci.Image              // by digest; an index follows its manifests
+	tags     map[oci.Image]oci.Digest // by tag
+	names    []oci.Image
+}
+
+// A manifest is what an Import remembers of a manifest in the archive.
+type manifest struct {
+	mediaType string
+	subject   oci.Digest
+	children  []oci.Digest // the complete manifests of an index
+	isChild   bool
+	err       error // why it cannot be imported
+}
+
+// Run reads the archive, and adds its manifests and blobs to their repositories. It returns the names of the images, and leaves
+// their tags to the caller. An archive that is damaged or incomplete gives imageapi.ErrInvalid, and changes no repository.
+func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
+	im.sizes, im.omitted, im.manifests = map[oci.Digest]int64{}, map[oci.Digest]bool{}, map[oci.Digest]*manifest{}
+	im.nameless, im.placed, im.tags = map[oci.Digest][]entry{}, map[oci.Image]bool{}, map[oci.Image]oci.Digest{}
+	given, err := im.givenName()
+	if err != nil {
+		return nil, err
+	}
+	entries, err := readLayout(r, func(d oci.Digest, size int64, content io.Reader) error {
+		im.sizes[d] = size
+		err := im.Registry.StoreBlob(ctx, d, content)
+		if _, damaged := errors.AsType[*oci.MismatchError](err); damaged {
+			return invalid("%s is damaged", blobPath(d))
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	if err := im.checkEntries(ctx, entries); err != nil {
+		return nil, err
+	}
+	if err := im.nameEntries(entries, given); err != nil {
+		return nil, err
+	}
+	imports := slices.DeleteFunc(slices.Clone(im.names), func(name oci.Image) bool { return im.Registry.Hosts(name.Repository) })
+	if len(imports) > maxImports {
+		return nil, invalid("it has more than %d images of upstreams", maxImports)
+	}
+	linked := map[oci.Image]bool{}
+	for _, image := range im.order {
+		if err := im.put(ctx, image, linked); err != nil {
+			return nil, fmt.Errorf("import %s: %w", image, err)
+		}
+	}
+	return im.names, nil
+}
+
+// givenName returns Options.Name, with a tag only if the operator has written one. It is zero without that option.
+func (im *Import) givenName() (oci.Image, error) {
+	text := im.Options.Name
+	if text == "" {
+		return oci.Image{}, nil
+	}
+	name, err := im.ParseName(text)
+	if err != nil {
+		return name, err
+	}
+	if !name.Digest.IsZero() {
+		return name, fmt.Errorf("%w name %.200q: the archive gives the digest", imageapi.ErrInvalid, text)
+	}
+	if !strings.HasSuffix(text, ":"+name.Tag) {
+		name.Tag = ""
+	}
+	return name, nil
+}
+
+// checkEntries returns an error unless the archive has all that its images need.
+func (im *Import) checkEntries(ctx context.Context, entries []entry) error {
+	for _, e := range entries {
+		for text := range strings.SplitSeq(e.Annotations.Omitted, ",") {
+			if d, err := oci.ParseDigest(text); err == nil {
+				im.omitted[d] = true
+			}
+		}
+	}
+	for _, e := range entries {
+		err := im.check(ctx, e.descriptor(), 0)
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		if err == nil {
+			continue
+		}
+		if errors.Is(err, errMissing) && oci.IsIndexType(e.MediaType) && !im.Options.Partial {
+			err = fmt.Errorf("%w; --partial accepts an index with some of its platforms", err)
+		}
+		return invalid("%.150s: %w", cmp.Or(e.Annotations.Name, e.Annotations.Ref, e.Digest.String()), err)
+	}
+	return nil
+}
+
+// checkFile returns an error unless the archive has the file that d describes.
+func (im *Import) checkFile(d oci.Descriptor) error {
+	size, ok := im.sizes[d.Digest]
+	if !ok {
+		return fmt.Errorf("%w %s", errMissing, blobPath(d.Digest))
+	}
+	if size != d.Size {
+		return fmt.Errorf("%s has %d bytes, and is listed with %d", blobPath(d.Digest), size, d.Size)
+	}
+	return nil
+}
+
+// check returns an error unless a manifest is valid and complete. It reads each manifest once, and adds it to im.manifests.
+func (im *Import) check(ctx context.Context, d oci.Descriptor, depth int) error {
+	if err := errors.Join(ctx.Err(), im.checkFile(d), im.countReference()); err != nil {
+		return err
+	}
+	if depth > maxDepth {
+		return fmt.Errorf("more than %d levels of indexes", maxDepth)
+	}
+	m := im.manifests[d.Digest]
+	if m == nil {
+		m = &manifest{mediaType: d.MediaType}
+		m.err = im.checkParts(ctx, d.Digest, m, depth)
+		im.manifests[d.Digest] = m
+	}
+	return m.err
+}
+
+// checkParts reads the manifest d, checks all that it lists, and fills in m.
+func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, depth int) error {
+	pushed, err := im.read(d, m.mediaType)
+	if err != nil {
+		return err
+	}
+	m.mediaType = pushed.MediaType
+	if subject := pushed.Manifest.Subject; subject != nil {
+		m.subject = subject.Digest
+	}
+	manifests, blobs := partsOf(pushed.Manifest)
+	for _, blob := range blobs {
+		err := im.checkFile(blob)
+		isElsewhere := errors.Is(err, errMissing) && len(blob.URLs) > 0
+		if err != nil && !isElsewhere {
+			return err
+		}
+	}
+	var missing error
+	for _, child := range manifests {
+		err := im.check(ctx, child, depth+1)
+		mayLack := im.Options.Partial || im.omitted[child.Digest]
+		if mayLack && errors.Is(err, errMissing) {
+			missing = err
+			continue
+		}
+		if err != nil {
+			return err
+		}
+		m.children = append(m.children, child.Digest)
+		im.manifests[child.Digest].isChild = true
+	}
+	if len(m.children) == 0 {
+		return missing
+	}
+	return nil
+}
+
+// read returns a manifest of the archive, with the checks of a push.
+func (im *Import) read(d oci.Digest, mediaType string) (hosted.PushedManifest, error) {
+	if im.sizes[d] > oci.MaxManifestBytes {
+		return hosted.PushedManifest{}, fmt.Errorf("manifest %s: %w", d, oci.ErrTooLarge)
+	}
+	_, raw, err := im.Store.PeekManifest(d)
+	if err != nil {
+		return hosted.PushedManifest{}, err
+	}
+	return hosted.ParsePushed(mediaType, raw, oci.Reference{Digest: d})
+}
+
+func (im *Import) countReference() error {
+	if im.references++; im.references > maxReferences {
+		return fmt.Errorf("more than %d references to manifests", maxReferences)
+	}
+	return nil
+}
+
+// subjectOf returns the manifest in the archive to which e refers, by its subject or by its tag. It is zero when there is none.
+func (im *Import) subjectOf(e entry) oci.Digest {
+	_, tag := e.name()
+	subject := cmp.Or(im.manifests[e.Digest].subject, oci.Image{Tag: tag, Digest: e.Digest}.TagSubject())
+	if im.manifests[subject] == nil {
+		return oci.Digest{}
+	}
+	return subject
+}
+
+// nameEntries decides the repository and the tag of each entry. given is the result of givenName.
+func (im *Import) nameEntries(entries []entry, given oci.Image) error {
+	var named []entry
+	for _, e := range entries {
+		repository, tag := e.name()
+		subject := im.subjectOf(e)
+		isOnlyPlatform := repository == "" && tag == "" && im.manifests[e.Digest].isChild // some tools list all manifests
+		if repository == "" && !subject.IsZero() {
+			im.nameless[subject] = append(im.nameless[subject], e)
+		} else if !isOnlyPlatform {
+			named = append(named, e)
+		}
+	}
+	if len(named) == 0 {
+		return invalid("it has no image")
+	}
+	for _, e := range named {
+		image, err := im.nameOf(e, given)
+		if err == nil {
+			err = im.add(image, im.subjectOf(e).IsZero())
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// nameOf returns the name under which e is imported.
+func (im *Import) nameOf(e entry, given oci.Image) (oci.Image, error) {
+	repository, tag := e.name()
+	if given != (oci.Image{}) {
+		if repository == "" {
+			tag = cmp.Or(tag, "latest")
+		}
+		if im.subjectOf(e).IsZero() {
+			tag = cmp.Or(given.Tag, tag)
+		}
+		return oci.Image{Repository: given.Repository, Tag: tag, Digest: e.Digest}, nil
+	}
+	if repository == "" {
+		return oci.Image{}, invalid("the image %.80q has no repository: give one with --name", cmp.Or(tag, e.Digest.String()))
+	}
+	name, err := im.ParseName(repository)
+	return oci.Image{Repository: name.Repository, Tag: tag, Digest: e.Digest}, err
+}
+
+// add notes that image is imported. Without a tag, it is among the resulting names only if isImage.
+func (im *Import) add(image oci.Image, isImage bool) error {
+	if err := oci.CheckPath(im.Registry.StorageOf(image.Repository).String()); err != nil {
+		return invalid("%s cannot be stored: %w", image.Repository, err)
+	}
+	earlier, isRepeated := im.tags[image.ByTag()]
+	switch {
+	case image.Tag == "":
+		if isImage {
+			im.names = append(im.names, image)
+		}
+	case oci.CheckTag(image.Tag) != nil:
+		return invalid("%w", oci.CheckTag(image.Tag))
+	case !isRepeated:
+		im.tags[image.ByTag()] = image.Digest
+		im.names = append(im.names, image)
+	case earlier != image.Digest:
+		return invalid("two images would get the name %s", image.ByTag())
+	}
+	return im.place(image.ByDigest())
+}
+
+// place adds a manifest to im.order, with its platforms and its nameless referrers.
+func (im *Import) place(image oci.Image) error {
+	if err := im.countReference(); err != nil {
+		return invalid("%w", err)
+	}
+	if im.placed[image] {
+		return nil
+	}
+	for _, child := range im.manifests[image.Digest].children {
+		if err := im.place(image.At(child)); err != nil {
+			return err
+		}
+	}
+	if im.placed[image] { // it refers to one of its own platforms
+		return nil
+	}
+	im.placed[image] = true
+	im.order = append(im.order, image)
+	for _, e := range im.nameless[image.Digest] {
+		_, tag := e.name()
+		if err := im.add(oci.Image{Repository: image.Repository, Tag: tag, Digest: e.Digest}, false); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// put adds a manifest and its blobs to their repository, with their replicas. It skips the blobs in linked, and adds the others there.
+func (im *Import) put(ctx context.Context, image oci.Image, linked map[oci.Image]bool) error {
+	m, repo := im.manifests[image.Digest], im.Registry.StorageOf(image.Repository)
+	pushed, err := im.read(image.Digest, m.mediaType)
+	if err != nil {
+		return err
+	}
+	if len(linked) > maxFiles { // a second link does no harm
+		clear(linked)
+	}
+	links, linking := errgroup.WithContext(ctx)
+	links.SetLimit(parallelLinks)
+	_, blobs := partsOf(pushed.Manifest)
+	for _, blob := range blobs {
+		if im.checkFile(blob) == nil && !linked[image.At(blob.Digest)] {
+			linked[image.At(blob.Digest)] = true
+			links.Go(func() error { return im.Registry.LinkStored(linking, repo, blob.Digest, blob.Size) })
+		}
+	}
+	if err := links.Wait(); err != nil {
+		return err
+	}
+	// The catalog refuses an index that lists a missing platform. Clients get the unchanged bytes all the same.
+	pushed.Manifest.Manifests = slices.DeleteFunc(pushed.Manifest.Manifests, func(d oci.Descriptor) bool {
+		return !im.placed[image.At(d.Digest)] && !linked[image.At(d.Digest)]
+	})
+	return im.Registry.PutManifest(ctx, repo, pushed)
+}

@@ -1,0 +1,214 @@
+// Package archive moves images between the farm and tar files in the OCI image layout.
+//
+// Both directions check first and act then. An Export reads all manifests before it writes a byte. An Import stores the files of an
+// archive outside of any repository, and adds them to repositories only when the archive has proved complete. Both stream blobs, and
+// keep only digests and names in memory.
+//
+// Package rollout resolves names, and sets the tags and pins of an import. One goroutine uses an Export or an Import.
+package archive
+
+import (
+	"archive/tar"
+	"bufio"
+	"bytes"
+	"compress/gzip"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// The files of a layout, beside its blobs (OCI image specification, "Image Layout").
+const (
+	indexFile  = "index.json"
+	layoutFile = "oci-layout"
+)
+
+// Limits of an archive. They bound the memory of an import, and an export keeps them too.
+const (
+	maxFiles      = 500_000
+	maxIndexBytes = 32 << 20 // about 80,000 names
+	maxDepth      = 8        // of indexes in indexes
+	// maxPadding is how many bytes an import reads after the end of the tar file.
+	maxPadding = 16 << 20
+)
+
+// An index is the content of index.json.
+type index struct {
+	SchemaVersion int     `json:"schemaVersion"`
+	MediaType     string  `json:"mediaType,omitempty"`
+	Manifests     []entry `json:"manifests"`
+}
+
+// An entry is an image in index.json.
+type entry struct {
+	MediaType   string     `json:"mediaType"`
+	Digest      oci.Digest `json:"digest"`
+	Size        int64      `json:"size"`
+	Annotations struct {
+		// Ref is a whole name or only a tag, depending on the tool.
+		Ref string `json:"org.opencontainers.image.ref.name,omitempty"`
+		// Name is the whole name, as containerd and Docker write it.
+		Name string `json:"io.containerd.image.name,omitempty"`
+		// Omitted has the digests of the platforms that the export has left out on purpose, with commas.
+		Omitted string `json:"io.github.pullonce.omitted,omitempty"`
+	} `json:"annotations"`
+}
+
+// UnmarshalJSON refuses an entry without a digest at once. Millions of empty entries would fill the memory.
+func (e *entry) UnmarshalJSON(raw []byte) error {
+	type plain entry
+	if err := json.Unmarshal(raw, (*plain)(e)); err != nil {
+		return err
+	}
+	if e.Digest.IsZero() {
+		return errors.New("an image has no digest")
+	}
+	return nil
+}
+
+func (e entry) descriptor() oci.Descriptor {
+	return oci.Descriptor{MediaType: e.MediaType, Digest: e.Digest, Size: e.Size}
+}
+
+// name returns the repository and the tag of e. Each may be "".
+func (e entry) name() (repository, tag string) {
+	text := e.Annotations.Name
+	if text == "" {
+		text = e.Annotations.Ref
+		if !strings.ContainsAny(text, "/:@") {
+			return "", text
+		}
+	}
+	text, _, hasDigest := strings.Cut(text, "@")
+	if colon := strings.LastIndex(text, ":"); colon > strings.LastIndex(text, "/") {
+		return text[:colon], text[colon+1:]
+	}
+	if hasDigest {
+		return text, ""
+	}
+	return text, "latest"
+}
+
+// partsOf returns the manifests and the blobs that m lists. An index can list blobs too: BuildKit stores its cache like that.
+func partsOf(m oci.Manifest) (manifests, blobs []oci.Descriptor) {
+	blobs = m.Blobs()
+	for _, d := range m.Manifests {
+		if slices.Contains(oci.ManifestTypes(), d.MediaType) {
+			manifests = append(manifests, d)
+		} else {
+			blobs = append(blobs, d)
+		}
+	}
+	return manifests, blobs
+}
+
+func blobPath(d oci.Digest) string { return "blobs/" + d.Algorithm() + "/" + d.Hex() }
+
+// blobAt is the reverse of blobPath. It returns false for other files.
+func blobAt(name string) (oci.Digest, bool) {
+	name, ok := strings.CutPrefix(name, "blobs/")
+	d, err := oci.ParseDigest(strings.Replace(name, "/", ":", 1))
+	return d, ok && err == nil
+}
+
+// invalid returns the error for an archive that cannot be imported.
+func invalid(format string, args ...any) error {
+	return fmt.Errorf("%w archive: %w", imageapi.ErrInvalid, fmt.Errorf(format, args...))
+}
+
+// A checkedReader turns each failure of its Reader into a damaged archive, so that it differs from a failure of the disk.
+type checkedReader struct {
+	io.Reader
+	err error
+}
+
+func (r *checkedReader) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	if err != nil && !errors.Is(err, io.EOF) {
+		r.err = unreadable(err)
+	}
+	return n, err
+}
+
+func unreadable(err error) error {
+	if errors.Is(err, io.ErrUnexpectedEOF) {
+		return invalid("it ends too early")
+	}
+	return invalid("it is damaged, or no tar file: %w", err)
+}
+
+// readLayout reads a tar file, which may be compressed with gzip. It passes each blob to store, and returns the entries of index.json.
+// No name in the archive becomes a path on disk, and links are skipped.
+func readLayout(r io.Reader, store func(d oci.Digest, size int64, content io.Reader) error) ([]entry, error) {
+	r, err := decompressed(r)
+	if err != nil {
+		return nil, unreadable(err)
+	}
+	var found *index
+	files := tar.NewReader(r)
+	for count := 0; ; count++ {
+		header, err := files.Next()
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		if err != nil {
+			return nil, unreadable(err)
+		}
+		if count == maxFiles {
+			return nil, invalid("it has more than %d files", maxFiles)
+		}
+		if header.Typeflag != tar.TypeReg {
+			continue
+		}
+		name, content := path.Clean(header.Name), &checkedReader{Reader: files}
+		if d, isBlob := blobAt(name); isBlob {
+			err = store(d, header.Size, content)
+		} else if name == indexFile {
+			found, err = readIndex(content, header.Size)
+		}
+		if content.err != nil {
+			return nil, content.err
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	if _, err := io.Copy(io.Discard, io.LimitReader(r, maxPadding)); err != nil { // gzip has its checksum at the end
+		return nil, unreadable(err)
+	}
+	if found == nil {
+		return nil, invalid("it has no %s: it is incomplete, or no OCI layout (docker save writes one since Docker 25)", indexFile)
+	}
+	return found.Manifests, nil
+}
+
+// decompressed returns the bytes of r without their gzip compression, if they have one.
+func decompressed(r io.Reader) (io.Reader, error) {
+	buffered := bufio.NewReaderSize(r, 64<<10)
+	if magic, _ := buffered.Peek(2); bytes.Equal(magic, []byte{0x1f, 0x8b}) {
+		return gzip.NewReader(buffered)
+	}
+	return buffered, nil
+}
+
+func readIndex(r io.Reader, size int64) (*index, error) {
+	if size > maxIndexBytes {
+		return nil, invalid("%s has more than %d bytes", indexFile, maxIndexBytes)
+	}
+	raw, err := io.ReadAll(r)
+	if err != nil {
+		return nil, err
+	}
+	found := &index{}
+	if err := json.Unmarshal(raw, found); err != nil {
+		return nil, invalid("%s: %w", indexFile, err)
+	}
+	return found, nil
+}

@@ -1,0 +1,68 @@
+package archive
+
+import (
+	"archive/tar"
+	"bytes"
+	"errors"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+func TestEachToolsNamesAreUnderstood(t *testing.T) {
+	for _, c := range []struct{ ref, name, repository, tag string }{
+		{"1", "docker.io/library/nginx:1", "docker.io/library/nginx", "1"}, // Docker, ctr
+		{"1", "", "", "1"}, // skopeo
+		{"nginx:1", "", "nginx", "1"},
+		{"example.com:5000/app", "", "example.com:5000/app", "latest"},
+		{"example.com:5000/app@sha256:4f2a", "", "example.com:5000/app", ""},
+		{"", "", "", ""},
+	} {
+		var e entry
+		e.Annotations.Ref, e.Annotations.Name = c.ref, c.name
+		if repository, tag := e.name(); repository != c.repository || tag != c.tag {
+			t.Errorf("name of %+v = %q, %q; want %q, %q", e.Annotations, repository, tag, c.repository, c.tag)
+		}
+	}
+}
+
+func discard(_ oci.Digest, _ int64, content io.Reader) error {
+	_, err := io.Copy(io.Discard, content)
+	return err
+}
+
+func TestAHugeIndexIsRefusedUnread(t *testing.T) {
+	var head bytes.Buffer
+	if err := tar.NewWriter(&head).WriteHeader(fileHeader(indexFile, 1<<40)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := readLayout(&head, discard); err == nil || !strings.Contains(err.Error(), "has more than") {
+		t.Errorf("readLayout = %v; want an error about the size", err)
+	}
+}
+
+func FuzzReadLayout(f *testing.F) {
+	d := oci.FromBytes(oci.SHA256, nil)
+	for _, index := range []string{`{"manifests":[{"digest":"` + d.String() + `"}]}`, `{"manifests":[{}]}`, `{"manifests":[null]}`, `[`} {
+		var seed bytes.Buffer
+		out := tar.NewWriter(&seed)
+		if err := errors.Join(writeSmallFile(out, blobPath(d), nil), writeSmallFile(out, indexFile, []byte(index)), out.Close()); err != nil {
+			f.Fatal(err)
+		}
+		f.Add(seed.Bytes())
+	}
+	f.Fuzz(func(t *testing.T, archive []byte) {
+		entries, err := readLayout(bytes.NewReader(archive), discard)
+		if err != nil && !errors.Is(err, imageapi.ErrInvalid) {
+			t.Errorf("readLayout = %v; want ErrInvalid", err)
+		}
+		for _, e := range entries {
+			if e.name(); e.Digest.IsZero() {
+				t.Errorf("readLayout accepts %+v, which has no digest", e)
+			}
+		}
+	})
+}

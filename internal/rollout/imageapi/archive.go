@@ -1,0 +1,29 @@
+package imageapi
+
+// Imported is the kind of an upstream's image that an operator has imported from an archive. Lists of Cached images have it too.
+const Imported = "imported"
+
+// An Export selects the images for an archive: either Images, or whole kinds.
+type Export struct {
+	// Images are names as in Request.
+	Images []string `json:"images,omitempty"`
+	// Platforms limits Images to these platforms, such as "linux/arm64". None means all.
+	Platforms []string `json:"platforms,omitempty"`
+	Hosted    bool     `json:"hosted,omitempty"`   // all hosted images
+	Imported  bool     `json:"imported,omitempty"` // all imported images
+}
+
+// An Exported describes an archive.
+type Exported struct {
+	Images int `json:"images"` // with signatures and other referrers
+	// Warnings say which images or referrers the archive lacks, and why.
+	Warnings []string `json:"warnings,omitempty"`
+}
+
+// An Import has the options for reading an archive.
+type Import struct {
+	// Name replaces the repositories in the archive, and the tag if Name has one.
+	Name string
+	// Partial accepts an index of which the archive has only some platforms.
+	Partial bool
+}

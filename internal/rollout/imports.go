@@ -1,0 +1,201 @@
+package rollout
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/archive"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+const (
+	changeSetTags      change = "set tags"      // of hosted and imported images
+	changeRemoveImport change = "remove import" // with its pins and warms
+
+	// maxTagsAtOnce is how many tags of an import one message to the leader has.
+	maxTagsAtOnce = 5000
+)
+
+// HasImports reports whether an upstream's repository has imported images. With patient, it waits for the plan while this node expects
+// a first answer from the farm. Otherwise a new host would send its first pull by digest to the upstream.
+func (wr *Warmer) HasImports(ctx context.Context, repo oci.Repository, patient bool) bool {
+	if patient && !wr.follower.latest().answered() && wr.follower.isPatient() {
+		wr.Pinned(ctx, repo, "")
+	}
+	return wr.follower.latest().plan.hasImports(repo)
+}
+
+func (p *plan) hasImports(repo oci.Repository) bool {
+	if len(p.Imports) == 0 {
+		return false
+	}
+	_, found := slices.BinarySearch(p.Imports, oci.ImportRepository("", repo).Path)
+	return found
+}
+
+// parseName parses one name as an operator gives it.
+func (o *Operator) parseName(text string) (oci.Image, error) {
+	images, err := o.parse(imageapi.Request{Images: []string{text}})
+	if errors.Is(err, oci.ErrNameUnknown) {
+		return oci.Image{}, fmt.Errorf("%w; add it to upstreams on all hosts, even if they cannot reach it", err)
+	}
+	if err != nil {
+		return oci.Image{}, err
+	}
+	return images[0], nil
+}
+
+// Import adds the images in an archive to the farm. Hosted names become hosted images. Names of upstreams become imports, and their
+// tags are pinned without an end. Import changes no tag before all content has its replicas.
+func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Reader) (out imageapi.Result, err error) {
+	wr := o.warmer
+	if err := o.checkServer(); err != nil {
+		return out, err
+	}
+	if wr.parts.Hosted.Prefix() == "" {
+		return out, fmt.Errorf("%w: imports are stored as hosted content, and hosted.prefix is empty", imageapi.ErrRefused)
+	}
+	if err := wr.follower.since(ctx, time.Now()).err; err != nil { // before a large archive is read in vain
+		return out, err
+	}
+	im := archive.Import{Options: options, Registry: wr.parts.Hosted, Store: wr.parts.Store, ParseName: o.parseName}
+	names, err := im.Run(ctx, r)
+	if err != nil {
+		return out, err
+	}
+	failed, err := o.nameImported(context.WithoutCancel(ctx), names) // a client that leaves must not leave half of the tags
+	if err != nil {
+		return out, err
+	}
+	listed := names[:min(len(names), imageapi.MaxListed)]
+	out = o.describe(o.asImported(listed)...)
+	out.Failed, out.Truncated = failed, len(listed) < len(names)
+	return out, nil
+}
+
+// nameImported sets the tags among names, and pins those of upstreams. It returns the members that have not stored the new plan.
+func (o *Operator) nameImported(ctx context.Context, names []oci.Image) ([]imageapi.Host, error) {
+	var tags, pins []oci.Image
+	changesPlan := false
+	for _, name := range names {
+		isHosted := o.warmer.parts.Hosted.Hosts(name.Repository)
+		changesPlan = changesPlan || !isHosted
+		if name.Tag == "" {
+			continue
+		}
+		tags = append(tags, name)
+		if !isHosted && name.TagSubject().IsZero() { // signatures need no pin
+			pins = append(pins, name)
+		}
+	}
+	for some := range slices.Chunk(tags, maxTagsAtOnce) {
+		if _, err := o.warmer.askLeader(ctx, callChange, request{Change: changeSetTags, Images: some}); err != nil {
+			return nil, err
+		}
+	}
+	if !changesPlan {
+		return nil, nil
+	}
+	r, err := o.publish(ctx, request{Change: changePin, Images: pins})
+	return r.Failed, err
+}
+
+// asImported returns an Image for each name. Those of upstreams have the kind imageapi.Imported.
+func (o *Operator) asImported(names []oci.Image) []imageapi.Image {
+	images := withNames(names)
+	for i, name := range names {
+		if !o.warmer.parts.Hosted.Hosts(name.Repository) {
+			images[i].Kind = imageapi.Imported
+		}
+	}
+	return images
+}
+
+// removeImport removes an imported image and its pin, and tells all members. The error is oci.ErrNotFound when image is not imported.
+func (o *Operator) removeImport(ctx context.Context, p *plan, image oci.Image) (out imageapi.Result, err error) {
+	if !p.hasImports(image.Repository) {
+		return out, oci.ErrNotFound
+	}
+	r, err := o.warmer.askLeader(ctx, callChange, request{Change: changeRemoveImport, Images: []oci.Image{image}})
+	if err != nil {
+		return out, err
+	}
+	var failed []imageapi.Host
+	var removed []oci.Image
+	for _, i := range r.Images { // hosts remember the digest of a tag that was pinned
+		removed = append(removed, i.Name)
+		failed = failures(o.warmer.askAll(ctx, o.members(nil), callRemoveCached, request{Images: []oci.Image{i.Name}}))
+	}
+	out = o.describe(o.asImported(removed)...)
+	out.Failed = failed
+	return out, nil
+}
+
+// removeImported runs on the leader for removeImport.
+func (wr *Warmer) removeImported(ctx context.Context, image oci.Image) (reply, error) {
+	removed, err := wr.parts.Hosted.RemoveImport(ctx, image)
+	if err != nil {
+		return reply{}, err
+	}
+	return reply{Images: withNames(removed)}, wr.deleteWarms(ctx, func(w warm) bool { return slices.Contains(removed, w.Image.ByDigest()) })
+}
+
+// Export reads the manifests of the images that q selects, and returns the archive for them. A tag has the digest of its pin, or
+// else that of its upstream.
+func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Export, error) {
+	x := &archive.Export{Images: o.warmer.parts.Images, Registry: o.warmer.parts.Hosted, Resolve: o.current}
+	if q.Hosted || q.Imported {
+		return x, o.exportAll(ctx, x, q)
+	}
+	images, p, err := o.begin(ctx, imageapi.Request{Images: q.Images, Platforms: q.Platforms}, false)
+	if err != nil {
+		return nil, err
+	}
+	if len(q.Platforms) > 0 {
+		x.Choose = func(index []byte) ([]oci.Digest, error) { return choosePlatforms(index, q.Platforms) }
+	}
+	for _, image := range images {
+		if image.Digest.IsZero() {
+			image.Digest = p.Pins[image].Name.Digest
+		}
+		if image, err = o.current(ctx, image); err != nil {
+			return nil, err
+		}
+		if err := x.Add(ctx, image); err != nil {
+			return nil, err
+		}
+	}
+	return x, nil
+}
+
+// exportAll adds all hosted or all imported images to x.
+func (o *Operator) exportAll(ctx context.Context, x *archive.Export, q imageapi.Export) error {
+	if len(q.Images)+len(q.Platforms) > 0 {
+		return fmt.Errorf("%w: an export of all images takes no names and no platforms", imageapi.ErrInvalid)
+	}
+	if err := o.checkServer(); err != nil {
+		return err
+	}
+	content, err := o.warmer.parts.Catalog.Latest(ctx)
+	if err != nil {
+		return err
+	}
+	for _, image := range o.warmer.parts.Hosted.Contents(content) {
+		isWanted := q.Imported
+		if o.warmer.parts.Hosted.Hosts(image.Repository) {
+			isWanted = q.Hosted
+		}
+		if !isWanted {
+			continue
+		}
+		if err := x.AddStored(ctx, image); err != nil {
+			return err
+		}
+	}
+	return nil
+}

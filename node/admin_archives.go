@@ -1,0 +1,43 @@
+package node
+
+import (
+	"context"
+	"io"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+// ExportImages implements adminapi.Archives.
+func (o adminBackend) ExportImages(ctx context.Context, q imageapi.Export) (adminapi.Archive, error) {
+	archive, err := o.n.operator.Export(ctx, q)
+	return archive, imageError(err)
+}
+
+// ImportImages implements adminapi.Archives.
+func (o adminBackend) ImportImages(ctx context.Context, options imageapi.Import, archive io.Reader) (imageapi.Result, error) {
+	result, err := o.n.operator.Import(ctx, options, archive)
+	return result, imageError(err)
+}
+
+// lateImports implements mirror.Imports with the warmer, which is created after the mirror.
+type lateImports struct {
+	*hosted.Registry
+	n *Node
+}
+
+// HasImports implements mirror.Imports.
+func (l lateImports) HasImports(ctx context.Context, repo oci.Repository, patient bool) bool {
+	return l.n.warmer.HasImports(ctx, repo, patient)
+}
+
+// ReferrersIndex implements mirror.Imports.
+func (l lateImports) ReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error) {
+	found, err := l.Referrers(ctx, repo, d, artifactType)
+	if err != nil {
+		return nil, err
+	}
+	return hosted.IndexOf(found)
+}
