@@ -1218,6 +1218,21 @@ components:
         no_mirror:
           type: boolean
       type: object
+    imageapi.Export:
+      properties:
+        hosted:
+          type: boolean
+        images:
+          items:
+            type: string
+          type: array
+        imported:
+          type: boolean
+        platforms:
+          items:
+            type: string
+          type: array
+      type: object
     imageapi.Host:
       properties:
         bytes:
@@ -1909,6 +1924,23 @@ paths:
         default:
           $ref: '#/components/responses/Error'
       summary: The hosts of the farm, including missing ones
+  /v1/images/export:
+    post:
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: '#/components/schemas/imageapi.Export'
+      responses:
+        '200':
+          content:
+            application/x-tar: {}
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: An archive of images; only on the unix socket
   /v1/images/history:
     post:
       requestBody:
@@ -1928,6 +1960,34 @@ paths:
       security:
       - adminToken: []
       summary: The digests that a tag has had
+  /v1/images/import:
+    post:
+      parameters:
+      - in: query
+        name: name
+        required: false
+        schema:
+          type: string
+      - in: query
+        name: partial
+        required: false
+        schema:
+          type: boolean
+      requestBody:
+        content:
+          application/x-tar: {}
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/ImageResult'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Add the images in an archive; only on the unix socket
   /v1/images/inspect:
     post:
       requestBody:

@@ -43,6 +43,11 @@ func (l lateRollout) Pinned(ctx context.Context, repo oci.Repository, tag string
 // Keeps implements mirror.Pins.
 func (l lateRollout) Keeps(repo oci.Repository, d oci.Digest) bool { return l.n.warmer.Keeps(repo, d) }
 
+// LoginAccepted implements mirror.Pins.
+func (l lateRollout) LoginAccepted(repo oci.Repository, d oci.Digest) {
+	l.n.warmer.LoginAccepted(repo, d)
+}
+
 // PullFailed implements mirror.Pins.
 func (l lateRollout) PullFailed(repo oci.Repository, d oci.Digest, err error) {
 	l.n.warmer.PullFailed(repo, d, err)

@@ -8,6 +8,7 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // Allow returns nil when the client may go on to read the target. Otherwise it returns the upstream's refusal: an
@@ -36,6 +37,9 @@ func (m *Mirror) Allow(ctx context.Context, r access.Request) error {
 	if err != nil {
 		m.reportFailure(ctx, repo, s.ref.Digest, err)
 		return err
+	}
+	if m.pins != nil && a.Private && s.kind == tracker.GetManifest {
+		m.pins.LoginAccepted(repo, s.ref.Digest)
 	}
 	request := requestOf(ctx)
 	request.allowed, request.answer = s, a

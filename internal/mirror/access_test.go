@@ -361,3 +361,27 @@ func TestOnlyRepositoriesWithoutPrivatePullsAreKnownAsPublic(t *testing.T) {
 		}
 	})
 }
+
+// P6.
+func TestAKeptImageOutlivesItsDeletionButNotItsRefusal(t *testing.T) {
+	for _, keeps := range []bool{true, false} {
+		inFarm(t, 2, nil, func(f *farm) {
+			f.keeps = keeps
+			f.registry.SetPublic(privateRepo.Path)
+			ref := oci.Reference{Digest: f.put(privateRepo, "latest", "")}
+			_, err := f.pull(0, "", privateRepo, ref)
+			f.check("the first pull", err, nil)
+
+			deleted := f.registry.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusNotFound})
+			time.Sleep(3 * time.Hour)
+			_, err = f.pull(1, "", privateRepo, ref)
+			f.check("a pull after the deletion", err, map[bool]error{false: oci.ErrNotFound}[keeps])
+
+			f.check("the end of the deletion", f.registry.ClearFault(deleted), nil)
+			f.registry.SetReaders(privateRepo.Path, "farm")
+			f.registry.RevokeTokens()
+			time.Sleep(3 * time.Hour)
+			f.checkClosed(1, ref)
+		})
+	}
+}

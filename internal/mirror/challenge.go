@@ -18,10 +18,10 @@ func (m *Mirror) TokenServiceAnswers(ctx context.Context, name string, wait time
 	return err == nil && answers
 }
 
-// NeedsLogin reports whether a client needs a login for the upstream to read the manifest of image: it is neither public nor
-// shared. NeedsLogin sends no request, and reports true for a manifest that this node has never looked up.
-func (c Images) NeedsLogin(image oci.Image) bool {
-	if c.m.hosts(image.Repository) {
+// NeedsLogin reports whether a client needs a login for the upstream to read the manifest of image: it is neither public, shared
+// nor imported. NeedsLogin asks no upstream, and reports true for a manifest that this node has never looked up.
+func (c Images) NeedsLogin(ctx context.Context, image oci.Image) bool {
+	if c.m.hosts(c.Source(ctx, image.Repository, image.Digest)) {
 		return false
 	}
 	return !c.m.upstreams.wasOpen(digestSubject(image.Repository, image.Digest))

@@ -56,6 +56,7 @@ type farm struct {
 
 	catalog struct{ mirror.Hosted }
 	pinned  func() (oci.Digest, bool) // returns the pin of every tag; may be nil
+	keeps   bool                      // the nodes keep every image
 }
 
 // Pinned implements mirror.Pins.
@@ -67,7 +68,10 @@ func (f *farm) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool
 }
 
 // Keeps implements mirror.Pins.
-func (f *farm) Keeps(oci.Repository, oci.Digest) bool { return false }
+func (f *farm) Keeps(oci.Repository, oci.Digest) bool { return f.keeps }
+
+// LoginAccepted implements mirror.Pins.
+func (f *farm) LoginAccepted(oci.Repository, oci.Digest) {}
 
 // PullFailed implements mirror.Pins.
 func (f *farm) PullFailed(oci.Repository, oci.Digest, error) {}

@@ -144,7 +144,7 @@ func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType strin
 
 // Size returns the size in bytes that repo has for a blob, or -1 if its upstream does not say. It fetches nothing.
 func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
-	if c.m.hosts(repo) {
+	if repo = c.m.sourceOf(ctx, blobSubject(repo, d)); c.m.hosts(repo) {
 		return c.m.hosted.ResolveBlob(ctx, repo, d)
 	}
 	if info, err := c.m.store.Stat(d); err == nil {

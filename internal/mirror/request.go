@@ -15,6 +15,8 @@ type Pins interface {
 	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
 	// Keeps reports whether d belongs to a pinned, running or warm image of repo that this node keeps.
 	Keeps(repo oci.Repository, d oci.Digest) bool
+	// LoginAccepted reports that a client with a login may read the manifest d.
+	LoginAccepted(repo oci.Repository, d oci.Digest)
 	// PullFailed reports that a client did not get a manifest or a blob.
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
 }

@@ -69,7 +69,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	}
 	return &follower{
 		cfg: cfg, read: read, changed: changed, wanted: make(chan struct{}, 1), renewed: make(chan struct{}, 1),
-		saved: stored, hasPlan: len(stored.Pins)+len(stored.Warms) > 0, patientUntil: time.Now().Add(cfg.Patience),
+		saved: stored, hasPlan: !stored.isEmpty(), patientUntil: time.Now().Add(cfg.Patience),
 		last: reading{plan: stored, err: errNotRead, next: make(chan struct{})},
 	}
 }

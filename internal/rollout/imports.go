@@ -38,16 +38,16 @@ func (p *plan) hasImports(repo oci.Repository) bool {
 	return found
 }
 
-// parseName parses one name as an operator gives it.
-func (o *Operator) parseName(text string) (oci.Image, error) {
-	images, err := o.parse(imageapi.Request{Images: []string{text}})
+// parseImported parses the name of an image in an archive.
+func (o *Operator) parseImported(text string) (oci.Image, error) {
+	image, short, err := o.parseName(text)
 	if errors.Is(err, oci.ErrNameUnknown) {
-		return oci.Image{}, fmt.Errorf("%w; add it to upstreams on all hosts, even if they cannot reach it", err)
+		return image, fmt.Errorf("%w; add it to upstreams on all hosts, even if they cannot reach it", err)
 	}
-	if err != nil {
-		return oci.Image{}, err
+	if short != "" {
+		return image, fmt.Errorf("%w name %.200q: the archive gives the digest", imageapi.ErrInvalid, text)
 	}
-	return images[0], nil
+	return image, err
 }
 
 // Import adds the images in an archive to the farm. Hosted names become hosted images. Names of upstreams become imports, and their
@@ -63,7 +63,7 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	if err := wr.follower.since(ctx, time.Now()).err; err != nil { // before a large archive is read in vain
 		return out, err
 	}
-	im := archive.Import{Options: options, Registry: wr.parts.Hosted, Store: wr.parts.Store, ParseName: o.parseName}
+	im := archive.Import{Options: options, Registry: wr.parts.Hosted, Store: wr.parts.Store, ParseName: o.parseImported}
 	names, err := im.Run(ctx, r)
 	if err != nil {
 		return out, err
@@ -142,7 +142,7 @@ func (wr *Warmer) removeImported(ctx context.Context, image oci.Image) (reply, e
 	if err != nil {
 		return reply{}, err
 	}
-	return reply{Images: withNames(removed)}, wr.deleteWarms(ctx, func(w warm) bool { return slices.Contains(removed, w.Image.ByDigest()) })
+	return reply{Images: withNames(removed)}, wr.forget(ctx, removed)
 }
 
 // Export reads the manifests of the images that q selects, and returns the archive for them. A tag has the digest of its pin, or

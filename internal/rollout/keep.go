@@ -115,7 +115,8 @@ func renewRunning(v catalog.View, images []oci.Image, platform string) (actions 
 func (wr *Warmer) serverGoals(p *plan, self member.Member) []goal {
 	var all []goal
 	platforms := map[string]bool{wr.cfg.Platform: true}
-	for r, until := range runningImages(wr.parts.Catalog.Local()) {
+	v := wr.parts.Catalog.Local()
+	for r, until := range runningImages(v) {
 		if !expired(until) {
 			all, platforms[r.platform] = append(all, goal{image: r.image, platforms: r.platform, running: true}), true
 		}
@@ -125,7 +126,10 @@ func (wr *Warmer) serverGoals(p *plan, self member.Member) []goal {
 			all = append(all, goal{image: pin.Name.ByDigest(), platforms: platform, pinned: true})
 		}
 	}
-	all = slices.DeleteFunc(all, func(g goal) bool { return wr.parts.Hosted.Hosts(g.image.Repository) }) // hosted blobs have replicas
+	all = slices.DeleteFunc(all, func(g goal) bool { // hosted and imported blobs have replicas
+		_, isImported := v.Manifest(wr.parts.Hosted.StorageOf(g.image.Repository).Path, g.image.Digest)
+		return isImported || wr.parts.Hosted.Hosts(g.image.Repository)
+	})
 	if len(all) == 0 {
 		return nil
 	}

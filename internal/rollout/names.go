@@ -36,6 +36,22 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	return image, short, nil
 }
 
+// Repositories returns the repository of each image in q, for a check of rights. It parses the names as the commands do, and looks
+// nothing up.
+func (o *Operator) Repositories(q imageapi.Request) (repos []oci.Repository, _ error) {
+	if len(q.Images) == 0 {
+		return nil, fmt.Errorf("%w: the request names no image", imageapi.ErrInvalid)
+	}
+	for _, text := range q.Images {
+		image, _, err := o.parseName(text)
+		if err != nil {
+			return nil, err
+		}
+		repos = append(repos, image.Repository)
+	}
+	return repos, nil
+}
+
 // resolveName is parseName, but it completes a short digest. That must match exactly one digest that the farm knows in the repository.
 func (o *Operator) resolveName(ctx context.Context, text string) (oci.Image, error) {
 	image, short, err := o.parseName(text)

@@ -182,7 +182,7 @@ func (o *Operator) publish(ctx context.Context, q request) (imageapi.Result, err
 	}
 	out := o.describe(withNames(q.Images)...)
 	out.Failed, out.Engines = failed, engines(synced)
-	o.markPrivate(out.Images)
+	o.markPrivate(ctx, out.Images)
 	return out, nil
 }
 

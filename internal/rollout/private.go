@@ -12,7 +12,7 @@ import (
 func (wr *Warmer) HasPrivatePin(ctx context.Context, upstream string) bool {
 	wr.Pinned(ctx, oci.Repository{}, "") // renews the plan
 	for _, pin := range wr.follower.latest().plan.Pins {
-		if pin.Name.Repository.Upstream == upstream && wr.parts.Images.NeedsLogin(pin.Name) {
+		if pin.Name.Repository.Upstream == upstream && wr.parts.Images.NeedsLogin(ctx, pin.Name) {
 			return true
 		}
 	}
@@ -20,8 +20,8 @@ func (wr *Warmer) HasPrivatePin(ctx context.Context, upstream string) bool {
 }
 
 // markPrivate sets Private in images that this node has just looked up.
-func (o *Operator) markPrivate(images []imageapi.Image) {
+func (o *Operator) markPrivate(ctx context.Context, images []imageapi.Image) {
 	for i := range images {
-		images[i].Private = o.warmer.parts.Images.NeedsLogin(images[i].Name)
+		images[i].Private = o.warmer.parts.Images.NeedsLogin(ctx, images[i].Name)
 	}
 }

@@ -51,7 +51,14 @@ type Warmer struct {
 
 	mu       sync.Mutex
 	tasks    map[goal]*task
-	failures map[oci.Image]time.Time // of the last failed pull, by the name of the pin
+	failures map[oci.Image]failure // by the name of the pin
+}
+
+// A failure is the last failed pull of a pinned image.
+type failure struct {
+	at time.Time
+	// onlyLogin says that the client was asked to log in. containerd then does so, and other engines go to the upstream.
+	onlyLogin bool
 }
 
 // NewWarmer returns a Warmer with the plan from the last run of this node. The images of that plan are safe from eviction at once.
@@ -59,7 +66,7 @@ func NewWarmer(cfg Config, parts Parts, log *slog.Logger) *Warmer {
 	wr := &Warmer{
 		cfg: cfg, parts: parts, log: log, engine: newEngineLink(), turns: newTurns(),
 		wake: make(chan struct{}, 1), fetches: make(chan struct{}, maxFetches),
-		walks: make(chan struct{}, 1), tasks: map[goal]*task{}, failures: map[oci.Image]time.Time{},
+		walks: make(chan struct{}, 1), tasks: map[goal]*task{}, failures: map[oci.Image]failure{},
 	}
 	wr.follower = newFollower(cfg, wr.readPlan, wr.planChanged)
 	wr.update()
@@ -258,14 +265,31 @@ func (wr *Warmer) NextPinEnd() (next imageapi.PinEnd) {
 
 // PullFailed implements mirror.Pins. It raises an alarm when d belongs to a pinned image.
 func (wr *Warmer) PullFailed(repo oci.Repository, d oci.Digest, err error) {
+	_, onlyLogin := errors.AsType[*access.UnauthorizedError](err)
 	for _, pin := range wr.follower.latest().plan.Pins {
-		if pin.Name.Repository == repo && wr.isPartOf(pin.Name.Digest, d) {
-			wr.log.Error("pull of a pinned image failed", slog.String("image", pin.Name.String()), slog.Any("error", err))
-			wr.mu.Lock()
-			wr.failures[pin.Name] = time.Now()
-			wr.mu.Unlock()
+		if pin.Name.Repository != repo || !wr.isPartOf(pin.Name.Digest, d) {
+			continue
 		}
+		if !onlyLogin {
+			wr.log.Error("pull of a pinned image failed", slog.String("image", pin.Name.String()), slog.Any("error", err))
+		} else if d != pin.Name.Digest { // the client has got the pinned digest before
+			continue
+		}
+		wr.mu.Lock()
+		if earlier, exists := wr.failures[pin.Name]; !exists || earlier.onlyLogin || !onlyLogin {
+			wr.failures[pin.Name] = failure{time.Now(), onlyLogin}
+		}
+		wr.mu.Unlock()
 	}
+}
+
+// LoginAccepted implements mirror.Pins. It ends the alarm about a client that was only asked to log in.
+func (wr *Warmer) LoginAccepted(repo oci.Repository, d oci.Digest) {
+	wr.mu.Lock()
+	defer wr.mu.Unlock()
+	maps.DeleteFunc(wr.failures, func(name oci.Image, f failure) bool {
+		return f.onlyLogin && name.Repository == repo && name.Digest == d
+	})
 }
 
 // isPartOf reports whether d is the image itself, or a manifest or blob of any of its platforms. It reads only stored manifests.
@@ -294,13 +318,13 @@ func (wr *Warmer) Alarms() []string {
 	}
 	wr.mu.Lock()
 	defer wr.mu.Unlock()
-	for name, at := range wr.failures {
-		if time.Since(at) > alarmFor || r.plan.Pins[name.ByTag()].Name != name {
+	for name, f := range wr.failures {
+		if time.Since(f.at) > alarmFor || r.plan.Pins[name.ByTag()].Name != name {
 			delete(wr.failures, name)
 			continue
 		}
 		alarms = append(alarms, fmt.Sprintf("a pull of the pinned image %.19s failed at %s, so the engine may have got another digest from the upstream",
-			name.Digest, at.UTC().Format("15:04 UTC")))
+			name.Digest, f.at.UTC().Format("15:04 UTC")))
 	}
 	slices.Sort(alarms)
 	return slices.Compact(alarms)

@@ -200,11 +200,11 @@ func TestHostsWithoutP2pengineOrWithoutTheMirrorAreNamed(t *testing.T) {
 
 func TestAPinHasNoEndUnlessOneIsGivenAndThatIsAnnounced(t *testing.T) {
 	t.Parallel()
-	f := rolloutFarm(t, 1)
+	f, scrape := scrapedFarm(t)
+	f.SettleCatalog(f.Nodes...)
 	wantStable(t, image(t, f, 2730, web, "stable", 2048), f.Nodes...)
 	operate(t, f, imageapi.SetPin, webStable, imageapi.Request{Seconds: hour})
-	_, metrics := f.Nodes[0].MustStatus(), scrape(t, f.Nodes[0])
-	if got := warnings(t, f, adminapi.WarnPin); !strings.Contains(got, "ends at") || !strings.Contains(metrics, "\np2pd_rollout_pin_remaining_seconds 3") {
+	if got := warnings(t, f, adminapi.WarnPin); !strings.Contains(got, "ends at") || !strings.Contains(scrape(), "\np2pd_rollout_pin_remaining_seconds 3") {
 		t.Errorf("warnings = %s; want the end of the pin, and about an hour in the metric", got)
 	}
 	image(t, f, 2731, web, "stable", 2048)

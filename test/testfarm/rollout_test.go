@@ -294,6 +294,10 @@ func TestPrivateImagesAreWarmedWithTheFarmsCredentialAndStayPrivate(t *testing.T
 			t.Errorf("GET %s = %d without a login and %d with one; want 401 and 200", path, anonymous.Status, alice.Status)
 		}
 	}
+	f.Nodes[2].Ask(t.Context(), http.MethodGet, secretRepo+"/manifests/stable")
+	if loggedIn, left := hasAlarm(f.Nodes[1], "pinned"), hasAlarm(f.Nodes[2], "pinned"); loggedIn || !left {
+		t.Errorf("alarm after a client has logged in: %v; after it has left: %v; want only the second", loggedIn, left)
+	}
 	image(t, f, 1461, web, "stable", 2048)
 	f.Hub.SetReaders(web, "alice")
 	_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Warm, imageapi.Request{Images: []string{webStable}, Seconds: hour})

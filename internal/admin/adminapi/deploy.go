@@ -40,7 +40,7 @@ func deployerOf(ctx context.Context) access.Deployer {
 func (h *Handler) deployRoutes() map[string]endpoint {
 	isChange := map[imageapi.Command]bool{
 		imageapi.Warm: true, imageapi.SetPin: true, imageapi.Unpin: true,
-		imageapi.Progress: false, imageapi.Inspect: false, imageapi.History: false,
+		imageapi.Progress: false, imageapi.Inspect: false, imageapi.History: false, imageapi.Previous: false,
 	}
 	images := h.imageRoutes()
 	routes := map[string]endpoint{"GET " + hostsPath: h.forDeployers(h.read(h.hostNames), false)}

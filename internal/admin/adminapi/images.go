@@ -62,6 +62,7 @@ func (h *Handler) imageCommand(c imageapi.Command) call {
 		if err := h.checkDeployer(ctx, q); err != nil {
 			return &ImageResult{request: &q}, err
 		}
+		q.User = deployerOf(ctx).User
 		result, err := h.node.RunImageCommand(ctx, c, q)
 		return &ImageResult{Result: result, request: &q}, err
 	}

@@ -2,7 +2,7 @@
 import { html } from 'htm/preact';
 import { bytes, count, duration, percent, rate, shortDigest, shortName, someOf, sum } from './format.js';
 import { NoImages } from './lists.js';
-import { UPSTREAM, deployment, graph } from './model.js';
+import { UPSTREAM, deployment, graph, rollout } from './model.js';
 import { Card, HostLink, Legend, Paged, Pending, Pin, Stat, Table, Bar } from './parts.js';
 import { hostName, images, status, swarms, watched } from './state.js';
 
@@ -63,6 +63,17 @@ function Host({ host: h }) {
     <${Pieces} ...${h} />${(h.error || h.slow) && html`<p class="cause">${h.error ?? `Slow: ${h.slow}`}</p>`}</li>`;
 }
 
+// Containers shows which digests of the image's repository the containers run.
+function Containers({ swarm }) {
+  const groups = rollout(swarm), total = sum(groups, g => g.hosts.length);
+  const version = g => (g.share === 1 ? 'this one' : g.share > 0 ? 'this one and another' : 'another');
+  return total > 0 && html`<${Card} title="Running containers"><${Table} rows=${groups} text=${g => `${g.digests.join()} ${g.hosts.map(hostName).join(' ')}`} columns=${{
+    Digest: g => html`<code>${g.digests.map(shortDigest).join(' and ')}</code>`, Version: version,
+    Share: g => html`${count(g.hosts.length, 'host')}<${Bar} parts=${{ [g.share === 1 ? 'good' : 'peer']: g.hosts.length }} total=${total} />`,
+    Hosts: g => someOf(g.hosts.map(hostName), 10),
+  }} /><//>`;
+}
+
 function Progress({ swarm }) {
   const hosts = deployment(swarm, swarms.value[0], status.value), receiving = hosts.filter(h => h.state === 'receiving');
   const whole = receiving.filter(h => !h.partly), [last] = [...(whole.length ? whole : receiving)].sort((a, b) => b.left - a.left);
@@ -78,6 +89,7 @@ function Progress({ swarm }) {
       <${Stat} label="From the upstream" value=${bytes(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
       <${Stat} label="From host to host" value=${bytes(shared)} note="${percent(shared / (shared + fetched))} of all bytes" />
     </div>
+    <${Containers} swarm=${swarm} />
     <div class="pair">
       <${Card} title="Swarm" aside=${html`<${Legend} items=${{ upstream: 'from the upstream', peer: 'from a host' }} />`}>
         <${Picture} hosts=${hosts} upstream=${swarm.image.split('/')[0]} /><//>

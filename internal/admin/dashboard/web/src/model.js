@@ -56,6 +56,20 @@ export function deployment(swarm, before, status) {
   return hosts.sort((a, b) => rank(a) - rank(b));
 }
 
+// rollout returns the hosts with p2pengine in groups by the digests that their containers run. The groups without the digest of
+// the swarm's image come first. A host without a container of that repository is left out.
+export function rollout(swarm) {
+  const groups = new Map(), digestOf = name => name.split('@')[1];
+  for (const host of swarm.hosts) {
+    const digests = Object.keys(host.engine?.running ?? {}).map(digestOf).sort(), key = digests.join();
+    const share = digests.filter(d => d === digestOf(swarm.image)).length / digests.length;
+    if (!groups.has(key)) groups.set(key, { digests, share, hosts: [] });
+    groups.get(key).hosts.push(host.id);
+  }
+  groups.delete('');
+  return [...groups.values()].sort((a, b) => a.share - b.share);
+}
+
 // graph returns up to `most` hosts, one entry for all others, and the bytes that have passed between them.
 export function graph(hosts, most) {
   const all = hosts.length <= most ? hosts : [...hosts.filter(h => h.state !== 'silent'), ...hosts.filter(h => h.state === 'silent')];

@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import test from 'node:test';
 import { bytes, sum } from '../src/format.js';
-import { OTHERS, deployment, foldWarnings, graph, linkRates, rebootRisks } from '../src/model.js';
+import { OTHERS, deployment, foldWarnings, graph, linkRates, rebootRisks, rollout } from '../src/model.js';
 
 const time = second => new Date(1000 * second).toISOString();
 const swarm = (second, slowBytes) => ({
@@ -24,6 +24,12 @@ test('the slow host comes first, with its rate, time, cause and senders', () => 
 test('the picture adds up the bytes of hosts that it leaves out', () => {
   assert.equal(sum(graph(hosts, 12).edges, e => e.bytes), 2300);
   assert.equal(graph(hosts, 1).edges.find(e => e.from === OTHERS).bytes, 300);
+});
+
+test('hosts that run another digest come first', () => {
+  const host = (id, ...digests) => ({ id, engine: { running: Object.fromEntries(digests.map(d => [`docker.io/a/web@${d}`, 1])) } });
+  const groups = rollout({ image: 'docker.io/a/web:1@new', hosts: [host('a', 'new'), host('b', 'old', 'new'), host('c', 'old'), host('d', 'new'), host('e'), { id: 'f' }] });
+  assert.deepEqual(groups.map(g => `${g.digests} ${g.hosts}`), ['old c', 'new,old b', 'new a,d']);
 });
 
 test('sizes have the units of p2pctl', () => {

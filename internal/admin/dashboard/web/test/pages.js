@@ -60,6 +60,11 @@ async function everyPageWorksDuringAPull() {
   await open('Deployment');
   await seeCount('.hosts .ready', nodes.length);
   for (const source of ['upstream', 'peer']) await page.locator(`.edge.${source}`).first().waitFor({ state: 'attached' });
+  const report = { engine: 'docker', running: { [`docker.io/shop/api@sha256:${'ab'.repeat(32)}`]: 1 } };
+  await eventually(async () => { // a report of p2pengine counts only for some seconds
+    await fetch(`${nodes[0].admin}/v1/engine`, { method: 'POST', headers: { Authorization: `Bearer ${nodes[0].token}` }, body: JSON.stringify(report) });
+    await page.getByText('abababababab').waitFor({ timeout: 10e3 });
+  });
   await check('finished deployment');
   await pull([nodes[0]], 'library/redis', '8');
   await open('Pulls');
