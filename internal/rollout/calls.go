@@ -42,7 +42,8 @@ type request struct {
 	Parallel  int           `json:"parallel,omitempty"` // Change, Turn: see warm.Parallel
 	Turn      turnStep      `json:"turn,omitempty"`
 
-	caller string // ID of the node
+	// Caller is the ID of the calling node. The ID in its certificate replaces it, if the farm has certificates.
+	Caller string `json:"caller,omitempty"`
 }
 
 // A reply is the answer to a call between nodes. Each call sets some of the fields.
@@ -107,9 +108,11 @@ func (wr *Warmer) Register(s grpc.ServiceRegistrar) {
 // serve answers a call of another node. The errors in errorCodes keep their meaning.
 func (s *server) serve(ctx context.Context, c call, d *document) (*document, error) {
 	var q request
-	q.caller, _ = peerid.From(ctx)
 	if err := errors.Join(ctx.Err(), json.Unmarshal(d.GetJson(), &q)); err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	if id, isProven := peerid.From(ctx); isProven {
+		q.Caller = id
 	}
 	r, err := c.answer(s.warmer, ctx, q)
 	for _, known := range errorCodes {
@@ -142,8 +145,8 @@ var (
 func (wr *Warmer) ask(ctx context.Context, m member.Member, c call, q request) (r reply, err error) {
 	ctx, cancel := wr.parts.Peers.Latency.WithTimeout(ctx, c.timeout)
 	defer cancel()
-	q.caller = wr.parts.Members.Self().ID
-	if m.ID == q.caller {
+	q.Caller = wr.parts.Members.Self().ID
+	if m.ID == q.Caller {
 		return c.answer(wr, ctx, q)
 	}
 	if !m.Alive() {

@@ -40,7 +40,7 @@ func recordPin(v catalog.View, put catalog.PutPin, q request) (catalog.Action, e
 		history = []imageapi.Push{{Digest: old.Digest, Pin: true}}
 	}
 	if len(history) == 0 || history[0].Digest != put.Digest {
-		history = slices.Insert(history, 0, imageapi.Push{Digest: put.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.caller})
+		history = slices.Insert(history, 0, imageapi.Push{Digest: put.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.Caller})
 	}
 	name, err := oci.ParseImage(put.Name)
 	if err != nil {

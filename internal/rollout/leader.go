@@ -34,9 +34,9 @@ const maxPlanBytes = 1 << 20
 func (wr *Warmer) change(ctx context.Context, q request) (reply, error) {
 	switch {
 	case q.Change == changeRetag && len(q.Images) == 1:
-		return reply{}, wr.parts.Hosted.Retag(ctx, q.Images[0], q.caller)
+		return reply{}, wr.parts.Hosted.Retag(ctx, q.Images[0], q.Caller)
 	case q.Change == changeSetTags:
-		return reply{}, wr.parts.Hosted.SetTags(ctx, q.Images, q.caller)
+		return reply{}, wr.parts.Hosted.SetTags(ctx, q.Images, q.Caller)
 	case q.Change == changeRemoveImport && len(q.Images) == 1:
 		return wr.removeImported(ctx, q.Images[0])
 	case q.Change == changeRemove && len(q.Images) == 1:

@@ -82,11 +82,11 @@ func (t *turns) release(node string) {
 func (wr *Warmer) turn(ctx context.Context, q request) (r reply, _ error) {
 	switch q.Turn {
 	case turnTake:
-		r.HasTurn = wr.turns.take(ctx, q.caller, q.Parallel)
+		r.HasTurn = wr.turns.take(ctx, q.Caller, q.Parallel)
 	case turnRenew:
-		wr.turns.renew(q.caller)
+		wr.turns.renew(q.Caller)
 	case turnRelease:
-		wr.turns.release(q.caller)
+		wr.turns.release(q.Caller)
 	}
 	return r, nil
 }
