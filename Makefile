@@ -11,8 +11,8 @@ GOFUMPT  := $(GO) tool -modfile=tools/gofumpt/go.mod gofumpt
 GOLANGCI := $(GO) tool -modfile=tools/golangci-lint/go.mod golangci-lint
 
 .PHONY: build
-build: ## build p2pd, p2pctl and p2psim into bin/
-	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl ./cmd/p2psim
+build: ## build p2pd, p2pctl, p2pengine and p2psim into bin/
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl ./cmd/p2pengine ./cmd/p2psim
 
 # A commit after v1.2.0 gets version 1.2.0+3.gabcdef, and a candidate before it 1.2.0~rc1. Without any tag, commits count from 0.
 PACKAGE_VERSION ?= $(shell { git describe --tags --dirty 2>/dev/null || echo v0-$$(git rev-list --count HEAD)-g$$(git rev-parse --short HEAD); } | \
@@ -21,7 +21,7 @@ RELEASE = SOURCE_DATE_EPOCH=$$(git log -1 --format=%ct 2>/dev/null || echo 0) $(
 	-version '$(VERSION)' -package-version '$(PACKAGE_VERSION)' -image '$(IMAGE)'
 
 .PHONY: package image release
-package: ## build a Debian package of p2pd and p2pctl into bin/
+package: ## build a Debian package of p2pd, p2pctl and p2pengine into bin/
 	@$(RELEASE) -out $(BIN) deb
 
 image: ## build bin/pullonce-image.tar, for docker load or ctr import; IMAGE=name:tag
@@ -57,7 +57,7 @@ test-long: tools ## run the same tests with all seeds, repetitions and sizes
 .PHONY: day
 day: tools ## start, replace, lose, steal and upgrade hosts while they pull and push, then deploy an image; needs root
 	$(GO) test -count=1 -timeout 30m -v ./test/fleet -day
-	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
+	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWarmReachesEveryEngine|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
 
 .PHONY: kube
 kube: tools ## install, upgrade and uninstall the Helm chart in a real cluster, and replace its nodes; needs root

@@ -39,6 +39,7 @@ nav:
       - Container engines: docs/engines.md
       - Private registry: docs/hosted.md
       - docs/rollouts.md
+      - p2pengine: docs/p2pengine.md
       - docs/ci.md
       - Offline sites and backups: docs/offline.md
       - Upgrades and reboots: docs/upgrade.md

@@ -155,6 +155,7 @@ func (n *Node) openRegistry() error {
 func (n *Node) newRegistryHandler() (*registryapi.Handler, error) {
 	n.cfg.Registry.OnUnknownUpstream = n.upstreams.NoteUnmirrored
 	n.cfg.Registry.BaseChallenge = n.baseChallenge
+	n.cfg.Registry.Grants = n.warmer.Grants
 	if n.cfg.Hosted.Prefix == "" {
 		return registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	}

@@ -20,9 +20,11 @@ rpm: {buildhost: pullonce, summary: Peer-to-peer cache for container images}
 contents:
   - {src: "${BIN}/p2pd", dst: /usr/bin/p2pd, expand: true}
   - {src: "${BIN}/p2pctl", dst: /usr/bin/p2pctl, expand: true}
+  - {src: "${BIN}/p2pengine", dst: /usr/bin/p2pengine, expand: true}
   - {src: packaging/p2pd.yaml, dst: /etc/p2pd/p2pd.yaml, type: config|noreplace, file_info: {mode: 0640}}
   - {src: packaging/systemd/p2pd.service, dst: /usr/lib/systemd/system/p2pd.service}
   - {src: packaging/systemd/p2pd-ports.service, dst: /usr/lib/systemd/system/p2pd-ports.service}
+  - {src: packaging/systemd/p2pengine.service, dst: /usr/lib/systemd/system/p2pengine.service}
   - {src: ../p2pd-ports.service, dst: /usr/lib/systemd/system/sockets.target.wants/p2pd-ports.service, type: symlink}
   - {src: packaging/systemd/sysusers.conf, dst: /usr/lib/sysusers.d/p2pd.conf}
   - {src: packaging/systemd/tmpfiles.conf, dst: /usr/lib/tmpfiles.d/p2pd.conf}

@@ -53,6 +53,8 @@ type Config struct {
 	// BaseChallenge returns the Bearer challenge for a request to /v2/ without credentials, or "" for none. Clients then get a
 	// token from the upstream's token service. It does not apply to requests to the farm's own host name. Default nil: none.
 	BaseChallenge func(*http.Request) string
+	// Grants reports whether secret is the grant that this node has given to p2pengine, and covers repo. Default nil: there is none.
+	Grants func(secret string, repo oci.Repository) bool
 	// OnUnknownUpstream is called when a client wants to pull an image of a registry that Names does not serve. It may be nil.
 	OnUnknownUpstream func(registry string)
 	// TLS is used for all connections except those over loopback, see Listener. Default nil: no TLS.

@@ -121,6 +121,9 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 			message: "this registry is a mirror that can only be pulled from",
 		}
 	}
+	if h.claimsGrant(r) {
+		return h.serveGranted(w, r)
+	}
 	q, err := parseRequest(r.URL, h.namesFor(r))
 	w.kind, w.bytesCounter = q.kind, h.metrics.bytesByKind[q.kind]
 	if err != nil {

@@ -8,7 +8,6 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
-	"syscall"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
@@ -21,11 +20,8 @@ const (
 	dialTimeout = time.Second
 )
 
-// The directories of an installed node. Only root can create them.
-const runDir, stateDir = "/run/p2pd", "/var/lib/p2pd"
-
 // defaultSockets holds the sockets of an installed node, and of a node that was started in this directory.
-var defaultSockets = []string{runDir + "/p2pd.sock", stateDir + "/p2pd.sock", "./.p2pd/p2pd.sock"}
+var defaultSockets = []string{adminapi.RunDir + "/p2pd.sock", adminapi.StateDir + "/p2pd.sock", "./.p2pd/p2pd.sock"}
 
 // newClient returns a client for the node that the flags or the environment name. It does not connect.
 func (a *app) newClient() (*adminapi.Client, error) {
@@ -45,13 +41,8 @@ func (a *app) newClient() (*adminapi.Client, error) {
 }
 
 // trustedUsers returns the IDs of the user of an installed node, and of the user who has called sudo.
-func trustedUsers() (uids []int) {
-	for _, dir := range []string{runDir, stateDir} {
-		var info syscall.Stat_t
-		if syscall.Stat(dir, &info) == nil {
-			uids = append(uids, int(info.Uid))
-		}
-	}
+func trustedUsers() []int {
+	uids := adminapi.InstalledUsers()
 	if uid, err := strconv.Atoi(os.Getenv("SUDO_UID")); err == nil {
 		uids = append(uids, uid)
 	}

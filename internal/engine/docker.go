@@ -135,10 +135,24 @@ func checkDocker(ctx context.Context, e Engine, m Mirror) error {
 	if err != nil {
 		return err
 	}
-	if mirrors := info.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
+	return info.check(e, m)
+}
+
+// CheckDockerInfo is Check for a caller that has dockerd's answer to GET /info.
+func (e Engine) CheckDockerInfo(answer []byte, m Mirror) error {
+	var info dockerInfo
+	if err := json.Unmarshal(answer, &info); err != nil {
+		return err
+	}
+	return info.check(e, m)
+}
+
+// check is checkDocker for an answer that dockerd has given.
+func (i dockerInfo) check(e Engine, m Mirror) error {
+	if mirrors := i.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
 		return fmt.Errorf("%w: docker info lists the mirrors %q", ErrInactive, mirrors)
 	}
-	if !info.readsHostsFiles() {
+	if !i.readsHostsFiles() {
 		return nil
 	}
 	return checkHosts(dockerHostsDir(e), dockerRegistries(e, m), m)

@@ -101,8 +101,16 @@ func readRegistries(paths []string) (map[string]map[string]any, error) {
 // checkPodman returns nil if podman reports m as the first mirror of each upstream.
 func checkPodman(ctx context.Context, _ Engine, m Mirror) error {
 	out, err := output(ctx, "podman", "info", "--format", "{{json .Registries}}")
+	if err != nil {
+		return err
+	}
+	return CheckPodmanRegistries(out, m)
+}
+
+// CheckPodmanRegistries is Check for a caller that has the field "registries" of Podman's info.
+func CheckPodmanRegistries(answer []byte, m Mirror) error {
 	var registries map[string]json.RawMessage // the key "search" has another type
-	if err := cmp.Or(err, json.Unmarshal(out, &registries)); err != nil {
+	if err := json.Unmarshal(answer, &registries); err != nil {
 		return err
 	}
 	for _, name := range registryNames(m) {

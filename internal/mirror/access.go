@@ -56,7 +56,7 @@ func (m *Mirror) authorized(ctx context.Context, s subject) (answer, error) {
 }
 
 // authorize is the one function that decides access to the content of upstreams (P6). It returns the answer about s if everybody may
-// have it, or if the upstream accepts the caller's own credential.
+// have it, if the upstream accepts the caller's own credential, or if the caller has the grant of p2pengine.
 func (m *Mirror) authorize(ctx context.Context, caller access.Caller, s subject) (a answer, err error) {
 	start := time.Now()
 	defer func() {
@@ -69,6 +69,9 @@ func (m *Mirror) authorize(ctx context.Context, caller access.Caller, s subject)
 
 	if a, ok := m.cached(s, withoutCredentials); ok {
 		return a, nil
+	}
+	if caller.Granted {
+		return m.lookUp(ctx, s, withCredentials)
 	}
 	if !m.hasPermission(caller, s.repo) { // with one, the repository is known to be private
 		a, err := m.lookUp(ctx, s, withoutCredentials)

@@ -96,7 +96,8 @@ func (s selector) selects(m member.Member) bool {
 	if s.MaxHash > 0 {
 		return xxhash.Sum64String(m.ID) <= s.MaxHash
 	}
-	return s.names(m) || slices.Contains(strings.Split(s.Text, ","), "zone="+m.Zone)
+	terms := strings.Split(s.Text, ",")
+	return s.names(m) || slices.Contains(terms, "zone="+m.Zone) || slices.Contains(terms, "role="+m.Role())
 }
 
 // names reports whether the selector has the name or the ID of m.

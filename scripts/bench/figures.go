@@ -174,6 +174,10 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 15 + 140*runs }, measure: measureShapedWarm,
 		},
 		{
+			name: "warm-engine", about: "p2pctl warm --engine of 1 GiB of real files, against docker pull; then docker run", shaped: true,
+			seconds: func(_, pairs int) int { return 90 + 70*pairs }, measure: measureWarmEngine,
+		},
+		{
 			name: "drain", about: "draining a voter with 1 GiB that no other node has, against its link", shaped: true,
 			seconds: func(runs, _ int) int { return 15 + 45*runs }, measure: measureDrain,
 		},

@@ -62,7 +62,7 @@ func (r *release) build(ctx context.Context, system, arch string) (dir string, e
 	link := "-s -w -X github.com/pullonce/pullonce/internal/version.release=" + r.version
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", link, "-o", dir + "/", "./cmd/p2pctl"}
 	if system == "linux" {
-		args = append(args, "./cmd/p2pd")
+		args = append(args, "./cmd/p2pd", "./cmd/p2pengine")
 	}
 	env := []string{"CGO_ENABLED=0", "GOOS=" + system, "GOARCH=" + arch, "GOAMD64=v1", "GOARM64=v8.0"}
 	return dir, command(ctx, env, "go", args...)

@@ -66,6 +66,7 @@ var inspections = []struct{ script, want string }{
 	{"tar -xOf pullonce_7_linux_amd64.tar.gz p2pd | file -", "x86-64, version 1 (SYSV), statically linked"},
 	{"tar -xOf pullonce_7_linux_arm64.tar.gz p2pd | file -", "aarch64, version 1 (SYSV), statically linked"},
 	{"tar -xOf pullonce_7_darwin_arm64.tar.gz p2pctl | file -", "Mach-O 64-bit arm64"},
+	{"tar -xOf pullonce_7_linux_arm64.tar.gz p2pengine | file -", "aarch64, version 1 (SYSV), statically linked"},
 	{"dpkg-deb --fsys-tarfile pullonce_7_arm64.deb | tar -xO ./usr/bin/p2pd | file -", "aarch64"},
 	{"rpm -qp --queryformat '%{ARCH} %{VERSION}' pullonce-7-1.aarch64.rpm", "aarch64 7"},
 	{"rpm -qpc pullonce-7-1.x86_64.rpm", "/etc/p2pd/p2pd.yaml"},

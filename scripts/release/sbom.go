@@ -77,7 +77,7 @@ func (r *release) writeSBOM(ctx context.Context) error {
 		return err
 	}
 	found := libraries{}
-	for _, program := range []string{"p2pd", "p2pctl"} {
+	for _, program := range []string{"p2pd", "p2pctl", "p2pengine"} {
 		if err := found.addModules(filepath.Join(dir, program)); err != nil {
 			return err
 		}

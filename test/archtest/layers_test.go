@@ -23,7 +23,7 @@ var layers = [][]string{
 	{"internal/admin/monitor", "internal/admin/dashboard"},
 	{"node", "internal/admin/doctor"},
 	{"internal/config"},
-	{"cmd/p2pd", "cmd/p2pctl", "cmd/p2psim"},
+	{"cmd/p2pd", "cmd/p2pctl", "cmd/p2pengine", "cmd/p2psim"},
 }
 
 // notImported lists, for some packages, packages of lower layers that they must do without.

@@ -219,6 +219,13 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 				t.Errorf("want changed=0 for all hosts:\n%s", out)
 			}
 		}},
+		{"one setting lets warm reach the engines", func(t *testing.T) {
+			a.run("! systemctl is-active p2pengine")
+			control.run(t, install+" -e pullonce_p2pengine=true")
+			image := addImage(t, dockerHub, "library/next", "1", 2)
+			a.until("3 of 3 hosts ready", "p2pctl warm next:1 --engine --wait 100%")
+			c.run("docker image inspect next@" + image.Digest.String())
+		}},
 		{"a control node without the tokens makes no second farm", func(t *testing.T) {
 			control.mustFail(t, "The farm has tokens already", upgrade+" -e pullonce_token_dir="+t.TempDir())
 		}},

@@ -74,7 +74,7 @@ func newHosts(t *testing.T, packages string, names ...string) []*host {
 		hosts[i] = &host{t, ctx, h, farm, m}
 		t.Cleanup(func() {
 			if t.Failed() {
-				log, _ := m.Run(context.WithoutCancel(ctx), "journalctl -u p2pd -u p2pd-ports --no-pager -n 40")
+				log, _ := m.Run(context.WithoutCancel(ctx), "journalctl -u p2pd -u p2pd-ports -u p2pengine --no-pager -n 40")
 				t.Logf("p2pd on %s:\n%s", name, log)
 			}
 		})
@@ -267,6 +267,10 @@ func TestThePackage(t *testing.T) {
 			second.run("systemctl reload p2pd") // lets p2pd read the new file
 			second.until(": 2 members,", "p2pctl status")
 		}},
+		{"p2pengine is off until it is enabled, and then reaches its node", func(*testing.T) {
+			second.run("! systemctl is-active p2pengine && systemctl enable --now p2pengine")
+			second.until("no engine has a socket", "journalctl -u p2pengine") // it looks for one after the node has answered
+		}},
 		{"the registry answers during a restart", func(*testing.T) {
 			before := second.pid()
 			second.mustServe(func() { second.run("systemctl restart p2pd") })
@@ -366,7 +370,7 @@ echo '{"docker.io": {"Mirrors": [{"Location": "127.0.0.1:5000"}]}, "ghcr.io": {"
 		}},
 		{"a removal undoes setup, and keeps the configuration and the data", func(t *testing.T) {
 			second.run("apt-get remove -y pullonce && test -e /etc/p2pd/p2pd.yaml && test -e /var/lib/p2pd/trust/identity.json")
-			second.run("test ! -e " + podmanMirrors)
+			second.run("! systemctl is-active p2pengine && test ! -e " + podmanMirrors)
 			second.mustRefuse()
 			if second.squat(5000) == "" {
 				t.Error("the port is still reserved")
@@ -374,7 +378,7 @@ echo '{"docker.io": {"Mirrors": [{"Location": "127.0.0.1:5000"}]}, "ghcr.io": {"
 		}},
 		{"nothing stays when the package is purged", func(t *testing.T) {
 			second.run("apt-get purge -y pullonce")
-			left := second.run("find / -xdev \\( -name '*p2pd*' -o -name '*p2pctl*' -o -name '*pullonce*' \\) ! -path '/proc/*' ! -path '/packages/*'")
+			left := second.run("find / -xdev \\( -name '*p2pd*' -o -name '*p2pctl*' -o -name '*p2pengine*' -o -name '*pullonce*' \\) ! -path '/proc/*' ! -path '/packages/*'")
 			if left != "" {
 				t.Errorf("files after the purge:\n%s", left)
 			}

@@ -210,7 +210,7 @@ func counters(t *testing.T, farm *netfarm.Farm) {
 func logTails(t *testing.T, farm *netfarm.Farm) {
 	t.Helper()
 	const most = 30 // lines of each
-	for _, program := range []string{"p2pd", "dockerd", "containerd"} {
+	for _, program := range []string{"p2pd", "p2pengine", "dockerd", "containerd"} {
 		logs, _ := filepath.Glob(filepath.Join(farm.Dir(), "*", program+".*.log"))
 		for _, log := range logs {
 			if strings.HasSuffix(log, ".stacks.log") {
@@ -219,7 +219,7 @@ func logTails(t *testing.T, farm *netfarm.Farm) {
 			text, _ := os.ReadFile(log)
 			var tail []string
 			for line := range strings.Lines(string(text)) {
-				if program == "p2pd" || !strings.Contains(line, "level=info") {
+				if strings.HasPrefix(program, "p2p") || !strings.Contains(line, "level=info") {
 					tail = append(tail, line)
 				}
 			}

@@ -51,6 +51,8 @@ func TestTheChartRefusesValuesThatCannotWork(t *testing.T) {
 		"image.repository=a/b,server.replicas=1":            "server",
 		"image.repository=a/b,servers.replicas=0":           "replicas",
 		"image.repository=a/b,registryService.enabled=true": "needs config.hosted.prefix",
+
+		"image.repository=a/b,p2pengine.enabled=true,containerd.socket=": "p2pengine needs containerd.socket",
 	} {
 		if out, err := helm(t, "template", chart, "--set", values); err == nil || !strings.Contains(out, want) {
 			t.Errorf("helm template --set %s: %v, %.200q; want an error about %q", values, err, out, want)

@@ -61,6 +61,7 @@ func TestTheLifeOfAChart(t *testing.T) {
 		{"deploy", l.deploy},
 		{"push and pin", l.pushAndPin},
 		{"upgrade", l.upgrade},
+		{"warm the engines", l.warmEngines},
 		{"rights of an agent", l.checkRights},
 		{"push with TLS and a login", l.pushFromOutside},
 		{"replace all nodes", l.replaceNodes},
@@ -167,7 +168,7 @@ func (l life) upgrade(t *testing.T) {
 	tokens := []string{"kubectl", "get", "secrets", "pullonce-server-token", "pullonce-agent-token", "-o", "jsonpath={.items[*].data}"}
 	before := l.run(t, tokens...)
 	l.follow(t, "image.tag=next", "--set", "agent.maxUnavailable=2",
-		"--set", "startupTaint.enabled=true,registryService.enabled=true,config.hosted.prefix=farm.internal",
+		"--set", "p2pengine.enabled=true,startupTaint.enabled=true,registryService.enabled=true,config.hosted.prefix=farm.internal",
 		"--set", `config.upstreams.docker\.io.tag_ttl=1s`)
 	for _, p := range l.awaitPods(t, "app.kubernetes.io/name=pullonce", 4+3) {
 		if image := p.Spec.Containers[0].Image; image != "pullonce/pullonce:next" {
@@ -177,6 +178,23 @@ func (l life) upgrade(t *testing.T) {
 	if l.run(t, tokens...) != before {
 		t.Error("the upgrade has changed the tokens")
 	}
+}
+
+// warmEngines follows docs/p2pengine.md.
+func (l life) warmEngines(t *testing.T) {
+	onServer := []string{"kubectl", "exec", "pullonce-server-0", "--", "p2pctl"}
+	out := l.run(t, append(onServer, "warm", "farm.internal/team/pushed:1", "--engine", "--hosts", "role=agent", "--wait", "100%")...)
+	if !strings.Contains(out, "4 of 4 hosts ready") {
+		t.Errorf("warm --engine says %q; want 4 of 4 hosts ready", out)
+	}
+	running := fmt.Sprintf(`"docker.io/team/public@%s":1`, l.public.Digest)
+	eventually(t, "each agent reports the pod of the workload", func(ctx context.Context) error {
+		out, err := l.try(ctx, append(onServer, "image", "inspect", "team/public:1", "-o", "json")...)
+		if strings.Count(strings.ReplaceAll(out, " ", ""), running) != 4 {
+			return errors.Join(err, fmt.Errorf("image inspect says %s", out))
+		}
+		return nil
+	})
 }
 
 // checkRights tries requests as the agent on n1.

@@ -47,6 +47,9 @@ state = %q
 	return err
 }
 
+// Socket returns the path of the daemon's unix socket.
+func (c *Containerd) Socket() string { return c.address }
+
 // CLI runs ctr against this daemon and returns its stdout.
 func (c *Containerd) CLI(ctx context.Context, args ...string) (string, error) {
 	out, err := c.host.Run(ctx, Spec{Args: append([]string{"ctr", "--address", c.address}, args...)})

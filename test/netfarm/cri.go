@@ -2,20 +2,21 @@ package netfarm
 
 import (
 	"context"
+	"crypto/rand"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/protobuf/encoding/protowire"
-	"google.golang.org/protobuf/types/known/emptypb"
-	"google.golang.org/protobuf/types/known/wrapperspb"
+	cri "k8s.io/cri-api/pkg/apis/runtime/v1"
 
 	"github.com/pullonce/pullonce/test/process"
 )
 
 // StartCRI starts containerd 2 with its CRI plugin, which the kubelet talks to. hosts is as for Containerd.Pull.
+// Pods need the image docker.io/library/pause:1.
 func (h *Host) StartCRI(ctx context.Context, hosts map[string]string) (*Containerd, error) {
 	c := &Containerd{host: h}
 	hostsDir, err := c.hostsDir("cri", hosts)
@@ -27,6 +28,9 @@ func (h *Host) StartCRI(ctx context.Context, hosts map[string]string) (*Containe
 		return nil, err
 	}
 	config := fmt.Sprintf(`imports = []
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "docker.io/library/pause:1"
+  restrict_oom_score_adj = true # the test may lack CAP_SYS_RESOURCE
 [plugins."io.containerd.grpc.v1.cri".registry]
   config_path = %q
 [plugins."io.containerd.grpc.v1.cri".cni]
@@ -38,9 +42,15 @@ func (h *Host) StartCRI(ctx context.Context, hosts map[string]string) (*Containe
 	ctx, cancel := context.WithTimeout(ctx, readyLimit)
 	defer cancel()
 	return c, process.Poll(ctx, func(ctx context.Context) error {
-		return callCRI(ctx, c.address, "ListImages", nil, new(wrapperspb.StringValue))
+		return withCRI(c.address, func(client criClient) error {
+			_, err := client.ListImages(ctx, &cri.ListImagesRequest{})
+			return err
+		})
 	})
 }
+
+// HostsDir returns the config_path of a daemon that StartCRI has started.
+func (c *Containerd) HostsDir() string { return filepath.Join(c.host.dir, "ctd", "hosts-cri") }
 
 // PullByCRI pulls an image as the kubelet does, and returns its id. who may be the zero Login.
 func (c *Containerd) PullByCRI(ctx context.Context, who Login, image string) (string, error) {
@@ -48,28 +58,78 @@ func (c *Containerd) PullByCRI(ctx context.Context, who Login, image string) (st
 }
 
 // PullByCRI is like Containerd.PullByCRI, for the engine at a unix socket.
-func PullByCRI(ctx context.Context, socket string, who Login, image string) (string, error) {
-	request := field(1, field(1, []byte(image))) // PullImageRequest.image.image
+func PullByCRI(ctx context.Context, socket string, who Login, image string) (id string, err error) {
+	request := &cri.PullImageRequest{Image: &cri.ImageSpec{Image: image}}
 	if who != (Login{}) {
-		request = append(request, field(2, append(field(1, []byte(who.User)), field(2, []byte(who.Password))...))...) // auth
+		request.Auth = &cri.AuthConfig{Username: who.User, Password: who.Password}
 	}
-	var id wrapperspb.StringValue // has the encoding of PullImageResponse
-	err := callCRI(ctx, socket, "PullImage", request, &id)
-	return id.GetValue(), err
+	err = withCRI(socket, func(client criClient) error {
+		pulled, err := client.PullImage(ctx, request)
+		id = pulled.GetImageRef()
+		return err
+	})
+	return id, err
 }
 
-// field encodes one field of a protobuf message. That spares this module the packages of Kubernetes.
-func field(number protowire.Number, value []byte) []byte {
-	return protowire.AppendBytes(protowire.AppendTag(nil, number, protowire.BytesType), value)
+// RunPod starts a pod with one container on the host's network, and returns the id of that container's image. It does not pull the image.
+func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id string, err error) {
+	onHost := &cri.NamespaceOption{Network: cri.NamespaceMode_NODE}
+	pod := &cri.PodSandboxConfig{
+		Metadata: &cri.PodSandboxMetadata{Name: "pod", Namespace: "default", Uid: rand.Text()},
+		Linux:    &cri.LinuxPodSandboxConfig{CgroupParent: cgroup, SecurityContext: &cri.LinuxSandboxSecurityContext{NamespaceOptions: onHost}},
+	}
+	err = withCRI(c.address, func(client criClient) error {
+		sandbox, err := client.RunPodSandbox(ctx, &cri.RunPodSandboxRequest{Config: pod})
+		if err != nil {
+			return err
+		}
+		created, err := client.CreateContainer(ctx, &cri.CreateContainerRequest{
+			PodSandboxId: sandbox.GetPodSandboxId(), SandboxConfig: pod,
+			Config: &cri.ContainerConfig{Metadata: &cri.ContainerMetadata{Name: "main"}, Image: &cri.ImageSpec{Image: image}},
+		})
+		if err != nil {
+			return err
+		}
+		if _, err := client.StartContainer(ctx, &cri.StartContainerRequest{ContainerId: created.GetContainerId()}); err != nil {
+			return err
+		}
+		status, err := client.ContainerStatus(ctx, &cri.ContainerStatusRequest{ContainerId: created.GetContainerId()})
+		id = status.GetStatus().GetImageId()
+		return err
+	})
+	return id, err
 }
 
-func callCRI(ctx context.Context, socket, method string, request []byte, response *wrapperspb.StringValue) error {
+// RemovePods kills and removes all pods.
+func (c *Containerd) RemovePods(ctx context.Context) error {
+	return withCRI(c.address, func(client criClient) error {
+		pods, err := client.ListPodSandbox(ctx, &cri.ListPodSandboxRequest{})
+		for _, pod := range pods.GetItems() {
+			_, failed := client.RemovePodSandbox(ctx, &cri.RemovePodSandboxRequest{PodSandboxId: pod.GetId()})
+			err = errors.Join(err, failed)
+		}
+		return err
+	})
+}
+
+// RemoveImage removes an image with all its names, as the kubelet does.
+func (c *Containerd) RemoveImage(ctx context.Context, image string) error {
+	return withCRI(c.address, func(client criClient) error {
+		_, err := client.RemoveImage(ctx, &cri.RemoveImageRequest{Image: &cri.ImageSpec{Image: image}})
+		return err
+	})
+}
+
+type criClient struct {
+	cri.ImageServiceClient
+	cri.RuntimeServiceClient
+}
+
+func withCRI(socket string, call func(criClient) error) error {
 	conn, err := grpc.NewClient("unix://"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	message := new(emptypb.Empty)
-	message.ProtoReflect().SetUnknown(request)
-	return conn.Invoke(ctx, "/runtime.v1.ImageService/"+method, message, response)
+	return call(criClient{cri.NewImageServiceClient(conn), cri.NewRuntimeServiceClient(conn)})
 }

@@ -92,7 +92,7 @@ func (h *Host) close(ctx context.Context) error {
 		errs = append(errs, do())
 	}
 	errs = append(errs, removeNamespace(ctx, h.namespace))
-	errs = append(errs, removeCgroups(ctx, h.namespace)) // a machine's, which has no process any more
+	errs = append(errs, removeCgroups(ctx, h.namespace)) // of a machine or of containers, which have ended
 	if h.file != nil {
 		_ = h.file.Close()
 	}

@@ -111,12 +111,15 @@ func onlyChild(pid int) (int, error) {
 
 // removeCgroups removes the cgroups with a name, as soon as they have no processes.
 func removeCgroups(ctx context.Context, name string) error {
-	var cgroups []string
+	cgroups, _ := filepath.Glob("/sys/fs/cgroup/*/" + name) // in the hierarchies of version 1
 	for _, parent := range cgroupDirs {
 		cgroups = append(cgroups, filepath.Join(parent, name))
 	}
 	return RemoveCgroups(ctx, cgroups...)
 }
+
+// Cgroup returns the parent cgroup for the host's containers. Farm.Close removes it.
+func (h *Host) Cgroup() string { return "/" + h.namespace }
 
 // RemoveCgroups removes the directories of cgroups and of their children, as soon as they have no processes.
 func RemoveCgroups(ctx context.Context, cgroups ...string) error {

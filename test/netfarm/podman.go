@@ -13,6 +13,7 @@ type Podman struct {
 	dir        string
 	registries string
 	env        []string
+	socket     string // of the service, "" for none
 }
 
 // NewPodman prepares podman on the host, with registries as the content of registries.conf.
@@ -49,8 +50,28 @@ func (p *Podman) RegistriesFile() string { return p.registries }
 
 // CLI runs podman and returns its stdout.
 func (p *Podman) CLI(ctx context.Context, args ...string) (string, error) {
+	if p.socket != "" {
+		return p.run(ctx, []string{"podman", "--url", "unix://" + p.socket}, args)
+	}
+	return p.run(ctx, p.command(), args)
+}
+
+func (p *Podman) command() []string {
 	own := []string{"podman", "--tmpdir", filepath.Join(p.dir, "tmp"), "--cgroup-manager", "cgroupfs", "--events-backend", "none"}
-	return p.run(ctx, append(own, p.storage()...), args)
+	return append(own, p.storage()...)
+}
+
+// StartService starts Podman's API, and returns the path of its socket. CLI then uses that service, so containers end with the farm.
+func (p *Podman) StartService(ctx context.Context) (string, error) {
+	p.socket = filepath.Join(p.dir, "p.sock")
+	_, err := p.host.Start(ctx, Spec{
+		Args: append(p.command(), "system", "service", "--time", "0", "unix://"+p.socket), Env: p.env, OwnPIDs: true,
+		Ready: func(ctx context.Context) error {
+			_, err := p.CLI(ctx, "images")
+			return err
+		},
+	})
+	return p.socket, err
 }
 
 // Buildah runs buildah with the same images, and returns its stdout.

@@ -25,6 +25,13 @@ containerd:
   # An init container tests here that containerd reads hostsDir. "": no test, and no mount of the socket.
   socket: /run/containerd/containerd.sock
 
+# A container in each agent's pod that pulls images into containerd, for p2pctl warm --engine. See docs/p2pengine.md.
+p2pengine:
+  # It gets containerd.socket, and so the rights of root on the node.
+  enabled: false
+  # containerd's root directory. p2pengine reads the free space there.
+  storageDir: /var/lib/containerd
+
 # Directory on each node. Agents use agent/ below it, and servers use server/.
 hostPath: /var/lib/pullonce
 # Label of a node that has its zone. "": no zones.

@@ -35,6 +35,7 @@
 {{- $config := include "pullonce.config" . | fromYaml }}
 {{- $claim := and $server (not (empty $.Values.servers.storageClass)) }}
 {{- $setup := and (not $server) $.Values.containerd.setup }}
+{{- $engine := and (not $server) $.Values.p2pengine.enabled }}
 {{- $exposed := and $server $.Values.registryService.enabled }}
 {{- $containerd := $.Values.containerd -}}
 metadata:
@@ -205,6 +206,24 @@ spec:
         {{- range $.Values.extraVolumeMounts }}
         - {{ toJson . }}
         {{- end }}
+    {{- if $engine }}
+    - name: p2pengine
+      {{- include "pullonce.container" $ | nindent 6 }}
+      {{- include "pullonce.root" list | nindent 6 }}
+      {{- include "pullonce.smallResources" $ | nindent 6 }}
+      command: [p2pengine]
+      args:
+        - --node-user=65532
+        - --engine-socket=/run/containerd/{{ $containerd.socket | required "p2pengine needs containerd.socket" | base }}
+        - --hosts-dir={{ $containerd.hostsDir }}
+        - --storage-dir=/storage
+      # Without propagation, this container would hold on to the file systems of pods that have ended.
+      volumeMounts:
+        - {name: run, mountPath: /run/p2pd, readOnly: true}
+        - {name: containerd, mountPath: /run/containerd, readOnly: true, mountPropagation: HostToContainer}
+        - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}, readOnly: true}
+        - {name: storage, mountPath: /storage, readOnly: true, mountPropagation: HostToContainer}
+    {{- end }}
     {{- range $.Values.extraContainers }}
     - {{ toJson . }}
     {{- end }}
@@ -223,10 +242,13 @@ spec:
     {{- if not $claim }}
     - {name: data, hostPath: {path: {{ printf "%s/%s" $.Values.hostPath $role | quote }}, type: DirectoryOrCreate}}
     {{- end }}
-    {{- if $setup }}
+    {{- if $engine }}
+    - {name: storage, hostPath: {path: {{ $.Values.p2pengine.storageDir | quote }}, type: DirectoryOrCreate}}
+    {{- end }}
+    {{- if or $setup $engine }}
     - {name: hosts, hostPath: {path: {{ $containerd.hostsDir | quote }}, type: DirectoryOrCreate}}
     {{- end }}
-    {{- if and $setup $containerd.socket }}
+    {{- if and (or $setup $engine) $containerd.socket }}
     # With the socket itself as volume, a wrong path would stop all containers, also the one that removes the startup taint.
     - {name: containerd, hostPath: {path: {{ dir $containerd.socket | quote }}, type: DirectoryOrCreate}}
     {{- end }}

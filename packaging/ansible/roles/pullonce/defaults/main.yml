@@ -13,6 +13,9 @@ pullonce_zone: ""
 # A list of docker, containerd, podman and crio. auto stands for Podman if it is installed, and the other engines if they run.
 pullonce_engines: auto
 
+# Whether p2pengine runs, which p2pctl warm --engine needs. It has the socket of the engine, and so the rights of root.
+pullonce_p2pengine: false
+
 # Whether a reboot or a removal first drains the node. A server cannot drain in a farm with fewer than three servers.
 pullonce_drain: true
 

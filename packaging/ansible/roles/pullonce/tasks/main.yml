@@ -58,3 +58,9 @@
 
 - name: Set up the engines
   ansible.builtin.import_tasks: engines.yml
+
+- name: Turn p2pengine on or off
+  ansible.builtin.systemd_service:
+    name: p2pengine
+    enabled: "{{ pullonce_p2pengine | bool }}"
+    state: "{{ 'started' if pullonce_p2pengine | bool else 'stopped' }}"

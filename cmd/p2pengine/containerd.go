@@ -1,0 +1,144 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+	cri "k8s.io/cri-api/pkg/apis/runtime/v1"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+// containerd is the driver for containerd with its CRI plugin. CRI cannot name an image, so containerd's own API does that.
+type containerd struct {
+	config  engine.Engine // says whether containerd uses the node
+	conn    *grpc.ClientConn
+	images  cri.ImageServiceClient
+	runtime cri.RuntimeServiceClient
+}
+
+func connectContainerd(ctx context.Context, socket, hostsDir string) (driver, error) {
+	const maxAnswerBytes = 16 << 20 // as in the kubelet
+	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswerBytes)))
+	if err != nil {
+		return nil, err
+	}
+	c := containerd{conn: conn, images: cri.NewImageServiceClient(conn), runtime: cri.NewRuntimeServiceClient(conn)}
+	c.config = knownEngine(c.name())
+	c.config.Socket = socket
+	if hostsDir != "" {
+		c.config = engine.HostsDir(hostsDir, "")
+	}
+	version, err := c.runtime.Version(ctx, &cri.VersionRequest{})
+	if err == nil && version.GetRuntimeName() != c.name() {
+		err = fmt.Errorf("the engine %s is not supported", version.GetRuntimeName())
+	}
+	if err != nil {
+		_ = conn.Close()
+		return nil, err
+	}
+	return c, nil
+}
+
+func (containerd) name() string { return "containerd" }
+
+func (c containerd) describe(ctx context.Context, m engine.Mirror) (setup, error) {
+	info, err := c.images.ImageFsInfo(ctx, &cri.ImageFsInfoRequest{})
+	if err != nil {
+		return setup{}, err
+	}
+	s := setup{noMirror: isInactive(c.config.Check(ctx, m))}
+	if all := info.GetImageFilesystems(); len(all) > 0 {
+		s.storageDir = all[0].GetFsId().GetMountpoint()
+	}
+	return s, nil
+}
+
+func (containerd) names(_ setup, repo oci.Repository) []string { return []string{repo.String()} }
+
+func (c containerd) inspect(ctx context.Context, name string) (image, error) {
+	answer, err := c.images.ImageStatus(ctx, &cri.ImageStatusRequest{Image: &cri.ImageSpec{Image: name}})
+	return image{id: answer.GetImage().GetId(), name: name, repoDigests: answer.GetImage().GetRepoDigests()}, err
+}
+
+func (c containerd) containers(ctx context.Context) ([]container, error) {
+	filter := &cri.ContainerFilter{State: &cri.ContainerStateValue{State: cri.ContainerState_CONTAINER_RUNNING}}
+	answer, err := c.runtime.ListContainers(ctx, &cri.ListContainersRequest{Filter: filter})
+	var running []container
+	for _, one := range answer.GetContainers() {
+		running = append(running, container{
+			imageID:   cmp.Or(one.GetImageId(), one.GetImageRef()),
+			imageName: cmp.Or(one.GetImage().GetUserSpecifiedImage(), one.GetImage().GetImage()),
+		})
+	}
+	return running, err
+}
+
+func (c containerd) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
+	name := s.grantName(wanted)
+	pulled, err := c.images.PullImage(ctx, &cri.PullImageRequest{
+		Image: &cri.ImageSpec{Image: name},
+		Auth:  &cri.AuthConfig{Username: "p2pengine", Password: grant},
+	})
+	if err != nil {
+		return err
+	}
+	if err := c.addName(ctx, image{id: pulled.GetImageRef(), name: name}, wanted.String()); err != nil {
+		return err
+	}
+	_, err = c.callImages(ctx, "Delete", []byte(name))
+	return err
+}
+
+func (c containerd) tag(ctx context.Context, i image, name, tag string) error {
+	return c.addName(ctx, i, name+":"+tag)
+}
+
+// addName copies containerd's record of an image to a name. It returns when CRI knows the name, which follows containerd's events.
+func (c containerd) addName(ctx context.Context, i image, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	record, err := c.callImages(ctx, "Get", []byte(i.name))
+	if err != nil {
+		return err
+	}
+	// In protobuf, the last value of a field counts.
+	record = protowire.AppendString(protowire.AppendTag(record, 1, protowire.BytesType), name)
+	_, err = c.callImages(ctx, "Update", record)
+	if status.Code(err) == codes.NotFound {
+		_, err = c.callImages(ctx, "Create", record)
+	}
+	if err != nil {
+		return err
+	}
+	for {
+		now, err := c.inspect(ctx, name)
+		if err != nil || now.id == i.id {
+			return err
+		}
+		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
+			return fmt.Errorf("wait until CRI knows %s: %w", name, err)
+		}
+	}
+}
+
+// callImages calls containerd's service Images in the namespace of CRI. Its messages have a name or a record as their first field, and
+// a record has its name there. So this program does without the modules of containerd.
+func (c containerd) callImages(ctx context.Context, method string, value []byte) ([]byte, error) {
+	ctx = metadata.AppendToOutgoingContext(ctx, "containerd-namespace", "k8s.io")
+	var answer wrapperspb.BytesValue // a message with only a first field
+	err := c.conn.Invoke(ctx, "/containerd.services.images.v1.Images/"+method, wrapperspb.Bytes(value), &answer)
+	return answer.GetValue(), err
+}

@@ -1,0 +1,82 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// docker is the driver for Docker, with either of its image stores.
+type docker struct {
+	*dockerAPI
+	containerdStore atomic.Bool // then the ID of an image is its digest
+}
+
+func (*docker) name() string { return "docker" }
+
+func (d *docker) describe(ctx context.Context, m engine.Mirror) (setup, error) {
+	var answer json.RawMessage
+	if err := d.get(ctx, "/info", &answer); err != nil {
+		return setup{}, err
+	}
+	var info struct {
+		DockerRootDir string
+		DriverStatus  [][2]string
+	}
+	if err := json.Unmarshal(answer, &info); err != nil {
+		return setup{}, err
+	}
+	s := setup{storageDir: info.DockerRootDir, noMirror: isInactive(knownEngine(d.name()).CheckDockerInfo(answer, m))}
+	d.containerdStore.Store(slices.Contains(info.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"}))
+	ownContainerd := exists(filepath.Join(info.DockerRootDir, "containerd", "daemon"))
+	if d.containerdStore.Load() && !ownContainerd {
+		s.storageDir = "/var/lib/containerd" // Docker does not report this directory
+	}
+	return s, nil
+}
+
+// names begins with a name that leads to the node. Most releases of Docker use a mirror only for Docker Hub.
+func (*docker) names(s setup, repo oci.Repository) []string {
+	switch {
+	case repo.Upstream == oci.DockerHub && !s.noMirror:
+		return []string{repo.String()}
+	case strings.Contains(repo.Upstream, ":"): // the path of an image cannot have a port
+		return []string{engineapi.GrantName(s.registry, repo), repo.String()}
+	}
+	return []string{s.localhost() + "/" + repo.String(), repo.String()}
+}
+
+func (d *docker) inspect(ctx context.Context, name string) (image, error) {
+	var answer struct {
+		ID          string
+		RepoDigests []string
+	}
+	err := d.get(ctx, "/images/"+name+"/json", &answer)
+	if isNotFound(err) {
+		return image{}, nil
+	}
+	i := image{id: answer.ID, name: name, repoDigests: answer.RepoDigests}
+	if d.containerdStore.Load() {
+		i.digest, _ = oci.ParseDigest(answer.ID)
+	}
+	return i, err
+}
+
+// pull uses the name that users have, because Docker cannot give an image a name with a digest later.
+func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
+	query := url.Values{"fromImage": {d.names(s, wanted.Repository)[0]}, "tag": {wanted.Digest.String()}}
+	return d.post(ctx, "/images/create", query, http.Header{"User-Agent": {engineapi.UserAgent(grant)}})
+}
+
+func (d *docker) tag(ctx context.Context, i image, name, tag string) error {
+	return d.post(ctx, "/images/"+i.id+"/tag", url.Values{"repo": {name}, "tag": {tag}}, nil)
+}

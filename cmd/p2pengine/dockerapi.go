@@ -1,0 +1,132 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+)
+
+// dockerAPI is a client of Docker's API, which Podman has too. It sends no API version, because no version suits all releases of Docker.
+type dockerAPI struct {
+	transport *http.Transport
+	known     map[string]container // by ID; the image of a container never changes
+}
+
+// connectDockerAPI returns the driver for Docker or Podman, whichever answers at socket.
+func connectDockerAPI(ctx context.Context, socket string) (driver, error) {
+	api := &dockerAPI{transport: &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	}}}
+	r, err := api.send(ctx, http.MethodGet, "/_ping", nil, nil)
+	if err != nil {
+		api.transport.CloseIdleConnections()
+		return nil, err
+	}
+	_ = r.Body.Close()
+	if r.Header.Get("Libpod-Api-Version") != "" {
+		return podman{api}, nil
+	}
+	return &docker{dockerAPI: api}, nil
+}
+
+// An apiError is a refusal by the engine.
+type apiError struct {
+	Status  int `json:"-"`
+	Message string
+}
+
+func (e *apiError) Error() string { return cmp.Or(e.Message, http.StatusText(e.Status)) }
+
+func isNotFound(err error) bool {
+	refusal, ok := errors.AsType[*apiError](err)
+	return ok && refusal.Status == http.StatusNotFound
+}
+
+// send returns the response to a request that has succeeded. The caller closes its body.
+func (a *dockerAPI) send(ctx context.Context, method, path string, query url.Values, header http.Header) (*http.Response, error) {
+	u := url.URL{Scheme: "http", Host: "localhost", Path: path, RawQuery: query.Encode()}
+	q, err := http.NewRequestWithContext(ctx, method, u.String(), http.NoBody)
+	if err != nil {
+		return nil, err
+	}
+	if header != nil {
+		q.Header = header
+	}
+	r, err := a.transport.RoundTrip(q)
+	if err != nil {
+		return nil, err
+	}
+	if r.StatusCode >= http.StatusMultipleChoices {
+		refusal := &apiError{Status: r.StatusCode}
+		_ = json.NewDecoder(r.Body).Decode(refusal) // without a message, the status must do
+		_ = r.Body.Close()
+		return nil, refusal
+	}
+	return r, nil
+}
+
+func (a *dockerAPI) get(ctx context.Context, path string, answer any) error {
+	r, err := a.send(ctx, http.MethodGet, path, nil, nil)
+	if err != nil {
+		return fmt.Errorf("GET %s: %w", path, err)
+	}
+	defer func() { _ = r.Body.Close() }()
+	return json.NewDecoder(r.Body).Decode(answer)
+}
+
+// post blocks until the engine has ended its response. A pull reports its error there, after status 200.
+func (a *dockerAPI) post(ctx context.Context, path string, query url.Values, header http.Header) error {
+	r, err := a.send(ctx, http.MethodPost, path, query, header)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = r.Body.Close() }()
+	messages := json.NewDecoder(r.Body)
+	for {
+		var message struct{ Error string }
+		switch err := messages.Decode(&message); {
+		case err == io.EOF:
+			return nil
+		case err != nil:
+			return err
+		case message.Error != "":
+			return errors.New(message.Error)
+		}
+	}
+}
+
+func (a *dockerAPI) containers(ctx context.Context) ([]container, error) {
+	var list []struct{ ID string }
+	if err := a.get(ctx, "/containers/json", &list); err != nil {
+		return nil, err
+	}
+	var running []container
+	known := map[string]container{}
+	for _, entry := range list {
+		c, ok := a.known[entry.ID]
+		if !ok {
+			// The list has an ID in place of the image's name after the tag has moved.
+			var details struct {
+				Image  string
+				Config struct{ Image string }
+			}
+			err := a.get(ctx, "/containers/"+entry.ID+"/json", &details)
+			if isNotFound(err) {
+				continue
+			}
+			if err != nil {
+				return nil, err
+			}
+			c = container{imageID: details.Image, imageName: details.Config.Image}
+		}
+		running, known[entry.ID] = append(running, c), c
+	}
+	a.known = known
+	return running, nil
+}

@@ -1,0 +1,134 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/distribution/reference"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// A driver speaks the API of one engine. The worker calls pull in a goroutine of its own, beside the other methods.
+type driver interface {
+	// name returns the value for engineapi.Report.Engine.
+	name() string
+	// describe asks the engine for its configuration, which can take a second.
+	describe(ctx context.Context, m engine.Mirror) (setup, error)
+	// names returns the names that users of the engine have for a repository.
+	names(s setup, repo oci.Repository) []string
+	// inspect returns the image with a name or ID. The result has no ID when the engine lacks the image.
+	inspect(ctx context.Context, name string) (image, error)
+	// containers returns the containers that run.
+	containers(ctx context.Context) ([]container, error)
+	// pull blocks until the engine has fetched an image from the node, and has unpacked it.
+	pull(ctx context.Context, s setup, wanted oci.Image, grant string) error
+	// tag makes name:tag a name of an image that the engine has.
+	tag(ctx context.Context, i image, name, tag string) error
+}
+
+// A setup is the configuration of the node and its engine.
+type setup struct {
+	registry   netip.AddrPort // the node's
+	storageDir string
+	noMirror   bool
+}
+
+// An image is an image in the engine.
+type image struct {
+	id          string
+	name        string     // by which the engine has found it
+	repoDigests []string   // as name@digest
+	digest      oci.Digest // some engines know it also when the image has lost its names
+}
+
+// A container is a container that runs.
+type container struct {
+	imageID   string
+	imageName string // as its creator gave it
+}
+
+// usualSockets lists the sockets of engines. Docker is first, because it runs a containerd of its own.
+var usualSockets = []string{"/run/docker.sock", "/run/containerd/containerd.sock", "/run/podman/podman.sock"}
+
+// connectEngine returns the driver for the engine that answers at socket. Without a socket, it takes the first usual one that exists.
+func connectEngine(ctx context.Context, socket, hostsDir string) (driver, error) {
+	if socket == "" {
+		i := slices.IndexFunc(usualSockets, exists)
+		if i < 0 {
+			return nil, fmt.Errorf("no engine has a socket at %s: start the engine, or set --engine-socket", strings.Join(usualSockets, ", "))
+		}
+		socket = usualSockets[i]
+	}
+	d, httpErr := connectDockerAPI(ctx, socket)
+	if httpErr == nil {
+		return d, nil
+	}
+	d, criErr := connectContainerd(ctx, socket, hostsDir)
+	if criErr != nil {
+		return nil, fmt.Errorf("no engine answers at %s: as Docker or Podman: %w; as containerd with CRI: %w", socket, httpErr, criErr)
+	}
+	return d, nil
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}
+
+// knownEngine returns the entry of engine.Engines with a name.
+func knownEngine(name string) engine.Engine {
+	all := engine.Engines()
+	return all[slices.IndexFunc(all, func(e engine.Engine) bool { return e.Name == name })]
+}
+
+// isInactive reports whether the result of a check says that the engine does not use the node. Other errors say nothing about that.
+func isInactive(err error) bool { return errors.Is(err, engine.ErrInactive) }
+
+// grantName returns the name under which an engine can pull an image with the grant as its password.
+func (s setup) grantName(i oci.Image) string {
+	return engineapi.GrantName(s.registry, i.Repository) + "@" + i.Digest.String()
+}
+
+// localhost returns the node's address as users write it in the names of images.
+func (s setup) localhost() string { return fmt.Sprintf("localhost:%d", s.registry.Port()) }
+
+// farmName returns the farm's name, without a tag, for a name in the engine. The result is zero when name is none, such as an ID.
+func (s setup) farmName(name string) oci.Image {
+	address, rest, _ := strings.Cut(name, "/")
+	switch {
+	case engineapi.IsGrantAddress(address):
+		name = engineapi.GrantPath(rest)
+	case address == s.localhost(), address == s.registry.String():
+		name = rest
+	}
+	parsed, _ := reference.ParseAnyReference(name)
+	named, ok := parsed.(reference.Named)
+	if !ok {
+		return oci.Image{}
+	}
+	i, err := oci.ParseImage(named.String())
+	if err != nil {
+		return oci.Image{}
+	}
+	return i.ByDigest()
+}
+
+// digestsOf returns the farm's names of an image, each with a digest. An image has several when it was pulled from several repositories,
+// or when Podman lists both its index and its manifest.
+func (s setup) digestsOf(i image) []oci.Image {
+	var all []oci.Image
+	for _, name := range i.repoDigests {
+		if known := s.farmName(name); !known.Digest.IsZero() {
+			all = append(all, known)
+		}
+	}
+	return all
+}

@@ -1,0 +1,99 @@
+// Command p2pengine pulls images into the container engine of its host, as the host's node orders it.
+//
+// It has the engine's socket, which p2pd must not have. It pulls by digest, moves tags, and reports which images run. It starts and stops no
+// container, deletes no image, and listens on no port. A worker has the logic, and a driver speaks the API of one engine.
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/doctor"
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/version"
+)
+
+const exitUsage = 2
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	code := run(ctx, os.Args[1:], os.Stdout, os.Stderr)
+	stop()
+	os.Exit(code)
+}
+
+// options are the flags.
+type options struct {
+	socket       string
+	nodeUsers    []int
+	engineSocket string // "": the first of the usual ones that exists
+	hostsDir     string // "": as containerd's configuration says
+	space        spaceCheck
+}
+
+// run runs p2pengine until ctx ends, and returns the exit code. Only a wrong command line is an error: p2pengine waits for its node and
+// its engine.
+func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
+	var o options
+	cmd := &cobra.Command{
+		Use:     "p2pengine",
+		Short:   "Pulls images into this host's container engine for p2pctl warm --engine",
+		Args:    cobra.NoArgs,
+		Version: version.String(),
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return serve(cmd.Context(), o, slog.New(slog.NewTextHandler(stderr, nil)))
+		},
+		SilenceUsage:  true,
+		SilenceErrors: true,
+	}
+	flags := cmd.Flags()
+	flags.StringVar(&o.socket, "socket", adminapi.RunDir+"/p2pd.sock", "the node's unix socket")
+	flags.IntSliceVar(&o.nodeUsers, "node-user", nil, "ID of the user who runs the node (default: root, or the owner of /run/p2pd)")
+	flags.StringVar(&o.engineSocket, "engine-socket", "", "the socket of Docker, containerd or Podman (default: the first usual one that exists)")
+	flags.StringVar(&o.hostsDir, "hosts-dir", "", "containerd's directory of hosts.toml files (default: as /etc/containerd/config.toml says)")
+	flags.StringVar(&o.space.dir, "storage-dir", "", "a directory on the file system with the engine's images (default: as the engine says)")
+	flags.Float64Var(&o.space.factor, "space-factor", 4, "free space that a pull needs, as a multiple of its compressed layers; 0: no check")
+	cmd.SetArgs(args)
+	cmd.SetOut(stdout)
+	cmd.SetErr(stderr)
+	if err := cmd.ExecuteContext(ctx); err != nil {
+		_, _ = fmt.Fprintf(stderr, "p2pengine: %v: see p2pengine --help\n", err)
+		return exitUsage
+	}
+	return 0
+}
+
+func serve(ctx context.Context, o options, log *slog.Logger) error {
+	socket, err := filepath.Abs(o.socket)
+	if err != nil {
+		return err
+	}
+	client, err := adminapi.NewClient("unix://" + socket)
+	if err != nil {
+		return err
+	}
+	client.TrustedUsers, client.UserAgent = append(adminapi.InstalledUsers(), o.nodeUsers...), "p2pengine"
+	connect := func(ctx context.Context) (driver, error) { return connectEngine(ctx, o.engineSocket, o.hostsDir) }
+	newWorker(localNode{client}, connect, o.space, log).run(ctx)
+	return nil
+}
+
+// localNode is the node of this host.
+type localNode struct{ *adminapi.Client }
+
+func (n localNode) mirror(ctx context.Context) (engine.Mirror, error) {
+	status, err := n.Node(ctx, callTimeout)
+	if err != nil {
+		return engine.Mirror{}, err
+	}
+	return doctor.MirrorOf(status)
+}

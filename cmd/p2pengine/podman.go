@@ -1,0 +1,71 @@
+package main
+
+import (
+	"context"
+	"encoding/base64"
+	"encoding/json"
+	"net/http"
+	"net/url"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// libpod begins the paths of Podman's own API. Its copy of Docker's API would add docker.io to names.
+const libpod = "/v4.0.0/libpod"
+
+// podman is the driver for Podman.
+type podman struct{ *dockerAPI }
+
+func (podman) name() string { return "podman" }
+
+func (p podman) describe(ctx context.Context, m engine.Mirror) (setup, error) {
+	var info struct {
+		Store      struct{ GraphRoot string }
+		Registries json.RawMessage
+	}
+	if err := p.get(ctx, libpod+"/info", &info); err != nil {
+		return setup{}, err
+	}
+	return setup{storageDir: info.Store.GraphRoot, noMirror: isInactive(engine.CheckPodmanRegistries(info.Registries, m))}, nil
+}
+
+func (podman) names(_ setup, repo oci.Repository) []string { return []string{repo.String()} }
+
+func (p podman) inspect(ctx context.Context, name string) (image, error) {
+	var answer struct {
+		ID, Digest  string
+		RepoDigests []string
+	}
+	err := p.get(ctx, libpod+"/images/"+name+"/json", &answer)
+	if isNotFound(err) {
+		return image{}, nil
+	}
+	d, _ := oci.ParseDigest(answer.Digest)
+	return image{id: answer.ID, name: name, repoDigests: answer.RepoDigests, digest: d}, err
+}
+
+// pull ends with a tag such as pullonce-9c1e0f3a77b2. Podman finds repository@digest only in an image with a name in that repository,
+// and its API cannot add a name with a digest.
+func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
+	login, err := json.Marshal(map[string]string{"username": "p2pengine", "password": grant})
+	if err != nil {
+		return err
+	}
+	name := s.grantName(wanted)
+	query := url.Values{"reference": {name}, "tlsVerify": {"false"}, "quiet": {"true"}}
+	header := http.Header{"X-Registry-Auth": {base64.URLEncoding.EncodeToString(login)}}
+	if err := p.post(ctx, libpod+"/images/pull", query, header); err != nil {
+		return err
+	}
+	if err := p.tag(ctx, image{id: name}, wanted.Repository.String(), "pullonce-"+wanted.Digest.Hex()[:12]); err != nil {
+		return err
+	}
+	query = url.Values{"repo": {engineapi.GrantName(s.registry, wanted.Repository) + "@" + wanted.Digest.Algorithm()}, "tag": {wanted.Digest.Hex()}}
+	return p.post(ctx, libpod+"/images/"+name+"/untag", query, nil)
+}
+
+func (p podman) tag(ctx context.Context, i image, name, tag string) error {
+	return p.post(ctx, libpod+"/images/"+i.id+"/tag", url.Values{"repo": {name}, "tag": {tag}}, nil)
+}

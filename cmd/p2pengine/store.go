@@ -1,0 +1,133 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// A store is the engine's images, seen by the farm's names.
+type store struct {
+	engine driver
+	setup  setup
+}
+
+// find returns the image with the digest of wanted. The result has no ID when the engine lacks it.
+func (s store) find(ctx context.Context, wanted oci.Image) (image, error) {
+	for _, name := range s.engine.names(s.setup, wanted.Repository) {
+		if found, err := s.engine.inspect(ctx, name+"@"+wanted.Digest.String()); err != nil || found.id != "" {
+			return found, err
+		}
+	}
+	return image{}, nil
+}
+
+// pull pulls an image, and checks that the engine then finds it. Otherwise the worker would repeat the pull without a pause.
+func (s store) pull(ctx context.Context, wanted oci.Image, grant string) error {
+	if err := s.engine.pull(ctx, s.setup, wanted, grant); err != nil {
+		return err
+	}
+	found, err := s.find(ctx, wanted)
+	if err == nil && found.id == "" {
+		return errors.New("the engine has pulled the image, but does not find it by its digest")
+	}
+	return err
+}
+
+// moveTags makes the tags of an order name the image i. It returns the names that it has changed.
+func (s store) moveTags(ctx context.Context, i image, order engineapi.Order) (moved []string, err error) {
+	for _, name := range s.engine.names(s.setup, order.Image.Repository) {
+		for _, tag := range order.Tags {
+			now, err := s.engine.inspect(ctx, name+":"+tag)
+			if err == nil && now.id == i.id {
+				continue
+			}
+			if err := s.engine.tag(ctx, i, name, tag); err != nil {
+				return moved, fmt.Errorf("move the tag %s:%s: %w", name, tag, err)
+			}
+			moved = append(moved, name+":"+tag)
+		}
+	}
+	return moved, nil
+}
+
+// tags returns engineapi.Report.Tags. Of two names for one tag, it reports the one that differs from the pin.
+func (s store) tags(ctx context.Context, pins []oci.Image) (map[oci.Image]oci.Digest, error) {
+	tags := map[oci.Image]oci.Digest{}
+	for _, pin := range pins {
+		for _, name := range s.engine.names(s.setup, pin.Repository) {
+			found, err := s.engine.inspect(ctx, name+":"+pin.Tag)
+			if err != nil {
+				return nil, err
+			}
+			if found.id == "" {
+				continue
+			}
+			d := s.identify(found, pin.Repository, []oci.Image{pin.ByDigest()}).Digest
+			if tags[pin.ByTag()] = d; d != pin.Digest {
+				break
+			}
+		}
+	}
+	return tags, nil
+}
+
+// running returns engineapi.Report.Running.
+func (s store) running(ctx context.Context, orders engineapi.Orders) (map[oci.Image]int, error) {
+	containers, err := s.engine.containers(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var planned []oci.Image
+	for _, pin := range orders.Pins {
+		planned = append(planned, pin.ByDigest())
+	}
+	for _, order := range orders.Images {
+		planned = append(planned, order.Image)
+	}
+
+	counts, images := map[oci.Image]int{}, map[string]image{}
+	for _, c := range containers {
+		i, known := images[c.imageID]
+		if !known {
+			if i, err = s.engine.inspect(ctx, c.imageID); err != nil {
+				return nil, err
+			}
+			images[c.imageID] = i
+		}
+		name := s.setup.farmName(c.imageName)
+		if name.Digest.IsZero() {
+			name = s.identify(i, name.Repository, planned)
+		}
+		if !name.Digest.IsZero() {
+			counts[name]++
+		}
+	}
+	return counts, nil
+}
+
+// identify chooses one of the farm's names for an image. It prefers the names in repo, and among them one of planned. The result has no
+// digest when the image has none. repo may be zero.
+func (s store) identify(i image, repo oci.Repository, planned []oci.Image) oci.Image {
+	all := s.setup.digestsOf(i)
+	if len(all) == 0 && repo != (oci.Repository{}) {
+		return oci.Image{Repository: repo, Digest: i.digest}
+	}
+	inRepo := slices.DeleteFunc(slices.Clone(all), func(name oci.Image) bool { return name.Repository != repo })
+	if len(inRepo) > 0 {
+		all = inRepo
+	}
+	for _, name := range all {
+		if slices.Contains(planned, name) {
+			return name
+		}
+	}
+	if len(all) == 0 {
+		return oci.Image{}
+	}
+	return all[0]
+}

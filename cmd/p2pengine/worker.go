@@ -1,0 +1,263 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	// callTimeout limits the questions of one round to the engine, and one question to the node.
+	callTimeout = 30 * time.Second
+	// pullTimeout ends a pull that hangs, so that other images get their turn.
+	pullTimeout = time.Hour
+	// nodeRetry is the pause after the node has given no orders.
+	nodeRetry = 2 * time.Second
+	// The pause after a failed pull doubles from minBackoff to maxBackoff.
+	minBackoff, maxBackoff = 5 * time.Second, time.Minute
+	// setupLifetime is how long a setup counts. Engines start several programs to describe themselves.
+	setupLifetime = time.Minute
+)
+
+// A node gives the orders.
+type node interface {
+	EngineOrders(ctx context.Context, r engineapi.Report) (engineapi.Orders, error)
+	mirror(ctx context.Context) (engine.Mirror, error)
+}
+
+// A worker makes the engine follow the node's orders. It works in rounds. Each round compares the engine with the orders, corrects what
+// differs, and reports. So a restart of any of the three programs needs no special case. Only a pull outlasts its round.
+type worker struct {
+	node    node
+	connect func(context.Context) (driver, error)
+	space   spaceCheck
+	log     *slog.Logger
+
+	engine    driver // nil until an engine has answered
+	setup     setup
+	described time.Time // when setup was read
+	orders    engineapi.Orders
+	pull      *pull // nil: none runs
+	failures  map[oci.Image]failure
+	problem   string // the last one in the log
+}
+
+// A pull runs in a goroutine of its own.
+type pull struct {
+	image  oci.Image
+	cancel context.CancelFunc
+	done   chan struct{}
+	err    error // set before done is closed
+}
+
+// A failure is the result of the last pull of an image.
+type failure struct {
+	text    string // "" while the next attempt runs
+	backoff time.Duration
+	retryAt time.Time
+}
+
+func newWorker(n node, connect func(context.Context) (driver, error), space spaceCheck, log *slog.Logger) *worker {
+	return &worker{node: n, connect: connect, space: space, log: log, failures: map[oci.Image]failure{}}
+}
+
+// run blocks until ctx ends and the pull has stopped.
+func (w *worker) run(ctx context.Context) {
+	for ctx.Err() == nil {
+		report := w.round(ctx)
+		orders, err := w.exchange(ctx, report)
+		switch {
+		case err == nil:
+			w.orders = orders
+			w.logProblem(report.Error)
+		case !errors.Is(err, context.Canceled):
+			// Old orders would undo a tag that an operator sets by hand while the node is down.
+			w.orders = engineapi.Orders{}
+			w.logProblem(err.Error())
+			_ = sleep.For(ctx, nodeRetry)
+		}
+	}
+	if w.pull != nil {
+		<-w.pull.done
+	}
+}
+
+// exchange sends a report and blocks until the node answers. It returns context.Canceled when the pull ends before that.
+func (w *worker) exchange(ctx context.Context, report engineapi.Report) (engineapi.Orders, error) {
+	ctx, cancel := context.WithTimeout(ctx, engineapi.MaxWait+callTimeout)
+	defer cancel()
+	if p := w.pull; p != nil {
+		go func() {
+			select {
+			case <-p.done:
+				cancel()
+			case <-ctx.Done():
+			}
+		}()
+	}
+	return w.node.EngineOrders(ctx, report)
+}
+
+// logProblem logs a problem with the node or the engine once, and its end. text is "" when there is none.
+func (w *worker) logProblem(text string) {
+	switch {
+	case text == w.problem:
+	case text == "":
+		w.log.Info("node and engine answer again")
+	default:
+		w.log.Warn("cannot work, trying again", slog.String("error", text))
+	}
+	w.problem = text
+}
+
+// round moves tags, starts or cancels a pull, and returns the state of the engine.
+func (w *worker) round(ctx context.Context) engineapi.Report {
+	w.collectPull()
+	report, err := w.correctEngine(ctx)
+	if err != nil {
+		report = engineapi.Report{Error: err.Error()}
+	} else {
+		w.startPull(ctx, report.Images)
+	}
+	report.Version = w.orders.Version
+	if w.engine != nil {
+		report.Engine = w.engine.name()
+	}
+	return report
+}
+
+func (w *worker) correctEngine(ctx context.Context) (engineapi.Report, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	if err := w.refreshSetup(ctx); err != nil {
+		return engineapi.Report{}, err
+	}
+	s := store{w.engine, w.setup}
+	report := engineapi.Report{NoMirror: w.setup.noMirror, Images: map[oci.Image]engineapi.ImageState{}}
+	for _, order := range w.orders.Images {
+		found, err := s.find(ctx, order.Image)
+		if err != nil {
+			return engineapi.Report{}, err
+		}
+		beingPulled := w.pull != nil && w.pull.image == order.Image // then it may lack its names
+		if found.id == "" || beingPulled {
+			report.Images[order.Image] = engineapi.ImageState{Error: w.failures[order.Image].text}
+			continue
+		}
+		state := engineapi.ImageState{Present: true}
+		moved, err := s.moveTags(ctx, found, order)
+		if err != nil {
+			state.Error = err.Error()
+		}
+		for _, name := range moved {
+			w.log.Info("tag moved", slog.String("tag", name), slog.String("digest", order.Image.Digest.String()))
+		}
+		report.Images[order.Image] = state
+	}
+
+	var err error
+	if report.Tags, err = s.tags(ctx, w.orders.Pins); err != nil {
+		return engineapi.Report{}, err
+	}
+	report.Running, err = s.running(ctx, w.orders)
+	return report, err
+}
+
+// refreshSetup connects to the engine, and reads the setup if it is old.
+func (w *worker) refreshSetup(ctx context.Context) error {
+	if time.Since(w.described) < setupLifetime {
+		return nil
+	}
+	m, err := w.node.mirror(ctx)
+	if err != nil {
+		return err
+	}
+	if w.engine == nil {
+		if w.engine, err = w.connect(ctx); err != nil {
+			return err
+		}
+		w.log.Info("engine found", slog.String("engine", w.engine.name()))
+	}
+	s, err := w.engine.describe(ctx, m)
+	if err != nil {
+		return err
+	}
+	if s.registry, err = netip.ParseAddrPort(m.Address); err != nil {
+		return err
+	}
+	w.setup, w.described = s, time.Now()
+	return nil
+}
+
+func (w *worker) isOrdered(i oci.Image) bool {
+	return slices.ContainsFunc(w.orders.Images, func(o engineapi.Order) bool { return o.Image == i })
+}
+
+// collectPull records the result of a pull that has ended. It cancels a pull that is no longer ordered.
+func (w *worker) collectPull() {
+	maps.DeleteFunc(w.failures, func(i oci.Image, _ failure) bool { return !w.isOrdered(i) })
+	p := w.pull
+	if p == nil {
+		return
+	}
+	name := slog.String("image", p.image.String())
+	if !w.isOrdered(p.image) {
+		p.cancel()
+		<-p.done
+		w.pull = nil
+		w.log.Info("pull cancelled", name)
+		return
+	}
+	select {
+	case <-p.done:
+	default:
+		return
+	}
+	w.pull = nil
+	if p.err == nil {
+		delete(w.failures, p.image)
+		w.log.Info("image pulled", name)
+		return
+	}
+	backoff := min(max(minBackoff, 2*w.failures[p.image].backoff), maxBackoff)
+	w.failures[p.image] = failure{text: p.err.Error(), backoff: backoff, retryAt: time.Now().Add(backoff)}
+	w.log.Warn("image not pulled", name, slog.Any("error", p.err))
+}
+
+// startPull starts the first pull that is due, unless one runs. It clears the error of that image in states.
+func (w *worker) startPull(ctx context.Context, states map[oci.Image]engineapi.ImageState) {
+	next := slices.IndexFunc(w.orders.Images, func(o engineapi.Order) bool {
+		return o.Pull && !states[o.Image].Present && !time.Now().Before(w.failures[o.Image].retryAt)
+	})
+	if w.pull != nil || next < 0 {
+		return
+	}
+	order := w.orders.Images[next]
+	states[order.Image], w.failures[order.Image] = engineapi.ImageState{}, failure{backoff: w.failures[order.Image].backoff}
+
+	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
+	p := &pull{image: order.Image, cancel: cancel, done: make(chan struct{})}
+	w.pull = p
+	s, grant := store{w.engine, w.setup}, w.orders.Grant
+	go func() {
+		defer close(p.done)
+		defer cancel()
+		p.err = w.space.check(s.setup, order.Bytes)
+		if p.err == nil {
+			p.err = s.pull(ctx, order.Image, grant)
+		}
+		if p.err != nil && grant != "" { // the text goes to logs and to other hosts
+			p.err = errors.New(strings.ReplaceAll(p.err.Error(), grant, "GRANT"))
+		}
+	}()
+}

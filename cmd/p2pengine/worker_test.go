@@ -1,0 +1,241 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	testGrant = "SECRET"
+	pullTime  = 10 * time.Minute
+	stable    = "docker.io/team/web:stable"
+)
+
+func webImage(content string) oci.Image {
+	return oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: "team/web"}, Digest: oci.FromBytes(oci.SHA256, []byte(content))}
+}
+
+// A host is a node and an engine in memory, for the timing of the worker. Tests with real engines are in test/e2e.
+type host struct {
+	news chan struct{} // has a value when the orders have changed
+
+	mu      sync.Mutex
+	orders  engineapi.Orders
+	report  engineapi.Report
+	images  map[string]oci.Image // by name
+	pullErr error
+	nodeErr error
+	pulls   int // that have begun
+	pulling int
+	calls   int
+}
+
+// startHost runs a worker until the test ends. The engine has these images.
+func startHost(t *testing.T, present ...oci.Image) *host {
+	h := &host{news: make(chan struct{}, 1), images: map[string]oci.Image{}, orders: engineapi.Orders{Version: "none"}}
+	for _, i := range present {
+		h.images[i.String()] = i
+	}
+	w := newWorker(h, func(context.Context) (driver, error) { return h, nil }, spaceCheck{}, slog.New(slog.DiscardHandler))
+	var running sync.WaitGroup
+	running.Go(func() { w.run(t.Context()) })
+	t.Cleanup(running.Wait)
+	return h
+}
+
+func (h *host) locked(f func()) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	f()
+}
+
+// order replaces the orders, and returns when the worker waits again. No time passes.
+func (h *host) order(orders ...engineapi.Order) {
+	synctest.Wait()
+	h.locked(func() { h.orders = engineapi.Orders{Version: fmt.Sprint(orders), Grant: testGrant, Images: orders} })
+	h.news <- struct{}{}
+	synctest.Wait()
+}
+
+func pass(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}
+
+func (h *host) EngineOrders(ctx context.Context, r engineapi.Report) (orders engineapi.Orders, err error) {
+	h.locked(func() { h.report, orders, err = r, h.orders, h.nodeErr })
+	if err != nil || orders.Version != r.Version {
+		return orders, err
+	}
+	select {
+	case <-ctx.Done():
+	case <-h.news:
+	case <-time.After(engineapi.MaxWait):
+	}
+	h.locked(func() { orders = h.orders })
+	return orders, ctx.Err()
+}
+
+func (*host) mirror(context.Context) (engine.Mirror, error) {
+	return engine.Mirror{Address: "127.0.0.1:5000"}, nil
+}
+
+func (*host) name() string                                { return "docker" }
+func (*host) names(_ setup, repo oci.Repository) []string { return []string{repo.String()} }
+
+func (h *host) describe(context.Context, engine.Mirror) (setup, error) {
+	h.locked(func() { h.calls++ })
+	return setup{}, nil
+}
+
+func (h *host) containers(context.Context) ([]container, error) {
+	h.locked(func() { h.calls++ })
+	return nil, nil
+}
+
+func (h *host) inspect(_ context.Context, name string) (found image, _ error) {
+	h.locked(func() { found.id = h.images[name].Digest.String() })
+	return found, nil
+}
+
+func (h *host) tag(_ context.Context, i image, name, tag string) error {
+	h.locked(func() { h.images[name+":"+tag] = h.images[name+"@"+i.id] })
+	return nil
+}
+
+func (h *host) pull(ctx context.Context, _ setup, wanted oci.Image, _ string) (err error) {
+	h.locked(func() { h.pulls, h.pulling, err = h.pulls+1, h.pulling+1, h.pullErr })
+	defer h.locked(func() { h.pulling-- })
+	if err != nil {
+		return err
+	}
+	if err := sleep.For(ctx, pullTime); err != nil {
+		return err
+	}
+	h.locked(func() { h.images[wanted.String()] = wanted })
+	return nil
+}
+
+func TestATagMovesAtOnceWhileAnotherImageIsPulled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, next := webImage("1"), webImage("2")
+		h := startHost(t, old)
+		h.order(engineapi.Order{Image: next, Pull: true})
+		h.order(engineapi.Order{Image: next, Pull: true}, engineapi.Order{Image: old, Tags: []string{"stable"}})
+		if h.images[stable] != old || h.report.Version != h.orders.Version || h.pulling != 1 {
+			t.Errorf("the tag names %v, the report is %+v, and %d pulls run; want %v, a new report and 1 pull", h.images[stable], h.report, h.pulling, old)
+		}
+	})
+}
+
+func TestOnlyAllowedImagesArePulledOneAtATime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		waiting, first, second := webImage("0"), webImage("1"), webImage("2")
+		h := startHost(t)
+		h.order(engineapi.Order{Image: waiting}, engineapi.Order{Image: first, Pull: true}, engineapi.Order{Image: second, Pull: true})
+		pass(pullTime)
+		want := map[oci.Image]engineapi.ImageState{waiting: {}, first: {Present: true}, second: {}}
+		if !maps.Equal(h.report.Images, want) {
+			t.Errorf("report at the end of the first pull = %v; want %v", h.report.Images, want)
+		}
+		pass(3 * pullTime)
+		if want[second] = (engineapi.ImageState{Present: true}); !maps.Equal(h.report.Images, want) || h.pulls != 2 {
+			t.Errorf("report after %d pulls = %v; want 2 pulls and %v", h.pulls, h.report.Images, want)
+		}
+	})
+}
+
+func TestAPullEndsWithItsOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := startHost(t)
+		h.order(engineapi.Order{Image: webImage("1"), Pull: true})
+		h.order()
+		if h.pulls != 1 || h.pulling != 0 {
+			t.Errorf("%d pulls have begun, and %d run; want 1 and 0", h.pulls, h.pulling)
+		}
+	})
+}
+
+func TestAFailedPullIsReportedWithoutTheGrantAndRepeatedSlowly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h, i := startHost(t), webImage("1")
+		h.locked(func() { h.pullErr = errors.New("password " + testGrant + " refused") })
+		h.order(engineapi.Order{Image: i, Pull: true})
+		if got := h.report.Images[i].Error; !strings.HasSuffix(got, "refused") || strings.Contains(got, testGrant) {
+			t.Errorf("reported error = %q; want that of the engine without the grant", got)
+		}
+		pass(10 * maxBackoff)
+		if h.pulls < 10 || h.pulls > 14 {
+			t.Errorf("%d pulls in %v; want about 10", h.pulls, 10*maxBackoff)
+		}
+		h.locked(func() { h.pullErr = nil })
+		pass(2 * maxBackoff)
+		if got := h.report.Images[i]; h.pulling != 1 || got.Error != "" {
+			t.Errorf("%d pulls run, and the report is %+v; want 1 and no error", h.pulling, got)
+		}
+	})
+}
+
+func TestATagIsLeftAloneWhileTheNodeIsDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pinned, byHand := webImage("1"), webImage("2")
+		h := startHost(t, pinned)
+		h.order(engineapi.Order{Image: pinned, Tags: []string{"stable"}})
+		h.locked(func() { h.nodeErr = errors.New("down") })
+		pass(engineapi.MaxWait)
+		h.locked(func() { h.images[stable] = byHand })
+		pass(time.Minute)
+		if h.images[stable] != byHand {
+			t.Error("the tag has moved without a node")
+		}
+		h.locked(func() { h.nodeErr = nil })
+		pass(nodeRetry)
+		if h.images[stable] != pinned {
+			t.Error("the tag has not moved back with the node")
+		}
+	})
+}
+
+// P10.
+func TestAnIdleWorkerAsksTheEngineRarely(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := startHost(t)
+		pass(time.Hour)
+		if h.calls > 8*60 {
+			t.Errorf("%d calls in an hour; want at most 8 a minute", h.calls)
+		}
+	})
+}
+
+func TestNamesInTheEngineBecomeNamesOfTheFarm(t *testing.T) {
+	s := setup{registry: netip.MustParseAddrPort("127.0.0.1:5000")}
+	d := webImage("1").Digest
+	for name, want := range map[string]string{
+		"nginx:1":                                  "docker.io/library/nginx",
+		"team/web@" + d.String():                   "docker.io/team/web@" + d.String(),
+		"localhost:5000/team/web":                  "docker.io/team/web",
+		"127.0.0.1:5000/farm.internal/team/web:v2": "farm.internal/team/web",
+		"127.0.0.1:05000/example.com__8443/web":    "example.com:8443/web",
+		"localhost:6000/web":                       "localhost:6000/web",
+		d.String():                                 "/",
+		"":                                         "/",
+	} {
+		if got := s.farmName(name).String(); got != want {
+			t.Errorf("farmName(%q) = %q; want %q", name, got, want)
+		}
+	}
+}

@@ -1,0 +1,68 @@
+package registryapi
+
+import (
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// claimsGrant reports whether r claims to be a pull that p2pengine has started. Only a client on this host can make that claim.
+func (h *Handler) claimsGrant(r *http.Request) bool {
+	if h.cfg.Grants == nil || isRelayed(r) || !access.CallerOf(r.Context()).Local {
+		return false
+	}
+	_, inUserAgent := engineapi.GrantIn(r.UserAgent())
+	return inUserAgent || usesGrantName(r)
+}
+
+// usesGrantName reports whether the client pulls an engineapi.GrantName. containerd sends the name's address as the parameter ns when
+// this node is its mirror for all registries.
+func usesGrantName(r *http.Request) bool {
+	if engineapi.IsGrantAddress(r.Host) {
+		return true
+	}
+	q, _ := parseQuery(r.URL.RawQuery) // a bad query is refused later
+	return engineapi.IsGrantAddress(q.ns)
+}
+
+// serveGranted answers a GET or HEAD that claims a grant. Only the grant decides access, so the upstream may be down.
+func (h *Handler) serveGranted(w *response, r *http.Request) error {
+	secret, found := engineapi.GrantIn(r.UserAgent())
+	if !found {
+		_, secret, found = r.BasicAuth()
+	}
+	if !found {
+		w.challenges = anyChallenge
+		return &access.UnauthorizedError{Challenge: `Basic realm="p2pengine"`}
+	}
+
+	u := r.URL
+	if name, ok := strings.CutPrefix(u.Path, "/v2/"); ok && name != "" && usesGrantName(r) {
+		u = &url.URL{Path: "/v2/" + engineapi.GrantPath(name)}
+	}
+	q, err := parseRequest(u, h.namesFor(r))
+	w.kind, w.bytesCounter = q.kind, h.metrics.bytesByKind[q.kind]
+	if err != nil {
+		return err
+	}
+	if q.kind == kindBase {
+		return nil
+	}
+	isContent := q.kind == kindManifest || q.kind == kindBlob || q.kind == kindReferrers
+	if !isContent || !h.cfg.Grants(secret, q.repo) {
+		return &access.DeniedError{Message: "the grant of p2pengine does not allow this request"}
+	}
+
+	caller := access.CallerOf(r.Context())
+	caller.Authorization, caller.Granted = "", true // no credential of this request may reach an upstream
+	r = r.WithContext(mirror.WithRequest(r.Context(), caller))
+	h.beginRecording(w, r, q)
+	if q.kind == kindBlob {
+		return h.blob(w, r, q) // read would pass a HEAD on to a server, where the grant does not count
+	}
+	return h.read(w, r, q)
+}

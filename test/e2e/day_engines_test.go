@@ -1,0 +1,329 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	v1 "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+// An engineFarm is a farm whose hosts run p2pengine and containers. Only the nodes have a login for the upstreams.
+type engineFarm struct {
+	*day
+	dir   string // has p2pengine, and the program of the containers
+	hosts []*engineHost
+}
+
+// An engineHost is a host that runs one container at a time.
+type engineHost struct {
+	*dayHost
+	flags     []string // of p2pengine
+	p2pengine *process.Process
+	local     string // begins the names of images that are not on Docker Hub
+	// replace removes the container, and creates one without a pull. It returns the ID of that container's image.
+	replace     func(image string) (string, error)
+	removeImage func(image string) error
+	listImages  func() (string, error)
+}
+
+// An engineStarter starts the engine of a host, and fills in the host's fields for it.
+type engineStarter func(context.Context, *engineHost) error
+
+// newEngineFarm starts a host for each engine. The first three are servers. upstreams are the keys of p2pd.yaml's upstreams.
+func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engineStarter) *engineFarm {
+	t.Helper()
+	f := &engineFarm{day: &day{world: w, t: t}, dir: t.TempDir()}
+	if out, err := exec.CommandContext(w.ctx, "go", "build", "-o", f.dir, "../../cmd/p2pengine", "../kube/testdata/pause").CombinedOutput(); err != nil {
+		t.Fatalf("go build: %v: %s", err, out)
+	}
+	w.put(t, w.hub, "library/pause", "1", f.newVersion(0))
+	w.hub.SetPassword(farmLogin.User, farmLogin.Password)
+	password := filepath.Join(f.dir, "password")
+	f.must(os.WriteFile(password, []byte(farmLogin.Password), 0o600))
+	config := "log: {level: debug}\nupstreams:\n"
+	for _, keys := range upstreams {
+		config += fmt.Sprintf("  %s, tag_ttl: 1s, username: %s, password_file: %s}\n", strings.TrimSuffix(keys, "}"), farmLogin.User, password)
+	}
+
+	hosts := w.hosts(t, "h", len(engines))
+	for _, h := range hosts {
+		host := &dayHost{Host: h, spec: netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: hosts, Config: config}}
+		f.all, f.hosts = append(f.all, host), append(f.hosts, &engineHost{dayHost: host})
+	}
+	f.switchOn(f.all[0])
+	for i, h := range f.all[1:] {
+		h.spec.Token = f.token(i < 2)
+	}
+	f.switchOn(f.all[1:]...)
+	f.awaitHealthy()
+	onAll(t, f.hosts, func(i int, h *engineHost) error {
+		if err := engines[i](w.ctx, h); err != nil {
+			return err
+		}
+		return f.startP2pengine(h)
+	})
+	return f
+}
+
+// startP2pengine starts p2pengine on a host, as the last arguments of wrapper.
+func (f *engineFarm) startP2pengine(h *engineHost, wrapper ...string) (err error) {
+	h.p2pengine, err = h.StartP2pengine(f.ctx, append(append(wrapper, filepath.Join(f.dir, "p2pengine")), h.flags...)...)
+	return err
+}
+
+// dockerHost returns the starter of the Docker in a directory, or of the installed one.
+func dockerHost(programs string, config map[string]any) engineStarter {
+	return func(ctx context.Context, h *engineHost) error {
+		h.UsePrograms(programs)
+		d, err := h.StartDockerd(ctx, config)
+		h.flags, h.local = []string{"--engine-socket", d.Socket()}, "localhost:5000/"
+		h.useCLI(ctx, d.CLI)
+		return err
+	}
+}
+
+func podmanHost(ctx context.Context, h *engineHost) error {
+	p, err := h.NewPodman(mirrors)
+	if err != nil {
+		return err
+	}
+	socket, err := p.StartService(ctx)
+	h.flags = []string{"--engine-socket", socket}
+	h.useCLI(ctx, p.CLI, "--ulimit", "nofile=1024", "--ulimit", "nproc=1024") // higher limits need CAP_SYS_RESOURCE
+	return err
+}
+
+// useCLI fills in the functions of h for docker or podman. runFlags are added to the command run.
+func (h *engineHost) useCLI(ctx context.Context, cli func(context.Context, ...string) (string, error), runFlags ...string) {
+	running := ""
+	h.replace = func(image string) (_ string, err error) {
+		if running != "" {
+			if _, err := cli(ctx, "rm", "--force", running); err != nil {
+				return "", err
+			}
+		}
+		run := append([]string{"run", "--detach", "--pull", "never", "--network", "none", "--cgroup-parent", h.Cgroup()}, runFlags...)
+		if running, err = cli(ctx, append(run, image)...); err != nil {
+			return "", err
+		}
+		return cli(ctx, "container", "inspect", "--format", "{{.Image}}", running)
+	}
+	h.removeImage = func(image string) error { return errorOf(cli(ctx, "rmi", image)) }
+	h.listImages = func() (string, error) { return cli(ctx, "images", "--digests") }
+}
+
+// containerdHost returns the starter of the containerd in a directory, or of the installed one. hosts is as for netfarm.Host.StartCRI.
+func containerdHost(programs string, hosts map[string]string) engineStarter {
+	return func(ctx context.Context, h *engineHost) error {
+		h.UsePrograms(programs)
+		c, err := h.StartCRI(ctx, hosts)
+		if err != nil {
+			return err
+		}
+		h.flags = []string{"--engine-socket", c.Socket(), "--hosts-dir", c.HostsDir()}
+		h.replace = func(image string) (string, error) {
+			if err := c.RemovePods(ctx); err != nil {
+				return "", err
+			}
+			return c.RunPod(ctx, image, h.Cgroup())
+		}
+		h.removeImage = func(image string) error { return c.RemoveImage(ctx, image) }
+		h.listImages = func() (string, error) { return c.CLI(ctx, "--namespace", "k8s.io", "images", "list") }
+		return errorOf(c.PullByCRI(ctx, nobody, "docker.io/library/pause:1"))
+	}
+}
+
+// newVersion returns an image that waits for a signal. Each seed gives it another last layer.
+func (f *engineFarm) newVersion(seed uint64) *images.Image {
+	program := filepath.Join(f.dir, "pause")
+	image, err := images.Build(f.ctx, filepath.Join(f.farm.Dir(), "images"), images.Spec{
+		Packing: images.GzipStored, Cmd: []string{program},
+		Layers: append([]images.Layer{{Files: []string{program}}}, images.RandomLayers(seed, 4*mib)...),
+	})
+	f.must(err)
+	return image
+}
+
+// deploy replaces the containers of hosts, one host after the other. The new ones must have the wanted image.
+func (f *engineFarm) deploy(name string, want *images.Image, hosts ...*engineHost) {
+	f.t.Helper()
+	for _, h := range hosts {
+		f.must(h.deploy(name, want))
+	}
+}
+
+func (h *engineHost) deploy(name string, want *images.Image) error {
+	if !strings.HasPrefix(name, "docker.io/") {
+		name = h.local + name
+	}
+	id, err := h.replace(name)
+	if err := isImage(want, id, err); err != nil {
+		return fmt.Errorf("a container of %s on %s: %w", name, h.Name(), err)
+	}
+	return nil
+}
+
+// awaitRunning waits until p2pctl image inspect shows one container on each host, with the digest of that host's image in want.
+func (f *engineFarm) awaitRunning(name string, want ...*images.Image) {
+	f.t.Helper()
+	image, err := oci.ParseImage(name)
+	f.must(err)
+	admin, err := f.leader().Admin()
+	f.must(err)
+	ctx, cancel := context.WithTimeout(f.ctx, 6*engineapi.MaxWait)
+	defer cancel()
+	f.must(process.Poll(ctx, func(context.Context) error {
+		r, err := admin.RunImageCommand(f.ctx, imageapi.Inspect, imageapi.Request{Images: []string{name}})
+		if err != nil {
+			return err
+		}
+		running := map[string]map[oci.Image]int{}
+		for _, e := range r.Engines {
+			running[e.ID] = e.Running
+		}
+		for i, h := range f.hosts {
+			d, _ := oci.ParseDigest(want[i].Digest.String())
+			if one := (map[oci.Image]int{image.At(d).ByDigest(): 1}); !maps.Equal(running[h.id], one) {
+				return fmt.Errorf("image inspect says that %s runs %v; want %v", h.Name(), running[h.id], one)
+			}
+		}
+		return nil
+	}))
+}
+
+// Private images reach every kind of engine while their upstreams are down, and no other client of the hosts (P6).
+func TestWarmReachesEveryEngine(t *testing.T) {
+	if !*runDay {
+		t.Skip("make day runs this test")
+	}
+	w := newWorld(t, "dockerd", "docker", "podman", "containerd", "ctr", containerd2+"/containerd", docker26+"/dockerd")
+	quay := w.upstream(t, "quay", hub.Config{}, netfarm.OneName("quay.io"))
+	quay.SetPassword(farmLogin.User, farmLogin.Password)
+	containerdStore := maps.Clone(dockerMirror)
+	containerdStore["features"] = map[string]bool{"containerd-snapshotter": true}
+	f := newEngineFarm(t, w, []string{hubUpstream, "quay.io: {auth_realm: '" + quay.TokenURL() + "'}"},
+		dockerHost("", dockerMirror), dockerHost(docker26, containerdStore), podmanHost, containerdHost(containerd2, anyRegistry),
+		containerdHost(docker26, map[string]string{"docker.io": hubToml, "quay.io": quayToml}))
+
+	onHub, onQuay, hosted := f.newVersion(1), f.newVersion(2), f.newVersion(3)
+	index, err := images.Index(onHub, w.image(t, w.hub, "team/web", "", images.Spec{
+		Layers: images.RandomLayers(4, 4096), Platform: v1.Platform{OS: "linux", Architecture: "s390x"},
+	}))
+	f.must(err)
+	w.put(t, w.hub, "team/web", "stable", index)
+	w.put(t, quay, "team/web", "stable", onQuay)
+	w.hub.SetReaders("team/web", farmLogin.User)
+	quay.SetReaders("team/web", farmLogin.User)
+	f.hostPrivately("farm.internal/team/web:stable", hosted)
+	byIndex := *onHub
+	byIndex.Digest = index.Digest
+	wanted := map[string]*images.Image{"docker.io/team/web": &byIndex, "quay.io/team/web": onQuay, "farm.internal/team/web": hosted}
+	for repo := range wanted {
+		f.operate("warm", repo+":stable", "--wait", "100%")
+	}
+	large := f.newVersion(5)
+	w.put(t, w.hub, "team/large", "1", large)
+	f.operate("warm", "team/large:1", "--wait", "100%")
+	f.must(w.hub.Close())
+	f.must(quay.Close())
+
+	for repo, image := range wanted {
+		byDigest := repo + "@" + image.Digest.String()
+		f.operate("warm", repo+":stable@"+image.Digest.String(), "--engine", "--pin", "--wait", "100%")
+		onAll(t, f.hosts, func(_ int, h *engineHost) error {
+			if err := h.deploy(byDigest, image); err != nil {
+				return err
+			}
+			return h.deploy(repo+":stable", image)
+		})
+		f.awaitRunning(repo+":stable", slices.Repeat([]*images.Image{image}, len(f.hosts))...)
+		f.checkRefused(repo, image)
+	}
+	f.checkSpace("team/large@" + large.Digest.String())
+	for _, h := range f.hosts {
+		f.checkNoTrace(h)
+	}
+}
+
+// hostPrivately pushes an image, and then lets only alice read hosted images.
+func (f *engineFarm) hostPrivately(name string, image *images.Image) {
+	f.put(f.t, f.hub, "team/source", "1", image)
+	const script = `set -e
+"$1" copy docker.io/team/source:1 "127.0.0.1:5000/$3"
+echo a-long-password | "$2" user add alice
+echo 'rules: [{match: "*", who: alice, allow: read}]' >rights.yaml
+"$2" user rights rights.yaml`
+	h := f.leader()
+	f.must(errorOf(h.Run(f.ctx, netfarm.Spec{
+		Args: []string{"sh", "-c", script, "sh", f.programs.crane, f.programs.p2pctl, name},
+		Env:  []string{"P2PCTL_ADDRESS=unix://" + h.AdminSocket()},
+	})))
+}
+
+// checkRefused fails the test if a client without the grant can read an image that the engine has just pulled.
+func (f *engineFarm) checkRefused(repo string, image *images.Image) {
+	for _, address := range []string{"127.0.0.1:5000", "p2pengine:guess@127.0.0.1:05000"} {
+		for _, path := range []string{"/manifests/" + image.Digest.String(), "/blobs/" + image.Layers[1].Digest.String()} {
+			url := "http://" + address + "/v2/" + repo + path
+			r, err := f.hosts[len(f.hosts)-1].Client().Get(url)
+			f.must(err)
+			_ = r.Body.Close()
+			if r.StatusCode == http.StatusOK {
+				f.t.Errorf("GET %s = 200; want a refusal", url)
+			}
+		}
+	}
+}
+
+// checkSpace shows p2pengine a small file system in place of Docker's directory. The host must say so, and must not get ready.
+func (f *engineFarm) checkSpace(name string) {
+	h := f.hosts[0]
+	h.p2pengine.Kill()
+	f.must(f.startP2pengine(h, "sh", "-c", `mount -t tmpfs -o size=8m tmpfs docker/data && exec "$@"`, "sh"))
+	const want = "not enough space for the engine"
+	ctx, cancel := context.WithTimeout(f.ctx, pullTime)
+	defer cancel()
+	f.must(process.Poll(ctx, func(context.Context) error {
+		err := f.p2pctl(f.leader(), "warm", name, "--engine", "--hosts", h.id, "--timeout", "3s")
+		if !strings.Contains(fmt.Sprint(err), want) {
+			return fmt.Errorf("warm --engine = %w; want %q", err, want)
+		}
+		return nil
+	}))
+	if list, err := h.listImages(); err != nil || strings.Contains(list, "team/large") {
+		f.t.Errorf("images of the engine without space: %v\n%s", err, list)
+	}
+}
+
+// checkNoTrace fails the test if the engine has kept a name that only p2pengine uses, or if a log has the grant.
+func (f *engineFarm) checkNoTrace(h *engineHost) {
+	if list, err := h.listImages(); err != nil || strings.Contains(list, ":05000") {
+		f.t.Errorf("images on %s: %v\n%s", h.Name(), err, list)
+	}
+	admin, err := h.Admin()
+	f.must(err)
+	orders, err := admin.EngineOrders(f.ctx, engineapi.Report{})
+	f.must(err)
+	logs, _ := filepath.Glob(filepath.Join(h.Dir(), "*.log"))
+	for _, log := range logs {
+		if text, _ := os.ReadFile(log); strings.Contains(string(text), orders.Grant) {
+			f.t.Errorf("%s has the grant", log)
+		}
+	}
+}

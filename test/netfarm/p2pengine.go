@@ -1,0 +1,25 @@
+package netfarm
+
+import (
+	"context"
+	"errors"
+	"strings"
+
+	"github.com/pullonce/pullonce/test/process"
+)
+
+// StartP2pengine runs a command that starts p2pengine, and adds the flag for the host's node. It waits until p2pengine has found its engine.
+func (h *Host) StartP2pengine(ctx context.Context, command ...string) (*process.Process, error) {
+	p, err := h.Start(ctx, Spec{Name: "p2pengine", Args: append(command, "--socket", h.AdminSocket())})
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	defer cancel()
+	return p, p.Poll(ctx, func(context.Context) error {
+		if log := p.Log(); !strings.Contains(log, "engine found") {
+			return errors.New("p2pengine has found no engine: " + log)
+		}
+		return nil
+	})
+}
