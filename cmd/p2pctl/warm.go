@@ -32,7 +32,7 @@ type warmOptions struct {
 
 // addFlags adds the flags that warm and rollback share.
 func (o *warmOptions) addFlags(flags *pflag.FlagSet) {
-	flags.StringVar(&o.hosts, "hosts", "all", "all, a share such as 50%, zone=NAME, or names of hosts or nodes with commas")
+	flags.StringVar(&o.hosts, "hosts", "all", "all, a share such as 50%, zone=NAME, role=agent, or names of hosts or nodes with commas")
 	flags.BoolVar(&o.engine, "engine", false, "also pull the images into the container engines; needs p2pengine on the hosts")
 	flags.StringVar(&o.parallel, "parallel", "25%", "with --engine: number or share of the hosts that unpack at the same time")
 	flags.DurationVar(&o.until, "until", 0, "time after which the pins end, and layers can be evicted (default: pins have no end, layers stay for 2h)")

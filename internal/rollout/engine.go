@@ -149,7 +149,8 @@ func (wr *Warmer) orders() engineapi.Orders {
 		}
 		orders.Images = append(orders.Images, order)
 	}
-	raw, _ := json.Marshal(orders) //nolint:errchkjson // it has only texts and numbers
+	// A repeated warm changes the version too, so that p2pengine looks again: somebody may have removed the image.
+	raw, _ := json.Marshal([]any{orders, wr.follower.latest().plan.Hash}) //nolint:errchkjson // it has only texts and numbers
 	orders.Version = fmt.Sprintf("%x", sha256.Sum256(raw))
 	return orders
 }
@@ -231,7 +232,7 @@ func (wr *Warmer) withEngineProgress(h imageapi.Host, images []oci.Image) imagea
 		}
 	}
 	if h.Ready {
-		h.Error = ""
+		h.Ready, h.Error = r.Version == wr.orders().Version, "" // an older report proves nothing
 	}
 	return h
 }

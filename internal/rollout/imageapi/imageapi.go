@@ -42,7 +42,7 @@ const (
 type Request struct {
 	// Images are names as oci.Names.Image parses them. A digest may be short: six or more hex digits.
 	Images []string `json:"images,omitempty"`
-	// Hosts selects the hosts to warm: "all" or "", "50%", "zone=a", or a list of node IDs, host names and zones with commas.
+	// Hosts selects the hosts to warm: "all" or "", "50%", "zone=a", "role=agent", or a list of node IDs, host names and zones with commas.
 	Hosts string `json:"hosts,omitempty"`
 	// Platforms are fetched instead of each host's own, such as "linux/arm64".
 	Platforms []string `json:"platforms,omitempty"`
