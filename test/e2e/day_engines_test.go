@@ -265,7 +265,7 @@ func TestWarmReachesEveryEngine(t *testing.T) {
 func (f *engineFarm) hostPrivately(name string, image *images.Image) {
 	f.put(f.t, f.hub, "team/source", "1", image)
 	const script = `set -e
-"$1" copy docker.io/team/source:1 "127.0.0.1:5000/$3"
+"$1" copy 127.0.0.1:5000/team/source:1 "127.0.0.1:5000/$3"
 echo a-long-password | "$2" user add alice
 echo 'rules: [{match: "*", who: alice, allow: read}]' >rights.yaml
 "$2" user rights rights.yaml`

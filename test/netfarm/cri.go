@@ -1,12 +1,14 @@
 package netfarm
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -94,7 +96,8 @@ func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id strin
 			return err
 		}
 		status, err := client.ContainerStatus(ctx, &cri.ContainerStatusRequest{ContainerId: created.GetContainerId()})
-		id = status.GetStatus().GetImageId()
+		_, digest, _ := strings.Cut(status.GetStatus().GetImageRef(), "@")
+		id = cmp.Or(status.GetStatus().GetImageId(), digest) // containerd 1.7 reports no ID
 		return err
 	})
 	return id, err
