@@ -58,9 +58,10 @@ func startNode(ts *testscript.TestScript, neg bool, args []string) {
 // Some files make it fail: quorum when a command replaces the catalog without force, no-quorum when it needs a quorum,
 // unknown for every id, files for everything that needs a CA. The file cut interrupts a backup.
 type fileNode struct {
-	dir             string
-	adminapi.Images // nil: the scripts in testdata/farm test these commands with real nodes
-	adminapi.Prober // nil: test/e2e tests doctor
+	dir               string
+	adminapi.Images   // nil: the scripts in testdata/farm test these commands with real nodes
+	adminapi.Archives // nil, for the same reason
+	adminapi.Prober   // nil: test/e2e tests doctor
 }
 
 func (n fileNode) has(name string) bool {

@@ -2,6 +2,7 @@ package mirror_test
 
 import (
 	"errors"
+	"net/http"
 	"strconv"
 	"testing"
 	"testing/synctest"

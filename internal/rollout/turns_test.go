@@ -9,8 +9,10 @@ import (
 func TestATurnEndsWithItsReleaseOrWhenItIsNotRenewed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := newTurns()
-		if !turns.take(t.Context(), "a", 1) || !turns.take(t.Context(), "a", 1) {
-			t.Fatal("take of a free turn, and again after a lost answer = false; want true")
+		for range 2 { // the first answer may get lost
+			if !turns.take(t.Context(), "a", 1) {
+				t.Fatal("take of a free turn = false; want true")
+			}
 		}
 		for range 4 {
 			turns.renew("a")

@@ -22,7 +22,7 @@ func (c *Client) TokenServiceAnswers(ctx context.Context) bool {
 	}
 	for range tokenServiceAttempts {
 		c.counters.requests[kindToken].Add(1)
-		resp, err := c.transport.RoundTrip(req)
+		resp, err := c.transport.RoundTrip(req) //nolint:bodyclose // isFromTokenService closes it
 		if err == nil && isFromTokenService(resp) {
 			return true
 		}

@@ -56,14 +56,15 @@ func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engine
 	w.hub.SetPassword(farmLogin.User, farmLogin.Password)
 	password := filepath.Join(f.dir, "password")
 	f.must(os.WriteFile(password, []byte(farmLogin.Password), 0o600))
-	config := "log: {level: debug}\nupstreams:\n"
+	var config strings.Builder
+	config.WriteString("log: {level: debug}\nupstreams:\n")
 	for _, keys := range upstreams {
-		config += fmt.Sprintf("  %s, tag_ttl: 1s, username: %s, password_file: %s}\n", strings.TrimSuffix(keys, "}"), farmLogin.User, password)
+		config.WriteString(fmt.Sprintf("  %s, tag_ttl: 1s, username: %s, password_file: %s}\n", strings.TrimSuffix(keys, "}"), farmLogin.User, password))
 	}
 
 	hosts := w.hosts(t, "h", len(engines))
 	for _, h := range hosts {
-		host := &dayHost{Host: h, spec: netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: hosts, Config: config}}
+		host := &dayHost{Host: h, spec: netfarm.NodeSpec{Program: w.programs.p2pd, Seeds: hosts, Config: config.String()}}
 		f.all, f.hosts = append(f.all, host), append(f.hosts, &engineHost{dayHost: host})
 	}
 	f.switchOn(f.all[0])

@@ -72,7 +72,7 @@ func TestWrongPasswordsOfDeployersAreSlowedDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newFarm(t, deployRights, line(t, "ci", "c")).voter()
 		start := time.Now()
-		for _, guess := range strings.Fields("d e f g h i") {
+		for guess := range strings.FieldsSeq("d e f g h i") {
 			if _, err := p.Deployer(t.Context(), access.Caller{Authorization: basic("ci", guess)}, true); !errors.Is(err, oci.ErrUnauthorized) {
 				t.Fatalf("Deployer with a wrong password = %v; want unauthorized", err)
 			}
