@@ -61,7 +61,8 @@ func (n *Node) isPublicImage(ctx context.Context, image oci.Image) bool {
 func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.Pin, hidden int) {
 	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
 	defer cancel()
-	all := o.n.warmer.KnownPins()
+	hasEnded := func(p imageapi.Pin) bool { return !p.Until.IsZero() && time.Now().After(p.Until) }
+	all := slices.DeleteFunc(o.n.warmer.KnownPins(), hasEnded) // an idle node learns of the end late
 	pins = slices.DeleteFunc(all, func(p imageapi.Pin) bool { return !private && !o.knownPublic(ctx, p.Name.Repository) })
 	return pins, len(all) - len(pins)
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"strings"
 	"syscall"
 	"time"
 
@@ -14,9 +15,11 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
 )
 
@@ -97,8 +100,15 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 		Prefix: n.cfg.Hosted.Prefix, Copies: n.cfg.Replicas.Copies, Blobs: s.Hosted, Bytes: s.HostedBytes,
 		BelowCopies: s.BelowCopies, LastCopy: s.LastCopy, Lost: s.Lost, Repairing: s.Repairing,
 		Uploads: n.store.Usage().Uploads,
-		Open:    !content.Empty() && len(content.Setting(access.RightsKey)) == 0,
+		Open:    hasPushedContent(content) && len(content.Setting(access.RightsKey)) == 0,
 	}
+}
+
+// hasPushedContent reports whether the catalog has a repository that clients can change. They cannot change imports.
+func hasPushedContent(v catalog.View) bool {
+	const afterImports = oci.ImportPaths + "~" // sorts behind all their paths
+	first := v.Repositories("", 1)
+	return len(first) > 0 && (!strings.HasPrefix(first[0], oci.ImportPaths) || len(v.Repositories(afterImports, 1)) > 0)
 }
 
 // hostedAlarms returns the problems with the replicas on this server.

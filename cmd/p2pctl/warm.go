@@ -142,7 +142,11 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r adminapi.Ima
 	if !q.Engine {
 		warnings = a.privateWarnings(pinned.Result) + warnings
 	}
-	return cmp.Or(a.print(r, warmedText(r.Result, q.Engine)+missedPinLine(r.Result)+warnings), pinVerdict(r.Result))
+	verdict := pinVerdict(r.Result)
+	if q.Engine && len(engineWarnings(r.Result)) > 0 { // the operator expects that no host has to pull
+		verdict = errDegraded
+	}
+	return cmp.Or(a.print(r, warmedText(r.Result, q.Engine)+missedPinLine(r.Result)+warnings), verdict)
 }
 
 // awaitHosts shows the progress on stderr until q.Percent of the hosts are ready. It returns the
@@ -182,7 +186,16 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	if len(r.Pins) > 0 {
 		out.WriteString(pinLimits)
 	}
-	return out.String() + "This has filled Pullonce's cache, not the storage of the engines. On each host, run:\n" + pullLines(r, "docker pull ")
+	out.WriteString("This has filled Pullonce's cache, not the storage of the engines. On each host, run:\n")
+	for _, i := range r.Images {
+		isPinned := slices.ContainsFunc(r.Pins, func(pin imageapi.Pin) bool { return pin.Name == i.Name })
+		if repository, _, _ := strings.Cut(i.Pull, "@"); isPinned { // a pull by digest does not move the engine's tag
+			fmt.Fprintf(&out, "    docker pull %s:%s\n", printable(repository), i.Name.Tag)
+		} else {
+			fmt.Fprintf(&out, "    docker pull %s\n", printable(i.Pull))
+		}
+	}
+	return out.String()
 }
 
 // readyLine says how many hosts are ready, and how many bytes all hosts have.

@@ -113,6 +113,13 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 	return nil
 }
 
+// WasServed reports whether a server has confirmed the manifest d of repo to any node before. It asks no upstream.
+func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
+	s := digestSubject(repo, d)
+	link, known := c.m.latest(s, withCredentials, c.m.askAllServers(ctx, s))
+	return known && !link.Gone
+}
+
 // Manifest fetches the manifest d of repo to this node's disk, and returns it. A failed write is no error: the store raises an alarm.
 func (c Images) Manifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error) {
 	repo = c.Source(ctx, repo, d)

@@ -18,7 +18,6 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
-	"github.com/pullonce/pullonce/internal/sleep"
 )
 
 const (
@@ -175,18 +174,37 @@ func (wr *Warmer) missingInEngine() []warm {
 	})
 }
 
+// A retry says when an image that the engine still lacks gets its next turn.
+type retry struct {
+	at    time.Time
+	pause time.Duration
+	since time.Time // of the warm; a new warm has its turn at once
+}
+
 // feedEngine lets the engine pull the images that it lacks, one at a time. It blocks until ctx ends.
 func (wr *Warmer) feedEngine(ctx context.Context) {
-	for pause := time.Second; ctx.Err() == nil; pause = min(2*pause, wr.cfg.Poll) {
-		if len(wr.missingInEngine()) == 0 {
-			wr.engine.await(ctx, time.Hour, func() bool { return len(wr.missingInEngine()) > 0 })
-			pause = time.Second
+	retries := map[oci.Image]retry{}
+	var next warm
+	isAnyDue := func() bool {
+		missing := wr.missingInEngine()
+		maps.DeleteFunc(retries, func(image oci.Image, r retry) bool {
+			return !slices.ContainsFunc(missing, func(w warm) bool { return w.Image == image && w.Since.Equal(r.since) })
+		})
+		i := slices.IndexFunc(missing, func(w warm) bool { return !time.Now().Before(retries[w.Image].at) })
+		if i >= 0 {
+			next = missing[i]
 		}
-		for _, w := range wr.missingInEngine() {
-			wr.pullInTurn(ctx, w)
+		return i >= 0
+	}
+	for ctx.Err() == nil {
+		wait := time.Hour
+		if len(retries) > 0 {
+			wait = time.Second
 		}
-		if len(wr.missingInEngine()) > 0 {
-			_ = sleep.For(ctx, pause)
+		if wr.engine.await(ctx, wait, isAnyDue) {
+			wr.pullInTurn(ctx, next)
+			pause := min(max(time.Second, 2*retries[next.Image].pause), wr.cfg.Poll)
+			retries[next.Image] = retry{at: time.Now().Add(pause), pause: pause, since: next.Since}
 		}
 	}
 }

@@ -20,6 +20,8 @@ const (
 	pinKeys = "pins/"
 	// maxPinHistory is how many pins of a tag the catalog remembers.
 	maxPinHistory = 20
+	// maxPinHistories limits the tags with a history. It is twice as many as the plan can pin.
+	maxPinHistories = 20_000
 	// pinHistoryFor is how long after its last pin a tag that is not pinned keeps its history.
 	pinHistoryFor = 90 * 24 * time.Hour
 )
@@ -33,26 +35,46 @@ func parsePins(raw []byte) []imageapi.Push {
 	return history
 }
 
-// recordPin returns the action that adds a pin to the history of its tag. A pin at the same digest as the last one adds no entry.
-func recordPin(v catalog.View, put catalog.PutPin, q request) (catalog.Action, error) {
-	history := parsePins(v.Setting(pinKeys + put.Name))
-	if old, pinned := v.Pin(put.Name); pinned && len(history) == 0 { // an earlier release has made it
-		history = []imageapi.Push{{Digest: old.Digest, Pin: true}}
+// recordPins returns the actions that keep the histories up to date when the leader applies do for q.
+func recordPins(v catalog.View, do catalog.Action, q request, image oci.Image) (actions []catalog.Action) {
+	if put, isPin := do.(catalog.PutPin); isPin {
+		return recordPin(v, image.At(put.Digest), q)
 	}
-	if len(history) == 0 || history[0].Digest != put.Digest {
-		history = slices.Insert(history, 0, imageapi.Push{Digest: put.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.Caller})
+	if q.Change != changeWarm || !q.Engine {
+		return nil
 	}
-	name, err := oci.ParseImage(put.Name)
-	if err != nil {
-		return nil, err
-	}
-	for s := range v.Settings(state.WarmKeys+name.At(put.Digest).ByDigest().String(), "") {
-		if w := (warm{}); json.Unmarshal(s.Value, &w) == nil && w.Engine && history[0].EngineHosts != allHosts {
-			history[0].EngineHosts = w.Hosts.Text
+	for pin := range v.Pins() { // the tags in these engines will follow the pins of the image
+		if name, err := oci.ParseImage(pin.Name); err == nil && name.At(pin.Digest).ByDigest() == image.ByDigest() {
+			actions = append(actions, recordPin(v, name.At(pin.Digest), q)...)
 		}
 	}
-	raw, err := json.Marshal(history[:min(len(history), maxPinHistory)])
-	return catalog.SetSetting{Key: pinKeys + put.Name, Value: raw}, err
+	return actions
+}
+
+// recordPin returns the action that adds a pin to the history of its tag, or none when the catalog has too many histories. A pin at the
+// same digest as the last one adds no entry. It only adds the hosts whose engines are warmed with that digest.
+func recordPin(v catalog.View, pin oci.Image, q request) []catalog.Action {
+	name := pin.ByTag().String()
+	history := parsePins(v.Setting(pinKeys + name))
+	if len(history) == 0 && len(slices.Collect(v.Settings(pinKeys, ""))) >= maxPinHistories {
+		return nil
+	}
+	if old, pinned := v.Pin(name); pinned && len(history) == 0 { // an earlier release has made it
+		history = []imageapi.Push{{Digest: old.Digest, Pin: true}}
+	}
+	if len(history) == 0 || history[0].Digest != pin.Digest {
+		history = slices.Insert(history, 0, imageapi.Push{Digest: pin.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.Caller})
+	}
+	for s := range v.Settings(state.WarmKeys+pin.ByDigest().String(), "") {
+		if w := (warm{}); json.Unmarshal(s.Value, &w) == nil && w.Engine {
+			history[0].EngineHosts = joinHosts(history[0].EngineHosts, w.Hosts.Text)
+		}
+	}
+	if q.Engine {
+		history[0].EngineHosts = joinHosts(history[0].EngineHosts, q.Hosts.Text)
+	}
+	raw, _ := json.Marshal(history[:min(len(history), maxPinHistory)]) //nolint:errchkjson // it has only texts and past times
+	return []catalog.Action{catalog.SetSetting{Key: pinKeys + name, Value: raw}}
 }
 
 // oldPinHistories returns the keys of the histories that have outlived pinHistoryFor.

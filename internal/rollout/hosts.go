@@ -64,6 +64,28 @@ func roundUp(x float64) int {
 	return int(math.Ceil(x - roundingError))
 }
 
+// joinHosts returns the text of a selector that has the hosts of both texts, and maybe more. a may be "" for none.
+func joinHosts(a, b string) string {
+	const maxBytes = 2048 // a setting has 20 such texts
+	shareA, _ := shareIn(a)
+	shareB, _ := shareIn(b)
+	joined := allHosts
+	switch {
+	case a == "":
+		joined = b
+	case shareA == 0 && shareB == 0:
+		joined = strings.Join(slices.Compact(slices.Sorted(strings.SplitSeq(a+","+b, ","))), ",")
+	case shareA >= shareB && shareB > 0:
+		joined = a
+	case shareB >= shareA && shareA > 0:
+		joined = b
+	}
+	if len(joined) > maxBytes {
+		return allHosts
+	}
+	return joined
+}
+
 // newSelector returns the selector for text in a farm of these members. It rounds a share of the live members up. A name or zone
 // that no member has gives imageapi.ErrInvalid.
 func newSelector(text string, members []member.Member) (selector, error) {

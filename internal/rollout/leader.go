@@ -51,14 +51,7 @@ func (wr *Warmer) change(ctx context.Context, q request) (reply, error) {
 			if err != nil {
 				return nil, err
 			}
-			actions = append(actions, do)
-			if put, isPin := do.(catalog.PutPin); isPin {
-				record, err := recordPin(v, put, q)
-				if err != nil {
-					return nil, err
-				}
-				actions = append(actions, record)
-			}
+			actions = append(append(actions, do), recordPins(v, do, q, image)...)
 		}
 		return actions, nil
 	})
@@ -100,7 +93,7 @@ func (wr *Warmer) decide(v catalog.View, q request, image oci.Image) (catalog.Ac
 	case moved && old.Digest != image.Digest:
 		return nil, fmt.Errorf("%w: somebody else has changed the pin of %s meanwhile", imageapi.ErrRefused, put.Name)
 	case !pinned:
-		return put, checkPinSpace(v)
+		return put, checkPinSpace(v, q.User)
 	case q.Change == changeHold:
 		put.Digest = old.Digest
 		endsEarlier := !put.Until.IsZero() && old.Until.After(put.Until)
@@ -111,13 +104,17 @@ func (wr *Warmer) decide(v catalog.View, q request, image oci.Image) (catalog.Ac
 	return put, nil
 }
 
-// checkPinSpace returns imageapi.ErrRefused when the plan has no space for another pin.
-func checkPinSpace(v catalog.View) error {
-	size := 0
+// checkPinSpace returns imageapi.ErrRefused when the plan has no space for another pin. Users get half of the space, so that they cannot
+// keep operators from pinning.
+func checkPinSpace(v catalog.View, user string) error {
+	size, limit := 0, maxPlanBytes
+	if user != "" {
+		limit /= 2
+	}
 	for pin := range v.Pins() {
 		size += len(pin.Name) + len(pin.Digest.String())
 	}
-	if size > maxPlanBytes {
+	if size > limit {
 		return fmt.Errorf("%w: too many tags are pinned", imageapi.ErrRefused)
 	}
 	return nil

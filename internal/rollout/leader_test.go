@@ -34,3 +34,13 @@ func TestPushesLeaveRoomInThePlanForTheOperator(t *testing.T) {
 		t.Errorf("the operator's warm = %v; want nil", err)
 	}
 }
+
+func TestARollbackReachesAllEnginesThatWereWarmed(t *testing.T) {
+	for _, c := range [][3]string{
+		{"", "a", "a"}, {"b,a", "zone=x,a", "a,b,zone=x"}, {"10%", "50%", "50%"}, {"50%", "10%", "50%"}, {"50%", "a", "all"}, {"all", "a", "all"},
+	} {
+		if got := joinHosts(c[0], c[1]); got != c[2] {
+			t.Errorf("joinHosts(%q, %q) = %q; want %q", c[0], c[1], got, c[2])
+		}
+	}
+}

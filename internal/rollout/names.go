@@ -2,6 +2,7 @@ package rollout
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"regexp"
@@ -28,6 +29,9 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 		whole, short = m[1]+"@"+oci.FromBytes(oci.SHA256, nil).String(), m[2]+m[3] // any digest keeps the tag from becoming "latest"
 	}
 	if image, err = names.Image(whole); err != nil {
+		if _, digest, found := strings.Cut(whole, "@"); found && len(digest) < len("sha256:123456") {
+			err = errors.New("a digest needs six or more hex digits")
+		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
 	}
 	if short != "" {

@@ -126,7 +126,7 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 // fetchManifests stores the manifests of a goal on this node, and returns their content. A pinned image need not have this host's platform.
 func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
 	repo := g.image.Repository
-	if err := wr.parts.Images.Allow(ctx, repo, g.image.Digest); err != nil {
+	if err := wr.allow(ctx, g); err != nil {
 		return content{}, err
 	}
 	c, err := readContent(func(d oci.Digest) (string, []byte, error) {
@@ -143,6 +143,19 @@ func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
 		err = wr.correctSizes(ctx, repo, c)
 	}
 	return c, err
+}
+
+// allow returns nil when this node may fetch the image of g. Any agent can claim to run an image, so that claim must not use the farm's
+// credential to bring private content into the cache (P12).
+func (wr *Warmer) allow(ctx context.Context, g goal) error {
+	images, repo, d := wr.parts.Images, g.image.Repository, g.image.Digest
+	if !g.running {
+		return images.Allow(ctx, repo, d)
+	}
+	if images.WasServed(ctx, repo, d) || images.IsPublic(ctx, repo, d) {
+		return nil
+	}
+	return fmt.Errorf("%w: the image is not public, and has not come through the farm", oci.ErrDenied)
 }
 
 // correctSizes replaces the sizes that manifests declare by those that the repository has, because a manifest can name any blob with any

@@ -77,7 +77,7 @@ groups:
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.instance }} has an engine that does not use it, or does not follow a pin"
+          summary: "{{ $labels.instance }} has an engine that does not use it, or does not answer"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#engine
       - alert: PulloncePinEnds
         expr: bottomk by (job) (1, p2pd_rollout_pin_remaining_seconds < 3600)

@@ -83,11 +83,11 @@ func (e *scriptedEngine) set(image oci.Image, state engineapi.ImageState) {
 	e.change(func(r *engineapi.Report) { r.Images[image] = state })
 }
 
-// mayPull reports whether the engine lacks an image that it may pull now.
-func (e *scriptedEngine) mayPull() bool {
+// mayPull reports whether the engine lacks the image, and may pull it now.
+func (e *scriptedEngine) mayPull(image oci.Image) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return slices.ContainsFunc(e.orders.Images, func(o engineapi.Order) bool { return o.Pull && !e.report.Images[o.Image].Present })
+	return !e.report.Images[image].Present && slices.ContainsFunc(e.orders.Images, func(o engineapi.Order) bool { return o.Image == image && o.Pull })
 }
 
 // webAt returns the name of an image in the repository web, without a tag.
@@ -119,7 +119,7 @@ func TestOnlySoManyEnginesUnpackAtOnce(t *testing.T) {
 		var pulling []*scriptedEngine
 		f.Eventually(fmt.Sprint("the next turns after ", done, " hosts"), func() bool {
 			r := operate(t, f, imageapi.Progress, name.String(), q)
-			pulling = slices.DeleteFunc(slices.Clone(engines), func(e *scriptedEngine) bool { return !e.mayPull() })
+			pulling = slices.DeleteFunc(slices.Clone(engines), func(e *scriptedEngine) bool { return !e.mayPull(name) })
 			if len(pulling) > 2 || r.Ready() > done {
 				t.Fatalf("%d engines may pull, and the hosts are %+v; want at most 2, and %d ready", len(pulling), r.Hosts, done)
 			}
@@ -146,7 +146,7 @@ func TestTheEnginesTagFollowsTheSwitchAndAHostThatStaysBehindIsNamed(t *testing.
 	full.set(next, engineapi.ImageState{Error: "not enough space"})
 	q := imageapi.Request{Seconds: hour, Engine: true, Parallel: "1", Hold: true}
 	operate(t, f, imageapi.Warm, webStable, q)
-	f.Eventually("a host that fails does not keep its turn", good.mayPull)
+	f.Eventually("a host that fails does not keep its turn", func() bool { return good.mayPull(next) })
 	good.set(next, engineapi.ImageState{Present: true})
 	f.Eventually("one host is ready, and the other says why not", func() bool {
 		r := operate(t, f, imageapi.Progress, next.String(), q)
@@ -162,9 +162,12 @@ func TestTheEnginesTagFollowsTheSwitchAndAHostThatStaysBehindIsNamed(t *testing.
 	if len(r.Engines) != 1 || r.Engines[0].Tags[tag] != next.Digest || len(r.Failed) != 1 || r.Failed[0].ID != f.Nodes[1].ID() {
 		t.Errorf("pin = %+v; want the new tag on the first host, and the second one as failed", r)
 	}
-	if got := warnings(t, f, adminapi.WarnEngine); strings.Count(got, "another digest") != 1 {
+	if got := warnings(t, f, adminapi.WarnTag); strings.Count(got, "another digest") != 1 {
 		t.Errorf("warnings = %s; want one about the engine's tag", got)
 	}
+	other := webAt(image(t, f, 2712, web, "other", 2048))
+	operate(t, f, imageapi.Warm, other.String(), imageapi.Request{Seconds: hour, Engine: true})
+	f.Eventually("the host with a failing image pulls another one", func() bool { return full.mayPull(other) })
 	back := operate(t, f, imageapi.Previous, webStable, imageapi.Request{})
 	if back.Images[0].Name.Digest != old.Digest || back.History[0].EngineHosts != "all" {
 		t.Errorf("previous = %+v; want the old digest, and that the switch has used all engines", back)
@@ -266,6 +269,26 @@ func TestANewHostGetsPinnedAndRunningImagesThatTheUpstreamHasDeleted(t *testing.
 	for _, reference := range []string{"stable", running.Digest.String()} {
 		f.Eventually("the pull of "+reference, func() bool { return pullImage(t.Context(), late, web, reference) == nil })
 	}
+}
+
+// P12.
+func TestAnAgentsClaimToRunAPrivateImageBringsNothingIntoTheFarm(t *testing.T) {
+	t.Parallel()
+	f := privateFarm(t, 1, true, func(i int, c *node.Config) {
+		forRollouts(i, c)
+		c.Rollout.Poll = 100 * time.Millisecond
+	})
+	f.SettleCatalog(f.Nodes...)
+	secret := image(t, f, 2775, secretRepo, "stable", 2048)
+	name := webAt(secret)
+	name.Repository.Path = secretRepo
+	attachEngine(t, f, f.Nodes[0]).change(func(r *engineapi.Report) { r.Running[name] = 1 })
+	f.Eventually("the server has tried several times", func() bool {
+		if crossed(f, secret.Layers[0].Digest) > 0 {
+			t.Fatal("the upstream has sent the private layer")
+		}
+		return f.Hub.Stats().Challenges >= 4
+	})
 }
 
 func TestStatusNamesAPinnedImageThatDoesNotFitIntoTheHostedSize(t *testing.T) {

@@ -32,6 +32,7 @@ var warningKinds = [...]warningKind{
 	{WarnQuota, "give the farm a credential for the upstream, or wait"},
 	{WarnBypass, "add them to upstreams on all hosts"},
 	{WarnEngine, "run `p2pctl doctor` on that host"},
+	{WarnTag, "pull the tag on that host"},
 	{WarnKept, "raise hosted.max_size or cache.max_size on that server"},
 	{WarnPin, "pin the tag again without --until, or make sure that its upstream has the right digest"},
 	{WarnTrust, "see `p2pctl node ls`"},

@@ -38,7 +38,8 @@ const (
 	WarnCache       = "cache"       // a layer was larger than a member's cache
 	WarnQuota       = "quota"       // an upstream allows only few more pulls
 	WarnBypass      = "bypass"      // engines pull from a registry that the farm does not mirror
-	WarnEngine      = "engine"      // a member's engine does not use it, or does not follow a pin
+	WarnEngine      = "engine"      // a member's engine does not use it
+	WarnTag         = "tag"         // an engine has another digest for a pinned tag
 	WarnPin         = "pin"         // a pin ends soon
 	WarnKept        = "kept"        // a server has no space for a pinned or running image
 )

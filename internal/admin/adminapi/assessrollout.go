@@ -25,7 +25,7 @@ func (s *FarmStatus) checkEngine(n *NodeStatus) {
 	case e.Error != "":
 		s.notify(WarnEngine, n.ID, "its engine does not answer p2pengine: "+e.Error)
 	case len(e.MissedPins) > 0:
-		s.notify(WarnEngine, n.ID, "its engine has another digest for the tag that is pinned at "+firstOf(e.MissedPins))
+		s.notify(WarnTag, n.ID, "its engine has another digest for the tag that is pinned at "+firstOf(e.MissedPins))
 	case isSilent && e.Name == "":
 		s.notify(WarnEngine, n.ID, "its engine has sent no request for a day, so its mirror is probably not configured")
 	}

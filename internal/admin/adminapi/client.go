@@ -70,7 +70,7 @@ func NewClient(address string) (*Client, error) {
 	}
 	u, err := url.Parse(address)
 	if err != nil || u.Scheme != "http" || !isOnlyHost(u) {
-		return nil, fmt.Errorf("address %q: want unix:///path or http://host:port", address)
+		return nil, fmt.Errorf("address %q: want unix:///path or http://host:port, or https://host:port with a login", address)
 	}
 	c.base = "http://" + u.Host
 	return c, nil
