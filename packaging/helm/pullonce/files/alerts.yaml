@@ -77,8 +77,21 @@ groups:
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.instance }} has had no request from its engine for a day"
+          summary: "{{ $labels.instance }} has an engine that does not use it, or does not answer"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#engine
+      - alert: PulloncePinEnds
+        expr: bottomk by (job) (1, p2pd_rollout_pin_remaining_seconds < 3600)
+        labels: {severity: warning}
+        annotations:
+          summary: "A pin ends within an hour, and its tag can then move"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#pin
+      - alert: PullonceImageNotKept
+        expr: p2pd_monitor_alarms{kind="kept"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no space for a pinned or running image"
+          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#kept
       - alert: PullonceCertificateExpires
         expr: p2pd_trust_certificate_expiry_seconds - time() < 5 * 86400
         for: 15m
