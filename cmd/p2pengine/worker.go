@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -255,6 +256,11 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]engineapi.I
 		p.err = w.space.check(s.setup, order.Bytes)
 		if p.err == nil {
 			p.err = s.pull(ctx, order.Image, grant)
+		}
+		if p.err == nil {
+			// The first container would wait for these writes, because an unmount of overlayfs syncs its file system. The image works
+			// without the flush too.
+			_ = flush(cmp.Or(w.space.dir, s.setup.storageDir))
 		}
 		if p.err != nil && grant != "" { // the text goes to logs and to other hosts
 			p.err = errors.New(strings.ReplaceAll(p.err.Error(), grant, "GRANT"))
