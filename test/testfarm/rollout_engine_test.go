@@ -107,7 +107,7 @@ func warnings(t *testing.T, f *testfarm.Farm, kind string) string {
 
 func TestOnlySoManyEnginesUnpackAtOnce(t *testing.T) {
 	t.Parallel()
-	f := rolloutFarm(t, 4)
+	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 3, Change: forRollouts}) // an election could exceed the limit
 	var engines []*scriptedEngine
 	for _, n := range f.Nodes {
 		engines = append(engines, attachEngine(t, f, n))
