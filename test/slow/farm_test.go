@@ -58,7 +58,7 @@ type farm struct {
 	members  []member.Member
 	view     *ring.View
 	ports    map[string]*bufconn.Listener // by address
-	impaired sync.Map                     // by id: the time.Time at which gossip has named the node
+	impaired sync.Map                     // bool by id
 	links    map[string]*badlink.Link     // by address
 	blobs    byte                         // how many were made
 }
@@ -129,7 +129,7 @@ func (f *farm) start(self member.Member) *host {
 	}, log))
 	engine := must(transfer.New(e, transfer.Parts{
 		Store: store, Peers: network, Tracker: owners, Members: known, Upstream: upstreams, Connections: upstreams.Connections,
-		SetImpaired: func(is bool) { time.AfterFunc(gossipDelay, func() { f.setImpaired(self.ID, is) }) },
+		SetImpaired: func(is bool) { time.AfterFunc(gossipDelay, func() { f.impaired.Store(self.ID, is) }) },
 	}, log))
 	joined := make(chan struct{})
 	close(joined)
@@ -194,18 +194,11 @@ func (m members) Lookup(id string) (member.Member, bool) {
 // gossipDelay is how long it takes until all nodes know that one is impaired.
 const gossipDelay = 400 * time.Millisecond
 
-func (f *farm) setImpaired(id string, is bool) {
-	if is {
-		f.impaired.Store(id, time.Now())
-	} else {
-		f.impaired.Delete(id)
-	}
-}
-
 func (m members) all() []member.Member {
 	all := slices.Clone(m.f.members)
 	for i := range all {
-		_, all[i].Impaired = m.f.impaired.Load(all[i].ID)
+		is, _ := m.f.impaired.Load(all[i].ID)
+		all[i].Impaired = is == true
 	}
 	return all
 }

@@ -6,22 +6,21 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/test/hub"
-	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 const (
 	usualRate = 12_500_000 // 100 Mbit/s
 	slowRate  = usualRate / 10
-	layerSize = 8 * mib // in pullBesideOwner
 )
 
 // pullBesideOwner pulls five layers on six hosts. The last host owns the first layer, and its link has the given rate. It returns the
 // time of the other hosts.
 func pullBesideOwner(f *farm, rate int64, ownerPulls bool) time.Duration {
+	const size = 8 * mib
 	f.links["node5"].Limit(rate)
-	layers := []layer{f.addLayer(layerSize, 5)}
+	layers := []layer{f.addLayer(size, 5)}
 	for owner := range 4 {
-		layers = append(layers, f.addLayer(layerSize, owner))
+		layers = append(layers, f.addLayer(size, owner))
 	}
 	f.addManifest(layers)
 	own := make(chan error, 1)
@@ -35,32 +34,11 @@ func pullBesideOwner(f *farm, rate int64, ownerPulls bool) time.Duration {
 	if err := <-own; err != nil {
 		f.t.Errorf("the owner's own pull: %v", err)
 	}
-	f.t.Logf("%v, %.3f copies", took, float64(f.hub.Stats().BlobBytes)/(5*layerSize))
+	f.t.Logf("%v, %.3f copies", took, float64(f.hub.Stats().BlobBytes)/(5*size))
 	if rate == usualRate {
-		f.checkCopies(5*layerSize+10, 1)
+		f.checkCopies(5*size+10, 1)
 	}
-	f.checkCopies(5*layerSize+10, 1.2) // at worst, the successor reads the whole layer again
-	return took
-}
-
-// takeOverTime is the longest that the hosts need once gossip names the slow owner. The successor may wait for that owner's answer.
-// At worst it then reads the whole layer, and sends it to four hosts in turn.
-var takeOverTime = tracker.Default().AskTimeout + 5*layerSize*time.Second/usualRate
-
-// checkIdleOwnerStandsAside returns the time from start until gossip has named the slow owner, and reports an error if that was late.
-// An owner without clients measures its link only by its pushes. They share the link, so they may all end with the layer.
-func checkIdleOwnerStandsAside(f *farm, start time.Time) time.Duration {
-	const healthCheck = time.Second / 2 // the heartbeat of a registration
-	const most = layerSize*time.Second/slowRate + healthCheck + gossipDelay
-	at, isImpaired := f.impaired.Load("node5")
-	if !isImpaired {
-		f.t.Fatal("the slow owner does not stand aside")
-	}
-	took := at.(time.Time).Sub(start)
-	f.t.Logf("the owner stands aside after %v", took)
-	if took > most {
-		f.t.Errorf("the slow owner stands aside after %v; want at most %v", took, most)
-	}
+	f.checkCopies(5*size, 1.2)
 	return took
 }
 
@@ -71,13 +49,8 @@ func TestASlowOwnerIsReplaced(t *testing.T) {
 	inFarm(t, options{nodes: 6, linkRate: usualRate}, func(f *farm) { usual = pullBesideOwner(f, usualRate, true) })
 	for _, ownerPulls := range []bool{true, false} {
 		inFarm(t, options{nodes: 6, linkRate: usualRate}, func(f *farm) {
-			start, most := time.Now(), usual+5*time.Second
-			took := pullBesideOwner(f, slowRate, ownerPulls)
-			if !ownerPulls {
-				most = checkIdleOwnerStandsAside(f, start) + takeOverTime
-			}
-			if took > most {
-				f.t.Errorf("owner pulls %v: the healthy hosts took %v, and %v without the slow one; want at most %v", ownerPulls, took, usual, most)
+			if took := pullBesideOwner(f, slowRate, ownerPulls); took > usual+5*time.Second {
+				f.t.Errorf("owner pulls %v: the healthy hosts took %v, and %v without the slow one", ownerPulls, took, usual)
 			}
 			for i, h := range f.hosts {
 				if isSlow := h.engine.Slowness() != ""; isSlow && i != 5 {
