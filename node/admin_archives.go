@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
-// ExportImages implements adminapi.Archives.
+// ExportImages reads the manifests of the images that q selects, and returns the archive to write. It implements adminapi.Archives.
 func (o adminBackend) ExportImages(ctx context.Context, q imageapi.Export) (adminapi.Archive, error) {
 	archive, err := o.n.operator.Export(ctx, q)
 	return archive, imageError(err)
@@ -28,7 +28,7 @@ type lateImports struct {
 	n *Node
 }
 
-// HasImports implements mirror.Imports.
+// HasImports reports whether an upstream's repository has imported images. It implements mirror.Imports.
 func (l lateImports) HasImports(ctx context.Context, repo oci.Repository, patient bool) bool {
 	return l.n.warmer.HasImports(ctx, repo, patient)
 }

@@ -19,10 +19,16 @@ func (m *Mirror) TokenServiceAnswers(ctx context.Context, name string, wait time
 }
 
 // NeedsLogin reports whether a client needs a login for the upstream to read the manifest of image: it is neither public, shared
-// nor imported. NeedsLogin asks no upstream, and reports true for a manifest that this node has never looked up.
+// nor imported. NeedsLogin asks no upstream. A manifest that this node has never looked up there needs a login, unless its
+// repository has imports. So a pull does not ask the catalog about each of a farm's imported pins.
 func (c Images) NeedsLogin(ctx context.Context, image oci.Image) bool {
-	if c.m.hosts(c.Source(ctx, image.Repository, image.Digest)) {
+	m, repo := c.m, image.Repository
+	s := digestSubject(repo, image.Digest)
+	if m.hosts(repo) || m.upstreams.wasOpen(s) {
 		return false
 	}
-	return !c.m.upstreams.wasOpen(digestSubject(image.Repository, image.Digest))
+	if _, wasLookedUp := m.answers.get(s); !wasLookedUp {
+		return m.imports == nil || !m.imports.HasImports(ctx, repo, false)
+	}
+	return m.sourceOf(ctx, s) == repo
 }

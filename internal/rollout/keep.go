@@ -29,8 +29,6 @@ const (
 	reportEvery = runningFor / 4
 	// maxRunning limits the records of running images in the catalog, and maxReported those in one call.
 	maxRunning, maxReported = 4096, 256
-	// maxPlatforms limits the platforms in these records. Servers keep each pinned image for all of them.
-	maxPlatforms = 8
 )
 
 // A running image has containers on some host of this platform. The catalog has a setting for it, whose value is the time of expiry.
@@ -99,13 +97,6 @@ func (wr *Warmer) recordRunning(ctx context.Context, q request) (reply, error) {
 // renewRunning returns the actions that write the records of images which are missing or older than reportEvery.
 func renewRunning(v catalog.View, images []oci.Image, platform string) (actions []catalog.Action) {
 	all, until := runningImages(v), time.Now().Add(runningFor)
-	platforms := map[string]bool{platform: true}
-	for r := range all {
-		platforms[r.platform] = true
-	}
-	if len(platforms) > maxPlatforms {
-		return nil
-	}
 	for _, image := range images {
 		r := running{image.ByDigest(), platform}
 		old, exists := all[r]

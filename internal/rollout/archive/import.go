@@ -171,7 +171,8 @@ func (im *Import) check(ctx context.Context, d oci.Descriptor, depth int) error 
 	return m.err
 }
 
-// checkParts reads the manifest d, checks all that it lists, and fills in m.
+// checkParts returns an error unless the archive has the blobs and manifests that the manifest d lists. It stores the type, the subject
+// and the complete children of d in m.
 func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, depth int) error {
 	pushed, err := im.read(d, m.mediaType)
 	if err != nil {
