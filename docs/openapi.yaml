@@ -1134,10 +1134,14 @@ components:
           type: string
         error:
           type: string
+        fast_start:
+          type: boolean
         images:
           additionalProperties:
             $ref: '#/components/schemas/engineapi.ImageState'
           type: object
+        mount_error:
+          type: string
         no_mirror:
           type: boolean
         running:

@@ -43,6 +43,10 @@ type Report struct {
 	Version string `json:"version"`
 	// Engine is "docker", "podman" or "containerd".
 	Engine string `json:"engine"`
+	// FastStart says that p2pengine runs its snapshotter.
+	FastStart bool `json:"fast_start,omitempty"`
+	// MountError says why the snapshotter cannot mount unpacked layers. The engine then unpacks every layer itself.
+	MountError string `json:"mount_error,omitempty"`
 	// Error says why the engine does not answer. The following fields are then empty.
 	Error string `json:"error,omitempty"`
 	// NoMirror says that the engine is known not to pull through the node.
