@@ -10,6 +10,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"runtime"
 	"slices"
 	"time"
@@ -100,6 +101,8 @@ func UniqueBytes(images ...*Image) int64 {
 type Layer struct {
 	// Files are paths of files and directories on this machine. They have the same paths in the layer.
 	Files []string
+	// Write writes a tar archive of the caller's making, instead of Files.
+	Write func(io.Writer) error
 	// Size is the size of an uncompressed blob, at least 2,048. A compressed one is slightly larger.
 	Size int64
 	Seed uint64

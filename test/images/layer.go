@@ -116,9 +116,12 @@ func pack(ctx context.Context, s *sink, l Layer, p Packing) (digest.Digest, erro
 		inside = sha256.New()
 		archive = io.MultiWriter(inside, packer)
 	}
-	if len(l.Files) > 0 {
+	switch {
+	case l.Write != nil:
+		err = l.Write(archive)
+	case len(l.Files) > 0:
 		err = tarFiles(ctx, archive, l.Files)
-	} else {
+	default:
 		err = tarRandom(ctx, archive, l)
 	}
 	if err := errors.Join(err, packer.Close(), buffered.Flush()); err != nil {

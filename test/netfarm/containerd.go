@@ -5,26 +5,47 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/pullonce/pullonce/test/process"
 )
+
+// withoutCRI is the setting for a containerd that no kubelet uses.
+const withoutCRI = `disabled_plugins = ["io.containerd.grpc.v1.cri"]` + "\n"
 
 // A Containerd is a running containerd with its own images.
 type Containerd struct {
 	*process.Process
 	host    *Host
 	address string
+	wrapper []string // a command that runs the daemon, which follows as its arguments
 }
 
 // StartContainerd starts containerd on the host, and waits until ctr can use it. It fails after 3 minutes.
 func (h *Host) StartContainerd(ctx context.Context) (*Containerd, error) {
 	c := &Containerd{host: h}
-	return c, c.start(ctx, `disabled_plugins = ["io.containerd.grpc.v1.cri"]`, nil)
+	return c, c.start(ctx, withoutCRI, nil)
 }
 
 // start starts the daemon. settings are added to its config.toml, and binds is as in a Spec.
-func (c *Containerd) start(ctx context.Context, settings string, binds map[string]string) (err error) {
+func (c *Containerd) start(ctx context.Context, settings string, binds map[string]string) error {
+	file, err := c.configure(settings)
+	if err != nil {
+		return err
+	}
+	c.Process, err = c.host.Start(ctx, Spec{
+		Args: slices.Concat(c.wrapper, []string{"containerd", "--config", file}), Name: "containerd", OwnPIDs: true, Binds: binds,
+		Ready: func(ctx context.Context) error {
+			_, err := c.CLI(ctx, "version")
+			return err
+		},
+	})
+	return err
+}
+
+// configure writes the daemon's config.toml with the settings, and returns its path.
+func (c *Containerd) configure(settings string) (string, error) {
 	dir := filepath.Join(c.host.dir, "ctd")
 	c.address = filepath.Join(dir, "c.sock")
 	config := fmt.Sprintf(`version = 2
@@ -34,17 +55,11 @@ state = %q
 [grpc]
   address = %q
 `, filepath.Join(dir, "root"), filepath.Join(dir, "state"), settings, c.address)
-	if err := writeFile(filepath.Join(dir, "config.toml"), config); err != nil {
-		return fmt.Errorf("configure containerd on %s: %w", c.host.name, err)
+	file := filepath.Join(dir, "config.toml")
+	if err := writeFile(file, config); err != nil {
+		return "", fmt.Errorf("configure containerd on %s: %w", c.host.name, err)
 	}
-	c.Process, err = c.host.Start(ctx, Spec{
-		Args: []string{"containerd", "--config", filepath.Join(dir, "config.toml")}, OwnPIDs: true, Binds: binds,
-		Ready: func(ctx context.Context) error {
-			_, err := c.CLI(ctx, "version")
-			return err
-		},
-	})
-	return err
+	return file, nil
 }
 
 // Socket returns the path of the daemon's unix socket.

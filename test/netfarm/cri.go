@@ -20,7 +20,12 @@ import (
 // StartCRI starts containerd 2 with its CRI plugin, which the kubelet talks to. hosts is as for Containerd.Pull.
 // Pods need the image docker.io/library/pause:1.
 func (h *Host) StartCRI(ctx context.Context, hosts map[string]string) (*Containerd, error) {
-	c := &Containerd{host: h}
+	return h.startCRI(ctx, hosts, "", nil)
+}
+
+// startCRI is like StartCRI. settings are added to config.toml, and wrapper is a command that runs the daemon.
+func (h *Host) startCRI(ctx context.Context, hosts map[string]string, settings string, wrapper []string) (*Containerd, error) {
+	c := &Containerd{host: h, wrapper: wrapper}
 	hostsDir, err := c.hostsDir("cri", hosts)
 	if err != nil {
 		return nil, err
@@ -38,7 +43,7 @@ func (h *Host) StartCRI(ctx context.Context, hosts map[string]string) (*Containe
 [plugins."io.containerd.grpc.v1.cri".cni]
   conf_dir = "/run/cni"
 `, hostsDir)
-	if err := c.start(ctx, config, map[string]string{"/run": run}); err != nil {
+	if err := c.start(ctx, config+settings, map[string]string{"/run": run}); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, readyLimit)
@@ -103,6 +108,27 @@ func (c *Containerd) RunPod(ctx context.Context, image, cgroup string) (id strin
 	return id, err
 }
 
+// Exec runs a command in the only running container, and returns its stdout.
+func (c *Containerd) Exec(ctx context.Context, command ...string) (stdout string, err error) {
+	running := &cri.ContainerFilter{State: &cri.ContainerStateValue{State: cri.ContainerState_CONTAINER_RUNNING}}
+	err = withCRI(c.address, func(client criClient) error {
+		list, err := client.ListContainers(ctx, &cri.ListContainersRequest{Filter: running})
+		if err != nil {
+			return err
+		}
+		if n := len(list.GetContainers()); n != 1 {
+			return fmt.Errorf("%d containers run on %s; want 1", n, c.host.name)
+		}
+		result, err := client.ExecSync(ctx, &cri.ExecSyncRequest{ContainerId: list.GetContainers()[0].GetId(), Cmd: command})
+		if result.GetExitCode() != 0 {
+			return fmt.Errorf("%v on %s: exit status %d: %s", command, c.host.name, result.GetExitCode(), result.GetStderr())
+		}
+		stdout = strings.TrimSpace(string(result.GetStdout()))
+		return err
+	})
+	return stdout, err
+}
+
 // RemovePods kills and removes all pods.
 func (c *Containerd) RemovePods(ctx context.Context) error {
 	return withCRI(c.address, func(client criClient) error {
@@ -121,6 +147,18 @@ func (c *Containerd) RemoveImage(ctx context.Context, image string) error {
 		_, err := client.RemoveImage(ctx, &cri.RemoveImageRequest{Image: &cri.ImageSpec{Image: image}})
 		return err
 	})
+}
+
+// ImageFS returns the file system that the kubelet watches for its image collection, with the bytes that images use there.
+func (c *Containerd) ImageFS(ctx context.Context) (dir string, usedBytes uint64, err error) {
+	err = withCRI(c.address, func(client criClient) error {
+		info, err := client.ImageFsInfo(ctx, &cri.ImageFsInfoRequest{})
+		if all := info.GetImageFilesystems(); len(all) > 0 {
+			dir, usedBytes = all[0].GetFsId().GetMountpoint(), all[0].GetUsedBytes().GetValue()
+		}
+		return err
+	})
+	return dir, usedBytes, err
 }
 
 type criClient struct {

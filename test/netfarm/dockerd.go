@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/pullonce/pullonce/test/process"
@@ -22,6 +23,11 @@ type Docker struct {
 // StartDockerd starts dockerd with config as its daemon.json, and waits until docker can use it. It fails after 3 minutes.
 // Containers have no network unless one is created for them.
 func (h *Host) StartDockerd(ctx context.Context, config map[string]any) (*Docker, error) {
+	return h.startDockerd(ctx, config, nil)
+}
+
+// startDockerd is like StartDockerd. wrapper is a command that runs the daemon, which follows as its arguments.
+func (h *Host) startDockerd(ctx context.Context, config map[string]any, wrapper []string) (*Docker, error) {
 	dir := filepath.Join(h.dir, "docker")
 	d := &Docker{host: h, socket: filepath.Join(dir, "docker.sock")}
 	file := filepath.Join(dir, "daemon.json")
@@ -44,7 +50,7 @@ func (h *Host) StartDockerd(ctx context.Context, config map[string]any) (*Docker
 		"--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-forward=false",
 	}
 	d.Process, err = h.Start(ctx, Spec{
-		Args: args, OwnPIDs: true,
+		Name: "dockerd", Args: slices.Concat(wrapper, args), OwnPIDs: true,
 		Ready: func(ctx context.Context) error {
 			_, err := d.CLI(ctx, "version", "--format", "{{.Server.Version}}")
 			return err

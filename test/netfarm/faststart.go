@@ -1,0 +1,224 @@
+package netfarm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+// mountsScript keeps a mount namespace alive. Mounts in it reach the namespaces that are copied from it, and never this machine's.
+const mountsScript = `mount --make-rshared / && echo ready && exec sleep infinity`
+
+// dockerScript runs containerd with the configuration $1 and the socket $2, and then dockerd, which the other arguments are.
+const dockerScript = `containerd --config "$1" &
+until [ -S "$2" ]; do kill -0 $! || exit; sleep 0.02; done
+shift 2
+"$@" &
+wait $!`
+
+// everyRegistry is the hosts.toml that makes containerd ask the host's node first.
+const everyRegistry = `[host."http://127.0.0.1:5000"]
+  capabilities = ["pull", "resolve"]
+`
+
+// An EngineSpec describes the engine of a host, with or without fast start.
+type EngineSpec struct {
+	// Programs is the directory with Docker 26 and its containerd, or with containerd 2.
+	Programs string
+	// CRI chooses containerd with its CRI plugin. The default is Docker with the containerd image store.
+	CRI bool
+	// P2pengine is the path of p2pengine, which then runs with --fast-start. Without it, the engine uses its own overlayfs snapshotter.
+	P2pengine string
+}
+
+// An Engine is a container engine that pulls through its host's node. With fast start, p2pengine is its snapshotter.
+//
+// All mounts are in namespaces of the Engine. So they end with PowerOff or Farm.Close, and the kernel frees their loop devices.
+// PowerOn and StartP2pengine replace the fields: do not call them while another goroutine uses the Engine.
+type Engine struct {
+	// Docker is nil with CRI. Its process is a shell, the parent of dockerd and containerd, and the ancestor of all containers.
+	Docker *Docker
+	// Containerd is the containerd of Docker, which shares Docker's process, or the one with CRI.
+	Containerd *Containerd
+	// P2pengine is nil without fast start.
+	P2pengine *process.Process
+
+	host   *Host
+	spec   EngineSpec
+	mounts *process.Process // keeps p2pengine's mount namespace while p2pengine is down
+}
+
+// StartEngine starts the host's only engine, and waits until clients can use it. The host's node may start before or after it. It
+// needs nsenter and unshare.
+//
+// Docker's containers need the flag --network none. Pods need the image docker.io/library/pause:1.
+func (h *Host) StartEngine(ctx context.Context, spec EngineSpec) (*Engine, error) {
+	h.UsePrograms(spec.Programs)
+	e := &Engine{host: h, spec: spec}
+	return e, e.PowerOn(ctx)
+}
+
+// PowerOn starts p2pengine and the engine after PowerOff, as a boot does.
+func (e *Engine) PowerOn(ctx context.Context) error {
+	if err := e.startMounts(ctx); err != nil {
+		return err
+	}
+	if e.spec.P2pengine != "" {
+		if err := e.StartP2pengine(ctx); err != nil {
+			return err
+		}
+	}
+	if e.spec.CRI {
+		return e.startCRI(ctx)
+	}
+	return e.startDocker(ctx)
+}
+
+// PowerOff kills the engine, its containers and p2pengine. All mounts end, and the files that a real host keeps in /run are deleted.
+// The host's node goes on.
+func (e *Engine) PowerOff() error {
+	e.Containerd.Kill()
+	if e.P2pengine != nil {
+		e.P2pengine.Kill()
+	}
+	e.mounts.Kill()
+	var errs []error
+	for _, path := range []string{"run", "ctd/state", "ctd/c.sock", "docker/exec", "docker/pid"} {
+		errs = append(errs, os.RemoveAll(filepath.Join(e.host.dir, path)))
+	}
+	return errors.Join(errs...)
+}
+
+// StartP2pengine starts p2pengine again after it has ended, and waits until it listens.
+func (e *Engine) StartP2pengine(ctx context.Context) (err error) {
+	containerd := filepath.Join(e.host.dir, "ctd", "c.sock")
+	args := []string{
+		e.spec.P2pengine, "--socket", e.host.AdminSocket(), "--fast-start", "--containerd-socket", containerd,
+		"--snapshotter-socket", e.snapshotterSocket(), "--snapshotter-dir", e.SnapshotterDir(), "--storage-dir", e.host.dir,
+	}
+	if e.spec.CRI {
+		args = append(args, "--engine-socket", containerd, "--hosts-dir", filepath.Join(e.host.dir, "ctd", "hosts-cri"))
+	} else {
+		args = append(args, "--engine-socket", filepath.Join(e.host.dir, "docker", "docker.sock"))
+	}
+	e.P2pengine, err = e.host.Start(ctx, Spec{
+		Name: "p2pengine", Args: slices.Concat(e.enterMounts(), args),
+		Ready: func(ctx context.Context) error {
+			conn, err := new(net.Dialer).DialContext(ctx, "unix", e.snapshotterSocket())
+			if err != nil {
+				return err
+			}
+			return conn.Close()
+		},
+	})
+	return err
+}
+
+// SnapshotterDir returns p2pengine's directory. This process sees its files, and not its mounts.
+func (e *Engine) SnapshotterDir() string { return filepath.Join(e.host.dir, "layers") }
+
+// MountedLayers returns the mount points of unpacked layers, as the engine sees them.
+func (e *Engine) MountedLayers() ([]string, error) {
+	table, err := os.ReadFile(fmt.Sprintf("/proc/%d/mounts", e.Containerd.PID()))
+	if err != nil {
+		return nil, err
+	}
+	var dirs []string
+	for line := range strings.Lines(string(table)) {
+		fields := strings.Fields(line)
+		if fields[2] == "erofs" && strings.HasPrefix(fields[1], e.SnapshotterDir()) {
+			dirs = append(dirs, fields[1])
+		}
+	}
+	return dirs, nil
+}
+
+func (e *Engine) snapshotterSocket() string { return filepath.Join(e.host.dir, "snapshotter.sock") }
+
+func (e *Engine) startMounts(ctx context.Context) (err error) {
+	run := filepath.Join(e.host.dir, "run") // containerd and its shims have sockets in /run
+	if err := os.MkdirAll(run, 0o755); err != nil {
+		return err
+	}
+	e.mounts, err = e.host.Start(ctx, Spec{Name: "mounts", Args: []string{"sh", "-c", mountsScript}, Binds: map[string]string{"/run": run}})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	defer cancel()
+	return e.mounts.Poll(ctx, func(context.Context) error {
+		if log := e.mounts.Log(); !strings.Contains(log, "ready") {
+			return errors.New("the mount namespace is not ready: " + log)
+		}
+		return nil
+	})
+}
+
+// enterMounts returns a command that runs its arguments in p2pengine's mount namespace.
+func (e *Engine) enterMounts() []string {
+	return []string{"nsenter", fmt.Sprintf("--mount=/proc/%d/ns/mnt", e.mounts.PID())}
+}
+
+// followMounts returns a command that runs its arguments in a mount namespace that receives p2pengine's mounts. The engine cannot share
+// p2pengine's, because it needs the /proc of its own process namespace.
+func (e *Engine) followMounts() []string {
+	// The engine's /proc does not show the process that keeps the namespace. So the command unmounts it first.
+	return slices.Concat(
+		[]string{"sh", "-c", `umount /proc && exec "$@"`, "sh"}, e.enterMounts(),
+		[]string{"unshare", "--mount-proc", "--propagation", "slave"},
+	)
+}
+
+// proxyPlugin returns the settings that tell containerd of p2pengine.
+func (e *Engine) proxyPlugin() string {
+	if e.spec.P2pengine == "" {
+		return ""
+	}
+	return fmt.Sprintf(`[proxy_plugins.%s]
+  type = "snapshot"
+  address = %q
+[proxy_plugins.%[1]s.exports]
+  root = %[3]q
+`, engine.Snapshotter, e.snapshotterSocket(), e.SnapshotterDir())
+}
+
+func (e *Engine) startCRI(ctx context.Context) (err error) {
+	settings := e.proxyPlugin()
+	if e.spec.P2pengine != "" {
+		settings += fmt.Sprintf(`[plugins."io.containerd.grpc.v1.cri".containerd]
+  snapshotter = %q
+  disable_snapshot_annotations = false
+`, engine.Snapshotter)
+	}
+	e.Containerd, err = e.host.startCRI(ctx, map[string]string{"_default": everyRegistry}, settings, e.followMounts())
+	return err
+}
+
+func (e *Engine) startDocker(ctx context.Context) error {
+	e.Containerd = &Containerd{host: e.host}
+	file, err := e.Containerd.configure(withoutCRI + e.proxyPlugin())
+	if err != nil {
+		return err
+	}
+	config := map[string]any{
+		"registry-mirrors": []string{"http://127.0.0.1:5000"}, "containerd": e.Containerd.address,
+		"features": map[string]bool{"containerd-snapshotter": true}, "storage-driver": "overlayfs", "cgroup-parent": e.host.Cgroup(),
+	}
+	if e.spec.P2pengine != "" {
+		config["storage-driver"] = engine.Snapshotter
+	}
+	wrapper := append(e.followMounts(), "sh", "-c", dockerScript, "sh", file, e.Containerd.address)
+	if e.Docker, err = e.host.startDockerd(ctx, config, wrapper); err != nil {
+		return err
+	}
+	e.Containerd.Process = e.Docker.Process
+	return nil
+}
