@@ -75,6 +75,13 @@ components:
       - degraded
       - advice
       type: object
+    Document:
+      properties:
+        schema_version:
+          type: integer
+      required:
+      - schema_version
+      type: object
     Drain:
       properties:
         drained:
@@ -364,6 +371,8 @@ components:
           type: boolean
         error:
           type: string
+        fast_start:
+          type: boolean
         gone_since:
           format: date-time
           type: string
@@ -428,6 +437,8 @@ components:
           type: boolean
         error:
           type: string
+        fast_start:
+          type: boolean
         gone_since:
           format: date-time
           type: string
@@ -1502,6 +1513,8 @@ components:
           type: string
         egress:
           type: boolean
+        fast_start:
+          type: boolean
         gone_since:
           format: date-time
           type: string
@@ -1692,6 +1705,8 @@ components:
           type: string
         first_byte_seconds:
           type: number
+        mounted:
+          type: boolean
         peers:
           items:
             type: string
@@ -1735,6 +1750,8 @@ components:
           type: array
         manifest_seconds:
           type: number
+        mounted:
+          type: integer
         result:
           type: string
         seconds:
@@ -1874,6 +1891,59 @@ paths:
       security:
       - adminToken: []
       summary: The orders for p2pengine, in exchange for its report
+  /v1/engine/layer:
+    get:
+      parameters:
+      - in: query
+        name: image
+        required: true
+        schema:
+          type: string
+      - in: query
+        name: digest
+        required: true
+        schema:
+          type: string
+      - in: query
+        name: original
+        required: false
+        schema:
+          type: boolean
+      responses:
+        '200':
+          content:
+            application/octet-stream: {}
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: A layer for the snapshotter of p2pengine; only on the unix socket
+  /v1/engine/mounted:
+    post:
+      parameters:
+      - in: query
+        name: image
+        required: true
+        schema:
+          type: string
+      - in: query
+        name: digest
+        required: true
+        schema:
+          type: string
+      responses:
+        '200':
+          content:
+            application/json:
+              schema:
+                $ref: '#/components/schemas/Document'
+          description: Success
+        default:
+          $ref: '#/components/responses/Error'
+      security:
+      - adminToken: []
+      summary: Record that the snapshotter has mounted a layer; only on the unix socket
   /v1/events:
     get:
       parameters:

@@ -45,6 +45,7 @@ func imageError(err error) error {
 
 // EngineOrders implements adminapi.Images.
 func (o adminBackend) EngineOrders(ctx context.Context, r engineapi.Report) engineapi.Orders {
+	o.n.announceFastStart(r)
 	return o.n.warmer.EngineOrders(ctx, r)
 }
 

@@ -61,7 +61,7 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 		Store: n.store, Peers: n.network, Tracker: n.tracker, Members: n.directory, Upstream: n.upstreams,
 		SetImpaired: n.directory.setImpaired,
 		Connections: n.upstreams.Connections, Credentials: n.upstreams.Credentials(),
-		Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) },
+		Hosted: func(r oci.Repository) bool { return n.hosted.Hosts(r) || r == oci.UnpackedLayers() },
 	}, n.log)
 	return err
 }

@@ -117,6 +117,7 @@ func (n *Node) openPeerServer() {
 	n.engine.RegisterService(s)
 	n.replicas.Register(s)
 	n.warmer.Register(s)
+	n.unpacker.Register(s)
 	n.drainer.Register(s)
 	n.peerServer = s
 }

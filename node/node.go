@@ -27,6 +27,7 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/rollout"
+	"github.com/pullonce/pullonce/internal/unpack"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -66,6 +67,7 @@ type Node struct {
 	authority *access.Authority
 	policy    *access.Policy
 	mirror    *mirror.Mirror
+	unpacker  *unpack.Unpacker
 	warmer    *rollout.Warmer
 	operator  *rollout.Operator
 	drainer   *drain.Drainer
@@ -141,6 +143,7 @@ func (n *Node) open(ctx context.Context) error {
 		return err
 	}
 	n.openMirror()
+	n.openUnpacker(self)
 	n.openRollout()
 	n.openDrain()
 	n.openMonitor()

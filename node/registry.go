@@ -17,6 +17,7 @@ import (
 // A registryServer serves container engines on the addresses of registry.listen.
 type registryServer struct {
 	listeners []net.Listener
+	handler   *registryapi.Handler
 	http      *http.Server
 	requests  requestCounter
 	accepted  requestCounter // connections whose first request has not ended, and listeners that may accept more
@@ -144,6 +145,7 @@ func (n *Node) openRegistry() error {
 	if err != nil {
 		return err
 	}
+	n.registry.handler = handler
 	n.registry.http = registryapi.NewServer(n.cfg.Registry, n.withDeployAPI(n.registry.count(handler)), n.log)
 	if err := n.registry.listen(n.cfg, n.log); err != nil {
 		return err
@@ -156,6 +158,7 @@ func (n *Node) newRegistryHandler() (*registryapi.Handler, error) {
 	n.cfg.Registry.OnUnknownUpstream = n.upstreams.NoteUnmirrored
 	n.cfg.Registry.BaseChallenge = n.baseChallenge
 	n.cfg.Registry.Grants = n.warmer.Grants
+	n.cfg.Registry.Unpacked = unpackedLayers{n.unpacker, n.mirror}
 	if n.cfg.Hosted.Prefix == "" {
 		return registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	}

@@ -21,7 +21,7 @@ func (n *Node) openRollout() {
 	cfg.Registry, cfg.MaxKept = "localhost:"+port, n.cfg.Store.MaxHosted
 	n.warmer = rollout.NewWarmer(cfg, rollout.Parts{
 		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network, Members: n.gossip,
-		Transfers: n.engine, Joined: n.directory.waitJoined,
+		Transfers: n.engine, Joined: n.directory.waitJoined, Warmed: n.unpacker.Expect,
 		HasClients: func() bool { return !n.pulls.LastRequest().IsZero() },
 		LacksMirror: func() bool {
 			const trustedFor = 24 * time.Hour // a request proves more than the files do
@@ -58,11 +58,12 @@ func (l lateRollout) Check(v catalog.View, action catalog.Action) error {
 	return l.n.hosted.CheckPins(v, action)
 }
 
-// Pushed adds a push to the history of its tags, and starts what hosted.on_push asks for.
+// Pushed adds a push to the history of its tags, starts what hosted.on_push asks for, and has its layers unpacked.
 func (l lateRollout) Pushed(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {
 	l.n.hosted.RecordPush(ctx, put, index, node, user)
 	repo := oci.Repository{Upstream: l.n.hosted.Prefix(), Path: put.Repository}
 	l.n.operator.Pushed(repo, put.Descriptor.Digest, put.Tags, user)
+	l.n.unpacker.Pushed(oci.Image{Repository: repo, Digest: put.Descriptor.Digest})
 }
 
 // Pulled records a pull for the rules of retention.

@@ -33,6 +33,7 @@ func (n *Node) Run(ctx context.Context) error {
 	runTransfer(n.tracker.Run)
 	runFarm(n.directory.run)
 	runFarm(n.directory.activate)
+	runFarm(n.unpacker.Run)
 	runFarm(n.warmer.Run)
 	runFarm(n.monitor.Run)
 	runFarm(n.hosts.Run)

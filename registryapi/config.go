@@ -55,6 +55,8 @@ type Config struct {
 	BaseChallenge func(*http.Request) string
 	// Grants reports whether secret is the grant that this node has given to p2pengine, and covers repo. Default nil: there is none.
 	Grants func(secret string, repo oci.Repository) bool
+	// Unpacked has the unpacked layers. Only Handler.SendLayer needs it, and Pulls too.
+	Unpacked UnpackedLayers
 	// OnUnknownUpstream is called when a client wants to pull an image of a registry that Names does not serve. It may be nil.
 	OnUnknownUpstream func(registry string)
 	// TLS is used for all connections except those over loopback, see Listener. Default nil: no TLS.

@@ -14,6 +14,8 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/internal/browser"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/lru"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -31,6 +33,7 @@ type Handler struct {
 	hosting            Hosting // nil: the farm hosts nothing
 	uploadLocks        uploadLocks
 	hosts              hostFilter
+	logins             *lru.Cache[oci.Repository, access.Caller] // see rememberLogin
 	metrics            *metrics
 	log                *slog.Logger
 	unknownUpstreamLog *rate.Limiter // limits warnings about upstreams that are not configured
@@ -66,6 +69,7 @@ func NewHosting(cfg Config, registry Registry, hosting Hosting, log *slog.Logger
 	return &Handler{
 		cfg: cfg, registry: registry, hosting: hosting, hosts: hosts, metrics: m, log: log,
 		unknownUpstreamLog: rate.NewLimiter(rate.Every(time.Minute), 1),
+		logins:             lru.New[oci.Repository, access.Caller](maxLogins, loginLifetime),
 	}, nil
 }
 

@@ -32,6 +32,7 @@ func (h *Handler) manifest(w *response, r *http.Request, q request) error {
 	if !head && int64(len(m.Raw)) != m.Size {
 		return fmt.Errorf("manifest %s has %d bytes of %d", m.Digest, len(m.Raw), m.Size)
 	}
+	h.rememberLogin(r, q.repo)
 	h.recordManifest(w, recorder.Response{Result: pulls.OK, Digest: m.Digest, Manifest: m.Raw})
 	etag := etagOf(m.Digest)
 	manifestHeader(w.Header(), m, etag, q.ref.Tag != "")

@@ -73,4 +73,6 @@ func (h *Handler) endRecording(w *response) {
 type Recorder interface {
 	Manifest(recorder.Request, recorder.Response)
 	Blob(recorder.Request) (done func(recorder.Response))
+	Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (done func(recorder.Response))
+	Mounted(repo oci.Repository, layer oci.Digest)
 }

@@ -32,6 +32,7 @@ those with this text in their names. With an ID it shows each layer, and what to
   next piece  the layer stopped arriving
   engine      the layer was here, and the engine or the disk set the speed
 
+With fast start, the result "mounted" says that the engine did not have to unpack a layer.
 Names of private images need the unix socket.`,
 		Example: "  p2pctl pulls\n  p2pctl pulls nginx\n  p2pctl pulls 5f3a9c01",
 		Args:    cobra.MaximumNArgs(1),
@@ -67,7 +68,11 @@ func pullsText(list []pulls.Pull) string {
 	}
 	t := newTable("ID", "STARTED (UTC)", "RESULT", ">SECONDS", ">DISK", ">PEERS", ">UPSTREAM", "IMAGE")
 	for _, p := range list {
-		t.add(p.ID, p.Started.UTC().Format(time.DateTime), p.Result, fmt.Sprintf("%.2f", p.Seconds),
+		result := p.Result
+		if p.Mounted > 0 {
+			result += fmt.Sprintf(", %d mounted", p.Mounted)
+		}
+		t.add(p.ID, p.Started.UTC().Format(time.DateTime), result, fmt.Sprintf("%.2f", p.Seconds),
 			formatSize(p.Bytes.Disk), formatSize(p.Bytes.Peer), formatSize(p.Bytes.Upstream), cmp.Or(p.Image, privateName))
 	}
 	return t.String()
@@ -89,7 +94,11 @@ func pullText(p pulls.Pull) string {
 		if len(l.Peers) > 0 {
 			source += " (" + strings.Join(l.Peers, ", ") + ")"
 		}
-		t.add(fmt.Sprintf("%.19s", l.Digest), l.Result, formatSize(l.Bytes), fmt.Sprintf("%.2f", l.StartSeconds),
+		result := l.Result
+		if l.Mounted {
+			result = "mounted"
+		}
+		t.add(fmt.Sprintf("%.19s", l.Digest), result, formatSize(l.Bytes), fmt.Sprintf("%.2f", l.StartSeconds),
 			fmt.Sprintf("%.2f", l.Seconds), fmt.Sprintf("%.1f", l.Rate()), l.WaitedFor, source)
 	}
 	return text + "\n" + t.String()

@@ -2,6 +2,7 @@
 //
 // It has the engine's socket, which p2pd must not have. It pulls by digest, moves tags, and reports which images run. It starts and stops no
 // container, deletes no image, and listens on no port. A worker has the logic, and a driver speaks the API of one engine.
+// With --fast-start it is also a snapshotter for containerd: see package snapshotter.
 package main
 
 import (
@@ -14,15 +15,19 @@ import (
 	"path/filepath"
 	"syscall"
 
+	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/cmd/p2pengine/snapshotter"
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/doctor"
 	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 	"github.com/pullonce/pullonce/internal/version"
 )
 
-const exitUsage = 2
+const exitFailed, exitUsage = 1, 2
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -38,19 +43,24 @@ type options struct {
 	engineSocket string // "": the first of the usual ones that exists
 	hostsDir     string // "": as containerd's configuration says
 	space        spaceCheck
+	fastStart    bool
+	snapshotter  snapshotter.Config
 }
 
-// run runs p2pengine until ctx ends, and returns the exit code. Only a wrong command line is an error: p2pengine waits for its node and
-// its engine.
+// run runs p2pengine until ctx ends, and returns the exit code. It waits for its node and its engine, so their absence is no error.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	var o options
+	log, code := slog.New(slog.NewTextHandler(stderr, nil)), 0
 	cmd := &cobra.Command{
 		Use:     "p2pengine",
-		Short:   "Pulls images into this host's container engine for p2pctl warm --engine",
+		Short:   "Pulls images into this host's container engine for p2pctl warm --engine, and mounts unpacked layers",
 		Args:    cobra.NoArgs,
 		Version: version.String(),
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			return serve(cmd.Context(), o, slog.New(slog.NewTextHandler(stderr, nil)))
+		Run: func(cmd *cobra.Command, _ []string) {
+			if err := serve(cmd.Context(), o, log); err != nil {
+				log.Error("p2pengine stops", slog.Any("error", err))
+				code = exitFailed
+			}
 		},
 		SilenceUsage:  true,
 		SilenceErrors: true,
@@ -62,6 +72,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	flags.StringVar(&o.hostsDir, "hosts-dir", "", "containerd's directory of hosts.toml files (default: as /etc/containerd/config.toml says)")
 	flags.StringVar(&o.space.dir, "storage-dir", "", "a directory on the file system with the engine's images (default: as the engine says)")
 	flags.Float64Var(&o.space.factor, "space-factor", 4, "free space that a pull needs, as a multiple of its compressed layers; 0: no check")
+	flags.BoolVar(&o.fastStart, "fast-start", false, "be a snapshotter for containerd that mounts unpacked layers")
+	flags.StringVar(&o.snapshotter.Socket, "snapshotter-socket", engine.SnapshotterSocket, "where the snapshotter listens")
+	flags.StringVar(&o.snapshotter.Dir, "snapshotter-dir", engine.SnapshotterDir, "where the snapshotter keeps layers and containers")
+	flags.StringVar(&o.snapshotter.ContainerdSocket, "containerd-socket", "/run/containerd/containerd.sock", "the socket of the containerd that Docker uses, for the original layers")
 	cmd.SetArgs(args)
 	cmd.SetOut(stdout)
 	cmd.SetErr(stderr)
@@ -69,7 +83,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		_, _ = fmt.Fprintf(stderr, "p2pengine: %v: see p2pengine --help\n", err)
 		return exitUsage
 	}
-	return 0
+	return code
 }
 
 func serve(ctx context.Context, o options, log *slog.Logger) error {
@@ -83,12 +97,33 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 	}
 	client.TrustedUsers, client.UserAgent = append(adminapi.InstalledUsers(), o.nodeUsers...), "p2pengine"
 	connect := func(ctx context.Context) (driver, error) { return connectEngine(ctx, o.engineSocket, o.hostsDir) }
-	newWorker(localNode{client}, connect, o.space, log).run(ctx)
-	return nil
+	node := localNode{Client: client}
+	tasks, ctx := errgroup.WithContext(ctx)
+	if o.fastStart {
+		if node.snapshotter, err = snapshotter.Open(ctx, o.snapshotter, client, log); err != nil {
+			return fmt.Errorf("start the snapshotter: %w", err)
+		}
+		tasks.Go(func() error { return node.snapshotter.Run(ctx) })
+	}
+	_, _ = daemon.SdNotify(false, daemon.SdNotifyReady) // systemd starts containerd after this
+	newWorker(node, connect, o.space, log).run(ctx)
+	return tasks.Wait()
 }
 
 // localNode is the node of this host.
-type localNode struct{ *adminapi.Client }
+type localNode struct {
+	*adminapi.Client
+	snapshotter *snapshotter.Snapshotter // nil without fast start
+}
+
+// EngineOrders adds the state of the snapshotter to a report, and sends it.
+func (n localNode) EngineOrders(ctx context.Context, r engineapi.Report) (engineapi.Orders, error) {
+	r.FastStart = n.snapshotter != nil
+	if r.FastStart && n.snapshotter.MountError() != nil {
+		r.MountError = n.snapshotter.MountError().Error()
+	}
+	return n.Client.EngineOrders(ctx, r)
+}
 
 func (n localNode) mirror(ctx context.Context) (engine.Mirror, error) {
 	status, err := n.Node(ctx, callTimeout)

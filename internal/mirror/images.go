@@ -115,7 +115,10 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 
 // WasServed reports whether a server has confirmed the manifest d of repo to any node before. It asks no upstream.
 func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
-	s := digestSubject(repo, d)
+	return c.wasConfirmed(ctx, digestSubject(repo, d))
+}
+
+func (c Images) wasConfirmed(ctx context.Context, s subject) bool {
 	link, known := c.m.latest(s, withCredentials, c.m.askAllServers(ctx, s))
 	return known && !link.Gone
 }
@@ -162,28 +165,31 @@ func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (in
 }
 
 // Fetch blocks until this node has a blob and its link, so that it can serve the blob in an outage.
-func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) (err error) {
-	m, d := c.m, blob.Digest
-	repo = m.sourceOf(ctx, blobSubject(repo, d))
-	if m.hosts(repo) { // the size in a manifest may be false, and the swarm also serves other repositories
-		if blob.Size, err = m.hosted.ResolveBlob(ctx, repo, d); err != nil {
-			return err
-		}
-	}
-	if !m.isStored(d) {
-		h, err := m.joinSwarm(ctx, transfer.Want{Repository: repo, Digest: d, Size: blob.Size, Ahead: true})
-		if err != nil {
-			return err
-		}
-		defer func() { _ = h.Close() }()
-		if err := h.Stored(ctx); err != nil {
-			return err
-		}
-	}
-	if !m.hosts(repo) {
-		_, err = m.lookUp(ctx, blobSubject(repo, d), withCredentials)
+func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
+	repo = c.m.sourceOf(ctx, blobSubject(repo, blob.Digest))
+	err := c.fetchBytes(ctx, repo, blob)
+	if err == nil && !c.m.hosts(repo) {
+		_, err = c.m.lookUp(ctx, blobSubject(repo, blob.Digest), withCredentials)
 	}
 	return err
+}
+
+// fetchBytes blocks until this node has a blob. repo is a result of sourceOf.
+func (c Images) fetchBytes(ctx context.Context, repo oci.Repository, blob oci.Descriptor) (err error) {
+	if c.m.hosts(repo) { // the size in a manifest may be false, and the swarm also serves other repositories
+		if blob.Size, err = c.m.hosted.ResolveBlob(ctx, repo, blob.Digest); err != nil {
+			return err
+		}
+	}
+	if c.m.isStored(blob.Digest) {
+		return nil
+	}
+	h, err := c.m.joinSwarm(ctx, transfer.Want{Repository: repo, Digest: blob.Digest, Size: blob.Size, Ahead: true})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = h.Close() }()
+	return h.Stored(ctx)
 }
 
 // Known returns the images that this node has cached, possibly with duplicates. It lists each cached tag with its digest, even if the

@@ -68,6 +68,8 @@ type Parts struct {
 	Members   Members
 	// Joined blocks until this node knows the members, or has waited long enough for them.
 	Joined func(context.Context) error
+	// Warmed is told the blobs of an image that this node has fetched. It must not block.
+	Warmed func(oci.Repository, []oci.Descriptor)
 	// HasClients reports whether an engine has ever pulled through this node.
 	HasClients func() bool
 	// LacksMirror reports whether the node knows, without p2pengine, that this host's engine does not use it.

@@ -24,7 +24,7 @@ var errNoPlatform = errors.New("the image has no platform")
 // The content of an image is its manifests and blobs, for some platforms.
 type content struct {
 	sizes map[oci.Digest]int64 // of manifests and blobs, in bytes
-	blobs []oci.Descriptor     // configs and layers, each once, with digest and size only
+	blobs []oci.Descriptor     // configs and layers, each once, with digest and size; a layer also has its media type
 	// images has the blobs of each platform.
 	images [][]oci.Descriptor
 	listed int // sum of the lengths in images
@@ -75,7 +75,11 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	var blobs []oci.Descriptor
 	for _, b := range m.Blobs() {
 		if len(b.URLs) == 0 {
-			blobs = append(blobs, oci.Descriptor{Digest: b.Digest, Size: b.Size}) // the other fields can have any length
+			short := oci.Descriptor{Digest: b.Digest, Size: b.Size} // the other fields can have any length
+			if oci.IsLayerType(b.MediaType) {
+				short.MediaType = b.MediaType
+			}
+			blobs = append(blobs, short)
 		}
 	}
 	c.images, c.listed = append(c.images, blobs), c.listed+len(blobs)

@@ -112,6 +112,9 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	if err == nil && t.goal.layers {
 		err = wr.fetchBlobs(ctx, t.goal.image.Repository, c.blobs)
 	}
+	if err == nil && t.goal.layers {
+		wr.parts.Warmed(t.goal.image.Repository, c.blobs)
+	}
 	if ctx.Err() != nil {
 		return false
 	}

@@ -98,6 +98,7 @@ type Meta struct {
 	Impaired       bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"`                                    // its disk hangs, or its disk or link is slow
 	CatalogVersion uint64 `protobuf:"fixed64,20,opt,name=catalog_version,json=catalogVersion,proto3" json:"catalog_version,omitempty"` // of a server: HelloReply.version of the catalog
 	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // of the catalog's leader: the beginning of the hash of the pins and warm images
+	FastStart      bool   `protobuf:"varint,22,opt,name=fast_start,json=fastStart,proto3" json:"fast_start,omitempty"`                 // its host mounts unpacked layers
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -256,6 +257,13 @@ func (x *Meta) GetPlanVersion() uint64 {
 		return x.PlanVersion
 	}
 	return 0
+}
+
+func (x *Meta) GetFastStart() bool {
+	if x != nil {
+		return x.FastStart
+	}
+	return false
 }
 
 // LocalState is part of every full exchange between two nodes.
@@ -461,7 +469,7 @@ var File_proto_gossip_gossip_proto protoreflect.FileDescriptor
 
 const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\x9e\x04\n" +
+	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xbd\x04\n" +
 	"\x04Meta\x12\x12\n" +
 	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -481,7 +489,9 @@ const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\x05token\x18\x0e \x01(\tR\x05token\x12\x1a\n" +
 	"\bimpaired\x18\x10 \x01(\bR\bimpaired\x12'\n" +
 	"\x0fcatalog_version\x18\x14 \x01(\x06R\x0ecatalogVersion\x12!\n" +
-	"\fplan_version\x18\x15 \x01(\x06R\vplanVersion\"\x87\x01\n" +
+	"\fplan_version\x18\x15 \x01(\x06R\vplanVersion\x12\x1d\n" +
+	"\n" +
+	"fast_start\x18\x16 \x01(\bR\tfastStart\"\x87\x01\n" +
 	"\n" +
 	"LocalState\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +

@@ -10,12 +10,12 @@ import (
 // not listed belongs to the nearest listed directory above it.
 var layers = [][]string{
 	{"internal/version", "internal/browser", "internal/filesum", "internal/lru", "internal/progress", "internal/sleep", "internal/kube", "internal/farm/portcheck"},
-	{"internal/recent", "internal/farm/bulk", "internal/farm/latency", "internal/farm/peerid"},
+	{"internal/erofs", "internal/recent", "internal/farm/bulk", "internal/farm/latency", "internal/farm/peerid"},
 	{"internal/oci", "internal/farm/member"},
 	{"transfer/piece", "internal/rollout/imageapi", "internal/rollout/engineapi", "internal/admin/pulls", "internal/engine"},
 	{"transfer/swarm", "ring", "internal/blobstore", "internal/hosted/access"},
 	{"internal/farm/peers"},
-	{"transfer/tracker", "internal/upstream", "internal/farm/catalog", "internal/farm/gossip", "internal/farm/trust", "internal/farm/drain"},
+	{"transfer/tracker", "internal/upstream", "internal/farm/catalog", "internal/farm/gossip", "internal/farm/trust", "internal/farm/drain", "internal/unpack"},
 	{"transfer", "internal/hosted/replicas", "internal/hosted/relay", "internal/farm/hosts"},
 	{"internal/mirror", "internal/hosted"},
 	{"internal/rollout"},
@@ -34,7 +34,7 @@ var notImported = map[string][]string{
 }
 
 // protoUsers lists the only packages of the product that may use generated types: those that talk to other machines.
-var protoUsers = []string{"proto", "transfer", "internal/farm", "internal/hosted", "internal/rollout"}
+var protoUsers = []string{"proto", "transfer", "internal/farm", "internal/hosted", "internal/rollout", "internal/unpack"}
 
 // rigs are the directories of programs and packages that only tests, benchmarks and the demo use.
 var rigs = []string{"test", "scripts"}

@@ -19,6 +19,7 @@ type Backend interface {
 	Maintenance
 	Images
 	Archives
+	Layers
 	Pulls
 	Prober
 

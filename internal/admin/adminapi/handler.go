@@ -64,6 +64,7 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 	h.endpoints = h.routes()
 	maps.Copy(h.endpoints, h.imageRoutes())
 	maps.Copy(h.endpoints, h.archiveRoutes())
+	maps.Copy(h.endpoints, h.layerRoutes())
 	if metrics != nil {
 		h.endpoints["GET /metrics"] = endpoint{serve: func(w http.ResponseWriter, r *http.Request) error {
 			metrics.ServeHTTP(w, r)

@@ -42,7 +42,8 @@ type Pull struct {
 	Result          string  `json:"result"`
 	Error           string  `json:"error,omitempty"`
 	Bytes           Bytes   `json:"bytes"`
-	Layers          []Layer `json:"layers,omitempty"` // in the order of their first requests; the config is one of them
+	Mounted         int     `json:"mounted,omitempty"` // the number of layers with Layer.Mounted
+	Layers          []Layer `json:"layers,omitempty"`  // in the order of their first requests; the config is one of them
 }
 
 // HideImage removes everything from which a reader could learn the image.
@@ -67,6 +68,8 @@ type Layer struct {
 	Source string     `json:"source"`          // of most bytes
 	Peers  []string   `json:"peers,omitempty"` // IDs of the nodes that sent pieces, the largest sender first
 	Bytes  int64      `json:"bytes"`
+	// Mounted says that the host has mounted the unpacked form of the layer. The other fields then describe that form.
+	Mounted bool `json:"mounted,omitempty"`
 	// StartSeconds is the time from the start of the pull to the first request. Seconds and FirstByteSeconds count from there.
 	StartSeconds     float64 `json:"start_seconds"`
 	FirstByteSeconds float64 `json:"first_byte_seconds"`

@@ -55,7 +55,7 @@ func toWire(m member.Member, farm string) *gossippb.Meta {
 		Farm: farm, Name: m.Name, Server: m.Server, BootId: m.BootID, Zone: m.Zone, Version: m.Version,
 		State: stateToWire[m.State], Egress: m.Egress, ProtocolMin: m.ProtoMin, ProtocolMax: m.ProtoMax,
 		PeerAddress: m.PeerAddr, PeerAddress6: m.PeerAddr6, Token: m.Token, Revocations: m.Revocations, Impaired: m.Impaired,
-		CatalogVersion: m.CatalogVersion, PlanVersion: m.PlanVersion,
+		CatalogVersion: m.CatalogVersion, PlanVersion: m.PlanVersion, FastStart: m.FastStart,
 	}
 }
 
@@ -72,7 +72,7 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta, farm string) (member.M
 		ProtoMin: meta.GetProtocolMin(), ProtoMax: meta.GetProtocolMax(),
 		PeerAddr: meta.GetPeerAddress(), PeerAddr6: meta.GetPeerAddress6(),
 		Token: meta.GetToken(), Revocations: meta.GetRevocations(), Impaired: meta.GetImpaired(),
-		CatalogVersion: meta.GetCatalogVersion(), PlanVersion: meta.GetPlanVersion(),
+		CatalogVersion: meta.GetCatalogVersion(), PlanVersion: meta.GetPlanVersion(), FastStart: meta.GetFastStart(),
 		State: member.Joining, // also for states that only later releases know
 	}
 	for state, wire := range stateToWire {

@@ -57,6 +57,8 @@ type Member struct {
 	// Impaired reports that the node's disk hangs, or that its disk or link is slow. It keeps its place in the ring, but gets work
 	// only when no other node can do it.
 	Impaired bool `json:"impaired,omitempty"`
+	// FastStart reports that the node's host mounts unpacked layers.
+	FastStart bool `json:"fast_start,omitempty"`
 	// ProtoMin and ProtoMax are the oldest and the newest version of the peer protocol that the node speaks.
 	ProtoMin uint32 `json:"protocol_min"`
 	ProtoMax uint32 `json:"protocol_max"`

@@ -74,6 +74,8 @@ var rules = map[string]Rule{
 
 	"/pullonce.relay.Relay/Pass": anyToServer,
 
+	"/pullonce.unpack.Unpack/Find": anyToServer,
+
 	"/pullonce.rollout.Rollout/Check":        serverToAny,
 	"/pullonce.rollout.Rollout/Progress":     forwardable,
 	"/pullonce.rollout.Rollout/Sync":         serverToAny,

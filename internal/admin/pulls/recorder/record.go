@@ -58,6 +58,7 @@ type layer struct {
 	firstByte time.Duration
 	bytes     int64
 	origin    pulls.Origin
+	mounted   bool
 }
 
 // mentions reports whether a manifest of the pull contains the digest that q asks for. Searching
@@ -125,6 +126,9 @@ func (p *record) describe() pulls.Pull {
 	for _, l := range p.layers {
 		one, from := l.describe(p.first.Start)
 		pull.Layers = append(pull.Layers, one)
+		if l.mounted {
+			pull.Mounted++
+		}
 		pull.Bytes.Disk += from.Disk
 		pull.Bytes.Peer += from.Peer
 		pull.Bytes.Upstream += from.Upstream
@@ -145,7 +149,7 @@ func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
 	from.Disk = l.bytes - from.Upstream - from.Peer
 	took := l.until().Sub(l.start)
 	one := pulls.Layer{
-		Digest: l.digest, Result: l.result, Source: from.Source(), Peers: l.origin.Peers, Bytes: l.bytes,
+		Digest: l.digest, Result: l.result, Source: from.Source(), Peers: l.origin.Peers, Bytes: l.bytes, Mounted: l.mounted,
 		StartSeconds: l.start.Sub(pullStart).Seconds(), FirstByteSeconds: l.firstByte.Seconds(), Seconds: took.Seconds(),
 	}
 	switch arriving := l.origin.Last.Sub(l.start) > took/2; {

@@ -159,12 +159,43 @@ func (r *Recorder) Blob(q Request) (done func(Response)) {
 	if p == nil || q.Head {
 		return nil
 	}
+	return r.beginLayer(p, q, q.Name.Digest)
+}
+
+// beginLayer adds the request q to p, and returns the function that ends it. sent is the blob that answers q. The caller holds r.mu.
+func (r *Recorder) beginLayer(p *record, q Request, sent oci.Digest) (done func(Response)) {
 	l := p.beginLayer(q)
 	return func(answer Response) {
-		origin := r.origin(l.digest)
+		origin := r.origin(sent)
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		p.endLayer(l, answer, origin)
+	}
+}
+
+// Unpacked records that the snapshotter begins to get the unpacked form of a layer. The caller calls done at the end.
+func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (done func(Response)) {
+	q := Request{Name: oci.Image{Repository: repo, Digest: layer}, Start: time.Now()}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range slices.Backward(r.records) { // the snapshotter does not know its engine's address
+		if !p.ended && p.first.Name.Repository == repo && p.mentions(q) {
+			return r.beginLayer(p, q, unpacked)
+		}
+	}
+	return func(Response) {}
+}
+
+// Mounted records that the snapshotter has mounted a layer, in the latest pull that has got it.
+func (r *Recorder) Mounted(repo oci.Repository, d oci.Digest) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range slices.Backward(r.records) {
+		i := slices.IndexFunc(p.layers, func(l *layer) bool { return l.digest == d })
+		if i >= 0 && p.first.Name.Repository == repo {
+			p.layers[i].mounted = true
+			return
+		}
 	}
 }
 

@@ -1,0 +1,224 @@
+package snapshotter
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+const (
+	// answerTimeout is how long a pull waits for a node that hangs.
+	answerTimeout = 5 * time.Second
+	// stallTimeout ends a download that gets no bytes.
+	stallTimeout = 30 * time.Second
+	// abandonAfter is how long prefetched layers wait after the last step of their pull. containerd does not say that a pull has ended.
+	abandonAfter = 2 * time.Minute
+)
+
+var (
+	errNodeHangs = errors.New("the node does not answer")
+	errStopping  = errors.New("p2pengine stops")
+)
+
+// downloads gets unpacked layers from the node, all layers of an image at the same time.
+type downloads struct {
+	dir   string
+	node  Node
+	tasks sync.WaitGroup
+
+	mu      sync.Mutex
+	all     map[*download]bool
+	waiting map[engineapi.LayerQuery]*download // prefetched; by image too, because the node decides access for each repository
+	stopped bool
+}
+
+// A download belongs to downloads.waiting, or else to the one caller that has taken it.
+type download struct {
+	of      *downloads
+	image   string
+	cancel  context.CancelCauseFunc
+	abandon *time.Timer // nil when a caller has taken the download; downloads.mu guards it
+	done    chan struct{}
+
+	// These are set before done is closed.
+	layer engineapi.Layer
+	path  string // of the verified and synced file
+	err   error
+}
+
+func newDownloads(dir string, node Node) *downloads {
+	return &downloads{dir: dir, node: node, all: map[*download]bool{}, waiting: map[engineapi.LayerQuery]*download{}}
+}
+
+// take returns the download of a layer, and starts it unless it was prefetched. The caller calls discard.
+func (ds *downloads) take(ctx context.Context, q engineapi.LayerQuery) *download {
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	d := ds.waiting[q]
+	if d == nil {
+		return ds.start(ctx, q)
+	}
+	delete(ds.waiting, q)
+	d.abandon.Stop()
+	d.abandon = nil
+	return d
+}
+
+// prefetch starts the download of a layer that a pull will take later.
+func (ds *downloads) prefetch(ctx context.Context, q engineapi.LayerQuery) {
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	if d := ds.waiting[q]; d != nil {
+		d.abandon.Reset(abandonAfter)
+		return
+	}
+	d := ds.start(ctx, q)
+	d.abandon = time.AfterFunc(abandonAfter, func() {
+		if ds.release(q, d) {
+			d.discard()
+		}
+	})
+	ds.waiting[q] = d
+}
+
+// release takes d out of ds.waiting and reports true, unless a pull has taken it or still waits for a lower layer.
+func (ds *downloads) release(q engineapi.LayerQuery, d *download) bool {
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	if ds.waiting[q] != d {
+		return false
+	}
+	for other := range ds.all {
+		isTaken := other.abandon == nil
+		if isTaken && other.image == q.Image {
+			d.abandon.Reset(abandonAfter)
+			return false
+		}
+	}
+	delete(ds.waiting, q)
+	return true
+}
+
+// start begins a download that outlives ctx. The caller holds mu.
+func (ds *downloads) start(ctx context.Context, q engineapi.LayerQuery) *download {
+	ctx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
+	d := &download{of: ds, image: q.Image, cancel: cancel, done: make(chan struct{})}
+	if ds.stopped {
+		d.err = errStopping
+		close(d.done)
+		return d
+	}
+	ds.all[d] = true
+	ds.tasks.Go(func() {
+		defer close(d.done)
+		d.err = d.run(ctx, q)
+	})
+	return d
+}
+
+// stop ends all downloads. The next process deletes their files.
+func (ds *downloads) stop() {
+	ds.mu.Lock()
+	ds.stopped = true
+	for d := range ds.all {
+		d.cancel(errStopping)
+	}
+	ds.mu.Unlock()
+	ds.tasks.Wait()
+}
+
+func (d *download) run(ctx context.Context, q engineapi.LayerQuery) error {
+	layer, body, err := openLayer(ctx, d.of.node, q)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = body.Close() }()
+	f, err := os.CreateTemp(d.of.dir, "layer-")
+	if err != nil {
+		return err
+	}
+	d.layer, d.path = layer, f.Name()
+	if err := errors.Join(copyVerified(f, body, layer), f.Close()); err != nil {
+		_ = os.Remove(d.path) // the engine may need the space now
+		return err
+	}
+	return nil
+}
+
+// copyVerified writes a layer to f, checks its digest, and syncs f.
+func copyVerified(f *os.File, r io.Reader, layer engineapi.Layer) error {
+	const writeBackEvery = 8 << 20
+	hash, buf := layer.Digest.New(), make([]byte, 256<<10)
+	for offset := int64(0); offset < layer.Size; offset += writeBackEvery {
+		n := min(writeBackEvery, layer.Size-offset)
+		if _, err := io.CopyBuffer(io.MultiWriter(f, hash), io.LimitReader(r, n), buf); err != nil {
+			return err
+		}
+		_ = unix.SyncFileRange(int(f.Fd()), offset, n, unix.SYNC_FILE_RANGE_WRITE) // so Sync has little left to do
+	}
+	if got := oci.FromHash(layer.Digest.Algorithm(), hash); got != layer.Digest {
+		return fmt.Errorf("the node has sent %s in place of %s", got, layer.Digest)
+	}
+	return f.Sync()
+}
+
+// wait blocks until the file at d.path is complete.
+func (d *download) wait(ctx context.Context) (engineapi.Layer, error) {
+	select {
+	case <-d.done:
+		return d.layer, d.err
+	case <-ctx.Done():
+		return engineapi.Layer{}, context.Cause(ctx)
+	}
+}
+
+// discard ends the download, and deletes its file unless that was moved.
+func (d *download) discard() {
+	d.cancel(nil)
+	<-d.done
+	if d.path != "" {
+		_ = os.Remove(d.path)
+	}
+	d.of.mu.Lock()
+	defer d.of.mu.Unlock()
+	delete(d.of.all, d)
+}
+
+// openLayer is Node.OpenLayer with answerTimeout, and with stallTimeout for each read.
+func openLayer(ctx context.Context, node Node, q engineapi.LayerQuery) (engineapi.Layer, io.ReadCloser, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	watchdog := time.AfterFunc(answerTimeout, func() { cancel(errNodeHangs) })
+	defer watchdog.Stop()
+	layer, body, err := node.OpenLayer(ctx, q)
+	if err != nil {
+		cancel(err)
+		return layer, nil, context.Cause(ctx)
+	}
+	return layer, &watchedBody{body, watchdog, cancel}, nil
+}
+
+type watchedBody struct {
+	body     io.ReadCloser
+	watchdog *time.Timer
+	cancel   context.CancelCauseFunc
+}
+
+func (b *watchedBody) Read(p []byte) (int, error) {
+	b.watchdog.Reset(stallTimeout)
+	defer b.watchdog.Stop()
+	return b.body.Read(p)
+}
+
+func (b *watchedBody) Close() error {
+	defer b.cancel(nil)
+	return b.body.Close()
+}

@@ -1,0 +1,308 @@
+package snapshotter
+
+import (
+	"archive/tar"
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+
+	"github.com/containerd/containerd/v2/core/content"
+	"github.com/containerd/containerd/v2/core/diff/apply"
+	"github.com/containerd/containerd/v2/core/mount"
+	"github.com/containerd/containerd/v2/core/snapshots"
+	"github.com/containerd/continuity/sysx"
+	"github.com/containerd/errdefs"
+	"github.com/opencontainers/go-digest"
+	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/pullonce/pullonce/internal/erofs"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+	"github.com/pullonce/pullonce/internal/unpack"
+)
+
+// A host has a Snapshotter, and does what containerd does with it. It is also the Snapshotter's node, which unpacks layers on demand.
+type host struct {
+	*Snapshotter
+	t      *testing.T
+	dir    string
+	serial int
+
+	mu     sync.Mutex
+	layers map[oci.Digest][]byte
+	// serve can change an answer of the node. It may be nil.
+	serve func(ctx context.Context, q engineapi.LayerQuery, image []byte) (io.Reader, error)
+}
+
+func newHost(t *testing.T) *host {
+	t.Helper()
+	h := &host{t: t, dir: t.TempDir(), layers: map[oci.Digest][]byte{}}
+	err := errors.New("it needs root")
+	if os.Geteuid() == 0 {
+		err = tryMount(t.TempDir())
+	}
+	if err != nil && os.Getenv("CI") == "true" {
+		t.Fatal(err)
+	}
+	if err != nil {
+		t.Skip(err)
+	}
+	h.start()
+	t.Cleanup(h.powerOff)
+	return h
+}
+
+func (h *host) start() {
+	var err error
+	h.Snapshotter, err = Open(h.t.Context(), Config{Dir: h.dir, Socket: filepath.Join(h.dir, "s")}, h, slog.New(slog.NewTextHandler(h.t.Output(), nil)))
+	h.must(err)
+}
+
+// powerOff stops the Snapshotter, and removes its mounts.
+func (h *host) powerOff() {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	h.must(h.Run(ctx))
+	for _, target := range h.glob("snapshots/*/fs") {
+		h.must(unmount(target))
+	}
+}
+
+func (h *host) must(err error) {
+	h.t.Helper()
+	if err != nil {
+		h.t.Fatal(err)
+	}
+}
+
+func (h *host) glob(pattern string) []string {
+	found, _ := filepath.Glob(filepath.Join(h.dir, pattern))
+	return found
+}
+
+func (*host) LayerMounted(context.Context, engineapi.LayerQuery) error { return nil }
+
+func (h *host) OpenLayer(ctx context.Context, q engineapi.LayerQuery) (engineapi.Layer, io.ReadCloser, error) {
+	h.mu.Lock()
+	archive, serve := h.layers[q.Digest], h.serve
+	h.mu.Unlock()
+	var files [2]*os.File
+	for i := range files {
+		f, err := os.CreateTemp(h.dir, "server-")
+		if err != nil {
+			return engineapi.Layer{}, nil, err
+		}
+		defer func() { _, _ = f.Close(), os.Remove(f.Name()) }()
+		files[i] = f
+	}
+	layer, err := unpack.Convert(ctx, erofs.NewWriter(files[0], files[1], 1<<30), bytes.NewReader(archive), int64(len(archive)))
+	if err != nil {
+		return layer, nil, err
+	}
+	image, err := os.ReadFile(files[0].Name())
+	layer.Digest = oci.FromBytes(oci.SHA256, image)
+	var body io.Reader = bytes.NewReader(image)
+	if err == nil && serve != nil {
+		body, err = serve(ctx, q, image)
+	}
+	return layer, io.NopCloser(body), err
+}
+
+// A pull says how an image is pulled.
+type pull struct {
+	layers   [][]byte // tar archives
+	claimed  [][]byte // the archives whose diff ids the config names; nil: layers
+	ordinary bool     // without the labels for fast start
+}
+
+// pull pulls an image. It returns the top snapshot and the number of layers that were mounted, or the error of containerd's unpacking.
+func (h *host) pull(p pull) (top string, mounted int, err error) {
+	if p.claimed == nil {
+		p.claimed = p.layers
+	}
+	var digests []string
+	h.mu.Lock()
+	for _, layer := range p.layers {
+		d := oci.FromBytes(oci.SHA256, layer)
+		h.layers[d], digests = layer, append(digests, d.String())
+	}
+	h.mu.Unlock()
+	ctx := h.t.Context()
+	for i, layer := range p.layers {
+		chainID := chainIDOf(top, oci.FromBytes(oci.SHA256, p.claimed[i]))
+		labels := map[string]string{chainLabel: chainID}
+		if !p.ordinary {
+			labels[imageLabel], labels[layerLabel], labels[layersLabel] = "docker.io/a/b:1", digests[i], strings.Join(digests[i:], ",")
+		}
+		key, name := h.key("extract"), fmt.Sprintf("k8s.io/%d/%s", h.serial, chainID)
+		mounts, err := h.Prepare(ctx, key, top, snapshots.WithLabels(labels))
+		top = name
+		if errdefs.IsAlreadyExists(err) {
+			mounted++
+			continue
+		}
+		h.must(err)
+		desc := ocispec.Descriptor{MediaType: ocispec.MediaTypeImageLayer, Digest: digest.FromBytes(layer), Size: int64(len(layer))}
+		if _, err := apply.NewFileSystemApplier(oneBlob{bytes.NewReader(layer)}).Apply(ctx, desc, mounts); err != nil {
+			return "", mounted, err
+		}
+		h.must(h.Commit(ctx, name, key, snapshots.WithLabels(labels)))
+	}
+	return top, mounted, nil
+}
+
+func (h *host) key(name string) string {
+	h.serial++
+	return fmt.Sprintf("k8s.io/%d/%s", h.serial, name)
+}
+
+type oneBlob struct{ *bytes.Reader }
+
+func (b oneBlob) ReaderAt(context.Context, ocispec.Descriptor) (content.ReaderAt, error) {
+	return b, nil
+}
+func (oneBlob) Close() error { return nil }
+
+// list returns a description of each file that a container on top of a snapshot sees, by path.
+func (h *host) list(top string) map[string]string {
+	h.t.Helper()
+	key := h.key("container")
+	mounts, err := h.Prepare(h.t.Context(), key, top)
+	h.must(err)
+	files, firstNames := map[string]string{}, map[[2]uint64]string{}
+	h.must(mount.WithTempMount(h.t.Context(), mounts, func(root string) error {
+		var rootStat syscall.Stat_t
+		h.must(syscall.Stat(root, &rootStat))
+		return filepath.WalkDir(root, func(path string, _ fs.DirEntry, _ error) error {
+			name := strings.TrimPrefix(path, root)
+			info, err := os.Lstat(path)
+			if err != nil { // overlayfs lists some whiteouts
+				files[name] = errors.Unwrap(err).Error()
+				return nil
+			}
+			stat := info.Sys().(*syscall.Stat_t)
+			inode := [2]uint64{uint64(stat.Dev), stat.Ino} //nolint:unconvert // its type differs between processors
+			if _, ok := firstNames[inode]; !ok {
+				firstNames[inode] = name
+			}
+			files[name] = fmt.Sprintf("%s first name %q same device %t", describe(path, info), firstNames[inode], stat.Dev == rootStat.Dev)
+			return nil
+		})
+	}))
+	h.must(h.Remove(h.t.Context(), key))
+	return files
+}
+
+// lastEntryYear is after the times of all entries in tests, and before today.
+const lastEntryYear = 2025
+
+func describe(path string, info fs.FileInfo) string {
+	stat := info.Sys().(*syscall.Stat_t)
+	text := fmt.Sprintf("mode %o owner %d:%d rdev %x links %d", stat.Mode, stat.Uid, stat.Gid, stat.Rdev, stat.Nlink)
+	if info.IsDir() && info.ModTime().Year() > lastEntryYear {
+		text = "implicit " + text
+	} else {
+		text = fmt.Sprint(info.ModTime().UnixNano(), " ", text)
+	}
+	switch info.Mode().Type() {
+	case 0:
+		data, err := os.ReadFile(path)
+		text += fmt.Sprintf(" size %d %x %v", info.Size(), sha256.Sum256(data), err)
+	case fs.ModeSymlink:
+		target, err := os.Readlink(path)
+		text += fmt.Sprintf(" size %d %q %v", info.Size(), target, err)
+	}
+	names, _ := sysx.LListxattr(path)
+	slices.Sort(names)
+	for _, name := range names {
+		value, err := sysx.LGetxattr(path, name)
+		text += fmt.Sprintf(" %s=%q %v", name, value, err)
+	}
+	return text
+}
+
+// compare pulls layers in both ways, and reports each difference. It returns the number of mounted layers.
+func (h *host) compare(layers ...[]byte) (mounted int) {
+	h.t.Helper()
+	ordinary, _, wantErr := h.pull(pull{layers: layers, ordinary: true})
+	fast, mounted, err := h.pull(pull{layers: layers})
+	if (err == nil) != (wantErr == nil) {
+		h.t.Fatalf("pull with fast start = %v; without it = %v", err, wantErr)
+	}
+	if err != nil {
+		return mounted
+	}
+	want, got := h.list(ordinary), h.list(fast)
+	if !slices.Equal(slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want))) {
+		h.t.Fatalf("files = %q; want %q", slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(want)))
+	}
+	for name, text := range want {
+		// An engine gives a directory without an entry the time of the pull.
+		if rest, isImplicit := strings.CutPrefix(text, "implicit "); isImplicit && strings.HasSuffix(got[name], " "+rest) {
+			continue
+		}
+		if got[name] != text {
+			h.t.Errorf("%q:\n got %s\nwant %s", name, got[name], text)
+		}
+	}
+	return mounted
+}
+
+// An entry is a file in an archive.
+type entry struct {
+	tar.Header
+	data []byte
+}
+
+func file(name, data string) entry {
+	return entry{tar.Header{Typeflag: tar.TypeReg, Name: name, Mode: 0o644}, []byte(data)}
+}
+
+func directory(name string, mode int64) entry {
+	return entry{Header: tar.Header{Typeflag: tar.TypeDir, Name: name, Mode: mode}}
+}
+
+func link(kind byte, name, target string) entry {
+	return entry{Header: tar.Header{Typeflag: kind, Name: name, Linkname: target, Mode: 0o644}}
+}
+
+func (e entry) withXattr(name, value string) entry {
+	if e.PAXRecords == nil {
+		e.PAXRecords = map[string]string{}
+	}
+	e.PAXRecords["SCHILY.xattr."+name] = value
+	return e
+}
+
+func archiveOf(t *testing.T, entries ...entry) []byte {
+	t.Helper()
+	var b bytes.Buffer
+	w := tar.NewWriter(&b)
+	for _, e := range entries {
+		e.Size, e.Format = int64(len(e.data)), tar.FormatPAX
+		err := w.WriteHeader(&e.Header)
+		if err == nil {
+			_, err = w.Write(e.data)
+		}
+		if err != nil {
+			t.Fatalf("%q: %v", e.Name, err)
+		}
+	}
+	if err := w.Close(); err != nil {
+		t.Fatal(err)
+	}
+	return b.Bytes()
+}

@@ -1,0 +1,105 @@
+package snapshotter
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/containerd/containerd/v2/core/mount"
+	"golang.org/x/sys/unix"
+
+	"github.com/pullonce/pullonce/internal/erofs"
+)
+
+// installImage moves a verified and synced image into the directory of a snapshot, and mounts it.
+func installImage(image, dir string) error {
+	if err := os.Rename(image, filepath.Join(dir, imageName)); err != nil {
+		return err
+	}
+	// A snapshot that loses its image in a power cut would look like an empty layer.
+	if err := errors.Join(syncDir(dir), syncDir(filepath.Dir(dir))); err != nil {
+		return err
+	}
+	return ensureMounted(dir)
+}
+
+func syncDir(path string) error {
+	dir, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+// ensureMounted mounts the image in the directory of a snapshot, if it has one that is not mounted.
+func ensureMounted(dir string) error {
+	image, target := filepath.Join(dir, imageName), filepath.Join(dir, mountPointName)
+	if _, err := os.Stat(image); isMissing(err) {
+		return nil
+	}
+	if isMounted(target) {
+		return nil
+	}
+	err := unix.Mount(image, target, "erofs", unix.MS_RDONLY, "")
+	if errors.Is(err, unix.ENOTBLK) { // before Linux 6.12, or on a stacked file system
+		return mountByLoopDevice(image, target)
+	}
+	return err
+}
+
+// mountByLoopDevice mounts an image through a loop device, which the kernel releases with the last mount.
+func mountByLoopDevice(image, target string) error {
+	m := mount.Mount{Type: "erofs", Source: image, Options: []string{"ro", "loop"}}
+	return m.Mount(target)
+}
+
+func isMounted(target string) bool {
+	var fs unix.Statfs_t
+	return unix.Statfs(target, &fs) == nil && uint32(fs.Type) == unix.EROFS_SUPER_MAGIC_V1
+}
+
+// unmount detaches the image on target, if there is one.
+func unmount(target string) error {
+	if !isMounted(target) {
+		return nil
+	}
+	return os.NewSyscallError("unmount "+target, unix.Unmount(target, unix.MNT_DETACH))
+}
+
+// tryMount writes a small compressed image into the empty directory dir, mounts it, and reads it. A kernel can have EROFS without LZ4.
+func tryMount(dir string) error {
+	image, target := filepath.Join(dir, imageName), filepath.Join(dir, mountPointName)
+	defer func() { _, _, _ = unmount(target), os.Remove(target), os.Remove(image) }()
+	content := bytes.Repeat([]byte("pullonce"), 8<<10)
+	if err := errors.Join(writeTrialImage(image, content), os.Mkdir(target, 0o700)); err != nil {
+		return err
+	}
+	if err := ensureMounted(dir); err != nil {
+		return fmt.Errorf("mount EROFS, which needs Linux 5.15 with the module erofs: %w", err)
+	}
+	read, err := os.ReadFile(filepath.Join(target, "file"))
+	if err != nil {
+		return fmt.Errorf("read from EROFS, which needs CONFIG_EROFS_FS_ZIP: %w", err)
+	}
+	if !bytes.Equal(read, content) {
+		return errors.New("the kernel reads wrong bytes from EROFS")
+	}
+	return nil
+}
+
+func writeTrialImage(path string, content []byte) error {
+	f, err := os.Create(path)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = f.Close() }()
+	w := erofs.NewWriter(f, nil, 1<<20) // there is no small file for the scratch file
+	file := &erofs.Inode{Mode: erofs.TypeRegular | 0o400}
+	if file.Content, err = w.WriteContent(bytes.NewReader(content), int64(len(content))); err != nil {
+		return err
+	}
+	_, err = w.Finish(&erofs.Inode{Mode: erofs.TypeDir | 0o700, Children: map[string]*erofs.Inode{"file": file}})
+	return err
+}

@@ -1,0 +1,63 @@
+package snapshotter
+
+import (
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+
+	continuity "github.com/containerd/continuity/fs"
+	"github.com/containerd/continuity/sysx"
+	"golang.org/x/sys/unix"
+
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// checkSameFiles returns an error if the engine would make other files of a layer than the server has made. The server has seen only the
+// layer, and not what is below it. lower has the directories of the lower snapshots, the top one first.
+func checkSameFiles(layer engineapi.Layer, lower []string) error {
+	if layer.Whiteouts && len(lower) == 0 {
+		return errors.New("it is the lowest layer, and has whiteouts")
+	}
+	for _, path := range layer.ImplicitDirs {
+		if err := checkImplicitDir(string(path), lower); err != nil {
+			return fmt.Errorf("it has no entry for the directory %q: %w", path, err)
+		}
+	}
+	return nil
+}
+
+// checkImplicitDir returns an error if a directory without an entry would inherit anything. containerd copies the attributes from the
+// first lower layer that has the path.
+func checkImplicitDir(path string, lower []string) error {
+	for _, dir := range lower {
+		resolved, err := continuity.RootPath(filepath.Join(dir, mountPointName), path)
+		if err != nil {
+			return err
+		}
+		var stat unix.Stat_t
+		switch err := unix.Lstat(resolved, &stat); {
+		case isMissing(err):
+			continue
+		case err != nil:
+			return err
+		case stat.Mode&unix.S_IFMT != unix.S_IFDIR:
+			return nil
+		case stat.Mode&0o7777 != 0o755, stat.Uid != 0, stat.Gid != 0:
+			return errors.New("a lower layer gives it another owner or mode")
+		}
+		return checkNoXattrs(resolved)
+	}
+	return nil
+}
+
+// checkNoXattrs returns an error if a directory has extended attributes that a container would see.
+func checkNoXattrs(dir string) error {
+	names, err := sysx.LListxattr(dir)
+	for _, name := range names {
+		if !strings.HasPrefix(name, "trusted.") && name != "security.selinux" {
+			return errors.New("a lower layer gives it extended attributes")
+		}
+	}
+	return err
+}

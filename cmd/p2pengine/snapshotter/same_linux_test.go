@@ -1,0 +1,170 @@
+package snapshotter
+
+import (
+	"archive/tar"
+	"bytes"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+var seeds = flag.Uint64("seeds", 60, "number of random images")
+
+// netRaw is the capability cap_net_raw=ep.
+const netRaw = "\x01\x00\x00\x02\x00\x20\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"
+
+// A generator makes random layers. It has few names, so that layers and entries often meet.
+type generator struct{ *rand.Rand }
+
+func pick[T any](g generator, choices ...T) T { return choices[g.IntN(len(choices))] }
+
+func (g generator) content() []byte {
+	const block, extent = 4096, 128 << 10
+	size := pick(g, 0, 1, 100, 3900, 4032, block, 2*block, 3*block, extent, extent+block, 2*extent)
+	size = max(0, size+pick(g, 0, 0, -1, 1, g.IntN(block)))
+	var data []byte
+	for len(data) < size { // parts that compress, and parts that do not
+		part := make([]byte, pick(g, 50, 3000, 20_000, extent))
+		if g.IntN(2) == 0 {
+			_, _ = rand.NewChaCha8([32]byte{byte(g.Uint32()), byte(g.Uint32())}).Read(part)
+		}
+		data = append(data, part...)
+	}
+	return data[:size]
+}
+
+func (g generator) layer(lowest bool) []entry {
+	var entries []entry
+	dirs, files := []string{"."}, []string(nil)
+	for range g.IntN(40) {
+		dir := pick(g, dirs...)
+		if g.IntN(40) == 0 {
+			dir = path.Join(dir, pick(g, "d1", "implicit", "implicit/deep"))
+		}
+		name := path.Join(dir, pick(g, "a", "b", "c", "-", "\xff\xfe", "ü", strings.Repeat("n", 250)))
+		e := file(name, "")
+		switch kind := g.IntN(20); {
+		case kind < 5:
+			e = directory(path.Join(dir, pick(g, "d1", "d2", "d3", strings.Repeat("d", 120))), 0)
+			dirs = append(dirs, e.Name)
+		case kind < 7 && len(files) > 0:
+			e = link(tar.TypeLink, path.Join(dir, fmt.Sprint("link", len(entries)%7)), pick(g, files...))
+		case kind < 9:
+			e = link(tar.TypeSymlink, name, pick(g, "a", "../d1", "/etc/passwd", strings.Repeat("t", 4095), strings.Repeat("t", 3990)))
+		case kind < 11:
+			e.Typeflag = pick[byte](g, tar.TypeChar, tar.TypeBlock, tar.TypeFifo)
+			e.Devmajor, e.Devminor = pick[int64](g, 1, 259, 4095), pick[int64](g, 0, 3, 256, 1<<20-1)
+		case kind < 12 && !lowest:
+			e.Name = path.Join(dir, ".wh."+pick(g, ".wh..opq", "a", "d1", "d2", "link1"))
+		default:
+			e.data = g.content()
+		}
+		if e.Name == name {
+			files = append(files, name)
+		}
+		entries = append(entries, g.withAttributes(e))
+	}
+	return entries
+}
+
+func (g generator) withAttributes(e entry) entry {
+	e.Name = pick(g, "", "", "./", "/") + e.Name
+	e.Mode = pick[int64](g, 0o755, 0o755, 0o644, 0, 0o4755, 0o2750, 0o1777)
+	e.Uid, e.Gid = pick(g, 0, 0, 1000, 70_000), pick(g, 0, 0, 5, 1<<31-1)
+	e.ModTime = time.Unix(pick[int64](g, 0, -5, 1_700_000_000), pick[int64](g, 0, 123_456_789))
+	for g.IntN(4) == 0 {
+		e = e.withXattr(pick(g, "user.a", "user.long", "security.x", "trusted.overlay.opaque", "com.apple.x"), pick(g, "y", "\x00\xff", strings.Repeat("v", 700)))
+	}
+	if g.IntN(8) == 0 {
+		e = e.withXattr("security.capability", netRaw)
+	}
+	return e
+}
+
+func TestRandomLayersGiveTheSameFilesAsContainerd(t *testing.T) {
+	const layers = 3
+	mounted := 0
+	for seed := range *seeds {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			g := generator{rand.New(rand.NewPCG(seed, 1))}
+			var archives [][]byte
+			for i := range layers {
+				archives = append(archives, archiveOf(t, g.layer(i == 0)...))
+			}
+			mounted += newHost(t).compare(archives...)
+		})
+	}
+	newHost(t) // skips where the others were skipped
+	if all := layers * int(*seeds); mounted < all*2/3 {
+		t.Errorf("%d of %d layers were mounted; want two thirds, or the test shows little", mounted, all)
+	}
+}
+
+func TestRealTreesGiveTheSameFilesAsContainerd(t *testing.T) {
+	h, sparse := newHost(t), t.TempDir()
+	f, err := os.Create(filepath.Join(sparse, "sparse"))
+	h.must(err)
+	_, err = f.WriteAt([]byte("between two holes"), 3<<20)
+	h.must(err)
+	h.must(f.Truncate(5<<20 + 7))
+	h.must(f.Close())
+	var archives [][]byte
+	for _, tree := range [][]string{{"/", "etc"}, {"/usr", "sbin"}, {"/usr/share", "doc"}, {sparse, "sparse"}} {
+		archive, err := exec.CommandContext(t.Context(), "tar", "-c", "--format=pax", "--sparse", "--mtime=@1700000000", "-C", tree[0], tree[1]).Output()
+		h.must(err)
+		archives = append(archives, archive)
+	}
+	if mounted := h.compare(archives...); mounted != len(archives) {
+		t.Errorf("%d layers were mounted; want all %d", mounted, len(archives))
+	}
+}
+
+func TestALargeDirectoryIsTheSame(t *testing.T) {
+	var entries []entry
+	for i := range 1500 {
+		entries = append(entries, file(fmt.Sprint(strings.Repeat("+", i%200), i), string(bytes.Repeat([]byte{byte(i)}, i*3))))
+	}
+	if mounted := newHost(t).compare(archiveOf(t, entries...)); mounted != 1 {
+		t.Error("the layer was not mounted")
+	}
+}
+
+func TestALayerThatCannotBeMadeEqualIsLeftToTheEngine(t *testing.T) {
+	base := archiveOf(t, directory("tmp", 0o1777), directory("plain", 0o755), directory("marked", 0o755).withXattr("user.a", "b"),
+		link(tar.TypeSymlink, "temp", "tmp"), file("old", "x"))
+	for name, entries := range map[string][]entry{
+		"parent with another mode below":  {file("tmp/a", "x")},
+		"parent with an attribute below":  {file("marked/a", "x")},
+		"parent that is a symlink below":  {file("temp/a", "x")},
+		"parent below a setgid directory": {directory("g", 0o2775), file("g/d/a", "x")},
+		"dot dot":                         {file("../../a", "x")},
+		"through a symlink":               {link(tar.TypeSymlink, "s", "/"), file("s/a", "x")},
+		"file replaces directory":         {directory("d", 0o755), file("d", "x")},
+		"hard link to a lower layer":      {link(tar.TypeLink, "new", "old")},
+		"hard link out of the root":       {link(tar.TypeLink, "new", "../../../etc/passwd")},
+		"whiteout of its own file":        {file("a", "x"), file(".wh.a", "")},
+		"whiteout of the parent":          {directory("d", 0o755), file("d/.wh...", "")},
+		"ACL":                             {file("a", "x").withXattr("system.posix_acl_access", "\x02\x00\x00\x00")},
+		"invalid capability":              {file("a", "x").withXattr("security.capability", "all")},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if mounted := newHost(t).compare(base, archiveOf(t, entries...)); mounted != 1 {
+				t.Errorf("%d layers were mounted; want only the lower one", mounted)
+			}
+		})
+	}
+	h := newHost(t)
+	if mounted := h.compare(archiveOf(t, directory("d", 0o755), file("d/.wh.a", "")), archiveOf(t, file("b", "x"))); mounted != 1 {
+		t.Errorf("whiteouts in the lowest layer: %d layers were mounted; want only the upper one", mounted)
+	}
+	if mounted := h.compare(base, archiveOf(t, file("plain/new/a", "x"))); mounted != 2 {
+		t.Errorf("parents that inherit nothing: %d layers were mounted; want 2", mounted)
+	}
+}

@@ -1,0 +1,116 @@
+package snapshotter
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	snapshotsapi "github.com/containerd/containerd/api/services/snapshots/v1"
+	"github.com/containerd/containerd/v2/contrib/snapshotservice"
+	"github.com/containerd/containerd/v2/core/snapshots/storage"
+	"github.com/containerd/containerd/v2/plugins/snapshots/overlay"
+	"go.etcd.io/bbolt"
+	"google.golang.org/grpc"
+)
+
+// stopGrace is how long calls of containerd may go on when the snapshotter stops.
+const stopGrace = 5 * time.Second
+
+// Open locks the directory, tries a mount, and listens on the socket. The caller must call Run.
+func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapshotter, error) {
+	dir, err := filepath.Abs(cfg.Dir)
+	if err != nil {
+		return nil, err
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, err
+	}
+	metadata, err := storage.NewMetaStore(filepath.Join(dir, "metadata.db"), func(o *bbolt.Options) error {
+		o.Timeout = 2 * stopGrace // for the lock
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	s := &Snapshotter{dir: dir, metadata: metadata, node: node, log: log}
+	if err := s.open(ctx, cfg); err != nil {
+		return nil, errors.Join(err, metadata.Close())
+	}
+	return s, nil
+}
+
+func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
+	// The first transaction takes the lock. Only then may this process delete the files and the socket of an earlier one.
+	if err := s.metadata.WithTransaction(ctx, true, func(context.Context) error { return nil }); err != nil {
+		return fmt.Errorf("lock %s, which another p2pengine may use: %w", s.dir, err)
+	}
+	// Without xino, the files of each mounted layer have another st_dev than their directory, and `du -x` or `cp -x` would skip them.
+	s.Snapshotter, err = overlay.NewSnapshotter(s.dir, overlay.WithMetaStore(s.metadata), overlay.AsynchronousRemove,
+		overlay.WithMountOptions([]string{"xino=on"}))
+	if err != nil {
+		return err
+	}
+	incoming := filepath.Join(s.dir, "incoming")
+	_ = unmount(filepath.Join(incoming, mountPointName)) // after a crash in tryMount
+	if err := errors.Join(os.RemoveAll(incoming), os.Mkdir(incoming, 0o700)); err != nil {
+		return err
+	}
+	if s.mountErr = tryMount(incoming); s.mountErr != nil {
+		s.log.Warn("this host cannot mount unpacked layers, so its engine unpacks them", slog.Any("error", s.mountErr))
+	}
+	s.downloads = newDownloads(incoming, s.node)
+	s.originals = newOriginals(s.dir, cfg.ContainerdSocket, s.node, s.log)
+	s.listener, err = listen(ctx, cfg.Socket)
+	return err
+}
+
+// listen opens a socket that only root can use.
+func listen(ctx context.Context, path string) (net.Listener, error) {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return nil, err
+	}
+	if info, err := os.Lstat(path); err == nil && info.Mode().Type() == os.ModeSocket {
+		_ = os.Remove(path) // Listen reports the error
+	}
+	l, err := new(net.ListenConfig).Listen(ctx, "unix", path)
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Chmod(path, 0o600); err != nil {
+		return nil, errors.Join(err, l.Close())
+	}
+	return l, nil
+}
+
+// MountError returns why this host cannot mount unpacked layers, or nil.
+func (s *Snapshotter) MountError() error { return s.mountErr }
+
+// Run answers containerd until ctx ends, and then closes the Snapshotter. The mounts stay, so that containers need no daemon.
+func (s *Snapshotter) Run(ctx context.Context) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	server := grpc.NewServer(grpc.WaitForHandlers(true))
+	snapshotsapi.RegisterSnapshotsServer(server, snapshotservice.FromSnapshotter(s))
+	var tasks sync.WaitGroup
+	tasks.Go(func() { s.originals.run(ctx) })
+	tasks.Go(func() {
+		<-ctx.Done()
+		s.downloads.stop() // the pulls that wait for them go on without
+		force := time.AfterFunc(stopGrace, server.Stop)
+		defer force.Stop()
+		server.GracefulStop()
+	})
+	err := server.Serve(s.listener)
+	if errors.Is(err, grpc.ErrServerStopped) {
+		err = nil
+	}
+	cancel()
+	tasks.Wait()
+	return errors.Join(err, s.Close())
+}

@@ -1,0 +1,232 @@
+package snapshotter
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/containerd/containerd/v2/core/mount"
+	"github.com/containerd/containerd/v2/core/snapshots"
+	"github.com/containerd/containerd/v2/core/snapshots/storage"
+	"github.com/containerd/errdefs"
+	"github.com/opencontainers/go-digest"
+	"github.com/opencontainers/image-spec/identity"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// The labels with which an engine describes the layer of a snapshot.
+const (
+	chainLabel  = "containerd.io/snapshot.ref"              // the chain id that the image's config claims
+	imageLabel  = "containerd.io/snapshot/cri.image-ref"    // the name that is pulled
+	layerLabel  = "containerd.io/snapshot/cri.layer-digest" // as in the manifest
+	layersLabel = "containerd.io/snapshot/cri.image-layers" // this layer and those above it, with commas
+)
+
+// The names in the directory of a snapshot.
+const (
+	imageName      = "layer.erofs"
+	mountPointName = "fs"
+	originalName   = "original.json"
+)
+
+// kubernetesNamespace is containerd's namespace for CRI, which never needs an original layer.
+const kubernetesNamespace = "k8s.io"
+
+// A Snapshotter implements containerd's interface for snapshotters. Goroutines may share it.
+type Snapshotter struct {
+	snapshots.Snapshotter // of overlayfs
+
+	dir       string
+	metadata  *storage.MetaStore
+	node      Node
+	log       *slog.Logger
+	listener  net.Listener
+	mountErr  error
+	downloads *downloads
+	originals *originals
+
+	mounting sync.Mutex // so that no layer is mounted twice
+}
+
+// Prepare creates a writable snapshot. If the labels describe a layer whose unpacked form can be mounted, Prepare commits the snapshot
+// and returns errdefs.ErrAlreadyExists. This is containerd's protocol for remote snapshotters.
+func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...snapshots.Opt) ([]mount.Mount, error) {
+	var info snapshots.Info
+	for _, opt := range opts {
+		if err := opt(&info); err != nil {
+			return nil, err
+		}
+	}
+	if _, err := s.Snapshotter.Prepare(ctx, key, parent, opts...); err != nil {
+		return nil, err
+	}
+	mounts, err := s.Mounts(ctx, key)
+	if err != nil {
+		return nil, err // containerd's garbage collection removes the snapshot
+	}
+	layer, err := oci.ParseDigest(info.Labels[layerLabel])
+	isLayer := err == nil && info.Labels[chainLabel] != ""
+	if !isLayer || s.mountErr != nil {
+		return mounts, nil
+	}
+
+	q := engineapi.LayerQuery{Image: info.Labels[imageLabel], Digest: layer}
+	log := s.log.With(slog.String("image", q.Image), slog.String("layer", layer.String()))
+	if err := s.commitUnpacked(ctx, key, parent, q, info.Labels); err != nil {
+		log.Info("layer left to the engine", slog.Any("reason", err))
+		return mounts, ctx.Err()
+	}
+	log.Info("layer mounted")
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	_ = s.node.LayerMounted(ctx, q) // only p2pctl pulls needs it
+	return nil, errdefs.ErrAlreadyExists
+}
+
+// commitUnpacked makes the unpacked form of a layer the content of the new snapshot key, and commits it. After an error, the snapshot is
+// empty again.
+func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q engineapi.LayerQuery, labels map[string]string) error {
+	download := s.downloads.take(ctx, q)
+	defer download.discard()
+	for text := range strings.SplitSeq(labels[layersLabel], ",") { // containerd prepares one layer after the other
+		if d, err := oci.ParseDigest(text); err == nil && d != q.Digest {
+			s.downloads.prefetch(ctx, engineapi.LayerQuery{Image: q.Image, Digest: d})
+		}
+	}
+	layer, err := download.wait(ctx)
+	if err != nil {
+		return err
+	}
+
+	// Images share a snapshot by its chain id. So a false one in the config of one image would change the files of another.
+	chainID := chainIDOf(parent, layer.DiffID)
+	if chainID != labels[chainLabel] {
+		return errors.New("the config of the image has another diff id for it")
+	}
+	dir, lower, err := s.directories(ctx, key)
+	if err != nil {
+		return err
+	}
+	if err := checkSameFiles(layer, lower); err != nil {
+		return err
+	}
+
+	k := parseKey(key)
+	err = installImage(download.path, dir)
+	if err == nil && k.namespace != kubernetesNamespace {
+		err = s.originals.add(dir, original{Namespace: k.namespace, Query: q, DiffID: layer.DiffID})
+	}
+	if err == nil {
+		err = s.metadata.WithTransaction(ctx, true, func(ctx context.Context) error {
+			name := k.namespace + "/" + k.serial + "/" + chainID
+			_, err := storage.CommitActive(ctx, key, name, snapshots.Usage{Size: layer.Size, Inodes: 1}, snapshots.WithLabels(labels))
+			return err
+		})
+	}
+	if err != nil {
+		_ = os.Remove(filepath.Join(dir, originalName))
+		_ = os.Remove(filepath.Join(dir, imageName))
+		_ = unmount(filepath.Join(dir, mountPointName)) // if it stays, the engine's first write fails
+	}
+	return err
+}
+
+// A snapshotKey is a key as containerd gives it to a snapshotter: namespace/serial/name. The name of a layer is its chain id.
+type snapshotKey struct{ namespace, serial, name string }
+
+func parseKey(key string) (k snapshotKey) {
+	k.namespace, key, _ = strings.Cut(key, "/")
+	k.serial, k.name, _ = strings.Cut(key, "/")
+	return k
+}
+
+// chainIDOf returns the chain id of a layer on top of the snapshot parent (OCI image specification, "Layer ChainID").
+func chainIDOf(parent string, diffID oci.Digest) string {
+	if parent == "" {
+		return diffID.String()
+	}
+	return identity.ChainID([]digest.Digest{digest.Digest(parseKey(parent).name), digest.Digest(diffID.String())}).String()
+}
+
+// Commit commits a snapshot that the engine has filled. containerd looks for mounted layers by chainLabel, so no other snapshot gets it.
+func (s *Snapshotter) Commit(ctx context.Context, name, key string, opts ...snapshots.Opt) error {
+	withoutChain := func(info *snapshots.Info) error {
+		delete(info.Labels, chainLabel)
+		return nil
+	}
+	return s.Snapshotter.Commit(ctx, name, key, append(opts, withoutChain)...)
+}
+
+// View creates a read-only snapshot.
+func (s *Snapshotter) View(ctx context.Context, key, parent string, opts ...snapshots.Opt) ([]mount.Mount, error) {
+	if _, err := s.Snapshotter.View(ctx, key, parent, opts...); err != nil {
+		return nil, err
+	}
+	return s.Mounts(ctx, key)
+}
+
+// Mounts returns the mounts of a snapshot. It first mounts the unpacked layers below it that a reboot has unmounted.
+func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, error) {
+	_, lower, err := s.directories(ctx, key)
+	if err != nil {
+		return nil, err
+	}
+	s.mounting.Lock()
+	defer s.mounting.Unlock()
+	for _, dir := range lower {
+		if err := ensureMounted(dir); err != nil {
+			return nil, fmt.Errorf("mount the unpacked layer in %s: %w", dir, err)
+		}
+	}
+	return s.Snapshotter.Mounts(ctx, key)
+}
+
+// directories returns the directory of a snapshot that is not committed, and those of its lower layers, the top one first.
+func (s *Snapshotter) directories(ctx context.Context, key string) (own string, lower []string, err error) {
+	err = s.metadata.WithTransaction(ctx, false, func(ctx context.Context) error {
+		snapshot, err := storage.GetSnapshot(ctx, key)
+		own = filepath.Join(s.dir, "snapshots", snapshot.ID)
+		for _, id := range snapshot.ParentIDs {
+			lower = append(lower, filepath.Join(s.dir, "snapshots", id))
+		}
+		return err
+	})
+	return own, lower, err
+}
+
+// Cleanup unmounts and deletes the snapshots that containerd has removed.
+func (s *Snapshotter) Cleanup(ctx context.Context) error {
+	// A writing transaction keeps new snapshots from appearing meanwhile.
+	err := s.metadata.WithTransaction(ctx, true, func(ctx context.Context) error {
+		kept, err := storage.IDMap(ctx)
+		if err != nil {
+			return err
+		}
+		all, err := os.ReadDir(filepath.Join(s.dir, "snapshots"))
+		for _, entry := range all {
+			if _, isKept := kept[entry.Name()]; !isKept {
+				err = errors.Join(err, unmount(filepath.Join(s.dir, "snapshots", entry.Name(), mountPointName)))
+			}
+		}
+		return err
+	})
+	if errdefs.IsNotFound(err) { // there has been no snapshot yet
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	return s.Snapshotter.(snapshots.Cleaner).Cleanup(ctx)
+}
+
+func isMissing(err error) bool { return errors.Is(err, fs.ErrNotExist) }

@@ -1,0 +1,192 @@
+package snapshotter
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/iotest"
+	"testing/synctest"
+	"time"
+
+	"github.com/containerd/containerd/v2/core/snapshots"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+func TestAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
+	h := newHost(t)
+	base, victim, attack := archiveOf(t, file("base", "x")), archiveOf(t, file("app", "good")), archiveOf(t, file("app", "evil"))
+	_, mounted, err := h.pull(pull{layers: [][]byte{base, attack}, claimed: [][]byte{base, victim}})
+	h.must(err) // containerd checks the diff id after the step that this test has
+	if mounted != 1 {
+		t.Errorf("%d layers were mounted; want only the honest one", mounted)
+	}
+	chainID := chainIDOf("ns/1/"+oci.FromBytes(oci.SHA256, base).String(), oci.FromBytes(oci.SHA256, victim))
+	h.must(h.Walk(t.Context(), func(_ context.Context, info snapshots.Info) error {
+		if info.Labels[chainLabel] == chainID {
+			t.Errorf("containerd would find %s for the victim's layer", info.Name)
+		}
+		return nil
+	}))
+}
+
+func TestWrongBytesFromTheNodeAreNeverMounted_P12(t *testing.T) {
+	for name, damage := range map[string]func(image []byte) io.Reader{
+		"changed": func(image []byte) io.Reader {
+			return bytes.NewReader(bytes.Replace(image, []byte("good"), []byte("evil"), 1))
+		},
+		"short": func(image []byte) io.Reader { return bytes.NewReader(image[:len(image)-1]) },
+		"broken": func(image []byte) io.Reader {
+			return io.MultiReader(bytes.NewReader(image[:5000]), iotest.ErrReader(errors.New("connection reset")))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := newHost(t)
+			h.serve = func(_ context.Context, _ engineapi.LayerQuery, image []byte) (io.Reader, error) {
+				return damage(image), nil
+			}
+			if mounted := h.compare(archiveOf(t, file("app", "good"))); mounted != 0 {
+				t.Error("the layer was mounted")
+			}
+			if left := h.glob("incoming/*"); len(left) > 0 {
+				t.Errorf("%v are left", left)
+			}
+		})
+	}
+}
+
+func TestAllLayersAreFetchedAtOnceAndOnlyOnce(t *testing.T) {
+	h := newHost(t)
+	layers := [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2")), archiveOf(t, file("c", "3"))}
+	var requests atomic.Int32
+	allAsked := make(chan struct{})
+	h.serve = func(ctx context.Context, _ engineapi.LayerQuery, image []byte) (io.Reader, error) {
+		if int(requests.Add(1)) == len(layers) {
+			close(allAsked)
+		}
+		select {
+		case <-allAsked:
+		case <-ctx.Done():
+		}
+		return bytes.NewReader(image), ctx.Err()
+	}
+	if mounted := h.compare(layers...); mounted != len(layers) || int(requests.Load()) != len(layers) {
+		t.Errorf("%d layers were mounted after %d requests; want %d of both", mounted, requests.Load(), len(layers))
+	}
+}
+
+func TestLayersAreMountedAgainAfterARebootAndFreedWithTheirImage(t *testing.T) {
+	h := newHost(t)
+	top, mounted, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2"))}})
+	if err != nil || mounted != 2 {
+		t.Fatalf("pull = %d mounted, %v; want 2", mounted, err)
+	}
+	before := h.list(top)
+	h.powerOff()
+	h.must(os.WriteFile(filepath.Join(h.dir, "incoming", "layer-1"), []byte("half"), 0o600))
+	h.start()
+	after := h.list(top)
+	delete(before, "") // the root is new for each container
+	delete(after, "")
+	if !maps.Equal(before, after) || len(after) != 2 {
+		t.Errorf("files after the reboot = %v; want %v", after, before)
+	}
+
+	for top != "" {
+		info, err := h.Stat(t.Context(), top)
+		h.must(err)
+		if usage, err := h.Usage(t.Context(), top); err != nil || usage.Size < 4096 {
+			t.Errorf("Usage = %v, %v; want the size of the image", usage, err)
+		}
+		h.must(h.Remove(t.Context(), top))
+		top = info.Parent
+	}
+	h.must(h.Cleanup(t.Context()))
+	mounts, err := os.ReadFile("/proc/self/mountinfo")
+	h.must(err)
+	if left := slices.Concat(h.glob("snapshots/*"), h.glob("incoming/*")); len(left) > 0 || strings.Contains(string(mounts), h.dir) {
+		t.Errorf("%v, or mounts, are left", left)
+	}
+}
+
+func TestALayerThatCannotBeMountedAgainIsAnError(t *testing.T) {
+	h := newHost(t)
+	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
+	h.must(err)
+	h.powerOff()
+	h.must(os.WriteFile(h.glob("snapshots/*/" + imageName)[0], make([]byte, 8192), 0o600))
+	h.start()
+	if _, err := h.Prepare(t.Context(), h.key("container"), top); err == nil {
+		t.Error("Prepare succeeds, so the container would lack the files of the layer")
+	}
+}
+
+func TestOldKernelsMountByALoopDevice(t *testing.T) {
+	h := newHost(t)
+	image, target := filepath.Join(h.dir, "image"), t.TempDir()
+	want := bytes.Repeat([]byte("loop"), 50_000)
+	h.must(writeTrialImage(image, want))
+	h.must(mountByLoopDevice(image, target))
+	defer func() { h.must(unmount(target)) }()
+	if got, err := os.ReadFile(filepath.Join(target, "file")); err != nil || !bytes.Equal(got, want) {
+		t.Errorf("read %d bytes, %v; want the %d that were written", len(got), err, len(want))
+	}
+}
+
+// A silentNode sends no bytes. It describes a layer only if describes is true.
+type silentNode struct {
+	Node
+	describes bool
+}
+
+func (n silentNode) OpenLayer(ctx context.Context, _ engineapi.LayerQuery) (engineapi.Layer, io.ReadCloser, error) {
+	if !n.describes {
+		<-ctx.Done()
+		return engineapi.Layer{}, nil, ctx.Err()
+	}
+	r, w := io.Pipe()
+	context.AfterFunc(ctx, func() { _ = w.CloseWithError(ctx.Err()) })
+	return engineapi.Layer{Digest: oci.FromBytes(oci.SHA256, nil), Size: 1}, r, nil
+}
+
+func TestAPullGivesUpANodeThatHangs(t *testing.T) {
+	for describes, want := range map[bool]time.Duration{false: answerTimeout, true: stallTimeout} {
+		synctest.Test(t, func(t *testing.T) {
+			d, start := newDownloads(t.TempDir(), silentNode{describes: describes}).take(t.Context(), engineapi.LayerQuery{}), time.Now()
+			defer d.discard()
+			if _, err := d.wait(t.Context()); err == nil || time.Since(start) != want {
+				t.Errorf("wait = %v after %v; want an error after %v", err, time.Since(start), want)
+			}
+		})
+	}
+}
+
+func TestPrefetchedLayersAreDroppedOnlyAfterTheirPull(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ds := newDownloads(t.TempDir(), silentNode{})
+		lower := ds.take(t.Context(), engineapi.LayerQuery{Image: "a"})
+		ds.prefetch(t.Context(), engineapi.LayerQuery{Image: "a", Digest: oci.FromBytes(oci.SHA256, nil)})
+		countAfter := func(d time.Duration) int {
+			time.Sleep(d)
+			ds.mu.Lock()
+			defer ds.mu.Unlock()
+			return len(ds.all)
+		}
+		if n := countAfter(time.Hour); n != 2 {
+			t.Errorf("%d downloads while the pull is at the lower layer; want 2", n)
+		}
+		lower.discard()
+		if n := countAfter(2 * abandonAfter); n != 0 {
+			t.Errorf("%d downloads after the pull; want none", n)
+		}
+	})
+}

@@ -1,0 +1,114 @@
+package adminapi
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strconv"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+const (
+	layerPath   = enginePath + "/layer"
+	mountedPath = enginePath + "/mounted"
+	// layerHeader has the engineapi.Layer that describes the body, as JSON.
+	layerHeader = "Pullonce-Layer"
+)
+
+// Layers serves the snapshotter of p2pengine. registryapi.Handler describes the methods.
+type Layers interface {
+	SendLayer(ctx context.Context, q engineapi.LayerQuery, begin func(engineapi.Layer) io.Writer) error
+	LayerMounted(q engineapi.LayerQuery)
+}
+
+// layerRoutes returns the endpoints for the snapshotter. They exist only on the unix socket, because they use logins of this host.
+func (h *Handler) layerRoutes() map[string]endpoint {
+	routes := map[string]endpoint{"GET " + layerPath: {serve: h.sendLayer}, "POST " + mountedPath: {serve: h.layerMounted}}
+	for route, e := range routes {
+		routes[route] = endpoint{operatorOnly: true, serve: func(w http.ResponseWriter, r *http.Request) error {
+			if !h.cfg.UnixSocket {
+				return &Error{http.StatusForbidden, codeForbidden, "this is allowed over the node's unix socket only"}
+			}
+			return e.serve(w, r)
+		}}
+	}
+	return routes
+}
+
+func layerQueryOf(r *http.Request) (q engineapi.LayerQuery, err error) {
+	q.Image = r.URL.Query().Get("image")
+	if q.Digest, err = oci.ParseDigest(r.URL.Query().Get("digest")); err != nil {
+		return q, badRequest("digest: %s", truncate(err.Error()))
+	}
+	q.Original, err = boolParam(r, "original")
+	return q, err
+}
+
+func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
+	q, err := layerQueryOf(r)
+	if err != nil {
+		return err
+	}
+	began := false
+	err = h.node.SendLayer(r.Context(), q, func(layer engineapi.Layer) io.Writer {
+		began = true
+		description, _ := json.Marshal(layer) // a plain value
+		w.Header().Set(layerHeader, string(description))
+		w.Header().Set("Content-Type", "application/octet-stream")
+		w.Header().Set("Content-Length", strconv.FormatInt(layer.Size, 10))
+		clearWriteTimeout(w)
+		_ = http.NewResponseController(w).Flush() // a pull waits for the header; a lost client shows in the next write
+		return w
+	})
+	switch {
+	case err == nil:
+		return nil
+	case began:
+		panic(http.ErrAbortHandler)
+	}
+	return &Error{http.StatusNotFound, codeUnknown, truncate(err.Error())} // the snapshotter does the same whatever the reason is
+}
+
+func (h *Handler) layerMounted(w http.ResponseWriter, r *http.Request) error {
+	q, err := layerQueryOf(r)
+	if err != nil {
+		return err
+	}
+	h.node.LayerMounted(q)
+	respond(w, &Document{})
+	return nil
+}
+
+func layerParams(q engineapi.LayerQuery) string {
+	return "?" + url.Values{"image": {q.Image}, "digest": {q.Digest.String()}, "original": {strconv.FormatBool(q.Original)}}.Encode()
+}
+
+// OpenLayer asks the node for a layer, and returns when the node has described it. The caller checks the bytes, and closes body.
+func (c *Client) OpenLayer(ctx context.Context, q engineapi.LayerQuery) (layer engineapi.Layer, body io.ReadCloser, err error) {
+	res, err := c.send(ctx, http.MethodGet, layerPath+layerParams(q), nil, 0)
+	if err != nil {
+		return layer, nil, c.unreachable(err, 0)
+	}
+	if res.StatusCode != http.StatusOK {
+		text, _ := io.ReadAll(io.LimitReader(res.Body, maxAnswerBytes))
+		err = c.responseError(res.StatusCode, text)
+	} else if err = json.Unmarshal([]byte(res.Header.Get(layerHeader)), &layer); err == nil && layer.Digest.IsZero() {
+		err = fmt.Errorf("the node at %s names no digest", c.address)
+	}
+	if err != nil {
+		_ = res.Body.Close()
+		return layer, nil, err
+	}
+	return layer, res.Body, nil
+}
+
+// LayerMounted tells the node that the snapshotter has mounted a layer.
+func (c *Client) LayerMounted(ctx context.Context, q engineapi.LayerQuery) error {
+	_, err := post[Document](ctx, c, mountedPath+layerParams(q), nil, 0)
+	return err
+}

@@ -1,0 +1,167 @@
+// Package erofs writes images of the read-only file system EROFS, with LZ4 compression and hard links.
+//
+// A Writer stores the content of files as it arrives. The caller builds a tree of inodes meanwhile, and Finish writes that tree behind
+// the content. Equal input gives equal bytes. The images use only features that Linux 5.15 has: extended inodes, inline data, inline
+// extended attributes, and big physical clusters with full indexes. The format is that of fs/erofs/erofs_fs.h in Linux.
+//
+// A Writer belongs to one goroutine. The package checks no names: the caller must give valid ones.
+package erofs
+
+import (
+	"bufio"
+	"encoding/binary"
+	"errors"
+	"io"
+	"time"
+
+	"github.com/pierrec/lz4/v4"
+)
+
+// The file types in Inode.Mode, as in stat(2).
+const (
+	TypeMask    = 0o170000
+	TypeFIFO    = 0o010000
+	TypeChar    = 0o020000
+	TypeDir     = 0o040000
+	TypeBlock   = 0o060000
+	TypeRegular = 0o100000
+	TypeSymlink = 0o120000
+)
+
+const (
+	blockBits = 12
+	blockSize = 1 << blockBits
+	// extentSize is how much of a file is compressed in one piece. The kernel decompresses that much to read a single page.
+	extentSize      = 128 << 10
+	blocksPerExtent = extentSize / blockSize
+)
+
+// ErrTooLarge says that an image exceeds the limit of its Writer.
+var ErrTooLarge = errors.New("the file system image is too large")
+
+var le = binary.LittleEndian
+
+// An Inode is a file of any type. An Inode that is no directory may have several names, which are hard links.
+type Inode struct {
+	Mode         uint16 // type and permissions
+	UID, GID     uint32
+	ModTime      time.Time
+	Xattrs       map[string]string // names begin with user., trusted. or security. and have at most 255 bytes; values at most 65,535
+	Major, Minor uint32            // of a device; below 2^12 and 2^20
+	Content      Content           // of a regular file or a symlink
+	Children     map[string]*Inode // of a directory, without . and ..
+}
+
+// Content says where a Writer has put the bytes of a file. The zero Content is empty.
+type Content struct {
+	size       int64
+	scratchAt  int64   // the offset in the scratch file, if size is below blockSize
+	firstBlock uint32  // otherwise
+	extents    []uint8 // the number of blocks that each extent takes; nil if none is compressed
+}
+
+// A File is where a Writer writes, from offset 0. *os.File implements it.
+type File interface {
+	io.Writer
+	io.ReaderAt
+	io.WriterAt
+}
+
+// A Writer writes one image.
+type Writer struct {
+	image, scratch         File
+	imageBuf, scratchBuf   *bufio.Writer
+	imageSize, scratchSize int64
+	maxBytes               int64
+	compressor             lz4.Compressor
+	raw, compressed, zeros []byte
+}
+
+// NewWriter returns a Writer into the empty file image. The empty file scratch holds small files until Finish. Both together take at
+// most maxBytes; the methods return ErrTooLarge beyond that.
+func NewWriter(image, scratch File, maxBytes int64) *Writer {
+	const bufferSize = 1 << 20
+	w := &Writer{
+		image: image, imageBuf: bufio.NewWriterSize(image, bufferSize),
+		scratch: scratch, scratchBuf: bufio.NewWriterSize(scratch, bufferSize),
+		maxBytes: min(maxBytes, blockSize<<31), // block numbers have 32 bits
+		raw:      make([]byte, extentSize), compressed: make([]byte, lz4.CompressBlockBound(extentSize)), zeros: make([]byte, blockSize),
+	}
+	_, _ = w.imageBuf.Write(w.zeros) // for the superblock; it fits into the buffer
+	w.imageSize = blockSize
+	return w
+}
+
+// WriteContent reads size bytes from r, and stores them as the content of one file.
+func (w *Writer) WriteContent(r io.Reader, size int64) (Content, error) {
+	if size < blockSize {
+		return w.writeSmall(r, size)
+	}
+	c := Content{size: size, firstBlock: w.nextBlock()}
+	for left := size; left > 0; left -= extentSize {
+		raw := w.raw[:min(left, extentSize)]
+		if _, err := io.ReadFull(r, raw); err != nil {
+			return Content{}, err
+		}
+		blocks, err := w.writeExtent(raw)
+		if err != nil {
+			return Content{}, err
+		}
+		c.extents = append(c.extents, uint8(blocks))
+	}
+	if int64(w.nextBlock()-c.firstBlock) == blocksFor(size) {
+		c.extents = nil // the kernel reads a file without an index faster
+	}
+	return c, nil
+}
+
+// writeSmall keeps content that Finish will put beside its inode.
+func (w *Writer) writeSmall(r io.Reader, size int64) (Content, error) {
+	c := Content{size: size, scratchAt: w.scratchSize}
+	if _, err := io.ReadFull(r, w.raw[:size]); err != nil {
+		return Content{}, err
+	}
+	if w.scratchSize += size; w.imageSize+w.scratchSize > w.maxBytes {
+		return Content{}, ErrTooLarge
+	}
+	_, err := w.scratchBuf.Write(w.raw[:size])
+	return c, err
+}
+
+// writeExtent writes raw compressed if that saves a block, and otherwise as it is. It returns the number of blocks.
+func (w *Writer) writeExtent(raw []byte) (blocks int64, err error) {
+	n, err := w.compressor.CompressBlock(raw, w.compressed)
+	if err != nil {
+		return 0, err
+	}
+	blocks, rawBlocks := blocksFor(int64(n)), blocksFor(int64(len(raw)))
+	if blocks >= rawBlocks {
+		return rawBlocks, w.writeBlocks(raw)
+	}
+	// The padding comes first. The kernel skips zeros, because LZ4 data cannot begin with one.
+	return blocks, w.write(w.zeros[:blocks*blockSize-int64(n)], w.compressed[:n])
+}
+
+// writeBlocks writes data, and fills its last block with zeros.
+func (w *Writer) writeBlocks(data []byte) error {
+	size := int64(len(data))
+	return w.write(data, w.zeros[:alignUp(size, blockSize)-size])
+}
+
+func (w *Writer) write(parts ...[]byte) error {
+	for _, part := range parts {
+		if w.imageSize += int64(len(part)); w.imageSize+w.scratchSize > w.maxBytes {
+			return ErrTooLarge
+		}
+		if _, err := w.imageBuf.Write(part); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (w *Writer) nextBlock() uint32 { return uint32(w.imageSize / blockSize) }
+
+func blocksFor(size int64) int64 { return alignUp(size, blockSize) / blockSize }
+
+func alignUp(n, unit int64) int64 { return (n + unit - 1) / unit * unit }

@@ -1,0 +1,26 @@
+package engineapi
+
+import "github.com/pullonce/pullonce/internal/oci"
+
+// A LayerQuery names a layer that the snapshotter of p2pengine wants from its node.
+type LayerQuery struct {
+	// Image is the name under which the engine pulls. The node answers only if that repository has the layer.
+	Image  string     `json:"image"`
+	Digest oci.Digest `json:"digest"` // as in the manifest
+	// Original asks for the layer itself, and not for its unpacked form.
+	Original bool `json:"original,omitempty"`
+}
+
+// A Layer describes the bytes that answer a LayerQuery. An original layer has only Digest and Size. For an unpacked layer, all fields
+// are the word of a server.
+type Layer struct {
+	Digest oci.Digest `json:"digest"`
+	Size   int64      `json:"size"` // bytes
+	// DiffID is the digest of the tar archive from which the server has made the file system.
+	DiffID oci.Digest `json:"diff_id,omitzero"`
+	// Whiteouts says that the archive deletes files of lower layers. Engines treat the lowest layer differently then.
+	Whiteouts bool `json:"whiteouts,omitempty"`
+	// ImplicitDirs are the paths of the directories that had no entry before their first child. They belong to root and have mode 0755.
+	// An engine would copy the owner and the mode from the lower layers. A path need not be UTF-8.
+	ImplicitDirs [][]byte `json:"implicit_dirs,omitempty"`
+}

@@ -1,0 +1,242 @@
+// Package unpack turns layers into file system images that hosts can mount, once for the farm (ADR 37).
+//
+// Each layer has one responsible server. A node asks that server for the unpacked form of the layer, and gets the answer at once. If no
+// server has the form, the responsible one makes it for the next host. The result is a cached blob and a record that describes it.
+// Either may be evicted, and the next question then makes both again. Package registryapi decides who may read a layer.
+//
+// Goroutines may share an Unpacker.
+package unpack
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+	unpackpb "github.com/pullonce/pullonce/proto/unpack"
+)
+
+const (
+	// askTimeout limits a question to one server. A pull waits for the answer.
+	askTimeout = 2 * time.Second
+	// manifestTimeout limits the read of a manifest that was pushed.
+	manifestTimeout = 10 * time.Second
+	// maxAsked is how many servers a node tries, one after the other.
+	maxAsked = 2
+	// maxQueued limits the layers that wait on one node. A layer beyond that is queued by a later question.
+	maxQueued = 1024
+)
+
+// Parts holds the dependencies of an Unpacker. All are needed.
+type Parts struct {
+	Self  member.Member
+	Store *blobstore.Store
+	// TempDir holds an image while it is written.
+	TempDir string
+	// Members returns all members with this node.
+	Members func() []member.Member
+	// Lost returns the IDs of the members that do not answer.
+	Lost func() []string
+	Conn func(address string) (grpc.ClientConnInterface, error)
+	// Manifest returns a manifest of a repository.
+	Manifest func(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error)
+	// Fetch blocks until the store has a blob of a repository.
+	Fetch func(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error
+	// Announce tells the farm that the store has a new blob.
+	Announce func(oci.Digest)
+	Metrics  prometheus.Registerer
+}
+
+// A source is a layer and a repository that has it.
+type source struct {
+	repo   oci.Repository
+	digest oci.Digest
+	size   int64
+}
+
+// An Unpacker finds unpacked layers. On a server it also makes them.
+type Unpacker struct {
+	parts    Parts
+	worker   *worker
+	expected chan source    // see Expect
+	pushed   chan oci.Image // see Pushed
+}
+
+// New returns an Unpacker, and registers its metrics. Run makes it work.
+func New(parts Parts, log *slog.Logger) *Unpacker {
+	return &Unpacker{parts: parts, worker: newWorker(parts, log), expected: make(chan source, maxQueued), pushed: make(chan oci.Image, maxQueued)}
+}
+
+// Run unpacks layers until ctx ends, and returns nil.
+func (u *Unpacker) Run(ctx context.Context) error {
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
+	if u.parts.Self.Server {
+		tasks.Go(func() { u.worker.run(ctx) })
+	}
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case s := <-u.expected:
+			_, _ = u.find(ctx, s) // the first host that wants the layer asks again
+		case image := <-u.pushed:
+			u.expectManifest(ctx, image)
+		}
+	}
+}
+
+// isWanted reports whether any host of the farm mounts unpacked layers.
+func (u *Unpacker) isWanted() bool {
+	return slices.ContainsFunc(u.parts.Members(), func(m member.Member) bool { return m.FastStart && m.Alive() })
+}
+
+// Pushed is Expect for the layers of a manifest, which image names by its digest.
+func (u *Unpacker) Pushed(image oci.Image) {
+	if !u.isWanted() {
+		return
+	}
+	select {
+	case u.pushed <- image:
+	default:
+	}
+}
+
+func (u *Unpacker) expectManifest(ctx context.Context, image oci.Image) {
+	ctx, cancel := context.WithTimeout(ctx, manifestTimeout)
+	defer cancel()
+	mediaType, raw, err := u.parts.Manifest(ctx, image.Repository, image.Digest)
+	if err != nil {
+		return
+	}
+	if m, err := oci.ParseManifest(mediaType, raw); err == nil {
+		u.Expect(image.Repository, m.Layers)
+	}
+}
+
+// Expect has the layers among blobs unpacked before a host asks for them, if any host uses fast start. It does not block.
+func (u *Unpacker) Expect(repo oci.Repository, blobs []oci.Descriptor) {
+	if !u.isWanted() {
+		return
+	}
+	for _, blob := range blobs {
+		if !oci.IsLayerType(blob.MediaType) {
+			continue
+		}
+		select {
+		case u.expected <- source{repo, blob.Digest, blob.Size}:
+		default:
+		}
+	}
+}
+
+// Find returns the unpacked form of a layer of size bytes. The caller has checked that repo has the layer. Find never waits for the
+// work of a server: it returns oci.ErrNotFound when there is no unpacked form now.
+func (u *Unpacker) Find(ctx context.Context, repo oci.Repository, layer oci.Digest, size int64) (engineapi.Layer, error) {
+	reply, err := u.find(ctx, source{repo, layer, size})
+	if err != nil {
+		return engineapi.Layer{}, fmt.Errorf("%w: find the unpacked layer: %w", oci.ErrUnavailable, err)
+	}
+	if reply.GetDigest() == "" {
+		return engineapi.Layer{}, fmt.Errorf("%w: no server has unpacked the layer", oci.ErrNotFound)
+	}
+	d, digestErr := oci.ParseDigest(reply.GetDigest())
+	diffID, diffErr := oci.ParseDigest(reply.GetDiffId())
+	found := engineapi.Layer{Digest: d, Size: reply.GetSize(), DiffID: diffID, Whiteouts: reply.GetWhiteouts(), ImplicitDirs: reply.GetImplicitDirs()}
+	return found, errors.Join(digestErr, diffErr)
+}
+
+// find asks the server that is responsible for a layer, or else the next one.
+func (u *Unpacker) find(ctx context.Context, s source) (reply *unpackpb.FindReply, err error) {
+	q := &unpackpb.FindRequest{Upstream: s.repo.Upstream, Path: s.repo.Path, Digest: s.digest.String(), Size: s.size}
+	servers := u.serversFor(s.digest)
+	err = errors.New("no server runs")
+	for _, server := range servers[:min(len(servers), maxAsked)] {
+		if reply, err = u.ask(ctx, server, q); err == nil {
+			break
+		}
+	}
+	return reply, err
+}
+
+// serversFor returns the working servers, the responsible one first (rendezvous hashing). The ring would not do, because it changes with
+// every agent that autoscaling adds.
+func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
+	lost := u.parts.Lost()
+	servers := slices.DeleteFunc(u.parts.Members(), func(m member.Member) bool {
+		return !m.Server || !m.Alive() || m.Impaired || slices.Contains(lost, m.ID)
+	})
+	weight := func(m member.Member) uint64 { return xxhash.Sum64String(m.ID + layer.String()) }
+	slices.SortFunc(servers, func(a, b member.Member) int { return cmp.Compare(weight(a), weight(b)) })
+	return servers
+}
+
+func (u *Unpacker) ask(ctx context.Context, server member.Member, q *unpackpb.FindRequest) (*unpackpb.FindReply, error) {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	if server.ID == u.parts.Self.ID {
+		return service{u: u}.Find(ctx, q)
+	}
+	conn, err := u.parts.Conn(server.PeerAddr)
+	if err != nil {
+		return nil, err
+	}
+	return unpackpb.NewUnpackClient(conn).Find(ctx, q)
+}
+
+// Register adds the call of this package to the gRPC server of the peer listener.
+func (u *Unpacker) Register(s grpc.ServiceRegistrar) { unpackpb.RegisterUnpackServer(s, service{u: u}) }
+
+type service struct {
+	unpackpb.UnimplementedUnpackServer
+	u *Unpacker
+}
+
+// Find answers from this server's records, or from those of the others. Another server was responsible before this one joined.
+func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.FindReply, error) {
+	repo, repoErr := oci.ParseRepository(q.GetUpstream(), q.GetPath())
+	layer, digestErr := oci.ParseDigest(q.GetDigest())
+	if err := errors.Join(repoErr, digestErr); err != nil {
+		return nil, err
+	}
+	reply, known := s.u.worker.lookUp(layer)
+	if known || q.GetOnlyHere() {
+		return reply, nil
+	}
+	if found := s.askOthers(ctx, layer, q); found != nil {
+		return found, nil
+	}
+	s.u.worker.enqueue(source{repo, layer, q.GetSize()})
+	return reply, nil
+}
+
+// askOthers returns the first unpacked form that another server reports, or nil.
+func (s service) askOthers(ctx context.Context, layer oci.Digest, q *unpackpb.FindRequest) (found *unpackpb.FindReply) {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout/2) // the caller must get this server's answer in time
+	defer cancel()
+	q = &unpackpb.FindRequest{Upstream: q.GetUpstream(), Path: q.GetPath(), Digest: q.GetDigest(), OnlyHere: true}
+	var calls sync.WaitGroup
+	var first sync.Once
+	for _, server := range s.u.serversFor(layer) {
+		calls.Go(func() {
+			if reply, _ := s.u.ask(ctx, server, q); reply.GetDigest() != "" {
+				first.Do(func() { found = reply })
+				cancel()
+			}
+		})
+	}
+	calls.Wait()
+	return found
+}

@@ -1,0 +1,46 @@
+package node
+
+import (
+	"context"
+	"io"
+	"log/slog"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+	"github.com/pullonce/pullonce/internal/unpack"
+)
+
+// openUnpacker creates the part that finds and makes unpacked layers.
+func (n *Node) openUnpacker(self member.Member) {
+	images := n.mirror.Images()
+	n.unpacker = unpack.New(unpack.Parts{
+		Self: self, Store: n.store, TempDir: n.cfg.DataDir, Members: n.gossip.Members, Lost: n.network.Lost, Conn: n.conn,
+		Manifest: images.Manifest, Fetch: images.FetchForPeer, Announce: n.tracker.BlobChanged, Metrics: n.metrics,
+	}, n.log)
+}
+
+// unpackedLayers implements registryapi.UnpackedLayers.
+type unpackedLayers struct {
+	*unpack.Unpacker
+	*mirror.Mirror
+}
+
+// announceFastStart tells the farm by gossip whether this host mounts unpacked layers.
+func (n *Node) announceFastStart(r engineapi.Report) {
+	mounts := r.FastStart && r.MountError == ""
+	if n.gossip.Self().FastStart == mounts {
+		return
+	}
+	if err := n.gossip.UpdateSelf(func(m *member.Member) { m.FastStart = mounts }); err != nil {
+		n.log.Warn("fast start not announced", slog.Any("error", err))
+	}
+}
+
+// SendLayer implements adminapi.Layers.
+func (o adminBackend) SendLayer(ctx context.Context, q engineapi.LayerQuery, begin func(engineapi.Layer) io.Writer) error {
+	return o.n.registry.handler.SendLayer(ctx, q, begin)
+}
+
+// LayerMounted implements adminapi.Layers.
+func (o adminBackend) LayerMounted(q engineapi.LayerQuery) { o.n.registry.handler.LayerMounted(q) }

@@ -1,0 +1,134 @@
+package registryapi
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/pulls"
+	"github.com/pullonce/pullonce/internal/admin/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/engineapi"
+)
+
+// The snapshotter of p2pengine gets no login from its engine. So it reads a repository as the client on this host that has last read a
+// manifest there with a login. That client is its engine, a moment ago.
+const (
+	maxLogins     = 1024
+	loginLifetime = 10 * time.Minute
+)
+
+// UnpackedLayers finds and opens unpacked layers. unpack.Unpacker and mirror.Mirror describe the methods.
+type UnpackedLayers interface {
+	Find(ctx context.Context, repo oci.Repository, layer oci.Digest, size int64) (engineapi.Layer, error)
+	UnpackedLayer(ctx context.Context, d oci.Digest, size int64) (mirror.Blob, error)
+}
+
+// rememberLogin notes who has read a manifest of repo, for SendLayer.
+func (h *Handler) rememberLogin(r *http.Request, repo oci.Repository) {
+	c := access.CallerOf(r.Context())
+	hasLogin := c.Authorization != "" || c.Granted
+	if hasLogin && c.Local && !isRelayed(r) {
+		h.logins.Set(repo, c)
+	}
+}
+
+// SendLayer answers the snapshotter of this host. It calls begin as soon as it knows what it will send, and writes the bytes to the
+// result. An error before that says that the layer has no unpacked form, or that the repository does not give the layer to this host.
+func (h *Handler) SendLayer(ctx context.Context, q engineapi.LayerQuery, begin func(engineapi.Layer) io.Writer) error {
+	repo, err := h.repositoryOf(q.Image)
+	if err != nil {
+		return err
+	}
+	caller, _ := h.logins.Get(repo)
+	caller.Local, caller.Arrived = true, time.Now()
+	ctx = mirror.WithRequest(ctx, caller)
+	size, err := h.authorizeLayer(ctx, repo, q.Digest)
+	if err != nil {
+		return err
+	}
+
+	if q.Original {
+		return copyBlob(ctx, begin(engineapi.Layer{Digest: q.Digest, Size: size}), func() (mirror.Blob, error) {
+			return h.registry.Blob(ctx, repo, q.Digest, false)
+		})
+	}
+	unpacked, err := h.cfg.Unpacked.Find(ctx, repo, q.Digest, size)
+	if err != nil {
+		return err
+	}
+	done := h.cfg.Pulls.Unpacked(repo, q.Digest, unpacked.Digest)
+	err = copyBlob(ctx, begin(unpacked), func() (mirror.Blob, error) { return h.cfg.Unpacked.UnpackedLayer(ctx, unpacked.Digest, unpacked.Size) })
+	if err != nil {
+		done(recorder.Response{Result: pulls.Cancelled, Err: err}) // the pull goes on with the original layer
+		return err
+	}
+	done(recorder.Response{Result: pulls.OK, Bytes: unpacked.Size})
+	return nil
+}
+
+// LayerMounted records that the snapshotter of this host has mounted a layer.
+func (h *Handler) LayerMounted(q engineapi.LayerQuery) {
+	if repo, err := h.repositoryOf(q.Image); err == nil {
+		h.cfg.Pulls.Mounted(repo, q.Digest)
+	}
+}
+
+// authorizeLayer returns the size of a layer, if repo has it and the client of ctx may read it.
+func (h *Handler) authorizeLayer(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error) {
+	caller := access.CallerOf(ctx)
+	switch {
+	case caller.Granted:
+	case h.isHosted(request{repo: repo}):
+		err = h.allow(ctx, repo.Path, access.Read)
+	default:
+		err = h.registry.Allow(ctx, access.Request{Caller: caller, Repository: repo, Action: access.Read, Target: access.Target{Blob: d}})
+	}
+	if err != nil {
+		return 0, err
+	}
+	return h.registry.StatBlob(ctx, repo, d)
+}
+
+// repositoryOf returns the repository of an image that an engine on this host pulls.
+func (h *Handler) repositoryOf(image string) (oci.Repository, error) {
+	address, rest, _ := strings.Cut(image, "/")
+	host, port := withoutPort(address), strings.TrimPrefix(portOf(address), "0")
+	ip, _ := netip.ParseAddr(host)
+	isLoopback := host == "localhost" || ip.IsLoopback()
+	isOwnPort := slices.ContainsFunc(h.cfg.Listen, func(listen string) bool { return portOf(listen) == port })
+	switch {
+	case !isOwnPort: // another registry, which must not name this node's repositories
+	case engineapi.IsGrantAddress(address):
+		image = engineapi.GrantPath(rest)
+	case isLoopback:
+		image = rest
+	case host == h.cfg.Names.HostedPrefix:
+		image = host + "/" + rest
+	}
+	parsed, err := h.cfg.Names.Image(image)
+	return parsed.Repository, err
+}
+
+// copyBlob writes the blob that open returns to w.
+func copyBlob(ctx context.Context, w io.Writer, open func() (mirror.Blob, error)) error {
+	b, err := open()
+	if err != nil {
+		return fmt.Errorf("open the layer: %w", err)
+	}
+	defer func() { _ = b.Close() }()
+	if b.Size() == 0 {
+		return nil
+	}
+	if err := b.Ready(ctx, []mirror.Span{{N: b.Size()}}); err != nil {
+		return err
+	}
+	return b.WriteRange(ctx, w, 0, b.Size())
+}
