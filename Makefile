@@ -110,7 +110,7 @@ race: ## test the packages with shared state under the race detector
 RESULTS = $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S)-$@.json)
 
 .PHONY: bench
-bench: ## measure the figures of docs/performance.md that need no root; RUNS=3 ONLY=names JSON=file
+bench: ## measure the figures of docs/performance.md that need no root, and as root also fast-start; RUNS=3 ONLY=names JSON=file
 	@mkdir -p .cache/bench
 	$(GO) run ./scripts/bench -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(RESULTS)
 
@@ -163,5 +163,5 @@ NODES ?= 5
 RATE  ?= 50MB
 .PHONY: demo
 demo: ## five nodes on this machine pull an image that crosses the upstream's link once
-	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./scripts/demo
-	@exec $(BIN)/demo -p2pd $(BIN)/p2pd -nodes '$(NODES)' -rate '$(RATE)' $(if $(HUB),-hub) $(if $(PUSH),-push) $(if $(IMAGE),-image '$(IMAGE)') $(if $(JSON),-json '$(JSON)')
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd $(if $(FAST),./cmd/p2pengine) ./scripts/demo
+	@exec $(BIN)/demo -p2pd $(BIN)/p2pd -nodes '$(NODES)' -rate '$(RATE)' $(if $(HUB),-hub) $(if $(PUSH),-push) $(if $(FAST),-fast) $(if $(IMAGE),-image '$(IMAGE)') $(if $(JSON),-json '$(JSON)')

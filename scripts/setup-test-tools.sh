@@ -36,6 +36,7 @@ ssh:openssh-client
 promtool:prometheus
 rpm:rpm
 file:file
+python3:python3
 "
 
 # A user's PATH may lack the directories of daemons and network tools.

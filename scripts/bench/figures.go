@@ -130,6 +130,10 @@ func figures() []figure {
 			seconds: func(runs, _ int) int { return 20 + 90*runs }, measure: measureSim,
 		},
 		{
+			name: "fast-start", about: "docker run of 1 GiB in 50,000 files on a new host, against an ordinary pull; all hosts share the cores",
+			seconds: func(runs, _ int) int { return 20 + 120*runs }, measure: measureFastStart,
+		},
+		{
 			name: "shaped-together", about: "8 hosts on shaped links pull at once, against the bound", shaped: true,
 			seconds: func(runs, _ int) int { return 100 * runs }, measure: measureTogether,
 		},

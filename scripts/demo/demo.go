@@ -39,6 +39,9 @@ func (d *demo) run(ctx context.Context) (err error) {
 		}
 		err = errors.Join(err, os.RemoveAll(dir))
 	}()
+	if d.fast {
+		return d.showFastStart(ctx, dir)
+	}
 	cfg := procfarm.Config{Program: d.p2pd, Dir: dir, Nodes: d.nodes, FreePorts: d.anyPorts, OneAddress: d.oneIP}
 	if d.hub {
 		cfg.Settings = "cache: {max_size: 64GiB}"

@@ -206,6 +206,7 @@ func TestWrongUsageIsRefused(t *testing.T) {
 		{"-nodes", "abc"},
 		{"-push", "-nodes", "2"},
 		{"-push", "-hub"},
+		{"-fast", "-push"},
 		{"-push", "-image", "farm.internal/team/app:1"},
 	} {
 		var stderr bytes.Buffer

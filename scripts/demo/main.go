@@ -5,6 +5,8 @@
 // With -push there is no upstream. The demo pushes an image to one node, pulls it from all nodes, and then kills the node
 // that received it.
 //
+// With -fast, new hosts with real Docker engines run an image, without fast start and with it. This needs root.
+//
 // The demo stops all processes and removes its temporary directory before it ends.
 package main
 

@@ -23,6 +23,7 @@ type options struct {
 	layers   []int64 // bytes of each layer of the stand-in's image
 	hub      bool    // pull from the real Docker Hub
 	push     bool    // push an image to the farm instead
+	fast     bool    // show fast start instead
 	image    image   // the image to pull
 	jsonFile string  // path for the report as JSON; "": none
 	anyPorts bool    // use free ports instead of the default ones
@@ -67,6 +68,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.StringVar(&layers, "layers", standInLayers, "`sizes` of the layers of the stand-in's image")
 	set.BoolVar(&o.hub, "hub", false, "pull from the real Docker Hub")
 	set.BoolVar(&o.push, "push", false, "push an image to the farm, and lose the host that it was pushed to")
+	set.BoolVar(&o.fast, "fast", false, "run an image with Docker, without fast start and with it; needs root, and p2pengine beside p2pd")
 	set.StringVar(&name, "image", "", "`name` of the image at Docker Hub, with -hub (default "+hubImage+")")
 	set.StringVar(&o.jsonFile, "json", "", "`file` for the report as JSON")
 	set.BoolVar(&o.anyPorts, "any-ports", false, "free ports instead of 5000, 5080, 5946 and 5947")
@@ -81,6 +83,10 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	}
 	if set.NArg() > 0 {
 		return o, fmt.Errorf("unexpected argument %q", set.Arg(0))
+	}
+	otherDemo := o.hub || o.push || o.jsonFile != ""
+	if o.fast && otherDemo {
+		return o, errors.New("-fast (make: FAST=1) does not go with -hub, -push or -json")
 	}
 	return o, errors.Join(o.setNodes(nodes), o.setRate(rate), o.setLayers(layers), o.setImage(name))
 }

@@ -34,8 +34,9 @@ const (
 // A Blob is a descriptor with the file that has its content.
 type Blob struct {
 	v1.Descriptor
-	Path   string
-	DiffID digest.Digest // of a layer: the digest of the tar archive inside
+	Path     string
+	DiffID   digest.Digest // of a layer: the digest of the tar archive inside
+	TarBytes int64         // of a layer that Build has made: the size of that archive
 }
 
 // An Image is an image manifest with its blobs, or an index with its images.
@@ -101,6 +102,8 @@ func UniqueBytes(images ...*Image) int64 {
 type Layer struct {
 	// Files are paths of files and directories on this machine. They have the same paths in the layer.
 	Files []string
+	// Parents adds entries for the directories above the files, as in a layer that an engine has made.
+	Parents bool
 	// Write writes a tar archive of the caller's making, instead of Files.
 	Write func(io.Writer) error
 	// Size is the size of an uncompressed blob, at least 2,048. A compressed one is slightly larger.

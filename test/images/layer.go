@@ -93,34 +93,43 @@ func writeLayer(ctx context.Context, dir string, l Layer, p Packing) (Blob, erro
 	if err != nil {
 		return Blob{}, err
 	}
-	diffID, err := pack(ctx, s, l, p)
+	var tarBytes byteCount
+	diffID, err := pack(ctx, s, l, p, &tarBytes)
 	if err != nil {
 		s.abandon()
 		return Blob{}, err
 	}
 	b, err := s.commit()
-	b.DiffID = diffID
+	b.DiffID, b.TarBytes = diffID, int64(tarBytes)
 	return b, err
 }
 
-// pack writes the layer's compressed archive to s, and returns the digest of the uncompressed archive.
-func pack(ctx context.Context, s *sink, l Layer, p Packing) (digest.Digest, error) {
+// A byteCount counts the bytes that are written to it.
+type byteCount int64
+
+func (c *byteCount) Write(p []byte) (int, error) {
+	*c += byteCount(len(p))
+	return len(p), nil
+}
+
+// pack writes the layer's compressed archive to s, and returns the digest of the uncompressed archive. tarBytes counts that archive.
+func pack(ctx context.Context, s *sink, l Layer, p Packing, tarBytes *byteCount) (digest.Digest, error) {
 	buffered := bufio.NewWriterSize(s, bufferSize)
 	packer, err := newPacker(buffered, p)
 	if err != nil {
 		return "", err
 	}
-	var archive io.Writer = packer
+	archive := io.MultiWriter(tarBytes, packer)
 	var inside hash.Hash
 	if p != Plain && p != "" {
 		inside = sha256.New()
-		archive = io.MultiWriter(inside, packer)
+		archive = io.MultiWriter(inside, archive)
 	}
 	switch {
 	case l.Write != nil:
 		err = l.Write(archive)
 	case len(l.Files) > 0:
-		err = tarFiles(ctx, archive, l.Files)
+		err = tarFiles(ctx, archive, l)
 	default:
 		err = tarRandom(ctx, archive, l)
 	}
@@ -198,12 +207,17 @@ func writeRandom(ctx context.Context, w io.Writer, seed uint64, n int64) error {
 
 // tarFiles writes an archive of files, directories and symbolic links with their paths, each once. It skips other kinds of
 // files.
-func tarFiles(ctx context.Context, w io.Writer, paths []string) error {
+func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 	t := tar.NewWriter(w)
 	seen := map[string]bool{}
-	sorted := slices.Clone(paths)
+	sorted := slices.Clone(l.Files)
 	slices.Sort(sorted)
 	for _, root := range sorted {
+		if l.Parents {
+			if err := tarParents(t, root, seen); err != nil {
+				return err
+			}
+		}
 		err := filepath.WalkDir(root, func(path string, _ fs.DirEntry, err error) error {
 			if err != nil {
 				return err
@@ -222,6 +236,19 @@ func tarFiles(ctx context.Context, w io.Writer, paths []string) error {
 		}
 	}
 	return t.Close()
+}
+
+// tarParents writes the directories above path that are not in seen, the outer ones first.
+func tarParents(t *tar.Writer, path string, seen map[string]bool) error {
+	dir := filepath.Dir(path)
+	if seen[dir] || dir == filepath.Dir(dir) {
+		return nil
+	}
+	seen[dir] = true
+	if err := tarParents(t, dir, seen); err != nil {
+		return err
+	}
+	return tarFile(t, dir)
 }
 
 func tarFile(t *tar.Writer, path string) error {

@@ -1,0 +1,87 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+
+	"github.com/pullonce/pullonce/test/firstrun"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+// The image of -fast is half as large as the benchmark's, to keep the demo short.
+const (
+	fastFiles = 25_000
+	fastBytes = 500e6
+)
+
+// showFastStart runs an image on three new hosts with Docker: without fast start, and with it before and after the server has unpacked
+// the layers. dir is for the image.
+func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
+	if err := firstrun.Missing(ctx); err != nil {
+		return fmt.Errorf("fast start cannot run here:\n  - %s", strings.ReplaceAll(err.Error(), "\n", "\n  - "))
+	}
+	image, err := firstrun.OpenImage(ctx, dir, firstrun.Size{Files: fastFiles, Bytes: fastBytes})
+	if err != nil {
+		return err
+	}
+	d.say("Made an image out of files of this machine: %s.", image)
+	farm, err := firstrun.Start(ctx, firstrun.Config{
+		Net: netfarm.Config{Keep: d.keep}, Image: image, P2pd: d.p2pd, P2pengine: filepath.Join(filepath.Dir(d.p2pd), "p2pengine"),
+	})
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, farm.Close()) }()
+	d.say("Started a server that has the image. Three new hosts with an empty Docker call docker run, one after the other:\n")
+
+	ordinary, err := d.runOnNewHost(ctx, farm, false, "ordinary: Docker unpacks the layers")
+	if err != nil {
+		return err
+	}
+	first, err := d.runOnNewHost(ctx, farm, true, "first host with fast start: Docker unpacks them, and so does the server")
+	if err != nil {
+		return err
+	}
+	if err := farm.WaitUnpacked(ctx); err != nil {
+		return err
+	}
+	fast, err := d.runOnNewHost(ctx, farm, true, "fast start: the host mounts what the server has unpacked")
+	if err != nil {
+		return err
+	}
+	d.printRuns(ordinary, first, fast)
+	if layers := len(image.Image.Layers); fast.MountedLayers != layers {
+		return fmt.Errorf("the last host has mounted %d of %d layers", fast.MountedLayers, layers)
+	}
+	return nil
+}
+
+func (d *demo) runOnNewHost(ctx context.Context, farm *firstrun.Farm, fastStart bool, about string) (firstrun.Run, error) {
+	d.say("  %s …", about)
+	host, err := farm.AddHost(ctx, fastStart)
+	if err != nil {
+		return firstrun.Run{}, err
+	}
+	return host.Run(ctx)
+}
+
+func (d *demo) printRuns(ordinary, first, fast firstrun.Run) {
+	row := func(name, format string, value func(firstrun.Run) any) string {
+		return name + fmt.Sprintf(strings.Repeat("\t"+format, 3), value(ordinary), value(first), value(fast))
+	}
+	d.say("")
+	printTable(d.out, []string{
+		"\tordinary\tfirst host\tfast start",
+		row("layers mounted", "%d", func(r firstrun.Run) any { return r.MountedLayers }),
+		row("pull", "%.1f s", func(r firstrun.Run) any { return r.Pull }),
+		row("create and start", "%.1f s", func(r firstrun.Run) any { return r.Start }),
+		row("program", "%.1f s", func(r firstrun.Run) any { return r.Program }),
+		row("ready after", "%.1f s", func(r firstrun.Run) any { return r.Seconds() }),
+		row("CPU of the host", "%.1f s", func(r firstrun.Run) any { return r.CPU.Host() }),
+	})
+	d.say("  (all hosts share this machine's cores, so the server's unpacking slows the first host)\n")
+	d.say("Fast start      %.1f × as fast, with %.0f%% of the CPU", ordinary.Seconds()/fast.Seconds(), 100*fast.CPU.Host()/ordinary.CPU.Host())
+}

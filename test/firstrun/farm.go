@@ -1,0 +1,186 @@
+// Package firstrun measures the first docker run of a large image on a new host, with fast start and without. The benchmark and the demo
+// share it.
+//
+// A farm has one server, whose cache has the image's layers. Each measured host is a new agent with an empty cache and an empty Docker,
+// which uses the containerd image store. All hosts are network namespaces of this machine. No type is safe for concurrent use.
+package firstrun
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+const (
+	repository = "library/app"
+	tag        = "1"
+	nodeConfig = "cache: {max_size: 16GiB}\n"
+	// waitLimit bounds each wait. Only a broken program reaches it.
+	waitLimit = 10 * time.Minute
+	// ownDocker is where scripts/setup-test-tools.sh puts Docker, below the project's root.
+	ownDocker = ".cache/engines/docker-26"
+	// oldestDocker is the oldest major version with which fast start has run.
+	oldestDocker = 26
+)
+
+// Missing returns an error that names all that this machine lacks for a Farm.
+func Missing(ctx context.Context) error {
+	_, noDocker := findDocker(ctx)
+	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", "du", python), findEROFS(ctx), noDocker)
+}
+
+func findEROFS(ctx context.Context) error {
+	_ = exec.CommandContext(ctx, "modprobe", "erofs").Run() // the kernel lists a module only after it has loaded it
+	if known, _ := os.ReadFile("/proc/filesystems"); !strings.Contains(string(known), "\terofs\n") {
+		return errors.New("the kernel has no EROFS: /proc/filesystems does not list it")
+	}
+	return nil
+}
+
+// findDocker returns the directory of a dockerd that has the containerd image store.
+func findDocker(ctx context.Context) (string, error) {
+	for _, name := range []string{ownDocker + "/dockerd", "dockerd"} {
+		path, err := exec.LookPath(name)
+		if err != nil {
+			continue
+		}
+		out, _ := exec.CommandContext(ctx, path, "--version").Output()
+		var major int
+		if _, err := fmt.Sscanf(string(out), "Docker version %d", &major); err == nil && major >= oldestDocker {
+			return filepath.Abs(filepath.Dir(path))
+		}
+	}
+	return "", fmt.Errorf("no Docker with the containerd image store (%d or newer): on Debian, scripts/setup-test-tools.sh puts one into %s",
+		oldestDocker, ownDocker)
+}
+
+// Config says what a Farm runs.
+type Config struct {
+	Net             netfarm.Config
+	P2pd, P2pengine string // absolute paths of the programs
+	Image           *Image
+}
+
+// A Farm is a server that has the image, and the hosts that were added.
+type Farm struct {
+	cfg      Config
+	docker   string // directory of the programs
+	net      *netfarm.Farm
+	server   *netfarm.Host
+	upstream *hub.Hub
+	nodes    []*netfarm.Node // the server's is the first
+}
+
+// Start starts a server and fills its cache with the image. The server unpacks nothing yet, because no host has fast start.
+func Start(ctx context.Context, cfg Config) (f *Farm, err error) {
+	f = &Farm{cfg: cfg}
+	if f.docker, err = findDocker(ctx); err != nil {
+		return nil, err
+	}
+	if f.net, err = netfarm.New(ctx, cfg.Net); err != nil {
+		return nil, err
+	}
+	if err := f.startServer(ctx); err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, nil
+}
+
+// Close ends all programs and removes the hosts.
+func (f *Farm) Close() error { return f.net.Close() }
+
+func (f *Farm) startServer(ctx context.Context) (err error) {
+	if f.server, err = f.net.AddHost(ctx, "server", netfarm.Link{}); err != nil {
+		return err
+	}
+	if f.upstream, err = f.server.StartHub(ctx, hub.Config{TokenTTL: time.Hour}, netfarm.DockerHub()); err != nil {
+		return err
+	}
+	if err := f.cfg.Image.Image.AddTo(f.upstream, repository, tag); err != nil {
+		return err
+	}
+	if _, err := f.startNode(ctx, f.server, ""); err != nil {
+		return err
+	}
+	// A warm would also fill the hosts that join later.
+	for _, blob := range f.cfg.Image.Image.Blobs() {
+		if err := f.getFromServer(ctx, "http://127.0.0.1:5000/v2/"+repository+"/blobs/"+blob.Digest.String(), io.Discard); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// startNode starts a node and waits until all nodes agree on the ring.
+func (f *Farm) startNode(ctx context.Context, h *netfarm.Host, token string) (*netfarm.Node, error) {
+	if err := h.Resolve(netfarm.DockerHub().At(f.server)); err != nil {
+		return nil, err
+	}
+	node, err := h.StartNode(ctx, netfarm.NodeSpec{Program: f.cfg.P2pd, Seeds: []*netfarm.Host{f.server}, Config: nodeConfig, Token: token})
+	if err != nil {
+		return nil, err
+	}
+	f.nodes = append(f.nodes, node)
+	return node, netfarm.WaitFarm(ctx, f.nodes...)
+}
+
+// getFromServer sends a request from the server's own host, and copies the body to w.
+func (f *Farm) getFromServer(ctx context.Context, url string, w io.Writer) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return err
+	}
+	response, err := (&http.Transport{DialContext: f.server.Dial, DisableKeepAlives: true}).RoundTrip(request)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = response.Body.Close() }()
+	if response.StatusCode != http.StatusOK {
+		return fmt.Errorf("GET %s on the server: %s", url, response.Status)
+	}
+	_, err = io.Copy(w, response.Body)
+	return err
+}
+
+// WaitUnpacked blocks until the server has unpacked all layers. It begins with that when a host with fast start asks for them.
+func (f *Farm) WaitUnpacked(ctx context.Context) error {
+	server := f.nodes[0]
+	done := fmt.Sprintf("p2pd_unpack_layers_total{result=\"unpacked\"} %d\n", len(f.cfg.Image.Image.Layers))
+	return wait(ctx, server.Process, func(ctx context.Context) error {
+		var metrics strings.Builder
+		if err := f.getFromServer(ctx, "http://127.0.0.1:5080/metrics", &metrics); err != nil {
+			return err
+		}
+		if !strings.Contains(metrics.String(), done) {
+			return errors.New("the server has not unpacked all layers; the end of its log:\n" + server.Log())
+		}
+		return nil
+	})
+}
+
+func wait(ctx context.Context, p *process.Process, check func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, waitLimit)
+	defer cancel()
+	return p.Poll(ctx, check)
+}
+
+// waitForLog blocks until the end of a program's log has a text.
+func waitForLog(ctx context.Context, p *process.Process, text string) error {
+	return wait(ctx, p, func(context.Context) error {
+		if log := p.Log(); !strings.Contains(log, text) {
+			return fmt.Errorf("the log lacks %q; its end:\n%s", text, log)
+		}
+		return nil
+	})
+}

@@ -1,0 +1,212 @@
+package firstrun
+
+import (
+	"context"
+	"crypto/sha256"
+	_ "embed"
+	"encoding/json"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/test/images"
+)
+
+const (
+	python = "/usr/bin/python3"
+	// fillLayers is the number of layers above the one with Python.
+	fillLayers = 4
+)
+
+//go:embed program.py
+var program string
+
+// command returns the command of the image. With -B, Python writes no bytecode, so each run does the same work.
+func command() []string { return []string{python, "-I", "-B", "-c", program} }
+
+// A report is the line that the program prints when it is ready.
+type report struct {
+	Began, Ready float64 // Unix times in seconds
+	Modules      int
+	Libraries    []string // those that are not part of Python
+	Path, Mapped []string // with --files: the directories of modules, and the files in the program's memory
+}
+
+// A Size is an amount of regular files.
+type Size struct {
+	Files int
+	Bytes int64
+}
+
+// An Image consists of files of this machine. Its lowest layer has Python, and its program imports libraries.
+type Image struct {
+	Image     *images.Image
+	Size      Size
+	TarBytes  int64
+	Modules   int      // that the program imports
+	Libraries []string // that the program imports, besides those of Python itself
+}
+
+// String describes the image's content and its program.
+func (i *Image) String() string {
+	libraries := strings.Join(append([]string{"the standard library"}, i.Libraries...), ", ")
+	return fmt.Sprintf("%d layers with %d files and %d MB; its Python program imports %d modules (%s)",
+		len(i.Image.Layers), i.Size.Files, i.Size.Bytes/1e6, i.Modules, libraries)
+}
+
+// OpenImage returns an image with at least so many files and bytes. It builds the image below cacheDir, unless it is there already.
+func OpenImage(ctx context.Context, cacheDir string, least Size) (*Image, error) {
+	key := sha256.Sum256([]byte(program))
+	dir, err := filepath.Abs(filepath.Join(cacheDir, fmt.Sprintf("image-%d-%d-%x", least.Files, least.Bytes, key[:4])))
+	if err != nil {
+		return nil, err
+	}
+	index := filepath.Join(dir, "image.json")
+	if image, err := readImage(index); err == nil {
+		return image, nil
+	}
+	image, err := buildImage(ctx, dir, least)
+	if err != nil {
+		return nil, fmt.Errorf("make an image of files of this machine: %w", err)
+	}
+	raw, err := json.Marshal(image)
+	if err != nil {
+		return nil, err
+	}
+	return image, os.WriteFile(index, raw, 0o644)
+}
+
+func readImage(index string) (*Image, error) {
+	raw, err := os.ReadFile(index)
+	if err != nil {
+		return nil, err
+	}
+	image := &Image{}
+	if err := json.Unmarshal(raw, image); err != nil {
+		return nil, err
+	}
+	for _, blob := range image.Image.Blobs() {
+		if _, err := os.Stat(blob.Path); err != nil {
+			return nil, err
+		}
+	}
+	return image, nil
+}
+
+func buildImage(ctx context.Context, dir string, least Size) (*Image, error) {
+	out, err := exec.CommandContext(ctx, python, append(command()[1:], "--files")...).Output()
+	if err != nil {
+		return nil, fmt.Errorf("run the image's program with %s: %w", python, err)
+	}
+	var r report
+	if err := json.Unmarshal(out, &r); err != nil {
+		return nil, err
+	}
+	files := &fileSet{seen: map[string]bool{}}
+	files.addPython(r)
+	layers := []images.Layer{{Files: files.paths, Parents: true}}
+
+	files.paths = nil
+	for _, source := range fillSources(ctx) {
+		files.addTree(source, func() bool { return files.has(least) })
+	}
+	if !files.has(least) {
+		return nil, fmt.Errorf("found %d files with %d MB; want %d with %d MB", files.size.Files, files.size.Bytes/1e6, least.Files, least.Bytes/1e6)
+	}
+	for paths := range slices.Chunk(files.paths, len(files.paths)/fillLayers+1) {
+		layers = append(layers, images.Layer{Files: paths, Parents: true})
+	}
+	built, err := images.Build(ctx, dir, images.Spec{Packing: images.Gzip, Cmd: command(), Layers: layers})
+	if err != nil {
+		return nil, err
+	}
+	image := &Image{Image: built, Size: files.size, Modules: r.Modules, Libraries: r.Libraries}
+	for _, layer := range built.Layers {
+		image.TarBytes += layer.TarBytes
+	}
+	return image, nil
+}
+
+// fillSources returns the directories whose files bring the image to its size.
+func fillSources(ctx context.Context) []string {
+	var goDirs []string
+	if out, err := exec.CommandContext(ctx, "go", "env", "GOROOT", "GOMODCACHE").Output(); err == nil {
+		goDirs = strings.Fields(string(out))
+	}
+	return slices.Concat([]string{"/usr/include", "/usr/share"}, goDirs, []string{"/usr/lib"})
+}
+
+// A fileSet collects regular files and symbolic links, each once. No path leads through a link, as in a layer that an engine has made.
+type fileSet struct {
+	paths []string
+	seen  map[string]bool
+	size  Size
+}
+
+func (s *fileSet) has(least Size) bool {
+	return s.size.Files >= least.Files && s.size.Bytes >= least.Bytes
+}
+
+// addPython adds the files that the program needs.
+func (s *fileSet) addPython(r report) {
+	// The kernel and the loader find a program or a library through links.
+	linkDirs := []string{"/", "/lib64", filepath.Dir(python)}
+	for _, path := range r.Mapped {
+		s.add(path)
+		linkDirs = append(linkDirs, filepath.Dir(path))
+	}
+	slices.Sort(linkDirs)
+	for _, dir := range slices.Compact(linkDirs) {
+		s.addLinks(dir)
+	}
+	for _, dir := range r.Path {
+		s.addTree(dir, func() bool { return false })
+	}
+}
+
+func (s *fileSet) addLinks(dir string) {
+	dir, err := filepath.EvalSymlinks(dir)
+	if err != nil {
+		return
+	}
+	entries, _ := os.ReadDir(dir)
+	for _, entry := range entries {
+		if entry.Type() == fs.ModeSymlink {
+			s.add(filepath.Join(dir, entry.Name()))
+		}
+	}
+}
+
+// addTree adds the files below root until enough reports true. It skips what it cannot read.
+func (s *fileSet) addTree(root string, enough func() bool) {
+	root, err := filepath.EvalSymlinks(root)
+	if err != nil {
+		return
+	}
+	_ = filepath.WalkDir(root, func(path string, _ fs.DirEntry, _ error) error {
+		if enough() {
+			return fs.SkipAll
+		}
+		s.add(path)
+		return nil
+	})
+}
+
+func (s *fileSet) add(path string) {
+	info, err := os.Lstat(path)
+	if err != nil || s.seen[path] {
+		return
+	}
+	if info.Mode().IsRegular() {
+		s.size.Files++
+		s.size.Bytes += info.Size()
+	} else if info.Mode().Type() != fs.ModeSymlink {
+		return
+	}
+	s.seen[path] = true
+	s.paths = append(s.paths, path)
+}
