@@ -196,6 +196,8 @@ func (e *Engine) startCRI(ctx context.Context) (err error) {
 		settings += fmt.Sprintf(`[plugins."io.containerd.grpc.v1.cri".containerd]
   snapshotter = %q
   disable_snapshot_annotations = false
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc] # without a runtime, containerd 2 ignores the table above
+  runtime_type = "io.containerd.runc.v2"
 `, engine.Snapshotter)
 	}
 	e.Containerd, err = e.host.startCRI(ctx, map[string]string{"_default": everyRegistry}, settings, e.followMounts())
