@@ -45,7 +45,8 @@ type original struct {
 	DiffID    oci.Digest           `json:"diff_id"`
 }
 
-// originals puts skipped layers into containerd's content store, because `docker save` and `docker push` read them there.
+// originals puts skipped layers into containerd's content store, because `docker save` and `docker push` read them there. So does
+// a pod of another snapshotter: the kubelet does not pull an image again that the node has.
 type originals struct {
 	dir, socket string
 	node        Node
@@ -95,7 +96,7 @@ func (o *originals) run(ctx context.Context) {
 				retry = minRetry
 				continue
 			}
-			o.log.Warn("original layers not stored, so docker save and push lack them; trying again", slog.Any("error", err))
+			o.log.Warn("original layers not stored, so docker save, docker push and other snapshotters lack them; trying again", slog.Any("error", err))
 			due.Reset(retry)
 			retry = min(2*retry, maxRetry)
 		}

@@ -39,9 +39,6 @@ const (
 	originalName   = "original.json"
 )
 
-// kubernetesNamespace is containerd's namespace for CRI, which never needs an original layer.
-const kubernetesNamespace = "k8s.io"
-
 // A Snapshotter implements containerd's interface for snapshotters. Goroutines may share it.
 type Snapshotter struct {
 	snapshots.Snapshotter // of overlayfs
@@ -123,7 +120,7 @@ func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q 
 
 	k := parseKey(key)
 	err = installImage(download.path, dir)
-	if err == nil && k.namespace != kubernetesNamespace {
+	if err == nil {
 		err = s.originals.add(dir, original{Namespace: k.namespace, Query: q, DiffID: layer.DiffID})
 	}
 	if err == nil {
