@@ -1224,10 +1224,14 @@ components:
       properties:
         error:
           type: string
+        fast_start:
+          type: boolean
         missed_pins:
           items:
             type: string
           type: array
+        mount_error:
+          type: string
         name:
           type: string
         no_mirror:

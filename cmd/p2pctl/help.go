@@ -12,7 +12,7 @@ import (
 
 // examples has the examples of all commands that define none themselves.
 var examples = []string{
-	"setup docker --dry-run", "setup docker", "setup docker --undo",
+	"setup docker --dry-run", "setup docker", "setup docker --undo", "setup docker --fast-start --dry-run",
 	"doctor", "doctor --engine docker --image alpine:3 -o json",
 	"version",
 	"config check p2pd.yaml",

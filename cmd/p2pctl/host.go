@@ -28,14 +28,7 @@ func engineNames() (names []string) {
 	return names
 }
 
-func newSetup(a *app) *cobra.Command {
-	undo, dryRun, reload, wait := false, false, "", 30*time.Second
-	var hostsDir, socket string
-	var given engine.Mirror
-	cmd := &cobra.Command{
-		Use:   "setup " + strings.Join(engineNames(), "|"),
-		Short: "Make a container engine pull through the node of this host",
-		Long: `p2pctl setup adds the node of this host to the configuration of an engine, as its first
+const setupHelp = `p2pctl setup adds the node of this host to the configuration of an engine, as its first
 mirror. It shows the change, keeps all other settings, reloads the engine, and asks the
 engine whether the mirror is active. If not, it restores the files. A second run changes
 nothing. Run it as root, and again after you have added an upstream.
@@ -43,8 +36,22 @@ nothing. Run it as root, and again after you have added an upstream.
 containerd is restarted if its config_path was empty; containers keep running. CRI-O
 does not report its mirrors, so only its files are checked.
 
+--fast-start makes Docker or containerd mount layers that the servers have unpacked. It
+restarts the engine, and Docker then has none of its old images and containers. Set up
+the mirror first, and read what --dry-run says.
+
 In a pod, --hosts-dir names the directory of containerd's config_path. Then setup changes
-only files below it, and restarts nothing.`,
+only files below it, and restarts nothing.`
+
+func newSetup(a *app) *cobra.Command {
+	undo, dryRun, reload, wait := false, false, "", 30*time.Second
+	var hostsDir, socket string
+	var given engine.Mirror
+	var fastStart bool
+	cmd := &cobra.Command{
+		Use:       "setup " + strings.Join(engineNames(), "|"),
+		Short:     "Make a container engine pull through the node of this host",
+		Long:      setupHelp,
 		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			e := engine.Engines()[slices.Index(engineNames(), args[0])]
@@ -58,7 +65,16 @@ only files below it, and restarts nothing.`,
 			if reload != "" {
 				e.Reload = reload
 			}
-			err := a.setUp(ctx, e, given, undo, dryRun)
+			var plan setupPlan
+			var err error
+			if fastStart {
+				plan, err = a.fastStartSetup(ctx, e, given, reload, undo)
+			} else {
+				plan, err = a.mirrorSetup(ctx, e, given, undo)
+			}
+			if err == nil {
+				err = a.setUp(ctx, e.Name, plan, dryRun)
+			}
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
 			} else if errors.Is(err, engine.ErrInactive) {
@@ -68,6 +84,7 @@ only files below it, and restarts nothing.`,
 		}),
 	}
 	cmd.Flags().BoolVar(&undo, "undo", false, "restore the original files; this needs no running node")
+	cmd.Flags().BoolVar(&fastStart, "fast-start", false, "turn fast start on, or off with --undo; the mirror stays")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show the change")
 	cmd.Flags().StringVar(&reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
 	cmd.Flags().DurationVar(&wait, "wait", wait, "how long the engine may take to report the change")
@@ -85,39 +102,56 @@ type setupResult struct {
 	Engine  string `json:"engine"`
 	Changed bool   `json:"changed"` // files were written
 	Diff    string `json:"diff"`
+	// Effects says what the change means for the host, one sentence each.
+	Effects []string `json:"effects,omitempty"`
 }
 
-// setUp prints the changes that add the mirror to an engine, or remove it with undo. Without dryRun
-// it then makes them.
-func (a *app) setUp(ctx context.Context, e engine.Engine, given engine.Mirror, undo, dryRun bool) error {
-	plan, apply, done := e.PlanUndo, e.Undo, e.Name+" has its original configuration.\n"
-	if !undo {
-		m, err := a.mirror(ctx, given)
-		if err != nil {
-			return err
-		}
-		plan = func() ([]engine.Change, error) { return e.Plan(m) }
-		apply = func(ctx context.Context, changes []engine.Change) error { return e.Apply(ctx, m, changes) }
-		done = e.Name + " uses the mirror at " + m.Address + ".\n"
+// A setupPlan is one run of setup that has not changed anything yet.
+type setupPlan struct {
+	changes []engine.Change
+	apply   func(context.Context, []engine.Change) error
+	effects []string
+	done    string // the message after apply
+}
+
+// mirrorSetup returns the plan that adds the mirror to an engine, or removes it with undo.
+func (a *app) mirrorSetup(ctx context.Context, e engine.Engine, given engine.Mirror, undo bool) (setupPlan, error) {
+	if undo {
+		changes, err := e.PlanUndo()
+		return setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has its original configuration."}, err
 	}
-	changes, err := plan()
+	m, err := a.mirror(ctx, given)
 	if err != nil {
-		return err
+		return setupPlan{}, err
 	}
-	result := setupResult{Document: header, Engine: e.Name, Changed: len(changes) > 0 && !dryRun}
-	for _, c := range changes {
+	changes, err := e.Plan(m)
+	apply := func(ctx context.Context, changes []engine.Change) error { return e.Apply(ctx, m, changes) }
+	return setupPlan{changes: changes, apply: apply, done: e.Name + " uses the mirror at " + m.Address + "."}, err
+}
+
+// setUp prints the changes of a plan, and their effects. Without dryRun it then makes them.
+func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun bool) error {
+	result := setupResult{Document: header, Engine: name, Changed: len(plan.changes) > 0 && !dryRun}
+	for _, c := range plan.changes {
 		result.Diff += c.Diff()
+	}
+	if len(plan.changes) > 0 {
+		result.Effects = plan.effects
 	}
 	if a.output != "json" {
 		_, _ = fmt.Fprint(a.stdout, result.Diff)
+		for _, effect := range result.Effects {
+			_, _ = fmt.Fprintln(a.stdout, "*", effect)
+		}
 	}
+	files := plural(len(plan.changes), "file")
 	if dryRun {
-		return a.print(result, plural(len(changes), "file")+" would change.\n")
+		return a.print(result, files+" would change.\n")
 	}
-	if err := apply(ctx, changes); err != nil {
+	if err := plan.apply(ctx, plan.changes); err != nil {
 		return err
 	}
-	return a.print(result, plural(len(changes), "file")+" changed. "+done)
+	return a.print(result, files+" changed. "+plan.done+"\n")
 }
 
 // mirror returns given if the flags have set it. Otherwise it asks the node.
@@ -144,7 +178,8 @@ func newDoctor(a *app) *cobra.Command {
 		Long: `p2pctl doctor checks the engine's active configuration, a test pull through the mirror,
 the node's ports, the connection to and from each member, gossip over UDP, clocks, the
 quorum, disk space, upstreams and their quotas, the node's certificate, and that a
-server reaches the internet. Run it as root, on the host of the node.
+server reaches the internet. It says whether fast start works, or would work. Run it as
+root, on the host of the node.
 
 √ is good, ‼ is a warning, × is a failure. The exit code is 1 with a failure, and 3 with
 warnings only.`,

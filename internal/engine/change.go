@@ -134,7 +134,7 @@ func replace(dir, name, text string) error {
 		}
 	}
 	mode := fs.FileMode(0o644)
-	if name == recordFile {
+	if name == recordFile || name == fastStartRecord {
 		mode = 0o600 // the original files may have passwords
 	}
 	f, err := renameio.NewPendingFile(name, renameio.WithRoot(root), renameio.WithStaticPermissions(mode), renameio.WithExistingPermissions())

@@ -51,9 +51,9 @@ func (c containerdConfig) plugin() string {
 // hostsDir returns config_path: one directory, several ones with colons between them, or "".
 func (c containerdConfig) hostsDir() string { return c.Plugins[c.plugin()].Registry.Path }
 
-// checkImports returns an error if config.toml in dir imports a file that configures the CRI
-// plugin. Such a file may replace all settings of the plugin, or conflict with config_path.
-func (c containerdConfig) checkImports(dir string) error {
+// importThatConfigures returns a file that config.toml in dir imports, and that configures one of the plugins, or "". Such a file may
+// replace all settings of the plugin.
+func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (string, error) {
 	for _, pattern := range c.Imports {
 		if !filepath.IsAbs(pattern) {
 			pattern = filepath.Join(dir, pattern)
@@ -62,14 +62,16 @@ func (c containerdConfig) checkImports(dir string) error {
 		for _, path := range paths {
 			var imported containerdConfig
 			if _, err := toml.DecodeFile(path, &imported); err != nil {
-				return err
+				return "", err
 			}
-			if _, found := imported.Plugins[c.plugin()]; found && path != filepath.Join(dir, "config.toml") {
-				return fmt.Errorf("the imported file %s configures the CRI plugin: set config_path there and here by hand first", path)
+			for plugin := range imported.Plugins {
+				if slices.Contains(plugins, plugin) && path != filepath.Join(dir, "config.toml") {
+					return path, nil
+				}
 			}
 		}
 	}
-	return nil
+	return "", nil
 }
 
 // planContainerd returns the changes that make m the first host in the hosts.toml of each upstream.
@@ -145,14 +147,12 @@ func hostsPath(configPath, registry string) (root, path string) {
 }
 
 var (
-	emptyConfigPath = regexp.MustCompile(`config_path\s*=\s*(""|'')`)
-	registryHeader  = regexp.MustCompile(`(?m)^([ \t]*)\[plugins\..*\.registry\].*\n`)
-	tableHeader     = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
-	criConfigPath   = regexp.MustCompile(`"registry":\{"configPath":"([^"]*)`)
+	tableHeader   = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
+	criConfigPath = regexp.MustCompile(`"registry":\{"configPath":"([^"]*)`)
 )
 
 // withConfigPath returns the text of a config.toml with an empty config_path set to dir, and the
-// config_path that then applies. It edits the text, so that comments and all other lines stay.
+// config_path that then applies.
 func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	var c containerdConfig
 	if _, err := toml.Decode(text, &c); err != nil || c.hostsDir() != "" {
@@ -161,25 +161,15 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	if len(c.Plugins[c.plugin()].Registry.Mirrors) > 0 {
 		return "", "", errors.New("containerd refuses config_path beside registry.mirrors: move those mirrors to hosts.toml files first")
 	}
-	if err := c.checkImports(filepath.Dir(dir)); err != nil {
+	path, err := c.importThatConfigures(filepath.Dir(dir), c.plugin())
+	if err != nil {
 		return "", "", err
 	}
-	// Other plugins have keys of the same name. The parser decides which place is the right one.
-	line := fmt.Sprintf("config_path = %q", dir)
-	var candidates []string
-	for _, at := range emptyConfigPath.FindAllStringIndex(text, -1) {
-		candidates = append(candidates, text[:at[0]]+line+text[at[1]:])
+	if path != "" {
+		return "", "", fmt.Errorf("the imported file %s configures the CRI plugin: set config_path there and here by hand first", path)
 	}
-	for _, at := range registryHeader.FindAllStringSubmatchIndex(text, -1) {
-		candidates = append(candidates, text[:at[1]]+text[at[2]:at[3]]+"  "+line+"\n"+text[at[1]:])
-	}
-	for _, candidate := range append(candidates, fmt.Sprintf("%s\n[plugins.%q.registry]\n  %s\n", text, c.plugin(), line)) {
-		var got containerdConfig
-		if _, err := toml.Decode(candidate, &got); err == nil && got.hostsDir() == dir {
-			return candidate, dir, nil
-		}
-	}
-	return "", "", fmt.Errorf("set %s in plugins.%q.registry by hand first", line, c.plugin())
+	edited, err = withValue(text, toml.Key{"plugins", c.plugin(), "registry", "config_path"}, dir)
+	return edited, dir, err
 }
 
 // hosts returns the URLs of a hosts.toml in the order in which containerd tries them.
@@ -239,11 +229,11 @@ func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 // configuration as JSON. The answer is empty when the call is refused. criStatus fails when nothing
 // answers at the socket.
 func criStatus(ctx context.Context, socket string) ([]byte, error) {
-	return criCall(ctx, socket, "RuntimeService/Status", "\x08\x01") // StatusRequest{verbose: true}
+	return grpcCall(ctx, socket, "runtime.v1.RuntimeService/Status", "\x08\x01") // StatusRequest{verbose: true}
 }
 
-// criCall sends an encoded request of less than 256 bytes by gRPC, and returns the encoded answer. A refusal is an empty answer.
-func criCall(ctx context.Context, socket, method, request string) ([]byte, error) {
+// grpcCall sends an encoded request of less than 256 bytes by gRPC, and returns the encoded answer. A refusal is an empty answer.
+func grpcCall(ctx context.Context, socket, method, request string) ([]byte, error) {
 	frame := string([]byte{0, 0, 0, 0, byte(len(request))}) + request
 	transport := &http.Transport{Protocols: new(http.Protocols), DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
@@ -252,7 +242,7 @@ func criCall(ctx context.Context, socket, method, request string) ([]byte, error
 	defer transport.CloseIdleConnections()
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://localhost/runtime.v1."+method, strings.NewReader(frame))
+	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://localhost/"+method, strings.NewReader(frame))
 	if err != nil {
 		return nil, err
 	}

@@ -75,10 +75,14 @@ func dockerMirrors(text string) ([]string, error) {
 	return config.Mirrors, err
 }
 
-// withDockerMirrors returns the text of a daemon.json with registry-mirrors set to mirrors. The
-// text of all other keys stays as it is.
+// withDockerMirrors returns the text of a daemon.json with registry-mirrors set to mirrors.
 func withDockerMirrors(text string, mirrors []string) (string, error) {
-	list, err := json.Marshal(append([]string{}, mirrors...))
+	return withJSONValue(text, "registry-mirrors", append([]string{}, mirrors...))
+}
+
+// withJSONValue returns the text of a JSON object with one key set. The text of all other keys stays as it is.
+func withJSONValue(text, name string, newValue any) (string, error) {
+	encoded, err := json.Marshal(newValue)
 	if err != nil {
 		return "", err
 	}
@@ -96,19 +100,21 @@ func withDockerMirrors(text string, mirrors []string) (string, error) {
 		if err := cmp.Or(err, d.Decode(&value)); err != nil {
 			return "", err
 		}
-		if end := int(d.InputOffset()); key == "registry-mirrors" {
-			return text[:end-len(value)] + string(list) + text[end:], nil
+		if end := int(d.InputOffset()); key == name {
+			return text[:end-len(value)] + string(encoded) + text[end:], nil
 		}
 	}
-	return text[:start] + "\n  \"registry-mirrors\": " + string(list) + separator + text[start:], nil
+	return fmt.Sprintf("%s\n  %q: %s%s%s", text[:start], name, encoded, separator, text[start:]), nil
 }
 
 // dockerInfo is what the running dockerd reports about itself.
 type dockerInfo struct {
-	ServerErrors   []string // old clients exit with 0 in spite of them
-	ServerVersion  string
-	DriverStatus   [][2]string
-	RegistryConfig struct{ Mirrors []string }
+	ServerErrors      []string // old clients exit with 0 in spite of them
+	ServerVersion     string
+	ContainersRunning int
+	Driver            string
+	DriverStatus      [][2]string
+	RegistryConfig    struct{ Mirrors []string }
 }
 
 func askDocker(ctx context.Context) (info dockerInfo, err error) {

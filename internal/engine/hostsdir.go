@@ -54,7 +54,7 @@ func checkReadsDir(ctx context.Context, e Engine) (err error) {
 	defer func() { err = errors.Join(err, Change{Root: probe.Root, Path: probe.Path}.write()) }()
 
 	request := firstField(firstField(probeRegistry + "/check:1")) // PullImageRequest{image: {image: …}}
-	if _, err := criCall(ctx, e.Socket, "ImageService/PullImage", request); err != nil {
+	if _, err := grpcCall(ctx, e.Socket, "runtime.v1.ImageService/PullImage", request); err != nil {
 		return err
 	}
 	if !asked.Load() {

@@ -1,4 +1,4 @@
-// Package engine makes a container engine pull through the node on its host, and undoes that.
+// Package engine makes a container engine pull through the node on its host or use fast start, and undoes that.
 //
 // Engines ignore a bad configuration silently. So a change counts only when the engine itself reports it; otherwise the files
 // are restored. A record beside the engine's configuration keeps the original files for Undo. Only one process may change an
@@ -63,15 +63,21 @@ type Engine struct {
 	check func(context.Context, Engine, Mirror) error
 	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
 	beforeUndo func(context.Context, Engine, Change) error
+	// restart is the shell command that makes it read its snapshotters. "": it cannot do fast start.
+	restart string
+	record  string // name of the undo record; "": recordFile
 }
 
 // Engines returns all engines that can be set up, with their usual places.
 func Engines() []Engine {
 	return []Engine{
-		{Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker", plan: planDocker, check: checkDocker, beforeUndo: resetDocker},
 		{
-			Name: "containerd", Dir: "/etc/containerd", Reload: "systemctl restart containerd", Socket: "/run/containerd/containerd.sock",
-			plan: planContainerd, check: checkContainerd,
+			Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker",
+			plan: planDocker, check: checkDocker, beforeUndo: resetDocker, restart: "systemctl restart containerd docker",
+		},
+		{
+			Name: "containerd", Dir: "/etc/containerd", Reload: "systemctl restart containerd", Socket: containerdSocket,
+			plan: planContainerd, check: checkContainerd, restart: "systemctl restart containerd",
 		},
 		{Name: "podman", Dir: "/etc/containers", plan: planRegistries, check: checkPodman},
 		{Name: "crio", Dir: "/etc/containers", Reload: "systemctl reload crio", Socket: "/run/crio/crio.sock", plan: planRegistries, check: checkCRIO},
@@ -95,6 +101,11 @@ func (e Engine) Check(ctx context.Context, m Mirror) error { return e.check(ctx,
 // Apply writes the changes of Plan, reloads the engine if necessary, and waits until the engine uses m. After a failure, or when
 // ctx ends, it restores the files and reloads the engine again.
 func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) error {
+	return e.apply(ctx, changes, func(ctx context.Context) error { return e.Check(ctx, m) })
+}
+
+// apply is Apply for any changes. check returns nil when the engine uses them.
+func (e Engine) apply(ctx context.Context, changes []Change, check func(context.Context) error) error {
 	record, err := e.planRecord(changes)
 	if err != nil {
 		return err
@@ -103,10 +114,10 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) error {
 	written, err := writeAll(append([]Change{record}, changes...))
 	reloaded := false
 	if err == nil {
-		if !needReload(changes) && e.Check(ctx, m) == nil {
+		if !needReload(changes) && check(ctx) == nil {
 			return nil
 		}
-		reloaded, err = true, e.reloadUntil(ctx, func(ctx context.Context) error { return e.Check(ctx, m) })
+		reloaded, err = true, e.reloadUntil(ctx, check)
 	}
 	if err == nil || len(written) == 0 {
 		return err
@@ -123,8 +134,15 @@ func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) error {
 }
 
 // PlanUndo returns the changes that restore the files as they were before the first Apply. It fails when somebody else has
-// changed one of them since, because that change would be lost.
+// changed one of them since, because that change would be lost. It also fails while fast start is set up.
 func (e Engine) PlanUndo() ([]Change, error) {
+	if f, ok := e.FastStart(); ok && f.IsSetUp() {
+		return nil, fmt.Errorf("%s uses fast start: run p2pctl setup %[1]s --fast-start --undo first", e.Name)
+	}
+	return e.planUndo()
+}
+
+func (e Engine) planUndo() ([]Change, error) {
 	_, applied, err := e.readRecord()
 	if err != nil {
 		return nil, err
@@ -137,7 +155,7 @@ func (e Engine) PlanUndo() ([]Change, error) {
 		case now == applied[path].After:
 			changes = append(changes, applied[path])
 		case now != applied[path].Before:
-			return nil, fmt.Errorf("%s was edited after the setup: remove the mirror by hand, then delete %s", path, e.recordPath())
+			return nil, fmt.Errorf("%s was edited after the setup: undo the setup by hand, then delete %s", path, e.recordPath())
 		}
 	}
 	return reversed(changes), nil
@@ -169,7 +187,7 @@ func (e Engine) Undo(ctx context.Context, changes []Change) error {
 
 const recordFile = "pullonce-undo.json"
 
-func (e Engine) recordPath() string { return filepath.Join(e.Dir, recordFile) }
+func (e Engine) recordPath() string { return filepath.Join(e.Dir, cmp.Or(e.record, recordFile)) }
 
 // readRecord returns the content of the undo record, and the changes in it by path. A missing
 // record is empty.

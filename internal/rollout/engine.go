@@ -290,10 +290,12 @@ func (wr *Warmer) describeEngine(images []oci.Image) imageapi.Engine {
 // EngineStatus returns what everybody may know about this host's engine.
 func (wr *Warmer) EngineStatus() imageapi.EngineStatus {
 	r := wr.engine.latest()
+	s := imageapi.EngineStatus{FastStart: r.FastStart, MountError: r.MountError}
 	if r.Engine == "" {
-		return imageapi.EngineStatus{NoMirror: wr.parts.LacksMirror()}
+		s.NoMirror = wr.parts.LacksMirror()
+		return s
 	}
-	s := imageapi.EngineStatus{Name: r.Engine, Error: r.Error, NoMirror: r.NoMirror}
+	s.Name, s.Error, s.NoMirror = r.Engine, r.Error, r.NoMirror
 	for _, pin := range wr.KnownPins() {
 		if d, hasTag := r.Tags[pin.Name.ByTag()]; hasTag && d != pin.Name.Digest {
 			s.MissedPins = append(s.MissedPins, shortDigest(pin.Name))

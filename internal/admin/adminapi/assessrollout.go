@@ -24,6 +24,8 @@ func (s *FarmStatus) checkEngine(n *NodeStatus) {
 		s.notify(WarnEngine, n.ID, "its engine does not pull through Pullonce")
 	case e.Error != "":
 		s.notify(WarnEngine, n.ID, "its engine does not answer p2pengine: "+e.Error)
+	case e.MountError != "":
+		s.notify(WarnEngine, n.ID, "it cannot mount unpacked layers, so fast start has no effect: "+e.MountError)
 	case len(e.MissedPins) > 0:
 		s.notify(WarnTag, n.ID, "its engine has another digest for the tag that is pinned at "+firstOf(e.MissedPins))
 	case isSilent && e.Name == "":

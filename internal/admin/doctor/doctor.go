@@ -78,14 +78,14 @@ func MirrorOf(n adminapi.NodeStatus) (engine.Mirror, error) {
 	return engine.Mirror{}, errors.New("registry.listen of the node has no loopback address")
 }
 
-// Host checks the engines, a test pull of image, and the ports of the node n, which must run on this host. An empty image
+// Host checks the engines, fast start, a test pull of image, and the ports of the node n, which must run on this host. An empty image
 // skips the pull.
 func Host(ctx context.Context, n adminapi.NodeStatus, engines []engine.Engine, image string) []Result {
 	m, err := MirrorOf(n)
 	if err != nil {
 		return []Result{{"ports", Failed, err.Error(), "add 127.0.0.1:5000 to registry.listen"}}
 	}
-	results := checkEngines(ctx, engines, m)
+	results := append(checkEngines(ctx, engines, m), checkFastStart(ctx, engines, n.Engine)...)
 	if image != "" {
 		r := Result{"test pull", OK, "got the manifest and one blob of " + image + " through " + m.Address, ""}
 		if err := pull(ctx, m.Address+"/"+image); err != nil {

@@ -34,6 +34,10 @@ type EngineStatus struct {
 	Name     string `json:"name,omitempty"`
 	Error    string `json:"error,omitempty"`
 	NoMirror bool   `json:"no_mirror,omitempty"`
+	// FastStart says that p2pengine runs its snapshotter.
+	FastStart bool `json:"fast_start,omitempty"`
+	// MountError says why the snapshotter cannot mount unpacked layers.
+	MountError string `json:"mount_error,omitempty"`
 	// MissedPins has the beginnings of the pinned digests whose tags have other digests in the engine.
 	MissedPins []string `json:"missed_pins,omitempty"`
 }

@@ -1,0 +1,35 @@
+package main
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/pullonce/pullonce/internal/engine"
+)
+
+// fastStartSetup returns the plan that turns fast start on, or off with undo. reload replaces the restart by systemctl.
+func (a *app) fastStartSetup(ctx context.Context, e engine.Engine, given engine.Mirror, reload string, undo bool) (setupPlan, error) {
+	f, ok := e.FastStart()
+	if !ok {
+		return setupPlan{}, usageError("--fast-start is only for docker and containerd, and not with --hosts-dir")
+	}
+	if reload != "" {
+		f.Engine.Reload = reload
+	}
+	if undo {
+		changes, err := f.PlanUndo()
+		return setupPlan{changes: changes, apply: f.Undo, effects: f.UndoEffects(), done: "Fast start is off."}, err
+	}
+	m, err := a.mirror(ctx, given)
+	if err != nil {
+		return setupPlan{}, err
+	}
+	if err := f.CheckSupport(ctx); err != nil {
+		return setupPlan{}, err
+	}
+	if err := e.Check(ctx, m); err != nil {
+		return setupPlan{}, fmt.Errorf("run p2pctl setup %s first: %w", e.Name, err)
+	}
+	changes, err := f.Plan()
+	return setupPlan{changes: changes, apply: f.Apply, effects: f.Effects(), done: "Fast start is on."}, err
+}

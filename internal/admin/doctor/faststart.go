@@ -1,0 +1,54 @@
+package doctor
+
+import (
+	"context"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+)
+
+const fastStart = "fast start"
+
+// checkFastStart says whether fast start works where it is on, and else whether the engines could do it. Being off is no problem.
+func checkFastStart(ctx context.Context, engines []engine.Engine, status imageapi.EngineStatus) (results []Result) {
+	var capable []engine.FastStart
+	for _, e := range engines {
+		if f, ok := e.FastStart(); ok {
+			capable = append(capable, f)
+		}
+	}
+	for _, f := range capable {
+		if !f.IsSetUp() {
+			continue
+		}
+		if err := f.Check(ctx); err != nil {
+			return []Result{{fastStart, Failed, err.Error(), "run sudo systemctl restart p2pengine; see journalctl -u p2pengine -u " + f.Engine.Name}}
+		}
+		return []Result{judgeSnapshotter(status)}
+	}
+	if status.FastStart { // in a pod, or set up by hand
+		return []Result{judgeSnapshotter(status)}
+	}
+	for _, f := range capable {
+		text := "off; this kernel and " + f.Engine.Name + " can do it"
+		if err := f.CheckSupport(ctx); err != nil {
+			text = "off; not possible here: " + err.Error()
+		}
+		results = append(results, Result{fastStart, OK, text, ""})
+	}
+	return results
+}
+
+// judgeSnapshotter judges the report of a p2pengine that should run its snapshotter.
+func judgeSnapshotter(status imageapi.EngineStatus) Result {
+	switch {
+	case !status.FastStart:
+		return Result{fastStart, Warning, "on, but p2pengine has not reported to the node", "see journalctl -u p2pengine"}
+	case status.MountError != "":
+		return Result{
+			fastStart, Warning, "on, but the engine unpacks every layer, because p2pengine cannot mount: " + status.MountError,
+			"use a kernel with CONFIG_EROFS_FS_ZIP and loop devices, then restart p2pengine",
+		}
+	}
+	return Result{fastStart, OK, "on; p2pengine can mount unpacked layers", ""}
+}

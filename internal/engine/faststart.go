@@ -1,0 +1,235 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	_ "embed"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+const (
+	fastStartRecord = "pullonce-fast-start-undo.json"
+
+	unitPath = "/etc/systemd/system/p2pengine.service"
+	// With this drop-in, p2pengine needs no "systemctl enable". So all that Undo must restore is files.
+	dropInPath = "/etc/systemd/system/containerd.service.d/pullonce.conf"
+	dropInText = "# Written by p2pctl setup --fast-start.\n[Unit]\nWants=p2pengine.service\n"
+
+	containerdSocket = "/run/containerd/containerd.sock"
+	// ownContainerdSocket belongs to the containerd that dockerd starts when it finds none. dockerd writes its configuration.
+	ownContainerdSocket = "/run/docker/containerd/containerd.sock"
+)
+
+// unitText is a whole unit, because a drop-in cannot take back the order of the package's unit.
+//
+//go:embed p2pengine.service
+var unitText string
+
+// A FastStart makes Docker or containerd use the snapshotter of p2pengine, and undoes that. It has an undo record of its own, and
+// comes on top of the mirror: it is set up after the mirror, and undone before it.
+type FastStart struct {
+	Engine Engine // its Reload restarts p2pengine and the engine
+	Root   string // the host's root directory, for all files outside of Engine.Dir
+}
+
+// FastStart returns the fast start of e. It reports false for an engine that has no snapshotters, or whose files are out of reach.
+func (e Engine) FastStart() (FastStart, bool) {
+	if e.restart == "" {
+		return FastStart{}, false
+	}
+	// The same command serves both directions: containerd starts p2pengine first, if it has the drop-in.
+	e.Reload = "systemctl daemon-reload && systemctl stop p2pengine && systemctl reset-failed " + e.Name + " && " + e.restart +
+		" && if systemctl --quiet is-enabled p2pengine; then systemctl start p2pengine; fi"
+	e.record, e.beforeUndo = fastStartRecord, nil
+	return FastStart{Engine: e, Root: "/"}, true
+}
+
+func (f FastStart) isDocker() bool { return f.Engine.Name == "docker" }
+
+func (f FastStart) path(name string) string { return filepath.Join(f.Root, name) }
+
+// IsSetUp reports whether Apply has changed the engine's files, and Undo has not restored them.
+func (f FastStart) IsSetUp() bool {
+	_, err := os.Stat(f.Engine.recordPath())
+	return err == nil
+}
+
+// CheckSupport returns nil if the kernel and the running engine can do fast start, and otherwise the reason.
+func (f FastStart) CheckSupport(ctx context.Context) error {
+	if err := f.checkKernel(); err != nil {
+		return err
+	}
+	if !f.isDocker() {
+		out, err := output(ctx, "containerd", "--version")
+		return cmp.Or(err, checkVersion("containerd", string(out), 1, 7)) // the first with a snapshotter for each runtime handler
+	}
+	info, err := askDocker(ctx)
+	if err := cmp.Or(err, checkVersion("Docker", info.ServerVersion, 26, 0)); err != nil {
+		return err
+	}
+	if ping(ctx, f.path(ownContainerdSocket)) == nil {
+		return errors.New("dockerd runs a containerd of its own, which takes no snapshotter: start containerd.service, then restart Docker")
+	}
+	if err := ping(ctx, f.path(containerdSocket)); err != nil {
+		return fmt.Errorf("the containerd of the system does not answer: %w", err)
+	}
+	return nil
+}
+
+// checkKernel finds the usual reasons why a kernel cannot mount unpacked layers. Only the trial mount of p2pengine finds all.
+func (f FastStart) checkKernel() error {
+	raw, err := os.ReadFile(f.path("/proc/sys/kernel/osrelease"))
+	release := strings.TrimSpace(string(raw))
+	if err := cmp.Or(err, checkVersion("Linux", release, 5, 15)); err != nil {
+		return err
+	}
+	loaded, _ := read(f.path("/proc/filesystems"))
+	modules, _ := read(f.path("/lib/modules/" + release + "/modules.dep"))
+	if !strings.Contains(loaded.Text, "\terofs\n") && !strings.Contains(modules.Text, "/erofs.ko") {
+		return fmt.Errorf("the kernel %s has no module erofs: install the package with its further modules", release)
+	}
+	return nil
+}
+
+var versionPattern = regexp.MustCompile(`(\d+)\.(\d+)`)
+
+// checkVersion returns an error if the first version number in text is older than major.minor. A text without one passes.
+func checkVersion(program, text string, major, minor int) error {
+	found := versionPattern.FindStringSubmatch(text)
+	if found == nil {
+		return nil
+	}
+	gotMajor, _ := strconv.Atoi(found[1])
+	gotMinor, _ := strconv.Atoi(found[2])
+	if slices.Compare([]int{gotMajor, gotMinor}, []int{major, minor}) < 0 {
+		return fmt.Errorf("%s %s is too old: fast start needs %d.%d", program, found[0], major, minor)
+	}
+	return nil
+}
+
+// ping returns nil if a gRPC server answers at socket. A refusal is an answer.
+func ping(ctx context.Context, socket string) error {
+	_, err := grpcCall(ctx, socket, "grpc.health.v1.Health/Check", "")
+	return err
+}
+
+// Plan returns the changes that turn fast start on; none when the files have them already. It writes nothing.
+func (f FastStart) Plan() ([]Change, error) {
+	configPath, engineSocket := f.path("/etc/containerd/config.toml"), containerdSocket
+	edits := map[string]func(string) (string, error){}
+	editConfig := func(text string) (string, error) { return withRuntimeHandler(text, filepath.Dir(configPath)) }
+	if f.isDocker() {
+		editConfig, engineSocket = withProxyPlugin, "/run/docker.sock"
+		edits[filepath.Join(f.Engine.Dir, daemonFile)] = withStorageDriver
+	}
+	edits[configPath] = func(text string) (string, error) { return editConfig(cmp.Or(text, "version = 2\n")) }
+	edits[f.path(dropInPath)] = func(string) (string, error) { return dropInText, nil }
+	edits[f.path(unitPath)] = func(text string) (string, error) {
+		if text != "" && !f.IsSetUp() {
+			return "", errors.New("the file exists: undo the fast start of the other engine, or move your settings to a drop-in")
+		}
+		// The unit of an older release stays: a newer text is not worth a restart of the engine.
+		return cmp.Or(text, strings.Replace(unitText, "ENGINE_SOCKET", engineSocket, 1)), nil
+	}
+
+	var changes []Change
+	for _, path := range slices.Sorted(maps.Keys(edits)) {
+		c, err := edit(path, edits[path])
+		if err != nil {
+			return nil, err
+		}
+		if c.Before != c.After {
+			changes = append(changes, c)
+		}
+	}
+	return changes, nil
+}
+
+// Check returns nil if the snapshotter answers, and the running engine is configured to use it.
+func (f FastStart) Check(ctx context.Context) error {
+	if err := ping(ctx, f.path(SnapshotterSocket)); err != nil {
+		return fmt.Errorf("the snapshotter of p2pengine does not answer: %w", err)
+	}
+	if f.isDocker() {
+		info, err := askDocker(ctx)
+		if err == nil && info.Driver != Snapshotter {
+			return fmt.Errorf("docker info reports the storage driver %q", info.Driver)
+		}
+		return err
+	}
+	status, err := criStatus(ctx, f.Engine.Socket)
+	if err == nil && !strings.Contains(string(status), `"snapshotter":"`+Snapshotter+`"`) {
+		return errors.New("the CRI plugin of containerd reports no runtime handler with the snapshotter " + Snapshotter)
+	}
+	return err
+}
+
+// Apply writes the changes of Plan, restarts p2pengine and the engine, and waits until Check succeeds. After a failure it restores
+// the files, and restarts them again. Without changes, it only checks.
+func (f FastStart) Apply(ctx context.Context, changes []Change) error {
+	if len(changes) == 0 {
+		return f.Check(ctx)
+	}
+	if f.isDocker() {
+		info, err := askDocker(ctx)
+		if err != nil {
+			return err
+		}
+		if info.ContainersRunning > 0 {
+			return errors.New("containers are running, and Docker would not start them again: stop them first")
+		}
+	}
+	return f.Engine.apply(ctx, changes, f.Check)
+}
+
+// PlanUndo returns the changes that restore the files as they were before Apply. It fails like Engine.PlanUndo.
+func (f FastStart) PlanUndo() ([]Change, error) { return f.Engine.planUndo() }
+
+// Undo writes the changes of PlanUndo, and restarts p2pengine and the engine. It refuses while a container uses the snapshotter.
+// SnapshotterDir stays.
+func (f FastStart) Undo(ctx context.Context, changes []Change) error {
+	mounts, err := read(f.path("/proc/self/mounts"))
+	if err != nil {
+		return err
+	}
+	if len(changes) > 0 && strings.Contains(mounts.Text, "upperdir="+SnapshotterDir+"/") {
+		return errors.New("containers are running with fast start, and could not start again: stop them first")
+	}
+	return f.Engine.Undo(ctx, changes)
+}
+
+// Effects returns what an operator must know before Apply, one sentence each.
+func (f FastStart) Effects() []string {
+	const trust = "The servers of the farm then decide what a digest contains: this host cannot check an unpacked layer against the image."
+	if f.isDocker() {
+		return []string{
+			"p2pengine, containerd and Docker restart, in this order.",
+			"Docker changes its storage driver. Pull your images and create your containers again. The old ones stay on disk, and return with --undo.",
+			"Docker then needs p2pengine to start containers.",
+			trust,
+			"docker save and docker push lack layers for the first seconds after a pull, and for longer while the node is down.",
+		}
+	}
+	return []string{
+		"p2pengine and containerd restart, in this order. Containers keep running, and images stay.",
+		"Only pods of the runtime handler " + Snapshotter + " use fast start. They need p2pengine to start containers.",
+		trust,
+	}
+}
+
+// UndoEffects returns what an operator must know before Undo, one sentence each.
+func (f FastStart) UndoEffects() []string {
+	const data = "Images and containers of fast start stay in " + SnapshotterDir + ", and return with the next setup --fast-start."
+	if f.isDocker() {
+		return []string{"containerd and Docker restart. Docker has its earlier images and containers again.", data}
+	}
+	return []string{"containerd restarts. Pods of the runtime handler " + Snapshotter + " can no longer start.", data}
+}

@@ -1,0 +1,179 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+const (
+	configFile = "/etc/containerd/config.toml"
+	dockerFile = "/etc/docker/daemon.json"
+
+	proxyPlugin = `
+[proxy_plugins.pullonce]
+  address = "/run/p2pengine/snapshotter.sock"
+  type = "snapshot"
+
+[proxy_plugins.pullonce.exports]
+  root = "/var/lib/p2pengine"
+`
+)
+
+// hostWith returns an engine and its fast start on a host with these files. Both need no reload.
+func hostWith(t *testing.T, name string, files map[string]string) (Engine, FastStart) {
+	t.Helper()
+	e, _ := engineWith(t, name, "unused", "")
+	root := t.TempDir()
+	e.Dir = filepath.Join(root, "etc", name)
+	f, _ := e.FastStart()
+	f.Root, f.Engine.Reload = root, ""
+	for path, text := range files {
+		must(t, Change{Path: f.path(path), After: Content{text, true}}.write())
+	}
+	return e, f
+}
+
+// turnOn is Apply without an engine.
+func turnOn(t *testing.T, f FastStart) {
+	t.Helper()
+	changes, err := f.Plan()
+	must(t, err)
+	must(t, f.Engine.apply(t.Context(), changes, func(context.Context) error { return nil }))
+}
+
+func turnOff(ctx context.Context, f FastStart) error {
+	changes, err := f.PlanUndo()
+	if err != nil {
+		return err
+	}
+	return f.Undo(ctx, changes)
+}
+
+func TestFastStartKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
+	const (
+		v2 = `version = 2
+[plugins."io.containerd.grpc.v1.cri".containerd]
+  default_runtime_name = "crun"
+  disable_snapshot_annotations = true # note
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.crun]
+  runtime_type = "other"
+  pod_annotations = ["a"]
+  options = {SystemdCgroup = true}
+`
+		v2Handler = `
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.pullonce]
+  pod_annotations = ["a"]
+  runtime_type = "other"
+  snapshotter = "pullonce"
+
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.pullonce.options]
+  SystemdCgroup = true
+`
+		v3Handler = `
+[plugins."io.containerd.cri.v1.runtime".containerd.runtimes.pullonce]
+  runtime_type = "io.containerd.runc.v2"
+  snapshotter = "pullonce"
+
+[plugins."io.containerd.cri.v1.runtime".containerd.runtimes.runc]
+  runtime_type = "io.containerd.runc.v2"
+
+[plugins."io.containerd.cri.v1.images"]
+  disable_snapshot_annotations = false
+
+[plugins."io.containerd.cri.v1.images".runtime_platforms.pullonce]
+  snapshotter = "pullonce"
+`
+	)
+	for _, c := range []struct{ engine, file, before, after string }{
+		{"docker", dockerFile, "{}", "{\n  \"features\": {\"containerd-snapshotter\":true},\n  \"storage-driver\": \"pullonce\"\n}"},
+		{
+			"docker", dockerFile, `{"features": {"cdi": true}, "z": 1e3, "storage-driver": "zfs"}`,
+			`{"features": {"cdi":true,"containerd-snapshotter":true}, "z": 1e3, "storage-driver": "pullonce"}`,
+		},
+		{"docker", configFile, "disabled_plugins = ['cri']\n", "disabled_plugins = ['cri']\n" + proxyPlugin},
+		{"containerd", configFile, v2, strings.Replace(v2, "true # note", "false # note", 1) + proxyPlugin + v2Handler},
+		{"containerd", configFile, "version = 3\n", "version = 3\n" + proxyPlugin + v3Handler},
+	} {
+		_, f := hostWith(t, c.engine, map[string]string{c.file: c.before})
+		turnOn(t, f)
+		if got, _ := read(f.path(c.file)); got.Text != c.after {
+			t.Errorf("%s\nbecame\n%s\nwant\n%s", c.before, got.Text, c.after)
+		}
+		if again, err := f.Plan(); len(again) > 0 || err != nil {
+			t.Errorf("second Plan = %v, %v; want no change", again, err)
+		}
+		must(t, turnOff(t.Context(), f))
+		if got, _ := read(f.path(c.file)); got != (Content{c.before, true}) {
+			t.Errorf("after Undo: %v; want %q", got, c.before)
+		}
+		for _, path := range []string{f.path(unitPath), f.path(dropInPath), f.Engine.recordPath()} {
+			if _, err := os.Stat(path); !errors.Is(err, os.ErrNotExist) {
+				t.Errorf("stat %s after Undo = %v; want that it is gone", path, err)
+			}
+		}
+	}
+}
+
+func TestFastStartRefusesToBreakSettings(t *testing.T) {
+	for _, c := range []struct{ engine, file, text, want string }{
+		{"docker", dockerFile, `{"features": 1}`, "features"},
+		{"docker", unitPath, "[Service]", "move your settings to a drop-in"},
+		{"containerd", configFile, "[plugins.cri]", "version 2"},
+		{"containerd", configFile, "version = 3\n[plugins.'io.containerd.cri.v1.images']\ndiscard_unpacked_layers = true", "original layers"},
+		{"containerd", "/etc/containerd/conf.d/gpu.toml", "[plugins.'io.containerd.cri.v1.runtime']", "imported file"},
+	} {
+		_, f := hostWith(t, c.engine, map[string]string{c.file: c.text})
+		if _, err := f.Plan(); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("Plan with %s %q = %v; want %q", c.file, c.text, err, c.want)
+		}
+	}
+}
+
+func TestContainersGoBeforeFastStartAndThatBeforeTheMirror(t *testing.T) {
+	const mounts = "/proc/self/mounts"
+	e, f := hostWith(t, "docker", map[string]string{mounts: "overlay /a overlay rw,upperdir=/var/lib/p2pengine/snapshots/2/fs 0 0\n"})
+	apply(t, e, mirror)
+	turnOn(t, f)
+	if _, err := e.PlanUndo(); err == nil || !strings.Contains(err.Error(), "--fast-start --undo first") {
+		t.Errorf("PlanUndo of the mirror = %v; want a refusal", err)
+	}
+	if err := turnOff(t.Context(), f); err == nil || !f.IsSetUp() {
+		t.Errorf("Undo with a running container = %v; want a refusal", err)
+	}
+	must(t, os.Remove(f.path(mounts)))
+	must(t, turnOff(t.Context(), f))
+	if changes, err := e.PlanUndo(); len(changes) == 0 {
+		t.Errorf("PlanUndo of the mirror = no change, %v; want that the mirror has stayed", err)
+	}
+}
+
+func TestCheckSupportNamesWhatIsMissing(t *testing.T) {
+	const builtIn, module = "/proc/filesystems", "/lib/modules/6.1.0/modules.dep"
+	for _, c := range []struct{ engine, says, kernel, file, want string }{
+		{"containerd", "containerd github.com/containerd/containerd/v2 v2.0.1", "5.15.0-1", builtIn, ""},
+		{"containerd", "containerd github.com/containerd/containerd 1.7.24~ds1", "6.1.0", module, ""},
+		{"containerd", "containerd github.com/containerd/containerd 1.6.20~ds1", "6.1.0", module, "containerd 1.6 is too old"},
+		{"containerd", "", "5.4.0", builtIn, "Linux 5.4 is too old"},
+		{"containerd", "", "6.2.0", module, "no module erofs"},
+		{"docker", `{"ServerVersion": "20.10.24"}`, "6.1.0", builtIn, "Docker 20.10 is too old"},
+		{"docker", `{"ServerVersion": "26.1.5"}`, "6.1.0", builtIn, "containerd of the system does not answer"},
+	} {
+		_, f := hostWith(t, c.engine, map[string]string{
+			"/proc/sys/kernel/osrelease": c.kernel + "\n",
+			c.file:                       "\terofs\nkernel/fs/erofs/erofs.ko.xz:\n",
+			c.engine:                     "#!/bin/sh\necho '" + c.says + "'",
+		})
+		must(t, os.Chmod(f.path(c.engine), 0o755))
+		t.Setenv("PATH", f.Root)
+		err := f.CheckSupport(t.Context())
+		if (err == nil) != (c.want == "") {
+			t.Errorf("CheckSupport with Linux %s and %q = %v; want %q", c.kernel, c.says, err, c.want)
+		} else if err != nil && !strings.Contains(err.Error(), c.want) {
+			t.Errorf("CheckSupport = %v; want %q", err, c.want)
+		}
+	}
+}
