@@ -219,9 +219,11 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 				t.Errorf("want changed=0 for all hosts:\n%s", out)
 			}
 		}},
-		{"one setting lets warm reach the engines", func(t *testing.T) {
+		{"one setting lets warm reach the engines, and one turns fast start on", func(t *testing.T) {
 			a.run("! systemctl is-active p2pengine")
-			control.run(t, install+" -e pullonce_p2pengine=true")
+			c.run(startContainerd)
+			control.run(t, install+` -e '{"pullonce_p2pengine": true, "pullonce_fast_start": "{{ inventory_hostname == groups.pullonce_servers[2] }}"}'`)
+			c.mustSay("docker info", "Storage Driver: pullonce")
 			image := addImage(t, dockerHub, "library/next", "1", 2)
 			a.until("3 of 3 hosts ready", "p2pctl warm next:1 --engine --wait 100%")
 			c.run("docker image inspect next@" + image.Digest.String())
@@ -239,6 +241,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 				h.run("test $(dpkg-query -Wf '${Version}' pullonce) = 2")
 			}
 			mustTakeTurns(t, hosts)
+			c.mustSay("docker info", "Storage Driver: vfs") // this run had no pullonce_fast_start
 		}},
 		{"each host drains, reboots and is ready again", func(t *testing.T) {
 			for _, h := range hosts {

@@ -21,10 +21,12 @@ const startDocker = `set -e
 ln -s /packages/docker-26/* /usr/bin
 ln -s true /usr/bin/runc
 ln -s env /usr/bin/sudo
+mkdir -p /etc/docker
+echo '{"storage-driver": "vfs"}' >/etc/docker/daemon.json
 cat >/etc/systemd/system/docker.service <<'END'
 [Service]
 Type=notify
-ExecStart=/usr/bin/dockerd --bridge=none --iptables=false --ip-forward=false --storage-driver=vfs
+ExecStart=/usr/bin/dockerd --bridge=none --iptables=false --ip-forward=false
 ExecReload=/bin/sh -c 'kill -HUP $MAINPID'
 [Install]
 WantedBy=multi-user.target
@@ -117,7 +119,7 @@ func makePackagesWithDocker(t *testing.T) string {
 	return packages
 }
 
-// The test runs every code block of docs/docker.md in its order, on one server and one agent.
+// The test runs every code block of docs/docker.md in its order, on one server and one agent. Then the server tries fast start.
 func TestTheStartPageForDockerHosts(t *testing.T) {
 	page := readPage(t, "docs/docker.md")
 	page.next("make package")
@@ -164,4 +166,9 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 	if len(page.blocks) > 0 {
 		t.Errorf("the test has not run %q", page.blocks)
 	}
+
+	runSteps(t, hosts, []step{
+		{"fast start with Docker", func(*testing.T) { server.fastStartWithDocker() }},
+		{"fast start with containerd", func(*testing.T) { server.fastStartWithContainerd() }},
+	})
 }

@@ -16,6 +16,9 @@ pullonce_engines: auto
 # Whether p2pengine runs, which p2pctl warm --engine needs. It has the socket of the engine, and so the rights of root.
 pullonce_p2pengine: false
 
+# Whether Docker or containerd mounts layers that the servers have unpacked. A change restarts the engine. See docs/fast-start.md.
+pullonce_fast_start: false
+
 # Whether a reboot or a removal first drains the node. A server cannot drain in a farm with fewer than three servers.
 pullonce_drain: true
 

@@ -15,6 +15,6 @@
 
 - name: Make the engines pull through the node
   ansible.builtin.command: p2pctl setup {{ item }} -o json
-  loop: "{{ pullonce_found_engines.stdout_lines if pullonce_engines == 'auto' else pullonce_engines }}"
+  loop: "{{ pullonce_host_engines }}"
   register: pullonce_setup
   changed_when: pullonce_setup.rc == 0 and (pullonce_setup.stdout | from_json).changed

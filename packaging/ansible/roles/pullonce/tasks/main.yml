@@ -59,7 +59,17 @@
 - name: Set up the engines
   ansible.builtin.import_tasks: engines.yml
 
+- name: Set up fast start
+  ansible.builtin.import_tasks: fast_start.yml
+  when: pullonce_fast_start | bool
+
+- name: Undo fast start
+  ansible.builtin.import_tasks: undo_fast_start.yml
+  when: not pullonce_fast_start | bool
+
+# With fast start, containerd starts p2pengine.
 - name: Turn p2pengine on or off
+  when: not pullonce_fast_start | bool
   ansible.builtin.systemd_service:
     name: p2pengine
     enabled: "{{ pullonce_p2pengine | bool }}"

@@ -1,6 +1,9 @@
 - name: Gather facts
   ansible.builtin.import_tasks: facts.yml
 
+- name: Undo fast start
+  ansible.builtin.import_tasks: undo_fast_start.yml
+
 - name: Look for the package
   ansible.builtin.stat:
     path: /usr/bin/p2pctl
