@@ -169,7 +169,7 @@ func (c *cluster) startControlPlane(t *testing.T) {
 	}
 	start("etcd --data-dir etcd", nil)
 	start(`kube-apiserver --etcd-servers http://127.0.0.1:2379 --secure-port 443 --advertise-address `+c.control.Addr().String()+`
-		--tls-cert-file tls.crt --tls-private-key-file tls.key --token-auth-file tokens.csv --authorization-mode RBAC
+		--tls-cert-file tls.crt --tls-private-key-file tls.key --token-auth-file tokens.csv --authorization-mode RBAC --allow-privileged
 		--service-cluster-ip-range 10.96.0.0/24 --kubelet-preferred-address-types InternalIP
 		--kubelet-client-certificate tls.crt --kubelet-client-key tls.key --service-account-issuer https://kubernetes.default.svc
 		--service-account-key-file tls.crt --service-account-signing-key-file tls.key`,
@@ -277,7 +277,7 @@ func (c *cluster) addNode(t *testing.T, name string, kubeletArgs ...string) {
 		"etc/machine-id":             strings.Repeat(name[1:], 32) + "\n",
 		"etc/resolv.conf":            "nameserver 127.0.0.1\n",
 		"etc/cni/net.d/1.conflist":   `{"cniVersion": "1.0.0", "name": "none", "plugins": [{"type": "loopback"}]}`,
-		"etc/containerd/config.toml": fmt.Sprintf(containerdConfig, c.tools),
+		"etc/containerd/config.toml": withFastStart(t, fmt.Sprintf(containerdConfig, c.tools)),
 
 		"etc/containerd/certs.d/docker.io/hosts.toml": ownHostsFile,
 	})

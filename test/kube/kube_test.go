@@ -35,7 +35,7 @@ var hubUser = auth.Credential{Username: "alice", Password: "secret"}
 // life is a cluster with the images that its workloads use.
 type life struct {
 	*cluster
-	public, private, pushed, newer *images.Image
+	public, private, pushed, newer, fast *images.Image
 }
 
 // The steps build on each other. Nodes download each layer once (P1), and replacing them loses nothing (P5, P13).
@@ -45,6 +45,7 @@ func TestTheLifeOfAChart(t *testing.T) {
 	})}
 	workload := newWorkloads(t)
 	l.public, l.private, l.pushed, l.newer = workload(1, 3<<20, 1<<20), workload(2, 2<<20), workload(3, 1<<20), workload(4, 1<<20)
+	l.fast = workload(5, 1<<20, 1<<20)
 	must(t, workload(0).AddTo(l.hub, "library/pause", "1"))
 	must(t, l.public.AddTo(l.hub, "team/public", "1"))
 	must(t, l.private.AddTo(l.hub, "team/private", "1"))
@@ -62,6 +63,7 @@ func TestTheLifeOfAChart(t *testing.T) {
 		{"push and pin", l.pushAndPin},
 		{"upgrade", l.upgrade},
 		{"warm the engines", l.warmEngines},
+		{"fast start", l.startFast},
 		{"rights of an agent", l.checkRights},
 		{"push with TLS and a login", l.pushFromOutside},
 		{"replace all nodes", l.replaceNodes},
@@ -362,7 +364,7 @@ func (l life) uninstall(t *testing.T) {
 	}
 	eventually(t, "only the tokens are left", func(ctx context.Context) error {
 		out, err := l.try(ctx, "kubectl", "get", "-o", "name", "all,secrets,configmaps,serviceaccounts,poddisruptionbudgets,roles,rolebindings,"+
-			"clusterroles,clusterrolebindings,validatingadmissionpolicies,validatingadmissionpolicybindings")
+			"runtimeclasses,clusterroles,clusterrolebindings,validatingadmissionpolicies,validatingadmissionpolicybindings")
 		left := slices.DeleteFunc(strings.Fields(out), func(name string) bool { return !strings.Contains(name, "pullonce") })
 		if !slices.Equal(left, []string{"secret/pullonce-agent-token", "secret/pullonce-server-token"}) {
 			return errors.Join(err, fmt.Errorf("the cluster has %v", left))

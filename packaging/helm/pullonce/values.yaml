@@ -29,6 +29,9 @@ containerd:
 p2pengine:
   # It gets containerd.socket, and so the rights of root on the node.
   enabled: false
+  # Also runs the snapshotter, in a privileged container, and makes a RuntimeClass with the name of the release. It implies enabled.
+  # containerd's config.toml needs a runtime handler first: see docs/fast-start.md.
+  fastStart: false
   # containerd's root directory. p2pengine reads the free space there.
   storageDir: /var/lib/containerd
 

@@ -35,7 +35,8 @@
 {{- $config := include "pullonce.config" . | fromYaml }}
 {{- $claim := and $server (not (empty $.Values.servers.storageClass)) }}
 {{- $setup := and (not $server) $.Values.containerd.setup }}
-{{- $engine := and (not $server) $.Values.p2pengine.enabled }}
+{{- $fastStart := and (not $server) $.Values.p2pengine.fastStart }}
+{{- $engine := and (not $server) (or $.Values.p2pengine.enabled $fastStart) }}
 {{- $exposed := and $server $.Values.registryService.enabled }}
 {{- $containerd := $.Values.containerd -}}
 metadata:
@@ -209,7 +210,13 @@ spec:
     {{- if $engine }}
     - name: p2pengine
       {{- include "pullonce.container" $ | nindent 6 }}
+      {{- if $fastStart }}
+      # Only a privileged container can mount for the node.
+      securityContext: {privileged: true, runAsUser: 0, runAsGroup: 0, readOnlyRootFilesystem: true}
+      terminationMessagePath: /termination-log # the default would be a file in the node's /dev
+      {{- else }}
       {{- include "pullonce.root" list | nindent 6 }}
+      {{- end }}
       {{- include "pullonce.smallResources" $ | nindent 6 }}
       command: [p2pengine]
       args:
@@ -217,12 +224,22 @@ spec:
         - --engine-socket=/run/containerd/{{ $containerd.socket | required "p2pengine needs containerd.socket" | base }}
         - --hosts-dir={{ $containerd.hostsDir }}
         - --storage-dir=/storage
+        {{- if $fastStart }}
+        - --fast-start
+        - --containerd-socket=/run/containerd/{{ base $containerd.socket }}
+        {{- end }}
       # Without propagation, this container would hold on to the file systems of pods that have ended.
       volumeMounts:
         - {name: run, mountPath: /run/p2pd, readOnly: true}
         - {name: containerd, mountPath: /run/containerd, readOnly: true, mountPropagation: HostToContainer}
         - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}, readOnly: true}
         - {name: storage, mountPath: /storage, readOnly: true, mountPropagation: HostToContainer}
+        {{- if $fastStart }}
+        - {name: snapshots, mountPath: /var/lib/p2pengine, mountPropagation: Bidirectional}
+        - {name: snapshotter, mountPath: /run/p2pengine}
+        # The container's own /dev lacks the loop devices that the kernel makes later.
+        - {name: devices, mountPath: /dev}
+        {{- end }}
     {{- end }}
     {{- range $.Values.extraContainers }}
     - {{ toJson . }}
@@ -244,6 +261,11 @@ spec:
     {{- end }}
     {{- if $engine }}
     - {name: storage, hostPath: {path: {{ $.Values.p2pengine.storageDir | quote }}, type: DirectoryOrCreate}}
+    {{- end }}
+    {{- if $fastStart }}
+    - {name: snapshots, hostPath: {path: /var/lib/p2pengine, type: DirectoryOrCreate}}
+    - {name: snapshotter, hostPath: {path: /run/p2pengine, type: DirectoryOrCreate}}
+    - {name: devices, hostPath: {path: /dev}}
     {{- end }}
     {{- if or $setup $engine }}
     - {name: hosts, hostPath: {path: {{ $containerd.hostsDir | quote }}, type: DirectoryOrCreate}}

@@ -1,0 +1,11 @@
+{{- if .Values.p2pengine.fastStart }}
+apiVersion: node.k8s.io/v1
+kind: RuntimeClass
+metadata:
+  name: {{ .Release.Name }}
+  labels:
+    {{- include "pullonce.selector" (list $ "agent") | nindent 4 }}
+handler: pullonce
+scheduling:
+  nodeSelector: {{ toJson .Values.agent.nodeSelector }}
+{{- end }}
