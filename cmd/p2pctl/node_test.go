@@ -61,6 +61,7 @@ type fileNode struct {
 	dir               string
 	adminapi.Images   // nil: the scripts in testdata/farm test these commands with real nodes
 	adminapi.Archives // nil, for the same reason
+	adminapi.Layers   // nil: only p2pengine asks for layers
 	adminapi.Prober   // nil: test/e2e tests doctor
 }
 
