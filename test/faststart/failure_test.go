@@ -1,0 +1,135 @@
+package faststart
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/engine"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+func (f *farm) testWithoutDaemons(t *testing.T) {
+	const running, later = "docker.io/team/running:1", "docker.io/team/later:1"
+	f.unpack(t, running, f.put(t, running, f.textLayer(t, "running")))
+	f.unpack(t, later, f.put(t, later, f.textLayer(t, "later")))
+	f.step(t, "start", func(t *testing.T, h *host) { h.pullAndRun(t, running) })
+	f.killNodes()
+	defer f.startNodes(t)
+	f.step(t, "without p2pd and p2pengine", func(t *testing.T, h *host) {
+		h.P2pengine.Kill()
+		h.checkText(t, "running") // the first read of this file
+		h.checkMounted(t, 2)
+	})
+	f.step(t, "without p2pd", func(t *testing.T, h *host) {
+		must(t, h.Engine.StartP2pengine(t.Context()))
+		h.awaitSnapshotter(t)
+		h.pullAndRun(t, later)
+		h.checkText(t, "later")
+		h.checkMounted(t, 1)
+	})
+}
+
+// step runs a part of a test on both hosts, and waits for both. So no node ends while the other host pulls from it.
+func (f *farm) step(t *testing.T, name string, do func(*testing.T, *host)) {
+	t.Helper()
+	if !t.Run(name, func(t *testing.T) { f.eachEngine(t, do) }) {
+		t.FailNow()
+	}
+}
+
+// killNodes kills the nodes of the hosts with fast start.
+func (f *farm) killNodes() {
+	f.docker.node.Kill()
+	f.cri.node.Kill()
+}
+
+// startNodes undoes killNodes, and waits until the farm is whole.
+func (f *farm) startNodes(t *testing.T) {
+	t.Helper()
+	must(t, errors.Join(f.docker.startNode(t.Context()), f.cri.startNode(t.Context())))
+	must(t, netfarm.WaitFarm(t.Context(), f.serverNode, f.docker.node, f.cri.node))
+}
+
+// awaitSnapshotter waits until containerd has connected to p2pengine again.
+func (h *host) awaitSnapshotter(t *testing.T) {
+	t.Helper()
+	eventually(t, func() error {
+		_, err := h.Containerd.CLI(t.Context(), "--namespace", h.namespace(), "snapshots", "--snapshotter", engine.Snapshotter, "usage")
+		return err
+	})
+}
+
+func (f *farm) testPowerCut(t *testing.T) {
+	const before, during = "docker.io/team/before:1", "docker.io/team/during:1"
+	f.unpack(t, before, f.put(t, before, f.textLayer(t, "before")))
+	f.unpack(t, during, f.put(t, during, f.pack(t, images.GzipStored, images.Layer{Seed: 1, Size: 16 << 20})))
+	f.step(t, "power cut", func(t *testing.T, h *host) {
+		h.pullAndRun(t, before)
+		partial := h.cutPowerInPull(t, during)
+		must(t, h.PowerOn(t.Context()))
+		if _, err := os.Stat(partial); err == nil {
+			t.Errorf("the half-written %s is still there", partial)
+		}
+	})
+	f.killNodes()
+	f.step(t, "start without p2pd", func(t *testing.T, h *host) {
+		if h.spec.CRI {
+			h.run(t, before) // the kubelet replaces pods after a reboot
+		} else {
+			h.docker(t, "start", container)
+		}
+		h.checkText(t, "before")
+		h.checkMounted(t, 2)
+	})
+	f.startNodes(t)
+	f.step(t, "pull again", func(t *testing.T, h *host) {
+		h.pullAndRun(t, during)
+		h.checkMounted(t, 2)
+		h.ordinary.pullAndRun(t, during)
+		h.checkSameFiles(t, "/data/random-1")
+	})
+}
+
+// cutPowerInPull kills the engine and p2pengine while p2pengine has a part of a layer on its disk. It returns that file.
+func (h *host) cutPowerInPull(t *testing.T, name string) (partial string) {
+	t.Helper()
+	must(t, h.Shape(t.Context(), netfarm.Link{Rate: 8e6}))
+	old := h.layerFiles()
+	var pull sync.WaitGroup
+	defer pull.Wait()
+	pull.Go(func() {
+		if h.pull(t.Context(), name) == nil {
+			t.Error("the pull has ended before the power cut")
+		}
+	})
+	eventually(t, func() error {
+		added := without(h.layerFiles(), old)
+		if len(added) == 0 {
+			return errors.New("p2pengine writes no layer")
+		}
+		partial = added[0]
+		return nil
+	})
+	must(t, h.PowerOff())
+	must(t, h.Shape(t.Context(), netfarm.Link{}))
+	return partial
+}
+
+// layerFiles returns the paths of all files with content in p2pengine's directory, except for its database.
+func (h *host) layerFiles() (paths []string) {
+	_ = filepath.WalkDir(h.SnapshotterDir(), func(path string, entry fs.DirEntry, err error) error {
+		if err != nil || !entry.Type().IsRegular() || entry.Name() == "metadata.db" {
+			return nil //nolint:nilerr // p2pengine may remove a directory meanwhile
+		}
+		if info, err := entry.Info(); err == nil && info.Size() > 0 {
+			paths = append(paths, path)
+		}
+		return nil
+	})
+	return paths
+}

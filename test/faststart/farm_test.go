@@ -1,0 +1,323 @@
+package faststart
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"net/netip"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
+)
+
+var (
+	enabled = flag.Bool("fast-start", false, "run the tests, which need root and real engines")
+	seed    = flag.Uint64("seed", 2, "of the random layers")
+)
+
+// waitLimit bounds each wait for a condition. Only a broken program reaches it, however busy the machine is.
+const waitLimit = 2 * time.Minute
+
+const pauseImage = "docker.io/library/pause:1"
+
+var alice = netfarm.Login{User: "alice", Password: "a-long-password"}
+
+// A farm has one server, which unpacks, and a host for each engine.
+type farm struct {
+	*netfarm.Farm
+	hub         *hub.Hub
+	names       map[string]netip.Addr // of the hub
+	server      *netfarm.Host
+	serverNode  *netfarm.Node
+	docker, cri *host       // with fast start
+	base        images.Blob // the lowest layer of all images, with /probe
+}
+
+// Hosts mount the layers that a server has unpacked. Containers see the same files (P12), private layers stay private (P6), and
+// nothing depends on a daemon.
+func TestFastStart(t *testing.T) {
+	if !*enabled {
+		t.Skip("make fast-start runs this test")
+	}
+	f := newFarm(t)
+	t.Run("random layers give the same files", f.testRandomLayers)
+	t.Run("real trees give the same files", f.testRealTrees)
+	t.Run("a forged image cannot change another", f.testForgedImages)
+	t.Run("hostile layers are left to the engine", f.testHostileLayers)
+	t.Run("a private layer needs a login for its repository", f.testPrivateLayers)
+	t.Run("the first pull does not wait for the server", f.testFirstPull)
+	t.Run("a pushed image is mounted", f.testPush)
+	t.Run("Docker's other commands work", f.testDockerCommands)
+	t.Run("removed images leave nothing", f.testRemoval)
+	t.Run("containers and pulls need no daemon", f.testWithoutDaemons)
+	t.Run("containers start after a power cut", f.testPowerCut)
+	t.Run("warm --engine mounts", f.testWarmEngine) // after the removal, because the engines keep that image
+}
+
+// newFarm returns a running farm. It skips the test when a program is not installed.
+func newFarm(t *testing.T) *farm {
+	t.Helper()
+	engines, err := filepath.Abs("../../.cache/engines")
+	must(t, err)
+	docker26, containerd2 := filepath.Join(engines, "docker-26"), filepath.Join(engines, "containerd-2")
+	if err := netfarm.Missing("nsenter", "unshare", "runc", docker26+"/dockerd", containerd2+"/containerd"); err != nil {
+		if os.Getenv("CI") == "true" {
+			t.Fatal(err)
+		}
+		t.Skipf("a farm of container engines cannot be made here: %v", err)
+	}
+	f := &farm{}
+	f.Farm, err = netfarm.New(t.Context(), netfarm.Config{Keep: os.Getenv("KEEP") != ""})
+	must(t, err)
+	// An interrupt must not leave engines and mounts behind. With the farm closed, all tests fail at once.
+	interrupted, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	keep := context.AfterFunc(interrupted, func() { _ = f.Close() })
+	t.Cleanup(func() {
+		keep()
+		stop()
+		must(t, f.Close())
+	})
+	t.Cleanup(func() { f.logAfterFailure(t) })
+
+	f.build(t)
+	f.startHub(t)
+	f.server = f.addHost(t, "server")
+	f.serverNode, err = f.server.StartNode(t.Context(), f.nodeSpec(""))
+	must(t, err)
+	f.docker = f.newHost(t, "docker", netfarm.EngineSpec{Programs: docker26})
+	f.cri = f.newHost(t, "cri", netfarm.EngineSpec{Programs: containerd2, CRI: true})
+	var group errgroup.Group
+	for _, h := range []*host{f.docker, f.docker.ordinary, f.cri, f.cri.ordinary} {
+		group.Go(func() error { return h.start(t.Context()) })
+	}
+	must(t, group.Wait())
+	must(t, netfarm.WaitFarm(t.Context(), f.serverNode, f.docker.node, f.cri.node))
+	f.awaitFastStart(t)
+	f.unpack(t, pauseImage, f.put(t, pauseImage))
+	for _, h := range []*host{f.cri, f.cri.ordinary} {
+		must(t, h.pull(t.Context(), pauseImage))
+	}
+	return f
+}
+
+func (f *farm) program(name string) string { return filepath.Join(f.Dir(), "bin", name) }
+
+func (f *farm) build(t *testing.T) {
+	t.Helper()
+	// The probe needs no cgo, so it runs in an image without a C library.
+	build := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", f.program("")+"/",
+		"../../cmd/p2pd", "../../cmd/p2pctl", "../../cmd/p2pengine", "./testdata/probe")
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("go build: %v: %s", err, out)
+	}
+	probe, err := os.ReadFile(f.program("probe"))
+	must(t, err)
+	program := file("probe", string(probe))
+	program.Mode = 0o755
+	f.base = f.layer(t, images.Gzip, program)
+}
+
+func (f *farm) startHub(t *testing.T) {
+	t.Helper()
+	h := f.addHost(t, "hub")
+	var err error
+	f.hub, err = h.StartHub(t.Context(), hub.Config{Users: map[string]string{alice.User: alice.Password}}, netfarm.DockerHub())
+	must(t, err)
+	f.names = netfarm.DockerHub().At(h)
+}
+
+func (f *farm) addHost(t *testing.T, name string) *netfarm.Host {
+	t.Helper()
+	h, err := f.AddHost(t.Context(), name, netfarm.Link{})
+	must(t, err)
+	must(t, h.Resolve(f.names))
+	return h
+}
+
+func (f *farm) nodeSpec(token string) netfarm.NodeSpec {
+	return netfarm.NodeSpec{
+		Program: f.program("p2pd"), Seeds: []*netfarm.Host{f.server}, Token: token,
+		Config: fmt.Sprintf("upstreams: {docker.io: {auth_realm: %q}}", f.hub.TokenURL()),
+	}
+}
+
+// awaitFastStart waits until the server knows that hosts use fast start.
+func (f *farm) awaitFastStart(t *testing.T) {
+	t.Helper()
+	admin, err := f.server.Admin()
+	must(t, err)
+	eventually(t, func() error {
+		list, err := admin.Members(t.Context(), waitLimit)
+		fast := slices.DeleteFunc(list.Members, func(m member.Member) bool { return !m.FastStart })
+		if err == nil && len(fast) != 2 {
+			return fmt.Errorf("the server knows %d hosts with fast start; want 2", len(fast))
+		}
+		return err
+	})
+}
+
+// eachEngine runs a test on the two hosts with fast start at the same time.
+func (f *farm) eachEngine(t *testing.T, test func(*testing.T, *host)) {
+	t.Helper()
+	for _, h := range []*host{f.docker, f.cri} {
+		t.Run(h.Name(), func(t *testing.T) {
+			t.Parallel()
+			test(t, h)
+		})
+	}
+}
+
+// layer returns a layer with the entries in this order.
+func (f *farm) layer(t *testing.T, packing images.Packing, entries ...entry) images.Blob {
+	t.Helper()
+	return f.pack(t, packing, images.Layer{Write: archiveOf(entries)})
+}
+
+func (f *farm) pack(t *testing.T, packing images.Packing, layer images.Layer) images.Blob {
+	t.Helper()
+	image, err := images.Build(t.Context(), f.Dir(), images.Spec{Packing: packing, Layers: []images.Layer{layer}})
+	must(t, err)
+	return image.Layers[0]
+}
+
+// textLayer returns a layer whose only file is /text.
+func (f *farm) textLayer(t *testing.T, text string) images.Blob {
+	t.Helper()
+	return f.layer(t, images.Gzip, file("text", text))
+}
+
+// image returns an image with the layers on top of the base layer.
+func (f *farm) image(t *testing.T, layers ...images.Blob) *images.Image {
+	t.Helper()
+	image, err := images.Assemble(f.Dir(), images.Spec{Cmd: []string{"/probe"}}, append([]images.Blob{f.base}, layers...))
+	must(t, err)
+	return image
+}
+
+// put adds an image to the hub. Its name has the form docker.io/REPOSITORY:TAG.
+func (f *farm) put(t *testing.T, name string, layers ...images.Blob) *images.Image {
+	t.Helper()
+	image := f.image(t, layers...)
+	repo, tag, _ := strings.Cut(strings.TrimPrefix(name, "docker.io/"), ":")
+	must(t, image.AddTo(f.hub, repo, tag))
+	return image
+}
+
+func (f *farm) p2pctl(t *testing.T, h *netfarm.Host, args ...string) string {
+	t.Helper()
+	out, err := h.Run(t.Context(), netfarm.Spec{
+		Args: append([]string{f.program("p2pctl")}, args...), Env: []string{"P2PCTL_ADDRESS=unix://" + h.AdminSocket()},
+	})
+	if err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+	return out
+}
+
+// unpack warms an image, and waits until the server has unpacked all of its layers.
+func (f *farm) unpack(t *testing.T, name string, image *images.Image) {
+	t.Helper()
+	f.warm(t, name)
+	f.awaitUnpacked(t, image.Layers...)
+}
+
+// warm warms an image on the server only.
+func (f *farm) warm(t *testing.T, name string) {
+	t.Helper()
+	f.p2pctl(t, f.server, "warm", name, "--hosts", "role=server", "--wait", "100%")
+}
+
+func (f *farm) awaitUnpacked(t *testing.T, layers ...images.Blob) {
+	t.Helper()
+	for _, layer := range layers {
+		if outcome := f.awaitOutcome(t, layer); !strings.Contains(outcome, "layer unpacked") {
+			t.Fatalf("the server logs %q; want an unpacked layer", outcome)
+		}
+	}
+}
+
+// awaitOutcome waits until the server has unpacked or refused a layer, and returns that line of its log.
+func (f *farm) awaitOutcome(t *testing.T, layer images.Blob) (line string) {
+	t.Helper()
+	eventually(t, func() error {
+		if line = f.outcome(layer); line == "" {
+			return fmt.Errorf("the server has neither unpacked nor refused %s", layer.Digest)
+		}
+		return nil
+	})
+	return line
+}
+
+// outcome returns the server's last log line about the unpacking of a layer, or "".
+func (f *farm) outcome(layer images.Blob) (last string) {
+	for line := range strings.Lines(logOf(f.server, "p2pd")) {
+		isOutcome := strings.Contains(line, "layer unpacked") || strings.Contains(line, "layer not unpacked")
+		if isOutcome && strings.Contains(line, layer.Digest.String()) {
+			last = line
+		}
+	}
+	return last
+}
+
+// logOf returns the logs of all runs of a program.
+func logOf(h *netfarm.Host, program string) string {
+	var all strings.Builder
+	logs, _ := filepath.Glob(filepath.Join(h.Dir(), program+".*.log"))
+	for _, log := range logs {
+		text, _ := os.ReadFile(log)
+		all.Write(text)
+	}
+	return all.String()
+}
+
+// logAfterFailure logs the last lines of the daemons' logs, without the engines' info messages.
+func (f *farm) logAfterFailure(t *testing.T) {
+	if !t.Failed() {
+		return
+	}
+	const most = 10 // lines of each
+	for _, h := range f.Hosts() {
+		for _, program := range []string{"p2pd", "p2pengine", "dockerd", "containerd"} {
+			lines := slices.DeleteFunc(strings.Split(logOf(h, program), "\n"), func(line string) bool {
+				return line == "" || strings.Contains(line, "level=info")
+			})
+			if len(lines) > 0 {
+				t.Logf("%s on %s:\n%s", program, h.Name(), strings.Join(lines[max(0, len(lines)-most):], "\n"))
+			}
+		}
+	}
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// eventually waits until check returns nil.
+func eventually(t *testing.T, check func() error) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), waitLimit)
+	defer cancel()
+	must(t, process.Poll(ctx, func(context.Context) error { return check() }))
+}
+
+// without returns the elements of all that are not in old.
+func without(all, old []string) []string {
+	return slices.DeleteFunc(all, func(s string) bool { return slices.Contains(old, s) })
+}
