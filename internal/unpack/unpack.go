@@ -176,8 +176,12 @@ func (u *Unpacker) find(ctx context.Context, s source) (reply *unpackpb.FindRepl
 func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 	lost := u.parts.Lost()
 	servers := slices.DeleteFunc(u.parts.Members(), func(m member.Member) bool {
-		return !m.Server || !m.Alive() || m.Impaired || slices.Contains(lost, m.ID)
+		return !m.Server || !m.Alive() || slices.Contains(lost, m.ID)
 	})
+	// A slow server is better than none.
+	if healthy := slices.DeleteFunc(slices.Clone(servers), func(m member.Member) bool { return m.Impaired }); len(healthy) > 0 {
+		servers = healthy
+	}
 	weight := func(m member.Member) uint64 { return xxhash.Sum64String(m.ID + layer.String()) }
 	slices.SortFunc(servers, func(a, b member.Member) int { return cmp.Compare(weight(a), weight(b)) })
 	return servers

@@ -1,0 +1,25 @@
+package unpack
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+func TestASlowServerIsAskedOnlyIfNoOtherRuns(t *testing.T) {
+	members := []member.Member{
+		{ID: "slow", Server: true, State: member.Active, Impaired: true},
+		{ID: "healthy", Server: true, State: member.Active},
+	}
+	for want, lost := range map[string][]string{"healthy": nil, "slow": {"healthy"}} {
+		u := &Unpacker{parts: Parts{
+			Members: func() []member.Member { return slices.Clone(members) },
+			Lost:    func() []string { return lost },
+		}}
+		if got := u.serversFor(oci.Digest{}); len(got) != 1 || got[0].ID != want {
+			t.Errorf("serversFor with %v lost = %v; want only %s", lost, got, want)
+		}
+	}
+}
