@@ -52,7 +52,7 @@ func (f *farm) killNodes() {
 func (f *farm) startNodes(t *testing.T) {
 	t.Helper()
 	must(t, errors.Join(f.docker.startNode(t.Context()), f.cri.startNode(t.Context())))
-	must(t, netfarm.WaitFarm(t.Context(), f.serverNode, f.docker.node, f.cri.node))
+	f.awaitFarm(t)
 }
 
 // awaitSnapshotter waits until containerd has connected to p2pengine again.

@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
@@ -105,8 +106,7 @@ func newFarm(t *testing.T) *farm {
 		group.Go(func() error { return h.start(t.Context()) })
 	}
 	must(t, group.Wait())
-	must(t, netfarm.WaitFarm(t.Context(), f.serverNode, f.docker.node, f.cri.node))
-	f.awaitFastStart(t)
+	f.awaitFarm(t)
 	f.unpack(t, pauseImage, f.put(t, pauseImage))
 	for _, h := range []*host{f.cri, f.cri.ordinary} {
 		must(t, h.pull(t.Context(), pauseImage))
@@ -155,19 +155,31 @@ func (f *farm) nodeSpec(token string) netfarm.NodeSpec {
 	}
 }
 
-// awaitFastStart waits until the server knows that hosts use fast start.
-func (f *farm) awaitFastStart(t *testing.T) {
+// awaitFarm waits until the farm is whole, and the server knows that both hosts use fast start. Before that, a warm unpacks nothing.
+func (f *farm) awaitFarm(t *testing.T) {
 	t.Helper()
-	admin, err := f.server.Admin()
+	must(t, netfarm.WaitFarm(t.Context(), f.serverNode, f.docker.node, f.cri.node))
+	for _, h := range []*host{f.docker, f.cri} {
+		own := members(t, h.Host)
+		self := own.Members[slices.IndexFunc(own.Members, func(m member.Member) bool { return m.ID == own.Self })]
+		eventually(t, func() error {
+			// After a restart, the server may still have the entry of the node's last run.
+			isAnnounced := func(m member.Member) bool { return m.ID == self.ID && m.BootID == self.BootID && m.FastStart }
+			if !slices.ContainsFunc(members(t, f.server).Members, isAnnounced) {
+				return fmt.Errorf("the server does not know that %s uses fast start", h.Name())
+			}
+			return nil
+		})
+	}
+}
+
+func members(t *testing.T, h *netfarm.Host) adminapi.MemberList {
+	t.Helper()
+	admin, err := h.Admin()
 	must(t, err)
-	eventually(t, func() error {
-		list, err := admin.Members(t.Context(), waitLimit)
-		fast := slices.DeleteFunc(list.Members, func(m member.Member) bool { return !m.FastStart })
-		if err == nil && len(fast) != 2 {
-			return fmt.Errorf("the server knows %d hosts with fast start; want 2", len(fast))
-		}
-		return err
-	})
+	list, err := admin.Members(t.Context(), waitLimit)
+	must(t, err)
+	return list
 }
 
 // eachEngine runs a test on the two hosts with fast start at the same time.
