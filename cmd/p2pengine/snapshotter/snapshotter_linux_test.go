@@ -39,7 +39,8 @@ func TestAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
 	}))
 }
 
-func TestWrongBytesFromTheNodeAreNeverMounted_P12(t *testing.T) {
+// P2, P12.
+func TestWrongBytesFromTheNodeAreNeverMounted(t *testing.T) {
 	for name, damage := range map[string]func(image []byte) io.Reader{
 		"changed": func(image []byte) io.Reader {
 			return bytes.NewReader(bytes.Replace(image, []byte("good"), []byte("evil"), 1))
