@@ -40,6 +40,7 @@ nav:
       - Private registry: docs/hosted.md
       - docs/rollouts.md
       - p2pengine: docs/p2pengine.md
+      - docs/fast-start.md
       - docs/ci.md
       - Offline sites and backups: docs/offline.md
       - Upgrades and reboots: docs/upgrade.md

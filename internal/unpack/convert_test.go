@@ -27,7 +27,8 @@ import (
 // A memoryFile is an erofs.File.
 type memoryFile struct{ bytes.Buffer }
 
-func (f *memoryFile) ReadAt(p []byte, off int64) (int, error)  { return copy(p, f.Bytes()[off:]), nil }
+func (f *memoryFile) ReadAt(p []byte, off int64) (int, error) { return copy(p, f.Bytes()[off:]), nil }
+
 func (f *memoryFile) WriteAt(p []byte, off int64) (int, error) { return copy(f.Bytes()[off:], p), nil }
 
 const maxImageBytes = 32 << 20
