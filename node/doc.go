@@ -7,6 +7,7 @@
 //	blobs.go       the store, the tracker, transfers and the mirror
 //	hosted.go      pushed content, its replicas and its users
 //	rollout.go     pins and warm images
+//	unpack.go      unpacked layers for fast start
 //	drain.go       how the node leaves service; ready.go says when it is in service
 //	registry.go    the server for container engines; registrytls.go has its certificate
 //	admin.go       the servers of the admin API and of the metrics; admin_*.go answer their requests

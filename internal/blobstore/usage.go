@@ -71,6 +71,13 @@ func (s *Store) Keep(blobs map[oci.Digest]int64) { s.space.Keep(blobs) }
 // Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.
 func (s *Store) Capacity() int64 { return s.space.Capacity() }
 
+// MakeRoom evicts blobs until a temporary file beside the store can grow by n bytes. It fails when the disk stays too full.
+func (s *Store) MakeRoom(n int64) error {
+	release, err := s.space.Reserve(n, oci.Digest{})
+	release()
+	return err
+}
+
 // ArrivedBytes returns how many bytes of a partial blob are on disk. It returns 0 unless the blob is being fetched.
 func (s *Store) ArrivedBytes(d oci.Digest) int64 {
 	s.partials.mu.RLock()

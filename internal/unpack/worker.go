@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"os"
 	"sync"
@@ -24,8 +25,8 @@ import (
 const (
 	// recordKind names the records that map a layer to a FindReply. Change it when a fault of Convert makes old results wrong.
 	recordKind = "unpacked-1"
-	// refusalLifetime is how long a server remembers that it has refused a layer.
-	refusalLifetime = 24 * time.Hour
+	// refusalLifetime is how long a server remembers that it has refused a layer. The limit of size follows the free space.
+	refusalLifetime = time.Hour
 
 	// maxFetches is how many layers a server fetches at once. It converts one at a time, so unpacking takes one core.
 	maxFetches = 4
@@ -182,12 +183,12 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, convertTimeout, fmt.Errorf("%w: it takes more than %v", ErrRefused, convertTimeout))
 	defer cancel()
-	image, err := w.tempFile()
+	image, err := w.newTempFile()
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = image.Close() }()
-	scratch, err := w.tempFile()
+	scratch, err := w.newTempFile()
 	if err != nil {
 		return nil, err
 	}
@@ -224,21 +225,33 @@ func (w *worker) fetch(ctx context.Context, s source) (*blobstore.Blob, error) {
 	}, backoff.WithMaxTries(fetchTries), backoff.WithBackOff(backoff.NewConstantBackOff(fetchPause)))
 }
 
-// tempFile returns a file without a name, so that a crash leaves nothing behind.
-func (w *worker) tempFile() (*os.File, error) {
+// A tempFile has no name, so that a crash leaves nothing behind. It leaves as much of the disk free as the cache does.
+type tempFile struct {
+	*os.File
+	store *blobstore.Store
+}
+
+func (w *worker) newTempFile() (tempFile, error) {
 	f, err := os.CreateTemp(w.parts.TempDir, "unpack-")
 	if err != nil {
-		return nil, err
+		return tempFile{}, err
 	}
 	if err := os.Remove(f.Name()); err != nil {
 		_ = f.Close()
-		return nil, err
+		return tempFile{}, err
 	}
-	return f, nil
+	return tempFile{f, w.parts.Store}, nil
+}
+
+func (f tempFile) Write(p []byte) (int, error) {
+	if err := f.store.MakeRoom(int64(len(p))); err != nil {
+		return 0, &fs.PathError{Op: "write", Path: f.Name(), Err: err}
+	}
+	return f.File.Write(p)
 }
 
 // store copies an image into the cache, and returns its digest.
-func (w *worker) store(ctx context.Context, image *os.File, size int64) (oci.Digest, error) {
+func (w *worker) store(ctx context.Context, image io.ReaderAt, size int64) (oci.Digest, error) {
 	upload, err := w.parts.Store.StartPeerUpload(oci.SHA256, size)
 	if err != nil {
 		return oci.Digest{}, err
