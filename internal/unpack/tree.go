@@ -14,9 +14,9 @@ import (
 	"github.com/pullonce/pullonce/internal/erofs"
 )
 
-// These limits bound the memory for one layer.
+// These limits bound the memory for one layer, to about 600 MB.
 const (
-	maxEntries       = 1_000_000
+	maxEntries       = 500_000
 	maxTextBytes     = 64 << 20 // of all names and extended attributes
 	maxXattrs        = 100_000
 	maxImplicitBytes = 64 << 10 // of the paths in Layer.ImplicitDirs
@@ -122,6 +122,9 @@ func (t *tree) add(h *tar.Header, content io.Reader) error {
 func splitPath(text string) ([]string, error) {
 	if len(text) > maxPathBytes {
 		return nil, errors.New("the path is too long")
+	}
+	if strings.ContainsRune(text, 0) { // archive/tar lets it pass in the name of a sparse file
+		return nil, errors.New("the path has a NUL in it")
 	}
 	names := strings.Split(text, "/")
 	names = slices.DeleteFunc(names, func(name string) bool { return name == "" || name == "." })

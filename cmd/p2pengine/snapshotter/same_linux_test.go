@@ -164,7 +164,20 @@ func TestALayerThatCannotBeMadeEqualIsLeftToTheEngine(t *testing.T) {
 	if mounted := h.compare(archiveOf(t, directory("d", 0o755), file("d/.wh.a", "")), archiveOf(t, file("b", "x"))); mounted != 1 {
 		t.Errorf("whiteouts in the lowest layer: %d layers were mounted; want only the upper one", mounted)
 	}
+	if mounted := h.compare(base, withNULInAName(t)); mounted != 1 {
+		t.Errorf("a NUL in a name: %d layers were mounted; want only the lower one", mounted)
+	}
 	if mounted := h.compare(base, archiveOf(t, file("plain/new/a", "x"))); mounted != 2 {
 		t.Errorf("parents that inherit nothing: %d layers were mounted; want 2", mounted)
 	}
+}
+
+// withNULInAName returns an archive that archive/tar reads, and refuses to write.
+func withNULInAName(t *testing.T) []byte {
+	e := file("placeholder", "x")
+	e.PAXRecords = map[string]string{
+		"XNU.sparse.major": "0", "XNU.sparse.minor": "1", "XNU.sparse.name": "a\x00b",
+		"XNU.sparse.size": "1", "XNU.sparse.numblocks": "1", "XNU.sparse.map": "0,1",
+	}
+	return bytes.ReplaceAll(archiveOf(t, e), []byte("XNU."), []byte("GNU."))
 }

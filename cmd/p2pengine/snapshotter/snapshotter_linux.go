@@ -16,6 +16,7 @@ import (
 	"github.com/containerd/containerd/v2/core/mount"
 	"github.com/containerd/containerd/v2/core/snapshots"
 	"github.com/containerd/containerd/v2/core/snapshots/storage"
+	"github.com/containerd/containerd/v2/pkg/namespaces"
 	"github.com/containerd/errdefs"
 	"github.com/opencontainers/go-digest"
 	"github.com/opencontainers/image-spec/identity"
@@ -63,6 +64,10 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 		if err := opt(&info); err != nil {
 			return nil, err
 		}
+	}
+	if info.Labels[chainLabel] != "" {
+		// containerd 1.7 makes labels of an image's annotations. These two would change the owner of a layer that other images share.
+		opts = append(opts, withoutLabels(snapshots.LabelSnapshotUIDMapping, snapshots.LabelSnapshotGIDMapping))
 	}
 	if _, err := s.Snapshotter.Prepare(ctx, key, parent, opts...); err != nil {
 		return nil, err
@@ -157,11 +162,31 @@ func chainIDOf(parent string, diffID oci.Digest) string {
 
 // Commit commits a snapshot that the engine has filled. containerd looks for mounted layers by chainLabel, so no other snapshot gets it.
 func (s *Snapshotter) Commit(ctx context.Context, name, key string, opts ...snapshots.Opt) error {
-	withoutChain := func(info *snapshots.Info) error {
-		delete(info.Labels, chainLabel)
+	return s.Snapshotter.Commit(ctx, name, key, append(opts, withoutLabels(chainLabel))...)
+}
+
+func withoutLabels(names ...string) snapshots.Opt {
+	return func(info *snapshots.Info) error {
+		for _, name := range names {
+			delete(info.Labels, name)
+		}
 		return nil
 	}
-	return s.Snapshotter.Commit(ctx, name, key, append(opts, withoutChain)...)
+}
+
+// Walk lists snapshots. With filters, it lists only those of the caller's namespace: containerd finds a mounted layer in this way, and
+// each namespace needs its own, because each has its own original layers.
+func (s *Snapshotter) Walk(ctx context.Context, visit snapshots.WalkFunc, filters ...string) error {
+	namespace, hasNamespace := namespaces.Namespace(ctx)
+	if !hasNamespace || len(filters) == 0 {
+		return s.Snapshotter.Walk(ctx, visit, filters...)
+	}
+	return s.Snapshotter.Walk(ctx, func(ctx context.Context, info snapshots.Info) error {
+		if parseKey(info.Name).namespace != namespace {
+			return nil
+		}
+		return visit(ctx, info)
+	}, filters...)
 }
 
 // View creates a read-only snapshot.

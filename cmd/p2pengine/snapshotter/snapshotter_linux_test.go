@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"os"
@@ -17,6 +18,7 @@ import (
 	"time"
 
 	"github.com/containerd/containerd/v2/core/snapshots"
+	"github.com/containerd/containerd/v2/pkg/namespaces"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/engineapi"
@@ -37,6 +39,36 @@ func TestAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
 		}
 		return nil
 	}))
+}
+
+func TestAnAnnotationCannotChangeTheOwnerOfALayer(t *testing.T) {
+	h := newHost(t)
+	key, name := h.key("extract"), h.key("layer")
+	_, err := h.Prepare(t.Context(), key, "", snapshots.WithLabels(map[string]string{
+		chainLabel: "layer", snapshots.LabelSnapshotUIDMapping: "0:1000:1", snapshots.LabelSnapshotGIDMapping: "0:1000:1",
+	}))
+	h.must(err)
+	h.must(h.Commit(t.Context(), name, key))
+	if root := h.list(name)[""]; !strings.Contains(root, "owner 0:0") {
+		t.Errorf("/ in a container on that layer: %s; want the owner root", root)
+	}
+}
+
+func TestANamespaceFindsOnlyItsOwnLayers(t *testing.T) {
+	h := newHost(t)
+	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
+	h.must(err)
+	filter := fmt.Sprintf("labels.%q==%s", chainLabel, parseKey(top).name)
+	for namespace, want := range map[string]int{"k8s.io": 1, "moby": 0} {
+		found := 0
+		h.must(h.Walk(namespaces.WithNamespace(t.Context(), namespace), func(context.Context, snapshots.Info) error {
+			found++
+			return nil
+		}, filter))
+		if found != want {
+			t.Errorf("the namespace %s finds %d layers; want %d", namespace, found, want)
+		}
+	}
 }
 
 // P2, P12.
