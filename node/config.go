@@ -72,6 +72,8 @@ type Config struct {
 	Egress Egress // whether the node can reach the upstreams. Default EgressAuto
 	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthAuto.
 	MirrorAuth MirrorAuth
+	// UnpackTimeout limits the question to a server for an unpacked layer. 0: unpack.DefaultAskTimeout.
+	UnpackTimeout time.Duration
 	// HostFiles is the root directory of the host, in which the node looks whether the engine is set up. Default nil: it does not look.
 	HostFiles fs.FS
 	// StopGrace is the time that responses in progress get to finish when the node stops. Default 20 s.

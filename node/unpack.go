@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"log/slog"
@@ -15,7 +16,8 @@ import (
 func (n *Node) openUnpacker(self member.Member) {
 	images := n.mirror.Images()
 	n.unpacker = unpack.New(unpack.Parts{
-		Self: self, Store: n.store, TempDir: n.cfg.DataDir, Members: n.gossip.Members, Lost: n.network.Lost, Conn: n.conn,
+		Self: self, AskTimeout: cmp.Or(n.cfg.UnpackTimeout, unpack.DefaultAskTimeout),
+		Store: n.store, TempDir: n.cfg.DataDir, Members: n.gossip.Members, Lost: n.network.Lost, Conn: n.conn,
 		Manifest: images.Manifest, Fetch: images.FetchForPeer, Announce: n.tracker.BlobChanged, Metrics: n.metrics,
 	}, n.log)
 }

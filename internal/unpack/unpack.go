@@ -29,8 +29,8 @@ import (
 )
 
 const (
-	// askTimeout limits a question to one server. A pull waits for the answer.
-	askTimeout = 2 * time.Second
+	// DefaultAskTimeout is the usual value of Parts.AskTimeout.
+	DefaultAskTimeout = 2 * time.Second
 	// manifestTimeout limits the read of a manifest that was pushed.
 	manifestTimeout = 10 * time.Second
 	// maxAsked is how many servers a node tries, one after the other.
@@ -43,6 +43,8 @@ const (
 type Parts struct {
 	Self  member.Member
 	Store *blobstore.Store
+	// AskTimeout limits a question to one server. A pull waits for the answer.
+	AskTimeout time.Duration
 	// TempDir holds an image while it is written.
 	TempDir string
 	// Members returns all members with this node.
@@ -188,7 +190,7 @@ func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 }
 
 func (u *Unpacker) ask(ctx context.Context, server member.Member, q *unpackpb.FindRequest) (*unpackpb.FindReply, error) {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, u.parts.AskTimeout)
 	defer cancel()
 	if server.ID == u.parts.Self.ID {
 		return service{u: u}.Find(ctx, q)
@@ -215,8 +217,8 @@ func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.F
 	if err := errors.Join(repoErr, digestErr); err != nil {
 		return nil, err
 	}
-	reply, known := s.u.worker.lookUp(layer)
-	if known || q.GetOnlyHere() {
+	reply := s.u.worker.lookUp(layer)
+	if reply.GetKnown() || q.GetOnlyHere() {
 		return reply, nil
 	}
 	if found := s.askOthers(ctx, layer, q); found != nil {
@@ -226,16 +228,16 @@ func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.F
 	return reply, nil
 }
 
-// askOthers returns the first unpacked form that another server reports, or nil.
+// askOthers returns the answer of the first server that knows the layer, or nil.
 func (s service) askOthers(ctx context.Context, layer oci.Digest, q *unpackpb.FindRequest) (found *unpackpb.FindReply) {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout/2) // the caller must get this server's answer in time
+	ctx, cancel := context.WithTimeout(ctx, s.u.parts.AskTimeout/2) // the caller must get this server's answer in time
 	defer cancel()
 	q = &unpackpb.FindRequest{Upstream: q.GetUpstream(), Path: q.GetPath(), Digest: q.GetDigest(), OnlyHere: true}
 	var calls sync.WaitGroup
 	var first sync.Once
 	for _, server := range s.u.serversFor(layer) {
 		calls.Go(func() {
-			if reply, _ := s.u.ask(ctx, server, q); reply.GetDigest() != "" {
+			if reply, _ := s.u.ask(ctx, server, q); reply.GetKnown() {
 				first.Do(func() { found = reply })
 				cancel()
 			}

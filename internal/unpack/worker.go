@@ -76,28 +76,28 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 	return w
 }
 
-// lookUp returns this server's answer about a layer. known is false when the server would have to unpack the layer.
-func (w *worker) lookUp(layer oci.Digest) (reply *unpackpb.FindReply, known bool) {
-	none := &unpackpb.FindReply{}
+// lookUp returns this server's answer about a layer.
+func (w *worker) lookUp(layer oci.Digest) *unpackpb.FindReply {
 	w.mu.Lock()
-	queued := w.queued[layer] // before the record is read, because the work may end in between
+	none := &unpackpb.FindReply{Known: w.queued[layer]} // before the record is read, because the work may end in between
 	w.mu.Unlock()
 	raw, _, err := w.parts.Store.Record(recordKind, layer.String())
-	reply = &unpackpb.FindReply{}
+	reply := &unpackpb.FindReply{}
 	if err != nil || proto.Unmarshal(raw, reply) != nil {
-		return none, queued
+		return none
 	}
+	reply.Known = true
 	if reply.GetDigest() == "" { // refused
-		return none, true
+		return reply
 	}
 	d, err := oci.ParseDigest(reply.GetDigest())
 	if err == nil {
 		_, err = w.parts.Store.Stat(d)
 	}
 	if err != nil { // evicted
-		return none, queued
+		return none
 	}
-	return reply, true
+	return reply
 }
 
 func (w *worker) enqueue(s source) {

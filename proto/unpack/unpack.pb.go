@@ -99,7 +99,7 @@ func (x *FindRequest) GetOnlyHere() bool {
 	return false
 }
 
-// A FindReply is an engineapi.Layer. It is empty when the layer has no unpacked form now.
+// A FindReply is an engineapi.Layer. It has no digest when the layer has no unpacked form now.
 type FindReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
@@ -107,6 +107,7 @@ type FindReply struct {
 	DiffId        string                 `protobuf:"bytes,3,opt,name=diff_id,json=diffId,proto3" json:"diff_id,omitempty"`
 	Whiteouts     bool                   `protobuf:"varint,4,opt,name=whiteouts,proto3" json:"whiteouts,omitempty"`
 	ImplicitDirs  [][]byte               `protobuf:"bytes,5,rep,name=implicit_dirs,json=implicitDirs,proto3" json:"implicit_dirs,omitempty"`
+	Known         bool                   `protobuf:"varint,6,opt,name=known,proto3" json:"known,omitempty"` // a server has unpacked, refused or queued the layer, so no other one begins with it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -176,6 +177,13 @@ func (x *FindReply) GetImplicitDirs() [][]byte {
 	return nil
 }
 
+func (x *FindReply) GetKnown() bool {
+	if x != nil {
+		return x.Known
+	}
+	return false
+}
+
 var File_proto_unpack_unpack_proto protoreflect.FileDescriptor
 
 const file_proto_unpack_unpack_proto_rawDesc = "" +
@@ -186,13 +194,14 @@ const file_proto_unpack_unpack_proto_rawDesc = "" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12\x16\n" +
 	"\x06digest\x18\x03 \x01(\tR\x06digest\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\x03R\x04size\x12\x1b\n" +
-	"\tonly_here\x18\x05 \x01(\bR\bonlyHere\"\x93\x01\n" +
+	"\tonly_here\x18\x05 \x01(\bR\bonlyHere\"\xa9\x01\n" +
 	"\tFindReply\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x17\n" +
 	"\adiff_id\x18\x03 \x01(\tR\x06diffId\x12\x1c\n" +
 	"\twhiteouts\x18\x04 \x01(\bR\twhiteouts\x12#\n" +
-	"\rimplicit_dirs\x18\x05 \x03(\fR\fimplicitDirs2J\n" +
+	"\rimplicit_dirs\x18\x05 \x03(\fR\fimplicitDirs\x12\x14\n" +
+	"\x05known\x18\x06 \x01(\bR\x05known2J\n" +
 	"\x06Unpack\x12@\n" +
 	"\x04Find\x12\x1c.pullonce.unpack.FindRequest\x1a\x1a.pullonce.unpack.FindReplyB4Z2github.com/pullonce/pullonce/proto/unpack;unpackpbb\x06proto3"
 
