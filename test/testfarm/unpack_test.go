@@ -4,6 +4,7 @@ import (
 	"io"
 	"net/http"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/pulls"
 	"github.com/pullonce/pullonce/internal/farm/peers"
@@ -66,7 +67,8 @@ func awaitUnpacked(t *testing.T, f *testfarm.Farm, n *testfarm.Node, q engineapi
 // The servers read the layers from the same swarms as the hosts (P1).
 func TestALayerIsUnpackedOnceForTheFarm(t *testing.T) {
 	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Agents: 2})
+	patient := func(c *node.Config) { c.UnpackTimeout, c.Peers.ProbeTimeout = time.Minute, 25*time.Second } // however busy the machine is
+	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Agents: 2, Change: func(_ int, c *node.Config) { patient(c) }})
 	i, agents := imageAt(t, f, web, 2801, 3<<20, 5000, 6000, 7000, 8000, 9000), f.Agents()
 	if r := agents[0].Ask(t.Context(), http.MethodGet, web+"/manifests/1"); r.Status != http.StatusOK {
 		t.Fatalf("manifest: %+v", r)
@@ -87,7 +89,7 @@ func TestALayerIsUnpackedOnceForTheFarm(t *testing.T) {
 		}
 	}
 
-	f.Add(nil) // it becomes responsible for some layers
+	f.Add(patient) // it becomes responsible for some layers
 	f.Settle()
 	for _, layer := range i.Layers {
 		awaitUnpacked(t, f, agents[1], layerOf(web, layer))
@@ -108,11 +110,12 @@ func TestAnEvictedUnpackedLayerIsMadeAgain(t *testing.T) {
 	t.Parallel()
 	f := rolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes = 16 << 20 })
 	n, i := f.Nodes[0], imageAt(t, f, web, 2802, 1<<20)
+	q := layerOf(web, i.Layers[0])
+	first := awaitUnpacked(t, f, n, q)
 	if r := n.Ask(t.Context(), http.MethodGet, web+"/manifests/1"); r.Status != http.StatusOK {
 		t.Fatalf("manifest: %+v", r)
 	}
-	q := layerOf(web, i.Layers[0])
-	first := awaitUnpacked(t, f, n, q)
+	awaitUnpacked(t, f, n, q)
 	if err := n.Admin().LayerMounted(t.Context(), q); err != nil {
 		t.Fatal(err)
 	}
@@ -201,8 +204,16 @@ func TestAPrivateLayerIsUnpackedOnlyForAHostThatMayReadIt(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if r := allowed.Ask(t.Context(), http.MethodGet, secretRepo+"/manifests/1", bearer(t, f.Hub, "alice", secretRepo)...); r.Status != http.StatusOK {
+	login := bearer(t, f.Hub, "alice", secretRepo)
+	if r := allowed.Ask(t.Context(), http.MethodGet, secretRepo+"/manifests/1", login...); r.Status != http.StatusOK {
 		t.Fatalf("manifest with a login: %+v", r)
+	}
+	if _, err := openLayer(t, allowed, layerOf(secretRepo, secret)); err == nil {
+		t.Fatal("the first question has waited for the server")
+	}
+	// The engine then pulls the layer. Only this host's login may be able to bring it into the farm.
+	if r := allowed.Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+secret.Digest.String(), login...); r.Status != http.StatusOK {
+		t.Fatalf("layer with a login: %+v", r)
 	}
 	awaitUnpacked(t, f, allowed, layerOf(secretRepo, secret))
 	for _, refused := range []struct {

@@ -34,7 +34,7 @@ import (
 	"github.com/pullonce/pullonce/internal/unpack"
 )
 
-// A host has a Snapshotter, and does what containerd does with it. It is also the Snapshotter's node, which unpacks layers on demand.
+// A host has a Snapshotter, and does what containerd does with it. It is also the Snapshotter's node.
 type host struct {
 	*Snapshotter
 	t      *testing.T
@@ -42,14 +42,15 @@ type host struct {
 	serial int
 
 	mu     sync.Mutex
-	layers map[oci.Digest][]byte
-	// serve can change an answer of the node. It may be nil.
+	layers map[oci.Digest]unpackedLayer
+
+	// serve can change an answer of the node. It may be nil. Set it before the first pull.
 	serve func(ctx context.Context, q engineapi.LayerQuery, image []byte) (io.Reader, error)
 }
 
 func newHost(t *testing.T) *host {
 	t.Helper()
-	h := &host{t: t, dir: t.TempDir(), layers: map[oci.Digest][]byte{}}
+	h := &host{t: t, dir: t.TempDir(), layers: map[oci.Digest]unpackedLayer{}}
 	err := errors.New("it needs root")
 	if os.Geteuid() == 0 {
 		err = tryMount(t.TempDir())
@@ -95,30 +96,39 @@ func (h *host) glob(pattern string) []string {
 
 func (*host) LayerMounted(context.Context, engineapi.LayerQuery) error { return nil }
 
-func (h *host) OpenLayer(ctx context.Context, q engineapi.LayerQuery) (engineapi.Layer, io.ReadCloser, error) {
-	h.mu.Lock()
-	archive, serve := h.layers[q.Digest], h.serve
-	h.mu.Unlock()
+// An unpackedLayer is the result of a server's work.
+type unpackedLayer struct {
+	engineapi.Layer
+	image []byte
+	err   error
+}
+
+// unpack does the work of a server, before the pull. So a busy machine makes no answer late.
+func (h *host) unpack(archive []byte) (u unpackedLayer) {
 	var files [2]*os.File
 	for i := range files {
 		f, err := os.CreateTemp(h.dir, "server-")
-		if err != nil {
-			return engineapi.Layer{}, nil, err
-		}
+		h.must(err)
 		defer func() { _, _ = f.Close(), os.Remove(f.Name()) }()
 		files[i] = f
 	}
-	layer, err := unpack.Convert(ctx, erofs.NewWriter(files[0], files[1], 1<<30), bytes.NewReader(archive), int64(len(archive)))
-	if err != nil {
-		return layer, nil, err
+	u.Layer, u.err = unpack.Convert(h.t.Context(), erofs.NewWriter(files[0], files[1], 1<<30), bytes.NewReader(archive), int64(len(archive)))
+	if u.err == nil {
+		u.image, u.err = os.ReadFile(files[0].Name())
+		u.Digest = oci.FromBytes(oci.SHA256, u.image)
 	}
-	image, err := os.ReadFile(files[0].Name())
-	layer.Digest = oci.FromBytes(oci.SHA256, image)
-	var body io.Reader = bytes.NewReader(image)
-	if err == nil && serve != nil {
-		body, err = serve(ctx, q, image)
+	return u
+}
+
+func (h *host) OpenLayer(ctx context.Context, q engineapi.LayerQuery) (engineapi.Layer, io.ReadCloser, error) {
+	h.mu.Lock()
+	u := h.layers[q.Digest]
+	h.mu.Unlock()
+	var body io.Reader = bytes.NewReader(u.image)
+	if u.err == nil && h.serve != nil {
+		body, u.err = h.serve(ctx, q, u.image)
 	}
-	return layer, io.NopCloser(body), err
+	return u.Layer, io.NopCloser(body), u.err
 }
 
 // A pull says how an image is pulled.
@@ -134,12 +144,16 @@ func (h *host) pull(p pull) (top string, mounted int, err error) {
 		p.claimed = p.layers
 	}
 	var digests []string
-	h.mu.Lock()
 	for _, layer := range p.layers {
 		d := oci.FromBytes(oci.SHA256, layer)
-		h.layers[d], digests = layer, append(digests, d.String())
+		digests = append(digests, d.String())
+		if !p.ordinary {
+			u := h.unpack(layer)
+			h.mu.Lock()
+			h.layers[d] = u
+			h.mu.Unlock()
+		}
 	}
-	h.mu.Unlock()
 	ctx := h.t.Context()
 	for i, layer := range p.layers {
 		chainID := chainIDOf(top, oci.FromBytes(oci.SHA256, p.claimed[i]))

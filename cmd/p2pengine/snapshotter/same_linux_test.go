@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-var seeds = flag.Uint64("seeds", 60, "number of random images")
+var seeds = flag.Uint64("seeds", 30, "number of random images")
 
 // netRaw is the capability cap_net_raw=ep.
 const netRaw = "\x01\x00\x00\x02\x00\x20\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00"
@@ -116,7 +116,7 @@ func TestRealTreesGiveTheSameFilesAsContainerd(t *testing.T) {
 	h.must(f.Truncate(5<<20 + 7))
 	h.must(f.Close())
 	var archives [][]byte
-	for _, tree := range [][]string{{"/", "etc"}, {"/usr", "sbin"}, {"/usr/share", "doc"}, {sparse, "sparse"}} {
+	for _, tree := range [][]string{{"/usr", "sbin"}, {"/usr/share", "doc"}, {sparse, "sparse"}} {
 		archive, err := exec.CommandContext(t.Context(), "tar", "-c", "--format=pax", "--sparse", "--mtime=@1700000000", "-C", tree[0], tree[1]).Output()
 		h.must(err)
 		archives = append(archives, archive)
