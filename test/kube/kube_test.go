@@ -314,7 +314,12 @@ func (l life) changeTokens(t *testing.T) {
 	old := l.run(t, printCA...)
 	l.follow(t, "delete secret")
 	l.follow(t, "--reuse-values")
-	l.run(t, "kubectl", "annotate", "pods", "--all", "changed=now") // or the kubelet reads the Secrets up to 90 s later
+	// Without a change of its pod, the kubelet reads a Secret up to 90 s later. The command fails when Kubernetes deletes a pod of a
+	// replaced node meanwhile.
+	eventually(t, "all pods are annotated", func(ctx context.Context) error {
+		_, err := l.try(ctx, "kubectl", "annotate", "pods", "--all", "--overwrite", "changed=now")
+		return err
+	})
 	eventually(t, "the catalog is restored in a new farm", func(ctx context.Context) error {
 		if now, err := l.try(ctx, printCA...); err != nil || now == old {
 			return errors.Join(err, errors.New("the farm has its old CA"))
