@@ -58,7 +58,7 @@ func (l lateRollout) Check(v catalog.View, action catalog.Action) error {
 	return l.n.hosted.CheckPins(v, action)
 }
 
-// Pushed adds a push to the history of its tags, starts what hosted.on_push asks for, and has its layers unpacked.
+// Pushed adds a push to the history of its tags, and starts what hosted.on_push asks for. It also asks the servers to unpack the layers.
 func (l lateRollout) Pushed(ctx context.Context, put catalog.PutManifest, index uint64, node, user string) {
 	l.n.hosted.RecordPush(ctx, put, index, node, user)
 	repo := oci.Repository{Upstream: l.n.hosted.Prefix(), Path: put.Repository}

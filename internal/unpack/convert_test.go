@@ -154,7 +154,7 @@ func TestTheHolesOfSparseFilesCountForTheLimit(t *testing.T) {
 	}
 	archive, err := exec.CommandContext(t.Context(), "tar", "-c", "--format=pax", "--sparse", "-C", dir, "holes").Output()
 	if err != nil {
-		t.Skip("needs GNU tar: ", err)
+		t.Fatal("GNU tar: ", err)
 	}
 	if _, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive)); err == nil || !strings.Contains(err.Error(), "expands to more") {
 		t.Errorf("Convert = %v; want a refusal", err)

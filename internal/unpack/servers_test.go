@@ -15,8 +15,10 @@ func TestASlowServerIsAskedOnlyIfNoOtherRuns(t *testing.T) {
 	}
 	for want, lost := range map[string][]string{"healthy": nil, "slow": {"healthy"}} {
 		u := &Unpacker{parts: Parts{
-			Members: func() []member.Member { return slices.Clone(members) },
-			Lost:    func() []string { return lost },
+			Members: func(keep func(*member.Member) bool) []member.Member {
+				return slices.DeleteFunc(slices.Clone(members), func(m member.Member) bool { return !keep(&m) })
+			},
+			Lost: func() []string { return lost },
 		}}
 		if got := u.serversFor(oci.Digest{}); len(got) != 1 || got[0].ID != want {
 			t.Errorf("serversFor with %v lost = %v; want only %s", lost, got, want)

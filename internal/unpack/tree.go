@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/erofs"
 )
 
-// These limits bound the memory for one layer, to about 600 MB.
+// These limits bound the memory for one layer. An entry takes up to 1.3 kB.
 const (
 	maxEntries       = 500_000
 	maxTextBytes     = 64 << 20 // of all names and extended attributes

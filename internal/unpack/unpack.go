@@ -47,8 +47,8 @@ type Parts struct {
 	AskTimeout time.Duration
 	// TempDir holds an image while it is written.
 	TempDir string
-	// Members returns all members with this node.
-	Members func() []member.Member
+	// Members returns a new slice of the members for which keep returns true. This node is a member too.
+	Members func(keep func(*member.Member) bool) []member.Member
 	// Lost returns the IDs of the members that do not answer.
 	Lost func() []string
 	Conn func(address string) (grpc.ClientConnInterface, error)
@@ -102,10 +102,10 @@ func (u *Unpacker) Run(ctx context.Context) error {
 
 // isWanted reports whether any host of the farm mounts unpacked layers.
 func (u *Unpacker) isWanted() bool {
-	return slices.ContainsFunc(u.parts.Members(), func(m member.Member) bool { return m.FastStart && m.Alive() })
+	return len(u.parts.Members(func(m *member.Member) bool { return m.FastStart && m.Alive() })) > 0
 }
 
-// Pushed is Expect for the layers of a manifest, which image names by its digest.
+// Pushed asks the servers to unpack the layers of a pushed image, if any host uses fast start. It does not block. image has a digest.
 func (u *Unpacker) Pushed(image oci.Image) {
 	if !u.isWanted() {
 		return
@@ -128,7 +128,7 @@ func (u *Unpacker) expectManifest(ctx context.Context, image oci.Image) {
 	}
 }
 
-// Expect has the layers among blobs unpacked before a host asks for them, if any host uses fast start. It does not block.
+// Expect asks the servers to unpack layers before a host wants them, if any host uses fast start. It skips other blobs, and does not block.
 func (u *Unpacker) Expect(repo oci.Repository, blobs []oci.Descriptor) {
 	if !u.isWanted() {
 		return
@@ -177,9 +177,7 @@ func (u *Unpacker) find(ctx context.Context, s source) (reply *unpackpb.FindRepl
 // every agent that autoscaling adds.
 func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 	lost := u.parts.Lost()
-	servers := slices.DeleteFunc(u.parts.Members(), func(m member.Member) bool {
-		return !m.Server || !m.Alive() || slices.Contains(lost, m.ID)
-	})
+	servers := u.parts.Members(func(m *member.Member) bool { return m.Server && m.Alive() && !slices.Contains(lost, m.ID) })
 	// A slow server is better than none.
 	if healthy := slices.DeleteFunc(slices.Clone(servers), func(m member.Member) bool { return m.Impaired }); len(healthy) > 0 {
 		servers = healthy
@@ -210,7 +208,7 @@ type service struct {
 	u *Unpacker
 }
 
-// Find answers from this server's records, or from those of the others. Another server was responsible before this one joined.
+// Find answers from this server's records, or from those of the others. If no server knows the layer, it queues the layer here.
 func (s service) Find(ctx context.Context, q *unpackpb.FindRequest) (*unpackpb.FindReply, error) {
 	repo, repoErr := oci.ParseRepository(q.GetUpstream(), q.GetPath())
 	layer, digestErr := oci.ParseDigest(q.GetDigest())

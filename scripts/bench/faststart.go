@@ -156,7 +156,7 @@ func laterProgramTimes(ctx context.Context, ordinary, fast startedHost) (float64
 	return median(seconds[0]), median(seconds[1]), nil
 }
 
-// recordFirstRun records where the time of a run has gone.
+// recordFirstRun adds the profile of a host's first docker run to the sheet: seconds for each phase, and CPU for each program.
 func recordFirstRun(s *sheet, host string, r firstrun.Run) {
 	s.record(host+": until the program is ready", "s", nil, r.Seconds())
 	s.record(host+":   pull", "s", nil, r.Pull)

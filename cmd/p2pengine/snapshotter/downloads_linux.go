@@ -1,6 +1,7 @@
 package snapshotter
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 )
 
@@ -90,7 +92,8 @@ func (ds *downloads) prefetch(ctx context.Context, q engineapi.LayerQuery) {
 	ds.waiting[q] = d
 }
 
-// release takes d out of ds.waiting and reports true, unless a pull has taken it or still waits for a lower layer.
+// release reports whether a prefetched download is abandoned, and then removes it from ds.waiting. It is not abandoned while a pull of
+// its image works on another layer.
 func (ds *downloads) release(q engineapi.LayerQuery, d *download) bool {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -193,32 +196,32 @@ func (d *download) discard() {
 	delete(d.of.all, d)
 }
 
-// openLayer is Node.OpenLayer with answerTimeout, and with stallTimeout for each read.
+// openLayer asks the node for a layer. It gives up when the answer takes answerTimeout, or a read of the body stallTimeout.
 func openLayer(ctx context.Context, node Node, q engineapi.LayerQuery) (engineapi.Layer, io.ReadCloser, error) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	watchdog := time.AfterFunc(answerTimeout, func() { cancel(errNodeHangs) })
-	defer watchdog.Stop()
+	var meter progress.Meter
+	meter.Note()
+	ctx, watchdog := meter.Watch(ctx, answerTimeout, errNodeHangs)
 	layer, body, err := node.OpenLayer(ctx, q)
 	if err != nil {
-		cancel(err)
-		return layer, nil, context.Cause(ctx)
+		defer watchdog.Stop()
+		return layer, nil, cmp.Or(context.Cause(ctx), err)
 	}
-	return layer, &watchedBody{body, watchdog, cancel}, nil
+	watchdog.Pause()
+	return layer, watchedBody{body, watchdog}, nil
 }
 
 type watchedBody struct {
 	body     io.ReadCloser
-	watchdog *time.Timer
-	cancel   context.CancelCauseFunc
+	watchdog *progress.Watchdog
 }
 
-func (b *watchedBody) Read(p []byte) (int, error) {
-	b.watchdog.Reset(stallTimeout)
-	defer b.watchdog.Stop()
+func (b watchedBody) Read(p []byte) (int, error) {
+	b.watchdog.Restart(stallTimeout)
+	defer b.watchdog.Pause()
 	return b.body.Read(p)
 }
 
-func (b *watchedBody) Close() error {
-	defer b.cancel(nil)
+func (b watchedBody) Close() error {
+	defer b.watchdog.Stop()
 	return b.body.Close()
 }
