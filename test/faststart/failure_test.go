@@ -1,8 +1,11 @@
 package faststart
 
 import (
+	"context"
 	"errors"
+	"io"
 	"io/fs"
+	"net"
 	"os"
 	"path/filepath"
 	"sync"
@@ -10,7 +13,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/engine"
 	"github.com/pullonce/pullonce/test/images"
-	"github.com/pullonce/pullonce/test/netfarm"
 )
 
 func (f *farm) testWithoutDaemons(t *testing.T) {
@@ -98,7 +100,13 @@ func (f *farm) testPowerCut(t *testing.T) {
 // cutPowerInPull kills the engine and p2pengine while p2pengine has a part of a layer on its disk. It returns that file.
 func (h *host) cutPowerInPull(t *testing.T, name string) (partial string) {
 	t.Helper()
-	must(t, h.Shape(t.Context(), netfarm.Link{Rate: 8e6}))
+	// A slow link cannot hold the download. Pieces arrive in any order, so p2pengine may get nothing until the node has them all.
+	h.NodeSocket = h.startStallingProxy(t, 1<<20)
+	defer func() { h.NodeSocket = "" }()
+	h.P2pengine.Kill()
+	must(t, h.Engine.StartP2pengine(t.Context()))
+	h.awaitSnapshotter(t)
+
 	old := h.layerFiles()
 	var pull sync.WaitGroup
 	defer pull.Wait()
@@ -116,8 +124,42 @@ func (h *host) cutPowerInPull(t *testing.T, name string) (partial string) {
 		return nil
 	})
 	must(t, h.PowerOff())
-	must(t, h.Shape(t.Context(), netfarm.Link{}))
 	return partial
+}
+
+// startStallingProxy returns a unix socket that leads to the host's node until the test ends. Each connection stalls after the node has
+// sent maxBytes.
+func (h *host) startStallingProxy(t *testing.T, maxBytes int64) (socket string) {
+	t.Helper()
+	socket = filepath.Join(h.Dir(), "stalling.sock")
+	listener, err := new(net.ListenConfig).Listen(t.Context(), "unix", socket)
+	must(t, err)
+	var tasks sync.WaitGroup
+	t.Cleanup(func() {
+		_ = listener.Close()
+		tasks.Wait()
+	})
+	forward := func(client net.Conn) {
+		context.AfterFunc(t.Context(), func() { _ = client.Close() })
+		node, err := new(net.Dialer).DialContext(t.Context(), "unix", h.AdminSocket())
+		if err != nil {
+			t.Errorf("connect to the node: %v", err)
+			return
+		}
+		defer func() { _ = node.Close() }()
+		tasks.Go(func() { _, _ = io.CopyN(client, node, maxBytes) })
+		_, _ = io.Copy(node, client)
+	}
+	tasks.Go(func() {
+		for {
+			client, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			tasks.Go(func() { forward(client) })
+		}
+	})
+	return socket
 }
 
 // layerFiles returns the paths of all files with content in p2pengine's directory, except for its database.

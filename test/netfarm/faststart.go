@@ -1,6 +1,7 @@
 package netfarm
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -50,6 +51,8 @@ type Engine struct {
 	Containerd *Containerd
 	// P2pengine is nil without fast start.
 	P2pengine *process.Process
+	// NodeSocket is where p2pengine looks for its node from its next start on. The default is the host's AdminSocket.
+	NodeSocket string
 
 	host   *Host
 	spec   EngineSpec
@@ -101,7 +104,7 @@ func (e *Engine) PowerOff() error {
 func (e *Engine) StartP2pengine(ctx context.Context) (err error) {
 	containerd := filepath.Join(e.host.dir, "ctd", "c.sock")
 	args := []string{
-		e.spec.P2pengine, "--socket", e.host.AdminSocket(), "--fast-start", "--containerd-socket", containerd,
+		e.spec.P2pengine, "--socket", cmp.Or(e.NodeSocket, e.host.AdminSocket()), "--fast-start", "--containerd-socket", containerd,
 		"--snapshotter-socket", e.snapshotterSocket(), "--snapshotter-dir", e.SnapshotterDir(), "--storage-dir", e.host.dir,
 	}
 	if e.spec.CRI {
