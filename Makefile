@@ -66,7 +66,7 @@ kube: tools ## install, upgrade and uninstall the Helm chart in a real cluster, 
 
 .PHONY: fast-start
 fast-start: tools ## compare Docker and containerd with and without fast start, attack them, and cut their power; needs root
-	$(GO) test -count=1 -vet=off -timeout 30m -v ./test/faststart -fast-start
+	$(GO) test -count=1 -vet=off -timeout 30m ./test/faststart -fast-start
 
 .PHONY: ansible
 ansible: tools ## lint the Ansible role, and set up hosts with it, with cloud-init's commands and with Compose; needs root

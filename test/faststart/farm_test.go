@@ -296,7 +296,8 @@ func logOf(h *netfarm.Host, program string) string {
 	return all.String()
 }
 
-// logAfterFailure logs the last lines of the daemons' logs, without the engines' info messages.
+// logAfterFailure prints the last lines of the daemons' logs, without the engines' info messages. It does not use t.Log, so that go test
+// prints the failures last. CI may keep only the end of the output.
 func (f *farm) logAfterFailure(t *testing.T) {
 	if !t.Failed() {
 		return
@@ -308,7 +309,7 @@ func (f *farm) logAfterFailure(t *testing.T) {
 				return line == "" || strings.Contains(line, "level=info")
 			})
 			if len(lines) > 0 {
-				t.Logf("%s on %s:\n%s", program, h.Name(), strings.Join(lines[max(0, len(lines)-most):], "\n"))
+				fmt.Fprintf(os.Stderr, "%s on %s:\n%s\n", program, h.Name(), strings.Join(lines[max(0, len(lines)-most):], "\n"))
 			}
 		}
 	}
