@@ -52,7 +52,7 @@ func (e *Engine) Register(stream transferpb.Transfer_RegisterServer) error {
 	}
 	defer done()
 	e.tracker.Heard(q.GetNode().GetId(), q.GetRingHash())
-	e.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // the sender neither has the blob nor is about to read it
+	e.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // the sender does not have the blob either
 	if q.GetList() != nil && e.find(d) == nil {
 		e.tracker.AddPart(d, q.GetNode().GetId())
 	}

@@ -48,14 +48,14 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	c := &Claim{tracker: t, of: q.Digest}
 	if q.Final {
 		t.claims.begin(q.Digest, q.HasPieces, q.Lasting)
-		t.claims.start(q.Digest, nil, true)
+		t.claims.start(q.Digest, 0, nil, true)
 		return c, nil
 	}
 	passedOver := slices.Concat(q.Without, q.Avoid, t.Impaired())
 	if holder := t.Holder(q.Digest, t.cfg.Self.Zone, passedOver); holder != "" {
 		return nil, &MovedError{holder}
 	}
-	reading := t.claims.begin(q.Digest, q.HasPieces, q.Lasting)
+	reading, began := t.claims.begin(q.Digest, q.HasPieces, q.Lasting)
 	if !reading || q.Everybody {
 		found, err := t.askRivals(ctx, q)
 		if err != nil {
@@ -64,8 +64,8 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		}
 		c.Found = found
 	}
-	// A rival's claim may have arrived while this node was asking.
-	if rival := t.claims.start(q.Digest, passedOver, false); rival != "" {
+	// A rival that has asked meanwhile relies on this node to give way, even if the search has passed that rival over.
+	if rival := t.claims.start(q.Digest, began, slices.Concat(q.Avoid, t.Impaired()), false); rival != "" {
 		c.Release(false)
 		return nil, &MovedError{rival}
 	}
@@ -177,9 +177,10 @@ func (t *Tracker) rivalsNamedBy(found []Holding, asked []member.Member) []member
 type claims struct {
 	self string // this node's id
 
-	mu   sync.Mutex
-	mine map[oci.Digest]*ownClaim
-	all  map[oci.Digest][]rivalClaim // of other nodes
+	mu    sync.Mutex
+	mine  map[oci.Digest]*ownClaim
+	all   map[oci.Digest][]rivalClaim // of other nodes
+	clock uint64                      // counts the claims of other nodes, to tell which came after one of this node
 }
 
 // An ownClaim is this node's claim of one blob.
@@ -202,6 +203,7 @@ func (m *ownClaim) counts() bool {
 type rivalClaim struct {
 	node      string
 	hasPieces bool
+	arrived   uint64    // by claims.clock
 	until     time.Time // how long it counts
 }
 
@@ -222,8 +224,9 @@ func newClaims(self string) *claims {
 
 // begin adds a user to this node's claim of a blob, and creates the claim if necessary. It reports whether this node has already
 // decided to read the upstream, so that the caller need not ask other nodes. With lasting, a claim whose last user left less than
-// claimFor ago is reused. hasPieces says that this node has pieces of the blob. The caller must call release.
-func (c *claims) begin(d oci.Digest, hasPieces, lasting bool) bool {
+// claimFor ago is reused. hasPieces says that this node has pieces of the blob. The caller passes began to start, and must call
+// release.
+func (c *claims) begin(d oci.Digest, hasPieces, lasting bool) (reading bool, began uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	m := c.mine[d]
@@ -235,20 +238,20 @@ func (c *claims) begin(d oci.Digest, hasPieces, lasting bool) bool {
 	}
 	m.users++
 	m.hasPieces = m.hasPieces || hasPieces
-	return m.reading
+	return m.reading, c.clock
 }
 
 // start marks a blob as being read by this node and returns "". When another node's claim goes first, it returns that node
-// instead and marks nothing. Claims of nodes in without do not count; with final none counts. begin must have been called
-// before.
-func (c *claims) start(d oci.Digest, without []string, final bool) (rival string) {
+// instead and marks nothing. Only claims that have arrived since begin count: the caller has asked the nodes of earlier ones.
+// Claims of nodes in without do not count; with final none counts.
+func (c *claims) start(d oci.Digest, began uint64, without []string, final bool) (rival string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	m := c.mine[d]
 	if !m.reading && !final {
 		mine := &rivalClaim{node: c.self, hasPieces: m.hasPieces}
 		for _, r := range c.rivals(d) {
-			if r.goesBefore(mine) && !slices.Contains(without, r.node) {
+			if r.arrived > began && r.goesBefore(mine) && !slices.Contains(without, r.node) {
 				return r.node
 			}
 		}
@@ -292,8 +295,9 @@ func (c *claims) compare(d oci.Digest, asker string, claim *rivalClaim) (reading
 		}
 	}
 	if claim != nil && !reading {
-		c.drop(d, asker)
-		claim.until = time.Now().Add(claimFor)
+		c.all[d] = slices.DeleteFunc(c.all[d], func(r rivalClaim) bool { return r.node == asker })
+		c.clock++
+		claim.arrived, claim.until = c.clock, time.Now().Add(claimFor)
 		c.all[d] = append(c.all[d], *claim)
 	}
 	return reading, about, others
@@ -341,21 +345,4 @@ func (c *claims) expire() {
 		c.rivals(d)
 	}
 	maps.DeleteFunc(c.mine, func(_ oci.Digest, m *ownClaim) bool { return !m.counts() })
-}
-
-// forget removes the claims of other nodes that turned out not to fetch a blob.
-func (c *claims) forget(d oci.Digest, ids ...string) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, id := range ids {
-		c.drop(d, id)
-	}
-}
-
-// drop removes the claim of one other node. The caller holds mu.
-func (c *claims) drop(d oci.Digest, id string) {
-	c.all[d] = slices.DeleteFunc(c.all[d], func(r rivalClaim) bool { return r.node == id })
-	if len(c.all[d]) == 0 {
-		delete(c.all, d)
-	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -87,6 +88,61 @@ func TestOfTwoClaimsOneIsGranted(t *testing.T) {
 	}
 }
 
+// Node a claims the blob after it has told b that it has no claim, while b still waits for the answer of c.
+func TestAClaimThatArrivesWhileANodeAsksCounts(t *testing.T) {
+	for name, c := range map[string]struct {
+		without, avoid, forgotten []string
+		want                      string // the node that b gives way to
+	}{
+		"the search has passed its node over":     {without: []string{"a"}, want: "a"},
+		"a third node has tried its node in vain": {forgotten: []string{"a"}, want: "a"},
+		"unless its node has sent wrong bytes":    {avoid: []string{"a"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := newTestFarm(t)
+				all := f.nodes("a", "b", "c")
+				a, b := all[0], all[1]
+				time.Sleep(time.Minute)
+				all[2].stop()
+				f.cutOff("c", true) // a question to it takes a second
+				_, d := ownedBy(t, a.known.View(), "c", "crossing")
+				var group sync.WaitGroup
+				defer group.Wait()
+				group.Go(func() {
+					if _, moved := claimed(b, t.Context(), ClaimRequest{Digest: d, Without: c.without, Avoid: c.avoid}); moved != c.want {
+						t.Errorf("Claim of b was moved to %q; want %q", moved, c.want)
+					}
+				})
+				synctest.Wait()
+				group.Go(func() {
+					if _, moved := claimed(a, t.Context(), ClaimRequest{Digest: d}); moved != "" {
+						t.Errorf("Claim of a was moved to %q; want it granted", moved)
+					}
+				})
+				synctest.Wait()
+				b.Forget(d, c.forgotten...)
+			})
+		})
+	}
+}
+
+func TestAnEarlierClaimCountsOnlyWhileItsNodeConfirmsIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTestFarm(t).nodes("a", "b")
+		time.Sleep(time.Minute)
+		_, d := ownedBy(t, all[0].known.View(), "b", "given up")
+		c, moved := claimed(all[0], t.Context(), ClaimRequest{Digest: d})
+		if c == nil {
+			t.Fatalf("the first Claim was moved to %q", moved)
+		}
+		c.Release(false)
+		if _, moved := claimed(all[1], t.Context(), ClaimRequest{Digest: d}); moved != "" {
+			t.Errorf("the second Claim was moved to %q, which has given up; want it granted", moved)
+		}
+	})
+}
+
 func TestAClaimFindsAHolderThatHasNotAnnouncedItself(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newTestFarm(t)
@@ -108,13 +164,13 @@ func TestAnotherNodesClaimExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newClaims("b")
 		_, d := ownedBy(t, (&testMembers{}).View(), "", "expires")
+		_, began := c.begin(d, false, false)
 		c.compare(d, "a", &rivalClaim{node: "a"})
-		c.begin(d, false, false)
-		if rival := c.start(d, nil, false); rival != "a" {
+		if rival := c.start(d, began, nil, false); rival != "a" {
 			t.Errorf("start = %q; want a, which goes first", rival)
 		}
 		time.Sleep(claimFor + time.Second)
-		if rival := c.start(d, nil, false); rival != "" {
+		if rival := c.start(d, began, nil, false); rival != "" {
 			t.Errorf("start after %v = %q; want the old claim forgotten", claimFor, rival)
 		}
 		c.release(d, true)

@@ -191,11 +191,8 @@ func (t *Tracker) AddPart(d oci.Digest, id string) {
 	}
 }
 
-// Forget removes nodes from the holders of a blob, and their claims to read it: they turned out to have nothing of it.
-func (t *Tracker) Forget(d oci.Digest, ids ...string) {
-	t.holders.remove(d, ids...)
-	t.claims.forget(d, ids...)
-}
+// Forget removes nodes from the holders of a blob: they turned out to have nothing of it.
+func (t *Tracker) Forget(d oci.Digest, ids ...string) { t.holders.remove(d, ids...) }
 
 // IsServer reports whether gossip says that a node is a server. It is a hint for choosing whom to ask, never a permission.
 func (t *Tracker) IsServer(id string) bool { return t.parts.IsServer == nil || t.parts.IsServer(id) }
