@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/iolock"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
@@ -21,7 +22,7 @@ type content struct {
 
 	// files is held alone by a goroutine that replaces or closes the files, and shared by those that read, write or open them.
 	// It is held during I/O. Lock it before all other locks.
-	files sync.RWMutex
+	files iolock.Mutex
 
 	mu   sync.Mutex
 	list *piece.List // nil until the blob has one

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/iolock"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
@@ -23,8 +24,8 @@ type Partial struct {
 
 	// writing is read-locked while a piece is written and recorded. Commit, Fail, Drop and WriteUnchecked lock it,
 	// since they need that no piece is half written. It is held during I/O; readers of the blob never wait for it.
-	writing sync.RWMutex
-	saving  sync.Mutex    // held by whoever writes the state file
+	writing iolock.Mutex
+	saving  iolock.Mutex  // held by whoever writes the state file
 	writer  chan struct{} // has a value during a write of a piece, see writeAt
 
 	mu       sync.Mutex

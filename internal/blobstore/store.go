@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/eviction"
 	"github.com/pullonce/pullonce/internal/blobstore/index"
 	"github.com/pullonce/pullonce/internal/blobstore/upload"
+	"github.com/pullonce/pullonce/internal/iolock"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
@@ -308,7 +309,7 @@ type digestLocks struct {
 }
 
 type digestLock struct {
-	sync.Mutex
+	iolock.Mutex
 	users int // that hold it or wait for it; the mu of digestLocks guards it
 }
 

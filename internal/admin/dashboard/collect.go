@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/iolock"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
@@ -27,7 +27,7 @@ var errNoImage = errors.New("the farm does not have this image, or it needs the 
 
 // A cached holds the latest result of a query.
 type cached[T any] struct {
-	mu      sync.Mutex // held during the query, which has a timeout: other callers need its result
+	mu      iolock.Mutex // held during the query, which has a timeout: other callers need its result
 	value   T
 	err     error
 	expires time.Time

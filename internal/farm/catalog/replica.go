@@ -17,6 +17,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/catalog/state"
 	"github.com/pullonce/pullonce/internal/farm/latency"
+	"github.com/pullonce/pullonce/internal/iolock"
 )
 
 const (
@@ -45,7 +46,7 @@ type replica struct {
 	cancel  context.CancelFunc
 	waiting sync.WaitGroup
 
-	appending sync.RWMutex // Transact holds it alone
+	appending iolock.Mutex // Transact holds it alone
 
 	mu     sync.Mutex
 	closed bool // spawn runs nothing any more

@@ -16,6 +16,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/iolock"
 	"github.com/pullonce/pullonce/internal/sleep"
 )
 
@@ -55,8 +56,8 @@ type Drainer struct {
 	parts Parts
 	log   *slog.Logger
 
-	changing sync.Mutex // held by Start, Cancel and Close
-	stop     func()     // ends the running drain and waits for it
+	changing iolock.Mutex // held by Start, Cancel and Close
+	stop     func()       // ends the running drain and waits for it
 
 	mu       sync.Mutex
 	progress Progress

@@ -7,6 +7,8 @@ import (
 	"net"
 	"sync"
 	"syscall"
+
+	"github.com/pullonce/pullonce/internal/iolock"
 )
 
 const (
@@ -59,11 +61,11 @@ type recordConn struct {
 	headerLen int                // bytes of header that were returned
 	bodyLeft  int                // bytes of the current record that are still to be returned
 
-	writing  sync.Mutex // held during writes to the socket, so that records stay in order
-	expected int        // plain text bytes of the current large Write that are still to come as records
-	batch    *[]byte    // records that wait for the last one of their Write; nil when there are none
-	filled   int        // bytes of batch
-	broken   error      // the error of an earlier write; nothing may follow half a record
+	writing  iolock.Mutex // held during writes to the socket, so that records stay in order
+	expected int          // plain text bytes of the current large Write that are still to come as records
+	batch    *[]byte      // records that wait for the last one of their Write; nil when there are none
+	filled   int          // bytes of batch
+	broken   error        // the error of an earlier write; nothing may follow half a record
 }
 
 // newRecordConn wraps c. a may be nil.

@@ -5,11 +5,11 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/iolock"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -28,7 +28,7 @@ type localBlobs struct {
 
 // A stripe holds the last uses of a part of all digests.
 type stripe struct {
-	mu      sync.Mutex // held while the disk is changed, on purpose
+	mu      iolock.Mutex // held while the disk is changed, on purpose
 	lastUse map[oci.Digest]time.Time
 	pruneAt int // length of lastUse at which old entries are removed
 }
