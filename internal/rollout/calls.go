@@ -264,7 +264,7 @@ func engines(outcomes []outcome) (known []imageapi.Engine) {
 func (wr *Warmer) askLeader(ctx context.Context, c call, q request) (r reply, err error) {
 	for attempt := 1; ; attempt++ {
 		// This waits for an election.
-		if err := wr.follower.since(ctx, time.Now()).err; err != nil {
+		if err := wr.follower.fresh(ctx).err; err != nil {
 			return r, err
 		}
 		leader, members := wr.parts.Catalog.Status().Leader, wr.parts.Members.Members()

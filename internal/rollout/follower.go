@@ -93,7 +93,7 @@ func (f *follower) run(ctx context.Context) {
 func (f *follower) readOnce(ctx context.Context) error {
 	f.mu.Lock()
 	old := f.last
-	now := reading{plan: old.plan, began: time.Now(), next: make(chan struct{})}
+	now := reading{plan: old.plan, began: justAfter(old.began), next: make(chan struct{})}
 	f.running = now.began
 	f.mu.Unlock()
 
@@ -147,7 +147,7 @@ func (f *follower) awaitFirstPlan(ctx context.Context, arrived time.Time) {
 	f.mu.Unlock()
 	defer cancel()
 	for f.lacksPlan() && ctx.Err() == nil {
-		f.since(ctx, time.Now())
+		f.fresh(ctx)
 	}
 }
 
@@ -156,6 +156,22 @@ func (f *follower) latest() reading {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.last
+}
+
+// fresh returns the result of a read that began after this call, so it has every change that was complete before.
+func (f *follower) fresh(ctx context.Context) reading {
+	f.mu.Lock()
+	after := justAfter(cmp.Or(f.running, f.last.began))
+	f.mu.Unlock()
+	return f.since(ctx, after)
+}
+
+// justAfter returns the present time, but one that is later than t even if the clock has not ticked since then.
+func justAfter(t time.Time) time.Time {
+	if now := time.Now(); now.After(t) {
+		return now
+	}
+	return t.Add(time.Nanosecond)
 }
 
 // since returns the result of a read that began at that time or later. When ctx ends first, it returns the last plan with the error

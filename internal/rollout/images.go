@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -19,7 +18,7 @@ func (o *Operator) List(ctx context.Context, q imageapi.Request) (imageapi.Resul
 	if !slices.Contains([]string{"", imageapi.Hosted, imageapi.Cached}, q.Kind) {
 		return imageapi.Result{}, fmt.Errorf("%w kind %.40q", imageapi.ErrInvalid, q.Kind)
 	}
-	return o.list(ctx, o.warmer.follower.since(ctx, time.Now()).plan, q.Kind, request{})
+	return o.list(ctx, o.warmer.follower.fresh(ctx).plan, q.Kind, request{})
 }
 
 // Inspect returns the first image in q.Images, once for each tag of its digest, and its pins.
@@ -28,7 +27,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	if err != nil {
 		return out, err
 	}
-	p := o.warmer.follower.since(ctx, time.Now()).plan
+	p := o.warmer.follower.fresh(ctx).plan
 	image, err := o.served(ctx, p, images[0], true)
 	if errors.Is(err, oci.ErrNotFound) { // a digest that may suit only one platform is shown without the tag
 		image, err = o.served(ctx, p, images[0], false)

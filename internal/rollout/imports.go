@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/archive"
@@ -60,7 +59,7 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	if wr.parts.Hosted.Prefix() == "" {
 		return out, fmt.Errorf("%w: imports are stored as hosted content, and hosted.prefix is empty", imageapi.ErrRefused)
 	}
-	if err := wr.follower.since(ctx, time.Now()).err; err != nil { // before a large archive is read in vain
+	if err := wr.follower.fresh(ctx).err; err != nil { // before a large archive is read in vain
 		return out, err
 	}
 	im := archive.Import{Options: options, Registry: wr.parts.Hosted, Store: wr.parts.Store, ParseName: o.parseImported}

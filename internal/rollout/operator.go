@@ -66,7 +66,7 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 	if err := o.checkServer(); err != nil {
 		return nil, nil, err
 	}
-	r := o.warmer.follower.since(ctx, time.Now())
+	r := o.warmer.follower.fresh(ctx)
 	return images, r.plan, r.err
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
@@ -105,7 +104,7 @@ func (wr *Warmer) report(ctx context.Context, q request) (reply, error) {
 		g := wr.warmGoal(image, q.Platforms)
 		t := wr.currentTasks()[g]
 		if t == nil {
-			if err := wr.follower.since(ctx, time.Now()).err; err != nil {
+			if err := wr.follower.fresh(ctx).err; err != nil {
 				return reply{}, err
 			}
 			t = wr.update()[g]
@@ -125,7 +124,7 @@ func (wr *Warmer) report(ctx context.Context, q request) (reply, error) {
 
 // sync reads the latest plan, stores it, and fetches the manifests of the pinned images in q.Images. It waits for the engine's tags.
 func (wr *Warmer) sync(ctx context.Context, q request) (reply, error) {
-	if err := wr.follower.since(ctx, time.Now()).err; err != nil {
+	if err := wr.follower.fresh(ctx).err; err != nil {
 		return reply{}, err
 	}
 	tasks := wr.update()
