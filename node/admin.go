@@ -31,7 +31,7 @@ type adminServer struct {
 
 // openAdmin opens the listeners of the admin API and creates a server for each. Only the unix socket serves profiles: the mode of
 // its file says who may read them.
-func (n *Node) openAdmin() error {
+func (n *Node) openAdmin(ctx context.Context) error {
 	cfg := adminapi.Default()
 	cfg.Version, cfg.Socket = n.cfg.Version, n.cfg.AdminSocket
 	token, err := n.adminToken()
@@ -50,7 +50,7 @@ func (n *Node) openAdmin() error {
 		n.admin = append(n.admin, adminServer{l, server})
 	}
 	if n.cfg.AdminListen != "" {
-		l, err := net.Listen(network("tcp", n.cfg.AdminListen), n.cfg.AdminListen)
+		l, err := n.cfg.listenTCP(ctx, n.cfg.AdminListen)
 		if err != nil {
 			return addressError("admin.listen", n.cfg.AdminListen, err)
 		}
@@ -63,7 +63,7 @@ func (n *Node) openAdmin() error {
 		add(l, overTCP)
 	}
 	if n.cfg.AdminSocket != "" {
-		l, err := listenUnix(n.cfg.AdminSocket)
+		l, err := listenUnix(ctx, n.cfg.Network, n.cfg.AdminSocket)
 		if err != nil {
 			return err
 		}
@@ -87,11 +87,11 @@ func (n *Node) adminToken() (string, error) {
 
 // openMetricsServer opens the listener of metrics.listen, if that is set. Strangers can reach it, so it limits the duration and
 // the number of their requests.
-func (n *Node) openMetricsServer() error {
+func (n *Node) openMetricsServer(ctx context.Context) error {
 	if n.cfg.MetricsListen == "" {
 		return nil
 	}
-	l, err := net.Listen(network("tcp", n.cfg.MetricsListen), n.cfg.MetricsListen)
+	l, err := n.cfg.listenTCP(ctx, n.cfg.MetricsListen)
 	if err != nil {
 		return addressError("metrics.listen", n.cfg.MetricsListen, err)
 	}

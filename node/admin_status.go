@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"syscall"
 	"time"
@@ -163,11 +162,11 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	}
 	raw, err := n.network.Status(ctx, m)
 	if err != nil {
-		return adminapi.NodeStatus{}, shortError(ctx, m.PeerAddr, err)
+		return adminapi.NodeStatus{}, o.n.shortError(ctx, m.PeerAddr, err)
 	}
 	offset, err := n.network.ClockOffset(ctx, m)
 	if err != nil {
-		return adminapi.NodeStatus{}, shortError(ctx, m.PeerAddr, err)
+		return adminapi.NodeStatus{}, o.n.shortError(ctx, m.PeerAddr, err)
 	}
 	return decodeStatus(id, peers.StatusReport{JSON: raw, ClockOffset: offset})
 }
@@ -200,7 +199,7 @@ const maxReportedProblems = 50
 
 // shortError converts err, which a gRPC call to address returned, to an error with a short text for the operator. gRPC
 // describes a failed connection in a long text only, so shortError dials address again to get the cause.
-func shortError(ctx context.Context, address string, err error) error {
+func (n *Node) shortError(ctx context.Context, address string, err error) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -208,7 +207,7 @@ func shortError(ctx context.Context, address string, err error) error {
 	if s.Code() != codes.Unavailable {
 		return errors.New(s.Message())
 	}
-	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	conn, err := n.cfg.Network.Dial(ctx, "tcp", address, nil)
 	if err == nil {
 		_ = conn.Close()
 		return errors.New("something listens there, but no node answers")

@@ -21,6 +21,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/rollout"
 	"github.com/pullonce/pullonce/registryapi"
@@ -37,6 +38,9 @@ type Config struct {
 	Zone    string // location of the host. Default "": none
 	Version string // of the program. Default "dev"
 
+	// Network is the network of the host. The node opens all its sockets through it. Default: hostnet.OS.
+	Network hostnet.Network
+
 	// Registry configures the server for container engines. RegistryTLS says how it is encrypted.
 	Registry    registryapi.Config
 	RegistryTLS RegistryTLS
@@ -44,7 +48,7 @@ type Config struct {
 	// host has IPv6.
 	OptionalListen []string
 	// ListenRegistry opens the listeners of Registry.Listen; its parameters are those of net.Listen. It may return a socket that
-	// clients have connected to already. Default nil: net.Listen.
+	// clients have connected to already. Default nil: Network.Listen.
 	ListenRegistry func(network, address string) (net.Listener, error)
 
 	PeerListen     string // "ip:port" for connections from other nodes. Default "0.0.0.0:5947"
@@ -111,7 +115,7 @@ func Default(dir string) Config {
 	registry := registryapi.Default()
 	registry.Listen = []string{"127.0.0.1:5000", "[::1]:5000"}
 	return Config{
-		DataDir: dir, Farm: "pullonce", Version: "dev",
+		DataDir: dir, Farm: "pullonce", Version: "dev", Network: hostnet.OS{},
 		Registry: registry, OptionalListen: []string{"[::1]:5000"},
 		PeerListen: "0.0.0.0:5947", AdminListen: "127.0.0.1:5080",
 		Partitions: 16384, Trust: trust.Config{Mode: trust.Auto}, Gossip: gossip.Default(), Hosts: hosts.Default(),
@@ -165,6 +169,13 @@ func (c Config) complete() Config {
 	c.Mirror.HostedPrefix, c.Mirror.PrefetchMin = c.Hosted.Prefix, c.Transfer.InlineMax
 	c.Registry.Names.HostedPrefix = c.Hosted.Prefix
 	c.Registry.Names.Upstreams = slices.Sorted(maps.Keys(c.Mirror.Upstreams))
+	c.Gossip.Network, c.Registry.Network, c.Rollout.Network = c.Network, c.Network, c.Network
+	c.Peers.Dial = peers.Dialer(c.Network)
+	c.Mirror.Upstreams = maps.Clone(c.Mirror.Upstreams) // the caller's map stays as it is
+	for name, u := range c.Mirror.Upstreams {
+		u.Client.Network = c.Network
+		c.Mirror.Upstreams[name] = u
+	}
 	return c
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"net"
 	"path/filepath"
 	"slices"
 
@@ -24,8 +23,7 @@ const usualServers = 3
 
 // listenForPeers opens the peer port, and returns this node as other members see it.
 func (n *Node) listenForPeers(ctx context.Context) (member.Member, error) {
-	listen := net.ListenConfig{Control: peers.SocketOptions}
-	l, err := listen.Listen(ctx, network("tcp", n.cfg.PeerListen), n.cfg.PeerListen)
+	l, err := n.cfg.Network.Listen(ctx, network("tcp", n.cfg.PeerListen), n.cfg.PeerListen, peers.SocketOptions)
 	if err != nil {
 		return member.Member{}, addressError("peer.listen", n.cfg.PeerListen, err)
 	}

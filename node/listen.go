@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -10,7 +11,8 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
-	"time"
+
+	"github.com/pullonce/pullonce/internal/hostnet"
 )
 
 // An AddressError says that the node cannot listen on an address, and which key of the configuration has the address.
@@ -39,59 +41,49 @@ func addressError(key, address string, err error) error {
 
 // Busy returns an *AddressError for each address of c that another program uses now, joined into one error. Open and Run would
 // report only the first one. Busy must not be called while a node with this configuration is open.
-func (c Config) Busy() error {
+func (c Config) Busy(ctx context.Context) error {
 	var errs []error
-	try := func(key, address string, listen func(address string) error) {
+	try := func(key, address string, listen func(context.Context, string) (net.Listener, error)) {
 		if strings.HasSuffix(address, ":0") || address == "" {
 			return
 		}
-		if err := listen(address); errors.Is(err, syscall.EADDRINUSE) {
+		l, err := listen(ctx, address)
+		if err == nil {
+			_ = l.Close()
+		}
+		if errors.Is(err, syscall.EADDRINUSE) {
 			errs = append(errs, addressError(key, address, err))
 		}
 	}
 	for _, address := range c.Registry.Listen {
-		try("registry.listen", address, c.tryRegistry)
+		try("registry.listen", address, c.listenRegistry)
 	}
-	try("peer.listen", c.PeerListen, tryTCP)
-	try("gossip.listen", c.Gossip.Listen, tryBoth)
-	try("admin.listen", c.AdminListen, tryTCP)
-	try("metrics.listen", c.MetricsListen, tryTCP)
+	try("peer.listen", c.PeerListen, c.listenTCP)
+	try("gossip.listen", c.Gossip.Listen, c.listenTCPIfUDPIsFree)
+	try("admin.listen", c.AdminListen, c.listenTCP)
+	try("metrics.listen", c.MetricsListen, c.listenTCP)
 	return errors.Join(errs...)
 }
 
 // listenRegistry opens a listener for an address of Registry.Listen.
-func (c Config) listenRegistry(address string) (net.Listener, error) {
+func (c Config) listenRegistry(ctx context.Context, address string) (net.Listener, error) {
 	if c.ListenRegistry != nil {
 		return c.ListenRegistry(network("tcp", address), address)
 	}
-	return net.Listen(network("tcp", address), address)
+	return c.listenTCP(ctx, address)
 }
 
-// tryRegistry is tryTCP for an address of the registry, which may be reserved for this node.
-func (c Config) tryRegistry(address string) error {
-	l, err := c.listenRegistry(address)
-	if err != nil {
-		return err
-	}
-	return l.Close()
+func (c Config) listenTCP(ctx context.Context, address string) (net.Listener, error) {
+	return c.Network.Listen(ctx, network("tcp", address), address, nil)
 }
 
-// tryTCP listens on a TCP address for a moment, to see whether it is free.
-func tryTCP(address string) error {
-	l, err := net.Listen(network("tcp", address), address)
+func (c Config) listenTCPIfUDPIsFree(ctx context.Context, address string) (net.Listener, error) {
+	udp, err := c.Network.ListenPacket(ctx, network("udp", address), address)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	return l.Close()
-}
-
-// tryBoth is tryTCP for UDP and TCP together.
-func tryBoth(address string) error {
-	c, err := net.ListenPacket(network("udp", address), address)
-	if err != nil {
-		return err
-	}
-	return errors.Join(tryTCP(address), c.Close())
+	_ = udp.Close()
+	return c.listenTCP(ctx, address)
 }
 
 // network returns the network name to listen on an address with: protocol ("tcp" or "udp"), with a 4 or a 6 for the version of
@@ -120,19 +112,19 @@ func beyondLoopback(listeners ...net.Listener) []string {
 
 // listenUnix listens on the unix socket of the admin API. It creates the directory, and replaces the socket of a process that has
 // ended, but not that of a running node.
-func listenUnix(path string) (net.Listener, error) {
+func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("make directory of admin.socket: %w", err)
 	}
 	// This node has locked its data directory, so a socket that answers belongs to a node with another directory.
-	if c, err := net.DialTimeout("unix", path, time.Second); err == nil { //nolint:noctx // it asks the kernel alone
+	if c, err := host.Dial(ctx, "unix", path, nil); err == nil {
 		_ = c.Close()
 		return nil, fmt.Errorf("socket %s is in use by another node; change admin.socket", path)
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("remove old admin socket: %w", err)
 	}
-	l, err := net.Listen("unix", path)
+	l, err := host.Listen(ctx, "unix", path, nil)
 	if err != nil {
 		return nil, addressError("admin.socket", path, err)
 	}

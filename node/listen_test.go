@@ -38,7 +38,7 @@ func TestBusyNamesAllAddressesInUse(t *testing.T) {
 	}
 	cfg.Registry.Listen, cfg.PeerListen = []string{taken[0]}, "127.0.0.1:0"
 	cfg.Gossip.Listen, cfg.AdminListen = taken[1], taken[2]
-	err := cfg.Busy()
+	err := cfg.Busy(t.Context())
 	if err == nil {
 		t.Fatal("Busy() = nil; want three addresses")
 	}
@@ -52,7 +52,7 @@ func TestBusyNamesAllAddressesInUse(t *testing.T) {
 		t.Errorf("Busy() = %#v; want AddressErrors of EADDRINUSE", err)
 	}
 	cfg.Registry.Listen, cfg.Gossip.Listen, cfg.AdminListen = []string{"127.0.0.1:0"}, "127.0.0.1:0", ""
-	if err := cfg.Busy(); err != nil {
+	if err := cfg.Busy(t.Context()); err != nil {
 		t.Errorf("Busy() with free addresses = %v; want nil", err)
 	}
 }
@@ -63,7 +63,7 @@ func TestTheRegistryWarnsWhenOtherHostsReachItWithoutTLS(t *testing.T) {
 		cfg := Default(t.TempDir())
 		cfg.Registry.Listen = []string{address}
 		var s registryServer
-		if err := s.listen(cfg, slog.New(slog.NewTextHandler(&out, nil))); err != nil {
+		if err := s.listen(t.Context(), cfg, slog.New(slog.NewTextHandler(&out, nil))); err != nil {
 			t.Fatal(err)
 		}
 		for _, l := range s.listeners {

@@ -151,13 +151,13 @@ func (n *Node) open(ctx context.Context) error {
 	// Servers.
 	n.openPeerServer()
 	n.registerMetrics()
-	if err := n.openRegistry(); err != nil {
+	if err := n.openRegistry(ctx); err != nil {
 		return err
 	}
-	if err := n.openAdmin(); err != nil {
+	if err := n.openAdmin(ctx); err != nil {
 		return err
 	}
-	return n.openMetricsServer()
+	return n.openMetricsServer(ctx)
 }
 
 // Close releases the listeners and the data directory. Run does so by itself when it returns. Close may be called twice.

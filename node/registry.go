@@ -27,9 +27,9 @@ type registryServer struct {
 
 // listen opens the listeners, but skips addresses of Config.OptionalListen that do not exist on this host. It logs a warning when
 // other hosts can reach the registry without TLS: every host should use its own node.
-func (s *registryServer) listen(cfg Config, log *slog.Logger) error {
+func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logger) error {
 	for _, address := range cfg.Registry.Listen {
-		l, err := cfg.listenRegistry(address)
+		l, err := cfg.listenRegistry(ctx, address)
 		if err != nil {
 			if slices.Contains(cfg.OptionalListen, address) && !errors.Is(err, syscall.EADDRINUSE) {
 				log.Debug("address not available", slog.String("address", address), slog.Any("error", err))
@@ -137,7 +137,7 @@ func (c *requestCounter) waitIdle(ctx context.Context) {
 }
 
 // openRegistry creates the server for container engines, and opens its listeners.
-func (n *Node) openRegistry() error {
+func (n *Node) openRegistry(ctx context.Context) error {
 	if err := n.openRegistryTLS(); err != nil {
 		return err
 	}
@@ -147,7 +147,7 @@ func (n *Node) openRegistry() error {
 	}
 	n.registry.handler = handler
 	n.registry.http = registryapi.NewServer(n.cfg.Registry, n.withDeployAPI(n.registry.count(handler)), n.log)
-	if err := n.registry.listen(n.cfg, n.log); err != nil {
+	if err := n.registry.listen(ctx, n.cfg, n.log); err != nil {
 		return err
 	}
 	return n.updateRegistryNames()

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/registryapi"
 )
 
@@ -40,7 +41,7 @@ func (n *Node) updateRegistryNames() error {
 	var own []netip.Addr
 	if slices.ContainsFunc(n.registry.listeners, func(l net.Listener) bool { return listenAddress(l).IsUnspecified() }) {
 		var err error
-		own, err = hostAddresses()
+		own, err = hostAddresses(n.cfg.Network)
 		if err != nil {
 			return fmt.Errorf("addresses of this host: %w", err)
 		}
@@ -110,21 +111,13 @@ func listenAddress(l net.Listener) netip.Addr {
 }
 
 // hostAddresses returns the IP addresses of this host: global ones and those of loopback, but no link-local ones.
-func hostAddresses() ([]netip.Addr, error) {
-	list, err := net.InterfaceAddrs()
-	if err != nil {
-		return nil, err
-	}
+func hostAddresses(host hostnet.Network) ([]netip.Addr, error) {
+	all, err := host.Addresses()
 	var out []netip.Addr
-	for _, a := range list {
-		prefix, err := netip.ParsePrefix(a.String())
-		if err != nil {
-			continue
-		}
-		addr := prefix.Addr().Unmap()
-		if addr.IsGlobalUnicast() || addr.IsLoopback() {
-			out = append(out, addr.WithZone(""))
+	for _, a := range all {
+		if a.IP.IsGlobalUnicast() || a.IP.IsLoopback() {
+			out = append(out, a.IP)
 		}
 	}
-	return out, nil
+	return out, err
 }

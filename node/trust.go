@@ -33,6 +33,7 @@ func (n *Node) openTrust() (err error) {
 	cfg.Dir, cfg.Name = n.cfg.DataDir, n.cfg.Name
 	cfg.HasJoin = len(n.cfg.Gossip.Seeds) > 0
 	n.trust, err = trust.Open(cfg, trust.Parts{
+		Network:       n.cfg.Network,
 		Others:        func(keep func(*member.Member) bool) []member.Member { return n.directory.findOthers(keep) },
 		JoinAddresses: n.joinAddresses,
 		Conn:          n.conn,

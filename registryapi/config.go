@@ -7,11 +7,14 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Config sets the names that a Handler serves and its limits.
 type Config struct {
+	// Network tells the addresses of this host. Default: hostnet.OS.
+	Network hostnet.Network
 	// Names converts the names in requests into repositories. Required.
 	Names oci.Names
 	// Listen lists the addresses that the server listens on, as host:port. Requests may have them as Host header. An
@@ -77,6 +80,7 @@ func Default() Config {
 		SlowestUpload:     1 << 20,
 		MaxHeaderBytes:    64 << 10,
 		MaxConnections:    4096,
+		Network:           hostnet.OS{},
 	}
 }
 

@@ -6,9 +6,9 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -106,33 +106,21 @@ func (h *Handler) isSelf(r *http.Request, address string) bool {
 	addr, err := netip.ParseAddr(name)
 	switch {
 	case strings.EqualFold(name, "localhost"), err == nil && addr.IsLoopback():
-		return isFromThisHost(r)
+		return h.isFromThisHost(r)
 	case err != nil:
 		return h.hosts.names[strings.ToLower(name)]
 	}
-	return h.hosts.allow(name) && slices.Contains(ownAddresses(), addr.WithZone("").Unmap())
+	return h.hosts.allow(name) && hostnet.HasAddress(h.cfg.Network, addr)
 }
 
 // isFromThisHost reports whether the client of r runs on the same host as this node.
-func isFromThisHost(r *http.Request) bool {
+func (h *Handler) isFromThisHost(r *http.Request) bool {
 	client, err := netip.ParseAddrPort(r.RemoteAddr)
 	if err != nil {
 		return false
 	}
 	addr := client.Addr().WithZone("").Unmap()
-	return addr.IsLoopback() || slices.Contains(ownAddresses(), addr)
-}
-
-// ownAddresses returns the IP addresses of this host, or none when the system does not tell them.
-func ownAddresses() []netip.Addr {
-	networks, _ := net.InterfaceAddrs()
-	var own []netip.Addr
-	for _, n := range networks {
-		if prefix, err := netip.ParsePrefix(n.String()); err == nil {
-			own = append(own, prefix.Addr().WithZone("").Unmap())
-		}
-	}
-	return own
+	return addr.IsLoopback() || hostnet.HasAddress(h.cfg.Network, addr)
 }
 
 // usesFarmName reports whether r was sent to the farm's own host name, the hosted prefix.

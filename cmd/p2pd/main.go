@@ -123,7 +123,7 @@ func runNode(ctx context.Context, cfg config.Config, reread func() (config.Confi
 	}
 	// explain tries the addresses, and must not keep them.
 	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) { return manager.listenAnew(ctx, network, address) }
-	return explain(cfg, err)
+	return explain(ctx, cfg, err)
 }
 
 // load returns the configuration from the flags of cmd, the environment and the file. The error is a *config.Error.
@@ -161,12 +161,12 @@ func serve(ctx context.Context, cfg config.Config, manager *serviceManager, r re
 // explain adds what the operator needs to know to a node's error: the process that uses the data
 // directory, or all addresses that are in use. It returns other errors unchanged. The node must be
 // closed.
-func explain(cfg config.Config, err error) error {
+func explain(ctx context.Context, cfg config.Config, err error) error {
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); ok {
 		return fmt.Errorf("another p2pd (pid %d) uses the data directory %s", locked.PID, locked.Dir)
 	}
 	if _, ok := errors.AsType[*node.AddressError](err); ok {
-		if all := cfg.Node.Busy(); all != nil {
+		if all := cfg.Node.Busy(ctx); all != nil {
 			return all
 		}
 	}

@@ -32,7 +32,7 @@ func (l *loader) derive(s Sources) {
 	if l.isSet("registry.listen") {
 		n.OptionalListen = nil
 	}
-	l.deriveSizes()
+	l.deriveSizes(s.DiskBytes)
 	if t := &n.RegistryTLS; t.Mode == "" && (t.CertFile != "" || t.KeyFile != "") {
 		t.Mode = node.TLSFiles
 	}
@@ -72,12 +72,14 @@ func (l *loader) derivePaths(s Sources) {
 
 // deriveSizes converts the size limits of the cache and of hosted blobs into bytes. Percentages
 // refer to the disk with the data directory.
-func (l *loader) deriveSizes() {
+func (l *loader) deriveSizes(disk int64) {
 	s := l.settings
-	disk, err := diskSize(s.Node.DataDir)
-	if err != nil {
-		l.wrong("data_dir", "%v", err)
-		return
+	if disk == 0 {
+		var err error
+		if disk, err = diskSize(s.Node.DataDir); err != nil {
+			l.wrong("data_dir", "%v", err)
+			return
+		}
 	}
 	s.Node.DiskBytes = disk
 	store := &s.Node.Store

@@ -29,6 +29,8 @@ type Sources struct {
 	// Service reports whether the program runs as the package's user, who owns /var/lib/p2pd. The defaults of the data directory and
 	// of the socket depend on it.
 	Service bool
+	// DiskBytes is the size of the disk with the data directory, to which percentages refer. Default 0: ask the file system.
+	DiskBytes int64
 }
 
 // FromProcess returns the Sources of this process, without flags.

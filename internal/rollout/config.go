@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
@@ -18,6 +19,8 @@ import (
 
 // A Config holds this node's settings for pins, warm images, and actions after pushes.
 type Config struct {
+	// Network is the network of this host, over which webhooks are called. Default: hostnet.OS.
+	Network hostnet.Network
 	// DownloadLimit is this node's limit for downloads from peers, in bytes a second. It is only shown in reports. 0 means none.
 	DownloadLimit int64
 	// File stores this node's copy of the plan.
@@ -48,7 +51,7 @@ type PushRule struct {
 
 // Default returns the default configuration. File, Names, Registry and Copies are missing.
 func Default() Config {
-	return Config{Platform: "linux/" + runtime.GOARCH, Patience: 2 * time.Second, Poll: time.Minute}
+	return Config{Network: hostnet.OS{}, Platform: "linux/" + runtime.GOARCH, Patience: 2 * time.Second, Poll: time.Minute}
 }
 
 // Members knows the nodes of the farm. *gossip.Gossip implements it.

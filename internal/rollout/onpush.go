@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -75,7 +76,7 @@ func (o *Operator) Run(ctx context.Context) error {
 					return
 				case p := <-o.pushes:
 					err := o.warmPushed(ctx, &p)
-					if err = errors.Join(err, callWebhook(ctx, p)); err != nil && ctx.Err() == nil {
+					if err = errors.Join(err, o.callWebhook(ctx, p)); err != nil && ctx.Err() == nil {
 						o.warmer.log.Warn("hosted.on_push failed", slog.String("repository", p.Repository), slog.Any("error", err))
 					}
 				}
@@ -138,7 +139,7 @@ func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Di
 
 // callWebhook posts p to the webhook of its rule, if that has one, up to webhookTries times. The error does not contain the URL,
 // which may have a secret.
-func callWebhook(ctx context.Context, p push) error {
+func (o *Operator) callWebhook(ctx context.Context, p push) error {
 	if p.rule.Webhook == "" {
 		return nil
 	}
@@ -146,7 +147,14 @@ func callWebhook(ctx context.Context, p push) error {
 	if err != nil {
 		return err
 	}
-	client := &http.Client{Timeout: webhookTimeout, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		return o.warmer.cfg.Network.Dial(ctx, network, address, nil)
+	}
+	client := &http.Client{
+		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, DialContext: dial, TLSHandshakeTimeout: webhookTimeout},
+		Timeout:       webhookTimeout,
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+	}
 	_, err = backoff.Retry(ctx, func() (int, error) {
 		q, err := http.NewRequestWithContext(ctx, http.MethodPost, p.rule.Webhook, bytes.NewReader(body))
 		if err != nil {

@@ -11,9 +11,11 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 
 	"golang.org/x/net/http/httpproxy"
 
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -68,11 +70,12 @@ func scopeOf(ip netip.Addr) scope {
 //
 // Clients choose the registries of the upstream oci.AnyUpstream. So its guard has no registry, and allows only public addresses.
 type addressGuard struct {
-	dialer     net.Dialer
-	registry   string   // the registry's host, without port
-	configured []string // "host:port" of the other servers in the configuration: they may have any address
-	least      scope    // allowed in any case
-	publicOnly bool     // the upstream is oci.AnyUpstream
+	host       hostnet.Network
+	timeout    time.Duration // for one connection
+	registry   string        // the registry's host, without port
+	configured []string      // "host:port" of the other servers in the configuration: they may have any address
+	least      scope         // allowed in any case
+	publicOnly bool          // the upstream is oci.AnyUpstream
 
 	mu    sync.Mutex
 	known bool  // the registry's own address was seen
@@ -83,7 +86,7 @@ type addressGuard struct {
 // cfg.AuthRealm may have any address. cfg.PrivateRedirects allows private addresses for all hosts.
 // cfg must be valid. proxies may be empty, but not nil.
 func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
-	g := &addressGuard{dialer: net.Dialer{Timeout: cfg.DialTimeout}}
+	g := &addressGuard{host: cfg.Network, timeout: cfg.DialTimeout}
 	for _, text := range []string{proxies.HTTPProxy, proxies.HTTPSProxy, cfg.AuthRealm} {
 		if !strings.Contains(text, "://") {
 			text = "http://" + text // as package httpproxy reads it
@@ -117,15 +120,15 @@ func hostPort(u *url.URL) string {
 // dial opens a TCP connection to address. It checks the resolved IP address first, and returns
 // errInternalAddress without connecting if the guard refuses it.
 func (g *addressGuard) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	d := g.dialer
-	d.Control = func(_, resolved string, _ syscall.RawConn) error {
+	ctx, cancel := context.WithTimeout(ctx, g.timeout)
+	defer cancel()
+	return g.host.Dial(ctx, network, address, func(_, resolved string, _ syscall.RawConn) error {
 		to, err := netip.ParseAddrPort(resolved)
 		if err != nil {
 			return err
 		}
 		return g.check(address, to.Addr())
-	}
-	return d.DialContext(ctx, network, address)
+	})
 }
 
 // check returns errInternalAddress when ip, the address of the server "host:port", is more internal than both the registry's
@@ -168,7 +171,7 @@ func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(
 			return nil, nil
 		}
 		if g.publicOnly {
-			return proxy, checkPublic(r.Context(), r.URL.Hostname())
+			return proxy, g.checkPublic(r.Context(), r.URL.Hostname())
 		}
 		if ip, notIP := netip.ParseAddr(r.URL.Hostname()); notIP == nil {
 			return proxy, g.check(hostPort(r.URL), ip)
@@ -178,8 +181,8 @@ func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(
 }
 
 // checkPublic returns an error unless this node can resolve host, and all its addresses are public.
-func checkPublic(ctx context.Context, host string) error {
-	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+func (g *addressGuard) checkPublic(ctx context.Context, host string) error {
+	ips, err := g.host.Resolve(ctx, host)
 	for _, ip := range ips {
 		if s := scopeOf(ip); s != scopePublic {
 			return fmt.Errorf("%w: %s has the %s address %s", errInternalAddress, host, s, ip)

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -91,7 +92,9 @@ type Config struct {
 	UserAgent string
 	// ReadBuffer is the size of a connection's read buffer in bytes. Larger reads bypass the buffer. Default 16 KiB.
 	ReadBuffer int
-	// Dial opens connections. Default nil: a net.Dialer with DialTimeout that also applies PrivateRedirects.
+	// Network is the network of this host. Default: hostnet.OS.
+	Network hostnet.Network
+	// Dial replaces Network, DialTimeout and the check of PrivateRedirects. Default nil.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
@@ -99,6 +102,7 @@ type Config struct {
 // at least Name.
 func Default() Config {
 	return Config{
+		Network:           hostnet.OS{},
 		Name:              oci.DockerHub,
 		MaxConcurrent:     128,
 		Timeout:           time.Minute,

@@ -26,6 +26,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/pullonce/pullonce/internal/hostnet"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 	relaypb "github.com/pullonce/pullonce/proto/relay"
@@ -46,10 +47,16 @@ const (
 const maxMessage = 64 << 20
 
 // An Attacker has the identity of one member.
-type Attacker struct{ certificate tls.Certificate }
+type Attacker struct {
+	Network hostnet.Network // of the attacker's host
+
+	certificate tls.Certificate
+}
 
 // New returns an Attacker with a certificate and its private key.
-func New(certificate tls.Certificate) *Attacker { return &Attacker{certificate} }
+func New(certificate tls.Certificate) *Attacker {
+	return &Attacker{Network: hostnet.OS{}, certificate: certificate}
+}
 
 // ID returns the node id in the certificate. It returns "" when there is none.
 func (a *Attacker) ID() string {
@@ -71,8 +78,20 @@ func (a *Attacker) TLS(protocol string) *tls.Config {
 // DialTLS connects to the peer port or the gossip port of a node, for one of the ALPN protocols. It fails when the handshake fails.
 // A node that refuses the certificate says so later, in the first Read.
 func (a *Attacker) DialTLS(ctx context.Context, address, protocol string) (net.Conn, error) {
-	d := tls.Dialer{Config: a.TLS(protocol)}
-	return d.DialContext(ctx, "tcp", address)
+	raw, err := a.connect(ctx, address)
+	if err != nil {
+		return nil, err
+	}
+	conn := tls.Client(raw, a.TLS(protocol))
+	if err := conn.HandshakeContext(ctx); err != nil {
+		_ = raw.Close()
+		return nil, err
+	}
+	return conn, nil
+}
+
+func (a *Attacker) connect(ctx context.Context, address string) (net.Conn, error) {
+	return a.Network.Dial(ctx, "tcp", address, nil)
 }
 
 // A Target has clients for all services of one node.
@@ -92,6 +111,7 @@ type Target struct {
 // Target.
 func (a *Attacker) Dial(address string) (*Target, error) {
 	c, err := grpc.NewClient("passthrough:///"+address,
+		grpc.WithContextDialer(a.connect),
 		grpc.WithTransportCredentials(credentials.NewTLS(a.TLS(ProtocolCalls))),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessage), grpc.MaxCallSendMsgSize(maxMessage)))
 	if err != nil {

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
@@ -60,6 +61,7 @@ func (a *Attacker) PoseAsServer() (*Attacker, error) {
 	if err != nil {
 		return nil, err
 	}
+	posing.Network = a.Network
 	posing.certificate.Certificate = append(posing.certificate.Certificate, a.certificate.Certificate...)
 	return posing, nil
 }
@@ -75,7 +77,7 @@ func signServer(key, signer *ecdsa.PrivateKey) (*Attacker, error) {
 
 // Join returns an Attacker with a new key, for which the server at a gossip address has issued a certificate. It runs no node, so
 // gossip does not know it.
-func Join(ctx context.Context, address string, agent token.Token) (*Attacker, error) {
+func Join(ctx context.Context, from hostnet.Network, address string, agent token.Token) (*Attacker, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err
@@ -84,7 +86,8 @@ func Join(ctx context.Context, address string, agent token.Token) (*Attacker, er
 	if err != nil {
 		return nil, err
 	}
-	conn, err := New(tls.Certificate{}).DialTLS(ctx, address, ProtocolJoin)
+	a := &Attacker{Network: from}
+	conn, err := a.DialTLS(ctx, address, ProtocolJoin)
 	if err != nil {
 		return nil, err
 	}
@@ -99,5 +102,6 @@ func Join(ctx context.Context, address string, agent token.Token) (*Attacker, er
 	if reply.Certificate == nil {
 		return nil, fmt.Errorf("%s has issued no certificate: %s", address, reply.Refusal)
 	}
-	return New(tls.Certificate{Certificate: [][]byte{reply.Certificate}, PrivateKey: key}), nil
+	a.certificate = tls.Certificate{Certificate: [][]byte{reply.Certificate}, PrivateKey: key}
+	return a, nil
 }

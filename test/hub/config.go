@@ -7,6 +7,8 @@ import (
 	"net"
 	"net/url"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/hostnet"
 )
 
 func validURL(text string) error {
@@ -29,6 +31,9 @@ const Same = "same"
 // withDefaults returns c with the values of Default for empty fields.
 func (c Config) withDefaults() Config {
 	d := Default()
+	if c.Network == nil {
+		c.Network = hostnet.OS{}
+	}
 	for _, p := range []struct {
 		to   *string
 		from string
@@ -91,6 +96,8 @@ type Config struct {
 	// Listen, AuthListen and CDNListen are TCP addresses; empty is 127.0.0.1 with a free port.
 	// AuthListen and CDNListen may be Same. AdminListen opens the admin API; empty: none.
 	Listen, AuthListen, CDNListen, AdminListen string
+	// Network opens those addresses, except AdminListen. nil: hostnet.OS.
+	Network hostnet.Network
 	// RegistryListener, AuthListener and CDNListener, if set, are used instead of the addresses
 	// (they may live in another network namespace). The Hub closes them.
 	RegistryListener, AuthListener, CDNListener net.Listener

@@ -1,6 +1,7 @@
 package hub
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -100,7 +101,7 @@ func (h *Hub) newEndpoint(name endpointName, given net.Listener, address string)
 	e := &endpoint{hub: h, name: name, external: given != nil, ln: given, conns: map[*conn]struct{}{}}
 	e.roles[name] = true
 	if given == nil {
-		ln, err := net.Listen("tcp", address)
+		ln, err := h.cfg.Network.Listen(context.Background(), "tcp", address, nil)
 		if err != nil {
 			return nil, fmt.Errorf("listen for the %s: %w", name, err)
 		}
@@ -174,7 +175,7 @@ func (e *endpoint) closePort() {
 		_ = ln.Close()
 	}
 	e.resetAll()
-	if ln == nil {
+	if _, isSocket := ln.(*net.TCPListener); !isSocket {
 		return
 	}
 	held := reservePort(e.addr)
@@ -196,7 +197,7 @@ func (e *endpoint) openPort() error {
 	}
 	e.placeholder.release()
 	e.placeholder = nil
-	ln, err := net.Listen("tcp", e.addr.String())
+	ln, err := e.hub.cfg.Network.Listen(context.Background(), "tcp", e.addr.String(), nil)
 	if err != nil {
 		return fmt.Errorf("open the %s again: %w", e.name, err)
 	}

@@ -46,11 +46,17 @@ type Auth struct{ User, Password string }
 // Push uploads the image to the registry at registryURL, such as "http://127.0.0.1:5000". It skips blobs that the registry has,
 // and answers Bearer and Basic challenges. With an empty tag the image has no tag.
 func Push(ctx context.Context, i *Image, registryURL, repo, tag string, who Auth) error {
-	p, err := newPusher(registryURL, repo, who)
+	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, WriteBufferSize: bufferSize}
+	defer transport.CloseIdleConnections()
+	return PushWith(ctx, &http.Client{Transport: transport}, i, registryURL, repo, tag, who)
+}
+
+// PushWith is like Push, and sends its requests with client.
+func PushWith(ctx context.Context, client *http.Client, i *Image, registryURL, repo, tag string, who Auth) error {
+	p, err := newPusher(client, registryURL, repo, who)
 	if err != nil {
 		return fmt.Errorf("push to %s: %w", registryURL, err)
 	}
-	defer p.plain.CloseIdleConnections()
 	ctx = auth.AppendScopesForHost(ctx, p.base.Host, auth.ScopeRepository(repo, auth.ActionPull, auth.ActionPush))
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(4)
@@ -77,20 +83,18 @@ type pusher struct {
 	base   *url.URL
 	repo   string
 	client *auth.Client
-	plain  *http.Transport
 }
 
-func newPusher(registryURL, repo string, who Auth) (*pusher, error) {
+func newPusher(plain *http.Client, registryURL, repo string, who Auth) (*pusher, error) {
 	base, err := url.Parse(registryURL)
 	if err != nil {
 		return nil, err
 	}
-	plain := &http.Transport{Proxy: http.ProxyFromEnvironment, WriteBufferSize: bufferSize}
-	client := &auth.Client{Client: &http.Client{Transport: plain}, Cache: auth.NewCache()}
+	client := &auth.Client{Client: plain, Cache: auth.NewCache()}
 	if who.User != "" {
 		client.Credential = auth.StaticCredential(base.Host, auth.Credential{Username: who.User, Password: who.Password})
 	}
-	return &pusher{base: base, repo: repo, client: client, plain: plain}, nil
+	return &pusher{base: base, repo: repo, client: client}, nil
 }
 
 func (p *pusher) url(parts ...string) string {

@@ -36,6 +36,8 @@ type Client struct {
 	TrustedUsers []int
 	// UserAgent names the caller in the node's audit log.
 	UserAgent string
+	// Dial opens the connections. The default dials with the operating system, and checks the owner of a unix socket.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
 	address string // as the caller gave it
 	base    string // beginning of all URLs
@@ -64,7 +66,7 @@ func NewClient(address string) (*Client, error) {
 		}
 		c.base = "http://localhost"
 		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return c.dialSocket(ctx, path)
+			return c.Dial(ctx, "unix", path)
 		}
 		return c, nil
 	}
@@ -83,7 +85,12 @@ func newClient(address string) (*Client, *http.Transport) {
 		ExpectContinueTimeout: time.Second,
 	}
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	return &Client{address: address, http: &http.Client{Transport: transport, CheckRedirect: noRedirect}}, transport
+	c := &Client{address: address, http: &http.Client{Transport: transport, CheckRedirect: noRedirect}}
+	c.Dial = c.dialChecked
+	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		return c.Dial(ctx, network, address)
+	}
+	return c, transport
 }
 
 // isOnlyHost reports whether u has a host, and no login, path or query.
@@ -91,12 +98,12 @@ func isOnlyHost(u *url.URL) bool {
 	return u.Hostname() != "" && u.User == nil && strings.Trim(u.Path, "/") == "" && u.RawQuery == "" && u.Fragment == ""
 }
 
-// dialSocket connects to a unix socket on which a trusted user listens. It asks the kernel about the connection, because the
-// file could be replaced after a check.
-func (c *Client) dialSocket(ctx context.Context, path string) (net.Conn, error) {
-	conn, err := new(net.Dialer).DialContext(ctx, "unix", path)
-	if err != nil {
-		return nil, err
+// dialChecked connects to address, but refuses a unix socket unless a trusted user listens on it. It asks the kernel about the
+// connection, because the file could be replaced after a check.
+func (c *Client) dialChecked(ctx context.Context, network, address string) (net.Conn, error) {
+	conn, err := new(net.Dialer).DialContext(ctx, network, address)
+	if err != nil || network != "unix" {
+		return conn, err
 	}
 	uid, err := peerUser(conn)
 	trusted := uid == 0 || uid == os.Geteuid() || slices.Contains(c.TrustedUsers, uid)

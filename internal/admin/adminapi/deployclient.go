@@ -26,7 +26,8 @@ func NewDeployClient(addresses string, caPEM []byte, login Login) (*Client, erro
 	if !roots.AppendCertsFromPEM(caPEM) {
 		return nil, errors.New("the CA file has no certificate; p2pctl ca prints one on a host of the farm")
 	}
-	servers := &serverDialer{tls: tls.Dialer{Config: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13}}}
+	c, transport := newClient(addresses)
+	servers := &serverDialer{client: c, roots: roots}
 	for address := range strings.SplitSeq(addresses, ",") {
 		u, err := url.Parse(strings.TrimSpace(address))
 		if err != nil || u.Scheme != "https" || u.Port() == "" || !isOnlyHost(u) {
@@ -34,7 +35,6 @@ func NewDeployClient(addresses string, caPEM []byte, login Login) (*Client, erro
 		}
 		servers.hosts = append(servers.hosts, u.Host)
 	}
-	c, transport := newClient(addresses)
 	c.base, c.login = "https://"+servers.hosts[0], &login
 	transport.DialTLSContext = servers.dial
 	return c, nil
@@ -45,9 +45,10 @@ func (c *Client) IsForDeployer() bool { return c.login != nil }
 
 // A serverDialer connects to any of several servers. No request has been sent when it goes on to the next, so none runs twice.
 type serverDialer struct {
-	hosts []string // as host:port
-	tls   tls.Dialer
-	last  atomic.Int64 // index of the server that has answered last
+	hosts  []string // as host:port
+	client *Client
+	roots  *x509.CertPool
+	last   atomic.Int64 // index of the server that has answered last
 }
 
 // dial returns a connection to the first server that has a valid certificate for its address.
@@ -56,9 +57,7 @@ func (s *serverDialer) dial(ctx context.Context, network, _ string) (net.Conn, e
 	first := int(s.last.Load())
 	for i := range s.hosts {
 		at := (first + i) % len(s.hosts)
-		attempt, cancel := context.WithTimeout(ctx, connectTimeout)
-		conn, err := s.tls.DialContext(attempt, network, s.hosts[at])
-		cancel()
+		conn, err := s.connect(ctx, network, s.hosts[at])
 		if err == nil {
 			s.last.Store(int64(at))
 			return conn, nil
@@ -66,4 +65,21 @@ func (s *serverDialer) dial(ctx context.Context, network, _ string) (net.Conn, e
 		failures = append(failures, fmt.Sprintf("%s: %v", s.hosts[at], err))
 	}
 	return nil, &net.OpError{Op: "dial", Net: network, Err: errors.New(strings.Join(failures, "; "))}
+}
+
+// connect dials one server and verifies its certificate.
+func (s *serverDialer) connect(ctx context.Context, network, address string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	raw, err := s.client.Dial(ctx, network, address)
+	if err != nil {
+		return nil, err
+	}
+	name, _, _ := net.SplitHostPort(address) // NewDeployClient has checked it
+	conn := tls.Client(raw, &tls.Config{ServerName: name, RootCAs: s.roots, MinVersion: tls.VersionTLS13})
+	if err := conn.HandshakeContext(ctx); err != nil {
+		_ = raw.Close()
+		return nil, err
+	}
+	return conn, nil
 }

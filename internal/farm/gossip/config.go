@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/hostnet"
 )
 
 // DefaultPort is the port for seeds without one.
@@ -57,6 +58,8 @@ type Config struct {
 	Blocked func(member.Member) bool
 	// Timings are intervals and timeouts. Default: LAN.
 	Timings Timings
+	// Network is the network of this host. Default: hostnet.OS.
+	Network hostnet.Network
 	// Transport replaces UDP and TCP on Listen. Default nil.
 	Transport memberlist.Transport
 }
@@ -133,6 +136,7 @@ func Default() Config {
 		Listen:   net.JoinHostPort("0.0.0.0", strconv.Itoa(DefaultPort)),
 		HoldDown: 10 * time.Minute,
 		Timings:  LAN(),
+		Network:  hostnet.OS{},
 	}
 }
 

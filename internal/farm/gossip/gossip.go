@@ -17,6 +17,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/iolock"
 	"github.com/pullonce/pullonce/internal/sleep"
 )
 
@@ -34,7 +35,7 @@ type Gossip struct {
 	news       news
 	rejections *rejections
 
-	updateMu sync.Mutex // held while this node's own entry or its key changes
+	updateMu iolock.Mutex // held while this node's own entry or its key changes
 	meta     atomic.Pointer[[]byte]
 	list     atomic.Pointer[memberlist.Memberlist] // nil unless Run is active
 
@@ -146,15 +147,12 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	if err != nil {
 		return nil, err
 	}
-	transport, err := newNetTransport(ctx, listen, conf.Logger)
+	transport, err := newNetTransport(ctx, g.cfg.Network, listen, g.log)
 	if err != nil {
 		return nil, err
 	}
 	conf.Transport = newPort(g, transport)
 	conf.AdvertiseAddr, conf.AdvertisePort = advertise.Addr().String(), int(advertise.Port())
-	if conf.AdvertisePort == 0 {
-		conf.AdvertisePort = transport.GetAutoBindPort()
-	}
 	return conf, nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
@@ -184,14 +185,14 @@ func (g *Gossip) resolve(ctx context.Context, seed string) []string {
 	}
 	ctx, cancel := context.WithTimeout(ctx, g.cfg.Timings.StreamTimeout)
 	defer cancel()
-	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+	ips, err := g.cfg.Network.Resolve(ctx, host)
 	if err != nil {
 		g.log.LogAttrs(ctx, slog.LevelDebug, "seed not resolved", slog.String("seed", seed), slog.Any("error", err))
 		return []string{net.JoinHostPort(host, strconv.Itoa(int(port)))}
 	}
 	var out []string
 	for _, ip := range ips {
-		out = append(out, netip.AddrPortFrom(ip.Unmap(), port).String())
+		out = append(out, netip.AddrPortFrom(ip, port).String())
 	}
 	return out
 }
@@ -210,20 +211,9 @@ func (g *Gossip) isOwnAddress(address string) bool {
 		return false
 	}
 	if listen.Addr().IsUnspecified() {
-		return isHostAddress(a.Addr())
+		return a.Addr().IsLoopback() || hostnet.HasAddress(g.cfg.Network, a.Addr())
 	}
 	return a.Addr() == listen.Addr()
-}
-
-func isHostAddress(ip netip.Addr) bool {
-	if ip.IsLoopback() {
-		return true
-	}
-	all, _ := net.InterfaceAddrs() // without the list, the node contacts itself in vain
-	return slices.ContainsFunc(all, func(a net.Addr) bool {
-		n, ok := a.(*net.IPNet)
-		return ok && n.IP.Equal(net.IP(ip.AsSlice()))
-	})
 }
 
 // snapshotSize is about how many members a Snapshot has at most. One unknown member is enough to find all others.

@@ -2,11 +2,11 @@ package gossip
 
 import (
 	"context"
-	"net"
 	"net/netip"
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/sleep"
 )
 
@@ -28,14 +28,14 @@ func FindRoute(ctx context.Context, cfg Config) Route {
 	if r, ok := findRoute(ctx, cfg); ok {
 		return r
 	}
-	return Route{From: anyHostAddress()}
+	return Route{From: anyHostAddress(cfg.Network)}
 }
 
 // AwaitChange blocks until this host reaches the farm from another address than r.From, and returns that address. A host that
 // loses its routes keeps its address. It returns false when ctx ends.
 func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 	for sleep.For(ctx, routeCheck) == nil {
-		if from, ok := sourceAddress(r.to); ok && from == r.From {
+		if from, ok := sourceAddress(cfg.Network, r.to); ok && from == r.From {
 			continue // so that an idle node asks no DNS server
 		}
 		found, ok := findRoute(ctx, cfg)
@@ -57,13 +57,13 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 		if listen.Addr().Is4() && !to.Is4() {
 			return Route{}, false
 		}
-		from, ok := sourceAddress(to)
-		if from == to && isVirtual(to) {
+		from, ok := sourceAddress(cfg.Network, to)
+		if from == to && isVirtual(cfg.Network, to) {
 			return Route{}, false
 		}
 		return Route{From: from, to: to}, ok
 	}
-	for _, seed := range seedAddresses(ctx, cfg.Seeds) {
+	for _, seed := range seedAddresses(ctx, cfg) {
 		if r, ok := route(seed); ok {
 			return r, true
 		}
@@ -83,16 +83,13 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 }
 
 // seedAddresses returns the IP addresses of the seeds, in the same order at each call. DNS servers rotate their answers.
-func seedAddresses(ctx context.Context, seeds []string) []netip.Addr {
+func seedAddresses(ctx context.Context, cfg Config) []netip.Addr {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	var all []netip.Addr
-	for _, seed := range seeds {
-		host, _, _ := parseSeed(seed)                              // Validate reports an error
-		ips, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host) // join logs an error
-		for i := range ips {
-			ips[i] = ips[i].Unmap()
-		}
+	for _, seed := range cfg.Seeds {
+		host, _, _ := parseSeed(seed)            // Validate reports an error
+		ips, _ := cfg.Network.Resolve(ctx, host) // join logs an error
 		slices.SortFunc(ips, netip.Addr.Compare)
 		all = append(all, ips...)
 	}
@@ -100,45 +97,27 @@ func seedAddresses(ctx context.Context, seeds []string) []netip.Addr {
 }
 
 // sourceAddress asks the kernel from which address it would send to another host. It returns false without such a route.
-func sourceAddress(to netip.Addr) (netip.Addr, bool) {
+func sourceAddress(host hostnet.Network, to netip.Addr) (netip.Addr, bool) {
 	if !to.IsValid() || to.IsLoopback() || to.Zone() != "" {
 		return netip.Addr{}, false
 	}
-	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, DefaultPort)))
-	if err != nil {
-		return netip.Addr{}, false
-	}
-	defer func() { _ = conn.Close() }()
-	from := conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
-	return from, from.Zone() == ""
+	from, err := host.Route(to)
+	return from, err == nil && from.Zone() == ""
 }
 
 // isVirtual reports whether no active network interface has an address of this host. All hosts may have such an address: kube-proxy
 // puts those of services on an interface that is down, and load balancers put theirs on loopback.
-func isVirtual(own netip.Addr) bool {
-	interfaces, _ := net.Interfaces()
-	for _, i := range interfaces {
-		if i.Flags&net.FlagUp == 0 || i.Flags&net.FlagLoopback != 0 {
-			continue
-		}
-		addresses, _ := i.Addrs()
-		for _, a := range addresses {
-			prefix, err := netip.ParsePrefix(a.String())
-			if err == nil && prefix.Addr() == own {
-				return false
-			}
-		}
-	}
-	return true
+func isVirtual(host hostnet.Network, own netip.Addr) bool {
+	all, _ := host.Addresses()
+	return !slices.Contains(all, hostnet.Address{IP: own, External: true})
 }
 
 // anyHostAddress returns the first IPv4 address of this host that others could reach, or else that of loopback.
-func anyHostAddress() netip.Addr {
-	all, _ := net.InterfaceAddrs()
+func anyHostAddress(host hostnet.Network) netip.Addr {
+	all, _ := host.Addresses()
 	for _, a := range all {
-		prefix, err := netip.ParsePrefix(a.String())
-		if err == nil && prefix.Addr().Is4() && prefix.Addr().IsGlobalUnicast() {
-			return prefix.Addr()
+		if a.IP.Is4() && a.IP.IsGlobalUnicast() {
+			return a.IP
 		}
 	}
 	return netip.AddrFrom4([4]byte{127, 0, 0, 1})

@@ -28,7 +28,7 @@ type Config struct {
 	Upload   int64 // bytes a second to all peers; 0 means no limit
 	Download int64 // bytes a second from all peers; 0 means no limit
 
-	// Dial opens a network connection to the peer listener at address. Nil means TCP.
+	// Dial opens a network connection to the peer listener at address. Nil means Dialer(hostnet.OS{}).
 	Dial func(ctx context.Context, address string) (net.Conn, error)
 }
 

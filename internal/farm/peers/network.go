@@ -21,6 +21,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/bulk"
 	"github.com/pullonce/pullonce/internal/farm/latency"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/recent"
 )
@@ -61,8 +62,7 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 		return nil, err
 	}
 	if cfg.Dial == nil {
-		d := &net.Dialer{Timeout: 2 * time.Second, Control: SocketOptions}
-		cfg.Dial = func(ctx context.Context, address string) (net.Conn, error) { return d.DialContext(ctx, "tcp", address) }
+		cfg.Dial = Dialer(hostnet.OS{})
 	}
 	n := &Network{
 		idle: idleConns{limit: maxIdleConns},
@@ -73,6 +73,15 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 		n.dialer = &tlsDialer{secure: opts.Secure, buffers: newIOBuffers(), onRefused: n.logHandshakeFailure}
 	}
 	return n, nil
+}
+
+// Dialer returns a Config.Dial that connects over TCP, with SocketOptions.
+func Dialer(host hostnet.Network) func(ctx context.Context, address string) (net.Conn, error) {
+	return func(ctx context.Context, address string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+		defer cancel()
+		return host.Dial(ctx, "tcp", address, SocketOptions)
+	}
 }
 
 // A Conn is the gRPC connection to one peer. gRPC opens it for the first call and opens it again after an error. The

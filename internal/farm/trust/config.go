@@ -1,12 +1,14 @@
 package trust
 
 import (
+	"crypto/ecdsa"
 	"errors"
 	"fmt"
 
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/hostnet"
 )
 
 // Mode says where a farm's certificates come from.
@@ -31,6 +33,8 @@ type Config struct {
 	// Files and Servers are for mode FromFiles. Servers has ids; without any, all nodes are servers.
 	Files   Files
 	Servers []string
+	// NewKey makes the key of a new identity, from which the node's id follows. Default nil: a random P-256 key.
+	NewKey func() (*ecdsa.PrivateKey, error)
 }
 
 // Files has the paths of the certificates and keys in mode FromFiles.
@@ -55,6 +59,8 @@ func (c Config) Validate() error {
 
 // Parts connect a Trust with the rest of the node. Open calls none of them.
 type Parts struct {
+	// Network is the network of this host, over which an agent enrolls.
+	Network hostnet.Network
 	// Others returns the other live members for which keep returns true. keep must not block or retain the member.
 	Others func(keep func(*member.Member) bool) []member.Member
 	// JoinAddresses returns the gossip addresses, as host:port, at which this node looks for its farm.

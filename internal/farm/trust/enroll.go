@@ -78,7 +78,7 @@ func (t *Trust) askAny(ctx context.Context) (*trustpb.JoinReply, error) {
 		failure error
 	)
 	asking.SetLimit(parallelJoins)
-	for _, address := range resolve(ctx, hosts) {
+	for _, address := range t.resolve(ctx, hosts) {
 		asking.Go(func() error {
 			reply, err := t.askVia(ctx, address)
 			mu.Lock()
@@ -114,18 +114,18 @@ func weight(err error) int {
 
 // resolve replaces each host name by all of its addresses, because one name may stand for the whole farm. A name that does not
 // resolve stays, and the dial reports why.
-func resolve(ctx context.Context, hosts []string) []string {
+func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
 	var addresses []string
 	for _, address := range hosts {
 		host, port, _ := net.SplitHostPort(address)
-		ips, err := net.DefaultResolver.LookupHost(ctx, host)
+		ips, err := t.parts.Network.Resolve(ctx, host)
 		if err != nil {
 			addresses = append(addresses, address)
 		}
 		for _, ip := range ips {
-			addresses = append(addresses, net.JoinHostPort(ip, port))
+			addresses = append(addresses, net.JoinHostPort(ip.String(), port))
 		}
 	}
 	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
@@ -183,8 +183,9 @@ func (t *Trust) ask(ctx context.Context, address string) (reply *trustpb.JoinRep
 
 // dialJoin connects to the gossip port of a member of this node's farm.
 func (t *Trust) dialJoin(ctx context.Context, address string) (*tls.Conn, holder, error) {
-	dialer := net.Dialer{Timeout: 2 * time.Second}
-	raw, err := dialer.DialContext(ctx, "tcp", address)
+	connecting, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	raw, err := t.parts.Network.Dial(connecting, "tcp", address, nil)
 	if err != nil {
 		return nil, holder{}, err
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 	"github.com/pullonce/pullonce/test/attacker"
 )
@@ -54,7 +55,7 @@ func TestARefusedAgentSaysWhy(t *testing.T) {
 			t.Errorf("Joined() = %v; want %q", err, want)
 		}
 	}
-	if _, err := attacker.Join(t.Context(), address, endless(token.NewSecret())); !strings.Contains(fmt.Sprint(err), "not one of this farm") {
+	if _, err := attacker.Join(t.Context(), hostnet.OS{}, address, endless(token.NewSecret())); !strings.Contains(fmt.Sprint(err), "not one of this farm") {
 		t.Errorf("joining with another farm's token = %v; want a refusal", err)
 	}
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/hostnet"
 )
 
 // A host has a data directory and a token file, and opens a Trust on them.
@@ -54,6 +55,7 @@ func (h *host) open() *host {
 
 func (h *host) parts() trust.Parts {
 	return trust.Parts{
+		Network: hostnet.OS{},
 		Others: func(keep func(*member.Member) bool) []member.Member {
 			return slices.DeleteFunc(slices.Clone(h.others), func(m member.Member) bool { return !keep(&m) })
 		},

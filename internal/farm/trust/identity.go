@@ -65,7 +65,7 @@ func (i identity) write(dataDir string) error {
 
 // withName returns the identity for a node of that name. Another name means a clone of the data directory, which must not use
 // the original's key. A renamed server keeps the farm's secret, because it may have the only copy.
-func (i identity) withName(name string) (identity, error) {
+func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)) (identity, error) {
 	if i.Key != nil && i.Name == name {
 		return i, nil
 	}

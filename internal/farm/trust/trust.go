@@ -69,7 +69,10 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	if t.before, err = readIdentity(cfg.Dir); err != nil {
 		return nil, err
 	}
-	if t.identity, err = t.before.withName(cfg.Name); err != nil {
+	if cfg.NewKey == nil {
+		cfg.NewKey = newKey
+	}
+	if t.identity, err = t.before.withName(cfg.Name, cfg.NewKey); err != nil {
 		return nil, err
 	}
 	if t.key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), t.identity.Key); err != nil {

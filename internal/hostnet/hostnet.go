@@ -1,0 +1,107 @@
+// Package hostnet is a node's access to the network of its host: it listens, dials, resolves names and looks up routes.
+//
+// A node opens no socket by other means, so a test can run whole nodes on an in-memory Network (test/simnet). All methods are
+// safe for concurrent use.
+package hostnet
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"syscall"
+)
+
+// A Network is the network stack of one host. Network names, addresses and errors are those of package net.
+type Network interface {
+	// Listen opens a TCP or unix socket. control may be nil.
+	Listen(ctx context.Context, network, address string, control Control) (net.Listener, error)
+	// ListenPacket opens a UDP socket.
+	ListenPacket(ctx context.Context, network, address string) (net.PacketConn, error)
+	// Dial connects to a TCP or unix socket. ctx limits only the time to connect. control may be nil.
+	Dial(ctx context.Context, network, address string, control Control) (net.Conn, error)
+	// Resolve returns the addresses of a host name. An IP address resolves to itself.
+	Resolve(ctx context.Context, host string) ([]netip.Addr, error)
+	// Route returns the address from which this host would send to another one, without sending anything.
+	Route(to netip.Addr) (from netip.Addr, err error)
+	// Addresses returns the addresses of this host.
+	Addresses() ([]Address, error)
+}
+
+// A Control function sees a socket and its resolved address before the socket is bound or connected, like net.Dialer.Control.
+// An error aborts the attempt.
+type Control = func(network, address string, socket syscall.RawConn) error
+
+// An Address is an IP address of a host.
+type Address struct {
+	IP netip.Addr
+	// External is true if the address is on an interface that is up and is not a loopback interface.
+	External bool
+}
+
+// OS is the Network of the operating system.
+type OS struct{}
+
+// Listen implements Network.
+func (OS) Listen(ctx context.Context, network, address string, control Control) (net.Listener, error) {
+	return (&net.ListenConfig{Control: control}).Listen(ctx, network, address)
+}
+
+// ListenPacket implements Network.
+func (OS) ListenPacket(ctx context.Context, network, address string) (net.PacketConn, error) {
+	return new(net.ListenConfig).ListenPacket(ctx, network, address)
+}
+
+// Dial implements Network.
+func (OS) Dial(ctx context.Context, network, address string, control Control) (net.Conn, error) {
+	return (&net.Dialer{Control: control}).DialContext(ctx, network, address)
+}
+
+// Resolve implements Network.
+func (OS) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
+	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+	for i := range ips {
+		ips[i] = ips[i].Unmap()
+	}
+	return ips, err
+}
+
+// Route implements Network. Connecting a UDP socket makes the kernel choose a source address.
+func (OS) Route(to netip.Addr) (netip.Addr, error) {
+	const anyPort = 9
+	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, anyPort)))
+	if err != nil {
+		return netip.Addr{}, err
+	}
+	defer func() { _ = conn.Close() }()
+	return conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap(), nil
+}
+
+// Addresses implements Network.
+func (OS) Addresses() ([]Address, error) {
+	interfaces, err := net.Interfaces()
+	if err != nil {
+		return nil, err
+	}
+	var all []Address
+	for _, i := range interfaces {
+		external := i.Flags&net.FlagUp != 0 && i.Flags&net.FlagLoopback == 0
+		prefixes, _ := i.Addrs() // the interface may have disappeared meanwhile
+		for _, p := range prefixes {
+			if prefix, err := netip.ParsePrefix(p.String()); err == nil {
+				all = append(all, Address{IP: prefix.Addr().Unmap(), External: external})
+			}
+		}
+	}
+	return all, nil
+}
+
+// HasAddress reports whether ip is an address of the host. It returns false if the addresses cannot be listed.
+func HasAddress(n Network, ip netip.Addr) bool {
+	all, _ := n.Addresses()
+	for _, a := range all {
+		if a.IP == ip.WithZone("").Unmap() {
+			return true
+		}
+	}
+	return false
+}
