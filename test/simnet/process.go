@@ -1,0 +1,323 @@
+package simnet
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/hostnet"
+)
+
+// connectTimeout is when Linux gives up a connection attempt that gets no answer.
+const connectTimeout = 127 * time.Second
+
+// errKilled is what the goroutines of a killed process get. A real process would not be there to see it.
+var errKilled = errors.New("the process was killed")
+
+// A Process is a group of sockets on a host that can be killed together. It implements hostnet.Network.
+type Process struct {
+	host    *Host
+	sockets map[socket]bool
+	killed  bool
+}
+
+// A socket is anything that a Process has to close when it is killed.
+type socket interface{ abort() }
+
+// NewProcess returns another process of the host.
+func (h *Host) NewProcess() *Process {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	p := &Process{host: h, sockets: map[socket]bool{}}
+	h.processes = append(h.processes, p)
+	return p
+}
+
+// Kill closes all sockets of the process and resets its connections. The process cannot open new ones. If the host is
+// disconnected, as after a power cut, peers notice only when they reach the host again or time out.
+func (p *Process) Kill() {
+	p.host.network.mu.Lock()
+	defer p.host.network.mu.Unlock()
+	p.kill()
+}
+
+func (p *Process) kill() {
+	p.killed = true
+	for s := range p.sockets {
+		s.abort()
+	}
+}
+
+// An endpoint is the address of a socket: either a path, or an IP address and a port.
+type endpoint struct {
+	path string
+	netip.AddrPort
+}
+
+func (e endpoint) streamAddr() net.Addr {
+	if e.path != "" {
+		return &net.UnixAddr{Net: "unix", Name: e.path}
+	}
+	return net.TCPAddrFromAddrPort(e.AddrPort)
+}
+
+// lookup returns the socket that receives traffic for e, which may listen on all addresses.
+func lookup[S any](sockets map[endpoint]*S, e endpoint) *S {
+	if e.path != "" {
+		return sockets[e]
+	}
+	for _, ip := range []netip.Addr{e.Addr(), netip.IPv4Unspecified(), netip.IPv6Unspecified()} {
+		if s := sockets[endpoint{AddrPort: netip.AddrPortFrom(ip, e.Port())}]; s != nil {
+			return s
+		}
+	}
+	return nil
+}
+
+// bind returns the endpoint for a new socket among those of its kind. Port 0 selects a free port.
+func bind[S any](p *Process, sockets map[endpoint]*S, network, address string) (endpoint, error) {
+	candidates, err := p.endpoints(network, address)
+	if err != nil {
+		return endpoint{}, err
+	}
+	e := candidates[0]
+	if e.path == "" && p.host.destination(e.Addr()) != p.host {
+		return e, os.NewSyscallError("bind", syscall.EADDRNOTAVAIL)
+	}
+	if e.path == "" && e.Port() == 0 {
+		e = p.host.ephemeral(e.Addr())
+	}
+	if lookup(sockets, e) != nil {
+		return e, os.NewSyscallError("bind", syscall.EADDRINUSE)
+	}
+	return e, nil
+}
+
+// endpoints parses and resolves an address. It returns at least one endpoint, or an error.
+func (p *Process) endpoints(network, address string) ([]endpoint, error) {
+	if p.killed {
+		return nil, errKilled
+	}
+	if network == "unix" {
+		return []endpoint{{path: address}}, nil
+	}
+	name, portText, err := net.SplitHostPort(address)
+	if err != nil {
+		return nil, err
+	}
+	port, err := strconv.ParseUint(portText, 10, 16)
+	if err != nil {
+		return nil, err
+	}
+	ips, err := p.resolve(name)
+	var all []endpoint
+	for _, ip := range ips {
+		all = append(all, endpoint{AddrPort: netip.AddrPortFrom(ip, uint16(port))})
+	}
+	return all, err
+}
+
+// ephemeral returns ip with the host's next port from the dynamic range.
+func (h *Host) ephemeral(ip netip.Addr) endpoint {
+	h.lastPort = max(h.lastPort+1, 32768)
+	return endpoint{AddrPort: netip.AddrPortFrom(ip, h.lastPort)}
+}
+
+// destination returns the host that receives what h sends to ip, or nil if there is none.
+func (h *Host) destination(ip netip.Addr) *Host {
+	if !ip.IsValid() || ip.IsLoopback() || ip.IsUnspecified() {
+		return h
+	}
+	return h.network.hosts[ip]
+}
+
+// Resolve implements hostnet.Network. DNS answers at once, even on a disconnected host.
+func (p *Process) Resolve(_ context.Context, name string) ([]netip.Addr, error) {
+	p.host.network.mu.Lock()
+	defer p.host.network.mu.Unlock()
+	return p.resolve(name)
+}
+
+func (p *Process) resolve(name string) ([]netip.Addr, error) {
+	switch name {
+	case "":
+		name = "0.0.0.0"
+	case "localhost":
+		name = "127.0.0.1"
+	}
+	if ip, err := netip.ParseAddr(name); err == nil {
+		return []netip.Addr{ip.Unmap()}, nil
+	}
+	ips := p.host.network.names[strings.ToLower(name)]
+	if len(ips) == 0 {
+		return nil, &net.DNSError{Err: "no such host", Name: name, IsNotFound: true}
+	}
+	return slices.Clone(ips), nil
+}
+
+// Route implements hostnet.Network.
+func (p *Process) Route(to netip.Addr) (netip.Addr, error) {
+	if to.IsLoopback() {
+		return to, nil
+	}
+	if to.Is4() != p.host.ip.Is4() {
+		return netip.Addr{}, syscall.ENETUNREACH
+	}
+	return p.host.ip, nil
+}
+
+// Addresses implements hostnet.Network.
+func (p *Process) Addresses() ([]hostnet.Address, error) {
+	return []hostnet.Address{
+		{IP: netip.AddrFrom4([4]byte{127, 0, 0, 1})},
+		{IP: netip.IPv6Loopback()},
+		{IP: p.host.ip, External: true},
+	}, nil
+}
+
+// Dial implements hostnet.Network. It tries the addresses of a name in order.
+func (p *Process) Dial(ctx context.Context, network, address string, control hostnet.Control) (net.Conn, error) {
+	p.host.network.mu.Lock()
+	targets, err := p.endpoints(network, address)
+	p.host.network.mu.Unlock()
+	for _, to := range targets {
+		var c *conn
+		if c, err = p.connect(ctx, network, to, control); err == nil {
+			return c, nil
+		}
+	}
+	failure := &net.OpError{Op: "dial", Net: network, Err: err}
+	if len(targets) > 0 {
+		failure.Addr = targets[0].streamAddr()
+	}
+	return nil, failure
+}
+
+// DialContext is Dial with the signature that HTTP clients want.
+func (p *Process) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	return p.Dial(ctx, network, address, nil)
+}
+
+// Transport returns an HTTP transport that dials from this process. It leaves bodies unchanged and keeps no idle connections.
+func (p *Process) Transport() *http.Transport {
+	return &http.Transport{DialContext: p.DialContext, DisableCompression: true, DisableKeepAlives: true}
+}
+
+// connect waits until the path is open, and then for the round trip of the handshake.
+func (p *Process) connect(ctx context.Context, network string, to endpoint, control hostnet.Control) (*conn, error) {
+	if control != nil {
+		if err := control(network, to.streamAddr().String(), noDescriptor{}); err != nil {
+			return nil, err
+		}
+	}
+	n := p.host.network
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	remote := p.host.destination(to.Addr())
+	giveUp := time.Now().Add(connectTimeout)
+	for !n.isOpen(p.host, remote) && ctx.Err() == nil {
+		if hasPassed(giveUp) {
+			return nil, os.NewSyscallError("connect", syscall.ETIMEDOUT)
+		}
+		n.wait(n.healed, ctx.Done(), giveUp)
+	}
+	if ctx.Err() == nil {
+		n.wait(nil, ctx.Done(), time.Now().Add(2*p.host.delay(remote)))
+	}
+	if ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
+	if p.killed {
+		return nil, errKilled
+	}
+	l := lookup(remote.listeners, to)
+	if l == nil {
+		return nil, os.NewSyscallError("connect", syscall.ECONNREFUSED)
+	}
+	from := to
+	if to.path == "" {
+		source, _ := p.Route(to.Addr())
+		from = p.host.ephemeral(source)
+	}
+	client, server := newConnection(p, from, l.process, to)
+	l.backlog = append(l.backlog, server)
+	l.changed.fire()
+	return client, nil
+}
+
+// noDescriptor is the socket that a hostnet.Control function sees. It ignores socket options.
+type noDescriptor struct{}
+
+func (noDescriptor) Control(func(uintptr)) error    { return nil }
+func (noDescriptor) Read(func(uintptr) bool) error  { return errors.ErrUnsupported }
+func (noDescriptor) Write(func(uintptr) bool) error { return errors.ErrUnsupported }
+
+type listener struct {
+	process *Process
+	at      endpoint
+	backlog []*conn
+	closed  bool
+	changed signal
+}
+
+// Listen implements hostnet.Network. For a unix socket it creates an empty file, so that the caller can set its mode.
+func (p *Process) Listen(_ context.Context, network, address string, _ hostnet.Control) (net.Listener, error) {
+	p.host.network.mu.Lock()
+	defer p.host.network.mu.Unlock()
+	at, err := bind(p, p.host.listeners, network, address)
+	if err == nil && at.path != "" {
+		err = os.WriteFile(at.path, nil, 0o600)
+	}
+	if err != nil {
+		return nil, &net.OpError{Op: "listen", Net: network, Addr: at.streamAddr(), Err: err}
+	}
+	l := &listener{process: p, at: at}
+	p.host.listeners[at], p.sockets[l] = l, true
+	return l, nil
+}
+
+func (l *listener) Addr() net.Addr { return l.at.streamAddr() }
+
+func (l *listener) Accept() (net.Conn, error) {
+	n := l.process.host.network
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for len(l.backlog) == 0 {
+		if l.closed {
+			return nil, &net.OpError{Op: "accept", Net: l.Addr().Network(), Addr: l.Addr(), Err: net.ErrClosed}
+		}
+		n.wait(l.changed.next(), nil, time.Time{})
+	}
+	c := l.backlog[0]
+	l.backlog = l.backlog[1:]
+	return c, nil
+}
+
+func (l *listener) Close() error {
+	n := l.process.host.network
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if l.closed {
+		return net.ErrClosed
+	}
+	l.abort()
+	return nil
+}
+
+func (l *listener) abort() {
+	delete(l.process.host.listeners, l.at)
+	delete(l.process.sockets, l)
+	for _, c := range l.backlog {
+		c.abort()
+	}
+	l.closed, l.backlog = true, nil
+	l.changed.fire()
+}

@@ -1,0 +1,231 @@
+// Package simnet is an in-memory IP network for tests, with TCP, UDP, unix sockets and DNS. It blocks only on channels and
+// timers, so it runs in a testing/synctest bubble.
+//
+// Every host has one link to a switch, with a rate and a delay. A link, or the path between two hosts, can be cut. TCP is
+// modelled by what a program can observe: buffers and back pressure, refused connections, resets, and silence until keepalives
+// give up. There is no congestion control, and no packet loss besides cuts.
+//
+// All types are safe for concurrent use.
+package simnet
+
+import (
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+)
+
+// A Link connects a host to the switch. The connections of a host share its rate.
+type Link struct {
+	Up, Down int64         // bytes a second from and to the host; both must be positive
+	Delay    time.Duration // one way; a packet takes the delays of both hosts
+}
+
+// LAN returns the link of a new host: 1 Gbit/s, and a round trip of 0.2 ms between two such hosts.
+func LAN() Link { return Link{Up: 125_000_000, Down: 125_000_000, Delay: 50 * time.Microsecond} }
+
+// loopbackDelay is not zero, because a client that polls its own host would otherwise stop the virtual clock.
+const loopbackDelay = 10 * time.Microsecond
+
+// A Network is a set of hosts on one switch.
+type Network struct {
+	// mu guards the state of the whole network, including hosts and sockets. Nobody waits while holding it.
+	mu     sync.Mutex
+	hosts  map[netip.Addr]*Host
+	names  map[string][]netip.Addr
+	cuts   map[[2]*Host]bool
+	healed chan struct{} // closed and replaced when a path may have opened
+}
+
+// New returns a network without hosts.
+func New() *Network {
+	return &Network{
+		hosts:  map[netip.Addr]*Host{},
+		names:  map[string][]netip.Addr{},
+		cuts:   map[[2]*Host]bool{},
+		healed: make(chan struct{}),
+	}
+}
+
+// A Host is a machine with one address besides loopback. Its embedded Process is for the test's own clients and servers.
+type Host struct {
+	*Process
+	network *Network
+	ip      netip.Addr
+
+	link                       Link
+	disconnected               bool
+	upBusyUntil, downBusyUntil time.Time
+	listeners                  map[endpoint]*listener
+	packetConns                map[endpoint]*packetConn
+	lastPort                   uint16
+	processes                  []*Process
+}
+
+// AddHost connects a new host with a LAN link. It panics if the address is taken.
+func (n *Network) AddHost(ip netip.Addr) *Host {
+	h := &Host{
+		network: n, ip: ip, link: LAN(),
+		listeners: map[endpoint]*listener{}, packetConns: map[endpoint]*packetConn{},
+	}
+	h.Process = h.NewProcess()
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.hosts[ip] != nil {
+		panic("simnet: two hosts have the address " + ip.String())
+	}
+	n.hosts[ip] = h
+	return h
+}
+
+// SetName makes a DNS name resolve to these addresses. Without addresses, the name no longer exists.
+func (n *Network) SetName(name string, ips ...netip.Addr) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.names[name] = slices.Clone(ips)
+}
+
+// Cut silently drops all traffic between a and b, in both directions, until Heal.
+func (n *Network) Cut(a, b *Host) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.cuts[[2]*Host{a, b}], n.cuts[[2]*Host{b, a}] = true, true
+}
+
+// Heal undoes every Cut. Connections that have not timed out continue where they were.
+func (n *Network) Heal() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	clear(n.cuts)
+	n.announceHealing()
+}
+
+// Close kills all processes of all hosts, which ends the network's goroutines.
+func (n *Network) Close() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, h := range n.hosts {
+		for _, p := range h.processes {
+			p.kill()
+		}
+	}
+}
+
+func (n *Network) announceHealing() {
+	close(n.healed)
+	n.healed = make(chan struct{})
+}
+
+// isOpen reports whether packets pass between two hosts. A nil host does not exist.
+func (n *Network) isOpen(from, to *Host) bool {
+	if from == to {
+		return true
+	}
+	return to != nil && !from.disconnected && !to.disconnected && !n.cuts[[2]*Host{from, to}]
+}
+
+// wait releases mu until one of the channels is ready or until a time. Nil channels and the zero time are never ready.
+func (n *Network) wait(a, b <-chan struct{}, until time.Time) {
+	var expired <-chan time.Time
+	if !until.IsZero() {
+		timer := time.NewTimer(time.Until(until))
+		defer timer.Stop()
+		expired = timer.C
+	}
+	n.mu.Unlock()
+	defer n.mu.Lock()
+	select {
+	case <-a:
+	case <-b:
+	case <-expired:
+	}
+}
+
+// IP returns the host's address.
+func (h *Host) IP() netip.Addr { return h.ip }
+
+// SetLink changes the host's link, also for open connections.
+func (h *Host) SetLink(l Link) {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	h.link = l
+}
+
+// Disconnect silently drops all traffic between the host and others until Reconnect. Loopback still works.
+func (h *Host) Disconnect() {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	h.disconnected = true
+}
+
+// Reconnect undoes Disconnect.
+func (h *Host) Reconnect() {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	h.disconnected = false
+	h.network.announceHealing()
+}
+
+// delay returns the one-way delay to another host.
+func (h *Host) delay(to *Host) time.Duration {
+	if h == to {
+		return loopbackDelay
+	}
+	return h.link.Delay + to.link.Delay
+}
+
+// segmentBytes returns how many bytes one connection sends before the next one gets the link. That takes about 2 ms, so
+// that slow links interleave their connections finely and fast links need few timers.
+func (h *Host) segmentBytes(to *Host) int {
+	const least, most = 4 << 10, 128 << 10
+	if h == to {
+		return most
+	}
+	return int(min(max(min(h.link.Up, to.link.Down)/500, least), most))
+}
+
+// transmit queues bytes on the links of both hosts, and returns when the last of them will have been sent.
+func (h *Host) transmit(to *Host, bytes int) time.Time {
+	now := time.Now()
+	if h == to {
+		return now
+	}
+	h.upBusyUntil = later(now, h.upBusyUntil).Add(time.Duration(bytes) * time.Second / time.Duration(h.link.Up))
+	to.downBusyUntil = later(now, to.downBusyUntil).Add(time.Duration(bytes) * time.Second / time.Duration(to.link.Down))
+	return later(h.upBusyUntil, to.downBusyUntil)
+}
+
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
+}
+
+// earlier returns the earlier of two times, where the zero time means never.
+func earlier(a, b time.Time) time.Time {
+	if a.IsZero() || (!b.IsZero() && b.Before(a)) {
+		return b
+	}
+	return a
+}
+
+// hasPassed reports whether a deadline is set and has been reached.
+func hasPassed(deadline time.Time) bool { return !deadline.IsZero() && !time.Now().Before(deadline) }
+
+// A signal wakes the goroutines that wait for a change. The zero value is ready for use, under Network.mu.
+type signal struct{ waiting chan struct{} }
+
+func (s *signal) next() <-chan struct{} {
+	if s.waiting == nil {
+		s.waiting = make(chan struct{})
+	}
+	return s.waiting
+}
+
+func (s *signal) fire() {
+	if s.waiting != nil {
+		close(s.waiting)
+		s.waiting = nil
+	}
+}

@@ -1,0 +1,207 @@
+package simnet_test
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"sync"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/net/nettest"
+
+	"github.com/pullonce/pullonce/test/simnet"
+)
+
+const mib = 1 << 20
+
+// A pair is two hosts. The server has a process that listens on port 80.
+type pair struct {
+	*simnet.Network
+	client, server *simnet.Host
+	daemon         *simnet.Process
+	listener       net.Listener
+}
+
+func newPair(t *testing.T) *pair {
+	t.Helper()
+	p := &pair{Network: simnet.New()}
+	t.Cleanup(p.Close)
+	p.client, p.server = p.AddHost(netip.MustParseAddr("10.0.0.1")), p.AddHost(netip.MustParseAddr("10.0.0.2"))
+	p.SetName("server.test", p.server.IP())
+	p.daemon = p.server.NewProcess()
+	var err error
+	if p.listener, err = p.daemon.Listen(t.Context(), "tcp", ":80", nil); err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+func (p *pair) connect(t *testing.T) (client, server net.Conn) {
+	t.Helper()
+	client, err := p.client.DialContext(t.Context(), "tcp", "server.test:80")
+	if err == nil {
+		server, err = p.listener.Accept()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return client, server
+}
+
+func inBubble(t *testing.T, test func(*testing.T, *pair)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) { test(t, newPair(t)) })
+}
+
+func wantElapsed(t *testing.T, start time.Time, want time.Duration) {
+	t.Helper()
+	if got := time.Since(start); (got - want).Abs() > want/50 {
+		t.Errorf("took %v; want %v", got, want)
+	}
+}
+
+func TestConnectionsKeepTheContractOfNetConn(t *testing.T) {
+	nettest.TestConn(t, func() (client, server net.Conn, stop func(), err error) {
+		p := newPair(t)
+		client, server = p.connect(t)
+		return client, server, p.Close, nil
+	})
+}
+
+func TestConnectionsShareTheRateOfALinkWhateverItsDelay(t *testing.T) {
+	inBubble(t, func(t *testing.T, p *pair) {
+		const delay = 200 * time.Millisecond
+		p.server.SetLink(simnet.Link{Up: 4 * mib, Down: 100 * mib, Delay: delay})
+		start := time.Now()
+		var downloads sync.WaitGroup
+		for range 2 {
+			client, server := p.connect(t)
+			downloads.Go(func() {
+				time.Sleep(time.Until(start.Add(time.Second)))
+				_, _ = server.Write(make([]byte, 8*mib))
+				_ = server.Close()
+			})
+			downloads.Go(func() {
+				if n, err := io.Copy(io.Discard, client); n != 8*mib || err != nil {
+					t.Errorf("read %d bytes, %v; want %d", n, err, 8*mib)
+				}
+				wantElapsed(t, start, time.Second+4*time.Second+delay)
+			})
+		}
+		downloads.Wait()
+	})
+}
+
+func TestAWriterWaitsForItsReader(t *testing.T) {
+	inBubble(t, func(t *testing.T, p *pair) {
+		_, server := p.connect(t)
+		_ = server.SetWriteDeadline(time.Now().Add(time.Minute))
+		if n, err := server.Write(make([]byte, 8*mib)); n > mib || !errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Errorf("Write to a peer that does not read = %d, %v; want less than 1 MiB and a timeout", n, err)
+		}
+	})
+}
+
+func TestAWriterLearnsThatItsReaderHasClosed(t *testing.T) {
+	inBubble(t, func(t *testing.T, p *pair) {
+		client, server := p.connect(t)
+		start := time.Now()
+		time.AfterFunc(time.Second, func() { _ = client.Close() })
+		if _, err := server.Write(make([]byte, 8*mib)); !errors.Is(err, syscall.EPIPE) {
+			t.Errorf("Write = %v; want %v", err, syscall.EPIPE)
+		}
+		wantElapsed(t, start, time.Second)
+	})
+}
+
+func TestAShortCutOnlyDelaysAConnection(t *testing.T) {
+	inBubble(t, func(t *testing.T, p *pair) {
+		client, server := p.connect(t)
+		p.Cut(p.client, p.server)
+		start := time.Now()
+		time.AfterFunc(time.Minute, p.Heal)
+		_, _ = client.Write([]byte("x"))
+		if _, err := server.Read(make([]byte, 1)); err != nil {
+			t.Error(err)
+		}
+		wantElapsed(t, start, time.Minute)
+	})
+}
+
+func TestAPeerLearnsOfTheEndOfAProcess(t *testing.T) {
+	for name, c := range map[string]struct {
+		end   func(*pair)
+		want  error
+		after time.Duration
+	}{
+		"kill":      {func(p *pair) { p.daemon.Kill() }, syscall.ECONNRESET, 100 * time.Microsecond},
+		"power cut": {func(p *pair) { p.server.Disconnect(); p.daemon.Kill() }, syscall.ETIMEDOUT, 150 * time.Second},
+		"reboot": {func(p *pair) {
+			p.server.Disconnect()
+			p.daemon.Kill()
+			time.AfterFunc(time.Minute, p.server.Reconnect)
+		}, syscall.ECONNRESET, time.Minute},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T, p *pair) {
+				client, _ := p.connect(t)
+				synctest.Wait()
+				start := time.Now()
+				c.end(p)
+				if _, err := client.Read(make([]byte, 1)); !errors.Is(err, c.want) {
+					t.Errorf("Read = %v; want %v", err, c.want)
+				}
+				wantElapsed(t, start, c.after)
+			})
+		})
+	}
+}
+
+func TestDialFailsAsItDoesOnAHost(t *testing.T) {
+	inBubble(t, func(t *testing.T, p *pair) {
+		for address, want := range map[string]error{
+			"10.0.0.2:81":  syscall.ECONNREFUSED,
+			"127.0.0.1:80": syscall.ECONNREFUSED, // each host has its own loopback
+			"10.0.0.3:80":  context.DeadlineExceeded,
+		} {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			if _, err := p.client.DialContext(ctx, "tcp", address); !errors.Is(err, want) {
+				t.Errorf("dial %s = %v; want %v", address, err, want)
+			}
+			cancel()
+		}
+		_, err := p.client.DialContext(t.Context(), "tcp", "unknown.test:80")
+		if dns, ok := errors.AsType[*net.DNSError](err); !ok || !dns.IsNotFound {
+			t.Errorf("dial of an unknown name = %v; want a DNS error", err)
+		}
+		if _, err := p.server.Listen(t.Context(), "tcp", "127.0.0.1:80", nil); !errors.Is(err, syscall.EADDRINUSE) {
+			t.Errorf("a second Listen = %v; want %v", err, syscall.EADDRINUSE)
+		}
+	})
+}
+
+func TestACutLosesPackets(t *testing.T) {
+	inBubble(t, func(t *testing.T, p *pair) {
+		sender, err1 := p.client.ListenPacket(t.Context(), "udp", ":53")
+		receiver, err2 := p.server.ListenPacket(t.Context(), "udp", ":53")
+		if err := errors.Join(err1, err2); err != nil {
+			t.Fatal(err)
+		}
+		to := &net.UDPAddr{IP: p.server.IP().AsSlice(), Port: 53}
+		p.Cut(p.client, p.server)
+		_, _ = sender.WriteTo([]byte("lost"), to)
+		p.Heal()
+		_, _ = sender.WriteTo([]byte("delivered"), to)
+		b := make([]byte, 100)
+		n, from, err := receiver.ReadFrom(b)
+		if err != nil || string(b[:n]) != "delivered" || from.String() != "10.0.0.1:53" {
+			t.Errorf("ReadFrom = %q, %v, %v; want the second packet from 10.0.0.1:53", b[:n], from, err)
+		}
+	})
+}

@@ -1,0 +1,291 @@
+package simnet
+
+import (
+	"bytes"
+	"io"
+	"net"
+	"os"
+	"syscall"
+	"time"
+)
+
+const (
+	// A writer blocks while sendBuffer bytes wait for the link. The link waits while receiveBuffer bytes are unread.
+	sendBuffer    = 256 << 10
+	receiveBuffer = 256 << 10
+	// Go's default keepalive probes an idle connection every 15 s, and gives up after ten probes.
+	keepaliveInterval = 15 * time.Second
+	keepaliveTimeout  = 10 * keepaliveInterval
+)
+
+// A conn is one end of a connection. Its goroutine, send, carries what it writes to its peer.
+type conn struct {
+	network *Network
+	process *Process
+	at      endpoint
+	peer    *conn
+
+	// stream holds the bytes that were written and that the peer has not read. The first of them have left this host, as the
+	// segments in sent. The last ones, unsent, wait for the link.
+	stream bytes.Buffer
+	sent   []segment
+	unsent int
+
+	closed  bool      // by Close; the unsent bytes are still delivered
+	gone    bool      // the host has forgotten the connection, and resets it when a packet arrives
+	readErr error     // what Read returns after the last byte, from readEnd on
+	readEnd time.Time // when the peer's FIN or reset arrives
+
+	readDeadline, writeDeadline time.Time
+	writing                     bool // a Write is in progress; others wait for it, as they do with a socket
+
+	readable, writable, sendable signal
+}
+
+// A segment is a run of bytes that the peer can read from a certain time on.
+type segment struct {
+	bytes   int
+	arrival time.Time
+}
+
+func newConnection(dialer *Process, from endpoint, acceptor *Process, to endpoint) (client, server *conn) {
+	n := dialer.host.network
+	client = &conn{network: n, process: dialer, at: from}
+	server = &conn{network: n, process: acceptor, at: to, peer: client}
+	client.peer = server
+	dialer.sockets[client], acceptor.sockets[server] = true, true
+	go client.send()
+	go server.send()
+	return client, server
+}
+
+// send carries the written bytes to the peer, one segment at a time, until the connection ends.
+func (c *conn) send() {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	for !c.gone {
+		if !c.hasWork() {
+			c.network.wait(c.sendable.next(), nil, time.Now().Add(keepaliveInterval))
+		}
+		c.awaitPath()
+		switch {
+		case c.gone:
+		case c.peer.gone:
+			c.awaitReset()
+			c.fail(syscall.ECONNRESET)
+		case c.unsent > 0 && c.hasWork():
+			c.sendSegment()
+		case c.unsent == 0 && c.closed:
+			c.peer.endReading(io.EOF, c.delay())
+			c.forget()
+			c.peer.wakeIfBlocked()
+		}
+	}
+}
+
+func (c *conn) delay() time.Duration { return c.process.host.delay(c.peer.process.host) }
+
+// hasWork reports whether there is a segment or a FIN to send, and the peer has room for it.
+func (c *conn) hasWork() bool {
+	if c.unsent == 0 {
+		return c.closed
+	}
+	// Bytes that are still on the wire do not count, so that a long delay does not limit the rate.
+	peerIsBehind := len(c.sent) > 0 && hasPassed(c.sent[0].arrival)
+	return !peerIsBehind || c.stream.Len()-c.unsent < receiveBuffer
+}
+
+// awaitPath blocks while the path to the peer is cut. The connection fails if that lasts for keepaliveTimeout.
+func (c *conn) awaitPath() {
+	giveUp := time.Now().Add(keepaliveTimeout)
+	for !c.gone && !c.network.isOpen(c.process.host, c.peer.process.host) {
+		if hasPassed(giveUp) {
+			c.fail(syscall.ETIMEDOUT)
+			return
+		}
+		c.network.wait(c.network.healed, c.sendable.next(), giveUp)
+	}
+}
+
+// awaitReset blocks until a reset from the peer has arrived, behind all that the peer has sent. Reads and writes must fail at the
+// same instant, because gRPC retries without a pause from the first failed write until the first failed read.
+func (c *conn) awaitReset() {
+	arrival := later(time.Now().Add(c.delay()), c.readEnd)
+	for _, s := range c.peer.sent {
+		arrival = later(arrival, s.arrival)
+	}
+	c.sleepUntil(arrival)
+}
+
+// sleepUntil returns early when the connection ends.
+func (c *conn) sleepUntil(t time.Time) {
+	for !c.gone && !hasPassed(t) {
+		c.network.wait(c.sendable.next(), nil, t)
+	}
+}
+
+func (c *conn) sendSegment() {
+	from, to := c.process.host, c.peer.process.host
+	size := min(c.unsent, from.segmentBytes(to))
+	done := from.transmit(to, size)
+	c.sent = append(c.sent, segment{size, done.Add(from.delay(to))})
+	c.unsent -= size
+	c.writable.fire()
+	if len(c.sent) == 1 {
+		c.peer.readable.fire()
+	}
+	c.sleepUntil(done)
+}
+
+// endReading makes Read return err after a delay, once it has returned the bytes that are on their way. The first end counts.
+func (c *conn) endReading(err error, delay time.Duration) {
+	if c.readErr == nil {
+		c.readErr, c.readEnd = err, time.Now().Add(delay)
+		c.readable.fire()
+	}
+}
+
+// fail ends the connection at this end only.
+func (c *conn) fail(errno syscall.Errno) {
+	c.endReading(c.opError("read", os.NewSyscallError("read", errno)), 0)
+	c.forget()
+}
+
+func (c *conn) forget() {
+	c.gone = true
+	delete(c.process.sockets, c)
+	c.wakeAll()
+}
+
+// abort ends the connection without sending the rest. The peer gets a reset if it can be reached.
+func (c *conn) abort() {
+	c.closed = true
+	c.forget()
+	c.peer.sendable.fire()
+}
+
+func (c *conn) wakeAll() {
+	c.readable.fire()
+	c.writable.fire()
+	c.sendable.fire()
+}
+
+func (c *conn) Read(b []byte) (int, error) {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	for {
+		if c.closed {
+			return 0, c.opError("read", net.ErrClosed)
+		}
+		if hasPassed(c.readDeadline) {
+			return 0, c.opError("read", os.ErrDeadlineExceeded)
+		}
+		if n := c.peer.deliver(b); n > 0 || len(b) == 0 {
+			return n, nil
+		}
+		next := c.readEnd
+		if len(c.peer.sent) > 0 {
+			next = c.peer.sent[0].arrival
+		} else if hasPassed(c.readEnd) {
+			return 0, c.readErr
+		}
+		c.network.wait(c.readable.next(), nil, earlier(next, c.readDeadline))
+	}
+}
+
+// deliver moves the bytes that have arrived at the peer into b.
+func (c *conn) deliver(b []byte) (n int) {
+	for len(c.sent) > 0 && n < len(b) && hasPassed(c.sent[0].arrival) {
+		part := min(c.sent[0].bytes, len(b)-n)
+		n += copy(b[n:], c.stream.Next(part))
+		c.sent[0].bytes -= part
+		if c.sent[0].bytes == 0 {
+			c.sent = c.sent[1:]
+		}
+	}
+	if n > 0 {
+		c.wakeIfBlocked()
+	}
+	return n
+}
+
+// wakeIfBlocked wakes send if it may be waiting for the peer to read.
+func (c *conn) wakeIfBlocked() {
+	if c.unsent > 0 {
+		c.sendable.fire()
+	}
+}
+
+func (c *conn) Write(b []byte) (written int, err error) {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	for c.writing {
+		c.network.wait(c.writable.next(), nil, time.Time{})
+	}
+	c.writing = true
+	defer func() {
+		c.writing = false
+		c.writable.fire()
+	}()
+	for {
+		switch {
+		case c.closed:
+			return written, c.opError("write", net.ErrClosed)
+		case c.gone:
+			return written, c.opError("write", os.NewSyscallError("write", syscall.EPIPE))
+		case hasPassed(c.writeDeadline):
+			return written, c.opError("write", os.ErrDeadlineExceeded)
+		}
+		part := min(len(b)-written, sendBuffer-c.unsent)
+		c.stream.Write(b[written : written+part])
+		c.unsent += part
+		written += part
+		c.sendable.fire()
+		if written == len(b) {
+			return written, nil
+		}
+		c.network.wait(c.writable.next(), nil, c.writeDeadline)
+	}
+}
+
+func (c *conn) Close() error {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	if c.closed {
+		return c.opError("close", net.ErrClosed)
+	}
+	c.closed = true
+	c.wakeAll()
+	if c.unsent > 0 && c.peer.closed {
+		c.abort() // neither end reads any more
+	}
+	return nil
+}
+
+func (c *conn) LocalAddr() net.Addr  { return c.at.streamAddr() }
+func (c *conn) RemoteAddr() net.Addr { return c.peer.at.streamAddr() }
+
+func (c *conn) SetDeadline(t time.Time) error {
+	_ = c.SetReadDeadline(t) // never fails
+	return c.SetWriteDeadline(t)
+}
+
+func (c *conn) SetReadDeadline(t time.Time) error {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	c.readDeadline = t
+	c.readable.fire()
+	return nil
+}
+
+func (c *conn) SetWriteDeadline(t time.Time) error {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	c.writeDeadline = t
+	c.writable.fire()
+	return nil
+}
+
+func (c *conn) opError(op string, err error) error {
+	return &net.OpError{Op: op, Net: c.LocalAddr().Network(), Source: c.LocalAddr(), Addr: c.RemoteAddr(), Err: err}
+}
