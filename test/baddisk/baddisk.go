@@ -1,15 +1,19 @@
-// Package baddisk is a real disk that a test can freeze, slow down or fill. It goes into blobstore.Config.Syscalls, and also
-// works in virtual time. Goroutines may share a Disk.
+// Package baddisk is a real directory that behaves like a disk which a test can freeze, slow down, fill, or cut from power. It
+// goes into blobstore.Config.Syscalls, and also works in virtual time. Goroutines may share a Disk.
 package baddisk
 
 import (
 	"os"
+	"path/filepath"
 	"sync"
 	"syscall"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
+
+// Size is the capacity that a Disk stands for. Four fifths of it are free, whatever the real file system has left.
+const Size = 100 << 30
 
 // A Disk passes system calls to the kernel. The zero value has no fault.
 type Disk struct {
@@ -20,7 +24,11 @@ type Disk struct {
 	rate      int64         // bytes a second; 0 means no limit
 	busyUntil time.Time
 	isFull    bool
+	unsynced  map[string][]extent // by path
 }
+
+// An extent is a range of bytes in a file.
+type extent struct{ from, to int64 }
 
 // Freeze makes all changes wait for Repair, as fsfreeze does. Reads still work.
 func (d *Disk) Freeze() {
@@ -55,7 +63,8 @@ func (d *Disk) Repair() {
 	d.thawed, d.rate, d.isFull = nil, 0, false
 }
 
-func (d *Disk) awaitThaw() {
+// AwaitThaw blocks while the disk is frozen.
+func (d *Disk) AwaitThaw() {
 	d.mu.Lock()
 	thawed := d.thawed
 	d.mu.Unlock()
@@ -66,20 +75,40 @@ func (d *Disk) awaitThaw() {
 
 // Open implements disk.Syscalls.
 func (d *Disk) Open(root *os.Root, name string, flag int) (*os.File, error) {
-	if flag&os.O_CREATE != 0 {
-		d.awaitThaw()
+	if flag&os.O_CREATE == 0 {
+		return d.Kernel.Open(root, name, flag)
+	}
+	d.AwaitThaw()
+	if _, err := root.Stat(name); err != nil || flag&os.O_TRUNC != 0 {
+		d.markSynced(filepath.Join(root.Name(), name)) // the writes to an earlier file of that name no longer matter
 	}
 	return d.Kernel.Open(root, name, flag)
 }
 
+// Free implements disk.Syscalls.
+func (d *Disk) Free(string) (int64, error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.isFull {
+		return 0, nil
+	}
+	return Size / 5 * 4, nil
+}
+
 // WriteAt implements disk.Syscalls.
 func (d *Disk) WriteAt(f *os.File, off int64, parts ...[]byte) error {
-	d.awaitThaw()
+	d.AwaitThaw()
 	done, isFull := d.schedule(disk.TotalSize(parts))
 	if isFull {
 		return &os.PathError{Op: "write", Path: f.Name(), Err: syscall.ENOSPC}
 	}
 	time.Sleep(time.Until(done))
+	d.mu.Lock()
+	if d.unsynced == nil {
+		d.unsynced = map[string][]extent{}
+	}
+	d.unsynced[f.Name()] = append(d.unsynced[f.Name()], extent{off, off + disk.TotalSize(parts)})
+	d.mu.Unlock()
 	return d.Kernel.WriteAt(f, off, parts...)
 }
 
@@ -98,18 +127,47 @@ func (d *Disk) schedule(n int64) (done time.Time, isFull bool) {
 
 // Truncate implements disk.Syscalls.
 func (d *Disk) Truncate(f *os.File, size int64) error {
-	d.awaitThaw()
+	d.AwaitThaw()
 	return d.Kernel.Truncate(f, size)
 }
 
 // Rename implements disk.Syscalls.
 func (d *Disk) Rename(root *os.Root, from, to string) error {
-	d.awaitThaw()
-	return d.Kernel.Rename(root, from, to)
+	d.AwaitThaw()
+	if err := d.Kernel.Rename(root, from, to); err != nil {
+		return err
+	}
+	from, to = filepath.Join(root.Name(), from), filepath.Join(root.Name(), to)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	delete(d.unsynced, to)
+	if writes := d.unsynced[from]; writes != nil {
+		d.unsynced[to] = writes
+		delete(d.unsynced, from)
+	}
+	return nil
 }
 
-// Sync implements disk.Syscalls. It only waits for the thaw: no test of a bad disk cuts the power.
-func (d *Disk) Sync(*os.File) error {
-	d.awaitThaw()
+// Sync implements disk.Syscalls. It leaves the real disk alone, because only AfterPowerCut can tell the difference.
+func (d *Disk) Sync(f *os.File) error {
+	d.AwaitThaw()
+	d.markSynced(f.Name())
 	return nil
+}
+
+func (d *Disk) markSynced(path string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	delete(d.unsynced, path)
+}
+
+// AfterPowerCut takes the content of the file at path, and zeroes all bytes that were written and not synced. Changes of a
+// file's size or name count as durable at once.
+func (d *Disk) AfterPowerCut(path string, content []byte) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	size := int64(len(content))
+	for _, written := range d.unsynced[path] {
+		clear(content[min(written.from, size):min(written.to, size)])
+	}
 }

@@ -162,283 +162,290 @@ func wantReferrer(t *testing.T, n *testfarm.Node, repo string, subject, referrer
 }
 
 func TestAnImportServesAllHostsWithoutItsUpstream(t *testing.T) {
-	t.Parallel()
-	online := rolloutFarm(t, 1)
-	amd, arm := randomImage(t, 9100, "amd64"), randomImage(t, 9101, "arm64")
-	index, err := images.Index(amd, arm)
-	noError(t, errors.Join(err, index.AddTo(online.Hub, web, "stable")))
-	put := func(i *images.Image, tag string) error { return i.AddTo(online.Hub, web, tag) }
-	ofIndex, indexSignature := sign(t, index, 9102, put)
-	ofPlatform, platformSignature := sign(t, arm, 9103, put)
-	archive, warnings := exportFrom(t, online, imageapi.Export{Images: []string{webStable}})
-	if len(warnings) > 0 {
-		t.Errorf("the export warns: %q", warnings)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		online := rolloutFarm(t, 1)
+		amd, arm := randomImage(t, 9100, "amd64"), randomImage(t, 9101, "arm64")
+		index, err := images.Index(amd, arm)
+		noError(t, errors.Join(err, index.AddTo(online.Hub, web, "stable")))
+		put := func(i *images.Image, tag string) error { return i.AddTo(online.Hub, web, tag) }
+		ofIndex, indexSignature := sign(t, index, 9102, put)
+		ofPlatform, platformSignature := sign(t, arm, 9103, put)
+		archive, warnings := exportFrom(t, online, imageapi.Export{Images: []string{webStable}})
+		if len(warnings) > 0 {
+			t.Errorf("the export warns: %q", warnings)
+		}
 
-	site := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Agents: 1, Change: forRollouts})
-	r := importInto(t, site, archive, imageapi.Import{})
-	if len(r.Pins) != 1 || !r.Pins[0].Until.IsZero() || len(r.Failed) > 0 {
-		t.Errorf("import = %+v; want one pin without an end, on all hosts", r)
-	}
-	// The server that has read the archive is lost, and a host comes that knows nothing.
-	site.Nodes[0].Stop()
-	site.Nodes = site.Nodes[1:]
-	late := site.AddAgent(func(c *node.Config) { forRollouts(4, c) })
-	for _, n := range site.Nodes {
-		site.Eventually("a leader that answers", func() bool { return n.Ask(t.Context(), http.MethodGet, "_catalog").Status == http.StatusOK })
-	}
-	wantStable(t, index, late)
-	for _, n := range site.Nodes {
-		for _, ref := range []string{"stable", index.Digest.String(), arm.Digest.String(), indexSignature, platformSignature} {
-			noError(t, pullImage(t.Context(), n, web, ref))
+		site := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+		r := importInto(t, site, archive, imageapi.Import{})
+		if len(r.Pins) != 1 || !r.Pins[0].Until.IsZero() || len(r.Failed) > 0 {
+			t.Errorf("import = %+v; want one pin without an end, on all hosts", r)
 		}
-		wantReferrer(t, n, web, index, ofIndex)
-		wantReferrer(t, n, web, arm, ofPlatform)
-		if r := n.Ask(t.Context(), http.MethodGet, web+"/manifests/sha256-"+amd.Digest.Encoded()+".sig"); r.Status != http.StatusNotFound {
-			t.Errorf("GET of a signature that does not exist = %d; want 404", r.Status)
+		// The server that has read the archive is lost, and a host comes that knows nothing.
+		site.Nodes[0].Stop()
+		site.Nodes = site.Nodes[1:]
+		late := site.AddAgent(nil)
+		for _, n := range site.Nodes {
+			site.Eventually("a leader that answers", func() bool { return n.Ask(t.Context(), http.MethodGet, "_catalog").Status == http.StatusOK })
 		}
-		if r := n.Ask(t.Context(), http.MethodHead, web+"/blobs/"+arm.Layers[0].Digest.String()); r.Status != http.StatusOK {
-			t.Errorf("HEAD of a layer = %d; want 200", r.Status)
+		wantStable(t, index, late)
+		for _, n := range site.Nodes {
+			for _, ref := range []string{"stable", index.Digest.String(), arm.Digest.String(), indexSignature, platformSignature} {
+				noError(t, pullImage(t.Context(), n, web, ref))
+			}
+			wantReferrer(t, n, web, index, ofIndex)
+			wantReferrer(t, n, web, arm, ofPlatform)
+			if r := n.Ask(t.Context(), http.MethodGet, web+"/manifests/sha256-"+amd.Digest.Encoded()+".sig"); r.Status != http.StatusNotFound {
+				t.Errorf("GET of a signature that does not exist = %d; want 404", r.Status)
+			}
+			if r := n.Ask(t.Context(), http.MethodHead, web+"/blobs/"+arm.Layers[0].Digest.String()); r.Status != http.StatusOK {
+				t.Errorf("HEAD of a layer = %d; want 200", r.Status)
+			}
 		}
-	}
-	if s := site.Hub.Stats(); s.ManifestGets+s.ManifestHeads+s.Referrers+s.TokenRequests > 0 || len(s.Blobs) > 0 {
-		t.Errorf("the upstream of the site was asked: %+v", s)
-	}
-	site.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
-	if r := late.Ask(t.Context(), http.MethodGet, web+"/tags/list"); !bytes.Contains(r.Body, []byte(`"stable"`)) {
-		t.Errorf("tags = %d %s; want the imported one", r.Status, r.Body)
-	}
+		if s := site.Hub.Stats(); s.ManifestGets+s.ManifestHeads+s.Referrers+s.TokenRequests > 0 || len(s.Blobs) > 0 {
+			t.Errorf("the upstream of the site was asked: %+v", s)
+		}
+		site.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+		if r := late.Ask(t.Context(), http.MethodGet, web+"/tags/list"); !bytes.Contains(r.Body, []byte(`"stable"`)) {
+			t.Errorf("tags = %d %s; want the imported one", r.Status, r.Body)
+		}
+	})
 }
 
 func TestAnImportIsPinnedWarmedAndRemoved(t *testing.T) {
-	t.Parallel()
-	f := rolloutFarm(t, 2, ttl(time.Millisecond), func(_ int, c *node.Config) {
-		all, err := access.ParsePattern("*")
-		noError(t, err)
-		c.Hosted.Retention = []hostedpkg.Rule{{Match: all, Tags: "*"}} // it keeps nothing
-	})
-	ofUpstream := image(t, f, 9110, web, "stable", 2048)
-	image(t, f, 9111, web, "other", 2048)
-	first, second := randomImage(t, 9112, "amd64"), randomImage(t, 9113, "amd64")
-	firstName, secondName := web+"@"+first.Digest.String(), web+"@"+second.Digest.String()
-	importInto(t, f, layoutOf(t, first, webStable).tar(t), imageapi.Import{})
-	wantStable(t, first, f.Nodes...)
-	importInto(t, f, layoutOf(t, second, "stable").tar(t), imageapi.Import{Name: web})
-	wantStable(t, second, f.Nodes...)
-	noError(t, pullImage(t.Context(), f.Nodes[1], web, "other"))
-	for range 2 { // the first run would only note the ages
-		withQuorum(t, f, func(ctx context.Context) (adminapi.GarbageReport, error) {
-			return f.Nodes[0].Admin().CollectGarbage(ctx, false)
+	testfarm.Test(t, func(t *testing.T) {
+		f := rolloutFarm(t, 2, ttl(time.Millisecond), func(_ int, c *node.Config) {
+			all, err := access.ParsePattern("*")
+			noError(t, err)
+			c.Hosted.Retention = []hostedpkg.Rule{{Match: all, Tags: "*"}} // it keeps nothing
 		})
-	}
-	kinds := listed(t, f)
-	if kinds["docker.io/"+firstName] != imageapi.Imported || kinds["docker.io/"+webStable+"@"+second.Digest.String()] != imageapi.Imported {
-		t.Errorf("the list has %v; want both digests as imported", kinds)
-	}
-
-	warmAll(t, f, webStable, hour)
-	awaitHolders(t, f, secondName, 2)
-	warmAll(t, f, firstName, hour)
-	operate(t, f, imageapi.SetPin, webStable+"@"+first.Digest.String(), imageapi.Request{})
-	wantStable(t, first, f.Nodes...)
-	_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Remove, imageapi.Request{Images: []string{firstName}})
-	if err == nil || !strings.Contains(err.Error(), "unpin") {
-		t.Errorf("removal of the digest that the tag went back to = %v; want a refusal", err)
-	}
-	backup, _ := exportFrom(t, f, imageapi.Export{Imported: true})
-	operate(t, f, imageapi.Unpin, webStable, imageapi.Request{})
-	wantStable(t, second, f.Nodes...)
-	operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
-	wantStable(t, second, f.Nodes...)
-
-	operate(t, f, imageapi.Remove, webStable, imageapi.Request{})
-	wantStable(t, ofUpstream, f.Nodes...)
-	noError(t, pullImage(t.Context(), f.Nodes[1], web, first.Digest.String()))
-	operate(t, f, imageapi.Remove, firstName, imageapi.Request{})
-	for name := range listed(t, f) {
-		if strings.HasSuffix(name, first.Digest.String()) || strings.HasSuffix(name, second.Digest.String()) {
-			t.Errorf("after the removal the list has %s", name)
+		ofUpstream := image(t, f, 9110, web, "stable", 2048)
+		image(t, f, 9111, web, "other", 2048)
+		first, second := randomImage(t, 9112, "amd64"), randomImage(t, 9113, "amd64")
+		firstName, secondName := web+"@"+first.Digest.String(), web+"@"+second.Digest.String()
+		importInto(t, f, layoutOf(t, first, webStable).tar(t), imageapi.Import{})
+		wantStable(t, first, f.Nodes...)
+		importInto(t, f, layoutOf(t, second, "stable").tar(t), imageapi.Import{Name: web})
+		wantStable(t, second, f.Nodes...)
+		noError(t, pullImage(t.Context(), f.Nodes[1], web, "other"))
+		for range 2 { // the first run would only note the ages
+			withQuorum(t, f, func(ctx context.Context) (adminapi.GarbageReport, error) {
+				return f.Nodes[0].Admin().CollectGarbage(ctx, false)
+			})
 		}
-	}
-	for _, gone := range []string{"/manifests/" + first.Digest.String(), "/manifests/" + second.Digest.String(), "/blobs/" + first.Layers[0].Digest.String()} {
-		if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, web+gone); r.Status != http.StatusNotFound {
-			t.Errorf("GET %s after the removal = %d; want 404", gone, r.Status)
+		kinds := listed(t, f)
+		if kinds["docker.io/"+firstName] != imageapi.Imported || kinds["docker.io/"+webStable+"@"+second.Digest.String()] != imageapi.Imported {
+			t.Errorf("the list has %v; want both digests as imported", kinds)
 		}
-	}
 
-	importInto(t, f, backup, imageapi.Import{})
-	wantStable(t, first, f.Nodes...)
-	noError(t, pullImage(t.Context(), f.Nodes[1], web, second.Digest.String()))
+		warmAll(t, f, webStable, hour)
+		awaitHolders(t, f, secondName, 2)
+		warmAll(t, f, firstName, hour)
+		operate(t, f, imageapi.SetPin, webStable+"@"+first.Digest.String(), imageapi.Request{})
+		wantStable(t, first, f.Nodes...)
+		_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Remove, imageapi.Request{Images: []string{firstName}})
+		if err == nil || !strings.Contains(err.Error(), "unpin") {
+			t.Errorf("removal of the digest that the tag went back to = %v; want a refusal", err)
+		}
+		backup, _ := exportFrom(t, f, imageapi.Export{Imported: true})
+		operate(t, f, imageapi.Unpin, webStable, imageapi.Request{})
+		wantStable(t, second, f.Nodes...)
+		operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
+		wantStable(t, second, f.Nodes...)
+
+		operate(t, f, imageapi.Remove, webStable, imageapi.Request{})
+		wantStable(t, ofUpstream, f.Nodes...)
+		noError(t, pullImage(t.Context(), f.Nodes[1], web, first.Digest.String()))
+		operate(t, f, imageapi.Remove, firstName, imageapi.Request{})
+		for name := range listed(t, f) {
+			if strings.HasSuffix(name, first.Digest.String()) || strings.HasSuffix(name, second.Digest.String()) {
+				t.Errorf("after the removal the list has %s", name)
+			}
+		}
+		for _, gone := range []string{"/manifests/" + first.Digest.String(), "/manifests/" + second.Digest.String(), "/blobs/" + first.Layers[0].Digest.String()} {
+			if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, web+gone); r.Status != http.StatusNotFound {
+				t.Errorf("GET %s after the removal = %d; want 404", gone, r.Status)
+			}
+		}
+
+		importInto(t, f, backup, imageapi.Import{})
+		wantStable(t, first, f.Nodes...)
+		noError(t, pullImage(t.Context(), f.Nodes[1], web, second.Digest.String()))
+	})
 }
 
 func TestAnArchiveRestoresAllHostedImages(t *testing.T) {
-	t.Parallel()
-	old := rolloutFarm(t, 1)
-	app, broken := hostedAt(t, old.Nodes[0], "team/app"), hostedAt(t, old.Nodes[0], "team/broken")
-	earlier, latest := app.pushImage("latest", 9120, 2048), app.pushImage("latest", 9121, 2*mib)
-	referrer, signature := sign(t, latest, 9122, func(i *images.Image, tag string) error {
-		return images.Push(t.Context(), i, app.node.URL(), app.name, tag, images.Auth{})
-	})
-	hostedAt(t, old.Nodes[0], "team/same").pushImage("1", 9121, 2*mib)
-	broken.want(http.StatusAccepted, http.MethodDelete, "/blobs/"+broken.pushImage("1", 9123, 2048).Layers[0].Digest.String(), nil)
-	archive, warnings := exportFrom(t, old, imageapi.Export{Hosted: true})
-	if len(warnings) != 1 || !strings.Contains(warnings[0], broken.name) {
-		t.Errorf("the export warns %q; want the image without its layer", warnings)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		old := rolloutFarm(t, 1)
+		app, broken := hostedAt(t, old.Nodes[0], "team/app"), hostedAt(t, old.Nodes[0], "team/broken")
+		earlier, latest := app.pushImage("latest", 9120, 2048), app.pushImage("latest", 9121, 2*mib)
+		referrer, signature := sign(t, latest, 9122, func(i *images.Image, tag string) error {
+			return app.node.Push(t.Context(), i, app.name, tag, images.Auth{})
+		})
+		hostedAt(t, old.Nodes[0], "team/same").pushImage("1", 9121, 2*mib)
+		broken.want(http.StatusAccepted, http.MethodDelete, "/blobs/"+broken.pushImage("1", 9123, 2048).Layers[0].Digest.String(), nil)
+		archive, warnings := exportFrom(t, old, imageapi.Export{Hosted: true})
+		if len(warnings) != 1 || !strings.Contains(warnings[0], broken.name) {
+			t.Errorf("the export warns %q; want the image without its layer", warnings)
+		}
 
-	f := rolloutFarm(t, 2)
-	app = app.at(f.Nodes[1])
-	later := app.small(9124, "latest")
-	operate(t, f, imageapi.SetPin, app.name+":latest", imageapi.Request{})
-	_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
-	if err == nil || !strings.Contains(err.Error(), "is pinned") || app.resolved(signature) != "" || app.resolved("latest") != later.digest.String() {
-		t.Errorf("import over a pinned tag = %v; want a refusal that changes no tag", err)
-	}
-	operate(t, f, imageapi.Unpin, app.name+":latest", imageapi.Request{})
-	if r := importInto(t, f, archive, imageapi.Import{}); len(r.Pins) > 0 {
-		t.Errorf("the import has pinned %v; want no pin", r.Pins)
-	}
-	if got := app.resolved("latest"); got != latest.Digest.String() {
-		t.Errorf("the restored tag is %s; want %s", got, latest.Digest)
-	}
-	same := hostedAt(t, f.Nodes[1], "team/same")
-	noError(t, errors.Join(app.pull("latest"), app.pull(earlier.Digest.String()), app.pull(signature), same.pull("1")))
-	wantReferrer(t, app.node, app.name, latest, referrer)
-	same.want(http.StatusNotFound, http.MethodGet, "/manifests/"+referrer.Digest.String(), nil)
+		f := rolloutFarm(t, 2)
+		app = app.at(f.Nodes[1])
+		later := app.small(9124, "latest")
+		operate(t, f, imageapi.SetPin, app.name+":latest", imageapi.Request{})
+		_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(archive))
+		if err == nil || !strings.Contains(err.Error(), "is pinned") || app.resolved(signature) != "" || app.resolved("latest") != later.digest.String() {
+			t.Errorf("import over a pinned tag = %v; want a refusal that changes no tag", err)
+		}
+		operate(t, f, imageapi.Unpin, app.name+":latest", imageapi.Request{})
+		if r := importInto(t, f, archive, imageapi.Import{}); len(r.Pins) > 0 {
+			t.Errorf("the import has pinned %v; want no pin", r.Pins)
+		}
+		if got := app.resolved("latest"); got != latest.Digest.String() {
+			t.Errorf("the restored tag is %s; want %s", got, latest.Digest)
+		}
+		same := hostedAt(t, f.Nodes[1], "team/same")
+		noError(t, errors.Join(app.pull("latest"), app.pull(earlier.Digest.String()), app.pull(signature), same.pull("1")))
+		wantReferrer(t, app.node, app.name, latest, referrer)
+		same.want(http.StatusNotFound, http.MethodGet, "/manifests/"+referrer.Digest.String(), nil)
+	})
 }
 
 func TestABadArchiveChangesNothing(t *testing.T) {
-	t.Parallel()
-	f := rolloutFarm(t, 1)
-	old, amd, arm := randomImage(t, 9130, "amd64"), randomImage(t, 9131, "amd64"), randomImage(t, 9132, "arm64")
-	importInto(t, f, layoutOf(t, old, "").tar(t), imageapi.Import{Name: webStable})
-	index, err := images.Index(amd, arm)
-	noError(t, err)
-	good, layer := layoutOf(t, index, webStable), pathInLayout(arm.Layers[0].Digest)
-	whole := good.tar(t)
-	var zipped bytes.Buffer
-	zip := gzip.NewWriter(&zipped)
-	_, err = zip.Write(whole)
-	noError(t, errors.Join(err, zip.Close()))
-	wrongSum := slices.Clone(zipped.Bytes())
-	wrongSum[len(wrongSum)-6]++
-	falseSize := named(amd, web+":2")
-	falseSize.Size++
-	withSecond := func(d v1.Descriptor) []byte { return good.withIndex(t, named(index, webStable), d).tar(t) }
-	before := listed(t, f)
+	testfarm.Test(t, func(t *testing.T) {
+		f := rolloutFarm(t, 1)
+		old, amd, arm := randomImage(t, 9130, "amd64"), randomImage(t, 9131, "amd64"), randomImage(t, 9132, "arm64")
+		importInto(t, f, layoutOf(t, old, "").tar(t), imageapi.Import{Name: webStable})
+		index, err := images.Index(amd, arm)
+		noError(t, err)
+		good, layer := layoutOf(t, index, webStable), pathInLayout(arm.Layers[0].Digest)
+		whole := good.tar(t)
+		var zipped bytes.Buffer
+		zip := gzip.NewWriter(&zipped)
+		_, err = zip.Write(whole)
+		noError(t, errors.Join(err, zip.Close()))
+		wrongSum := slices.Clone(zipped.Bytes())
+		wrongSum[len(wrongSum)-6]++
+		falseSize := named(amd, web+":2")
+		falseSize.Size++
+		withSecond := func(d v1.Descriptor) []byte { return good.withIndex(t, named(index, webStable), d).tar(t) }
+		before := listed(t, f)
 
-	for _, c := range []struct {
-		why     string
-		archive []byte
-		want    string
-	}{
-		{"no bytes", nil, "no index.json"},
-		{"no tar file", randomBytes(9133, 8*mib), "no tar file"},
-		{"cut off", whole[:len(whole)/2], "ends too early"},
-		{"a wrong checksum of gzip", wrongSum, "damaged"},
-		{"a changed layer", good.with(layer, randomBytes(9134, 300<<10)).tar(t), layer + " is damaged"},
-		{"a missing layer", good.with(layer, nil).tar(t), "lacks " + layer},
-		{"a layer outside", good.with(layer, nil).with("../"+layer, good[layer]).tar(t), "lacks " + layer},
-		{"a missing platform", good.with(pathInLayout(arm.Digest), nil).tar(t), "--partial"},
-		{"a file that only the farm has", withSecond(named(old, web+":2")), "lacks"},
-		{"no index", good.with("index.json", nil).tar(t), "no index.json"},
-		{"a false size", withSecond(falseSize), "is listed with"},
-		{"a layer as a manifest", withSecond(arm.Layers[0].Descriptor), "invalid manifest"},
-		{"one name twice", withSecond(named(amd, webStable)), "two images"},
-		{"no repository", withSecond(named(amd, "2")), "--name"},
-		{"a bad tag", withSecond(named(amd, web+":-")), "invalid tag"},
-		{"an unknown registry", withSecond(named(amd, "example.com/app:1")), "upstreams"},
-		{"the hidden repository", withSecond(named(amd, "farm.internal/"+oci.ImportPaths+"docker.io/"+webStable)), "reserved"},
-	} {
-		_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(c.archive))
-		if refused, ok := errors.AsType[*adminapi.Error](err); !ok || refused.Status != http.StatusBadRequest || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%s: import = %v; want status 400 with %q", c.why, err, c.want)
+		for _, c := range []struct {
+			why     string
+			archive []byte
+			want    string
+		}{
+			{"no bytes", nil, "no index.json"},
+			{"no tar file", randomBytes(9133, 8*mib), "no tar file"},
+			{"cut off", whole[:len(whole)/2], "ends too early"},
+			{"a wrong checksum of gzip", wrongSum, "damaged"},
+			{"a changed layer", good.with(layer, randomBytes(9134, 300<<10)).tar(t), layer + " is damaged"},
+			{"a missing layer", good.with(layer, nil).tar(t), "lacks " + layer},
+			{"a layer outside", good.with(layer, nil).with("../"+layer, good[layer]).tar(t), "lacks " + layer},
+			{"a missing platform", good.with(pathInLayout(arm.Digest), nil).tar(t), "--partial"},
+			{"a file that only the farm has", withSecond(named(old, web+":2")), "lacks"},
+			{"no index", good.with("index.json", nil).tar(t), "no index.json"},
+			{"a false size", withSecond(falseSize), "is listed with"},
+			{"a layer as a manifest", withSecond(arm.Layers[0].Descriptor), "invalid manifest"},
+			{"one name twice", withSecond(named(amd, webStable)), "two images"},
+			{"no repository", withSecond(named(amd, "2")), "--name"},
+			{"a bad tag", withSecond(named(amd, web+":-")), "invalid tag"},
+			{"an unknown registry", withSecond(named(amd, "example.com/app:1")), "upstreams"},
+			{"the hidden repository", withSecond(named(amd, "farm.internal/"+oci.ImportPaths+"docker.io/"+webStable)), "reserved"},
+		} {
+			_, err := f.Nodes[0].Admin().ImportImages(t.Context(), imageapi.Import{}, bytes.NewReader(c.archive))
+			if refused, ok := errors.AsType[*adminapi.Error](err); !ok || refused.Status != http.StatusBadRequest || !strings.Contains(err.Error(), c.want) {
+				t.Errorf("%s: import = %v; want status 400 with %q", c.why, err, c.want)
+			}
 		}
-	}
-	wantStable(t, old, f.Nodes...)
-	if after := listed(t, f); !maps.Equal(before, after) {
-		t.Errorf("the list has changed from %v to %v", before, after)
-	}
+		wantStable(t, old, f.Nodes...)
+		if after := listed(t, f); !maps.Equal(before, after) {
+			t.Errorf("the list has changed from %v to %v", before, after)
+		}
 
-	importInto(t, f, good.with(layer, nil).tar(t), imageapi.Import{Partial: true})
-	noError(t, pullImage(t.Context(), f.Nodes[0], web, "stable"))
-	importInto(t, f, zipped.Bytes(), imageapi.Import{})
-	noError(t, pullImage(t.Context(), f.Nodes[0], web, arm.Digest.String()))
+		importInto(t, f, good.with(layer, nil).tar(t), imageapi.Import{Partial: true})
+		noError(t, pullImage(t.Context(), f.Nodes[0], web, "stable"))
+		importInto(t, f, zipped.Bytes(), imageapi.Import{})
+		noError(t, pullImage(t.Context(), f.Nodes[0], web, arm.Digest.String()))
+	})
 }
 
 func TestAnExportOfOnePlatformKeepsTheDigest(t *testing.T) {
-	t.Parallel()
-	f := rolloutFarm(t, 1)
-	amd, arm := randomImage(t, 9140, "amd64"), randomImage(t, 9141, "arm64")
-	index, err := images.Index(amd, arm)
-	noError(t, errors.Join(err, index.AddTo(f.Hub, web, "1")))
-	archive, _ := exportFrom(t, f, imageapi.Export{Images: []string{web + ":1"}, Platforms: []string{"linux/amd64"}})
-	importInto(t, f, archive, imageapi.Import{Name: "site/app:1"})
-	again, _ := exportFrom(t, f, imageapi.Export{Images: []string{"site/app:1"}})
-	for _, l := range []layout{untar(t, archive), untar(t, again)} {
-		if l[pathInLayout(index.Digest)] == nil || l[pathInLayout(amd.Layers[0].Digest)] == nil || l[pathInLayout(arm.Layers[0].Digest)] != nil {
-			t.Errorf("the archive has %q; want the index and the layer of amd64 only", slices.Sorted(maps.Keys(l)))
+	testfarm.Test(t, func(t *testing.T) {
+		f := rolloutFarm(t, 1)
+		amd, arm := randomImage(t, 9140, "amd64"), randomImage(t, 9141, "arm64")
+		index, err := images.Index(amd, arm)
+		noError(t, errors.Join(err, index.AddTo(f.Hub, web, "1")))
+		archive, _ := exportFrom(t, f, imageapi.Export{Images: []string{web + ":1"}, Platforms: []string{"linux/amd64"}})
+		importInto(t, f, archive, imageapi.Import{Name: "site/app:1"})
+		again, _ := exportFrom(t, f, imageapi.Export{Images: []string{"site/app:1"}})
+		for _, l := range []layout{untar(t, archive), untar(t, again)} {
+			if l[pathInLayout(index.Digest)] == nil || l[pathInLayout(amd.Layers[0].Digest)] == nil || l[pathInLayout(arm.Layers[0].Digest)] != nil {
+				t.Errorf("the archive has %q; want the index and the layer of amd64 only", slices.Sorted(maps.Keys(l)))
+			}
 		}
-	}
-	noError(t, pullImage(t.Context(), f.Nodes[0], "site/app", "1"))
+		noError(t, pullImage(t.Context(), f.Nodes[0], "site/app", "1"))
 
-	noError(t, f.Hub.DeleteBlob(web, arm.Layers[0].Digest))
-	var part bytes.Buffer
-	_, err = f.Nodes[0].Admin().ExportImages(t.Context(), imageapi.Export{Images: []string{web + ":1"}}, &part)
-	if err == nil || !strings.Contains(err.Error(), arm.Layers[0].Digest.String()) || bytes.Contains(part.Bytes(), []byte("index.json")) {
-		t.Errorf("export without a layer = %v; want an error that names it, and no index.json", err)
-	}
+		noError(t, f.Hub.DeleteBlob(web, arm.Layers[0].Digest))
+		var part bytes.Buffer
+		_, err = f.Nodes[0].Admin().ExportImages(t.Context(), imageapi.Export{Images: []string{web + ":1"}}, &part)
+		if err == nil || !strings.Contains(err.Error(), arm.Layers[0].Digest.String()) || bytes.Contains(part.Bytes(), []byte("index.json")) {
+			t.Errorf("export without a layer = %v; want an error that names it, and no index.json", err)
+		}
+	})
 }
 
 func TestAPrivateImageIsExportedWithTheFarmsCredential(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, forRollouts)
-	f.SettleCatalog(f.Nodes...)
-	i := image(t, f, 9150, secretRepo, "1", mib)
-	referrer, _ := sign(t, i, 9151, func(i *images.Image, tag string) error { return i.AddTo(f.Hub, secretRepo, tag) })
-	archive, warnings := exportFrom(t, f, imageapi.Export{Images: []string{secretRepo + ":1"}})
-	other := image(t, f, 9152, secretRepo, "2", 2048)
-	importInto(t, f, archive, imageapi.Import{})
-	noError(t, pullImage(t.Context(), f.Nodes[1], secretRepo, "1"))
-	wantReferrer(t, f.Nodes[1], secretRepo, i, referrer)
-	warmAll(t, f, secretRepo+":2", hour)
-	for _, path := range []string{"/manifests/2", "/manifests/" + other.Digest.String(), "/blobs/" + other.Layers[0].Digest.String(), "/tags/list"} {
-		if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, secretRepo+path); r.Status != http.StatusUnauthorized {
-			t.Errorf("GET %s beside an import = %d; want 401 (warnings: %q)", path, r.Status, warnings)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, nil)
+		f.SettleCatalog(f.Nodes...)
+		i := image(t, f, 9150, secretRepo, "1", mib)
+		referrer, _ := sign(t, i, 9151, func(i *images.Image, tag string) error { return i.AddTo(f.Hub, secretRepo, tag) })
+		archive, warnings := exportFrom(t, f, imageapi.Export{Images: []string{secretRepo + ":1"}})
+		other := image(t, f, 9152, secretRepo, "2", 2048)
+		importInto(t, f, archive, imageapi.Import{})
+		noError(t, pullImage(t.Context(), f.Nodes[1], secretRepo, "1"))
+		wantReferrer(t, f.Nodes[1], secretRepo, i, referrer)
+		warmAll(t, f, secretRepo+":2", hour)
+		for _, path := range []string{"/manifests/2", "/manifests/" + other.Digest.String(), "/blobs/" + other.Layers[0].Digest.String(), "/tags/list"} {
+			if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, secretRepo+path); r.Status != http.StatusUnauthorized {
+				t.Errorf("GET %s beside an import = %d; want 401 (warnings: %q)", path, r.Status, warnings)
+			}
 		}
-	}
+	})
 }
 
 // Neither an agent nor a client that may push can make or change an import (P12).
 func TestOnlyRootOnAServerChangesImports(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 1, Change: forRollouts})
-	server, agent, ctx := f.Nodes[0], f.Nodes[1], t.Context()
-	i := randomImage(t, 9160, "amd64")
-	archive := layoutOf(t, i, webStable).tar(t)
-	_, importErr := agent.Admin().ImportImages(ctx, imageapi.Import{}, bytes.NewReader(archive))
-	_, exportErr := agent.Admin().ExportImages(ctx, imageapi.Export{Hosted: true}, io.Discard)
-	for _, err := range []error{importErr, exportErr} {
-		if refused, ok := errors.AsType[*adminapi.Error](err); !ok || refused.Code != "not_server" {
-			t.Errorf("import or export on an agent = %v; want not_server", err)
-		}
-	}
-	importInto(t, f, archive, imageapi.Import{})
-	hostedAt(t, server, "app").small(9161, "1")
-	hostedAt(t, server, "team/app").small(9162, "1")
-
-	hidden, thief := oci.ImportPaths+"docker.io/"+web, server.Attacked(f.Attacker())
-	for _, uri := range []string{"farm.internal/" + hidden + "/manifests/stable", hidden + "/manifests/stable?ns=farm.internal", web + "/manifests/stable"} {
-		for _, method := range []string{http.MethodPut, http.MethodDelete} {
-			direct := server.Send(ctx, method, uri, bytes.NewReader(i.Raw), "Content-Type", i.MediaType).Status
-			if relayed := passOn(ctx, thief, "", method, "/v2/"+uri, nil); direct/100 != 4 || relayed/100 != 4 {
-				t.Errorf("%s %s = %d, and %d through a stolen agent; want refusals", method, uri, direct, relayed)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		server, agent, ctx := f.Nodes[0], f.Nodes[1], t.Context()
+		i := randomImage(t, 9160, "amd64")
+		archive := layoutOf(t, i, webStable).tar(t)
+		_, importErr := agent.Admin().ImportImages(ctx, imageapi.Import{}, bytes.NewReader(archive))
+		_, exportErr := agent.Admin().ExportImages(ctx, imageapi.Export{Hosted: true}, io.Discard)
+		for _, err := range []error{importErr, exportErr} {
+			if refused, ok := errors.AsType[*adminapi.Error](err); !ok || refused.Code != "not_server" {
+				t.Errorf("import or export on an agent = %v; want not_server", err)
 			}
 		}
-	}
-	wantStable(t, i, f.Nodes...)
-	const want = `{"repositories":["farm.internal/app","farm.internal/team/app"]}`
-	if r := server.Ask(ctx, http.MethodGet, "_catalog?n=2"); string(r.Body) != want {
-		t.Errorf("_catalog = %s; want %s", r.Body, want)
-	}
+		importInto(t, f, archive, imageapi.Import{})
+		hostedAt(t, server, "app").small(9161, "1")
+		hostedAt(t, server, "team/app").small(9162, "1")
+
+		hidden, thief := oci.ImportPaths+"docker.io/"+web, server.Attacked(f.Attacker())
+		for _, uri := range []string{"farm.internal/" + hidden + "/manifests/stable", hidden + "/manifests/stable?ns=farm.internal", web + "/manifests/stable"} {
+			for _, method := range []string{http.MethodPut, http.MethodDelete} {
+				direct := server.Send(ctx, method, uri, bytes.NewReader(i.Raw), "Content-Type", i.MediaType).Status
+				if relayed := passOn(ctx, thief, "", method, "/v2/"+uri, nil); direct/100 != 4 || relayed/100 != 4 {
+					t.Errorf("%s %s = %d, and %d through a stolen agent; want refusals", method, uri, direct, relayed)
+				}
+			}
+		}
+		wantStable(t, i, f.Nodes...)
+		const want = `{"repositories":["farm.internal/app","farm.internal/team/app"]}`
+		if r := server.Ask(ctx, http.MethodGet, "_catalog?n=2"); string(r.Body) != want {
+			t.Errorf("_catalog = %s; want %s", r.Body, want)
+		}
+	})
 }

@@ -7,9 +7,8 @@ import "github.com/pullonce/pullonce/test/attacker"
 func (n *Node) Steal() *attacker.Attacker {
 	n.farm.t.Helper()
 	a, err := attacker.Steal(n.Config.DataDir)
-	if err != nil {
-		n.farm.t.Fatal(err)
-	}
+	n.farm.check(err)
+	a.Network = n.farm.Outside
 	return a
 }
 
@@ -28,7 +27,7 @@ func (n *Node) Attacked(by *attacker.Attacker) *attacker.Target {
 // server must run.
 func (f *Farm) Attacker() *attacker.Attacker {
 	f.t.Helper()
-	a, err := attacker.Join(f.t.Context(), f.Servers()[0].GossipAddress(), f.AgentToken)
+	a, err := attacker.Join(f.t.Context(), f.Outside, f.Servers()[0].GossipAddress(), f.AgentToken)
 	if err != nil {
 		f.t.Fatal(err)
 	}

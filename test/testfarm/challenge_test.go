@@ -15,17 +15,15 @@ import (
 
 const dockerAgent = "docker/26.1.5 go/go1.24 os/linux"
 
-// challengeFarm starts a farm with credentials whose nodes know the token service, and changes them. The repositories below
+// challengeFarm starts a farm with credentials and one node for each change. The repositories below
 // shared/ are shared.
 func challengeFarm(t *testing.T, changes ...func(*node.Config)) *testfarm.Farm {
 	t.Helper()
 	f := privateFarm(t, 0, true, nil)
-	for i, change := range changes {
+	for _, change := range changes {
 		f.Add(func(c *node.Config) {
-			forRollouts(i, c)
 			u := c.Mirror.Upstreams[oci.DockerHub]
 			u.Client.Username, u.Client.Password = farmUser, "f-pass"
-			u.Client.AuthRealm, u.Client.AuthService = f.Hub.TokenURL(), "registry.docker.io"
 			c.Mirror.Upstreams[oci.DockerHub] = u
 			c.Egress = node.EgressYes
 			share(t, c, "shared/*")
@@ -46,7 +44,7 @@ func wantChallenge(t *testing.T, when string, n *testfarm.Node, userAgent, host 
 	}
 	q.Host, q.Close = host, true
 	q.Header.Set("User-Agent", userAgent)
-	r, err := http.DefaultClient.Do(q)
+	r, err := n.Client().Do(q)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,81 +60,84 @@ func wantChallenge(t *testing.T, when string, n *testfarm.Node, userAgent, host 
 }
 
 func TestDockerIsAskedForATokenWhileAPrivateTagIsPinned(t *testing.T) {
-	t.Parallel()
-	unchanged := func(*node.Config) {}
-	f := challengeFarm(t, unchanged, unchanged, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthOff })
-	f.SettleCatalog(f.Nodes...)
-	first, second, off := f.Nodes[0], f.Nodes[1], f.Nodes[2]
-	f.Hub.SetReaders("shared/app", farmUser)
-	for i, repo := range []string{openRepo, "shared/app"} {
-		image(t, f, uint64(2701+i), repo, "1", 2048)
-		if r := operate(t, f, imageapi.SetPin, repo+":1", imageapi.Request{}); r.Images[0].Private {
-			t.Errorf("the pin of %s says that it is private", repo)
+	testfarm.Test(t, func(t *testing.T) {
+		unchanged := func(*node.Config) {}
+		f := challengeFarm(t, unchanged, unchanged, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthOff })
+		f.SettleCatalog(f.Nodes...)
+		first, second, off := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		f.Hub.SetReaders("shared/app", farmUser)
+		for i, repo := range []string{openRepo, "shared/app"} {
+			image(t, f, uint64(2701+i), repo, "1", 2048)
+			if r := operate(t, f, imageapi.SetPin, repo+":1", imageapi.Request{}); r.Images[0].Private {
+				t.Errorf("the pin of %s says that it is private", repo)
+			}
+			wantChallenge(t, "with a pin of "+repo, second, dockerAgent, "", false)
 		}
-		wantChallenge(t, "with a pin of "+repo, second, dockerAgent, "", false)
-	}
 
-	image(t, f, 2703, secretRepo, "1", 2048)
-	if r := operate(t, f, imageapi.SetPin, secretRepo+":1", imageapi.Request{}); !r.Images[0].Private {
-		t.Errorf("the pin of %s does not say that it is private", secretRepo)
-	}
-	wantChallenge(t, "right after the pin", first, dockerAgent, "", true)
-	wantChallenge(t, "right after the pin", second, dockerAgent, "", true)
-	wantChallenge(t, "with mirror_auth off", off, dockerAgent, "", false)
-	// These clients would send their login for the node to the token service.
-	wantChallenge(t, "with the pin", second, dockerAgent, "localhost:5000", false)
-	wantChallenge(t, "with the pin", second, "containers/5.23.1 (github.com/containers/image)", "", false)
-	wantChallenge(t, "with the pin", second, "crane/0.22.1 go-containerregistry/0.22.1", "", false)
+		image(t, f, 2703, secretRepo, "1", 2048)
+		if r := operate(t, f, imageapi.SetPin, secretRepo+":1", imageapi.Request{}); !r.Images[0].Private {
+			t.Errorf("the pin of %s does not say that it is private", secretRepo)
+		}
+		wantChallenge(t, "right after the pin", first, dockerAgent, "", true)
+		wantChallenge(t, "right after the pin", second, dockerAgent, "", true)
+		wantChallenge(t, "with mirror_auth off", off, dockerAgent, "", false)
+		// These clients would send their login for the node to the token service.
+		wantChallenge(t, "with the pin", second, dockerAgent, "localhost:5000", false)
+		wantChallenge(t, "with the pin", second, "containers/5.23.1 (github.com/containers/image)", "", false)
+		wantChallenge(t, "with the pin", second, "crane/0.22.1 go-containerregistry/0.22.1", "", false)
 
-	second.Restart()
-	wantChallenge(t, "right after a restart", second, dockerAgent, "", true)
-	f.SettleCatalog(f.Nodes...)
-	operate(t, f, imageapi.Unpin, secretRepo+":1", imageapi.Request{})
-	wantChallenge(t, "after unpin", first, dockerAgent, "", false)
+		second.Restart()
+		wantChallenge(t, "right after a restart", second, dockerAgent, "", true)
+		f.SettleCatalog(f.Nodes...)
+		operate(t, f, imageapi.Unpin, secretRepo+":1", imageapi.Request{})
+		wantChallenge(t, "after unpin", first, dockerAgent, "", false)
+	})
 }
 
 func TestNoClientIsSentToATokenServiceThatIsDown(t *testing.T) {
-	t.Parallel()
-	f := challengeFarm(t,
-		func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer },
-		func(c *node.Config) { c.MirrorAuth, c.Egress = node.MirrorAuthBearer, node.EgressNo })
-	n := f.Nodes[0]
-	wantChallenge(t, "without egress", f.Nodes[1], dockerAgent, "", false)
-	for name, c := range map[string]struct {
-		fault   hub.Fault
-		answers bool
-	}{
-		"reset":             {hub.Fault{Do: hub.Down}, false},
-		"hangs":             {hub.Fault{Do: hub.Hang}, false},
-		"503":               {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable}, false},
-		"429":               {hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests}, false},
-		"503 once":          {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable, Count: 1}, true},
-		"refuses anonymous": {hub.Fault{Do: hub.Status, Status: http.StatusUnauthorized}, true},
-	} {
-		c.fault.Kind = hub.Token
-		id := f.Hub.MustFault(c.fault)
-		wantChallenge(t, name, n, "any", "", c.answers)
-		_ = f.Hub.ClearFault(id) // a fault with a count has ended already
-		wantChallenge(t, "right after "+name, n, "any", "", true)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := challengeFarm(t,
+			func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer },
+			func(c *node.Config) { c.MirrorAuth, c.Egress = node.MirrorAuthBearer, node.EgressNo })
+		n := f.Nodes[0]
+		wantChallenge(t, "without egress", f.Nodes[1], dockerAgent, "", false)
+		for name, c := range map[string]struct {
+			fault   hub.Fault
+			answers bool
+		}{
+			"reset":             {hub.Fault{Do: hub.Down}, false},
+			"hangs":             {hub.Fault{Do: hub.Hang}, false},
+			"503":               {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable}, false},
+			"429":               {hub.Fault{Do: hub.Status, Status: http.StatusTooManyRequests}, false},
+			"503 once":          {hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable, Count: 1}, true},
+			"refuses anonymous": {hub.Fault{Do: hub.Status, Status: http.StatusUnauthorized}, true},
+		} {
+			c.fault.Kind = hub.Token
+			id := f.Hub.MustFault(c.fault)
+			wantChallenge(t, name, n, "any", "", c.answers)
+			_ = f.Hub.ClearFault(id) // a fault with a count has ended already
+			wantChallenge(t, "right after "+name, n, "any", "", true)
+		}
+	})
 }
 
 // After a challenge, Docker sends its token for Docker Hub with every request, also for hosted images.
 func TestATokenForAnUpstreamReadsWhatEverybodyMayRead(t *testing.T) {
-	t.Parallel()
-	f := rolloutFarm(t, 1)
-	n := f.Nodes[0]
-	setUser(t, f, n, "alice", "a")
-	setRights(t, f, "rules: [{match: closed/*, who: alice, allow: [read, write]}]")
-	for path, want := range map[string]int{"open/app": http.StatusOK, "closed/app": http.StatusUnauthorized} {
-		if got := pushAs(t, n, "alice", "a", path); got != http.StatusCreated {
-			t.Fatalf("push to %s = %d; want 201", path, got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := rolloutFarm(t, 1)
+		n := f.Nodes[0]
+		setUser(t, f, n, "alice", "a")
+		setRights(t, f, "rules: [{match: closed/*, who: alice, allow: [read, write]}]")
+		for path, want := range map[string]int{"open/app": http.StatusOK, "closed/app": http.StatusUnauthorized} {
+			if got := pushAs(t, n, "alice", "a", path); got != http.StatusCreated {
+				t.Fatalf("push to %s = %d; want 201", path, got)
+			}
+			blob := "farm.internal/" + path + "/blobs/" + oci.FromBytes(oci.SHA256, []byte("a blob of "+path)).String()
+			if got := n.Ask(t.Context(), http.MethodGet, blob, "Authorization", "Bearer of.the.hub").Status; got != want {
+				t.Errorf("GET of a blob in %s with a token for an upstream = %d; want %d", path, got, want)
+			}
 		}
-		blob := "farm.internal/" + path + "/blobs/" + oci.FromBytes(oci.SHA256, []byte("a blob of "+path)).String()
-		if got := n.Ask(t.Context(), http.MethodGet, blob, "Authorization", "Bearer of.the.hub").Status; got != want {
-			t.Errorf("GET of a blob in %s with a token for an upstream = %d; want %d", path, got, want)
-		}
-	}
+	})
 }
 
 // setRights replaces the farm's document of rights.

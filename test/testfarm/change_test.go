@@ -15,136 +15,140 @@ import (
 )
 
 func TestNodesThatJoinLeaveAndRestartCostNoPullAndNoByteTwice(t *testing.T) {
-	t.Parallel()
-	const size = 24 * mib
-	f := testfarm.Start(t, testfarm.Options{Nodes: 5, Change: func(_ int, c *node.Config) { c.StopGrace = 50 * time.Millisecond }})
-	d := put(t, f, 600, size, "library/change")
-	slow(f, d, 4*mib)
-	// The upstream holds the last quarter back until all changes are done.
-	halted := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size * 3 / 4})
-	owner := f.Owner(d)
-	others := f.Others(owner)
-	restarted, left, stay := others[0], others[1], append([]*testfarm.Node{owner}, others[2:]...)
-	pulls := make(chan error, len(stay)+1)
-	for _, n := range stay {
-		go func() { pulls <- n.Pull(t.Context(), "library/change", d) }()
-	}
-	for _, n := range []*testfarm.Node{restarted, left} {
-		go func() { _ = n.Pull(t.Context(), "library/change", d) }() // may be cut off: its own node stops
-	}
-	f.Eventually("a quarter of the blob", func() bool { return crossed(f, d) > size/4 })
-	joined := f.Add(func(*node.Config) {})
-	left.Stop()
-	restarted.Restart()
-	if got := crossed(f, d); got == size {
-		t.Error("the blob was whole before all changes were done; they prove nothing")
-	}
-	if err := f.Hub.ClearFault(halted); err != nil {
-		t.Fatal(err)
-	}
-	go func() { pulls <- joined.Pull(t.Context(), "library/change", d) }()
-	if err := restarted.Pull(t.Context(), "library/change", d); err != nil {
-		t.Error(err)
-	}
-	for range len(stay) + 1 {
-		if err := <-pulls; err != nil {
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 24 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 5, Change: func(_ int, c *node.Config) { c.StopGrace = 50 * time.Millisecond }})
+		d := put(t, f, 600, size, "library/change")
+		slow(f, d, 4*mib)
+		// The upstream holds the last quarter back until all changes are done.
+		halted := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size * 3 / 4})
+		owner := f.Owner(d)
+		others := f.Others(owner)
+		restarted, left, stay := others[0], others[1], append([]*testfarm.Node{owner}, others[2:]...)
+		pulls := make(chan error, len(stay)+1)
+		for _, n := range stay {
+			go func() { pulls <- n.Pull(t.Context(), "library/change", d) }()
+		}
+		for _, n := range []*testfarm.Node{restarted, left} {
+			go func() { _ = n.Pull(t.Context(), "library/change", d) }() // may be cut off: its own node stops
+		}
+		f.Eventually("a quarter of the blob", func() bool { return crossed(f, d) > size/4 })
+		joined := f.Add(func(*node.Config) {})
+		left.Stop()
+		restarted.Restart()
+		if got := crossed(f, d); got == size {
+			t.Error("the blob was whole before all changes were done; they prove nothing")
+		}
+		if err := f.Hub.ClearFault(halted); err != nil {
+			t.Fatal(err)
+		}
+		go func() { pulls <- joined.Pull(t.Context(), "library/change", d) }()
+		if err := restarted.Pull(t.Context(), "library/change", d); err != nil {
 			t.Error(err)
 		}
-	}
-	if got := crossed(f, d); got != size {
-		t.Errorf("upstream sent %d bytes; want %d", got, size)
-	}
-	left.Start()
-	if err := left.Pull(t.Context(), "library/change", d); err != nil {
-		t.Error(err)
-	}
-	if got := crossed(f, d); got != size {
-		t.Errorf("upstream sent %d bytes after a node came back; want %d", got, size)
-	}
+		for range len(stay) + 1 {
+			if err := <-pulls; err != nil {
+				t.Error(err)
+			}
+		}
+		if got := crossed(f, d); got != size {
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
+		}
+		left.Start()
+		if err := left.Pull(t.Context(), "library/change", d); err != nil {
+			t.Error(err)
+		}
+		if got := crossed(f, d); got != size {
+			t.Errorf("upstream sent %d bytes after a node came back; want %d", got, size)
+		}
+	})
 }
 
 func TestAnOwnerThatStopsHalfWayIsTakenOverFrom(t *testing.T) {
-	t.Parallel()
-	const size = 24 * mib
-	f := testfarm.Start(t, testfarm.Options{Nodes: 4})
-	d := put(t, f, 601, size, "library/stopped")
-	halted := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size / 2})
-	owner := f.Owner(d)
-	others := f.Others(owner)
-	pulls := make(chan error, len(others))
-	for _, n := range others {
-		go func() { pulls <- n.Pull(t.Context(), "library/stopped", d) }()
-	}
-	for _, n := range others { // what the owner has not yet passed on would be lost with it
-		f.Eventually("half the blob on the other nodes", func() bool { return n.MustStatus().Store.PartialBytes >= size/2-mib })
-	}
-	owner.Stop()
-	if err := f.Hub.ClearFault(halted); err != nil {
-		t.Fatal(err)
-	}
-	for range others {
-		if err := <-pulls; err != nil {
-			t.Error(err)
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 24 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 4})
+		d := put(t, f, 601, size, "library/stopped")
+		halted := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size / 2})
+		owner := f.Owner(d)
+		others := f.Others(owner)
+		pulls := make(chan error, len(others))
+		for _, n := range others {
+			go func() { pulls <- n.Pull(t.Context(), "library/stopped", d) }()
 		}
-	}
-	if got := crossed(f, d); got > size+4*mib {
-		t.Errorf("upstream sent %d bytes of %d; want at most what no live node had again", got, size)
-	}
-	t.Logf("upstream ÷ unique %.3f", float64(crossed(f, d))/size)
+		for _, n := range others { // what the owner has not yet passed on would be lost with it
+			f.Eventually("half the blob on the other nodes", func() bool { return n.MustStatus().Store.PartialBytes >= size/2-mib })
+		}
+		owner.Stop()
+		if err := f.Hub.ClearFault(halted); err != nil {
+			t.Fatal(err)
+		}
+		for range others {
+			if err := <-pulls; err != nil {
+				t.Error(err)
+			}
+		}
+		if got := crossed(f, d); got > size+4*mib {
+			t.Errorf("upstream sent %d bytes of %d; want at most what no live node had again", got, size)
+		}
+		t.Logf("upstream ÷ unique %.3f", float64(crossed(f, d))/size)
+	})
 }
 
 func TestARestartedOwnerContinuesItsPartialBlob(t *testing.T) {
-	t.Parallel()
-	const size = 16 * mib
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) { c.StopGrace = 1 }})
-	n := f.Nodes[0]
-	d := put(t, f, 602, size, "library/partial")
-	fault := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size / 2})
-	open(t, n, "library/partial", d).read(t, size/2-mib) // is cut off
-	n.Restart()
-	if err := f.Hub.ClearFault(fault); err != nil {
-		t.Fatal(err)
-	}
-	if err := n.Pull(t.Context(), "library/partial", d); err != nil {
-		t.Fatal(err)
-	}
-	// The piece that was on its way, and what the kernels held of the next ones.
-	if got := crossed(f, d); got > size+3*mib {
-		t.Errorf("upstream sent %d bytes of %d; want the checked pieces kept over the restart", got, size)
-	}
-	t.Logf("upstream ÷ unique %.3f", float64(crossed(f, d))/size)
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 16 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) { c.StopGrace = 1 }})
+		n := f.Nodes[0]
+		d := put(t, f, 602, size, "library/partial")
+		fault := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: size / 2})
+		open(t, n, "library/partial", d).read(t, size/2-mib) // is cut off
+		n.Restart()
+		if err := f.Hub.ClearFault(fault); err != nil {
+			t.Fatal(err)
+		}
+		if err := n.Pull(t.Context(), "library/partial", d); err != nil {
+			t.Fatal(err)
+		}
+		// The piece that was on its way, and what the kernels held of the next ones.
+		if got := crossed(f, d); got > size+3*mib {
+			t.Errorf("upstream sent %d bytes of %d; want the checked pieces kept over the restart", got, size)
+		}
+		t.Logf("upstream ÷ unique %.3f", float64(crossed(f, d))/size)
+	})
 }
 
 func TestANodeWithoutItsIndexServesOn(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1})
-	n := f.Nodes[0]
-	i := image(t, f, 610, "library/index", "latest", 3*mib, 3000)
-	if err := pullImage(t.Context(), n, "library/index", "latest"); err != nil {
-		t.Fatal(err)
-	}
-	awaitBlobs(f, n, i)
-	path := filepath.Join(n.Config.DataDir, "index.db")
-	for name, damage := range map[string]func() error{
-		"deleted":   func() error { return os.Remove(path) },
-		"cut short": func() error { return os.Truncate(path, 5000) },
-		"garbage":   func() error { return os.WriteFile(path, randomBytes(611, 64<<10), 0o600) },
-		"empty":     func() error { return os.Truncate(path, 0) },
-	} {
-		n.Stop()
-		if err := damage(); err != nil {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		n := f.Nodes[0]
+		i := image(t, f, 610, "library/index", "latest", 3*mib, 3000)
+		if err := pullImage(t.Context(), n, "library/index", "latest"); err != nil {
 			t.Fatal(err)
 		}
-		before := f.Hub.Stats()
-		n.Start()
-		if err := pullImage(t.Context(), n, "library/index", i.Digest.String()); err != nil {
-			t.Errorf("with an index that is %s: %v", name, err)
+		awaitBlobs(f, n, i)
+		path := filepath.Join(n.Config.DataDir, "index.db")
+		for name, damage := range map[string]func() error{
+			"deleted":   func() error { return os.Remove(path) },
+			"cut short": func() error { return os.Truncate(path, 5000) },
+			"garbage":   func() error { return os.WriteFile(path, randomBytes(611, 64<<10), 0o600) },
+			"empty":     func() error { return os.Truncate(path, 0) },
+		} {
+			n.Stop()
+			if err := damage(); err != nil {
+				t.Fatal(err)
+			}
+			before := f.Hub.Stats()
+			n.Start()
+			if err := pullImage(t.Context(), n, "library/index", i.Digest.String()); err != nil {
+				t.Errorf("with an index that is %s: %v", name, err)
+			}
+			if after := f.Hub.Stats(); after.BlobBytes != before.BlobBytes || after.ManifestGets != before.ManifestGets {
+				t.Errorf("with an index that is %s the upstream was asked for %d bytes and %d manifests again", name,
+					after.BlobBytes-before.BlobBytes, after.ManifestGets-before.ManifestGets)
+			}
 		}
-		if after := f.Hub.Stats(); after.BlobBytes != before.BlobBytes || after.ManifestGets != before.ManifestGets {
-			t.Errorf("with an index that is %s the upstream was asked for %d bytes and %d manifests again", name,
-				after.BlobBytes-before.BlobBytes, after.ManifestGets-before.ManifestGets)
-		}
-	}
+	})
 }
 
 // blobFile returns the path of a stored blob.
@@ -195,44 +199,46 @@ func TestRotInACachedBlobIsHealedWhileItIsServed(t *testing.T) {
 		"from the upstream, a small one": {1, 3000, 100, 3000},
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			f := testfarm.Start(t, testfarm.Options{Nodes: c.nodes, Hub: hub.Config{}})
-			d := put(t, f, 620+uint64(c.size), c.size, "library/rot")
-			pullAt(t, "library/rot", d, f.Nodes...)
-			n := f.Nodes[0]
-			f.Eventually("the blob on disk", func() bool { _, err := os.Stat(blobFile(n, d)); return err == nil })
-			n.Stop()
-			corruptByte(t, blobFile(n, d), c.at)
-			n.Start()
-			if c.nodes > 1 {
-				f.Settle()
-			}
-			for range 2 {
-				if err := n.Pull(t.Context(), "library/rot", d); err != nil {
-					t.Error(err)
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: c.nodes})
+				d := put(t, f, 620+uint64(c.size), c.size, "library/rot")
+				pullAt(t, "library/rot", d, f.Nodes...)
+				n := f.Nodes[0]
+				f.Eventually("the blob on disk", func() bool { _, err := os.Stat(blobFile(n, d)); return err == nil })
+				n.Stop()
+				corruptByte(t, blobFile(n, d), c.at)
+				n.Start()
+				if c.nodes > 1 {
+					f.Settle()
 				}
-			}
-			if got := crossed(f, d) - int64(c.size); got > c.upstream {
-				t.Errorf("healing cost %d bytes of the upstream; want at most %d", got, c.upstream)
-			}
+				for range 2 {
+					if err := n.Pull(t.Context(), "library/rot", d); err != nil {
+						t.Error(err)
+					}
+				}
+				if got := crossed(f, d) - int64(c.size); got > c.upstream {
+					t.Errorf("healing cost %d bytes of the upstream; want at most %d", got, c.upstream)
+				}
+			})
 		})
 	}
 }
 
 func TestARottenBlobIsNotPassedOn(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	const size = 6 * mib
-	d := put(t, f, 630, size, "library/passed")
-	owner := f.Owner(d)
-	pullAt(t, "library/passed", d, owner)
-	f.Eventually("the blob on disk", func() bool { _, err := os.Stat(blobFile(owner, d)); return err == nil })
-	owner.Stop()
-	corruptByte(t, blobFile(owner, d), 4*mib+1)
-	owner.Start()
-	f.Settle()
-	pullAt(t, "library/passed", d, f.Nodes...)
-	if got := crossed(f, d); got > size+mib {
-		t.Errorf("upstream sent %d bytes; want the blob and one piece anew", got)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		const size = 6 * mib
+		d := put(t, f, 630, size, "library/passed")
+		owner := f.Owner(d)
+		pullAt(t, "library/passed", d, owner)
+		f.Eventually("the blob on disk", func() bool { _, err := os.Stat(blobFile(owner, d)); return err == nil })
+		owner.Stop()
+		corruptByte(t, blobFile(owner, d), 4*mib+1)
+		owner.Start()
+		f.Settle()
+		pullAt(t, "library/passed", d, f.Nodes...)
+		if got := crossed(f, d); got > size+mib {
+			t.Errorf("upstream sent %d bytes; want the blob and one piece anew", got)
+		}
+	})
 }

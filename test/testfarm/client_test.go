@@ -13,7 +13,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -28,19 +27,14 @@ type reader struct {
 // digest returns the digest of all bytes that were read.
 func (r *reader) digest() string { return "sha256:" + hex.EncodeToString(r.sum.Sum(nil)) }
 
-// open requests a blob and reads the headers. The socket has a small buffer, so that the node notices when the client does not
-// read.
+// open requests a blob and reads the headers.
 func open(t *testing.T, n *testfarm.Node, repo string, d fmt.Stringer) *reader {
 	t.Helper()
-	var dialer net.Dialer
-	conn, err := dialer.DialContext(t.Context(), "tcp", n.RegistryAddresses()[0])
+	conn, err := n.Host.DialContext(t.Context(), "tcp", n.RegistryAddresses()[0])
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
-	if err := conn.(*net.TCPConn).SetReadBuffer(32 << 10); err != nil {
-		t.Fatal(err)
-	}
 	_, err = fmt.Fprintf(conn, "GET /v2/%s/blobs/%s HTTP/1.1\r\nHost: localhost\r\n\r\n", repo, d)
 	if err != nil {
 		t.Fatal(err)
@@ -62,123 +56,75 @@ func (r *reader) read(t *testing.T, n int64) {
 }
 
 func TestAClientThatStallsHoldsNobodyUp(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	const size = 16 * mib
-	d := put(t, f, 200, size, "library/stalled")
-	owner := f.Owner(d)
-	var stalled []*reader
-	for _, n := range []*testfarm.Node{owner, f.Others(owner)[0]} {
-		r := open(t, n, "library/stalled", d)
-		r.read(t, 1000)
-		stalled = append(stalled, r)
-	}
-	pullAt(t, "library/stalled", d, f.Nodes...) // returns while the others still stall
-	if got := crossed(f, d); got != size {
-		t.Errorf("upstream sent %d bytes; want %d", got, size)
-	}
-	for _, r := range stalled { // they go on where they were
-		n, err := io.Copy(io.Discard, r.body)
-		if err != nil || n != size-1000 {
-			t.Errorf("a client that stalled got %d bytes more, %v; want %d", n, err, size-1000)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		const size = 16 * mib
+		d := put(t, f, 200, size, "library/stalled")
+		owner := f.Owner(d)
+		var stalled []*reader
+		for _, n := range []*testfarm.Node{owner, f.Others(owner)[0]} {
+			r := open(t, n, "library/stalled", d)
+			r.read(t, 1000)
+			stalled = append(stalled, r)
 		}
-	}
+		pullAt(t, "library/stalled", d, f.Nodes...) // returns while the others still stall
+		if got := crossed(f, d); got != size {
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
+		}
+		for _, r := range stalled { // they go on where they were
+			n, err := io.Copy(io.Discard, r.body)
+			if err != nil || n != size-1000 {
+				t.Errorf("a client that stalled got %d bytes more, %v; want %d", n, err, size-1000)
+			}
+		}
+	})
 }
 
 func TestASlowClientGetsTheRightBytesAndThrottlesNobody(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2})
-	const size = 12 * mib
-	d := put(t, f, 201, size, "library/slow")
-	first := open(t, f.Owner(d), "library/slow", d)
-	fast, done := make(chan struct{}), make(chan error, 1)
-	go func() { // reads half of the blob slowly, and the rest only after the fast clients have all of it
-		for range size / 2 / (128 << 10) {
-			if _, err := io.CopyN(io.Discard, first.body, 128<<10); err != nil {
-				done <- err
-				return
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		const size = 12 * mib
+		d := put(t, f, 201, size, "library/slow")
+		first := open(t, f.Owner(d), "library/slow", d)
+		fast, done := make(chan struct{}), make(chan error, 1)
+		go func() { // reads half of the blob slowly, and the rest only after the fast clients have all of it
+			for range size / 2 / (128 << 10) {
+				if _, err := io.CopyN(io.Discard, first.body, 128<<10); err != nil {
+					done <- err
+					return
+				}
+				time.Sleep(10 * time.Millisecond)
 			}
-			time.Sleep(10 * time.Millisecond)
+			<-fast
+			_, err := io.Copy(io.Discard, first.body)
+			done <- err
+		}()
+		pullAt(t, "library/slow", d, f.Nodes...)
+		close(fast)
+		if err := <-done; err != nil || first.digest() != d.String() {
+			t.Errorf("the slow client got %s, %v; want %s", first.digest(), err, d)
 		}
-		<-fast
-		_, err := io.Copy(io.Discard, first.body)
-		done <- err
-	}()
-	pullAt(t, "library/slow", d, f.Nodes...)
-	close(fast)
-	if err := <-done; err != nil || first.digest() != d.String() {
-		t.Errorf("the slow client got %s, %v; want %s", first.digest(), err, d)
-	}
+	})
 }
 
 func TestAClientThatVanishesEndsNobodysFetch(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	const size = 8 * mib
-	d := put(t, f, 202, size, "library/vanished")
-	slow(f, d, 8*mib)
-	first := open(t, f.Owner(d), "library/vanished", d)
-	first.read(t, 1)
-	others := make(chan error, len(f.Nodes))
-	for _, n := range f.Nodes {
-		go func() { others <- n.Pull(t.Context(), "library/vanished", d) }()
-	}
-	first.read(t, mib)
-	_ = first.conn.Close()
-	for range f.Nodes {
-		if err := <-others; err != nil {
-			t.Error(err)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		const size = 8 * mib
+		d := put(t, f, 202, size, "library/vanished")
+		slow(f, d, 8*mib)
+		first := open(t, f.Owner(d), "library/vanished", d)
+		first.read(t, 1)
+		others := make(chan error, len(f.Nodes))
+		for _, n := range f.Nodes {
+			go func() { others <- n.Pull(t.Context(), "library/vanished", d) }()
 		}
-	}
-	if got := crossed(f, d); got != size {
-		t.Errorf("upstream sent %d bytes; want %d", got, size)
-	}
-}
-
-func TestAFetchThatNobodyWaitsForGoesOnOnlyIfItIsNearlyDone(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) {
-		c.Transfer.Linger = 200 * time.Millisecond
-	}})
-	const size = 24 * mib
-	n := f.Nodes[0]
-	t.Run("let go", func(t *testing.T) {
-		t.Parallel()
-		d := put(t, f, 203, size, "library/left")
-		fault := slow(f, d, 2*mib) // a busy machine has seconds to notice that the client is gone
-		r := open(t, n, "library/left", d)
-		r.read(t, 3*mib)
-		_ = r.conn.Close()
-		var last int64
-		f.Eventually("the end of a fetch that nobody waits for", func() bool {
-			last = crossed(f, d)
-			time.Sleep(500 * time.Millisecond)
-			return crossed(f, d) == last
-		})
-		if last > size*3/4 {
-			t.Errorf("upstream went on to send %d bytes of %d for nobody", last, size)
-		}
-		if err := f.Hub.ClearFault(fault); err != nil {
-			t.Fatal(err)
-		}
-		if err := n.Pull(t.Context(), "library/left", d); err != nil {
-			t.Error(err)
-		}
-		// What was on its way in the kernels and not yet a whole piece is lost.
-		if got := crossed(f, d); got > size+6*mib {
-			t.Errorf("upstream sent %d bytes of %d in all; want what had come before to be kept", got, size)
-		}
-	})
-	t.Run("finished", func(t *testing.T) {
-		t.Parallel()
-		d := put(t, f, 204, size, "library/nearly")
-		slow(f, d, 12*mib)
-		r := open(t, n, "library/nearly", d)
-		r.read(t, size*94/100)
-		_ = r.conn.Close()
-		f.Eventually("the blob", func() bool { return crossed(f, d) == size })
-		if err := n.Pull(t.Context(), "library/nearly", d); err != nil {
-			t.Error(err)
+		first.read(t, mib)
+		_ = first.conn.Close()
+		for range f.Nodes {
+			if err := <-others; err != nil {
+				t.Error(err)
+			}
 		}
 		if got := crossed(f, d); got != size {
 			t.Errorf("upstream sent %d bytes; want %d", got, size)
@@ -186,52 +132,103 @@ func TestAFetchThatNobodyWaitsForGoesOnOnlyIfItIsNearlyDone(t *testing.T) {
 	})
 }
 
+func TestAFetchThatNobodyWaitsForGoesOnOnlyIfItIsNearlyDone(t *testing.T) {
+	t.Parallel()
+	t.Run("let go", func(t *testing.T) {
+		testfarm.Test(t, func(t *testing.T) {
+			f := testfarm.Start(t, testfarm.Options{Servers: 1})
+			const size = 8 * mib
+			n := f.Nodes[0]
+			d := put(t, f, 203, size, "library/left")
+			fault := slow(f, d, mib/8)
+			r := open(t, n, "library/left", d)
+			r.read(t, mib)
+			_ = r.conn.Close()
+			time.Sleep(time.Minute)
+			if last := crossed(f, d); last > size*3/4 {
+				t.Errorf("upstream went on to send %d bytes of %d for nobody", last, size)
+			}
+			if err := f.Hub.ClearFault(fault); err != nil {
+				t.Fatal(err)
+			}
+			if err := n.Pull(t.Context(), "library/left", d); err != nil {
+				t.Error(err)
+			}
+			// What was not yet a whole piece is lost.
+			if got := crossed(f, d); got > size+mib {
+				t.Errorf("upstream sent %d bytes of %d in all; want what had come before to be kept", got, size)
+			}
+		})
+	})
+	t.Run("finished", func(t *testing.T) {
+		testfarm.Test(t, func(t *testing.T) {
+			f := testfarm.Start(t, testfarm.Options{Servers: 1})
+			const size = 8 * mib
+			n := f.Nodes[0]
+			d := put(t, f, 204, size, "library/nearly")
+			slow(f, d, mib/8)
+			r := open(t, n, "library/nearly", d)
+			r.read(t, size*94/100)
+			_ = r.conn.Close()
+			f.Eventually("the blob", func() bool { return crossed(f, d) == size })
+			if err := n.Pull(t.Context(), "library/nearly", d); err != nil {
+				t.Error(err)
+			}
+			if got := crossed(f, d); got != size {
+				t.Errorf("upstream sent %d bytes; want %d", got, size)
+			}
+		})
+	})
+}
+
 // The upstream holds the rest back until each client has a byte.
 func TestTheFirstByteComesWhileTheRestIsStillUpstream(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	const size = 16 * mib
-	d := put(t, f, 205, size, "library/first")
-	halted := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: 4 * mib})
-	var readers []*reader
-	for _, n := range f.Nodes {
-		r := open(t, n, "library/first", d)
-		r.read(t, 1)
-		readers = append(readers, r)
-	}
-	if err := f.Hub.ClearFault(halted); err != nil {
-		t.Fatal(err)
-	}
-	for _, r := range readers {
-		r.read(t, size-1)
-		if r.digest() != d.String() {
-			t.Errorf("a client got %s; want %s", r.digest(), d)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		const size = 16 * mib
+		d := put(t, f, 205, size, "library/first")
+		halted := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: 4 * mib})
+		var readers []*reader
+		for _, n := range f.Nodes {
+			r := open(t, n, "library/first", d)
+			r.read(t, 1)
+			readers = append(readers, r)
 		}
-	}
+		if err := f.Hub.ClearFault(halted); err != nil {
+			t.Fatal(err)
+		}
+		for _, r := range readers {
+			r.read(t, size-1)
+			if r.digest() != d.String() {
+				t.Errorf("a client got %s; want %s", r.digest(), d)
+			}
+		}
+	})
 }
 
 func TestAPullThatIsCutOffGoesOnWithARange(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2})
-	const size = 8*mib + 5
-	data := randomBytes(206, size)
-	d := put(t, f, 206, size, "library/resumed")
-	for _, n := range f.Nodes {
-		ctx, cancel := context.WithCancel(t.Context())
-		r := open(t, n, "library/resumed", d)
-		sum := sha256.New()
-		if _, err := io.CopyN(sum, r.body, 3*mib+77); err != nil {
-			t.Fatal(err)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		const size = 8*mib + 5
+		data := randomBytes(206, size)
+		d := put(t, f, 206, size, "library/resumed")
+		for _, n := range f.Nodes {
+			ctx, cancel := context.WithCancel(t.Context())
+			r := open(t, n, "library/resumed", d)
+			sum := sha256.New()
+			if _, err := io.CopyN(sum, r.body, 3*mib+77); err != nil {
+				t.Fatal(err)
+			}
+			_ = r.conn.Close()
+			rest := n.Ask(ctx, http.MethodGet, "library/resumed/blobs/"+d.String(), "Range", fmt.Sprintf("bytes=%d-", 3*mib+77))
+			cancel()
+			want := sha256.Sum256(data[3*mib+77:])
+			if rest.Status != http.StatusPartialContent || rest.Sum != hex.EncodeToString(want[:]) {
+				t.Errorf("the rest of a pull = %d, %d bytes, %v; want 206 and the rest", rest.Status, rest.Size, rest.Err)
+			}
 		}
-		_ = r.conn.Close()
-		rest := n.Ask(ctx, http.MethodGet, "library/resumed/blobs/"+d.String(), "Range", fmt.Sprintf("bytes=%d-", 3*mib+77))
-		cancel()
-		want := sha256.Sum256(data[3*mib+77:])
-		if rest.Status != http.StatusPartialContent || rest.Sum != hex.EncodeToString(want[:]) {
-			t.Errorf("the rest of a pull = %d, %d bytes, %v; want 206 and the rest", rest.Status, rest.Size, rest.Err)
+		if got := crossed(f, d); got != size {
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
 		}
-	}
-	if got := crossed(f, d); got != size {
-		t.Errorf("upstream sent %d bytes; want %d", got, size)
-	}
+	})
 }

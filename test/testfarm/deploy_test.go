@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -17,15 +16,19 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
+// withRegistryTLS makes a node serve the registry with the farm's certificate on port 5443 of its host.
+func withRegistryTLS(c *node.Config) {
+	c.Registry.Listen = []string{"127.0.0.1:5000", "0.0.0.0:5443"}
+	c.RegistryTLS.Mode = node.TLSFarm
+}
+
+func registryOverTLS(n *testfarm.Node) string { return n.Host.IP().String() + ":5443" }
+
 // deployFarm starts one server whose second registry address has TLS, and lets the user ci deploy docker.io/team/*. It returns
 // that address and the farm's CA.
 func deployFarm(t *testing.T) (f *testfarm.Farm, address string, ca []byte) {
 	t.Helper()
-	f = testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Tokens: true, Change: func(i int, c *node.Config) {
-		forRollouts(i, c)
-		c.Registry.Listen = append(c.Registry.Listen, "0.0.0.0:0") // a loopback address would have no TLS
-		c.RegistryTLS.Mode = node.TLSFarm
-	}})
+	f = testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) { withRegistryTLS(c) }})
 	n := f.Nodes[0]
 	setUser(t, f, n, "ci", "secret")
 	setRights(t, f, "rules: [{match: docker.io/team/*, who: ci, allow: deploy}]")
@@ -33,16 +36,16 @@ func deployFarm(t *testing.T) (f *testfarm.Farm, address string, ca []byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, port, _ := net.SplitHostPort(n.RegistryAddresses()[1])
-	return f, "https://localhost:" + port, []byte(authority.PEM)
+	return f, "https://" + registryOverTLS(n), []byte(authority.PEM)
 }
 
-func deployClient(t *testing.T, addresses string, ca []byte, password string) *adminapi.Client {
+func deployClient(t *testing.T, f *testfarm.Farm, addresses string, ca []byte, password string) *adminapi.Client {
 	t.Helper()
 	c, err := adminapi.NewDeployClient(addresses, ca, adminapi.Login{User: "ci", Password: password})
 	if err != nil {
 		t.Fatal(err)
 	}
+	c.Dial = f.Outside.DialContext
 	return c
 }
 
@@ -54,70 +57,73 @@ func wantAdminStatus(t *testing.T, what string, err error, want int) {
 }
 
 func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
-	t.Parallel()
-	f, address, ca := deployFarm(t)
-	ci := deployClient(t, address, ca, "secret")
-	const other = "rival/web:stable"
-	image(t, f, 2710, "rival/web", "stable", 2048)
-	want := image(t, f, 2710, web, "stable", 2048) // the same digest
-	operate(t, f, imageapi.SetPin, other, imageapi.Request{})
+	testfarm.Test(t, func(t *testing.T) {
+		f, address, ca := deployFarm(t)
+		ci := deployClient(t, f, address, ca, "secret")
+		const other = "rival/web:stable"
+		image(t, f, 2710, "rival/web", "stable", 2048)
+		want := image(t, f, 2710, web, "stable", 2048) // the same digest
+		operate(t, f, imageapi.SetPin, other, imageapi.Request{})
 
-	commands := []imageapi.Command{imageapi.Warm, imageapi.Progress, imageapi.SetPin, imageapi.Inspect, imageapi.Unpin}
-	for _, c := range commands {
-		r := withQuorum(t, f, func(ctx context.Context) (adminapi.ImageResult, error) {
-			return ci.RunImageCommand(ctx, c, imageapi.Request{Images: []string{webStable + "@" + want.Digest.String()}, Seconds: hour})
-		})
-		if raw, _ := json.Marshal(r); strings.Contains(string(raw), "rival") {
-			t.Errorf("the result of %s names another repository: %s", c, raw)
+		commands := []imageapi.Command{imageapi.Warm, imageapi.Progress, imageapi.SetPin, imageapi.Inspect, imageapi.Unpin}
+		for _, c := range commands {
+			r := withQuorum(t, f, func(ctx context.Context) (adminapi.ImageResult, error) {
+				return ci.RunImageCommand(ctx, c, imageapi.Request{Images: []string{webStable + "@" + want.Digest.String()}, Seconds: hour})
+			})
+			if raw, _ := json.Marshal(r); strings.Contains(string(raw), "rival") {
+				t.Errorf("the result of %s names another repository: %s", c, raw)
+			}
+			for _, images := range [][]string{{other}, {webStable, other}, {"farm.internal/" + webStable}, {"localhost:5000/farm.internal/docker.io/" + webStable}} {
+				_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: images, Seconds: hour})
+				wantAdminStatus(t, string(c)+" of "+strings.Join(images, " "), err, http.StatusForbidden)
+			}
 		}
-		for _, images := range [][]string{{other}, {webStable, other}, {"farm.internal/" + webStable}, {"localhost:5000/farm.internal/docker.io/" + webStable}} {
-			_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: images, Seconds: hour})
-			wantAdminStatus(t, string(c)+" of "+strings.Join(images, " "), err, http.StatusForbidden)
+		for _, c := range []imageapi.Command{imageapi.List, imageapi.Retag, imageapi.Remove} {
+			_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: []string{webStable}})
+			wantAdminStatus(t, string(c), err, http.StatusNotFound)
 		}
-	}
-	for _, c := range []imageapi.Command{imageapi.List, imageapi.Retag, imageapi.Remove} {
-		_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: []string{webStable}})
-		wantAdminStatus(t, string(c), err, http.StatusNotFound)
-	}
-	_, err := ci.Status(t.Context(), 0)
-	wantAdminStatus(t, "status", err, http.StatusNotFound)
-	_, err = ci.CreateToken(t.Context(), true, 0)
-	wantAdminStatus(t, "token create", err, http.StatusNotFound)
-	list, err := ci.Hosts(t.Context(), 0)
-	if err != nil || len(list.Hosts) != 1 || list.Hosts[0].Name != "node-0" || list.Hosts[0].PeerAddr != "" {
-		t.Errorf("Hosts = %+v, %v; want only the name of one host", list.Hosts, err)
-	}
+		_, err := ci.Status(t.Context(), 0)
+		wantAdminStatus(t, "status", err, http.StatusNotFound)
+		_, err = ci.CreateToken(t.Context(), true, 0)
+		wantAdminStatus(t, "token create", err, http.StatusNotFound)
+		list, err := ci.Hosts(t.Context(), 0)
+		if err != nil || len(list.Hosts) != 1 || list.Hosts[0].Name != "node-0" || list.Hosts[0].PeerAddr != "" {
+			t.Errorf("Hosts = %+v, %v; want only the name of one host", list.Hosts, err)
+		}
 
-	audit, err := os.ReadFile(filepath.Join(f.Nodes[0].Config.DataDir, "audit.log"))
-	for _, want := range []string{`"user":"ci","path":"/v1/images/pin"`, "user ci has no right to deploy docker.io/rival/web"} {
-		if !strings.Contains(string(audit), want) {
-			t.Errorf("the audit log is %s, %v; want %s in it", audit, err, want)
+		audit, err := os.ReadFile(filepath.Join(f.Nodes[0].Config.DataDir, "audit.log"))
+		for _, want := range []string{`"user":"ci","path":"/v1/images/pin"`, "user ci has no right to deploy docker.io/rival/web"} {
+			if !strings.Contains(string(audit), want) {
+				t.Errorf("the audit log is %s, %v; want %s in it", audit, err, want)
+			}
 		}
-	}
 
-	setRights(t, f, "rules: []")
-	_, err = ci.RunImageCommand(t.Context(), imageapi.SetPin, imageapi.Request{Images: []string{webStable}})
-	if err == nil || !strings.Contains(err.Error(), "no rule allows this user to deploy") {
-		t.Errorf("pin after the right has ended = %v; want a refusal that says why", err)
-	}
+		setRights(t, f, "rules: []")
+		_, err = ci.RunImageCommand(t.Context(), imageapi.SetPin, imageapi.Request{Images: []string{webStable}})
+		if err == nil || !strings.Contains(err.Error(), "no rule allows this user to deploy") {
+			t.Errorf("pin after the right has ended = %v; want a refusal that says why", err)
+		}
+	})
 }
 
 func TestADeployerTalksOnlyToAServerOfTheFarm(t *testing.T) {
-	t.Parallel()
-	f, address, ca := deployFarm(t)
-	_, stranger, _ := deployFarm(t)
+	testfarm.Test(t, func(t *testing.T) {
+		f, address, ca := deployFarm(t)
+		f.NewTokens()
+		stranger := "https://" + registryOverTLS(f.Add(withRegistryTLS))
 
-	_, err := deployClient(t, stranger, ca, "secret").Hosts(t.Context(), 0)
-	if err == nil || !strings.Contains(err.Error(), "x509") {
-		t.Errorf("a request to a server of another farm = %v; want its certificate refused", err)
-	}
-	list, err := deployClient(t, "https://127.0.0.1:1,"+stranger+","+address, ca, "secret").Hosts(t.Context(), 0)
-	if err != nil || list.Self != f.Nodes[0].ID() {
-		t.Errorf("with two bad addresses first, %q answers: %v; want %s", list.Self, err, f.Nodes[0].ID())
-	}
-	_, err = deployClient(t, address, ca, "wrong").Hosts(t.Context(), 0)
-	wantAdminStatus(t, "a wrong password", err, http.StatusUnauthorized)
-	if r := f.Nodes[0].Send(t.Context(), http.MethodGet, "/v1/hosts", nil, "Authorization", "Basic Y2k6c2VjcmV0"); r.Status != http.StatusBadRequest {
-		t.Errorf("a request with the right password and without TLS = %d; want the registry's 400", r.Status)
-	}
+		_, err := deployClient(t, f, stranger, ca, "secret").Hosts(t.Context(), 0)
+		if err == nil || !strings.Contains(err.Error(), "x509") {
+			t.Errorf("a request to a server of another farm = %v; want its certificate refused", err)
+		}
+		list, err := deployClient(t, f, "https://127.0.0.1:1,"+stranger+","+address, ca, "secret").Hosts(t.Context(), 0)
+		if err != nil || list.Self != f.Nodes[0].ID() {
+			t.Errorf("with two bad addresses first, %q answers: %v; want %s", list.Self, err, f.Nodes[0].ID())
+		}
+		_, err = deployClient(t, f, address, ca, "wrong").Hosts(t.Context(), 0)
+		wantAdminStatus(t, "a wrong password", err, http.StatusUnauthorized)
+		if r := f.Nodes[0].Send(t.Context(), http.MethodGet, "/v1/hosts", nil, "Authorization", "Basic Y2k6c2VjcmV0"); r.Status != http.StatusBadRequest {
+			t.Errorf("a request with the right password and without TLS = %d; want the registry's 400", r.Status)
+		}
+	})
 }

@@ -31,121 +31,126 @@ func upstreamManifests(f *testfarm.Farm) int64 {
 }
 
 func TestANewOwnerTakesAManifestFromAHolderAndNotFromTheUpstream(t *testing.T) {
-	t.Parallel()
-	const count = 40 // of which a fourth node owns a quarter
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	var all []*images.Image
-	for seed := range uint64(count) {
-		all = append(all, image(t, f, 800+seed, "library/joined", "latest", 3000))
-		manifestAt(t, f.Nodes[0], "library/joined", all[seed])
-	}
-	joined := f.Add(func(*node.Config) {})
-	f.Settle()
-	owned := 0
-	for _, i := range all {
-		if f.Owner(oci.MustDigest(i.Digest.String())) == joined {
-			owned++
+	testfarm.Test(t, func(t *testing.T) {
+		const count = 40 // of which a fourth node owns a quarter
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		var all []*images.Image
+		for seed := range uint64(count) {
+			all = append(all, image(t, f, 800+seed, "library/joined", "latest", 3000))
+			manifestAt(t, f.Nodes[0], "library/joined", all[seed])
 		}
-		manifestAt(t, joined, "library/joined", i)
-	}
-	if owned == 0 {
-		t.Fatalf("the node that joined owns none of %d manifests, so the test proves nothing", count)
-	}
-	if got := upstreamManifests(f); got != count {
-		t.Errorf("upstream was asked %d times for %d manifests of which a node that joined owns %d; want each once", got, count, owned)
-	}
+		joined := f.Add(func(*node.Config) {})
+		f.Settle()
+		owned := 0
+		for _, i := range all {
+			if f.Owner(oci.MustDigest(i.Digest.String())) == joined {
+				owned++
+			}
+			manifestAt(t, joined, "library/joined", i)
+		}
+		if owned == 0 {
+			t.Fatalf("the node that joined owns none of %d manifests, so the test proves nothing", count)
+		}
+		if got := upstreamManifests(f); got != count {
+			t.Errorf("upstream was asked %d times for %d manifests of which a node that joined owns %d; want each once", got, count, owned)
+		}
+	})
 }
 
 func TestAnOwnerThatHasLostItsDataTakesAManifestFromAHolder(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	i := image(t, f, 850, "library/emptied", "latest", 3000)
-	owner := f.Owner(oci.MustDigest(i.Digest.String()))
-	others := f.Others(owner)
-	manifestAt(t, others[0], "library/emptied", i)
-	owner.Stop()
-	for _, name := range []string{"blobs", "partial", "index.db"} {
-		if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
-			t.Fatal(err)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		i := image(t, f, 850, "library/emptied", "latest", 3000)
+		owner := f.Owner(oci.MustDigest(i.Digest.String()))
+		others := f.Others(owner)
+		manifestAt(t, others[0], "library/emptied", i)
+		owner.Stop()
+		for _, name := range []string{"blobs", "partial", "index.db"} {
+			if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	owner.Start()
-	f.Settle()
-	manifestAt(t, others[1], "library/emptied", i)
-	manifestAt(t, owner, "library/emptied", i)
-	if got := upstreamManifests(f); got != 1 {
-		t.Errorf("upstream was asked %d times for a manifest whose owner lost its data; want once", got)
-	}
+		owner.Start()
+		f.Settle()
+		manifestAt(t, others[1], "library/emptied", i)
+		manifestAt(t, owner, "library/emptied", i)
+		if got := upstreamManifests(f); got != 1 {
+			t.Errorf("upstream was asked %d times for a manifest whose owner lost its data; want once", got)
+		}
+	})
 }
 
 func TestAManifestOfAHolderIsConfirmedToAnotherRepository(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	i := image(t, f, 855, "library/with", "latest", 3000)
-	if err := i.AddTo(f.Hub, "library/also", "latest"); err != nil {
-		t.Fatal(err)
-	}
-	owner := f.Owner(oci.MustDigest(i.Digest.String()))
-	manifestAt(t, f.Others(owner)[0], "library/with", i)
-	owner.Stop()
-	for _, name := range []string{"blobs", "index.db"} {
-		if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		i := image(t, f, 855, "library/with", "latest", 3000)
+		if err := i.AddTo(f.Hub, "library/also", "latest"); err != nil {
 			t.Fatal(err)
 		}
-	}
-	owner.Start()
-	f.Settle()
-	before := f.Hub.Stats()
-	if r := owner.Ask(t.Context(), http.MethodGet, "library/without/manifests/"+i.Digest.String(), acceptAll...); r.Status != http.StatusNotFound {
-		t.Errorf("GET of a manifest that another node holds through a repository without it = %d %.200s; want 404", r.Status, r.Body)
-	}
-	manifestAt(t, owner, "library/also", i)
-	s := f.Hub.Stats()
-	if gets, heads := s.ManifestGets-before.ManifestGets, s.ManifestHeads-before.ManifestHeads; gets != 1 || heads != 2 {
-		t.Errorf("two further repositories of a manifest that is held cost %d GETs and %d HEADs; want a HEAD for each, and a GET where HEAD gives 404", gets, heads)
-	}
+		owner := f.Owner(oci.MustDigest(i.Digest.String()))
+		manifestAt(t, f.Others(owner)[0], "library/with", i)
+		owner.Stop()
+		for _, name := range []string{"blobs", "index.db"} {
+			if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		owner.Start()
+		f.Settle()
+		before := f.Hub.Stats()
+		if r := owner.Ask(t.Context(), http.MethodGet, "library/without/manifests/"+i.Digest.String(), acceptAll...); r.Status != http.StatusNotFound {
+			t.Errorf("GET of a manifest that another node holds through a repository without it = %d %.200s; want 404", r.Status, r.Body)
+		}
+		manifestAt(t, owner, "library/also", i)
+		s := f.Hub.Stats()
+		if gets, heads := s.ManifestGets-before.ManifestGets, s.ManifestHeads-before.ManifestHeads; gets != 1 || heads != 2 {
+			t.Errorf("two further repositories of a manifest that is held cost %d GETs and %d HEADs; want a HEAD for each, and a GET where HEAD gives 404", gets, heads)
+		}
+	})
 }
 
 func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 6, Change: ttl(1)})
-	i := image(t, f, 860, "library/left", "latest", 2*mib, 3000)
-	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/left"}
-	tagOwner, owner := f.OwnerOfTag(repo, "latest"), f.Owner(oci.MustDigest(i.Digest.String()))
-	rest := f.Others(tagOwner, owner)
-	holder, without := rest[0], rest[1]
-	if err := pullImage(t.Context(), holder, "library/left", "latest"); err != nil {
-		t.Fatal(err)
-	}
-	awaitBlobs(f, holder, i)
-	f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
-	tagOwner.Stop()
-	owner.Stop()
-	if err := pullImage(t.Context(), without, "library/left", "latest"); err != nil {
-		t.Error(err)
-	}
-	askForStale(t, without, "library/left/manifests/latest", i)
-	stale := 0.0
-	for _, n := range rest {
-		stale += n.Metric("p2pd_mirror_stale_answers_total")
-	}
-	if stale == 0 {
-		t.Error("no node has counted a stale answer")
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 6, Change: ttl(1)})
+		i := image(t, f, 860, "library/left", "latest", 2*mib, 3000)
+		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/left"}
+		tagOwner, owner := f.OwnerOfTag(repo, "latest"), f.Owner(oci.MustDigest(i.Digest.String()))
+		rest := f.Others(tagOwner, owner)
+		holder, without := rest[0], rest[1]
+		if err := pullImage(t.Context(), holder, "library/left", "latest"); err != nil {
+			t.Fatal(err)
+		}
+		awaitBlobs(f, holder, i)
+		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+		tagOwner.Stop()
+		owner.Stop()
+		if err := pullImage(t.Context(), without, "library/left", "latest"); err != nil {
+			t.Error(err)
+		}
+		askForStale(t, without, "library/left/manifests/latest", i)
+		stale := 0.0
+		for _, n := range rest {
+			stale += n.Metric("p2pd_mirror_stale_answers_total")
+		}
+		if stale == 0 {
+			t.Error("no node has counted a stale answer")
+		}
+	})
 }
 
 func TestAManifestThatTheDiskDoesNotTakeIsAskedForOnce(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: fullDisk(0)})
-	i := image(t, f, 899, "library/nodisk", "latest", 3000)
-	d := i.Digest.String()
-	before := f.Hub.Stats().ManifestGets
-	for range 3 {
-		if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/nodisk/manifests/"+d, acceptAll...); r.Status != http.StatusOK {
-			t.Fatalf("GET of a manifest without room on the disk = %d %s", r.Status, r.Body)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: fullDisk(0)})
+		i := image(t, f, 899, "library/nodisk", "latest", 3000)
+		d := i.Digest.String()
+		before := f.Hub.Stats().ManifestGets
+		for range 3 {
+			if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/nodisk/manifests/"+d, acceptAll...); r.Status != http.StatusOK {
+				t.Fatalf("GET of a manifest without room on the disk = %d %s", r.Status, r.Body)
+			}
 		}
-	}
-	if got := f.Hub.Stats().ManifestGets - before; got != 1 {
-		t.Errorf("the upstream was asked for a manifest %d times; want once, and then from memory", got)
-	}
+		if got := f.Hub.Stats().ManifestGets - before; got != 1 {
+			t.Errorf("the upstream was asked for a manifest %d times; want once, and then from memory", got)
+		}
+	})
 }

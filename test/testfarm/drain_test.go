@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// An engine pulls and pushes through its node without a pause, as the container engine of a busy host does. Any failure fails the
+// An engine pulls and pushes through its node once a second, as the container engine of a busy host does. Any failure fails the
 // test.
 type engine struct {
 	h    hosted
@@ -43,7 +43,7 @@ func (e *engine) start() {
 			select {
 			case <-e.stop:
 				return
-			default:
+			case <-time.After(time.Second):
 				if err := e.once(); err != nil {
 					e.h.t.Error(err)
 					return
@@ -68,7 +68,7 @@ func (e *engine) once() error {
 		return err
 	}
 	tag := fmt.Sprintf("t%d", seed)
-	if err := images.Push(ctx, i, n.URL(), e.h.name, tag, images.Auth{}); err != nil {
+	if err := n.Push(ctx, i, e.h.name, tag, images.Auth{}); err != nil {
 		return fmt.Errorf("push at %s: %w", n.ID(), err)
 	}
 	return errors.Join(
@@ -81,7 +81,7 @@ func (e *engine) once() error {
 // rolling starts a farm with an image in its own registry and one in the upstream, and an engine on each host. The caller calls end.
 func rolling(t *testing.T, nodes int, seed uint64) (f *testfarm.Farm, engines map[*testfarm.Node]*engine, end func()) {
 	t.Helper()
-	f = testfarm.StartHosting(t, testfarm.Options{Nodes: nodes, Change: testfarm.WaitForQuorum})
+	f = testfarm.Start(t, testfarm.Options{Servers: nodes})
 	up := image(t, f, seed, "library/rolling", "latest", 2*mib)
 	hostedAt(t, f.Nodes[0], "rolling/base").pushImage("latest", seed+1, mib, 300<<10)
 	engines = make(map[*testfarm.Node]*engine)
@@ -120,70 +120,73 @@ func drain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) {
 }
 
 func TestAFarmIsRestartedHostByHostWithoutAFailedPullOrPush(t *testing.T) {
-	t.Parallel()
-	f, engines, end := rolling(t, 4, 810_000)
-	defer end()
-	order := append(f.Others(f.Nodes[0].Leader()), f.Nodes[0].Leader())
-	for _, n := range order {
-		drain(t, f, n, n)
-		if err := pullImageOnce(t.Context(), n, "farm.internal/rolling/base", "latest"); err != nil {
-			t.Errorf("a drained node does not serve its own engine: %v", err)
+	testfarm.Test(t, func(t *testing.T) {
+		f, engines, end := rolling(t, 4, 810_000)
+		defer end()
+		order := append(f.Others(f.Nodes[0].Leader()), f.Nodes[0].Leader())
+		for _, n := range order {
+			drain(t, f, n, n)
+			if err := pullImageOnce(t.Context(), n, "farm.internal/rolling/base", "latest"); err != nil {
+				t.Errorf("a drained node does not serve its own engine: %v", err)
+			}
+			engines[n].end()
+			n.Stop()
+			n.Start()
+			f.Settle()
+			engines[n].start()
 		}
-		engines[n].end()
-		n.Stop()
-		n.Start()
-		f.Settle()
-		engines[n].start()
-	}
-	if below := belowCopies(t, f.Nodes); below > 0 {
-		f.Eventually("all copies", func() bool { return belowCopies(t, f.Nodes) == 0 })
-	}
+		if below := belowCopies(t, f.Nodes); below > 0 {
+			f.Eventually("all copies", func() bool { return belowCopies(t, f.Nodes) == 0 })
+		}
+	})
 }
 
 // All copies of the image are on one host, as after an accident. Its drain must make others.
 func TestADrainCopiesWhatNobodyElseHas(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: func(i int, c *node.Config) {
-		testfarm.WaitForQuorum(i, c)
-		c.Replicas.Copies, c.Replicas.MinCopies, c.Replicas.RepairRate = 1, 1, 1 // only the drain can copy it in time
-	}})
-	h := hostedAt(t, f.Nodes[0], "drained/app")
-	i := h.pushImage("1", 830, 3*mib)
-	keeper := f.Owner(oci.MustDigest(i.Layers[0].Digest.String()))
-	drain(t, f, keeper, keeper)
-	keeper.Stop()
-	for _, n := range f.Others(keeper) {
-		if err := h.at(n).pull("1"); err != nil {
-			t.Errorf("pull after the only host with the layer was drained and switched off: %v", err)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(i int, c *node.Config) {
+			c.Replicas.Copies, c.Replicas.MinCopies, c.Replicas.RepairRate = 1, 1, 1 // only the drain can copy it in time
+		}})
+		h := hostedAt(t, f.Nodes[0], "drained/app")
+		i := h.pushImage("1", 830, 3*mib)
+		keeper := f.Owner(oci.MustDigest(i.Layers[0].Digest.String()))
+		drain(t, f, keeper, keeper)
+		keeper.Stop()
+		for _, n := range f.Others(keeper) {
+			if err := h.at(n).pull("1"); err != nil {
+				t.Errorf("pull after the only host with the layer was drained and switched off: %v", err)
+			}
 		}
-	}
+	})
 }
 
 func TestACancelledDrainPutsTheNodeBackIntoService(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: testfarm.WaitForQuorum})
-	n, other := f.Nodes[1], f.Nodes[2]
-	drain(t, f, other, n)
-	f.Eventually("a ring without the node", func() bool { _, members := other.Ring(); return members == 2 })
-	if d, err := other.Admin().DrainNode(t.Context(), n.ID(), true); err != nil || d.Drained {
-		t.Fatalf("cancel = %+v, %v; want the node in service", d, err)
-	}
-	f.Settle()
-	f.SettleCatalog(f.Nodes...)
-	drain(t, f, other, other)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		n, other := f.Nodes[1], f.Nodes[2]
+		drain(t, f, other, n)
+		f.Eventually("a ring without the node", func() bool { _, members := other.Ring(); return members == 2 })
+		if d, err := other.Admin().DrainNode(t.Context(), n.ID(), true); err != nil || d.Drained {
+			t.Fatalf("cancel = %+v, %v; want the node in service", d, err)
+		}
+		f.Settle()
+		f.SettleCatalog(f.Nodes...)
+		drain(t, f, other, other)
+	})
 }
 
 func TestTheLastLiveServerIsNotDrained(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3})
-	stays := f.Nodes[0]
-	for _, n := range f.Others(stays) {
-		n.Stop()
-	}
-	if d := tryDrain(t, f, stays, stays); !strings.Contains(d.Failed, "the catalog needs this server") {
-		t.Errorf("drain without a quorum = %+v; want a failure that names the catalog", d)
-	}
-	if s := stays.MustStatus(); s.State != "active" || s.Drain != nil {
-		t.Errorf("after a failed drain the node is %s, %+v; want it active", s.State, s.Drain)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		stays := f.Nodes[0]
+		for _, n := range f.Others(stays) {
+			n.Stop()
+		}
+		if d := tryDrain(t, f, stays, stays); !strings.Contains(d.Failed, "the catalog needs this server") {
+			t.Errorf("drain without a quorum = %+v; want a failure that names the catalog", d)
+		}
+		if s := stays.MustStatus(); s.State != "active" || s.Drain != nil {
+			t.Errorf("after a failed drain the node is %s, %+v; want it active", s.State, s.Drain)
+		}
+	})
 }

@@ -3,7 +3,6 @@ package testfarm_test
 import (
 	"bytes"
 	"context"
-	"net"
 	"sync"
 	"testing"
 
@@ -14,6 +13,7 @@ import (
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 // A redirectingOwner sends all nodes to another owner.
@@ -31,28 +31,31 @@ func (s *redirectingOwner) Register(stream transferpb.Transfer_RegisterServer) e
 }
 
 func TestANodeThatIsSentAroundGoesToTheUpstreamInTheEnd(t *testing.T) {
-	t.Parallel()
-	data, d := dataOwnedBy(t, "here", "honest", 3*mib)
-	here, there := &redirectingOwner{fakeNode{id: "here", digest: d}, "there"}, &redirectingOwner{fakeNode{id: "there", digest: d}, "here"}
-	up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
-	node := startNode(t, "honest", up,
-		member.Member{ID: "here", BootID: "boot", PeerAddr: serveFake(t, here)}, member.Member{ID: "there", BootID: "boot", PeerAddr: serveFake(t, there)})
-	got, err := node.get(t.Context(), d)
-	if err != nil || !bytes.Equal(got, data) {
-		t.Errorf("get = %d bytes, %v; want the blob from the upstream", len(got), err)
-	}
-	if up.sent.Load() != int64(len(data)) || here.registered.Load()+there.registered.Load() == 0 {
-		t.Errorf("the upstream sent %d bytes, and %d and %d registrations came; want the blob, and some", up.sent.Load(), here.registered.Load(), there.registered.Load())
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		lab := newLab(t)
+		data, d := dataOwnedBy(t, "here", "honest", 3*mib)
+		here, there := &redirectingOwner{fakeNode{id: "here", digest: d}, "there"}, &redirectingOwner{fakeNode{id: "there", digest: d}, "here"}
+		up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
+		node := lab.startNode("honest", up,
+			member.Member{ID: "here", BootID: "boot", PeerAddr: lab.serveFake(here)}, member.Member{ID: "there", BootID: "boot", PeerAddr: lab.serveFake(there)})
+		got, err := node.get(t.Context(), d)
+		if err != nil || !bytes.Equal(got, data) {
+			t.Errorf("get = %d bytes, %v; want the blob from the upstream", len(got), err)
+		}
+		if up.sent.Load() != int64(len(data)) || here.registered.Load()+there.registered.Load() == 0 {
+			t.Errorf("the upstream sent %d bytes, and %d and %d registrations came; want the blob, and some", up.sent.Load(), here.registered.Load(), there.registered.Load())
+		}
+	})
 }
 
 // A fakeServer is a node whose responses the test defines. It also implements the gRPC server of transfer or tracker.
 type fakeServer interface{ name() string }
 
 // serveFake serves the calls to a fake node, and returns its address.
-func serveFake(t *testing.T, p fakeServer) string {
+func (lab *lab) serveFake(p fakeServer) string {
+	t := lab.t
 	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, err := lab.host.Listen(t.Context(), "tcp", "127.0.0.1:0", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,22 +107,24 @@ func TestAListThatItsMeetingPointCallsFalseCostsNoPull(t *testing.T) {
 	t.Parallel()
 	for name, issuer := range map[string]string{"its own": "owner", "another's": "somebody"} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			data, d := dataOwnedBy(t, "owner", "honest", 4*mib)
-			forged := randomBytes(811, len(data))
-			owner := &retractingOwner{fakeNode{id: "owner", digest: d, list: listOf(d, issuer, forged), data: forged}}
-			up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
-			node := startNode(t, "honest", up, member.Member{ID: "owner", BootID: "boot", PeerAddr: serveFake(t, owner)})
-			got, err := node.get(t.Context(), d)
-			if err != nil || !bytes.Equal(got, data) {
-				t.Errorf("get = %d bytes, %v; want the blob, read by another issuer", len(got), err)
-			}
-			if n := owner.registered.Load(); n < 1 || n > 3 {
-				t.Errorf("the owner was asked %d times; want it passed over in the end", n)
-			}
-			if s := node.Stats(); s.FalseLists != 0 {
-				t.Errorf("%d lists were found false on the word of a node; want none", s.FalseLists)
-			}
+			testfarm.Test(t, func(t *testing.T) {
+				lab := newLab(t)
+				data, d := dataOwnedBy(t, "owner", "honest", 4*mib)
+				forged := randomBytes(811, len(data))
+				owner := &retractingOwner{fakeNode{id: "owner", digest: d, list: listOf(d, issuer, forged), data: forged}}
+				up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
+				node := lab.startNode("honest", up, member.Member{ID: "owner", BootID: "boot", PeerAddr: lab.serveFake(owner)})
+				got, err := node.get(t.Context(), d)
+				if err != nil || !bytes.Equal(got, data) {
+					t.Errorf("get = %d bytes, %v; want the blob, read by another issuer", len(got), err)
+				}
+				if n := owner.registered.Load(); n < 1 || n > 3 {
+					t.Errorf("the owner was asked %d times; want it passed over in the end", n)
+				}
+				if s := node.Stats(); s.FalseLists != 0 {
+					t.Errorf("%d lists were found false on the word of a node; want none", s.FalseLists)
+				}
+			})
 		})
 	}
 }

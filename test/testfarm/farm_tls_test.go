@@ -5,123 +5,100 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"io"
-	"net"
 	"net/http"
-	"net/netip"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// ownAddress returns an IPv4 address of this host that is not a loopback address. It skips the test when there is none.
-func ownAddress(t *testing.T) string {
-	t.Helper()
-	list, err := net.InterfaceAddrs()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, a := range list {
-		if p, err := netip.ParsePrefix(a.String()); err == nil && p.Addr().Is4() && !p.Addr().IsLoopback() {
-			return p.Addr().String()
-		}
-	}
-	t.Skip("this host has no address beyond loopback")
-	return ""
-}
-
-// trusting returns a client that accepts only certificates of the CAs in pem.
-func trusting(t *testing.T, pem string) *http.Client {
+// trusting returns a client on a host that accepts only certificates of the CAs in pem.
+func trusting(t *testing.T, on *simnet.Host, pem string) *http.Client {
 	t.Helper()
 	pool := x509.NewCertPool()
 	if pem != "" && !pool.AppendCertsFromPEM([]byte(pem)) {
 		t.Fatalf("no certificate in %q", pem)
 	}
-	c := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}, DisableKeepAlives: true}, Timeout: 30 * time.Second}
-	t.Cleanup(c.CloseIdleConnections)
-	return c
+	transport := on.Transport()
+	transport.TLSClientConfig = &tls.Config{RootCAs: pool}
+	return &http.Client{Transport: transport}
 }
 
 // On addresses beyond loopback, the registry uses TLS with a certificate of the farm's CA, and pushes need a user. On loopback
 // nothing changes.
 func TestBeyondLoopbackTheRegistryShowsACertificateOfTheFarm(t *testing.T) {
-	t.Parallel()
-	address := ownAddress(t)
-	open := func(c *node.Config) {
-		testfarm.Hosting(0, c)
-		c.RegistryTLS.Mode = node.TLSFarm
-		c.Registry.Listen = []string{"127.0.0.1:0", net.JoinHostPort(address, "0")}
-	}
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Tokens: true, Change: func(_ int, c *node.Config) { open(c) }})
-	f.SettleCatalog(f.Nodes...)
-	setUser(t, f, f.Nodes[0], "alice", "secret")
-	ca, err := f.Nodes[1].Admin().FarmCA(t.Context(), time.Second)
-	if err != nil {
-		t.Fatal(err)
-	}
-	client, stranger := trusting(t, ca.PEM), trusting(t, "")
-	blob := bytes.Repeat([]byte("blob"), 1<<18)
-	digest := oci.FromBytes("sha256", blob).String()
-	for i, n := range f.Nodes {
-		registry := n.RegistryAddresses()[1]
-		if res, err := stranger.Get("https://" + registry + "/v2/"); err == nil {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) { withRegistryTLS(c) }})
+		setUser(t, f, f.Nodes[0], "alice", "secret")
+		ca, err := f.Nodes[1].Admin().FarmCA(t.Context(), time.Second)
+		if err != nil {
+			t.Fatal(err)
+		}
+		client, stranger := trusting(t, f.Outside, ca.PEM), trusting(t, f.Outside, "")
+		blob := bytes.Repeat([]byte("blob"), 1<<18)
+		digest := oci.FromBytes("sha256", blob).String()
+		for i, n := range f.Nodes {
+			registry := registryOverTLS(n)
+			if res, err := stranger.Get("https://" + registry + "/v2/"); err == nil {
+				_ = res.Body.Close()
+				t.Errorf("a client without the CA was answered %d at %s", res.StatusCode, registry)
+			}
+			if res, err := stranger.Get("http://" + registry + "/v2/"); err == nil {
+				_ = res.Body.Close()
+				if res.StatusCode != http.StatusBadRequest {
+					t.Errorf("in the clear %s answers %d; want 400 at most", registry, res.StatusCode)
+				}
+			}
+			push := func(as string) int {
+				q, err := http.NewRequestWithContext(t.Context(), http.MethodPost,
+					"https://"+registry+"/v2/farm.internal/team/app/blobs/uploads/?digest="+digest, bytes.NewReader(blob))
+				if err != nil {
+					t.Fatal(err)
+				}
+				if as != "" {
+					q.SetBasicAuth(as, "secret")
+				}
+				res, err := client.Do(q)
+				if err != nil {
+					t.Fatal(err)
+				}
+				_ = res.Body.Close()
+				return res.StatusCode
+			}
+			if got := push(""); got != http.StatusUnauthorized && got != http.StatusForbidden {
+				t.Errorf("a push by nobody at %s = %d; want 401 or 403", registry, got)
+			}
+			if got := push("alice"); got != http.StatusCreated {
+				t.Errorf("a push by a user at %s = %d; want 201", registry, got)
+			}
+			other := f.Nodes[1-i]
+			for url, client := range map[string]*http.Client{"https://" + registryOverTLS(other): client, other.URL(): other.Client()} {
+				res, err := client.Get(url + "/v2/farm.internal/team/app/blobs/" + digest)
+				if err != nil {
+					t.Errorf("a pull by nobody at %s = %v", url, err)
+					continue
+				}
+				got, err := io.ReadAll(res.Body)
+				_ = res.Body.Close()
+				if err != nil || res.StatusCode != http.StatusOK || !bytes.Equal(got, blob) {
+					t.Errorf("a pull by nobody at %s = %d, %d bytes, %v; want the blob", url, res.StatusCode, len(got), err)
+				}
+			}
+		}
+		agent := f.AddAgent(withRegistryTLS)
+		if !hasAlarm(agent, "registry.tls.mode farm is for servers") {
+			t.Errorf("alarms of an agent = %q; want one about registry.tls.mode", agent.MustStatus().Alarms)
+		}
+		if res, err := client.Get("https://" + registryOverTLS(agent) + "/v2/"); err == nil {
 			_ = res.Body.Close()
-			t.Errorf("a client without the CA was answered %d at %s", res.StatusCode, registry)
+			t.Error("an agent's registry has a certificate of the farm")
 		}
-		if res, err := stranger.Get("http://" + registry + "/v2/"); err == nil {
-			_ = res.Body.Close()
-			if res.StatusCode != http.StatusBadRequest {
-				t.Errorf("in the clear %s answers %d; want 400 at most", registry, res.StatusCode)
-			}
+		if !strings.HasPrefix(ca.PEM, "-----BEGIN CERTIFICATE-----") || strings.Contains(ca.PEM, "KEY") {
+			t.Errorf("CA = %q; want certificates alone", ca.PEM)
 		}
-		push := func(as string) int {
-			q, err := http.NewRequestWithContext(t.Context(), http.MethodPost,
-				"https://"+registry+"/v2/farm.internal/team/app/blobs/uploads/?digest="+digest, bytes.NewReader(blob))
-			if err != nil {
-				t.Fatal(err)
-			}
-			if as != "" {
-				q.SetBasicAuth(as, "secret")
-			}
-			res, err := client.Do(q)
-			if err != nil {
-				t.Fatal(err)
-			}
-			_ = res.Body.Close()
-			return res.StatusCode
-		}
-		if got := push(""); got != http.StatusUnauthorized && got != http.StatusForbidden {
-			t.Errorf("a push by nobody at %s = %d; want 401 or 403", registry, got)
-		}
-		if got := push("alice"); got != http.StatusCreated {
-			t.Errorf("a push by a user at %s = %d; want 201", registry, got)
-		}
-		other := f.Nodes[1-i].RegistryAddresses()
-		for _, url := range []string{"https://" + other[1], "http://" + other[0]} {
-			res, err := client.Get(url + "/v2/farm.internal/team/app/blobs/" + digest)
-			if err != nil {
-				t.Errorf("a pull by nobody at %s = %v", url, err)
-				continue
-			}
-			got, err := io.ReadAll(res.Body)
-			_ = res.Body.Close()
-			if err != nil || res.StatusCode != http.StatusOK || !bytes.Equal(got, blob) {
-				t.Errorf("a pull by nobody at %s = %d, %d bytes, %v; want the blob", url, res.StatusCode, len(got), err)
-			}
-		}
-	}
-	agent := f.AddAgent(open)
-	if !hasAlarm(agent, "registry.tls.mode farm is for servers") {
-		t.Errorf("alarms of an agent = %q; want one about registry.tls.mode", agent.MustStatus().Alarms)
-	}
-	if res, err := client.Get("https://" + agent.RegistryAddresses()[1] + "/v2/"); err == nil {
-		_ = res.Body.Close()
-		t.Error("an agent's registry has a certificate of the farm")
-	}
-	if !strings.HasPrefix(ca.PEM, "-----BEGIN CERTIFICATE-----") || strings.Contains(ca.PEM, "KEY") {
-		t.Errorf("CA = %q; want certificates alone", ca.PEM)
-	}
+	})
 }

@@ -5,86 +5,72 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/node"
-	"github.com/pullonce/pullonce/test/baddisk"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 // The host whose disk hangs owns blobs and tags, keeps replicas, and leads the catalog (P3).
 func TestAFarmWorksAroundADiskThatHangs(t *testing.T) {
-	t.Parallel()
-	disks := make([]baddisk.Disk, 4)
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Agents: 1, Change: func(i int, c *node.Config) {
-		c.Store.Syscalls, c.Store.HangTimeout = &disks[i], time.Second
-		c.Registry.FirstByteTimeout = 15 * time.Second
-		c.Catalog.BeforeSync = func() error { return disks[i].Sync(nil) }
-		c.Catalog.Heartbeat, c.Catalog.Lease = 2*time.Second, 2*time.Second
-	}})
-	bad := f.Nodes[0].Leader()
-	disk := &disks[slices.Index(f.Nodes, bad)]
-	t.Cleanup(disk.Repair)
-	first := put(t, f, 7299, mib, "library/app")
-	disk.Freeze()
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+		bad := f.Nodes[0].Leader()
+		first := put(t, f, 7299, mib, "library/app")
+		bad.Disk.Freeze()
 
-	own := make(chan testfarm.Reply, 1)
-	go func() { own <- bad.Ask(t.Context(), http.MethodGet, "library/app/blobs/"+first.String()) }()
-	for seed, owned := uint64(7300), 0; owned < 2; seed++ {
-		app := image(t, f, seed, "library/app", "1", 2*mib)
-		layer, err := oci.ParseDigest(app.Layers[0].Digest.String())
-		if err != nil {
-			t.Fatal(err)
-		}
-		if f.Owner(layer) == bad {
-			owned++
-		}
-		for _, n := range f.Others(bad) {
-			if err := pullImageOnce(t.Context(), n, "library/app", app.Digest.String()); err != nil {
+		own := make(chan testfarm.Reply, 1)
+		go func() { own <- bad.Ask(t.Context(), http.MethodGet, "library/app/blobs/"+first.String()) }()
+		for seed, owned := uint64(7300), 0; owned < 2; seed++ {
+			app := image(t, f, seed, "library/app", "1", 2*mib)
+			layer, err := oci.ParseDigest(app.Layers[0].Digest.String())
+			if err != nil {
 				t.Fatal(err)
 			}
+			if f.Owner(layer) == bad {
+				owned++
+			}
+			for _, n := range f.Others(bad) {
+				if err := pullImageOnce(t.Context(), n, "library/app", app.Digest.String()); err != nil {
+					t.Fatal(err)
+				}
+			}
 		}
-	}
-	pullAt(t, "library/app", put(t, f, 7400, 3*mib, "library/app"), bad)
-	if r := hostedAt(t, bad, "team/app").do(http.MethodPost, "/blobs/uploads/", nil); !strings.Contains(string(r.Body), "disk") {
-		t.Errorf("POST of an upload at the bad host = %d %s; want an error about its disk", r.Status, r.Body)
-	}
-	hostedAt(t, f.Agents()[0], "team/app").pushImage("1", 7401, mib)
+		pullAt(t, "library/app", put(t, f, 7400, 3*mib, "library/app"), bad)
+		if r := hostedAt(t, bad, "team/app").do(http.MethodPost, "/blobs/uploads/", nil); !strings.Contains(string(r.Body), "disk") {
+			t.Errorf("POST of an upload at the bad host = %d %s; want an error about its disk", r.Status, r.Body)
+		}
+		hostedAt(t, f.Agents()[0], "team/app").pushImage("1", 7401, mib)
 
-	if r := <-own; "sha256:"+r.Sum != first.String() && !strings.Contains(string(r.Body), "disk") {
-		t.Errorf("the first GET at the bad host = %d %.200s, %v; want the layer, or an error about the disk", r.Status, r.Body, r.Err)
-	}
-	namesDisk := func() bool {
-		s, err := f.Agents()[0].Admin().Status(t.Context(), 0)
-		return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
-			return w.Member == bad.ID() && w.Degrades && strings.Contains(w.Text, "hangs")
-		})
-	}
-	if !namesDisk() {
-		t.Error("the status does not name the host and its disk")
-	}
-	disk.Repair()
-	f.Eventually("a status without the disk", func() bool { return !namesDisk() })
+		if r := <-own; "sha256:"+r.Sum != first.String() && !strings.Contains(string(r.Body), "disk") {
+			t.Errorf("the first GET at the bad host = %d %.200s, %v; want the layer, or an error about the disk", r.Status, r.Body, r.Err)
+		}
+		namesDisk := func() bool {
+			s, err := f.Agents()[0].Admin().Status(t.Context(), 0)
+			return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
+				return w.Member == bad.ID() && w.Degrades && strings.Contains(w.Text, "hangs")
+			})
+		}
+		if !namesDisk() {
+			t.Error("the status does not name the host and its disk")
+		}
+		bad.Disk.Repair()
+		f.Eventually("a status without the disk", func() bool { return !namesDisk() })
+	})
 }
 
 // P3.
 func TestAnOwnerWithASlowDiskIsReplaced(t *testing.T) {
-	t.Parallel()
-	disks := make([]baddisk.Disk, 4)
-	f := testfarm.Start(t, testfarm.Options{Nodes: len(disks), Change: func(i int, c *node.Config) {
-		c.Store.Syscalls, c.Transfer.SlowAfter = &disks[i], time.Second
-	}})
-	const size = 64 * mib
-	d := put(t, f, 7500, size, "library/app")
-	bad := f.Owner(d)
-	disk := &disks[slices.Index(f.Nodes, bad)]
-	t.Cleanup(disk.Repair)
-	disk.Limit(mib / 2)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 4})
+		const size = 64 * mib
+		d := put(t, f, 7500, size, "library/app")
+		bad := f.Owner(d)
+		bad.Disk.Limit(mib / 2)
 
-	pullAt(t, "library/app", d, f.Others(bad)...)
-	if s := bad.MustStatus(); s.Peers.BytesSent >= size || !strings.Contains(strings.Join(s.Alarms, "\n"), "disk writes only") {
-		t.Errorf("the slow owner has sent %d bytes and has the alarms %q; want less than %d, and its disk", s.Peers.BytesSent, s.Alarms, size)
-	}
+		pullAt(t, "library/app", d, f.Others(bad)...)
+		if s := bad.MustStatus(); s.Peers.BytesSent >= size || !strings.Contains(strings.Join(s.Alarms, "\n"), "disk writes only") {
+			t.Errorf("the slow owner has sent %d bytes and has the alarms %q; want less than %d, and its disk", s.Peers.BytesSent, s.Alarms, size)
+		}
+	})
 }

@@ -15,81 +15,84 @@ import (
 
 // Only servers keep what is pushed through an agent, and the loss of a server stops no push (P5).
 func TestAnAgentPassesPushesOnWhileServersAreLost(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Agents: 1})
-	agent, servers := f.Agents()[0], f.Servers()
-	h := hostedAt(t, agent, "relayed/app")
-	h.pushImage("first", 6100, 3*mib)
-	if err := h.pull("first"); err != nil {
-		t.Error(err)
-	}
-	if got := hostedOf(t, agent).Blobs; got != 0 {
-		t.Errorf("the agent keeps %d hosted blobs; want none", got)
-	}
-	f.Eventually("three blobs on each server", func() bool {
-		return !slices.ContainsFunc(servers, func(n *testfarm.Node) bool { return hostedOf(t, n).Blobs != 3 })
-	})
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+		agent, servers := f.Agents()[0], f.Servers()
+		h := hostedAt(t, agent, "relayed/app")
+		h.pushImage("first", 6100, 3*mib)
+		if err := h.pull("first"); err != nil {
+			t.Error(err)
+		}
+		if got := hostedOf(t, agent).Blobs; got != 0 {
+			t.Errorf("the agent keeps %d hosted blobs; want none", got)
+		}
+		f.Eventually("three blobs on each server", func() bool {
+			return !slices.ContainsFunc(servers, func(n *testfarm.Node) bool { return hostedOf(t, n).Blobs != 3 })
+		})
 
-	upload := h.start()
-	at := slices.IndexFunc(servers, func(n *testfarm.Node) bool { return strings.Contains(upload, n.ID()) })
-	if at < 0 {
-		t.Fatalf("the upload %s names no server", upload)
-	}
-	servers[at].Stop()
-	f.Eventually("that the upload at the stopped server is unknown", func() bool {
-		return h.do(http.MethodPatch, upload, bytes.NewReader([]byte("more"))).Status == http.StatusNotFound
-	})
-	h.pushImage("second", 6101, mib)
+		upload := h.start()
+		at := slices.IndexFunc(servers, func(n *testfarm.Node) bool { return strings.Contains(upload, n.ID()) })
+		if at < 0 {
+			t.Fatalf("the upload %s names no server", upload)
+		}
+		servers[at].Stop()
+		f.Eventually("that the upload at the stopped server is unknown", func() bool {
+			return h.do(http.MethodPatch, upload, bytes.NewReader([]byte("more"))).Status == http.StatusNotFound
+		})
+		h.pushImage("second", 6101, mib)
 
-	for _, n := range slices.Delete(servers, at, at+1) {
-		n.Stop()
-	}
-	if r := h.do(http.MethodPost, "/blobs/uploads/", nil); r.Status != http.StatusServiceUnavailable {
-		t.Errorf("POST without any server = %d; want 503", r.Status)
-	}
+		for _, n := range slices.Delete(servers, at, at+1) {
+			n.Stop()
+		}
+		if r := h.do(http.MethodPost, "/blobs/uploads/", nil); r.Status != http.StatusServiceUnavailable {
+			t.Errorf("POST without any server = %d; want 503", r.Status)
+		}
+	})
 }
 
 func TestAPushThroughAnAgentNeedsALoginOnceThereAreUsers(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 1)
-	server, agent := f.Nodes[0], f.Nodes[1]
-	warnsOfAccess := func() bool {
-		s, err := agent.Admin().Status(t.Context(), 0)
-		return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnAccess })
-	}
-	f.Eventually("no notice while nothing is hosted", func() bool { return !warnsOfAccess() })
-	hostedAt(t, agent, "team/app").small(6110, "1")
-	f.Eventually("the notice that everybody may push", warnsOfAccess)
-
-	setUser(t, f, server, "alice", "a")
-	for _, c := range []struct {
-		user, password string
-		want           int
-	}{{"", "", http.StatusUnauthorized}, {"alice", "x", http.StatusUnauthorized}, {"alice", "a", http.StatusCreated}} {
-		if got := pushAs(t, agent, c.user, c.password, "team/app"); got != c.want {
-			t.Errorf("push by %q with the password %q = %d; want %d", c.user, c.password, got, c.want)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		server, agent := f.Nodes[0], f.Nodes[1]
+		warnsOfAccess := func() bool {
+			s, err := agent.Admin().Status(t.Context(), 0)
+			return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnAccess })
 		}
-	}
-	f.Eventually("no notice with users", func() bool { return !warnsOfAccess() })
+		f.Eventually("no notice while nothing is hosted", func() bool { return !warnsOfAccess() })
+		hostedAt(t, agent, "team/app").small(6110, "1")
+		f.Eventually("the notice that everybody may push", warnsOfAccess)
+
+		setUser(t, f, server, "alice", "a")
+		for _, c := range []struct {
+			user, password string
+			want           int
+		}{{"", "", http.StatusUnauthorized}, {"alice", "x", http.StatusUnauthorized}, {"alice", "a", http.StatusCreated}} {
+			if got := pushAs(t, agent, c.user, c.password, "team/app"); got != c.want {
+				t.Errorf("push by %q with the password %q = %d; want %d", c.user, c.password, got, c.want)
+			}
+		}
+		f.Eventually("no notice with users", func() bool { return !warnsOfAccess() })
+	})
 }
 
 // The catalog links a blob that no server has any more. The client must be told to upload it.
 func TestPushingAgainBringsALostBlobBack(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 1})
-	server, h := f.Nodes[0], hostedAt(t, f.Nodes[1], "lost/app")
-	h.small(6120, "1")
-	layer := randomBytes(6120, 700)
-	server.Stop()
-	hex := strings.TrimPrefix(sum256(layer).String(), "sha256:")
-	if err := os.Remove(filepath.Join(server.Config.DataDir, "blobs", "sha256", hex[:2], hex)); err != nil {
-		t.Fatal(err)
-	}
-	server.Start()
-	f.Settle()
-	f.Eventually("a status with the lost blob", func() bool { return hostedOf(t, server).Lost == 1 })
-	h.want(http.StatusNotFound, http.MethodHead, "/blobs/"+sum256(layer).String(), nil)
-	h.blob(layer)
-	h.want(http.StatusOK, http.MethodHead, "/blobs/"+sum256(layer).String(), nil)
-	f.Eventually("a status without lost blobs", func() bool { return hostedOf(t, server).Lost == 0 })
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		server, h := f.Nodes[0], hostedAt(t, f.Nodes[1], "lost/app")
+		h.small(6120, "1")
+		layer := randomBytes(6120, 700)
+		server.Stop()
+		hex := strings.TrimPrefix(sum256(layer).String(), "sha256:")
+		if err := os.Remove(filepath.Join(server.Config.DataDir, "blobs", "sha256", hex[:2], hex)); err != nil {
+			t.Fatal(err)
+		}
+		server.Start()
+		f.Settle()
+		f.Eventually("a status with the lost blob", func() bool { return hostedOf(t, server).Lost == 1 })
+		h.want(http.StatusNotFound, http.MethodHead, "/blobs/"+sum256(layer).String(), nil)
+		h.blob(layer)
+		h.want(http.StatusOK, http.MethodHead, "/blobs/"+sum256(layer).String(), nil)
+		f.Eventually("a status without lost blobs", func() bool { return hostedOf(t, server).Lost == 0 })
+	})
 }

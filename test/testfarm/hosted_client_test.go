@@ -46,9 +46,9 @@ func (h hosted) do(method, path string, body io.Reader, header ...string) testfa
 	return r
 }
 
-// quorumTimeout is how long a hosted request may be answered 503 in a test that expects another answer. On a busy machine the
-// catalog is without a leader now and then.
-const quorumTimeout = 2 * time.Minute
+// quorumTimeout is how long a hosted request may be answered 503 in a test that expects another answer.
+// It covers elections.
+const quorumTimeout = 30 * time.Second
 
 // want sends a request and fails the test unless the answer has that status. It waits for a quorum of the catalog.
 func (h hosted) want(status int, method, path string, body io.Reader, header ...string) testfarm.Reply {
@@ -208,9 +208,9 @@ func (h hosted) pushImage(tag string, seed uint64, sizes ...int64) *images.Image
 	if err != nil {
 		h.t.Fatal(err)
 	}
-	err = images.Push(h.t.Context(), i, h.node.URL(), h.name, tag, images.Auth{})
+	err = h.node.Push(h.t.Context(), i, h.name, tag, images.Auth{})
 	for end := time.Now().Add(quorumTimeout); err != nil && strings.Contains(err.Error(), "no quorum") && time.Now().Before(end); {
-		err = images.Push(h.t.Context(), i, h.node.URL(), h.name, tag, images.Auth{})
+		err = h.node.Push(h.t.Context(), i, h.name, tag, images.Auth{})
 	}
 	if err != nil {
 		h.t.Fatalf("push at %s: %v", h.node.ID(), err)
@@ -223,9 +223,8 @@ func (h hosted) pull(reference string) error {
 	return pullImage(h.t.Context(), h.node, h.name, reference)
 }
 
-// promptly limits the time of a 503 response without a quorum. The promise is 2 s, and the machine may be busy. A node that waits for
-// the quorum takes 30 s.
-const promptly = 20 * time.Second
+// promptly is the promised time for a 503 response without a quorum, with some time for the network.
+const promptly = 2100 * time.Millisecond
 
 // unavailable fails the test unless the request is refused because there is no quorum.
 func (h hosted) unavailable(method, path string, body io.Reader, header ...string) {
@@ -234,7 +233,7 @@ func (h hosted) unavailable(method, path string, body io.Reader, header ...strin
 	if r.Header.Get("Retry-After") == "" {
 		h.t.Errorf("%s %s at %s = 503 without Retry-After", method, path, h.node.ID())
 	}
-	if r.Took > promptly && !testfarm.Slowed {
+	if r.Took > promptly {
 		h.t.Errorf("%s %s at %s = 503 after %v; want it within 2 s", method, path, h.node.ID(), r.Took)
 	}
 }

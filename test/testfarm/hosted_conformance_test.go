@@ -38,32 +38,31 @@ func (c conformance) other() hosted { return c.hosted.at(c.round.next()) }
 // This test checks the requirements of the OCI distribution specification in the order of the official test suite. Each part pushes
 // once to a server and once through an agent.
 func TestHostedRepositoriesConformToTheSpecification(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Agents: 2})
-	r := &round{nodes: f.Nodes}
-	for i, part := range []struct {
-		name string
-		do   func(conformance)
-	}{
-		{"pull", conformPull},
-		{"push blobs", conformBlobs},
-		{"push in parts", conformChunks},
-		{"push by mount", conformMounts},
-		{"push manifests", conformManifests},
-		{"tags", conformTags},
-		{"referrers", conformReferrers},
-		{"deletes", conformDeletes},
-	} {
-		for role, n := range map[string]*testfarm.Node{"server": f.Servers()[i%3], "agent": f.Agents()[i%2]} {
-			t.Run(part.name+" at "+role, func(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
+		r := &round{nodes: f.Nodes}
+		for i, part := range []struct {
+			name string
+			do   func(conformance)
+		}{
+			{"pull", conformPull},
+			{"push blobs", conformBlobs},
+			{"push in parts", conformChunks},
+			{"push by mount", conformMounts},
+			{"push manifests", conformManifests},
+			{"tags", conformTags},
+			{"referrers", conformReferrers},
+			{"deletes", conformDeletes},
+		} {
+			for role, n := range map[string]*testfarm.Node{"server": f.Servers()[i%3], "agent": f.Agents()[i%2]} {
 				name := "conform/" + role + "/" + strings.ReplaceAll(part.name, " ", "_")
 				part.do(conformance{hostedAt(t, n, name), r})
-			})
+			}
 		}
-	}
-	if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, ""); r.Status != http.StatusOK {
-		t.Errorf("GET /v2/ = %d; want 200", r.Status)
-	}
+		if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, ""); r.Status != http.StatusOK {
+			t.Errorf("GET /v2/ = %d; want 200", r.Status)
+		}
+	})
 }
 
 func conformPull(c conformance) {

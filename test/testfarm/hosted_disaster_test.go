@@ -35,86 +35,87 @@ func loseCatalogs(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
 
 // This test loses the catalog on all servers, and then on all voters but one.
 func TestAHostedCatalogIsRestored(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 4})
-	h := hostedAt(t, f.Nodes[0], "rebuilt/app")
-	checks := 0
-	tags := map[string]string{} // what each tag should be; "" where it was deleted
-	image := h.pushImage("image", 8000, mib, 5000)
-	tags["image"] = image.Digest.String()
-	m := h.small(8001, "moved")
-	for i := range 5 {
-		tags["moved"] = h.at(f.Nodes[i%4]).retag(m, "moved", i).digest.String()
-	}
-	gone := h.retag(m, "gone", 100)
-	h.want(http.StatusAccepted, http.MethodDelete, "/manifests/gone", nil)
-	tags["gone"] = ""
-	deleted := h.at(f.Nodes[2]).retag(m, "deleted", 101)
-	h.at(f.Nodes[3]).want(http.StatusAccepted, http.MethodDelete, "/manifests/"+deleted.digest.String(), nil)
-	tags["deleted"] = ""
-	back := h.at(f.Nodes[1]).retag(m, "back", 102)
-	h.want(http.StatusAccepted, http.MethodDelete, "/manifests/back", nil)
-	h.put(back, "back")
-	tags["back"] = back.digest.String()
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 4})
+		h := hostedAt(t, f.Nodes[0], "rebuilt/app")
+		checks := 0
+		tags := map[string]string{} // what each tag should be; "" where it was deleted
+		image := h.pushImage("image", 8000, mib, 5000)
+		tags["image"] = image.Digest.String()
+		m := h.small(8001, "moved")
+		for i := range 5 {
+			tags["moved"] = h.at(f.Nodes[i%4]).retag(m, "moved", i).digest.String()
+		}
+		gone := h.retag(m, "gone", 100)
+		h.want(http.StatusAccepted, http.MethodDelete, "/manifests/gone", nil)
+		tags["gone"] = ""
+		deleted := h.at(f.Nodes[2]).retag(m, "deleted", 101)
+		h.at(f.Nodes[3]).want(http.StatusAccepted, http.MethodDelete, "/manifests/"+deleted.digest.String(), nil)
+		tags["deleted"] = ""
+		back := h.at(f.Nodes[1]).retag(m, "back", 102)
+		h.want(http.StatusAccepted, http.MethodDelete, "/manifests/back", nil)
+		h.put(back, "back")
+		tags["back"] = back.digest.String()
 
-	check := func(after string) {
-		t.Helper()
-		for _, n := range f.Nodes {
-			for tag, want := range tags {
-				if got := h.at(n).resolved(tag); got != want {
-					t.Errorf("after %s tag %s at %s is %q; want %q", after, tag, n.ID(), got, want)
+		check := func(after string) {
+			t.Helper()
+			for _, n := range f.Nodes {
+				for tag, want := range tags {
+					if got := h.at(n).resolved(tag); got != want {
+						t.Errorf("after %s tag %s at %s is %q; want %q", after, tag, n.ID(), got, want)
+					}
+				}
+				for _, ref := range []string{"image", "moved", "back", gone.digest.String()} {
+					if err := h.at(n).pull(ref); err != nil {
+						t.Errorf("after %s: %v", after, err)
+					}
+				}
+				h.at(n).want(http.StatusNotFound, http.MethodGet, "/manifests/"+deleted.digest.String(), nil, acceptAll...)
+			}
+			// All that could be done before can be done at once.
+			checks++
+			for i, n := range f.Nodes {
+				tags["moved"] = h.at(n).retag(m, "moved", 1000*checks+i).digest.String()
+				if got := h.at(f.Nodes[(i+1)%4]).resolved("moved"); got != tags["moved"] {
+					t.Errorf("after %s the tag pushed at %s is %q; want %q", after, n.ID(), got, tags["moved"])
 				}
 			}
-			for _, ref := range []string{"image", "moved", "back", gone.digest.String()} {
-				if err := h.at(n).pull(ref); err != nil {
-					t.Errorf("after %s: %v", after, err)
+			h.at(f.Nodes[3]).small(uint64(8100+checks), "fresh")
+			h.at(f.Nodes[2]).want(http.StatusAccepted, http.MethodDelete, "/manifests/fresh", nil)
+			tags["fresh"] = ""
+			for _, n := range f.Nodes {
+				if got := h.at(n).resolved("fresh"); got != "" {
+					t.Errorf("after %s a deleted tag at %s is %q", after, n.ID(), got)
 				}
 			}
-			h.at(n).want(http.StatusNotFound, http.MethodGet, "/manifests/"+deleted.digest.String(), nil, acceptAll...)
 		}
-		// All that could be done before can be done at once.
-		checks++
-		for i, n := range f.Nodes {
-			tags["moved"] = h.at(n).retag(m, "moved", 1000*checks+i).digest.String()
-			if got := h.at(f.Nodes[(i+1)%4]).resolved("moved"); got != tags["moved"] {
-				t.Errorf("after %s the tag pushed at %s is %q; want %q", after, n.ID(), got, tags["moved"])
-			}
-		}
-		h.at(f.Nodes[3]).small(uint64(8100+checks), "fresh")
-		h.at(f.Nodes[2]).want(http.StatusAccepted, http.MethodDelete, "/manifests/fresh", nil)
-		tags["fresh"] = ""
-		for _, n := range f.Nodes {
-			if got := h.at(n).resolved("fresh"); got != "" {
-				t.Errorf("after %s a deleted tag at %s is %q", after, n.ID(), got)
-			}
-		}
-	}
-	check("the start")
-	refuseWhileItWorks(t, f.Nodes[1])
+		check("the start")
+		refuseWhileItWorks(t, f.Nodes[1])
 
-	var backup bytes.Buffer
-	if _, err := f.Nodes[3].Admin().BackUpCatalog(t.Context(), &backup); err != nil {
-		t.Fatalf("backup: %v", err)
-	}
-	loseCatalogs(t, f, f.Nodes...)
-	if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: bytes.NewReader(backup.Bytes()[:backup.Len()-9])}); err == nil {
-		t.Error("restore from a backup that was cut: no error")
-	}
-	if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup}); err != nil {
-		t.Fatalf("restore: %v", err)
-	}
-	f.SettleCatalog(f.Nodes...)
-	check("a restore from a backup")
+		var backup bytes.Buffer
+		if _, err := f.Nodes[3].Admin().BackUpCatalog(t.Context(), &backup); err != nil {
+			t.Fatalf("backup: %v", err)
+		}
+		loseCatalogs(t, f, f.Nodes...)
+		if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: bytes.NewReader(backup.Bytes()[:backup.Len()-9])}); err == nil {
+			t.Error("restore from a backup that was cut: no error")
+		}
+		if _, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup}); err != nil {
+			t.Fatalf("restore: %v", err)
+		}
+		f.SettleCatalog(f.Nodes...)
+		check("a restore from a backup")
 
-	f.SettleCatalog(f.Nodes...) // so that the one that is left knows all
-	voters, _ := f.Nodes[0].Voters()
-	loseCatalogs(t, f, voters[0], voters[1])
-	h.at(voters[2]).unavailable(http.MethodGet, "/tags/list", nil)
-	if _, err := voters[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
-		t.Fatalf("restore: %v", err)
-	}
-	f.SettleCatalog(f.Nodes...)
-	check("a restore from the last voter")
+		f.SettleCatalog(f.Nodes...) // so that the one that is left knows all
+		voters, _ := f.Nodes[0].Voters()
+		loseCatalogs(t, f, voters[0], voters[1])
+		h.at(voters[2]).unavailable(http.MethodGet, "/tags/list", nil)
+		if _, err := voters[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
+			t.Fatalf("restore: %v", err)
+		}
+		f.SettleCatalog(f.Nodes...)
+		check("a restore from the last voter")
+	})
 }
 
 // refuseWhileItWorks checks that a working catalog cannot be replaced without force.
@@ -143,29 +144,30 @@ func refuseWhileItWorks(t *testing.T, n *testfarm.Node) {
 
 // When all servers lose their catalog, they found an empty one. All hosted content seems unused then.
 func TestANewCatalogCollectsNoBlobsOfTheLostOne(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3, Change: func(_ int, c *node.Config) { c.Hosted.Grace = time.Second }})
-	h := hostedAt(t, f.Nodes[0], "kept/app")
-	h.pushImage("image", 8200, mib)
-	var backup bytes.Buffer
-	if _, err := f.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup); err != nil {
-		t.Fatalf("backup: %v", err)
-	}
-	loseCatalogs(t, f, f.Nodes...)
-	f.SettleCatalog(f.Nodes...)
-	if alarms := strings.Join(f.Nodes[1].MustStatus().Alarms, "\n"); !strings.Contains(alarms, "catalog restore") {
-		t.Errorf("alarms = %q; want the advice to restore", alarms)
-	}
-	if report, _ := f.Nodes[1].Admin().CollectGarbage(t.Context(), false); report.Blobs > 0 {
-		t.Errorf("a collection has removed %d blobs; want none", report.Blobs)
-	}
-	if r, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup}); err != nil || r.Tags != 1 {
-		t.Fatalf("restore = %+v, %v; want 1 tag", r, err)
-	}
-	f.SettleCatalog(f.Nodes...)
-	for _, n := range f.Nodes {
-		if err := h.at(n).pull("image"); err != nil {
-			t.Errorf("after the restore: %v", err)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) { c.Hosted.Grace = time.Second }})
+		h := hostedAt(t, f.Nodes[0], "kept/app")
+		h.pushImage("image", 8200, mib)
+		var backup bytes.Buffer
+		if _, err := f.Nodes[0].Admin().BackUpCatalog(t.Context(), &backup); err != nil {
+			t.Fatalf("backup: %v", err)
 		}
-	}
+		loseCatalogs(t, f, f.Nodes...)
+		f.SettleCatalog(f.Nodes...)
+		if alarms := strings.Join(f.Nodes[1].MustStatus().Alarms, "\n"); !strings.Contains(alarms, "catalog restore") {
+			t.Errorf("alarms = %q; want the advice to restore", alarms)
+		}
+		if report, _ := f.Nodes[1].Admin().CollectGarbage(t.Context(), false); report.Blobs > 0 {
+			t.Errorf("a collection has removed %d blobs; want none", report.Blobs)
+		}
+		if r, err := f.Nodes[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{Backup: &backup}); err != nil || r.Tags != 1 {
+			t.Fatalf("restore = %+v, %v; want 1 tag", r, err)
+		}
+		f.SettleCatalog(f.Nodes...)
+		for _, n := range f.Nodes {
+			if err := h.at(n).pull("image"); err != nil {
+				t.Errorf("after the restore: %v", err)
+			}
+		}
+	})
 }

@@ -12,17 +12,17 @@ import (
 
 // The farm has more nodes than voters and than copies (P7).
 func TestHostedContentIsTheSameOnEveryNode(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 6})
-	if voters, others := f.Nodes[0].Voters(); len(voters) != 5 || len(others) != 1 {
-		t.Fatalf("%d voters and %d other nodes; want 5 and 1", len(voters), len(others))
-	}
-	// One after the other: nodes of one process share two processors.
-	t.Run("pushes are read", func(t *testing.T) { pushesAreReadEverywhere(t, f) })
-	t.Run("tags move", func(t *testing.T) { tagsMoveEverywhere(t, f) })
-	t.Run("deletes are seen", func(t *testing.T) { deletesAreSeenEverywhere(t, f) })
-	t.Run("blobs are private", func(t *testing.T) { blobsArePrivate(t, f) })
-	t.Run("lists agree", func(t *testing.T) { listsAgree(t, f) })
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 6})
+		if voters, others := f.Nodes[0].Voters(); len(voters) != 5 || len(others) != 1 {
+			t.Fatalf("%d voters and %d other nodes; want 5 and 1", len(voters), len(others))
+		}
+		pushesAreReadEverywhere(t, f)
+		tagsMoveEverywhere(t, f)
+		deletesAreSeenEverywhere(t, f)
+		blobsArePrivate(t, f)
+		listsAgree(t, f)
+	})
 }
 
 // pushesAreReadEverywhere pushes an image through each node in turn, and pulls it at once through all others.

@@ -19,7 +19,7 @@ import (
 
 // collecting starts a farm in which unused content can be removed after grace.
 func collecting(t *testing.T, nodes int, grace time.Duration) *testfarm.Farm {
-	return testfarm.StartHosting(t, testfarm.Options{Nodes: nodes, Change: func(_ int, c *node.Config) { c.Hosted.Grace = grace }})
+	return testfarm.Start(t, testfarm.Options{Servers: nodes, Change: func(_ int, c *node.Config) { c.Hosted.Grace = grace }})
 }
 
 func collect(t *testing.T, n *testfarm.Node, dryRun bool) adminapi.GarbageReport {
@@ -37,118 +37,120 @@ func collect(t *testing.T, n *testfarm.Node, dryRun bool) adminapi.GarbageReport
 }
 
 func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
-	t.Parallel()
-	f := collecting(t, 3, 0)
-	kept := hostedAt(t, f.Nodes[0], "gc/kept").pushImage("1", 7000, mib, 5000)
-	h := hostedAt(t, f.Nodes[1], "gc/app")
-	gone := h.pushImage("1", 7001, 2*mib, 6000)
-	mounted := hostedAt(t, f.Nodes[2], "gc/mounted")
-	shared := gone.Layers[1]
-	mounted.want(http.StatusCreated, http.MethodPost, "/blobs/uploads/?mount="+shared.Digest.String()+"&from="+h.name, nil)
-	config := mounted.blob([]byte(`{"architecture":"amd64","os":"linux"}`))
-	m := manifestOf(t, oci.MediaTypeOCIManifest, map[string]any{
-		"config": config, "layers": []oci.Descriptor{{MediaType: octets, Digest: oci.MustDigest(shared.Digest.String()), Size: shared.Size}},
-	})
-	mounted.put(m, "1")
-	cached := put(t, f, 7002, 600<<10, "library/cached")
-	pullAt(t, "library/cached", cached, f.Nodes...)
+	testfarm.Test(t, func(t *testing.T) {
+		f := collecting(t, 3, 0)
+		kept := hostedAt(t, f.Nodes[0], "gc/kept").pushImage("1", 7000, mib, 5000)
+		h := hostedAt(t, f.Nodes[1], "gc/app")
+		gone := h.pushImage("1", 7001, 2*mib, 6000)
+		mounted := hostedAt(t, f.Nodes[2], "gc/mounted")
+		shared := gone.Layers[1]
+		mounted.want(http.StatusCreated, http.MethodPost, "/blobs/uploads/?mount="+shared.Digest.String()+"&from="+h.name, nil)
+		config := mounted.blob([]byte(`{"architecture":"amd64","os":"linux"}`))
+		m := manifestOf(t, oci.MediaTypeOCIManifest, map[string]any{
+			"config": config, "layers": []oci.Descriptor{{MediaType: octets, Digest: oci.MustDigest(shared.Digest.String()), Size: shared.Size}},
+		})
+		mounted.put(m, "1")
+		cached := put(t, f, 7002, 600<<10, "library/cached")
+		pullAt(t, "library/cached", cached, f.Nodes...)
 
-	if c := collect(t, f.Nodes[0], false); c.Unused != 0 || c.Blobs != 0 {
-		t.Errorf("collection while all is needed: %+v; want nothing removed", c)
-	}
-	h.want(http.StatusAccepted, http.MethodDelete, "/manifests/"+gone.Digest.String(), nil)
-	// Its config and its own layer are needed by nothing any more, nor is the manifest; the shared layer is.
-	links := []string{gone.Config.Digest.String(), gone.Layers[0].Digest.String(), shared.Digest.String()}
-	bytesGone := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)))
-	checked := func(c adminapi.GarbageReport, dryRun bool) {
-		t.Helper()
-		var cut []string
-		for _, l := range c.Links {
-			if l.Repository != h.name || l.Bytes == 0 {
-				t.Errorf("collection cut %+v; want only links of %s, with their size", l, h.name)
+		if c := collect(t, f.Nodes[0], false); c.Unused != 0 || c.Blobs != 0 {
+			t.Errorf("collection while all is needed: %+v; want nothing removed", c)
+		}
+		h.want(http.StatusAccepted, http.MethodDelete, "/manifests/"+gone.Digest.String(), nil)
+		// Its config and its own layer are needed by nothing any more, nor is the manifest; the shared layer is.
+		links := []string{gone.Config.Digest.String(), gone.Layers[0].Digest.String(), shared.Digest.String()}
+		bytesGone := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)))
+		checked := func(c adminapi.GarbageReport, dryRun bool) {
+			t.Helper()
+			var cut []string
+			for _, l := range c.Links {
+				if l.Repository != h.name || l.Bytes == 0 {
+					t.Errorf("collection cut %+v; want only links of %s, with their size", l, h.name)
+				}
+				cut = append(cut, l.Digest)
 			}
-			cut = append(cut, l.Digest)
-		}
-		slices.Sort(cut)
-		slices.Sort(links)
-		if c.DryRun != dryRun || c.Unused != 3 || !slices.Equal(cut, links) || c.Blobs != 9 || c.Bytes != bytesGone || len(c.Nodes) != 3 {
-			t.Errorf("collection, dry run %v: %+v; want 3 links and, on 3 nodes, 3 blobs of %d bytes in all", dryRun, c, bytesGone)
-		}
-	}
-	f.Eventually("that the blobs are old enough", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
-	before := hostedOf(t, f.Nodes[0]).Blobs
-	for _, n := range f.Nodes {
-		checked(collect(t, n, true), true)
-	}
-	if got := hostedOf(t, f.Nodes[0]).Blobs; got != before {
-		t.Errorf("%d blobs after a dry run; want %d as before", got, before)
-	}
-	h.want(http.StatusOK, http.MethodHead, "/blobs/"+gone.Layers[0].Digest.String(), nil)
-	checked(collect(t, f.Nodes[2], false), false)
-	for _, n := range f.Nodes {
-		f.Eventually("the removal on every node", func() bool { return hostedOf(t, n).Blobs == before-3 })
-		for _, d := range links {
-			h.at(n).want(http.StatusNotFound, http.MethodGet, "/blobs/"+d, nil)
-		}
-		for _, i := range []struct{ repo, ref string }{{"farm.internal/gc/kept", "1"}, {"farm.internal/gc/kept", kept.Digest.String()}, {"farm.internal/gc/mounted", "1"}} {
-			if err := pullImage(t.Context(), n, i.repo, i.ref); err != nil {
-				t.Errorf("pull after a collection: %v", err)
+			slices.Sort(cut)
+			slices.Sort(links)
+			if c.DryRun != dryRun || c.Unused != 3 || !slices.Equal(cut, links) || c.Blobs != 9 || c.Bytes != bytesGone || len(c.Nodes) != 3 {
+				t.Errorf("collection, dry run %v: %+v; want 3 links and, on 3 nodes, 3 blobs of %d bytes in all", dryRun, c, bytesGone)
 			}
 		}
-	}
-	pullAt(t, "library/cached", cached, f.Nodes...)
-	if got := crossed(f, cached); got != 600<<10 {
-		t.Errorf("upstream sent %d bytes of a cached blob; want it once, whatever is collected", got)
-	}
-	if c := collect(t, f.Nodes[1], false); c.Unused != 0 || c.Blobs != 0 {
-		t.Errorf("second collection: %+v; want nothing left to remove", c)
-	}
+		f.Eventually("that the blobs are old enough", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
+		before := hostedOf(t, f.Nodes[0]).Blobs
+		for _, n := range f.Nodes {
+			checked(collect(t, n, true), true)
+		}
+		if got := hostedOf(t, f.Nodes[0]).Blobs; got != before {
+			t.Errorf("%d blobs after a dry run; want %d as before", got, before)
+		}
+		h.want(http.StatusOK, http.MethodHead, "/blobs/"+gone.Layers[0].Digest.String(), nil)
+		checked(collect(t, f.Nodes[2], false), false)
+		for _, n := range f.Nodes {
+			f.Eventually("the removal on every node", func() bool { return hostedOf(t, n).Blobs == before-3 })
+			for _, d := range links {
+				h.at(n).want(http.StatusNotFound, http.MethodGet, "/blobs/"+d, nil)
+			}
+			for _, i := range []struct{ repo, ref string }{{"farm.internal/gc/kept", "1"}, {"farm.internal/gc/kept", kept.Digest.String()}, {"farm.internal/gc/mounted", "1"}} {
+				if err := pullImage(t.Context(), n, i.repo, i.ref); err != nil {
+					t.Errorf("pull after a collection: %v", err)
+				}
+			}
+		}
+		pullAt(t, "library/cached", cached, f.Nodes...)
+		if got := crossed(f, cached); got != 600<<10 {
+			t.Errorf("upstream sent %d bytes of a cached blob; want it once, whatever is collected", got)
+		}
+		if c := collect(t, f.Nodes[1], false); c.Unused != 0 || c.Blobs != 0 {
+			t.Errorf("second collection: %+v; want nothing left to remove", c)
+		}
+	})
 }
 
 // Clients push images whose blobs they sent before. The grace time of these blobs ends during the push, while garbage
 // collections run. Clients send blobs again that are gone. In the end, each image whose push was answered 201 must be complete (P5).
 func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
-	t.Parallel()
-	const grace, pushers = 4 * time.Second, 12
-	f := collecting(t, 4, grace)
-	ctx, stop := context.WithCancel(t.Context())
-	var collections sync.WaitGroup
-	var removed atomic.Int64
-	for i := range 2 {
-		collections.Go(func() {
-			for ctx.Err() == nil {
-				if c, err := f.Nodes[2*i].Admin().CollectGarbage(t.Context(), false); err == nil { // else there is no quorum for a moment
-					removed.Add(int64(c.Unused))
+	testfarm.Test(t, func(t *testing.T) {
+		const grace, pushers = 4 * time.Second, 12
+		f := collecting(t, 4, grace)
+		ctx, stop := context.WithCancel(t.Context())
+		var collections sync.WaitGroup
+		var removed atomic.Int64
+		for i := range 2 {
+			collections.Go(func() {
+				for ctx.Err() == nil {
+					if c, err := f.Nodes[2*i].Admin().CollectGarbage(t.Context(), false); err == nil { // else there is no quorum for a moment
+						removed.Add(int64(c.Unused))
+					}
+					time.Sleep(10 * time.Millisecond)
 				}
-				time.Sleep(10 * time.Millisecond)
-			}
+			})
+		}
+		images := make([]document, pushers)
+		var pushes []func() error
+		for i := range images {
+			h := hostedAt(t, f.Nodes[i%4], fmt.Sprintf("race/app%d", i))
+			pushes = append(pushes, func() (err error) {
+				images[i], err = pushOldBlobs(h, i, grace)
+				return err
+			})
+		}
+		atOnce(t, pushes...)
+		f.Eventually("a collection that removes links", func() bool { return removed.Load() > 0 })
+		stop()
+		collections.Wait()
+		time.Sleep(grace) // from now on no blob stays because it is young
+		f.Eventually("a collection on all nodes", func() bool {
+			c, err := f.Nodes[1].Admin().CollectGarbage(t.Context(), false)
+			return err == nil && len(c.Nodes) == 4
 		})
-	}
-	images := make([]document, pushers)
-	var pushes []func() error
-	for i := range images {
-		h := hostedAt(t, f.Nodes[i%4], fmt.Sprintf("race/app%d", i))
-		pushes = append(pushes, func() (err error) {
-			images[i], err = pushOldBlobs(h, i, grace)
-			return err
-		})
-	}
-	atOnce(t, pushes...)
-	f.Eventually("a collection that removes links", func() bool { return removed.Load() > 0 })
-	stop()
-	collections.Wait()
-	time.Sleep(grace) // from now on no blob stays because it is young
-	f.Eventually("a collection on all nodes", func() bool {
-		c, err := f.Nodes[1].Admin().CollectGarbage(t.Context(), false)
-		return err == nil && len(c.Nodes) == 4
-	})
-	for i, m := range images {
-		for _, n := range f.Nodes {
-			if err := pullImage(t.Context(), n, fmt.Sprintf("farm.internal/race/app%d", i), m.digest.String()); m.raw != nil && err != nil {
-				t.Errorf("pull of an image whose push was answered 201: %v", err)
+		for i, m := range images {
+			for _, n := range f.Nodes {
+				if err := pullImage(t.Context(), n, fmt.Sprintf("farm.internal/race/app%d", i), m.digest.String()); m.raw != nil && err != nil {
+					t.Errorf("pull of an image whose push was answered 201: %v", err)
+				}
 			}
 		}
-	}
+	})
 }
 
 // pushOldBlobs pushes blobs, waits until their grace time is nearly over, and then pushes an image with them. It repeats the
@@ -175,7 +177,7 @@ func pushOldBlobs(h hosted, i int, grace time.Duration) (document, error) {
 				return document{}, err
 			}
 		}
-		r := h.retry(http.MethodPut, "/manifests/1", m.raw, "Content-Type", m.mediaType)
+		r := h.do(http.MethodPut, "/manifests/1", bytes.NewReader(m.raw), "Content-Type", m.mediaType)
 		if r.Status == http.StatusCreated {
 			return m, nil
 		}
@@ -190,11 +192,11 @@ func pushOldBlobs(h hosted, i int, grace time.Duration) (document, error) {
 func (h hosted) provideBlob(way int, source string, d oci.Digest, data []byte) error {
 	switch way % 3 {
 	case 0:
-		if h.retry(http.MethodPost, "/blobs/uploads/?mount="+d.String()+"&from="+source, nil).Status == http.StatusCreated {
+		if h.do(http.MethodPost, "/blobs/uploads/?mount="+d.String()+"&from="+source, nil).Status == http.StatusCreated {
 			return nil
 		}
 	case 1:
-		if h.retry(http.MethodHead, "/blobs/"+d.String(), nil).Status == http.StatusOK {
+		if h.do(http.MethodHead, "/blobs/"+d.String(), nil).Status == http.StatusOK {
 			return nil
 		}
 	}
@@ -203,19 +205,8 @@ func (h hosted) provideBlob(way int, source string, d oci.Digest, data []byte) e
 
 // sendBlob pushes a blob with one request.
 func (h hosted) sendBlob(d oci.Digest, data []byte) error {
-	if r := h.retry(http.MethodPost, "/blobs/uploads/?digest="+d.String(), data); r.Status != http.StatusCreated {
+	if r := h.do(http.MethodPost, "/blobs/uploads/?digest="+d.String(), bytes.NewReader(data)); r.Status != http.StatusCreated {
 		return fmt.Errorf("POST of a blob at %s = %d %s; want 201", h.node.ID(), r.Status, r.Body)
 	}
 	return nil
-}
-
-// retry sends a request until the status is not 503. On a busy machine the catalog may have no leader for a moment.
-func (h hosted) retry(method, path string, body []byte, header ...string) testfarm.Reply {
-	for {
-		r := h.do(method, path, bytes.NewReader(body), header...)
-		if r.Status != http.StatusServiceUnavailable {
-			return r
-		}
-		time.Sleep(50 * time.Millisecond)
-	}
 }

@@ -15,71 +15,72 @@ import (
 // The farm has three voters and one other node. It loses two voters for a while: first the leader and another one, then the two
 // that do not lead.
 func TestHostedContentWithoutAQuorum(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 4})
-	up := image(t, f, 4000, "library/going", "on", 300<<10)
-	h := hostedAt(t, f.Nodes[0], "quorum/app")
-	m := h.small(4001, "1")
-	big := h.pushImage("big", 4002, 2*mib+9)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 4})
+		up := image(t, f, 4000, "library/going", "on", 300<<10)
+		h := hostedAt(t, f.Nodes[0], "quorum/app")
+		m := h.small(4001, "1")
+		big := h.pushImage("big", 4002, 2*mib+9)
 
-	gone, blob := h.retag(m, "gone", 1).digest.String(), h.blob(randomBytes(4003, 300<<10)).Digest.String()
-	paths := []string{"/manifests/" + gone, "/blobs/" + blob}
-	for _, status := range []int{http.StatusOK, http.StatusNotFound} {
-		for _, n := range f.Nodes {
+		gone, blob := h.retag(m, "gone", 1).digest.String(), h.blob(randomBytes(4003, 300<<10)).Digest.String()
+		paths := []string{"/manifests/" + gone, "/blobs/" + blob}
+		for _, status := range []int{http.StatusOK, http.StatusNotFound} {
+			for _, n := range f.Nodes {
+				for _, path := range paths {
+					h.at(n).want(status, http.MethodGet, path, nil, acceptAll...)
+				}
+			}
 			for _, path := range paths {
-				h.at(n).want(status, http.MethodGet, path, nil, acceptAll...)
+				h.do(http.MethodDelete, path, nil)
 			}
 		}
-		for _, path := range paths {
-			h.do(http.MethodDelete, path, nil)
-		}
-	}
 
-	f.SettleCatalog(f.Nodes...) // so that every voter can tell of what was pushed
-	for _, leaderStays := range []bool{false, true} {
-		leader := f.Nodes[0].Leader()
-		voters, others := f.Nodes[0].Voters()
-		if len(voters) != 3 || len(others) != 1 {
-			t.Fatalf("%d voters, %d others; want 3 and 1", len(voters), len(others))
-		}
-		var stays *testfarm.Node
-		for _, v := range voters {
-			if (v == leader) == leaderStays {
-				stays = v
+		f.SettleCatalog(f.Nodes...) // so that every voter can tell of what was pushed
+		for _, leaderStays := range []bool{false, true} {
+			leader := f.Nodes[0].Leader()
+			voters, others := f.Nodes[0].Voters()
+			if len(voters) != 3 || len(others) != 1 {
+				t.Fatalf("%d voters, %d others; want 3 and 1", len(voters), len(others))
 			}
-		}
-		var lost []*testfarm.Node
-		var stops []func() error
-		for _, v := range voters {
-			if v != stays {
-				lost = append(lost, v)
-				stops = append(stops, func() error { v.Stop(); return nil })
+			var stays *testfarm.Node
+			for _, v := range voters {
+				if (v == leader) == leaderStays {
+					stays = v
+				}
 			}
-		}
-		atOnce(t, stops...)
-		for _, n := range []*testfarm.Node{stays, others[0]} {
-			withoutQuorum(h.at(n), m, big, up)
-			for _, path := range paths {
-				if r := h.at(n).do(http.MethodGet, path, nil, acceptAll...); r.Status != http.StatusServiceUnavailable && r.Status != http.StatusNotFound {
-					t.Errorf("GET %s, which was deleted, at %s without a quorum = %d; want 503 or 404", path, n.ID(), r.Status)
+			var lost []*testfarm.Node
+			var stops []func() error
+			for _, v := range voters {
+				if v != stays {
+					lost = append(lost, v)
+					stops = append(stops, func() error { v.Stop(); return nil })
+				}
+			}
+			atOnce(t, stops...)
+			for _, n := range []*testfarm.Node{stays, others[0]} {
+				withoutQuorum(h.at(n), m, big, up)
+				for _, path := range paths {
+					if r := h.at(n).do(http.MethodGet, path, nil, acceptAll...); r.Status != http.StatusServiceUnavailable && r.Status != http.StatusNotFound {
+						t.Errorf("GET %s, which was deleted, at %s without a quorum = %d; want 503 or 404", path, n.ID(), r.Status)
+					}
+				}
+			}
+			for _, n := range lost {
+				n.Start()
+			}
+			f.Settle()
+			f.SettleCatalog(f.Nodes...)
+			for i, n := range f.Nodes {
+				if got := h.at(n).resolved("1"); got != m.digest.String() {
+					t.Errorf("the tag at %s is %q once the voters are back; want %s", n.ID(), got, m.digest)
+				}
+				next := h.at(n).retag(m, "after", 10*i)
+				if got := h.at(f.Nodes[(i+1)%4]).resolved("after"); got != next.digest.String() {
+					t.Errorf("the tag pushed at %s is %q at the next node; want %s", n.ID(), got, next.digest)
 				}
 			}
 		}
-		for _, n := range lost {
-			n.Start()
-		}
-		f.Settle()
-		f.SettleCatalog(f.Nodes...)
-		for i, n := range f.Nodes {
-			if got := h.at(n).resolved("1"); got != m.digest.String() {
-				t.Errorf("the tag at %s is %q once the voters are back; want %s", n.ID(), got, m.digest)
-			}
-			next := h.at(n).retag(m, "after", 10*i)
-			if got := h.at(f.Nodes[(i+1)%4]).resolved("after"); got != next.digest.String() {
-				t.Errorf("the tag pushed at %s is %q at the next node; want %s", n.ID(), got, next.digest)
-			}
-		}
-	}
+	})
 }
 
 // withoutQuorum checks what one node can and cannot do without a quorum.
@@ -114,27 +115,29 @@ func withoutQuorum(h hosted, m document, big, up *images.Image) {
 }
 
 func TestStaleTagsEnd(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 2, Change: func(_ int, c *node.Config) { c.Hosted.StaleTags = time.Second }})
-	h := hostedAt(t, f.Nodes[0], "quorum/app")
-	h.small(4004, "1")
-	f.Nodes[1].Stop()
-	f.Eventually("a warning that tags fail", func() bool {
-		return strings.Contains(h.node.MustStatus().Catalog.Trouble, "so do pulls of hosted tags")
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) { c.Hosted.StaleTags = time.Second }})
+		h := hostedAt(t, f.Nodes[0], "quorum/app")
+		h.small(4004, "1")
+		f.Nodes[1].Stop()
+		f.Eventually("a warning that tags fail", func() bool {
+			return strings.Contains(h.node.MustStatus().Catalog.Trouble, "so do pulls of hosted tags")
+		})
+		h.unavailable(http.MethodGet, "/manifests/1", nil, acceptAll...)
 	})
-	h.unavailable(http.MethodGet, "/manifests/1", nil, acceptAll...)
 }
 
 func TestAVoterThatRestartsWithoutAQuorumServesPulls(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 2})
-	n := f.Nodes[0]
-	hostedAt(t, n, "quorum/app").small(4005, "1")
-	f.Nodes[1].Stop()
-	f.Eventually("the loss of the quorum", func() bool { return n.MustStatus().Catalog.Leader == "" })
-	n.Stop()
-	n.Start()
-	if err := hostedAt(t, n, "quorum/app").pull("1"); err != nil {
-		t.Errorf("pull after a restart without a quorum: %v", err)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		n := f.Nodes[0]
+		hostedAt(t, n, "quorum/app").small(4005, "1")
+		f.Nodes[1].Stop()
+		f.Eventually("the loss of the quorum", func() bool { return n.MustStatus().Catalog.Leader == "" })
+		n.Stop()
+		n.Start()
+		if err := hostedAt(t, n, "quorum/app").pull("1"); err != nil {
+			t.Errorf("pull after a restart without a quorum: %v", err)
+		}
+	})
 }

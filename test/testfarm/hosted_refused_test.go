@@ -14,16 +14,17 @@ import (
 
 // All cases use the same farm, because refused pushes leave nothing behind.
 func TestHostedPushesThatAreRefused(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 2, Change: func(_ int, c *node.Config) {
-		c.Store.MaxUpload = 8 * mib
-	}})
-	image(t, f, 3000, "library/shadowed", "1", 3000)
-	t.Run("outside of the prefix", func(t *testing.T) { outsideOfThePrefix(t, f) })
-	t.Run("manifest bombs", func(t *testing.T) { manifestBombs(t, f) })
-	t.Run("too large", func(t *testing.T) { tooLarge(t, f) })
-	t.Run("sha512", func(t *testing.T) { hostedSHA512(t, f) })
-	t.Run("by the farm's own name", func(t *testing.T) { byTheFarmsOwnName(t, f) })
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2, Change: func(_ int, c *node.Config) {
+			c.Store.MaxUpload = 8 * mib
+		}})
+		image(t, f, 3000, "library/shadowed", "1", 3000)
+		outsideOfThePrefix(t, f)
+		manifestBombs(t, f)
+		tooLarge(t, f)
+		hostedSHA512(t, f)
+		byTheFarmsOwnName(t, f)
+	})
 }
 
 func outsideOfThePrefix(t *testing.T, f *testfarm.Farm) {

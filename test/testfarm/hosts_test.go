@@ -27,75 +27,76 @@ func statusAt(t *testing.T, n *testfarm.Node, id string) (adminapi.FarmStatus, m
 }
 
 func TestAHostThatDoesNotReturnAfterAPowerCutStaysInTheStatusUntilItIsRemoved(t *testing.T) {
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2})
-	server, agent, lost := f.Nodes[0], f.Nodes[1], f.Nodes[2]
-	f.Eventually("three hosts in the list", func() bool { return server.Metric("p2pd_hosts_listed") == 3 })
-	for _, n := range f.Nodes {
-		n.Stop()
-	}
-	server.Start()
-	agent.Start()
-	for _, n := range []*testfarm.Node{server, agent} {
-		f.Eventually("an alarm that names the host", func() bool {
-			s, state := statusAt(t, n, lost.ID())
-			return state == member.Gone && s.Degraded && strings.Contains(s.Summary, lost.Config.Name+" is gone")
-		})
-	}
-	if _, err := agent.Admin().RemoveNode(t.Context(), lost.ID()); err == nil || !strings.Contains(err.Error(), "run this on a server") {
-		t.Errorf("RemoveNode() on an agent = %v; want the advice to use a server", err)
-	}
-	if _, err := server.Admin().RemoveNode(t.Context(), agent.ID()); err == nil {
-		t.Error("RemoveNode() of a live host = nil; want an error")
-	}
-	f.Eventually("the removal", func() bool { _, err := server.Admin().RemoveNode(t.Context(), lost.ID()); return err == nil })
-	f.Eventually("a farm that is well", func() bool { s, state := statusAt(t, agent, lost.ID()); return state == "" && !s.Degraded })
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		server, agent, lost := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		f.Eventually("three hosts in the list", func() bool { return server.Metric("p2pd_hosts_listed") == 3 })
+		f.CutPower(f.Nodes...)
+		server.Start()
+		agent.Start()
+		for _, n := range []*testfarm.Node{server, agent} {
+			f.Eventually("an alarm that names the host", func() bool {
+				s, state := statusAt(t, n, lost.ID())
+				return state == member.Gone && s.Degraded && strings.Contains(s.Summary, lost.Config.Name+" is gone")
+			})
+		}
+		if _, err := agent.Admin().RemoveNode(t.Context(), lost.ID()); err == nil || !strings.Contains(err.Error(), "run this on a server") {
+			t.Errorf("RemoveNode() on an agent = %v; want the advice to use a server", err)
+		}
+		if _, err := server.Admin().RemoveNode(t.Context(), agent.ID()); err == nil {
+			t.Error("RemoveNode() of a live host = nil; want an error")
+		}
+		f.Eventually("the removal", func() bool { _, err := server.Admin().RemoveNode(t.Context(), lost.ID()); return err == nil })
+		f.Eventually("a farm that is well", func() bool { s, state := statusAt(t, agent, lost.ID()); return state == "" && !s.Degraded })
 
-	lost.Start() // a removal is no revocation
-	f.Settle()
+		lost.Start() // a removal is no revocation
+		f.Settle()
+	})
 }
 
 func TestWhereHostsComeAndGoAMissingOneIsNoAlarmAndLeavesTheRing(t *testing.T) {
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2, Change: func(_ int, c *node.Config) { c.Hosts.ForgetAfter = 2 * time.Second }})
-	agent, lost := f.Nodes[1], f.Nodes[2]
-	lost.Stop()
-	f.Eventually("a ring and a status without the host", func() bool {
-		s, state := statusAt(t, agent, lost.ID())
-		if state == member.Gone && strings.Contains(s.Summary, "is gone") {
-			t.Fatalf("summary %q; want no alarm for the host", s.Summary)
-		}
-		_, members := agent.Ring()
-		return state == "" && members == 2
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(_ int, c *node.Config) { c.Hosts.ForgetAfter = 2 * time.Second }})
+		agent, lost := f.Nodes[1], f.Nodes[2]
+		lost.Stop()
+		f.Eventually("a ring and a status without the host", func() bool {
+			s, state := statusAt(t, agent, lost.ID())
+			if state == member.Gone && strings.Contains(s.Summary, "is gone") {
+				t.Fatalf("summary %q; want no alarm for the host", s.Summary)
+			}
+			_, members := agent.Ring()
+			return state == "" && members == 2
+		})
 	})
 }
 
 func TestANodeThatOthersCannotReachSaysSo(t *testing.T) {
-	t.Parallel()
-	const wrong = "127.0.0.1:1"
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Change: func(i int, c *node.Config) {
-		if i == 1 {
-			c.PeerAdvertise = wrong
-		}
-	}})
-	f.Eventually("a warning with the address", func() bool {
-		s, _ := statusAt(t, f.Nodes[1], "")
-		return s.Degraded && strings.Contains(s.Summary, "on node-1, other members cannot reach it at "+wrong)
+	testfarm.Test(t, func(t *testing.T) {
+		const wrong = "10.0.0.1:1"
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		f.Add(func(c *node.Config) { c.PeerAdvertise = wrong })
+		f.Eventually("a warning with the address", func() bool {
+			s, _ := statusAt(t, f.Nodes[1], "")
+			return s.Degraded && strings.Contains(s.Summary, "on node-1, other members cannot reach it at "+wrong)
+		})
 	})
 }
 
 func TestARestartRaisesNoWarningAboutTheRingOrTheAddress(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2})
-	restarted := f.Nodes[2]
-	for range 3 {
-		restarted.Restart()
-		f.Eventually("an active node", func() bool {
-			s, state := statusAt(t, restarted, restarted.ID())
-			for _, w := range s.Warnings {
-				if w.Kind == adminapi.WarnRing || strings.Contains(w.Text, "cannot reach it") {
-					t.Errorf("warning %q; want none", w)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		restarted := f.Nodes[2]
+		for range 3 {
+			restarted.Restart()
+			f.Eventually("an active node", func() bool {
+				s, state := statusAt(t, restarted, restarted.ID())
+				for _, w := range s.Warnings {
+					if w.Kind == adminapi.WarnRing || strings.Contains(w.Text, "cannot reach it") {
+						t.Errorf("warning %q; want none", w)
+					}
 				}
-			}
-			return state == member.Active
-		})
-	}
+				return state == member.Active
+			})
+		}
+	})
 }

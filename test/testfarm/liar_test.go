@@ -8,12 +8,14 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
@@ -24,16 +26,39 @@ import (
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
+
+// A lab is one host on which a test wires transfer engines to fake peers by hand, without gossip and TLS.
+type lab struct {
+	t    *testing.T
+	host *simnet.Host
+}
+
+func newLab(t *testing.T) *lab {
+	network := simnet.New()
+	t.Cleanup(network.Close)
+	return &lab{t, network.AddHost(netip.MustParseAddr("10.0.0.1"))}
+}
+
+// dialGRPC returns a gRPC client on a host.
+func dialGRPC(from *simnet.Host, address string, how credentials.TransportCredentials) (*grpc.ClientConn, error) {
+	dial := func(ctx context.Context, address string) (net.Conn, error) {
+		return from.DialContext(ctx, "tcp", address)
+	}
+	return grpc.NewClient("passthrough:///"+address, grpc.WithContextDialer(dial), grpc.WithTransportCredentials(how))
+}
 
 // A fakeNode speaks the transfer protocol by hand. It serves the list and the data that the test gives it, right or wrong.
 type fakeNode struct {
 	transferpb.UnimplementedTransferServer
 
 	id, address string
+	host        *simnet.Host
 	digest      oci.Digest
 	list        *piece.List
 	data        []byte        // what it gives as pieces
@@ -46,9 +71,8 @@ type fakeNode struct {
 }
 
 // listen starts the peer server of the node.
-func (p *fakeNode) listen(t *testing.T) *fakeNode {
-	t.Helper()
-	p.address = serveFake(t, p)
+func (p *fakeNode) listen(lab *lab) *fakeNode {
+	p.host, p.address = lab.host, lab.serveFake(p)
 	return p
 }
 
@@ -97,7 +121,7 @@ func (p *fakeNode) Register(stream transferpb.Transfer_RegisterServer) error {
 }
 
 func (p *fakeNode) pushTo(ctx context.Context, address string) {
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	conn, err := dialGRPC(p.host, address, insecure.NewCredentials())
 	if err != nil {
 		return
 	}
@@ -236,16 +260,17 @@ type nodeConfig struct {
 }
 
 // startNode starts a node that knows the given members.
-func startNode(t *testing.T, id string, up *memoryUpstream, members ...member.Member) *realNode {
-	t.Helper()
-	return startNodeWith(t, id, up, func(*nodeConfig) {}, members...)
+func (lab *lab) startNode(id string, up *memoryUpstream, members ...member.Member) *realNode {
+	lab.t.Helper()
+	return lab.startNodeWith(id, up, func(*nodeConfig) {}, members...)
 }
 
 // startNodeWith is like startNode, with a changed configuration.
-func startNodeWith(t *testing.T, id string, up *memoryUpstream, change func(*nodeConfig), members ...member.Member) *realNode {
+func (lab *lab) startNodeWith(id string, up *memoryUpstream, change func(*nodeConfig), members ...member.Member) *realNode {
+	t := lab.t
 	t.Helper()
 	log := slog.New(slog.NewTextHandler(testWriter{t}, nil))
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, err := lab.host.Listen(t.Context(), "tcp", "127.0.0.1:0", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -256,6 +281,7 @@ func startNodeWith(t *testing.T, id string, up *memoryUpstream, change func(*nod
 	documents := tracker.Documents(up)
 	h, network := newRealNode(t, member.Member{ID: id, BootID: "boot", PeerAddr: listener.Addr().String()}, store, up, func(c *nodeConfig) {
 		change(c)
+		c.peers.Dial = peers.Dialer(lab.host)
 		documents = c.documents
 	}, members...)
 	s := grpc.NewServer(append(network.ServerOptions(), grpc.WaitForHandlers(true))...)
@@ -287,8 +313,6 @@ func newRealNode(t *testing.T, self member.Member, store *blobstore.Store, up tr
 		peers: peers.Default(), tracker: tracker.Default(), engine: transfer.Default(),
 		parts: transfer.Parts{Store: store, Members: known, Upstream: up}, documents: up,
 	}
-	c.peers.ProbeTimeout, c.tracker.AskTimeout = 3*time.Second, 3*time.Second // as in a Farm, for a busy machine
-	c.peers.Silence, c.engine.Silence, c.engine.PieceTimeout = 3*time.Second, 3*time.Second, 5*time.Second
 	change(&c)
 	c.peers.Self, c.tracker.Self, c.engine.Self = self, self, self
 	network, err := peers.New(c.peers, peers.Options{}, log)
@@ -373,97 +397,103 @@ func dataOwnedBy(t *testing.T, owner, other string, n int, more ...member.Member
 }
 
 func TestAnOwnersForgedListIsCondemnedAndTheBlobFetchedAnew(t *testing.T) {
-	t.Parallel()
-	const size = 5*mib + 99
-	data, d := dataOwnedBy(t, "liar", "honest", size)
-	forged := randomBytes(701, size)
-	liar := (&fakeNode{id: "liar", digest: d, list: listOf(d, "liar", forged), data: forged}).listen(t)
-	up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
-	node := startNode(t, "honest", up, member.Member{ID: "liar", BootID: "boot", PeerAddr: liar.address})
-	got, err := node.get(t.Context(), d)
-	if err != nil && len(got) == size {
-		t.Errorf("a client got %d bytes, all that the blob has, and then %v", len(got), err)
-	}
-	if err != nil || !bytes.Equal(got, data) {
-		// The pieces that the client was given before the chain broke cannot be taken back: it is cut off, and the next
-		// one gets the blob.
-		if bytes.Equal(got, forged) {
-			t.Fatal("a client got the whole forged blob")
+	testfarm.Test(t, func(t *testing.T) {
+		lab := newLab(t)
+		const size = 5*mib + 99
+		data, d := dataOwnedBy(t, "liar", "honest", size)
+		forged := randomBytes(701, size)
+		liar := (&fakeNode{id: "liar", digest: d, list: listOf(d, "liar", forged), data: forged}).listen(lab)
+		up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
+		node := lab.startNode("honest", up, member.Member{ID: "liar", BootID: "boot", PeerAddr: liar.address})
+		got, err := node.get(t.Context(), d)
+		if err != nil && len(got) == size {
+			t.Errorf("a client got %d bytes, all that the blob has, and then %v", len(got), err)
 		}
-		if got, err = node.get(t.Context(), d); err != nil || !bytes.Equal(got, data) {
-			t.Fatalf("after a forged list: %d bytes, %v; want the blob from another issuer", len(got), err)
+		if err != nil || !bytes.Equal(got, data) {
+			// The pieces that the client was given before the chain broke cannot be taken back: it is cut off, and the next
+			// one gets the blob.
+			if bytes.Equal(got, forged) {
+				t.Fatal("a client got the whole forged blob")
+			}
+			if got, err = node.get(t.Context(), d); err != nil || !bytes.Equal(got, data) {
+				t.Fatalf("after a forged list: %d bytes, %v; want the blob from another issuer", len(got), err)
+			}
 		}
-	}
-	s := node.Stats()
-	if liar.asked.Load() == 0 || s.FalseLists != 1 {
-		t.Errorf("the liar was asked for %d pieces and %d lists were found false; want some and 1", liar.asked.Load(), s.FalseLists)
-	}
-	if up.sent.Load() != size {
-		t.Errorf("the upstream sent %d bytes; want the blob once", up.sent.Load())
-	}
-	registered := liar.registered.Load()
-	node.awaitStored(t, d)
-	if _, err := node.get(t.Context(), d); err != nil {
-		t.Error(err)
-	}
-	if liar.registered.Load() != registered {
-		t.Error("the liar was asked again for the blob that it lied about")
-	}
+		s := node.Stats()
+		if liar.asked.Load() == 0 || s.FalseLists != 1 {
+			t.Errorf("the liar was asked for %d pieces and %d lists were found false; want some and 1", liar.asked.Load(), s.FalseLists)
+		}
+		if up.sent.Load() != size {
+			t.Errorf("the upstream sent %d bytes; want the blob once", up.sent.Load())
+		}
+		registered := liar.registered.Load()
+		node.awaitStored(t, d)
+		if _, err := node.get(t.Context(), d); err != nil {
+			t.Error(err)
+		}
+		if liar.registered.Load() != registered {
+			t.Error("the liar was asked again for the blob that it lied about")
+		}
+	})
 }
 
 func TestALyingPeersPiecesAreTakenFromOthers(t *testing.T) {
-	t.Parallel()
-	const size = 12 * mib
-	data, d := dataOwnedBy(t, "owner", "honest", size, member.Member{ID: "liar"})
-	wrong := bytes.Clone(data)
-	for i := 7; i < size; i += mib {
-		wrong[i] ^= 0xff
-	}
-	list := listOf(d, "owner", data)
-	liar := (&fakeNode{id: "liar", digest: d, list: list, data: wrong}).listen(t)
-	owner := (&fakeNode{id: "owner", digest: d, list: list, data: data, delay: 20 * time.Millisecond, neighbours: []*fakeNode{liar}}).listen(t)
-	up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
-	node := startNode(t, "honest", up,
-		member.Member{ID: "owner", BootID: "boot", PeerAddr: owner.address}, member.Member{ID: "liar", BootID: "boot", PeerAddr: liar.address})
-	got, err := node.get(t.Context(), d)
-	if err != nil || !bytes.Equal(got, data) {
-		t.Fatalf("get with a lying peer = %d bytes, %v; want the blob", len(got), err)
-	}
-	s := node.Stats()
-	if liar.asked.Load() == 0 || s.Mismatches == 0 || s.Mismatches > liar.asked.Load() {
-		t.Errorf("the liar was asked for %d pieces and %d did not match; want some, and no more than it gave", liar.asked.Load(), s.Mismatches)
-	}
-	if most := int64(transfer.Default().Outstanding); liar.asked.Load() > most {
-		t.Errorf("the liar was asked for %d pieces; want it avoided after the first, when %d were on their way", liar.asked.Load(), most)
-	}
-	if s.FalseLists != 0 || up.sent.Load() != 0 {
-		t.Errorf("%d lists were found false and the upstream sent %d bytes; want the owner believed", s.FalseLists, up.sent.Load())
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		lab := newLab(t)
+		const size = 12 * mib
+		data, d := dataOwnedBy(t, "owner", "honest", size, member.Member{ID: "liar"})
+		wrong := bytes.Clone(data)
+		for i := 7; i < size; i += mib {
+			wrong[i] ^= 0xff
+		}
+		list := listOf(d, "owner", data)
+		liar := (&fakeNode{id: "liar", digest: d, list: list, data: wrong}).listen(lab)
+		owner := (&fakeNode{id: "owner", digest: d, list: list, data: data, delay: 20 * time.Millisecond, neighbours: []*fakeNode{liar}}).listen(lab)
+		up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
+		node := lab.startNode("honest", up,
+			member.Member{ID: "owner", BootID: "boot", PeerAddr: owner.address}, member.Member{ID: "liar", BootID: "boot", PeerAddr: liar.address})
+		got, err := node.get(t.Context(), d)
+		if err != nil || !bytes.Equal(got, data) {
+			t.Fatalf("get with a lying peer = %d bytes, %v; want the blob", len(got), err)
+		}
+		s := node.Stats()
+		if liar.asked.Load() == 0 || s.Mismatches == 0 || s.Mismatches > liar.asked.Load() {
+			t.Errorf("the liar was asked for %d pieces and %d did not match; want some, and no more than it gave", liar.asked.Load(), s.Mismatches)
+		}
+		if most := int64(transfer.Default().Outstanding); liar.asked.Load() > most {
+			t.Errorf("the liar was asked for %d pieces; want it avoided after the first, when %d were on their way", liar.asked.Load(), most)
+		}
+		if s.FalseLists != 0 || up.sent.Load() != 0 {
+			t.Errorf("%d lists were found false and the upstream sent %d bytes; want the owner believed", s.FalseLists, up.sent.Load())
+		}
+	})
 }
 
 func TestAWrongPieceThatIsPushedIsRefused(t *testing.T) {
-	t.Parallel()
-	const size = 6 * mib
-	data, d := dataOwnedBy(t, "owner", "honest", size)
-	wrong := bytes.Clone(data[:mib])
-	wrong[3] ^= 1
-	owner := (&fakeNode{
-		id: "owner", digest: d, list: listOf(d, "owner", data), data: data, delay: 300 * time.Millisecond,
-		push: wrong, pushed: make(chan *transferpb.PushReply, 1),
-	}).listen(t)
-	up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
-	node := startNode(t, "honest", up, member.Member{ID: "owner", BootID: "boot", PeerAddr: owner.address})
-	got, err := node.get(t.Context(), d)
-	if err != nil || !bytes.Equal(got, data) {
-		t.Fatalf("get = %d bytes, %v; want the blob", len(got), err)
-	}
-	// The node leaves an owner that lies, which may end the push before it is answered.
-	if r := <-owner.pushed; r.GetAccepted() {
-		t.Errorf("Push of a wrong piece = %v; want it refused", r)
-	}
-	if s := node.Stats(); s.Mismatches > 1 { // none, if the piece was on its way already
-		t.Errorf("%d pieces did not match; want no more than the one that was pushed", s.Mismatches)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		lab := newLab(t)
+		const size = 6 * mib
+		data, d := dataOwnedBy(t, "owner", "honest", size)
+		wrong := bytes.Clone(data[:mib])
+		wrong[3] ^= 1
+		owner := (&fakeNode{
+			id: "owner", digest: d, list: listOf(d, "owner", data), data: data, delay: 300 * time.Millisecond,
+			push: wrong, pushed: make(chan *transferpb.PushReply, 1),
+		}).listen(lab)
+		up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
+		node := lab.startNode("honest", up, member.Member{ID: "owner", BootID: "boot", PeerAddr: owner.address})
+		got, err := node.get(t.Context(), d)
+		if err != nil || !bytes.Equal(got, data) {
+			t.Fatalf("get = %d bytes, %v; want the blob", len(got), err)
+		}
+		// The node leaves an owner that lies, which may end the push before it is answered.
+		if r := <-owner.pushed; r.GetAccepted() {
+			t.Errorf("Push of a wrong piece = %v; want it refused", r)
+		}
+		if s := node.Stats(); s.Mismatches > 1 { // none, if the piece was on its way already
+			t.Errorf("%d pieces did not match; want no more than the one that was pushed", s.Mismatches)
+		}
+	})
 }
 
 func TestAListOfAnotherBlobOrOfNoSenseIsNoReasonToFail(t *testing.T) {
@@ -483,60 +513,64 @@ func TestAListOfAnotherBlobOrOfNoSenseIsNoReasonToFail(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			data, d := dataOwnedBy(t, "liar", "honest", size)
-			liar := &fakeNode{id: "liar", digest: d, data: data}
-			bend(liar, data)
-			liar.listen(t)
-			up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
-			node := startNode(t, "honest", up, member.Member{ID: "liar", BootID: "boot", PeerAddr: liar.address})
-			got, err := node.get(t.Context(), d)
-			if err == nil && !bytes.Equal(got, data) {
-				t.Fatalf("get = a complete answer of %d wrong bytes", len(got))
-			}
-			if err != nil {
-				if got, err = node.get(t.Context(), d); err != nil || !bytes.Equal(got, data) {
-					t.Errorf("get after a list %s = %d bytes, %v; want the blob from the upstream", name, len(got), err)
+			testfarm.Test(t, func(t *testing.T) {
+				lab := newLab(t)
+				data, d := dataOwnedBy(t, "liar", "honest", size)
+				liar := &fakeNode{id: "liar", digest: d, data: data}
+				bend(liar, data)
+				liar.listen(lab)
+				up := &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}
+				node := lab.startNode("honest", up, member.Member{ID: "liar", BootID: "boot", PeerAddr: liar.address})
+				got, err := node.get(t.Context(), d)
+				if err == nil && !bytes.Equal(got, data) {
+					t.Fatalf("get = a complete answer of %d wrong bytes", len(got))
 				}
-			}
+				if err != nil {
+					if got, err = node.get(t.Context(), d); err != nil || !bytes.Equal(got, data) {
+						t.Errorf("get after a list %s = %d bytes, %v; want the blob from the upstream", name, len(got), err)
+					}
+				}
+			})
 		})
 	}
 }
 
 func TestGarbageOnThePeerPortEndsTheConnectionAndNothingElse(t *testing.T) {
-	t.Parallel()
-	up := &memoryUpstream{blobs: map[oci.Digest][]byte{}}
-	node := startNode(t, "honest", up)
-	for name, text := range map[string][]byte{
-		"noise":         randomBytes(703, 64<<10),
-		"HTTP/1.1":      []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
-		"zeros":         make([]byte, 100<<10),
-		"preface, junk": append([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), randomBytes(704, 64<<10)...),
-		"huge frame":    append([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1),
-	} {
-		conn, err := net.Dial("tcp", node.self.PeerAddr)
+	testfarm.Test(t, func(t *testing.T) {
+		lab := newLab(t)
+		up := &memoryUpstream{blobs: map[oci.Digest][]byte{}}
+		node := lab.startNode("honest", up)
+		for name, text := range map[string][]byte{
+			"noise":         randomBytes(703, 64<<10),
+			"HTTP/1.1":      []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
+			"zeros":         make([]byte, 100<<10),
+			"preface, junk": append([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), randomBytes(704, 64<<10)...),
+			"huge frame":    append([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1),
+		} {
+			conn, err := lab.host.DialContext(t.Context(), "tcp", node.self.PeerAddr)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_, _ = conn.Write(text) // may be refused half-way
+			_ = conn.SetReadDeadline(time.Now().Add(3 * time.Minute))
+			if _, err := io.Copy(io.Discard, conn); errors.Is(err, context.DeadlineExceeded) || isTimeout(err) {
+				t.Errorf("%s: the connection is still open after 3 minutes", name)
+			}
+			_ = conn.Close()
+		}
+		conn, err := dialGRPC(lab.host, node.self.PeerAddr, insecure.NewCredentials())
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, _ = conn.Write(text) // may be refused half-way
-		_ = conn.SetReadDeadline(time.Now().Add(3 * time.Minute))
-		if _, err := io.Copy(io.Discard, conn); errors.Is(err, context.DeadlineExceeded) || isTimeout(err) {
-			t.Errorf("%s: the connection is still open after 3 minutes", name)
+		defer func() { _ = conn.Close() }()
+		if r, err := peerspb.NewPeersClient(conn).Ping(t.Context(), &peerspb.PingRequest{}); err != nil || r.GetNode() != "honest" {
+			t.Errorf("Ping after garbage = %v, %v; want the node's answer", r, err)
 		}
-		_ = conn.Close()
-	}
-	conn, err := grpc.NewClient("passthrough:///"+node.self.PeerAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = conn.Close() }()
-	if r, err := peerspb.NewPeersClient(conn).Ping(t.Context(), &peerspb.PingRequest{}); err != nil || r.GetNode() != "honest" {
-		t.Errorf("Ping after garbage = %v, %v; want the node's answer", r, err)
-	}
-	if err := conn.Invoke(t.Context(), "/pullonce.transfer.Transfer/FromTheFuture", &peerspb.PingRequest{}, &peerspb.PingReply{}); err == nil {
-		t.Error("a call that this version does not know succeeded")
-	}
-	badCalls(t, conn)
+		if err := conn.Invoke(t.Context(), "/pullonce.transfer.Transfer/FromTheFuture", &peerspb.PingRequest{}, &peerspb.PingReply{}); err == nil {
+			t.Error("a call that this version does not know succeeded")
+		}
+		badCalls(t, conn)
+	})
 }
 
 func isTimeout(err error) bool {

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/node"
@@ -25,162 +24,171 @@ func withoutToken(t *testing.T) func(*node.Config) {
 }
 
 func TestANodeWithoutATokenServesPullsUntilItCanJoin(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 0)
-	i := image(t, f, 5300, "library/waiting", "latest", 1<<20)
-	n := f.Add(withoutToken(t))
-	manifestAt(t, n, "library/waiting", i)
-	if !hasAlarm(n, n.Config.Trust.TokenFile) || n.MustStatus().Trust.Waiting == "" {
-		t.Errorf("alarms of a node without a token = %q; want one that names the file", n.MustStatus().Alarms)
-	}
-	n.ChangeToken(f.AgentToken)
-	f.Settle()
-	f.Eventually("a member without alarms", func() bool { return len(n.MustStatus().Alarms) == 0 })
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		i := image(t, f, 5300, "library/waiting", "latest", 1<<20)
+		n := f.Add(withoutToken(t))
+		manifestAt(t, n, "library/waiting", i)
+		if !hasAlarm(n, n.Config.Trust.TokenFile) || n.MustStatus().Trust.Waiting == "" {
+			t.Errorf("alarms of a node without a token = %q; want one that names the file", n.MustStatus().Alarms)
+		}
+		n.ChangeToken(f.AgentToken)
+		f.Settle()
+		f.Eventually("a member without alarms", func() bool { return len(n.MustStatus().Alarms) == 0 })
+	})
 }
 
 // P3, P13.
 func TestAgentsStartWithoutServersAndNewOnesJoinWhenOneIsBack(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 3, 2)
-	servers, agents := f.Servers(), f.Agents()
-	i := image(t, f, 5310, "library/serverless", "latest", 1<<20)
-	for _, n := range f.Nodes {
-		n.Stop()
-	}
-	for _, n := range agents {
-		n.Start()
-	}
-	f.Eventually("two agents that have found each other", func() bool { _, members := agents[0].Ring(); return members >= 2 })
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
+		servers, agents := f.Servers(), f.Agents()
+		i := image(t, f, 5310, "library/serverless", "latest", 1<<20)
+		for _, n := range f.Nodes {
+			n.Stop()
+		}
+		for _, n := range agents {
+			n.Start()
+		}
+		f.Eventually("two agents that have found each other", func() bool { _, members := agents[0].Ring(); return members >= 2 })
 
-	newcomer := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = []string{agents[0].GossipAddress()} })
-	f.Eventually("an agent that says what it waits for", func() bool { return hasAlarm(newcomer, "knows no live server") })
-	if err := pullImage(t.Context(), newcomer, "library/serverless", i.Digest.String()); err != nil {
-		t.Errorf("pull on an agent that has not joined = %v", err)
-	}
-	servers[2].Start() // there is no quorum
-	f.Eventually("the new agent in the ring", func() bool { _, members := newcomer.Ring(); return members >= 4 })
+		newcomer := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = []string{agents[0].GossipAddress()} })
+		f.Eventually("an agent that says what it waits for", func() bool { return hasAlarm(newcomer, "knows no live server") })
+		if err := pullImage(t.Context(), newcomer, "library/serverless", i.Digest.String()); err != nil {
+			t.Errorf("pull on an agent that has not joined = %v", err)
+		}
+		servers[2].Start() // there is no quorum
+		f.Eventually("the new agent in the ring", func() bool { _, members := newcomer.Ring(); return members >= 4 })
+	})
 }
 
 // The quick start leaves a farm of one, with a catalog, pins and cached answers.
 func TestANodeOfTheQuickStartJoinsAfterOneRestart(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 0)
-	cached := image(t, f, 5320, "library/kept", "latest", 1<<20)
-	alone := testfarm.Start(t, testfarm.Options{Nodes: 1, Change: func(_ int, c *node.Config) {
-		c.Name, c.Trust.Mode, c.Mirror = "quick", trust.Auto, f.Config(t.TempDir()).Mirror
-	}})
-	n := alone.Nodes[0]
-	alone.SettleCatalog(n)
-	pinned := image(t, f, 5321, web, "stable", 2048)
-	operate(t, alone, imageapi.SetPin, webStable, imageapi.Request{})
-	if err := pullImage(t.Context(), n, "library/kept", "latest"); err != nil {
-		t.Fatal(err)
-	}
-	awaitBlobs(alone, n, cached)
-	moved := image(t, f, 5322, web, "stable", 2048)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{})
+		cached := image(t, f, 5320, "library/kept", "latest", 1<<20)
+		n := f.Add(func(c *node.Config) { c.Trust.TokenFile, c.Gossip.Seeds, c.Catalog.Expect = "", nil, 0 })
+		f.SettleCatalog(n)
+		pinned := image(t, f, 5321, web, "stable", 2048)
+		operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
+		if err := pullImage(t.Context(), n, "library/kept", "latest"); err != nil {
+			t.Fatal(err)
+		}
+		awaitBlobs(f, n, cached)
+		moved := image(t, f, 5322, web, "stable", 2048)
 
-	n.Stop()
-	n.Config.Trust.Token = f.ServerToken.Text()
-	n.StartWithSeeds(f.Nodes[0].GossipAddress())
-	f.Nodes = append(f.Nodes, n)
-	f.Settle()
-	f.SettleCatalog(f.Nodes...)
-	if got := n.Ask(t.Context(), http.MethodHead, web+"/manifests/stable", acceptAll...).Header.Get("Docker-Content-Digest"); got != moved.Digest.String() {
-		t.Errorf("the tag is %s; want %s, and not the old farm's %s", got, moved.Digest, pinned.Digest)
-	}
-	if err := pullImage(t.Context(), n, "library/kept", "latest"); err != nil || crossed(f, cached.Layers[0].Digest) != cached.Layers[0].Size {
-		t.Errorf("pull = %v, %d bytes crossed; want the layer from the cache", err, crossed(f, cached.Layers[0].Digest))
-	}
+		n.Stop()
+		f.Remove(n)
+		server := f.Add(nil)
+		f.SettleCatalog(server)
+		n.Config.Trust.Token, n.Config.Catalog.Expect = f.ServerToken.Text(), 2
+		n.StartWithSeeds(server.GossipAddress())
+		f.Nodes = append(f.Nodes, n)
+		f.Settle()
+		f.SettleCatalog(f.Nodes...)
+		if got := n.Ask(t.Context(), http.MethodHead, web+"/manifests/stable", acceptAll...).Header.Get("Docker-Content-Digest"); got != moved.Digest.String() {
+			t.Errorf("the tag is %s; want %s, and not the old farm's %s", got, moved.Digest, pinned.Digest)
+		}
+		if err := pullImage(t.Context(), n, "library/kept", "latest"); err != nil || crossed(f, cached.Layers[0].Digest) != cached.Layers[0].Size {
+			t.Errorf("pull = %v, %d bytes crossed; want the layer from the cache", err, crossed(f, cached.Layers[0].Digest))
+		}
+	})
 }
 
 func TestTheTokenOfARunningFarmMakesServersAndAgents(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Tokens: true, Change: func(_ int, c *node.Config) { withoutToken(t)(c) }})
-	for server, into := range map[bool]*token.Token{true: &f.ServerToken, false: &f.AgentToken} {
-		created, err := f.Nodes[0].Admin().CreateToken(t.Context(), server, 0)
-		if err == nil {
-			*into, err = token.Parse(created.Token)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) { c.Trust.TokenFile, c.Gossip.Seeds = "", nil }})
+		for server, into := range map[bool]*token.Token{true: &f.ServerToken, false: &f.AgentToken} {
+			created, err := f.Nodes[0].Admin().CreateToken(t.Context(), server, 0)
+			if err == nil {
+				*into, err = token.Parse(created.Token)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	f.Add(nil)
-	agent := f.AddAgent(nil)
-	f.Settle()
-	f.SettleCatalog(f.Nodes...)
+		f.Add(nil)
+		agent := f.AddAgent(nil)
+		f.Settle()
+		f.SettleCatalog(f.Nodes...)
 
-	id := agent.ID()
-	agent.ChangeToken(f.ServerToken)
-	f.Settle()
-	f.SettleCatalog(f.Nodes...)
-	if len(f.Servers()) != 3 || agent.ID() != id {
-		t.Errorf("%d servers, the last with id %s; want 3, and still %s", len(f.Servers()), agent.ID(), id)
-	}
+		id := agent.ID()
+		agent.ChangeToken(f.ServerToken)
+		f.Settle()
+		f.SettleCatalog(f.Nodes...)
+		if len(f.Servers()) != 3 || agent.ID() != id {
+			t.Errorf("%d servers, the last with id %s; want 3, and still %s", len(f.Servers()), agent.ID(), id)
+		}
+	})
 }
 
 func TestANodeSaysThatItsSeedBelongsToAnotherFarm(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 0)
-	f.NewTokens()
-	stray := f.Add(nil)
-	f.Eventually("an alarm", func() bool { return hasAlarm(stray, f.Nodes[0].GossipAddress()+" in join belongs to another farm") })
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		f.NewTokens()
+		seed := f.Nodes[0].GossipAddress()
+		stray := f.Add(func(c *node.Config) { c.Gossip.Seeds = []string{seed} })
+		f.Eventually("an alarm", func() bool { return hasAlarm(stray, seed+" in join belongs to another farm") })
+	})
 }
 
 // Machines come from one disk image, in which p2pd had run.
 func TestClonesOfADataDirectoryAllJoin(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 1)
-	for _, original := range slices.Clone(f.Nodes) {
-		original.Stop()
-		clone := func(c *node.Config) {
-			if err := os.RemoveAll(c.DataDir); err != nil {
-				t.Fatal(err)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		for _, original := range slices.Clone(f.Nodes) {
+			original.Stop()
+			clone := func(c *node.Config) {
+				if err := os.RemoveAll(c.DataDir); err != nil {
+					t.Fatal(err)
+				}
+				c.Trust.TokenFile = original.Config.Trust.TokenFile
+				if err := os.CopyFS(c.DataDir, os.DirFS(original.Config.DataDir)); err != nil {
+					t.Fatal(err)
+				}
 			}
-			_ = os.Remove(filepath.Join(original.Config.DataDir, "s")) // the admin socket
-			if err := os.CopyFS(c.DataDir, os.DirFS(original.Config.DataDir)); err != nil {
-				t.Fatal(err)
-			}
+			f.Add(clone)
+			f.Add(clone)
+			original.Start()
 		}
-		f.Add(clone)
-		f.Add(clone)
-		original.Start()
-	}
-	f.Settle()
-	f.SettleCatalog(f.Nodes...)
-	if servers, agents := len(f.Servers()), len(f.Agents()); servers != 3 || agents != 3 {
-		t.Errorf("%d servers and %d agents; want 3 and 3", servers, agents)
-	}
+		f.Settle()
+		f.SettleCatalog(f.Nodes...)
+		if servers, agents := len(f.Servers()), len(f.Agents()); servers != 3 || agents != 3 {
+			t.Errorf("%d servers and %d agents; want 3 and 3", servers, agents)
+		}
+	})
 }
 
 // P13: hosts that come and go leave nothing behind in trust.
 func TestJoinsAndRemovalsCostNothing(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 2)
-	server, gone := f.Nodes[0], f.Nodes[2]
-	for range 600 {
-		f.Attacker()
-	}
-	gone.Stop()
-	f.Eventually("the removal", func() bool {
-		_, err := server.Admin().RemoveNode(t.Context(), gone.ID())
-		return err == nil
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		server, gone := f.Nodes[0], f.Nodes[2]
+		for range 600 {
+			f.Attacker()
+		}
+		gone.Stop()
+		f.Eventually("the removal", func() bool {
+			_, err := server.Admin().RemoveNode(t.Context(), gone.ID())
+			return err == nil
+		})
+		files, err := os.ReadDir(filepath.Join(server.Config.DataDir, "trust"))
+		if revocations := f.Nodes[1].Metric("p2pd_trust_revocations") + server.Metric("p2pd_trust_revocations"); revocations > 0 || len(files) != 1 {
+			t.Errorf("%v revocations and the files %v, %v; want only the identity", revocations, files, err)
+		}
+		gone.Start()
+		f.Settle()
 	})
-	files, err := os.ReadDir(filepath.Join(server.Config.DataDir, "trust"))
-	if revocations := f.Nodes[1].Metric("p2pd_trust_revocations") + server.Metric("p2pd_trust_revocations"); revocations > 0 || len(files) != 1 {
-		t.Errorf("%v revocations and the files %v, %v; want only the identity", revocations, files, err)
-	}
-	gone.Start()
-	f.Settle()
 }
 
 func TestAnExpiredTokenLetsNobodyJoin(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 0)
-	f.AgentToken = f.ServerToken.Secret().NewAgentToken(time.Now().Add(-time.Hour))
-	late := f.AddAgent(nil)
-	f.Eventually("an alarm", func() bool { return hasAlarm(late, "expired at") })
-	if _, members := f.Nodes[0].Ring(); members != 1 {
-		t.Errorf("the farm has %d members; want 1", members)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		f.AgentToken = f.ServerToken.Secret().NewAgentToken(time.Now().Add(-time.Hour))
+		late := f.AddAgent(nil)
+		f.Eventually("an alarm", func() bool { return hasAlarm(late, "expired at") })
+		if _, members := f.Nodes[0].Ring(); members != 1 {
+			t.Errorf("the farm has %d members; want 1", members)
+		}
+	})
 }

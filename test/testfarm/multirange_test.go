@@ -56,59 +56,61 @@ func askParts(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted .
 }
 
 func TestSeveralRangesOfAnUncachedBlobCostTheUpstreamOnlyThese(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3})
-	const size = 40*mib + 77
-	data := randomBytes(7310, size)
-	d := put(t, f, 7310, size, "library/parts")
-	wanted := []mirror.Span{
-		{Off: 30 * mib, N: 100},
-		{Off: 3 * mib, N: 1000},
-		{Off: 3*mib + 2000, N: 1000},
-		{Off: 3*mib + 90_000, N: 10}, // one request
-		{Off: size - 10, N: 10},
-		{Off: 30 * mib, N: 2000},
-	}
-	for range 2 {
-		for _, n := range f.Nodes {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		const size = 40*mib + 77
+		data := randomBytes(7310, size)
+		d := put(t, f, 7310, size, "library/parts")
+		wanted := []mirror.Span{
+			{Off: 30 * mib, N: 100},
+			{Off: 3 * mib, N: 1000},
+			{Off: 3*mib + 2000, N: 1000},
+			{Off: 3*mib + 90_000, N: 10}, // one request
+			{Off: size - 10, N: 10},
+			{Off: 30 * mib, N: 2000},
+		}
+		for range 2 {
+			for _, n := range f.Nodes {
+				if err := askParts(t, n, "library/parts", data, wanted...); err != nil {
+					t.Error(err)
+				}
+			}
+		}
+		blob := f.Hub.Stats().Blobs[d.String()]
+		if blob.Gets != 3 || blob.Bytes > 4*transfer.BlockUnit {
+			t.Errorf("upstream got %d requests and sent %d bytes; want one for each of three places, and few bytes", blob.Gets, blob.Bytes)
+		}
+		// What was read for the ranges is no piece: the whole blob still arrives, and is checked.
+		pullAt(t, "library/parts", d, f.Nodes[0])
+		before := crossed(f, d)
+		for _, n := range f.Nodes { // from the disk and from peers
 			if err := askParts(t, n, "library/parts", data, wanted...); err != nil {
 				t.Error(err)
 			}
 		}
-	}
-	blob := f.Hub.Stats().Blobs[d.String()]
-	if blob.Gets != 3 || blob.Bytes > 4*transfer.BlockUnit {
-		t.Errorf("upstream got %d requests and sent %d bytes; want one for each of three places, and few bytes", blob.Gets, blob.Bytes)
-	}
-	// What was read for the ranges is no piece: the whole blob still arrives, and is checked.
-	pullAt(t, "library/parts", d, f.Nodes[0])
-	before := crossed(f, d)
-	for _, n := range f.Nodes { // from the disk and from peers
-		if err := askParts(t, n, "library/parts", data, wanted...); err != nil {
-			t.Error(err)
+		if got := crossed(f, d); got != before {
+			t.Errorf("upstream sent %d bytes more after the farm had the blob; want none", got-before)
 		}
-	}
-	if got := crossed(f, d); got != before {
-		t.Errorf("upstream sent %d bytes more after the farm had the blob; want none", got-before)
-	}
+	})
 }
 
 func TestManyRangesOfAnUncachedBlobAreReadAtOnce(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2})
-	const size = 64 * mib
-	data := randomBytes(7311, size)
-	d := put(t, f, 7311, size, "library/scattered")
-	var wanted []mirror.Span
-	for off := int64(0); off < size; off += mib / 2 {
-		wanted = append(wanted, mirror.Span{Off: off + 7, N: 300})
-	}
-	var asks []func() error
-	for _, n := range f.Nodes {
-		asks = append(asks, func() error { return askParts(t, n, "library/scattered", data, wanted...) })
-	}
-	atOnce(t, asks...)
-	if got := crossed(f, d); got != int64(len(wanted))*transfer.BlockUnit {
-		t.Errorf("upstream sent %d bytes for %d ranges; want %d, each once", got, len(wanted), len(wanted)*transfer.BlockUnit)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		const size = 64 * mib
+		data := randomBytes(7311, size)
+		d := put(t, f, 7311, size, "library/scattered")
+		var wanted []mirror.Span
+		for off := int64(0); off < size; off += mib / 2 {
+			wanted = append(wanted, mirror.Span{Off: off + 7, N: 300})
+		}
+		var asks []func() error
+		for _, n := range f.Nodes {
+			asks = append(asks, func() error { return askParts(t, n, "library/scattered", data, wanted...) })
+		}
+		atOnce(t, asks...)
+		if got := crossed(f, d); got != int64(len(wanted))*transfer.BlockUnit {
+			t.Errorf("upstream sent %d bytes for %d ranges; want %d, each once", got, len(wanted), len(wanted)*transfer.BlockUnit)
+		}
+	})
 }

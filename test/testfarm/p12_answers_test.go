@@ -18,114 +18,117 @@ import (
 
 // The attacker owns the tag on the ring, and answers every question with its own manifest. In the end it is the only one that answers (P12).
 func TestAnAgentCannotForgeATag(t *testing.T) {
-	t.Parallel()
-	a := stealMember(t)
-	f, stolen := a.farm, a.farm.Nodes[3]
-	victim := f.AddAgent(nil)
-	f.Settle()
-	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}
-	var tags []string
-	for k := 0; len(tags) < 3; k++ {
-		if tag := fmt.Sprint("v", k); f.OwnerOfTag(repo, tag) == stolen {
-			tags = append(tags, tag)
+	testfarm.Test(t, func(t *testing.T) {
+		a := stealMember(t)
+		f, stolen := a.farm, a.farm.Nodes[3]
+		victim := f.AddAgent(nil)
+		f.Settle()
+		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}
+		var tags []string
+		for k := 0; len(tags) < 3; k++ {
+			if tag := fmt.Sprint("v", k); f.OwnerOfTag(repo, tag) == stolen {
+				tags = append(tags, tag)
+			}
 		}
-	}
-	want := image(t, f, 6500, repo.Path, tags[0], 3000)
-	for _, tag := range tags[1:] {
-		if err := want.AddTo(f.Hub, repo.Path, tag); err != nil {
-			t.Fatal(err)
+		want := image(t, f, 6500, repo.Path, tags[0], 3000)
+		for _, tag := range tags[1:] {
+			if err := want.AddTo(f.Hub, repo.Path, tag); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	check := func(when string, n *testfarm.Node, tag string, wantStatus int) {
-		t.Helper()
-		r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/manifests/"+tag, acceptAll...)
-		wrongManifest := r.Status == http.StatusOK && !bytes.Equal(r.Body, want.Raw)
-		if r.Status != wantStatus || wrongManifest {
-			t.Errorf("GET of the tag %s = %d %.200s; want %d, and no other manifest than the upstream's", when, r.Status, r.Body, wantStatus)
+		check := func(when string, n *testfarm.Node, tag string, wantStatus int) {
+			t.Helper()
+			r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/manifests/"+tag, acceptAll...)
+			wrongManifest := r.Status == http.StatusOK && !bytes.Equal(r.Body, want.Raw)
+			if r.Status != wantStatus || wrongManifest {
+				t.Errorf("GET of the tag %s = %d %.200s; want %d, and no other manifest than the upstream's", when, r.Status, r.Body, wantStatus)
+			}
+			if r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/tags/list"); r.Status != http.StatusOK || bytes.Contains(r.Body, []byte("forged")) {
+				t.Errorf("GET of the tags %s = %d %.200s; want the upstream's list", when, r.Status, r.Body)
+			}
 		}
-		if r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/tags/list"); r.Status != http.StatusOK || bytes.Contains(r.Body, []byte("forged")) {
-			t.Errorf("GET of the tags %s = %d %.200s; want the upstream's list", when, r.Status, r.Body)
+		check("at a server", a.honest[0], tags[0], http.StatusOK)
+		check("at an agent", victim, tags[0], http.StatusOK)
+		for _, n := range a.honest {
+			n.Stop()
 		}
-	}
-	check("at a server", a.honest[0], tags[0], http.StatusOK)
-	check("at an agent", victim, tags[0], http.StatusOK)
-	for _, n := range a.honest {
-		n.Stop()
-	}
-	check("without servers", victim, tags[1], http.StatusOK)
-	f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
-	check("without servers and upstream", victim, tags[2], http.StatusServiceUnavailable)
+		check("without servers", victim, tags[1], http.StatusOK)
+		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+		check("without servers and upstream", victim, tags[2], http.StatusServiceUnavailable)
+	})
 }
 
 // The attacker says that it has cached the tag a moment ago, at its own manifest (P12).
 func TestAnAgentCannotChooseTheDigestOfAPin(t *testing.T) {
-	t.Parallel()
-	a := stealMember(t)
-	served := image(t, a.farm, 6510, web, "stable", 3000)
-	wantStable(t, served, a.honest[1])
-	image(t, a.farm, 6511, web, "stable", 3000)
-	unknown := image(t, a.farm, 6512, web, "next", 3000)
-	for name, want := range map[string]string{webStable: served.Digest.String(), web + ":next": unknown.Digest.String()} {
-		if pins := operate(t, a.farm, imageapi.SetPin, name, imageapi.Request{}).Pins; len(pins) != 1 || pins[0].Name.Digest.String() != want {
-			t.Errorf("pin %s = %+v; want the digest %s", name, pins, want)
+	testfarm.Test(t, func(t *testing.T) {
+		a := stealMember(t)
+		served := image(t, a.farm, 6510, web, "stable", 3000)
+		wantStable(t, served, a.honest[1])
+		image(t, a.farm, 6511, web, "stable", 3000)
+		unknown := image(t, a.farm, 6512, web, "next", 3000)
+		for name, want := range map[string]string{webStable: served.Digest.String(), web + ":next": unknown.Digest.String()} {
+			if pins := operate(t, a.farm, imageapi.SetPin, name, imageapi.Request{}).Pins; len(pins) != 1 || pins[0].Name.Digest.String() != want {
+				t.Errorf("pin %s = %+v; want the digest %s", name, pins, want)
+			}
 		}
-	}
-	for _, i := range operate(t, a.farm, imageapi.List, webStable, imageapi.Request{Kind: imageapi.Cached}).Images {
-		if i.Name.Digest.String() == a.forged.Digest && i.Name.Tag != "" {
-			t.Errorf("the list has %s; want no tag from an agent", i.Name)
+		for _, i := range operate(t, a.farm, imageapi.List, webStable, imageapi.Request{Kind: imageapi.Cached}).Images {
+			if i.Name.Digest.String() == a.forged.Digest && i.Name.Tag != "" {
+				t.Errorf("the list has %s; want no tag from an agent", i.Name)
+			}
 		}
-	}
+	})
 }
 
 // The attacker has the token of a user, and a public repository whose manifest names the private layers. It asks each host for these layers,
 // through both repositories. The farm has them in its cache (P6, P12).
 func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2, Hub: hub.Config{
-		Users: map[string]string{"alice": "a-pass"}, Private: map[string][]string{secretRepo: {"alice"}},
-	}})
-	secret := image(t, f, 6520, secretRepo, "latest", mib, mib, mib, mib)
-	if _, err := f.Hub.PutManifest(openRepo, "hostile", secret.MediaType, secret.Raw); err != nil {
-		t.Fatal(err)
-	}
-	alice := bearer(t, f.Hub, "alice", secretRepo)
-	token, thief := strings.TrimPrefix(alice[1], "Bearer "), f.Attacker()
-	for _, layer := range secret.Layers {
-		d := layer.Digest.String()
-		if got := status(t, f.Nodes[1], http.MethodGet, secretRepo+"/blobs/"+d, alice...); got != http.StatusOK {
-			t.Fatalf("GET of a layer as alice = %d; want 200", got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Hub: hub.Config{
+			Users: map[string]string{"alice": "a-pass"}, Private: map[string][]string{secretRepo: {"alice"}},
+		}})
+		secret := image(t, f, 6520, secretRepo, "latest", mib, mib, mib, mib)
+		if _, err := f.Hub.PutManifest(openRepo, "hostile", secret.MediaType, secret.Raw); err != nil {
+			t.Fatal(err)
 		}
-		for _, n := range f.Nodes {
-			target := n.Attacked(thief)
-			for _, repo := range []string{secretRepo, openRepo} {
-				_, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
-					Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo, Reference: d, Token: token,
-				})
-				if n == f.Nodes[0] && err != nil {
-					t.Fatalf("the question of the attacker has not reached the server: %v", err)
+		alice := bearer(t, f, "alice", secretRepo)
+		token, thief := strings.TrimPrefix(alice[1], "Bearer "), f.Attacker()
+		for _, layer := range secret.Layers {
+			d := layer.Digest.String()
+			if got := status(t, f.Nodes[1], http.MethodGet, secretRepo+"/blobs/"+d, alice...); got != http.StatusOK {
+				t.Fatalf("GET of a layer as alice = %d; want 200", got)
+			}
+			for _, n := range f.Nodes {
+				target := n.Attacked(thief)
+				for _, repo := range []string{secretRepo, openRepo} {
+					_, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
+						Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo, Reference: d, Token: token,
+					})
+					if n == f.Nodes[0] && err != nil {
+						t.Fatalf("the question of the attacker has not reached the server: %v", err)
+					}
+					_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
+						Node: thief.ID(), Upstream: oci.DockerHub, Repository: repo, Digest: d, Size: layer.Size, Length: transfer.BlockUnit, Token: token,
+					})
 				}
-				_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
-					Node: thief.ID(), Upstream: oci.DockerHub, Repository: repo, Digest: d, Size: layer.Size, Length: transfer.BlockUnit, Token: token,
-				})
 			}
 		}
-	}
 
-	for _, when := range []string{"", " in an outage"} {
-		for at, n := range f.Nodes {
-			if got := status(t, n, http.MethodGet, openRepo+"/manifests/hostile", acceptAll...); got != http.StatusOK {
-				t.Fatalf("GET of the attacker's manifest at node %d%s = %d; want 200", at, when, got)
-			}
-			for _, repo := range []string{openRepo, secretRepo} {
-				for _, layer := range secret.Layers {
-					for _, header := range [][]string{nil, {"Range", "bytes=5-20"}} {
-						if got := status(t, n, http.MethodGet, repo+"/blobs/"+layer.Digest.String(), header...); got < http.StatusBadRequest {
-							t.Errorf("anonymous GET of a private layer through %s at node %d%s = %d; want a refusal", repo, at, when, got)
+		for _, when := range []string{"", " in an outage"} {
+			for at, n := range f.Nodes {
+				if got := status(t, n, http.MethodGet, openRepo+"/manifests/hostile", acceptAll...); got != http.StatusOK {
+					t.Fatalf("GET of the attacker's manifest at node %d%s = %d; want 200", at, when, got)
+				}
+				for _, repo := range []string{openRepo, secretRepo} {
+					for _, layer := range secret.Layers {
+						for _, header := range [][]string{nil, {"Range", "bytes=5-20"}} {
+							if got := status(t, n, http.MethodGet, repo+"/blobs/"+layer.Digest.String(), header...); got < http.StatusBadRequest {
+								t.Errorf("anonymous GET of a private layer through %s at node %d%s = %d; want a refusal", repo, at, when, got)
+							}
 						}
 					}
 				}
 			}
+			f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
 		}
-		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
-	}
+	})
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"sync"
 	"sync/atomic"
@@ -80,13 +79,9 @@ func (a *forger) Range(_ context.Context, q *transferpb.RangeRequest) (*transfer
 // startForger starts a farm of a server and two agents. A forger with the certificate of the last agent answers in its place.
 func startForger(t *testing.T) (*testfarm.Farm, *forger) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2})
+	f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 	stolen := f.Nodes[2]
-	a := &forger{id: stolen.ID()}
+	a, l := &forger{id: stolen.ID()}, f.Listen(stolen.Host, ":0")
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(stolen.Steal().TLS(attacker.ProtocolCalls))))
 	peerspb.RegisterPeersServer(s, pingServer{p: a})
 	trackerpb.RegisterTrackerServer(s, a)
@@ -139,60 +134,62 @@ func getWhole(n *testfarm.Node, data []byte, header ...string) error {
 
 // An agent may cut a response off, but cannot make it complete with wrong bytes (P12).
 func TestAnAgentCannotForgeAWholeBlob(t *testing.T) {
-	t.Parallel()
-	f, a := startForger(t)
-	halves := func(data []byte) (first, second mirror.Span) {
-		half := int64(len(data) / 2)
-		return mirror.Span{N: half}, mirror.Span{Off: half, N: int64(len(data)) - half}
-	}
-	requests := map[string]func(*testfarm.Node, []byte) error{
-		"no range":  func(n *testfarm.Node, data []byte) error { return getWhole(n, data) },
-		"one range": func(n *testfarm.Node, data []byte) error { return getWhole(n, data, "Range", "bytes=0-") },
-		"two ranges": func(n *testfarm.Node, data []byte) error {
-			first, second := halves(data)
-			return askParts(t, n, "library/forged", data, first, second)
-		},
-		"two ranges, the last one first": func(n *testfarm.Node, data []byte) error {
-			first, second := halves(data)
-			return askParts(t, n, "library/forged", data, second, first)
-		},
-	}
-	seed, turn := uint64(120_000), 0
-	for forgery, c := range map[string]struct{ size, forgedSize int }{
-		"a small blob": {1000, 1000}, "other pieces": {2 * mib, 2 * mib}, "more pieces": {2 * mib, 4 * mib}, "fewer pieces": {3 * mib, 2 * mib},
-	} {
-		for request, get := range requests {
-			seed, turn = seed+1000, turn+1
-			n, before := f.Nodes[turn%2], a.lies.Load()
-			data := a.forgeBlob(t, f, seed, c.size, c.forgedSize)
-			f.Eventually("the blob after "+forgery+" with "+request, func() bool {
-				err := get(n, data)
-				if errors.Is(err, errWrongBytes) {
-					t.Fatalf("%s, %s: %v", forgery, request, err)
+	testfarm.Test(t, func(t *testing.T) {
+		f, a := startForger(t)
+		halves := func(data []byte) (first, second mirror.Span) {
+			half := int64(len(data) / 2)
+			return mirror.Span{N: half}, mirror.Span{Off: half, N: int64(len(data)) - half}
+		}
+		requests := map[string]func(*testfarm.Node, []byte) error{
+			"no range":  func(n *testfarm.Node, data []byte) error { return getWhole(n, data) },
+			"one range": func(n *testfarm.Node, data []byte) error { return getWhole(n, data, "Range", "bytes=0-") },
+			"two ranges": func(n *testfarm.Node, data []byte) error {
+				first, second := halves(data)
+				return askParts(t, n, "library/forged", data, first, second)
+			},
+			"two ranges, the last one first": func(n *testfarm.Node, data []byte) error {
+				first, second := halves(data)
+				return askParts(t, n, "library/forged", data, second, first)
+			},
+		}
+		seed, turn := uint64(120_000), 0
+		for forgery, c := range map[string]struct{ size, forgedSize int }{
+			"a small blob": {1000, 1000}, "other pieces": {2 * mib, 2 * mib}, "more pieces": {2 * mib, 4 * mib}, "fewer pieces": {3 * mib, 2 * mib},
+		} {
+			for request, get := range requests {
+				seed, turn = seed+1000, turn+1
+				n, before := f.Nodes[turn%2], a.lies.Load()
+				data := a.forgeBlob(t, f, seed, c.size, c.forgedSize)
+				f.Eventually("the blob after "+forgery+" with "+request, func() bool {
+					err := get(n, data)
+					if errors.Is(err, errWrongBytes) {
+						t.Fatalf("%s, %s: %v", forgery, request, err)
+					}
+					return err == nil
+				})
+				if a.lies.Load() == before {
+					t.Errorf("%s, %s: the forger was not asked; the test shows nothing", forgery, request)
 				}
-				return err == nil
-			})
-			if a.lies.Load() == before {
-				t.Errorf("%s, %s: the forger was not asked; the test shows nothing", forgery, request)
 			}
 		}
-	}
+	})
 }
 
 // An agent that says that it has a manifest cannot make another host send other bytes (P12).
 func TestAnAgentCannotForgeAManifest(t *testing.T) {
-	t.Parallel()
-	f, a := startForger(t)
-	for seed := uint64(121_000); a.lies.Load() == 0; seed++ {
-		if seed == 121_100 {
-			t.Fatal("the forger was not asked; the test shows nothing")
-		}
-		i := image(t, f, seed, "library/forged", "latest", 3000)
-		for _, n := range f.Nodes[:2] {
-			r := n.Ask(t.Context(), http.MethodGet, "library/forged/manifests/"+i.Digest.String(), acceptAll...)
-			if r.Status != http.StatusOK || !bytes.Equal(r.Body, i.Raw) {
-				t.Errorf("GET of a manifest at %s = %d, %q; want the true one", n.ID(), r.Status, r.Body)
+	testfarm.Test(t, func(t *testing.T) {
+		f, a := startForger(t)
+		for seed := uint64(121_000); a.lies.Load() == 0; seed++ {
+			if seed == 121_100 {
+				t.Fatal("the forger was not asked; the test shows nothing")
+			}
+			i := image(t, f, seed, "library/forged", "latest", 3000)
+			for _, n := range f.Nodes[:2] {
+				r := n.Ask(t.Context(), http.MethodGet, "library/forged/manifests/"+i.Digest.String(), acceptAll...)
+				if r.Status != http.StatusOK || !bytes.Equal(r.Body, i.Raw) {
+					t.Errorf("GET of a manifest at %s = %d, %q; want the true one", n.ID(), r.Status, r.Body)
+				}
 			}
 		}
-	}
+	})
 }

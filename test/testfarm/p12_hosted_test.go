@@ -19,6 +19,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 	relaypb "github.com/pullonce/pullonce/proto/relay"
 	"github.com/pullonce/pullonce/test/attacker"
+	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 // passOn sends a request to a server as an agent does, and returns its status. It returns 0 when the call fails. login is
@@ -44,70 +45,71 @@ func basicLogin(login string) string {
 
 // An attacker with an agent's certificate can change hosted content only with a user's login, and neither pins nor users (P12).
 func TestAnAgentCannotChangePinsUsersOrHostedContent(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 0)
-	server, ctx := f.Nodes[0], t.Context()
-	app := hostedAt(t, server, "team/app")
-	latest, other := app.small(5600, "latest"), app.small(5601, "stable")
-	operate(t, f, imageapi.SetPin, app.name+":stable", imageapi.Request{})
-	upload := app.start()
-	setUser(t, f, server, "alice", "a")
-	setUser(t, f, server, "bob", "b")
-	if _, err := server.Admin().SetRights(ctx, []byte("rules: [{match: team/*, who: alice, allow: [read, write]}]")); err != nil {
-		t.Fatal(err)
-	}
-	thief := server.Attacked(f.Attacker())
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		server, ctx := f.Nodes[0], t.Context()
+		app := hostedAt(t, server, "team/app")
+		latest, other := app.small(5600, "latest"), app.small(5601, "stable")
+		operate(t, f, imageapi.SetPin, app.name+":stable", imageapi.Request{})
+		upload := app.start()
+		setUser(t, f, server, "alice", "a")
+		setUser(t, f, server, "bob", "b")
+		if _, err := server.Admin().SetRights(ctx, []byte("rules: [{match: team/*, who: alice, allow: [read, write]}]")); err != nil {
+			t.Fatal(err)
+		}
+		thief := server.Attacked(f.Attacker())
 
-	v2, layer := "/v2/"+app.name, sum256(randomBytes(5600, 700)).String()
-	for _, change := range []struct {
-		method, uri string
-		body        []byte
-	}{
-		{http.MethodPut, v2 + "/manifests/latest", other.raw},
-		{http.MethodPost, v2 + "/blobs/uploads/?digest=" + sum256([]byte("evil")).String(), []byte("evil")},
-		{http.MethodPost, v2 + "/blobs/uploads/?mount=" + layer, nil},
-		{http.MethodPatch, upload, []byte("evil")},
-		{http.MethodDelete, v2 + "/manifests/latest", nil},
-		{http.MethodDelete, v2 + "/manifests/" + latest.digest.String(), nil},
-		{http.MethodDelete, v2 + "/blobs/" + layer, nil},
-		{http.MethodHead, v2 + "/blobs/" + layer, nil},
-	} {
-		for login, want := range map[string]int{"": http.StatusUnauthorized, "bob:b": http.StatusForbidden} {
-			if got := passOn(ctx, thief, login, change.method, change.uri, change.body); got != want {
-				t.Errorf("%s %s with the login %q = %d; want %d", change.method, change.uri, login, got, want)
+		v2, layer := "/v2/"+app.name, sum256(randomBytes(5600, 700)).String()
+		for _, change := range []struct {
+			method, uri string
+			body        []byte
+		}{
+			{http.MethodPut, v2 + "/manifests/latest", other.raw},
+			{http.MethodPost, v2 + "/blobs/uploads/?digest=" + sum256([]byte("evil")).String(), []byte("evil")},
+			{http.MethodPost, v2 + "/blobs/uploads/?mount=" + layer, nil},
+			{http.MethodPatch, upload, []byte("evil")},
+			{http.MethodDelete, v2 + "/manifests/latest", nil},
+			{http.MethodDelete, v2 + "/manifests/" + latest.digest.String(), nil},
+			{http.MethodDelete, v2 + "/blobs/" + layer, nil},
+			{http.MethodHead, v2 + "/blobs/" + layer, nil},
+		} {
+			for login, want := range map[string]int{"": http.StatusUnauthorized, "bob:b": http.StatusForbidden} {
+				if got := passOn(ctx, thief, login, change.method, change.uri, change.body); got != want {
+					t.Errorf("%s %s with the login %q = %d; want %d", change.method, change.uri, login, got, want)
+				}
 			}
 		}
-	}
-	for _, c := range []struct {
-		why, login, method, uri string
-		want                    int
-	}{
-		{"a wrong password", "alice:guess", http.MethodPut, v2 + "/manifests/latest", http.StatusUnauthorized},
-		{"a pinned tag", "alice:a", http.MethodPut, v2 + "/manifests/stable", http.StatusForbidden},
-		{"no right to delete", "alice:a", http.MethodDelete, v2 + "/manifests/latest", http.StatusForbidden},
-		{"no part of a push", "alice:a", http.MethodGet, v2 + "/manifests/latest", http.StatusForbidden},
-		{"an upstream's name", "", http.MethodHead, "/v2/library/app/blobs/" + layer, http.StatusForbidden},
-		{"a stolen login", "alice:a", http.MethodPut, v2 + "/manifests/new", http.StatusCreated},
-	} {
-		if got := passOn(ctx, thief, c.login, c.method, c.uri, latest.raw); got != c.want {
-			t.Errorf("%s: %s %s = %d; want %d", c.why, c.method, c.uri, got, c.want)
+		for _, c := range []struct {
+			why, login, method, uri string
+			want                    int
+		}{
+			{"a wrong password", "alice:guess", http.MethodPut, v2 + "/manifests/latest", http.StatusUnauthorized},
+			{"a pinned tag", "alice:a", http.MethodPut, v2 + "/manifests/stable", http.StatusForbidden},
+			{"no right to delete", "alice:a", http.MethodDelete, v2 + "/manifests/latest", http.StatusForbidden},
+			{"no part of a push", "alice:a", http.MethodGet, v2 + "/manifests/latest", http.StatusForbidden},
+			{"an upstream's name", "", http.MethodHead, "/v2/library/app/blobs/" + layer, http.StatusForbidden},
+			{"a stolen login", "alice:a", http.MethodPut, v2 + "/manifests/new", http.StatusCreated},
+		} {
+			if got := passOn(ctx, thief, c.login, c.method, c.uri, latest.raw); got != c.want {
+				t.Errorf("%s: %s %s = %d; want %d", c.why, c.method, c.uri, got, c.want)
+			}
 		}
-	}
 
-	seen, err := server.Catalog()
-	if err != nil {
-		t.Fatal(err)
-	}
-	attackTheCatalog(t, thief, seen.ID)
-	for tag, want := range map[string]document{"latest": latest, "stable": other} {
-		r := app.want(http.StatusOK, http.MethodHead, "/manifests/"+tag, nil, "Authorization", basicLogin("alice:a"))
-		if got := r.Header.Get("Docker-Content-Digest"); got != want.digest.String() {
-			t.Errorf("after the attack %s is %s; want %s", tag, got, want.digest)
+		seen, err := server.Catalog()
+		if err != nil {
+			t.Fatal(err)
 		}
-	}
-	if got := pushAs(t, server, "", "", "team/app"); got != http.StatusUnauthorized {
-		t.Errorf("after the attack an anonymous push = %d; want 401", got)
-	}
+		attackTheCatalog(t, thief, seen.ID)
+		for tag, want := range map[string]document{"latest": latest, "stable": other} {
+			r := app.want(http.StatusOK, http.MethodHead, "/manifests/"+tag, nil, "Authorization", basicLogin("alice:a"))
+			if got := r.Header.Get("Docker-Content-Digest"); got != want.digest.String() {
+				t.Errorf("after the attack %s is %s; want %s", tag, got, want.digest)
+			}
+		}
+		if got := pushAs(t, server, "", "", "team/app"); got != http.StatusUnauthorized {
+			t.Errorf("after the attack an anonymous push = %d; want 401", got)
+		}
+	})
 }
 
 // attackTheCatalog makes the calls that change names, pins, users and replicas, and tries to read a password's hash.
@@ -143,42 +145,43 @@ func attackTheCatalog(t *testing.T, thief *attacker.Target, catalogID string) {
 
 // A server that has just started must take no change before it has read the farm's rights from its log (P12).
 func TestAnAgentFindsNoServerWithoutRights(t *testing.T) {
-	t.Parallel()
-	f := withTokens(t, 1, 0)
-	server := f.Nodes[0]
-	app := hostedAt(t, server, "app")
-	d := app.small(5602, "latest").digest
-	for i := range 100 { // a longer log
-		setUser(t, f, server, fmt.Sprint("user", i%7), "a")
-	}
-	thief, address := f.Attacker(), server.MustStatus().Addresses.Peer
-	attack := func() int {
-		target, err := thief.Dial(address) // again, because gRPC waits longer after each refused connection
-		if err != nil {
-			t.Error(err)
-			return 0
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		server := f.Nodes[0]
+		app := hostedAt(t, server, "app")
+		d := app.small(5602, "latest").digest
+		for i := range 100 { // a longer log
+			setUser(t, f, server, fmt.Sprint("user", i%7), "a")
 		}
-		defer func() { _ = target.Close() }()
-		return passOn(t.Context(), target, "", http.MethodDelete, "/v2/"+app.name+"/manifests/latest", nil)
-	}
-	for range 3 {
-		server.Stop()
-		var attacks sync.WaitGroup
-		attacks.Go(func() {
-			for refused := 0; refused < 10 && !t.Failed(); {
-				switch got := attack(); got {
-				case http.StatusUnauthorized:
-					refused++
-				case 0, http.StatusServiceUnavailable:
-				default:
-					t.Errorf("an anonymous DELETE at a server that has just started = %d; want 401 or 503", got)
-				}
+		thief, address := f.Attacker(), server.MustStatus().Addresses.Peer
+		attack := func() int {
+			target, err := thief.Dial(address) // again, because gRPC waits longer after each refused connection
+			if err != nil {
+				t.Error(err)
+				return 0
 			}
-		})
-		server.Start()
-		attacks.Wait()
-	}
-	if tag := app.resolved("latest"); tag != d.String() {
-		t.Errorf("after the attack latest is %q; want %s", tag, d)
-	}
+			defer func() { _ = target.Close() }()
+			return passOn(t.Context(), target, "", http.MethodDelete, "/v2/"+app.name+"/manifests/latest", nil)
+		}
+		for range 3 {
+			server.Stop()
+			var attacks sync.WaitGroup
+			attacks.Go(func() {
+				for refused := 0; refused < 10 && !t.Failed(); {
+					switch got := attack(); got {
+					case http.StatusUnauthorized:
+						refused++
+					case 0, http.StatusServiceUnavailable:
+					default:
+						t.Errorf("an anonymous DELETE at a server that has just started = %d; want 401 or 503", got)
+					}
+				}
+			})
+			server.Start()
+			attacks.Wait()
+		}
+		if tag := app.resolved("latest"); tag != d.String() {
+			t.Errorf("after the attack latest is %q; want %s", tag, d)
+		}
+	})
 }

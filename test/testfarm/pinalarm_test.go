@@ -9,20 +9,22 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 // Clients pull other platforms with --platform, or from hosts without a node.
 func TestAFailedPullOfAnotherPlatformOfAPinnedImageRaisesAnAlarm(t *testing.T) {
-	t.Parallel()
-	f := rolloutFarm(t, 1, func(_ int, c *node.Config) { c.Rollout.Platform = "linux/amd64" })
-	platforms := stableIndex(t, f, 9120, "arm64", "amd64") // pullImage takes the first one
-	f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: platforms[0].Layers[0].Digest.String(), Do: hub.Status, Status: http.StatusNotFound})
-	operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
-	err := pullImage(t.Context(), f.Nodes[0], web, "stable")
-	if err == nil {
-		t.Fatal("the pull has succeeded; want a failure")
-	}
-	if alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms); !strings.Contains(alarms, "a pull of the pinned image") {
-		t.Errorf("after a pull that ended with %v the alarms are %s; want one that names the pin", err, alarms)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := rolloutFarm(t, 1, func(_ int, c *node.Config) { c.Rollout.Platform = "linux/amd64" })
+		platforms := stableIndex(t, f, 9120, "arm64", "amd64") // pullImage takes the first one
+		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Ref: platforms[0].Layers[0].Digest.String(), Do: hub.Status, Status: http.StatusNotFound})
+		operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
+		err := pullImage(t.Context(), f.Nodes[0], web, "stable")
+		if err == nil {
+			t.Fatal("the pull has succeeded; want a failure")
+		}
+		if alarms := fmt.Sprint(f.Nodes[0].MustStatus().Alarms); !strings.Contains(alarms, "a pull of the pinned image") {
+			t.Errorf("after a pull that ended with %v the alarms are %s; want one that names the pin", err, alarms)
+		}
+	})
 }

@@ -1,10 +1,8 @@
 package testfarm_test
 
 import (
-	"math"
+	"fmt"
 	"net/http"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -20,7 +18,7 @@ import (
 // pulled pulls an image through a node as alice.
 func pulled(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 	t.Helper()
-	alice := bearer(t, f.Hub, "alice", secretRepo)
+	alice := bearer(t, f, "alice", secretRepo)
 	for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
 		if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
 			t.Fatalf("%s %s as alice = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
@@ -39,124 +37,129 @@ func status(t *testing.T, n *testfarm.Node, method, path string, header ...strin
 
 // This test requests cached private content through other repositories, under all names (P6).
 func TestKnowingADigestIsNoRight(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 3, true, nil)
-	hidden := image(t, f, 4300, secretRepo, "latest", 1<<20)
-	image(t, f, 4301, openRepo, "latest", 3000)
-	pulled(t, f, f.Nodes[0], hidden)
-	for at, n := range f.Nodes {
-		if got := status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...); got != http.StatusOK {
-			t.Fatalf("the open repository at node %d = %d", at, got)
-		}
-		for form, path := range nameForms {
-			for _, rest := range []string{
-				"blobs/" + hidden.Layers[0].Digest.String(), "blobs/" + hidden.Config.Digest.String(), "manifests/" + hidden.Digest.String(),
-			} {
-				for _, method := range []string{http.MethodGet, http.MethodHead} {
-					if got := status(t, n, method, path(openRepo, rest), acceptAll...); got != http.StatusNotFound {
-						t.Errorf("%s of a private digest through a public repository at node %d %s = %d; want 404", method, at, form, got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 3, true, nil)
+		hidden := image(t, f, 4300, secretRepo, "latest", 1<<20)
+		image(t, f, 4301, openRepo, "latest", 3000)
+		pulled(t, f, f.Nodes[0], hidden)
+		for at, n := range f.Nodes {
+			if got := status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...); got != http.StatusOK {
+				t.Fatalf("the open repository at node %d = %d", at, got)
+			}
+			for form, path := range nameForms {
+				for _, rest := range []string{
+					"blobs/" + hidden.Layers[0].Digest.String(), "blobs/" + hidden.Config.Digest.String(), "manifests/" + hidden.Digest.String(),
+				} {
+					for _, method := range []string{http.MethodGet, http.MethodHead} {
+						if got := status(t, n, method, path(openRepo, rest), acceptAll...); got != http.StatusNotFound {
+							t.Errorf("%s of a private digest through a public repository at node %d %s = %d; want 404", method, at, form, got)
+						}
 					}
-				}
-				if got := status(t, n, http.MethodGet, path(openRepo, rest), "Range", "bytes=0-9"); got != http.StatusNotFound {
-					t.Errorf("range of a private digest through a public repository at node %d %s = %d; want 404", at, form, got)
+					if got := status(t, n, http.MethodGet, path(openRepo, rest), "Range", "bytes=0-9"); got != http.StatusNotFound {
+						t.Errorf("range of a private digest through a public repository at node %d %s = %d; want 404", at, form, got)
+					}
 				}
 			}
 		}
-	}
+	})
 }
 
 // A public manifest lists a private layer.
 func TestAManifestGivesNoRightToWhatItNames(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 3, true, nil)
-	hidden := image(t, f, 4400, secretRepo, "latest", 1<<20)
-	pulled(t, f, f.Nodes[0], hidden)
-	if _, err := f.Hub.PutManifest(openRepo, "hostile", hidden.MediaType, hidden.Raw); err != nil {
-		t.Fatal(err)
-	}
-	for at, n := range f.Nodes {
-		if got := status(t, n, http.MethodGet, openRepo+"/manifests/hostile", acceptAll...); got != http.StatusOK {
-			t.Errorf("the hostile manifest at node %d = %d; want 200, it is public", at, got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 3, true, nil)
+		hidden := image(t, f, 4400, secretRepo, "latest", 1<<20)
+		pulled(t, f, f.Nodes[0], hidden)
+		if _, err := f.Hub.PutManifest(openRepo, "hostile", hidden.MediaType, hidden.Raw); err != nil {
+			t.Fatal(err)
 		}
-		for _, b := range hidden.Blobs() {
-			for _, method := range []string{http.MethodHead, http.MethodGet} {
-				if got := status(t, n, method, openRepo+"/blobs/"+b.Digest.String()); got != http.StatusNotFound {
-					t.Errorf("%s of a private blob that a public manifest names at node %d = %d; want 404", method, at, got)
+		for at, n := range f.Nodes {
+			if got := status(t, n, http.MethodGet, openRepo+"/manifests/hostile", acceptAll...); got != http.StatusOK {
+				t.Errorf("the hostile manifest at node %d = %d; want 200, it is public", at, got)
+			}
+			for _, b := range hidden.Blobs() {
+				for _, method := range []string{http.MethodHead, http.MethodGet} {
+					if got := status(t, n, method, openRepo+"/blobs/"+b.Digest.String()); got != http.StatusNotFound {
+						t.Errorf("%s of a private blob that a public manifest names at node %d = %d; want 404", method, at, got)
+					}
 				}
 			}
 		}
-	}
+	})
 }
 
 // A blob belongs to a public and to a private repository. The repository in the request decides who may read it.
 func TestABlobOfTwoRepositoriesIsReadThroughTheOneThatIsOpen(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, nil)
-	shared := image(t, f, 4500, secretRepo, "latest", 1<<20)
-	if err := shared.AddTo(f.Hub, openRepo, "latest"); err != nil {
-		t.Fatal(err)
-	}
-	pulled(t, f, f.Nodes[0], shared)
-	for at, n := range f.Nodes {
-		for _, rest := range []string{"blobs/" + shared.Layers[0].Digest.String(), "manifests/" + shared.Digest.String(), "manifests/latest"} {
-			if got := status(t, n, http.MethodGet, openRepo+"/"+rest, acceptAll...); got != http.StatusOK {
-				t.Errorf("GET %s through the public repository at node %d = %d; want 200", rest, at, got)
-			}
-			if got := status(t, n, http.MethodGet, secretRepo+"/"+rest, acceptAll...); got != http.StatusUnauthorized {
-				t.Errorf("GET %s through the private repository at node %d = %d; want 401", rest, at, got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, nil)
+		shared := image(t, f, 4500, secretRepo, "latest", 1<<20)
+		if err := shared.AddTo(f.Hub, openRepo, "latest"); err != nil {
+			t.Fatal(err)
+		}
+		pulled(t, f, f.Nodes[0], shared)
+		for at, n := range f.Nodes {
+			for _, rest := range []string{"blobs/" + shared.Layers[0].Digest.String(), "manifests/" + shared.Digest.String(), "manifests/latest"} {
+				if got := status(t, n, http.MethodGet, openRepo+"/"+rest, acceptAll...); got != http.StatusOK {
+					t.Errorf("GET %s through the public repository at node %d = %d; want 200", rest, at, got)
+				}
+				if got := status(t, n, http.MethodGet, secretRepo+"/"+rest, acceptAll...); got != http.StatusUnauthorized {
+					t.Errorf("GET %s through the private repository at node %d = %d; want 401", rest, at, got)
+				}
 			}
 		}
-	}
-	if got := crossed(f, shared.Layers[0].Digest); got != 1<<20 && got > shared.Layers[0].Size+1<<20 {
-		t.Errorf("%d bytes of a blob of %d crossed", got, shared.Layers[0].Size)
-	}
+		if got := crossed(f, shared.Layers[0].Digest); got != 1<<20 && got > shared.Layers[0].Size+1<<20 {
+			t.Errorf("%d bytes of a blob of %d crossed", got, shared.Layers[0].Size)
+		}
+	})
 }
 
 // The permission must end on every node within the time for which it is cached.
 func TestARightThatTheUpstreamTakesBackEnds(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, func(_ int, c *node.Config) { remember(c, rememberOf, time.Hour) })
-	hidden := image(t, f, 4600, secretRepo, "latest", 1<<20)
-	alice := bearer(t, f.Hub, "alice", secretRepo)
-	paths := []string{"/manifests/latest", "/manifests/" + hidden.Digest.String(), "/blobs/" + hidden.Layers[0].Digest.String()}
-	for _, n := range f.Nodes {
-		pulled(t, f, n, hidden)
-	}
-	f.Hub.SetReaders(secretRepo, farmUser)
-	f.Hub.RevokeTokens()
-	for at, n := range f.Nodes {
-		f.Eventually("the end of alice's right", func() bool {
-			return status(t, n, http.MethodGet, secretRepo+paths[0], append(alice, acceptAll...)...) == http.StatusUnauthorized
-		})
-		for _, path := range paths {
-			if got := status(t, n, http.MethodGet, secretRepo+path, append(alice, acceptAll...)...); got != http.StatusUnauthorized {
-				t.Errorf("GET %s at node %d after alice's right has ended = %d; want 401", path, at, got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, func(_ int, c *node.Config) { remember(c, rememberOf, time.Hour) })
+		hidden := image(t, f, 4600, secretRepo, "latest", 1<<20)
+		alice := bearer(t, f, "alice", secretRepo)
+		paths := []string{"/manifests/latest", "/manifests/" + hidden.Digest.String(), "/blobs/" + hidden.Layers[0].Digest.String()}
+		for _, n := range f.Nodes {
+			pulled(t, f, n, hidden)
+		}
+		f.Hub.SetReaders(secretRepo, farmUser)
+		f.Hub.RevokeTokens()
+		for at, n := range f.Nodes {
+			f.Eventually("the end of alice's right", func() bool {
+				return status(t, n, http.MethodGet, secretRepo+paths[0], append(alice, acceptAll...)...) == http.StatusUnauthorized
+			})
+			for _, path := range paths {
+				if got := status(t, n, http.MethodGet, secretRepo+path, append(alice, acceptAll...)...); got != http.StatusUnauthorized {
+					t.Errorf("GET %s at node %d after alice's right has ended = %d; want 401", path, at, got)
+				}
 			}
 		}
-	}
+	})
 }
 
 // The farm notices the change with the next request for a tag. Layers that were public stay so for up to an hour.
 func TestARepositoryThatBecomesPrivateIsPrivateHere(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, nil)
-	i := image(t, f, 4650, openRepo, "latest", 1<<20)
-	blob := openRepo + "/blobs/" + i.Layers[0].Digest.String()
-	for _, n := range f.Nodes {
-		if got := status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...); got != http.StatusOK {
-			t.Fatalf("GET of a public tag = %d", got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, nil)
+		i := image(t, f, 4650, openRepo, "latest", 1<<20)
+		blob := openRepo + "/blobs/" + i.Layers[0].Digest.String()
+		for _, n := range f.Nodes {
+			if got := status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...); got != http.StatusOK {
+				t.Fatalf("GET of a public tag = %d", got)
+			}
+			if got := status(t, n, http.MethodGet, blob); got != http.StatusOK {
+				t.Fatalf("GET of a public blob = %d", got)
+			}
 		}
-		if got := status(t, n, http.MethodGet, blob); got != http.StatusOK {
-			t.Fatalf("GET of a public blob = %d", got)
+		f.Hub.SetReaders(openRepo, "alice")
+		f.Hub.RevokeTokens()
+		for _, n := range f.Nodes {
+			f.Eventually("the repository's becoming private", func() bool {
+				return status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...) == http.StatusUnauthorized
+			})
 		}
-	}
-	f.Hub.SetReaders(openRepo, "alice")
-	f.Hub.RevokeTokens()
-	for _, n := range f.Nodes {
-		f.Eventually("the repository's becoming private", func() bool {
-			return status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...) == http.StatusUnauthorized
-		})
-	}
+	})
 }
 
 // New content of the repository must not even be in the response to the request with which the farm notices the change.
@@ -169,125 +172,130 @@ func TestWhatComesAfterARepositoryBecamePrivateIsGivenToNobody(t *testing.T) {
 		"a small one": func(i *images.Image) string { return "/blobs/" + i.Config.Digest.String() },
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			f := privateFarm(t, 2, true, nil)
-			image(t, f, 4690, openRepo, "latest", 1<<20)
-			for _, n := range f.Nodes {
-				if got := status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...); got != http.StatusOK {
-					t.Fatalf("GET of a public tag = %d", got)
-				}
-			}
-			f.Hub.SetReaders(openRepo, "alice", farmUser)
-			f.Hub.RevokeTokens()
-			fresh := image(t, f, 4691, openRepo, "latest", 1<<20)
-			for at, n := range f.Nodes {
-				for range 2 {
-					r := n.Ask(t.Context(), http.MethodGet, openRepo+path(fresh), acceptAll...)
-					if r.Status == http.StatusOK && (name != "by tag" || r.Header.Get("Docker-Content-Digest") == fresh.Digest.String()) {
-						t.Errorf("GET of what came after the repository became private at node %d = 200; want 401", at)
+			testfarm.Test(t, func(t *testing.T) {
+				f := privateFarm(t, 2, true, nil)
+				image(t, f, 4690, openRepo, "latest", 1<<20)
+				for _, n := range f.Nodes {
+					if got := status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...); got != http.StatusOK {
+						t.Fatalf("GET of a public tag = %d", got)
 					}
 				}
-			}
+				f.Hub.SetReaders(openRepo, "alice", farmUser)
+				f.Hub.RevokeTokens()
+				fresh := image(t, f, 4691, openRepo, "latest", 1<<20)
+				for at, n := range f.Nodes {
+					for range 2 {
+						r := n.Ask(t.Context(), http.MethodGet, openRepo+path(fresh), acceptAll...)
+						if r.Status == http.StatusOK && (name != "by tag" || r.Header.Get("Docker-Content-Digest") == fresh.Digest.String()) {
+							t.Errorf("GET of what came after the repository became private at node %d = 200; want 401", at)
+						}
+					}
+				}
+			})
 		})
 	}
 }
 
 // The upstream answers 404 for private repositories. The farm must answer the same, not 401.
 func TestWhatAnUpstreamHidesIsHiddenHere(t *testing.T) {
-	t.Parallel()
-	f := privateFarmAt(t, hub.Config{Hide: true}, 3, true, nil)
-	hidden := image(t, f, 4670, secretRepo, "latest", 1<<20)
-	alice, bob := bearer(t, f.Hub, "alice", secretRepo), bearer(t, f.Hub, "bob", secretRepo)
-	for at, n := range f.Nodes {
-		for _, c := range allWays(nameForms["as dockerd"], secretRepo, hidden) {
-			for who, credential := range map[string][]string{"nobody": nil, "bob": bob} {
-				if r := n.Ask(t.Context(), c.method, c.path, append(credential, c.header...)...); r.Status != http.StatusNotFound {
-					t.Errorf("%s %s as %s at node %d = %d %.100s; want 404, as the upstream says", c.method, c.path, who, at, r.Status, r.Body)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarmAt(t, hub.Config{Hide: true}, 3, true, nil)
+		hidden := image(t, f, 4670, secretRepo, "latest", 1<<20)
+		alice, bob := bearer(t, f, "alice", secretRepo), bearer(t, f, "bob", secretRepo)
+		for at, n := range f.Nodes {
+			for _, c := range allWays(nameForms["as dockerd"], secretRepo, hidden) {
+				for who, credential := range map[string][]string{"nobody": nil, "bob": bob} {
+					if r := n.Ask(t.Context(), c.method, c.path, append(credential, c.header...)...); r.Status != http.StatusNotFound {
+						t.Errorf("%s %s as %s at node %d = %d %.100s; want 404, as the upstream says", c.method, c.path, who, at, r.Status, r.Body)
+					}
+				}
+				if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
+					t.Errorf("%s %s as alice at node %d = %d %.100s; want %d", c.method, c.path, at, r.Status, r.Body, c.want)
 				}
 			}
-			if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
-				t.Errorf("%s %s as alice at node %d = %d %.100s; want %d", c.method, c.path, at, r.Status, r.Body, c.want)
-			}
 		}
-	}
+	})
 }
 
 // The farm notices the change soon after it has refused a client.
 func TestARepositoryThatBecomesPublicIsPublicHere(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, nil)
-	hidden := image(t, f, 4660, secretRepo, "latest", 1<<20)
-	for _, n := range f.Nodes {
-		pulled(t, f, n, hidden)
-		if got := status(t, n, http.MethodGet, secretRepo+"/manifests/latest", acceptAll...); got != http.StatusUnauthorized {
-			t.Fatalf("GET of a private tag as nobody = %d", got)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, nil)
+		hidden := image(t, f, 4660, secretRepo, "latest", 1<<20)
+		for _, n := range f.Nodes {
+			pulled(t, f, n, hidden)
+			if got := status(t, n, http.MethodGet, secretRepo+"/manifests/latest", acceptAll...); got != http.StatusUnauthorized {
+				t.Fatalf("GET of a private tag as nobody = %d", got)
+			}
 		}
-	}
-	f.Hub.SetPublic(secretRepo)
-	for _, n := range f.Nodes {
-		f.Eventually("the repository's becoming public", func() bool {
-			return status(t, n, http.MethodGet, secretRepo+"/manifests/latest", acceptAll...) == http.StatusOK
-		})
-		f.Eventually("its blob's becoming public", func() bool { // an answer from before may come in between
-			return status(t, n, http.MethodGet, secretRepo+"/blobs/"+hidden.Layers[0].Digest.String()) == http.StatusOK
-		})
-	}
+		f.Hub.SetPublic(secretRepo)
+		for _, n := range f.Nodes {
+			f.Eventually("the repository's becoming public", func() bool {
+				return status(t, n, http.MethodGet, secretRepo+"/manifests/latest", acceptAll...) == http.StatusOK
+			})
+			f.Eventually("its blob's becoming public", func() bool { // an answer from before may come in between
+				return status(t, n, http.MethodGet, secretRepo+"/blobs/"+hidden.Layers[0].Digest.String()) == http.StatusOK
+			})
+		}
+	})
 }
 
 // While the upstream is down, a cached permission is valid for a limited time. Clients without one are refused.
 func TestWithoutTheUpstreamARightLastsForItsTime(t *testing.T) {
-	t.Parallel()
-	const stale = 4 * time.Second
-	f := privateFarm(t, 2, true, func(_ int, c *node.Config) { remember(c, rememberOf, stale) })
-	hidden := image(t, f, 4700, secretRepo, "latest", 1<<20)
-	n := f.Nodes[0]
-	pulled(t, f, n, hidden)
-	seen := time.Now() // before the upstream gives the permission
-	alice, bob := bearer(t, f.Hub, "alice", secretRepo), bearer(t, f.Hub, "bob", secretRepo)
-	blob := secretRepo + "/blobs/" + hidden.Layers[0].Digest.String()
-	if got := status(t, n, http.MethodGet, blob, alice...); got != http.StatusOK {
-		t.Fatalf("GET as alice = %d", got)
-	}
-	f.Hub.MustFault(hub.Fault{Do: hub.Down})
-	time.Sleep(2 * rememberOf) // until what is remembered is no longer fresh
-	if got := status(t, n, http.MethodGet, blob, alice...); got != http.StatusOK && time.Since(seen) < stale {
-		t.Errorf("GET as alice with the upstream down = %d; want 200 for %v", got, stale)
-	}
-	for who, credential := range map[string][]string{"nobody": nil, "bob": bob} {
-		if got := status(t, n, http.MethodGet, blob, credential...); got == http.StatusOK {
-			t.Errorf("GET as %s with the upstream down = 200", who)
+	testfarm.Test(t, func(t *testing.T) {
+		const stale = 4 * time.Second
+		f := privateFarm(t, 2, true, func(_ int, c *node.Config) { remember(c, rememberOf, stale) })
+		hidden := image(t, f, 4700, secretRepo, "latest", 1<<20)
+		n := f.Nodes[0]
+		pulled(t, f, n, hidden)
+		seen := time.Now() // before the upstream gives the permission
+		alice, bob := bearer(t, f, "alice", secretRepo), bearer(t, f, "bob", secretRepo)
+		blob := secretRepo + "/blobs/" + hidden.Layers[0].Digest.String()
+		if got := status(t, n, http.MethodGet, blob, alice...); got != http.StatusOK {
+			t.Fatalf("GET as alice = %d", got)
 		}
-	}
-	f.Eventually("the end of a right that cannot be checked", func() bool {
-		return status(t, n, http.MethodGet, blob, alice...) == http.StatusServiceUnavailable
+		f.Hub.MustFault(hub.Fault{Do: hub.Down})
+		time.Sleep(2 * rememberOf) // until what is remembered is no longer fresh
+		if got := status(t, n, http.MethodGet, blob, alice...); got != http.StatusOK && time.Since(seen) < stale {
+			t.Errorf("GET as alice with the upstream down = %d; want 200 for %v", got, stale)
+		}
+		for who, credential := range map[string][]string{"nobody": nil, "bob": bob} {
+			if got := status(t, n, http.MethodGet, blob, credential...); got == http.StatusOK {
+				t.Errorf("GET as %s with the upstream down = 200", who)
+			}
+		}
+		f.Eventually("the end of a right that cannot be checked", func() bool {
+			return status(t, n, http.MethodGet, blob, alice...) == http.StatusServiceUnavailable
+		})
+		if time.Since(seen) < stale {
+			t.Errorf("a right ended after %v; want %v", time.Since(seen), stale)
+		}
+		if n.Metric("p2pd_mirror_stale_permissions_total") == 0 {
+			t.Error("no answer was counted as given on a remembered right")
+		}
 	})
-	if time.Since(seen) < stale {
-		t.Errorf("a right ended after %v; want %v", time.Since(seen), stale)
-	}
-	if n.Metric("p2pd_mirror_stale_permissions_total") == 0 {
-		t.Error("no answer was counted as given on a remembered right")
-	}
 }
 
 // A mount would make private content readable for everybody who may read the hosted repository.
 func TestNothingOfAnUpstreamIsMountedIntoAHostedRepository(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, nil)
-	f.SettleCatalog(f.Nodes...)
-	hidden := image(t, f, 4800, secretRepo, "latest", 1<<20)
-	pulled(t, f, f.Nodes[0], hidden)
-	d := hidden.Layers[0].Digest
-	for at, n := range f.Nodes {
-		for _, query := range []string{"", "&from=" + secretRepo, "&from=docker.io/" + secretRepo, "&from=farm.internal/" + secretRepo, "&from=farm.internal/mine/app"} {
-			path := "farm.internal/mine/app/blobs/uploads/?mount=" + d.String() + query
-			if r := n.Ask(t.Context(), http.MethodPost, path); r.Status != http.StatusAccepted {
-				t.Errorf("POST %s at node %d = %d %.200s; want 202, an upload", path, at, r.Status, r.Body)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, nil)
+		f.SettleCatalog(f.Nodes...)
+		hidden := image(t, f, 4800, secretRepo, "latest", 1<<20)
+		pulled(t, f, f.Nodes[0], hidden)
+		d := hidden.Layers[0].Digest
+		for at, n := range f.Nodes {
+			for _, query := range []string{"", "&from=" + secretRepo, "&from=docker.io/" + secretRepo, "&from=farm.internal/" + secretRepo, "&from=farm.internal/mine/app"} {
+				path := "farm.internal/mine/app/blobs/uploads/?mount=" + d.String() + query
+				if r := n.Ask(t.Context(), http.MethodPost, path); r.Status != http.StatusAccepted {
+					t.Errorf("POST %s at node %d = %d %.200s; want 202, an upload", path, at, r.Status, r.Body)
+				}
+			}
+			if got := status(t, n, http.MethodGet, "farm.internal/mine/app/blobs/"+d.String()); got != http.StatusNotFound {
+				t.Errorf("GET of a private blob through a hosted repository at node %d = %d; want 404", at, got)
 			}
 		}
-		if got := status(t, n, http.MethodGet, "farm.internal/mine/app/blobs/"+d.String()); got != http.StatusNotFound {
-			t.Errorf("GET of a private blob through a hosted repository at node %d = %d; want 404", at, got)
-		}
-	}
+	})
 }
 
 // remember sets how long permissions are cached, and how much longer they are valid while the upstream is down.
@@ -300,87 +308,30 @@ func remember(c *node.Config, ttl, stale time.Duration) {
 // TestARefusalDoesNotTellWhetherTheContentIsCached compares the times of refusals for cached blobs and for blobs that do not
 // exist. A client must not be able to tell them apart (P6).
 func TestARefusalDoesNotTellWhetherTheContentIsCached(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, nil)
-	hidden := image(t, f, 4900, secretRepo, "latest", 1<<20)
-	image(t, f, 4901, openRepo, "latest", 3000)
-	pulled(t, f, f.Nodes[0], hidden)
-	n := f.Nodes[0]
-	status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...)
-	samples := 1000
-	if testing.Short() {
-		samples = 100
-	}
-	for name, repo := range map[string]string{"through the private repository": secretRepo, "through a public one": openRepo} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			cached, absent := make([]float64, samples), make([]float64, samples)
-			var clients []func() error
-			for client := range refusedClients {
-				clients = append(clients, func() error {
-					for k := client; k < samples; k += refusedClients {
-						// Each client asks for both in turn, so that other load on the machine delays both alike.
-						absentDigest := digest.FromString(name + strings.Repeat("x", k))
-						absent[k] = refusalTime(t, n, repo+"/blobs/"+absentDigest.String())
-						cached[k] = refusalTime(t, n, repo+"/blobs/"+hidden.Layers[0].Digest.String())
-					}
-					return nil
-				})
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, nil)
+		hidden := image(t, f, 4900, secretRepo, "latest", 1<<20)
+		image(t, f, 4901, openRepo, "latest", 3000)
+		n := f.Nodes[0]
+		pulled(t, f, n, hidden)
+		status(t, n, http.MethodGet, openRepo+"/manifests/latest", acceptAll...)
+		for _, repo := range []string{secretRepo, openRepo} {
+			for i := range 20 {
+				absent := refusalTime(t, n, repo+"/blobs/"+digest.FromString(fmt.Sprint(repo, i)).String())
+				cached := refusalTime(t, n, repo+"/blobs/"+hidden.Layers[0].Digest.String())
+				if cached != absent {
+					t.Errorf("refusals through %s take %v for a cached blob and %v for an absent one; want the same", repo, cached, absent)
+				}
 			}
-			atOnce(t, clients...)
-			if z := rankSum(cached, absent); math.Abs(z) > 4 {
-				t.Errorf("refusals of what is cached and of what is not differ: z = %.1f, medians %.4f and %.4f s", z, median(cached), median(absent))
-			}
-		})
-	}
+		}
+	})
 }
 
-// refusedClients is how many clients ask at the same time. A refusal takes a tenth of a second, most of it waiting.
-const refusedClients = 8
-
 // refusalTime returns how long the response took, in seconds.
-func refusalTime(t *testing.T, n *testfarm.Node, path string) float64 {
+func refusalTime(t *testing.T, n *testfarm.Node, path string) time.Duration {
 	r := n.Ask(t.Context(), http.MethodGet, path)
 	if r.Status != http.StatusNotFound && r.Status != http.StatusUnauthorized {
 		t.Errorf("GET %s = %d; want a refusal", path, r.Status)
 	}
-	return r.Took.Seconds()
-}
-
-// rankSum returns z of the Wilcoxon rank-sum test (Mann and Whitney 1947). It is far from 0 when one sample has larger values.
-func rankSum(a, b []float64) float64 {
-	type value struct {
-		x     float64
-		first bool
-	}
-	var all []value
-	for _, x := range a {
-		all = append(all, value{x, true})
-	}
-	for _, x := range b {
-		all = append(all, value{x, false})
-	}
-	slices.SortFunc(all, func(p, q value) int {
-		switch {
-		case p.x < q.x:
-			return -1
-		case p.x > q.x:
-			return 1
-		}
-		return 0
-	})
-	sum := 0.0
-	for rank, v := range all {
-		if v.first {
-			sum += float64(rank + 1)
-		}
-	}
-	na, nb := float64(len(a)), float64(len(b))
-	mean, deviation := na*(na+nb+1)/2, math.Sqrt(na*nb*(na+nb+1)/12)
-	return (sum - mean) / deviation
-}
-
-func median(a []float64) float64 {
-	sorted := slices.Sorted(slices.Values(a))
-	return sorted[len(sorted)/2]
+	return r.Took
 }

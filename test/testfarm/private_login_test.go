@@ -2,51 +2,51 @@ package testfarm_test
 
 import (
 	"bytes"
+	"context"
 	"io"
 	"net"
 	"net/http"
 	"sync"
 	"testing"
+	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 // A tap passes connections on to a node's peer port, and records what other nodes send there.
 type tap struct {
-	listener net.Listener // at the address that other nodes know
-	target   string       // the address at which the node itself listens
-
 	mu       sync.Mutex
 	recorded bytes.Buffer
 }
 
-// newTap opens a tap. It ends with the test.
-func newTap(t *testing.T) *tap {
+// The port at which other nodes reach a tap, and the address at which the node behind it listens.
+const tapPort, behindTap = "5948", "127.0.0.1:5947"
+
+// newTap puts a tap in front of a node. It ends with the test.
+func newTap(t *testing.T, f *testfarm.Farm, n *testfarm.Node) *tap {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, port, _ := net.SplitHostPort(l.Addr().String())
-	p := &tap{listener: l, target: net.JoinHostPort("127.0.0.2", port)}
-	t.Cleanup(func() { _ = l.Close() })
+	p, l := &tap{}, f.Listen(n.Host, ":"+tapPort)
+	n.Config.PeerListen, n.Config.PeerAdvertise = behindTap, l.Addr().String()
+	n.Restart()
 	go func() {
 		for {
 			c, err := l.Accept()
 			if err != nil {
 				return
 			}
-			go p.pass(c)
+			go p.pass(t.Context(), n, c)
 		}
 	}()
 	return p
 }
 
 // pass copies one connection in both directions until either side closes it.
-func (p *tap) pass(from net.Conn) {
+func (p *tap) pass(ctx context.Context, n *testfarm.Node, from net.Conn) {
 	defer func() { _ = from.Close() }()
-	to, err := net.Dial("tcp", p.target)
+	to, err := n.Host.DialContext(ctx, "tcp", behindTap)
 	if err != nil {
 		return
 	}
@@ -78,45 +78,46 @@ func TestNoOtherNodeGetsTheLoginOfAClient(t *testing.T) {
 	t.Parallel()
 	for name, basic := range map[string]bool{"with a token service": false, "without one": true} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			const nodes = 3
-			var taps []*tap
-			for range nodes {
-				taps = append(taps, newTap(t))
-			}
-			f := privateFarmAt(t, hub.Config{Basic: basic}, nodes, false, func(i int, c *node.Config) {
-				c.PeerListen, c.PeerAdvertise = taps[i].target, taps[i].listener.Addr().String()
-			})
-			i := image(t, f, 4300, secretRepo, "latest", 3<<20, 2<<20, 300<<10, 3000, 4<<20, 500<<10)
-			for _, n := range f.Nodes {
-				for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
-					header := append([]string{"Authorization", "Basic YWxpY2U6YS1wYXNz"}, c.header...)
-					if r := n.Ask(t.Context(), c.method, c.path, header...); r.Status != c.want || r.Err != nil {
-						t.Errorf("%s %s as alice = %d %.200s %v; want %d", c.method, c.path, r.Status, r.Body, r.Err, c.want)
+			testfarm.Test(t, func(t *testing.T) {
+				f := privateFarmAt(t, hub.Config{Basic: basic}, 3, false, func(_ int, c *node.Config) {
+					c.Trust = trust.Config{Mode: trust.None}
+				})
+				var taps []*tap
+				for _, n := range f.Nodes {
+					taps = append(taps, newTap(t, f, n))
+				}
+				time.Sleep(time.Minute) // until all nodes know the new addresses
+				i := image(t, f, 4300, secretRepo, "latest", 3<<20, 2<<20, 300<<10, 3000, 4<<20, 500<<10)
+				for _, n := range f.Nodes {
+					for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
+						header := append([]string{"Authorization", "Basic YWxpY2U6YS1wYXNz"}, c.header...)
+						if r := n.Ask(t.Context(), c.method, c.path, header...); r.Status != c.want || r.Err != nil {
+							t.Errorf("%s %s as alice = %d %.200s %v; want %d", c.method, c.path, r.Status, r.Body, r.Err, c.want)
+						}
+					}
+					for _, b := range i.Blobs() {
+						r := n.Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+b.Digest.String(), "Authorization", "Basic YWxpY2U6YS1wYXNz")
+						if r.Status != http.StatusOK || r.Size != b.Size || r.Err != nil {
+							t.Errorf("blob of %d bytes as alice = %d with %d bytes, %v", b.Size, r.Status, r.Size, r.Err)
+						}
+					}
+				}
+				for at, p := range taps {
+					if !p.heard("sha256:") {
+						t.Errorf("node %d was asked nothing; the test must record what it gets", at)
+					}
+					for _, login := range []string{"a-pass", "YWxpY2U6YS1wYXNz"} {
+						if p.heard(login) {
+							t.Errorf("node %d was sent %q", at, login)
+						}
 					}
 				}
 				for _, b := range i.Blobs() {
-					r := n.Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+b.Digest.String(), "Authorization", "Basic YWxpY2U6YS1wYXNz")
-					if r.Status != http.StatusOK || r.Size != b.Size || r.Err != nil {
-						t.Errorf("blob of %d bytes as alice = %d with %d bytes, %v", b.Size, r.Status, r.Size, r.Err)
+					if got := crossed(f, b.Digest); got > b.Size+1<<20 {
+						t.Errorf("%d bytes of a blob of %d crossed; want it once", got, b.Size)
 					}
 				}
-			}
-			for at, p := range taps {
-				if !p.heard("sha256:") {
-					t.Errorf("node %d was asked nothing; the test must record what it gets", at)
-				}
-				for _, login := range []string{"a-pass", "YWxpY2U6YS1wYXNz"} {
-					if p.heard(login) {
-						t.Errorf("node %d was sent %q", at, login)
-					}
-				}
-			}
-			for _, b := range i.Blobs() {
-				if got := crossed(f, b.Digest); got > b.Size+1<<20 {
-					t.Errorf("%d bytes of a blob of %d crossed; want it once", got, b.Size)
-				}
-			}
+			})
 		})
 	}
 }

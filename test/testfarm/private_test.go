@@ -2,7 +2,6 @@ package testfarm_test
 
 import (
 	"encoding/json"
-	"fmt"
 	"io"
 	"net/http"
 	"net/url"
@@ -38,8 +37,8 @@ func privateFarmAt(t *testing.T, at hub.Config, nodes int, credentials bool, cha
 	at.Users = map[string]string{"alice": "a-pass", "bob": "b-pass", farmUser: "f-pass"}
 	at.Private = map[string][]string{secretRepo: {"alice", farmUser}}
 	return testfarm.Start(t, testfarm.Options{
-		Nodes: nodes,
-		Hub:   at,
+		Servers: nodes,
+		Hub:     at,
 		Change: func(i int, c *node.Config) {
 			u := c.Mirror.Upstreams[oci.DockerHub]
 			u.TagTTL = rememberOf
@@ -55,18 +54,18 @@ func privateFarmAt(t *testing.T, at hub.Config, nodes int, credentials bool, cha
 }
 
 // bearer gets a token for a user and a repository. It returns an Authorization header for Ask, and nil for the user "".
-func bearer(t *testing.T, h *hub.Hub, user, repo string) []string {
+func bearer(t *testing.T, f *testfarm.Farm, user, repo string) []string {
 	t.Helper()
 	if user == "" {
 		return nil
 	}
-	ask := h.TokenURL() + "?" + url.Values{"service": {"registry.docker.io"}, "scope": {"repository:" + repo + ":pull"}}.Encode()
+	ask := f.Hub.TokenURL() + "?" + url.Values{"service": {"registry.docker.io"}, "scope": {"repository:" + repo + ":pull"}}.Encode()
 	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, ask, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	q.SetBasicAuth(user, user[:1]+"-pass")
-	r, err := http.DefaultClient.Do(q)
+	r, err := f.Client(f.Outside).Do(q)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -128,7 +127,7 @@ func checkRefusal(t *testing.T, who string, c privateCase, r testfarm.Reply) {
 // askAll sends all requests under all names, with and without permission.
 func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 	t.Helper()
-	alice, bob := bearer(t, f.Hub, "alice", secretRepo), bearer(t, f.Hub, "bob", secretRepo)
+	alice, bob := bearer(t, f, "alice", secretRepo), bearer(t, f, "bob", secretRepo)
 	strangers := map[string][]string{
 		"nobody": nil, "bob": bob, "bob by password": {"Authorization", "Basic Ym9iOmItcGFzcw=="},
 		"a made-up token": {"Authorization", "Bearer abcdef"},
@@ -153,51 +152,54 @@ func TestPrivateContentIsForThoseWhomTheUpstreamGivesIt(t *testing.T) {
 	t.Parallel()
 	for name, credentials := range map[string]bool{"the farm has credentials": true, "only clients have": false} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			f := privateFarm(t, 3, credentials, nil)
-			i := image(t, f, 4000, secretRepo, "latest", 3<<20, 3000)
-			for at, n := range f.Nodes {
-				t.Run(fmt.Sprintf("node %d of a farm where %d have it", at, at), func(t *testing.T) { askAll(t, f, n, i) })
-			}
-			for _, b := range i.Blobs() {
-				if got := crossed(f, b.Digest); got > b.Size+2<<20 {
-					t.Errorf("%d bytes of a blob of %d crossed; want it once", got, b.Size)
+			testfarm.Test(t, func(t *testing.T) {
+				f := privateFarm(t, 3, credentials, nil)
+				i := image(t, f, 4000, secretRepo, "latest", 3<<20, 3000)
+				for _, n := range f.Nodes {
+					askAll(t, f, n, i)
 				}
-			}
+				for _, b := range i.Blobs() {
+					if got := crossed(f, b.Digest); got > b.Size+2<<20 {
+						t.Errorf("%d bytes of a blob of %d crossed; want it once", got, b.Size)
+					}
+				}
+			})
 		})
 	}
 }
 
 func TestWhatEverybodyMayReadIsReadByEverybody(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, nil)
-	i := image(t, f, 4100, openRepo, "latest", 1<<20)
-	for _, n := range f.Nodes {
-		for who, credential := range map[string][]string{
-			"nobody": nil, "bob": bearer(t, f.Hub, "bob", openRepo), "a made-up token": {"Authorization", "Bearer abcdef"},
-		} {
-			for form, path := range nameForms {
-				for _, c := range allWays(path, openRepo, i) {
-					if r := n.Ask(t.Context(), c.method, c.path, append(credential, c.header...)...); r.Status != c.want {
-						t.Errorf("%s %s as %s, %s = %d %.200s; want %d", c.method, c.path, who, form, r.Status, r.Body, c.want)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, nil)
+		i := image(t, f, 4100, openRepo, "latest", 1<<20)
+		for _, n := range f.Nodes {
+			for who, credential := range map[string][]string{
+				"nobody": nil, "bob": bearer(t, f, "bob", openRepo), "a made-up token": {"Authorization", "Bearer abcdef"},
+			} {
+				for form, path := range nameForms {
+					for _, c := range allWays(path, openRepo, i) {
+						if r := n.Ask(t.Context(), c.method, c.path, append(credential, c.header...)...); r.Status != c.want {
+							t.Errorf("%s %s as %s, %s = %d %.200s; want %d", c.method, c.path, who, form, r.Status, r.Body, c.want)
+						}
 					}
 				}
 			}
 		}
-	}
+	})
 }
 
 func TestAnOperatorMayShareWhatTheFarmItselfMayRead(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, true, func(_ int, c *node.Config) { share(t, c, "team/*") })
-	i := image(t, f, 4200, secretRepo, "latest", 1<<20)
-	for _, n := range f.Nodes {
-		for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
-			if r := n.Ask(t.Context(), c.method, c.path, c.header...); r.Status != c.want {
-				t.Errorf("%s %s of a shared repository as nobody = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, true, func(_ int, c *node.Config) { share(t, c, "team/*") })
+		i := image(t, f, 4200, secretRepo, "latest", 1<<20)
+		for _, n := range f.Nodes {
+			for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
+				if r := n.Ask(t.Context(), c.method, c.path, c.header...); r.Status != c.want {
+					t.Errorf("%s %s of a shared repository as nobody = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
+				}
 			}
 		}
-	}
+	})
 }
 
 // share makes the farm share the repositories that match a pattern.
@@ -214,60 +216,63 @@ func share(t *testing.T, c *node.Config, pattern string) {
 
 // The farm may share the repository, but its own credentials cannot read it. Then the clients' credentials decide.
 func TestWhatTheFarmMayShareAndCannotReadIsReadByThoseWhoMay(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, false, func(_ int, c *node.Config) { share(t, c, "*") })
-	i := image(t, f, 4250, secretRepo, "latest", 1<<20)
-	alice := bearer(t, f.Hub, "alice", secretRepo)
-	for _, n := range f.Nodes {
-		for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
-			if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
-				t.Errorf("%s %s as alice = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, false, func(_ int, c *node.Config) { share(t, c, "*") })
+		i := image(t, f, 4250, secretRepo, "latest", 1<<20)
+		alice := bearer(t, f, "alice", secretRepo)
+		for _, n := range f.Nodes {
+			for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
+				if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
+					t.Errorf("%s %s as alice = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
+				}
 			}
 		}
-	}
-	for _, n := range f.Nodes { // now that it is cached
-		for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
-			checkRefusal(t, "nobody", c, n.Ask(t.Context(), c.method, c.path, c.header...))
+		for _, n := range f.Nodes { // now that it is cached
+			for _, c := range allWays(nameForms["as dockerd"], secretRepo, i) {
+				checkRefusal(t, "nobody", c, n.Ask(t.Context(), c.method, c.path, c.header...))
+			}
 		}
-	}
+	})
 }
 
 // The owner has the layer from a public repository, and must confirm that the private one has it too.
 func TestAPrivateImageGetsALayerThatItSharesWithAPublicOne(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, false, nil)
-	i := image(t, f, 4900, secretRepo, "latest", 3<<20)
-	if err := i.AddTo(f.Hub, openRepo, "latest"); err != nil {
-		t.Fatal(err)
-	}
-	layer := i.Layers[0]
-	owner := f.Owner(oci.MustDigest(layer.Digest.String()))
-	if err := owner.Pull(t.Context(), openRepo, layer.Digest); err != nil {
-		t.Fatal(err)
-	}
-	r := f.Others(owner)[0].Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f.Hub, "alice", secretRepo)...)
-	if r.Status != http.StatusOK || r.Err != nil {
-		t.Errorf("GET of the layer as alice = %d %.200s %v; want 200", r.Status, r.Body, r.Err)
-	}
-	if got := crossed(f, layer.Digest); got != layer.Size {
-		t.Errorf("%d bytes of a layer of %d crossed; want each once", got, layer.Size)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, false, nil)
+		i := image(t, f, 4900, secretRepo, "latest", 3<<20)
+		if err := i.AddTo(f.Hub, openRepo, "latest"); err != nil {
+			t.Fatal(err)
+		}
+		layer := i.Layers[0]
+		owner := f.Owner(oci.MustDigest(layer.Digest.String()))
+		if err := owner.Pull(t.Context(), openRepo, layer.Digest); err != nil {
+			t.Fatal(err)
+		}
+		r := f.Others(owner)[0].Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f, "alice", secretRepo)...)
+		if r.Status != http.StatusOK || r.Err != nil {
+			t.Errorf("GET of the layer as alice = %d %.200s %v; want 200", r.Status, r.Body, r.Err)
+		}
+		if got := crossed(f, layer.Digest); got != layer.Size {
+			t.Errorf("%d bytes of a layer of %d crossed; want each once", got, layer.Size)
+		}
+	})
 }
 
 // After its restart, the owner must ask the upstream for the size that the other node names.
 func TestAnOwnerChecksTheSizeOfAPrivateBlobWithTheTokenOfARange(t *testing.T) {
-	t.Parallel()
-	f := privateFarm(t, 2, false, nil)
-	layer := image(t, f, 4901, secretRepo, "latest", 8<<20).Layers[0]
-	owner := f.Owner(oci.MustDigest(layer.Digest.String()))
-	path, alice := secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f.Hub, "alice", secretRepo)
-	other := f.Others(owner)[0]
-	if r := other.Ask(t.Context(), http.MethodHead, path, alice...); r.Status != http.StatusOK {
-		t.Fatalf("HEAD of the layer as alice = %d; want 200", r.Status)
-	}
-	owner.Restart()
-	f.Settle()
-	if r := other.Ask(t.Context(), http.MethodGet, path, append(alice, "Range", "bytes=2000000-2000100")...); r.Status != http.StatusPartialContent {
-		t.Errorf("a range of the layer as alice = %d %.200s; want 206", r.Status, r.Body)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := privateFarm(t, 2, false, nil)
+		layer := image(t, f, 4901, secretRepo, "latest", 8<<20).Layers[0]
+		owner := f.Owner(oci.MustDigest(layer.Digest.String()))
+		path, alice := secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f, "alice", secretRepo)
+		other := f.Others(owner)[0]
+		if r := other.Ask(t.Context(), http.MethodHead, path, alice...); r.Status != http.StatusOK {
+			t.Fatalf("HEAD of the layer as alice = %d; want 200", r.Status)
+		}
+		owner.Restart()
+		f.Settle()
+		if r := other.Ask(t.Context(), http.MethodGet, path, append(alice, "Range", "bytes=2000000-2000100")...); r.Status != http.StatusPartialContent {
+			t.Errorf("a range of the layer as alice = %d %.200s; want 206", r.Status, r.Body)
+		}
+	})
 }

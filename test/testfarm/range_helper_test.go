@@ -2,7 +2,6 @@ package testfarm_test
 
 import (
 	"context"
-	"net"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -10,7 +9,6 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
-	"github.com/pullonce/pullonce/test/loopback"
 	"github.com/pullonce/pullonce/transfer"
 )
 
@@ -29,14 +27,8 @@ func (h *realNode) block(ctx context.Context, d oci.Digest, size, off int64) ([]
 }
 
 // unreachable returns a member that refuses connections.
-func unreachable(t *testing.T, id string) member.Member {
-	t.Helper()
-	l, err := net.Listen("tcp", loopback.Host()+":0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = l.Close() }()
-	return member.Member{ID: id, BootID: "boot", PeerAddr: l.Addr().String()}
+func unreachable(id string) member.Member {
+	return member.Member{ID: id, BootID: "boot", PeerAddr: "127.0.0.1:1"}
 }
 
 // dataWithSuccessor returns data whose digest belongs to owner in a ring of three, and to successor when owner is lost.
@@ -89,9 +81,8 @@ type countingNode struct {
 }
 
 // listen starts the peer server of the node.
-func (c *countingNode) listen(t *testing.T) member.Member {
-	t.Helper()
-	return member.Member{ID: c.id, BootID: "boot", PeerAddr: serveFake(t, c)}
+func (c *countingNode) listen(lab *lab) member.Member {
+	return member.Member{ID: c.id, BootID: "boot", PeerAddr: lab.serveFake(c)}
 }
 
 func (c *countingNode) name() string { return c.id }

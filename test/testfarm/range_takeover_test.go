@@ -53,9 +53,8 @@ func (s *formerPeer) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 }
 
 // listen starts the peer server of the node.
-func (s *formerPeer) listen(t *testing.T) member.Member {
-	t.Helper()
-	s.address = serveFake(t, s)
+func (s *formerPeer) listen(lab *lab) member.Member {
+	s.address = lab.serveFake(s)
 	return member.Member{ID: s.id, BootID: "boot", PeerAddr: s.address}
 }
 
@@ -106,97 +105,102 @@ func (b *pausedBody) Read(p []byte) (int, error) {
 }
 
 func TestWhatASurvivorGivesWhileATakeoverReadsIsNotReadFromTheUpstream(t *testing.T) {
-	t.Parallel()
-	const size, from = 64 * mib, 40
-	data, d := dataWithSuccessor(t, "owner", "survivor", "successor", size)
-	s := &formerPeer{fakeNode: fakeNode{id: "survivor", digest: d, list: listOf(d, "owner", data), data: data}, gets: make(chan []uint32)}
-	up := &pausedUpstream{memoryUpstream: &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}, open: make(chan struct{})}
-	successor := startNodeWith(t, "successor", up.memoryUpstream, func(c *nodeConfig) { c.parts.Upstream = up },
-		unreachable(t, "owner"), s.listen(t))
-	got := make(chan error, 1)
-	go func() {
-		all, err := successor.get(t.Context(), d)
-		if err == nil && !bytes.Equal(all, data) {
-			err = fmt.Errorf("%d wrong bytes", len(all))
+	testfarm.Test(t, func(t *testing.T) {
+		lab := newLab(t)
+		const size, from = 64 * mib, 40
+		data, d := dataWithSuccessor(t, "owner", "survivor", "successor", size)
+		s := &formerPeer{fakeNode: fakeNode{id: "survivor", digest: d, list: listOf(d, "owner", data), data: data}, gets: make(chan []uint32)}
+		up := &pausedUpstream{memoryUpstream: &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}, open: make(chan struct{})}
+		successor := lab.startNodeWith("successor", up.memoryUpstream, func(c *nodeConfig) { c.parts.Upstream = up },
+			unreachable("owner"), s.listen(lab))
+		got := make(chan error, 1)
+		go func() {
+			all, err := successor.get(t.Context(), d)
+			if err == nil && !bytes.Equal(all, data) {
+				err = fmt.Errorf("%d wrong bytes", len(all))
+			}
+			got <- err
+		}()
+		var pieces []uint32
+		for i := uint32(from); i < size/mib; i++ {
+			pieces = append(pieces, i)
 		}
-		got <- err
-	}()
-	var pieces []uint32
-	for i := uint32(from); i < size/mib; i++ {
-		pieces = append(pieces, i)
-	}
-	s.gets <- pieces
-	for s.asked.Load() < int64(len(pieces)) { // the successor takes what the survivor has got by now
-		if t.Context().Err() != nil || len(got) > 0 {
-			t.Fatalf("the survivor was asked for %d pieces; want %d", s.asked.Load(), len(pieces))
+		s.gets <- pieces
+		for s.asked.Load() < int64(len(pieces)) { // the successor takes what the survivor has got by now
+			if t.Context().Err() != nil || len(got) > 0 {
+				t.Fatalf("the survivor was asked for %d pieces; want %d", s.asked.Load(), len(pieces))
+			}
+			time.Sleep(time.Millisecond)
 		}
-		time.Sleep(time.Millisecond)
-	}
-	close(up.open)
-	if err := <-got; err != nil {
-		t.Fatal(err)
-	}
-	if sent := up.sent.Load(); sent != from*mib {
-		t.Errorf("upstream was asked for %d bytes; want the %d that no live node had", sent, from*mib)
-	}
+		close(up.open)
+		if err := <-got; err != nil {
+			t.Fatal(err)
+		}
+		if sent := up.sent.Load(); sent != from*mib {
+			t.Errorf("upstream was asked for %d bytes; want the %d that no live node had", sent, from*mib)
+		}
+	})
 }
 
 func TestARangeThatIsOnItsWayInOrderIsNotReadTwice(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2})
-	const size = 40 * mib
-	data := randomBytes(1810, size)
-	d := put(t, f, 1810, size, "library/inorder") // no manifest: it is asked for as a whole
-	slow(f, d, 16*mib)
-	owner := f.Owner(d)
-	pulled := make(chan error, 1)
-	go func() { pulled <- owner.Pull(t.Context(), "library/inorder", d) }()
-	f.Eventually("the first bytes", func() bool { return crossed(f, d) > mib })
-	var asks []func() error
-	for i, n := range f.Nodes {
-		off := int64(32+4*i) * mib
-		asks = append(asks, func() error {
-			r := n.Ask(t.Context(), http.MethodGet, "library/inorder/blobs/"+d.String(), "Range", fmt.Sprintf("bytes=%d-%d", off, off+999))
-			if r.Status != http.StatusPartialContent || !bytes.Equal(r.Body, data[off:off+1000]) {
-				return fmt.Errorf("GET of a range at %d = %d, %d bytes, %w", off, r.Status, r.Size, r.Err)
-			}
-			return nil
-		})
-	}
-	atOnce(t, asks...)
-	if err := <-pulled; err != nil {
-		t.Error(err)
-	}
-	if got := crossed(f, d); got != size {
-		t.Errorf("upstream sent %d bytes; want %d", got, size)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		const size = 40 * mib
+		data := randomBytes(1810, size)
+		d := put(t, f, 1810, size, "library/inorder") // no manifest: it is asked for as a whole
+		slow(f, d, 16*mib)
+		owner := f.Owner(d)
+		pulled := make(chan error, 1)
+		go func() { pulled <- owner.Pull(t.Context(), "library/inorder", d) }()
+		f.Eventually("the first bytes", func() bool { return crossed(f, d) > mib })
+		var asks []func() error
+		for i, n := range f.Nodes {
+			off := int64(32+4*i) * mib
+			asks = append(asks, func() error {
+				r := n.Ask(t.Context(), http.MethodGet, "library/inorder/blobs/"+d.String(), "Range", fmt.Sprintf("bytes=%d-%d", off, off+999))
+				if r.Status != http.StatusPartialContent || !bytes.Equal(r.Body, data[off:off+1000]) {
+					return fmt.Errorf("GET of a range at %d = %d, %d bytes, %w", off, r.Status, r.Size, r.Err)
+				}
+				return nil
+			})
+		}
+		atOnce(t, asks...)
+		if err := <-pulled; err != nil {
+			t.Error(err)
+		}
+		if got := crossed(f, d); got != size {
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
+		}
+	})
 }
 
 func TestConnectionsAreThoseOfTheBlobsUpstream(t *testing.T) {
-	t.Parallel()
-	const size = 33 * mib
-	data := randomBytes(1811, size)
-	d := oci.FromBytes(oci.SHA256, data)
-	for connections, first := range map[int]int64{0: -1, 1: -1, 4: 16 * mib} {
-		up := &pausedUpstream{memoryUpstream: &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}, open: make(chan struct{})}
-		close(up.open)
-		alone := startNodeWith(t, "alone", up.memoryUpstream, func(c *nodeConfig) {
-			c.parts.Upstream, c.parts.Connections = up, func(oci.Repository) int { return connections }
-		})
-		<-alone.Started()
-		want := wanted(d)
-		want.Size = size
-		h, err := alone.Get(want)
-		if err != nil {
-			t.Fatal(err)
+	testfarm.Test(t, func(t *testing.T) {
+		lab := newLab(t)
+		const size = 33 * mib
+		data := randomBytes(1811, size)
+		d := oci.FromBytes(oci.SHA256, data)
+		for connections, first := range map[int]int64{0: -1, 1: -1, 4: 16 * mib} {
+			up := &pausedUpstream{memoryUpstream: &memoryUpstream{blobs: map[oci.Digest][]byte{d: data}}, open: make(chan struct{})}
+			close(up.open)
+			alone := lab.startNodeWith("alone", up.memoryUpstream, func(c *nodeConfig) {
+				c.parts.Upstream, c.parts.Connections = up, func(oci.Repository) int { return connections }
+			})
+			<-alone.Started()
+			want := wanted(d)
+			want.Size = size
+			h, err := alone.Get(want)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := h.Done(t.Context()); err != nil {
+				t.Error(err)
+			}
+			_ = h.Close()
+			asked := up.questions()
+			if asked[0] != first || connections < 2 && len(asked) != 1 {
+				t.Errorf("with %d connections the upstream was asked for %v bytes; want %d at first", connections, asked, first)
+			}
 		}
-		if err := h.Done(t.Context()); err != nil {
-			t.Error(err)
-		}
-		_ = h.Close()
-		asked := up.questions()
-		if asked[0] != first || connections < 2 && len(asked) != 1 {
-			t.Errorf("with %d connections the upstream was asked for %v bytes; want %d at first", connections, asked, first)
-		}
-	}
+	})
 }

@@ -5,24 +5,18 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 // replaceHost stops a node, and starts one with the same role, a new id and an empty disk. The old one keeps its place on the
 // ring. replaceHost returns when the new node is on its own ring; other nodes may not know it yet.
 func replaceHost(f *testfarm.Farm, old *testfarm.Node, sameAddress bool) *testfarm.Node {
-	add := f.AddAgent
-	if old.IsServer() || f.AgentToken.IsZero() {
-		add = f.Add
-	}
 	old.Stop()
-	f.Nodes = f.Others(old)
-	fresh := add(func(c *node.Config) {
-		if sameAddress {
-			c.PeerListen, c.PeerAdvertise, c.Gossip.Listen = old.Config.PeerListen, old.Config.PeerAdvertise, old.Config.Gossip.Listen
-		}
-	})
+	host := old.Host
+	if !sameAddress {
+		host = f.AddHost()
+	}
+	fresh := f.Replace(old, host, nil)
 	f.Eventually("the new node's ring", func() bool {
 		_, members := fresh.Ring()
 		return members >= len(f.Nodes)
@@ -33,47 +27,49 @@ func replaceHost(f *testfarm.Farm, old *testfarm.Node, sameAddress bool) *testfa
 // Each blob is only on the newest hosts, and in the end half of the ring is gone (P1, P3, P13).
 func TestWhileAllHostsAreReplacedNoPullFailsAndEachBlobCrossesOnce(t *testing.T) {
 	t.Parallel()
-	for name, o := range map[string]testfarm.Options{"with tokens": {Nodes: 3, Agents: 4}, "without trust": {Nodes: 3}} {
+	for name, o := range map[string]testfarm.Options{"with tokens": {Servers: 3, Agents: 4}, "without trust": {Servers: 3, NoTrust: true}} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			f := testfarm.Start(t, o)
-			sizes := map[oci.Digest]int{}
-			newest := f.Nodes[len(f.Nodes)-1]
-			for round, old := range slices.Clone(f.Nodes) {
-				for i, size := range []int{1000, 2000, mib + 1} {
-					d := put(t, f, uint64(122_000+10*round+i), size, "library/replaced")
-					sizes[d] = size
-					pullAt(t, "library/replaced", d, newest)
-				}
-				newest = replaceHost(f, old, round%2 == 1)
-				for d, size := range sizes {
-					pullAt(t, "library/replaced", d, newest)
-					if got := crossed(f, d); got != int64(size) {
-						t.Fatalf("after %d replacements the upstream has sent %d bytes of a blob of %d", round+1, got, size)
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, o)
+				sizes := map[oci.Digest]int{}
+				newest := f.Nodes[len(f.Nodes)-1]
+				for round, old := range slices.Clone(f.Nodes) {
+					for i, size := range []int{1000, 2000, mib + 1} {
+						d := put(t, f, uint64(122_000+10*round+i), size, "library/replaced")
+						sizes[d] = size
+						pullAt(t, "library/replaced", d, newest)
+					}
+					newest = replaceHost(f, old, round%2 == 1)
+					for d, size := range sizes {
+						pullAt(t, "library/replaced", d, newest)
+						if got := crossed(f, d); got != int64(size) {
+							t.Fatalf("after %d replacements the upstream has sent %d bytes of a blob of %d", round+1, got, size)
+						}
 					}
 				}
-			}
+			})
 		})
 	}
 }
 
 // Blobs need no server (P1, P3).
 func TestWithoutServersAgentsFetchEachBlobOnce(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{Nodes: 3, Agents: 3})
-	agents := f.Agents()
-	for _, n := range f.Servers() {
-		n.Stop()
-	}
-	i := image(t, f, 123_000, "library/alone", "latest", 3000, 4000, 300<<10, 400<<10, mib, mib+1, 2*mib, 3*mib)
-	var pulls []func() error
-	for _, n := range agents {
-		pulls = append(pulls, func() error { return pullImage(t.Context(), n, "library/alone", "latest") })
-	}
-	atOnce(t, pulls...)
-	for _, b := range i.Blobs() {
-		if got := crossed(f, b.Digest); got != b.Size {
-			t.Errorf("upstream sent %d bytes of a blob of %d", got, b.Size)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 3})
+		agents := f.Agents()
+		for _, n := range f.Servers() {
+			n.Stop()
 		}
-	}
+		i := image(t, f, 123_000, "library/alone", "latest", 3000, 4000, 300<<10, 400<<10, mib, mib+1, 2*mib, 3*mib)
+		var pulls []func() error
+		for _, n := range agents {
+			pulls = append(pulls, func() error { return pullImage(t.Context(), n, "library/alone", "latest") })
+		}
+		atOnce(t, pulls...)
+		for _, b := range i.Blobs() {
+			if got := crossed(f, b.Digest); got != b.Size {
+				t.Errorf("upstream sent %d bytes of a blob of %d", got, b.Size)
+			}
+		}
+	})
 }

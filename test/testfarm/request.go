@@ -6,11 +6,49 @@ import (
 	"encoding/hex"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"strings"
 	"time"
+
+	"github.com/pullonce/pullonce/test/images"
 )
+
+// URL returns the URL at which clients on the node's host reach its registry.
+func (n *Node) URL() string { return "http://" + n.Config.Registry.Listen[0] }
+
+// Client returns an HTTP client on the node's host.
+func (n *Node) Client() *http.Client { return n.farm.Client(n.Host) }
+
+// Get sends a GET request for a path under /v2/ and returns the response with its whole body. Header has names and values in
+// turn.
+func (n *Node) Get(path string, header ...string) (*http.Response, []byte, error) {
+	r, err := n.roundTrip(n.farm.t.Context(), http.MethodGet, path, nil, header)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer func() { _ = r.Body.Close() }()
+	body, err := io.ReadAll(r.Body)
+	return r, body, err
+}
+
+func (n *Node) roundTrip(ctx context.Context, method, path string, body io.Reader, header []string) (*http.Response, error) {
+	if !strings.HasPrefix(path, "/v2/") {
+		path = "/v2/" + path
+	}
+	q, err := http.NewRequestWithContext(ctx, method, n.URL()+path, body)
+	if err != nil {
+		return nil, err
+	}
+	for i := 0; i+1 < len(header); i += 2 {
+		q.Header.Add(header[i], header[i+1])
+	}
+	return n.Host.Transport().RoundTrip(q)
+}
+
+// Push pushes an image through the node, as an engine does.
+func (n *Node) Push(ctx context.Context, image *images.Image, repo, tag string, who images.Auth) error {
+	return images.PushWith(ctx, n.Client(), image, n.URL(), repo, tag, who)
+}
 
 // A Reply is a response of a node's registry, read to its end.
 type Reply struct {
@@ -35,19 +73,8 @@ func (n *Node) Ask(ctx context.Context, method, path string, header ...string) R
 // Send is like Ask, with a body. It sends a Content-Length when body is a *bytes.Reader, *bytes.Buffer or *strings.Reader, and
 // chunks otherwise. The path may begin with /v2/, as in a Location header.
 func (n *Node) Send(ctx context.Context, method, path string, body io.Reader, header ...string) Reply {
-	if !strings.HasPrefix(path, "/v2/") {
-		path = "/v2/" + path
-	}
-	q, err := http.NewRequestWithContext(ctx, method, n.URL()+path, body)
-	if err != nil {
-		return Reply{Err: err}
-	}
-	for i := 0; i+1 < len(header); i += 2 {
-		q.Header.Add(header[i], header[i+1])
-	}
-	transport := &http.Transport{DisableCompression: true, DisableKeepAlives: true, DialContext: (&net.Dialer{}).DialContext}
 	start := time.Now()
-	r, err := transport.RoundTrip(q)
+	r, err := n.roundTrip(ctx, method, path, body, header)
 	if err != nil {
 		return Reply{Err: err, Took: time.Since(start)}
 	}
@@ -73,11 +100,11 @@ func (n *Node) Pull(ctx context.Context, repo string, d fmt.Stringer) error {
 	r := n.Ask(ctx, http.MethodGet, repo+"/blobs/"+d.String())
 	switch {
 	case r.Err != nil:
-		return fmt.Errorf("GET %s at %s: status %d, %d bytes, then %w", d, n.ID(), r.Status, r.Size, r.Err)
+		return fmt.Errorf("GET %s at %s: status %d, %d bytes, then %w", d, n.Name(), r.Status, r.Size, r.Err)
 	case r.Status != http.StatusOK:
-		return fmt.Errorf("GET %s at %s: status %d: %s", d, n.ID(), r.Status, r.Body)
+		return fmt.Errorf("GET %s at %s: status %d: %s", d, n.Name(), r.Status, r.Body)
 	case "sha256:"+r.Sum != d.String():
-		return fmt.Errorf("GET %s at %s: a complete response with %d wrong bytes: sha256:%s", d, n.ID(), r.Size, r.Sum)
+		return fmt.Errorf("GET %s at %s: a complete response with %d wrong bytes: sha256:%s", d, n.Name(), r.Size, r.Sum)
 	}
 	return nil
 }

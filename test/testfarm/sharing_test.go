@@ -22,7 +22,7 @@ func sharingFarm(t *testing.T) *testfarm.Farm {
 		c.Mirror.Upstreams[oci.DockerHub] = u
 		share(t, c, "team/*")
 	}
-	f := testfarm.Start(t, testfarm.Options{Nodes: 1, Agents: 2, Change: func(_ int, c *node.Config) { configure(c) }, Hub: hub.Config{
+	f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(_ int, c *node.Config) { configure(c) }, Hub: hub.Config{
 		Users: map[string]string{"alice": "a-pass", farmUser: "f-pass"}, Private: map[string][]string{secretRepo: {"alice", farmUser}},
 	}})
 	return f
@@ -33,51 +33,53 @@ func TestAnImageThatOneAgentHasPulledIsServedWithoutTheUpstream(t *testing.T) {
 	t.Parallel()
 	for _, repo := range []string{"library/app", secretRepo} {
 		t.Run(repo, func(t *testing.T) {
-			t.Parallel()
-			f := sharingFarm(t)
-			server, agent := f.Nodes[0], f.Nodes[2]
-			var pulled *images.Image
-			ownsLayer := func(l images.Blob) bool { return f.Owner(oci.MustDigest(l.Digest.String())) == agent }
-			for seed := uint64(6110); pulled == nil || !slices.ContainsFunc(pulled.Layers, ownsLayer); seed++ {
-				pulled = image(t, f, seed, repo, "latest", mib, mib, mib, 3000)
-			}
-			if err := pullImage(t.Context(), agent, repo, "latest"); err != nil {
-				t.Fatalf("pull at an agent = %v; want nil", err)
-			}
-			server.Restart()
-			f.Settle()
-			f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
-			for i, n := range f.Nodes {
-				if err := pullImage(t.Context(), n, repo, "latest"); err != nil {
-					t.Errorf("pull at node %d while the upstream is down = %v; want nil", i, err)
+			testfarm.Test(t, func(t *testing.T) {
+				f := sharingFarm(t)
+				server, agent := f.Nodes[0], f.Nodes[2]
+				var pulled *images.Image
+				ownsLayer := func(l images.Blob) bool { return f.Owner(oci.MustDigest(l.Digest.String())) == agent }
+				for seed := uint64(6110); pulled == nil || !slices.ContainsFunc(pulled.Layers, ownsLayer); seed++ {
+					pulled = image(t, f, seed, repo, "latest", mib, mib, mib, 3000)
 				}
-			}
+				if err := pullImage(t.Context(), agent, repo, "latest"); err != nil {
+					t.Fatalf("pull at an agent = %v; want nil", err)
+				}
+				server.Restart()
+				f.Settle()
+				f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+				for i, n := range f.Nodes {
+					if err := pullImage(t.Context(), n, repo, "latest"); err != nil {
+						t.Errorf("pull at node %d while the upstream is down = %v; want nil", i, err)
+					}
+				}
+			})
 		})
 	}
 }
 
 func TestLayersThatTheFarmCannotReadAreNotShared(t *testing.T) {
-	t.Parallel()
-	f := sharingFarm(t)
-	image(t, f, 6101, secretRepo, "latest", 3000)
-	for i, n := range f.Nodes {
-		if err := pullImage(t.Context(), n, secretRepo, "latest"); err != nil {
-			t.Fatalf("pull at node %d = %v; want nil", i, err)
-		}
-	}
-	f.Hub.SetReaders(secretRepo, "alice")
-	f.Hub.RevokeTokens()
-	for _, l := range image(t, f, 6102, secretRepo, "next", mib, mib, mib).Layers {
-		path := secretRepo + "/blobs/" + l.Digest.String()
-		if r := f.Nodes[2].Ask(t.Context(), http.MethodGet, path, bearer(t, f.Hub, "alice", secretRepo)...); r.Status != http.StatusOK {
-			t.Fatalf("GET of alice = %d; want 200", r.Status)
-		}
+	testfarm.Test(t, func(t *testing.T) {
+		f := sharingFarm(t)
+		image(t, f, 6101, secretRepo, "latest", 3000)
 		for i, n := range f.Nodes {
-			for _, header := range [][]string{nil, {"Range", "bytes=5-20"}} {
-				if r := n.Ask(t.Context(), http.MethodGet, path, header...); r.Status != http.StatusUnauthorized {
-					t.Errorf("anonymous GET at node %d with %q = %d; want 401", i, header, r.Status)
+			if err := pullImage(t.Context(), n, secretRepo, "latest"); err != nil {
+				t.Fatalf("pull at node %d = %v; want nil", i, err)
+			}
+		}
+		f.Hub.SetReaders(secretRepo, "alice")
+		f.Hub.RevokeTokens()
+		for _, l := range image(t, f, 6102, secretRepo, "next", mib, mib, mib).Layers {
+			path := secretRepo + "/blobs/" + l.Digest.String()
+			if r := f.Nodes[2].Ask(t.Context(), http.MethodGet, path, bearer(t, f, "alice", secretRepo)...); r.Status != http.StatusOK {
+				t.Fatalf("GET of alice = %d; want 200", r.Status)
+			}
+			for i, n := range f.Nodes {
+				for _, header := range [][]string{nil, {"Range", "bytes=5-20"}} {
+					if r := n.Ask(t.Context(), http.MethodGet, path, header...); r.Status != http.StatusUnauthorized {
+						t.Errorf("anonymous GET at node %d with %q = %d; want 401", i, header, r.Status)
+					}
 				}
 			}
 		}
-	}
+	})
 }

@@ -1,85 +1,110 @@
-// Package testfarm runs a farm of real nodes in the test's process, together with a stand-in for Docker Hub that can produce
-// errors. Everything stops when the test ends.
+// Package testfarm runs whole farms in virtual time: real nodes with p2pd's default configuration, TLS included, and a stand-in
+// for Docker Hub. Each node has a host of its own on an in-memory network (simnet) and a disk that can fail (baddisk).
 //
-// A Farm belongs to the test's goroutine. Its nodes may be used by many.
+//	func TestSomething(t *testing.T) {
+//		testfarm.Test(t, func(t *testing.T) {
+//			f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
+//			f.Nodes[0].Host.Disconnect()
+//			time.Sleep(time.Minute) // takes a fraction of a second
+//		})
+//	}
+//
+// Computing takes no virtual time, so these tests show that the protocols work and say nothing about CPU cost.
+//
+// A Farm belongs to the test's goroutine, which alone adds, stops and starts nodes. Any goroutine may send requests to a node.
 package testfarm
 
 import (
-	"context"
+	"bytes"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
-	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/farm/gossip"
-	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
-	"github.com/pullonce/pullonce/internal/mirror"
-	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/baddisk"
 	"github.com/pullonce/pullonce/test/hub"
-	"github.com/pullonce/pullonce/test/loopback"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
 
-// A Farm is a Docker Hub stand-in and the nodes that mirror it.
+// joinName is the DNS name in every node's `join`. It resolves to the servers of Farm.Nodes.
+const joinName = "farm.test"
+
+// A Farm is a network with a stand-in for Docker Hub and the nodes that mirror it.
 type Farm struct {
-	Hub   *hub.Hub
 	Nodes []*Node // at the start: the servers, then the agents
+	Hub   *hub.Hub
+
+	Network *simnet.Network
+	HubHost *simnet.Host // has Docker Hub's DNS names and a public address
+	Outside *simnet.Host // a host in the farm's LAN that runs no node
+
 	// The tokens are zero in a farm without trust.
 	ServerToken, AgentToken token.Token
 
-	added int // nodes that were ever added
-	t     *testing.T
-	log   *slog.Logger
-}
-
-// A Node is one node of the farm. It keeps its data directory and its addresses when it is stopped and started again.
-type Node struct {
-	*node.Node
-	Config node.Config
-
-	farm   *Farm
-	cancel context.CancelFunc
-	done   chan error
-	once   sync.Once
-
-	adminOnce sync.Once
-	admin     *adminapi.Client // keeps its connection
+	t         *testing.T
+	dir       string
+	log       *slog.Logger
+	roots     *x509.CertPool // has the Hub's certificate
+	seed      uint64
+	hosts     int // that were ever added to the LAN
+	everAdded []*Node
+	expect    int // servers that Start is going to add
 }
 
 // Options describe a farm.
 type Options struct {
-	Nodes  int // servers
-	Agents int
-	Tokens bool // also without agents; otherwise such a farm has trust.mode none
-	Hub    hub.Config
-	Change func(i int, c *node.Config) // changes the configuration of node i before it starts; may be nil
+	Servers, Agents int
+	NoTrust         bool   // trust.mode none, in which every node is a server
+	Seed            uint64 // determines the node IDs, and so who owns which blob
+	Hub             hub.Config
+	Change          func(i int, c *node.Config) // changes the configuration of node i before it starts; may be nil
 }
 
-// Start starts a farm and waits until all nodes have the same ring.
+// Start starts a farm inside Test, and waits until it has one ring and a catalog with all its voters. The farm stops when the
+// test ends. If the test has failed, the nodes' logs are saved to a file.
 func Start(t *testing.T, o Options) *Farm {
 	t.Helper()
-	h, err := hub.Start(o.Hub)
-	if err != nil {
-		t.Fatal(err)
+	f := New(t, o.Hub)
+	f.Start(o)
+	return f
+}
+
+// New returns a farm without nodes, for a test that needs the network or the Hub to configure them.
+func New(t *testing.T, cfg hub.Config) *Farm {
+	t.Helper()
+	f := &Farm{t: t, Network: simnet.New(), dir: tempDir(t), log: newLog(t)}
+	t.Cleanup(f.Network.Close)
+	f.Outside = f.AddHost()
+	f.startHub(cfg)
+	f.NewTokens()
+	f.t.Cleanup(f.stopAll)
+	return f
+}
+
+// Start adds the first nodes to a farm from New, and waits like the function Start. It ignores o.Hub.
+func (f *Farm) Start(o Options) {
+	f.t.Helper()
+	if o.NoTrust {
+		f.ServerToken, f.AgentToken = token.Token{}, token.Token{}
 	}
-	t.Cleanup(func() { _ = h.Close() })
-	f := &Farm{Hub: h, t: t, log: slog.New(slog.NewTextHandler(logWriter{t}, &slog.HandlerOptions{Level: logLevel(t)}))}
-	if o.Tokens || o.Agents > 0 {
-		f.NewTokens()
-	}
-	for i := range o.Nodes + o.Agents {
+	f.expect, f.seed = o.Servers, o.Seed
+	for i := range o.Servers + o.Agents {
 		add := f.Add
-		if i >= o.Nodes {
+		if i >= o.Servers {
 			add = f.AddAgent
 		}
 		add(func(c *node.Config) {
@@ -89,186 +114,232 @@ func Start(t *testing.T, o Options) *Farm {
 		})
 	}
 	f.Settle()
-	return f
+	f.SettleCatalog(f.Nodes...)
 }
 
-// patient raises the timeouts after which a node takes another one for lost, and those of its clients. With the defaults, nodes
-// on a busy machine would lose each other now and then, and then read from the upstream what another node has.
-func patient(c *node.Config) {
-	c.Gossip.Timings.ProbeInterval, c.Gossip.Timings.ProbeTimeout = time.Second, 500*time.Millisecond
-	c.Gossip.Timings.SuspicionMult = 3
-	c.Peers.ProbeTimeout, c.Tracker.AskTimeout = 3*time.Second, 3*time.Second
-	c.Peers.Silence, c.Transfer.Silence, c.Transfer.PieceTimeout = 3*time.Second, 3*time.Second, 5*time.Second
-	c.Store.HangTimeout, c.Transfer.SlowAfter = time.Minute, time.Minute
-	c.Registry.FirstByteTimeout, c.Mirror.SlowPiece = 30*time.Second, 30*time.Second
+// AddHost adds a host without a node to the farm's LAN.
+func (f *Farm) AddHost() *simnet.Host {
+	f.hosts++
+	return f.Network.AddHost(netip.AddrFrom4([4]byte{10, 0, byte(f.hosts / 250), byte(1 + f.hosts%250)}))
 }
 
-func logLevel(*testing.T) slog.Level {
-	if testing.Verbose() {
-		return slog.LevelDebug
+func (f *Farm) startHub(cfg hub.Config) {
+	f.t.Helper()
+	const registry, auth, cdn = "registry-1.docker.io", "auth.docker.io", "cdn.docker.test"
+	f.HubHost = f.Network.AddHost(netip.MustParseAddr("203.0.113.1"))
+	for _, name := range []string{registry, auth, cdn} {
+		f.Network.SetName(name, f.HubHost.IP())
 	}
-	return slog.LevelWarn
+	cfg.Network = f.HubHost
+	cfg.Listen, cfg.RegistryURL = ":443", "https://"+registry
+	cfg.AuthListen, cfg.AuthURL = hub.Same, "https://"+auth
+	cfg.CDNListen, cfg.CDNURL = ":8443", "https://"+cdn+":8443"
+	var caPEM []byte
+	var err error
+	cfg.TLS, caPEM, err = hub.SelfSigned(registry, auth, cdn)
+	f.check(err)
+	f.check(os.WriteFile(f.HubCAFile(), caPEM, 0o600))
+	f.roots = x509.NewCertPool()
+	f.roots.AppendCertsFromPEM(caPEM)
+	f.Hub, err = hub.Start(cfg)
+	f.check(err)
+	f.t.Cleanup(func() { _ = f.Hub.Close() })
 }
 
-// A logWriter writes log lines to the test's log. It drops lines that come after the test has ended.
-type logWriter struct{ t *testing.T }
+// HubCAFile returns the path of the certificate that clients of the Hub must trust.
+func (f *Farm) HubCAFile() string { return filepath.Join(f.dir, "hub-ca.pem") }
 
-func (w logWriter) Write(b []byte) (int, error) {
-	if w.t.Context().Err() == nil {
-		w.t.Log(strings.TrimRight(string(b), "\n"))
-	}
-	return len(b), nil
+// Client returns an HTTP client on a host, which trusts the Hub.
+func (f *Farm) Client(on *simnet.Host) *http.Client {
+	transport := on.Transport()
+	transport.TLSClientConfig = &tls.Config{RootCAs: f.roots, MinVersion: tls.VersionTLS12}
+	return &http.Client{Transport: transport}
 }
 
-// Config returns the configuration of a new node of this farm, with its data in dir. In a farm with tokens, it writes the server
-// token to a file there.
-func (f *Farm) Config(dir string) node.Config {
-	c := node.Default(dir)
-	address := loopback.Host() + ":0"
-	c.Registry.Listen, c.OptionalListen = []string{address}, nil
-	c.PeerListen, c.PeerAdvertise = address, address
-	c.Gossip.Listen, c.Gossip.Timings = address, gossip.Local()
-	c.AdminListen, c.AdminSocket = "", filepath.Join(dir, "s")
-	c.StopGrace = time.Second
-	patient(&c)
-	c.Partitions = 1024
-	c.Name = fmt.Sprint("node-", f.added)
-	f.added++
-	c.Trust.Mode = trust.None
-	if !f.ServerToken.IsZero() {
-		c.Trust.Mode, c.Trust.TokenFile = trust.Auto, filepath.Join(dir, "token")
-		f.writeToken(c.Trust.TokenFile, f.ServerToken)
+// Listen opens a TCP port on a host until the test ends. Without an IP address it listens on the host's address, so that others
+// can dial the listener's Addr.
+func (f *Farm) Listen(on *simnet.Host, address string) net.Listener {
+	f.t.Helper()
+	if strings.HasPrefix(address, ":") {
+		address = on.IP().String() + address
 	}
-	u := mirror.DefaultUpstream(oci.DockerHub)
-	u.Client.URL = f.Hub.URL()
-	c.Mirror.Upstreams[oci.DockerHub] = u
-	c.Catalog.Expect = min(len(f.Servers())+1, 3)
-	for _, n := range f.Nodes {
-		c.Gossip.Seeds = append(c.Gossip.Seeds, n.GossipAddress())
-	}
-	return c
+	l, err := on.Listen(f.t.Context(), "tcp", address, nil)
+	f.check(err)
+	return l
+}
+
+// Serve serves HTTP on Outside until the test ends, and returns the URL.
+func (f *Farm) Serve(handler http.HandlerFunc) string {
+	f.t.Helper()
+	l, server := f.Listen(f.Outside, ":0"), &http.Server{Handler: handler}
+	go func() { _ = server.Serve(l) }()
+	f.t.Cleanup(func() { _ = server.Close() })
+	return "http://" + l.Addr().String()
 }
 
 // Add starts one more server. change may be nil. Add does not wait until the others know the node; see Settle.
 func (f *Farm) Add(change func(*node.Config)) *Node {
 	f.t.Helper()
-	c := f.Config(f.dir())
+	return f.add(f.ServerToken, f.AddHost(), change)
+}
+
+// AddAgent is Add for a node with the agent token.
+func (f *Farm) AddAgent(change func(*node.Config)) *Node {
+	f.t.Helper()
+	return f.add(f.AgentToken, f.AddHost(), change)
+}
+
+func (f *Farm) add(role token.Token, on *simnet.Host, change func(*node.Config)) *Node {
+	f.t.Helper()
+	n := &Node{Config: f.config(role), Host: on, Disk: &baddisk.Disk{}, farm: f}
 	if change != nil {
-		change(&c)
+		change(&n.Config)
 	}
-	n := &Node{Config: c, farm: f}
-	n.start()
-	n.keepAddresses()
+	n.Start()
 	f.Nodes = append(f.Nodes, n)
-	f.t.Cleanup(n.Stop)
+	f.everAdded = append(f.everAdded, n)
+	f.publishServers()
 	return n
 }
 
-// dir creates a data directory. Its path is short, because the node's unix socket is in it.
-func (f *Farm) dir() string {
-	dir, err := os.MkdirTemp("", "farm")
+// stopAll stops all nodes at once, so that none spends time on the departure of the others.
+func (f *Farm) stopAll() {
+	var stopping sync.WaitGroup
+	for _, n := range f.everAdded {
+		n.Disk.Repair()
+		stopping.Go(n.Stop)
+	}
+	stopping.Wait()
+}
+
+// Replace removes a stopped node, and starts one with the same role and an empty disk on a host, which may be old.Host.
+func (f *Farm) Replace(old *Node, on *simnet.Host, change func(*node.Config)) *Node {
+	f.t.Helper()
+	f.Remove(old)
+	on.Reconnect()
+	if old.IsServer() {
+		return f.add(f.ServerToken, on, change)
+	}
+	return f.add(f.AgentToken, on, change)
+}
+
+// Remove takes a stopped node out of Nodes and out of the name in `join`. It tells the other nodes nothing.
+func (f *Farm) Remove(n *Node) {
+	f.Nodes = f.Others(n)
+	f.publishServers()
+}
+
+func (f *Farm) publishServers() {
+	var servers []netip.Addr
+	for _, n := range f.Servers() {
+		servers = append(servers, n.Host.IP())
+	}
+	f.Network.SetName(joinName, servers...)
+}
+
+// config loads the configuration of a new node as p2pd does, from a file with only the keys that an operator has to set.
+func (f *Farm) config(role token.Token) node.Config {
+	f.t.Helper()
+	name := fmt.Sprint("node-", len(f.everAdded))
+	dir := filepath.Join(f.dir, name)
+	f.check(os.Mkdir(dir, 0o700))
+	lines := []string{
+		"name: " + name,
+		fmt.Sprintf("data_dir: %q", filepath.Join(dir, "data")),
+		"join: [" + joinName + "]",
+		fmt.Sprintf("upstreams: {docker.io: {ca_file: %q}}", f.HubCAFile()),
+	}
+	if servers := max(f.expect, len(f.Servers())+1); servers < 3 {
+		lines = append(lines, fmt.Sprintf("catalog: {expect: %d}", servers))
+	}
+	if role.IsZero() {
+		lines = append(lines, "trust: {mode: none}")
+	} else {
+		f.writeToken(filepath.Join(dir, "token"), role)
+		lines = append(lines, fmt.Sprintf("trust: {token_file: %q}", filepath.Join(dir, "token")))
+	}
+	file := filepath.Join(dir, "p2pd.yaml")
+	f.check(os.WriteFile(file, []byte(strings.Join(lines, "\n")), 0o600))
+	loaded, err := config.Load(config.Sources{File: file, DiskBytes: baddisk.Size})
+	f.check(err)
+	return loaded.Node
+}
+
+// Servers returns the nodes of f.Nodes that are servers.
+func (f *Farm) Servers() []*Node {
+	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return !n.IsServer() })
+}
+
+// Agents returns the nodes of f.Nodes that are agents.
+func (f *Farm) Agents() []*Node { return f.Others(f.Servers()...) }
+
+// Others returns all nodes of the farm except those in but.
+func (f *Farm) Others(but ...*Node) []*Node {
+	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return slices.Contains(but, n) })
+}
+
+// check fails the test on an error of the rig itself.
+func (f *Farm) check(err error) {
+	f.t.Helper()
 	if err != nil {
 		f.t.Fatal(err)
 	}
-	f.t.Cleanup(func() { _ = os.RemoveAll(dir) })
+}
+
+// tempDir is like t.TempDir, but the path is short enough for a unix socket. It prefers a file system in memory, because the
+// fsync calls of Raft and bbolt would take most of a test's time.
+func tempDir(t *testing.T) string {
+	t.Helper()
+	const inMemory, enough = "/dev/shm", 4 << 30
+	parent := os.TempDir()
+	if free, err := (disk.Kernel{}).Free(inMemory); err == nil && free > enough {
+		parent = inMemory
+	}
+	dir, err := os.MkdirTemp(parent, "pullonce-farm")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	return dir
 }
 
-func (n *Node) start() {
-	n.farm.t.Helper()
-	ctx, cancel := context.WithCancel(context.WithoutCancel(n.farm.t.Context()))
-	opened, err := node.Open(ctx, n.Config, n.farm.log.With(slog.Int("at", slices.Index(n.farm.Nodes, n))))
-	if err != nil {
-		cancel()
-		n.farm.t.Fatal(err)
+// newLog returns a logger whose lines are saved to a file if the test fails. With -v it includes debug lines.
+func newLog(t *testing.T) *slog.Logger {
+	level := slog.LevelInfo
+	if testing.Verbose() {
+		level = slog.LevelDebug
 	}
-	n.Node, n.cancel, n.done, n.once = opened, cancel, make(chan error, 1), sync.Once{}
-	go func() { n.done <- opened.Run(ctx) }()
-	<-opened.Ready()
-}
-
-// Stop stops the node as an operator does, and waits until it has stopped. It may be called twice.
-func (n *Node) Stop() {
-	n.once.Do(func() {
-		n.cancel()
-		if err := <-n.done; err != nil {
-			n.farm.t.Errorf("node %s stopped with %v; want nil", n.ID(), err)
+	lines := &logBuffer{}
+	t.Cleanup(func() {
+		if t.Failed() {
+			path, err := lines.save()
+			if err != nil {
+				t.Errorf("save the logs of the nodes: %v", err)
+			}
+			t.Log("logs of the nodes:", path)
 		}
 	})
+	return slog.New(slog.NewTextHandler(lines, &slog.HandlerOptions{Level: level}))
 }
 
-// Restart calls Stop and Start.
-func (n *Node) Restart() {
-	n.Stop()
-	n.Start()
+type logBuffer struct {
+	mu    sync.Mutex
+	lines bytes.Buffer
 }
 
-// Start starts a node that was stopped. Its seeds are all other nodes.
-func (n *Node) Start() {
-	var seeds []string
-	for _, other := range n.farm.Others(n) {
-		seeds = append(seeds, other.Config.Gossip.Listen)
-	}
-	n.StartWithSeeds(seeds...)
+func (b *logBuffer) Write(line []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.lines.Write(line)
 }
 
-// StartWithSeeds starts a node that was stopped, with these seeds.
-func (n *Node) StartWithSeeds(seeds ...string) {
-	n.Config.Gossip.Seeds = seeds
-	n.start()
-}
-
-// keepAddresses writes the node's ports into its configuration, so that it has the same ports after a restart.
-func (n *Node) keepAddresses() {
-	n.farm.t.Helper()
-	n.GossipAddress() // waits until there is one
-	s := n.MustStatus()
-	n.Config.Registry.Listen = s.Addresses.Registry
-	n.Config.PeerListen, n.Config.PeerAdvertise = s.Addresses.Peer, s.Addresses.Peer
-	n.Config.Gossip.Listen = s.Addresses.Gossip
-}
-
-// Settle waits until all nodes of f.Nodes have the same ring, with all of them in it.
-func (f *Farm) Settle() {
-	f.t.Helper()
-	deadline := time.Now().Add(eventLimit)
-	for {
-		hashes := map[uint64]bool{}
-		members := map[int]bool{}
-		for _, n := range f.Nodes {
-			hash, count := n.Ring()
-			hashes[hash], members[count] = true, true
-		}
-		if len(f.Nodes) == 0 || len(hashes) == 1 && members[len(f.Nodes)] && len(members) == 1 {
-			return
-		}
-		if time.Now().After(deadline) {
-			f.t.Fatalf("farm of %d did not settle: rings %v of %v members", len(f.Nodes), hashes, members)
-		}
-		time.Sleep(5 * time.Millisecond)
-	}
-}
-
-// URL returns the URL of the node's registry.
-func (n *Node) URL() string { return "http://" + n.RegistryAddresses()[0] }
-
-// Get sends a GET request for a path under /v2/ and returns the response with its whole body. Header has names and values in
-// turn.
-func (n *Node) Get(path string, header ...string) (*http.Response, []byte, error) {
-	q, err := http.NewRequestWithContext(n.farm.t.Context(), http.MethodGet, n.URL()+"/v2/"+path, nil)
+func (b *logBuffer) save() (path string, err error) {
+	file, err := os.CreateTemp("", "pullonce-farm-*.log")
 	if err != nil {
-		return nil, nil, err
+		return "", err
 	}
-	for i := 0; i+1 < len(header); i += 2 {
-		q.Header.Add(header[i], header[i+1])
-	}
-	client := &http.Client{Transport: &http.Transport{DisableCompression: true, DialContext: (&net.Dialer{}).DialContext}}
-	defer client.CloseIdleConnections()
-	r, err := client.Do(q)
-	if err != nil {
-		return nil, nil, err
-	}
-	defer func() { _ = r.Body.Close() }()
-	body, err := io.ReadAll(r.Body)
-	return r, body, err
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	_, err = file.Write(b.lines.Bytes())
+	return file.Name(), errors.Join(err, file.Close())
 }

@@ -2,7 +2,6 @@ package testfarm_test
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -11,28 +10,12 @@ import (
 	"testing"
 	"time"
 
-	"go.uber.org/goleak"
-
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 const mib = 1 << 20
-
-// TestMain runs more tests at the same time than there are processors, because most of them wait for a slow upstream. It fails
-// when a stopped node has left a goroutine behind.
-func TestMain(m *testing.M) {
-	flag.Parse()
-	if !testfarm.Slowed {
-		if err := flag.Set("test.parallel", "6"); err != nil {
-			panic(err)
-		}
-	}
-	// memberlist does not wait for its last probe when it shuts down.
-	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
-}
 
 func randomBytes(seed uint64, n int) []byte {
 	b := make([]byte, n)
@@ -144,12 +127,13 @@ func pullImageOnce(ctx context.Context, n *testfarm.Node, repo, reference string
 
 // P1.
 func TestAFarmFetchesABlobOnce(t *testing.T) {
-	t.Parallel()
-	const size = 24*mib + 123
-	f := testfarm.Start(t, testfarm.Options{Nodes: 5, Hub: hub.Config{}})
-	d := put(t, f, 1, size, "library/app")
-	pullAt(t, "library/app", d, f.Nodes...)
-	if got := crossed(f, d); got != size {
-		t.Errorf("upstream sent %d bytes of the blob; want %d", got, size)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 24*mib + 123
+		f := testfarm.Start(t, testfarm.Options{Servers: 5})
+		d := put(t, f, 1, size, "library/app")
+		pullAt(t, "library/app", d, f.Nodes...)
+		if got := crossed(f, d); got != size {
+			t.Errorf("upstream sent %d bytes of the blob; want %d", got, size)
+		}
+	})
 }

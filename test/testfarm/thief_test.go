@@ -1,7 +1,6 @@
 package testfarm_test
 
 import (
-	"net"
 	"sync"
 	"testing"
 
@@ -22,17 +21,14 @@ type agentThief struct {
 // get the attacker's lies. The node itself still runs, so that gossip and the ring have it.
 func stealMember(t *testing.T) *agentThief {
 	t.Helper()
-	f := withTokens(t, 3, 1)
+	f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 	stolen := f.Nodes[3]
 	thief := &agentThief{Attacker: stolen.Steal(), farm: f, honest: f.Nodes[:3]}
 	forged := image(t, f, 5600, "mallory/forged", "latest", 5000)
 	thief.forged = attacker.Forgery{
 		Digest: forged.Digest.String(), MediaType: forged.MediaType, Raw: forged.Raw, Catalog: thief.catalog(t),
 	}
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := f.Listen(stolen.Host, ":0")
 	node := stolen.Attacked(thief.Attacker)
 	var lies sync.WaitGroup
 	lies.Go(func() { thief.Lie(l, node, thief.forged) })

@@ -4,7 +4,6 @@ import (
 	"io"
 	"net/http"
 	"testing"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/pulls"
 	"github.com/pullonce/pullonce/internal/farm/peers"
@@ -66,113 +65,115 @@ func awaitUnpacked(t *testing.T, f *testfarm.Farm, n *testfarm.Node, q engineapi
 
 // The servers read the layers from the same swarms as the hosts (P1).
 func TestALayerIsUnpackedOnceForTheFarm(t *testing.T) {
-	t.Parallel()
-	patient := func(c *node.Config) { c.UnpackTimeout, c.Peers.ProbeTimeout = time.Minute, 25*time.Second } // however busy the machine is
-	f := testfarm.Start(t, testfarm.Options{Nodes: 2, Agents: 2, Change: func(_ int, c *node.Config) { patient(c) }})
-	i, agents := imageAt(t, f, web, 2801, 3<<20, 5000, 6000, 7000, 8000, 9000), f.Agents()
-	if r := agents[0].Ask(t.Context(), http.MethodGet, web+"/manifests/1"); r.Status != http.StatusOK {
-		t.Fatalf("manifest: %+v", r)
-	}
-	for _, layer := range i.Layers {
-		q := layerOf("docker.io/"+web+":1", layer)
-		if _, err := openLayer(t, agents[0], q); err == nil {
-			t.Error("the first question has waited for the server")
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 2})
+		i, agents := imageAt(t, f, web, 2801, 3<<20, 5000, 6000, 7000, 8000, 9000), f.Agents()
+		if r := agents[0].Ask(t.Context(), http.MethodGet, web+"/manifests/1"); r.Status != http.StatusOK {
+			t.Fatalf("manifest: %+v", r)
 		}
-		first := awaitUnpacked(t, f, agents[0], q)
-		second := awaitUnpacked(t, f, agents[1], q)
-		if first.DiffID.String() != layer.DiffID.String() || second.Digest != first.Digest {
-			t.Errorf("unpacked layers = %+v and %+v; want the same, with the diff id %s", first, second, layer.DiffID)
+		for _, layer := range i.Layers {
+			q := layerOf("docker.io/"+web+":1", layer)
+			if _, err := openLayer(t, agents[0], q); err == nil {
+				t.Error("the first question has waited for the server")
+			}
+			first := awaitUnpacked(t, f, agents[0], q)
+			second := awaitUnpacked(t, f, agents[1], q)
+			if first.DiffID.String() != layer.DiffID.String() || second.Digest != first.Digest {
+				t.Errorf("unpacked layers = %+v and %+v; want the same, with the diff id %s", first, second, layer.DiffID)
+			}
+			q.Original = true
+			if original, err := openLayer(t, agents[0], q); err != nil || original.Digest != q.Digest {
+				t.Errorf("original layer = %+v, %v; want %s", original, err, q.Digest)
+			}
 		}
-		q.Original = true
-		if original, err := openLayer(t, agents[0], q); err != nil || original.Digest != q.Digest {
-			t.Errorf("original layer = %+v, %v; want %s", original, err, q.Digest)
-		}
-	}
 
-	f.Add(patient) // it becomes responsible for some layers
-	f.Settle()
-	for _, layer := range i.Layers {
-		awaitUnpacked(t, f, agents[1], layerOf(web, layer))
-	}
-	f.Eventually("the servers are idle", func() bool { return f.Sum(unpackQueued) == 0 })
-	if n := f.Sum(unpackResults); int(n) != len(i.Layers) {
-		t.Errorf("%v layers were unpacked; want each of %d once", n, len(i.Layers))
-	}
-	if n := agents[0].Metric(unpackResults) + agents[1].Metric(unpackResults); n != 0 {
-		t.Errorf("agents have unpacked %v layers", n)
-	}
-	if sent := f.Hub.Stats().BlobBytes; sent > i.UniqueBytes() {
-		t.Errorf("the upstream has sent %d bytes of %d (P1)", sent, i.UniqueBytes())
-	}
+		f.Add(nil) // it becomes responsible for some layers
+		f.Settle()
+		for _, layer := range i.Layers {
+			awaitUnpacked(t, f, agents[1], layerOf(web, layer))
+		}
+		f.Eventually("the servers are idle", func() bool { return f.Sum(unpackQueued) == 0 })
+		if n := f.Sum(unpackResults); int(n) != len(i.Layers) {
+			t.Errorf("%v layers were unpacked; want each of %d once", n, len(i.Layers))
+		}
+		if n := agents[0].Metric(unpackResults) + agents[1].Metric(unpackResults); n != 0 {
+			t.Errorf("agents have unpacked %v layers", n)
+		}
+		if sent := f.Hub.Stats().BlobBytes; sent > i.UniqueBytes() {
+			t.Errorf("the upstream has sent %d bytes of %d (P1)", sent, i.UniqueBytes())
+		}
+	})
 }
 
 func TestAnEvictedUnpackedLayerIsMadeAgain(t *testing.T) {
-	t.Parallel()
-	f := rolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes = 16 << 20 })
-	n, i := f.Nodes[0], imageAt(t, f, web, 2802, 1<<20)
-	q := layerOf(web, i.Layers[0])
-	first := awaitUnpacked(t, f, n, q)
-	if r := n.Ask(t.Context(), http.MethodGet, web+"/manifests/1"); r.Status != http.StatusOK {
-		t.Fatalf("manifest: %+v", r)
-	}
-	awaitUnpacked(t, f, n, q)
-	if err := n.Admin().LayerMounted(t.Context(), q); err != nil {
-		t.Fatal(err)
-	}
-	if list, err := n.Admin().Pulls(t.Context(), "", pulls.Query{}, 0); err != nil || len(list.Pulls) != 1 || list.Pulls[0].Mounted != 1 {
-		t.Errorf("pulls = %+v, %v; want one, with a mounted layer", list.Pulls, err)
-	}
+	testfarm.Test(t, func(t *testing.T) {
+		f := rolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes = 16 << 20 })
+		n, i := f.Nodes[0], imageAt(t, f, web, 2802, 1<<20)
+		q := layerOf(web, i.Layers[0])
+		first := awaitUnpacked(t, f, n, q)
+		if r := n.Ask(t.Context(), http.MethodGet, web+"/manifests/1"); r.Status != http.StatusOK {
+			t.Fatalf("manifest: %+v", r)
+		}
+		awaitUnpacked(t, f, n, q)
+		if err := n.Admin().LayerMounted(t.Context(), q); err != nil {
+			t.Fatal(err)
+		}
+		if list, err := n.Admin().Pulls(t.Context(), "", pulls.Query{}, 0); err != nil || len(list.Pulls) != 1 || list.Pulls[0].Mounted != 1 {
+			t.Errorf("pulls = %+v, %v; want one, with a mounted layer", list.Pulls, err)
+		}
 
-	seed := uint64(2900)
-	f.Eventually("the layer is unpacked a second time", func() bool {
-		seed++
-		for _, layer := range imageAt(t, f, "team/other", seed, 4<<20, 4<<20, 4<<20, 4<<20, 4<<20).Layers {
-			if err := n.Pull(t.Context(), "team/other", layer.Digest); err != nil {
-				t.Fatal(err)
+		seed := uint64(2900)
+		f.Eventually("the layer is unpacked a second time", func() bool {
+			seed++
+			for _, layer := range imageAt(t, f, "team/other", seed, 4<<20, 4<<20, 4<<20, 4<<20, 4<<20).Layers {
+				if err := n.Pull(t.Context(), "team/other", layer.Digest); err != nil {
+					t.Fatal(err)
+				}
 			}
-		}
-		if again := awaitUnpacked(t, f, n, q); again.Digest != first.Digest {
-			t.Fatalf("the second unpacked form is %s; want %s again", again.Digest, first.Digest)
-		}
-		return n.Metric(unpackResults) >= 2
+			if again := awaitUnpacked(t, f, n, q); again.Digest != first.Digest {
+				t.Fatalf("the second unpacked form is %s; want %s again", again.Digest, first.Digest)
+			}
+			return n.Metric(unpackResults) >= 2
+		})
 	})
 }
 
 func TestPushAndWarmUnpackOnlyInAFarmWithFastStart(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 1, Change: forRollouts})
-	server, agent := f.Nodes[0], f.Nodes[1]
-	pushAndWarm := func(seed uint64) (pushed, warmed *images.Image) {
-		pushed, warmed = imageAt(t, f, "", seed, 5000, 6000), imageAt(t, f, web, seed+1, 7000)
-		if err := images.Push(t.Context(), pushed, server.URL(), "farm.internal/team/app", "1", images.Auth{}); err != nil {
-			t.Fatal(err)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		server, agent := f.Nodes[0], f.Nodes[1]
+		pushAndWarm := func(seed uint64) (pushed, warmed *images.Image) {
+			pushed, warmed = imageAt(t, f, "", seed, 5000, 6000), imageAt(t, f, web, seed+1, 7000)
+			if err := server.Push(t.Context(), pushed, "farm.internal/team/app", "1", images.Auth{}); err != nil {
+				t.Fatal(err)
+			}
+			warmAll(t, f, web+"@"+warmed.Digest.String(), hour)
+			return pushed, warmed
 		}
-		warmAll(t, f, web+"@"+warmed.Digest.String(), hour)
-		return pushed, warmed
-	}
-	pushAndWarm(2810)
-	attachEngine(t, f, agent).change(func(r *engineapi.Report) { r.FastStart = true })
-	f.Eventually("the server knows of fast start", func() bool {
-		list, err := server.Admin().Members(t.Context(), 0)
-		return err == nil && (list.Members[0].FastStart || list.Members[1].FastStart)
-	})
-	pushed, warmed := pushAndWarm(2820)
-	f.Eventually("three unpacked layers", func() bool { return f.Sum(unpackResults) >= 3 && f.Sum(unpackQueued) == 0 })
-	if n := f.Sum(unpackResults); n != 3 {
-		t.Errorf("%v layers were unpacked; want only the 3 after fast start was turned on", n)
-	}
-	awaitUnpacked(t, f, agent, layerOf(web, warmed.Layers[0]))
+		pushAndWarm(2810)
+		attachEngine(t, f, agent).change(func(r *engineapi.Report) { r.FastStart = true })
+		f.Eventually("the server knows of fast start", func() bool {
+			list, err := server.Admin().Members(t.Context(), 0)
+			return err == nil && (list.Members[0].FastStart || list.Members[1].FastStart)
+		})
+		pushed, warmed := pushAndWarm(2820)
+		f.Eventually("three unpacked layers", func() bool { return f.Sum(unpackResults) >= 3 && f.Sum(unpackQueued) == 0 })
+		if n := f.Sum(unpackResults); n != 3 {
+			t.Errorf("%v layers were unpacked; want only the 3 after fast start was turned on", n)
+		}
+		awaitUnpacked(t, f, agent, layerOf(web, warmed.Layers[0]))
 
-	setUser(t, f, server, "alice", "a")
-	setRights(t, f, "rules: [{match: team/*, who: alice, allow: [read, write]}]")
-	hosted := layerOf("farm.internal/team/app:1", pushed.Layers[1])
-	if _, err := openLayer(t, agent, hosted); err == nil {
-		t.Error("a host without a login gets the hosted layer (P6)")
-	}
-	if r := agent.Ask(t.Context(), http.MethodGet, "farm.internal/team/app/manifests/1", "Authorization", basicLogin("alice:a")); r.Status != http.StatusOK {
-		t.Fatalf("manifest with a login: %+v", r)
-	}
-	awaitUnpacked(t, f, agent, hosted)
+		setUser(t, f, server, "alice", "a")
+		setRights(t, f, "rules: [{match: team/*, who: alice, allow: [read, write]}]")
+		hosted := layerOf("farm.internal/team/app:1", pushed.Layers[1])
+		if _, err := openLayer(t, agent, hosted); err == nil {
+			t.Error("a host without a login gets the hosted layer (P6)")
+		}
+		if r := agent.Ask(t.Context(), http.MethodGet, "farm.internal/team/app/manifests/1", "Authorization", basicLogin("alice:a")); r.Status != http.StatusOK {
+			t.Fatalf("manifest with a login: %+v", r)
+		}
+		awaitUnpacked(t, f, agent, hosted)
+	})
 }
 
 // P12. The table of roles makes a node check the certificate before it asks.
@@ -184,53 +185,54 @@ func TestOnlyAServerSaysWhatALayerContains(t *testing.T) {
 
 // P6, P12.
 func TestAPrivateLayerIsUnpackedOnlyForAHostThatMayReadIt(t *testing.T) {
-	t.Parallel()
-	f := testfarm.Start(t, testfarm.Options{
-		Nodes: 1, Agents: 2,
-		Hub: hub.Config{Users: map[string]string{"alice": "a-pass", farmUser: "f-pass"}, Private: map[string][]string{secretRepo: {"alice", farmUser}}},
-		Change: func(i int, c *node.Config) {
-			if u := c.Mirror.Upstreams[oci.DockerHub]; i == 0 {
-				u.Client.Username, u.Client.Password = farmUser, "f-pass"
-				c.Mirror.Upstreams[oci.DockerHub] = u
-			}
-		},
-	})
-	server, allowed, other := f.Nodes[0], f.Nodes[1], f.Nodes[2]
-	secret, unread := imageAt(t, f, secretRepo, 2830, 5000).Layers[0], imageAt(t, f, secretRepo, 2831, 6000).Layers[0]
-	imageAt(t, f, openRepo, 2832, 7000)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{
+			Servers: 1, Agents: 2,
+			Hub: hub.Config{Users: map[string]string{"alice": "a-pass", farmUser: "f-pass"}, Private: map[string][]string{secretRepo: {"alice", farmUser}}},
+			Change: func(i int, c *node.Config) {
+				if u := c.Mirror.Upstreams[oci.DockerHub]; i == 0 {
+					u.Client.Username, u.Client.Password = farmUser, "f-pass"
+					c.Mirror.Upstreams[oci.DockerHub] = u
+				}
+			},
+		})
+		server, allowed, other := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		secret, unread := imageAt(t, f, secretRepo, 2830, 5000).Layers[0], imageAt(t, f, secretRepo, 2831, 6000).Layers[0]
+		imageAt(t, f, openRepo, 2832, 7000)
 
-	request := &unpackpb.FindRequest{Upstream: oci.DockerHub, Path: secretRepo, Digest: unread.Digest.String(), Size: unread.Size}
-	if err := server.Attacked(f.Attacker()).Send(t.Context(), unpackpb.Unpack_Find_FullMethodName, request); err != nil {
-		t.Fatal(err)
-	}
+		request := &unpackpb.FindRequest{Upstream: oci.DockerHub, Path: secretRepo, Digest: unread.Digest.String(), Size: unread.Size}
+		if err := server.Attacked(f.Attacker()).Send(t.Context(), unpackpb.Unpack_Find_FullMethodName, request); err != nil {
+			t.Fatal(err)
+		}
 
-	login := bearer(t, f.Hub, "alice", secretRepo)
-	if r := allowed.Ask(t.Context(), http.MethodGet, secretRepo+"/manifests/1", login...); r.Status != http.StatusOK {
-		t.Fatalf("manifest with a login: %+v", r)
-	}
-	if _, err := openLayer(t, allowed, layerOf(secretRepo, secret)); err == nil {
-		t.Fatal("the first question has waited for the server")
-	}
-	// The engine then pulls the layer. Only this host's login may be able to bring it into the farm.
-	if r := allowed.Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+secret.Digest.String(), login...); r.Status != http.StatusOK {
-		t.Fatalf("layer with a login: %+v", r)
-	}
-	awaitUnpacked(t, f, allowed, layerOf(secretRepo, secret))
-	for _, refused := range []struct {
-		n     *testfarm.Node
-		image string
-	}{{other, secretRepo}, {server, secretRepo}, {allowed, openRepo}, {allowed, "localhost:1/docker.io/" + secretRepo}, {allowed, "127.0.0.1:01/docker.io/" + secretRepo}} {
-		for _, original := range []bool{false, true} {
-			q := layerOf(refused.image, secret)
-			q.Original = original
-			if _, err := openLayer(t, refused.n, q); err == nil {
-				t.Errorf("%+v got the private layer", q)
+		login := bearer(t, f, "alice", secretRepo)
+		if r := allowed.Ask(t.Context(), http.MethodGet, secretRepo+"/manifests/1", login...); r.Status != http.StatusOK {
+			t.Fatalf("manifest with a login: %+v", r)
+		}
+		if _, err := openLayer(t, allowed, layerOf(secretRepo, secret)); err == nil {
+			t.Fatal("the first question has waited for the server")
+		}
+		// The engine then pulls the layer. Only this host's login may be able to bring it into the farm.
+		if r := allowed.Ask(t.Context(), http.MethodGet, secretRepo+"/blobs/"+secret.Digest.String(), login...); r.Status != http.StatusOK {
+			t.Fatalf("layer with a login: %+v", r)
+		}
+		awaitUnpacked(t, f, allowed, layerOf(secretRepo, secret))
+		for _, refused := range []struct {
+			n     *testfarm.Node
+			image string
+		}{{other, secretRepo}, {server, secretRepo}, {allowed, openRepo}, {allowed, "localhost:1/docker.io/" + secretRepo}, {allowed, "127.0.0.1:01/docker.io/" + secretRepo}} {
+			for _, original := range []bool{false, true} {
+				q := layerOf(refused.image, secret)
+				q.Original = original
+				if _, err := openLayer(t, refused.n, q); err == nil {
+					t.Errorf("%+v got the private layer", q)
+				}
 			}
 		}
-	}
 
-	f.Eventually("the server is idle", func() bool { return server.Metric(unpackQueued) == 0 })
-	if f.Hub.Stats().Blobs[unread.Digest.String()].Bytes > 0 {
-		t.Error("an agent has made the server read a private layer with the farm's credential")
-	}
+		f.Eventually("the server is idle", func() bool { return server.Metric(unpackQueued) == 0 })
+		if f.Hub.Stats().Blobs[unread.Digest.String()].Bytes > 0 {
+			t.Error("an agent has made the server read a private layer with the farm's credential")
+		}
+	})
 }

@@ -5,48 +5,53 @@ import (
 	"encoding/base64"
 	"net/http"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
 	"golang.org/x/crypto/bcrypt"
+
+	"github.com/pullonce/pullonce/test/testfarm"
 )
 
 // A password takes long to hash on purpose. Only the first push with a login may cost that time, at the node and at the leader.
 func TestOnlyTheFirstPushWithALoginHashesThePassword(t *testing.T) {
-	t.Parallel()
-	open := withTokens(t, 1, 1).Nodes[1]
-	f := withTokens(t, 1, 1)
-	server, agent := f.Nodes[0], f.Nodes[1]
-	began := time.Now()
-	hash, err := bcrypt.GenerateFromPassword([]byte("a"), bcrypt.DefaultCost)
-	if err != nil {
-		t.Fatal(err)
+	testfarm.TestAlone(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		app := hostedAt(t, f.Nodes[1], "team/app")
+		m := app.small(5700, "latest")
+		var hash []byte
+		hashing := cpuTime(t, func() { hash, _ = bcrypt.GenerateFromPassword([]byte("a"), bcrypt.DefaultCost) })
+		if _, err := f.Nodes[0].Admin().SetUsers(t.Context(), []byte("alice:"+string(hash)+"\n")); err != nil {
+			t.Fatal(err)
+		}
+		header := []string{"Content-Type", m.mediaType, "Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte("alice:a"))}
+		push := func() {
+			app.want(http.StatusCreated, http.MethodPut, "/manifests/latest", bytes.NewReader(m.raw), header...)
+		}
+		push()
+		var costs []time.Duration
+		for range 21 {
+			costs = append(costs, cpuTime(t, push))
+		}
+		slices.Sort(costs)
+		if median := costs[len(costs)/2]; median > hashing/2 {
+			t.Errorf("a push with a login that is remembered takes %v of CPU; want much less than hashing its password: %v", median, hashing)
+		}
+	})
+}
+
+// cpuTime returns the CPU time that this process uses while do runs. The virtual clock does not show it.
+func cpuTime(t *testing.T, do func()) time.Duration {
+	t.Helper()
+	used := func() time.Duration {
+		var usage syscall.Rusage
+		if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+			t.Fatal(err)
+		}
+		return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 	}
-	hashing := time.Since(began)
-	without, with := hostedAt(t, open, "team/app"), hostedAt(t, agent, "team/app")
-	m := without.small(5700, "latest")
-	with.small(5700, "latest")
-	if _, err := server.Admin().SetUsers(t.Context(), []byte("alice:"+string(hash)+"\n")); err != nil {
-		t.Fatal(err)
-	}
-	put := func(app hosted, login ...string) time.Duration {
-		began := time.Now()
-		header := append([]string{"Content-Type", m.mediaType}, login...)
-		app.want(http.StatusCreated, http.MethodPut, "/manifests/latest", bytes.NewReader(m.raw), header...)
-		return time.Since(began)
-	}
-	alice := []string{"Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte("alice:a"))}
-	first := put(with, alice...)
-	var unchecked, checked []time.Duration
-	for range 50 { // in turn, so that a busy machine slows both
-		unchecked, checked = append(unchecked, put(without)), append(checked, put(with, alice...))
-	}
-	slices.Sort(unchecked)
-	slices.Sort(checked)
-	a, b := unchecked[len(unchecked)/2], checked[len(checked)/2] // the medians
-	t.Logf("PUT of a hosted tag: %v without users, %v with a login that is remembered (%.2f times), %v with a new one; hashing takes %v",
-		a, b, float64(b)/float64(a), first, hashing)
-	if b-a > hashing {
-		t.Errorf("a login that is remembered makes a push %v slower; want less than hashing its password takes: %v", b-a, hashing)
-	}
+	before := used()
+	do()
+	return used() - before
 }

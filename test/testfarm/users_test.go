@@ -44,62 +44,63 @@ func pushAs(t *testing.T, n *testfarm.Node, user, password, path string) int {
 }
 
 func TestUsersAndRightsCountOnAllNodes(t *testing.T) {
-	t.Parallel()
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 3})
-	push := func(want int, user, password, path string) {
-		t.Helper()
-		for i, n := range f.Nodes {
-			if got := pushAs(t, n, user, password, path); got != want {
-				t.Errorf("push of %q to %s at node %d = %d; want %d", user, path, i, got, want)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		push := func(want int, user, password, path string) {
+			t.Helper()
+			for i, n := range f.Nodes {
+				if got := pushAs(t, n, user, password, path); got != want {
+					t.Errorf("push of %q to %s at node %d = %d; want %d", user, path, i, got, want)
+				}
 			}
 		}
-	}
-	push(http.StatusCreated, "", "", "team/app")
-	setUser(t, f, f.Nodes[0], "alice", "a")
-	setUser(t, f, f.Nodes[1], "bob", "b")
-	f.Eventually("the users on all nodes", func() bool {
-		for _, n := range f.Nodes {
-			if pushAs(t, n, "bob", "b", "team/app") != http.StatusCreated {
-				return false
+		push(http.StatusCreated, "", "", "team/app")
+		setUser(t, f, f.Nodes[0], "alice", "a")
+		setUser(t, f, f.Nodes[1], "bob", "b")
+		f.Eventually("the users on all nodes", func() bool {
+			for _, n := range f.Nodes {
+				if pushAs(t, n, "bob", "b", "team/app") != http.StatusCreated {
+					return false
+				}
 			}
-		}
-		return true
-	})
-	push(http.StatusUnauthorized, "", "", "team/app")
-	push(http.StatusCreated, "alice", "a", "team/app")
-	admin := f.Nodes[2].Admin()
-	withQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) {
-		return admin.SetRights(ctx, []byte("rules: [{match: team/*, who: alice, allow: [read, write]}]"))
-	})
-	f.Eventually("the rights on all nodes", func() bool {
-		for _, n := range f.Nodes {
-			if pushAs(t, n, "bob", "b", "team/app") != http.StatusForbidden {
-				return false
+			return true
+		})
+		push(http.StatusUnauthorized, "", "", "team/app")
+		push(http.StatusCreated, "alice", "a", "team/app")
+		admin := f.Nodes[2].Admin()
+		withQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) {
+			return admin.SetRights(ctx, []byte("rules: [{match: team/*, who: alice, allow: [read, write]}]"))
+		})
+		f.Eventually("the rights on all nodes", func() bool {
+			for _, n := range f.Nodes {
+				if pushAs(t, n, "bob", "b", "team/app") != http.StatusForbidden {
+					return false
+				}
 			}
-		}
-		return true
-	})
-	push(http.StatusCreated, "alice", "a", "team/app")
-	push(http.StatusCreated, "bob", "b", "bob/app")
-	f.Eventually("the records of logins", func() bool { // on a busy machine a record may fail, and is written with a later login
-		push(http.StatusCreated, "alice", "a", "alice/app")
+			return true
+		})
+		push(http.StatusCreated, "alice", "a", "team/app")
 		push(http.StatusCreated, "bob", "b", "bob/app")
-		for _, n := range f.Nodes {
-			if through, err := admin.UsersThrough(t.Context(), n.ID(), 0); err != nil || !slices.Equal(through.Users, []string{"alice", "bob"}) {
-				return false
+		f.Eventually("the records of logins", func() bool {
+			push(http.StatusCreated, "alice", "a", "alice/app")
+			push(http.StatusCreated, "bob", "b", "bob/app")
+			for _, n := range f.Nodes {
+				if through, err := admin.UsersThrough(t.Context(), n.ID(), 0); err != nil || !slices.Equal(through.Users, []string{"alice", "bob"}) {
+					return false
+				}
 			}
+			return true
+		})
+		if list, err := admin.RemoveUser(t.Context(), "bob"); err != nil || len(list.Users) != 1 || list.Users[0] != "alice" {
+			t.Errorf("RemoveUser = %v, %v; want alice to remain", list.Users, err)
 		}
-		return true
-	})
-	if list, err := admin.RemoveUser(t.Context(), "bob"); err != nil || len(list.Users) != 1 || list.Users[0] != "alice" {
-		t.Errorf("RemoveUser = %v, %v; want alice to remain", list.Users, err)
-	}
-	f.Eventually("the removal on all nodes", func() bool {
-		for _, n := range f.Nodes {
-			if pushAs(t, n, "bob", "b", "bob/app") != http.StatusUnauthorized {
-				return false
+		f.Eventually("the removal on all nodes", func() bool {
+			for _, n := range f.Nodes {
+				if pushAs(t, n, "bob", "b", "bob/app") != http.StatusUnauthorized {
+					return false
+				}
 			}
-		}
-		return true
+			return true
+		})
 	})
 }

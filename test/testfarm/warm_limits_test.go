@@ -14,62 +14,64 @@ import (
 )
 
 func TestAPushedImageIsWarmForTwoHoursOrUntilItIsRemoved(t *testing.T) {
-	t.Parallel()
-	stolen, _ := access.ParsePattern("stolen")
-	f := rolloutFarm(t, 1, func(_ int, c *node.Config) {
-		c.Rollout.OnPush = []rollout.PushRule{{Match: stolen, Warm: "all"}}
-	})
-	repo := hostedAt(t, f.Nodes[0], "stolen")
-	pushed := repo.small(1495, "1")
-	var until time.Time
-	f.Eventually("the warm of the push", func() bool {
-		until = operate(t, f, imageapi.Inspect, repo.name+":1", imageapi.Request{}).Images[0].WarmUntil
-		return !until.IsZero()
-	})
-	if left := time.Until(until); left > 2*time.Hour {
-		t.Errorf("the image is warm for %v; want two hours at most", left)
-	}
-	operate(t, f, imageapi.Remove, repo.name+":1", imageapi.Request{})
-	repo.small(1495, "") // only an existing image can be inspected, and a push without a tag warms nothing
-	f.Eventually("the end of the warm", func() bool {
-		return operate(t, f, imageapi.Inspect, repo.name+"@"+pushed.digest.String(), imageapi.Request{}).Images[0].WarmUntil.IsZero()
+	testfarm.Test(t, func(t *testing.T) {
+		stolen, _ := access.ParsePattern("stolen")
+		f := rolloutFarm(t, 1, func(_ int, c *node.Config) {
+			c.Rollout.OnPush = []rollout.PushRule{{Match: stolen, Warm: "all"}}
+		})
+		repo := hostedAt(t, f.Nodes[0], "stolen")
+		pushed := repo.small(1495, "1")
+		var until time.Time
+		f.Eventually("the warm of the push", func() bool {
+			until = operate(t, f, imageapi.Inspect, repo.name+":1", imageapi.Request{}).Images[0].WarmUntil
+			return !until.IsZero()
+		})
+		if left := time.Until(until); left > 2*time.Hour {
+			t.Errorf("the image is warm for %v; want two hours at most", left)
+		}
+		operate(t, f, imageapi.Remove, repo.name+":1", imageapi.Request{})
+		repo.small(1495, "") // only an existing image can be inspected, and a push without a tag warms nothing
+		f.Eventually("the end of the warm", func() bool {
+			return operate(t, f, imageapi.Inspect, repo.name+"@"+pushed.digest.String(), imageapi.Request{}).Images[0].WarmUntil.IsZero()
+		})
 	})
 }
 
 // The member refuses to check the image.
 func TestAWarmOfChosenHostsDoesNotDependOnAMember(t *testing.T) {
-	t.Parallel()
-	a := stealMember(t)
-	image(t, a.farm, 1496, web, "stable", 2048)
-	q := imageapi.Request{Seconds: hour, Percent: 100}
-	if r := operate(t, a.farm, imageapi.Warm, webStable, q); r.Started {
-		t.Fatalf("warm of all hosts = %+v; want that the member blocks it", r)
-	}
-	q.Hosts = a.honest[0].ID() + "," + a.honest[1].ID()
-	a.farm.Eventually("the warm of two honest hosts", func() bool { return operate(t, a.farm, imageapi.Warm, webStable, q).Started })
+	testfarm.Test(t, func(t *testing.T) {
+		a := stealMember(t)
+		image(t, a.farm, 1496, web, "stable", 2048)
+		q := imageapi.Request{Seconds: hour, Percent: 100}
+		if r := operate(t, a.farm, imageapi.Warm, webStable, q); r.Started {
+			t.Fatalf("warm of all hosts = %+v; want that the member blocks it", r)
+		}
+		q.Hosts = a.honest[0].ID() + "," + a.honest[1].ID()
+		a.farm.Eventually("the warm of two honest hosts", func() bool { return operate(t, a.farm, imageapi.Warm, webStable, q).Started })
+	})
 }
 
 func TestPushesLeaveRoomInTheCacheForTheOperator(t *testing.T) {
-	t.Parallel()
-	all, _ := access.ParsePattern("*")
-	f := testfarm.StartHosting(t, testfarm.Options{Nodes: 1, Agents: 1, Change: func(i int, c *node.Config) {
-		forRollouts(i, c)
-		c.Rollout.OnPush, c.Store.MaxBytes = []rollout.PushRule{{Match: all, Warm: "all"}}, 5*mib
-	}})
-	repo := hostedAt(t, f.Nodes[0], "busy")
-	for seed := range uint64(2) {
-		repo.pushImage(fmt.Sprint(seed), 1500+seed, 2*mib)
-		var name string
-		f.Eventually("the warm of the push", func() bool {
-			pushed := operate(t, f, imageapi.Inspect, fmt.Sprint(repo.name, ":", seed), imageapi.Request{}).Images[0]
-			name = pushed.Name.ByDigest().String()
-			return !pushed.WarmUntil.IsZero()
-		})
-		f.Eventually("hosts that are ready or have refused", func() bool {
-			hosts := operate(t, f, imageapi.Progress, name, imageapi.Request{}).Hosts
-			return !slices.ContainsFunc(hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" })
-		})
-	}
-	image(t, f, 1502, web, "stable", 2*mib)
-	warmAll(t, f, webStable, hour)
+	testfarm.Test(t, func(t *testing.T) {
+		all, _ := access.ParsePattern("*")
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(i int, c *node.Config) {
+			c.Rollout.OnPush, c.Store.MaxBytes = []rollout.PushRule{{Match: all, Warm: "all"}}, 5*mib
+		}})
+		repo := hostedAt(t, f.Nodes[0], "busy")
+		for seed := range uint64(2) {
+			repo.pushImage(fmt.Sprint(seed), 1500+seed, 2*mib)
+			var name string
+			f.Eventually("the warm of the push", func() bool {
+				pushed := operate(t, f, imageapi.Inspect, fmt.Sprint(repo.name, ":", seed), imageapi.Request{}).Images[0]
+				name = pushed.Name.ByDigest().String()
+				return !pushed.WarmUntil.IsZero()
+			})
+			f.Eventually("hosts that are ready or have refused", func() bool {
+				hosts := operate(t, f, imageapi.Progress, name, imageapi.Request{}).Hosts
+				return !slices.ContainsFunc(hosts, func(h imageapi.Host) bool { return !h.Ready && h.Error == "" })
+			})
+		}
+		image(t, f, 1502, web, "stable", 2*mib)
+		warmAll(t, f, webStable, hour)
+	})
 }

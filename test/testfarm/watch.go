@@ -3,7 +3,8 @@ package testfarm
 import (
 	"bufio"
 	"context"
-	"net"
+	"errors"
+	"fmt"
 	"net/http"
 	"slices"
 	"strconv"
@@ -37,13 +38,8 @@ func (n *Node) MustStatus() adminapi.NodeStatus {
 // Metric returns the value of a metric, summed over all labels. It fails the test when the node has no such metric.
 func (n *Node) Metric(name string) float64 {
 	n.farm.t.Helper()
-	client := &http.Client{Transport: &http.Transport{
-		DisableKeepAlives: true,
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", n.Config.AdminSocket)
-		},
-	}}
-	q, err := http.NewRequestWithContext(n.farm.t.Context(), http.MethodGet, "http://localhost/metrics", nil)
+	client := n.Client()
+	q, err := http.NewRequestWithContext(n.farm.t.Context(), http.MethodGet, "http://"+n.Config.AdminListen+"/metrics", nil)
 	if err != nil {
 		n.farm.t.Fatal(err)
 	}
@@ -118,26 +114,64 @@ func (f *Farm) byID(id string) *Node {
 	return nil
 }
 
-// Others returns all nodes of the farm except those in but.
-func (f *Farm) Others(but ...*Node) []*Node {
-	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return slices.Contains(but, n) })
-}
+// eventLimit bounds each wait for an event, in virtual time. A test that waits for a longer timer sleeps for it first.
+const eventLimit = 3 * time.Minute
 
-const (
-	// eventLimit bounds each wait for an event. Only a broken node reaches it: a busy machine may need a minute for what takes a
-	// second elsewhere.
-	eventLimit    = 3 * time.Minute
-	statusTimeout = 30 * time.Second
-)
+const statusTimeout = 30 * time.Second
 
 // Eventually waits until ok returns true, and fails the test when that takes more than three minutes.
 func (f *Farm) Eventually(what string, ok func() bool) {
 	f.t.Helper()
-	deadline := time.Now().Add(eventLimit)
-	for !ok() {
-		if time.Now().After(deadline) {
-			f.t.Fatalf("waited in vain for %s for %v", what, eventLimit)
+	f.await(what, func() error {
+		if !ok() {
+			return errors.New("it did not happen")
 		}
-		time.Sleep(5 * time.Millisecond)
+		return nil
+	})
+}
+
+// await polls until check returns nil. It polls less and less often, because each poll costs real time.
+func (f *Farm) await(what string, check func() error) {
+	f.t.Helper()
+	start := time.Now()
+	for err := check(); err != nil; err = check() {
+		if time.Since(start) > eventLimit {
+			f.t.Fatalf("waited %v for %s: %v", eventLimit, what, err)
+		}
+		time.Sleep(min(5*time.Millisecond+time.Since(start)/4, time.Second))
 	}
+}
+
+// Settle waits until all nodes of f.Nodes have the same ring, with all of them in it, and know that all that run are alive.
+func (f *Farm) Settle() {
+	f.t.Helper()
+	f.await("one ring", func() error {
+		for _, n := range f.Nodes {
+			want, _ := f.Nodes[0].Ring()
+			if hash, members := n.Ring(); hash != want || members != len(f.Nodes) {
+				return fmt.Errorf("%s has ring %x of %d members; want %x of %d", n.Name(), hash, members, want, len(f.Nodes))
+			}
+		}
+		running := slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return !n.IsRunning() })
+		for _, n := range running {
+			if err := n.seesAlive(running); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func (n *Node) seesAlive(nodes []*Node) error {
+	list, err := n.Admin().Members(n.farm.t.Context(), statusTimeout)
+	if err != nil {
+		return err
+	}
+	for _, other := range nodes {
+		isAlive := func(m member.Member) bool { return m.ID == other.ID() && m.Alive() }
+		if !slices.ContainsFunc(list.Members, isAlive) {
+			return fmt.Errorf("%s does not know that %s is alive", n.Name(), other.Name())
+		}
+	}
+	return nil
 }

@@ -1,0 +1,209 @@
+package testfarm
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/hostnet"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/baddisk"
+	"github.com/pullonce/pullonce/test/simnet"
+)
+
+// A Node is one host of the farm with its p2pd. It keeps its address and its data directory when it stops and starts again.
+type Node struct {
+	*node.Node // replaced at each start
+	Config     node.Config
+	Host       *simnet.Host
+	// WrapNetwork, if set, can change what the node sees of its network, from the next start on.
+	WrapNetwork func(hostnet.Network) hostnet.Network
+	Disk        *baddisk.Disk
+
+	farm       *Farm
+	process    *simnet.Process // has the sockets of the running node
+	cancel     context.CancelFunc
+	done       chan error // nil while the node is stopped
+	hasNoPower bool
+}
+
+// Name returns the name that the node has in logs and in the status.
+func (n *Node) Name() string { return n.Config.Name }
+
+// IsRunning reports whether the node was started, and not stopped or killed since.
+func (n *Node) IsRunning() bool { return n.done != nil }
+
+// Start starts a node that is stopped, and waits until its registry accepts requests.
+func (n *Node) Start() {
+	f := n.farm
+	f.t.Helper()
+	if n.hasNoPower {
+		n.hasNoPower = false
+		n.Host.Reconnect()
+	}
+	n.process = n.Host.NewProcess()
+	cfg := n.Config
+	cfg.Network, cfg.Store.Syscalls = n.process, n.Disk
+	if n.WrapNetwork != nil {
+		cfg.Network = n.WrapNetwork(n.process)
+	}
+	cfg.Trust.NewKey = func() (*ecdsa.PrivateKey, error) {
+		secret := sha256.Sum256(fmt.Appendf(nil, "%d %s", f.seed, n.Name()))
+		return ecdsa.ParseRawPrivateKey(elliptic.P256(), secret[:])
+	}
+	cfg.Catalog.BeforeSync = func() error {
+		n.Disk.AwaitThaw()
+		return nil
+	}
+	opened, err := node.Open(f.t.Context(), cfg, f.log.With(slog.String("host", n.Name())))
+	f.check(err)
+	ctx, cancel := context.WithCancel(context.WithoutCancel(f.t.Context()))
+	done := make(chan error, 1)
+	go func() { done <- opened.Run(ctx) }()
+	select {
+	case <-opened.Ready():
+		n.Node, n.cancel, n.done = opened, cancel, done
+	case err := <-done:
+		cancel()
+		f.t.Fatalf("%s ended at its start: %v", n.Name(), err)
+	}
+}
+
+// Stop stops the node as SIGTERM does, and waits until it has stopped. It does nothing if the node is stopped.
+func (n *Node) Stop() {
+	if !n.IsRunning() {
+		return
+	}
+	n.cancel()
+	if err := n.wait(); err != nil {
+		n.farm.t.Errorf("%s stopped with %v; want nil", n.Name(), err)
+	}
+}
+
+// stopLimit is far more than a node needs to stop.
+const stopLimit = 10 * time.Minute
+
+// wait returns the result of the node's Run. Like the end of a process, it closes the sockets that are left.
+func (n *Node) wait() error {
+	defer func() {
+		time.Sleep(time.Millisecond) // lets the last bytes leave a fast link
+		n.process.Kill()
+		n.cancel()
+		n.done = nil
+	}()
+	select {
+	case err := <-n.done:
+		return err
+	case <-time.After(stopLimit):
+		panic(n.Name() + " does not stop")
+	}
+}
+
+// Restart calls Stop and Start.
+func (n *Node) Restart() {
+	n.farm.t.Helper()
+	n.Stop()
+	n.Start()
+}
+
+// StartWithSeeds starts a node that was stopped, with these seeds in `join`.
+func (n *Node) StartWithSeeds(seeds ...string) {
+	n.farm.t.Helper()
+	n.Config.Gossip.Seeds = seeds
+	n.Start()
+}
+
+// Kill ends running nodes at the same instant, as kill -9 does: their connections are reset, and they write nothing more.
+// It returns a few virtual seconds later, when they can be started again.
+func (f *Farm) Kill(nodes ...*Node) {
+	f.t.Helper()
+	f.crash(nodes, false)
+}
+
+// CutPower is like Kill, but the hosts fall silent until their nodes start again, and their blob stores lose all data that
+// was not synced.
+func (f *Farm) CutPower(nodes ...*Node) {
+	f.t.Helper()
+	f.crash(nodes, true)
+}
+
+// crash cannot end goroutines. Instead it copies each data directory while all goroutines are blocked, and lets the node shut
+// down without a network. Then it replaces the directory by the copy.
+func (f *Farm) crash(nodes []*Node, cutPower bool) {
+	f.t.Helper()
+	const suffix = ".crashed"
+	synctest.Wait()
+	for _, n := range nodes {
+		f.check(n.copyDataDir(n.Config.DataDir+suffix, cutPower))
+	}
+	for _, n := range nodes {
+		if cutPower {
+			n.hasNoPower = true
+			n.Host.Disconnect()
+		}
+		n.process.Kill()
+	}
+	for _, n := range nodes {
+		f.log.Info("host crashed", slog.String("host", n.Name()))
+		n.cancel()
+		n.Disk.Repair()
+	}
+	for _, n := range nodes {
+		_ = n.wait() // the errors of a dead process do not count
+		n.Disk = &baddisk.Disk{}
+		f.check(os.RemoveAll(n.Config.DataDir))
+		f.check(os.Rename(n.Config.DataDir+suffix, n.Config.DataDir))
+	}
+}
+
+func (n *Node) copyDataDir(to string, cutPower bool) error {
+	return filepath.Walk(n.Config.DataDir, func(path string, info fs.FileInfo, err error) error {
+		if err != nil {
+			return err
+		}
+		target := to + strings.TrimPrefix(path, n.Config.DataDir)
+		if info.IsDir() {
+			return os.Mkdir(target, info.Mode().Perm())
+		}
+		content, err := os.ReadFile(path)
+		if err != nil {
+			return err
+		}
+		if cutPower {
+			n.Disk.AfterPowerCut(path, content)
+		}
+		return errors.Join(os.WriteFile(target, content, info.Mode().Perm()), os.Chtimes(target, time.Time{}, info.ModTime()))
+	})
+}
+
+// NewTokens gives the farm other tokens, as p2pctl init does. Nodes that run keep theirs until ChangeToken.
+func (f *Farm) NewTokens() {
+	secret := token.NewSecret()
+	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
+}
+
+func (f *Farm) writeToken(path string, t token.Token) {
+	f.t.Helper()
+	f.check(os.WriteFile(path, []byte(t.Text()+"\n"), 0o600))
+}
+
+// ChangeToken writes another token to the file of a running node, and opens the node again when it asks for that, as p2pd does.
+func (n *Node) ChangeToken(t token.Token) {
+	n.farm.t.Helper()
+	n.farm.writeToken(n.Config.Trust.TokenFile, t)
+	if err := n.wait(); !errors.Is(err, node.ErrRestart) {
+		n.farm.t.Errorf("%s got another token and stopped with %v; want %v", n.Name(), err, node.ErrRestart)
+	}
+	n.Start()
+}
