@@ -1,0 +1,172 @@
+package randomday
+
+import (
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// holders returns the nodes that have an undamaged copy of each blob, by digest.
+func (d *day) holders() map[string][]*testfarm.Node {
+	holders := map[string][]*testfarm.Node{}
+	for _, n := range d.Nodes {
+		for _, path := range d.blobFiles(n) {
+			if !d.rotten[path] {
+				digest := "sha256:" + filepath.Base(path)
+				holders[digest] = append(holders[digest], n)
+			}
+		}
+	}
+	return holders
+}
+
+// checkOnce compares the bytes that the upstream has sent during an episode with what P1 and its exceptions allow.
+//
+// A blob that a healthy host holds throughout is fetched again only by hosts that cannot rely on their peers. Any other blob is
+// fetched once, and once more for each fault, which may take the only copy with it.
+func (d *day) checkOnce(e *episode) {
+	hubAfter, holdersAfter := d.Hub.Stats(), d.holders()
+	for _, image := range d.upstream {
+		for _, b := range image.Blobs() {
+			digest := b.Digest.String()
+			holdsThroughout := func(n *testfarm.Node) bool {
+				return slices.Contains(holdersAfter[digest], n) && !e.hits(n, down, offline, degraded)
+			}
+			allowed := 1 + int64(len(e.faults))
+			if slices.ContainsFunc(e.holdersBefore[digest], holdsThroughout) {
+				allowed = e.count(offline, degraded)
+			}
+			if sent := hubAfter.Blobs[digest].Bytes - e.hubBefore.Blobs[digest].Bytes; sent > allowed*b.Size {
+				d.violate("P1", "the upstream sent %.2f copies of %.19s (%d bytes, %d holders before); want at most %d",
+					float64(sent)/float64(b.Size), digest, b.Size, len(e.holdersBefore[digest]), allowed)
+			}
+		}
+	}
+}
+
+// checkStores checks that no node has stored a blob under the wrong digest (P2).
+func (d *day) checkStores() {
+	for _, n := range d.Nodes {
+		for _, path := range d.blobFiles(n) {
+			content, err := os.ReadFile(path)
+			if err != nil || d.rotten[path] {
+				continue // evicted meanwhile, or damaged by a fault
+			}
+			if oci.FromBytes(oci.SHA256, content).String() != "sha256:"+filepath.Base(path) {
+				d.violate("P2", "%s stores wrong bytes as sha256:%.12s", n.Name(), filepath.Base(path))
+			}
+		}
+	}
+}
+
+// checkDurability pulls every acknowledged push on a new host (P5). The agents are stopped first, so that their caches cannot
+// hide the loss of replicas.
+func (d *day) checkDurability() {
+	var stopping sync.WaitGroup
+	for _, n := range d.Agents() {
+		stopping.Go(n.Stop)
+		d.Remove(n)
+	}
+	stopping.Wait()
+	fresh := d.AddAgent(nil)
+	d.note("%s replaces all agents, and pulls what was pushed", fresh.Name())
+	d.awaitRecovery()
+	for _, image := range d.pushes {
+		if err := d.pull(fresh, hostedRepo, image); err != nil {
+			d.violate("P5", "an acknowledged push is lost: %v", err)
+		}
+	}
+	if len(d.pushes) == 0 {
+		d.violate("P5", "no push was acknowledged all day, so nothing was checked")
+	}
+}
+
+// checkHistories reads both tags on every host once more, and checks that each tag has behaved like a single register (P7).
+func (d *day) checkHistories() {
+	calm := &episode{serversAreWell: true}
+	for _, n := range d.Nodes {
+		d.readHostedTag(calm, n)
+		d.readPinnedTag(calm, n)
+	}
+	for name, h := range map[string]*history{"hosted tag": &d.hosted, "pinned tag": &d.pinned} {
+		if culprit, found := h.firstImpossibleRead(); found {
+			d.violate("P7", "the %s is not linearizable: %v", name, culprit)
+		}
+	}
+}
+
+// A history records the reads and writes of one tag as its clients saw them.
+type history struct {
+	clock atomic.Int64 // orders calls and returns, of which many have the same virtual time
+
+	mu         sync.Mutex
+	operations []porcupine.Operation // in the order in which they ended
+}
+
+// An access is the input of an operation.
+type access struct {
+	host    string
+	isWrite bool
+	digest  string // "" for a tag that does not exist
+	ended   time.Time
+}
+
+func (a access) String() string {
+	return fmt.Sprintf("%s read %.19q at %s", a.host, a.digest, a.ended.Format("15:04:05.000"))
+}
+
+// write records a write. One that was not acknowledged may take effect at any later time.
+func (h *history) write(host, digest string, do func() (acknowledged bool)) {
+	call, returned := h.clock.Add(1), int64(math.MaxInt64)
+	if do() {
+		returned = h.clock.Add(1)
+	}
+	h.add(porcupine.Operation{Input: access{host, true, digest, time.Now()}, Call: call, Return: returned})
+}
+
+// read records a read if its result has to be up to date.
+func (h *history) read(host string, do func() (digest string, counts bool)) {
+	call := h.clock.Add(1)
+	if digest, counts := do(); counts {
+		h.add(porcupine.Operation{Input: access{host, false, digest, time.Now()}, Call: call, Return: h.clock.Add(1)})
+	}
+}
+
+func (h *history) add(o porcupine.Operation) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.operations = append(h.operations, o)
+}
+
+// firstImpossibleRead returns the first read that no order of the writes explains together with the reads before it.
+func (h *history) firstImpossibleRead() (access, bool) {
+	register := porcupine.Model{
+		Init: func() any { return "" },
+		Step: func(state, input, _ any) (bool, any) {
+			a := input.(access)
+			return a.isWrite || a.digest == state, a.digest
+		},
+	}
+	if porcupine.CheckOperations(register, h.operations) {
+		return access{}, false
+	}
+	isWrite := func(o porcupine.Operation) bool { return o.Input.(access).isWrite }
+	explained := slices.DeleteFunc(slices.Clone(h.operations), func(o porcupine.Operation) bool { return !isWrite(o) })
+	for _, read := range slices.DeleteFunc(slices.Clone(h.operations), isWrite) {
+		explained = append(explained, read)
+		if !porcupine.CheckOperations(register, explained) {
+			return read.Input.(access), true
+		}
+	}
+	panic("a history is not linearizable, but all its prefixes are")
+}

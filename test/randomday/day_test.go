@@ -1,0 +1,181 @@
+package randomday
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+var (
+	seeds    = flag.Uint64("seeds", testsize.Pick[uint64](10, 500), "play the seeds from 1 to this number")
+	episodes = flag.Int("episodes", testsize.Pick(3, 6), "the length of a day; a longer day begins like a shorter one")
+	// The pull path has known faults that break P1 and P3, so only the long run asserts these two.
+	promises = flag.String("promises", testsize.Pick("P2,P5,P7", "all"), `the promises to assert, such as "P2,P5", or "all"`)
+)
+
+const (
+	servers, agents = 3, 9
+	mib             = 1 << 20
+
+	// An agent's cache holds about three images, so it evicts during the day.
+	agentCacheBytes = 8 * mib
+	// The upstream and the disks are slow enough for faults to strike in the middle of transfers and writes.
+	upstreamRate = 2 * mib
+	diskRate     = 200 * mib
+
+	// quietTime separates two episodes. It covers the time for which nodes remember a peer as unreachable.
+	quietTime = 15 * time.Second
+)
+
+// A day is one farm and everything that has happened to it.
+type day struct {
+	*testfarm.Farm
+	t *testing.T
+	// random belongs to the test's goroutine, so that the order of its choices depends only on the seed.
+	random *rand.Rand
+
+	workload
+	rotten map[string]bool // paths of the blob files that a fault has damaged
+
+	mu       sync.Mutex
+	timeline []string
+	broken   []string // violations of the asserted promises
+}
+
+// P1, P2, P3, P5, P7.
+func TestARandomDayKeepsThePromises(t *testing.T) {
+	for seed := uint64(1); seed <= *seeds; seed++ {
+		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				d := startDay(t, seed)
+				defer d.report(seed)
+				for range *episodes {
+					d.playEpisode()
+					if len(d.broken) > 0 {
+						return // so that the timeline ends with the cause
+					}
+				}
+				d.checkHistories()
+				d.checkStores()
+				d.checkDurability()
+			})
+		})
+	}
+}
+
+func startDay(t *testing.T, seed uint64) *day {
+	d := &day{t: t, random: rand.New(rand.NewPCG(seed, 0)), rotten: map[string]bool{}}
+	d.Farm = testfarm.Start(t, testfarm.Options{Servers: servers, Agents: agents, Seed: seed, Change: func(i int, c *node.Config) {
+		if i >= servers {
+			withSmallCache(c)
+		}
+	}})
+	d.HubHost.SetLink(simnet.Link{Up: upstreamRate, Down: upstreamRate, Delay: 10 * time.Millisecond})
+	d.awaitRecovery()
+	d.prepareWorkload()
+	return d
+}
+
+func withSmallCache(c *node.Config) { c.Store.MaxBytes = agentCacheBytes }
+
+// playEpisode lets faults strike while the load runs, ends them, and checks what the clients have seen.
+func (d *day) playEpisode() {
+	e := d.newEpisode()
+	e.faults = d.drawFaults(e)
+	e.serversAreWell = !slices.ContainsFunc(d.Servers(), func(n *testfarm.Node) bool { return e.hits(n, down, offline, degraded) })
+	delay, waitsForPush := d.upTo(2*time.Second), d.random.IntN(2) == 0
+	duration := d.upTo(40 * time.Second)
+
+	d.startLoad(e, delay+duration)
+	if waitsForPush {
+		<-e.firstPushEnded // the worst moment for what was just acknowledged
+	} else {
+		time.Sleep(delay)
+	}
+	for _, f := range e.faults {
+		d.note("%s", f.description)
+		f.begin()
+	}
+	time.Sleep(duration)
+	for _, f := range e.faults {
+		f.end()
+	}
+	d.note("all faults have ended")
+	e.clients.Wait()
+	d.awaitRecovery()
+	d.checkOnce(e)
+}
+
+// awaitRecovery waits as a tool that replaces hosts does: until every node says that it is ready.
+func (d *day) awaitRecovery() {
+	for _, n := range d.Nodes {
+		n.Disk.Limit(diskRate)
+		d.Eventually(n.Name()+" to be ready", func() bool { return d.isReady(n) })
+	}
+	d.SettleCatalog(d.Nodes...)
+	time.Sleep(quietTime)
+}
+
+func (d *day) isReady(n *testfarm.Node) bool {
+	r, err := n.Client().Get("http://" + n.Config.AdminListen + "/readyz")
+	if err != nil {
+		return false
+	}
+	_ = r.Body.Close()
+	return r.StatusCode == http.StatusOK
+}
+
+func (d *day) upTo(limit time.Duration) time.Duration {
+	return time.Duration(d.random.Int64N(int64(limit))).Round(time.Millisecond)
+}
+
+func pick[T any](d *day, all []T) T { return all[d.random.IntN(len(all))] }
+
+// note adds an event to the timeline.
+func (d *day) note(format string, args ...any) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.timeline = append(d.timeline, d.stamp(format, args...))
+}
+
+// violate records that a promise is broken.
+func (d *day) violate(promise, format string, args ...any) {
+	if *promises != "all" && !slices.Contains(strings.Split(*promises, ","), promise) {
+		return
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.broken = append(d.broken, d.stamp(promise+" is broken: "+format, args...))
+}
+
+// stamp formats an event with the time of day that the nodes' logs have.
+func (d *day) stamp(format string, args ...any) string {
+	return time.Now().Format("15:04:05.000 ") + fmt.Sprintf(format, args...)
+}
+
+// report fails the test with the first violations and the end of the timeline. It also runs when the rig has failed the test.
+func (d *day) report(seed uint64) {
+	const maxViolations, maxEvents = 4, 12
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if len(d.broken) == 0 && !d.t.Failed() {
+		return
+	}
+	lines := slices.Concat(
+		d.broken[:min(len(d.broken), maxViolations)],
+		[]string{"timeline:"},
+		d.timeline[max(0, len(d.timeline)-maxEvents):],
+	)
+	d.t.Errorf("seed %d has %d violations (a seed fixes the faults, not the scheduler):\n%s", seed, len(d.broken), strings.Join(lines, "\n"))
+}

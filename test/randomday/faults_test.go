@@ -1,0 +1,193 @@
+package randomday
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// A fault is one thing that goes wrong for a while. The checks derive from its fields which exceptions of the promises apply.
+type fault struct {
+	description string
+	hosts       []*testfarm.Node
+	effect      effect
+	begin, end  func()
+}
+
+// An effect is what a fault does to its hosts.
+type effect int
+
+const (
+	down          effect = iota // the node does not run
+	offline                     // the host reaches neither peers nor the upstream
+	degraded                    // the node runs and reaches the upstream, but peers cannot rely on it
+	wrongUpstream               // no host is affected, but one response of the upstream has wrong bytes
+)
+
+// drawFaults chooses the faults of an episode. Only the first may be a replacement, because a push is acknowledged with two
+// replicas and so survives the loss of one.
+func (d *day) drawFaults(e *episode) []fault {
+	if d.random.IntN(12) == 0 {
+		return []fault{d.blackout()}
+	}
+	kinds := []func(*testfarm.Node) fault{
+		d.kill, d.cutPower, d.restart, d.bitRot, d.disconnect, d.partition, d.slowLink, d.slowDisk, d.hungDisk, d.fullDisk,
+	}
+	// Half of the first faults hit a server, where they matter most.
+	first := pick(d, pick(d, [][]*testfarm.Node{d.Servers(), d.Agents()}))
+	faults := []fault{pick(d, append(kinds, d.replace, d.replace))(first)}
+	if d.random.IntN(3) == 0 {
+		faults = append(faults, pick(d, kinds)(pick(d, d.Others(first))))
+	}
+	if d.random.IntN(4) == 0 {
+		faults = append(faults, d.lyingUpstream(e))
+	}
+	return faults
+}
+
+func onHost(n *testfarm.Node, what string, effect effect, begin, end func()) fault {
+	role := "agent"
+	if n.IsServer() {
+		role = "server"
+	}
+	return fault{fmt.Sprintf("%s %s %s", role, n.Name(), what), []*testfarm.Node{n}, effect, begin, end}
+}
+
+func (d *day) kill(n *testfarm.Node) fault {
+	return onHost(n, "is killed", down, func() { d.Kill(n) }, n.Start)
+}
+
+func (d *day) cutPower(n *testfarm.Node) fault {
+	return onHost(n, "loses power", down, func() { d.CutPower(n) }, n.Start)
+}
+
+func (d *day) restart(n *testfarm.Node) fault {
+	return onHost(n, "restarts", down, n.Restart, func() {})
+}
+
+func (d *day) replace(n *testfarm.Node) fault {
+	keepsAddress := d.random.IntN(2) == 0
+	return onHost(n, "is lost for good", down, func() { d.CutPower(n) }, func() {
+		host := n.Host
+		if !keepsAddress {
+			host = d.AddHost()
+		}
+		fresh := d.Replace(n, host, func(c *node.Config) { c.Store.MaxBytes = n.Config.Store.MaxBytes })
+		d.note("%s replaces %s", fresh.Name(), n.Name())
+	})
+}
+
+func (d *day) blackout() fault {
+	all := slices.Clone(d.Nodes)
+	order := d.random.Perm(len(all))
+	return fault{"all hosts lose power", all, down, func() { d.CutPower(all...) }, func() {
+		for _, i := range order {
+			all[i].Start()
+		}
+	}}
+}
+
+func (d *day) disconnect(n *testfarm.Node) fault {
+	return onHost(n, "is disconnected", offline, n.Host.Disconnect, n.Host.Reconnect)
+}
+
+// partition separates a host and up to three agents from the other hosts. Both sides still reach the upstream.
+func (d *day) partition(n *testfarm.Node) fault {
+	side := []*testfarm.Node{n}
+	for range d.random.IntN(4) {
+		if agent := pick(d, d.Agents()); !slices.Contains(side, agent) {
+			side = append(side, agent)
+		}
+	}
+	var names []string
+	for _, member := range side {
+		names = append(names, member.Name())
+	}
+	cut := func() {
+		for _, a := range side {
+			for _, b := range d.Others(side...) {
+				d.Network.Cut(a.Host, b.Host)
+			}
+		}
+	}
+	return fault{"a partition separates " + strings.Join(names, ", "), side, degraded, cut, d.Network.Heal}
+}
+
+func (d *day) slowLink(n *testfarm.Node) fault {
+	slow := simnet.Link{Up: 625_000, Down: 625_000, Delay: simnet.LAN().Delay}
+	return onHost(n, "has only 5 Mbit/s", degraded, func() { n.Host.SetLink(slow) }, func() { n.Host.SetLink(simnet.LAN()) })
+}
+
+func (d *day) slowDisk(n *testfarm.Node) fault {
+	return onHost(n, "writes only 0.5 MiB/s", degraded, func() { n.Disk.Limit(mib / 2) }, n.Disk.Repair)
+}
+
+func (d *day) hungDisk(n *testfarm.Node) fault {
+	return onHost(n, "has a hung disk", degraded, n.Disk.Freeze, n.Disk.Repair)
+}
+
+func (d *day) fullDisk(n *testfarm.Node) fault {
+	return onHost(n, "has a full disk", degraded, n.Disk.Fill, n.Disk.Repair)
+}
+
+// bitRot changes a byte in each blob of an agent while it is down. On a server that would be the loss of a replica, so a server is
+// only killed. A running node is left alone because it trusts a verified file until the next scrub.
+func (d *day) bitRot(n *testfarm.Node) fault {
+	if n.IsServer() {
+		return d.kill(n)
+	}
+	return onHost(n, "comes back with a wrong byte in each blob", down, func() {
+		d.Kill(n)
+		for _, path := range d.blobFiles(n) {
+			d.damage(path)
+		}
+		n.Start()
+	}, func() {})
+}
+
+// blobFiles returns the paths of the whole blobs in a node's store.
+func (d *day) blobFiles(n *testfarm.Node) []string {
+	paths, err := filepath.Glob(filepath.Join(n.Config.DataDir, "blobs", "sha256", "*", strings.Repeat("?", 64)))
+	d.check(err)
+	return paths
+}
+
+// damage changes a file as a failing disk does, without a trace in its size or time.
+func (d *day) damage(path string) {
+	info, err := os.Stat(path)
+	d.check(err)
+	content, err := os.ReadFile(path)
+	d.check(err)
+	if len(content) == 0 {
+		return
+	}
+	content[len(content)/2]++
+	d.check(os.Remove(path)) // the file is read-only
+	d.check(os.WriteFile(path, content, info.Mode()))
+	d.check(os.Chtimes(path, info.ModTime(), info.ModTime()))
+	d.rotten[path] = true
+}
+
+// lyingUpstream corrupts the first download of one layer of the episode's new image.
+func (d *day) lyingUpstream(e *episode) fault {
+	layer := pick(d, e.image.Layers)
+	id := d.Hub.MustFault(hub.Fault{
+		Kind: hub.Blob, Method: "GET", Ref: layer.Digest.String(), Count: 1, Do: hub.FlipAt, At: d.random.Int64N(layer.Size),
+	})
+	description := fmt.Sprintf("the upstream sends a wrong byte of %.19s once", layer.Digest)
+	return fault{description, nil, wrongUpstream, func() {}, func() { _ = d.Hub.ClearFault(id) }}
+}
+
+func (d *day) check(err error) {
+	d.t.Helper()
+	if err != nil {
+		d.t.Fatal(err)
+	}
+}
