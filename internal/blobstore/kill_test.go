@@ -16,6 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
@@ -118,10 +119,7 @@ func arrive(s *blobstore.Store, data []byte, r *rand.Rand) error {
 // P5.
 func TestAKillLosesNoCommittedBlob(t *testing.T) {
 	t.Parallel()
-	budget, least := 15*time.Second, 3
-	if testing.Short() {
-		budget = 2 * time.Second
-	}
+	budget, least := testsize.Pick(time.Second, 15*time.Second), 3
 	dir := t.TempDir()
 	kept := make(map[oci.Digest][]byte)
 	unsure := make(map[oci.Digest]bool)

@@ -12,15 +12,13 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // Eight goroutines use twelve blobs in all ways at once, in a store that is too small for them. No read may return
 // wrong bytes.
 func TestConcurrentUseOfATinyStore(t *testing.T) {
-	span := 3 * time.Second
-	if testing.Short() {
-		span = time.Second
-	}
+	span := testsize.Pick(time.Second, 3*time.Second)
 	s := openStore(t, func(c *blobstore.Config) {
 		c.MaxBytes, c.SyncInterval, c.ScrubRate = 3*mebi, 5*time.Millisecond, 100*mebi
 		c.MemoryWindow, c.MemoryStall = 4*blobstoretest.PieceSize, 20*time.Millisecond

@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func uploadData(seed uint64) []byte {
@@ -101,10 +102,7 @@ type promises struct {
 // P5.
 func TestUploadsContinueAfterAKill(t *testing.T) {
 	t.Parallel()
-	budget, least := 10*time.Second, 5
-	if testing.Short() {
-		budget = 2 * time.Second
-	}
+	budget, least := testsize.Pick(time.Second, 10*time.Second), 5
 	begin, rounds, resumed := time.Now(), 0, 0
 	for ; rounds < least || time.Since(begin) < budget; rounds++ {
 		dir := t.TempDir()

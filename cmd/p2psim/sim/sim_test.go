@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/cmd/p2psim/sim"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 const (
@@ -16,7 +17,7 @@ const (
 // runs is the worst of a few runs that differ in their seeds.
 func runs(t *testing.T, n int, change func(*sim.Config)) sim.Result {
 	t.Helper()
-	if testing.Short() {
+	if !testsize.Long() {
 		n = 1
 	}
 	var worst sim.Result
@@ -61,7 +62,7 @@ func TestHundredsOfHostsAreNearTheBound(t *testing.T) {
 	r := runs(t, 1, func(c *sim.Config) { c.Hosts = 512; c.Size = 512 << 20 })
 	atMost(t, "mean ÷ bound for half the blob that the target is about", r.Mean, 1.15)
 	fetchedOnce(t, r)
-	if testing.Short() {
+	if !testsize.Long() {
 		return
 	}
 	r = runs(t, 1, func(c *sim.Config) { c.Hosts = 512 })

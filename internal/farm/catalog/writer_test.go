@@ -9,6 +9,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // set writes a setting through a node.
@@ -146,7 +148,7 @@ var (
 func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 	t.Parallel()
 	first, last := uint64(1), uint64(count**seedFactor)
-	if testing.Short() {
+	if !testsize.Long() {
 		last = min(last, 2)
 	}
 	if *oneSeed != 0 {

@@ -23,6 +23,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func encryptedConfig(id string, seeds ...string) gossip.Config {
@@ -203,10 +204,7 @@ func halfOpen(t *testing.T, want int) int {
 }
 
 func TestHalfOpenConnectionsDoNotDisturbTheFarm(t *testing.T) {
-	n := halfOpen(t, 10_000)
-	if testing.Short() {
-		n = halfOpen(t, 2000)
-	}
+	n := halfOpen(t, testsize.Pick(2000, 10_000))
 	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
 	b, _ := runReal(t, encryptedConfig("b", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
 	c, _ := runReal(t, encryptedConfig("c", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
