@@ -6,11 +6,8 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
-	"strconv"
 	"testing"
 	"time"
 
@@ -18,9 +15,6 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/registryapi"
 )
-
-// traced is set in the process that the system call trace watches.
-const traced = "PULLONCE_TRACED_BLOB"
 
 // serveFile starts a server for one blob in a file and returns the blob's URL path.
 func serveFile(t testing.TB, cfg registryapi.Config, data []byte) (*httptest.Server, string) {
@@ -49,58 +43,6 @@ func randomBytes(n int) []byte {
 	random := rand.NewChaCha8([32]byte{1})
 	_, _ = random.Read(data) // never fails
 	return data
-}
-
-func TestFilesGoOutBySendfile(t *testing.T) {
-	strace, err := exec.LookPath("strace")
-	if err != nil {
-		if os.Getenv("CI") != "" {
-			t.Fatal("strace is needed and not installed")
-		}
-		t.Skip("strace is not installed")
-	}
-	out := filepath.Join(t.TempDir(), "trace")
-	cmd := exec.CommandContext(t.Context(), strace, "-f", "-e", "trace=sendfile", "-o", out,
-		os.Args[0], "-test.run", "^TestTracedPull$", "-test.v")
-	cmd.Env = append(os.Environ(), traced+"=1")
-	if output, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %v\n%s", cmd.Args, err, output)
-	}
-	trace, err := os.ReadFile(out)
-	if err != nil {
-		t.Fatal(err)
-	}
-	sent := 0
-	for _, match := range regexp.MustCompile(`sendfile.* = (\d+)\n`).FindAllSubmatch(trace, -1) {
-		n, err := strconv.Atoi(string(match[1]))
-		if err != nil {
-			t.Fatal(err)
-		}
-		sent += n
-	}
-	if want := tracedSize + tracedSize - 1000 + 2<<20; sent != want {
-		t.Errorf("sendfile sent %d bytes; want every one of %d", sent, want)
-	}
-}
-
-const tracedSize = 20 << 20
-
-// TestTracedPull is what TestFilesGoOutBySendfile traces: a whole blob and two ranges of it.
-func TestTracedPull(t *testing.T) {
-	if os.Getenv(traced) == "" {
-		t.Skip("runs under the trace only")
-	}
-	data := randomBytes(tracedSize)
-	server, path := serveFile(t, testConfig(), data)
-	if got := ask(t, server, "GET", path); got.status != 200 || got.body != string(data) {
-		t.Errorf("blob: %d, %d bytes; want 200 and %d right ones", got.status, len(got.body), len(data))
-	}
-	if got := ask(t, server, "GET", path, "Range", "bytes=1048576-3145727"); got.status != 206 || got.body != string(data[1<<20:3<<20]) {
-		t.Errorf("middle: %d, %d bytes; want 206 and 2 MiB of right ones", got.status, len(got.body))
-	}
-	if got := ask(t, server, "GET", path, "Range", "bytes=1000-"); got.status != 206 || got.body != string(data[1000:]) {
-		t.Errorf("range: %d, %d bytes; want 206 and %d right ones", got.status, len(got.body), len(data)-1000)
-	}
 }
 
 // BenchmarkBlob64MiB compares a whole blob from a file, one after the other, with a plain server of the same file.

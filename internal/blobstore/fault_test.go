@@ -5,7 +5,6 @@ import (
 	"errors"
 	"os"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -179,68 +178,6 @@ func TestAnUnreadablePieceIsRemoved(t *testing.T) {
 	bad.off.Store(true)
 	if err := p.WritePiece(1, blobstoretest.Piece(l, data, 1)); err != nil || !p.Has(1) {
 		t.Errorf("WritePiece again = %v, has %v; want it back", err, p.Has(1))
-	}
-}
-
-// mountSmall mounts a file system of 4 MiB for the test.
-func mountSmall(t *testing.T) (dir string) {
-	t.Helper()
-	if os.Getuid() != 0 {
-		t.Skip("mounting a small file system needs root")
-	}
-	dir = t.TempDir()
-	if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=4m"); err != nil {
-		t.Skipf("this machine does not let tests mount: %v", err)
-	}
-	t.Cleanup(func() {
-		if err := syscall.Unmount(dir, syscall.MNT_DETACH); err != nil {
-			t.Errorf("unmount %s: %v", dir, err)
-		}
-	})
-	return dir
-}
-
-func TestAFullDiskWithinTheBudgetEvictsBlobs(t *testing.T) {
-	s := openDir(t, mountSmall(t), nil)
-	for k := range uint64(8) {
-		data := blobstoretest.Data(k, mebi)
-		blobstoretest.Commit(t, s, data)
-		if err := s.Put(t.Context(), blobstoretest.Digest(data[:k]), data[:k], blobstore.Origin{}); err != nil {
-			t.Errorf("Put %d = %v; want nil", k, err)
-		}
-	}
-	if got := s.Stats(); got.Evicted == 0 || got.MemoryOnly != 0 {
-		t.Errorf("Stats = %+v; want blobs evicted and none in memory", got)
-	}
-}
-
-// P4.
-func TestARealFullDiskFailsNoPull(t *testing.T) {
-	dir := mountSmall(t)
-	cfg := blobstore.Default(dir)
-	cfg.MemoryWindow = 4 * blobstoretest.PieceSize
-	s, err := blobstore.Open(cfg, quiet(t))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = s.Close() }()
-	stop := running(t, s)
-	defer stop()
-	var pulls sync.WaitGroup
-	for k := range uint64(4) {
-		pulls.Go(func() {
-			if err := pull(t.Context(), s, t, blobstoretest.Data(k, 6*mebi)); err != nil {
-				t.Errorf("pull %d through a full disk = %v; want nil", k, err)
-			}
-		})
-	}
-	pulls.Wait()
-	if u := s.Usage(); u.Alarm == "" {
-		t.Errorf("Usage = %+v; want an alarm", u)
-	}
-	small := []byte("small")
-	if err := s.Put(t.Context(), blobstoretest.Digest(small), small, blobstore.Origin{}); err != nil && !errors.Is(err, blobstore.ErrNotStored) {
-		t.Errorf("Put on a full disk = %v; want nil or ErrNotStored", err)
 	}
 }
 

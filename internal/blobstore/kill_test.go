@@ -31,8 +31,6 @@ func TestMain(m *testing.M) {
 		writeUntilKilled(part[1], part[2])
 	case len(part) == 3 && part[0] == "uploader":
 		uploadUntilKilled(part[1], part[2])
-	case len(part) == 2 && part[0] == "server":
-		os.Exit(serveOnce(part[1]))
 	}
 	os.Exit(m.Run())
 }

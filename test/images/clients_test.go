@@ -1,3 +1,5 @@
+//go:build system
+
 package images_test
 
 import (
@@ -9,15 +11,13 @@ import (
 
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/needs"
 )
 
-// TestSkopeoTakesEveryForm has a real client copy every form of image out of a Hub; it checks each
+// TestSystemSkopeoTakesEveryForm has a real client copy every form of image out of a Hub; it checks each
 // digest, unpacks layers for the archive that Docker loads, and checks the diff IDs.
-func TestSkopeoTakesEveryForm(t *testing.T) {
-	skopeo, err := exec.LookPath("skopeo")
-	if err != nil {
-		t.Skip("left out: skopeo is not installed")
-	}
+func TestSystemSkopeoTakesEveryForm(t *testing.T) {
+	skopeo := needs.Program(t, "skopeo")
 	h, err := hub.Start(hub.Config{})
 	if err != nil {
 		t.Fatal(err)

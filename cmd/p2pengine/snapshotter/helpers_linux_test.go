@@ -1,3 +1,5 @@
+//go:build system
+
 package snapshotter
 
 import (
@@ -32,6 +34,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 	"github.com/pullonce/pullonce/internal/unpack"
+	"github.com/pullonce/pullonce/test/needs"
 )
 
 // A host has a Snapshotter, and does what containerd does with it. It is also the Snapshotter's node.
@@ -51,16 +54,8 @@ type host struct {
 func newHost(t *testing.T) *host {
 	t.Helper()
 	h := &host{t: t, dir: t.TempDir(), layers: map[oci.Digest]unpackedLayer{}}
-	err := errors.New("it needs root")
-	if os.Geteuid() == 0 {
-		err = tryMount(t.TempDir())
-	}
-	if err != nil && os.Getenv("CI") == "true" {
-		t.Fatal(err)
-	}
-	if err != nil {
-		t.Skip(err)
-	}
+	needs.Root(t)
+	needs.NoError(t, tryMount(t.TempDir()))
 	h.start()
 	t.Cleanup(h.powerOff)
 	return h

@@ -1,3 +1,5 @@
+//go:build system
+
 package snapshotter
 
 import (
@@ -88,7 +90,7 @@ func (g generator) withAttributes(e entry) entry {
 	return e
 }
 
-func TestRandomLayersGiveTheSameFilesAsContainerd(t *testing.T) {
+func TestSystemRandomLayersGiveTheSameFilesAsContainerd(t *testing.T) {
 	const layers = 3
 	mounted := 0
 	for seed := range *seeds {
@@ -107,7 +109,7 @@ func TestRandomLayersGiveTheSameFilesAsContainerd(t *testing.T) {
 	}
 }
 
-func TestRealTreesGiveTheSameFilesAsContainerd(t *testing.T) {
+func TestSystemRealTreesGiveTheSameFilesAsContainerd(t *testing.T) {
 	h, sparse := newHost(t), t.TempDir()
 	f, err := os.Create(filepath.Join(sparse, "sparse"))
 	h.must(err)
@@ -126,7 +128,7 @@ func TestRealTreesGiveTheSameFilesAsContainerd(t *testing.T) {
 	}
 }
 
-func TestALargeDirectoryIsTheSame(t *testing.T) {
+func TestSystemALargeDirectoryIsTheSame(t *testing.T) {
 	var entries []entry
 	for i := range 1500 {
 		entries = append(entries, file(fmt.Sprint(strings.Repeat("+", i%200), i), string(bytes.Repeat([]byte{byte(i)}, i*3))))
@@ -136,7 +138,7 @@ func TestALargeDirectoryIsTheSame(t *testing.T) {
 	}
 }
 
-func TestALayerThatCannotBeMadeEqualIsLeftToTheEngine(t *testing.T) {
+func TestSystemALayerThatCannotBeMadeEqualIsLeftToTheEngine(t *testing.T) {
 	base := archiveOf(t, directory("tmp", 0o1777), directory("plain", 0o755), directory("marked", 0o755).withXattr("user.a", "b"),
 		link(tar.TypeSymlink, "temp", "tmp"), file("old", "x"))
 	for name, entries := range map[string][]entry{

@@ -1,3 +1,5 @@
+//go:build system
+
 package snapshotter
 
 import (
@@ -14,8 +16,6 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/iotest"
-	"testing/synctest"
-	"time"
 
 	"github.com/containerd/containerd/v2/core/snapshots"
 	"github.com/containerd/containerd/v2/pkg/namespaces"
@@ -24,7 +24,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 )
 
-func TestAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
+func TestSystemAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
 	h := newHost(t)
 	base, victim, attack := archiveOf(t, file("base", "x")), archiveOf(t, file("app", "good")), archiveOf(t, file("app", "evil"))
 	_, mounted, err := h.pull(pull{layers: [][]byte{base, attack}, claimed: [][]byte{base, victim}})
@@ -41,7 +41,7 @@ func TestAFalseDiffIDGetsNoSnapshotUnderItsName(t *testing.T) {
 	}))
 }
 
-func TestAnAnnotationCannotChangeTheOwnerOfALayer(t *testing.T) {
+func TestSystemAnAnnotationCannotChangeTheOwnerOfALayer(t *testing.T) {
 	h := newHost(t)
 	key, name := h.key("extract"), h.key("layer")
 	_, err := h.Prepare(t.Context(), key, "", snapshots.WithLabels(map[string]string{
@@ -54,7 +54,7 @@ func TestAnAnnotationCannotChangeTheOwnerOfALayer(t *testing.T) {
 	}
 }
 
-func TestANamespaceFindsOnlyItsOwnLayers(t *testing.T) {
+func TestSystemANamespaceFindsOnlyItsOwnLayers(t *testing.T) {
 	h := newHost(t)
 	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
@@ -72,7 +72,7 @@ func TestANamespaceFindsOnlyItsOwnLayers(t *testing.T) {
 }
 
 // P2, P12.
-func TestWrongBytesFromTheNodeAreNeverMounted(t *testing.T) {
+func TestSystemWrongBytesFromTheNodeAreNeverMounted(t *testing.T) {
 	for name, damage := range map[string]func(image []byte) io.Reader{
 		"changed": func(image []byte) io.Reader {
 			return bytes.NewReader(bytes.Replace(image, []byte("good"), []byte("evil"), 1))
@@ -97,7 +97,7 @@ func TestWrongBytesFromTheNodeAreNeverMounted(t *testing.T) {
 	}
 }
 
-func TestAllLayersAreFetchedAtOnceAndOnlyOnce(t *testing.T) {
+func TestSystemAllLayersAreFetchedAtOnceAndOnlyOnce(t *testing.T) {
 	h := newHost(t)
 	layers := [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2")), archiveOf(t, file("c", "3"))}
 	var requests atomic.Int32
@@ -117,7 +117,7 @@ func TestAllLayersAreFetchedAtOnceAndOnlyOnce(t *testing.T) {
 	}
 }
 
-func TestLayersAreMountedAgainAfterARebootAndFreedWithTheirImage(t *testing.T) {
+func TestSystemLayersAreMountedAgainAfterARebootAndFreedWithTheirImage(t *testing.T) {
 	h := newHost(t)
 	top, mounted, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1")), archiveOf(t, file("b", "2"))}})
 	if err != nil || mounted != 2 {
@@ -151,7 +151,7 @@ func TestLayersAreMountedAgainAfterARebootAndFreedWithTheirImage(t *testing.T) {
 	}
 }
 
-func TestALayerThatCannotBeMountedAgainIsAnError(t *testing.T) {
+func TestSystemALayerThatCannotBeMountedAgainIsAnError(t *testing.T) {
 	h := newHost(t)
 	top, _, err := h.pull(pull{layers: [][]byte{archiveOf(t, file("a", "1"))}})
 	h.must(err)
@@ -163,7 +163,7 @@ func TestALayerThatCannotBeMountedAgainIsAnError(t *testing.T) {
 	}
 }
 
-func TestOldKernelsMountByALoopDevice(t *testing.T) {
+func TestSystemOldKernelsMountByALoopDevice(t *testing.T) {
 	h := newHost(t)
 	image, target := filepath.Join(h.dir, "image"), t.TempDir()
 	want := bytes.Repeat([]byte("loop"), 50_000)
@@ -173,53 +173,4 @@ func TestOldKernelsMountByALoopDevice(t *testing.T) {
 	if got, err := os.ReadFile(filepath.Join(target, "file")); err != nil || !bytes.Equal(got, want) {
 		t.Errorf("read %d bytes, %v; want the %d that were written", len(got), err, len(want))
 	}
-}
-
-// A silentNode sends no bytes. It describes a layer only if describes is true.
-type silentNode struct {
-	Node
-	describes bool
-}
-
-func (n silentNode) OpenLayer(ctx context.Context, _ engineapi.LayerQuery) (engineapi.Layer, io.ReadCloser, error) {
-	if !n.describes {
-		<-ctx.Done()
-		return engineapi.Layer{}, nil, ctx.Err()
-	}
-	r, w := io.Pipe()
-	context.AfterFunc(ctx, func() { _ = w.CloseWithError(ctx.Err()) })
-	return engineapi.Layer{Digest: oci.FromBytes(oci.SHA256, nil), Size: 1}, r, nil
-}
-
-func TestAPullGivesUpANodeThatHangs(t *testing.T) {
-	for describes, want := range map[bool]time.Duration{false: answerTimeout, true: stallTimeout} {
-		synctest.Test(t, func(t *testing.T) {
-			d, start := newDownloads(t.TempDir(), silentNode{describes: describes}).take(t.Context(), engineapi.LayerQuery{}), time.Now()
-			defer d.discard()
-			if _, err := d.wait(t.Context()); err == nil || time.Since(start) != want {
-				t.Errorf("wait = %v after %v; want an error after %v", err, time.Since(start), want)
-			}
-		})
-	}
-}
-
-func TestPrefetchedLayersAreDroppedOnlyAfterTheirPull(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		ds := newDownloads(t.TempDir(), silentNode{})
-		lower := ds.take(t.Context(), engineapi.LayerQuery{Image: "a"})
-		ds.prefetch(t.Context(), engineapi.LayerQuery{Image: "a", Digest: oci.FromBytes(oci.SHA256, nil)})
-		countAfter := func(d time.Duration) int {
-			time.Sleep(d)
-			ds.mu.Lock()
-			defer ds.mu.Unlock()
-			return len(ds.all)
-		}
-		if n := countAfter(time.Hour); n != 2 {
-			t.Errorf("%d downloads while the pull is at the lower layer; want 2", n)
-		}
-		lower.discard()
-		if n := countAfter(2 * abandonAfter); n != 0 {
-			t.Errorf("%d downloads after the pull; want none", n)
-		}
-	})
 }

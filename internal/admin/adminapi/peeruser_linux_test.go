@@ -1,3 +1,5 @@
+//go:build system
+
 package adminapi_test
 
 import (
@@ -11,6 +13,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+
+	"github.com/pullonce/pullonce/test/needs"
 )
 
 // listenAs creates a unix socket, and listens on it as another user.
@@ -38,10 +42,8 @@ func listenAs(t *testing.T, uid int) net.Listener {
 	return listener
 }
 
-func TestClientSendsNothingToTheSocketOfAnotherUser(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Skip("only root can act as another user")
-	}
+func TestSystemClientSendsNothingToTheSocketOfAnotherUser(t *testing.T) {
+	needs.Root(t)
 	const stranger = 54321
 	var requests atomic.Int32
 	listener := listenAs(t, stranger)

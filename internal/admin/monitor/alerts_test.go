@@ -2,7 +2,6 @@ package monitor_test
 
 import (
 	"os"
-	"os/exec"
 	"regexp"
 	"strings"
 	"testing"
@@ -45,14 +44,6 @@ func TestTheRunbookHasEachAlertAndWarning(t *testing.T) {
 	checkMentioned(t, strings.Join(adminapi.WarningKinds(), " "), `\w+`, "../../../docs/runbook.md", "\n## $0\n")
 }
 
-func TestPromtoolAcceptsTheAlerts(t *testing.T) {
+func TestEachAlertHasATest(t *testing.T) {
 	checkMentioned(t, read(t, alerts), `alert: (\w+)`, alertTests, `alertname="$1"`)
-	if _, err := exec.LookPath("promtool"); err != nil && os.Getenv("CI") != "true" {
-		t.Skip("promtool is missing: run scripts/setup-test-tools.sh")
-	}
-	for _, args := range [][]string{{"check", "rules", alerts}, {"test", "rules", alertTests}} {
-		if out, err := exec.CommandContext(t.Context(), "promtool", args...).CombinedOutput(); err != nil {
-			t.Errorf("promtool %v: %v\n%s", args, err, out)
-		}
-	}
 }

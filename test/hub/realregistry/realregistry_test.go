@@ -1,3 +1,5 @@
+//go:build system
+
 package realregistry_test
 
 import (
@@ -58,10 +60,10 @@ func get(t *testing.T, target string, header ...string) (*http.Response, []byte)
 	return resp, body
 }
 
-// TestARealRegistryStandsBehindTheHubAndAsACacheBeforeIt pushes every form of image through the Hub
+// TestSystemARealRegistryStandsBehindTheHubAndAsACacheBeforeIt pushes every form of image through the Hub
 // into the real registry, pulls them back through the front, with a fault on the way, and then
 // through a second registry that is a pull-through cache of the Hub.
-func TestARealRegistryStandsBehindTheHubAndAsACacheBeforeIt(t *testing.T) {
+func TestSystemARealRegistryStandsBehindTheHubAndAsACacheBeforeIt(t *testing.T) {
 	dir := t.TempDir()
 	program, err := realregistry.Build(t.Context(), dir)
 	if err != nil {
@@ -134,7 +136,7 @@ func TestARealRegistryStandsBehindTheHubAndAsACacheBeforeIt(t *testing.T) {
 	}
 }
 
-func TestAProgramThatDoesNotListenIsAnError(t *testing.T) {
+func TestSystemAProgramThatDoesNotListenIsAnError(t *testing.T) {
 	if _, err := realregistry.Start(t.Context(), realregistry.Config{Program: "/bin/true", Dir: t.TempDir()}); err == nil {
 		t.Error("Start returned no error")
 	}

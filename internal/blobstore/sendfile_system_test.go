@@ -1,3 +1,5 @@
+//go:build system
+
 package blobstore_test
 
 import (
@@ -18,35 +20,48 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
+	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
-const traced = 8 << 20 // bytes of the blob that is served under the trace
+const (
+	traced    = 8 << 20                  // bytes of the blob that is served under the trace
+	tracedEnv = "PULLONCE_TRACED_SERVER" // is set in the process that strace watches
+)
+
+func TestTracedServer(t *testing.T) {
+	if os.Getenv(tracedEnv) == "" {
+		t.Skip("runs under the trace only")
+	}
+	if err := serveOnce(t.TempDir()); err != nil {
+		t.Fatal(err)
+	}
+}
 
 // serveOnce serves one blob over HTTP three times: while it arrives, verified, and not yet verified. It runs as the
 // child process under the syscall trace.
-func serveOnce(dir string) int {
+func serveOnce(dir string) error {
 	data := blobstoretest.Data(1, traced)
 	d := blobstoretest.Digest(data)
 	l := piece.Issue(d, traced, 1<<20, "child")
 	h := piece.NewHasher(l)
 	for i := range l.Count() {
 		if err := h.Piece(blobstoretest.Piece(l, data, i)); err != nil {
-			return fail(err)
+			return err
 		}
 	}
 	log := slog.New(slog.DiscardHandler)
 	s, err := blobstore.Open(blobstore.Default(dir), log)
 	if err != nil {
-		return fail(err)
+		return err
 	}
 	p, err := s.OpenPartial(l)
 	if err != nil {
-		return fail(err)
+		return err
 	}
 	r, err := p.OpenReader()
 	if err != nil {
-		return fail(err)
+		return err
 	}
 	written := make(chan error, 1)
 	go func() {
@@ -64,20 +79,12 @@ func serveOnce(dir string) int {
 	}
 	p.Close()
 	if err = errors.Join(err, s.Close()); err != nil {
-		return fail(err)
+		return err
 	}
 	if s, err = blobstore.Open(blobstore.Default(dir), log); err != nil {
-		return fail(err)
+		return err
 	}
-	if err = getWhole(s, data); err != nil {
-		return fail(err)
-	}
-	return 0
-}
-
-func fail(err error) int {
-	fmt.Println(err)
-	return 1
+	return errors.Join(getWhole(s, data), s.Close())
 }
 
 func getWhole(s *blobstore.Store, data []byte) error {
@@ -113,17 +120,11 @@ func get(write func(context.Context, io.Writer, int64, int64) error, want []byte
 	return errors.Join(err, served)
 }
 
-func TestTheKernelSendsBlobsFromTheFile(t *testing.T) {
-	strace, err := exec.LookPath("strace")
-	if err != nil {
-		if os.Getenv("CI") != "" {
-			t.Fatal("strace is missing")
-		}
-		t.Skip("strace is missing")
-	}
+func TestSystemTheKernelSendsBlobsFromTheFile(t *testing.T) {
+	strace := needs.Program(t, "strace")
 	trace := filepath.Join(t.TempDir(), "trace")
-	child := exec.Command(strace, "-f", "-qq", "-e", "trace=sendfile", "-o", trace, os.Args[0])
-	child.Env = append(os.Environ(), childEnv+"=server "+t.TempDir())
+	child := exec.Command(strace, "-f", "-qq", "-e", "trace=sendfile", "-o", trace, os.Args[0], "-test.run=^TestTracedServer$")
+	child.Env = append(os.Environ(), tracedEnv+"=1")
 	if out, err := child.CombinedOutput(); err != nil {
 		t.Fatalf("server under strace: %v\n%s", err, out)
 	}
