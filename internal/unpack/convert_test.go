@@ -8,8 +8,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -143,19 +141,27 @@ func TestMillionsOfEntriesAreRefused(t *testing.T) {
 	}
 }
 
+// sparseArchive returns an archive with one file that is a hole of size bytes, in GNU tar's sparse format 1.0.
+func sparseArchive(t *testing.T, size int64) []byte {
+	t.Helper()
+	sparseMap := make([]byte, 512)
+	copy(sparseMap, fmt.Sprintf("1\n%d\n0\n", size))
+	// archive/tar does not write GNU.sparse records, so they get their real names afterwards.
+	records := map[string]string{"GNU_sparse.major": "1", "GNU_sparse.minor": "0", "GNU_sparse.realsize": fmt.Sprint(size)}
+	var archive bytes.Buffer
+	w := tar.NewWriter(&archive)
+	if err := w.WriteHeader(&tar.Header{Name: "holes", Size: int64(len(sparseMap)), PAXRecords: records}); err != nil {
+		t.Fatal(err)
+	}
+	_, err := w.Write(sparseMap)
+	if err := errors.Join(err, w.Close()); err != nil {
+		t.Fatal(err)
+	}
+	return bytes.ReplaceAll(archive.Bytes(), []byte("GNU_sparse"), []byte("GNU.sparse"))
+}
+
 func TestTheHolesOfSparseFilesCountForTheLimit(t *testing.T) {
-	dir := t.TempDir()
-	f, err := os.Create(filepath.Join(dir, "holes"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := errors.Join(f.Truncate(1<<30), f.Close()); err != nil {
-		t.Fatal(err)
-	}
-	archive, err := exec.CommandContext(t.Context(), "tar", "-c", "--format=pax", "--sparse", "-C", dir, "holes").Output()
-	if err != nil {
-		t.Fatal("GNU tar: ", err)
-	}
+	archive := sparseArchive(t, 1<<30)
 	if _, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive)); err == nil || !strings.Contains(err.Error(), "expands to more") {
 		t.Errorf("Convert = %v; want a refusal", err)
 	}
