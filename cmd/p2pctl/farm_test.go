@@ -1,13 +1,16 @@
+//go:build system
+
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"net/http"
-	"os/exec"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 	"time"
 
@@ -15,15 +18,15 @@ import (
 
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/loopback"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// TestFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets a loopback address of its
+// TestSystemFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets a loopback address of its
 // own in HOST.
-func TestFarmScripts(t *testing.T) {
+func TestSystemFarmScripts(t *testing.T) {
 	programs := t.TempDir()
-	build := exec.CommandContext(t.Context(), "go", "build", "-o", filepath.Join(programs, "p2pd"), "../p2pd")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build p2pd: %v\n%s", err, out)
+	if _, err := procfarm.Build(t.Context(), programs); err != nil {
+		t.Fatal(err)
 	}
 	testscript.Run(t, testscript.Params{
 		Dir:                 "testdata/farm",
@@ -110,4 +113,10 @@ func pullLatest(ts *testscript.TestScript, _ bool, args []string) {
 	for _, d := range regexp.MustCompile(`sha256:\w+`).FindAllString(read("/manifests/latest"), -1) {
 		read("/blobs/" + d)
 	}
+}
+
+// documented implements the script command "documented SECTION...", which runs the commands in a section of docs/commands.md.
+// Exit code 3 is a success too: a busy machine can make a farm look degraded.
+func documented(ts *testscript.TestScript, _ bool, args []string) {
+	ts.Check(ts.Exec("sh", "-ec", `p2pctl() { command p2pctl "$@" || test $? = 3; }`+"\n"+cmp.Or(documentedCommands(strings.Join(args, " ")), "false")))
 }

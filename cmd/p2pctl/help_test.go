@@ -9,7 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/rogpeppe/go-internal/testscript"
 	"github.com/spf13/cobra"
 )
 
@@ -21,12 +20,6 @@ func documentedCommands(section string) string {
 	_, rest, _ = strings.Cut(rest, "```sh\n")
 	commands, _, _ := strings.Cut(rest, "```")
 	return commands
-}
-
-// documented implements the script command "documented SECTION...", which runs the commands in a section of docs/commands.md.
-// Exit code 3 is a success too: a busy machine can make a farm look degraded.
-func documented(ts *testscript.TestScript, _ bool, args []string) {
-	ts.Check(ts.Exec("sh", "-ec", `p2pctl() { command p2pctl "$@" || test $? = 3; }`+"\n"+cmp.Or(documentedCommands(strings.Join(args, " ")), "false")))
 }
 
 func TestEveryCommandHasAnExampleAManPageAndATestedSection(t *testing.T) {

@@ -1,3 +1,5 @@
+//go:build system
+
 package procfarm_test
 
 import (
@@ -21,7 +23,7 @@ import (
 var busyTime = flag.Duration("busy", 0, "how long 20 processes for each core keep the machine busy")
 
 // This test runs only on request, because it takes the processors from all other tests.
-func TestABusyFarmKeepsItsLeaderAndItsMembers(t *testing.T) {
+func TestSystemABusyFarmKeepsItsLeaderAndItsMembers(t *testing.T) {
 	if *busyTime == 0 {
 		t.Skip("a measurement: run it with -busy 5m")
 	}

@@ -9,7 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -58,16 +57,6 @@ type Farm struct {
 	cfg     Config
 	created int             // nodes that were ever created
 	taken   map[string]bool // addresses of these nodes
-}
-
-// Build compiles p2pd into dir and returns the path of the program.
-func Build(ctx context.Context, dir string) (string, error) {
-	path := filepath.Join(dir, "p2pd")
-	out, err := exec.CommandContext(ctx, "go", "build", "-o", path, "github.com/pullonce/pullonce/cmd/p2pd").CombinedOutput()
-	if err != nil {
-		return "", fmt.Errorf("build p2pd: %w\n%s", err, out)
-	}
-	return path, nil
 }
 
 // Start starts a farm and waits until all nodes have joined it. After an error no process is left.

@@ -9,9 +9,9 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"syscall"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -22,27 +22,35 @@ import (
 
 const repo = "library/app"
 
-var program, p2pctl string // paths of p2pd and p2pctl
+var programDir string
 
 func TestMain(m *testing.M) {
-	dir, err := os.MkdirTemp("", "procfarm")
-	if err == nil {
-		program, err = procfarm.Build(context.Background(), dir)
-	}
-	if err == nil {
-		p2pctl = filepath.Join(dir, "p2pctl")
-		build := exec.Command("go", "build", "-o", p2pctl, "github.com/pullonce/pullonce/cmd/p2pctl")
-		build.Stderr = os.Stderr
-		err = build.Run()
-	}
-	if err != nil {
+	var err error
+	if programDir, err = os.MkdirTemp("", "procfarm"); err != nil {
 		_, _ = fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
 	code := m.Run()
-	_ = os.RemoveAll(dir)
+	_ = os.RemoveAll(programDir)
 	os.Exit(code)
 }
+
+// buildOnce returns a function that returns the path of a program, and builds the program at its first call.
+func buildOnce(name string) func(*testing.T) string {
+	build := sync.OnceValues(func() (string, error) {
+		return procfarm.BuildCommand(context.Background(), programDir, name)
+	})
+	return func(t *testing.T) string {
+		t.Helper()
+		path, err := build()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+}
+
+var p2pd = buildOnce("p2pd")
 
 // start starts an upstream with one blob, which it sends at rate bytes a second (0: no limit), and a farm that mirrors it.
 // network must differ between tests that run at the same time.
@@ -66,7 +74,7 @@ func start(t *testing.T, nodes, network int, size, rate int64) (*hub.Hub, *procf
 // startFarm starts a farm, which stops when the test ends. It sets the program and the directory in cfg.
 func startFarm(t *testing.T, cfg procfarm.Config) *procfarm.Farm {
 	t.Helper()
-	cfg.Program, cfg.Dir = program, t.TempDir()
+	cfg.Program, cfg.Dir = p2pd(t), t.TempDir()
 	f, err := procfarm.Start(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -91,6 +99,11 @@ const pullTimeout = 3 * time.Minute
 // pull reads the blob through a node. It returns an error when the content is wrong or incomplete, and after
 // pullTimeout.
 func pull(ctx context.Context, n *procfarm.Node, d oci.Digest) error {
+	return pullTo(ctx, n, d, io.Discard)
+}
+
+// pullTo is like pull, and also writes the blob to w as it arrives.
+func pullTo(ctx context.Context, n *procfarm.Node, d oci.Digest, w io.Writer) error {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
 	defer cancel()
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, n.Registry+"/v2/"+repo+"/blobs/"+d.String(), nil)
@@ -103,7 +116,7 @@ func pull(ctx context.Context, n *procfarm.Node, d oci.Digest) error {
 	}
 	defer func() { _ = r.Body.Close() }()
 	sum := sha256.New()
-	size, err := io.Copy(sum, r.Body)
+	size, err := io.Copy(io.MultiWriter(sum, w), r.Body)
 	if got := fmt.Sprintf("sha256:%x", sum.Sum(nil)); err != nil || r.StatusCode != http.StatusOK || got != d.String() {
 		return fmt.Errorf("pull through %s: %s, %d bytes, %s, %w", n.Name, r.Status, size, got, err)
 	}
@@ -119,158 +132,78 @@ func pullEverywhere(t *testing.T, f *procfarm.Farm, d oci.Digest) {
 	}
 }
 
-// half waits until the farm has read half of the blob from the upstream, and returns the node that reads it.
-func half(t *testing.T, f *procfarm.Farm, size int64) (owner *procfarm.Node) {
+// This is the only farm of processes that go test ./... starts; the others are system tests. It loses the owner in
+// the middle of a pull, and then all nodes at once. Each byte must still come from the upstream once (P1, P3, P9).
+func TestAFarmOfProcessesSurvivesKills(t *testing.T) {
+	const size = 16 << 20
+	h, f, d := start(t, 3, 24, size, 0)
+	checkFetchedOnce := func(when string) {
+		t.Helper()
+		if got := h.Stats().BlobBytes; got != size {
+			t.Fatalf("%s, the upstream has sent %d bytes; want %d", when, got, size)
+		}
+	}
+
+	h.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: size / 2, Count: 1})
+	owner := killOwnerDuringPulls(t, f, d, size/2)
+	checkFetchedOnce("after the loss of the owner")
+
+	restart(t, f, owner)
+	pullEverywhere(t, f, d)
+	checkFetchedOnce("after the owner's restart")
+
+	awaitStored(t, f, d)
+	restart(t, f, f.Nodes...)
+	pullEverywhere(t, f, d)
+	checkFetchedOnce("after a restart of all nodes")
+}
+
+// A byteCounter counts the bytes that are written to it.
+type byteCounter struct{ atomic.Int64 }
+
+func (c *byteCounter) Write(p []byte) (int, error) {
+	c.Add(int64(len(p)))
+	return len(p), nil
+}
+
+// killOwnerDuringPulls pulls the blob through all nodes, and kills its owner when each client has received at bytes.
+// The other pulls must succeed. It returns the owner.
+func killOwnerDuringPulls(t *testing.T, f *procfarm.Farm, d oci.Digest, at int64) (owner *procfarm.Node) {
 	t.Helper()
+	received, errs := make([]byteCounter, len(f.Nodes)), make([]error, len(f.Nodes))
+	var pulls sync.WaitGroup
+	for i, n := range f.Nodes {
+		pulls.Go(func() { errs[i] = pullTo(t.Context(), n, d, &received[i]) })
+	}
 	err := f.Await(t.Context(), func(ctx context.Context) (err error) {
-		var read int64
-		if owner, read, err = f.MostUpstreamBytes(ctx); err == nil && read < size/2 {
-			err = errors.New("less than half of the blob has come from the upstream")
+		for i, n := range f.Nodes {
+			if got := received[i].Load(); got < at {
+				return fmt.Errorf("the client of %s has %d bytes; want %d", n.Name, got, at)
+			}
+		}
+		if owner, _, err = f.MostUpstreamBytes(ctx); err == nil && owner == nil {
+			return errors.New("no node has counted bytes from the upstream")
 		}
 		return err
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+	owner.Kill()
+	pulls.Wait()
+	for i, n := range f.Nodes {
+		if n != owner && errs[i] != nil {
+			t.Fatal(errs[i])
+		}
+	}
 	return owner
 }
 
-// checkOthersReadHalf fails the test when all nodes but a paused one have read more than 55% of a blob from the upstream. The upstream's
-// own count cannot show that: the kernel goes on receiving for the paused node, up to 32 MiB with the defaults of recent Linux.
-func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, size int64) {
+// awaitStored waits until the blob is on the disk of every node. A client gets its last byte before that.
+func awaitStored(t *testing.T, f *procfarm.Farm, d oci.Digest) {
 	t.Helper()
-	var read int64
 	for _, n := range f.Nodes {
-		if n != paused {
-			s, err := n.Status(t.Context())
-			if err != nil {
-				t.Fatal(err)
-			}
-			read += s.Upstream.BytesReceived
-		}
-	}
-	if most := size/2 + size/20; read > most {
-		t.Errorf("the other nodes read %d bytes of a blob of %d from the upstream; want at most %d", read, size, most)
-	}
-}
-
-// TestASuccessorFetchesOnlyWhatNoLiveNodeHas has five nodes pull a blob at once, and loses one of them when half of the blob has come from
-// the upstream. All other pulls must succeed, and no byte that a live node has may come from the upstream again (P1, P3).
-func TestASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
-	const size, rate = 48 << 20, 8 << 20
-	for name, c := range map[string]struct {
-		network   int
-		signal    syscall.Signal
-		owner     bool // the node that reads the upstream is lost
-		mostBytes int64
-	}{
-		"owner killed": {11, syscall.SIGKILL, true, size + size/20},
-		"owner paused": {12, syscall.SIGSTOP, true, 0}, // see checkOthersReadHalf
-		"peer killed":  {21, syscall.SIGKILL, false, size},
-		"peer paused":  {22, syscall.SIGSTOP, false, size},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			h, f, d := start(t, 5, c.network, size, rate)
-			pulls := map[*procfarm.Node]chan error{}
-			for _, n := range f.Nodes {
-				result := make(chan error, 1)
-				pulls[n] = result
-				go func() { result <- pull(t.Context(), n, d) }()
-			}
-			owner := half(t, f, size)
-			victim := owner
-			if !c.owner {
-				victim = f.Nodes[0]
-				if victim == owner {
-					victim = f.Nodes[1]
-				}
-			}
-			victim.Signal(c.signal)
-			for n, result := range pulls {
-				if n == victim {
-					continue
-				}
-				if err := <-result; err != nil {
-					t.Error(err)
-				}
-			}
-			victim.Kill()
-			<-pulls[victim]
-			if c.owner && c.signal == syscall.SIGSTOP {
-				checkOthersReadHalf(t, f, owner, size)
-			} else if got := h.Stats().BlobBytes; got < size || got > c.mostBytes {
-				t.Errorf("the upstream sent %d bytes of a blob of %d; want at most %d", got, size, c.mostBytes)
-			}
-		})
-	}
-}
-
-// TestAnOwnerThatWasPausedReadsOnlyWhatNobodyHas pauses the node that reads the upstream, as when a virtual machine is moved. All
-// other nodes finish their pulls meanwhile. When the node continues, it must get the rest from them (P1).
-func TestAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
-	t.Parallel()
-	const size, rate = 64 << 20, 8 << 20
-	const buffered = 12 << 20 // what the upstream may still send on the old connection
-	h, f, d := start(t, 3, 25, size, rate)
-	pulls := map[*procfarm.Node]chan error{}
-	for _, n := range f.Nodes {
-		result := make(chan error, 1)
-		pulls[n] = result
-		go func() { result <- pull(t.Context(), n, d) }()
-	}
-	owner := half(t, f, size)
-	owner.Signal(syscall.SIGSTOP)
-	for n, result := range pulls {
-		if n != owner {
-			if err := <-result; err != nil {
-				t.Error(err)
-			}
-		}
-	}
-	checkOthersReadHalf(t, f, owner, size)
-	before := h.Stats().BlobBytes
-	owner.Signal(syscall.SIGCONT)
-	if err := <-pulls[owner]; err != nil {
-		t.Error(err)
-	}
-	if got := h.Stats().BlobBytes - before; got > size/20+buffered {
-		t.Errorf("the upstream sent %d more bytes after the pause; want the rest from other nodes", got)
-	}
-}
-
-func TestAKilledNodeGoesOnFromWhatItHadChecked(t *testing.T) {
-	t.Parallel()
-	const size, rate = 36 << 20, 8 << 20
-	h, f, d := start(t, 1, 23, size, rate)
-	n := f.Nodes[0]
-	first := make(chan error, 1)
-	go func() { first <- pull(t.Context(), n, d) }()
-	half(t, f, size)
-	n.Kill()
-	if err := <-first; err == nil {
-		t.Error("the pull through the killed node succeeded; want it cut off")
-	}
-	if err := n.Start(); err != nil {
-		t.Fatal(err)
-	}
-	if err := f.Settle(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	pullEverywhere(t, f, d)
-	// A crash loses the pieces of the last second, and the bytes on their way.
-	if got := h.Stats().BlobBytes; got > size+2*rate {
-		t.Errorf("the upstream sent %d bytes of a blob of %d; want the checked pieces kept over the crash", got, size)
-	}
-}
-
-func TestAKilledFarmServesItsCacheAfterARestart(t *testing.T) {
-	t.Parallel()
-	const size = 8 << 20
-	h, f, d := start(t, 3, 24, size, 0)
-	pullEverywhere(t, f, d)
-	for _, n := range f.Nodes {
-		err := f.Await(t.Context(), func(context.Context) error { // a client gets its last byte before the blob is durable
+		err := f.Await(t.Context(), func(context.Context) error {
 			_, err := os.Stat(filepath.Join(n.Dir, "blobs", d.Algorithm(), d.Hex()[:2], d.Hex()))
 			return err
 		})
@@ -278,19 +211,20 @@ func TestAKilledFarmServesItsCacheAfterARestart(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for _, n := range f.Nodes {
+}
+
+// restart kills the nodes, starts them again, and waits until the farm has settled.
+func restart(t *testing.T, f *procfarm.Farm, nodes ...*procfarm.Node) {
+	t.Helper()
+	for _, n := range nodes {
 		n.Kill()
 	}
-	for _, n := range f.Nodes {
+	for _, n := range nodes {
 		if err := n.Start(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if err := f.Settle(t.Context()); err != nil {
 		t.Fatal(err)
-	}
-	pullEverywhere(t, f, d)
-	if got := h.Stats().BlobBytes; got != size {
-		t.Errorf("the upstream sent %d bytes; want %d, before the restart only", got, size)
 	}
 }

@@ -1,3 +1,5 @@
+//go:build system
+
 package procfarm_test
 
 import (
@@ -18,6 +20,8 @@ import (
 
 const hostedRepo = "farm.internal/team/app"
 
+var p2pctl = buildOnce("p2pctl")
+
 // awaitVoters waits until all nodes know three voters, and each voter has applied the whole log. It returns the catalog's term.
 func awaitVoters(t *testing.T, f *procfarm.Farm) (term uint64) {
 	t.Helper()
@@ -25,7 +29,7 @@ func awaitVoters(t *testing.T, f *procfarm.Farm) (term uint64) {
 		commits := map[uint64]bool{}
 		for _, n := range f.Nodes {
 			var s adminapi.CatalogStatus
-			out, err := n.Control(ctx, p2pctl, "catalog", "-o", "json").Output()
+			out, err := n.Control(ctx, p2pctl(t), "catalog", "-o", "json").Output()
 			if err != nil || json.Unmarshal(out, &s) != nil || len(s.Voters) != 3 {
 				return fmt.Errorf("p2pctl catalog on %s: %s", n.Name, out)
 			}
@@ -61,7 +65,7 @@ func pullOnce(ctx context.Context, n *procfarm.Node, repo, tag string, i *images
 }
 
 // P3, P5.
-func TestTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T) {
+func TestSystemTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T) {
 	t.Parallel()
 	must := func(err error) {
 		t.Helper()
@@ -86,13 +90,13 @@ func TestTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T) {
 		t.Errorf("push without a quorum = %v; want status 503", err)
 	}
 	must(f.Await(ctx, func(ctx context.Context) error {
-		out, _ := left.Control(ctx, p2pctl, "status").Output()
+		out, _ := left.Control(ctx, p2pctl(t), "status").Output()
 		if !strings.Contains(strings.Join(strings.Fields(string(out)), " "), "hosted tags may be out of date (hosted.stale_tags); start p2pd on") {
 			return fmt.Errorf("p2pctl status does not say what is missing:\n%s", out)
 		}
 		return nil
 	}))
-	if out, err := left.Control(ctx, p2pctl, "catalog", "restore").CombinedOutput(); err != nil {
+	if out, err := left.Control(ctx, p2pctl(t), "catalog", "restore").CombinedOutput(); err != nil {
 		t.Fatalf("p2pctl catalog restore: %v\n%s", err, out)
 	}
 	must(f.Await(ctx, func(ctx context.Context) error { // the ring changes a moment later

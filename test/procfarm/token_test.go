@@ -1,3 +1,5 @@
+//go:build system
+
 package procfarm_test
 
 import (
@@ -10,7 +12,7 @@ import (
 )
 
 // The agent becomes a server of another farm, and then an agent again.
-func TestANewTokenTakesEffectInTheSameProcessAndRefusesNoClient(t *testing.T) {
+func TestSystemANewTokenTakesEffectInTheSameProcessAndRefusesNoClient(t *testing.T) {
 	t.Parallel()
 	f := startFarm(t, procfarm.Config{Nodes: 1, Agents: 1, Network: 31})
 	agent, agentToken := f.Nodes[1], f.AgentToken

@@ -1,4 +1,4 @@
-//go:build linux
+//go:build linux && system
 
 package puppets_test
 
@@ -13,7 +13,7 @@ import (
 )
 
 // The same bounds hold for an agent in farms of two sizes (P14).
-func TestWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
+func TestSystemWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
 	program, err := procfarm.Build(t.Context(), t.TempDir())
 	must(t, err)
 	for i, members := range []int{200, 600} {

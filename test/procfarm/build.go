@@ -1,0 +1,67 @@
+package procfarm
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+)
+
+// Build compiles p2pd into dir and returns the path of the program. See BuildCommand.
+func Build(ctx context.Context, dir string) (string, error) { return BuildCommand(ctx, dir, "p2pd") }
+
+// BuildCommand compiles cmd/name into dir and returns the path of the program.
+//
+// Go's test cache reruns the calling test after any source file of the program has changed. That works only for calls
+// from a test, because the cache records nothing that TestMain does before m.Run.
+func BuildCommand(ctx context.Context, dir, name string) (string, error) {
+	pkg, path := "github.com/pullonce/pullonce/cmd/"+name, filepath.Join(dir, name)
+	if err := statSources(ctx, pkg); err != nil {
+		return "", fmt.Errorf("list the sources of %s: %w", name, err)
+	}
+	// Linking is much faster without debug information. VCS stamping fails in a checkout that another user owns.
+	if _, err := runGo(ctx, "build", "-buildvcs=false", "-ldflags=-w", "-o", path, pkg); err != nil {
+		return "", fmt.Errorf("build %s: %w", name, err)
+	}
+	return path, nil
+}
+
+// sourcesTemplate makes go list print go.mod, and the directory and files of each package in this module.
+const sourcesTemplate = `{{if and .Module .Module.Main}}{{$dir := .Dir}}
+{{.Module.GoMod}}
+{{$dir}}
+{{range .GoFiles}}{{$dir}}/{{.}}
+{{end}}{{range .SFiles}}{{$dir}}/{{.}}
+{{end}}{{range .EmbedFiles}}{{$dir}}/{{.}}
+{{end}}{{end}}`
+
+// statSources makes the sources of pkg and its dependencies inputs of the running test. The test cache tracks the files
+// that the test process itself looks at, but not those that a child process such as go build reads.
+func statSources(ctx context.Context, pkg string) error {
+	paths, err := runGo(ctx, "list", "-buildvcs=false", "-deps", "-f", sourcesTemplate, pkg)
+	if err != nil {
+		return err
+	}
+	for path := range strings.SplitSeq(paths, "\n") {
+		if path == "" {
+			continue
+		}
+		if _, err := os.Stat(path); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func runGo(ctx context.Context, args ...string) (stdout string, err error) {
+	var stderr strings.Builder
+	cmd := exec.CommandContext(ctx, "go", args...)
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("%w\n%s", err, &stderr)
+	}
+	return string(out), nil
+}
