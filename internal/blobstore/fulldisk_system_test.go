@@ -3,13 +3,16 @@
 package blobstore_test
 
 import (
+	"bytes"
 	"errors"
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/needs"
 )
 
@@ -68,5 +71,37 @@ func TestSystemARealFullDiskFailsNoPull(t *testing.T) {
 	small := []byte("small")
 	if err := s.Put(t.Context(), blobstoretest.Digest(small), small, blobstore.Origin{}); err != nil && !errors.Is(err, blobstore.ErrNotStored) {
 		t.Errorf("Put on a full disk = %v; want nil or ErrNotStored", err)
+	}
+}
+
+func TestSystemAReadOnlyFileSystemServesWhatItHasAndStreamsTheRest(t *testing.T) {
+	dir := mountSmall(t)
+	kept := blobstoretest.Data(1, mebi)
+	s := openDir(t, dir, nil)
+	blobstoretest.Commit(t, s, kept)
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if err := syscall.Mount("", dir, "", syscall.MS_REMOUNT|syscall.MS_RDONLY, ""); err != nil {
+		t.Fatal(err)
+	}
+	s = openDir(t, dir, func(c *blobstore.Config) { c.MemoryWindow = 4 * blobstoretest.PieceSize })
+	if got, err := blobstoretest.Read(t, s, blobstoretest.Digest(kept)); err != nil || !bytes.Equal(got, kept) {
+		t.Errorf("read from a read-only disk: %d bytes, %v; want all", len(got), err)
+	}
+	if err := pull(t.Context(), s, t, blobstoretest.Data(2, mebi)); err != nil {
+		t.Errorf("pull through a read-only disk = %v; want nil", err)
+	}
+	if err := s.Link(oci.Repository{Upstream: "ghcr.io", Path: "org/app"}, blobstoretest.Digest(kept)); err != nil {
+		t.Errorf("Link on a read-only disk = %v; want nil", err)
+	}
+	if alarm := s.Usage().Alarm; alarm == "" {
+		t.Error("no alarm; want one")
+	}
+	if err := s.PutRecord("tag", "x", []byte("y"), time.Time{}); err != nil {
+		t.Errorf("PutRecord on a read-only disk = %v; want nil", err)
+	}
+	if got, _, err := s.Record("tag", "x"); err != nil || string(got) != "y" {
+		t.Errorf("Record = %q, %v; want it from memory", got, err)
 	}
 }
