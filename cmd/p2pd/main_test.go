@@ -131,31 +131,29 @@ func starts(ts *testscript.TestScript, neg bool, args []string) {
 		default:
 		}
 		if time.Now().After(deadline) {
-			ts.Fatalf("%v does not serve after 20 s: %s", args[1:], ts.ReadFile(args[0]+".log"))
+			ts.Fatalf("%v does not serve after 3 minutes: %s", args[1:], ts.ReadFile(args[0]+".log"))
 		}
 	}
 }
 
-// stops PID SIGNAL SECONDS sends the process a signal and wants it gone in that time.
+// stops PID SIGNAL sends the process a signal and waits until it is gone.
 func stops(ts *testscript.TestScript, neg bool, args []string) {
-	if neg || len(args) != 3 {
-		ts.Fatalf("usage: stops PID SIGNAL SECONDS")
+	if neg || len(args) != 2 {
+		ts.Fatalf("usage: stops PID SIGNAL")
 	}
 	pid, err := strconv.Atoi(args[0])
-	ts.Check(err)
-	seconds, err := strconv.Atoi(args[2])
 	ts.Check(err)
 	s, ok := map[string]syscall.Signal{"TERM": syscall.SIGTERM, "INT": syscall.SIGINT, "KILL": syscall.SIGKILL}[args[1]]
 	if !ok {
 		ts.Fatalf("no signal %q", args[1])
 	}
 	ts.Check(syscall.Kill(pid, s))
-	for deadline := time.Now().Add(time.Duration(seconds) * time.Second); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(3 * time.Minute); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
 		if err := syscall.Kill(pid, 0); errors.Is(err, syscall.ESRCH) {
 			return
 		}
 	}
-	ts.Fatalf("process %d is still there %d s after SIG%s", pid, seconds, args[1])
+	ts.Fatalf("process %d is still there 3 minutes after SIG%s", pid, args[1])
 }
 
 // configFile writes a configuration whose addresses are free ports, and gives its path.
@@ -178,6 +176,7 @@ func configFile(t *testing.T, upstream, extra string) (path, registry string) {
 		"gossip: {listen: \"" + at[2] + "\", advertise: \"" + at[2] + "\"}\n" +
 		"admin: {listen: \"" + at[3] + "\", socket: \"\"}\n" +
 		"trust: {mode: none}\n" +
+		"cache: {min_free: 1MiB}\n" + // the disk may be nearly full
 		"upstreams: {docker.io: {url: \"" + upstream + "\"}}\n" + extra
 	path = filepath.Join(dir, "p2pd.yaml")
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {

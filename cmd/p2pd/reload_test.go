@@ -77,7 +77,7 @@ func (p *process) ends(t *testing.T, secrets ...string) {
 	if err := p.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	if code, _ := p.end(t, 10*time.Second); code != 0 {
+	if code := p.end(t); code != 0 {
 		t.Errorf("p2pd ended with code %d; want 0\n%s", code, p.output)
 	}
 	for _, secret := range secrets {

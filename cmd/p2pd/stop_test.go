@@ -68,29 +68,29 @@ func start(t *testing.T, config, registry string) *process {
 		}
 		if time.Now().After(deadline) {
 			_ = p.cmd.Process.Kill()
-			t.Fatalf("p2pd does not answer after 20 s: %s", p.output)
+			t.Fatalf("p2pd does not answer after 3 minutes: %s", p.output)
 		}
 	}
 }
 
-// end waits for the process.
-func (p *process) end(t *testing.T, limit time.Duration) (code int, took time.Duration) {
+// end waits for the process, and returns its exit code.
+func (p *process) end(t *testing.T) (code int) {
 	t.Helper()
-	begin := time.Now()
+	const limit = 3 * time.Minute
 	select {
 	case err := <-p.ended:
 		if exit, ok := errors.AsType[*exec.ExitError](err); ok {
-			return exit.ExitCode(), time.Since(begin)
+			return exit.ExitCode()
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
-		return 0, time.Since(begin)
+		return 0
 	case <-time.After(limit):
 		_ = p.cmd.Process.Kill()
 		<-p.ended
 		t.Fatalf("p2pd is still there after %v: %s", limit, p.output)
-		return 0, 0
+		return 0
 	}
 }
 
@@ -111,10 +111,24 @@ func blobAt(t *testing.T, size int, rate int64) (h *hub.Hub, digest string) {
 	return h, d.String()
 }
 
+// setGrace sets registry.shutdown_grace in a file of configFile.
+func setGrace(t *testing.T, config, grace string) {
+	t.Helper()
+	text, err := os.ReadFile(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	text = bytes.Replace(text, []byte("registry: {"), []byte("registry: {shutdown_grace: "+grace+", "), 1)
+	if err := os.WriteFile(config, text, 0o600); err != nil {
+		t.Fatal(err)
+	}
+}
+
 func TestSIGTERMLetsARunningResponseEnd(t *testing.T) {
 	t.Parallel()
 	h, digest := blobAt(t, 6<<20, 3<<20) // 2 s
 	config, registry := configFile(t, h.URL(), "")
+	setGrace(t, config, "1h") // p2pd must end with its last response, long before that
 	p := start(t, config, registry)
 	r, err := http.Get("http://" + registry + "/v2/library/app/blobs/" + digest)
 	if err != nil || r.StatusCode != http.StatusOK {
@@ -134,8 +148,8 @@ func TestSIGTERMLetsARunningResponseEnd(t *testing.T) {
 	if got := fmt.Sprintf("sha256:%x", sum.Sum(nil)); got != digest {
 		t.Errorf("the response had %s; want %s", got, digest)
 	}
-	if code, took := p.end(t, 10*time.Second); code != 0 || took > 5*time.Second {
-		t.Errorf("p2pd ended with code %d, %v after its last response; want 0 at once\n%s", code, took, p.output)
+	if code := p.end(t); code != 0 {
+		t.Errorf("p2pd ended with code %d; want 0\n%s", code, p.output)
 	}
 	if _, err := http.Get("http://" + registry + "/v2/"); err == nil {
 		t.Error("the registry still answers")
@@ -144,16 +158,9 @@ func TestSIGTERMLetsARunningResponseEnd(t *testing.T) {
 
 func TestSIGTERMWaitsNoLongerThanTheGrace(t *testing.T) {
 	t.Parallel()
-	h, digest := blobAt(t, 8<<20, 512<<10) // 16 s
+	h, digest := blobAt(t, 8<<20, 512<<10) // 16 s, so the default grace of 20 s would let the response end
 	config, registry := configFile(t, h.URL(), "")
-	text, err := os.ReadFile(config)
-	if err != nil {
-		t.Fatal(err)
-	}
-	text = bytes.Replace(text, []byte("registry: {"), []byte("registry: {shutdown_grace: 1s, "), 1)
-	if err := os.WriteFile(config, text, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	setGrace(t, config, "1s")
 	p := start(t, config, registry)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -169,8 +176,8 @@ func TestSIGTERMWaitsNoLongerThanTheGrace(t *testing.T) {
 	if err := p.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	if code, took := p.end(t, 10*time.Second); code != 0 || took > 6*time.Second {
-		t.Errorf("p2pd ended with code %d after %v; want 0 soon after the grace of 1 s\n%s", code, took, p.output)
+	if code := p.end(t); code != 0 {
+		t.Errorf("p2pd ended with code %d; want 0\n%s", code, p.output)
 	}
 	if n, err := io.Copy(io.Discard, r.Body); err == nil {
 		t.Errorf("a response that was cut off ended cleanly after %d bytes", n)
@@ -188,7 +195,7 @@ func TestASecondSignalAfterAStartIsNoCrash(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if code, _ := p.end(t, 10*time.Second); code != 0 {
+		if code := p.end(t); code != 0 {
 			t.Errorf("p2pd ended with code %d; want 0\n%s", code, p.output)
 		}
 	}

@@ -15,14 +15,17 @@ import (
 
 func TestACredentialProgramThatHangsIsKilledWithItsChildren(t *testing.T) {
 	pids := filepath.Join(t.TempDir(), "pids")
-	began := time.Now()
-	_, err := runProgram(t.Context(), 300*time.Millisecond, []string{"sh", "-c", `sleep 60 & echo $! $$ >"$0"; wait`, pids}, "")
-	if err == nil || !strings.Contains(err.Error(), "no answer within 300ms") || time.Since(began) > 10*time.Second {
-		t.Errorf("run = %v after %v; want it ended after 300 ms", err, time.Since(began))
-	}
-	raw, err := os.ReadFile(pids)
-	if err != nil {
-		t.Fatal(err)
+	program := []string{"sh", "-c", `sleep 300 & echo $! $$ >"$0"; wait`, pids}
+	var raw []byte
+	// On a busy machine, the timeout can end the program before it has started its child.
+	for timeout := 300 * time.Millisecond; len(raw) == 0; timeout *= 2 {
+		began := time.Now()
+		_, err := runProgram(t.Context(), timeout, program, "")
+		took := time.Since(began)
+		if err == nil || !strings.Contains(err.Error(), fmt.Sprint("no answer within ", timeout)) || took >= 300*time.Second {
+			t.Fatalf("run = %v after %v; want it ended after %v", err, took, timeout)
+		}
+		raw, _ = os.ReadFile(pids)
 	}
 	for text := range strings.FieldsSeq(string(raw)) {
 		pid, err := strconv.Atoi(text)

@@ -273,14 +273,17 @@ func TestTooManyRequestsIsReturnedAtOnce(t *testing.T) {
 	if limit := c.Stats().RateLimit; limit.Limit != 100 || limit.Remaining != 99 || limit.Window != 6*time.Hour || limit.Source == "" {
 		t.Errorf("Stats().RateLimit = %+v; want 99 of 100 in 6 h, with a source", limit)
 	}
-	h.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests, Wait: time.Minute})
+	// Only one request fails, so a client that waits and retries gets no error.
+	h.MustFault(hub.Fault{
+		Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests, Wait: time.Minute, Count: 1,
+	})
 	began := time.Now()
 	_, _, _, err := c.Manifest(t.Context(), repo, "1", nil)
 	limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
 	if !ok || limit.RetryAfter != time.Minute {
 		t.Fatalf("Manifest with a 429 = %v; want TooManyRequestsError after 1m", err)
 	}
-	if took := time.Since(began); took > time.Second {
+	if took := time.Since(began); took >= time.Minute {
 		t.Errorf("Manifest with a 429 took %v; want no waiting", took)
 	}
 }

@@ -106,20 +106,23 @@ func TestPrivateRepositoriesAreOnlyForTheirUsers(t *testing.T) {
 }
 
 func TestTokensAndRedirectsExpire(t *testing.T) {
-	const ttl = 2 * time.Second // a busy machine must send the first request within it
-	h := start(t, hub.Config{TokenTTL: ttl, RedirectTTL: ttl})
-	image := random(t, h, "library/app", "1", 5000)
-	c := puller(t, h, "library/app")
-	c.http.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
-	path := "/v2/library/app/blobs/" + image.Layers[0].Digest.String()
-	location := c.want(c.do("GET", path), 307).header.Get("Location")
-	time.Sleep(ttl + 10*time.Millisecond)
-	r := c.want(c.do("GET", path), 401)
+	getLayer := func(cfg hub.Config, status int) (*client, reply) {
+		h := start(t, cfg)
+		image := random(t, h, "library/app", "1", 5000)
+		c := puller(t, h, "library/app")
+		c.http.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+		return c, c.want(c.do("GET", "/v2/library/app/blobs/"+image.Layers[0].Digest.String()), status)
+	}
+	c, redirect := getLayer(hub.Config{RedirectTTL: time.Nanosecond}, 307)
+	expired := redirect.header.Get("Location")
+	_, redirect = getLayer(hub.Config{}, 307)
+	valid := redirect.header.Get("Location")
+	_, r := getLayer(hub.Config{TokenTTL: time.Nanosecond}, 401)
 	if !strings.Contains(r.header.Get("WWW-Authenticate"), "invalid_token") {
 		t.Errorf("an expired token is told %q; want invalid_token", r.header.Get("WWW-Authenticate"))
 	}
 	for name, target := range map[string]string{
-		"expired": location, "changed": strings.Replace(location, "repo=library", "repo=librarz", 1),
+		"expired": expired, "changed": strings.Replace(valid, "repo=library", "repo=librarz", 1),
 	} {
 		resp, err := c.http.Get(target)
 		if err != nil {

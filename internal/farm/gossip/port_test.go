@@ -173,8 +173,8 @@ func TestSilentConnectionsAreLimited(t *testing.T) {
 		one = append(one, dialFrom(t, "127.0.0.2", address))
 	}
 	waitFor(t, "eight of forty from one address are refused", func() bool { return a.Rejected() >= 8 })
-	if time.Since(began) < 900*time.Millisecond && a.Rejected() != 8 {
-		t.Errorf("Rejected() = %d; want 8, the others may speak yet", a.Rejected())
+	if got := a.Rejected(); got != 8 && time.Since(began) < 900*time.Millisecond {
+		t.Errorf("Rejected() = %d; want 8, the others may speak yet", got)
 	}
 	closed := 0
 	for _, conn := range one {

@@ -90,6 +90,7 @@ func checkStream(t *testing.T, here, there net.Conn) {
 }
 
 func TestADeadlineSetAtOnceOnAStreamStays(t *testing.T) {
+	t.Parallel()
 	for range 50 {
 		over := make(chan error, 1)
 		l := listenTCP(t)

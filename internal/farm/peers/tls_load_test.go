@@ -49,7 +49,8 @@ func TestCloseAndDeadlinesEndAWriteThatNobodyReads(t *testing.T) {
 		}
 		began := time.Now()
 		end(here)
-		if err := <-over; err == nil || time.Since(began) > 2*time.Second {
+		// The Close of crypto/tls would end the write too, but only after its own timeout of five seconds.
+		if err := <-over; err == nil || time.Since(began) >= 5*time.Second {
 			t.Errorf("%s ended a Write with %v after %v; want an error at once", name, err, time.Since(began))
 		}
 		_, _ = here.Close(), there.Close()

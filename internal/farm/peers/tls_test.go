@@ -108,6 +108,7 @@ func TestATLSStreamOutlivesTheHandshakeDeadline(t *testing.T) {
 }
 
 func TestADeadlineSetAtOnceOnATLSStreamStays(t *testing.T) {
+	t.Parallel()
 	a := authority(t)
 	over := make(chan error, 1)
 	l := listenTCP(t)
@@ -212,22 +213,24 @@ func checkRefused(t *testing.T, l *bufconn.Listener, sent string, within time.Du
 }
 
 func TestAThousandHalfOpenConnectionsDoNotKeepAMemberOut(t *testing.T) {
-	a := authority(t)
-	l := bufconn.Listen(16 << 10)
-	openTLS(t, a, l, io.Discard, nil)
-	for range 1000 {
-		c, err := l.Dial()
-		if err != nil {
-			t.Fatal(err)
+	synctest.Test(t, func(t *testing.T) {
+		a := authority(t)
+		l := bufconn.Listen(16 << 10)
+		openTLS(t, a, l, io.Discard, nil)
+		for range 1000 {
+			c, err := l.Dial()
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer func() { _ = c.Close() }()
+			_, _ = io.WriteString(c, "\x16\x03\x01\x01\x00half")
 		}
-		defer func() { _ = c.Close() }()
-		_, _ = io.WriteString(c, "\x16\x03\x01\x01\x00half")
-	}
-	began := time.Now()
-	ping(t, tlsNetwork(t, a, "client", l), "server")
-	if took := time.Since(began); took > handshakeTimeout {
-		t.Errorf("a member was accepted after %v beside half-open connections; want it at once", took)
-	}
+		began := time.Now()
+		ping(t, tlsNetwork(t, a, "client", l), "server")
+		if took := time.Since(began); took >= handshakeTimeout {
+			t.Errorf("a member was accepted after %v beside half-open connections; want it at once", took)
+		}
+	})
 }
 
 func TestAPeerWhoseCertificateIsRefusedIsUnreachable(t *testing.T) {
@@ -290,39 +293,41 @@ func TestALiveMemberIsReachable(t *testing.T) {
 }
 
 func TestOversizedMessagesAndFramesOfAMemberAreRefused(t *testing.T) {
-	a := authority(t)
-	l := bufconn.Listen(64 << 10)
-	openTLS(t, a, l, io.Discard, nil)
-	p := tlsNetwork(t, a, "client", l)
-	c, err := p.Conn("server")
-	if err != nil {
-		t.Fatal(err)
-	}
-	err = c.Invoke(t.Context(), peerspb.Peers_Ping_FullMethodName, &peerspb.PingReply{Node: strings.Repeat("x", MaxMessage+1)}, &peerspb.PingReply{})
-	if status.Code(err) != codes.ResourceExhausted {
-		t.Errorf("a call with a message that is too large = %v; want ResourceExhausted", err)
-	}
-	for name, frame := range map[string][]byte{
-		"a large frame":        {0xff, 0xff, 0xff, byte(http2.FrameData), 0, 0, 0, 0, 1},
-		"data without a call":  append([]byte{0, 0, 4, byte(http2.FrameData), 0, 0, 0, 0, 0}, 1, 2, 3, 4),
-		"a frame of nonsense ": []byte("\x00\x00\x05\x06\x00\x00\x00\x00\x00hello"),
-	} {
-		raw, err := l.Dial()
+	synctest.Test(t, func(t *testing.T) {
+		a := authority(t)
+		l := bufconn.Listen(64 << 10)
+		openTLS(t, a, l, io.Discard, nil)
+		p := tlsNetwork(t, a, "client", l)
+		c, err := p.Conn("server")
 		if err != nil {
 			t.Fatal(err)
 		}
-		secured, _, err := memberOf(t, a, "client").Client(t.Context(), raw, "", ProtocolCalls)
-		if err != nil {
-			t.Fatal(err)
+		err = c.Invoke(t.Context(), peerspb.Peers_Ping_FullMethodName, &peerspb.PingReply{Node: strings.Repeat("x", MaxMessage+1)}, &peerspb.PingReply{})
+		if status.Code(err) != codes.ResourceExhausted {
+			t.Errorf("a call with a message that is too large = %v; want ResourceExhausted", err)
 		}
-		_ = secured.SetDeadline(time.Now().Add(handshakeTimeout))
-		_, _ = secured.Write(append([]byte(http2.ClientPreface+"\x00\x00\x00\x04\x00\x00\x00\x00\x00"), frame...))
-		if _, err := io.Copy(io.Discard, secured); isTimeout(err) {
-			t.Errorf("%s left the connection open: %v", name, err)
+		for name, frame := range map[string][]byte{
+			"a large frame":        {0xff, 0xff, 0xff, byte(http2.FrameData), 0, 0, 0, 0, 1},
+			"data without a call":  append([]byte{0, 0, 4, byte(http2.FrameData), 0, 0, 0, 0, 0}, 1, 2, 3, 4),
+			"a frame of nonsense ": []byte("\x00\x00\x05\x06\x00\x00\x00\x00\x00hello"),
+		} {
+			raw, err := l.Dial()
+			if err != nil {
+				t.Fatal(err)
+			}
+			secured, _, err := memberOf(t, a, "client").Client(t.Context(), raw, "", ProtocolCalls)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_ = secured.SetDeadline(time.Now().Add(handshakeTimeout))
+			_, _ = secured.Write(append([]byte(http2.ClientPreface+"\x00\x00\x00\x04\x00\x00\x00\x00\x00"), frame...))
+			if _, err := io.Copy(io.Discard, secured); isTimeout(err) {
+				t.Errorf("%s left the connection open: %v", name, err)
+			}
+			_ = raw.Close()
 		}
-		_ = raw.Close()
-	}
-	ping(t, p, "server")
+		ping(t, p, "server")
+	})
 }
 
 func TestIdleTLSConnectionsCostLittle(t *testing.T) {
