@@ -35,6 +35,8 @@ func TestSystemFarmScripts(t *testing.T) {
 			env.Setenv("HOST", loopback.Host())
 			env.Setenv("PATH", programs+string(filepath.ListSeparator)+env.Getenv("PATH"))
 			env.Setenv("HOME", env.WorkDir)
+			env.Setenv("P2PD_CACHE_MIN_FREE", "1MiB") // the disk may be nearly full
+			env.Setenv("P2PD_HOSTED_MIN_FREE", "1MiB")
 			return nil
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){

@@ -19,6 +19,9 @@ import (
 )
 
 func TestMain(m *testing.M) {
+	// The tests put unix sockets into their temporary directories, and the path of a socket has at most 108 bytes.
+	// Both testscript and t.TempDir prefer this variable to TMPDIR, which can be long.
+	_ = os.Setenv("GOTMPDIR", "/tmp")
 	testscript.Main(m, map[string]func(){
 		"p2pctl": func() { os.Exit(run(context.Background(), os.Args[1:], os.Stdout, os.Stderr)) },
 	})

@@ -27,7 +27,7 @@ func socketClient(t *testing.T, f adminapi.Backend) *adminapi.Client {
 
 func serveOnSocket(t *testing.T, h http.Handler) *adminapi.Client {
 	t.Helper()
-	dir, err := os.MkdirTemp("", "p2p") // the path of a socket has at most 108 bytes, and t.TempDir is longer
+	dir, err := os.MkdirTemp("/tmp", "p2p") // the path of a socket has at most 108 bytes, and t.TempDir is longer
 	if err != nil {
 		t.Fatal(err)
 	}
