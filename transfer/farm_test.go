@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -297,7 +298,7 @@ func (m *testMembers) set(inRing []*testNode, alive ...*testNode) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.view, m.alive = ring.NewBuilder(64).Update(placed), nodes
+	m.view, m.alive = viewOf(placed), nodes
 }
 
 func (m *testMembers) View() *ring.View {
@@ -454,17 +455,12 @@ func (f *testFarm) ownedBy(view *ring.View, owner string, n int, salt string) ([
 func blobOwnedBy(t testing.TB, view *ring.View, owner string, n int, salt string) ([]byte, oci.Digest) {
 	t.Helper()
 	data := make([]byte, n)
-	for i := range 10_000 {
-		copy(data, fmt.Sprintf("%s %d", salt, i))
-		if n > mib {
-			copy(data[n-100:], fmt.Sprintf("%s %d", salt, i))
-		}
-		if d := oci.FromBytes(oci.SHA256, data); view.Owner(d) == owner {
-			return data, d
-		}
+	copy(data, fmt.Sprint(salt, " ", owner))
+	d, err := blobstoretest.Tune(data, func(d oci.Digest) bool { return view.Owner(d) == owner })
+	if err != nil {
+		t.Fatalf("a blob for the owner %s: %v", owner, err)
 	}
-	t.Fatalf("%s owns nothing", owner)
-	return nil, oci.Digest{}
+	return data, d
 }
 
 // keep stores a blob on a node, as a pull does.
@@ -555,4 +551,17 @@ func leavePieces(t *testing.T, s *blobstore.Store, l *piece.List, data []byte, p
 			t.Fatal(err)
 		}
 	}
+}
+
+// views caches the rings by their members, because building the same ring for each node of a large farm is slow.
+var views sync.Map
+
+func viewOf(members []member.Member) *ring.View {
+	key := fmt.Sprintf("%#v", members)
+	view, ok := views.Load(key)
+	if !ok {
+		view = ring.NewBuilder(64).Update(members)
+		views.Store(key, view)
+	}
+	return view.(*ring.View)
 }

@@ -1,10 +1,10 @@
 package slow
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"log/slog"
 	"math/rand/v2"
 	"net"
@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/mirror"
@@ -221,15 +222,12 @@ type layer struct {
 // addLayer adds a blob to the upstream that the node with the index owner owns. With -1, any node may own it.
 func (f *farm) addLayer(size, owner int) layer {
 	data := make([]byte, size)
-	for {
-		f.blobs++
-		_, _ = rand.NewChaCha8([32]byte{f.blobs}).Read(data)
-		d := oci.FromBytes(oci.SHA256, data)
-		if owner < 0 || f.view.Owner(d) == f.members[owner].ID {
-			must(f.hub.PutBlob(repo, data))
-			return layer{d, data}
-		}
-	}
+	f.blobs++
+	_, _ = rand.NewChaCha8([32]byte{f.blobs}).Read(data)
+	isPlaced := func(d oci.Digest) bool { return owner < 0 || f.view.Owner(d) == f.members[owner].ID }
+	d := must(blobstoretest.Tune(data, isPlaced))
+	must(f.hub.PutBlob(repo, data))
+	return layer{d, data}
 }
 
 // addImage adds an image with the tag 1 to the upstream, and returns its layers. See addLayer for owner.
@@ -277,7 +275,12 @@ func (h *host) ask(method, path, byteRange string) (response, error) {
 	}
 	defer func() { _ = r.Body.Close() }()
 	got := response{status: r.StatusCode, headers: time.Since(start)}
-	got.body, err = io.ReadAll(r.Body)
+	var body bytes.Buffer
+	if method != http.MethodHead && r.ContentLength > 0 {
+		body.Grow(int(r.ContentLength) + bytes.MinRead) // growing step by step would copy large layers many times
+	}
+	_, err = body.ReadFrom(r.Body)
+	got.body = body.Bytes()
 	return got, err
 }
 
@@ -291,7 +294,7 @@ func (h *host) get(l layer, from, to int) error {
 	if err != nil {
 		return fmt.Errorf("GET %.19s %s: status %d, %d bytes, then: %w", l.digest, byteRange, r.status, len(r.body), err)
 	}
-	if !slices.Equal(r.body, l.data[from:to]) || r.headers > headerTimeout {
+	if !bytes.Equal(r.body, l.data[from:to]) || r.headers > headerTimeout {
 		return fmt.Errorf("GET %.19s %s: status %d after %v, %d bytes", l.digest, byteRange, r.status, r.headers, len(r.body))
 	}
 	return nil

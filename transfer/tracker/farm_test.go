@@ -204,7 +204,7 @@ func (m *testMembers) set(inRing []*testNode, alive ...*testNode) {
 	if len(placed) > maxAsked {
 		partitions = 2048
 	}
-	m.view, m.alive = ring.NewBuilder(partitions).Update(placed), nodes
+	m.view, m.alive = viewOf(partitions, placed), nodes
 }
 
 func (m *testMembers) View() *ring.View {
@@ -258,4 +258,17 @@ func ownedBy(t *testing.T, view *ring.View, owner, salt string) ([]byte, oci.Dig
 	}
 	t.Fatalf("%s owns nothing", owner)
 	return nil, oci.Digest{}
+}
+
+// views caches the rings by their members, because building the same ring for each node of a large farm is slow.
+var views sync.Map
+
+func viewOf(partitions int, members []member.Member) *ring.View {
+	key := fmt.Sprintf("%d %#v", partitions, members)
+	view, ok := views.Load(key)
+	if !ok {
+		view = ring.NewBuilder(partitions).Update(members)
+		views.Store(key, view)
+	}
+	return view.(*ring.View)
 }
