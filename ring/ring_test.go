@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // farm makes n members that all have egress, spread over three zones.
@@ -71,7 +72,7 @@ func TestTheTableMatchesTheLibrarysRing(t *testing.T) {
 func TestTheSameMembersGiveTheSameRing(t *testing.T) {
 	const partitions = 509
 	rng := rand.New(rand.NewPCG(1, 2))
-	for range 12 {
+	for range testsize.Pick(4, 12) {
 		all := farm(16)
 		for i := range all {
 			all[i].Egress = rng.IntN(4) > 0

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // A splitFarm has two rings that never agree: by one of them node a owns every blob, by the other one node b.
@@ -49,7 +50,7 @@ func (f *splitFarm) getAll(d oci.Digest, data []byte, delays map[*testNode]time.
 }
 
 func TestTwoOwnersReadABlobOnceWhileRingsDiffer(t *testing.T) {
-	for seed := range uint64(20) {
+	for seed := range testsize.Pick[uint64](8, 20) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				r := rand.New(rand.NewPCG(seed, 1))

@@ -168,6 +168,7 @@ func TestNothingIsCachedBelowTheMinimumOfFreeSpace(t *testing.T) {
 }
 
 func TestUnusedPartialBlobsExpire(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := openStore(t, func(c *blobstore.Config) { c.ScrubRate = 0 })
 		data := blobstoretest.Data(1, mebi)

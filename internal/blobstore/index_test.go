@@ -14,6 +14,7 @@ import (
 
 // The index file is damaged while the store is in use: the store builds it again and loses no blob.
 func TestAnIndexDamagedAtRunTimeIsRebuilt(t *testing.T) {
+	t.Parallel()
 	for _, name := range []string{"CutToNothing", "CutToHalf", "GarbageInside", "Lost"} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()

@@ -13,6 +13,7 @@ import (
 // A member can make a node link a hosted layer to any number of its own repositories. The links share a file with the hosted mark,
 // and a file that is too large cannot be read.
 func TestTheLinksOfAMemberDestroyNoHostedBlob(t *testing.T) {
+	t.Parallel()
 	dir, raw := t.TempDir(), []byte("layer")
 	s, d := openDir(t, dir, nil), oci.FromBytes(oci.SHA256, raw)
 	repo := func(n int) oci.Repository {

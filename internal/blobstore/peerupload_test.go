@@ -30,6 +30,7 @@ func chunks(data []byte, n int, freed *atomic.Int64) func(context.Context) (blob
 }
 
 func TestAPeerUploadBecomesAWholeBlob(t *testing.T) {
+	t.Parallel()
 	s := openStore(t, func(c *blobstore.Config) { c.MaxUploads, c.MaxUpload = 1, 1000 })
 	startUpload(t, s) // takes the only place for clients
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {

@@ -328,6 +328,7 @@ func TestACommitThatFailsCanBeTriedAgain(t *testing.T) {
 }
 
 func TestAbandonedUploadsAreRemoved(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		s := openDir(t, dir, func(c *blobstore.Config) { c.ScrubRate = 0 })

@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/engineapi"
 	"github.com/pullonce/pullonce/internal/unpack"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // The tests of cmd/p2pengine/snapshotter mount the images, and compare their files with those that containerd makes.
@@ -132,6 +133,9 @@ func (r *repeated) Read(p []byte) (int, error) {
 }
 
 func TestMillionsOfEntriesAreRefused(t *testing.T) {
+	if !testsize.Long() {
+		t.Skip("only in make test-long: it parses half a million headers")
+	}
 	var header bytes.Buffer
 	if err := tar.NewWriter(&header).WriteHeader(&tar.Header{Name: "empty"}); err != nil {
 		t.Fatal(err)

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
@@ -38,6 +39,9 @@ func TestTallyAndHasherMakeTheSameList(t *testing.T) {
 }
 
 func TestTallyMakesListsOfLargerPieces(t *testing.T) {
+	if !testsize.Long() {
+		t.Skip("only in make test-long: it hashes 4 GiB")
+	}
 	block := randomBytes(8 << 20)
 	tally := piece.NewTally(oci.SHA256)
 	for tally.Size() <= 4<<30 {

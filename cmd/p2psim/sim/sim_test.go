@@ -59,7 +59,7 @@ func TestFewHostsAreNearTheBound(t *testing.T) {
 }
 
 func TestHundredsOfHostsAreNearTheBound(t *testing.T) {
-	r := runs(t, 1, func(c *sim.Config) { c.Hosts = 512; c.Size = 512 << 20 })
+	r := runs(t, 1, func(c *sim.Config) { c.Hosts, c.Size = testsize.Pick(128, 512), 512<<20 })
 	atMost(t, "mean ÷ bound for half the blob that the target is about", r.Mean, 1.15)
 	fetchedOnce(t, r)
 	if !testsize.Long() {
@@ -83,7 +83,7 @@ func TestAShapedFarmOfEight(t *testing.T) {
 
 func TestTheUpstreamAsBottleneckIsKeptBusy(t *testing.T) {
 	for _, rate := range []float64{gbit, 5 * gbit} {
-		for _, hosts := range []int{8, 64} {
+		for _, hosts := range []int{8, testsize.Pick(24, 64)} {
 			r := runs(t, 2, func(c *sim.Config) { c.Hosts, c.UpstreamRate = hosts, rate })
 			atMost(t, "p99 ÷ bound", r.P99, 1.03)
 			fetchedOnce(t, r)
@@ -98,7 +98,7 @@ func TestARollingStartIsNearEachHostsBound(t *testing.T) {
 }
 
 func TestAnOwnerThatHasTheBlobServesAllAtOnce(t *testing.T) {
-	r := runs(t, 2, func(c *sim.Config) { c.Hosts, c.Warm = 64, true })
+	r := runs(t, 2, func(c *sim.Config) { c.Hosts, c.Warm = testsize.Pick(32, 64), true })
 	atMost(t, "mean ÷ bound", r.Mean, 1.06)
 	if r.UpstreamRatio != 0 {
 		t.Errorf("%.3f of the blob came from the upstream; want none", r.UpstreamRatio)
@@ -137,7 +137,7 @@ func TestLosingAPeerCostsLittle(t *testing.T) {
 // P11.
 func TestEachZoneImportsABlobOnce(t *testing.T) {
 	for _, zones := range []int{2, 4} {
-		for _, hosts := range []int{8, 64} {
+		for _, hosts := range []int{8, testsize.Pick(24, 64)} {
 			r := runs(t, 2, func(c *sim.Config) { c.Hosts, c.Zones = hosts, zones })
 			atMost(t, "bytes across zones ÷ unique × (zones − 1)", r.CrossRatio, 1.1)
 			fetchedOnce(t, r)

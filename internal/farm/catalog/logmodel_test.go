@@ -4,11 +4,13 @@ import (
 	"math/rand/v2"
 	"path/filepath"
 	"testing"
+
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // TestALogIsWhatWasStoredInIt does what raft may do, in any order and opens the store again in between.
 func TestALogIsWhatWasStoredInIt(t *testing.T) {
-	for seed := range uint64(30) {
+	for seed := range testsize.Pick[uint64](6, 30) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		s := smallLog(t, filepath.Join(testDir(t), "raft.db"))
 		var first, last uint64 // 0 while it is empty

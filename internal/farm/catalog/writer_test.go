@@ -147,10 +147,7 @@ var (
 // eachSeed runs f as a subtest for each of count seeds, or for those that the flags choose. A failed subtest logs how to repeat it.
 func eachSeed(t *testing.T, count int, f func(t *testing.T, seed uint64)) {
 	t.Parallel()
-	first, last := uint64(1), uint64(count**seedFactor)
-	if !testsize.Long() {
-		last = min(last, 2)
-	}
+	first, last := uint64(1), uint64(testsize.Pick(1, count)**seedFactor)
 	if *oneSeed != 0 {
 		first, last = *oneSeed, *oneSeed
 	}

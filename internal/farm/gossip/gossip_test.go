@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func aliveCount(g *gossip.Gossip) int {
@@ -362,12 +363,12 @@ func TestRingsThatDifferAfterEachRestartAreNoLastingDisagreement(t *testing.T) {
 	})
 }
 
-func TestFiftyNodesAgreeOnOneRing(t *testing.T) {
+func TestManyNodesAgreeOnOneRing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)
 		began := time.Now()
-		nodes := farm(t, net, 50)
-		t.Logf("50 nodes know each other after %v", time.Since(began))
+		nodes := farm(t, net, testsize.Pick(20, 50))
+		t.Logf("%d nodes know each other after %v", len(nodes), time.Since(began))
 		var hash uint64
 		for i, nd := range nodes {
 			var members []member.Member

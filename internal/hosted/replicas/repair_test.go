@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // Each server is replaced by one with an empty disk as soon as the last new one is ready. Nothing is lost (P5, P13).
@@ -35,6 +36,10 @@ func TestAllServersCanBeReplaced(t *testing.T) {
 			servers    int
 			startFirst bool
 		}{{3, false}, {3, true}, {5, false}} {
+			// Five servers cost most, so by default they meet only the hardest way to stop.
+			if c.servers == 5 && name != "kill" && !testsize.Long() {
+				continue
+			}
 			t.Run(fmt.Sprintf("%s/%+v", name, c), func(t *testing.T) {
 				inFarm(t, c.servers, nil, func(_ *testing.T, f *farm) { replaceAll(f, c.servers, c.startFirst, stop) })
 			})

@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // A generator makes commands over few names, so that they meet.
@@ -102,7 +103,7 @@ func newGenerator(seed uint64) *generator {
 }
 
 func TestALogComesToTheSameWithASnapshotBetween(t *testing.T) {
-	for seed := range uint64(30) {
+	for seed := range testsize.Pick[uint64](8, 30) {
 		g := newGenerator(seed)
 		entries := g.log(300)
 		whole, batched := NewMachine(), NewMachine()
@@ -143,7 +144,7 @@ func TestALogComesToTheSameWithASnapshotBetween(t *testing.T) {
 }
 
 func TestWhatFollowsFromTheStateIsRight(t *testing.T) {
-	for seed := range uint64(50) {
+	for seed := range testsize.Pick[uint64](15, 50) {
 		m := NewMachine()
 		for _, entry := range newGenerator(seed).log(200) {
 			m.Apply(entry)

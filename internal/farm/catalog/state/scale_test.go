@@ -5,12 +5,14 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // largeLog yields the commands of a large farm: repositories with tags, each tag with a manifest of its own, a config
@@ -65,30 +67,31 @@ func heapBytes() int64 {
 }
 
 func TestATagNeedsLittleMemoryAndASnapshotIsReadQuickly(t *testing.T) {
-	const repositories, tags = 2000, 10
+	const tags = 10
+	repositories := testsize.Pick(400, 2000)
 	before := heapBytes()
 	m := NewMachine()
-	began := time.Now()
+	began := cpuTime(t)
 	feed(m, largeLog(repositories, tags))
-	applied := time.Since(began)
+	applied := cpuTime(t) - began
 	weight := heapBytes() - before
 	for _, r := range []int{0, repositories - 1} {
 		if got := m.View().Tags(fmt.Sprintf("team-%d/service-%d", r%100, r), "", 100); len(got) != tags {
 			t.Fatalf("repository %d has %d tags; want %d", r, len(got), tags)
 		}
 	}
-	began = time.Now()
+	began = cpuTime(t)
 	raw := snapshotOf(t, m)
-	written := time.Since(began)
-	began = time.Now()
+	written := cpuTime(t) - began
+	began = cpuTime(t)
 	other := NewMachine()
 	if err := other.Restore(io.NopCloser(bytes.NewReader(raw))); err != nil {
 		t.Fatal(err)
 	}
-	read := time.Since(began)
+	read := cpuTime(t) - began
 	t.Logf("%d commands applied in %v; %d MiB of heap; snapshot of %d MiB written in %v, restored in %v",
 		m.View().Index(), applied, weight>>20, len(raw)>>20, written, read)
-	if perTag := weight / (repositories * tags); perTag > 1500 {
+	if perTag := int(weight) / (repositories * tags); perTag > 1500 {
 		t.Errorf("a tag with its manifest and blobs needs %d bytes; want at most 1,500", perTag)
 	}
 	if read > 5*applied { // about half; more than that only if reading is not linear
@@ -126,4 +129,14 @@ func BenchmarkTag(b *testing.B) {
 			b.Fatal("no tag")
 		}
 	}
+}
+
+// cpuTime returns the processor time that this process has used. Unlike wall time, it does not grow on a busy machine.
+func cpuTime(t *testing.T) time.Duration {
+	t.Helper()
+	var usage syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+		t.Fatal(err)
+	}
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
