@@ -495,6 +495,7 @@ func (n *testNode) getWant(ctx context.Context, w Want) ([]byte, error) {
 		return nil, err
 	}
 	var out bytes.Buffer
+	out.Grow(int(min(size, 128*mib)) + bytes.MinRead) // growing step by step would copy large blobs many times
 	err = h.WriteRange(ctx, &out, 0, size)
 	return out.Bytes(), err
 }
