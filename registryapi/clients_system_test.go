@@ -5,6 +5,7 @@ package registryapi_test
 import (
 	"context"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -91,7 +92,11 @@ func TestSystemPodmanPushesAndPulls(t *testing.T) {
 	tool := needs.Program(t, "podman")
 	needs.Root(t)
 	p, host, name, _ := pushedImage(t)
-	dir := t.TempDir()
+	dir, err := os.MkdirTemp("/tmp", "podman") // Podman refuses a runroot of more than 50 characters
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	podman := func(args ...string) {
 		run(t, tool, append([]string{"--root", dir + "/root", "--runroot", dir + "/run", "--storage-driver", "vfs"}, args...)...)
 	}
