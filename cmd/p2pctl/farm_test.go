@@ -21,8 +21,8 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// TestSystemFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets a loopback address of its
-// own in HOST.
+// TestSystemFarmScripts runs the scripts in testdata/farm against real p2pd processes. Each script gets a loopback
+// address of its own in HOST.
 func TestSystemFarmScripts(t *testing.T) {
 	programs := t.TempDir()
 	if _, err := procfarm.Build(t.Context(), programs); err != nil {

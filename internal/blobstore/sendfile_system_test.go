@@ -123,7 +123,8 @@ func get(write func(context.Context, io.Writer, int64, int64) error, want []byte
 func TestSystemTheKernelSendsBlobsFromTheFile(t *testing.T) {
 	strace := needs.Program(t, "strace")
 	trace := filepath.Join(t.TempDir(), "trace")
-	child := exec.Command(strace, "-f", "-qq", "-e", "trace=sendfile", "-o", trace, os.Args[0], "-test.run=^TestTracedServer$")
+	child := exec.Command(strace, "-f", "-qq", "-e", "trace=sendfile", "-o", trace,
+		os.Args[0], "-test.run=^TestTracedServer$")
 	child.Env = append(os.Environ(), tracedEnv+"=1")
 	if out, err := child.CombinedOutput(); err != nil {
 		t.Fatalf("server under strace: %v\n%s", err, out)

@@ -151,7 +151,9 @@ func sparseArchive(t *testing.T, size int64) []byte {
 	sparseMap := make([]byte, 512)
 	copy(sparseMap, fmt.Sprintf("1\n%d\n0\n", size))
 	// archive/tar does not write GNU.sparse records, so they get their real names afterwards.
-	records := map[string]string{"GNU_sparse.major": "1", "GNU_sparse.minor": "0", "GNU_sparse.realsize": fmt.Sprint(size)}
+	records := map[string]string{
+		"GNU_sparse.major": "1", "GNU_sparse.minor": "0", "GNU_sparse.realsize": fmt.Sprint(size),
+	}
 	var archive bytes.Buffer
 	w := tar.NewWriter(&archive)
 	if err := w.WriteHeader(&tar.Header{Name: "holes", Size: int64(len(sparseMap)), PAXRecords: records}); err != nil {

@@ -46,8 +46,9 @@ func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, 
 	}
 }
 
-// TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas has five nodes pull a blob at once, and loses one of them when half of the blob has come from
-// the upstream. All other pulls must succeed, and no byte that a live node has may come from the upstream again (P1, P3).
+// Five nodes pull a blob at once, and one of them is lost when half of the blob has come from the upstream. All other
+// pulls must succeed, and no byte that a live node has may come from the upstream again (P1, P3).
+// TestAFarmOfProcessesSurvivesKills has the case of an owner that is killed.
 func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 	const size, rate = 48 << 20, 8 << 20
 	for name, c := range map[string]struct {
@@ -56,14 +57,13 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 		owner     bool // the node that reads the upstream is lost
 		mostBytes int64
 	}{
-		"owner killed": {11, syscall.SIGKILL, true, size + size/20},
 		"owner paused": {12, syscall.SIGSTOP, true, 0}, // see checkOthersReadHalf
 		"peer killed":  {21, syscall.SIGKILL, false, size},
 		"peer paused":  {22, syscall.SIGSTOP, false, size},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			h, f, d := start(t, 5, c.network, size, rate)
+			h, f, d := start(t, 5, c.network, size, rate, fixedOwners)
 			pulls := map[*procfarm.Node]chan error{}
 			for _, n := range f.Nodes {
 				result := make(chan error, 1)
@@ -89,7 +89,7 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 			}
 			victim.Kill()
 			<-pulls[victim]
-			if c.owner && c.signal == syscall.SIGSTOP {
+			if c.owner {
 				checkOthersReadHalf(t, f, owner, size)
 			} else if got := h.Stats().BlobBytes; got < size || got > c.mostBytes {
 				t.Errorf("the upstream sent %d bytes of a blob of %d; want at most %d", got, size, c.mostBytes)
@@ -98,13 +98,13 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 	}
 }
 
-// TestSystemAnOwnerThatWasPausedReadsOnlyWhatNobodyHas pauses the node that reads the upstream, as when a virtual machine is moved. All
-// other nodes finish their pulls meanwhile. When the node continues, it must get the rest from them (P1).
+// The node that reads the upstream is paused, as when a virtual machine is moved. All other nodes finish their pulls
+// meanwhile. When the node continues, it must get the rest from them (P1).
 func TestSystemAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
 	t.Parallel()
 	const size, rate = 64 << 20, 8 << 20
 	const buffered = 12 << 20 // what the upstream may still send on the old connection
-	h, f, d := start(t, 3, 25, size, rate)
+	h, f, d := start(t, 3, 25, size, rate, fixedOwners)
 	pulls := map[*procfarm.Node]chan error{}
 	for _, n := range f.Nodes {
 		result := make(chan error, 1)
