@@ -16,6 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/blobstore/blobstoretest"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/testsize"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
@@ -30,8 +31,6 @@ func TestMain(m *testing.M) {
 		writeUntilKilled(part[1], part[2])
 	case len(part) == 3 && part[0] == "uploader":
 		uploadUntilKilled(part[1], part[2])
-	case len(part) == 2 && part[0] == "server":
-		os.Exit(serveOnce(part[1]))
 	}
 	os.Exit(m.Run())
 }
@@ -118,10 +117,7 @@ func arrive(s *blobstore.Store, data []byte, r *rand.Rand) error {
 // P5.
 func TestAKillLosesNoCommittedBlob(t *testing.T) {
 	t.Parallel()
-	budget, least := 15*time.Second, 3
-	if testing.Short() {
-		budget = 2 * time.Second
-	}
+	budget, least := testsize.Pick(time.Second, 15*time.Second), 3
 	dir := t.TempDir()
 	kept := make(map[oci.Digest][]byte)
 	unsure := make(map[oci.Digest]bool)

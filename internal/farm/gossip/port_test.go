@@ -23,6 +23,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func encryptedConfig(id string, seeds ...string) gossip.Config {
@@ -172,8 +173,8 @@ func TestSilentConnectionsAreLimited(t *testing.T) {
 		one = append(one, dialFrom(t, "127.0.0.2", address))
 	}
 	waitFor(t, "eight of forty from one address are refused", func() bool { return a.Rejected() >= 8 })
-	if time.Since(began) < 900*time.Millisecond && a.Rejected() != 8 {
-		t.Errorf("Rejected() = %d; want 8, the others may speak yet", a.Rejected())
+	if got := a.Rejected(); got != 8 && time.Since(began) < 900*time.Millisecond {
+		t.Errorf("Rejected() = %d; want 8, the others may speak yet", got)
 	}
 	closed := 0
 	for _, conn := range one {
@@ -203,10 +204,7 @@ func halfOpen(t *testing.T, want int) int {
 }
 
 func TestHalfOpenConnectionsDoNotDisturbTheFarm(t *testing.T) {
-	n := halfOpen(t, 10_000)
-	if testing.Short() {
-		n = halfOpen(t, 2000)
-	}
+	n := halfOpen(t, testsize.Pick(2000, 10_000))
 	a, _ := runReal(t, encryptedConfig("a"), slog.New(slog.DiscardHandler))
 	b, _ := runReal(t, encryptedConfig("b", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
 	c, _ := runReal(t, encryptedConfig("c", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
