@@ -52,6 +52,9 @@ func TestSystemCranePushesAndPulls(t *testing.T) {
 	run(t, tool, "cp", name, host+"/"+hostedPrefix+"/crane/copy:3") // by mounting
 	run(t, tool, "tag", pushed, "latest")
 	run(t, tool, "validate", "--remote", pushed)
+	index := host + "/" + hostedPrefix + "/crane/index:1"
+	run(t, tool, "index", "append", "-m", pushed, "-t", index)
+	run(t, tool, "validate", "--remote", index)
 	if got := run(t, tool, "ls", host+"/"+hostedPrefix+"/crane/app"); got != "2\nlatest" {
 		t.Errorf("crane ls = %q; want 2 and latest", got)
 	}

@@ -1,9 +1,11 @@
 package rollout
 
 import (
+	"bytes"
 	"context"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -76,6 +78,24 @@ func TestAPinThatMovesCountsForTheNextRequest(t *testing.T) {
 		for _, d := range []oci.Digest{v2, v1, none} {
 			l.set(d, 0)
 			wantPin(t, f, d, 2*time.Millisecond)
+		}
+	})
+}
+
+// The leader reads its own catalog, which can take less than a tick of the clock.
+func TestAFreshReadHasTheChangeBeforeItEvenIfNoTimeHasPassed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var version atomic.Int64
+		read := func(context.Context, []byte) (catalog.Plan, error) {
+			return catalog.Plan{Hash: []byte{byte(version.Load())}}, nil
+		}
+		f := newFollower(Default(), read, func(_, _ *plan) {})
+		go f.run(t.Context())
+		for range 3 {
+			want := []byte{byte(version.Add(1))}
+			if got := f.fresh(t.Context()).plan.Hash; !bytes.Equal(got, want) {
+				t.Errorf("fresh returned plan %v; want %v", got, want)
+			}
 		}
 	})
 }

@@ -147,11 +147,12 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 	if err != nil {
 		return err
 	}
-	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+	transport := http.DefaultTransport.(*http.Transport).Clone()
+	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 		return o.warmer.cfg.Network.Dial(ctx, network, address, nil)
 	}
 	client := &http.Client{
-		Transport:     &http.Transport{Proxy: http.ProxyFromEnvironment, DialContext: dial, TLSHandshakeTimeout: webhookTimeout},
+		Transport:     transport,
 		Timeout:       webhookTimeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}

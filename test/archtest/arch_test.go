@@ -80,6 +80,7 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		{"background of a log line", "gossip/a.go", `import "context"; func (g *G) f() { g.log.LogAttrs(context.Background(), 0, "x") }`, banned, ""},
 		{"global logger", "node/a.go", `import "log/slog"; func f() { slog.Info("x") }`, banned, "handed in"},
 		{"environment", "internal/upstream/a.go", `import o "os"; var c = o.Getenv("X")`, banned, "reads the environment"},
+		{"socket", "node/a.go", `import "net"; var d net.Dialer`, banned, "hostnet.Network"},
 		{"clock in swarm", "transfer/swarm/a.go", `import "time"; var c = time.Now()`, impure, "swarm is pure"},
 		{"goroutine in swarm", "transfer/swarm/a.go", `func f() { go f() }`, impure, "no goroutine"},
 		{"network in oci", "internal/oci/a.go", `import "net/http"; var c http.Client`, impure, "is pure"},

@@ -90,6 +90,13 @@ var bans = []ban{
 	{"os", []string{"Getenv", "LookupEnv", "Environ"}, []string{"internal/config", "cmd", "scripts", "test"}, "nothing below config reads the environment"},
 	{"net/http", []string{"ProxyFromEnvironment"}, []string{"cmd", "scripts", "test"}, "nothing below config reads the environment"},
 	{"os", []string{"Exit"}, []string{"cmd", "scripts", "test"}, "only main ends the program"},
+	{
+		"net",
+		[]string{"Listen", "ListenPacket", "ListenConfig", "Dial", "DialTimeout", "DialUDP", "Dialer", "DefaultResolver", "Interfaces", "InterfaceAddrs"},
+		// The last three are clients that p2pctl runs.
+		[]string{"internal/hostnet", "cmd", "scripts", "test", "internal/admin/adminapi", "internal/admin/doctor", "internal/engine"},
+		"a node uses its hostnet.Network",
+	},
 }
 
 // banned finds uses of what the rules of the house forbid. Tests may.

@@ -112,6 +112,7 @@ func (d *day) playEpisode() {
 		f.end()
 	}
 	d.note("all faults have ended")
+	d.pullOnRecoveredHosts(e)
 	e.clients.Wait()
 	d.awaitRecovery()
 	d.checkOnce(e)

@@ -140,6 +140,19 @@ func (d *day) startLoad(e *episode, span time.Duration) {
 	}
 }
 
+// pullOnRecoveredHosts makes each host that was down pull the last two images, as its engine would after a reboot. That reads
+// what the fault has left in its cache.
+func (d *day) pullOnRecoveredHosts(e *episode) {
+	for _, n := range d.Nodes {
+		if !e.hits(n, down) {
+			continue
+		}
+		for _, image := range d.upstream[max(0, len(d.upstream)-2):] {
+			e.clients.Go(func() { d.pullUpstream(e, n, image) })
+		}
+	}
+}
+
 func (d *day) pullUpstream(e *episode, n *testfarm.Node, image *images.Image) {
 	mayFail := e.hits(n, down, offline) || (e.count(wrongUpstream) > 0 && image == e.image)
 	if err := d.pull(n, upstreamRepo, image); err != nil && !mayFail {

@@ -107,25 +107,6 @@ func LAN() Timings {
 	}
 }
 
-// Local returns timings for several nodes on one machine, such as in tests. They are about ten times as fast as LAN.
-func Local() Timings {
-	return Timings{
-		ProbeInterval:    100 * time.Millisecond,
-		ProbeTimeout:     50 * time.Millisecond,
-		SuspicionMult:    20, // a busy machine delays answers for a second
-		GossipInterval:   20 * time.Millisecond,
-		ExchangeInterval: 2 * time.Second,
-		StreamTimeout:    time.Second,
-		RetryMin:         50 * time.Millisecond,
-		RetryMax:         time.Second,
-		RejoinInterval:   time.Second,
-		Settle:           20 * time.Millisecond,
-		SettleMax:        200 * time.Millisecond,
-		DisagreeAfter:    5 * time.Second,
-		GoodbyeTimeout:   time.Second,
-	}
-}
-
 // Default returns a configuration that needs only ID, BootID and PeerAddr.
 func Default() Config {
 	return Config{

@@ -1,6 +1,29 @@
 package gossip
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+)
+
+// Local returns timings for tests with real sockets. They are about ten times as fast as LAN.
+func Local() Timings {
+	return Timings{
+		ProbeInterval:    100 * time.Millisecond,
+		ProbeTimeout:     50 * time.Millisecond,
+		SuspicionMult:    20, // a busy machine delays answers for a second
+		GossipInterval:   20 * time.Millisecond,
+		ExchangeInterval: 2 * time.Second,
+		StreamTimeout:    time.Second,
+		RetryMin:         50 * time.Millisecond,
+		RetryMax:         time.Second,
+		RejoinInterval:   time.Second,
+		Settle:           20 * time.Millisecond,
+		SettleMax:        200 * time.Millisecond,
+		DisagreeAfter:    5 * time.Second,
+		GoodbyeTimeout:   time.Second,
+	}
+}
 
 // Rejected returns the sum of p2pd_gossip_refused_total.
 func (g *Gossip) Rejected() (sum int64) {
