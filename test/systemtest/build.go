@@ -1,0 +1,53 @@
+package systemtest
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"sync"
+	"syscall"
+	"testing"
+)
+
+// builds maps a package to the function that builds it once in this process.
+var builds sync.Map
+
+// Program builds a main package, such as "./cmd/p2pd", and returns the path of the static program. The package's path
+// is relative to the repository.
+//
+// All tests share the directory of the programs, so Go links a program again only after its sources have changed.
+func Program(t *testing.T, pkg string) string {
+	t.Helper()
+	program := Cache(filepath.Join("test-programs", filepath.Base(pkg)))
+	once, _ := builds.LoadOrStore(pkg, sync.OnceValue(func() error { return build(pkg, program) }))
+	if err := once.(func() error)(); err != nil {
+		t.Fatalf("build %s: %v", pkg, err)
+	}
+	return program
+}
+
+func build(pkg, program string) error {
+	if err := os.MkdirAll(filepath.Dir(program), 0o755); err != nil {
+		return err
+	}
+	// The tests of another package may be building the same program.
+	lock, err := os.Create(program + ".lock")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = lock.Close() }()
+	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
+		return err
+	}
+
+	// These are the compiler settings of a release, so the Debian package and the image reuse the compiled packages.
+	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", program, pkg}
+	cmd := exec.CommandContext(interrupted(), "go", args...)
+	cmd.Dir = root()
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w\n%s", err, out)
+	}
+	return nil
+}

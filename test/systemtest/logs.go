@@ -1,0 +1,92 @@
+package systemtest
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+// logPatterns match the logs below a directory of hosts: those of programs, and those of Kubernetes pods.
+var logPatterns = []string{"*/*.log", "*/log/pods/*/*/*.log"}
+
+// unsafeInPath matches the characters of a test's name that a shell or an artifact store would not take in a path.
+var unsafeInPath = regexp.MustCompile(`[^A-Za-z0-9_./-]`)
+
+// SaveLogs does nothing unless the test has failed. Otherwise it copies the logs below dir, which has a directory for
+// each host, to .cache/test-logs/TEST. It adds the test's notes, and prints only the directory.
+func SaveLogs(t *testing.T, dir string) {
+	t.Helper()
+	if !t.Failed() {
+		return
+	}
+	target := Cache(filepath.Join("test-logs", unsafeInPath.ReplaceAllString(t.Name(), "_")))
+	err := errors.Join(
+		os.RemoveAll(target),
+		copyLogs(dir, target),
+		writeFile(filepath.Join(target, "notes.log"), []byte(notesOf(t))),
+	)
+	if err != nil {
+		t.Logf("save the logs: %v", err)
+	}
+	t.Logf("the logs are in %s", target)
+}
+
+func copyLogs(dir, target string) error {
+	var errs []error
+	for _, pattern := range logPatterns {
+		names, _ := fs.Glob(os.DirFS(dir), pattern)
+		for _, name := range names {
+			text, err := os.ReadFile(filepath.Join(dir, name))
+			if len(text) > 0 { // most commands leave an empty log
+				err = writeFile(filepath.Join(target, name), text)
+			}
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+func writeFile(path string, text []byte) error {
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	return os.WriteFile(path, text, 0o644)
+}
+
+// notes has the notes of all tests in this process. Each begins with the name of its test.
+var notes struct {
+	mu  sync.Mutex
+	all []string
+}
+
+// Notef records progress or a measurement. The note is printed only with -v, and saved by SaveLogs.
+func Notef(t *testing.T, format string, args ...any) {
+	t.Helper()
+	text := fmt.Sprintf(format, args...)
+	if testing.Verbose() {
+		t.Log(text)
+	}
+	notes.mu.Lock()
+	defer notes.mu.Unlock()
+	notes.all = append(notes.all, fmt.Sprintf("%s %s %s\n", t.Name(), time.Now().Format("15:04:05.000"), text))
+}
+
+// notesOf returns the notes of a test and its subtests.
+func notesOf(t *testing.T) string {
+	notes.mu.Lock()
+	defer notes.mu.Unlock()
+	var text strings.Builder
+	for _, note := range notes.all {
+		if strings.HasPrefix(note, t.Name()+" ") || strings.HasPrefix(note, t.Name()+"/") {
+			text.WriteString(note)
+		}
+	}
+	return text.String()
+}

@@ -1,0 +1,88 @@
+// Package systemtest has what the tests with the build tag "system" share: it builds the programs once, makes a farm
+// of network namespaces for a test, and saves the logs of a test that has failed.
+//
+// The output of a failed test begins with the cause. Therefore logs go to files, and progress is reported with Notef
+// instead of t.Logf. All functions may be called by many goroutines at once.
+package systemtest
+
+import (
+	"context"
+	"os"
+	"os/exec"
+	"os/signal"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+// Need skips the test if err says that something is not installed. With CI=true, it fails the test instead.
+func Need(t *testing.T, err error) {
+	t.Helper()
+	if err == nil {
+		return
+	}
+	if os.Getenv("CI") == "true" {
+		t.Fatal(err)
+	}
+	t.Skipf("%v; run make test-system as root", err)
+}
+
+// OnlyLong skips the test unless it runs in make test-long. The reason says what covers the same ground in CI.
+func OnlyLong(t *testing.T, reason string) {
+	t.Helper()
+	if !testsize.Long() {
+		t.Skip("only in make test-long: " + reason)
+	}
+}
+
+// Context returns a context that is done when the test ends, after limit, or when the process is interrupted. An
+// interrupted test then fails and cleans up, so it leaves no daemons or namespaces behind.
+func Context(t *testing.T, limit time.Duration) context.Context {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(interrupted(), limit)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+var interrupted = sync.OnceValue(func() context.Context {
+	ctx, _ := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	return ctx
+})
+
+// NewFarm returns a farm without hosts, and closes it when the test ends. If the test has failed, it first saves the
+// files *.log of all hosts. The test needs root and the given programs; see Need.
+func NewFarm(t *testing.T, programs ...string) *netfarm.Farm {
+	t.Helper()
+	Need(t, netfarm.Missing(programs...))
+	farm, err := netfarm.New(interrupted(), netfarm.Config{Keep: Keep()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		SaveLogs(t, farm.Dir())
+		if err := farm.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return farm
+}
+
+// Keep reports whether tests leave the directories of their hosts in the temporary directory. KEEP=1 asks for that.
+func Keep() bool { return os.Getenv("KEEP") != "" }
+
+// Cache returns the absolute path of a file below .cache in the repository.
+func Cache(path string) string { return filepath.Join(root(), ".cache", path) }
+
+var root = sync.OnceValue(func() string {
+	out, err := exec.Command("go", "env", "GOMOD").Output()
+	if err != nil {
+		panic("find the repository: " + err.Error())
+	}
+	return filepath.Dir(strings.TrimSpace(string(out)))
+})
