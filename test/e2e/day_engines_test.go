@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -6,7 +8,6 @@ import (
 	"maps"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -21,13 +22,14 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // An engineFarm is a farm whose hosts run p2pengine and containers. Only the nodes have a login for the upstreams.
 type engineFarm struct {
 	*day
-	dir   string // has p2pengine, and the program of the containers
-	hosts []*engineHost
+	p2pengine string // path of the program
+	hosts     []*engineHost
 }
 
 // An engineHost is a host that runs one container at a time.
@@ -48,13 +50,10 @@ type engineStarter func(context.Context, *engineHost) error
 // newEngineFarm starts a host for each engine. The first three are servers. upstreams are the keys of p2pd.yaml's upstreams.
 func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engineStarter) *engineFarm {
 	t.Helper()
-	f := &engineFarm{day: &day{world: w, t: t}, dir: t.TempDir()}
-	if out, err := exec.CommandContext(w.ctx, "go", "build", "-o", f.dir, "../../cmd/p2pengine", "../kube/testdata/pause").CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v: %s", err, out)
-	}
+	f := &engineFarm{day: &day{world: w, t: t}, p2pengine: systemtest.Program(t, "./cmd/p2pengine")}
 	w.put(t, w.hub, "library/pause", "1", f.newVersion(0))
 	w.hub.SetPassword(farmLogin.User, farmLogin.Password)
-	password := filepath.Join(f.dir, "password")
+	password := filepath.Join(t.TempDir(), "password")
 	f.must(os.WriteFile(password, []byte(farmLogin.Password), 0o600))
 	var config strings.Builder
 	config.WriteString("log: {level: debug}\nupstreams:\n")
@@ -84,7 +83,7 @@ func newEngineFarm(t *testing.T, w *world, upstreams []string, engines ...engine
 
 // startP2pengine starts p2pengine on a host, as the last arguments of wrapper.
 func (f *engineFarm) startP2pengine(h *engineHost, wrapper ...string) (err error) {
-	h.p2pengine, err = h.StartP2pengine(f.ctx, append(append(wrapper, filepath.Join(f.dir, "p2pengine")), h.flags...)...)
+	h.p2pengine, err = h.StartP2pengine(f.ctx, slices.Concat(wrapper, []string{f.p2pengine}, h.flags)...)
 	return err
 }
 
@@ -152,7 +151,7 @@ func containerdHost(programs string, hosts map[string]string) engineStarter {
 
 // newVersion returns an image that waits for a signal. Each seed gives it another last layer.
 func (f *engineFarm) newVersion(seed uint64) *images.Image {
-	program := filepath.Join(f.dir, "pause")
+	program := systemtest.Program(f.t, "./test/kube/testdata/pause")
 	image, err := images.Build(f.ctx, filepath.Join(f.farm.Dir(), "images"), images.Spec{
 		Packing: images.GzipStored, Cmd: []string{program},
 		Layers: append([]images.Layer{{Files: []string{program}}}, images.RandomLayers(seed, 4*mib)...),
@@ -210,9 +209,7 @@ func (f *engineFarm) awaitRunning(name string, want ...*images.Image) {
 
 // Private images reach every kind of engine while their upstreams are down, and no other client of the hosts (P6).
 func TestWarmReachesEveryEngine(t *testing.T) {
-	if !*runDay {
-		t.Skip("make day runs this test")
-	}
+	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "podman", "containerd", "ctr", containerd2+"/containerd", docker26+"/dockerd")
 	quay := w.upstream(t, "quay", hub.Config{}, netfarm.OneName("quay.io"))
 	quay.SetPassword(farmLogin.User, farmLogin.Password)

@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -19,6 +21,7 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // roundPause returns the random pause of a host between two rounds. It limits the number of images on a fast machine.
@@ -146,7 +149,7 @@ func (l *load) start(h *dayHost) {
 		for working.Err() == nil {
 			w.begun.Add(1)
 			if err := l.round(ctx, w); err != nil && ctx.Err() == nil {
-				l.t.Error(l.remember(err))
+				l.t.Error(err)
 			}
 			w.ended.Add(1)
 			select {
@@ -259,9 +262,9 @@ func (l *load) try(ctx context.Context, w *worker, c *tally, do func(context.Con
 		c.failed++
 		err = fmt.Errorf("%s, in phase %q from %s to %s: %w", w.Name(), l.phase, began.Format(time.StampMilli), time.Now().Format(time.StampMilli), err)
 		if c.mayFail {
-			l.t.Log("allowed:", err)
+			systemtest.Notef(l.t, "allowed: %v", err)
 		} else {
-			l.t.Error(l.remember(fmt.Errorf("%w\n%s", err, lastWarnings(w.node.Log()))))
+			l.t.Error(fmt.Errorf("%w\n%s", err, lastWarnings(w.node.Log())))
 		}
 	}
 	return err == nil

@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -16,9 +18,7 @@ const (
 // TestADeployment follows docs/rollouts.md with a private image, for which no engine has a login. Every container that is created after a
 // switch runs the pinned digest (P7), also while Docker Hub is down (P3). Docker Hub sends each layer once (P1).
 func TestADeployment(t *testing.T) {
-	if !*runDay {
-		t.Skip("make day runs this test")
-	}
+	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", containerd2+"/containerd", docker26+"/dockerd")
 	f := newEngineFarm(t, w, []string{hubUpstream},
 		dockerHost("", dockerMirror), dockerHost("", dockerMirror), dockerHost(docker26, dockerMirror), containerdHost(containerd2, anyRegistry))

@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -17,32 +19,33 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
-var (
-	runDay    = flag.Bool("day", false, "run the long stories, as make day does")
-	strictDay = flag.Bool("strict", false, "in TestADay, replace the engines by fast clients that repeat no request")
-)
+var strictDay = flag.Bool("strict", false, "in TestADay, replace the engines by fast clients that repeat no request")
 
 const (
 	// baselineFile marks the previous release: that is the last commit that has changed the file.
 	baselineFile = "testdata/previous-release"
 
-	dayLimit       = 30 * time.Minute // a quiet machine needs a few minutes
-	dayDockerds    = 6
-	dayContainerds = 2
-	dayServers     = 4 // the first hosts; the others are agents
+	dayLimit   = 30 * time.Minute // a quiet machine needs a few minutes
+	dayServers = 4                // the first hosts; the others are agents
 	// Only the nodes know the upstream's name. So an engine cannot hide a failure of its node by asking the upstream itself.
 	dayUpstream = "upstream.test"
 	dayConfig   = "log: {level: debug}\nupstreams: {docker.io: {url: 'https://" + dayUpstream + "', tag_ttl: 1s}}\n"
 )
 
+// The first hosts run dockerd, and the others containerd.
+var (
+	dayDockerds    = testsize.Pick(5, 6)
+	dayContainerds = testsize.Pick(1, 2)
+)
+
 // TestADay upgrades, kills, removes and reinstalls hosts while all running hosts pull and push (P3, P5, P8). No pull may fail.
 // A push may fail only while a killed host is still a member. In the end, dockerd must be able to pull all acknowledged pushes.
 func TestADay(t *testing.T) {
-	if !*runDay {
-		t.Skip("make day runs this test")
-	}
+	t.Parallel()
 	d := newDay(t, buildPreviousRelease(t), dayDockerds+dayContainerds)
 	d.phase("all hosts run the previous release", noFailures, func() {
 		for _, h := range d.running {
@@ -50,8 +53,12 @@ func TestADay(t *testing.T) {
 		}
 	})
 	for i := range dayServers {
-		pair := []*dayHost{d.all[i], d.all[dayServers+i]}
-		d.phase("upgrade "+pair[0].Name()+" and "+pair[1].Name(), noFailures, func() { d.upgrade(pair) })
+		name, batch := "upgrade "+d.all[i].Name(), []*dayHost{d.all[i]}
+		if agent := dayServers + i; agent < len(d.all) {
+			name += " and " + d.all[agent].Name()
+			batch = append(batch, d.all[agent])
+		}
+		d.phase(name, noFailures, func() { d.upgrade(batch) })
 	}
 	killed := d.leader()
 	d.phase("kill the leader "+killed.Name(), pushesMayFail, func() { d.kill(killed) })
@@ -68,7 +75,7 @@ func TestADay(t *testing.T) {
 		return
 	}
 	d.pullAll(t, d.all[dayDockerds].Host, d.load.pushes) // this host has had no dockerd, so all layers are new to it
-	t.Logf("checked all %d acknowledged pushes with a new dockerd", len(d.load.pushes))
+	systemtest.Notef(t, "checked all %d acknowledged pushes with a new dockerd", len(d.load.pushes))
 }
 
 // A day is a farm with an operator. Its methods end the test when a step of the operator fails.
@@ -125,16 +132,18 @@ func newDay(t *testing.T, program string, nodes int) *day {
 // returns the present p2pd.
 func buildPreviousRelease(t *testing.T) string {
 	t.Helper()
-	out, err := exec.CommandContext(interrupted, "git", "log", "-1", "--format=%H", "--", baselineFile).Output()
+	out, err := exec.CommandContext(t.Context(), "git", "log", "-1", "--format=%H", "--", baselineFile).Output()
 	commit := strings.TrimSpace(string(out))
 	if err != nil || commit == "" {
 		t.Logf("WARNING: MIXED RELEASES ARE NOT TESTED. git knows no commit of %s: %v", baselineFile, err)
 		return build(t).p2pd
 	}
+	// With -trimpath, Go's build cache has the packages although the directory is new.
 	const script = `git -C ../.. archive "$1" | tar -x -C "$2" &&
-		go build -C "$2" -buildvcs=false -ldflags '-X github.com/pullonce/pullonce/internal/version.release=previous' ./cmd/p2pd`
+		CGO_ENABLED=0 go build -C "$2" -trimpath -buildvcs=false \
+			-ldflags '-s -w -X github.com/pullonce/pullonce/internal/version.release=previous' ./cmd/p2pd`
 	dir := t.TempDir()
-	if out, err := exec.CommandContext(interrupted, "sh", "-c", script, "sh", commit, dir).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "sh", "-c", script, "sh", commit, dir).CombinedOutput(); err != nil {
 		t.Fatalf("build the previous release: %v: %s", err, out)
 	}
 	return filepath.Join(dir, "p2pd")
@@ -143,7 +152,7 @@ func buildPreviousRelease(t *testing.T) string {
 func (d *day) must(err error) {
 	d.t.Helper()
 	if err != nil {
-		d.t.Fatal(d.remember(err))
+		d.t.Fatal(err)
 	}
 }
 
@@ -151,7 +160,7 @@ func (d *day) must(err error) {
 func (d *day) phase(name string, allowed tolerance, work func()) {
 	began := time.Now()
 	d.load.beginPhase(name, allowed)
-	defer func() { d.t.Logf("%-36s %4.0f s  %v", name, time.Since(began).Seconds(), d.load.counts()) }()
+	defer func() { systemtest.Notef(d.t, "%-36s %4.0f s  %v", name, time.Since(began).Seconds(), d.load.counts()) }()
 	work()
 	d.awaitHealthy()
 	d.must(d.load.awaitRound())

@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -5,7 +7,6 @@ import (
 	"encoding/json"
 	"runtime"
 	"testing"
-	"time"
 
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // maxUpstreamRatio limits the bytes on the stand-in's sockets, with headers and TLS, divided by the size of the image.
@@ -35,7 +37,8 @@ func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 		checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": image})
 		stats := w.hub.Stats()
 		ratio := float64(stats.SocketBytes) / float64(image.UniqueBytes())
-		t.Logf("%d bytes crossed the upstream link, %.5f of the image's; %d connections, %d requests for tokens",
+		systemtest.Notef(t,
+			"%d bytes crossed the upstream link, %.5f of the image's; %d connections, %d requests for tokens",
 			stats.SocketBytes, ratio, stats.Connections, stats.TokenRequests)
 		if ratio > maxUpstreamRatio {
 			t.Errorf("%.5f bytes crossed the upstream link for each of the image's; want at most %v: %v", ratio, maxUpstreamRatio, stats.Sockets)
@@ -91,7 +94,7 @@ func (w *world) status(t *testing.T, h *netfarm.Host) adminapi.FarmStatus {
 // pullOnAll pulls the image with all engines at the same time, and fails the test unless all have it.
 func pullOnAll(t *testing.T, w *world, docker []*netfarm.Docker, name string, image *images.Image) {
 	t.Helper()
-	w.within(t, time.Minute, "pull on all hosts", func(ctx context.Context) error {
+	w.within(t, pullTime, "pull on all hosts", func(ctx context.Context) error {
 		onAll(t, docker, func(_ int, d *netfarm.Docker) error { return d.Pull(ctx, name) })
 		return nil
 	})

@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -22,6 +24,8 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 const (
@@ -29,7 +33,6 @@ const (
 	durableCopies = 3
 	// The nodes are killed in rounds of about 5 seconds, all of them in every sixth round. There are more rounds until enough pushes
 	// succeeded. These numbers are for one cycle.
-	durableCycles  = 3
 	blackoutEvery  = 6
 	durablePushes  = 10
 	durableTimeout = 15 * time.Minute
@@ -39,9 +42,6 @@ const (
 // than there are copies, and in some rounds all. In the end, each image whose push was answered 201 must have its tag, and all
 // its blobs and manifests on as many nodes as promised, and dockerd must be able to pull it.
 func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
-	if !*runDay {
-		t.Skip("make day runs this test")
-	}
 	t.Parallel()
 	w := newWorldFor(t, durableTimeout, "dockerd", "docker")
 	hosts := w.hosts(t, "h", 5)
@@ -60,7 +60,8 @@ func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
 	if err := errors.Join(err, pushers.Wait()); err != nil {
 		t.Fatal(err)
 	}
-	t.Logf("%d pushes were acknowledged and %d failed, during %d kills", len(done.pushes), done.failed, kills)
+	systemtest.Notef(t, "%d pushes were acknowledged and %d failed, during %d kills",
+		len(done.pushes), done.failed, kills)
 
 	if err := netfarm.WaitFarm(w.ctx, k.nodes...); err != nil {
 		t.Fatal(err)
@@ -176,7 +177,8 @@ func (k *killedFarm) do(ctx context.Context, h *netfarm.Host, method, url, media
 // kills.
 func (k *killedFarm) killNodes(done *acknowledged) (kills int, err error) {
 	random := rand.New(rand.NewPCG(99, 99))
-	for round := 1; round <= durableCycles*blackoutEvery || done.count() < durableCycles*durablePushes; round++ {
+	cycles := testsize.Pick(1, 3)
+	for round := 1; round <= cycles*blackoutEvery || done.count() < cycles*durablePushes; round++ {
 		victims := random.Perm(len(k.nodes))
 		if round%blackoutEvery != 0 {
 			victims = victims[:1+random.IntN(durableCopies-1)]
@@ -216,7 +218,7 @@ func (k *killedFarm) kill(victims []int, down time.Duration) error {
 // just started reports nothing missing before its first comparison.
 func (k *killedFarm) awaitCopies(t *testing.T, pushes []pushed) {
 	t.Helper()
-	err := process.Poll(limitedContext(t, pullTime), func(ctx context.Context) error {
+	err := process.Poll(systemtest.Context(t, pullTime), func(ctx context.Context) error {
 		status, err := k.nodes[0].Status(ctx)
 		if err != nil {
 			return err
@@ -300,7 +302,7 @@ func (w *world) pullAll(t *testing.T, h *netfarm.Host, pushes []pushed) {
 			ctx, cancel := context.WithTimeout(w.ctx, pullTime)
 			defer cancel()
 			if err := docker.Pull(ctx, name); err != nil {
-				t.Error(w.remember(fmt.Errorf("dockerd pulls %s: %w", p.name, err)))
+				t.Error(fmt.Errorf("dockerd pulls %s: %w", p.name, err))
 				return nil
 			}
 			if err := wants(p.image.Config.Digest.Hex())(docker.ImageID(ctx, name)); err != nil {

@@ -1,10 +1,11 @@
+//go:build system
+
 package e2e
 
 import (
 	"context"
 	"net/http"
 	"net/netip"
-	"path/filepath"
 	"runtime"
 	"slices"
 	"strings"
@@ -17,12 +18,13 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // The directories of the newer engines that scripts/setup-test-tools.sh installs.
 var (
-	containerd2, _ = filepath.Abs("../../.cache/engines/containerd-2")
-	docker26, _    = filepath.Abs("../../.cache/engines/docker-26")
+	containerd2 = systemtest.Cache("engines/containerd-2")
+	docker26    = systemtest.Cache("engines/docker-26")
 )
 
 // anyRegistry makes containerd ask its node for every registry.

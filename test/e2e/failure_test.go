@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -14,10 +16,13 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // brokenName is the host of an upstream that the node uses in place of Docker Hub.
 const brokenName = "broken.example"
+
+const appImage = "docker.io/library/app:1"
 
 // errNotYet says that a condition does not hold yet.
 var errNotYet = errors.New("not yet")
@@ -25,27 +30,38 @@ var errNotYet = errors.New("not yet")
 // The node cannot use its upstream, but the host can. The engines must still get the image, directly from the upstream (P3).
 func TestAnEngineFallsBackWhenTheNodesUpstreamFails(t *testing.T) {
 	t.Parallel()
-	for name, fault := range map[string]hub.Fault{
-		"hangs":  {Do: hub.Hang},
-		"resets": {Do: hub.Down},
+	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
+	registry, host := w.behind(t, "broken")
+	engines := w.startEngines(t, host)
+	for i, c := range []struct {
+		name  string
+		fault hub.Fault
+	}{
+		{"hangs", hub.Fault{Do: hub.Hang}},
+		{"resets", hub.Fault{Do: hub.Down}},
 		// podman asks five times, as long after each other as it is told to wait.
-		"limits": {Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests, Wait: 2 * time.Second},
-		"fails":  {Kind: hub.Manifest, Do: hub.Status, Status: http.StatusInternalServerError},
-		"gone":   {}, // not there at all, from before the node's start
+		{"limits", hub.Fault{
+			Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests, Wait: 2 * time.Second,
+		}},
+		{"fails", hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusInternalServerError}},
+		{"gone", hub.Fault{}}, // not there at all, from before the node's start
 	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman") // a farm with a deadline of its own
-			image := w.image(t, w.hub, "library/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(41, 2*mib, 4096)})
-			registry, host := w.behind(t, name)
+		t.Run(c.name, func(t *testing.T) {
+			spec := images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(uint64(410+10*i), 2*mib, 4096)}
+			image := w.image(t, w.hub, "library/app", "1", spec)
 			w.put(t, registry, "library/app", "1", image)
-			if fault.Do != "" {
-				registry.MustFault(fault)
+			if err := errors.Join(registry.ClearFault(""), host.RemoveNodeData()); err != nil {
+				t.Fatal(err)
+			}
+			if c.fault.Do != "" {
+				registry.MustFault(c.fault)
 			} else if err := registry.Close(); err != nil {
 				t.Fatal(err)
 			}
-			w.nodes(t, []*netfarm.Host{host}, brokenUpstream)
-			w.allPull(t, host, image)
+			// Each fault gets a new node, because a node remembers that its upstream has failed.
+			node := w.nodes(t, []*netfarm.Host{host}, brokenUpstream)[0]
+			defer node.Kill()
+			w.pullAtOnce(t, engines, appImage, image)
 		})
 	}
 }
@@ -60,37 +76,14 @@ func (w *world) behind(t *testing.T, name string) (*hub.Hub, *netfarm.Host) {
 	return registry, w.hosts(t, name, 1)[0]
 }
 
-// allPull pulls docker.io/library/app:1 with dockerd, containerd and podman at the same time.
-func (w *world) allPull(t *testing.T, host *netfarm.Host, image *images.Image) {
+// startEngines returns dockerd, containerd and podman on a host, in this order. Each has the host's node as its mirror.
+func (w *world) startEngines(t *testing.T, host *netfarm.Host) []client {
 	t.Helper()
-	w.pullWith(t, w.dockerds(t, []*netfarm.Host{host})[0], host, image)
-}
-
-// pullWith is like allPull, with an existing dockerd.
-func (w *world) pullWith(t *testing.T, docker *netfarm.Docker, host *netfarm.Host, image *images.Image) {
-	t.Helper()
-	const name = "docker.io/library/app:1"
-	podman, err := host.NewPodman(mirrors)
-	if err != nil {
-		t.Fatal(err)
-	}
-	containerd := w.containerd(t, host)[0]
-	atOnce(
-		func() {
-			w.pulls(t, client{name: "dockerd", pull: func(ctx context.Context, image string) (string, error) {
-				return dockerPull(ctx, docker, image)
-			}}, name, image)
-		},
-		func() { w.pulls(t, containerd, name, image) },
-		func() {
-			w.pulls(t, client{name: "podman", pull: func(ctx context.Context, image string) (string, error) {
-				if err := podman.Pull(ctx, image); err != nil {
-					return "", err
-				}
-				return podman.ImageID(ctx, image)
-			}}, name, image)
-		},
-	)
+	docker := w.dockerds(t, []*netfarm.Host{host})[0]
+	dockerd := client{name: "dockerd", pull: func(ctx context.Context, image string) (string, error) {
+		return dockerPull(ctx, docker, image)
+	}}
+	return []client{dockerd, w.containerd(t, host)[0], w.containersTools(t, host)[0]}
 }
 
 func dockerPull(ctx context.Context, docker *netfarm.Docker, image string) (string, error) {
@@ -114,6 +107,9 @@ func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
 	t.Parallel()
 	for name, do := range map[string]hub.Effect{"cut": hub.CutAt, "hanging": hub.HangAt} {
 		t.Run(name, func(t *testing.T) {
+			if do == hub.CutAt {
+				systemtest.OnlyLong(t, "TestNewerEnginesPullOnce cuts a layer")
+			}
 			t.Parallel()
 			w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
 			image := w.image(t, w.hub, "library/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(42, 8*mib, 4096)})
@@ -122,7 +118,7 @@ func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
 			w.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: big.Digest.String(), Do: do, At: at, Count: 1})
 			hosts := w.hosts(t, "h", 1)
 			w.nodes(t, hosts, "")
-			w.allPull(t, hosts[0], image)
+			w.pullAtOnce(t, w.startEngines(t, hosts[0]), appImage, image)
 			stats := w.hub.Stats().Blobs[big.Digest.String()]
 			if stats.Gets < 2 || stats.Bytes != big.Size {
 				t.Errorf("%d bytes of the layer crossed the upstream link in %d requests, %d of them for a range; want %d bytes, and a resumed read",
@@ -145,7 +141,7 @@ func TestAnEngineWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.within(t, pullTime, "podman", func(ctx context.Context) error { return podman.Pull(ctx, "docker.io/library/app:1") })
+	w.within(t, pullTime, "podman", func(ctx context.Context) error { return podman.Pull(ctx, appImage) })
 	if got := w.hub.Stats().Blobs[layer.Digest.String()]; got.Gets != 1 || got.Bytes != layer.Size {
 		t.Errorf("the upstream saw %+v for a layer of %d bytes; want one request", got, layer.Size)
 	}
@@ -175,7 +171,7 @@ func TestBlobsThatHangDoNotHoldAnEngineForGood(t *testing.T) {
 		func() {
 			w.within(t, limit, "podman, blobs hanging", func(ctx context.Context) error {
 				// podman does not fall back for a blob: it is its right to fail, in time.
-				_ = podman.Pull(ctx, "docker.io/library/app:1")
+				_ = podman.Pull(ctx, appImage)
 				return ctx.Err()
 			})
 		},
@@ -184,7 +180,7 @@ func TestBlobsThatHangDoNotHoldAnEngineForGood(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.within(t, limit, "podman, the upstream being well again", func(ctx context.Context) error {
-		return process.Poll(ctx, func(ctx context.Context) error { return podman.Pull(ctx, "docker.io/library/app:1") })
+		return process.Poll(ctx, func(ctx context.Context) error { return podman.Pull(ctx, appImage) })
 	})
 }
 
@@ -196,13 +192,13 @@ func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
 	image := w.image(t, w.hub, "library/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(45, 2*mib, 4096)})
 	hosts := w.hosts(t, "h", 1)
 	node := w.nodes(t, hosts, "")[0]
-	docker := w.dockerds(t, hosts)[0]
+	engines := w.startEngines(t, hosts[0])
 
 	// The layer stops in the middle at the stand-in, so that the node is killed while its client reads.
 	layer := first.Layers[0].Digest.String()
 	id := w.hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: layer, Do: hub.HangAt, At: 2 * mib})
 	pulled := make(chan error, 1)
-	go func() { pulled <- docker.Pull(w.ctx, "team/first:1") }()
+	go func() { pulled <- errorOf(engines[0].pull(w.ctx, "team/first:1")) }()
 	err := process.Poll(w.ctx, func(context.Context) error {
 		if w.hub.Stats().Blobs[layer].Bytes < 2*mib {
 			return errNotYet
@@ -224,5 +220,5 @@ func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
 			return ctx.Err()
 		}
 	})
-	w.pullWith(t, docker, hosts[0], image)
+	w.pullAtOnce(t, engines, appImage, image)
 }

@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -13,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // The configuration with which engines find the farm's own registry under farm.internal. dockerd cannot be configured like this.
@@ -48,7 +51,8 @@ type publisher struct {
 
 const atNode = "127.0.0.1:5000/farm.internal"
 
-// Each engine pushes an image on one host, and all engines on all hosts pull it. With -short, only those of the next host do.
+// Each engine pushes an image on one host, and all engines on all hosts pull it. Except in make test-long,
+// only those of the next host do.
 func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman", "skopeo")
@@ -82,7 +86,7 @@ func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 		path := fmt.Sprintf("/team/app%d:1", i)
 		w.within(t, pullTime, p.name+" pushes", func(ctx context.Context) error { return p.push(ctx, p.by+path) })
 		pullers := all
-		if testing.Short() {
+		if !testsize.Long() {
 			const perHost = 4
 			next := (i/perHost + 1) % len(hosts) * perHost
 			pullers = append(slices.Clone(all[next:next+perHost]), all[len(all)-1])

@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -8,6 +10,7 @@ import (
 
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // How dockerd 20.10 logs in at a mirror, as observed here and in its source:
@@ -129,7 +132,7 @@ func TestDockerGetsPrivateImagesFromTheHubUnlessAskedToLogIn(t *testing.T) {
 func TestDockerGetsPrivateImagesThroughAFarmThatAsksItToLogIn(t *testing.T) {
 	t.Parallel()
 	settings := []privacy{{bearer: true, credentials: true}}
-	if !testing.Short() {
+	if testsize.Long() {
 		settings = append(settings, privacy{bearer: true})
 	}
 	for _, p := range settings {

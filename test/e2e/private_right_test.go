@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -11,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // Clients that fetch a token for each pull are refused at once, because the new token lacks the permission. For clients that
@@ -64,6 +67,7 @@ func TestARightThatIsTakenBackEndsForAClient(t *testing.T) {
 // While the upstream is down, a cached permission is valid for auth_stale. This helps clients that send the same credential
 // again, as crane does with the password. Clients that need a new token for each pull are refused.
 func TestWithoutTheUpstreamARememberedPasswordIsGoodForAWhile(t *testing.T) {
+	systemtest.OnlyLong(t, "it races with auth_stale on a busy machine, and test/testfarm checks the same rule")
 	t.Parallel()
 	const stale = 20 * time.Second
 	f := newPrivateFarm(t, 2, privacy{upstream: fmt.Sprintf("auth_ttl: 1s, auth_stale: %v, ", stale)}, "containerd", "ctr")

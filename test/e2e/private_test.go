@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -6,6 +8,8 @@ import (
 
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // alice pulls a private image with each client on two hosts, and the image crosses the upstream link once. bob and anonymous
@@ -13,7 +17,7 @@ import (
 func TestPrivateImagesAreForThoseWhomTheUpstreamGivesThem(t *testing.T) {
 	t.Parallel()
 	settings := []privacy{{credentials: true}, {bearer: true}}
-	if !testing.Short() {
+	if testsize.Long() {
 		settings = append(settings, privacy{}, privacy{bearer: true, credentials: true})
 	}
 	for _, p := range settings {
@@ -51,7 +55,7 @@ func (f *privateFarm) pullAsAll(t *testing.T, seed uint64, clients ...privateCli
 			return isImage(image, got, err)
 		})
 		said := f.recorders[at].take()
-		t.Logf("alice's %s and node %d:\n%s", c.name, at+1, said)
+		systemtest.Notef(t, "alice's %s and node %d:\n%s", c.name, at+1, said)
 		f.checkTraffic(t, c, image, repo, said)
 		strangers(c)
 	}

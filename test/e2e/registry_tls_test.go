@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -77,12 +79,12 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 			t.Errorf("%s: %v; want %q", what, err, why)
 		}
 	}
-	for i, n := range nodes {
+	for i := range nodes {
 		ctx, cancel := context.WithTimeout(w.ctx, pullTime)
 		err := process.Poll(ctx, func(ctx context.Context) error { return trusting(ctx, "pull", byAddress(i)+"/docker.io/library/app:1") })
 		cancel()
 		if err != nil {
-			t.Errorf("pull at %s with the CA: %v\n%s", hosts[i].Name(), err, n.Log())
+			t.Errorf("pull at %s with the CA: %v", hosts[i].Name(), err)
 		}
 		_, err = podman.CLI(w.ctx, "pull", byAddress(i)+"/docker.io/library/app:1")
 		refused("pull at "+hosts[i].Name()+" without the CA", "x509", err)

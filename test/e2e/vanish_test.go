@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -9,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 const (
@@ -68,7 +71,7 @@ func TestAHostThatVanishesStopsNobody(t *testing.T) {
 				}
 			}
 			ratio := float64(w.hub.Stats().BlobBytes) / float64(image.UniqueBytes())
-			t.Logf("%.3f bytes crossed the upstream link for each of the image's", ratio)
+			systemtest.Notef(t, "%.3f bytes crossed the upstream link for each of the image's", ratio)
 			if ratio > maxVanishRatio {
 				t.Errorf("%.3f bytes crossed the upstream link for each of the image's; want at most %v", ratio, maxVanishRatio)
 			}

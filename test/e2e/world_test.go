@@ -1,3 +1,5 @@
+//go:build system
+
 package e2e
 
 import (
@@ -8,8 +10,6 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 const mib = 1 << 20
@@ -32,14 +33,6 @@ type world struct {
 	farm     *netfarm.Farm
 	hub      *hub.Hub
 	names    map[string]netip.Addr // that the hosts can resolve
-
-	firstFailure atomic.Pointer[error]
-}
-
-// remember returns err. The first such error is logged again after all logs of the hosts, where a reader of CI's output finds it.
-func (w *world) remember(err error) error {
-	w.firstFailure.CompareAndSwap(nil, &err)
-	return err
 }
 
 // newWorld returns a world without hosts. It skips the test when one of the programs is not installed.
@@ -51,28 +44,11 @@ func newWorld(t *testing.T, needs ...string) *world {
 // newWorldFor is like newWorld, for a test with another time limit.
 func newWorldFor(t *testing.T, limit time.Duration, needs ...string) *world {
 	t.Helper()
-	if err := netfarm.Missing(needs...); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatal(err)
-		}
-		t.Skipf("a farm of container engines cannot be made here: %v", err)
-	}
-	w := &world{ctx: limitedContext(t, limit), programs: build(t), names: map[string]netip.Addr{}}
-	var err error
-	w.farm, err = netfarm.New(w.ctx, netfarm.Config{Keep: os.Getenv("KEEP") != ""})
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := &world{farm: systemtest.NewFarm(t, needs...), programs: build(t), names: map[string]netip.Addr{}}
+	w.ctx = systemtest.Context(t, limit)
 	t.Cleanup(func() {
 		if t.Failed() {
-			counters(t, w.farm)
-			logTails(t, w.farm)
-		}
-		if first := w.firstFailure.Load(); first != nil {
-			t.Logf("the first failure: %v", *first)
-		}
-		if err := w.farm.Close(); err != nil {
-			t.Error(err)
+			w.saveMetrics()
 		}
 	})
 	w.hub = w.upstream(t, "hub", hub.Config{}, netfarm.DockerHub())
@@ -183,49 +159,20 @@ func (w *world) within(t *testing.T, limit time.Duration, what string, do func(c
 		t.Errorf("%s: after %v: %v", what, time.Since(start).Round(time.Millisecond), err)
 		return
 	}
-	t.Logf("%s took %v", what, time.Since(start).Round(time.Millisecond))
+	systemtest.Notef(t, "%s took %v", what, time.Since(start).Round(time.Millisecond))
 }
 
-// counters logs the nodes' metrics of package transfer.
-func counters(t *testing.T, farm *netfarm.Farm) {
-	t.Helper()
-	for _, h := range farm.Hosts() {
-		resp, err := h.Client().Get("http://127.0.0.1:5080/metrics")
+// saveMetrics writes the metrics of each running node beside its log.
+func (w *world) saveMetrics() {
+	for _, h := range w.farm.Hosts() {
+		client := h.Client()
+		client.Timeout = 5 * time.Second
+		resp, err := client.Get("http://127.0.0.1:5080/metrics")
 		if err != nil {
 			continue
 		}
 		text, _ := io.ReadAll(resp.Body)
 		_ = resp.Body.Close()
-		var lines []string
-		for line := range strings.Lines(string(text)) {
-			if strings.HasPrefix(line, "p2pd_transfer_") && !strings.HasSuffix(line, " 0\n") {
-				lines = append(lines, line)
-			}
-		}
-		t.Logf("counters of %s:\n%s", h.Name(), strings.Join(lines, ""))
-	}
-}
-
-// logTails logs the last lines of the nodes' and engines' logs, without the engines' info messages.
-func logTails(t *testing.T, farm *netfarm.Farm) {
-	t.Helper()
-	const most = 30 // lines of each
-	for _, program := range []string{"p2pd", "p2pengine", "dockerd", "containerd"} {
-		logs, _ := filepath.Glob(filepath.Join(farm.Dir(), "*", program+".*.log"))
-		for _, log := range logs {
-			if strings.HasSuffix(log, ".stacks.log") {
-				continue // goroutines of a slow containerd
-			}
-			text, _ := os.ReadFile(log)
-			var tail []string
-			for line := range strings.Lines(string(text)) {
-				if strings.HasPrefix(program, "p2p") || !strings.Contains(line, "level=info") {
-					tail = append(tail, line)
-				}
-			}
-			if tail = tail[max(0, len(tail)-most):]; len(tail) > 0 {
-				t.Logf("%s:\n%s", log, strings.Join(tail, ""))
-			}
-		}
+		_ = os.WriteFile(filepath.Join(h.Dir(), "metrics.log"), text, 0o644)
 	}
 }

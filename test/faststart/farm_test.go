@@ -1,3 +1,5 @@
+//go:build system
+
 package faststart
 
 import (
@@ -6,12 +8,9 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
-	"os/exec"
-	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
@@ -23,12 +22,10 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-var (
-	enabled = flag.Bool("fast-start", false, "run the tests, which need root and real engines")
-	seed    = flag.Uint64("seed", 2, "of the random layers")
-)
+var seed = flag.Uint64("seed", 2, "of the random layers")
 
 // waitLimit bounds each wait for a condition. Only a broken program reaches it, however busy the machine is.
 const waitLimit = 2 * time.Minute
@@ -51,9 +48,6 @@ type farm struct {
 // Hosts mount the layers that a server has unpacked. Containers see the same files (P12), private layers stay private (P6), and
 // nothing depends on a daemon.
 func TestFastStart(t *testing.T) {
-	if !*enabled {
-		t.Skip("make fast-start runs this test")
-	}
 	f := newFarm(t)
 	t.Run("random layers give the same files", f.testRandomLayers)
 	t.Run("real trees give the same files", f.testRealTrees)
@@ -72,32 +66,20 @@ func TestFastStart(t *testing.T) {
 // newFarm returns a running farm. It skips the test when a program is not installed.
 func newFarm(t *testing.T) *farm {
 	t.Helper()
-	engines, err := filepath.Abs("../../.cache/engines")
-	must(t, err)
-	docker26, containerd2 := filepath.Join(engines, "docker-26"), filepath.Join(engines, "containerd-2")
-	if err := netfarm.Missing("nsenter", "unshare", "runc", docker26+"/dockerd", containerd2+"/containerd"); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatal(err)
-		}
-		t.Skipf("a farm of container engines cannot be made here: %v", err)
-	}
-	f := &farm{}
-	f.Farm, err = netfarm.New(t.Context(), netfarm.Config{Keep: os.Getenv("KEEP") != ""})
-	must(t, err)
+	docker26, containerd2 := systemtest.Cache("engines/docker-26"), systemtest.Cache("engines/containerd-2")
+	f := &farm{Farm: systemtest.NewFarm(t, "nsenter", "unshare", "runc", docker26+"/dockerd", containerd2+"/containerd")}
 	// An interrupt must not leave engines and mounts behind. With the farm closed, all tests fail at once.
-	interrupted, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	keep := context.AfterFunc(interrupted, func() { _ = f.Close() })
-	t.Cleanup(func() {
-		keep()
-		stop()
-		must(t, f.Close())
-	})
-	t.Cleanup(func() { f.logAfterFailure(t) })
+	stop := context.AfterFunc(systemtest.Context(t, time.Hour), func() { _ = f.Close() })
+	t.Cleanup(func() { stop() })
 
-	f.build(t)
+	probe, err := os.ReadFile(systemtest.Program(t, "./test/faststart/testdata/probe"))
+	must(t, err)
+	program := file("probe", string(probe))
+	program.Mode = 0o755
+	f.base = f.layer(t, images.Gzip, program)
 	f.startHub(t)
 	f.server = f.addHost(t, "server")
-	f.serverNode, err = f.server.StartNode(t.Context(), f.nodeSpec(""))
+	f.serverNode, err = f.server.StartNode(t.Context(), f.nodeSpec(t, ""))
 	must(t, err)
 	f.docker = f.newHost(t, "docker", netfarm.EngineSpec{Programs: docker26})
 	f.cri = f.newHost(t, "cri", netfarm.EngineSpec{Programs: containerd2, CRI: true})
@@ -112,23 +94,6 @@ func newFarm(t *testing.T) *farm {
 		must(t, h.pull(t.Context(), pauseImage))
 	}
 	return f
-}
-
-func (f *farm) program(name string) string { return filepath.Join(f.Dir(), "bin", name) }
-
-func (f *farm) build(t *testing.T) {
-	t.Helper()
-	// The probe needs no cgo, so it runs in an image without a C library.
-	build := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", f.program("")+"/",
-		"../../cmd/p2pd", "../../cmd/p2pctl", "../../cmd/p2pengine", "./testdata/probe")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v: %s", err, out)
-	}
-	probe, err := os.ReadFile(f.program("probe"))
-	must(t, err)
-	program := file("probe", string(probe))
-	program.Mode = 0o755
-	f.base = f.layer(t, images.Gzip, program)
 }
 
 func (f *farm) startHub(t *testing.T) {
@@ -148,9 +113,10 @@ func (f *farm) addHost(t *testing.T, name string) *netfarm.Host {
 	return h
 }
 
-func (f *farm) nodeSpec(token string) netfarm.NodeSpec {
+func (f *farm) nodeSpec(t *testing.T, token string) netfarm.NodeSpec {
+	t.Helper()
 	return netfarm.NodeSpec{
-		Program: f.program("p2pd"), Seeds: []*netfarm.Host{f.server}, Token: token,
+		Program: systemtest.Program(t, "./cmd/p2pd"), Seeds: []*netfarm.Host{f.server}, Token: token,
 		Config: fmt.Sprintf("upstreams: {docker.io: {auth_realm: %q}}", f.hub.TokenURL()),
 	}
 }
@@ -232,7 +198,8 @@ func (f *farm) put(t *testing.T, name string, layers ...images.Blob) *images.Ima
 func (f *farm) p2pctl(t *testing.T, h *netfarm.Host, args ...string) string {
 	t.Helper()
 	out, err := h.Run(t.Context(), netfarm.Spec{
-		Args: append([]string{f.program("p2pctl")}, args...), Env: []string{"P2PCTL_ADDRESS=unix://" + h.AdminSocket()},
+		Args: append([]string{systemtest.Program(t, "./cmd/p2pctl")}, args...),
+		Env:  []string{"P2PCTL_ADDRESS=unix://" + h.AdminSocket()},
 	})
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -294,25 +261,6 @@ func logOf(h *netfarm.Host, program string) string {
 		all.Write(text)
 	}
 	return all.String()
-}
-
-// logAfterFailure prints the last lines of the daemons' logs, without the engines' info messages. It does not use t.Log, so that go test
-// prints the failures last. CI may keep only the end of the output.
-func (f *farm) logAfterFailure(t *testing.T) {
-	if !t.Failed() {
-		return
-	}
-	const most = 10 // lines of each
-	for _, h := range f.Hosts() {
-		for _, program := range []string{"p2pd", "p2pengine", "dockerd", "containerd"} {
-			lines := slices.DeleteFunc(strings.Split(logOf(h, program), "\n"), func(line string) bool {
-				return line == "" || strings.Contains(line, "level=info")
-			})
-			if len(lines) > 0 {
-				fmt.Fprintf(os.Stderr, "%s on %s:\n%s\n", program, h.Name(), strings.Join(lines[max(0, len(lines)-most):], "\n"))
-			}
-		}
-	}
 }
 
 func must(t *testing.T, err error) {

@@ -1,3 +1,5 @@
+//go:build system
+
 package faststart
 
 import (
@@ -7,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // container is the name of Docker's only container.
@@ -29,8 +32,8 @@ func (f *farm) newHost(t *testing.T, name string, spec netfarm.EngineSpec) *host
 	token, err := f.server.JoinToken(t.Context(), false)
 	must(t, err)
 	ordinary := &host{Host: f.addHost(t, name+"0"), spec: spec}
-	spec.P2pengine = f.program("p2pengine")
-	return &host{Host: f.addHost(t, name), spec: spec, nodeSpec: f.nodeSpec(token), ordinary: ordinary}
+	spec.P2pengine = systemtest.Program(t, "./cmd/p2pengine")
+	return &host{Host: f.addHost(t, name), spec: spec, nodeSpec: f.nodeSpec(t, token), ordinary: ordinary}
 }
 
 func (h *host) start(ctx context.Context) (err error) {
@@ -176,7 +179,7 @@ func (h *host) checkSameFiles(t *testing.T, paths ...string) {
 	if len(got) != len(want) {
 		t.Fatalf("%d files with fast start; want %d", len(got), len(want))
 	}
-	t.Logf("%d files are equal", len(got))
+	systemtest.Notef(t, "%d files are equal", len(got))
 }
 
 // namespace returns the engine's namespace in containerd.

@@ -1,9 +1,12 @@
+//go:build system
+
 package netfarm_test
 
 import (
 	"bufio"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"os"
@@ -16,27 +19,8 @@ import (
 
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
-
-func newFarm(t *testing.T) *netfarm.Farm {
-	t.Helper()
-	if err := netfarm.Missing(); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatal(err)
-		}
-		t.Skip(err)
-	}
-	farm, err := netfarm.New(t.Context(), netfarm.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := farm.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	return farm
-}
 
 func addHost(t *testing.T, farm *netfarm.Farm, name string, link netfarm.Link) *netfarm.Host {
 	t.Helper()
@@ -80,7 +64,7 @@ func fetch(ctx context.Context, h *netfarm.Host, address string) (int64, error) 
 }
 
 func TestHostsReachEachOtherAndNothingElse(t *testing.T) {
-	farm := newFarm(t)
+	farm := systemtest.NewFarm(t)
 	a, b := addHost(t, farm, "a", netfarm.Link{}), addHost(t, farm, "b", netfarm.Link{})
 	address := serve(t, a, 1000)
 	if n, err := fetch(t.Context(), b, address); n != 1000 || err != nil {
@@ -97,26 +81,39 @@ func TestHostsReachEachOtherAndNothingElse(t *testing.T) {
 }
 
 func TestALinkIsAsFastAsItIsToldToBe(t *testing.T) {
-	farm := newFarm(t)
+	farm := systemtest.NewFarm(t)
 	a, b := addHost(t, farm, "a", netfarm.Link{Rate: 80e6}), addHost(t, farm, "b", netfarm.Link{})
 	for from, to := range map[*netfarm.Host]*netfarm.Host{a: b, b: a} {
-		got, err := netfarm.Goodput(t.Context(), from, to, 500*time.Millisecond)
-		// 10 MB/s less headers; a machine that is busy with other things gives less.
-		if err != nil || got < 1e6 || got > 10e6 {
-			t.Errorf("from %s to %s: %.0f bytes a second, %v; want some 9,500,000 at 80 Mbit/s", from.Name(), to.Name(), got, err)
+		// The link carries 10 MB/s, less headers.
+		if got := awaitGoodput(t, from, to, 1e6); got > 10e6 {
+			t.Errorf("from %s to %s: %.0f bytes a second; want some 9,500,000 at 80 Mbit/s", from.Name(), to.Name(), got)
 		}
 	}
 	if err := a.Shape(t.Context(), netfarm.Link{}); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := netfarm.Goodput(t.Context(), b, a, 500*time.Millisecond); err != nil || got < 15e6 {
-		t.Errorf("without a limit: %.0f bytes a second, %v; want far more than 10,000,000", got, err)
+	awaitGoodput(t, b, a, 15e6)
+}
+
+// awaitGoodput measures again until a link has carried so many bytes a second, because a busy machine gives less.
+func awaitGoodput(t *testing.T, from, to *netfarm.Host, least float64) (got float64) {
+	t.Helper()
+	err := process.Poll(systemtest.Context(t, 3*time.Minute), func(ctx context.Context) (err error) {
+		got, err = netfarm.Goodput(ctx, from, to, 500*time.Millisecond)
+		if err == nil && got < least {
+			err = fmt.Errorf("%.0f bytes a second; want at least %.0f", got, least)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatalf("from %s to %s: %v", from.Name(), to.Name(), err)
 	}
+	return got
 }
 
 func TestAWANDelaysAndCountsOnlyWhatCrossesIt(t *testing.T) {
 	const size, roundTrip = 1_000_000, 40 * time.Millisecond
-	farm := newFarm(t)
+	farm := systemtest.NewFarm(t)
 	a, b, far := addHost(t, farm, "a", netfarm.Link{}), addHost(t, farm, "b", netfarm.Link{}), addHost(t, farm, "far", netfarm.Link{})
 	wan, err := farm.AddWAN(t.Context(), roundTrip, netfarm.Link{Rate: 80e6}, far)
 	if err != nil {
@@ -139,7 +136,7 @@ func TestAWANDelaysAndCountsOnlyWhatCrossesIt(t *testing.T) {
 }
 
 func TestAHostThatIsCutOffFallsSilent(t *testing.T) {
-	farm := newFarm(t)
+	farm := systemtest.NewFarm(t)
 	a, b := addHost(t, farm, "a", netfarm.Link{}), addHost(t, farm, "b", netfarm.Link{})
 	address := serve(t, a, 10)
 	if _, err := fetch(t.Context(), b, address); err != nil {
@@ -163,7 +160,7 @@ func TestAHostThatIsCutOffFallsSilent(t *testing.T) {
 }
 
 func TestProgramsSeeTheirHostsNamesAndTheirOwnMounts(t *testing.T) {
-	farm := newFarm(t)
+	farm := systemtest.NewFarm(t)
 	a, b := addHost(t, farm, "a", netfarm.Link{}), addHost(t, farm, "b", netfarm.Link{})
 	if err := a.Resolve(netfarm.OneName("quay.io").At(b)); err != nil {
 		t.Fatal(err)
@@ -184,7 +181,7 @@ func TestProgramsSeeTheirHostsNamesAndTheirOwnMounts(t *testing.T) {
 }
 
 func TestAProgramThatEndsBeforeItIsReadyIsSaidSoWithItsLog(t *testing.T) {
-	h := addHost(t, newFarm(t), "a", netfarm.Link{})
+	h := addHost(t, systemtest.NewFarm(t), "a", netfarm.Link{})
 	_, err := h.Start(t.Context(), netfarm.Spec{
 		Args:  []string{"sh", "-c", "echo no luck >&2; exit 3"},
 		Ready: func(context.Context) error { return errors.New("not yet") },
@@ -195,7 +192,7 @@ func TestAProgramThatEndsBeforeItIsReadyIsSaidSoWithItsLog(t *testing.T) {
 }
 
 func TestCloseLeavesNothingBehind(t *testing.T) {
-	farm := newFarm(t)
+	farm := systemtest.NewFarm(t)
 	h := addHost(t, farm, "a", netfarm.Link{})
 	p, err := h.Start(t.Context(), netfarm.Spec{
 		// A grandchild that has left its parent and ignores what it can.
@@ -256,7 +253,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestAFarmWhoseProgramWasKilledIsRemovedByTheNext(t *testing.T) {
-	first := newFarm(t)
+	first := systemtest.NewFarm(t)
 	cmd := exec.Command(os.Args[0])
 	cmd.Env = append(os.Environ(), "NETFARM_TEST_ABANDON=1")
 	stdout, err := cmd.StdoutPipe()
@@ -274,7 +271,7 @@ func TestAFarmWhoseProgramWasKilledIsRemovedByTheNext(t *testing.T) {
 	if err := cmd.Wait(); err == nil || cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() != syscall.SIGKILL {
 		t.Fatalf("the program ended with %v; want it killed", err)
 	}
-	newFarm(t)
+	systemtest.NewFarm(t)
 	dir := strings.TrimSpace(line)
 	for _, pattern := range []string{dir, "/var/run/netns/" + filepath.Base(dir) + "*"} {
 		if found, _ := filepath.Glob(pattern); len(found) > 0 {
