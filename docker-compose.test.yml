@@ -1,8 +1,8 @@
 # This farm has three nodes, a stand-in for Docker Hub, and a checker that pulls from them. The test passes when the checker's
 # exit code is 0.
 #
-# `go test ./test/compose` builds the programs, starts a Docker daemon and runs this file. The images contain only these
-# programs, and nothing is pulled from a registry. To run it by hand with your own daemon:
+# `make test-system PKG=./test/compose` builds the programs, starts a Docker daemon and runs this file. The images
+# contain only these programs, and nothing is pulled from a registry. To run it by hand with your own daemon:
 #
 #   export PULLONCE_BUILD=$(mktemp -d)
 #   cp test/compose/Dockerfile "$PULLONCE_BUILD"

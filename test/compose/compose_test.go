@@ -1,18 +1,18 @@
-// Package compose runs docker-compose.test.yml, and with -ansible also packaging/compose, with Docker daemons in network namespaces.
+//go:build system
+
+// Package compose runs docker-compose.test.yml and packaging/compose with Docker daemons in network namespaces.
 package compose
 
 import (
 	"context"
 	"os"
-	"os/exec"
-	"os/signal"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 const (
@@ -20,36 +20,15 @@ const (
 	root      = "../.."
 )
 
-// staticBuild builds programs that need no libraries. A static libc lets it reuse the packages that the other tests have compiled.
-// Without cgo, nearly all are compiled again.
-const staticBuild = `go build -ldflags '-w -linkmode external -extldflags -static' "$@" || CGO_ENABLED=0 go build "$@"`
-
 // newFarm returns a network without hosts, and a context that ends with the test.
 func newFarm(t *testing.T) (context.Context, *netfarm.Farm) {
 	t.Helper()
-	if err := netfarm.Missing("dockerd", "docker", "docker-compose", "runc"); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatal(err)
-		}
-		t.Skipf("containers cannot be run here: %v", err)
-	}
-	ctx, stop := signal.NotifyContext(t.Context(), os.Interrupt, syscall.SIGTERM)
-	t.Cleanup(stop)
-	ctx, cancel := context.WithTimeout(ctx, testLimit)
-	t.Cleanup(cancel)
-	farm, err := netfarm.New(ctx, netfarm.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := farm.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	return ctx, farm
+	farm := systemtest.NewFarm(t, "dockerd", "docker", "docker-compose", "runc")
+	return systemtest.Context(t, testLimit), farm
 }
 
 func TestAFarmOfContainersPullsOnce(t *testing.T) {
+	t.Parallel()
 	ctx, farm := newFarm(t)
 	host, err := farm.AddHost(ctx, "compose", netfarm.Link{})
 	if err != nil {
@@ -61,10 +40,9 @@ func TestAFarmOfContainersPullsOnce(t *testing.T) {
 	}
 	compose := dockerCompose(t, ctx, host, docker)
 	out, err := compose("up", "--build", "--abort-on-container-exit", "--exit-code-from", "checker", "--no-color")
+	systemtest.Notef(t, "docker-compose up:\n%s", out)
 	if err != nil || !strings.Contains(out, "upstream wrote") {
-		t.Errorf("the checker failed: %v\n%s\n%s", err, out, docker.Log())
-	} else {
-		t.Logf("%s", checkerLines(out))
+		t.Errorf("the checker failed:\n%s%v", checkerLines(out), err)
 	}
 	// Without a farm the checker must fail. Otherwise the test above proves nothing.
 	if out, err := compose("run", "--rm", "--no-deps", "checker", "-within=1s", "-hub=http://127.0.0.1:1", "-admin=http://127.0.0.1:1", "none"); err == nil {
@@ -79,20 +57,16 @@ func TestAFarmOfContainersPullsOnce(t *testing.T) {
 func dockerCompose(t *testing.T, ctx context.Context, host *netfarm.Host, docker *netfarm.Docker) func(...string) (string, error) {
 	t.Helper()
 	dir := filepath.Join(host.Dir(), "build")
-	build := exec.CommandContext(ctx, "sh", "-c", staticBuild, "sh", "-o", dir+"/", "./cmd/p2pd", "./test/hub/cmd/hubd", "./test/compose/checker")
-	build.Dir = root
-	dockerfile, err := os.ReadFile("Dockerfile")
-	if err == nil {
-		err = os.MkdirAll(dir, 0o755)
-	}
-	if err == nil {
-		err = os.WriteFile(filepath.Join(dir, "Dockerfile"), dockerfile, 0o644)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("go build: %v: %s", err, out)
+	check(t, os.Mkdir(dir, 0o755))
+	for _, file := range []string{
+		"Dockerfile",
+		systemtest.Program(t, "./cmd/p2pd"),
+		systemtest.Program(t, "./test/hub/cmd/hubd"),
+		systemtest.Program(t, "./test/compose/checker"),
+	} {
+		content, err := os.ReadFile(file)
+		check(t, err)
+		check(t, os.WriteFile(filepath.Join(dir, filepath.Base(file)), content, 0o755))
 	}
 	file, err := filepath.Abs(filepath.Join(root, "docker-compose.test.yml"))
 	if err != nil {

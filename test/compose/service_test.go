@@ -1,9 +1,10 @@
+//go:build system
+
 package compose
 
 import (
 	"context"
 	"encoding/json"
-	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -16,8 +17,6 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 )
-
-var withImage = flag.Bool("ansible", false, "build the image and test packaging/compose, as make ansible does")
 
 // override makes the node trust the CAs in a file, and names it: all hosts of a test have the same host name.
 const override = `services: {pullonce: {volumes: ["%s:/etc/ssl/certs/ca-certificates.crt:ro"], environment: [P2PD_NAME=%s]}}`
@@ -74,9 +73,7 @@ func (h dockerHost) start(ctx context.Context, t *testing.T, members int) {
 }
 
 func TestTheServiceMakesDockerHostsAFarm(t *testing.T) {
-	if !*withImage {
-		t.Skip("run make ansible")
-	}
+	t.Parallel()
 	ctx, farm := newFarm(t)
 	bin := t.TempDir()
 	if out, err := exec.CommandContext(ctx, "make", "-C", root, "image", "BIN="+bin).CombinedOutput(); err != nil {

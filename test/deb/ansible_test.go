@@ -1,9 +1,9 @@
+//go:build system
+
 package deb
 
 import (
 	"context"
-	"flag"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,14 +14,12 @@ import (
 	"go.yaml.in/yaml/v4"
 
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-var withAnsible = flag.Bool("ansible", false, "run the tests of the Ansible role, which take minutes")
-
 const (
-	ansibleTools = root + "/.cache/tools/ansible/bin"
-	playbooks    = root + "/packaging/ansible"
-	userData     = root + "/packaging/cloud-init/user-data.yaml"
+	playbooks = root + "/packaging/ansible"
+	userData  = root + "/packaging/cloud-init/user-data.yaml"
 
 	hostedImage = "127.0.0.1:5000/farm.internal/team/app:1"
 )
@@ -34,6 +32,8 @@ host_key_checking = false
 interpreter_python = /usr/bin/python3
 timeout = 60
 verbosity = 1
+# The default of 1 ms keeps a core busy while Ansible waits for a host.
+internal_poll_interval = 0.02
 [diff]
 always = true
 [ssh_connection]
@@ -44,14 +44,9 @@ ssh_args = -F none -o ControlMaster=auto -o ControlPersist=60s -o UserKnownHosts
 // requireAnsible returns the directory with Ansible's programs.
 func requireAnsible(t *testing.T) string {
 	t.Helper()
-	if !*withAnsible {
-		t.Skip("run make ansible")
-	}
-	tools, err := filepath.Abs(ansibleTools)
-	check(t, err)
-	if _, err := os.Stat(tools); err != nil {
-		unavailable(t, fmt.Errorf("no Ansible: %w", err))
-	}
+	tools := systemtest.Cache("tools/ansible/bin")
+	_, err := os.Stat(tools)
+	systemtest.Need(t, err)
 	return tools
 }
 
@@ -113,20 +108,28 @@ var anyToken = regexp.MustCompile(`pullonce-(server|agent)\.[0-9a-z]{12}`)
 func (c controller) run(t *testing.T, script string) string {
 	t.Helper()
 	out, err := c.try(script)
+	systemtest.Notef(t, "%s\n%s", script, out)
 	if err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		t.Fatalf("%s\n%v", failedTasks(out), err)
 	}
 	if anyToken.MatchString(out) {
-		t.Errorf("%s has printed a token:\n%s", script, out)
+		t.Errorf("%s has printed the token %s", script, anyToken.FindString(out))
 	}
 	return out
+}
+
+// failedTasks returns the lines of Ansible's output that report a failure.
+func failedTasks(out string) string {
+	return strings.Join(regexp.MustCompile(`(?m)^(fatal:|failed:|\[ERROR\]).*`).FindAllString(out, -1), "\n")
 }
 
 // mustFail runs a script that must fail with a message.
 func (c controller) mustFail(t *testing.T, message, script string) {
 	t.Helper()
-	if out, err := c.try(script); err == nil || !strings.Contains(out, message) {
-		t.Fatalf("%s = %v; want a failure with %q:\n%s", script, err, message, out)
+	out, err := c.try(script)
+	systemtest.Notef(t, "%s\n%s", script, out)
+	if err == nil || !strings.Contains(out, message) {
+		t.Fatalf("%s = %v; want a failure with %q:\n%s", script, err, message, failedTasks(out))
 	}
 }
 
@@ -183,8 +186,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 		t.Errorf("the page shows the commands\n%s\nwant those of %s", shown, userData)
 	}
 
-	packages := makePackagesWithDocker(t)
-	hosts := newHosts(t, packages, "a", "b", "c")
+	hosts := newHosts(t, "a", "b", "c")
 	a, b, c := hosts[0], hosts[1], hosts[2]
 	dockerHub := startRegistries(t, a, b, c)
 	layer := addImage(t, dockerHub, "library/app", "1", 1).Layers[0]

@@ -1,8 +1,9 @@
+//go:build system
+
 // Package deb tests the Debian package in machines with a running systemd, as docs/docker.md and docs/upgrade.md describe its use.
-// With -ansible it also tests the Ansible role and the user data for cloud-init, which install that package.
+// It also tests the Ansible role and the user data for cloud-init, which install that package.
 //
-// The tests need root, and the programs and the Debian system that scripts/setup-test-tools.sh installs. Without them they are
-// skipped, or fail when CI is "true".
+// The tests need root, and the programs and the Debian system that make test-system installs.
 package deb
 
 import (
@@ -12,7 +13,6 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"os/signal"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -22,12 +22,12 @@ import (
 
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 const (
 	testLimit = 20 * time.Minute
 	root      = "../.."
-	debian    = root + "/.cache/debian"
 
 	podmanMirrors = "/etc/containers/registries.conf.d/zz-pullonce.conf"
 )
@@ -41,41 +41,26 @@ type host struct {
 	machine *netfarm.Machine
 }
 
-// newHosts boots machines in one network. Each can read the packages in a directory as /packages.
-func newHosts(t *testing.T, packages string, names ...string) []*host {
+// newHosts boots machines in one network. Each can read the packages as /packages, and Docker 26 as /docker-26.
+func newHosts(t *testing.T, names ...string) []*host {
 	t.Helper()
-	ctx, stop := signal.NotifyContext(t.Context(), os.Interrupt, syscall.SIGTERM)
-	t.Cleanup(stop)
-	ctx, cancel := context.WithTimeout(ctx, testLimit)
-	t.Cleanup(cancel)
-	farm, err := netfarm.New(ctx, netfarm.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := farm.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	system, err := filepath.Abs(debian)
-	if err != nil {
-		t.Fatal(err)
-	}
+	system, docker := systemtest.Cache("debian"), systemtest.Cache("engines/docker-26")
+	farm := systemtest.NewFarm(t, "systemd-nspawn", "nsenter", "make", docker+"/dockerd")
+	_, err := os.Stat(system)
+	systemtest.Need(t, err)
+	check(t, makePackages())
+	ctx := systemtest.Context(t, testLimit)
 	hosts := make([]*host, len(names))
 	for i, name := range names {
 		h, err := farm.AddHost(ctx, name, netfarm.Link{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		m, err := h.StartMachine(ctx, system, map[string]string{"/packages": packages})
-		if err != nil {
-			t.Fatal(err)
-		}
+		check(t, err)
+		m, err := h.StartMachine(ctx, system, map[string]string{"/packages": packages, "/docker-26": docker})
+		check(t, err)
 		hosts[i] = &host{t, ctx, h, farm, m}
 		t.Cleanup(func() {
 			if t.Failed() {
-				log, _ := m.Run(context.WithoutCancel(ctx), "journalctl -u p2pd -u p2pd-ports -u p2pengine --no-pager -n 40")
-				t.Logf("p2pd on %s:\n%s", name, log)
+				journal, _ := m.Run(context.WithoutCancel(ctx), "journalctl --no-pager")
+				_ = os.WriteFile(filepath.Join(h.Dir(), "journal.log"), []byte(journal), 0o644)
 			}
 		})
 	}
@@ -158,7 +143,7 @@ func (h *host) mustServe(do func()) {
 		if err := <-failed; err != nil {
 			h.t.Errorf("a request failed: %v", err)
 		}
-		h.t.Logf("the longest request took %v", longest)
+		systemtest.Notef(h.t, "the longest request took %v", longest)
 	}()
 	do()
 }
@@ -208,40 +193,27 @@ func (h *host) write(path, text string) {
 
 // packagesScript builds version 1 in the directory $2. Version 2 is a copy without compression, which takes most of a build's time.
 const packagesScript = `set -e
+rm -rf "$2"
 make -C "$1" package BIN="$2" PACKAGE_VERSION=1
 cd "$2"
 dpkg-deb --raw-extract pullonce_1_*.deb second
 sed -i 's/^Version: .*/Version: 2/' second/DEBIAN/control
 dpkg-deb -Znone --build second .`
 
-// makePackages makes the package as versions 1 and 2, and returns their directory.
-func makePackages(t *testing.T) string {
-	t.Helper()
-	for _, program := range []string{"systemd-nspawn", "nsenter", "debootstrap", "make"} {
-		if err := netfarm.Missing(program); err != nil {
-			unavailable(t, err)
-		}
-	}
-	if _, err := os.Stat(debian); err != nil {
-		unavailable(t, err)
-	}
-	dir := t.TempDir()
-	if out, err := exec.CommandContext(t.Context(), "sh", "-c", packagesScript, "sh", root, dir).CombinedOutput(); err != nil {
-		t.Fatalf("make the packages: %v\n%s", err, out)
-	}
-	return dir
-}
+// packages is the directory with versions 1 and 2 of the package.
+var packages = systemtest.Cache("test-packages")
 
-func unavailable(t *testing.T, err error) {
-	t.Helper()
-	if os.Getenv("CI") == "true" {
-		t.Fatal(err)
+// makePackages fills the directory packages, once for all tests.
+var makePackages = sync.OnceValue(func() error {
+	if out, err := exec.Command("sh", "-c", packagesScript, "sh", root, packages).CombinedOutput(); err != nil {
+		return fmt.Errorf("make the packages: %w\n%s", err, out)
 	}
-	t.Skipf("no machine can be made here: %v", err)
-}
+	return nil
+})
 
 func TestThePackage(t *testing.T) {
-	hosts := newHosts(t, makePackages(t), "first", "second")
+	t.Parallel()
+	hosts := newHosts(t, "first", "second")
 	first, second := hosts[0], hosts[1]
 	runSteps(t, hosts, []step{
 		{"the configuration of the package is valid", func(*testing.T) {

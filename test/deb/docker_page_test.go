@@ -1,8 +1,9 @@
+//go:build system
+
 package deb
 
 import (
 	"fmt"
-	"io/fs"
 	"maps"
 	"os"
 	"path/filepath"
@@ -15,10 +16,10 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// startDocker starts the Docker in /packages/docker-26 as a service. Docker only pulls, so it needs no network and no real runc.
+// startDocker starts the Docker in /docker-26 as a service. Docker only pulls, so it needs no network and no real runc.
 // The machine has no sudo, and the test is root.
 const startDocker = `set -e
-ln -s /packages/docker-26/* /usr/bin
+ln -s /docker-26/* /usr/bin
 ln -s true /usr/bin/runc
 ln -s env /usr/bin/sudo
 mkdir -p /etc/docker
@@ -105,25 +106,12 @@ func addImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint64) *i
 	return image
 }
 
-// makePackagesWithDocker is like makePackages, and adds the programs that startDocker needs.
-func makePackagesWithDocker(t *testing.T) string {
-	t.Helper()
-	docker := os.DirFS(root + "/.cache/engines/docker-26")
-	if _, err := fs.Stat(docker, "dockerd"); err != nil {
-		unavailable(t, err)
-	}
-	packages := makePackages(t)
-	if err := os.CopyFS(filepath.Join(packages, "docker-26"), docker); err != nil {
-		t.Fatal(err)
-	}
-	return packages
-}
-
 // The test runs every code block of docs/docker.md in its order, on one server and one agent. Then the server tries fast start.
 func TestTheStartPageForDockerHosts(t *testing.T) {
+	t.Parallel()
 	page := readPage(t, "docs/docker.md")
 	page.next("make package")
-	hosts := newHosts(t, makePackagesWithDocker(t), "server", "agent")
+	hosts := newHosts(t, "server", "agent")
 	server, agent := hosts[0], hosts[1]
 	dockerHub := startRegistries(t, server, agent)
 	addImage(t, dockerHub, "library/alpine", "3", 1)
