@@ -1,8 +1,8 @@
+//go:build system
+
 package kube_test
 
 import (
-	"bytes"
-	"os"
 	"os/exec"
 	"strings"
 	"testing"
@@ -14,15 +14,6 @@ func helm(t *testing.T, args ...string) (string, error) {
 	t.Helper()
 	out, err := exec.CommandContext(t.Context(), tool(t, "tools/kube/bin/helm"), args...).CombinedOutput()
 	return string(out), err
-}
-
-// A chart can read only its own files.
-func TestTheChartHasACopyOfTheAlerts(t *testing.T) {
-	original, err := os.ReadFile("../../packaging/prometheus/alerts.yaml")
-	must(t, err)
-	if copied, _ := os.ReadFile(chart + "/files/alerts.yaml"); !bytes.Equal(copied, original) {
-		t.Error("copy packaging/prometheus/alerts.yaml to packaging/helm/pullonce/files")
-	}
 }
 
 func TestAllValuesRenderTheSameEachTime(t *testing.T) {

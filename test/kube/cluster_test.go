@@ -1,3 +1,5 @@
+//go:build system
+
 package kube_test
 
 import (
@@ -7,7 +9,6 @@ import (
 	"encoding/json"
 	"encoding/pem"
 	"errors"
-	"flag"
 	"fmt"
 	"io"
 	"maps"
@@ -24,9 +25,8 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
-
-var enabled = flag.Bool("kube", false, "run the tests that need Kubernetes and Helm")
 
 const (
 	// apiAddress is the first address of the Service network, at which pods expect the API server.
@@ -49,23 +49,11 @@ func absolute(t *testing.T, path string) string {
 	return path
 }
 
-// need skips the test after an error about a missing tool, except in CI.
-func need(t *testing.T, err error) {
-	t.Helper()
-	if !*enabled {
-		t.Skip("run make kube")
-	}
-	if err != nil && os.Getenv("CI") != "true" {
-		t.Skip(err)
-	}
-	must(t, err)
-}
-
 // tool returns the path of a program below .cache.
 func tool(t *testing.T, path string) string {
 	t.Helper()
-	path, err := exec.LookPath(absolute(t, "../../.cache/"+path))
-	need(t, err)
+	path, err := exec.LookPath(systemtest.Cache(path))
+	systemtest.Need(t, err)
 	return path
 }
 
@@ -115,18 +103,12 @@ type node struct {
 // newCluster starts a stand-in for Docker Hub and a control plane without nodes.
 func newCluster(t *testing.T, registry hub.Config) *cluster {
 	t.Helper()
-	need(t, netfarm.Missing("unshare"))
 	c := &cluster{tools: filepath.Dir(tool(t, "tools/kube/bin/kubelet")), nodes: map[string]*node{}}
 	c.path = filepath.Dir(tool(t, "engines/containerd-2/containerd")) + ":" + c.tools
+	// This runs after the farm is closed, because only a cgroup without processes can be removed.
+	t.Cleanup(func() { must(t, c.removeCgroups()) })
+	c.farm = systemtest.NewFarm(t, "unshare")
 	var err error
-	c.farm, err = netfarm.New(t.Context(), netfarm.Config{})
-	must(t, err)
-	t.Log("files of the cluster:", c.farm.Dir())
-	t.Cleanup(func() {
-		if err := errors.Join(c.farm.Close(), c.removeCgroups()); err != nil {
-			t.Error(err)
-		}
-	})
 	c.control, err = c.farm.AddHost(t.Context(), "control", netfarm.Link{})
 	must(t, err)
 	c.control.UsePrograms(c.path)
@@ -223,8 +205,9 @@ func (c *cluster) run(t *testing.T, args ...string) string {
 
 func (c *cluster) apply(t *testing.T, manifest string) {
 	t.Helper()
-	writeFiles(t, c.control.Dir(), map[string]string{"manifest.yaml": manifest})
-	c.run(t, "kubectl", "apply", "--validate=false", "-f", "manifest.yaml")
+	dir := t.TempDir()
+	writeFiles(t, dir, map[string]string{"manifest.yaml": manifest})
+	c.run(t, "kubectl", "apply", "--validate=false", "-f", filepath.Join(dir, "manifest.yaml"))
 }
 
 const containerdConfig = `version = 3

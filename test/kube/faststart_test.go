@@ -1,3 +1,5 @@
+//go:build system
+
 package kube_test
 
 import (
@@ -60,7 +62,6 @@ func (l life) startFast(t *testing.T) {
 	must(t, err)
 	if got := strings.Count(string(mounts), "/fs erofs "); got < len(layers) {
 		t.Errorf("the node has %d mounts of EROFS; want at least %d", got, len(layers))
-		l.logAgentOf(t, "n1")
 	}
 
 	// The kubelet does not pull the image again, so the default snapshotter needs the original layers from p2pengine.

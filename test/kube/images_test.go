@@ -1,3 +1,5 @@
+//go:build system
+
 package kube_test
 
 import (
@@ -20,6 +22,7 @@ import (
 
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 func build(t *testing.T, args ...string) {
@@ -34,8 +37,7 @@ func build(t *testing.T, args ...string) {
 func newWorkloads(t *testing.T) func(seed uint64, sizes ...int64) *images.Image {
 	t.Helper()
 	dir := t.TempDir()
-	program := filepath.Join(dir, "pause")
-	build(t, "go", "build", "-ldflags=-s", "-o", program, "./testdata/pause")
+	program := systemtest.Program(t, "./test/kube/testdata/pause")
 	return func(seed uint64, sizes ...int64) *images.Image {
 		layers := append([]images.Layer{{Files: []string{program}}}, images.RandomLayers(seed, sizes...)...)
 		image, err := images.Build(t.Context(), dir, images.Spec{Layers: layers, Cmd: []string{program}})

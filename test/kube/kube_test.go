@@ -1,3 +1,5 @@
+//go:build system
+
 package kube_test
 
 import (
@@ -20,6 +22,8 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/systemtest"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 const (
@@ -29,6 +33,9 @@ const (
 	agents       = "app.kubernetes.io/component=agent"
 	servers      = "app.kubernetes.io/component=server"
 )
+
+// nodeCount is the size of the cluster. Each of the three servers needs a node of its own.
+var nodeCount = testsize.Pick(3, 4)
 
 var hubUser = auth.Credential{Username: "alice", Password: "secret"}
 
@@ -49,7 +56,7 @@ func TestTheLifeOfAChart(t *testing.T) {
 	must(t, workload(0).AddTo(l.hub, "library/pause", "1"))
 	must(t, l.public.AddTo(l.hub, "team/public", "1"))
 	must(t, l.private.AddTo(l.hub, "team/private", "1"))
-	for i := 1; i <= 4; i++ {
+	for i := 1; i <= nodeCount; i++ {
 		l.addNode(t, fmt.Sprint("n", i))
 	}
 	l.publishPullonce(t)
@@ -65,13 +72,11 @@ func TestTheLifeOfAChart(t *testing.T) {
 		{"warm the engines", l.warmEngines},
 		{"fast start", l.startFast},
 		{"rights of an agent", l.checkRights},
+		{"all values", l.submitAllValues},
 		{"push with TLS and a login", l.pushFromOutside},
 		{"replace all nodes", l.replaceNodes},
-		{"frozen agent", l.freezeAgent},
-		{"agent that does not get ready", l.untaintAfterTimeout},
-		{"directory that containerd does not read", l.setUpWrongDirectory},
+		{"faults", l.injectFaults},
 		{"new tokens", l.changeTokens},
-		{"all values", l.submitAllValues},
 		{"uninstall", l.uninstall},
 		{"clean a node later", l.cleanLater},
 		{"one server on a volume", l.installWithVolume},
@@ -83,22 +88,14 @@ func TestTheLifeOfAChart(t *testing.T) {
 	}
 }
 
+// report notes the state of the cluster, which is then saved with the logs.
 func (l life) report(t *testing.T) {
 	for _, command := range []string{
 		"kubectl get nodes,pods -o wide",
 		"kubectl get events --field-selector type=Warning",
-		"kubectl logs -l app.kubernetes.io/name=pullonce --all-containers --prefix --ignore-errors --tail 5",
 	} {
 		out, err := l.try(t.Context(), strings.Fields(command)...)
-		t.Logf("%s: %v\n%s", command, err, out)
-	}
-}
-
-func (l life) logAgentOf(t *testing.T, node string) {
-	files, _ := filepath.Glob(l.nodes[node].Dir() + "/log/pods/*_pullonce-agent-*/*/*.log")
-	for _, file := range files {
-		text, _ := os.ReadFile(file)
-		t.Logf("%s:\n%s", file, text)
+		systemtest.Notef(t, "%s: %v\n%s", command, err, out)
 	}
 }
 
@@ -109,7 +106,7 @@ func (l life) install(t *testing.T) {
 	l.follow(t, "helm install", "--set", "caBundleConfigMap=hub-ca", "--set", `config.upstreams.docker\.io.auth_realm=`+l.hub.TokenURL())
 	l.awaitFarm(t)
 
-	for _, p := range l.awaitPods(t, agents, 4) {
+	for _, p := range l.awaitPods(t, agents, nodeCount) {
 		response, err := l.nodes[p.Spec.NodeName].Client().Get("http://127.0.0.1:5080/v1/node")
 		must(t, err)
 		var status adminapi.NodeStatus
@@ -136,7 +133,7 @@ func (l life) deploy(t *testing.T) {
 	l.run(t, "kubectl", "create", "secret", "docker-registry", "login", "--docker-username", hubUser.Username, "--docker-password", hubUser.Password)
 	l.apply(t, fmt.Sprintf(workloadManifest, "public", "team/public:1", ""))
 	l.apply(t, fmt.Sprintf(workloadManifest, "private", "team/private:1", "{name: login}"))
-	l.awaitPods(t, "workload", 2*4)
+	l.awaitPods(t, "workload", 2*nodeCount)
 	l.checkPulls(t)
 }
 
@@ -172,7 +169,7 @@ func (l life) upgrade(t *testing.T) {
 	l.follow(t, "image.tag=next", "--set", "agent.maxUnavailable=2",
 		"--set", "p2pengine.enabled=true,startupTaint.enabled=true,registryService.enabled=true,config.hosted.prefix=farm.internal",
 		"--set", `config.upstreams.docker\.io.tag_ttl=1s`)
-	for _, p := range l.awaitPods(t, "app.kubernetes.io/name=pullonce", 4+3) {
+	for _, p := range l.awaitPods(t, "app.kubernetes.io/name=pullonce", nodeCount+3) {
 		if image := p.Spec.Containers[0].Image; image != "pullonce/pullonce:next" {
 			t.Errorf("%s runs %s after the upgrade", p.Metadata.Name, image)
 		}
@@ -186,13 +183,13 @@ func (l life) upgrade(t *testing.T) {
 func (l life) warmEngines(t *testing.T) {
 	onServer := []string{"kubectl", "exec", "pullonce-server-0", "--", "p2pctl"}
 	out := l.run(t, append(onServer, "warm", "farm.internal/team/pushed:1", "--engine", "--hosts", "role=agent", "--wait", "100%")...)
-	if !strings.Contains(out, "4 of 4 hosts ready") {
-		t.Errorf("warm --engine says %q; want 4 of 4 hosts ready", out)
+	if want := fmt.Sprintf("%d of %[1]d hosts ready", nodeCount); !strings.Contains(out, want) {
+		t.Errorf("warm --engine says %q; want %s", out, want)
 	}
 	running := fmt.Sprintf(`"docker.io/team/public@%s":1`, l.public.Digest)
 	eventually(t, "each agent reports the pod of the workload", func(ctx context.Context) error {
 		out, err := l.try(ctx, append(onServer, "image", "inspect", "team/public:1", "-o", "json")...)
-		if strings.Count(strings.ReplaceAll(out, " ", ""), running) != 4 {
+		if strings.Count(strings.ReplaceAll(out, " ", ""), running) != nodeCount {
 			return errors.Join(err, fmt.Errorf("image inspect says %s", out))
 		}
 		return nil
@@ -250,22 +247,35 @@ func (l life) replaceNodes(t *testing.T) {
 		l.nodes[old].init.Kill()
 		l.run(t, "kubectl", "delete", "node", old)
 		l.awaitFarm(t)
-		l.awaitPods(t, "workload", 2*4)
+		l.awaitPods(t, "workload", 2*nodeCount)
 	}
 	l.apply(t, fmt.Sprintf(workloadManifest, "pushed", "farm.internal/team/pushed:1", ""))
 	for workload, image := range map[string]*images.Image{"public": l.public, "pushed": l.pushed} {
-		for _, p := range l.awaitPods(t, "workload="+workload, 4) {
+		for _, p := range l.awaitPods(t, "workload="+workload, nodeCount) {
 			if got := p.Status.ContainerStatuses[0].ImageID; !strings.HasSuffix(got, image.Digest.String()) {
 				t.Errorf("%s runs %s; want %s", p.Metadata.Name, got, image.Digest)
-				l.logAgentOf(t, p.Spec.NodeName)
 			}
 		}
 	}
 	l.checkPulls(t)
 }
 
+// injectFaults runs its subtests at the same time, because they are independent and mostly wait for the kubelet.
+func (l life) injectFaults(t *testing.T) {
+	for name, test := range map[string]func(*testing.T){
+		"frozen agent":                            l.freezeAgent,
+		"agent that does not get ready":           l.untaintAfterTimeout,
+		"directory that containerd does not read": l.setUpWrongDirectory,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t)
+		})
+	}
+}
+
 func (l life) freezeAgent(t *testing.T) {
-	frozen := l.awaitPods(t, agents, 4)[0]
+	frozen := l.awaitPods(t, agents, nodeCount)[0]
 	must(t, syscall.Kill(l.processOf(t, frozen), syscall.SIGSTOP))
 	eventually(t, "the kubelet has restarted the frozen agent", func(ctx context.Context) error {
 		var now pod
@@ -446,7 +456,7 @@ func (c *cluster) awaitPods(t *testing.T, selector string, want int) (ready []po
 func (c *cluster) awaitFarm(t *testing.T) {
 	t.Helper()
 	c.awaitPods(t, servers, 3)
-	c.awaitPods(t, agents, 4)
+	c.awaitPods(t, agents, nodeCount)
 }
 
 // processOf returns the ID that the first container of a pod has on this machine.
