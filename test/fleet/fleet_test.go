@@ -1,14 +1,15 @@
+//go:build system
+
 // Package fleet tests what happens to a farm over months: hosts start in any order, are replaced, are lost and are stolen (P13).
 //
 // All hosts are p2pd processes with one configuration file, each on a loopback address of its own. The tests act as operators and
-// engines do: through p2pctl, token files, /readyz and the Registry API. They run with the flag -day, as in make day.
+// engines do: through p2pctl, token files, /readyz and the Registry API.
 package fleet
 
 import (
 	"context"
 	"encoding/json"
 	"errors"
-	"flag"
 	"fmt"
 	"io"
 	"net/http"
@@ -26,34 +27,14 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/loopback"
 	"github.com/pullonce/pullonce/test/process"
-)
-
-var (
-	runDay = flag.Bool("day", false, "run the tests, as make day does")
-	keep   = flag.Bool("keep", false, "keep the directories of the hosts, with their logs")
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // waitLimit bounds each wait. Only a broken farm reaches it, however busy the machine is.
 const waitLimit = 3 * time.Minute
 
-// programs is the directory with p2pd and p2pctl.
-var programs = filepath.Join(os.TempDir(), fmt.Sprintf("p2pd-fleet-%d", os.Getpid()))
-
 // interrupted is done when the tests are interrupted. Then they fail and stop their hosts.
 var interrupted, _ = signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-
-func TestMain(m *testing.M) {
-	flag.Parse()
-	if *runDay {
-		if out, err := exec.Command("go", "build", "-o", programs+"/", "../../cmd/p2pd", "../../cmd/p2pctl").CombinedOutput(); err != nil {
-			fmt.Fprintf(os.Stderr, "build the programs: %v\n%s", err, out)
-			os.Exit(1)
-		}
-	}
-	code := m.Run()
-	_ = os.RemoveAll(programs)
-	os.Exit(code)
-}
 
 // A role is the name of a token's file.
 type role string
@@ -80,15 +61,13 @@ type host struct {
 	name, ip, dir string
 	role          role
 	env           []string // settings that differ from the configuration file
+	p2pctlPath    string
 	process       *process.Process
 }
 
 // newFleet makes an upstream, tokens and the configuration file, but no host. forgetAfter is gossip.forget_after.
 func newFleet(t *testing.T, forgetAfter string) *fleet {
 	t.Helper()
-	if !*runDay {
-		t.Skip("make day runs this test")
-	}
 	t.Parallel()
 	f := &fleet{t: t}
 	var err error
@@ -132,16 +111,12 @@ func (f *fleet) close() {
 	f.load.stop(f.hosts...)
 	for _, h := range f.hosts {
 		h.process.Kill()
-		if f.t.Failed() {
-			f.t.Logf("end of the log of %s:\n%s", h.name, h.process.Log())
-		}
 	}
 	_ = f.hub.Close()
-	if *keep {
-		f.t.Logf("the hosts are in %s", f.dir)
-		return
+	systemtest.SaveLogs(f.t, f.dir)
+	if !systemtest.Keep() {
+		_ = os.RemoveAll(f.dir)
 	}
-	_ = os.RemoveAll(f.dir)
 }
 
 func (f *fleet) must(err error) {
@@ -161,7 +136,7 @@ func (f *fleet) await(what string, check func(context.Context) error) {
 		f.t.Fatalf("wait for %s: %v", what, err)
 	}
 	if took := time.Since(began); took > 5*time.Second {
-		f.t.Logf("waited %.0f s for %s", took.Seconds(), what)
+		systemtest.Notef(f.t, "waited %.0f s for %s", took.Seconds(), what)
 	}
 }
 
@@ -177,7 +152,8 @@ func (f *fleet) newTokens() {
 	var err error
 	f.tokens, err = os.MkdirTemp(f.dir, "tokens")
 	f.must(err)
-	if out, err := exec.Command(filepath.Join(programs, "p2pctl"), "init", "--dir", f.tokens).CombinedOutput(); err != nil {
+	p2pctl := systemtest.Program(f.t, "./cmd/p2pctl")
+	if out, err := exec.Command(p2pctl, "init", "--dir", f.tokens).CombinedOutput(); err != nil {
 		f.t.Fatalf("p2pctl init: %v\n%s", err, out)
 	}
 }
@@ -187,6 +163,7 @@ func (f *fleet) newHost(r role) *host {
 	f.created++
 	h := &host{role: r, name: fmt.Sprintf("%s-%d", strings.TrimSuffix(string(r), ".token"), f.created), ip: loopback.Host()}
 	h.dir = filepath.Join(f.dir, h.name)
+	h.p2pctlPath = systemtest.Program(f.t, "./cmd/p2pctl")
 	if r == server {
 		h.ip = f.freeSeed()
 	}
@@ -214,14 +191,14 @@ func (f *fleet) giveToken(h *host) {
 
 // start starts the p2pd of a host, and does not wait for it.
 func (f *fleet) start(h *host) *host {
-	cmd := exec.Command(filepath.Join(programs, "p2pd"), "--config", filepath.Join(f.dir, "p2pd.yaml"))
+	cmd := exec.Command(systemtest.Program(f.t, "./cmd/p2pd"), "--config", filepath.Join(f.dir, "p2pd.yaml"))
 	cmd.Env = append([]string{
 		"P2PD_NAME=" + h.name, "P2PD_DATA_DIR=" + h.dir + "/data", "P2PD_TRUST_TOKEN_FILE=" + h.dir + "/token",
 		"P2PD_ADMIN_SOCKET=" + h.dir + "/socket", "P2PD_ADMIN_LISTEN=" + h.ip + ":5080", "P2PD_REGISTRY_LISTEN=" + h.ip + ":5000",
 		"P2PD_GOSSIP_LISTEN=" + h.ip + ":5946", "P2PD_PEER_LISTEN=" + h.ip + ":5947",
 	}, h.env...)
 	var err error
-	h.process, err = process.Start(cmd, h.name, filepath.Join(h.dir, "log"))
+	h.process, err = process.Start(cmd, h.name, filepath.Join(h.dir, "p2pd.log"))
 	f.must(err)
 	f.hosts = append(f.hosts, h)
 	return h
@@ -331,7 +308,7 @@ func (f *fleet) operate(h *host, args ...string) string {
 func (h *host) p2pctl(ctx context.Context, input string, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, waitLimit)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, filepath.Join(programs, "p2pctl"), append(args, "--socket", h.dir+"/socket")...)
+	cmd := exec.CommandContext(ctx, h.p2pctlPath, append(args, "--socket", h.dir+"/socket")...)
 	var problems strings.Builder
 	cmd.Stdin, cmd.Stderr = strings.NewReader(input), &problems
 	out, err := cmd.Output()

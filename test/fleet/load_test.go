@@ -1,3 +1,5 @@
+//go:build system
+
 package fleet
 
 import (
@@ -18,6 +20,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // loadPause is the time between two rounds of an engine.
@@ -118,7 +121,7 @@ func (l *load) round(ctx context.Context, h *host) {
 		l.mustPull(ctx, h, pushed[rand.N(len(pushed))])
 	}
 	if err := l.push(ctx, h); err != nil && ctx.Err() == nil {
-		l.f.t.Logf("%s: push on %s: %v", time.Now().Format(time.TimeOnly), h.name, err) // its server may just have gone
+		systemtest.Notef(l.f.t, "push on %s: %v", h.name, err) // its server may just have gone
 		l.mu.Lock()
 		l.failedPushes++
 		l.mu.Unlock()
@@ -171,7 +174,7 @@ func (l *load) mustPull(ctx context.Context, h *host, image tagged) {
 		l.f.t.Errorf("%s: pull on %s: %v", began.Format(time.TimeOnly), h.name, err)
 	}
 	if took := time.Since(began); took > 5*time.Second {
-		l.f.t.Logf("%s: pull of %s:%s on %s took %.0f s", began.Format(time.TimeOnly), image.repo, image.tag, h.name, took.Seconds())
+		systemtest.Notef(l.f.t, "pull of %s:%s on %s took %.0f s", image.repo, image.tag, h.name, took.Seconds())
 	}
 }
 
@@ -236,7 +239,7 @@ func (l *load) checkAllPushed() {
 	l.f.awaitReady(fresh)
 	_, pushed := l.images()
 	l.checkPushed(fresh, pushed)
-	l.f.t.Logf("pulled all %d acknowledged images; %d pushes had failed", len(pushed), l.failedPushes)
+	systemtest.Notef(l.f.t, "pulled all %d acknowledged images; %d pushes had failed", len(pushed), l.failedPushes)
 }
 
 // addUserAndPin adds the user alice, and pins a tag that then moves at the upstream.

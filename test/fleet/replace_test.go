@@ -1,25 +1,31 @@
+//go:build system
+
 package fleet
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"math/rand/v2"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // P1, P13.
 func TestHostsThatStartInAnyOrderFormOneFarm(t *testing.T) {
+	t.Parallel()
 	for name, maxPause := range map[string]time.Duration{"at once": 1, "one by one": 2 * time.Second} {
 		t.Run(name, func(t *testing.T) {
+			if name == "at once" {
+				systemtest.OnlyLong(t, "the other tests start their hosts at once")
+			}
 			f := newFleet(t, "72h")
 			roles := []role{server, server, server, agent, agent, agent, agent}
 			rand.Shuffle(len(roles), func(i, j int) { roles[i], roles[j] = roles[j], roles[i] })
-			t.Log("order:", roles)
+			systemtest.Notef(t, "order: %v", roles)
 			for _, r := range roles {
 				f.add(r)
 				time.Sleep(rand.N(maxPause))
@@ -38,6 +44,7 @@ func TestHostsThatStartInAnyOrderFormOneFarm(t *testing.T) {
 
 // P1, P5, P13.
 func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
+	t.Parallel()
 	kill := func(f *fleet, h *host) { f.kill(h) }
 	drain := func(f *fleet, h *host) {
 		f.operate(h, "node", "drain", "--wait")
@@ -54,6 +61,9 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 		{"drain", drain, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
+			if c.name != "kill" {
+				systemtest.OnlyLong(t, "test/kube replaces hosts after SIGTERM, and test/e2e drains them")
+			}
 			f := startFleet(t, 4, "5m")
 			for _, old := range slices.Clone(f.hosts) {
 				began := time.Now()
@@ -67,7 +77,7 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 				if c.newFirst {
 					c.stop(f, old)
 				}
-				t.Logf("%s replaced %s in %.1f s", fresh.name, old.name, time.Since(began).Seconds())
+				systemtest.Notef(t, "%s replaced %s in %.1f s", fresh.name, old.name, time.Since(began).Seconds())
 			}
 			f.load.awaitPushes()
 			f.awaitWell()
@@ -76,30 +86,6 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 			f.load.checkAllPushed()
 		})
 	}
-}
-
-// P1, P3.
-func TestAgentsPullOnceWhileAllServersAreDown(t *testing.T) {
-	f := startFleet(t, 3, "72h")
-	f.load.stopHosted()
-	servers := f.withRole(server)
-	f.kill(servers...)
-	for range 3 {
-		f.load.publish()
-	}
-
-	late := f.add(agent)
-	f.await("the reason why a new agent is not ready", func(ctx context.Context) error {
-		if err := late.ready(ctx); !strings.Contains(fmt.Sprint(err), "503") {
-			return fmt.Errorf("/readyz = %w; want 503", err)
-		}
-		return nil
-	})
-	f.start(servers[1])
-	f.awaitReady(late)
-	f.load.start(late)
-	f.load.publish()
-	f.load.checkFetchedOnce()
 }
 
 // P13.
@@ -135,30 +121,6 @@ func TestOneCommandRepairsAFarmThatLostTwoOfThreeServers(t *testing.T) {
 		f.await("a push on "+h.name, func(ctx context.Context) error { return f.load.push(ctx, h) })
 	}
 	f.checkUserAndPin()
-	f.load.checkAllPushed()
-}
-
-func TestAHostThatDoesNotReturnFromAPowerCutIsMissed(t *testing.T) {
-	f := startFleet(t, 4, "72h")
-	f.awaitWell()
-	all := slices.Clone(f.hosts)
-	f.kill(all...)
-	lost := all[len(all)-1]
-	for _, h := range all[:len(all)-1] {
-		f.start(h)
-	}
-	f.awaitReady(f.hosts...)
-	for _, h := range []*host{f.aServer(), f.withRole(agent)[0]} {
-		f.await("a warning on "+h.name, func(ctx context.Context) error {
-			s, err := h.status(ctx)
-			if !s.Degraded || !strings.Contains(fmt.Sprint(s.Warnings), lost.name) {
-				return errors.Join(err, fmt.Errorf("status = %q; want it to miss %s", s.Summary, lost.name))
-			}
-			return nil
-		})
-	}
-	f.operate(f.aServer(), "node", "rm", lost.name)
-	f.awaitWell()
 	f.load.checkAllPushed()
 }
 

@@ -1,3 +1,5 @@
+//go:build system
+
 package fleet
 
 import (
@@ -12,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/test/attacker"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // steal switches a host off, and returns a thief with its certificate. It checks that the certificate still opens peer ports.
@@ -70,6 +73,7 @@ func (f *fleet) awaitTokens() {
 
 // The steps are those of docs/security.md (P12).
 func TestAStolenAgentIsShutOut(t *testing.T) {
+	systemtest.OnlyLong(t, "test/testfarm shuts out the thief of an agent")
 	f := startFleet(t, 3, "72h")
 	stolen := f.withRole(agent)[0]
 	thief := f.steal(stolen)
@@ -108,6 +112,7 @@ func TestAStolenAgentIsShutOut(t *testing.T) {
 
 // The steps are those of docs/security.md (P5).
 func TestNewTokensShutOutAStolenServer(t *testing.T) {
+	systemtest.OnlyLong(t, "test/testfarm shuts out the thief of a server, and test/kube changes the tokens")
 	f := startFleet(t, 2, "72h")
 	stolen := f.aServer()
 	thief := f.steal(stolen)
