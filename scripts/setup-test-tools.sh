@@ -1,43 +1,35 @@
 #!/bin/sh
-# Installs the programs that the tests with real container engines need. Engines that are newer than this system's go to .cache/engines.
-# It also makes the Debian system in .cache/debian in which the package is tested. It uses apt-get and needs root. When everything is
-# there, it changes nothing. When something is still missing in the end, it prints the reason, and fails if CI is "true".
+# Usage: setup-test-tools.sh GROUP...
 #
-# With the name of a group (kube, ansible, docs or release), it installs only that group, into .cache/tools/GROUP/bin. This needs micromamba.
+# Installs the programs that tests need, after it has listed what is missing. When everything is there, it changes
+# nothing. When it cannot install something, it prints the reason, and fails if CI is "true".
+#
+#   engines   Debian packages, Docker 26 and containerd 2 in .cache/engines, and a Debian system in .cache/debian
+#   browser   a Debian package
+#   release   Debian packages, and programs from conda-forge
+#   ansible, docs, kube
+#             programs from conda-forge
+#
+# Debian packages need root and apt-get. Programs from conda-forge need micromamba, and go to .cache/tools/GROUP/bin.
 set -eu
 
 # The Debian release that has Docker 26.
 docker_release=trixie
 
-# program:package
-tools="
-dockerd:docker.io
-docker:docker.io
-docker-compose:docker-compose
-containerd:containerd
-ctr:containerd
-runc:runc
-podman:podman
-skopeo:skopeo
-buildah:buildah
-chromium:chromium
-curl:curl
-ip:iproute2
-tc:iproute2
-bridge:iproute2
-iptables:iptables
-mount:mount
-strace:strace
-shellcheck:shellcheck
-debootstrap:debootstrap
-systemd-nspawn:systemd-container
-nsenter:util-linux
-ssh:openssh-client
-promtool:prometheus
-rpm:rpm
-file:file
-python3:python3
-"
+# debian_tools prints the programs of a group that come from Debian, as program:package.
+debian_tools() {
+	case $1 in
+	engines)
+		echo dockerd:docker.io docker:docker.io docker-compose:docker-compose containerd:containerd ctr:containerd
+		echo runc:runc podman:podman skopeo:skopeo buildah:buildah curl:curl ip:iproute2 tc:iproute2 bridge:iproute2
+		echo iptables:iptables mount:mount strace:strace shellcheck:shellcheck debootstrap:debootstrap
+		echo systemd-nspawn:systemd-container nsenter:util-linux ssh:openssh-client promtool:prometheus
+		echo rpm:rpm file:file python3:python3
+		;;
+	browser) echo chromium:chromium ;;
+	release) echo rpm:rpm skopeo:skopeo file:file shellcheck:shellcheck ;;
+	esac
+}
 
 # A user's PATH may lack the directories of daemons and network tools.
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
@@ -52,6 +44,7 @@ missing() {
 }
 
 install_packages() {
+	needs apt-get || return
 	# apt-get must not start the daemons, because the tests start their own. An existing policy stays as it is.
 	policy=/usr/sbin/policy-rc.d
 	if [ ! -e "$policy" ]; then
@@ -68,6 +61,10 @@ install_packages() {
 	case "$packages" in
 	*prometheus*) rm -f /etc/systemd/system/multi-user.target.wants/prometheus.service ;; # the server must not start at boot either
 	esac
+	[ -z "$(missing)" ] || {
+		echo "E: the packages lack $(missing)"
+		return 1
+	}
 }
 
 own_release() {
@@ -116,79 +113,102 @@ unpack_docker() {
 # build_containerd builds the version in tools/containerd/go.mod. The first build takes minutes. Later ones use Go's build cache, also
 # in other clones.
 build_containerd() {
-	go build -C tools/containerd -trimpath -buildvcs=false -tags no_btrfs,no_devmapper,no_zfs -ldflags '-s -w' -o "$PWD/.cache/engines/containerd-2/" tool
+	go build -C tools/containerd -trimpath -buildvcs=false -tags no_btrfs,no_devmapper,no_zfs -ldflags '-s -w' \
+		-o "$PWD/.cache/engines/containerd-2/" tool &&
+		cp tools/containerd/go.mod .cache/engines/containerd-2.mod
 }
 
-# group_packages prints the conda-forge packages of a group.
-group_packages() {
+has_containerd() {
+	cmp -s tools/containerd/go.mod .cache/engines/containerd-2.mod
+}
+
+# conda_packages prints the conda-forge packages of a group.
+conda_packages() {
 	case $1 in
 	kube) echo kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 kubernetes-helm=4.2.0 runc=1.4.1 cni-plugins=1.3.0 ;;
 	ansible) echo ansible-core=2.20.3 ansible-lint=26.3.0 ;;
 	docs) echo mkdocs-material=9.7.6 ;;
 	release) echo actionlint cosign=3.0.4 kubernetes-helm=4.2.0 ;;
-	*) return 1 ;;
 	esac
 }
 
-# install_group installs a group unless it has these packages already. The programs contain their path, so they cannot be moved into place.
-install_group() {
-	prefix=$(mkdir -p .cache/tools && cd .cache/tools && pwd -P)/$1
-	packages=$(group_packages "$1") || {
-		echo "setup-test-tools: unknown group $1: want kube, ansible, docs or release" >&2
-		exit 2
-	}
-	[ "$(cat "$prefix/installed" 2>/dev/null)" != "$packages" ] || return 0
-	command -v micromamba >/dev/null 2>&1 || fail "$packages" "there is no micromamba"
-	rm -rf "$prefix"
-	# shellcheck disable=SC2086 # one word for each package
-	micromamba create -q -y -p "$prefix" --override-channels -c conda-forge $packages >"$log" 2>&1 || fail "$packages" "$(tail -n 3 "$log")"
-	echo "$packages" >"$prefix/installed"
+# lacks_conda_packages succeeds if a group has packages from conda-forge, and they are not installed in these versions.
+lacks_conda_packages() {
+	[ "$(cat ".cache/tools/$1/installed" 2>/dev/null)" != "$(conda_packages "$1")" ]
 }
 
-# fail says what is missing and why.
-fail() {
-	echo "setup-test-tools: missing: $1 ($2); tests that need it are skipped" >&2
-	if [ "${CI:-}" = true ]; then
-		exit 1
+# install_conda_packages installs in the final directory, because the programs contain their path and cannot be moved.
+install_conda_packages() {
+	needs micromamba || return
+	prefix=$(mkdir -p .cache/tools && cd .cache/tools && pwd -P)/$1
+	rm -rf "$prefix"
+	# shellcheck disable=SC2046 # one word for each package
+	micromamba create -q -y -p "$prefix" --override-channels -c conda-forge $(conda_packages "$1") || return
+	conda_packages "$1" >"$prefix/installed"
+}
+
+# needs succeeds if a program is installed, and otherwise prints an error as apt-get does.
+needs() {
+	command -v "$1" >/dev/null 2>&1 || {
+		echo "E: there is no $1"
+		return 1
+	}
+}
+
+as_root() {
+	[ "$(id -u)" -eq 0 ] || {
+		echo "E: only root can install this"
+		return 1
+	}
+	"$@"
+}
+
+# each_missing calls $1 with a description and a command for each thing that has to be installed.
+each_missing() {
+	if [ -n "$(missing)" ]; then
+		"$1" "Debian packages, on this system: $(missing packages)" as_root install_packages
 	fi
-	exit 0
+	for group in $groups; do
+		if [ "$group" = engines ]; then
+			[ -e .cache/debian/usr/sbin/sshd ] || "$1" "a Debian system, in .cache/debian" as_root make_debian
+			[ -d .cache/engines/docker-26 ] || "$1" "Docker 26, in .cache/engines" unpack_docker
+			has_containerd || "$1" "containerd 2, built from source, in .cache/engines" build_containerd
+		elif lacks_conda_packages "$group"; then
+			"$1" "from conda-forge, in .cache/tools: $(conda_packages "$group")" install_conda_packages "$group"
+		fi
+	done
+}
+
+announce() {
+	echo "  - ${1% }"
+}
+
+install() {
+	what=${1% }
+	shift
+	if ("$@") >"$log" 2>&1; then
+		echo "setup-test-tools: installed $what"
+		return
+	fi
+	echo "setup-test-tools: cannot install $what: $(grep -m 1 '^E:' "$log" || tail -n 3 "$log")" >&2
+	[ "${CI:-}" != true ] || exit 1
+	echo "setup-test-tools: tests that need it are skipped" >&2
 }
 
 cd "$(dirname "$0")/.."
-left=$(missing)
+groups=${*:-engines}
+tools=""
+for group in $groups; do
+	if [ -z "$(debian_tools "$group")$(conda_packages "$group")" ]; then
+		echo "setup-test-tools: unknown group $group: want engines, browser, release, ansible, docs or kube" >&2
+		exit 2
+	fi
+	tools="$tools $(debian_tools "$group")"
+done
+
+plan=$(each_missing announce)
+[ -n "$plan" ] || exit 0
+printf 'setup-test-tools: will install\n%s\n' "$plan"
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
-if [ $# -gt 0 ]; then
-	install_group "$1"
-	exit
-fi
-if [ -n "$left" ]; then
-	if [ "$(id -u)" -ne 0 ]; then
-		fail "${left% }" "only root can install them"
-	elif ! command -v apt-get >/dev/null 2>&1; then
-		fail "${left% }" "there is no apt-get"
-	elif ! (install_packages) >"$log" 2>&1; then
-		fail "$(missing)" "apt-get could not install them: $(grep -m 1 '^E:' "$log" || tail -n 1 "$log")"
-	elif [ -n "$(missing)" ]; then
-		fail "$(missing)" "not in the packages"
-	fi
-	echo "setup-test-tools: installed the missing programs"
-fi
-if [ ! -e .cache/debian/usr/sbin/sshd ]; then
-	if [ "$(id -u)" -ne 0 ]; then
-		fail .cache/debian "only root can make it"
-	elif ! (make_debian) >"$log" 2>&1; then
-		fail .cache/debian "$(grep -m 1 '^E:' "$log" || tail -n 1 "$log")"
-	fi
-	echo "setup-test-tools: made .cache/debian"
-fi
-if [ ! -d .cache/engines/docker-26 ]; then
-	if ! (unpack_docker) >"$log" 2>&1; then
-		fail "Docker 26" "$(grep -m 1 '^E:' "$log" || tail -n 1 "$log")"
-	fi
-	echo "setup-test-tools: unpacked Docker 26"
-fi
-if ! build_containerd >"$log" 2>&1; then
-	fail "containerd 2" "$(tail -n 1 "$log")"
-fi
-echo "setup-test-tools: everything is installed"
+each_missing install
