@@ -4,6 +4,7 @@ version: "2"
 
 run:
   allow-parallel-runners: true
+  build-tags: [system]
 
 linters:
   default: none

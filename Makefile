@@ -32,50 +32,53 @@ release: ## build all files of a release, for all platforms, into bin/release/
 	@$(RELEASE) -out $(BIN)/release all
 
 .PHONY: release-test
-release-test: tools ## build a release twice, compare and inspect its files, and check the workflows
+release-test: ## build a release twice, compare and inspect its files, and check the workflows
 	./scripts/setup-test-tools.sh release
-	$(GO) test -count=1 -timeout 30m ./scripts/release -release
+	$(GO_TEST) -count=1 -timeout 30m ./scripts/release -release
 
 .PHONY: run
 run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its data in ./.p2pd
 	exec $(BIN)/p2pd --data-dir ./.p2pd
 
-# go test runs packages in the order of its arguments. The slow ones go first, so that none runs alone at the end.
-SLOW := ./test/e2e ./test/procfarm ./test/deb ./test/compose ./scripts/demo ./test/testfarm
+# make lint runs vet. Test programs link faster without debug information.
+GO_TEST = $(GO) test -vet=off -ldflags=-w
 
-# Some tests build and start programs, which the test cache does not notice. So all tests run each time. make lint runs vet.
-# Many tests wait, so one package more runs than there are cores. Programs link faster without debug information.
-TEST = GOFLAGS="$$($(GO) env GOFLAGS) -ldflags=-w" $(GO) test -count=1 -vet=off -p $$(($$(getconf _NPROCESSORS_ONLN) + 1))
+.PHONY: test
+test: ## run the tests that need only Go; the same as go test ./...
+	$(GO_TEST) ./...
 
-.PHONY: test test-long
-test: tools ## install what the tests need, and run them
-	$(TEST) -short -timeout 20m $(SLOW) ./...
+# All tests of these packages are system tests. go test starts packages in this order, so the slow ones come first.
+SYSTEM_PACKAGES := ./test/kube ./test/deb ./test/e2e ./test/fleet ./test/faststart ./test/compose ./test/netfarm
+# Other packages have both kinds. There, the name of a system test begins with TestSystem.
+TAGGED_FILES = $(shell grep -rlE --include='*_test.go' --exclude-dir='.?*' '^//go:build (.* )?system( |$$)' .)
+MIXED_PACKAGES = $(filter-out $(SYSTEM_PACKAGES),$(patsubst %/,%,$(sort $(dir $(TAGGED_FILES)))))
 
-test-long: tools ## run the same tests with all seeds, repetitions and sizes
-	$(TEST) -timeout 30m $(SLOW) ./...
+# These tests start programs whose changes the test cache does not notice, hence -count=1. Because they often wait,
+# two packages run at a time, with four tests each.
+SYSTEM_TEST = $(GO_TEST) -tags system -count=1 -timeout $(SYSTEM_TIMEOUT) -p 2 -parallel 4 $(if $(V),-v)
+SYSTEM_TIMEOUT = 40m
+SYSTEM_TOOLS = engines $(if $(PKG),$(if $(findstring deb,$(PKG)),ansible) $(findstring kube,$(PKG)),ansible kube)
 
-.PHONY: day
-day: tools ## start, replace, lose, steal and upgrade hosts while they pull and push, then deploy an image; needs root
-	$(GO) test -count=1 -timeout 30m -v ./test/fleet -day
-	$(GO) test -count=1 -timeout 40m -v -run '^(TestADay|TestADeployment|TestWarmReachesEveryEngine|TestWhatWasAcknowledgedSurvivesKills)$$' ./test/e2e -day
+# PKG=./test/kube  only these packages
+# RUN=regexp       only these tests
+# V=1              print each test and its progress
+# KEEP=1           keep the directories of the hosts in the temporary directory
+.PHONY: test-system
+test-system: ## install real engines, systemd, Ansible and Kubernetes, and run the tests that need them; needs root
+	./scripts/setup-test-tools.sh $(SYSTEM_TOOLS)
+	@rm -rf .cache/test-logs
+ifneq ($(PKG)$(value RUN),)
+	$(SYSTEM_TEST) -run '$(value RUN)' $(or $(PKG),$(SYSTEM_PACKAGES) $(MIXED_PACKAGES))
+else
+	$(SYSTEM_TEST) -run '^TestSystem' $(MIXED_PACKAGES)
+	$(SYSTEM_TEST) $(SYSTEM_PACKAGES)
+endif
 
-.PHONY: kube
-kube: tools ## install, upgrade and uninstall the Helm chart in a real cluster, and replace its nodes; needs root
-	./scripts/setup-test-tools.sh kube
-	$(GO) test -count=1 -vet=off -timeout 30m -v ./test/kube -kube
-
-.PHONY: fast-start
-fast-start: tools ## compare Docker and containerd with and without fast start, attack them, and cut their power; needs root
-	$(GO) test -count=1 -vet=off -timeout 30m ./test/faststart -fast-start
-
-.PHONY: ansible
-ansible: tools ## lint the Ansible role, and set up hosts with it, with cloud-init's commands and with Compose; needs root
-	./scripts/setup-test-tools.sh ansible
-	$(TEST) -timeout 30m -v -run '^(TestTheRole|TestTheService)' ./test/deb ./test/compose -ansible
-
-.PHONY: chaos
-chaos: ## pull while one host at a time is slow, stalled, restarted or out of disk; SEEDS=200 FIRST=1
-	$(GO) test -count=1 -timeout 2h -parallel 8 ./test/chaos -seeds $(or $(SEEDS),200) -first $(or $(FIRST),1)
+.PHONY: test-long
+test-long: export PULLONCE_TEST_LONG = 1
+test-long: ## run all tests, with all seeds, sizes and repetitions; needs root
+	$(GO_TEST) -count=1 -timeout 3h ./...
+	$(MAKE) test-system SYSTEM_TIMEOUT=2h
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
@@ -84,13 +87,14 @@ cross: ## compile everything for linux/arm64 and darwin/arm64
 	GOOS=darwin GOARCH=arm64 CGO_ENABLED=0 $(GO) build -trimpath ./...
 
 .PHONY: tools
-tools: ## install the container engines and network tools that the tests use
-	./scripts/setup-test-tools.sh
+tools: ## install the container engines and network tools that system tests and benchmarks use; needs root
+	./scripts/setup-test-tools.sh engines
 
 .PHONY: lint
 lint: ## check format, linters and generated code; the first run builds the tools
 	@out=$$($(GOFUMPT) -l .) || exit 1; if [ -n "$$out" ]; then echo "not formatted (run make fmt):"; echo "$$out"; exit 1; fi
-	@out=$$($(GO) fix -diff ./...); if [ -n "$$out" ]; then echo "old forms (run make fmt):"; echo "$$out"; exit 1; fi
+	@out=$$($(GO) fix -tags system -diff ./...); \
+		if [ -n "$$out" ]; then echo "old forms (run make fmt):"; echo "$$out"; exit 1; fi
 	$(GOLANGCI) run ./...
 	$(BUF) lint
 	@# The wire format must stay compatible with the last release.
@@ -102,14 +106,14 @@ lint: ## check format, linters and generated code; the first run builds the tool
 
 .PHONY: fmt
 fmt: ## format the code and replace old forms
-	$(GO) fix ./...
+	$(GO) fix -tags system ./...
 	$(GOFUMPT) -w .
 
 .PHONY: race
 race: ## test the packages with shared state under the race detector
-	$(GO) test -race -short -timeout 30m ./internal/blobstore ./transfer ./transfer/tracker ./internal/farm/peers ./internal/mirror ./transfer/swarm ./ring ./internal/upstream ./registryapi ./node ./test/testfarm
+	$(GO) test -race -timeout 30m ./internal/blobstore ./transfer ./transfer/tracker ./internal/farm/peers ./internal/mirror ./transfer/swarm ./ring ./internal/upstream ./registryapi ./node ./test/testfarm
 	@# The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
-	$(GO) test -race -short -cpu 1 ./internal/farm/gossip
+	$(GO) test -race -cpu 1 ./internal/farm/gossip
 
 RESULTS = $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S)-$@.json)
 
@@ -135,7 +139,8 @@ $(WEB)/node_modules: $(WEB)/package-lock.json
 dashboard: $(WEB)/node_modules ## build dashboard/dist; needs Node.js
 	cd $(WEB) && node build.js ../dist
 
-dashboard-test: tools $(WEB)/node_modules ## check that dashboard/dist matches its sources, and test the pages in Chromium
+dashboard-test: $(WEB)/node_modules ## check that dashboard/dist matches its sources, and test the pages in Chromium
+	./scripts/setup-test-tools.sh browser
 	out=$$(mktemp -d) && trap 'rm -rf $$out' EXIT && cd $(WEB) && node build.js $$out && diff -rq ../dist $$out
 	node --test $(WEB)/test/model.js
 	$(GO) run ./scripts/browser $(WEB)/test/pages.js

@@ -5,29 +5,47 @@ on:
   merge_group:
   push:
     branches: [main]
+  schedule:
+    - cron: "17 3 * * 6" # make test-long, on Saturdays
 
 permissions:
   contents: read
 
 jobs:
-  lint:
+  check:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        targets: [lint cross, test, race]
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod}
-      - run: make lint cross
+      - run: make ${{ matrix.targets }}
 
-  # The tests make network namespaces and run container engines. They need root on Debian 12, with Node.js and micromamba.
-  # So they run on a machine of the project, and only for changes that a maintainer has accepted.
+  # System tests make network namespaces and run container engines. They need root on Debian 12, with Node.js and
+  # micromamba. So they run on a machine of the project, and only for changes that a maintainer has accepted.
   all:
     if: github.event_name != 'pull_request'
     runs-on: [self-hosted, linux, x64]
-    timeout-minutes: 90
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false} # the upgrade test builds the previous release
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod, cache: false}
-      - run: .ci/run
+      - if: github.event_name != 'schedule'
+        run: .ci/run
+      - if: github.event_name == 'schedule'
+        run: make test-long
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs
+          path: .cache/test-logs
+          include-hidden-files: true
+          if-no-files-found: ignore
