@@ -275,7 +275,9 @@ func (l life) injectFaults(t *testing.T) {
 }
 
 func (l life) freezeAgent(t *testing.T) {
-	frozen := l.awaitPods(t, agents, nodeCount)[0]
+	pods := l.awaitPods(t, agents, nodeCount)
+	// The pods of the other subtests run on n5.
+	frozen := pods[slices.IndexFunc(pods, func(p pod) bool { return p.Spec.NodeName == "n6" })]
 	must(t, syscall.Kill(l.processOf(t, frozen), syscall.SIGSTOP))
 	eventually(t, "the kubelet has restarted the frozen agent", func(ctx context.Context) error {
 		var now pod
@@ -307,7 +309,8 @@ func (l life) untaintAfterTimeout(t *testing.T) {
 }
 
 func (l life) setUpWrongDirectory(t *testing.T) {
-	l.apply(t, `{apiVersion: v1, kind: Pod, metadata: {name: wrong}, spec: {hostNetwork: true, restartPolicy: Never,
+	l.apply(t, `{apiVersion: v1, kind: Pod, metadata: {name: wrong}, spec: {
+  hostNetwork: true, nodeName: n5, restartPolicy: Never,
   volumes: [{name: dir, hostPath: {path: /etc/wrong, type: DirectoryOrCreate}}, {name: socket, hostPath: {path: /run/containerd/containerd.sock}}],
   containers: [{name: setup, image: "pullonce/pullonce:next", securityContext: {runAsUser: 0},
     volumeMounts: [{name: dir, mountPath: /etc/wrong}, {name: socket, mountPath: /run/c.sock}],
