@@ -48,7 +48,7 @@ test: ## run the tests that need only Go; the same as go test ./...
 	$(GO_TEST) ./...
 
 # All tests of these packages are system tests. go test starts packages in this order, so the slow ones come first.
-SYSTEM_PACKAGES := ./test/kube ./test/deb ./test/e2e ./test/fleet ./test/faststart ./test/compose ./test/netfarm
+SYSTEM_PACKAGES := ./test/deb ./test/e2e ./test/kube ./test/fleet ./test/faststart ./test/compose ./test/netfarm
 # Other packages have both kinds. There, the name of a system test begins with TestSystem.
 TAGGED_FILES = $(shell grep -rlE --include='*_test.go' --exclude-dir='.?*' '^//go:build (.* )?system( |$$)' .)
 MIXED_PACKAGES = $(filter-out $(SYSTEM_PACKAGES),$(patsubst %/,%,$(sort $(dir $(TAGGED_FILES)))))
