@@ -13,6 +13,7 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
+	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/systemtest"
 )
@@ -46,7 +47,7 @@ func requireAnsible(t *testing.T) string {
 	t.Helper()
 	tools := systemtest.Cache("tools/ansible/bin")
 	_, err := os.Stat(tools)
-	systemtest.Need(t, err)
+	needs.NoError(t, err)
 	return tools
 }
 

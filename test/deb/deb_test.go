@@ -20,6 +20,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/systemtest"
@@ -47,7 +48,7 @@ func newHosts(t *testing.T, names ...string) []*host {
 	system, docker := systemtest.Cache("debian"), systemtest.Cache("engines/docker-26")
 	farm := systemtest.NewFarm(t, "systemd-nspawn", "nsenter", "make", docker+"/dockerd")
 	_, err := os.Stat(system)
-	systemtest.Need(t, err)
+	needs.NoError(t, err)
 	check(t, makePackages())
 	ctx := systemtest.Context(t, testLimit)
 	hosts := make([]*host, len(names))

@@ -23,6 +23,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/systemtest"
@@ -53,7 +54,7 @@ func absolute(t *testing.T, path string) string {
 func tool(t *testing.T, path string) string {
 	t.Helper()
 	path, err := exec.LookPath(systemtest.Cache(path))
-	systemtest.Need(t, err)
+	needs.NoError(t, err)
 	return path
 }
 

@@ -34,5 +34,5 @@ func NoError(t testing.TB, err error) {
 	if os.Getenv("CI") == "true" {
 		t.Fatal(err)
 	}
-	t.Skip(err)
+	t.Skipf("%v; run make test-system as root", err)
 }

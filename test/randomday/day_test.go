@@ -4,7 +4,6 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
-	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -118,23 +117,14 @@ func (d *day) playEpisode() {
 	d.checkOnce(e)
 }
 
-// awaitRecovery waits as a tool that replaces hosts does: until every node says that it is ready.
+// awaitRecovery waits until every node is ready and the catalog has all its voters.
 func (d *day) awaitRecovery() {
 	for _, n := range d.Nodes {
 		n.Disk.Limit(diskRate)
-		d.Eventually(n.Name()+" to be ready", func() bool { return d.isReady(n) })
+		d.AwaitReady(n)
 	}
 	d.SettleCatalog(d.Nodes...)
 	time.Sleep(quietTime)
-}
-
-func (d *day) isReady(n *testfarm.Node) bool {
-	r, err := n.Client().Get("http://" + n.Config.AdminListen + "/readyz")
-	if err != nil {
-		return false
-	}
-	_ = r.Body.Close()
-	return r.StatusCode == http.StatusOK
 }
 
 func (d *day) upTo(limit time.Duration) time.Duration {

@@ -17,21 +17,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/testsize"
 )
-
-// Need skips the test if err says that something is not installed. With CI=true, it fails the test instead.
-func Need(t *testing.T, err error) {
-	t.Helper()
-	if err == nil {
-		return
-	}
-	if os.Getenv("CI") == "true" {
-		t.Fatal(err)
-	}
-	t.Skipf("%v; run make test-system as root", err)
-}
 
 // OnlyLong skips the test unless it runs in make test-long. The reason says what covers the same ground in CI.
 func OnlyLong(t *testing.T, reason string) {
@@ -56,10 +45,10 @@ var interrupted = sync.OnceValue(func() context.Context {
 })
 
 // NewFarm returns a farm without hosts, and closes it when the test ends. If the test has failed, it first saves the
-// files *.log of all hosts. The test needs root and the given programs; see Need.
+// files *.log of all hosts. The test needs root and the given programs; see package needs.
 func NewFarm(t *testing.T, programs ...string) *netfarm.Farm {
 	t.Helper()
-	Need(t, netfarm.Missing(programs...))
+	needs.NoError(t, netfarm.Missing(programs...))
 	farm, err := netfarm.New(interrupted(), netfarm.Config{Keep: Keep()})
 	if err != nil {
 		t.Fatal(err)

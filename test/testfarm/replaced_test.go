@@ -1,10 +1,12 @@
 package testfarm_test
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -45,6 +47,44 @@ func TestWhileAllHostsAreReplacedNoPullFailsAndEachBlobCrossesOnce(t *testing.T)
 						if got := crossed(f, d); got != int64(size) {
 							t.Fatalf("after %d replacements the upstream has sent %d bytes of a blob of %d", round+1, got, size)
 						}
+					}
+				}
+			})
+		})
+	}
+}
+
+// Each host is replaced as soon as the last new one is ready, without any command (P5, P13).
+func TestPushesAndPinsOutliveAllHosts(t *testing.T) {
+	t.Parallel()
+	for name, replace := range map[string]func(*testfarm.Farm, *testfarm.Node) *testfarm.Node{
+		"the old host fails first": func(f *testfarm.Farm, old *testfarm.Node) *testfarm.Node {
+			f.CutPower(old)
+			return f.Replace(old, f.AddHost(), nil)
+		},
+		"the new host is ready first": func(f *testfarm.Farm, old *testfarm.Node) *testfarm.Node {
+			fresh := f.Replace(old, f.AddHost(), nil)
+			f.AwaitReady(fresh)
+			f.CutPower(old)
+			return fresh
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+				pinned := image(t, f, 124_000, web, "stable", 2048)
+				operate(t, f, imageapi.SetPin, webStable, imageapi.Request{})
+				image(t, f, 124_001, web, "stable", 2048)
+				var tags []string
+				for i, old := range slices.Clone(f.Nodes) {
+					tags = append(tags, fmt.Sprint("v", i))
+					hostedAt(t, old, "app").pushImage(tags[i], 124_100+uint64(i), 300<<10)
+					f.AwaitReady(replace(f, old))
+				}
+				wantStable(t, pinned, f.Nodes...)
+				for _, tag := range tags {
+					if err := hostedAt(t, f.Agents()[0], "app").pull(tag); err != nil {
+						t.Error(err)
 					}
 				}
 			})

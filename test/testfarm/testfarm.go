@@ -31,13 +31,13 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
 	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/baddisk"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/simnet"
-	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
 
 // joinName is the DNS name in every node's `join`. It resolves to the servers of Farm.Nodes.
@@ -212,7 +212,7 @@ func (f *Farm) stopAll() {
 	stopping.Wait()
 }
 
-// Replace removes a stopped node, and starts one with the same role and an empty disk on a host, which may be old.Host.
+// Replace removes a node, and starts one with the same role and an empty disk. The host may be that of old if old is stopped.
 func (f *Farm) Replace(old *Node, on *simnet.Host, change func(*node.Config)) *Node {
 	f.t.Helper()
 	f.Remove(old)
@@ -223,7 +223,7 @@ func (f *Farm) Replace(old *Node, on *simnet.Host, change func(*node.Config)) *N
 	return f.add(f.AgentToken, on, change)
 }
 
-// Remove takes a stopped node out of Nodes and out of the name in `join`. It tells the other nodes nothing.
+// Remove takes a node out of Nodes and out of the name in `join`. It tells the other nodes nothing.
 func (f *Farm) Remove(n *Node) {
 	f.Nodes = f.Others(n)
 	f.publishServers()

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"slices"
 	"strconv"
@@ -140,6 +141,22 @@ func (f *Farm) await(what string, check func() error) {
 		}
 		time.Sleep(min(5*time.Millisecond+time.Since(start)/4, time.Second))
 	}
+}
+
+// AwaitReady waits until a node's /readyz answers 200, as a tool that replaces hosts does.
+func (f *Farm) AwaitReady(n *Node) {
+	f.t.Helper()
+	f.await(n.Name()+" to be ready", func() error {
+		r, err := n.Client().Get("http://" + n.Config.AdminListen + "/readyz")
+		if err != nil {
+			return err
+		}
+		defer func() { _ = r.Body.Close() }()
+		if reason, _ := io.ReadAll(r.Body); r.StatusCode != http.StatusOK {
+			return fmt.Errorf("%s: %s", r.Status, reason)
+		}
+		return nil
+	})
 }
 
 // Settle waits until all nodes of f.Nodes have the same ring, with all of them in it, and know that all that run are alive.
