@@ -109,11 +109,16 @@ fmt: ## format the code and replace old forms
 	$(GO) fix -tags system ./...
 	$(GOFUMPT) -w .
 
+RACE_PACKAGES := ./transfer ./transfer/tracker ./internal/farm/catalog ./internal/hosted/... ./internal/blobstore/... \
+	./internal/farm/gossip ./internal/farm/peers ./internal/farm/trust/... ./internal/mirror ./internal/rollout \
+	./internal/upstream ./internal/iolock ./registryapi ./ring ./node ./test/simnet
+# The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
+RACE_TEST = $(GO_TEST) -race -cpu 1 -timeout 30m
+
 .PHONY: race
-race: ## test the packages with shared state under the race detector
-	$(GO) test -race -timeout 30m ./internal/blobstore ./transfer ./transfer/tracker ./internal/farm/peers ./internal/mirror ./transfer/swarm ./ring ./internal/upstream ./registryapi ./node ./test/testfarm
-	@# The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
-	$(GO) test -race -cpu 1 ./internal/farm/gossip
+race: ## test the packages with shared state, and one random day, under the race detector; needs a C compiler
+	$(RACE_TEST) $(RACE_PACKAGES)
+	$(RACE_TEST) ./test/randomday -seeds 1
 
 RESULTS = $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S)-$@.json)
 

@@ -70,7 +70,7 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 	}
 	p, err := drain.DoRemote(ctx, peerid.Bind(conn, id), action)
 	if err != nil {
-		return p, fmt.Errorf("%w: node %s: %w", adminapi.ErrRefused, m.Name, n.shortError(ctx, m.PeerAddr, err))
+		return p, fmt.Errorf("%w: node %s: %w", adminapi.ErrRefused, m.Name, shortError(ctx, n.cfg.Network, m.PeerAddr, err))
 	}
 	return p, nil
 }

@@ -94,7 +94,7 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 		err = peers.DecodeReport(raw, &list)
 	}
 	if err != nil {
-		return nil, o.n.shortError(ctx, m.PeerAddr, err)
+		return nil, shortError(ctx, o.n.cfg.Network, m.PeerAddr, err)
 	}
 	return list[:min(len(list), pulls.Kept)], nil
 }

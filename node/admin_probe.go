@@ -98,7 +98,7 @@ func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi
 		err = errors.New("no answer in time")
 	}
 	if err != nil {
-		p.Error = cmp.Or(o.n.shortError(ctx, m.PeerAddr, err).Error(), "refused")
+		p.Error = cmp.Or(shortError(ctx, o.n.cfg.Network, m.PeerAddr, err).Error(), "refused")
 		return p
 	}
 	p.ClockOffset = offset.Seconds()

@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer"
 )
@@ -162,11 +163,11 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	}
 	raw, err := n.network.Status(ctx, m)
 	if err != nil {
-		return adminapi.NodeStatus{}, o.n.shortError(ctx, m.PeerAddr, err)
+		return adminapi.NodeStatus{}, shortError(ctx, o.n.cfg.Network, m.PeerAddr, err)
 	}
 	offset, err := n.network.ClockOffset(ctx, m)
 	if err != nil {
-		return adminapi.NodeStatus{}, o.n.shortError(ctx, m.PeerAddr, err)
+		return adminapi.NodeStatus{}, shortError(ctx, o.n.cfg.Network, m.PeerAddr, err)
 	}
 	return decodeStatus(id, peers.StatusReport{JSON: raw, ClockOffset: offset})
 }
@@ -199,7 +200,7 @@ const maxReportedProblems = 50
 
 // shortError converts err, which a gRPC call to address returned, to an error with a short text for the operator. gRPC
 // describes a failed connection in a long text only, so shortError dials address again to get the cause.
-func (n *Node) shortError(ctx context.Context, address string, err error) error {
+func shortError(ctx context.Context, host hostnet.Network, address string, err error) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -207,7 +208,7 @@ func (n *Node) shortError(ctx context.Context, address string, err error) error 
 	if s.Code() != codes.Unavailable {
 		return errors.New(s.Message())
 	}
-	conn, err := n.cfg.Network.Dial(ctx, "tcp", address, nil)
+	conn, err := host.Dial(ctx, "tcp", address, nil)
 	if err == nil {
 		_ = conn.Close()
 		return errors.New("something listens there, but no node answers")

@@ -12,6 +12,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/hostnet"
 )
 
 func TestListenersUseTheIPVersionOfTheirAddress(t *testing.T) {
@@ -96,14 +98,14 @@ func TestErrorsOfUnreachablePeersAreShort(t *testing.T) {
 		{"request refused", t.Context(), status.Error(codes.PermissionDenied, "another farm"), "another farm"},
 		{"not a node", t.Context(), dial, "something listens there, but no node answers"},
 	} {
-		if got := shortError(test.ctx, open, test.err); got.Error() != test.want {
+		if got := shortError(test.ctx, hostnet.OS{}, open, test.err); got.Error() != test.want {
 			t.Errorf("%s: %q; want %q", test.name, got, test.want)
 		}
 	}
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if got := shortError(t.Context(), open, dial); got.Error() != "connection refused" {
+	if got := shortError(t.Context(), hostnet.OS{}, open, dial); got.Error() != "connection refused" {
 		t.Errorf("nobody listens: %q; want connection refused", got)
 	}
 }
