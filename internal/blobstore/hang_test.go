@@ -82,7 +82,7 @@ func TestTheWriteOfAnotherPackageDoesNotWaitForADiskThatHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		bad.Freeze()
-		if err := s.UnlessDiskHangs(func() error { return bad.Sync(nil) }); !errors.Is(err, blobstore.ErrHangs) {
+		if err := s.UnlessDiskHangs(func() error { bad.AwaitThaw(); return nil }); !errors.Is(err, blobstore.ErrHangs) {
 			t.Errorf("UnlessDiskHangs = %v; want ErrHangs", err)
 		}
 	})
