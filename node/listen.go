@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/hostnet"
 )
@@ -117,7 +118,9 @@ func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Lis
 		return nil, fmt.Errorf("make directory of admin.socket: %w", err)
 	}
 	// This node has locked its data directory, so a socket that answers belongs to a node with another directory.
-	if c, err := host.Dial(ctx, "unix", path, nil); err == nil {
+	probe, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second) // a cancelled probe would look like a dead socket
+	defer cancel()
+	if c, err := host.Dial(probe, "unix", path, nil); err == nil {
 		_ = c.Close()
 		return nil, fmt.Errorf("socket %s is in use by another node; change admin.socket", path)
 	}

@@ -115,8 +115,8 @@ func hostAddresses(host hostnet.Network) ([]netip.Addr, error) {
 	all, err := host.Addresses()
 	var out []netip.Addr
 	for _, a := range all {
-		if a.IP.IsGlobalUnicast() || a.IP.IsLoopback() {
-			out = append(out, a.IP)
+		if a.IsGlobalUnicast() || a.IsLoopback() {
+			out = append(out, a)
 		}
 	}
 	return out, err

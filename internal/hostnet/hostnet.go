@@ -8,6 +8,7 @@ import (
 	"context"
 	"net"
 	"net/netip"
+	"slices"
 	"syscall"
 )
 
@@ -24,19 +25,14 @@ type Network interface {
 	// Route returns the address from which this host would send to another one, without sending anything.
 	Route(to netip.Addr) (from netip.Addr, err error)
 	// Addresses returns the addresses of this host.
-	Addresses() ([]Address, error)
+	Addresses() ([]netip.Addr, error)
+	// IsExternal reports whether ip is on an interface of this host that is up and is not a loopback interface.
+	IsExternal(ip netip.Addr) bool
 }
 
 // A Control function sees a socket and its resolved address before the socket is bound or connected, like net.Dialer.Control.
 // An error aborts the attempt.
 type Control = func(network, address string, socket syscall.RawConn) error
-
-// An Address is an IP address of a host.
-type Address struct {
-	IP netip.Addr
-	// External is true if the address is on an interface that is up and is not a loopback interface.
-	External bool
-}
 
 // OS is the Network of the operating system.
 type OS struct{}
@@ -58,6 +54,9 @@ func (OS) Dial(ctx context.Context, network, address string, control Control) (n
 
 // Resolve implements Network.
 func (OS) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
+	if ip, err := netip.ParseAddr(host); err == nil {
+		return []netip.Addr{ip.Unmap()}, nil // the resolver would drop an IPv6 zone
+	}
 	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 	for i := range ips {
 		ips[i] = ips[i].Unmap()
@@ -77,31 +76,38 @@ func (OS) Route(to netip.Addr) (netip.Addr, error) {
 }
 
 // Addresses implements Network.
-func (OS) Addresses() ([]Address, error) {
-	interfaces, err := net.Interfaces()
-	if err != nil {
-		return nil, err
-	}
-	var all []Address
+func (OS) Addresses() ([]netip.Addr, error) {
+	prefixes, err := net.InterfaceAddrs()
+	return addressesOf(prefixes), err
+}
+
+// IsExternal implements Network. It queries the kernel once for each interface, which is slow on a host with many containers.
+func (OS) IsExternal(ip netip.Addr) bool {
+	interfaces, _ := net.Interfaces()
 	for _, i := range interfaces {
-		external := i.Flags&net.FlagUp != 0 && i.Flags&net.FlagLoopback == 0
+		if i.Flags&net.FlagUp == 0 || i.Flags&net.FlagLoopback != 0 {
+			continue
+		}
 		prefixes, _ := i.Addrs() // the interface may have disappeared meanwhile
-		for _, p := range prefixes {
-			if prefix, err := netip.ParsePrefix(p.String()); err == nil {
-				all = append(all, Address{IP: prefix.Addr().Unmap(), External: external})
-			}
+		if slices.Contains(addressesOf(prefixes), ip) {
+			return true
 		}
 	}
-	return all, nil
+	return false
+}
+
+func addressesOf(prefixes []net.Addr) []netip.Addr {
+	var all []netip.Addr
+	for _, p := range prefixes {
+		if prefix, err := netip.ParsePrefix(p.String()); err == nil {
+			all = append(all, prefix.Addr().Unmap())
+		}
+	}
+	return all
 }
 
 // HasAddress reports whether ip is an address of the host. It returns false if the addresses cannot be listed.
 func HasAddress(n Network, ip netip.Addr) bool {
 	all, _ := n.Addresses()
-	for _, a := range all {
-		if a.IP == ip.WithZone("").Unmap() {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(all, ip.WithZone("").Unmap())
 }

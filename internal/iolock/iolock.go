@@ -6,24 +6,22 @@ package iolock
 
 import "sync"
 
-// A Mutex is a reader/writer lock with the semantics of sync.RWMutex. The zero value is unlocked.
+// A Mutex is a reader/writer lock that serves its callers in the order of their arrival, so neither readers nor writers
+// starve. The zero value is unlocked. Unlocking a Mutex that is not locked panics.
 type Mutex struct {
-	mu             sync.Mutex
-	released       sync.Cond
-	readers        int
-	hasWriter      bool
-	waitingWriters int
+	mu        sync.Mutex
+	changed   sync.Cond
+	readers   int
+	hasWriter bool
+	// Each caller draws a ticket, and waits until that is the one being served.
+	nextTicket, serving uint64
 }
 
 // Lock blocks until no other goroutine holds the lock.
 func (m *Mutex) Lock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.waitingWriters++
-	for m.hasWriter || m.readers > 0 {
-		m.wait()
-	}
-	m.waitingWriters--
+	m.queueUntil(func() bool { return !m.hasWriter && m.readers == 0 })
 	m.hasWriter = true
 }
 
@@ -31,33 +29,42 @@ func (m *Mutex) Lock() {
 func (m *Mutex) Unlock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if !m.hasWriter {
+		panic("iolock: Unlock of an unlocked Mutex")
+	}
 	m.hasWriter = false
-	m.released.Broadcast()
+	m.changed.Broadcast()
 }
 
-// RLock blocks while a writer holds the lock or waits for it, so that readers cannot starve writers.
+// RLock blocks until the writers that came before have released the lock.
 func (m *Mutex) RLock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for m.hasWriter || m.waitingWriters > 0 {
-		m.wait()
-	}
+	m.queueUntil(func() bool { return !m.hasWriter })
 	m.readers++
+	m.changed.Broadcast() // the next in line may be a reader too
 }
 
 // RUnlock undoes one call of RLock.
 func (m *Mutex) RUnlock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.readers--
 	if m.readers == 0 {
-		m.released.Broadcast()
+		panic("iolock: RUnlock of an unlocked Mutex")
 	}
+	m.readers--
+	m.changed.Broadcast()
 }
 
-func (m *Mutex) wait() {
-	if m.released.L == nil {
-		m.released.L = &m.mu
+// queueUntil waits until the caller is first in line and isFree returns true. The caller holds m.mu.
+func (m *Mutex) queueUntil(isFree func() bool) {
+	if m.changed.L == nil {
+		m.changed.L = &m.mu
 	}
-	m.released.Wait()
+	ticket := m.nextTicket
+	m.nextTicket++
+	for ticket != m.serving || !isFree() {
+		m.changed.Wait()
+	}
+	m.serving++
 }

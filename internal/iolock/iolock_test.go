@@ -10,7 +10,7 @@ import (
 )
 
 // Each user holds the lock for ten seconds. With a sync.RWMutex the virtual clock would stop for good.
-func TestReadersShareTheLockAndQueueBehindAWaitingWriter(t *testing.T) {
+func TestCallersAreServedInOrderAndReadersShareTheLock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var m iolock.Mutex
 		var users sync.WaitGroup
@@ -29,8 +29,9 @@ func TestReadersShareTheLockAndQueueBehindAWaitingWriter(t *testing.T) {
 		use("first reader", m.RLock, m.RUnlock, 0, 0)
 		use("second reader", m.RLock, m.RUnlock, time.Second, time.Second)
 		use("first writer", m.Lock, m.Unlock, 2*time.Second, 11*time.Second)
-		use("second writer", m.Lock, m.Unlock, 12*time.Second, 21*time.Second)
-		use("late reader", m.RLock, m.RUnlock, 3*time.Second, 31*time.Second)
+		use("third reader", m.RLock, m.RUnlock, 3*time.Second, 21*time.Second)
+		use("fourth reader", m.RLock, m.RUnlock, 4*time.Second, 21*time.Second)
+		use("second writer", m.Lock, m.Unlock, 12*time.Second, 31*time.Second)
 		users.Wait()
 	})
 }

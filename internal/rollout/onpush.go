@@ -149,8 +149,11 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 	}
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, webhookTimeout) // net/http lets a dial outlive its request
+		defer cancel()
 		return o.warmer.cfg.Network.Dial(ctx, network, address, nil)
 	}
+	defer transport.CloseIdleConnections()
 	client := &http.Client{
 		Transport:     transport,
 		Timeout:       webhookTimeout,

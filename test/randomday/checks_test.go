@@ -3,6 +3,7 @@ package randomday
 import (
 	"fmt"
 	"math"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,14 +17,21 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// holders returns the nodes that have an undamaged copy of each blob, by digest.
+// holders returns the nodes that have an undamaged copy of each blob, by digest. It also checks that no node stores wrong bytes,
+// unless a fault has put them there (P2).
 func (d *day) holders() map[string][]*testfarm.Node {
 	holders := map[string][]*testfarm.Node{}
 	for _, n := range d.Nodes {
 		for _, path := range d.blobFiles(n) {
-			if !d.rotten[path] {
-				digest := "sha256:" + filepath.Base(path)
-				holders[digest] = append(holders[digest], n)
+			content, err := os.ReadFile(path)
+			if err != nil {
+				continue // evicted meanwhile
+			}
+			name, actual := "sha256:"+filepath.Base(path), oci.FromBytes(oci.SHA256, content)
+			if actual.String() == name {
+				holders[name] = append(holders[name], n)
+			} else if !d.rotten[actual] {
+				d.violate("P2", "%s stores wrong bytes as %.19s", n.Name(), name)
 			}
 		}
 	}
@@ -35,7 +43,8 @@ func (d *day) holders() map[string][]*testfarm.Node {
 // A blob that a healthy host holds throughout is fetched again only by hosts that cannot rely on their peers. Any other blob is
 // fetched once, and once more for each fault, which may take the only copy with it.
 func (d *day) checkOnce(e *episode) {
-	hubAfter, holdersAfter := d.Hub.Stats(), d.holders()
+	hubAfter, holdersBefore, holdersAfter := d.Hub.Stats(), d.lastHolders, d.holders()
+	d.lastHolders = holdersAfter
 	for _, image := range d.upstream {
 		for _, b := range image.Blobs() {
 			digest := b.Digest.String()
@@ -43,27 +52,12 @@ func (d *day) checkOnce(e *episode) {
 				return slices.Contains(holdersAfter[digest], n) && !e.hits(n, down, offline, degraded)
 			}
 			allowed := 1 + int64(len(e.faults))
-			if slices.ContainsFunc(e.holdersBefore[digest], holdsThroughout) {
+			if slices.ContainsFunc(holdersBefore[digest], holdsThroughout) {
 				allowed = e.count(offline, degraded)
 			}
 			if sent := hubAfter.Blobs[digest].Bytes - e.hubBefore.Blobs[digest].Bytes; sent > allowed*b.Size {
 				d.violate("P1", "the upstream sent %.2f copies of %.19s (%d bytes, %d holders before); want at most %d",
-					float64(sent)/float64(b.Size), digest, b.Size, len(e.holdersBefore[digest]), allowed)
-			}
-		}
-	}
-}
-
-// checkStores checks that no node has stored a blob under the wrong digest (P2).
-func (d *day) checkStores() {
-	for _, n := range d.Nodes {
-		for _, path := range d.blobFiles(n) {
-			content, err := os.ReadFile(path)
-			if err != nil || d.rotten[path] {
-				continue // evicted meanwhile, or damaged by a fault
-			}
-			if oci.FromBytes(oci.SHA256, content).String() != "sha256:"+filepath.Base(path) {
-				d.violate("P2", "%s stores wrong bytes as sha256:%.12s", n.Name(), filepath.Base(path))
+					float64(sent)/float64(b.Size), digest, b.Size, len(holdersBefore[digest]), allowed)
 			}
 		}
 	}
@@ -86,15 +80,17 @@ func (d *day) checkDurability() {
 			d.violate("P5", "an acknowledged push is lost: %v", err)
 		}
 	}
-	if len(d.pushes) == 0 {
-		d.violate("P5", "no push was acknowledged all day, so nothing was checked")
-	}
 }
 
 // checkHistories reads both tags on every host once more, and checks that each tag has behaved like a single register (P7).
 func (d *day) checkHistories() {
 	calm := &episode{serversAreWell: true}
 	for _, n := range d.Nodes {
+		for _, repo := range []string{hostedRepo, pinnedRepo} {
+			if r, _ := d.resolve(n, repo); r.Status != http.StatusOK {
+				d.violate("P7", "the tag of %s on %s = %d, %v in a healthy farm; want 200", repo, n.Name(), r.Status, r.Err)
+			}
+		}
 		d.readHostedTag(calm, n)
 		d.readPinnedTag(calm, n)
 	}

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -45,7 +46,8 @@ type day struct {
 	random *rand.Rand
 
 	workload
-	rotten map[string]bool // paths of the blob files that a fault has damaged
+	lastHolders map[string][]*testfarm.Node // at the end of the last episode, by digest
+	rotten      map[oci.Digest]bool         // of the contents that a fault has put into blob files
 
 	mu       sync.Mutex
 	timeline []string
@@ -66,7 +68,6 @@ func TestARandomDayKeepsThePromises(t *testing.T) {
 					}
 				}
 				d.checkHistories()
-				d.checkStores()
 				d.checkDurability()
 			})
 		})
@@ -74,7 +75,7 @@ func TestARandomDayKeepsThePromises(t *testing.T) {
 }
 
 func startDay(t *testing.T, seed uint64) *day {
-	d := &day{t: t, random: rand.New(rand.NewPCG(seed, 0)), rotten: map[string]bool{}}
+	d := &day{t: t, random: rand.New(rand.NewPCG(seed, 0)), rotten: map[oci.Digest]bool{}}
 	d.Farm = testfarm.Start(t, testfarm.Options{Servers: servers, Agents: agents, Seed: seed, Change: func(i int, c *node.Config) {
 		if i >= servers {
 			withSmallCache(c)

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/simnet"
@@ -42,7 +43,11 @@ func (d *day) drawFaults(e *episode) []fault {
 	}
 	// Half of the first faults hit a server, where they matter most.
 	first := pick(d, pick(d, [][]*testfarm.Node{d.Servers(), d.Agents()}))
-	faults := []fault{pick(d, append(kinds, d.replace, d.replace))(first)}
+	replace := func(n *testfarm.Node) fault {
+		e.replaced = n
+		return d.replace(n)
+	}
+	faults := []fault{pick(d, append(kinds, replace, replace))(first)}
 	if d.random.IntN(3) == 0 {
 		faults = append(faults, pick(d, kinds)(pick(d, d.Others(first))))
 	}
@@ -172,7 +177,7 @@ func (d *day) damage(path string) {
 	d.check(os.Remove(path)) // the file is read-only
 	d.check(os.WriteFile(path, content, info.Mode()))
 	d.check(os.Chtimes(path, info.ModTime(), info.ModTime()))
-	d.rotten[path] = true
+	d.rotten[oci.FromBytes(oci.SHA256, content)] = true
 }
 
 // lyingUpstream corrupts the first download of one layer of the episode's new image.

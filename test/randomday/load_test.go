@@ -43,13 +43,12 @@ type workload struct {
 type episode struct {
 	image          *images.Image // new at the upstream
 	faults         []fault
-	serversAreWell bool // no fault hits a server
+	replaced       *testfarm.Node // the host that is lost for good, if any
+	serversAreWell bool           // no fault hits a server
 	clients        sync.WaitGroup
 	firstPushEnded chan struct{}
 
-	// The state at the start, for P1.
-	hubBefore     hub.Stats
-	holdersBefore map[string][]*testfarm.Node // by digest
+	hubBefore hub.Stats
 }
 
 func tagOf(i *images.Image) string { return i.Digest.Encoded()[:12] }
@@ -66,6 +65,7 @@ func (d *day) newImage(maxBytes int64) *images.Image {
 }
 
 // prepareWorkload pins a tag to another version than the upstream has, so that a host which ignores the pin is noticed.
+// It also creates the hosted tag.
 func (d *day) prepareWorkload() {
 	for range 4 {
 		d.versions = append(d.versions, d.newImage(1024))
@@ -73,13 +73,17 @@ func (d *day) prepareWorkload() {
 	}
 	d.check(d.newImage(1024).AddTo(d.Hub, pinnedRepo, movingTag))
 	d.check(d.pin(d.Nodes[0], d.versions[0]))
+	if !d.push(d.Nodes[0], d.versions[0]) {
+		d.t.Fatal("a healthy farm has refused a push")
+	}
+	d.moveHostedTag(d.Nodes[0], d.versions[0])
 }
 
 func (d *day) newEpisode() *episode {
 	e := &episode{image: d.newImage(3 * mib), firstPushEnded: make(chan struct{})}
 	d.check(e.image.AddTo(d.Hub, upstreamRepo, tagOf(e.image)))
 	d.upstream = append(d.upstream, e.image)
-	e.hubBefore, e.holdersBefore = d.Hub.Stats(), d.holders()
+	e.hubBefore = d.Hub.Stats()
 	d.note("episode %d begins", len(d.upstream))
 	return e
 }
@@ -255,7 +259,8 @@ func (d *day) readPinnedTag(e *episode, n *testfarm.Node) {
 		if r.Status != http.StatusOK {
 			return "", false
 		}
-		if !slices.ContainsFunc(d.versions, func(v *images.Image) bool { return v.Digest.String() == digest }) {
+		wasPinned := slices.ContainsFunc(d.versions, func(v *images.Image) bool { return v.Digest.String() == digest })
+		if !wasPinned && n != e.replaced { // its address may have gone to a new host that is not ready, and knows no pin yet
 			d.violate("P7", "%s resolves the pinned tag to %.19s, which was never pinned", n.Name(), digest)
 		}
 		return digest, e.reachesQuorum(n)

@@ -54,6 +54,7 @@ func (p *Process) kill() {
 	for s := range p.sockets {
 		s.abort()
 	}
+	p.host.network.wakePathWaiters()
 }
 
 // An endpoint is the address of a socket: either a path, or an IP address and a port.
@@ -175,13 +176,12 @@ func (p *Process) Route(to netip.Addr) (netip.Addr, error) {
 }
 
 // Addresses implements hostnet.Network.
-func (p *Process) Addresses() ([]hostnet.Address, error) {
-	return []hostnet.Address{
-		{IP: netip.AddrFrom4([4]byte{127, 0, 0, 1})},
-		{IP: netip.IPv6Loopback()},
-		{IP: p.host.ip, External: true},
-	}, nil
+func (p *Process) Addresses() ([]netip.Addr, error) {
+	return []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1}), netip.IPv6Loopback(), p.host.ip}, nil
 }
+
+// IsExternal implements hostnet.Network.
+func (p *Process) IsExternal(ip netip.Addr) bool { return ip == p.host.ip }
 
 // Dial implements hostnet.Network. It tries the addresses of a name in order.
 func (p *Process) Dial(ctx context.Context, network, address string, control hostnet.Control) (net.Conn, error) {
@@ -224,10 +224,13 @@ func (p *Process) connect(ctx context.Context, network string, to endpoint, cont
 	remote := p.host.destination(to.Addr())
 	giveUp := time.Now().Add(connectTimeout)
 	for !n.isOpen(p.host, remote) && ctx.Err() == nil {
+		if p.killed {
+			return nil, errKilled
+		}
 		if hasPassed(giveUp) {
 			return nil, os.NewSyscallError("connect", syscall.ETIMEDOUT)
 		}
-		n.wait(n.healed, ctx.Done(), giveUp)
+		n.wait(n.pathsChanged, ctx.Done(), giveUp)
 	}
 	if ctx.Err() == nil {
 		n.wait(nil, ctx.Done(), time.Now().Add(2*p.host.delay(remote)))

@@ -30,20 +30,20 @@ const loopbackDelay = 10 * time.Microsecond
 // A Network is a set of hosts on one switch.
 type Network struct {
 	// mu guards the state of the whole network, including hosts and sockets. Nobody waits while holding it.
-	mu     sync.Mutex
-	hosts  map[netip.Addr]*Host
-	names  map[string][]netip.Addr
-	cuts   map[[2]*Host]bool
-	healed chan struct{} // closed and replaced when a path may have opened
+	mu           sync.Mutex
+	hosts        map[netip.Addr]*Host
+	names        map[string][]netip.Addr
+	cuts         map[[2]*Host]bool
+	pathsChanged chan struct{} // closed and replaced to wake those who wait for a cut to end
 }
 
 // New returns a network without hosts.
 func New() *Network {
 	return &Network{
-		hosts:  map[netip.Addr]*Host{},
-		names:  map[string][]netip.Addr{},
-		cuts:   map[[2]*Host]bool{},
-		healed: make(chan struct{}),
+		hosts:        map[netip.Addr]*Host{},
+		names:        map[string][]netip.Addr{},
+		cuts:         map[[2]*Host]bool{},
+		pathsChanged: make(chan struct{}),
 	}
 }
 
@@ -97,7 +97,7 @@ func (n *Network) Heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	clear(n.cuts)
-	n.announceHealing()
+	n.wakePathWaiters()
 }
 
 // Close kills all processes of all hosts, which ends the network's goroutines.
@@ -111,9 +111,9 @@ func (n *Network) Close() {
 	}
 }
 
-func (n *Network) announceHealing() {
-	close(n.healed)
-	n.healed = make(chan struct{})
+func (n *Network) wakePathWaiters() {
+	close(n.pathsChanged)
+	n.pathsChanged = make(chan struct{})
 }
 
 // isOpen reports whether packets pass between two hosts. A nil host does not exist.
@@ -163,7 +163,7 @@ func (h *Host) Reconnect() {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
 	h.disconnected = false
-	h.network.announceHealing()
+	h.network.wakePathWaiters()
 }
 
 // delay returns the one-way delay to another host.

@@ -100,10 +100,12 @@ func TestConnectionsShareTheRateOfALinkWhateverItsDelay(t *testing.T) {
 
 func TestAWriterWaitsForItsReader(t *testing.T) {
 	inBubble(t, func(t *testing.T, p *pair) {
-		_, server := p.connect(t)
-		_ = server.SetWriteDeadline(time.Now().Add(time.Minute))
-		if n, err := server.Write(make([]byte, 8*mib)); n > mib || !errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("Write to a peer that does not read = %d, %v; want less than 1 MiB and a timeout", n, err)
+		for _, p.client = range []*simnet.Host{p.client, p.server} { // over the switch, and over loopback
+			_, server := p.connect(t)
+			_ = server.SetWriteDeadline(time.Now().Add(time.Minute))
+			if n, err := server.Write(make([]byte, 8*mib)); n > mib || !errors.Is(err, os.ErrDeadlineExceeded) {
+				t.Errorf("Write to %s, which does not read = %d, %v; want less than 1 MiB and a timeout", p.client.IP(), n, err)
+			}
 		}
 	})
 }

@@ -90,9 +90,12 @@ func (c *conn) hasWork() bool {
 	if c.unsent == 0 {
 		return c.closed
 	}
-	// Bytes that are still on the wire do not count, so that a long delay does not limit the rate.
-	peerIsBehind := len(c.sent) > 0 && hasPassed(c.sent[0].arrival)
-	return !peerIsBehind || c.stream.Len()-c.unsent < receiveBuffer
+	if c.stream.Len()-c.unsent < receiveBuffer {
+		return true
+	}
+	// Between two hosts, bytes that are still on the wire do not count, so that a long delay does not limit the rate.
+	isLoopback := c.process.host == c.peer.process.host
+	return !isLoopback && !hasPassed(c.sent[0].arrival)
 }
 
 // awaitPath blocks while the path to the peer is cut. The connection fails if that lasts for keepaliveTimeout.
@@ -103,7 +106,7 @@ func (c *conn) awaitPath() {
 			c.fail(syscall.ETIMEDOUT)
 			return
 		}
-		c.network.wait(c.network.healed, c.sendable.next(), giveUp)
+		c.network.wait(c.network.pathsChanged, c.sendable.next(), giveUp)
 	}
 }
 

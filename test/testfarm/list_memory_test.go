@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"runtime"
+	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -38,6 +39,8 @@ func startHeapMeter(t *testing.T) *heapMeter {
 
 // growth returns by how many bytes the live heap grows at most while do runs.
 func (m *heapMeter) growth(do func()) int64 {
+	// Garbage that arises during a collection counts as live. A low GC target bounds it, however slow the collector is.
+	defer debug.SetGCPercent(debug.SetGCPercent(20))
 	liveHeap() // empties the pools of earlier tests
 	before := liveHeap()
 	m.peak.Store(before)

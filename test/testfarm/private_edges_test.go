@@ -319,8 +319,9 @@ func TestARefusalDoesNotTellWhetherTheContentIsCached(t *testing.T) {
 			for i := range 20 {
 				absent := refusalTime(t, n, repo+"/blobs/"+digest.FromString(fmt.Sprint(repo, i)).String())
 				cached := refusalTime(t, n, repo+"/blobs/"+hidden.Layers[0].Digest.String())
-				if cached != absent {
-					t.Errorf("refusals through %s take %v for a cached blob and %v for an absent one; want the same", repo, cached, absent)
+				// The constant delay must also cover the time for CPU and disk, which the virtual clock does not show.
+				if cached != absent || cached < 100*time.Millisecond {
+					t.Errorf("refusals through %s take %v for a cached blob and %v for an absent one; want the same, and at least 100 ms", repo, cached, absent)
 				}
 			}
 		}

@@ -58,7 +58,9 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 			return Route{}, false
 		}
 		from, ok := sourceAddress(cfg.Network, to)
-		if from == to && isVirtual(cfg.Network, to) {
+		// All hosts may share an address that is not external: kube-proxy puts those of services on an interface that is down,
+		// and load balancers put theirs on loopback.
+		if from == to && !cfg.Network.IsExternal(to) {
 			return Route{}, false
 		}
 		return Route{From: from, to: to}, ok
@@ -105,19 +107,12 @@ func sourceAddress(host hostnet.Network, to netip.Addr) (netip.Addr, bool) {
 	return from, err == nil && from.Zone() == ""
 }
 
-// isVirtual reports whether no active network interface has an address of this host. All hosts may have such an address: kube-proxy
-// puts those of services on an interface that is down, and load balancers put theirs on loopback.
-func isVirtual(host hostnet.Network, own netip.Addr) bool {
-	all, _ := host.Addresses()
-	return !slices.Contains(all, hostnet.Address{IP: own, External: true})
-}
-
 // anyHostAddress returns the first IPv4 address of this host that others could reach, or else that of loopback.
 func anyHostAddress(host hostnet.Network) netip.Addr {
 	all, _ := host.Addresses()
 	for _, a := range all {
-		if a.IP.Is4() && a.IP.IsGlobalUnicast() {
-			return a.IP
+		if a.Is4() && a.IsGlobalUnicast() {
+			return a
 		}
 	}
 	return netip.AddrFrom4([4]byte{127, 0, 0, 1})
