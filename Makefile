@@ -77,8 +77,8 @@ endif
 .PHONY: test-long
 test-long: export PULLONCE_TEST_LONG = 1
 test-long: ## run all tests, with all seeds, sizes and repetitions; needs root
-	$(GO_TEST) -count=1 -timeout 3h ./...
-	$(MAKE) test-system SYSTEM_TIMEOUT=2h
+	@# The system tests run even if the others have failed.
+	$(GO_TEST) -count=1 -timeout 3h ./...; status=$$?; $(MAKE) test-system SYSTEM_TIMEOUT=2h && exit $$status
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross

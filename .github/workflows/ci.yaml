@@ -26,6 +26,12 @@ jobs:
       - uses: actions/setup-go@v6
         with: {go-version-file: go.mod}
       - run: make ${{ matrix.targets }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs of ${{ matrix.targets }}
+          path: /tmp/pullonce-farm-*.log
+          if-no-files-found: ignore
 
   # System tests make network namespaces and run container engines. They need root on Debian 12, with Node.js and
   # micromamba. So they run on a machine of the project, and only for changes that a maintainer has accepted.
@@ -46,6 +52,8 @@ jobs:
         uses: actions/upload-artifact@v4
         with:
           name: test-logs
-          path: .cache/test-logs
+          path: |
+            .cache/test-logs
+            /tmp/pullonce-farm-*.log
           include-hidden-files: true
           if-no-files-found: ignore

@@ -114,7 +114,7 @@ func compare(t *testing.T, path, got string) {
 		t.Fatal(err)
 	}
 	if got != string(want) {
-		t.Errorf("%s is not what it should be (go test ./config -update writes it anew): got\n%s\nwant\n%s", path, got, want)
+		t.Errorf("%s is not what it should be (go test ./internal/config -update writes it anew): got\n%s\nwant\n%s", path, got, want)
 	}
 }
 

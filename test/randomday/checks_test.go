@@ -40,7 +40,7 @@ func (d *day) holders() map[string][]*testfarm.Node {
 
 // checkOnce compares the bytes that the upstream has sent during an episode with what P1 and its exceptions allow.
 //
-// A blob that a healthy host holds throughout is fetched again only by hosts that cannot rely on their peers. Any other blob is
+// A blob that a healthy host holds throughout is fetched again only by hosts that are offline or degraded. Any other blob is
 // fetched once, and once more for each fault, which may take the only copy with it.
 func (d *day) checkOnce(e *episode) {
 	hubAfter, holdersBefore, holdersAfter := d.Hub.Stats(), d.lastHolders, d.holders()

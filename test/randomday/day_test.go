@@ -1,6 +1,7 @@
 package randomday
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -19,7 +20,8 @@ import (
 
 var (
 	seeds    = flag.Uint64("seeds", testsize.Pick[uint64](10, 500), "play the seeds from 1 to this number")
-	episodes = flag.Int("episodes", testsize.Pick(3, 6), "the length of a day; a longer day begins like a shorter one")
+	onlySeed = flag.Uint64("seed", 0, "play only this seed")
+	episodes = flag.Int("episodes", testsize.Pick(3, 6), "the number of episodes in a day")
 	// The pull path has known faults that break P1 and P3, so only the long run asserts these two.
 	promises = flag.String("promises", testsize.Pick("P2,P5,P7", "all"), `the promises to assert, such as "P2,P5", or "all"`)
 )
@@ -51,27 +53,36 @@ type day struct {
 
 	mu       sync.Mutex
 	timeline []string
+	leadUp   []string // the timeline until the first violation
 	broken   []string // violations of the asserted promises
 }
 
 // P1, P2, P3, P5, P7.
 func TestARandomDayKeepsThePromises(t *testing.T) {
-	for seed := uint64(1); seed <= *seeds; seed++ {
+	for _, promise := range asserted() {
+		if !slices.Contains(strings.Split(allPromises, ","), promise) {
+			t.Fatalf("-promises has %q; want some of %s", promise, allPromises)
+		}
+	}
+	for seed := cmp.Or(*onlySeed, 1); seed <= cmp.Or(*onlySeed, *seeds); seed++ {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				d := startDay(t, seed)
 				defer d.report(seed)
 				for range *episodes {
 					d.playEpisode()
-					if len(d.broken) > 0 {
-						return // so that the timeline ends with the cause
-					}
 				}
 				d.checkHistories()
 				d.checkDurability()
 			})
 		})
 	}
+}
+
+const allPromises = "P1,P2,P3,P5,P7"
+
+func asserted() []string {
+	return strings.Split(strings.Replace(*promises, "all", allPromises, 1), ",")
 }
 
 func startDay(t *testing.T, seed uint64) *day {
@@ -143,11 +154,14 @@ func (d *day) note(format string, args ...any) {
 
 // violate records that a promise is broken.
 func (d *day) violate(promise, format string, args ...any) {
-	if *promises != "all" && !slices.Contains(strings.Split(*promises, ","), promise) {
+	if !slices.Contains(asserted(), promise) {
 		return
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	if len(d.broken) == 0 {
+		d.leadUp = slices.Clone(d.timeline)
+	}
 	d.broken = append(d.broken, d.stamp(promise+" is broken: "+format, args...))
 }
 
@@ -156,18 +170,26 @@ func (d *day) stamp(format string, args ...any) string {
 	return time.Now().Format("15:04:05.000 ") + fmt.Sprintf(format, args...)
 }
 
-// report fails the test with the first violations and the end of the timeline. It also runs when the rig has failed the test.
+// report fails the test with the first violations and the events that led to them. It also runs when the rig has failed the test.
 func (d *day) report(seed uint64) {
-	const maxViolations, maxEvents = 4, 12
+	const maxViolations, maxEvents = 3, 10
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if len(d.broken) == 0 && !d.t.Failed() {
 		return
 	}
+	events := d.leadUp
+	if len(d.broken) == 0 {
+		events = d.timeline
+	}
 	lines := slices.Concat(
 		d.broken[:min(len(d.broken), maxViolations)],
 		[]string{"timeline:"},
-		d.timeline[max(0, len(d.timeline)-maxEvents):],
+		events[max(0, len(events)-maxEvents):],
+		[]string{
+			"A seed fixes the faults, but not the scheduler. To repeat the day:",
+			fmt.Sprintf("go test ./test/randomday -seed %d -episodes %d -promises %s -count 10", seed, *episodes, *promises),
+		},
 	)
-	d.t.Errorf("seed %d has %d violations (a seed fixes the faults, not the scheduler):\n%s", seed, len(d.broken), strings.Join(lines, "\n"))
+	d.t.Errorf("seed %d has %d violations:\n%s", seed, len(d.broken), strings.Join(lines, "\n"))
 }

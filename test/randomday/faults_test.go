@@ -28,12 +28,12 @@ type effect int
 const (
 	down          effect = iota // the node does not run
 	offline                     // the host reaches neither peers nor the upstream
-	degraded                    // the node runs and reaches the upstream, but peers cannot rely on it
+	degraded                    // the node runs and reaches the upstream, but may not work with its peers
 	wrongUpstream               // no host is affected, but one response of the upstream has wrong bytes
 )
 
 // drawFaults chooses the faults of an episode. Only the first may be a replacement, because a push is acknowledged with two
-// replicas and so survives the loss of one.
+// replicas, so two lost disks could rightly lose it.
 func (d *day) drawFaults(e *episode) []fault {
 	if d.random.IntN(12) == 0 {
 		return []fault{d.blackout()}

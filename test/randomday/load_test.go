@@ -53,7 +53,7 @@ type episode struct {
 
 func tagOf(i *images.Image) string { return i.Digest.Encoded()[:12] }
 
-// newImage returns an image with one to three layers, which are small enough to travel inline or have up to maxBytes.
+// newImage returns an image with one to three layers of up to maxBytes. A third of them are too small for a swarm.
 func (d *day) newImage(maxBytes int64) *images.Image {
 	sizes := make([]int64, 1+d.random.IntN(3))
 	for i := range sizes {

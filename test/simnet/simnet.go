@@ -9,6 +9,7 @@
 package simnet
 
 import (
+	"cmp"
 	"net/netip"
 	"slices"
 	"sync"
@@ -17,7 +18,7 @@ import (
 
 // A Link connects a host to the switch. The connections of a host share its rate.
 type Link struct {
-	Up, Down int64         // bytes a second from and to the host; both must be positive
+	Up, Down int64         // bytes a second from and to the host; 0 means the rate of LAN
 	Delay    time.Duration // one way; a packet takes the delays of both hosts
 }
 
@@ -148,6 +149,7 @@ func (h *Host) IP() netip.Addr { return h.ip }
 func (h *Host) SetLink(l Link) {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
+	l.Up, l.Down = cmp.Or(l.Up, LAN().Up), cmp.Or(l.Down, LAN().Down)
 	h.link = l
 }
 

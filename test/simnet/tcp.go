@@ -25,8 +25,8 @@ type conn struct {
 	at      endpoint
 	peer    *conn
 
-	// stream holds the bytes that were written and that the peer has not read. The first of them have left this host, as the
-	// segments in sent. The last ones, unsent, wait for the link.
+	// stream holds the written bytes that the peer has not read yet: first the segments in sent, which are on the wire or have
+	// arrived, and then unsent bytes that wait for the link.
 	stream bytes.Buffer
 	sent   []segment
 	unsent int
@@ -110,7 +110,7 @@ func (c *conn) awaitPath() {
 	}
 }
 
-// awaitReset blocks until a reset from the peer has arrived, behind all that the peer has sent. Reads and writes must fail at the
+// awaitReset blocks until a reset from the peer and all its earlier bytes have arrived. Reads and writes must fail at the
 // same instant, because gRPC retries without a pause from the first failed write until the first failed read.
 func (c *conn) awaitReset() {
 	arrival := later(time.Now().Add(c.delay()), c.readEnd)
@@ -140,7 +140,7 @@ func (c *conn) sendSegment() {
 	c.sleepUntil(done)
 }
 
-// endReading makes Read return err after a delay, once it has returned the bytes that are on their way. The first end counts.
+// endReading makes Read return err after a delay, once it has returned the bytes that are on their way. Later calls do nothing.
 func (c *conn) endReading(err error, delay time.Duration) {
 	if c.readErr == nil {
 		c.readErr, c.readEnd = err, time.Now().Add(delay)

@@ -15,15 +15,18 @@ const (
 	// stuckAfter is the real time after which a virtual clock that has not moved by one clockTick counts as stuck.
 	stuckAfter = 2 * time.Minute
 	clockTick  = 100 * time.Millisecond
-	// lastTimers covers library goroutines that outlive their owner, such as memberlist's last probe.
+	// maxVirtualTime ends a test that hangs while the timers of its nodes keep the clock running.
+	maxVirtualTime = time.Hour
+	// Each test sleeps for lastTimers at its end, because some goroutines of libraries, such as memberlist's last probe, end late.
 	lastTimers = 2 * time.Minute
 )
 
-// startOfTime replaces synctest's year 2000, in which the farm's certificates are not valid yet. It lies in the real past, so that
-// files do not look older than they are.
+// startOfTime replaces synctest's year 2000, in which the farm's certificates are not valid yet. It is in the past because files
+// get their times from the real clock, and would otherwise seem to have expired.
 var startOfTime = time.Date(2025, time.January, 1, 0, 0, 0, 0, time.UTC)
 
-// Test runs test in virtual time, in parallel with other tests. It fails if a goroutine outlives the test.
+// Test runs test in parallel with other tests, in a bubble: a group of goroutines with a virtual clock (see testing/synctest).
+// It fails if a goroutine outlives the test, or if the test takes more than a virtual hour.
 //
 // Inside test, t.Run and t.Parallel are not allowed, so a table of cases calls Test once for each case.
 func Test(t *testing.T, test func(t *testing.T)) {
@@ -40,11 +43,21 @@ func TestAlone(t *testing.T, test func(t *testing.T)) {
 	defer close(done)
 	go watchClock(t.Name(), &clock, done)
 
+	defer func() {
+		failure := recover()
+		if failure == nil {
+			return
+		}
+		if !strings.HasPrefix(fmt.Sprint(failure), "deadlock: ") {
+			panic(failure)
+		}
+		t.Errorf("these goroutines have not ended:\n\n%s", clock.stacks(func(string) bool { return true }))
+	}()
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(startOfTime))
 		clock.bubble.Store(bubbleOf(string(debug.Stack())))
 		ended := make(chan struct{})
-		go countTicks(&clock.ticks, ended)
+		go clock.countTicks(t.Name(), ended)
 		t.Cleanup(func() {
 			time.Sleep(lastTimers)
 			close(ended)
@@ -59,17 +72,21 @@ type clockState struct {
 	ticks  atomic.Int64
 }
 
-func countTicks(ticks *atomic.Int64, ended <-chan struct{}) {
+func (c *clockState) countTicks(test string, ended <-chan struct{}) {
 	ticker := time.NewTicker(clockTick)
 	defer ticker.Stop()
-	for {
+	for time.Since(startOfTime) < maxVirtualTime {
 		select {
 		case <-ended:
 			return
 		case <-ticker.C:
-			ticks.Add(1)
+			c.ticks.Add(1)
 		}
 	}
+	isTest := func(stack string) bool {
+		return strings.Contains(stack, "testing.tRunner") && !strings.Contains(stack, "synctest.Run")
+	}
+	panic(fmt.Sprintf("%s has not ended after %v (logs: %s). It waits here:\n\n%s", test, maxVirtualTime, logPattern(test), c.stacks(isTest)))
 }
 
 // watchClock runs outside the bubble, and panics with the cause when the virtual clock is stuck. The clock only moves while all
@@ -84,21 +101,22 @@ func watchClock(test string, clock *clockState, done <-chan struct{}) {
 		case <-time.After(stuckAfter):
 		}
 	}
-	bubble, _ := clock.bubble.Load().(string)
-	panic(fmt.Sprintf("the virtual clock of %s is stuck (see package iolock), because of:\n\n%s", test, busyGoroutines(bubble)))
+	holdsClock := func(stack string) bool { return !strings.Contains(stack, "(durable)") }
+	panic(fmt.Sprintf("the virtual clock of %s is stuck (see package iolock; logs: %s), because of:\n\n%s",
+		test, logPattern(test), clock.stacks(holdsClock)))
 }
 
-// busyGoroutines returns the stacks of the goroutines in a bubble that are not durably blocked.
-func busyGoroutines(bubble string) string {
+// stacks returns the stack traces of the bubble's goroutines for which keep returns true.
+func (c *clockState) stacks(keep func(stack string) bool) string {
 	dump := make([]byte, 64<<20)
 	dump = dump[:runtime.Stack(dump, true)]
-	var busy []string
+	var kept []string
 	for stack := range strings.SplitSeq(string(dump), "\n\n") {
-		if bubbleOf(stack) == bubble && !strings.Contains(stack, "(durable)") {
-			busy = append(busy, stack)
+		if bubbleOf(stack) == c.bubble.Load() && keep(stack) {
+			kept = append(kept, stack)
 		}
 	}
-	return strings.Join(busy, "\n\n")
+	return strings.Join(kept, "\n\n")
 }
 
 // bubbleOf returns the number of the bubble in the first line of a goroutine's stack trace.

@@ -19,8 +19,7 @@ func (n *Node) URL() string { return "http://" + n.Config.Registry.Listen[0] }
 // Client returns an HTTP client on the node's host.
 func (n *Node) Client() *http.Client { return n.farm.Client(n.Host) }
 
-// Get sends a GET request for a path under /v2/ and returns the response with its whole body. Header has names and values in
-// turn.
+// Get is like Ask with GET, for a test that needs all bytes of a large body.
 func (n *Node) Get(path string, header ...string) (*http.Response, []byte, error) {
 	r, err := n.roundTrip(n.farm.t.Context(), http.MethodGet, path, nil, header)
 	if err != nil {
@@ -65,7 +64,7 @@ type Reply struct {
 // maxBody is the size of Reply.Body.
 const maxBody = 64 << 10
 
-// Ask sends a request without a body for a path under /v2/. Header has names and values in turn.
+// Ask sends a request without a body for a path under /v2/. header is a list of pairs: name, value, name, value.
 func (n *Node) Ask(ctx context.Context, method, path string, header ...string) Reply {
 	return n.Send(ctx, method, path, nil, header...)
 }

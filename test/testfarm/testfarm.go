@@ -4,10 +4,19 @@
 //	func TestSomething(t *testing.T) {
 //		testfarm.Test(t, func(t *testing.T) {
 //			f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
-//			f.Nodes[0].Host.Disconnect()
+//			d := put(t, f, 1, 8*mib, "library/app") // a blob at the upstream
+//			pullAt(t, "library/app", d, f.Nodes...)
+//			f.CutPower(f.Nodes[0])
 //			time.Sleep(time.Minute) // takes a fraction of a second
+//			pullAt(t, "library/app", d, f.AddAgent(nil))
+//			if got := crossed(f, d); got != 8*mib {
+//				t.Errorf("the upstream sent %d bytes; want the blob once", got)
+//			}
 //		})
 //	}
+//
+// put, pullAt and similar functions are in testfarm_test.go. Faults come from Farm.Kill, Farm.CutPower, Farm.Network, Farm.Hub,
+// Node.Host and Node.Disk.
 //
 // Computing takes no virtual time, so these tests show that the protocols work and say nothing about CPU cost.
 //
@@ -15,10 +24,8 @@
 package testfarm
 
 import (
-	"bytes"
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -26,6 +33,8 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"regexp"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -60,7 +69,7 @@ type Farm struct {
 	log       *slog.Logger
 	roots     *x509.CertPool // has the Hub's certificate
 	seed      uint64
-	hosts     int // that were ever added to the LAN
+	hosts     int // number of hosts in the LAN
 	everAdded []*Node
 	expect    int // servers that Start is going to add
 }
@@ -86,6 +95,9 @@ func Start(t *testing.T, o Options) *Farm {
 // New returns a farm without nodes, for a test that needs the network or the Hub to configure them.
 func New(t *testing.T, cfg hub.Config) *Farm {
 	t.Helper()
+	if bubbleOf(string(debug.Stack())) == "" {
+		t.Fatal("a farm runs only inside testfarm.Test")
+	}
 	f := &Farm{t: t, Network: simnet.New(), dir: tempDir(t), log: newLog(t)}
 	t.Cleanup(f.Network.Close)
 	f.Outside = f.AddHost()
@@ -212,7 +224,8 @@ func (f *Farm) stopAll() {
 	stopping.Wait()
 }
 
-// Replace removes a node, and starts one with the same role and an empty disk. The host may be that of old if old is stopped.
+// Replace removes a node, and starts one with the same role and an empty disk. Pass old.Host to reuse the address of a
+// stopped node.
 func (f *Farm) Replace(old *Node, on *simnet.Host, change func(*node.Config)) *Node {
 	f.t.Helper()
 	f.Remove(old)
@@ -303,43 +316,29 @@ func tempDir(t *testing.T) string {
 	return dir
 }
 
-// newLog returns a logger whose lines are saved to a file if the test fails. With -v it includes debug lines.
+// logPattern returns the pattern for the names of a test's log files.
+func logPattern(test string) string {
+	return filepath.Join(os.TempDir(), "pullonce-farm-"+regexp.MustCompile(`\W`).ReplaceAllString(test, "_")+"-*.log")
+}
+
+// newLog returns a logger that writes to a file, which is kept only if the test fails or panics. With -v it includes debug lines.
 func newLog(t *testing.T) *slog.Logger {
+	t.Helper()
+	file, err := os.CreateTemp(filepath.Split(logPattern(t.Name())))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = file.Close()
+		if t.Failed() {
+			t.Log("logs of the nodes:", file.Name())
+			return
+		}
+		_ = os.Remove(file.Name())
+	})
 	level := slog.LevelInfo
 	if testing.Verbose() {
 		level = slog.LevelDebug
 	}
-	lines := &logBuffer{}
-	t.Cleanup(func() {
-		if t.Failed() {
-			path, err := lines.save()
-			if err != nil {
-				t.Errorf("save the logs of the nodes: %v", err)
-			}
-			t.Log("logs of the nodes:", path)
-		}
-	})
-	return slog.New(slog.NewTextHandler(lines, &slog.HandlerOptions{Level: level}))
-}
-
-type logBuffer struct {
-	mu    sync.Mutex
-	lines bytes.Buffer
-}
-
-func (b *logBuffer) Write(line []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.lines.Write(line)
-}
-
-func (b *logBuffer) save() (path string, err error) {
-	file, err := os.CreateTemp("", "pullonce-farm-*.log")
-	if err != nil {
-		return "", err
-	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	_, err = file.Write(b.lines.Bytes())
-	return file.Name(), errors.Join(err, file.Close())
+	return slog.New(slog.NewTextHandler(file, &slog.HandlerOptions{Level: level}))
 }

@@ -159,7 +159,7 @@ func (f *Farm) AwaitReady(n *Node) {
 	})
 }
 
-// Settle waits until all nodes of f.Nodes have the same ring, with all of them in it, and know that all that run are alive.
+// Settle waits until all nodes of f.Nodes are in one ring, and the running ones see each other as alive.
 func (f *Farm) Settle() {
 	f.t.Helper()
 	f.await("one ring", func() error {
