@@ -93,6 +93,8 @@ func TestRangesReadAheadFromADistantUpstreamOnlyWhileThatIsFaster(t *testing.T) 
 			if ratio := time.Since(start).Seconds() / direct; ratio > c.mostTime {
 				t.Errorf("%s: the pull took %.2f of the direct time; want at most %.2f", c.name, ratio, c.mostTime)
 			}
+			up.openMu.Lock() // the last connection may still be closing
+			defer up.openMu.Unlock()
 			if sent := f.up.sent.Load(); sent != want.Size || up.mostOpen > c.mostOpen {
 				t.Errorf("%s: %d bytes over %d connections; want %d over at most %d", c.name, sent, up.mostOpen, want.Size, c.mostOpen)
 			}
