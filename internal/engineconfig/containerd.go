@@ -15,8 +15,6 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
-
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (
@@ -171,11 +169,6 @@ func planHost(configPath, registry string, m Mirror) (Change, error) {
 	if err != nil {
 		return Change{}, err
 	}
-	isNewDefault := oci.IsUpstreamPattern(registry) && !c.Before.Exists
-	if isNewDefault && strings.Contains(configPath, ":") {
-		return Change{}, fmt.Errorf("%s: with this file, containerd would ignore the other directories of %s: "+
-			"create it by hand", path, configPath)
-	}
 	c.Root = root
 	return c, nil
 }
@@ -204,9 +197,6 @@ func checkHosts(configPath string, registries []string, m Mirror) error {
 // hostsPath returns the path of the hosts.toml for a registry, and the directory of configPath that it is below. It
 // searches like containerd, also for _default, because a new directory would hide existing settings.
 func hostsPath(configPath, registry string) (root, path string) {
-	if oci.IsUpstreamPattern(registry) { // containerd has no patterns, so the node gets all requests, and refuses some
-		registry = defaultDir
-	}
 	dirs := strings.Split(configPath, ":")
 	for _, dir := range dirs {
 		for _, name := range []string{registry, defaultDir} {

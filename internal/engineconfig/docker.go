@@ -58,7 +58,7 @@ func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
 
 // dockerRegistries returns the upstreams that get a hosts.toml. For a registry with a mirror in that file, Docker
 // ignores registry-mirrors, insecure-registries and the certificates next to the file, so registries that need one of
-// these are skipped. Patterns are skipped too: they would need _default, which has that effect on every registry.
+// these are skipped.
 func dockerRegistries(e Engine, upstreams []string) []string {
 	var config struct {
 		Insecure []string `json:"insecure-registries"`
@@ -67,9 +67,6 @@ func dockerRegistries(e Engine, upstreams []string) []string {
 	_ = json.Unmarshal([]byte(file.Text), &config) // planDocker reports a file that is not valid
 
 	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
-		if oci.IsUpstreamPattern(name) {
-			return true
-		}
 		_, path := hostsPath(dockerHostsDir(e), name)
 		if file, _ := read(path); file.Exists {
 			return false

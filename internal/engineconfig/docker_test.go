@@ -10,7 +10,7 @@ import (
 )
 
 var everyRegistry = Mirror{
-	Address: "127.0.0.1:5000", Upstreams: []string{"*.gcr.io", "docker.io", "ghcr.io", "quay.io"},
+	Address: "127.0.0.1:5000", Upstreams: []string{"docker.io", "ghcr.io", "quay.io"},
 }
 
 // mirrored returns the names of the directories in certs.d whose hosts.toml has the mirror.
@@ -28,7 +28,7 @@ func mirrored(e Engine) string {
 
 func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
 	for _, c := range []struct{ engine, file, text, want string }{
-		{"containerd", "config.toml", "", "_default docker.io ghcr.io quay.io"},
+		{"containerd", "config.toml", "", "docker.io ghcr.io quay.io"},
 		{"docker", "daemon.json", "{}", "ghcr.io quay.io"},
 		{"docker", "daemon.json", `{"insecure-registries": ["quay.io"]}`, "ghcr.io"},
 		{"docker", "daemon.json", `{"insecure-registries": ["10.0.0.0/8"]}`, ""},
@@ -53,11 +53,11 @@ func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
 func TestABuiltinUpstreamIsNoReasonToFail(t *testing.T) {
 	m := Mirror{
 		Address: mirror.Address, Upstreams: []string{"docker.io"},
-		Builtin: []string{"*.gcr.io", "docker.io", "ghcr.io", "quay.io"},
+		Builtin: []string{"docker.io", "ghcr.io", "quay.io"},
 	}
 	e, _ := engineWith(t, "containerd", "certs.d/ghcr.io/ca.crt", "")
 	apply(t, e, m)
-	if got, want := mirrored(e), "_default docker.io quay.io"; got != want {
+	if got, want := mirrored(e), "docker.io quay.io"; got != want {
 		t.Errorf("beside a certificate for ghcr.io, containerd mirrors %q; want %q", got, want)
 	}
 
@@ -66,11 +66,6 @@ func TestABuiltinUpstreamIsNoReasonToFail(t *testing.T) {
 	must(t, err)
 	if text := changes[0].After.Text; strings.Count(text, "prefix =") != 2 || !strings.Contains(text, "5000/quay.io") {
 		t.Errorf("with ghcr.io blocked, Podman gets %q; want docker.io and quay.io", text)
-	}
-
-	changes, err = planHosts(t.TempDir()+":"+t.TempDir(), m.all(), m)
-	if err != nil || len(changes) != 3 {
-		t.Errorf("plan for two directories = %v, %v; want no _default, which would hide the second", changes, err)
 	}
 
 	byHand := HostsDir(t.TempDir(), "")

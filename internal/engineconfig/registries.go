@@ -12,8 +12,6 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
-
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry with the same prefix in other files, and has a copy of its keys.
@@ -21,11 +19,9 @@ const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry w
 `
 
 // registryNames returns the upstreams that Podman and CRI-O can mirror. The name becomes part of a path, which cannot
-// have a port. For a pattern, these engines would not tell the mirror which host they mean.
+// have a port.
 func registryNames(upstreams []string) []string {
-	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
-		return oci.IsUpstreamPattern(name) || strings.Contains(name, ":")
-	})
+	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool { return strings.Contains(name, ":") })
 }
 
 // dropInOf returns the path of the file that setup writes. Its name sorts last, because the last file wins.

@@ -25,7 +25,7 @@ import (
 // A Mirror is the node that an engine should use.
 type Mirror struct {
 	Address   string   // host:port of its registry, without TLS
-	Upstreams []string // such as docker.io or *.example.com
+	Upstreams []string // such as docker.io or example.com:5000
 	// Builtin are the upstreams that the node mirrors only by default. Because the host may never use them, Plan skips
 	// those that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
@@ -60,9 +60,9 @@ func (m Mirror) hasURL(url string) bool {
 	return isHTTP && m.isAt(address)
 }
 
-var upstreamPattern = regexp.MustCompile(`^[a-z0-9*]([a-z0-9*._-]*[a-z0-9])?(:[0-9]+)?$`)
+var upstreamPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]*[a-z0-9])?(:[0-9]+)?$`)
 
-// Validate returns an error unless m has a loopback address, and host names or patterns as upstreams. Both come from
+// Validate returns an error unless m has a loopback address, and host names as upstreams. Both come from
 // the node, and root writes them into paths and configuration files.
 func (m Mirror) Validate() error {
 	a, err := netip.ParseAddrPort(m.Address)

@@ -11,9 +11,7 @@ import (
 func BuiltinUpstreams() []string {
 	return []string{
 		DockerHub, "ghcr.io", "quay.io", "registry.k8s.io", "registry.gitlab.com", "nvcr.io",
-		"gcr.io", "*.gcr.io",
-		"public.ecr.aws", "*.dkr.ecr.*.amazonaws.com",
-		"mcr.microsoft.com", "*.azurecr.io",
+		"gcr.io", "us.gcr.io", "eu.gcr.io", "asia.gcr.io", "public.ecr.aws", "mcr.microsoft.com",
 	}
 }
 

@@ -95,7 +95,7 @@ func TestTheStatusNamesAnUpstreamWhoseBlobsFail(t *testing.T) {
 func TestTheStatusNamesAnUpstreamThatSomeHostsLack(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(i int, c *node.Config) {
-			names := []string{"ghcr.io", "team.azurecr.io"} // the other host has them built in
+			names := []string{"ghcr.io", "eu.gcr.io"} // the other host has them built in
 			if i == 1 {
 				names = []string{"registry.example.com"}
 			}
