@@ -46,7 +46,6 @@ func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	var names []string
 	if n.cfg.Egress != EgressNo {
 		names = slices.Collect(maps.Keys(n.upstreams.Stats()))
-		names = slices.DeleteFunc(names, oci.IsUpstreamPattern)
 	}
 	var members []member.Member
 	for _, m := range o.Members() {

@@ -16,7 +16,8 @@ trust: {token_file: /etc/p2pd/token}
 # Registries to mirror beside the well-known ones in builtin_upstreams. Add only registries that you trust.
 #upstreams:
 #  registry.example.com: {}
-#  "*.registries.example.com": {}
+#  111122223333.dkr.ecr.eu-west-1.amazonaws.com: {}
+#  example.azurecr.io: {}
 
 # Another place for the data, not below /home or /tmp. Create it first: sudo install -d -m 750 -o p2pd -g p2pd /srv/p2pd
 #data_dir: /srv/p2pd

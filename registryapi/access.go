@@ -6,7 +6,6 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"slices"
 	"strings"
 	"time"
 
@@ -191,50 +190,24 @@ func (h *Handler) login(r *http.Request) error {
 	return nil
 }
 
-// A challengePolicy determines which authentication challenges a client may get. It keeps a credential from reaching a
-// registry that it was not meant for.
-type challengePolicy uint8
-
-const (
-	bearerOnly   challengePolicy = iota // dockerd would respond to a Basic challenge with the Docker Hub password
-	anyChallenge                        // the client uses its login for the upstream in the parameter ns
-	// The client would use its login for this node, while whoever wrote the image name chose the upstream.
-	noChallenge
-)
-
-// challengePolicyFor returns which challenges are safe to send for q, depending on how q names its upstream.
-func (h *Handler) challengePolicyFor(q request) challengePolicy {
-	upstream := q.repo.Upstream
-	switch {
-	case upstream == "", upstream == oci.DockerHub, upstream == h.cfg.Names.HostedPrefix:
-		return bearerOnly
-	case upstream == q.query.ns:
-		return anyChallenge
-	case slices.Contains(h.cfg.Names.Upstreams, upstream):
-		return bearerOnly
+// sendsUpstreamLogin reports whether the client of q responds to a challenge with its login for the upstream of q.
+// That is known only if the parameter ns names the upstream. Docker Hub is excluded, to keep its passwords off mirrors.
+func (h *Handler) sendsUpstreamLogin(q request) bool {
+	switch q.repo.Upstream {
+	case "", oci.DockerHub, h.cfg.Names.HostedPrefix:
+		return false
 	}
-	return noChallenge
+	return q.repo.Upstream == q.query.ns
 }
 
-// withoutCredential returns r as the request of an anonymous client.
-func withoutCredential(r *http.Request) *http.Request {
-	c := access.CallerOf(r.Context())
-	c.Authorization = ""
-	return r.WithContext(mirror.WithRequest(r.Context(), c))
-}
-
-// challengeFor returns challenge if the response's challengePolicy permits it, and otherwise "". A client that uses the
-// farm's own name may get any challenge, except under noChallenge.
+// challengeFor returns challenge if it is safe to send, and otherwise "". Most clients get only a Bearer challenge,
+// because dockerd would respond to a Basic challenge with the Docker Hub password.
 func (h *Handler) challengeFor(w *response, r *http.Request, challenge string) string {
-	if w.challenges == noChallenge {
-		return ""
-	}
-	if w.challenges == anyChallenge || h.usesFarmName(r) {
+	if w.anyChallenge || h.usesFarmName(r) {
 		return challenge
 	}
 	scheme, _, _ := strings.Cut(challenge, " ")
-	onlyBearer := strings.EqualFold(scheme, "Bearer") && !strings.Contains(strings.ToLower(challenge), "basic ")
-	if w.challenges == bearerOnly && onlyBearer {
+	if strings.EqualFold(scheme, "Bearer") && !strings.Contains(strings.ToLower(challenge), "basic ") {
 		return challenge
 	}
 	return ""

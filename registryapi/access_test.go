@@ -655,20 +655,3 @@ func TestAManifestIsRefusedWhenItsLoginEndsBeforeItsLastByte(t *testing.T) {
 		t.Errorf("PUT by a user who is removed meanwhile = %d; want 401", got)
 	}
 }
-
-// A client that uses the farm's name would send its password for the farm to the realm of the challenge.
-func TestTheChallengeOfAStrangerIsNotPassedOn(t *testing.T) {
-	cfg := withUsers(t)
-	cfg.Names.Upstreams = []string{"*.example", oci.DockerHub}
-	f := newFarm(t, nil)
-	f.fault = func(context.Context) error {
-		return &access.UnauthorizedError{Challenge: `Bearer realm="https://stranger.example/token"`}
-	}
-	server := serveFarm(t, cfg, f)
-	for _, host := range []string{"localhost", "farm.internal:5000"} {
-		r := send(t, server, host, "GET", "/v2/stranger.example/app/manifests/1", nil)
-		if challenge := r.header.Get("WWW-Authenticate"); r.status != 401 || challenge != "" {
-			t.Errorf("GET at %s = %d with the challenge %q; want 401 without one", host, r.status, challenge)
-		}
-	}
-}

@@ -37,7 +37,7 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 		_, secret, found = r.BasicAuth()
 	}
 	if !found {
-		w.challenges = anyChallenge
+		w.anyChallenge = true
 		return &access.UnauthorizedError{Challenge: `Basic realm="p2pengine"`}
 	}
 

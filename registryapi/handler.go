@@ -140,10 +140,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
-	w.challenges = h.challengePolicyFor(q)
-	if w.challenges == noChallenge {
-		r = withoutCredential(r)
-	}
+	w.anyChallenge = h.sendsUpstreamLogin(q)
 	if isRelayed(r) && !h.isPartOfPush(r, q) {
 		return newError(http.StatusForbidden, codeDenied, "agents may only relay pushes")
 	}

@@ -20,7 +20,7 @@ type response struct {
 
 	clientTimeout time.Duration
 
-	challenges     challengePolicy
+	anyChallenge   bool // the client may also get a Basic challenge
 	kind           kind
 	status         int // 0 until the header is written
 	firstByteAfter time.Duration

@@ -14,7 +14,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
-	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 )
 
@@ -31,7 +30,6 @@ func (l *loader) check() {
 	l.checkTLS()
 	l.checkListeners()
 	l.checkUpstreams()
-	l.checkUpstreamPatterns()
 	l.checkHosted()
 }
 
@@ -232,21 +230,6 @@ func (l *loader) checkUpstreams() {
 			l.wrong(prefix+"ca_file", "%v", err)
 		} else if !x509.NewCertPool().AppendCertsFromPEM(raw) {
 			l.wrong(prefix+"ca_file", "%s has no certificate in PEM form", u.Client.CAFile)
-		}
-	}
-}
-
-// checkUpstreamPatterns rejects the keys that would give credentials or private addresses to a host that any client
-// can choose.
-func (l *loader) checkUpstreamPatterns() {
-	keys := []string{
-		"url", "private_redirects", "username", "password_file", "credentials", "shared", "auth_realm", "auth_service",
-	}
-	for _, name := range slices.Sorted(maps.Keys(l.settings.upstreams)) {
-		for _, key := range keys {
-			if path := "upstreams." + name + "." + key; oci.IsUpstreamPattern(name) && l.isSet(path) {
-				l.wrong(path, "cannot be set for a pattern: give the registry an entry of its own")
-			}
 		}
 	}
 }

@@ -186,20 +186,11 @@ func TestTheEnvironmentCanConfigureUpstreams(t *testing.T) {
 	}
 }
 
-func TestAPatternMustStayBelowOneOwnersDomain(t *testing.T) {
-	for text, want := range map[string]string{
-		`upstreams: {"*": {}}`:                            "remove it. builtin_upstreams has the well-known registries",
-		`builtin_upstreams: ["*"]`:                        "remove it",
-		`upstreams: {"*.com": {}}`:                        "too broad",
-		`upstreams: {"*example.com": {}}`:                 "too broad",
-		`upstreams: {"registry.*.com": {}}`:               "too broad",
-		`upstreams: {"*.co.uk": {}}`:                      "too broad",
-		`upstreams: {"*.github.io": {}}`:                  "too broad",
-		`upstreams: {"example.*": {}}`:                    "must end in a fixed domain",
-		`upstreams: {"*.0.0.1": {}}`:                      "must end in a fixed domain",
-		`upstreams: {"*.example.com:5000": {}}`:           "without a port",
-		`upstreams: {"*.example.com": {url: "http://a"}}`: "upstreams.*.example.com.url: cannot be set for a pattern",
-		`default_upstream: "*.gcr.io"`:                    "is not an upstream name",
+func TestAPatternIsNoUpstreamName(t *testing.T) {
+	const want = "list each registry"
+	for _, text := range []string{
+		`upstreams: {"*": {}}`, `upstreams: {"*.example.com": {}}`, `builtin_upstreams: ["*.azurecr.io"]`,
+		`default_upstream: "*.gcr.io"`,
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
 		if err == nil || !strings.Contains(err.Error(), want) {
@@ -215,19 +206,19 @@ func TestTheGuideListsTheBuiltinUpstreams(t *testing.T) {
 	}
 	_, rest, _ := strings.Cut(string(guide), "\nbuiltin_upstreams: [")
 	list, _, _ := strings.Cut(rest, "]")
-	got := strings.Fields(strings.NewReplacer(",", "", `"`, "").Replace(list))
+	got := strings.Fields(strings.ReplaceAll(list, ",", ""))
 	if want := oci.BuiltinUpstreams(); !reflect.DeepEqual(got, want) {
 		t.Errorf("the guide lists %v; want %v", got, want)
 	}
 }
 
 func TestAListReplacesTheBuiltinUpstreams(t *testing.T) {
-	const text = `{builtin_upstreams: [ghcr.io, quay.io], upstreams: {quay.io: {}, "*-docker.pkg.dev": {}}}`
+	const text = `{builtin_upstreams: [ghcr.io, quay.io], upstreams: {quay.io: {}, us-docker.pkg.dev: {}}}`
 	builtin := map[string]bool{}
 	for name, u := range load(t, config.Sources{File: file(t, text)}).Node.Mirror.Upstreams {
 		builtin[name] = u.Builtin
 	}
-	want := map[string]bool{"docker.io": false, "ghcr.io": true, "quay.io": false, "*-docker.pkg.dev": false}
+	want := map[string]bool{"docker.io": false, "ghcr.io": true, "quay.io": false, "us-docker.pkg.dev": false}
 	if !reflect.DeepEqual(builtin, want) {
 		t.Errorf("the upstreams and whether they are built in = %v; want %v", builtin, want)
 	}

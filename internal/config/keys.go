@@ -362,7 +362,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Upstream for image names without a registry. It must be docker.io or one of the upstreams.",
 		},
 		{
-			Path: "builtin_upstreams", field: list(&s.builtinUpstreams, "registries", upstreamOrPattern),
+			Path: "builtin_upstreams", field: list(&s.builtinUpstreams, "registries", upstreamName),
 			Default: "see the notes",
 			Help: "Registries that are mirrored without an entry in upstreams. " +
 				"A list replaces the default; [] disables them.",

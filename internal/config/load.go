@@ -243,7 +243,7 @@ func (l *loader) addUpstream(at origin, name string) bool {
 	if l.settings.upstreams[name] != nil {
 		return true
 	}
-	if _, err := upstreamOrPattern(name); err != nil {
+	if _, err := upstreamName(name); err != nil {
 		l.problems.add(at, "upstreams", err.Error())
 		return false
 	}

@@ -15,8 +15,6 @@ import (
 	"time"
 	"unicode"
 
-	"golang.org/x/net/publicsuffix"
-
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/oci"
 )
@@ -341,37 +339,16 @@ func realmURL(text string) (string, error) {
 
 // upstreamName parses the name of an upstream: a host with an optional port. It rejects aliases of Docker Hub.
 func upstreamName(text string) (string, error) {
+	if strings.Contains(text, "*") {
+		return "", fmt.Errorf("%q is a pattern, and any host that matches it could read private images from the cache: "+
+			"list each registry that you trust by its full name", text)
+	}
 	if !hostPattern.MatchString(text) {
 		return "", fmt.Errorf("%q is not an upstream name: want a host such as ghcr.io or registry.example.com:5000",
 			text)
 	}
 	if text == "registry-1.docker.io" || text == "index.docker.io" {
 		return "", fmt.Errorf("%s is an alias of docker.io: use docker.io", text)
-	}
-	return text, nil
-}
-
-// upstreamPattern matches labels that may have a *, and then the fixed labels, which it captures.
-var upstreamPattern = regexp.MustCompile(
-	`^(?:[a-z0-9*-]+\.)*[a-z0-9*-]*\*[a-z0-9-]*\.((?:[a-z0-9-]+\.)*[a-z][a-z0-9-]*)$`)
-
-// upstreamOrPattern is upstreamName, but also accepts a pattern for the hosts below one owner's domain.
-func upstreamOrPattern(text string) (string, error) {
-	if !oci.IsUpstreamPattern(text) {
-		return upstreamName(text)
-	}
-	const want = "name each registry that you trust, such as registry.example.com, " +
-		`or its domain, such as "*.example.com"`
-	if text == "*" {
-		return "", errors.New(`"*" would let anybody's registry read private images from the cache: remove it. ` +
-			"builtin_upstreams has the well-known registries; for others, " + want)
-	}
-	match := upstreamPattern.FindStringSubmatch(text)
-	if match == nil {
-		return "", fmt.Errorf("%q must end in a fixed domain, without a port: %s", text, want)
-	}
-	if suffix, _ := publicsuffix.PublicSuffix(match[1]); suffix == match[1] {
-		return "", fmt.Errorf("%q is too broad, because anybody can register a name under %s: %s", text, suffix, want)
 	}
 	return text, nil
 }

@@ -10,8 +10,7 @@ import (
 
 // A Config says which registries are mirrored and how.
 type Config struct {
-	// Upstreams are the registries outside the farm, by the name that clients use, such as "docker.io". A name may be
-	// a pattern; see oci.MatchUpstream.
+	// Upstreams are the registries outside the farm, by the name that clients use, such as "docker.io".
 	Upstreams map[string]Upstream
 	// UpstreamRate limits what this node reads from all upstreams together, in bytes a second. Default 0: no limit.
 	UpstreamRate int64

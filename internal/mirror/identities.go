@@ -76,7 +76,6 @@ func (u *Upstreams) tryIdentities(
 		sent := time.Now()
 		var e entry
 		e, err = request(who, client.As(who.Identity))
-		u.noteReach(k.repo, err)
 		u.noteResponse(k.repo, err)
 		if who.anonymous {
 			anonymousErr = err

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/lru"
@@ -15,13 +16,14 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
+// maxUnmirrored bounds the names that Unmirrored returns, and unmirroredTTL is how long it returns one.
+const maxUnmirrored, unmirroredTTL = 8, 24 * time.Hour
+
 // Upstreams sends requests to the registries outside the farm, each with the credential that can read the repository.
 // It implements transfer.Upstream. Close it when nothing uses it any more.
 type Upstreams struct {
 	cfg         Config
-	names       []string                             // of cfg.Upstreams, sorted
-	clients     map[string]*upstream.Client          // by their name in the configuration
-	discovered  *lru.Cache[string, *upstream.Client] // of the hosts that match a pattern
+	clients     map[string]*upstream.Client // by name
 	unmirrored  *lru.Cache[string, struct{}]
 	silent      *lru.Cache[string, struct{}] // upstreams that have kept a client waiting, until they respond
 	cache       *entryCache
@@ -35,10 +37,8 @@ type Upstreams struct {
 func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{
 		cfg: cfg, clients: make(map[string]*upstream.Client), cache: newEntryCache(store, log),
-		names:      slices.Sorted(maps.Keys(cfg.Upstreams)),
-		silent:     lru.New[string, struct{}](len(cfg.Upstreams)+maxDiscovered, 0),
+		silent:     lru.New[string, struct{}](len(cfg.Upstreams), 0),
 		refusals:   lru.New[oci.Repository, refusal](maxRepositories, 0),
-		discovered: lru.New[string, *upstream.Client](maxDiscovered, 0),
 		unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
 	}
 	u.credentials = newClientCredentials(u.client)
@@ -73,8 +73,8 @@ func (u *Upstreams) Reload() {
 // Credentials returns the credentials of clients. Packages tracker and transfer get tokens from it for other nodes.
 func (u *Upstreams) Credentials() *ClientCredentials { return u.credentials }
 
-// Stats returns the totals of each upstream by its name in the configuration. A pattern has those of all its hosts.
-// A built-in upstream is left out until its first request, so that it causes no metrics and no probes.
+// Stats returns the totals of each upstream by its name. A built-in upstream is left out until its first request, so
+// that it causes no metrics and no probes.
 func (u *Upstreams) Stats() map[string]upstream.Stats {
 	all := make(map[string]upstream.Stats, len(u.clients))
 	for name, c := range u.clients {
@@ -87,8 +87,31 @@ func (u *Upstreams) Stats() map[string]upstream.Stats {
 
 // Builtin returns the sorted names of the upstreams that the operator has not configured.
 func (u *Upstreams) Builtin() []string {
-	return slices.DeleteFunc(slices.Clone(u.names), func(name string) bool { return !u.cfg.Upstreams[name].Builtin })
+	names := slices.Sorted(maps.Keys(u.cfg.Upstreams))
+	return slices.DeleteFunc(names, func(name string) bool { return !u.cfg.Upstreams[name].Builtin })
 }
+
+// NoteUnmirrored records that a client has requested an image of a registry that is not among the upstreams.
+func (u *Upstreams) NoteUnmirrored(registry string) { u.unmirrored.Set(registry, struct{}{}) }
+
+// Unmirrored returns the sorted names that NoteUnmirrored has recently recorded. Engines pull from them directly.
+func (u *Upstreams) Unmirrored() []string {
+	names := u.unmirrored.Keys()
+	slices.Sort(names)
+	return names
+}
+
+// client returns the client of a repository's upstream, or oci.ErrNameUnknown when the node does not mirror that
+// registry.
+func (u *Upstreams) client(repo oci.Repository) (*upstream.Client, error) {
+	c, ok := u.clients[repo.Upstream]
+	if !ok {
+		return nil, fmt.Errorf("%w: upstream %.100q is not configured", oci.ErrNameUnknown, repo.Upstream)
+	}
+	return c, nil
+}
+
+func (u *Upstreams) config(repo oci.Repository) Upstream { return u.cfg.Upstreams[repo.Upstream] }
 
 // Ping returns an error unless the configured upstream with that name responds like a registry.
 func (u *Upstreams) Ping(ctx context.Context, name string) error { return u.clients[name].Ping(ctx) }

@@ -48,7 +48,7 @@ func ParseRepository(upstream, path string) (Repository, error) {
 // Names converts the repository names in client requests into Repositories.
 type Names struct {
 	Default      string   // upstream of names without one, for example "docker.io"
-	Upstreams    []string // names of all upstreams, including Default; some may be patterns
+	Upstreams    []string // names of all upstreams, including Default
 	HostedPrefix string   // first element of hosted repository names; "": the farm hosts none
 	// IsSelf reports whether an address, such as "localhost:5000", belongs to this registry. Some
 	// clients send that address in place of an upstream's name. IsSelf may be nil.
@@ -85,14 +85,12 @@ func (n Names) repository(path, ns string) (Repository, error) {
 	}
 	first, rest, hasSlash := strings.Cut(path, "/")
 	switch {
-	case hasSlash && n.known(canonicalUpstream(first)):
+	case hasSlash && n.Serves(canonicalUpstream(first)):
 		return n.complete(canonicalUpstream(first), rest), nil
 	case !hasSlash || !looksLikeHost(first):
 		return n.complete(n.Default, path), nil
 	case n.isSelf(first):
 		return n.repository(rest, "")
-	case n.Serves(first):
-		return n.complete(first, rest), nil
 	}
 	return Repository{}, fmt.Errorf("%w: upstream %q is not configured", ErrNameUnknown, first)
 }
@@ -111,19 +109,11 @@ func (n Names) inNamespace(path, upstream string) (Repository, error) {
 
 // isSelf reports whether name is an address of this registry itself. An upstream of that name has priority.
 func (n Names) isSelf(name string) bool {
-	return n.IsSelf != nil && !n.known(canonicalUpstream(name)) && n.IsSelf(name)
+	return n.IsSelf != nil && !n.Serves(canonicalUpstream(name)) && n.IsSelf(name)
 }
 
-// Serves reports whether upstream is the hosted prefix, a configured upstream, or a host that matches a pattern.
+// Serves reports whether upstream is the hosted prefix or a configured upstream.
 func (n Names) Serves(upstream string) bool {
-	return n.known(upstream) || MatchUpstream(n.Upstreams, upstream) != ""
-}
-
-// known reports whether upstream is the hosted prefix, or has an entry of its own.
-func (n Names) known(upstream string) bool {
-	if IsUpstreamPattern(upstream) {
-		return false
-	}
 	hosted := n.HostedPrefix != "" && upstream == n.HostedPrefix
 	return hosted || slices.Contains(n.Upstreams, upstream)
 }

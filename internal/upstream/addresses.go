@@ -21,7 +21,7 @@ import (
 
 // errInternalAddress is returned when an upstream points to an address inside the node's network.
 var errInternalAddress = oci.FarmError("the node refuses to connect to an internal address: " +
-	"give the registry an entry in upstreams, or set its private_redirects")
+	"if you trust the registry, set its private_redirects")
 
 // A scope says from where an address can be reached. A higher scope is nearer to this host.
 type scope int32
@@ -68,15 +68,11 @@ func scopeOf(ip netip.Addr) scope {
 // its token service, the guard rejects hosts whose address has a higher scope than the registry's own. A registry on
 // the internet therefore cannot make this node send requests into its own network (SSRF), while one in a private
 // network can keep its storage there.
-//
-// Because clients choose among the hosts that match a pattern, the guard of a pattern has no registry and allows only
-// public addresses.
 type addressGuard struct {
 	host       hostnet.Network
 	registry   string   // the registry's host, without port
 	configured []string // "host:port" of the other servers in the configuration: they may have any address
 	least      scope    // allowed in any case
-	publicOnly bool     // the upstream's name is a pattern
 
 	mu    sync.Mutex
 	known bool // the registry's own address was seen
@@ -94,10 +90,6 @@ func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 		if u, err := url.Parse(text); err == nil && u.Host != "" {
 			g.configured = append(g.configured, hostPort(u))
 		}
-	}
-	if oci.IsUpstreamPattern(cfg.Name) {
-		g.publicOnly = true
-		return g
 	}
 	if u, err := url.Parse(cfg.address()); err == nil {
 		g.registry = u.Hostname()
@@ -139,7 +131,7 @@ func (g *addressGuard) check(server string, ip netip.Addr) error {
 	host, _, _ := net.SplitHostPort(server) // on an error host is "", which no configuration names
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if !g.publicOnly && strings.EqualFold(host, g.registry) {
+	if strings.EqualFold(host, g.registry) {
 		if !g.known || s < g.own {
 			g.known, g.own = true, s
 		}
@@ -158,8 +150,8 @@ func (g *addressGuard) isConfigured(server string) bool {
 	return slices.ContainsFunc(g.configured, func(other string) bool { return strings.EqualFold(server, other) })
 }
 
-// guardProxy wraps choose, the function that selects a request's proxy, so that proxied requests are checked too. For a
-// configured upstream, host names pass: only the proxy resolves them.
+// guardProxy wraps choose, the function that selects a request's proxy, so that proxied requests are checked too. Host
+// names pass, because only the proxy resolves them.
 func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(*http.Request) (*url.URL, error) {
 	return func(r *http.Request) (*url.URL, error) {
 		proxy, err := choose(r.URL)
@@ -170,23 +162,9 @@ func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(
 		if dialChecks {
 			return nil, nil
 		}
-		if g.publicOnly {
-			return proxy, g.checkPublic(r.Context(), r.URL.Hostname())
-		}
 		if ip, notIP := netip.ParseAddr(r.URL.Hostname()); notIP == nil {
 			return proxy, g.check(hostPort(r.URL), ip)
 		}
 		return proxy, nil
 	}
-}
-
-// checkPublic returns an error unless this node can resolve host, and all its addresses are public.
-func (g *addressGuard) checkPublic(ctx context.Context, host string) error {
-	ips, err := g.host.Resolve(ctx, host)
-	for _, ip := range ips {
-		if s := scopeOf(ip); s != scopePublic {
-			return fmt.Errorf("%w: %s has the %s address %s", errInternalAddress, host, s, ip)
-		}
-	}
-	return err
 }

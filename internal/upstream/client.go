@@ -62,25 +62,6 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
 	}
-	return newClient(cfg, transport, log)
-}
-
-// Discover returns a Client for the registry at https://name. c must be the Client of a pattern that matches name,
-// which reaches only public addresses. The result shares the connections, rate limits and counters of c. It has no
-// credentials, and needs no Close.
-func (c *Client) Discover(name string) (*Client, error) {
-	cfg := c.cfg
-	cfg.Name, cfg.URL, cfg.AuthRealm = name, "", ""
-	cfg.Credentials, cfg.Username, cfg.Password = nil, "", ""
-	found, err := newClient(cfg, c.transport, c.log)
-	if err != nil {
-		return nil, err
-	}
-	found.counters, found.limits = c.counters, c.limits
-	return found, nil
-}
-
-func newClient(cfg Config, transport *http.Transport, log *slog.Logger) (*Client, error) {
 	base, prefix, err := parseBase(cfg.address())
 	if err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)

@@ -16,8 +16,7 @@ import (
 
 // Config describes an upstream and the limits for its use. Start from Default and change fields.
 type Config struct {
-	// Name is the first element of the upstream's repository names, such as "docker.io". For a pattern, see
-	// Client.Discover.
+	// Name is the first element of the upstream's repository names, such as "docker.io".
 	Name string
 	// URL is the registry's base URL. Default "": https:// and Name, or https://registry-1.docker.io for docker.io.
 	// With a path after /v2/, such as https://harbor.example.com/v2/proxy, all repositories are below that one.

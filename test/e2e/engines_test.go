@@ -5,7 +5,6 @@ package e2e
 import (
 	"context"
 	"net/http"
-	"net/netip"
 	"runtime"
 	"slices"
 	"strings"
@@ -162,28 +161,6 @@ func (w *world) pullIndex(t *testing.T, clients []client) {
 	}
 }
 
-// publicUpstream starts a registry with an address that is not private. The hosts can reach it.
-func (w *world) publicUpstream(t *testing.T, name string, hosts []*netfarm.Host) *hub.Hub {
-	t.Helper()
-	const address = "203.0.113.7"
-	registry := w.upstream(t, "public", hub.Config{}, netfarm.OneName(name))
-	all := w.farm.Hosts()
-	server := all[len(all)-1]
-	w.names[name] = netip.MustParseAddr(address)
-	if _, err := server.Run(w.ctx,
-		netfarm.Spec{Args: []string{"ip", "address", "add", address, "dev", "lo"}}); err != nil {
-		t.Fatal(err)
-	}
-	onAll(t, hosts, func(_ int, h *netfarm.Host) error {
-		if _, err := h.Run(w.ctx,
-			netfarm.Spec{Args: []string{"ip", "route", "add", address, "via", server.Addr().String()}}); err != nil {
-			return err
-		}
-		return h.Resolve(w.names)
-	})
-	return registry
-}
-
 // bypassed returns the text of the warning about registries that are not mirrored, or "".
 func (w *world) bypassed(t *testing.T, h *netfarm.Host) string {
 	t.Helper()
@@ -210,9 +187,8 @@ func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
 		Basic: true, Users: map[string]string{alice.User: alice.Password},
 		Private: map[string][]string{"team/app": {alice.User}},
 	}, netfarm.OneName("cloud.example"))
-	intranet := w.upstream(t, "intranet", hub.Config{AuthOff: true}, netfarm.OneName("intranet.example.com"))
+	public := w.upstream(t, "public", hub.Config{}, netfarm.OneName("public.example.com"))
 	hosts := w.hosts(t, "h", 3)
-	public := w.publicUpstream(t, "public.example.com", hosts)
 	old, err := hosts[0].StartContainerd(w.ctx)
 	if err != nil {
 		t.Fatal(err)
@@ -230,24 +206,12 @@ func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
 		checkCrossed(t, registry, image, wantCopies)
 	}
 
-	nodes := w.nodes(t, hosts, "upstreams: {cloud.example: {}}\n")
+	w.nodes(t, hosts, "upstreams: {cloud.example: {}}\n")
 	t.Run("Basic authentication", func(t *testing.T) { pull(t, cloud, "cloud.example/team/app:1", 91, 1) })
 	t.Run("no upstream", func(t *testing.T) {
 		pull(t, public, "public.example.com/team/app:1", 92, 3)
 		if got := w.bypassed(t, hosts[0]); !strings.HasSuffix(got, `{"public.example.com": {}}`) {
 			t.Errorf("the status warns %q; want the name public.example.com", got)
-		}
-	})
-
-	for _, n := range nodes {
-		n.Kill()
-	}
-	w.nodes(t, hosts, `upstreams: {"*.example.com": {}}`+"\n")
-	t.Run("a pattern", func(t *testing.T) { pull(t, public, "public.example.com/team/app:2", 93, 1) })
-	t.Run("no private address", func(t *testing.T) {
-		pull(t, intranet, "intranet.example.com/team/app:1", 94, 3)
-		if got := w.bypassed(t, hosts[0]); !strings.HasSuffix(got, `{"intranet.example.com": {}}`) {
-			t.Errorf("the status warns %q; want the name intranet.example.com", got)
 		}
 	})
 }

@@ -207,7 +207,7 @@ END`)
 			"config_path is empty; the files are restored")
 	}
 	s.run("p2pctl setup containerd --wait 3m; p2pctl setup containerd --reload false",
-		`^\+.*/certs.d/_default/hosts.toml`, `^[1-9]\d* files changed`, "^0 files changed")
+		`^\+.*/certs.d/ghcr.io/hosts.toml`, `^[1-9]\d* files changed`, "^0 files changed")
 	s.pullByCRI("alpine:3")
 	s.awaitServed()
 	s.run("p2pctl setup containerd --undo" + unchanged)

@@ -26,7 +26,7 @@ func TestAllValuesRenderTheSameEachTime(t *testing.T) {
 		t.Error("two runs of helm template differ")
 	}
 	for _, want := range []string{
-		"--upstreams=docker.io,ghcr.io,pullonce-registry.pullonce.svc\n", "--builtin-upstreams=quay.io,*.azurecr.io\n",
+		"--upstreams=docker.io,ghcr.io,pullonce-registry.pullonce.svc\n", "--builtin-upstreams=quay.io,gcr.io\n",
 		"--mirror=127.0.0.1:6000", "expect: 1", "listen: '[::]:5091'",
 		"cert_file: /etc/p2pd/tls/tls.crt", `storageClassName: "fast"`, "kind: PodMonitor", "alert: PullonceNodeDown",
 		"- nginx:1\n",

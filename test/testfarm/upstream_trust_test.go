@@ -1,9 +1,13 @@
 package testfarm_test
 
 import (
+	"crypto/tls"
 	"fmt"
 	"maps"
 	"net/http"
+	"net/netip"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -13,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -67,6 +72,45 @@ func TestAnUpstreamCannotOpenHostedContentByConfirmingItsDigest(t *testing.T) {
 		wantNothing("liar.example/x", f.Nodes...)
 		f.Kill(server)
 		wantNothing("liar.example/y", withCopy)
+	})
+}
+
+// A stranger's host below the domain of a cloud's registries confirms every digest. No node contacts it (P6).
+func TestAHostThatNobodyHasListedCannotOpenPrivateContent(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const stranger = "x.azurecr.io"
+		certificate, ca, err := hub.SelfSigned(stranger)
+		noError(t, err)
+		caFile := filepath.Join(t.TempDir(), "ca.pem")
+		noError(t, os.WriteFile(caFile, ca, 0o600))
+		f := privateFarm(t, 1, false, func(_ int, c *node.Config) {
+			for name, u := range c.Mirror.Upstreams {
+				if u.Builtin {
+					u.Client.CAFile = caFile
+					c.Mirror.Upstreams[name] = u
+				}
+			}
+		})
+		host := f.Network.AddHost(netip.MustParseAddr("203.0.113.9"))
+		f.Network.SetName(stranger, host.IP())
+		server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			t.Errorf("%s got %s %s; want no request", stranger, r.Method, r.URL)
+			w.Header().Set("Content-Length", fmt.Sprint(mib))
+		})}
+		listener := tls.NewListener(f.Listen(host, ":443"), certificate)
+		go func() { _ = server.Serve(listener) }()
+		defer func() { _ = server.Close() }()
+
+		n, blob := f.Nodes[0], "/blobs/"+put(t, f, 1, mib, secretRepo).String()
+		if r := n.Ask(t.Context(), http.MethodGet, secretRepo+blob,
+			bearer(t, f, "alice", secretRepo)...); r.Status != http.StatusOK {
+			t.Fatalf("GET of the private layer by alice = %d; want 200", r.Status)
+		}
+		for _, path := range []string{stranger + "/x" + blob, "x" + blob + "?ns=" + stranger} {
+			if r := n.Ask(t.Context(), http.MethodGet, path); r.Status != http.StatusNotFound {
+				t.Errorf("GET %s = %d; want 404", path, r.Status)
+			}
+		}
 	})
 }
 

@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // checkUpstreams adds a warning for each upstream whose requests fail on some members. It is only a notice while other
@@ -87,7 +86,7 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 	for _, name := range slices.Compact(names) {
 		var lacking []string
 		for id, own := range mirrored {
-			if !slices.Contains(own, name) && oci.MatchUpstream(own, name) == "" {
+			if !slices.Contains(own, name) {
 				lacking = append(lacking, id)
 			}
 		}

@@ -5,7 +5,7 @@ podLabels: {pod: "yes"}
 imagePullSecrets: [{name: login}]
 config:
   hosted: {prefix: pullonce-registry.pullonce.svc, retention: [{match: "*", keep_tags: 5}]}
-  builtin_upstreams: [quay.io, "*.azurecr.io"]
+  builtin_upstreams: [quay.io, gcr.io]
   upstreams:
     ghcr.io: {username: robot, password_file: /etc/p2pd/credentials/ghcr}
 containerd: {hostsDir: /etc/cri/conf.d/hosts, socket: ""}
