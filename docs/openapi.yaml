@@ -1421,6 +1421,8 @@ components:
       type: object
     imageapi.Image:
       properties:
+        bearer:
+          type: boolean
         bytes:
           type: integer
         hosts:

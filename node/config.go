@@ -73,7 +73,7 @@ type Config struct {
 	Rollout    rollout.Config
 
 	Egress Egress // whether the node can reach the upstreams. Default EgressAuto
-	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthAuto.
+	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthOff.
 	MirrorAuth MirrorAuth
 	// FastStartExclude lists the repositories whose unpacked layers this host does not get. Default: none.
 	FastStartExclude []string
@@ -124,7 +124,7 @@ func Default(dir string) Config {
 		Hosts: hosts.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
 		Mirror: mirror.Default(), Hosted: hosted.Default(), Replicas: replicas.Default(""), Catalog: catalog.Default(),
-		Rollout: rollout.Default(), Egress: EgressAuto, MirrorAuth: MirrorAuthAuto, StopGrace: 20 * time.Second,
+		Rollout: rollout.Default(), Egress: EgressAuto, MirrorAuth: MirrorAuthOff, StopGrace: 20 * time.Second,
 	}
 }
 

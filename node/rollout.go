@@ -20,6 +20,7 @@ func (n *Node) openPins() {
 	cfg.File = filepath.Join(n.cfg.DataDir, planFile)
 	cfg.Names, cfg.Copies, cfg.DownloadLimit = n.cfg.Registry.Names, n.cfg.Replicas.Copies, n.cfg.Peers.Download
 	cfg.Registry, cfg.MaxKept = pullAddress(n.cfg.Registry.Listen), n.cfg.Store.MaxHosted
+	cfg.Bearer = n.cfg.MirrorAuth == MirrorAuthBearer
 	n.pins = rollout.NewPins(*cfg, rollout.PinsParts{
 		Store: n.store, Catalog: n.catalog, Members: n.gossip, Joined: n.directory.waitJoined,
 	}, n.log)

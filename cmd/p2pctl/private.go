@@ -4,22 +4,32 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
-// privateWarnings returns a warning for each private image in the result of a pin, or "" when there is none.
+// privateWarnings returns a warning for each image in the result of a pin that engines would pull from the upstream, or
+// "" when there is none.
 func (a *app) privateWarnings(pinned imageapi.Result) string {
 	var out strings.Builder
 	for _, i := range pinned.Images {
-		if !i.Private {
-			continue
+		if i.Private && !dockerSendsLogin(i) {
+			out.WriteString("\n" + warningText(privateWarning(i.Name), useColour(a.stdout)))
 		}
-		text := fmt.Sprintf(
-			"%s is private. Docker with the containerd store and Podman send no credentials to a mirror, so they "+
-				"bypass the pin and pull from the upstream. Add the repository to upstreams.%s.shared, "+
-				"or use p2pctl warm --pin --engine.",
-			i.Name.ByTag(), i.Name.Repository.Upstream)
-		out.WriteString("\n" + warningText(text, useColour(a.stdout)))
 	}
 	return out.String()
+}
+
+// dockerSendsLogin reports whether the operator has arranged that the node gets Docker's login for the image.
+func dockerSendsLogin(i imageapi.Image) bool { return i.Bearer }
+
+func privateWarning(image oci.Image) string {
+	upstream := image.Repository.Upstream
+	forDocker := "run p2pctl setup docker --proxy on each host"
+	if upstream == oci.DockerHub { // the classic image store has no mirror for other registries
+		forDocker += ", or set mirror_auth: bearer if it uses the classic image store"
+	}
+	return fmt.Sprintf("%s is private. Docker and Podman send no login to a mirror, so they bypass the pin and pull "+
+		"from the upstream. For Docker, %s. For any engine, add the repository to upstreams.%s.shared, "+
+		"or use p2pctl warm --pin --engine.", image.ByTag(), forDocker, upstream)
 }

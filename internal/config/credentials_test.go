@@ -138,7 +138,7 @@ func TestSharedIsABoolOrAListOfPatterns(t *testing.T) {
 }
 
 func TestMirrorAuthNeedsATokenService(t *testing.T) {
-	for text, want := range map[string]string{"auto": "auto", "off": "off", "bearer": "bearer", "false": "off"} {
+	for text, want := range map[string]string{"off": "off", "bearer": "bearer", "false": "off"} {
 		if got := load(t, config.Sources{File: file(t, "mirror_auth: "+text)}).Node.MirrorAuth; string(got) != want {
 			t.Errorf("mirror_auth: %s is %v; want %v", text, got, want)
 		}
@@ -154,9 +154,10 @@ func TestMirrorAuthNeedsATokenService(t *testing.T) {
 		u.Client.AuthService != "s" {
 		t.Errorf("Upstreams[registry.test] = %+v", u)
 	}
-	for _, text := range []string{"basic", "on"} {
-		if _, err := config.Load(config.Sources{File: file(t, "mirror_auth: "+text)}); err == nil {
-			t.Errorf("mirror_auth: %s is taken; want it refused", text)
+	for text, want := range map[string]string{"basic": "bearer or off", "on": "bearer or off", "auto": "--proxy"} {
+		_, err := config.Load(config.Sources{File: file(t, "mirror_auth: "+text)})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Load with mirror_auth: %s = %v; want an error with %q", text, err, want)
 		}
 	}
 	// A docker.io that is elsewhere has another token service, if any.

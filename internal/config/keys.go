@@ -383,11 +383,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 				"or the network is slow.",
 		},
 		{
-			Path:  "mirror_auth",
-			field: wordField(&n.MirrorAuth, node.MirrorAuthAuto, node.MirrorAuthBearer, node.MirrorAuthOff),
-			Help: "Which clients are challenged for a token from the default upstream, so that they can pull private " +
-				"images through the farm. auto: Docker, while a private tag is pinned. bearer: all. off: none. See " +
-				"the notes.",
+			Path: "mirror_auth", field: single(&n.MirrorAuth, "bearer or off", mirrorAuth),
+			Help: "bearer: challenge all clients for a token from the default upstream, so that Docker's classic " +
+				"image store can pull its private images through the farm. See the notes.",
 		},
 
 		{

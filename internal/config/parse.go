@@ -17,6 +17,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
 )
 
 // A parser converts the text of one value. Its errors say which values are accepted.
@@ -351,6 +352,13 @@ func upstreamName(text string) (string, error) {
 		return "", fmt.Errorf("%s is an alias of docker.io: use docker.io", text)
 	}
 	return text, nil
+}
+
+func mirrorAuth(text string) (node.MirrorAuth, error) {
+	if text == "auto" {
+		return "", errors.New(`"auto" is not supported: remove it and run p2pctl setup docker --proxy, or set bearer`)
+	}
+	return oneOf(node.MirrorAuthBearer, node.MirrorAuthOff)(text)
 }
 
 // maxPrefix limits hosted.prefix in bytes. Names of repositories have at most 255.

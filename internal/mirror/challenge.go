@@ -19,16 +19,12 @@ func (m *Mirror) TokenServiceResponds(ctx context.Context, name string, wait tim
 }
 
 // NeedsLogin reports whether a client needs an upstream login to read the manifest of image, because it is neither
-// public, shared nor imported. It does not contact the upstream. A manifest that this node has never looked up there
-// needs a login unless its repository has imports; that saves a catalog query for each imported pin on every pull.
+// public, shared nor imported. It does not contact the upstream.
 func (c Images) NeedsLogin(ctx context.Context, image oci.Image) bool {
 	m, repo := c.m, image.Repository
 	k := digestKey(repo, image.Digest)
 	if m.cfg.IsHosted(repo) || m.upstreams.wasOpen(k) {
 		return false
-	}
-	if _, wasLookedUp := m.cache.get(k); !wasLookedUp {
-		return !m.imports.HasImports(ctx, repo, false)
 	}
 	return m.route(ctx, k).repository() == repo
 }

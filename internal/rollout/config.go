@@ -28,6 +28,8 @@ type Config struct {
 	// Names parses the names that operators enter. Registry is the "host:port" at which engines reach their node.
 	Names    oci.Names
 	Registry string
+	// Bearer says that the node challenges all clients for a token of the default upstream.
+	Bearer bool
 	// Platform is this host's platform, as "os/architecture[/variant]". Default: Linux on this program's architecture.
 	Platform string
 	// Copies is the number of servers that keep the layers of a pinned or running image.

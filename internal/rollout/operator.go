@@ -234,6 +234,7 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	out.Failed, out.Engines = failed, engines(synced)
 	for i, image := range out.Images {
 		out.Images[i].Private = o.parts.Images.NeedsLogin(ctx, image.Name)
+		out.Images[i].Bearer = o.cfg.Bearer && image.Name.Repository.Upstream == o.cfg.Names.Default
 	}
 	return out, nil
 }

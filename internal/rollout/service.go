@@ -141,18 +141,6 @@ func (s *Service) MembersChanged() {
 	}
 }
 
-// HasPrivatePin reports whether a tag of the upstream is pinned at an image that needs a login. Like a request for an
-// unpinned tag, it may wait for the leader, so that a node that has missed a pin finds it before its next pull.
-func (s *Service) HasPrivatePin(ctx context.Context, upstream string) bool {
-	s.Pinned(ctx, oci.Repository{}, "") // renews the plan
-	for _, pin := range s.follower.latest().plan.Pins {
-		if pin.Name.Repository.Upstream == upstream && s.parts.Images.NeedsLogin(ctx, pin.Name) {
-			return true
-		}
-	}
-	return false
-}
-
 // Alarms returns the problems with pins and kept images that an operator should know about, sorted. They contain only
 // short digests, because everybody on the host can read them. The log has the names and the errors.
 func (s *Service) Alarms() []string {

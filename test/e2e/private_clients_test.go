@@ -35,7 +35,7 @@ import (
 //     fetches a token and sends that. It uses the login for N.
 //   - oras-go 2.6 does not request /v2/. After 401 it fetches a token with the login for N, and repeats the request.
 //
-// So by default and without pins, private images come through the farm for ctr, crane and oras, and from Docker Hub for
+// So by default, private images come through the farm for ctr, crane and oras, and from Docker Hub for
 // podman, skopeo and dockerd. With mirror_auth bearer they come through the farm for all clients.
 
 // A privateClient pulls images with a user's login.

@@ -129,6 +129,13 @@ func TestDockerGetsPrivateImagesFromTheHubUnlessAskedToLogIn(t *testing.T) {
 		}
 	}
 	f.checkRefusals(t, docker, ofBob[:2], plain, ofBob[2])
+
+	hasCatalog(t, f.running...)
+	for _, args := range [][]string{{"warm", "--pin", "team/secret:1"}, {"pin", "team/secret:1"}} {
+		if out := f.p2pctl(t, args...); !strings.Contains(out, "--proxy") {
+			t.Errorf("p2pctl %v printed\n%s\nwant a warning that names the proxy", args, out)
+		}
+	}
 }
 
 // The node asks for a login. Then users with permission get private images through the farm. The node sees tokens and
@@ -193,77 +200,73 @@ func (f *privateFarm) checkChallenge(t *testing.T) {
 	}
 }
 
-// A private tag is pinned, and then moves at Docker Hub. Docker gets the pinned digest. While the token service is
-// down, it still gets cached public images and hosted images.
+// A private tag is pinned, and then moves at Docker Hub. With mirror_auth bearer, Docker gets the pinned digest. While
+// the token service is down, it still gets cached public images and hosted images.
 func TestDockerGetsAPrivatePinAndSurvivesTheTokenService(t *testing.T) {
 	t.Parallel()
-	for _, p := range []privacy{{credentials: true}, {credentials: true, bearer: true}} {
-		t.Run(p.String(), func(t *testing.T) {
-			t.Parallel()
-			f := newPrivateFarm(t, 2, p, "dockerd", "docker", "containerd", "ctr")
-			hasCatalog(t, f.running...)
-			docker := f.dockerds(t, f.hosts[:1])[0]
-			ofAlice := f.dockersOf(t, []*netfarm.Docker{docker}, alice)[0]
-			daemon, err := f.hosts[0].StartContainerd(f.ctx)
-			if err != nil {
-				t.Fatal(err)
-			}
-			pinned := f.private(t, "team/secret", 84)
-			f.open(t, "library/app", 85)
-			const pushed = "127.0.0.1:5000/farm.internal/team/app:1"
-			push := func(ctx context.Context) error {
-				if _, err := docker.CLI(ctx, "pull", "app:1"); err != nil {
-					return err
-				}
-				if _, err := docker.CLI(ctx, "tag", "app:1", pushed); err != nil {
-					return err
-				}
-				if _, err := docker.CLI(ctx, "push", pushed); err != nil {
-					return err
-				}
-				_, err := docker.CLI(ctx, "rmi", "app:1", pushed)
-				return err
-			}
-			pullPinned := func(ctx context.Context) error {
-				if err := ofAlice.Pull(ctx, "team/secret:1"); err != nil {
-					return err
-				}
-				id, err := ofAlice.ImageID(ctx, "team/secret:1")
-				return isImage(pinned, id, err)
-			}
-			f.pinPrivate(t, "warm", "--pin", "team/secret:1")
-			f.open(t, "team/secret", 86)
-			f.within(t, pullTime, "docker of alice, pinned", pullPinned)
-			f.within(t, pullTime, "docker, push", push)
-			f.within(t, pullTime, "docker, what was pushed", dockerPulls(docker, pushed))
+	f := newPrivateFarm(t, 2, privacy{credentials: true, bearer: true}, "dockerd", "docker", "containerd", "ctr")
+	hasCatalog(t, f.running...)
+	docker := f.dockerds(t, f.hosts[:1])[0]
+	ofAlice := f.dockersOf(t, []*netfarm.Docker{docker}, alice)[0]
+	daemon, err := f.hosts[0].StartContainerd(f.ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	pinned := f.private(t, "team/secret", 84)
+	f.open(t, "library/app", 85)
+	const pushed = "127.0.0.1:5000/farm.internal/team/app:1"
+	push := func(ctx context.Context) error {
+		if _, err := docker.CLI(ctx, "pull", "app:1"); err != nil {
+			return err
+		}
+		if _, err := docker.CLI(ctx, "tag", "app:1", pushed); err != nil {
+			return err
+		}
+		if _, err := docker.CLI(ctx, "push", pushed); err != nil {
+			return err
+		}
+		_, err := docker.CLI(ctx, "rmi", "app:1", pushed)
+		return err
+	}
+	pullPinned := func(ctx context.Context) error {
+		if err := ofAlice.Pull(ctx, "team/secret:1"); err != nil {
+			return err
+		}
+		id, err := ofAlice.ImageID(ctx, "team/secret:1")
+		return isImage(pinned, id, err)
+	}
+	if out := f.p2pctl(t, "warm", "--pin", "team/secret:1"); strings.Contains(out, "is private") {
+		t.Errorf("warm --pin printed\n%s\nwant no warning", out)
+	}
+	f.open(t, "team/secret", 86)
+	f.within(t, pullTime, "docker of alice, pinned", pullPinned)
+	f.within(t, pullTime, "docker, push", push)
+	f.within(t, pullTime, "docker, what was pushed", dockerPulls(docker, pushed))
 
-			for name, fault := range map[string]hub.Fault{
-				"reset": {Kind: hub.Token, Do: hub.Down},
-				"503":   {Kind: hub.Token, Do: hub.Status, Status: http.StatusServiceUnavailable},
-				"hangs": {Kind: hub.Token, Do: hub.Hang},
-			} {
-				id := f.hub.MustFault(fault)
-				f.within(t, pullTime, name+": docker, cached public", dockerPulls(docker, "app:1"))
-				f.within(t, pullTime, name+": docker, what was pushed", dockerPulls(docker, pushed))
-				f.within(t, pullTime, name+": ctr, cached public", func(ctx context.Context) error {
-					_, err := ctrPull(ctx, daemon, nobody, "docker.io/library/app:1")
-					return err
-				})
-				if err := f.hub.ClearFault(id); err != nil {
-					t.Fatal(err)
-				}
-			}
-			f.within(t, pullTime, "docker of alice, pinned, right after the outage", pullPinned)
-			f.pinPrivate(t, "pin", "team/secret:1")
-			if said := f.recorders[0].take(); said.with("Basic") > 0 {
-				t.Errorf("the node was sent a password:\n%s", said)
-			}
+	for name, fault := range map[string]hub.Fault{
+		"reset": {Kind: hub.Token, Do: hub.Down},
+		"503":   {Kind: hub.Token, Do: hub.Status, Status: http.StatusServiceUnavailable},
+		"hangs": {Kind: hub.Token, Do: hub.Hang},
+	} {
+		id := f.hub.MustFault(fault)
+		f.within(t, pullTime, name+": docker, cached public", dockerPulls(docker, "app:1"))
+		f.within(t, pullTime, name+": docker, what was pushed", dockerPulls(docker, pushed))
+		f.within(t, pullTime, name+": ctr, cached public", func(ctx context.Context) error {
+			_, err := ctrPull(ctx, daemon, nobody, "docker.io/library/app:1")
+			return err
 		})
+		if err := f.hub.ClearFault(id); err != nil {
+			t.Fatal(err)
+		}
+	}
+	f.within(t, pullTime, "docker of alice, pinned, right after the outage", pullPinned)
+	if said := f.recorders[0].take(); said.with("Basic") > 0 {
+		t.Errorf("the node was sent a password:\n%s", said)
 	}
 }
 
-// pinPrivate runs p2pctl on the last host, and fails the test unless it warns of engines that miss the pin.
-func (f *privateFarm) pinPrivate(t *testing.T, args ...string) {
+// p2pctl runs that program on the last host, and returns its output.
+func (f *privateFarm) p2pctl(t *testing.T, args ...string) string {
 	t.Helper()
 	h := f.hosts[len(f.hosts)-1]
 	out, err := h.Run(f.ctx,
@@ -271,9 +274,5 @@ func (f *privateFarm) pinPrivate(t *testing.T, args ...string) {
 	if err != nil {
 		t.Fatalf("p2pctl %v: %v", args, err)
 	}
-	for _, want := range []string{"Podman", "upstreams.docker.io.shared", "--engine"} {
-		if !strings.Contains(out, want) {
-			t.Errorf("p2pctl %v printed\n%s\nwant a warning with %q", args, out, want)
-		}
-	}
+	return out
 }

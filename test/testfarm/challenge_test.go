@@ -3,6 +3,7 @@ package testfarm_test
 import (
 	"context"
 	"net/http"
+	"slices"
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
@@ -34,16 +35,15 @@ func challengeFarm(t *testing.T, changes ...func(*node.Config)) *testfarm.Farm {
 	return f
 }
 
-// wantChallenge fails the test unless /v2/ sends a client to the token service, or with want false answers 200. An
-// empty host is the node's address.
-func wantChallenge(t *testing.T, when string, n *testfarm.Node, userAgent, host string, want bool) {
+// wantChallenge fails the test unless /v2/ sends a client to the token service, or with want false answers 200.
+func wantChallenge(t *testing.T, when string, n *testfarm.Node, want bool) {
 	t.Helper()
 	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, n.URL()+"/v2/", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	q.Host, q.Close = host, true
-	q.Header.Set("User-Agent", userAgent)
+	q.Close = true
+	q.Header.Set("User-Agent", dockerAgent)
 	r, err := n.Client().Do(q)
 	if err != nil {
 		t.Fatal(err)
@@ -55,43 +55,29 @@ func wantChallenge(t *testing.T, when string, n *testfarm.Node, userAgent, host 
 		status, challenge = http.StatusUnauthorized, `Bearer realm="`+realm+`",service="registry.docker.io"`
 	}
 	if got := r.Header.Get("WWW-Authenticate"); r.StatusCode != status || got != challenge {
-		t.Errorf("%s: GET %s/v2/ by %s at %s = %d %s; want %d %s",
-			when, host, userAgent, n.Config.Name, r.StatusCode, got, status, challenge)
+		t.Errorf("%s: GET /v2/ at %s = %d %s; want %d %s", when, n.Config.Name, r.StatusCode, got, status, challenge)
 	}
 }
 
-func TestDockerIsAskedForATokenWhileAPrivateTagIsPinned(t *testing.T) {
+func TestAPrivatePinIsReportedAndChallengesNobody(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		unchanged := func(*node.Config) {}
-		f := challengeFarm(t, unchanged, unchanged, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthOff })
+		f := challengeFarm(t, func(*node.Config) {}, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
 		f.SettleCatalog(f.Nodes...)
-		first, second, off := f.Nodes[0], f.Nodes[1], f.Nodes[2]
 		f.Hub.SetReaders("shared/app", farmUser)
-		for i, repo := range []string{openRepo, "shared/app"} {
+		for i, repo := range []string{openRepo, "shared/app", secretRepo} {
 			image(t, f, uint64(2701+i), repo, "1", 2048)
-			if r := operate(t, f, imageapi.SetPin, repo+":1", imageapi.Request{}); r.Images[0].Private {
-				t.Errorf("the pin of %s says that it is private", repo)
+			got := operate(t, f, imageapi.SetPin, repo+":1", imageapi.Request{}).Images[0]
+			if want := repo == secretRepo; got.Private != want || got.Bearer {
+				t.Errorf("pin of %s = %+v; want Private %t, without Bearer", repo, got, want)
 			}
-			wantChallenge(t, "with a pin of "+repo, second, dockerAgent, "", false)
 		}
+		wantChallenge(t, "by default", f.Nodes[0], false)
+		wantChallenge(t, "with mirror_auth bearer", f.Nodes[1], true)
 
-		image(t, f, 2703, secretRepo, "1", 2048)
-		if r := operate(t, f, imageapi.SetPin, secretRepo+":1", imageapi.Request{}); !r.Images[0].Private {
-			t.Errorf("the pin of %s does not say that it is private", secretRepo)
+		slices.Reverse(f.Nodes) // operate uses the first node
+		if got := operate(t, f, imageapi.SetPin, secretRepo+":1", imageapi.Request{}).Images[0]; !got.Bearer {
+			t.Errorf("pin at a node with mirror_auth bearer = %+v; want Bearer", got)
 		}
-		wantChallenge(t, "right after the pin", first, dockerAgent, "", true)
-		wantChallenge(t, "right after the pin", second, dockerAgent, "", true)
-		wantChallenge(t, "with mirror_auth off", off, dockerAgent, "", false)
-		// These clients would send their login for the node to the token service.
-		wantChallenge(t, "with the pin", second, dockerAgent, "localhost:5000", false)
-		wantChallenge(t, "with the pin", second, "containers/5.23.1 (github.com/containers/image)", "", false)
-		wantChallenge(t, "with the pin", second, "crane/0.22.1 go-containerregistry/0.22.1", "", false)
-
-		second.Restart()
-		wantChallenge(t, "right after a restart", second, dockerAgent, "", true)
-		f.SettleCatalog(f.Nodes...)
-		operate(t, f, imageapi.Unpin, secretRepo+":1", imageapi.Request{})
-		wantChallenge(t, "after unpin", first, dockerAgent, "", false)
 	})
 }
 
@@ -101,7 +87,7 @@ func TestNoClientIsSentToATokenServiceThatIsDown(t *testing.T) {
 			func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer },
 			func(c *node.Config) { c.MirrorAuth, c.Egress = node.MirrorAuthBearer, node.EgressNo })
 		n := f.Nodes[0]
-		wantChallenge(t, "without egress", f.Nodes[1], dockerAgent, "", false)
+		wantChallenge(t, "without egress", f.Nodes[1], false)
 		for name, c := range map[string]struct {
 			fault   hub.Fault
 			answers bool
@@ -115,9 +101,9 @@ func TestNoClientIsSentToATokenServiceThatIsDown(t *testing.T) {
 		} {
 			c.fault.Kind = hub.Token
 			id := f.Hub.MustFault(c.fault)
-			wantChallenge(t, name, n, "any", "", c.answers)
+			wantChallenge(t, name, n, c.answers)
 			_ = f.Hub.ClearFault(id) // a fault with a count has ended already
-			wantChallenge(t, "right after "+name, n, "any", "", true)
+			wantChallenge(t, "right after "+name, n, true)
 		}
 	})
 }

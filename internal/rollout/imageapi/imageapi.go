@@ -120,6 +120,9 @@ type Image struct {
 	// Private says that clients need a login for the upstream: the image is neither public nor shared. Only SetPin
 	// reports it.
 	Private bool `json:"private,omitempty"`
+	// Bearer says that the node challenges all clients for a token of the image's upstream (mirror_auth: bearer). Only
+	// SetPin reports it.
+	Bearer bool `json:"bearer,omitempty"`
 	// Bytes is the size of the manifests, configs and layers. For a cached image, it counts only platforms that are on
 	// the same host.
 	Bytes int64 `json:"bytes,omitempty"`
