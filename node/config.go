@@ -80,6 +80,8 @@ type Config struct {
 	// HostFiles is the root directory of the host, in which the node checks whether the engine is set up. Default nil:
 	// no check.
 	HostFiles fs.FS
+	// HostsDir is the directory of hosts.toml files that the chart has set up. It replaces HostFiles. Default nil.
+	HostsDir fs.FS
 	// InPod says that the node runs in Kubernetes, so that its advice names kubectl.
 	InPod bool
 	// StopGrace is the time that responses in progress get to finish when the node stops. Default 20 s.

@@ -28,19 +28,31 @@ func (n *Node) openPins() {
 
 // openRollout creates the parts that keep the plan up to date and warm this host.
 func (n *Node) openRollout() {
-	_, port, _ := net.SplitHostPort(n.cfg.Rollout.Registry)
 	n.rollout = rollout.New(n.cfg.Rollout, n.pins, rollout.Parts{
 		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network,
 		Members: n.gossip, Transfers: n.transfers, Warmed: n.unpacker.Expect,
-		HasClients: func() bool { return !n.pulls.LastRequest().IsZero() },
-		LacksMirror: func() bool {
-			const trustedFor = 24 * time.Hour // a request proves more than the files do
-			return n.cfg.HostFiles != nil &&
-				time.Since(n.pulls.LastRequest()) > trustedFor && engineconfig.LacksMirror(n.cfg.HostFiles, port)
-		},
+		HasClients:  func() bool { return !n.pulls.LastRequest().IsZero() },
+		LacksMirror: n.lacksMirror,
 	}, n.log)
 	n.operator = rollout.NewOperator(n.rollout)
 	n.directory.onChange = append(n.directory.onChange, n.rollout.MembersChanged)
+}
+
+// lacksMirror reports whether the engine's files show that it bypasses this node. The node never repairs them, because
+// the program that has overwritten a file would do so again.
+func (n *Node) lacksMirror() bool {
+	_, port, _ := net.SplitHostPort(n.cfg.Rollout.Registry)
+	upstreams := n.cfg.Registry.Names.Upstreams
+	switch {
+	case n.cfg.HostsDir != nil:
+		return engineconfig.WasOverwrittenInPod(n.cfg.HostsDir, port, upstreams)
+	case n.cfg.HostFiles == nil:
+		return false
+	case engineconfig.WasOverwritten(n.cfg.HostFiles, port, upstreams):
+		return true
+	}
+	const trustedFor = 24 * time.Hour // a request proves more than a missing entry does
+	return time.Since(n.pulls.LastRequest()) > trustedFor && engineconfig.LacksMirror(n.cfg.HostFiles, port)
 }
 
 // A pushObserver implements catalog.Observer by notifying each part that acts on pushes.

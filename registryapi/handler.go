@@ -34,6 +34,7 @@ type Handler struct {
 	uploadLocks        uploadLocks
 	hosts              hostFilter
 	logins             *lru.Cache[oci.Repository, access.Caller] // see rememberLogin
+	probes             *lru.Cache[oci.Repository, struct{}]      // see serveProbe
 	metrics            *metrics
 	log                *slog.Logger
 	unknownUpstreamLog *rate.Limiter // limits warnings about upstreams that are not configured
@@ -72,6 +73,7 @@ func NewHosting(
 		cfg: cfg, registry: registry, hosting: hosting, hosts: hosts, metrics: m, log: log,
 		unknownUpstreamLog: rate.NewLimiter(rate.Every(time.Minute), 1),
 		logins:             lru.New[oci.Repository, access.Caller](maxLogins, loginLifetime),
+		probes:             lru.New[oci.Repository, struct{}](maxProbes, probeLifetime),
 	}, nil
 }
 
@@ -80,6 +82,9 @@ func NewHosting(
 // change the path: the path must be as the client sent it.
 func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodGet && r.URL.Path == livePath && r.ContentLength == 0 {
+		return
+	}
+	if h.serveProbe(rw, r) {
 		return
 	}
 	w := &response{

@@ -19,9 +19,6 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// hostsDirEnv names the variable with the default for setup --hosts-dir, and the directory that doctor checks in a pod.
-const hostsDirEnv = "P2PCTL_HOSTS_DIR"
-
 func engineNames() (names []string) {
 	for _, e := range engineconfig.Engines() {
 		names = append(names, e.Name)
@@ -30,12 +27,12 @@ func engineNames() (names []string) {
 }
 
 const setupHelp = `p2pctl setup configures an engine to use this host's node as its first mirror. It shows the
-change, keeps all other settings, reloads the engine, and verifies that the mirror is
-active. If it is not, setup restores the files. The command is idempotent. Run it as root,
-and run it again after you add an upstream.
+change, keeps all other settings, and reloads the engine. A test pull from each mirrored
+registry must then reach the node, or setup restores the files. One line for each registry
+says which pulls use the farm. The command is idempotent. Run it as root, and run it again
+after you add an upstream or a registry's certificate, or upgrade Docker.
 
-containerd is restarted if its config_path was empty; containers keep running. Because
-CRI-O does not report its mirrors, only its files are checked.
+containerd is restarted if its config_path was empty; containers keep running.
 
 --fast-start makes Docker or containerd mount layers that the servers have unpacked. It
 restarts the engine, after which Docker no longer sees its existing images and containers.
@@ -45,7 +42,8 @@ Set up Docker's mirror first, and read the output of --dry-run.
 port 5020. It adds a line to p2pd.yaml and restarts p2pd.
 
 In a pod, set --hosts-dir to the directory in containerd's config_path. setup then changes
-only the files in that directory, and restarts nothing.`
+only the files in that directory, and restarts nothing. Further directories, separated by
+colons, are only read.`
 
 func newSetup(a *app) *cobra.Command {
 	undo, dryRun, reload, wait := false, false, "", 30*time.Second
@@ -102,9 +100,9 @@ func newSetup(a *app) *cobra.Command {
 		"also open the node to containers; with --undo, only close it")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show the change")
 	cmd.Flags().StringVar(&reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
-	cmd.Flags().DurationVar(&wait, "wait", wait, "how long the engine may take to report the change")
-	cmd.Flags().StringVar(&hostsDir, "hosts-dir", os.Getenv(hostsDirEnv),
-		"change only this `directory` of hosts.toml files (or "+hostsDirEnv+")")
+	cmd.Flags().DurationVar(&wait, "wait", wait, "how long the engine may take to use the change")
+	cmd.Flags().StringVar(&hostsDir, "hosts-dir", os.Getenv(engineconfig.HostsDirEnv),
+		"change only this `directory` of hosts.toml files (or "+engineconfig.HostsDirEnv+")")
 	cmd.Flags().StringVar(&socket, "containerd-socket", "",
 		"with --hosts-dir: use this `socket` to verify that containerd reads the directory")
 	cmd.Flags().StringVar(&given.Address, "mirror", "", "registry `address` of a node that is not running yet")
@@ -126,6 +124,8 @@ type setupResult struct {
 	Diff    string `json:"diff"`
 	// Effects says what the change means for the host, one sentence each.
 	Effects []string `json:"effects,omitempty"`
+	// Registries says how the engine now pulls from each mirrored registry.
+	Registries []engineconfig.Route `json:"registries,omitempty"`
 }
 
 // A setupPlan describes the changes that setup is about to make.
@@ -133,7 +133,8 @@ type setupPlan struct {
 	changes []engineconfig.Change
 	apply   func(context.Context, []engineconfig.Change) error
 	effects []string
-	done    string // the message after apply
+	done    string                      // the message after apply
+	routes  func() []engineconfig.Route // returns what apply has found; may be nil
 }
 
 // mirrorSetup returns the plan that adds the mirror to an engine, or removes it with undo.
@@ -148,9 +149,18 @@ func (a *app) mirrorSetup(
 	if err != nil {
 		return setupPlan{}, err
 	}
-	changes, err := e.Plan(m)
-	apply := func(ctx context.Context, changes []engineconfig.Change) error { return e.Apply(ctx, m, changes) }
-	return setupPlan{changes: changes, apply: apply, done: e.Name + " uses the mirror at " + m.Address + "."}, err
+	var routes []engineconfig.Route
+	plan := setupPlan{done: e.Name + " uses the mirror at " + m.Address + "."}
+	plan.apply = func(ctx context.Context, changes []engineconfig.Change) (err error) {
+		routes, err = e.Apply(ctx, m, changes)
+		if m.NotRunning { // no pull has proved the other routes
+			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool { return r.Reach != engineconfig.NotAtAll })
+		}
+		return err
+	}
+	plan.routes = func() []engineconfig.Route { return routes }
+	plan.changes, err = e.Plan(ctx, m)
+	return plan, err
 }
 
 // setUp prints the changes of a plan, and their effects. Unless dryRun is set, it then applies them.
@@ -175,12 +185,20 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 	if err := plan.apply(ctx, plan.changes); err != nil {
 		return err
 	}
-	return a.print(result, files+" changed. "+plan.done+"\n")
+	if plan.routes != nil {
+		result.Registries = plan.routes()
+	}
+	var text strings.Builder
+	for _, r := range result.Registries {
+		_, _ = fmt.Fprintf(&text, "%-20s %s\n", r.Registry, printable(r.Summary()))
+	}
+	return a.print(result, text.String()+files+" changed. "+plan.done+"\n")
 }
 
 // mirror returns the mirror to configure: given, if the flags have set it, or else the one that the node reports.
 func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconfig.Mirror, error) {
 	if given.Address != "" {
+		given.NotRunning = true
 		return given, nil
 	}
 	if err := a.client.RequireSocket(); err != nil {
@@ -199,14 +217,15 @@ func newDoctor(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Check this host and its connections, and suggest fixes",
-		Long: `p2pctl doctor checks the engine's active configuration, a test pull through the mirror,
-the node's ports, connectivity to and from each member, gossip over UDP, clocks, the
-quorum, disk space, upstreams and their rate limits, the node's certificate, and whether a
-server can reach the internet. It also reports whether fast start works, or would work if
-enabled. Run it as root on the node's host.
+		Long: `p2pctl doctor makes each engine pull a name that cannot exist from each mirrored registry,
+and reports which pulls use the farm. It also checks a test pull through the mirror, the
+node's ports, connectivity to and from each member, gossip over UDP, clocks, the quorum,
+disk space, upstreams and their rate limits, the node's certificate, and whether a server
+can reach the internet. It reports whether fast start works, or would work if enabled.
+Run it as root on the node's host.
 
-√ is a pass, ‼ a warning, and × a failure. The exit code is 1 if a check fails, and 3 if
-there are only warnings.`,
+√ is a pass, • a notice, ‼ a warning, and × a failure. The exit code is 1 if a check fails,
+and 3 if there are only warnings.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			engines, err := selectEngines(names)
@@ -236,7 +255,7 @@ func selectEngines(names []string) ([]engineconfig.Engine, error) {
 			return nil, usageError("unknown engine %q: want %s", name, strings.Join(engineNames(), ", "))
 		}
 	}
-	if dir := os.Getenv(hostsDirEnv); dir != "" {
+	if dir := os.Getenv(engineconfig.HostsDirEnv); dir != "" {
 		return []engineconfig.Engine{engineconfig.HostsDir(dir, "")}, nil
 	}
 	if len(names) == 0 {
@@ -273,7 +292,9 @@ func (a *app) examine(ctx context.Context, engines []engineconfig.Engine, image 
 
 // printResults prints the results of doctor. Its error gives exit code 1 if a check has failed, or else 3 if one warns.
 func (a *app) printResults(results []doctor.Result) error {
-	marks := map[doctor.Level]string{doctor.OK: "√", doctor.Warning: "‼", doctor.Failed: red("×", useColour(a.stdout))}
+	marks := map[doctor.Level]string{
+		doctor.OK: "√", doctor.Notice: "•", doctor.Warning: "‼", doctor.Failed: red("×", useColour(a.stdout)),
+	}
 	var text strings.Builder
 	var exit error
 	for _, r := range results {

@@ -20,6 +20,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/internal/engineconfig"
 	"github.com/pullonce/pullonce/internal/hostnet"
 	"github.com/pullonce/pullonce/internal/version"
 	"github.com/pullonce/pullonce/node"
@@ -117,6 +118,9 @@ func runNode(
 	defer context.AfterFunc(ctx, manager.stopping)()
 	if manager.socket != "" { // the host's engine is meant to use a node that is installed as a service
 		cfg.Node.HostFiles = os.DirFS("/")
+	}
+	if dir := os.Getenv(engineconfig.HostsDirEnv); dir != "" {
+		cfg.Node.HostsDir = os.DirFS(dir)
 	}
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}

@@ -28,9 +28,8 @@ func (p podman) describe(ctx context.Context, m engineconfig.Mirror) (setup, err
 	if err := p.get(ctx, libpod+"/info", &info); err != nil {
 		return setup{}, err
 	}
-	return setup{
-		storageDir: info.Store.GraphRoot, noMirror: isInactive(engineconfig.CheckPodmanRegistries(info.Registries, m)),
-	}, nil
+	noMirror := isInactive(knownEngine(p.name()).CheckPodmanRegistries(info.Registries, m))
+	return setup{storageDir: info.Store.GraphRoot, noMirror: noMirror}, nil
 }
 
 func (podman) names(_ setup, repo oci.Repository) []string { return []string{repo.String()} }

@@ -16,7 +16,7 @@ func TestPlanRefusesWhatAFalseNodeReports(t *testing.T) {
 	} {
 		for _, e := range Engines() {
 			e.Dir = t.TempDir()
-			if changes, err := e.Plan(m); err == nil {
+			if changes, err := e.Plan(t.Context(), m); err == nil {
 				t.Errorf("Plan of %s for %+v = %v; want an error", e.Name, m, changes)
 			}
 		}

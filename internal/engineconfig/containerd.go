@@ -5,10 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"net"
-	"net/http"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -17,12 +13,7 @@ import (
 	"github.com/BurntSushi/toml"
 )
 
-const (
-	hostsFile  = "hosts.toml"
-	defaultDir = "_default" // holds the hostsFile for registries without a directory of their own
-
-	emptyContainerdConfig = "version = 2" // stands for a missing config.toml
-)
+const emptyContainerdConfig = "version = 2" // stands for a missing config.toml
 
 // containerdConfig is the part of config.toml that decides where mirrors are configured.
 type containerdConfig struct {
@@ -80,7 +71,7 @@ func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (s
 
 // planContainerd returns the changes that make m the first host in the hosts.toml of each upstream.
 // They also set config_path in config.toml if it is empty.
-func planContainerd(e Engine, m Mirror) ([]Change, error) {
+func planContainerd(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 	var dir string
 	c, err := edit(filepath.Join(e.Dir, "config.toml"), func(text string) (edited string, err error) {
 		edited, dir, err = withConfigPath(cmp.Or(text, emptyContainerdConfig+"\n"), filepath.Join(e.Dir, "certs.d"))
@@ -89,7 +80,7 @@ func planContainerd(e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
-	files, err := planHosts(dir, m.all(), m)
+	files, err := hostsTree{configPath: dir}.plan(e, m, m.all())
 	return append([]Change{c}, files...), err
 }
 
@@ -102,7 +93,7 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	if err := cmp.Or(err, inFile(path, toml.Unmarshal([]byte(file.Text), &c))); err != nil {
 		return nil, err
 	}
-	changes, err := undoHosts(cmp.Or(c.hostsDir(), ownDir), r)
+	changes, err := r.undoHosts(hostsTree{configPath: cmp.Or(c.hostsDir(), ownDir)}.files())
 	original, wasChanged := r.Originals[path]
 	if err != nil || !wasChanged || c.hostsDir() != ownDir {
 		return changes, err
@@ -120,98 +111,6 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	}, path)
 	return append(changes, config...), err
 }
-
-// undoHosts returns the changes that remove the node from all hosts.toml files below configPath.
-func undoHosts(configPath string, r record) ([]Change, error) {
-	var paths []string
-	for dir := range strings.SplitSeq(configPath, ":") {
-		found, _ := filepath.Glob(filepath.Join(dir, "*", hostsFile))
-		paths = append(paths, found...)
-	}
-	// An entry with a path is the operator's route to hosted names. A later setup would not restore it.
-	isMirror := func(url string) bool {
-		return r.isNode(url) && !strings.Contains(strings.TrimSuffix(url, "/"), "/v2/")
-	}
-	return r.removeMirrors(func(text string) (string, error) {
-		text, err := withoutSections(text, func(s section) bool {
-			return len(s.header) > 1 && s.header[0] == "host" && isMirror(s.header[1])
-		})
-		if urls, _ := hosts(text); slices.ContainsFunc(urls, isMirror) {
-			return "", errByHand
-		}
-		return text, err
-	}, paths...)
-}
-
-// planHosts returns the changes that make m the first host in the hosts.toml of each registry.
-func planHosts(configPath string, registries []string, m Mirror) (changes []Change, err error) {
-	for _, name := range registries {
-		c, err := planHost(configPath, name, m)
-		if err != nil && m.requires(name) {
-			return nil, err
-		}
-		if err == nil && !slices.Contains(changes, c) {
-			changes = append(changes, c)
-		}
-	}
-	return changes, nil
-}
-
-// planHost returns the change that makes m the first host in one registry's hosts.toml. It fails if creating that file
-// would make containerd ignore existing settings.
-func planHost(configPath, registry string, m Mirror) (Change, error) {
-	root, path := hostsPath(configPath, registry)
-	if certificate := hiddenCertificate(path); certificate != "" {
-		return Change{}, fmt.Errorf("%s: with this file, containerd would ignore %s: "+
-			"create the file and name the certificate in it", path, certificate)
-	}
-	c, err := edit(path, func(text string) (string, error) { return withHost(text, m) })
-	if err != nil {
-		return Change{}, err
-	}
-	c.Root = root
-	return c, nil
-}
-
-// hiddenCertificate returns a certificate that engines use only while there is no hosts.toml at path, or "".
-func hiddenCertificate(path string) string {
-	certificates, _ := filepath.Glob(filepath.Join(filepath.Dir(path), "*.c*rt"))
-	if file, _ := read(path); file.Exists || len(certificates) == 0 {
-		return ""
-	}
-	return certificates[0]
-}
-
-// checkHosts returns ErrInactive unless m is the first host in the hosts.toml of each registry.
-func checkHosts(configPath string, registries []string, m Mirror) error {
-	for _, name := range registries {
-		_, path := hostsPath(configPath, name)
-		file, err := read(path)
-		if urls, _ := hosts(file.Text); !startsWith(urls, m) {
-			return cmp.Or(err, fmt.Errorf("%w for %s", ErrInactive, name))
-		}
-	}
-	return nil
-}
-
-// hostsPath returns the path of the hosts.toml for a registry, and the directory of configPath that it is below. It
-// searches like containerd, also for _default, because a new directory would hide existing settings.
-func hostsPath(configPath, registry string) (root, path string) {
-	dirs := strings.Split(configPath, ":")
-	for _, dir := range dirs {
-		for _, name := range []string{registry, defaultDir} {
-			if _, err := os.Stat(filepath.Join(dir, name)); err == nil {
-				return dir, filepath.Join(dir, name, hostsFile)
-			}
-		}
-	}
-	return dirs[0], filepath.Join(dirs[0], registry, hostsFile)
-}
-
-var (
-	tableHeader   = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
-	criConfigPath = regexp.MustCompile(`"registry":\{"configPath":"([^"]*)`)
-)
 
 // withConfigPath returns the text of a config.toml with an empty config_path set to dir, and the
 // config_path that then applies.
@@ -237,90 +136,61 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	return edited, dir, err
 }
 
-// hosts returns the URLs of a hosts.toml in the order in which containerd tries them.
-func hosts(text string) (urls []string, err error) {
-	meta, err := toml.Decode(text, new(map[string]any))
-	for _, key := range meta.Keys() {
-		if len(key) == 2 && key[0] == "host" {
-			urls = append(urls, key[1])
-		}
-	}
-	return urls, err
-}
+var criConfigPath = regexp.MustCompile(`"registry":\{"configPath":"([^"]*)`)
 
-// withHost returns the text of a hosts.toml with m added as its first host. It does not reorder
-// hosts: if m is a later host already, the error tells the user to do that.
-func withHost(text string, m Mirror) (string, error) {
-	if urls, err := hosts(text); err != nil || startsWith(urls, m) {
-		return text, err
-	}
-	if text != "" && !strings.HasSuffix(text, "\n") {
-		text += "\n"
-	}
-	at := tableHeader.FindStringIndex(text)[0]
-	text = fmt.Sprintf("%s[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n%s", text[:at], m.url(), text[at:])
-	if urls, _ := hosts(text); !startsWith(urls, m) {
-		return "", fmt.Errorf("make %s the first host by hand", m.url())
-	}
-	return text, nil
-}
-
-// checkContainerd returns nil if containerd runs and m is the first host of each upstream in its
-// config_path. The path comes from the running CRI plugin. It comes from config.toml only when the
-// plugin is disabled or does not report it.
-func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
+// activeConfigPath returns the config_path of the running containerd, and whether its CRI plugin is enabled. The path
+// comes from config.toml when the plugin is disabled or does not report it.
+func activeConfigPath(ctx context.Context, e Engine) (path string, hasCRI bool, err error) {
 	status, err := criStatus(ctx, e.Socket)
 	if err != nil {
-		return err
+		return "", false, err
+	}
+	if found := criConfigPath.FindSubmatch(status); found != nil {
+		return string(found[1]), true, nil
 	}
 	var c containerdConfig
 	file, err := read(filepath.Join(e.Dir, "config.toml"))
 	if err := cmp.Or(err, toml.Unmarshal([]byte(file.Text), &c)); err != nil {
+		return "", false, err
+	}
+	isDisabled := slices.ContainsFunc(c.Disabled, func(name string) bool { return strings.Contains(name, "cri") })
+	if len(status) == 0 && !isDisabled {
+		return "", false, errors.New("containerd's CRI plugin is not running: see journalctl -u containerd")
+	}
+	return c.hostsDir(), len(status) > 0, nil
+}
+
+// checkContainerd returns nil if containerd runs and m is the first host of each upstream in its config_path.
+func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
+	path, _, err := activeConfigPath(ctx, e)
+	if err != nil {
 		return err
 	}
-	dir := c.hostsDir()
-	if found := criConfigPath.FindSubmatch(status); found != nil {
-		dir = string(found[1])
-	} else if len(status) == 0 && !slices.ContainsFunc(c.Disabled, func(name string) bool {
-		return strings.Contains(name, "cri")
-	}) {
-		return errors.New("containerd's CRI plugin is not running: see journalctl -u containerd")
-	}
-	if dir == "" {
+	if path == "" {
 		return fmt.Errorf("%w: config_path is empty", ErrInactive)
 	}
-	return checkHosts(dir, m.Upstreams, m)
+	return hostsTree{configPath: path}.check(m, m.Upstreams...)
 }
 
-// criStatus returns the encoded response to the CRI call Status, which contains the active configuration as JSON. The
-// response is empty if the call is rejected. criStatus fails if nothing listens on the socket.
-func criStatus(ctx context.Context, socket string) ([]byte, error) {
-	return grpcCall(ctx, socket, "runtime.v1.RuntimeService/Status", "\x08\x01") // StatusRequest{verbose: true}
+func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) {
+	path, hasCRI, err := activeConfigPath(ctx, e)
+	if err != nil {
+		return prober{}, err
+	}
+	tree := hostsTree{configPath: cmp.Or(path, filepath.Join(e.Dir, "certs.d"))}
+	if !hasCRI {
+		return tree.fileProber(m), nil
+	}
+	p := prober{probe: e.probeCRI, expect: func(registry string) Route {
+		return tree.route(Route{Registry: registry, Reach: ThroughFarm}, m)
+	}}
+	if path == "" {
+		p.advice = "; config_path is empty"
+	} else if strings.Contains(path, ":") {
+		p.advice = "; " + severalDirsAdvice
+	}
+	return p, nil
 }
 
-// grpcCall sends an encoded gRPC request of less than 256 bytes to a unix socket, and returns the encoded response. If
-// the server rejects the call, the response is empty.
-func grpcCall(ctx context.Context, socket, method, request string) ([]byte, error) {
-	frame := string([]byte{0, 0, 0, 0, byte(len(request))}) + request
-	transport := &http.Transport{
-		Protocols: new(http.Protocols),
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", socket)
-		},
-	}
-	transport.Protocols.SetUnencryptedHTTP2(true)
-	defer transport.CloseIdleConnections()
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://localhost/"+method, strings.NewReader(frame))
-	if err != nil {
-		return nil, err
-	}
-	q.Header.Set("Content-Type", "application/grpc")
-	r, err := transport.RoundTrip(q)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = r.Body.Close() }()
-	return io.ReadAll(io.LimitReader(r.Body, 1<<20))
-}
+const severalDirsAdvice = "containerd 2.1 and later can ignore a config_path with several directories: " +
+	"name only one, or set use_local_image_pull = true, and restart containerd"

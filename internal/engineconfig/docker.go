@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/oci"
@@ -17,9 +16,12 @@ import (
 const daemonFile = "daemon.json"
 
 // planDocker returns the changes that make m the first of registry-mirrors in daemon.json, and the first host in the
-// hosts.toml of other upstreams. Only Docker 28 and later with the containerd image store reads those files. They do no
-// harm before an upgrade.
-func planDocker(e Engine, m Mirror) ([]Change, error) {
+// hosts.toml of other upstreams if this dockerd reads those files.
+func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
+	info, err := e.queryDocker(ctx)
+	if err != nil {
+		return nil, err
+	}
 	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
 		if err != nil || startsWith(mirrors, m) {
@@ -31,7 +33,7 @@ func planDocker(e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
-	files, err := planHosts(dockerHostsDir(e), dockerRegistries(e, m.all()), m)
+	files, err := info.hosts(e).plan(e, m, info.withHostsFile(e, m, m.all()))
 	return append([]Change{c}, files...), err
 }
 
@@ -50,28 +52,82 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
-	files, err := undoHosts(dockerHostsDir(e), r)
+	files, err := r.undoHosts(hostsTree{configPath: dockerHostsDir(e)}.files())
 	return append(files, changes...), err
 }
 
 func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
 
-// dockerRegistries returns the upstreams that get a hosts.toml. For a registry with a mirror in that file, Docker
-// ignores registry-mirrors, insecure-registries and the certificates next to the file, so registries that need one of
-// these are skipped.
-func dockerRegistries(e Engine, upstreams []string) []string {
+// hosts returns dockerd's hosts.toml files. Docker 29.1 is the first release that knows the capability "referrers".
+func (i dockerInfo) hosts(e Engine) hostsTree {
+	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1)}
+}
+
+// withHostsFile returns the upstreams that get a hosts.toml.
+func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []string {
+	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
+		return i.whyNoHostsFile(e, m, name) != ""
+	})
+}
+
+// whyNoHostsFile returns the reason why a registry gets no hosts.toml, or "". With a mirror in that file, Docker
+// ignores registry-mirrors and insecure-registries.
+func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 	var config struct {
 		Insecure []string `json:"insecure-registries"`
 	}
 	file, _ := read(filepath.Join(e.Dir, daemonFile))
 	_ = json.Unmarshal([]byte(file.Text), &config) // planDocker reports a file that is not valid
 
-	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
-		_, path := hostsPath(dockerHostsDir(e), name)
-		if file, _ := read(path); file.Exists {
-			return false
-		}
-		return name == oci.DockerHub || mayBeInsecure(name, config.Insecure) || hiddenCertificate(path) != ""
+	own, _ := read(i.hosts(e).path(registry))
+	hasDefault := exists(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
+	hasContainerdStore := slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
+	switch {
+	case !hasContainerdStore || !i.isAtLeast(28, 0):
+		return "this Docker has mirrors only for Docker Hub; run p2pctl setup docker --proxy"
+	case !isFromSetup(own.Text, m):
+		return ""
+	case registry == oci.DockerHub && !own.Exists && !hasDefault:
+		return "registry-mirrors applies"
+	case mayBeInsecure(registry, config.Insecure):
+		return "with a mirror, Docker would ignore insecure-registries for it"
+	}
+	return ""
+}
+
+// dockerRoute returns the route that dockerd should have for a registry. Unless that is NotAtAll, a probe tests it.
+func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
+	public := Route{
+		Registry: registry, Reach: PublicOnly, Reason: "Docker gives a mirror no login; run p2pctl setup docker --proxy",
+	}
+	reason := info.whyNoHostsFile(e, m, registry)
+	switch {
+	case reason == "":
+		return info.hosts(e).route(public, m)
+	case registry == oci.DockerHub:
+		return public
+	}
+	return Route{Registry: registry, Reach: NotAtAll, Reason: reason}
+}
+
+func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
+	info, err := e.queryDocker(ctx)
+	expect := func(registry string) Route { return dockerRoute(e, info, m, registry) }
+	return prober{expect: expect, probe: probeDocker}, err
+}
+
+// probeDocker returns nil if dockerd's pull from a registry has reached the node, and ErrInactive if it has not.
+func probeDocker(ctx context.Context, m Mirror, registry string) error {
+	server := registry
+	if registry == oci.DockerHub {
+		server = "https://index.docker.io/v1/"
+	}
+	// Without a token of its own, the classic store gives up when a token service refuses the name.
+	logins := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}}`, server)
+	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
+		return pullByClient(ctx, logins, begin, func(file string) []string {
+			return []string{"docker", "--config", filepath.Dir(file), "pull", image}
+		})
 	})
 }
 
@@ -125,15 +181,13 @@ func queryDocker(ctx context.Context) (info dockerInfo, err error) {
 	return info, err
 }
 
-func (i dockerInfo) readsHostsFiles() bool {
-	text, _, _ := strings.Cut(i.ServerVersion, ".")
-	major, _ := strconv.Atoi(text)
-	return major >= 28 && slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
+func (i dockerInfo) isAtLeast(major, minor int) bool {
+	return checkVersion("Docker", i.ServerVersion, major, minor) == nil
 }
 
 // checkDocker returns nil if dockerd reports m as its first mirror, and has the hosts.toml files that it would read.
 func checkDocker(ctx context.Context, e Engine, m Mirror) error {
-	info, err := queryDocker(ctx)
+	info, err := e.queryDocker(ctx)
 	if err != nil {
 		return err
 	}
@@ -154,10 +208,7 @@ func (i dockerInfo) check(e Engine, m Mirror) error {
 	if mirrors := i.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
 		return fmt.Errorf("%w: docker info lists the mirrors %q", ErrInactive, mirrors)
 	}
-	if !i.readsHostsFiles() {
-		return nil
-	}
-	return checkHosts(dockerHostsDir(e), dockerRegistries(e, m.Upstreams), m)
+	return i.hosts(e).check(m, i.withHostsFile(e, m, m.Upstreams)...)
 }
 
 // resetDocker reloads dockerd with the mirrors of c.After, and waits until dockerd reports them. It writes the key even

@@ -1,9 +1,9 @@
 package engineconfig
 
 import (
+	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -32,7 +32,8 @@ func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
 		{"docker", "daemon.json", "{}", "ghcr.io quay.io"},
 		{"docker", "daemon.json", `{"insecure-registries": ["quay.io"]}`, "ghcr.io"},
 		{"docker", "daemon.json", `{"insecure-registries": ["10.0.0.0/8"]}`, ""},
-		{"docker", "certs.d/quay.io/ca.crt", "", "ghcr.io"},
+		{"docker", "certs.d/quay.io/ca.crt", "", "ghcr.io quay.io"},
+		{"docker", "certs.d/_default/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
 		{"docker", "certs.d/docker.io/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
 	} {
 		e, _ := engineWith(t, c.engine, c.file, c.text)
@@ -40,7 +41,7 @@ func TestSetupWritesHostsFilesThatBreakNoOtherSetting(t *testing.T) {
 		if got := mirrored(e); got != c.want {
 			t.Errorf("setup %s with %s %q mirrors %q; want %q", c.engine, c.file, c.text, got, c.want)
 		}
-		if again, err := e.Plan(everyRegistry); len(again) > 0 || err != nil {
+		if again, err := e.Plan(t.Context(), everyRegistry); len(again) > 0 || err != nil {
 			t.Errorf("second Plan = %v, %v; want no change", again, err)
 		}
 		undo(t, e)
@@ -55,14 +56,14 @@ func TestABuiltinUpstreamIsNoReasonToFail(t *testing.T) {
 		Address: mirror.Address, Upstreams: []string{"docker.io"},
 		Builtin: []string{"docker.io", "ghcr.io", "quay.io"},
 	}
-	e, _ := engineWith(t, "containerd", "certs.d/ghcr.io/ca.crt", "")
+	e, _ := engineWith(t, "containerd", "certs.d/ghcr.io/hosts.toml", "invalid")
 	apply(t, e, m)
 	if got, want := mirrored(e), "docker.io quay.io"; got != want {
-		t.Errorf("beside a certificate for ghcr.io, containerd mirrors %q; want %q", got, want)
+		t.Errorf("beside an invalid file for ghcr.io, containerd mirrors %q; want %q", got, want)
 	}
 
 	e, _ = engineWith(t, "podman", "registries.conf", "[[registry]]\nprefix = 'ghcr.io'\nblocked = true")
-	changes, err := e.Plan(m)
+	changes, err := e.Plan(t.Context(), m)
 	must(t, err)
 	if text := changes[0].After.Text; strings.Count(text, "prefix =") != 2 || !strings.Contains(text, "5000/quay.io") {
 		t.Errorf("with ghcr.io blocked, Podman gets %q; want docker.io and quay.io", text)
@@ -73,26 +74,45 @@ func TestABuiltinUpstreamIsNoReasonToFail(t *testing.T) {
 	must(t, byHand.Check(t.Context(), m))
 }
 
-func TestOnlyADockerThatReadsHostsFilesNeedsThem(t *testing.T) {
-	const containerdStore = `[["driver-type","io.containerd.snapshotter.v1"]]`
+const (
+	containerdStore = "io.containerd.snapshotter.v1"
+	classicStore    = ""
+)
+
+// dockerOf returns the queryDocker of a dockerd that lists the node as its mirror.
+func dockerOf(version, store string) func(context.Context) (dockerInfo, error) {
+	info := dockerInfo{ServerVersion: version, DriverStatus: [][2]string{{"driver-type", store}}}
+	info.RegistryConfig.Mirrors = []string{mirror.url() + "/"}
+	return func(context.Context) (dockerInfo, error) { return info, nil }
+}
+
+// Each row is an upgrade or a downgrade of the same host, whose files the next setup must mend.
+func TestHostsFilesFollowTheVersionOfDocker(t *testing.T) {
+	const host = "[host.\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"%s]\n"
+	plain, withReferrers := fmt.Sprintf(host, ""), fmt.Sprintf(host, `, "referrers"`)
+	e, _ := engineWith(t, "docker", daemonFile, "{}")
 	for _, c := range []struct {
-		version, driver string
-		want            error
+		version, store, want string
+		check                error
+		needsSetup           bool
 	}{
-		{"28.5.2", containerdStore, ErrInactive},
-		{"28.5.2", `[["Backing Filesystem","extfs"]]`, nil},
-		{"26.1.5", containerdStore, nil},
+		{"26.1.5", containerdStore, "", nil, false},
+		{"28.5.2", containerdStore, plain, ErrInactive, false},
+		{"29.0.4", containerdStore, plain, nil, false},
+		{"29.8.1", containerdStore, withReferrers, nil, true},
+		{"28.5.2", containerdStore, plain, nil, true},
+		{"29.8.1", classicStore, "", nil, false},
 	} {
-		e, program := engineWith(t, "docker", "docker", fmt.Sprintf(
-			"#!/bin/sh\necho '"+
-				`{"ServerVersion":%q,"DriverStatus":%s,"RegistryConfig":{"Mirrors":["http://127.0.0.1:5000/"]}}'`,
-			c.version, c.driver))
-		must(t, os.Chmod(program, 0o755))
-		t.Setenv("PATH", e.Dir+":"+os.Getenv("PATH"))
-		if err := checkDocker(t.Context(), e, mirror); !errors.Is(err, c.want) {
-			t.Errorf("check of Docker %s with %s = %v; want %v", c.version, c.driver, err, c.want)
+		e.queryDocker = dockerOf(c.version, c.store)
+		if err := checkDocker(t.Context(), e, mirror); !errors.Is(err, c.check) {
+			t.Errorf("check of Docker %s with %q = %v; want %v", c.version, c.store, err, c.check)
+		}
+		info, _ := e.queryDocker(t.Context())
+		if got := dockerRoute(e, info, mirror, "ghcr.io"); got.NeedsSetup != c.needsSetup {
+			t.Errorf("Docker %s with %q has the route %+v; want NeedsSetup %v", c.version, c.store, got, c.needsSetup)
 		}
 		apply(t, e, mirror)
+		mustHave(t, filepath.Join(e.Dir, "certs.d/ghcr.io", hostsFile), c.want)
 		must(t, checkDocker(t.Context(), e, mirror))
 	}
 }

@@ -82,7 +82,7 @@ func FuzzConfigFiles(f *testing.F) {
 		e, path := engineWith(t, file.engine, file.name, "")
 		checkEdit(t, file.name, text, func(text string) (string, error) {
 			must(t, os.WriteFile(path, []byte(text), 0o644))
-			changes, err := e.Plan(mirror)
+			changes, err := e.Plan(t.Context(), mirror)
 			if err != nil {
 				return "", err
 			}

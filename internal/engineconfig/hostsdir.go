@@ -14,27 +14,48 @@ import (
 // probeRegistry is a name that no DNS server resolves (RFC 6761).
 const probeRegistry = "pullonce-check.invalid"
 
-// HostsDir returns an Engine for containerd that changes only dir, its config_path directory, for use in a pod. The
-// directory must have the same path for containerd and for this process. With a socket, Check also tests that
-// containerd reads the directory.
-func HostsDir(dir, socket string) Engine {
+// HostsDir returns an Engine for containerd that changes only the first directory of configPath, for use in a pod. The
+// directories must have the same paths for containerd and for this process. With a socket, Check also tests that
+// containerd reads the first one.
+func HostsDir(configPath, socket string) Engine {
+	tree := hostsTree{configPath: configPath}
 	return Engine{
-		Name: "containerd", Dir: dir, Socket: socket,
-		plan:     func(e Engine, m Mirror) ([]Change, error) { return planHosts(e.Dir, m.all(), m) },
-		planUndo: func(e Engine, r record) ([]Change, error) { return undoHosts(e.Dir, r) },
+		Name: "containerd", Dir: tree.roots()[0], Socket: socket,
+		plan: func(_ context.Context, e Engine, m Mirror) ([]Change, error) { return tree.plan(e, m, m.all()) },
+		planUndo: func(e Engine, r record) ([]Change, error) {
+			return r.undoHosts(hostsTree{configPath: e.Dir}.files())
+		},
 		check: func(ctx context.Context, e Engine, m Mirror) error {
-			if err := checkHosts(e.Dir, m.Upstreams, m); err != nil || e.Socket == "" {
+			if err := tree.check(m, m.Upstreams...); err != nil || e.Socket == "" {
 				return err
 			}
 			return checkReadsDir(ctx, e)
 		},
+		inspect: func(_ context.Context, e Engine, m Mirror) (prober, error) {
+			p := tree.fileProber(m)
+			if e.Socket != "" {
+				p.probe = e.probeCRI
+			}
+			return p, nil
+		},
+	}
+}
+
+// fileProber returns the prober for a containerd that cannot be made to pull. It only reads the files.
+func (h hostsTree) fileProber(m Mirror) prober {
+	return prober{
+		expect: func(registry string) Route {
+			r := h.route(Route{Registry: registry, Reach: ThroughFarm, Reason: "according to its hosts.toml"}, m)
+			r.NeedsSetup = r.Reach == NotAtAll // a pod does not see all files that setup has copied settings from
+			return r
+		},
+		probe: func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },
 	}
 }
 
 // checkReadsDir returns ErrInactive unless containerd reads e.Dir. It writes a hosts.toml that points a dummy registry
-// at a local listener, makes containerd pull from that registry, and checks that the request arrives. The probe is
-// needed because containerd 2 does not report its config_path, and the default depends on the version and on imported
-// files.
+// at a local listener, makes containerd pull from that registry, and checks that the request arrives. Unlike probe,
+// it works before the node runs.
 func checkReadsDir(ctx context.Context, e Engine) (err error) {
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -60,16 +81,13 @@ func checkReadsDir(ctx context.Context, e Engine) (err error) {
 	}
 	defer func() { err = errors.Join(err, Change{Root: probe.Root, Path: probe.Path}.write()) }()
 
-	request := firstField(firstField(probeRegistry + "/check:1")) // PullImageRequest{image: {image: …}}
-	if _, err := grpcCall(ctx, e.Socket, "runtime.v1.ImageService/PullImage", request); err != nil {
+	if err := criPull(ctx, e.Socket, probeRegistry+"/check:1"); err != nil {
 		return err
 	}
 	if !requested.Load() {
-		return fmt.Errorf("%w: containerd does not read %s: set its config_path to this directory, and restart it",
+		return fmt.Errorf(
+			"%w: containerd does not read %s: set its config_path to this directory alone, and restart it",
 			ErrInactive, e.Dir)
 	}
 	return nil
 }
-
-// firstField encodes a protobuf message whose field 1 is a string or a message of less than 128 bytes.
-func firstField(value string) string { return string([]byte{0x0a, byte(len(value))}) + value }

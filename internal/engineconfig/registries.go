@@ -18,10 +18,20 @@ const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry w
 # Run p2pctl setup again after you have changed such an entry.
 `
 
-// registryNames returns the upstreams that Podman and CRI-O can mirror. The name becomes part of a path, which cannot
-// have a port.
-func registryNames(upstreams []string) []string {
-	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool { return strings.Contains(name, ":") })
+// whyUnmirrored returns the reason why Podman and CRI-O cannot have the node as a mirror of a registry, or "".
+func whyUnmirrored(e Engine, registry string) string {
+	switch {
+	case strings.Contains(registry, ":"):
+		return "the name becomes part of a path, which cannot have a port"
+	case needsLookaside(e, registry):
+		return "policy.json demands GPG signatures, which the engine would not find through a mirror"
+	}
+	return ""
+}
+
+// registryNames returns the upstreams that Podman and CRI-O can mirror.
+func registryNames(e Engine, upstreams []string) []string {
+	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool { return whyUnmirrored(e, name) != "" })
 }
 
 // dropInOf returns the path of the file that setup writes. Its name sorts last, because the last file wins.
@@ -46,35 +56,46 @@ func (m Mirror) serves(upstream, location string) bool {
 	return m.isAt(strings.TrimSuffix(location, "/"+upstream))
 }
 
-// planRegistries returns the change that writes a file into registries.conf.d. The file makes m the
-// first mirror of each upstream for Podman and CRI-O.
-func planRegistries(e Engine, m Mirror) ([]Change, error) {
-	path := dropInOf(e)
+// planRegistries returns the changes that make m the first mirror of each upstream for Podman and CRI-O.
+func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 	existing, err := readRegistries(otherRegistriesFiles(e))
 	if err != nil {
 		return nil, err
 	}
-	var entries []map[string]any
-	for _, name := range registryNames(m.all()) {
-		entry := map[string]any{"location": name}
-		maps.Copy(entry, entryFor(existing, name))
-		others := slices.DeleteFunc(mirrorsOf(entry), func(t table) bool { return m.serves(name, locationOf(t)) })
-		mirrors := append([]table{{"location": m.Address + "/" + name, "insecure": true}}, others...)
-		entry["prefix"], entry["mirror"] = name, mirrors
-		// A mirror must not bypass an operator who has blocked the registry, or has redirected it to another one.
-		if blocked, _ := entry["blocked"].(bool); blocked || entry["location"] != name {
-			if !m.requires(name) {
-				continue
-			}
-			return nil, fmt.Errorf("%s is blocked or redirected in %s: add the mirrors by hand", name, e.Dir)
+	var entries []table
+	var mirrored []string
+	for _, name := range registryNames(e, m.all()) {
+		entry, err := withMirror(entryFor(existing, name), name, m)
+		if err != nil && m.requires(name) {
+			return nil, inFile(e.Dir, err)
 		}
-		entries = append(entries, entry)
+		if err == nil {
+			entries, mirrored = append(entries, entry), append(mirrored, name)
+		}
 	}
-	c, err := edit(path, func(string) (string, error) {
-		raw, err := toml.Marshal(map[string]any{"registry": entries})
+	signatures, err := planSignatures(e, m, mirrored)
+	if err != nil {
+		return nil, err
+	}
+	c, err := edit(dropInOf(e), func(string) (string, error) {
+		raw, err := toml.Marshal(table{"registry": entries})
 		return dropInHeader + string(raw), err
 	})
-	return []Change{c}, err
+	return []Change{signatures, c}, err
+}
+
+// withMirror returns a copy of the operator's entry for a registry with m as its first mirror. own may be nil.
+func withMirror(own table, registry string, m Mirror) (table, error) {
+	entry := table{"location": registry}
+	maps.Copy(entry, own)
+	// A mirror must not bypass an operator who has blocked the registry, or has redirected it to another one.
+	if blocked, _ := entry["blocked"].(bool); blocked || entry["location"] != registry {
+		return nil, fmt.Errorf("%s is blocked or redirected: add the mirrors by hand", registry)
+	}
+	others := slices.DeleteFunc(mirrorsOf(entry), func(t table) bool { return m.serves(registry, locationOf(t)) })
+	entry["prefix"] = registry
+	entry["mirror"] = append([]table{{"location": m.Address + "/" + registry, "insecure": true}}, others...)
+	return entry, nil
 }
 
 // undoRegistries returns the changes that remove the entries that planRegistries has written, and the node from the
@@ -103,6 +124,10 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+	signatures, err := r.revert(func(string) (string, error) { return "", nil }, signaturesFileOf(e))
+	if err != nil {
+		return nil, err
+	}
 	others, err := r.removeMirrors(func(text string) (string, error) {
 		text, err := withoutSections(text, func(s section) bool {
 			return s.header.String() == "registry.mirror" && r.isNode(locationOf(s.values))
@@ -114,15 +139,15 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 		}
 		return text, err
 	}, otherRegistriesFiles(e)...)
-	return append(own, others...), err
+	return slices.Concat(own, signatures, others), err
 }
 
 // entryFor returns the entry for a registry: the one with its name, or else the longest wildcard that matches, or nil.
-func entryFor(entries map[string]map[string]any, name string) map[string]any {
-	entry := entries[name]
-	for entry == nil && name != "" {
+func entryFor[T any](entries map[string]T, name string) T {
+	entry, found := entries[name]
+	for !found && name != "" {
 		_, name, _ = strings.Cut(name, ".")
-		entry = entries["*."+name]
+		entry, found = entries["*."+name]
 	}
 	return entry
 }
@@ -151,21 +176,21 @@ func readRegistries(paths []string) (map[string]map[string]any, error) {
 }
 
 // checkPodman returns nil if podman reports m as the first mirror of each upstream.
-func checkPodman(ctx context.Context, _ Engine, m Mirror) error {
+func checkPodman(ctx context.Context, e Engine, m Mirror) error {
 	out, err := output(ctx, "podman", "info", "--format", "{{json .Registries}}")
 	if err != nil {
 		return err
 	}
-	return CheckPodmanRegistries(out, m)
+	return e.CheckPodmanRegistries(out, m)
 }
 
 // CheckPodmanRegistries is Check for a caller that has the field "registries" of Podman's info.
-func CheckPodmanRegistries(response []byte, m Mirror) error {
+func (e Engine) CheckPodmanRegistries(response []byte, m Mirror) error {
 	var registries map[string]json.RawMessage // the key "search" has another type
 	if err := json.Unmarshal(response, &registries); err != nil {
 		return err
 	}
-	for _, name := range registryNames(m.Upstreams) {
+	for _, name := range registryNames(e, m.Upstreams) {
 		var r struct{ Mirrors []struct{ Location string } }
 		if json.Unmarshal(registries[name], &r) != nil ||
 			len(r.Mirrors) == 0 || !m.serves(name, r.Mirrors[0].Location) {
@@ -175,26 +200,41 @@ func CheckPodmanRegistries(response []byte, m Mirror) error {
 	return nil
 }
 
-// checkCRIO returns nil if CRI-O is running and its files have m as the first mirror of each upstream. CRI-O does not
-// report its mirrors.
-func checkCRIO(ctx context.Context, e Engine, m Mirror) error {
-	if _, err := criStatus(ctx, e.Socket); err != nil {
-		return err
-	}
-	return checkRegistriesFiles(e, m)
+// checkCRIO returns nil if CRI-O is running. It does not report its mirrors.
+func checkCRIO(ctx context.Context, e Engine, _ Mirror) error {
+	_, err := criStatus(ctx, e.Socket)
+	return err
 }
 
-// checkRegistriesFiles returns ErrInactive unless the registries.conf files list m as the first mirror of each
-// upstream.
-func checkRegistriesFiles(e Engine, m Mirror) error {
-	entries, err := readRegistries(append(otherRegistriesFiles(e), dropInOf(e)))
-	if err != nil {
-		return err
+// inspectRegistries returns the prober of Podman or CRI-O.
+func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) {
+	if err := e.Check(ctx, Mirror{}); err != nil { // without upstreams, it only tests that the engine responds
+		return prober{}, err
 	}
-	for _, name := range registryNames(m.Upstreams) {
-		if mirrors := mirrorsOf(entries[name]); len(mirrors) == 0 || !m.serves(name, locationOf(mirrors[0])) {
-			return fmt.Errorf("%w for %s", ErrInactive, name)
+	existing, err := readRegistries(otherRegistriesFiles(e))
+	p := prober{probe: probePodman}
+	if e.Socket != "" {
+		p.probe = e.probeCRI
+	}
+	p.expect = func(registry string) Route {
+		own := entryFor(existing, registry)
+		reason := whyUnmirrored(e, registry)
+		if _, err := withMirror(own, registry, m); err != nil {
+			reason = err.Error()
 		}
+		isByHand := slices.ContainsFunc(mirrorsOf(own), func(t table) bool { return m.serves(registry, locationOf(t)) })
+		if reason != "" && !isByHand {
+			return Route{Registry: registry, Reach: NotAtAll, Reason: reason}
+		}
+		return Route{Registry: registry, Reach: PublicOnly, Reason: e.Name + " gives a mirror no login"}
 	}
-	return nil
+	return p, err
+}
+
+func probePodman(ctx context.Context, m Mirror, registry string) error {
+	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
+		return pullByClient(ctx, "{}", begin, func(file string) []string {
+			return []string{"podman", "pull", "--authfile", file, image}
+		})
+	})
 }

@@ -1,9 +1,10 @@
 // Package engineconfig makes a container engine pull through the node on its host or use fast start, and undoes that.
 // For engines inside containers, it opens a port in the configuration of the node.
 //
-// Because engines silently ignore a bad configuration, a change succeeds only when the engine itself reports it;
-// otherwise the files are restored. Undo removes only the entries that belong to Pullonce, and so keeps later edits.
-// Only one process may change an engine at a time.
+// Because engines silently ignore a bad configuration, a change succeeds only when a pull reaches the node;
+// otherwise the files are restored. A change never breaks a pull that worked: it carries over the settings that the
+// engine has for a registry, or skips that registry. Undo removes only the entries that belong to Pullonce, and so
+// keeps later edits. Only one process may change an engine at a time.
 package engineconfig
 
 import (
@@ -20,6 +21,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/hostnet"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Mirror is the node that an engine should use.
@@ -29,6 +31,10 @@ type Mirror struct {
 	// Builtin are the upstreams that the node mirrors only by default. Because the host may never use them, Plan skips
 	// those that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
+	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
+	HostedPrefix string
+	// NotRunning says that the node has not started yet, so that no pull can test the mirror.
+	NotRunning bool
 }
 
 // all returns Upstreams, and then Builtin without duplicates.
@@ -88,9 +94,13 @@ type Engine struct {
 	Socket string        // path of its CRI socket
 	Wait   time.Duration // how long it may take to report a change
 
-	plan     func(Engine, Mirror) ([]Change, error)
+	plan     func(context.Context, Engine, Mirror) ([]Change, error)
 	planUndo func(Engine, record) ([]Change, error)
 	check    func(context.Context, Engine, Mirror) error
+	inspect  func(context.Context, Engine, Mirror) (prober, error)
+	images   func(context.Context, Engine) (names []string, err error) // may be nil
+	// queryDocker is only set for Docker.
+	queryDocker func(context.Context) (dockerInfo, error)
 	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
 	beforeUndo func(context.Context, Engine, Change) error
 	// restart is the shell command that makes it read its snapshotters. "": it cannot do fast start.
@@ -104,40 +114,79 @@ func Engines() []Engine {
 		{
 			Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker",
 			plan: planDocker, planUndo: undoDocker, check: checkDocker, beforeUndo: resetDocker,
+			inspect: inspectDocker, images: clientImages, queryDocker: queryDocker,
 			restart: "systemctl restart containerd docker",
 		},
 		{
 			Name: "containerd", Dir: "/etc/containerd", Reload: "systemctl restart containerd",
 			Socket: containerdSocket,
 			plan:   planContainerd, planUndo: undoContainerd, check: checkContainerd,
+			inspect: inspectContainerd, images: criImages,
 			restart: "systemctl restart containerd",
 		},
-		{Name: "podman", Dir: "/etc/containers", plan: planRegistries, planUndo: undoRegistries, check: checkPodman},
+		{
+			Name: "podman", Dir: "/etc/containers",
+			plan: planRegistries, planUndo: undoRegistries, check: checkPodman,
+			inspect: inspectRegistries, images: clientImages,
+		},
 		{
 			Name: "crio", Dir: "/etc/containers", Reload: "systemctl reload crio", Socket: "/run/crio/crio.sock",
 			plan: planRegistries, planUndo: undoRegistries, check: checkCRIO,
+			inspect: inspectRegistries, images: criImages,
 		},
 	}
 }
 
 // Plan returns the changes that make the engine use m; none if the files are already up to date. It
 // writes nothing.
-func (e Engine) Plan(m Mirror) ([]Change, error) {
+func (e Engine) Plan(ctx context.Context, m Mirror) ([]Change, error) {
 	if err := m.Validate(); err != nil {
 		return nil, err
 	}
-	changes, err := e.plan(e, m)
+	changes, err := e.plan(ctx, e, m)
 	return slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After }), err
 }
 
-// Check returns nil if the running engine uses m, and ErrInactive if it does not. Another error
-// means that the engine did not respond.
+// Check returns nil if the configuration of the running engine has m, and ErrInactive if it does not. Another error
+// means that the engine did not respond. Check proves less than Routes, but needs neither a pull nor the node.
 func (e Engine) Check(ctx context.Context, m Mirror) error { return e.check(ctx, e, m) }
 
-// Apply writes the changes of Plan, reloads the engine if necessary, and waits until the engine uses m. After a
-// failure, or when ctx ends, it restores the files and reloads the engine again.
-func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) error {
-	return e.apply(ctx, changes, func(ctx context.Context) error { return e.Check(ctx, m) }, m.Address)
+// Apply writes the changes of Plan, reloads the engine if necessary, waits until the engine uses m, and returns its
+// Routes. After a failure, or when ctx ends, it restores the files and reloads the engine again.
+func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes []Route, err error) {
+	err = e.apply(ctx, changes, func(ctx context.Context) (err error) {
+		if routes, err = e.Routes(ctx, m); err != nil {
+			return err
+		}
+		if m.NotRunning {
+			return e.Check(ctx, m)
+		}
+		return m.Verify(routes)
+	}, m.Address)
+	return routes, err
+}
+
+// ImageRegistries returns the sorted names of the registries that the engine's images come from, except those on this
+// host.
+func (e Engine) ImageRegistries(ctx context.Context) (registries []string, err error) {
+	if e.images == nil {
+		return nil, nil
+	}
+	names, err := e.images(ctx, e)
+	for _, name := range names {
+		registry, _, hasPath := strings.Cut(name, "/")
+		if hasPath && oci.IsRegistryHost(registry) && !strings.HasPrefix(registry, "127.") {
+			registries = append(registries, registry)
+		}
+	}
+	slices.Sort(registries)
+	return slices.Compact(registries), err
+}
+
+// clientImages returns the names of Docker's or Podman's images.
+func clientImages(ctx context.Context, e Engine) ([]string, error) {
+	out, err := output(ctx, e.Name, "images", "--format", "{{.Repository}}")
+	return strings.Fields(string(out)), err
 }
 
 // apply is Apply for any changes. check returns nil when the engine uses them. mirrors are recorded for Undo.

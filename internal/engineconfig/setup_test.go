@@ -20,6 +20,10 @@ func engineWith(t *testing.T, name, file, text string) (e Engine, path string) {
 	e = Engines()[slices.IndexFunc(Engines(), func(e Engine) bool { return e.Name == name })]
 	e.Dir, e.Reload, e.beforeUndo = t.TempDir(), "", nil
 	e.check = func(context.Context, Engine, Mirror) error { return nil }
+	e.inspect = func(context.Context, Engine, Mirror) (prober, error) {
+		return prober{expect: func(string) Route { return Route{Reach: NotAtAll} }}, nil
+	}
+	e.queryDocker = dockerOf("28.5.2", containerdStore)
 	path = filepath.Join(e.Dir, file)
 	must(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(text), 0o644)))
 	return e, path
@@ -34,9 +38,10 @@ func must(t *testing.T, err error) {
 
 func apply(t *testing.T, e Engine, m Mirror) {
 	t.Helper()
-	changes, err := e.Plan(m)
+	changes, err := e.Plan(t.Context(), m)
 	must(t, err)
-	must(t, e.Apply(t.Context(), m, changes))
+	_, err = e.Apply(t.Context(), m, changes)
+	must(t, err)
 }
 
 func undo(t *testing.T, e Engine) {
@@ -74,14 +79,15 @@ func TestSetupKeepsOtherSettingsAndUndoRestoresTheOriginal(t *testing.T) {
 			"containerd", "certs.d/ghcr.io/hosts.toml", "server = 'a'\n\n[host.b]\n",
 			"server = 'a'\n\n" + host + "[host.b]\n", "",
 		},
-		{"containerd", "certs.d/_default/hosts.toml", "ca = 'a'", "ca = 'a'\n" + host, "ca = 'a'\n"},
+		{"containerd", "certs.d/ghcr.io/hosts.toml", "ca = 'a'", "ca = 'a'\n" + host, "ca = 'a'\n"},
+		{"containerd", "certs.d/_default/hosts.toml", "ca = 'a'", "ca = 'a'", ""},
 	} {
 		e, path := engineWith(t, c.engine, c.file, c.before)
 		apply(t, e, mirror)
 		if got, _ := read(path); got.Text != strings.ReplaceAll(c.after, "DIR", e.Dir) {
 			t.Errorf("%q became %q; want %q", c.before, got.Text, c.after)
 		}
-		if again, err := e.Plan(mirror); len(again) > 0 || err != nil {
+		if again, err := e.Plan(t.Context(), mirror); len(again) > 0 || err != nil {
 			t.Errorf("second Plan = %v, %v; want no change", again, err)
 		}
 		apply(t, e, Mirror{Address: "127.0.0.1:5001", Upstreams: mirror.Upstreams})
@@ -97,14 +103,13 @@ func TestPlanRefusesToBreakSettings(t *testing.T) {
 		{"docker", "daemon.json", `{"a": 1,}`, "invalid character"},
 		{"docker", "daemon.json", "null", "not a JSON object"},
 		{"containerd", "config.toml", "[plugins.cri.registry.mirrors.a]", "registry.mirrors"},
-		{"containerd", "certs.d/ghcr.io/ca.crt", "", "would ignore"},
 		{"containerd", "certs.d/ghcr.io/hosts.toml", "[host.a]\n[host.'http://127.0.0.1:5000']", "first host"},
 		{"podman", "registries.conf", "[registries.block]", "version 2"},
 		{"podman", "registries.conf", "[[registry]]\nprefix = 'docker.io'\nlocation = 'a.test'", "redirected"},
 		{"crio", "registries.conf.d/a.conf", "[[registry]]\nprefix = '*.io'\nblocked = true", "blocked"},
 	} {
 		e, _ := engineWith(t, c.engine, c.file, c.text)
-		if _, err := e.Plan(mirror); err == nil || !strings.Contains(err.Error(), c.want) {
+		if _, err := e.Plan(t.Context(), mirror); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("Plan with %s %q = %v; want %q", c.file, c.text, err, c.want)
 		}
 	}
@@ -119,16 +124,10 @@ func TestALinkStays(t *testing.T) {
 	mustHave(t, target, "{}")
 }
 
-func TestPlanFindsContainerdsSettingsInOtherFiles(t *testing.T) {
-	for _, c := range []struct{ config, file, text, want string }{
-		{"imports = ['conf.d/*.toml']", "conf.d/a.toml", "[plugins.cri.registry.mirrors.a]", "imported file"},
-		{"[plugins.cri.registry]\nconfig_path = 'DIR/first:DIR/second'", "second/ghcr.io/ca.crt", "", "would ignore"},
-	} {
-		e, _ := engineWith(t, "containerd", c.file, c.text)
-		must(t, os.WriteFile(filepath.Join(e.Dir, "config.toml"), []byte(strings.ReplaceAll(c.config, "DIR", e.Dir)),
-			0o644))
-		if _, err := e.Plan(mirror); err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("Plan with %q = %v; want %q", c.config, err, c.want)
-		}
+func TestPlanFindsContainerdsSettingsInImportedFiles(t *testing.T) {
+	e, _ := engineWith(t, "containerd", "conf.d/a.toml", "[plugins.cri.registry.mirrors.a]")
+	editFile(t, filepath.Join(e.Dir, "config.toml"), "", "imports = ['conf.d/*.toml']")
+	if _, err := e.Plan(t.Context(), mirror); err == nil || !strings.Contains(err.Error(), "imported file") {
+		t.Errorf("Plan = %v; want an error about the imported file", err)
 	}
 }

@@ -56,7 +56,7 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 
 	// Other tables have keys of the same name. The parser decides which place is the right one.
 	var candidates []string
-	oldLine := regexp.MustCompile(regexp.QuoteMeta(key) + `\s*=\s*("[^"]*"|'[^']*'|\w+)`)
+	oldLine := regexp.MustCompile(regexp.QuoteMeta(key) + `\s*=\s*("[^"]*"|'[^']*'|\w+|\[[^]]*\])`)
 	for _, at := range oldLine.FindAllStringIndex(text, -1) {
 		candidates = append(candidates, text[:at[0]]+line+text[at[1]:])
 	}

@@ -49,6 +49,9 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 		if _, known := r.Originals[c.Path]; !known {
 			r.Originals[c.Path] = c.Before
 		}
+		if filepath.Base(c.Path) == hostsFile && c.After == r.Originals[c.Path] {
+			delete(r.Originals, c.Path) // the file is the operator's again
+		}
 	}
 	raw, err := json.MarshalIndent(r, "", "  ")
 	return Change{Path: e.recordPath(), Before: file, After: Content{string(raw), true}}, err

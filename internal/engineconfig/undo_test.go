@@ -100,20 +100,14 @@ func TestAllNamesOfLoopbackAreTheNode(t *testing.T) {
 			{
 				"containerd", "certs.d/docker.io/hosts.toml", server + "[host.'http://%s']\n", server,
 				func(e Engine) error {
-					return checkHosts(filepath.Join(e.Dir, "certs.d"), m.Upstreams, m)
+					return hostsTree{configPath: filepath.Join(e.Dir, "certs.d")}.check(m, m.Upstreams...)
 				},
 			},
 			{
 				"podman", "registries.conf", registry + "[[registry.mirror]]\nlocation = '%s'\n", registry,
-				func(Engine) error {
-					return CheckPodmanRegistries(fmt.Appendf(nil, `{"docker.io": {"Mirrors": [{"Location": %q}]}}`,
-						address), m)
-				},
-			},
-			{
-				"crio", "registries.conf", registry + "[[registry.mirror]]\nlocation = '%s/docker.io'\n", registry,
 				func(e Engine) error {
-					return checkRegistriesFiles(e, m)
+					return e.CheckPodmanRegistries(fmt.Appendf(nil, `{"docker.io": {"Mirrors": [{"Location": %q}]}}`,
+						address), m)
 				},
 			},
 		} {

@@ -235,7 +235,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 			control.run(t, "cp "+packages+"/pullonce_1_*.deb bin; "+install)
 			for _, h := range hosts {
 				h.until(": 3 members,", "p2pctl status")
-				h.run("test -s /etc/docker/certs.d/registry.example.com/hosts.toml && docker pull app:1")
+				h.run("docker pull app:1")
 			}
 			mustHaveSentOnce(t)
 			a.mustSay("cat /etc/p2pd/p2pd.yaml", "max_size: 50GiB", "tag_ttl: 5m")

@@ -346,10 +346,10 @@ END`)
 			first.run("grep -q join /etc/p2pd/p2pd.yaml")
 		}},
 		{"the package stays while an engine would keep the mirror", func(*testing.T) {
-			// The machine has no Podman. A script reports the mirrors that setup writes.
+			// The machine has no Podman. A script pulls through the node as Podman does after setup.
 			second.write("/usr/local/bin/podman", `#!/bin/sh
-echo '{"docker.io": {"Mirrors": [{"Location": "127.0.0.1:5000"}]}, `+
-				`"ghcr.io": {"Mirrors": [{"Location": "127.0.0.1:5000"}]}}'`)
+test "$1" = pull && exec curl -fsS "http://127.0.0.1:5000/v2/$4/manifests/latest"
+echo '{}'`)
 			second.run("chmod +x /usr/local/bin/podman && PATH=$PATH:/usr/local/bin p2pctl setup podman")
 			second.run("cp " + podmanMirrors + " /root/mirrors && echo invalid >>" + podmanMirrors)
 			second.run("! apt-get remove -y pullonce && systemctl is-active p2pd p2pd-ports && cp /root/mirrors " +

@@ -136,8 +136,9 @@ func TestSetupOfDocker(t *testing.T) {
 	s.run(`p2pctl doctor --image "" || echo exit $?`, `^× docker .*\n +→ run sudo p2pctl setup docker$`, "^exit 1$")
 	s.run("p2pctl setup docker --dry-run; cmp original"+file, `^\+.*"registry-mirrors"`)
 
-	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull)"), `^\+.*/certs.d/ghcr.io/hosts.toml`,
-		`^[1-9]\d* files changed`)
+	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull)"), 
+		"^docker.io +public images only: .*--proxy$", "^ghcr.io +not at all: .*only for Docker Hub.*--proxy$",
+		"^1 file changed")
 	s.awaitServed()
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
 	s.until(documented(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull",
@@ -152,21 +153,30 @@ func TestSetupOfDocker(t *testing.T) {
 		"not in its active configuration.*the files are restored", "^exit 1$")
 }
 
-func TestSetupOfPodman(t *testing.T) {
-	t.Parallel()
+// newPodmanShell returns a shell that has Podman.
+func newPodmanShell(t *testing.T) *shell {
+	t.Helper()
 	s := newSetupShell(t, "containers", "podman")
 	s.program("podman",
 		`PATH=$REAL exec podman --root $HOME/root --runroot $HOME/run --tmpdir $HOME/tmp `+
 			`--network-config-dir $HOME/net `+
 			`--storage-driver overlay --cgroup-manager cgroupfs --events-backend none "$@"`)
+	return s
+}
+
+func TestSetupOfPodman(t *testing.T) {
+	t.Parallel()
+	s := newPodmanShell(t)
 	s.run(`echo '{"default": [{"type": "insecureAcceptAnything"}]}' >/etc/containers/policy.json
 printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "old.test"\n' ` +
 		`>/etc/containers/registries.conf`)
 	s.run("p2pctl setup podman; podman pull docker.io/library/alpine:3",
-		`(?s)127.0.0.1:5000/docker.io.*old.test.*^1 file changed`)
+		`(?s)127.0.0.1:5000/docker.io.*old.test.*^1 file changed`, "^quay.io +public images only")
 	s.awaitServed()
+	s.run("podman tag docker.io/library/alpine:3 corp.example/app")
 	s.run("p2pctl setup podman; p2pctl setup crio --dry-run", "^0 files changed", "^0 files would change")
-	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`, "^× podman .*not in its active configuration")
+	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`, "^× podman .*not in its active configuration",
+		`^• podman +corp.example: not mirrored.*\n.*add "corp.example": {} to upstreams`)
 }
 
 func TestSetupOfContainerd(t *testing.T) {
@@ -181,9 +191,9 @@ func TestSetupOfContainerd(t *testing.T) {
 	}
 }
 
-// setUpContainerd runs the setup and its undo. reportsPath says that the daemon tells its config_path, as containerd 2
-// no longer does.
-func (s *shell) setUpContainerd(reportsPath bool) {
+// startContainerd starts a containerd that systemctl can restart. settings are added to its config.toml, of which the
+// file "original" is a copy.
+func (s *shell) startContainerd(settings string) {
 	s.run(`PATH=$REAL; mkdir run; mkfifo restart stopped; cat >original <<END; cp original /etc/containerd/config.toml
 version = 2
 root = "$HOME/root"
@@ -191,7 +201,7 @@ root = "$HOME/root"
   conf_dir = "$HOME/cni"
 [plugins."io.containerd.internal.v1.opt"]
   path = "$HOME/opt"
-END`)
+` + settings + "END")
 	s.binds["/run"] = filepath.Join(s.h.Dir(), "run")
 	if _, err := s.h.Start(s.w.ctx, netfarm.Spec{Name: "containerd", Binds: s.binds, OwnPIDs: true, Args: []string{
 		"sh", "-c", "while :; do containerd & cat restart; kill -KILL $!; wait; echo >stopped; done",
@@ -199,15 +209,21 @@ END`)
 		s.t.Fatal(err)
 	}
 	s.program("systemctl", `test "$*" = "restart containerd" && echo >restart && cat stopped`)
+}
+
+// setUpContainerd runs the setup and its undo. Only containerd 2 has a default for config_path.
+func (s *shell) setUpContainerd(needsPath bool) {
+	s.startContainerd("")
 	const doctor, unchanged = `p2pctl doctor --engine containerd --image "" || true`, "; cmp original " +
 		"/etc/containerd/config.toml; test ! -e /etc/containerd/certs.d/docker.io"
 	s.until(doctor, "^× containerd .*config_path is empty")
-	if reportsPath {
+	if needsPath {
 		s.run("p2pctl setup containerd --reload true --wait 1ms || true"+unchanged,
 			"config_path is empty; the files are restored")
 	}
 	s.run("p2pctl setup containerd --wait 3m; p2pctl setup containerd --reload false",
-		`^\+.*/certs.d/ghcr.io/hosts.toml`, `^[1-9]\d* files changed`, "^0 files changed")
+		"^ghcr.io +through the farm$", `^[1-9]\d* files changed`, "^0 files changed")
+	s.run("test ! -e /etc/containerd/certs.d/_default")
 	s.pullByCRI("alpine:3")
 	s.awaitServed()
 	s.run("p2pctl setup containerd --undo" + unchanged)

@@ -30,6 +30,7 @@ type Level string
 // The levels.
 const (
 	OK      Level = "ok"
+	Notice  Level = "notice" // a limit that may not matter on this host
 	Warning Level = "warning"
 	Failed  Level = "failed"
 )
@@ -71,6 +72,9 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 		}
 		if a.Addr().IsLoopback() {
 			m := engineconfig.Mirror{Address: a.String(), Builtin: n.Upstream.Builtin}
+			if n.Hosted != nil {
+				m.HostedPrefix = n.Hosted.Prefix
+			}
 			for _, name := range slices.Sorted(maps.Keys(n.Upstream.Upstreams)) {
 				if !slices.Contains(m.Builtin, name) {
 					m.Upstreams = append(m.Upstreams, name)
@@ -98,34 +102,6 @@ func Host(ctx context.Context, n adminapi.NodeStatus, engines []engineconfig.Eng
 		results = append(results, r)
 	}
 	return append(results, checkPorts(ctx, m.Address, n.Addresses.Peer, n.Addresses.Gossip))
-}
-
-// checkEngines returns a result for each engine. An engine without the mirror is only a warning when another one has
-// it, because the host may not use both.
-func checkEngines(ctx context.Context, engines []engineconfig.Engine, m engineconfig.Mirror) (results []Result) {
-	if len(engines) == 0 {
-		return []Result{{noEngine, Warning, "no container engine is installed", "install one, then run p2pctl setup"}}
-	}
-	level, errs := Failed, make([]error, len(engines))
-	for i, e := range engines {
-		errs[i] = e.Check(ctx, m)
-		if errs[i] == nil {
-			level = Warning
-		}
-	}
-	for i, e := range engines {
-		r := Result{e.Name, OK, "uses the mirror at " + m.Address, ""}
-		if err := errs[i]; errors.Is(err, engineconfig.ErrInactive) {
-			r = Result{e.Name, level, err.Error(), "run sudo p2pctl setup " + e.Name}
-		} else if err != nil {
-			r = Result{
-				e.Name, Warning, err.Error(),
-				"start the engine, and run p2pctl doctor as root; --engine selects other engines",
-			}
-		}
-		results = append(results, r)
-	}
-	return results
 }
 
 // pull tests an anonymous pull of image. It follows the first reference of each manifest down to

@@ -51,7 +51,9 @@
 {{- $fastStart := and (not $server) $.Values.p2pengine.fastStart }}
 {{- $engine := and (not $server) $.Values.p2pengine.enabled (not $fastStart) }}
 {{- $exposed := and $server $.Values.registryService.enabled }}
-{{- $containerd := $.Values.containerd -}}
+{{- $containerd := $.Values.containerd }}
+{{- /* containerd's default config_path continues with Docker's directory, whose certificates a new hosts.toml would hide. */}}
+{{- $dockerCerts := and $setup (eq $containerd.hostsDir "/etc/containerd/certs.d") -}}
 metadata:
   labels:
     {{- include "pullonce.podLabels" . | nindent 4 }}
@@ -137,7 +139,7 @@ spec:
       {{- include "pullonce.smallResources" $ | nindent 6 }}
       command: [p2pctl, setup, containerd]
       args:
-        - --hosts-dir={{ $containerd.hostsDir }}
+        - --hosts-dir={{ $containerd.hostsDir }}{{ if $dockerCerts }}:/etc/docker/certs.d{{ end }}
         - --mirror=127.0.0.1:{{ $values.ports.registry }}
         - --upstreams={{ $config.upstreams | default dict | keys | concat (list "docker.io" (include "pullonce.hostedPrefix" $)) | compact | uniq | sortAlpha | join "," }}
         {{- if hasKey $config "builtin_upstreams" }}
@@ -148,6 +150,9 @@ spec:
         {{- end }}
       volumeMounts:
         - {name: hosts, mountPath: {{ $containerd.hostsDir | quote }}}
+        {{- if $dockerCerts }}
+        - {name: docker-certs, mountPath: /etc/docker/certs.d, readOnly: true}
+        {{- end }}
         {{- if $containerd.socket }}
         - {name: containerd, mountPath: /run/containerd, readOnly: true}
         {{- end }}
@@ -289,6 +294,9 @@ spec:
     {{- end }}
     {{- if or $setup $engine }}
     - {name: hosts, hostPath: {path: {{ $containerd.hostsDir | quote }}, type: DirectoryOrCreate}}
+    {{- end }}
+    {{- if $dockerCerts }}
+    - {name: docker-certs, hostPath: {path: /etc/docker/certs.d, type: DirectoryOrCreate}}
     {{- end }}
     {{- if and (or $setup $engine) $containerd.socket }}
     # With the socket itself as volume, a wrong path would stop all containers, also the one that removes the startup taint.

@@ -1,0 +1,90 @@
+package doctor
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/engineconfig"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// checkEngines returns a result for each engine, followed by those for its registries. An engine without the mirror is
+// only a warning when another one has it, because the host may not use both.
+func checkEngines(ctx context.Context, engines []engineconfig.Engine, m engineconfig.Mirror) (results []Result) {
+	if len(engines) == 0 {
+		return []Result{{noEngine, Warning, "no container engine is installed", "install one, then run p2pctl setup"}}
+	}
+	anyUsesMirror := false
+	for _, e := range engines {
+		routes, err := e.Routes(ctx, m)
+		var inUse []string
+		if err == nil {
+			inUse, err = e.ImageRegistries(ctx)
+		}
+		if err != nil {
+			const hint = "start the engine, and run p2pctl doctor as root; --engine selects other engines"
+			results = append(results, Result{e.Name, Warning, err.Error(), hint})
+			continue
+		}
+		anyUsesMirror = anyUsesMirror || m.Verify(routes) == nil
+		results = append(results, checkSetup(e.Name, m, routes))
+		results = append(results, checkRegistries(e.Name, m, routes, inUse)...)
+	}
+	for i, r := range results {
+		if anyUsesMirror && r.Level == Failed {
+			results[i].Level = Warning
+		}
+	}
+	return results
+}
+
+// checkSetup says whether an engine needs p2pctl setup.
+func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Route) Result {
+	hint := "run sudo p2pctl setup " + engine
+	if err := m.Verify(routes); err != nil {
+		return Result{engine, Failed, err.Error(), hint}
+	}
+	var outdated []string
+	for _, r := range routes {
+		if r.NeedsSetup {
+			outdated = append(outdated, r.Registry)
+		}
+	}
+	if len(outdated) > 0 {
+		return Result{engine, Warning, "its settings are out of date for " + strings.Join(outdated, ", "), hint}
+	}
+	return Result{engine, OK, "uses the mirror at " + m.Address, ""}
+}
+
+// checkRegistries returns a result for each route, and for each registry in use that is not mirrored. A limited route
+// is a warning only with a sign that it matters: the operator has listed the registry, or images bypass the farm.
+func checkRegistries(
+	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
+) (results []Result) {
+	for _, r := range routes {
+		isListed := slices.Contains(m.Upstreams, r.Registry) && r.Registry != oci.DockerHub
+		isBypassed := r.Reach == engineconfig.NotAtAll && slices.Contains(inUse, r.Registry)
+		level := Notice
+		if r.Reach == engineconfig.ThroughFarm {
+			level = OK
+		} else if isListed || isBypassed {
+			level = Warning
+		}
+		results = append(results, Result{engine, level, r.Registry + ": " + r.Summary(), ""})
+	}
+	known := slices.Concat(m.Upstreams, m.Builtin, []string{m.HostedPrefix})
+	for _, registry := range inUse {
+		host, _, _ := strings.Cut(registry, ":")
+		if slices.Contains(known, registry) || host == m.HostedPrefix {
+			continue
+		}
+		results = append(results, Result{
+			engine, Notice, registry + ": not mirrored, but the engine has images from it",
+			fmt.Sprintf("if you trust it, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s",
+				registry, engine),
+		})
+	}
+	return results
+}

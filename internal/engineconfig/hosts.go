@@ -1,0 +1,283 @@
+package engineconfig
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/BurntSushi/toml"
+)
+
+const (
+	hostsFile  = "hosts.toml"
+	defaultDir = "_default" // holds the settings of registries without a directory of their own
+
+	// copyHeader begins a hostsFile that repeats the settings which it hides from the engine.
+	copyHeader = "# p2pctl setup writes and deletes this whole file. To keep changes of your own, remove this line.\n"
+)
+
+// A hostsTree is the hosts.toml files of containerd or Docker.
+type hostsTree struct {
+	configPath string // one directory, or a colon-separated list
+	// referrers says that the engine needs the capability of that name. Older engines ignore a file that has it.
+	referrers bool
+}
+
+func (h hostsTree) roots() []string { return strings.Split(h.configPath, ":") }
+
+// dirs returns the directories in which the engine looks for the settings of a registry. It reads only the first one
+// that exists.
+func (h hostsTree) dirs(registry string) (dirs []string) {
+	for _, root := range h.roots() {
+		if host, port, hasPort := strings.Cut(registry, ":"); hasPort {
+			dirs = append(dirs, filepath.Join(root, host+"_"+port+"_"))
+		}
+		dirs = append(dirs, filepath.Join(root, registry), filepath.Join(root, defaultDir))
+	}
+	return dirs
+}
+
+// path returns the file that setup writes for a registry. No other directory goes before that file's.
+func (h hostsTree) path(registry string) string {
+	if first := h.dirs(registry)[0]; exists(first) {
+		return filepath.Join(first, hostsFile)
+	}
+	return filepath.Join(h.roots()[0], registry, hostsFile)
+}
+
+// plan returns the changes that make m the first host of each registry, and that remove it from the other files that
+// an earlier setup of e has changed.
+func (h hostsTree) plan(e Engine, m Mirror, registries []string) ([]Change, error) {
+	r, _, err := e.readRecord()
+	if err != nil {
+		return nil, err
+	}
+	obsolete := slices.DeleteFunc(h.files(), func(path string) bool {
+		_, wasChanged := r.Originals[path]
+		return !wasChanged || slices.ContainsFunc(registries, func(name string) bool { return h.path(name) == path })
+	})
+	changes, err := r.undoHosts(obsolete)
+	if err != nil {
+		return nil, err
+	}
+	for _, name := range registries {
+		c, err := h.planHost(name, m)
+		if err != nil && m.requires(name) {
+			return nil, err
+		}
+		if err == nil {
+			changes = append(changes, c)
+		}
+	}
+	return changes, nil
+}
+
+// planHost returns the change that makes m the first host of one registry.
+func (h hostsTree) planHost(registry string, m Mirror) (Change, error) {
+	path := h.path(registry)
+	c, err := edit(path, func(text string) (string, error) {
+		if isFromSetup(text, m) {
+			hidden, err := h.hiddenSettings(registry, text, m)
+			if err != nil {
+				return "", err
+			}
+			if hidden != "" {
+				text = copyHeader + hidden
+			} else if strings.HasPrefix(text, copyHeader) {
+				text = ""
+			}
+		}
+		return h.withHost(text, m)
+	})
+	c.Root = h.roots()[0]
+	return c, err
+}
+
+// isFromSetup reports whether the text of a hosts.toml has no settings of the operator.
+func isFromSetup(text string, m Mirror) bool {
+	rest, err := withoutHosts(text, m.hasURL)
+	isOnlyNode := err == nil && strings.TrimSpace(rest) == ""
+	return isOnlyNode || strings.HasPrefix(text, copyHeader)
+}
+
+// hiddenSettings returns, as the text of a hosts.toml, what the engine would use for a registry without the file that
+// setup writes. current is the text of that file.
+func (h hostsTree) hiddenSettings(registry, current string, m Mirror) (string, error) {
+	own := filepath.Dir(h.path(registry))
+	isCopy := strings.HasPrefix(current, copyHeader)
+	if settings := certificateSettings(own); settings != "" {
+		return settings, nil
+	}
+	if exists(own) && !isCopy {
+		return "", nil // the directory has hidden the others before
+	}
+	for _, dir := range h.dirs(registry) {
+		if dir == own || !exists(dir) {
+			continue
+		}
+		path := filepath.Join(dir, hostsFile)
+		file, err := read(path)
+		if err != nil {
+			return "", err
+		}
+		if !isFromSetup(file.Text, m) {
+			text, err := withoutHosts(file.Text, m.hasURL)
+			return withAbsolutePaths(text, dir), inFile(path, err)
+		}
+		if settings := certificateSettings(dir); settings != "" || !file.Exists {
+			return settings, nil
+		}
+	}
+	return "", nil
+}
+
+// certificateSettings returns the keys of a hosts.toml that name the certificates in dir. Engines find these files by
+// their extensions, but only while there is no hosts.toml.
+func certificateSettings(dir string) string {
+	var settings struct {
+		CA     []string   `toml:"ca,omitempty"`
+		Client [][]string `toml:"client,omitempty"`
+	}
+	settings.CA, _ = filepath.Glob(filepath.Join(dir, "*.crt"))
+	certificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
+	for _, certificate := range certificates {
+		key := strings.TrimSuffix(certificate, ".cert") + ".key"
+		if !exists(key) {
+			key = certificate
+		}
+		settings.Client = append(settings.Client, []string{certificate, key})
+	}
+	text, _ := toml.Marshal(settings) // strings always marshal
+	return string(text)
+}
+
+var quotedText = regexp.MustCompile(`"[^"\n]+"|'[^'\n]+'`)
+
+// withAbsolutePaths returns the text of the hosts.toml in dir for use in another directory. A string counts as a
+// relative path if it names a file.
+func withAbsolutePaths(text, dir string) string {
+	return quotedText.ReplaceAllStringFunc(text, func(quoted string) string {
+		path := filepath.Join(dir, quoted[1:len(quoted)-1])
+		if info, err := os.Stat(path); err != nil || info.IsDir() {
+			return quoted
+		}
+		return fmt.Sprintf("%q", path)
+	})
+}
+
+var tableHeader = regexp.MustCompile(`(?m)^[ \t]*\[(host|header)\b|\z`)
+
+// withHost returns the text of a hosts.toml with m as its first host. It does not reorder hosts: if m is a later host
+// already, the error tells the user to do that.
+func (h hostsTree) withHost(text string, m Mirror) (string, error) {
+	urls, err := hosts(text)
+	if err != nil {
+		return "", err
+	}
+	if !startsWith(urls, m) {
+		if text != "" && !strings.HasSuffix(text, "\n") {
+			text += "\n"
+		}
+		// Without capabilities, the node would get pushes too.
+		at := tableHeader.FindStringIndex(text)[0]
+		text = fmt.Sprintf("%s[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n%s", text[:at], m.url(), text[at:])
+		if urls, _ = hosts(text); !startsWith(urls, m) {
+			return "", fmt.Errorf("make %s the first host by hand", m.url())
+		}
+	}
+	return h.withReferrers(text, urls[0])
+}
+
+// withReferrers returns the text of a hosts.toml in which a host has the capability "referrers" if the engine needs it,
+// and lacks it otherwise.
+func (h hostsTree) withReferrers(text, url string) (string, error) {
+	var all table
+	_, _ = toml.Decode(text, &all) // withHost has checked the syntax
+	key := toml.Key{"host", url, "capabilities"}
+	capabilities, _ := lookup(all, key...).([]any)
+	at := slices.Index(capabilities, "referrers")
+	switch {
+	case h.referrers && at < 0 && len(capabilities) > 0:
+		return withValue(text, key, append(capabilities, "referrers"))
+	case !h.referrers && at >= 0:
+		return withValue(text, key, slices.Delete(capabilities, at, at+1))
+	}
+	return text, nil
+}
+
+// route returns best, unless the files prevent that route or are out of date.
+func (h hostsTree) route(best Route, m Mirror) Route {
+	c, err := h.planHost(best.Registry, m)
+	if err != nil {
+		return Route{Registry: best.Registry, Reach: NotAtAll, Reason: err.Error(), NeedsSetup: true}
+	}
+	best.NeedsSetup = c.Before.Exists && c.Before != c.After
+	return best
+}
+
+// check returns ErrInactive unless m is the first host in the hosts.toml of each registry.
+func (h hostsTree) check(m Mirror, registries ...string) error {
+	for _, name := range registries {
+		dirs := h.dirs(name)
+		dir := dirs[max(slices.IndexFunc(dirs, exists), 0)]
+		file, err := read(filepath.Join(dir, hostsFile))
+		if urls, _ := hosts(file.Text); !startsWith(urls, m) {
+			return cmp.Or(err, fmt.Errorf("%w for %s", ErrInactive, name))
+		}
+	}
+	return nil
+}
+
+// files returns the paths of all hosts.toml files.
+func (h hostsTree) files() (paths []string) {
+	for _, root := range h.roots() {
+		found, _ := filepath.Glob(filepath.Join(root, "*", hostsFile))
+		paths = append(paths, found...)
+	}
+	return paths
+}
+
+// undoHosts returns the changes that remove the node from hosts.toml files.
+func (r record) undoHosts(paths []string) ([]Change, error) {
+	// An entry with a path is the operator's route to hosted names. A later setup would not restore it.
+	isMirror := func(url string) bool {
+		return r.isNode(url) && !strings.Contains(strings.TrimSuffix(url, "/"), "/v2/")
+	}
+	return r.removeMirrors(func(text string) (string, error) {
+		if strings.HasPrefix(text, copyHeader) {
+			return "", nil
+		}
+		return withoutHosts(text, isMirror)
+	}, paths...)
+}
+
+// withoutHosts returns the text of a hosts.toml without the hosts for whose URL drop reports true.
+func withoutHosts(text string, drop func(url string) bool) (string, error) {
+	text, err := withoutSections(text, func(s section) bool {
+		return len(s.header) > 1 && s.header[0] == "host" && drop(s.header[1])
+	})
+	if urls, _ := hosts(text); slices.ContainsFunc(urls, drop) {
+		return "", errByHand
+	}
+	return text, err
+}
+
+// hosts returns the URLs of a hosts.toml in the order in which containerd tries them.
+func hosts(text string) (urls []string, err error) {
+	meta, err := toml.Decode(text, new(map[string]any))
+	for _, key := range meta.Keys() {
+		if len(key) == 2 && key[0] == "host" {
+			urls = append(urls, key[1])
+		}
+	}
+	return urls, err
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
+}

@@ -1,0 +1,89 @@
+package engineconfig
+
+import (
+	"cmp"
+	"encoding/json"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v4"
+)
+
+const signaturesHeader = "# Written by p2pctl setup. Run it again after you have changed another file of this directory.\n"
+
+func signaturesFileOf(e Engine) string {
+	return filepath.Join(e.Dir, "registries.d", "zz-pullonce.yaml")
+}
+
+// signatureSettings is a file of registries.d. It says where the signatures of a registry or repository are.
+type signatureSettings struct {
+	Docker map[string]table `yaml:"docker"`
+}
+
+// planSignatures returns the change that repeats the operator's entries in registries.d under the node's name. Podman
+// and CRI-O look them up by the mirror's name for an image, and otherwise reject signed images as unsigned.
+func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
+	own := signaturesFileOf(e)
+	paths, _ := filepath.Glob(filepath.Join(filepath.Dir(own), "*.yaml"))
+	existing := map[string]table{}
+	for _, path := range slices.DeleteFunc(paths, func(path string) bool { return path == own }) {
+		var settings signatureSettings
+		file, err := read(path)
+		if err := cmp.Or(err, inFile(path, yaml.Unmarshal([]byte(file.Text), &settings))); err != nil {
+			return Change{}, err
+		}
+		maps.Copy(existing, settings.Docker)
+	}
+
+	copies := map[string]table{}
+	for _, registry := range registries {
+		if entry := entryFor(existing, registry); entry != nil {
+			copies[m.Address+"/"+registry] = entry
+		}
+		for scope, entry := range existing {
+			if strings.HasPrefix(scope, registry+"/") {
+				copies[m.Address+"/"+scope] = entry
+			}
+		}
+	}
+	// A scope that appears in two files makes every pull fail.
+	maps.DeleteFunc(copies, func(scope string, _ table) bool { _, ok := existing[scope]; return ok })
+
+	c, err := edit(own, func(string) (string, error) {
+		raw, err := yaml.Marshal(signatureSettings{copies})
+		return signaturesHeader + string(raw), err
+	})
+	if len(copies) == 0 {
+		c.After = Content{}
+	}
+	return c, err
+}
+
+// needsLookaside reports whether policy.json demands GPG signatures for images of a registry. These are stored outside
+// the registry under the image's path, and a mirror changes that path.
+func needsLookaside(e Engine, registry string) bool {
+	type requirement struct{ Type string }
+	var policy struct {
+		Default    []requirement
+		Transports struct{ Docker map[string][]requirement }
+	}
+	file, _ := read(filepath.Join(e.Dir, "policy.json"))
+	_ = json.Unmarshal([]byte(file.Text), &policy) // without a valid policy, the engine pulls nothing
+
+	scopes := policy.Transports.Docker
+	requirements := entryFor(scopes, registry)
+	if requirements == nil {
+		requirements = scopes[""]
+	}
+	if requirements == nil {
+		requirements = policy.Default
+	}
+	for scope, more := range scopes {
+		if strings.HasPrefix(scope, registry+"/") {
+			requirements = slices.Concat(requirements, more)
+		}
+	}
+	return slices.Contains(requirements, requirement{"signedBy"})
+}

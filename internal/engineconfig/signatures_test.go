@@ -1,0 +1,40 @@
+package engineconfig
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func TestSignatureSettingsAreRepeatedUnderTheNodesName(t *testing.T) {
+	e, _ := engineWith(t, "podman", "registries.d/own.yaml", `docker:
+  "*.io": {use-sigstore-attachments: true}
+  ghcr.io/team: {use-sigstore-attachments: false}
+  ghcr.io.test/team: {use-sigstore-attachments: true}
+  127.0.0.1:5000/docker.io: {}
+`)
+	apply(t, e, mirror)
+	mustHave(t, signaturesFileOf(e), signaturesHeader+`docker:
+    127.0.0.1:5000/ghcr.io:
+        use-sigstore-attachments: true
+    127.0.0.1:5000/ghcr.io/team:
+        use-sigstore-attachments: false
+`)
+	undo(t, e)
+	mustHave(t, signaturesFileOf(e), "")
+}
+
+func TestARegistryWithGPGSignaturesIsLeftAlone(t *testing.T) {
+	const gpg, anything = `[{"type": "signedBy"}]`, `[{"type": "insecureAcceptAnything"}]`
+	for _, policy := range []string{
+		`{"default": ` + anything + `, "transports": {"docker": {"ghcr.io/team": ` + gpg + `}}}`,
+		`{"default": ` + gpg + `, "transports": {"docker": {"docker.io": ` + anything + `}}}`,
+	} {
+		e, _ := engineWith(t, "podman", "policy.json", policy)
+		apply(t, e, mirror)
+		file, _ := read(dropInOf(e))
+		if strings.Contains(file.Text, "ghcr.io") || !strings.Contains(file.Text, "docker.io") {
+			t.Errorf("with %s, %s has %q; want only docker.io", policy, filepath.Base(dropInOf(e)), file.Text)
+		}
+	}
+}

@@ -1,0 +1,42 @@
+package registryapi
+
+import (
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/sleep"
+)
+
+const (
+	maxProbes     = 256
+	probeLifetime = 5 * time.Minute
+	// probeHold delays the response to a probe, so that p2pctl can cancel the pull before the engine falls back to
+	// the upstream.
+	probeHold = 5 * time.Second
+)
+
+// serveProbe handles r and returns true if r is a probe, or asks whether one has arrived: see oci.ProbePrefix. Neither
+// reveals any content, so they need no access check.
+func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
+	isRead := r.Method == http.MethodGet || r.Method == http.MethodHead
+	if !isRead || !strings.Contains(r.URL.Path, oci.ProbePrefix) || r.ContentLength != 0 || !h.allowsHost(r) {
+		return false
+	}
+	if path := strings.TrimPrefix(r.URL.Path, "/"); strings.HasPrefix(path, oci.ProbePrefix) {
+		if _, arrived := h.probes.Get(oci.Repository{Upstream: r.URL.Query().Get("ns"), Path: path}); !arrived {
+			w.WriteHeader(http.StatusNoContent)
+		}
+		return true
+	}
+	q, err := parseRequest(r.URL, h.namesFor(r))
+	if err != nil || q.kind != kindManifest || !strings.HasPrefix(q.repo.Path, oci.ProbePrefix) {
+		return false
+	}
+	// A clone does not keep the whole request line in memory.
+	h.probes.Set(oci.Repository{Upstream: strings.Clone(q.repo.Upstream), Path: strings.Clone(q.repo.Path)}, struct{}{})
+	_ = sleep.For(r.Context(), probeHold)
+	notFoundResponse(kindManifest).write(w)
+	return true
+}

@@ -1,0 +1,56 @@
+package registryapi_test
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"testing/synctest"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/registryapi"
+)
+
+// The handler's registry, access rules and recorder panic when they are called.
+func TestAProbeIsNotedAndReachesNothingElse(t *testing.T) {
+	const node, path = "http://127.0.0.1:5000", oci.ProbePrefix + "abc"
+	for url, registry := range map[string]string{
+		node + "/v2/" + path + "/manifests/latest":                  oci.DockerHub,
+		node + "/v2/" + path + "/manifests/latest?ns=ghcr.io":       "ghcr.io",
+		node + "/v2/quay.io/" + path + "/manifests/latest":          "quay.io",
+		node + "/v2/" + path + "/manifests/latest?ns=farm.internal": hostedPrefix,
+		"http://farm.internal/v2/" + path + "/manifests/latest":     hostedPrefix,
+	} {
+		cfg, metrics := hostedConfig(), prometheus.NewRegistry()
+		cfg.Access, cfg.Pulls = struct{ registryapi.Access }{}, struct{ registryapi.Recorder }{}
+		handler, err := registryapi.NewHosting(cfg,
+			struct{ registryapi.Registry }{}, farmLists{newFarm(t, nil)}, quiet(), metrics)
+		if err != nil {
+			t.Fatal(err)
+		}
+		synctest.Test(t, func(t *testing.T) {
+			expect := func(url string, want int) {
+				t.Helper()
+				w := httptest.NewRecorder()
+				handler.ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, url, http.NoBody))
+				if w.Code != want {
+					t.Errorf("GET %s = %d; want %d", url, w.Code, want)
+				}
+			}
+			question := node + "/" + path + "?ns="
+			expect(question+registry, http.StatusNoContent)
+			expect(url, http.StatusNotFound)
+			expect(question+registry, http.StatusOK)
+			expect(question+"other.test", http.StatusNoContent)
+		})
+		families, _ := metrics.Gather()
+		for _, family := range families {
+			for _, m := range family.GetMetric() {
+				if m.GetCounter().GetValue() != 0 {
+					t.Errorf("after GET %s, %s has %v; want 0", url, family.GetName(), m)
+				}
+			}
+		}
+	}
+}

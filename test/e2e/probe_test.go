@@ -1,0 +1,109 @@
+//go:build system
+
+package e2e
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/engineconfig"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
+)
+
+// startDocker starts the dockerd in a directory of programs. It reads the shell's /etc/docker, and trusts no CA by
+// default.
+func (s *shell) startDocker(programs string) {
+	s.t.Helper()
+	s.h.UsePrograms(programs)
+	dir := s.h.Dir()
+	s.run("echo {} >/etc/docker/daemon.json")
+	d, err := s.h.Start(s.w.ctx, netfarm.Spec{
+		Binds: s.binds, OwnPIDs: true, Env: []string{"SSL_CERT_FILE=/dev/null"},
+		Args: []string{
+			"dockerd", "--data-root", dir + "/data-root", "--exec-root", dir + "/x", "--pidfile", dir + "/pid",
+			"--host", "unix://" + dir + "/d.sock", "--bridge=none", "--iptables=false", "--ip6tables=false",
+			"--ip-forward=false",
+		},
+	})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.program("docker", `PATH=$REAL exec docker --host unix://$HOME/d.sock "$@"`)
+	s.program("systemctl", fmt.Sprintf("kill -HUP %d", d.PID()))
+	s.until("docker version")
+}
+
+func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
+	t.Parallel()
+	programs := systemtest.Cache("engines/docker-29")
+	w := newWorld(t, programs+"/dockerd")
+	harbor := w.upstream(t, "harbor", hub.Config{}, netfarm.OneName("harbor.test"))
+	for i, tag := range []string{"1", "2"} {
+		w.image(t, harbor, "team/app", tag,
+			images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(uint64(i), 4096)})
+	}
+	hosts := w.hosts(t, "h", 1)
+	node := w.nodes(t, hosts, "upstreams: {harbor.test: {}}")[0]
+	s := newShell(t, w, hosts[0], "docker")
+	s.run("PATH=$REAL; mkdir -p docker/certs.d/harbor.test; cp $SSL_CERT_FILE docker/certs.d/harbor.test/ca.crt")
+	s.startDocker(programs)
+
+	s.run("p2pctl setup docker --wait 3m", "^harbor.test +public images only", "^docker.io +public images only",
+		`^\+.*"referrers"`)
+	s.run("p2pctl pulls", "^no pulls")
+	s.run("docker pull harbor.test/team/app:1")
+	s.awaitServed()
+
+	s.run(`PATH=$REAL; sed -i 's/, "referrers"//' /etc/docker/certs.d/ghcr.io/hosts.toml`)
+	s.until(`p2pctl doctor --image "" || true`, "^‼ docker +its settings are out of date for ghcr.io$",
+		"^‼ docker +harbor.test: public images only")
+
+	node.Kill()
+	s.run("docker pull harbor.test/team/app:2")
+}
+
+func TestSetupOfTheClassicStoreWritesNoHostsFiles(t *testing.T) {
+	systemtest.OnlyLong(t, "TestSetupOfDocker has the classic store of an older Docker")
+	t.Parallel()
+	s := newSetupShell(t, "docker", docker26+"/dockerd")
+	s.startDocker(docker26)
+	s.run("p2pctl setup docker --wait 3m; test ! -e /etc/docker/certs.d", "^docker.io +public images only",
+		"^ghcr.io +not at all")
+}
+
+func TestSetupFailsWhenContainerdIgnoresItsConfigPath(t *testing.T) {
+	t.Parallel()
+	s := newSetupShell(t, "containerd", containerd2+"/containerd")
+	s.h.UsePrograms(containerd2)
+	s.startContainerd(`[plugins."io.containerd.grpc.v1.cri".registry]
+  config_path = "/etc/containerd/certs.d:/etc/docker/certs.d"
+`)
+	const advice = "name only one, or set use_local_image_pull"
+	s.until(`p2pctl doctor --engine containerd --image "" || true`, "^× containerd .*"+advice)
+	s.run("p2pctl setup containerd --reload true --wait 1ms || echo exit $?", advice+".*the files are restored",
+		"^exit 1$")
+	s.run("PATH=$REAL; sed -i 's|:/etc/docker/certs.d||' /etc/containerd/config.toml")
+	s.run("p2pctl setup containerd --wait 3m", "^docker.io +through the farm$")
+}
+
+// The node and setup get the arguments and the environment that the chart gives them.
+func TestStatusNamesAHostWhoseHostsFileIsOverwritten(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	hosts := w.hosts(t, "h", 1)
+	s := newShell(t, w, hosts[0], "containerd")
+	const setup = "p2pctl setup containerd --hosts-dir $HOME/certs.d --mirror 127.0.0.1:5000 --upstreams docker.io"
+	const status = "p2pctl status || true"
+	const isQuiet = `case "$(` + status + `)" in *"not pull through"*) exit 1; esac`
+	s.run(setup)
+	w.nodes(t, hosts, "", engineconfig.HostsDirEnv+"="+s.h.Dir()+"/certs.d")
+	s.run(isQuiet)
+
+	s.run(`echo 'server = "https://ghcr.io"' >k3s; cp k3s certs.d/ghcr.io/hosts.toml`)
+	s.until(status, "h1.*its engine does not pull through Pullonce")
+	s.run("cmp k3s certs.d/ghcr.io/hosts.toml; " + setup)
+	s.until(isQuiet)
+}
