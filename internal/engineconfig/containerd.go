@@ -71,7 +71,7 @@ func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (s
 
 // planContainerd returns the changes that make m the first host in the hosts.toml of each upstream.
 // They also set config_path in config.toml if it is empty.
-func planContainerd(_ context.Context, e Engine, m Mirror) ([]Change, error) {
+func planContainerd(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	var dir string
 	c, err := edit(filepath.Join(e.Dir, "config.toml"), func(text string) (edited string, err error) {
 		edited, dir, err = withConfigPath(cmp.Or(text, emptyContainerdConfig+"\n"), filepath.Join(e.Dir, "certs.d"))
@@ -80,8 +80,29 @@ func planContainerd(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+	if c.Before != c.After {
+		if err := checkDefaultConfigPath(ctx, e); err != nil {
+			return nil, inFile(c.Path, err)
+		}
+	}
 	files, err := hostsTree{configPath: dir}.plan(e, m, m.all())
 	return append([]Change{c}, files...), err
+}
+
+// checkDefaultConfigPath returns an error if a new config_path could hide settings. Without one, containerd 2 can read
+// Docker's certs.d too.
+func checkDefaultConfigPath(ctx context.Context, e Engine) error {
+	dockerDir := filepath.Join(filepath.Dir(e.Dir), "docker", "certs.d")
+	certificates, _ := filepath.Glob(filepath.Join(dockerDir, "*", "*.c*rt"))
+	if len(certificates) == 0 {
+		return nil
+	}
+	version, err := output(ctx, "containerd", "--version")
+	if isOld := checkVersion("containerd", string(version), 2, 0) != nil; err != nil || isOld {
+		return err
+	}
+	return fmt.Errorf("with a config_path, containerd would ignore %s: copy the directories that it needs to %s, "+
+		"and set config_path to that by hand", certificates[0], filepath.Join(e.Dir, "certs.d"))
 }
 
 // undoContainerd returns the changes that remove the node from all hosts.toml files. They also unset the config_path

@@ -131,3 +131,15 @@ func TestPlanFindsContainerdsSettingsInImportedFiles(t *testing.T) {
 		t.Errorf("Plan = %v; want an error about the imported file", err)
 	}
 }
+
+func TestANewConfigPathHidesNoCertificateOfDocker(t *testing.T) {
+	for version, wantError := range map[string]bool{"v1.7.24": false, "v2.4.2": true} {
+		e, program := engineWith(t, "containerd", "containerd", "#!/bin/sh\necho containerd "+version)
+		must(t, os.Chmod(program, 0o755))
+		t.Setenv("PATH", e.Dir)
+		editFile(t, filepath.Join(e.Dir, "../docker/certs.d/a.test/ca.crt"), "", "a")
+		if _, err := e.Plan(t.Context(), mirror); (err != nil) != wantError {
+			t.Errorf("Plan for containerd %s = %v; want an error: %v", version, err, wantError)
+		}
+	}
+}

@@ -107,3 +107,26 @@ func TestStatusNamesAHostWhoseHostsFileIsOverwritten(t *testing.T) {
 	s.run("cmp k3s certs.d/ghcr.io/hosts.toml; " + setup)
 	s.until(isQuiet)
 }
+
+// Debian builds Podman without the verification of sigstore signatures, so the test ends where Podman has found one.
+func TestPodmanFindsSignaturesThroughTheNode(t *testing.T) {
+	t.Parallel()
+	s := newPodmanShell(t)
+	image := s.w.image(t, s.w.hub, "team/app", "1",
+		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(3, 4096)})
+	const payloadType = "application/vnd.dev.cosign.simplesigning.v1+json"
+	signature, err := images.Artifact(t.TempDir(), image, "", payloadType, []byte("a payload"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.w.put(t, s.w.hub, "team/app", "sha256-"+image.Digest.Encoded()+".sig", signature)
+	s.run(`PATH=$REAL; cd /etc/containers; mkdir registries.d
+echo 'docker: {docker.io/team: {use-sigstore-attachments: true}}' >registries.d/team.yaml
+echo '{"default": [{"type": "insecureAcceptAnything"}]}' >policy.json`)
+
+	s.run("p2pctl setup podman --wait 3m; podman pull docker.io/team/app:1")
+	s.awaitServed()
+	if s.w.hub.Stats().Blobs[signature.Layers[0].Digest.String()].Bytes == 0 {
+		t.Error("Podman has not fetched the signature")
+	}
+}
