@@ -3,9 +3,11 @@ package mirror
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"net/url"
 	"strconv"
 
+	"github.com/pullonce/pullonce/internal/farm/catalog"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -17,6 +19,15 @@ type importSource struct{ hostedSource }
 
 func (importSource) allow(context.Context, access.Caller) error { return nil }
 func (importSource) isPublic(context.Context) bool              { return true }
+
+// referrers does not fail without a quorum, because the rest of an imported image does not either.
+func (s importSource) referrers(ctx context.Context) (Page, error) {
+	page, err := s.hostedSource.referrers(ctx)
+	if errors.Is(err, catalog.ErrNoQuorum) {
+		return s.m.noReferrers(), nil
+	}
+	return page, err
+}
 
 // exists reports whether the content was imported. The signatures and referrers of an imported manifest always count as
 // imported, so that a client need not wait for an upstream to learn that there are none. exists reports false when the

@@ -183,9 +183,18 @@ func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last stri
 }
 
 // Referrers returns the index of the manifests in repo whose subject is d, for the client of ctx. An artifactType other
-// than "" leaves out all others if the upstream can filter.
+// than "" leaves out all others if the upstream can filter. In an outage, a manifest whose list the farm has never seen
+// has an empty, stale list.
 func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) (Page, error) {
 	return m.route(ctx, referrersKey(repo, d, artifactType)).referrers(ctx)
+}
+
+// noReferrers returns the substitute for a list that is unavailable, because Docker 29 fails a pull without one. It is
+// never cached.
+func (m *Mirror) noReferrers() Page {
+	m.metrics.staleResponses.Inc()
+	const index = `{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIIndex + `","manifests":[]}`
+	return Page{Raw: []byte(index), Stale: true}
 }
 
 func (m *Mirror) list(ctx context.Context, k cacheKey) (Page, error) {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/oci"
@@ -144,8 +145,22 @@ func (s upstreamSource) checkSize(ctx context.Context, announced int64) (int64, 
 	return h.Size(ctx)
 }
 
+// referrersWait is how long a client waits for a list of referrers. It exceeds staleWait, so that a list that the farm
+// knows takes precedence over noReferrers.
+const referrersWait = staleWait + 2*time.Second
+
 func (s upstreamSource) referrers(ctx context.Context) (Page, error) {
-	return s.m.list(ctx, s.cacheKey)
+	waiting, cancel := context.WithTimeoutCause(ctx, referrersWait, errSlow)
+	defer cancel()
+	page, err := s.m.list(waiting, s.cacheKey)
+	if !isUnreachable(err) {
+		return page, err
+	}
+	// Without a list, the subject decides who may read (P6).
+	if _, err := s.m.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
+		return Page{}, err
+	}
+	return s.m.noReferrers(), nil
 }
 
 // The remaining methods implement imageSource.

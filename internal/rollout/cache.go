@@ -156,7 +156,7 @@ func (c *cache) watch(image oci.Image, blobs []oci.Digest) *rolloutpb.WatchReply
 	r.FromUpstream = r.FromPeers[""]
 	delete(r.FromPeers, "")
 	for g, t := range c.warmer.currentTasks() {
-		if err := t.state().err; err != nil && g.image == image.ByDigest() {
+		if err := t.state().err; err != nil && g.image == image.ByDigest() && !g.attestations {
 			r.Error = errorText(err)
 		}
 	}

@@ -26,11 +26,13 @@ var errNoPlatform = errors.New("the image has no platform")
 type content struct {
 	sizes map[oci.Digest]int64 // of manifests and blobs, in bytes
 	blobs []oci.Descriptor     // configs and layers, each once, with digest and size; a layer also has its media type
-	// images has the blobs of each platform.
+	// images has the blobs of each platform. An attestation is not a platform.
 	images [][]oci.Descriptor
 	listed int // sum of the lengths in images
 	// plainConfig is the configuration of a container image without an index, and otherwise zero.
 	plainConfig oci.Descriptor
+	// attested says that the index has attestations of the requested platforms. They are not part of this content.
+	attested bool
 }
 
 // A manifestReader returns a manifest by its digest.
@@ -39,9 +41,13 @@ type manifestReader func(d oci.Digest) (mediaType string, raw []byte, err error)
 // readContent returns the manifests and blobs of the image d for the given platforms, or for all platforms if none is
 // given. It skips layers that clients download from other URLs. After an error it still returns all that it found.
 func readContent(read manifestReader, d oci.Digest, platforms []string) (content, error) {
+	return readManifests(read, []oci.Digest{d}, platforms)
+}
+
+// readManifests is readContent for several manifests.
+func readManifests(read manifestReader, queue []oci.Digest, platforms []string) (content, error) {
 	c := content{sizes: map[oci.Digest]int64{}}
 	var errs []error
-	queue := []oci.Digest{d}
 	for i := 0; i < len(queue); i++ {
 		if i == maxManifests {
 			return c, fmt.Errorf("%w: image with more than %d manifests", oci.ErrTooLarge, maxManifests)
@@ -74,9 +80,14 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	}
 	c.sizes[d] = int64(len(raw))
 	if m.Index() {
-		return choosePlatforms(raw, platforms)
+		chosen, err := choosePlatforms(raw, platforms)
+		if len(platforms) > 0 && len(attestationsOf(raw, chosen)) > 0 {
+			c.attested = true
+		}
+		return chosen, err
 	}
-	if isRoot := len(c.sizes) == 1; isRoot && m.Config != nil && oci.IsConfigType(m.Config.MediaType) {
+	isRoot := len(c.sizes) == 1
+	if isRoot && m.Config != nil && oci.IsConfigType(m.Config.MediaType) {
 		c.plainConfig = oci.Descriptor{Digest: m.Config.Digest, Size: m.Config.Size}
 	}
 	var blobs []oci.Descriptor
@@ -89,7 +100,10 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 			blobs = append(blobs, short)
 		}
 	}
-	c.images, c.listed = append(c.images, blobs), c.listed+len(blobs)
+	if isRoot || !isAttestation(m) {
+		c.images = append(c.images, blobs)
+	}
+	c.listed += len(blobs)
 	for _, b := range blobs {
 		if _, seen := c.sizes[b.Digest]; !seen {
 			c.sizes[b.Digest], c.blobs = min(b.Size, petabyte), append(c.blobs, b)

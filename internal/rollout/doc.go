@@ -14,7 +14,7 @@
 //   - keepList (keepwarm.go) knows the images that stay warm indefinitely.
 //   - cache (cache.go) lists and removes the images on this node's disk.
 //   - Dispatcher (dispatcher.go) exchanges reports and orders with p2pengine.
-//   - Warmer (warmer.go, task.go) fetches the images of the plan and protects them from eviction.
+//   - Warmer (warmer.go, task.go, attestations.go) fetches the images of the plan and protects them from eviction.
 //   - Pins (pins.go) applies pins and blocks to the requests of clients. The mirror uses it.
 //   - follower (follower.go) holds this node's copy of the plan (plan.go).
 //

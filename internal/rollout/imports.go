@@ -142,7 +142,10 @@ func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Expo
 		return nil, err
 	}
 	if len(q.Platforms) > 0 {
-		x.Choose = func(index []byte) ([]oci.Digest, error) { return choosePlatforms(index, q.Platforms) }
+		x.Choose = func(index []byte) ([]oci.Digest, error) {
+			chosen, err := choosePlatforms(index, q.Platforms)
+			return append(chosen, attestationsOf(index, chosen)...), err
+		}
 	}
 	for _, image := range images {
 		if image.Digest.IsZero() {

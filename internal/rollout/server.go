@@ -81,6 +81,7 @@ func (s *server) Progress(ctx context.Context, q *rolloutpb.HostRequest) (*rollo
 		return nil, err
 	}
 	r := s.withEngine(s.warmer.progress(tasks...), images)
+	r.Ready = r.Ready && !slices.ContainsFunc(tasks, s.warmer.awaitsAttestations)
 	if q.GetEngine() {
 		s.dispatcher.addEngineProgress(r, images)
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/chans"
 	"github.com/pullonce/pullonce/internal/oci"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
@@ -26,6 +27,8 @@ type goal struct {
 	layers    bool      // false: only the manifests. Layers that a client pulls stay too
 	pinned    bool
 	running   bool // containers run the image, on any host
+	// attestations makes this the goal for the attestations of the platforms, instead of the platforms themselves.
+	attestations bool
 }
 
 // isKept reports whether the goal is a server's copy of a pinned or running image for the whole farm.
@@ -80,7 +83,7 @@ func (t *task) change(f func(*taskState)) {
 // until t or ctx ends.
 func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	retry := &backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: wr.cfg.Poll}
-	if t.goal.running { // containers also run images that the farm cannot get
+	if t.goal.running || t.goal.attestations { // the farm may never be able to get these
 		retry.MaxInterval *= 60
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -110,27 +113,59 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 // attempt fetches the missing parts of the task's image, records the result in t, and reports whether it succeeded. It
 // logs only the first of consecutive errors.
 func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
-	c, err := wr.fetchManifests(ctx, t.goal)
-	if err == nil {
-		err = wr.reserve(t, c)
+	fetch := wr.fetchImage
+	if t.goal.attestations {
+		fetch = wr.fetchAttestations
 	}
-	if err == nil && t.goal.layers {
-		err = wr.fetchBlobs(ctx, t.goal.image.Repository, c.blobs)
-	}
-	if err == nil && t.goal.layers {
-		wr.parts.Warmed(t.goal.image.Repository, c.blobs)
-	}
+	err := fetch(ctx, t)
 	if ctx.Err() != nil {
 		return false
 	}
 	if err != nil && t.state().err == nil {
 		wr.log.Warn("cannot fetch an image, retrying", slog.String("image", t.goal.image.String()),
-			slog.Any("error", err))
+			slog.Bool("attestations", t.goal.attestations), slog.Any("error", err))
 	}
 	// A failure releases the reservation, because a layer may never become available.
 	t.change(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err })
 	wr.changed.broadcast()
 	return err == nil
+}
+
+func (wr *Warmer) fetchImage(ctx context.Context, t *task) error {
+	c, err := wr.fetchManifests(ctx, t.goal)
+	if err != nil {
+		return err
+	}
+	return wr.fetchContent(ctx, t, c)
+}
+
+// fetchContent makes c the content of t, and fetches its blobs if the goal includes them.
+func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
+	if err := wr.reserve(t, c); err != nil {
+		return err
+	}
+	if c.attested {
+		chans.Notify(wr.wake) // update adds a task for the attestations
+	}
+	if !t.goal.layers {
+		return nil
+	}
+	if err := wr.fetchBlobs(ctx, t.goal.image.Repository, c.blobs); err != nil {
+		return err
+	}
+	wr.parts.Warmed(t.goal.image.Repository, c.blobs)
+	return nil
+}
+
+// fetchedManifests returns a function that fetches a manifest of repo to this node's disk.
+func (wr *Warmer) fetchedManifests(ctx context.Context, repo oci.Repository) manifestReader {
+	return func(d oci.Digest) (string, []byte, error) {
+		mediaType, raw, err := wr.parts.Images.Manifest(ctx, repo, d)
+		if err == nil {
+			err = wr.checkStored(d)
+		}
+		return mediaType, raw, err
+	}
 }
 
 // fetchManifests stores the manifests of a goal on this node, and returns their content. A pinned image need not have
@@ -140,13 +175,7 @@ func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
 	if err := wr.allow(ctx, g); err != nil {
 		return content{}, err
 	}
-	c, err := readContent(func(d oci.Digest) (string, []byte, error) {
-		mediaType, raw, err := wr.parts.Images.Manifest(ctx, repo, d)
-		if err == nil {
-			err = wr.checkStored(d)
-		}
-		return mediaType, raw, err
-	}, g.image.Digest, g.platformList())
+	c, err := readContent(wr.fetchedManifests(ctx, repo), g.image.Digest, g.platformList())
 	if g.pinned && errors.Is(err, errNoPlatform) {
 		err = nil
 	}

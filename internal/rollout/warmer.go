@@ -128,11 +128,16 @@ func (wr *Warmer) update() map[goal]*task {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
 	old, tasks := wr.currentTasks(), map[goal]*task{}
-	for g := range wr.goals(wr.follower.latest().plan, wr.parts.Members.Self()) {
+	add := func(g goal) {
 		if tasks[g] = old[g]; tasks[g] == nil {
-			stored, _ := readContent(wr.parts.Store.Manifest, g.image.Digest, g.platformList())
-			tasks[g] = newTask(g, stored)
+			tasks[g] = newTask(g, wr.storedPart(g))
 			chans.Notify(wr.wake)
+		}
+	}
+	for g := range wr.goals(wr.follower.latest().plan, wr.parts.Members.Self()) {
+		add(g)
+		if tasks[g].state().content.attested {
+			add(g.forAttestations())
 		}
 	}
 	for g, t := range old {
@@ -151,6 +156,16 @@ func (wr *Warmer) update() map[goal]*task {
 	wr.protect()
 	wr.changed.broadcast()
 	return tasks
+}
+
+// storedPart returns the content of g as far as this node has its manifests.
+func (wr *Warmer) storedPart(g goal) content {
+	read, roots := wr.parts.Store.Manifest, []oci.Digest{g.image.Digest}
+	if g.attestations {
+		roots, _ = findAttestations(read, g)
+	}
+	c, _ := readManifests(read, roots, g.platformList())
+	return c
 }
 
 // currentTasks returns the tasks of the last update. The caller must not change the map.
@@ -180,12 +195,17 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 			return err
 		}
 		maps.Copy(sizes, c.sizes)
-		if t := wr.currentTasks()[g]; t != nil {
-			t.change(func(s *taskState) { s.err = nil })
-			chans.Notify(t.retry)
-		}
+		wr.retryNow(g)
+		wr.retryNow(g.forAttestations())
 	}
 	return wr.checkSpace(sizes, wr.parts.Store.Capacity())
+}
+
+func (wr *Warmer) retryNow(g goal) {
+	if t := wr.currentTasks()[g]; t != nil {
+		t.change(func(s *taskState) { s.err = nil })
+		chans.Notify(t.retry)
+	}
 }
 
 // tasksOf returns the tasks that warm the images. It reads the plan again if one of them has no task yet.
@@ -233,7 +253,7 @@ func (wr *Warmer) cacheState(image oci.Image) taskState {
 func (wr *Warmer) Unkept() []imageapi.Unkept {
 	var images []imageapi.Unkept
 	for g, t := range wr.currentTasks() {
-		if err := t.state().err; g.isKept() && errors.Is(err, errNoSpace) {
+		if err := t.state().err; g.isKept() && !g.attestations && errors.Is(err, errNoSpace) {
 			images = append(images,
 				imageapi.Unkept{Digest: shortDigest(g.image), Pinned: g.pinned, Reason: err.Error()})
 		}
@@ -250,7 +270,7 @@ func (wr *Warmer) alarms() (alarms []string) {
 	p := wr.follower.latest().plan
 	for g, t := range wr.currentTasks() {
 		err := t.state().err
-		if err == nil {
+		if err == nil || g.attestations {
 			continue
 		}
 		if g.pinned && !errors.Is(err, errNoSpace) { // see Unkept

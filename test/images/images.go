@@ -244,6 +244,31 @@ func Artifact(dir string, subject *Image, artifactType, mediaType string, data [
 	return image, nil
 }
 
+// Attestation makes the provenance that BuildKit lists in an index beside the image subject.
+func Attestation(dir string, subject *Image) (*Image, error) {
+	raw := fmt.Appendf(nil, `{"subject":[{"digest":{"sha256":%q}}]}`, subject.Digest.Encoded())
+	statement, err := writeBlob(dir, raw)
+	if err != nil {
+		return nil, err
+	}
+	statement.MediaType, statement.DiffID = "application/vnd.in-toto+json", statement.Digest
+	image, err := Assemble(dir, Spec{Platform: v1.Platform{OS: "unknown", Architecture: "unknown"}}, []Blob{statement})
+	if err != nil {
+		return nil, err
+	}
+	image.Annotations = map[string]string{
+		"vnd.docker.reference.type":   "attestation-manifest",
+		"vnd.docker.reference.digest": subject.Digest.String(),
+	}
+	return image, nil
+}
+
+// Signature makes a Sigstore bundle that refers to subject. Docker 29 pulls those of an attestation.
+func Signature(dir string, subject *Image) (*Image, error) {
+	const bundle = "application/vnd.dev.sigstore.bundle.v0.3+json"
+	return Artifact(dir, subject, bundle, bundle, fmt.Appendf(nil, `{"signs":%q}`, subject.Digest))
+}
+
 // finish returns an image with the manifest as JSON.
 func finish(mediaType string, manifest any) (*Image, error) {
 	raw, err := json.MarshalIndent(manifest, "", "  ")

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/hosted"
@@ -31,7 +30,7 @@ type Export struct {
 	Registry *hosted.Registry
 	// Resolve adds the current digest to a tag.
 	Resolve func(ctx context.Context, tag oci.Image) (oci.Image, error)
-	// Choose returns the manifests of the wanted platforms in an index. nil means all.
+	// Choose returns the manifests of the wanted platforms in an index, and their attestations. nil means all.
 	Choose func(index []byte) ([]oci.Digest, error)
 
 	entries  []entry
@@ -208,10 +207,14 @@ func (x *Export) wantedIn(
 	if len(manifests) == 0 {
 		return nil, nil
 	}
-	if choose != nil {
-		return choosePlatforms(raw, choose)
-	}
 	wanted := map[oci.Digest]bool{}
+	if choose != nil {
+		chosen, err := choose(raw)
+		for _, d := range chosen {
+			wanted[d] = true
+		}
+		return wanted, err
+	}
 	for _, child := range manifests {
 		if x.Registry.Hosts(t.source) { // an import may have only some platforms
 			if _, err := x.Registry.ResolveManifest(ctx, t.source, child.Digest); errors.Is(err, oci.ErrNotFound) {
@@ -222,30 +225,6 @@ func (x *Export) wantedIn(
 	}
 	if len(wanted) == 0 {
 		return nil, fmt.Errorf("manifests of the index: %w", oci.ErrNotFound)
-	}
-	return wanted, nil
-}
-
-// choosePlatforms returns the manifests that choose selects in an index, and the attestations that BuildKit has stored
-// for them.
-func choosePlatforms(raw []byte, choose func([]byte) ([]oci.Digest, error)) (map[oci.Digest]bool, error) {
-	chosen, err := choose(raw)
-	if err != nil {
-		return nil, err
-	}
-	var index struct {
-		Manifests []struct {
-			Digest      oci.Digest
-			Annotations map[string]string
-		}
-	}
-	if err := json.Unmarshal(raw, &index); err != nil {
-		return nil, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
-	}
-	wanted := map[oci.Digest]bool{}
-	for _, m := range index.Manifests {
-		attested, _ := oci.ParseDigest(m.Annotations["vnd.docker.reference.digest"])
-		wanted[m.Digest] = slices.Contains(chosen, m.Digest) || slices.Contains(chosen, attested)
 	}
 	return wanted, nil
 }

@@ -1,0 +1,105 @@
+package rollout
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// maxAttestations limits the attestations of one goal. BuildKit makes one for each platform.
+const maxAttestations = 64
+
+// forAttestations returns the goal that accompanies g if its image is attested.
+//
+// Docker 29 pulls the attestation of a platform, the attestation's list of referrers, and the signatures in that list.
+// Other engines need none of them, and a registry or an archive may lack them. So they have a task of their own, whose
+// errors fail no command and raise no alarm.
+func (g goal) forAttestations() goal {
+	g.attestations = true
+	return g
+}
+
+// fetchAttestations fetches as much as it can of the attestations of a task and of their referrers.
+func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
+	g := t.goal
+	if err := wr.allow(ctx, g); err != nil {
+		return err
+	}
+	// An import must not make hosts contact the upstream for something that its archive lacked.
+	source := wr.parts.Images.Source(ctx, g.image.Repository, g.image.Digest)
+	read := wr.fetchedManifests(ctx, source)
+	attestations, err := findAttestations(read, g)
+	if err != nil {
+		return err
+	}
+	var errs []error
+	manifests := slices.Clone(attestations)
+	for _, d := range attestations {
+		referrers, err := wr.parts.Images.Referrers(ctx, source, d)
+		errs = append(errs, err)
+		for _, referrer := range referrers {
+			manifests = append(manifests, referrer.Digest)
+		}
+	}
+	c, err := readManifests(read, manifests, nil)
+	errs = append(errs, err)
+	if g.layers {
+		if err := wr.correctSizes(ctx, source, c); err != nil {
+			return err
+		}
+	}
+	return errors.Join(append(errs, wr.fetchContent(ctx, t, c))...)
+}
+
+// awaitsAttestations reports whether the image of t has attestations that this node has not yet tried to fetch.
+func (wr *Warmer) awaitsAttestations(t *task) bool {
+	if !t.state().content.attested {
+		return false
+	}
+	other := wr.currentTasks()[t.goal.forAttestations()]
+	if other == nil {
+		return true
+	}
+	s := other.state()
+	return !s.done && s.err == nil
+}
+
+// findAttestations reads the index of g, and returns the attestations of the goal's platforms.
+func findAttestations(read manifestReader, g goal) ([]oci.Digest, error) {
+	_, raw, err := read(g.image.Digest)
+	if err != nil {
+		return nil, err
+	}
+	chosen, _ := choosePlatforms(raw, g.platformList()) // the image's own task reports the error
+	found := attestationsOf(raw, chosen)
+	return found[:min(len(found), maxAttestations)], nil
+}
+
+// attestationsOf returns the attestations that the index raw lists for the given manifests (BuildKit, "Image
+// attestation storage").
+func attestationsOf(raw []byte, manifests []oci.Digest) (found []oci.Digest) {
+	var index struct {
+		Manifests []struct {
+			Digest      oci.Digest
+			Annotations struct {
+				Subject string `json:"vnd.docker.reference.digest"`
+			}
+		}
+	}
+	_ = json.Unmarshal(raw, &index) // an invalid index has no attestations
+	for _, e := range index.Manifests {
+		subject, err := oci.ParseDigest(e.Annotations.Subject)
+		if err == nil && slices.Contains(manifests, subject) {
+			found = append(found, e.Digest)
+		}
+	}
+	return found
+}
+
+// isAttestation reports whether m holds in-toto statements instead of a file system.
+func isAttestation(m oci.Manifest) bool {
+	return len(m.Layers) > 0 && m.Layers[0].MediaType == "application/vnd.in-toto+json"
+}

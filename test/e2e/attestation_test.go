@@ -1,0 +1,115 @@
+//go:build system
+
+package e2e
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
+)
+
+const referrersToml = `[host."http://127.0.0.1:5000"]
+  capabilities = ["pull", "resolve", "referrers"]
+`
+
+// attestedImage adds an image with a signed attestation to a registry, with the tag "1".
+func (w *world) attestedImage(
+	t *testing.T, registry *hub.Hub, repo string, seed uint64,
+) (index, signature *images.Image) {
+	t.Helper()
+	dir := filepath.Join(w.farm.Dir(), "images")
+	platform := w.image(t, registry, repo, "",
+		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 4096)})
+	attestation, err := images.Attestation(dir, platform)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if signature, err = images.Signature(dir, attestation); err != nil {
+		t.Fatal(err)
+	}
+	if index, err = images.Index(platform, attestation); err != nil {
+		t.Fatal(err)
+	}
+	w.put(t, registry, repo, "1", index)
+	w.put(t, registry, repo, "", signature)
+	return index, signature
+}
+
+func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
+	t.Parallel()
+	docker29 := systemtest.Cache("engines/docker-29")
+	w := newWorld(t, docker29+"/dockerd")
+	registries := map[string]*hub.Hub{
+		"docker.io": w.hub,
+		"ghcr.io":   w.upstream(t, "ghcr", hub.Config{NoReferrersAPI: true}, netfarm.OneName("ghcr.io")),
+	}
+	hosts := w.hosts(t, "h", 2)
+	w.nodes(t, hosts, "")
+	docker := make([]*netfarm.Docker, len(hosts))
+	onAll(t, hosts, func(i int, h *netfarm.Host) (err error) {
+		for name := range registries {
+			dir := filepath.Join(h.Dir(), "docker/certs.d", name)
+			if err := os.MkdirAll(dir, 0o755); err != nil {
+				return err
+			}
+			if err := os.WriteFile(filepath.Join(dir, "hosts.toml"), []byte(referrersToml), 0o644); err != nil {
+				return err
+			}
+		}
+		h.UsePrograms(docker29)
+		docker[i], err = h.StartDockerdWithBridge(w.ctx)
+		return err
+	})
+	run := func(args ...string) {
+		t.Helper()
+		if _, err := hosts[0].Run(w.ctx, netfarm.Spec{Args: args}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	p2pctl := func(args ...string) {
+		t.Helper()
+		run(append([]string{w.programs.p2pctl, "--socket", hosts[0].AdminSocket()}, args...)...)
+	}
+
+	want := map[string]*images.Image{}
+	for name, registry := range registries {
+		add := func(repo string) (image string, signature *images.Image) {
+			image = name + "/" + repo + ":1"
+			want[image], signature = w.attestedImage(t, registry, repo, 4400+uint64(len(want)))
+			return image, signature
+		}
+		warmed, _ := add("team/warmed")
+		p2pctl("warm", warmed, "--pin")
+
+		cached, signature := add("team/cached")
+		if err := docker[0].Pull(w.ctx, cached); err != nil {
+			t.Fatal(err)
+		}
+		if _, pulled := registry.Stats().Blobs[signature.Layers[0].Digest.String()]; !pulled && registry == w.hub {
+			t.Errorf("Docker has not pulled the signature of %s", cached)
+		}
+
+		unlisted, _ := add("team/unlisted") // crane requests no referrers
+		run(w.programs.crane, "pull", "--format=oci", "127.0.0.1:5000/"+unlisted, filepath.Join(hosts[0].Dir(), name))
+
+		exported, _ := add("team/exported")
+		archive, imported := filepath.Join(hosts[0].Dir(), name+".tar"), name+"/team/imported"
+		p2pctl("image", "export", exported, "--file", archive)
+		p2pctl("image", "import", archive, "--name", imported)
+		want[imported+":1"] = want[exported]
+		delete(want, exported)
+
+		registry.MustFault(hub.Fault{Do: hub.Down})
+	}
+	for name, index := range want {
+		w.within(t, pullTime, "Docker 29 pulls "+name, func(ctx context.Context) error {
+			return wants(index.Digest.Hex())(dockerPull(ctx, docker[1], name))
+		})
+	}
+}
