@@ -58,8 +58,8 @@ MIXED_PACKAGES = $(filter-out $(SYSTEM_PACKAGES),$(patsubst %/,%,$(sort $(dir $(
 SYSTEM_TEST = $(GO_TEST) -tags system -count=1 -timeout $(SYSTEM_TIMEOUT) -p 2 -parallel 4 $(if $(V),-v)
 SYSTEM_TIMEOUT = 40m
 SYSTEM_TOOLS = engines $(if $(PKG),$(if $(findstring deb,$(PKG))$(findstring e2e,$(PKG)),ansible) $(findstring kube,$(PKG)),ansible kube)
-# BuildKit takes minutes to compile, so only make test-long uses it.
-SYSTEM_TOOLS += $(if $(PULLONCE_TEST_LONG),buildkit)
+# Only make test-long uses these. BuildKit takes minutes to compile.
+SYSTEM_TOOLS += $(if $(PULLONCE_TEST_LONG),buildkit compose)
 
 # PKG=./test/kube  only these packages
 # RUN=regexp       only these tests

@@ -4,11 +4,11 @@
 # Installs the programs that tests need, after it has listed what is missing. When everything is there, it changes
 # nothing. When it cannot install something, it prints the reason, and fails if CI is "true".
 #
-#   engines   Debian packages, Docker 26 and containerd 2 in .cache/engines, and a Debian system in .cache/debian
-#   buildkit  BuildKit and Debian's buildx in .cache/engines
+#   engines   Debian packages, Docker 26 and 29, buildx and containerd 2 in .cache/engines, and a Debian system in .cache/debian
+#   buildkit  BuildKit in .cache/engines
 #   browser   a Debian package
 #   release   Debian packages, and programs from conda-forge
-#   ansible, docs, kube
+#   ansible, compose, docs, kube
 #             programs from conda-forge
 #
 # Debian packages need root and apt-get. Programs from conda-forge need micromamba, and go to .cache/tools/GROUP/bin.
@@ -134,6 +134,21 @@ has_containerd() {
 	cmp -s tools/containerd/go.mod .cache/engines/containerd-2.mod
 }
 
+# build_dockerd builds the version in tools/dockerd/go.mod, which also takes minutes at first. The directory gets the other programs
+# that dockerd needs, and the client of Docker 26.
+build_dockerd() {
+	docker=$PWD/.cache/engines/docker-29
+	CGO_ENABLED=0 go build -C tools/dockerd -trimpath -buildvcs=false -o "$docker/" \
+		-tags no_btrfs,exclude_graphdriver_btrfs,exclude_graphdriver_zfs,no_libnftables \
+		-ldflags '-s -w -X github.com/moby/moby/v2/dockerversion.Version=29.8.1' tool &&
+		cp .cache/engines/containerd-2/* .cache/engines/docker-26/docker .cache/engines/docker-26/docker-proxy "$docker" &&
+		cat tools/dockerd/go.mod tools/containerd/go.mod >"$docker.mod"
+}
+
+has_dockerd() {
+	cat tools/dockerd/go.mod tools/containerd/go.mod | cmp -s - .cache/engines/docker-29.mod
+}
+
 # build_buildkit makes static programs, which run in an empty container.
 build_buildkit() {
 	CGO_ENABLED=0 go build -C tools/buildkit -trimpath -buildvcs=false -ldflags '-s -w' -o "$PWD/.cache/engines/buildkit/" tool &&
@@ -149,6 +164,7 @@ conda_packages() {
 	case $1 in
 	kube) echo kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 kubernetes-helm=4.2.0 runc=1.4.1 cni-plugins=1.3.0 ;;
 	ansible) echo ansible-core=2.20.3 ansible-lint=26.3.0 ;;
+	compose) echo docker-compose=5.5.1 ;;
 	docs) echo mkdocs-material=9.7.6 ;;
 	release) echo actionlint cosign=3.0.4 kubernetes-helm=4.2.0 ;;
 	esac
@@ -195,8 +211,9 @@ each_missing() {
 			[ -e .cache/debian/usr/sbin/sshd ] || "$1" "a Debian system, in .cache/debian" as_root make_debian
 			[ -d .cache/engines/docker-26 ] || "$1" "Docker 26, in .cache/engines" unpack_docker
 			has_containerd || "$1" "containerd 2, built from source, in .cache/engines" build_containerd
-		elif [ "$group" = buildkit ]; then
+			has_dockerd || "$1" "Docker 29, built from source, in .cache/engines" build_dockerd
 			[ -e .cache/engines/docker-buildx ] || "$1" "buildx, in .cache/engines" unpack_buildx
+		elif [ "$group" = buildkit ]; then
 			has_buildkit || "$1" "BuildKit, built from source, in .cache/engines" build_buildkit
 		elif lacks_conda_packages "$group"; then
 			"$1" "from conda-forge, in .cache/tools: $(conda_packages "$group")" install_conda_packages "$group"
@@ -225,7 +242,7 @@ groups=${*:-engines}
 tools=""
 for group in $groups; do
 	if [ -z "$(debian_tools "$group")$(conda_packages "$group")" ]; then
-		echo "setup-test-tools: unknown group $group: want engines, buildkit, browser, release, ansible, docs or kube" >&2
+		echo "setup-test-tools: unknown group $group: want engines, buildkit, browser, release, ansible, compose, docs or kube" >&2
 		exit 2
 	fi
 	tools="$tools $(debian_tools "$group")"
