@@ -44,6 +44,7 @@ type errorResponse struct {
 	message    string
 	detail     string        // part of the client's request; never internal information
 	retryAfter time.Duration // 0: no Retry-After header
+	blocked    bool          // the response gets oci.BlockedHeader
 	// challenge is the WWW-Authenticate header, or "".
 	challenge string
 	// unknownUpstream is the name of an upstream in the request that is not configured, or "".
@@ -99,7 +100,9 @@ func accessResponse(err error) *errorResponse {
 		}
 	}
 	if denied, ok := errors.AsType[*access.DeniedError](err); ok {
-		return newError(http.StatusForbidden, codeDenied, denied.Message)
+		return &errorResponse{
+			status: http.StatusForbidden, code: codeDenied, message: denied.Message, blocked: denied.Blocked,
+		}
 	}
 	if many, ok := errors.AsType[*access.TooManyLoginsError](err); ok {
 		return &errorResponse{
@@ -260,6 +263,9 @@ func (f *errorResponse) write(w http.ResponseWriter) {
 	header.Set("Cache-Control", "no-store")
 	if f.retryAfter > 0 {
 		header.Set("Retry-After", strconv.Itoa(int(math.Ceil(f.retryAfter.Seconds()))))
+	}
+	if f.blocked {
+		header.Set(oci.BlockedHeader, "true")
 	}
 	w.WriteHeader(f.status)
 	_, _ = w.Write(body)

@@ -103,7 +103,7 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	}
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return fmt.Errorf("%w: %w", err, errUsage) })
 	config.AddFlags(cmd.Flags())
-	cmd.AddCommand(newCheck(stdout), newReserve())
+	cmd.AddCommand(newCheck(stdout), newReserve(), newProxy(stderr))
 	return cmd
 }
 

@@ -37,7 +37,7 @@ type Config struct {
 
 // Default returns the default configuration. The caller must set Node.
 func Default() Config {
-	return Config{Prefix: "farm.internal", CollectEvery: 24 * time.Hour, Grace: time.Hour, StaleTags: time.Hour}
+	return Config{Prefix: oci.DefaultHostedPrefix, CollectEvery: 24 * time.Hour, Grace: time.Hour, StaleTags: time.Hour}
 }
 
 // Catalog is the replicated state of the farm. Its reads are linearizable unless stale is true. Reads and writes fail

@@ -20,6 +20,10 @@ func (e *MismatchError) Error() string {
 	return fmt.Sprintf("piece %d does not match %s", e.Piece, e.Digest)
 }
 
+// BlockedHeader marks a node's refusal of a blocked image. The registry proxy passes such a refusal on, while it asks
+// the registry after any other.
+const BlockedHeader = "Pullonce-Blocked"
+
 // Errors that callers test for with errors.Is.
 var (
 	// ErrNotFound means that the blob, manifest or tag does not exist in the repository. If that could not be

@@ -129,6 +129,9 @@ func (n Names) complete(upstream, path string) Repository {
 // DockerHub is the name of the upstream that short image names belong to.
 const DockerHub = "docker.io"
 
+// DefaultHostedPrefix is the name of the farm's own registry, unless the configuration has another.
+const DefaultHostedPrefix = "farm.internal"
+
 // canonicalUpstream returns DockerHub for the aliases of Docker Hub, and any other name unchanged.
 func canonicalUpstream(name string) string {
 	switch name {

@@ -38,7 +38,8 @@ func blocksIn(v catalog.View) blocklist {
 func (l blocklist) check(digests ...oci.Digest) error {
 	for _, b := range l {
 		if i := slices.IndexFunc(digests, b.Covers); i >= 0 {
-			return &access.DeniedError{Message: fmt.Sprintf("%s is blocked in this farm: %s", digests[i], b.Reason)}
+			message := fmt.Sprintf("%s is blocked in this farm: %s", digests[i], b.Reason)
+			return &access.DeniedError{Message: message, Blocked: true}
 		}
 	}
 	return nil

@@ -18,9 +18,9 @@ var layers = [][]string{
 	{"internal/oci", "internal/farm/member"},
 	{
 		"transfer/piece", "internal/rollout/imageapi", "internal/rollout/p2pengineapi", "internal/admin/pulls",
-		"internal/engineconfig",
+		"internal/dockerproxy",
 	},
-	{"transfer/swarm", "ring", "internal/blobstore", "internal/hosted/access"},
+	{"transfer/swarm", "ring", "internal/blobstore", "internal/hosted/access", "internal/engineconfig"},
 	{"internal/farm/peers"},
 	{
 		"transfer/tracker", "internal/upstream", "internal/farm/catalog", "internal/farm/gossip", "internal/farm/trust",

@@ -22,7 +22,10 @@ func (e *UnauthorizedError) Error() string {
 func (e *UnauthorizedError) Unwrap() error { return oci.ErrUnauthorized }
 
 // A DeniedError denies a request and explains why. It wraps oci.ErrDenied.
-type DeniedError struct{ Message string }
+type DeniedError struct {
+	Message string
+	Blocked bool // the operator has blocked the content for everybody
+}
 
 func (e *DeniedError) Error() string { return oci.ErrDenied.Error() + ": " + e.Message }
 

@@ -1,0 +1,49 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"os/signal"
+	"syscall"
+
+	"github.com/coreos/go-systemd/v22/activation"
+	"github.com/spf13/cobra"
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/dockerproxy"
+)
+
+// newProxy returns the hidden command "p2pd proxy", which p2pd-proxy.service runs.
+func newProxy(stderr io.Writer) *cobra.Command {
+	return &cobra.Command{
+		Use:    "proxy",
+		Short:  "Serve as the HTTPS proxy of dockerd, on a socket from systemd",
+		Args:   cobra.NoArgs,
+		Hidden: true,
+		RunE:   func(cmd *cobra.Command, _ []string) error { return runProxy(cmd.Context(), stderr) },
+	}
+}
+
+// runProxy serves dockerd until ctx ends. After SIGHUP it returns once it is idle, and systemd starts it again.
+func runProxy(ctx context.Context, stderr io.Writer) error {
+	hangups := make(chan os.Signal, 1)
+	signal.Notify(hangups, syscall.SIGHUP)
+	defer signal.Stop(hangups)
+
+	listeners, err := activation.Listeners()
+	if err != nil {
+		return err
+	}
+	for _, listener := range listeners {
+		if socket, ok := listener.(*net.TCPListener); ok {
+			const root = 0
+			log := slog.New(slog.NewJSONHandler(stderr, nil))
+			return dockerproxy.New(dockerproxy.Dir, *httpproxy.FromEnvironment(), log).Serve(ctx, socket, root, hangups)
+		}
+	}
+	return errors.New("the proxy has no socket: run p2pctl setup docker --proxy")
+}
