@@ -37,6 +37,8 @@ nav:
       - docs/checklist.md
   - Guides:
       - Container engines: docs/engines.md
+      - Private images with Docker: docs/docker-proxy.md
+      - Swarm: docs/swarm.md
       - Private registry: docs/hosted.md
       - docs/rollouts.md
       - docs/blocking.md

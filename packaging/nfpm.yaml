@@ -26,6 +26,9 @@ contents:
   - {src: packaging/systemd/p2pd-ports.service, dst: /usr/lib/systemd/system/p2pd-ports.service}
   - {src: packaging/systemd/p2pengine.service, dst: /usr/lib/systemd/system/p2pengine.service}
   - {src: ../p2pd-ports.service, dst: /usr/lib/systemd/system/sockets.target.wants/p2pd-ports.service, type: symlink}
+  - {src: packaging/systemd/p2pd-proxy.service, dst: /usr/lib/systemd/system/p2pd-proxy.service}
+  - {src: packaging/systemd/p2pd-proxy.socket, dst: /usr/lib/systemd/system/p2pd-proxy.socket}
+  - {src: ../p2pd-proxy.socket, dst: /usr/lib/systemd/system/sockets.target.wants/p2pd-proxy.socket, type: symlink}
   - {src: packaging/systemd/sysusers.conf, dst: /usr/lib/sysusers.d/p2pd.conf}
   - {src: packaging/systemd/tmpfiles.conf, dst: /usr/lib/tmpfiles.d/p2pd.conf}
   - {src: "${MANUALS}/completion/p2pctl.bash", dst: /usr/share/bash-completion/completions/p2pctl, expand: true}

@@ -34,6 +34,9 @@ after you add an upstream or a registry's certificate, or upgrade Docker.
 
 containerd is restarted if its config_path was empty; containers keep running.
 
+--proxy also makes a local process Docker's HTTPS proxy, so that private images and all
+mirrored registries use the farm. It restarts Docker once, and asks before that.
+
 --fast-start makes Docker or containerd mount layers that the servers have unpacked. It
 restarts the engine, after which Docker no longer sees its existing images and containers.
 Set up Docker's mirror first, and read the output of --dry-run.
@@ -45,75 +48,91 @@ In a pod, set --hosts-dir to the directory in containerd's config_path. setup th
 only the files in that directory, and restarts nothing. Further directories, separated by
 colons, are only read.`
 
+// setupOptions are the flags of setup.
+type setupOptions struct {
+	undo, dryRun, yes            bool
+	proxy, fastStart, containers bool
+	reload, hostsDir, socket     string
+	wait                         time.Duration
+	given                        engineconfig.Mirror
+	originals                    engineconfig.OriginalLayers
+}
+
 func newSetup(a *app) *cobra.Command {
-	undo, dryRun, reload, wait := false, false, "", 30*time.Second
-	var hostsDir, socket string
-	var given engineconfig.Mirror
-	var originals engineconfig.OriginalLayers
-	var fastStart, containers bool
+	var o setupOptions
 	cmd := &cobra.Command{
 		Use:       "setup " + strings.Join(engineNames(), "|"),
 		Short:     "Make a container engine pull through this host's node",
 		Long:      setupHelp,
 		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			e := engineconfig.Engines()[slices.Index(engineNames(), args[0])]
-			if hostsDir != "" {
-				if e.Name != "containerd" {
-					return usageError("--hosts-dir is only for containerd")
-				}
-				e = engineconfig.HostsDir(hostsDir, socket)
-			}
-			e.Wait = wait
-			if reload != "" {
-				e.Reload = reload
-			}
-			var plan setupPlan
-			var err error
-			switch {
-			case fastStart:
-				plan, err = a.fastStartSetup(ctx, e, given, reload, originals, undo)
-			case originals != "":
-				return usageError("--original-layers needs --fast-start")
-			case containers:
-				plan, err = a.containersSetup(ctx, e, undo)
-			default:
-				plan, err = a.mirrorSetup(ctx, e, given, undo)
-			}
+			name := args[0]
+			plan, err := a.planSetup(ctx, name, o)
 			if err == nil {
-				err = a.setUp(ctx, e.Name, plan, dryRun)
+				err = a.setUp(ctx, name, plan, o.dryRun)
 			}
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
 			} else if errors.Is(err, engineconfig.ErrInactive) {
-				return fmt.Errorf("%s: %w; see the engine's log, and %s/troubleshooting.md", e.Name, err, docsDir)
+				return fmt.Errorf("%s: %w; see the engine's log, and %s/troubleshooting.md", name, err, docsDir)
 			}
 			return err
 		}),
 	}
-	cmd.Flags().BoolVar(&undo, "undo", false,
+	cmd.Flags().BoolVar(&o.undo, "undo", false,
 		"remove the node from the engine's configuration; works without a running node")
-	cmd.Flags().BoolVar(&fastStart, "fast-start", false, "turn fast start on, or off with --undo; the mirror stays")
-	cmd.Flags().Var(&originals, "original-layers",
+	cmd.Flags().BoolVar(&o.proxy, "proxy", false, "turn Docker's registry proxy on, or off with --undo; the mirror stays")
+	cmd.Flags().BoolVarP(&o.yes, "yes", "y", false, "with --proxy: restart Docker without asking")
+	cmd.Flags().BoolVar(&o.fastStart, "fast-start", false, "turn fast start on, or off with --undo; the mirror stays")
+	cmd.Flags().Var(&o.originals, "original-layers",
 		"with --fast-start: skip makes pulls faster but breaks save and push")
-	cmd.Flags().BoolVar(&containers, "containers", false,
+	cmd.Flags().BoolVar(&o.containers, "containers", false,
 		"also open the node to containers; with --undo, only close it")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show the change")
-	cmd.Flags().StringVar(&reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
-	cmd.Flags().DurationVar(&wait, "wait", wait, "how long the engine may take to use the change")
-	cmd.Flags().StringVar(&hostsDir, "hosts-dir", os.Getenv(engineconfig.HostsDirEnv),
+	cmd.Flags().BoolVar(&o.dryRun, "dry-run", false, "only show the change")
+	cmd.Flags().StringVar(&o.reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
+	cmd.Flags().DurationVar(&o.wait, "wait", 30*time.Second, "how long the engine may take to use the change")
+	cmd.Flags().StringVar(&o.hostsDir, "hosts-dir", os.Getenv(engineconfig.HostsDirEnv),
 		"change only this `directory` of hosts.toml files (or "+engineconfig.HostsDirEnv+")")
-	cmd.Flags().StringVar(&socket, "containerd-socket", "",
+	cmd.Flags().StringVar(&o.socket, "containerd-socket", "",
 		"with --hosts-dir: use this `socket` to verify that containerd reads the directory")
-	cmd.Flags().StringVar(&given.Address, "mirror", "", "registry `address` of a node that is not running yet")
-	cmd.Flags().StringSliceVar(&given.Upstreams, "upstreams", nil, "with --mirror: the upstreams of that node")
-	cmd.Flags().StringSliceVar(&given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
+	cmd.Flags().StringVar(&o.given.Address, "mirror", "", "registry `address` of a node that is not running yet")
+	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil, "with --mirror: the upstreams of that node")
+	cmd.Flags().StringSliceVar(&o.given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
 		"with --mirror: builtin_upstreams of that node")
 	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
 	for _, other := range []string{"fast-start", "hosts-dir", "mirror"} {
 		cmd.MarkFlagsMutuallyExclusive("containers", other)
 	}
+	for _, other := range []string{"fast-start", "hosts-dir", "mirror", "containers", "reload"} {
+		cmd.MarkFlagsMutuallyExclusive("proxy", other)
+	}
 	return cmd
+}
+
+// planSetup returns the plan that the options select for the named engine.
+func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setupPlan, error) {
+	e := engineconfig.Engines()[slices.Index(engineNames(), name)]
+	if o.hostsDir != "" {
+		if e.Name != "containerd" {
+			return setupPlan{}, usageError("--hosts-dir is only for containerd")
+		}
+		e = engineconfig.HostsDir(o.hostsDir, o.socket)
+	}
+	e.Wait = o.wait
+	if o.reload != "" {
+		e.Reload = o.reload
+	}
+	switch {
+	case o.fastStart:
+		return a.fastStartSetup(ctx, e, o.given, o.reload, o.originals, o.undo)
+	case o.originals != "":
+		return setupPlan{}, usageError("--original-layers needs --fast-start")
+	case o.proxy:
+		return a.proxySetup(ctx, e, o.undo, o.yes)
+	case o.containers:
+		return a.containersSetup(ctx, e, o.undo)
+	}
+	return a.mirrorSetup(ctx, e, o.given, o.undo)
 }
 
 // setupResult is the result of setup.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/engineconfig"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
@@ -20,8 +21,9 @@ func (a *app) privateWarnings(pinned imageapi.Result) string {
 	return out.String()
 }
 
-// dockerSendsLogin reports whether the operator has arranged that the node gets Docker's login for the image.
-func dockerSendsLogin(i imageapi.Image) bool { return i.Bearer }
+// dockerSendsLogin reports whether the operator has arranged that the node gets Docker's login for the image. For the
+// proxy, this host stands for all.
+func dockerSendsLogin(i imageapi.Image) bool { return i.Bearer || engineconfig.UsesProxy() }
 
 func privateWarning(image oci.Image) string {
 	upstream := image.Repository.Upstream

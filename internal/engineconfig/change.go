@@ -7,7 +7,9 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strings"
 	"syscall"
 
 	"github.com/google/renameio/v2"
@@ -30,9 +32,20 @@ type Change struct {
 	After  Content `json:"after"`
 }
 
-// Diff returns the change as a unified diff.
+var (
+	urlPassword = regexp.MustCompile(`((?:://|_(?:PROXY|proxy)="|-proxy": *")[^:/\s"]*:)[^/\s"]*@`)
+	pemBody     = regexp.MustCompile(`(?m)^[A-Za-z0-9+/]+=*\n`)
+)
+
+// Diff returns the change as a unified diff, without passwords in URLs and without the bytes of a PEM file.
 func (c Change) Diff() string {
-	return string(diff.Diff(c.Path, []byte(c.Before.Text), c.Path, []byte(c.After.Text)))
+	hide := func(text string) []byte {
+		if strings.HasPrefix(text, "-----BEGIN ") {
+			text = pemBody.ReplaceAllString(text, "")
+		}
+		return []byte(urlPassword.ReplaceAllString(text, "${1}xxxxx@"))
+	}
+	return string(diff.Diff(c.Path, hide(c.Before.Text), c.Path, hide(c.After.Text)))
 }
 
 // read returns the content of a file. A missing file is not an error.

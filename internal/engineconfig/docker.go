@@ -6,10 +6,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/netip"
 	"path/filepath"
 	"slices"
 	"strings"
 
+	"github.com/pullonce/pullonce/internal/dockerproxy"
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
@@ -113,6 +115,9 @@ func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	info, err := e.queryDocker(ctx)
 	expect := func(registry string) Route { return dockerRoute(e, info, m, registry) }
+	if err == nil && info.HTTPSProxy == proxyURL {
+		expect = e.proxyRoutes(ctx, info, m)
+	}
 	return prober{expect: expect, probe: probeDocker}, err
 }
 
@@ -123,7 +128,8 @@ func probeDocker(ctx context.Context, m Mirror, registry string) error {
 		server = "https://index.docker.io/v1/"
 	}
 	// Without a token of its own, the classic store gives up when a token service refuses the name.
-	logins := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}}`, server)
+	logins := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
+		server, dockerproxy.ProbeHeader)
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
 		return pullByClient(ctx, logins, begin, func(file string) []string {
 			return []string{"docker", "--config", filepath.Dir(file), "pull", image}
@@ -160,12 +166,19 @@ func withDockerMirrors(text string, mirrors []string) (string, error) {
 
 // dockerInfo is what the running dockerd reports about itself.
 type dockerInfo struct {
-	ServerErrors      []string // old clients exit with 0 in spite of them
-	ServerVersion     string
-	ContainersRunning int
-	Driver            string
-	DriverStatus      [][2]string
-	RegistryConfig    struct{ Mirrors []string }
+	ServerErrors       []string // old clients exit with 0 in spite of them
+	ServerVersion      string
+	ContainersRunning  int
+	Driver             string
+	DriverStatus       [][2]string
+	HTTPSProxy         string // without its password
+	LiveRestoreEnabled bool
+	Swarm              struct{ LocalNodeState string }
+	RegistryConfig     struct {
+		Mirrors               []string
+		InsecureRegistryCIDRs []netip.Prefix
+		IndexConfigs          map[string]struct{ Secure bool }
+	}
 }
 
 // queryDocker runs docker info and returns the result.

@@ -65,7 +65,6 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	if err != nil {
 		return nil, err
 	}
-	deadline := time.Now().Add(e.Wait)
 	routes := make([]Route, len(m.all()))
 	var probes errgroup.Group
 	for i, registry := range m.all() {
@@ -74,10 +73,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 			continue
 		}
 		probes.Go(func() error {
-			err := p.probe(ctx, m, registry)
-			for errors.Is(err, errProbeTimeout) && time.Now().Before(deadline) {
-				err = p.probe(ctx, m, registry)
-			}
+			err := e.repeatProbe(func() error { return p.probe(ctx, m, registry) })
 			if !errors.Is(err, ErrInactive) {
 				return err
 			}
@@ -86,6 +82,15 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 		})
 	}
 	return routes, probes.Wait()
+}
+
+// repeatProbe calls probe again for as long as it times out, but at most for e.Wait.
+func (e Engine) repeatProbe(probe func() error) error {
+	for deadline := time.Now().Add(e.Wait); ; {
+		if err := probe(); !errors.Is(err, errProbeTimeout) || time.Now().After(deadline) {
+			return err
+		}
+	}
 }
 
 // Verify returns ErrInactive if the engine bypasses the node for one of m.Upstreams although it could use it.

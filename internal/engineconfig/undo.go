@@ -101,10 +101,13 @@ func (r record) removeMirrors(remove func(text string) (string, error), paths ..
 
 // PlanUndo returns the changes that remove the node from the engine's files, and keep all other settings. That includes
 // entries for the node that were written by hand, because any user can listen on its port once the node is gone.
-// Without an earlier Apply there are no changes. PlanUndo fails while fast start is set up.
+// Without an earlier Apply there are no changes. PlanUndo fails while fast start or the proxy is set up.
 func (e Engine) PlanUndo() ([]Change, error) {
 	if f, ok := e.FastStart(); ok && f.IsSetUp() {
 		return nil, fmt.Errorf("%s uses fast start: run p2pctl setup %[1]s --fast-start --undo first", e.Name)
+	}
+	if e.Name == "docker" && UsesProxy() {
+		return nil, errors.New("docker uses the registry proxy: run p2pctl setup docker --proxy --undo first")
 	}
 	r, file, err := e.readRecord()
 	if err != nil || !file.Exists {

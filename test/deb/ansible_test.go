@@ -245,15 +245,16 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 				t.Errorf("want changed=0 for all hosts:\n%s", out)
 			}
 		}},
-		{"one setting lets warm reach the engines, and one turns fast start on", func(t *testing.T) {
+		{"settings let warm reach the engines, and turn on the proxy and fast start", func(t *testing.T) {
 			a.run("! systemctl is-active p2pengine")
 			c.run(startContainerd)
 			control.run(t,
 				install+
 					` -e '{"pullonce_containers": true, "pullonce_p2pengine": true, `+
+					`"pullonce_docker_proxy": "{{ inventory_hostname == groups.pullonce_servers[2] }}", `+
 					`"pullonce_fast_start": "{{ inventory_hostname == groups.pullonce_servers[2] }}"}'`)
 			a.run("curl -fsS http://127.0.0.1:5020/v2/")
-			c.mustSay("docker info", "Storage Driver: pullonce")
+			c.mustSay("docker info", "Storage Driver: pullonce", "HTTPS Proxy: http://127.0.0.1:5043")
 			image := addImage(t, dockerHub, "library/next", "1", 2)
 			a.until("3 of 3 hosts ready", "p2pctl warm next:1 --engine --wait 100%")
 			c.run("docker image inspect next@" + image.Digest.String())
@@ -274,7 +275,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 		}},
 		{"an unset variable has changed nothing, and false turns fast start off", func(t *testing.T) {
 			a.run("systemctl is-active p2pengine")
-			c.mustSay("docker info", "Storage Driver: pullonce")
+			c.mustSay("docker info", "Storage Driver: pullonce", "HTTPS Proxy: http://127.0.0.1:5043")
 			control.run(t,
 				upgrade+" -e pullonce_fast_start=false -e pullonce_p2pengine=false --limit "+c.Addr().String())
 			c.mustSay("! systemctl is-active p2pengine && docker info", "Storage Driver: vfs")
@@ -294,7 +295,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 			control.mustFail(t, "with --limit", remove)
 			control.run(t, remove+" --limit "+c.Addr().String())
 			c.run("test ! -e /usr/bin/p2pd && test ! -e /var/lib/p2pd && test ! -e /etc/p2pd && ! docker info | grep " +
-				"127.0.0.1:5000")
+				"127.0.0.1:50")
 			a.until(": 2 members,", "p2pctl status || true")
 		}},
 		{"a server stays up if the farm cannot lose it", func(t *testing.T) {

@@ -47,7 +47,8 @@ const ignoreFullDisk = `mkdir -p /etc/systemd/system/service.d
 printf '[Service]\nEnvironment=P2PD_CACHE_MIN_FREE=1MiB P2PD_HOSTED_MIN_FREE=1MiB\n' ` +
 	`>/etc/systemd/system/service.d/disk.conf`
 
-// newHosts boots machines in one network. Each can read the packages as /packages, and Docker 26 as /docker-26.
+// newHosts boots machines in one network. Each can read the packages as /packages, Docker 26 as /docker-26, all engines
+// that the tests have installed as /engines, and this machine's /usr as /host-usr.
 func newHosts(t *testing.T, names ...string) []*host {
 	t.Helper()
 	system, docker := systemtest.Cache("debian"), systemtest.Cache("engines/docker-26")
@@ -60,7 +61,9 @@ func newHosts(t *testing.T, names ...string) []*host {
 	for i, name := range names {
 		h, err := farm.AddHost(ctx, name, netfarm.NetworkLink{})
 		check(t, err)
-		m, err := h.StartMachine(ctx, system, map[string]string{"/packages": packages, "/docker-26": docker})
+		m, err := h.StartMachine(ctx, system, map[string]string{
+			"/packages": packages, "/docker-26": docker, "/engines": systemtest.Cache("engines"), "/host-usr": "/usr",
+		})
 		check(t, err)
 		hosts[i] = &host{t, ctx, h, farm, m}
 		hosts[i].run(ignoreFullDisk)

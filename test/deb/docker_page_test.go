@@ -4,7 +4,6 @@ package deb
 
 import (
 	"fmt"
-	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -40,29 +39,33 @@ func follow(commands string) string { return "set -e; cd /root\n" + commands }
 // The other built-in upstreams stay unreachable, which doctor must not mind.
 func startDockerHub(t *testing.T, hosts ...*host) *hub.Hub {
 	t.Helper()
-	first := hosts[0]
-	dockerHub, err := first.StartHub(first.ctx, hub.Config{}, netfarm.DockerHub())
-	if err != nil {
-		t.Fatal(err)
-	}
-	authorities, err := os.ReadFile(first.farm.CAFile())
-	if err != nil {
-		t.Fatal(err)
-	}
-	names := netfarm.DockerHub().At(first.Host)
+	return startRegistry(t, hosts[0].Host, hub.Config{}, netfarm.DockerHub(), hosts)
+}
+
+// startRegistry starts a stand-in at a host. The machines then resolve it, and trust all stand-ins so far.
+func startRegistry(t *testing.T, at *netfarm.Host, cfg hub.Config, names netfarm.HubNames, hosts []*host) *hub.Hub {
+	t.Helper()
+	registry, err := at.StartHub(hosts[0].ctx, cfg, names)
+	check(t, err)
+	authorities := readFile(t, hosts[0].farm.CAFile())
 	for _, h := range hosts {
 		h.run(fmt.Sprintf("echo '%s' >>/etc/ssl/certs/ca-certificates.crt", authorities))
-		for name, addr := range names {
+		for name, addr := range names.At(at) {
 			h.run(fmt.Sprintf("echo %s %s >>/etc/hosts", addr, name))
 		}
 	}
-	return dockerHub
+	return registry
 }
 
 func addImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint64) *images.Image {
 	t.Helper()
+	return addLargeImage(t, registry, repo, tag, seed, 1<<20)
+}
+
+func addLargeImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint64, size int64) *images.Image {
+	t.Helper()
 	image, err := images.Build(t.Context(), t.TempDir(),
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 1<<20)})
+		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, size)})
 	if err == nil {
 		err = image.AddTo(registry, repo, tag)
 	}

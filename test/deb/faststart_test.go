@@ -4,8 +4,6 @@ package deb
 
 import (
 	"os"
-	"os/exec"
-	"path/filepath"
 	"regexp"
 	"strings"
 
@@ -39,7 +37,7 @@ echo '/disk/p2pengine /var/lib/p2pengine none bind' >>/etc/fstab
 systemctl daemon-reload
 mount /var/lib/p2pengine`
 
-// useRunc lets Docker run containers with /disk/runc. The machine may create neither cgroups nor keyrings.
+// useRunc lets Docker run containers with this machine's runc. The machine may create neither cgroups nor keyrings.
 const useRunc = `set -e
 rm /usr/bin/runc
 cat >/usr/bin/runc <<'END'
@@ -52,7 +50,7 @@ for arg; do
 		sed -i 's/"cgroupsPath":"[^"]*"/"cgroupsPath":""/' config.json
 	fi
 done
-exec /disk/runc --rootless=true "$@"
+exec /host-usr/sbin/runc --rootless=true "$@"
 END
 chmod +x /usr/bin/runc`
 
@@ -106,19 +104,20 @@ find /var/lib/p2pengine /var/lib/containerd/*.content/blobs -type f`
 	h.until("", "! "+sharesMounts)
 }
 
-// rebootWithAContainer starts the container "always" on a mounted layer, and checks that a reboot starts it again.
-func (h *host) rebootWithAContainer(dockerHub *hub.Hub) {
-	runc, err := exec.LookPath("runc")
-	check(h.t, err)
-	program, err := os.ReadFile(runc)
-	check(h.t, err)
-	check(h.t, os.WriteFile(filepath.Join(h.Dir(), "disk/runc"), program, 0o755))
-	h.run(useRunc)
+// addProbe adds an image whose only program waits for a signal, and returns the path of that program.
+func (h *host) addProbe(registry *hub.Hub, repo string) string {
 	probe := systemtest.Program(h.t, "./test/faststart/testdata/probe")
 	spec := images.Spec{Packing: images.Gzip, Layers: []images.Layer{{Files: []string{probe}}}, Cmd: []string{probe}}
 	image, err := images.Build(h.ctx, h.t.TempDir(), spec)
 	check(h.t, err)
-	check(h.t, image.AddTo(dockerHub, "library/probe", "latest"))
+	check(h.t, image.AddTo(registry, repo, "latest"))
+	return probe
+}
+
+// rebootWithAContainer starts the container "always" on a mounted layer, and checks that a reboot starts it again.
+func (h *host) rebootWithAContainer(dockerHub *hub.Hub) {
+	h.run(useRunc)
+	probe := h.addProbe(dockerHub, "library/probe")
 
 	// The first pull makes the server unpack the layer.
 	h.until("erofs", "docker rmi --force probe; docker pull probe && "+

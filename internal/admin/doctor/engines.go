@@ -30,14 +30,26 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, m engineco
 		}
 		anyUsesMirror = anyUsesMirror || m.Verify(routes) == nil
 		results = append(results, checkSetup(e.Name, m, routes))
+		if e.Name == "docker" && engineconfig.UsesProxy() {
+			results = append(results, checkProxy(ctx, e, m))
+		}
 		results = append(results, checkRegistries(e.Name, m, routes, inUse)...)
 	}
 	for i, r := range results {
-		if anyUsesMirror && r.Level == Failed {
+		if anyUsesMirror && r.Level == Failed && r.Check != proxyCheck {
 			results[i].Level = Warning
 		}
 	}
 	return results
+}
+
+const proxyCheck = "proxy"
+
+func checkProxy(ctx context.Context, docker engineconfig.Engine, m engineconfig.Mirror) Result {
+	if err := docker.CheckProxy(ctx, m); err != nil {
+		return Result{proxyCheck, Failed, err.Error(), "run sudo p2pctl setup docker --proxy"}
+	}
+	return Result{proxyCheck, OK, "docker pulls through it", ""}
 }
 
 // checkSetup says whether an engine needs p2pctl setup.

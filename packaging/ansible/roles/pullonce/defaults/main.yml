@@ -22,6 +22,10 @@ pullonce_engines: auto
 # Whether engines and builders inside the host's containers can pull through its node, on port 5020. See docs/ci.md.
 pullonce_containers: false
 
+# Whether Docker pulls through the registry proxy, which brings private images through the farm. A change restarts Docker.
+# See docs/docker-proxy.md. null leaves it as it is.
+pullonce_docker_proxy: null
+
 # Whether p2pengine runs, which p2pctl warm --engine needs. It has the socket of the engine, and so the rights of root.
 # null leaves it as it is.
 pullonce_p2pengine: null

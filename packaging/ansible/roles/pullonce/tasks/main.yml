@@ -62,6 +62,17 @@
 - name: Set up the engines
   ansible.builtin.import_tasks: engines.yml
 
+# It restarts Docker the first time, and when the list of upstreams has changed.
+- name: Turn Docker's proxy on
+  ansible.builtin.command: p2pctl setup docker --proxy --yes -o json
+  when: pullonce_docker_proxy is not none and pullonce_docker_proxy | bool and 'docker' in pullonce_host_engines
+  register: pullonce_setup
+  changed_when: pullonce_setup.rc == 0 and (pullonce_setup.stdout | from_json).changed
+
+- name: Undo Docker's proxy
+  ansible.builtin.import_tasks: undo_proxy.yml
+  when: pullonce_docker_proxy is not none and not pullonce_docker_proxy | bool
+
 - name: Set up fast start
   ansible.builtin.import_tasks: fast_start.yml
   when: pullonce_fast_start is not none and pullonce_fast_start | bool

@@ -7,6 +7,9 @@
 - name: Undo fast start
   ansible.builtin.import_tasks: undo_fast_start.yml
 
+- name: Undo Docker's proxy
+  ansible.builtin.import_tasks: undo_proxy.yml
+
 - name: Look for the package
   ansible.builtin.stat:
     path: /usr/bin/p2pctl

@@ -1,0 +1,162 @@
+package engineconfig
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/url"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"golang.org/x/net/http/httpproxy"
+)
+
+// An environment holds the variables of a process by name.
+type environment map[string]string
+
+// proxySettings are the settings of dockerd for its connections, apart from those that setup adds.
+type proxySettings struct {
+	HTTP     string `json:"http-proxy"`
+	HTTPS    string `json:"https-proxy"`
+	NoProxy  string `json:"no-proxy"`
+	certFile string
+	certDirs string
+}
+
+// newProxySettings combines dockerd's environment with the value of "proxies" in daemon.json, which has priority.
+func newProxySettings(env environment, proxies string) (proxySettings, error) {
+	var s proxySettings
+	if err := json.Unmarshal([]byte(cmp.Or(proxies, "{}")), &s); err != nil {
+		return s, fmt.Errorf("proxies in %s: %w", daemonFile, err)
+	}
+	s.HTTP = cmp.Or(s.HTTP, env["HTTP_PROXY"], env["http_proxy"])
+	s.HTTPS = cmp.Or(s.HTTPS, env["HTTPS_PROXY"], env["https_proxy"])
+	s.NoProxy = cmp.Or(s.NoProxy, env["NO_PROXY"], env["no_proxy"])
+	s.certFile = env["SSL_CERT_FILE"]
+	s.certDirs = cmp.Or(env["SSL_CERT_DIR"], "/etc/ssl/certs:/etc/pki/tls/certs") // the defaults of crypto/x509
+	return s, nil
+}
+
+// forProxy returns the environment in which the registry proxy connects as dockerd did.
+func (s proxySettings) forProxy() environment {
+	env := environment{"SSL_CERT_FILE": s.certFile, "SSL_CERT_DIR": s.certDirs}
+	env.setBothCases("HTTP_PROXY", s.HTTP)
+	env.setBothCases("HTTPS_PROXY", s.HTTPS)
+	env.setBothCases("NO_PROXY", s.NoProxy)
+	return env
+}
+
+// forDockerd returns the environment in which dockerd sends its connections to addresses through the registry proxy,
+// and trusts the certificates in trustedDir.
+func (s proxySettings) forDockerd(addresses []string, trustedDir string) environment {
+	kept := slices.DeleteFunc(strings.Split(s.NoProxy, ","), func(entry string) bool {
+		return slices.ContainsFunc(addresses, func(address string) bool { return isExempt(address, entry) })
+	})
+	env := environment{"SSL_CERT_DIR": trustedDir + ":" + s.certDirs}
+	env.setBothCases("HTTPS_PROXY", proxyURL)
+	env.setBothCases("NO_PROXY", strings.Join(kept, ","))
+	if s.HTTP != "" {
+		// The removed entries of NO_PROXY apply to plain HTTP too, and only the registry proxy still has them.
+		env.setBothCases("HTTP_PROXY", proxyURL)
+	}
+	return env
+}
+
+// isExempt reports whether dockerd connects to an address directly when it has this NO_PROXY.
+func isExempt(address, noProxy string) bool {
+	config := httpproxy.Config{HTTPSProxy: proxyURL, NoProxy: noProxy}
+	proxy, _ := config.ProxyFunc()(&url.URL{Scheme: "https", Host: address})
+	return proxy == nil
+}
+
+func (env environment) setBothCases(name, value string) {
+	env[name], env[strings.ToLower(name)] = value, value
+}
+
+// file returns env in the format of systemd's EnvironmentFile.
+func (env environment) file() string {
+	escape := strings.NewReplacer(`\`, `\\`, `"`, `\"`, "$", `\$`, "`", "\\`")
+	var text strings.Builder
+	text.WriteString(writtenByProxySetup)
+	for _, name := range slices.Sorted(maps.Keys(env)) {
+		fmt.Fprintf(&text, "%s=\"%s\"\n", name, escape.Replace(env[name]))
+	}
+	return text.String()
+}
+
+var (
+	shellWord = regexp.MustCompile(`"(?:[^"\\]|\\.)*"|\S+`)
+	escaped   = regexp.MustCompile(`\\(.)`)
+)
+
+// unquote removes the quotes that systemd prints and reads around a value.
+func unquote(text string) string {
+	if len(text) > 1 && text[0] == '\'' {
+		return strings.TrimSuffix(text[1:], "'")
+	}
+	for _, quote := range []string{`"`, `$'`} {
+		if inner, ok := strings.CutPrefix(text, quote); ok {
+			text = strings.TrimSuffix(inner, quote[len(quote)-1:])
+			break
+		}
+	}
+	return escaped.ReplaceAllString(text, "$1")
+}
+
+// addLines adds the lines of text that have the form NAME=VALUE.
+func (env environment) addLines(text string) {
+	for line := range strings.Lines(text) {
+		if name, value, ok := strings.Cut(line, "="); ok {
+			env[strings.TrimSpace(name)] = unquote(strings.TrimSpace(value))
+		}
+	}
+}
+
+// addUnit adds the variables of a unit, from the output of systemctl show for Environment and EnvironmentFiles. It
+// leaves out the file at skip.
+func (env environment) addUnit(properties, skip string) error {
+	var files []string
+	for line := range strings.Lines(properties) {
+		if pattern, ok := strings.CutPrefix(line, "EnvironmentFiles="); ok {
+			pattern, _, _ = strings.Cut(pattern, " (ignore_errors=")
+			paths, _ := filepath.Glob(pattern)
+			files = append(files, paths...)
+		} else if words, ok := strings.CutPrefix(line, "Environment="); ok {
+			for _, word := range shellWord.FindAllString(words, -1) {
+				name, value, _ := strings.Cut(unquote(word), "=")
+				env[name] = value
+			}
+		}
+	}
+	for _, path := range files { // files have priority, see systemd.exec(5)
+		if path == skip {
+			continue
+		}
+		file, err := read(path)
+		if err != nil {
+			return err
+		}
+		env.addLines(file.Text)
+	}
+	return nil
+}
+
+// dockerEnvironment returns the environment that systemd would give dockerd without the file at skip. The running
+// dockerd cannot tell, because that file may already hide the operator's settings.
+func dockerEnvironment(ctx context.Context, skip string) (environment, error) {
+	defaults, err := output(ctx, "systemctl", "show-environment")
+	if err != nil {
+		return nil, err
+	}
+	unit, err := output(ctx, "systemctl", "show", "--property=Environment,EnvironmentFiles", "docker.service")
+	if err != nil {
+		return nil, err
+	}
+	env := environment{}
+	env.addLines(string(defaults))
+	return env, env.addUnit(string(unit), skip)
+}

@@ -1,0 +1,54 @@
+package engineconfig
+
+import (
+	"maps"
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+func TestDockersEnvironmentIsReadAsSystemdBuildsIt(t *testing.T) {
+	dir := t.TempDir()
+	for name, text := range map[string]string{
+		"default": "# HTTP_PROXY=no\nHTTPS_PROXY=\"http://u:a\\$b@file\"\n no_proxy = 'a, b'\n",
+		"own":     "HTTPS_PROXY=own\n",
+	} {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	env := environment{}
+	env.addLines("HTTP_PROXY=$'http://u:a\\'b@manager'\nNO_PROXY=manager\n")
+	err := env.addUnit(`Environment=HTTPS_PROXY=unit "NO_PROXY=*.corp, \"x\"" A=b=c
+EnvironmentFiles=`+dir+`/def* (ignore_errors=no)
+EnvironmentFiles=`+dir+`/missing (ignore_errors=yes)
+EnvironmentFiles=`+dir+`/own (ignore_errors=no)
+`, dir+"/own")
+	delete(env, "# HTTP_PROXY")
+	want := environment{
+		"HTTP_PROXY": "http://u:a'b@manager", "HTTPS_PROXY": "http://u:a$b@file",
+		"NO_PROXY": `*.corp, "x"`, "no_proxy": "a, b", "A": "b=c",
+	}
+	if err != nil || !maps.Equal(env, want) {
+		t.Errorf("environment = %q, %v; want %q", env, err, want)
+	}
+	again := environment{}
+	if again.addLines(want.file()); !maps.Equal(again, want) {
+		t.Errorf("a written file reads as %q; want %q", again, want)
+	}
+}
+
+func TestDockerdKeepsOnlyTheExemptionsThatHideNoMirroredRegistry(t *testing.T) {
+	env := environment{"https_proxy": "http://env", "HTTP_PROXY": "http://env", "NO_PROXY": "*"}
+	settings, err := newProxySettings(env, `{"no-proxy": ".corp, logs.example,.internal,10.0.0.0/8"}`)
+	if err != nil {
+		t.Fatal(err)
+	}
+	dockerd := settings.forDockerd([]string{"harbor.corp:443", "farm.internal:443"}, "/trusted")
+	if dockerd["NO_PROXY"] != " logs.example,10.0.0.0/8" || dockerd["http_proxy"] != proxyURL {
+		t.Errorf("dockerd gets %q; want two exemptions, and the registry proxy for HTTP too", dockerd)
+	}
+	if proxy := settings.forProxy(); proxy["NO_PROXY"] != settings.NoProxy || proxy["HTTPS_PROXY"] != "http://env" {
+		t.Errorf("the proxy gets %q; want the operator's settings", proxy)
+	}
+}
