@@ -195,6 +195,10 @@ components:
           type: integer
         self:
           type: string
+        sent_away:
+          items:
+            type: string
+          type: array
         summary:
           type: string
         totals:
@@ -1191,6 +1195,8 @@ components:
           type: boolean
         requests:
           type: integer
+        sent_away:
+          type: integer
         unmirrored:
           items:
             type: string
@@ -1901,6 +1907,8 @@ components:
           type: string
         seconds:
           type: number
+        sent_away:
+          type: boolean
         started:
           format: date-time
           type: string

@@ -138,6 +138,7 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 		NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamStats),
 		Unmirrored: o.n.upstreams.Unmirrored(),
 		Builtin:    o.n.upstreams.Builtin(),
+		SentAway:   o.n.pulls.SentAway(),
 	}
 	for name, s := range o.n.upstreams.Stats() {
 		stats := adminapi.UpstreamStats{

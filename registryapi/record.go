@@ -17,6 +17,7 @@ const maxEngineName = 40
 type recording struct {
 	request  recorder.Request
 	manifest bool                    // the request is for a manifest, and is not reported yet
+	hosted   bool                    // the repository has no upstream
 	blobDone func(recorder.Response) // nil unless the request is for a layer of a pull
 	err      error                   // why the request has failed
 }
@@ -37,7 +38,7 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q request) {
 		Name: oci.Image{Repository: q.repo, Tag: q.ref.Tag, Digest: q.ref.Digest}, Head: r.Method == http.MethodHead,
 		Start: w.start,
 	}
-	w.pull.manifest = q.kind == kindManifest
+	w.pull.manifest, w.pull.hosted = q.kind == kindManifest, h.isHosted(q)
 	if !w.pull.manifest {
 		w.pull.request.Name.Digest = q.d
 		w.pull.blobDone = h.cfg.Pulls.Blob(w.pull.request)
@@ -63,6 +64,7 @@ func (h *Handler) endRecording(w *response) {
 		outcome.Result = pulls.Failed
 	case w.status >= http.StatusBadRequest:
 		outcome.Result = pulls.Refused
+		outcome.NeedsLogin = w.status == http.StatusUnauthorized && !w.pull.hosted
 	}
 	if w.status < http.StatusBadRequest {
 		outcome.Bytes = w.bytes

@@ -4,12 +4,15 @@ package e2e
 
 import (
 	"context"
+	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
@@ -129,6 +132,16 @@ func TestDockerGetsPrivateImagesFromTheHubUnlessAskedToLogIn(t *testing.T) {
 		}
 	}
 	f.checkRefusals(t, docker, ofBob[:2], plain, ofBob[2])
+
+	if err := process.Poll(f.ctx, func(ctx context.Context) error {
+		s, err := f.running[0].Status(ctx)
+		if err == nil && !slices.Equal(s.SentAway, []string{"docker.io/team/secret"}) {
+			return fmt.Errorf("the status says %q; want it to name the private repository", s.Summary)
+		}
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
 
 	hasCatalog(t, f.running...)
 	for _, args := range [][]string{{"warm", "--pin", "team/secret:1"}, {"pin", "team/secret:1"}} {

@@ -32,6 +32,8 @@ type FarmStatus struct {
 	// Pins omits the pins whose names the client may not see. HiddenPins counts them.
 	Pins       List[imageapi.Pin] `json:"pins"`
 	HiddenPins int                `json:"hidden_pins"`
+	// SentAway names some repositories of the pulls that Upstream.SentAway counts, if the client may see them.
+	SentAway []string `json:"sent_away,omitempty"`
 }
 
 // BriefMembers is the largest number of members in a brief status.

@@ -126,6 +126,8 @@ type Upstream struct {
 	Builtin []string `json:"builtin,omitempty"`
 	// Unmirrored names some registries that engines requested in the last day but that the node does not mirror.
 	Unmirrored []string `json:"unmirrored,omitempty"`
+	// SentAway counts the recent pulls of private images that the node refused for lack of a valid login.
+	SentAway int `json:"sent_away,omitempty"`
 }
 
 // UpstreamStats describes the connection of a node to one upstream.

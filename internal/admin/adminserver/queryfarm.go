@@ -11,18 +11,26 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/health"
+	"github.com/pullonce/pullonce/internal/admin/pulls"
 	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (
-	maxQueries   = 64 // concurrent status queries
-	maxPingBacks = 3  // members that test their connection back to this node
+	maxQueries     = 64 // concurrent status queries
+	maxPingBacks   = 3  // members that test their connection back to this node
+	maxPullQueries = 3  // other members whose pulls a status reads
 )
 
 // QueryFarm queries all members for their status, and returns the results with totals and warnings. It waits for at
 // most timeout. Missing hosts, and members that have not responded by then, are listed with an error. Pins of private
 // images are hidden. QueryFarm fails only if ctx ends.
 func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*adminapi.FarmStatus, error) {
+	return queryFarm(ctx, farm, nil, timeout)
+}
+
+// queryFarm is QueryFarm. With private, which may be nil, it also names the repositories of pulls that were sent away.
+func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	self := farm.NodeStatus()
 	s := &adminapi.FarmStatus{Farm: self.Farm, AskedAt: time.Now().UTC(), Self: self.ID}
 	members := farm.Members()
@@ -45,10 +53,39 @@ func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*adminapi
 			s.Members = append(s.Members, adminapi.MemberStatus{Member: m, Error: "is gone", LastSeen: m.GoneSince})
 		}
 	}
+	if private != nil {
+		s.SentAway = sentAwayRepositories(queryCtx, private, s)
+	}
 	health.AssessFarm(s, self, missing, isUnreachable(queryCtx, farm, self, s.Members))
 	s.Savings = farm.FarmSavings(s)
 	s.Pins, s.HiddenPins = farm.Pins(ctx, false)
 	return s, nil
+}
+
+// sentAwayRepositories returns the sorted repositories of the pulls that this node and a few other members have sent
+// away. A member's status has only their number, because every member and every local user can read it.
+func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStatus) []string {
+	var names []string
+	others := 0
+	for _, m := range s.Members {
+		if m.Node == nil || m.Node.Upstream.SentAway <= 0 {
+			continue
+		}
+		if m.ID != s.Self {
+			others++
+			if others > maxPullQueries {
+				continue
+			}
+		}
+		list, _ := private.Pulls(ctx, m.ID, pulls.Query{Private: true}) // the notice is useful without names too
+		for _, p := range list {
+			if image, err := oci.ParseImage(p.Image); err == nil && p.SentAway {
+				names = append(names, image.Repository.String())
+			}
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // isUnreachable reports whether other members cannot reach this node, although it reaches them. It checks only with

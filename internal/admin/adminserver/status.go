@@ -51,7 +51,11 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	case <-r.Context().Done():
 		return r.Context().Err()
 	}
-	s, err := QueryFarm(r.Context(), h.node, timeout)
+	var private Pulls
+	if operator {
+		private = h.node
+	}
+	s, err := queryFarm(r.Context(), h.node, private, timeout)
 	if err != nil {
 		return err
 	}

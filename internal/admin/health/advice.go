@@ -35,6 +35,10 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnCache, "raise cache.max_size on that host"},
 	{adminapi.WarnQuota, "give the farm a credential for the upstream, or wait"},
 	{adminapi.WarnBypass, "merge that into the configuration of all hosts"},
+	{
+		adminapi.WarnPrivate,
+		"for Docker run `p2pctl setup docker --proxy`, for other engines add the repositories to upstreams.NAME.shared",
+	},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host"},
 	{adminapi.WarnKept, "raise hosted.max_size or cache.max_size on that server"},

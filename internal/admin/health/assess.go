@@ -69,6 +69,7 @@ func (s *assessment) assess() {
 	s.checkUpstreamNames()
 	s.checkEgress()
 	s.checkBypass()
+	s.checkSentAway()
 	s.checkPinEnds()
 	s.checkTrust()
 	s.checkClocks()

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
@@ -116,6 +118,31 @@ func (s *assessment) checkBypass() {
 	line := "upstreams: {" + strings.Join(slices.Compact(entries), ", ") + "}"
 	s.notify(adminapi.WarnBypass, "",
 		"engines pull directly from registries that are not mirrored; if you trust them, add "+line)
+}
+
+// checkSentAway adds one notice about the private pulls that nodes have refused. It does not degrade the farm, because
+// any client can cause it.
+func (s *assessment) checkSentAway() {
+	pulls, hosts := 0, []string{}
+	for n := range s.statuses() {
+		if n.Upstream.SentAway > 0 {
+			pulls += n.Upstream.SentAway
+			hosts = append(hosts, n.ID)
+		}
+	}
+	if len(hosts) == 0 {
+		return
+	}
+	where := hosts[0]
+	if len(hosts) > 1 {
+		where = fmt.Sprintf("%d hosts such as %s", len(hosts), hosts[0])
+	}
+	text := fmt.Sprintf("private images bypass the farm: %s on %s had no valid login",
+		english.Plural(pulls, "pull", "pulls"), where)
+	if len(s.SentAway) > 0 {
+		text += " (" + strings.Join(s.SentAway, ", ") + ")"
+	}
+	s.notify(adminapi.WarnPrivate, "", text)
 }
 
 // checkEgress warns if no responding server has access to the upstreams. Each host then has to resolve tags itself, and

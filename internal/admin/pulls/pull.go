@@ -43,8 +43,11 @@ type Pull struct {
 	ManifestSeconds float64 `json:"manifest_seconds"`
 	Result          string  `json:"result"`
 	Error           string  `json:"error,omitempty"`
-	Bytes           Bytes   `json:"bytes"`
-	Mounted         int     `json:"mounted,omitempty"` // the number of layers with Layer.Mounted
+	// SentAway says that the node refused a private image for lack of a valid login, and that none followed. It is
+	// reset after a day, or when the engine is allowed to read the repository.
+	SentAway bool  `json:"sent_away,omitempty"`
+	Bytes    Bytes `json:"bytes"`
+	Mounted  int   `json:"mounted,omitempty"` // the number of layers with Layer.Mounted
 	// Layers is ordered by first request, and includes the config blob.
 	Layers []Layer `json:"layers,omitempty"`
 }

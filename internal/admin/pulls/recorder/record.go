@@ -32,6 +32,13 @@ type record struct {
 	layers        []*layer
 	timer         *time.Timer
 	ended         bool
+	needsLogin    bool // the pull consists of requests that lacked a valid login
+}
+
+// isSentAway implements pulls.Pull.SentAway.
+func (p *record) isSentAway() bool {
+	refused := p.needsLogin && p.ended && p.result == pulls.Refused
+	return refused && !p.first.Engine.isDoctor() && time.Since(p.last) < sentAwayFor
 }
 
 // A span describes a group of requests.
@@ -111,7 +118,9 @@ func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	l.active--
 	p.last = time.Now()
 	l.last, l.result, l.err = p.last, response.Result, response.Err
-	l.bytes, l.firstByte = l.bytes+response.Bytes, cmp.Or(l.firstByte, response.FirstByte)
+	if !response.NeedsLogin {
+		l.bytes, l.firstByte = l.bytes+response.Bytes, cmp.Or(l.firstByte, response.FirstByte)
+	}
 	if !origin.Last.Before(p.first.Start) {
 		l.origin = origin
 	}
@@ -123,6 +132,7 @@ func (p *record) describe() pulls.Pull {
 		ID: p.id, Image: p.first.Name.String(), Digest: p.digest, Engine: p.first.Engine.Name,
 		Started: p.first.Start.UTC(),
 		Seconds: p.until().Sub(p.first.Start).Seconds(), ManifestSeconds: p.manifestTime.Seconds(), Result: p.result,
+		SentAway: p.isSentAway(),
 	}
 	order, err := []string{pulls.OK, pulls.Cancelled, pulls.Refused, pulls.Failed, pulls.Running}, p.err
 	for _, l := range p.layers {

@@ -2,11 +2,13 @@
 // each.
 //
 // Engines do not say where a pull begins or ends. A pull is a GET of a manifest, and the requests of the same engine
-// for its content until 10 s after the last one. Package registryapi reports the requests. A Recorder is safe for
-// concurrent use.
+// for its content until 10 s after the last one. Engines first try a private image without a login, so those requests
+// form a refused pull of their own, which is dropped when a login follows. Package registryapi reports the requests. A
+// Recorder is safe for concurrent use.
 package recorder
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
@@ -25,11 +27,17 @@ import (
 // idleTime is how long after its last request a pull ends.
 const idleTime = 10 * time.Second
 
+// sentAwayFor is how long a pull counts as sent away.
+const sentAwayFor = 24 * time.Hour
+
 // An Engine identifies a client.
 type Engine struct {
 	Address netip.Addr
 	Name    string // the first word of the User-Agent
 }
+
+// isDoctor reports whether e is the test pull of p2pctl, which says nothing about the engines of this host.
+func (e Engine) isDoctor() bool { return strings.HasPrefix(e.Name, "p2pctl") }
 
 // A Request is a request for a manifest or blob.
 type Request struct {
@@ -41,12 +49,13 @@ type Request struct {
 
 // A Response says how a request has ended.
 type Response struct {
-	Result    string // such as pulls.OK
-	Err       error
-	Digest    oci.Digest    // of a manifest
-	Manifest  []byte        // its content, which must not change afterwards
-	Bytes     int64         // of a blob
-	FirstByte time.Duration // of a blob
+	Result     string // such as pulls.OK
+	Err        error
+	NeedsLogin bool          // the upstream wants a login, and the request had no valid one
+	Digest     oci.Digest    // of a manifest
+	Manifest   []byte        // its content, which must not change afterwards
+	Bytes      int64         // of a blob
+	FirstByte  time.Duration // of a blob
 
 	unseen bool // the engine had the manifest already
 }
@@ -80,7 +89,7 @@ func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 }
 
 // Manifest records a request for a manifest. Call it before sending the response. A HEAD request begins a pull only if
-// it failed, because no GET will follow.
+// it failed or needs a login, because no GET will follow.
 func (r *Recorder) Manifest(q Request, response Response) {
 	if dropped := r.addManifest(q, response); dropped != nil {
 		r.end(dropped, true)
@@ -93,6 +102,12 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.noteRequest(q)
+	if response.NeedsLogin {
+		return r.addRefusal(q, response)
+	}
+	if response.Result == pulls.OK || errors.Is(response.Err, oci.ErrNotFound) {
+		r.forgetRefusals(q)
+	}
 	if q.Head && response.Result != pulls.Failed {
 		if q.Name.Tag != "" {
 			q.Name.Digest = response.Digest
@@ -105,38 +120,74 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	}
 	p := r.find(q, (*record).continuedBy)
 	if p == nil {
-		if len(r.records) == pulls.Kept {
-			i := max(0, slices.IndexFunc(r.records, func(p *record) bool { return p.active == 0 }))
-			dropped = r.records[i]
-			r.records = slices.Delete(r.records, i, i+1)
-		}
-		p = r.begin(q)
+		p, dropped = r.begin(r.withTag(q))
+		p.manifestTime = q.Start.Sub(p.first.Start)
 	}
 	p.addManifest(q, response)
 	return dropped
 }
 
-// noteRequest records the time of a request. The test pull of p2pctl does not show that an engine uses this node.
+// addRefusal is addManifest for a request that needs a login. All such requests of an engine for one repository form
+// one pull. The caller holds r.mu.
+func (r *Recorder) addRefusal(q Request, response Response) (dropped *record) {
+	p := r.find(q, func(p *record, _ Request) bool { return p.needsLogin })
+	if p == nil {
+		p, dropped = r.begin(q)
+		p.needsLogin = true
+	}
+	p.addManifest(q, response)
+	return dropped
+}
+
+// forgetRefusals is called when q has passed the login of its repository. It drops the open refused pulls there, which
+// were only first attempts. Older ones of the same engine no longer count as sent away. The caller holds r.mu.
+func (r *Recorder) forgetRefusals(q Request) {
+	for i, p := range slices.Backward(r.records) {
+		if !p.needsLogin || p.first.Name.Repository != q.Name.Repository {
+			continue
+		}
+		if !p.ended {
+			p.timer.Stop()
+			p.ended = true
+			r.records = slices.Delete(r.records, i, i+1)
+		} else if p.first.Engine == q.Engine {
+			p.needsLogin = false
+		}
+	}
+}
+
+// noteRequest records the time of a request.
 func (r *Recorder) noteRequest(q Request) {
-	if !strings.HasPrefix(q.Engine.Name, "p2pctl") {
+	if !q.Engine.isDoctor() {
 		r.lastRequest = q.Start
 	}
 }
 
-// begin adds a pull. Docker and containerd resolve a tag with HEAD and then GET the digest, so such a HEAD gives the
-// pull its name and its start. The caller holds r.mu.
-func (r *Recorder) begin(q Request) *record {
-	p := &record{id: fmt.Sprintf("%08x", rand.Uint32()), first: q}
+// withTag returns the first request of the pull that q begins. Docker and containerd resolve a tag with HEAD and then
+// GET the digest, so such a HEAD gives the pull its name and its start. The caller holds r.mu.
+func (r *Recorder) withTag(q Request) Request {
+	first := q
 	for i := range r.heads { // from the oldest to the latest
 		head := &r.heads[(r.nextHead+i)%len(r.heads)]
 		if head.Engine == q.Engine && head.Name.ByDigest() == q.Name && q.Start.Sub(head.Start) < idleTime {
-			p.first.Name, p.first.Start, p.manifestTime = head.Name.ByTag(), head.Start, q.Start.Sub(head.Start)
+			first.Name, first.Start = head.Name.ByTag(), head.Start
 			*head = Request{}
 		}
 	}
+	return first
+}
+
+// begin adds a pull. dropped is the old pull that has made room for it, or nil. The caller holds r.mu.
+func (r *Recorder) begin(first Request) (p, dropped *record) {
+	if len(r.records) == pulls.Kept {
+		i := max(0, slices.IndexFunc(r.records, func(p *record) bool { return p.active == 0 }))
+		dropped = r.records[i]
+		r.records = slices.Delete(r.records, i, i+1)
+	}
+	p = &record{id: fmt.Sprintf("%08x", rand.Uint32()), first: first}
 	p.timer = time.AfterFunc(idleTime, func() { r.end(p, false) })
 	r.records = append(r.records, p)
-	return p
+	return p, dropped
 }
 
 // find returns the latest open pull that has the engine and the repository of q and for which
@@ -274,6 +325,18 @@ func (r *Recorder) LastRequest() time.Time {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.lastRequest
+}
+
+// SentAway returns the number of remembered pulls with pulls.Pull.SentAway.
+func (r *Recorder) SentAway() (count int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range r.records {
+		if p.isSentAway() {
+			count++
+		}
+	}
+	return count
 }
 
 // List returns the pulls that q selects, the latest first. Without q.Private, only pulls of public repositories have

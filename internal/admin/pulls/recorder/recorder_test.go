@@ -161,6 +161,25 @@ func TestNothingIdentifiesAPrivateImage(t *testing.T) {
 	})
 }
 
+func TestAPullCountsAsSentAwayOnceNoLoginHasFollowedAndForADay(t *testing.T) {
+	withHost(t, func(t *testing.T, h *host) {
+		refused := recorder.Response{Result: pulls.Refused, NeedsLogin: true}
+		doctor := request(":v1")
+		doctor.Engine.Name = "p2pctl/1"
+		h.Manifest(doctor, refused)
+		h.Manifest(request(":v1"), refused)
+		h.Manifest(request("index"), refused)
+		var got []int
+		for _, wait := range []time.Duration{9 * time.Second, 23 * time.Hour, time.Hour} {
+			time.Sleep(wait)
+			got = append(got, h.SentAway())
+		}
+		if want := []int{0, 1, 0}; !reflect.DeepEqual(got, want) {
+			t.Errorf("SentAway after 9 s, 23 h and 24 h = %v; want %v", got, want)
+		}
+	})
+}
+
 func BenchmarkRepeatedManifest(b *testing.B) {
 	r, q, answer := recorder.New(nil, slog.New(slog.DiscardHandler)), request(":v1"), manifest("m", "x")
 	defer r.Close()
