@@ -173,7 +173,9 @@ func (a *app) mirrorSetup(
 	plan.apply = func(ctx context.Context, changes []engineconfig.Change) (err error) {
 		routes, err = e.Apply(ctx, m, changes)
 		if m.NotRunning { // no pull has proved the other routes
-			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool { return r.Reach != engineconfig.NotAtAll })
+			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool {
+				return r.Reach != engineconfig.NotAtAll
+			})
 		}
 		return err
 	}

@@ -100,7 +100,8 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 // dockerRoute returns the route that dockerd should have for a registry. Unless that is NotAtAll, a probe tests it.
 func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 	public := Route{
-		Registry: registry, Reach: PublicOnly, Reason: "Docker gives a mirror no login; run p2pctl setup docker --proxy",
+		Registry: registry, Reach: PublicOnly,
+		Reason: "Docker gives a mirror no login; run p2pctl setup docker --proxy",
 	}
 	reason := info.whyNoHostsFile(e, m, registry)
 	switch {

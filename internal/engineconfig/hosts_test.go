@@ -71,7 +71,9 @@ func TestSetupRemovesOnlyItsOwnDefault(t *testing.T) {
 	for _, original := range []string{"", "skip_verify = true\n"} {
 		e, _ := twoHostsDirs(t, nil)
 		path := filepath.Join(e.Dir, defaultDir, hostsFile)
-		earlier := Change{Path: path, Before: Content{original, original != ""}, After: Content{original + nodeHost, true}}
+		earlier := Change{
+			Path: path, Before: Content{original, original != ""}, After: Content{original + nodeHost, true},
+		}
 		_, err := e.Apply(t.Context(), Mirror{Address: mirror.Address}, []Change{earlier})
 		must(t, err)
 

@@ -11,7 +11,7 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-const signaturesHeader = "# Written by p2pctl setup. Run it again after you have changed another file of this directory.\n"
+const signaturesHeader = "# Written by p2pctl setup. Run it again after you change the other files here.\n"
 
 func signaturesFileOf(e Engine) string {
 	return filepath.Join(e.Dir, "registries.d", "zz-pullonce.yaml")

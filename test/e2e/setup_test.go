@@ -175,7 +175,8 @@ printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "o
 	s.awaitServed()
 	s.run("podman tag docker.io/library/alpine:3 corp.example/app")
 	s.run("p2pctl setup podman; p2pctl setup crio --dry-run", "^0 files changed", "^0 files would change")
-	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`, "^× podman .*not in its active configuration",
+	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`,
+		"^× podman .*not in its active configuration",
 		`^• podman +corp.example: not mirrored.*\n.*add "corp.example": {} to upstreams`)
 }
 
