@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// A MirrorAuth says whether /v2/ sends clients to the token service of the default upstream. Docker gives a mirror a token
-// only after such a challenge. Because it then needs the token service for every pull, the challenge is not
-// sent while that service is down.
+// A MirrorAuth says whether /v2/ sends clients to the token service of the default upstream. Docker gives a mirror a
+// token only after such a challenge. Because it then needs the token service for every pull, the challenge is not sent
+// while that service is down.
 type MirrorAuth string
 
 // The values of MirrorAuth.

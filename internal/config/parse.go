@@ -341,7 +341,7 @@ func realmURL(text string) (string, error) {
 // upstreamName parses the name of an upstream: a host with an optional port. It rejects aliases of Docker Hub.
 func upstreamName(text string) (string, error) {
 	if strings.Contains(text, "*") {
-		return "", fmt.Errorf("%q is a pattern, and any host that matches it could read private images from the cache: "+
+		return "", fmt.Errorf("%q is a pattern, and any host that matches it could read cached private images: "+
 			"list each registry that you trust by its full name", text)
 	}
 	if !hostPattern.MatchString(text) {

@@ -101,7 +101,7 @@ func TestAPullThatComesBackWithALoginIsOneGoodPull(t *testing.T) {
 		f := privateFarm(t, 1, true, nil)
 		n, secret := f.Nodes[0], image(t, f, 4402, secretRepo, "1", 2048)
 		operate(t, f, imageapi.SetPin, secretRepo+":1", imageapi.Request{}) // a refused pin would raise an alarm
-		head := step{http.MethodHead, "/manifests/1", false}
+		head, get := step{http.MethodHead, "/manifests/1", false}, step{http.MethodGet, "/manifests/1", false}
 		withLogin := pullSteps(secret, true)
 		var eachTwice []step
 		for _, s := range withLogin {
@@ -109,7 +109,7 @@ func TestAPullThatComesBackWithALoginIsOneGoodPull(t *testing.T) {
 		}
 		for engine, steps := range map[string][]step{
 			"containerd":                          slices.Concat([]step{head}, withLogin),
-			"the proxy with the classic store":    slices.Concat([]step{head, {http.MethodGet, head.path, false}}, withLogin),
+			"the proxy with the classic store":    slices.Concat([]step{head, get}, withLogin),
 			"the proxy with the containerd store": eachTwice,
 		} {
 			before := len(pullsAt(t, n))

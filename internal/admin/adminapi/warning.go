@@ -35,7 +35,7 @@ const (
 	WarnCache       = "cache"       // a layer was larger than a member's cache
 	WarnQuota       = "quota"       // an upstream's pull quota is nearly used up
 	WarnBypass      = "bypass"      // engines pull from a registry that the farm, or their node, does not mirror
-	WarnPrivate     = "private"     // engines pull private images from the upstream, because they send the farm no login
+	WarnPrivate     = "private"     // engines pull private images from the upstream, because they send no login
 	WarnEngine      = "engine"      // a member's engine does not use it
 	WarnTag         = "tag"         // an engine has another digest for a pinned tag
 	WarnPin         = "pin"         // a pin expires soon
