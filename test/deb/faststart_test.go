@@ -4,6 +4,7 @@ package deb
 
 import (
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 
@@ -108,7 +109,7 @@ find /var/lib/p2pengine /var/lib/containerd/*.content/blobs -type f`
 func (h *host) addProbe(registry *hub.Hub, repo string) string {
 	probe := systemtest.Program(h.t, "./test/faststart/testdata/probe")
 	spec := images.Spec{Packing: images.Gzip, Layers: []images.Layer{{Files: []string{probe}}}, Cmd: []string{probe}}
-	image, err := images.Build(h.ctx, h.t.TempDir(), spec)
+	image, err := images.Build(h.ctx, filepath.Join(h.Dir(), "probe"), spec)
 	check(h.t, err)
 	check(h.t, image.AddTo(registry, repo, "latest"))
 	return probe

@@ -45,6 +45,7 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 		{"with live-restore, containers keep running", func(*testing.T) {
 			h := f.hosts[1]
 			h.run(useRunc)
+			h.run(startContainerd) // a containerd that restarts takes a container without a cgroup for a leaked one
 			h.addProbe(f.registries["docker.io"], "library/probe")
 			h.run("docker run --detach --name kept --network host probe")
 			h.mustSay("p2pctl setup docker --proxy --dry-run", "Its containers stop")
