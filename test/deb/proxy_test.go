@@ -188,6 +188,10 @@ func TestTheRegistryProxy(t *testing.T) {
 	f.hosts[0].mustSay("docker info", "Server Version: 29", "io.containerd.snapshotter.v1")
 	runSteps(t, f.hosts, []step{
 		{"setup asks first, and restarts Docker once", f.setupAsksFirst},
+		{"the farm's own name works", func(t *testing.T) {
+			f.pushAndPullHosted(t)
+			f.hosts[0].run("echo a-long-password | p2pctl user add alice") // an idle agent learns of it within a minute
+		}},
 		{"private images cross once, and stay closed without rights", func(t *testing.T) {
 			f.mustCrossOnce(t, "docker.io")
 			f.mustCrossOnce(t, "ghcr.io")
@@ -203,7 +207,6 @@ func TestTheRegistryProxy(t *testing.T) {
 			u.mustHaveCrossed(t, 1)
 		}},
 		{"a push moves a pinned tag back at the registry", f.pushesReachTheRegistry},
-		{"the farm's own name works without and with users", f.hostedNamesWork},
 		{"cached images outlast the registry, and logins do not", func(t *testing.T) {
 			u := f.addPublic(t, "ghcr.io")
 			f.hosts[0].run("p2pctl warm --pin " + u.name)
@@ -222,6 +225,13 @@ func TestTheRegistryProxy(t *testing.T) {
 				"--regid 65534 --clear-groups "
 			f.hosts[0].run(get + " && ! " + nobody + get + " && ! " + nobody + "cat /etc/p2pd-proxy/key.pem")
 			f.hosts[0].run("systemd-analyze security --threshold=20 p2pd-proxy.service")
+		}},
+		{"the farm's own name works after a login", func(t *testing.T) {
+			for _, h := range f.hosts {
+				h.until("", "! docker login -u alice -p wrong farm.internal")
+				h.until("", "docker login -u alice -p a-long-password farm.internal")
+			}
+			f.pushAndPullHosted(t)
 		}},
 		{"the package stays until the proxy is off", f.undoRestoresDocker},
 	})
@@ -267,23 +277,15 @@ func (f *proxyFarm) pushesReachTheRegistry(t *testing.T) {
 	}
 }
 
-func (f *proxyFarm) hostedNamesWork(t *testing.T) {
-	pushAndPull := func() {
-		for _, pusher := range f.hosts {
-			u := f.addPublic(t, "docker.io")
-			name := "farm.internal/" + u.repo + ":1"
-			pusher.run(fmt.Sprintf("docker pull %s && docker tag %[1]s %s && docker push %[2]s && docker rmi %[1]s %[2]s",
-				u.name, name))
-			f.each("docker pull " + name)
-		}
+// pushAndPullHosted lets each host push an image to the farm, and all hosts pull it.
+func (f *proxyFarm) pushAndPullHosted(t *testing.T) {
+	for _, pusher := range f.hosts {
+		u := f.addPublic(t, "docker.io")
+		name := "farm.internal/" + u.repo + ":1"
+		pusher.run("docker pull " + u.name + " && docker tag " + u.name + " " + name)
+		pusher.run("docker push " + name + " && docker rmi " + u.name + " " + name)
+		f.each("docker pull " + name)
 	}
-	pushAndPull()
-	f.hosts[0].run("echo a-long-password | p2pctl user add alice")
-	for _, h := range f.hosts {
-		h.until("", "! docker login -u alice -p wrong farm.internal")
-		h.until("", "docker login -u alice -p a-long-password farm.internal")
-	}
-	pushAndPull()
 }
 
 func (f *proxyFarm) undoRestoresDocker(t *testing.T) {
