@@ -103,9 +103,9 @@ func (f *proxyFarm) duringAPull(t *testing.T, script string) {
 	for _, h := range f.hosts {
 		u := f.addPrivate(t, "ghcr.io")
 		f.seed++
-		layer := addLargeImage(t, u.registry, u.repo, "1", f.seed, 32<<20).Layers[0]
+		layer := addLargeImage(t, u.registry, u.repo, "1", f.seed, 8<<20).Layers[0]
 		digest := layer.Digest.String()
-		slow := u.registry.MustFault(hub.Fault{Kind: hub.Blob, Ref: digest, Do: hub.Slow, Rate: 256 << 10})
+		slow := u.registry.MustFault(hub.Fault{Kind: hub.Blob, Ref: digest, Do: hub.Slow, Rate: 400 << 10})
 		var pull sync.WaitGroup
 		pull.Go(func() {
 			if _, err := h.machine.Run(h.ctx, "docker pull "+u.name); err != nil {
@@ -113,7 +113,7 @@ func (f *proxyFarm) duringAPull(t *testing.T, script string) {
 			}
 		})
 		check(t, process.Poll(h.ctx, func(context.Context) error {
-			if sent := u.registry.Stats().Blobs[digest].Bytes; sent < 3<<20 {
+			if sent := u.registry.Stats().Blobs[digest].Bytes; sent < 2<<20 {
 				return fmt.Errorf("the registry has sent %d bytes", sent)
 			}
 			return nil
