@@ -113,12 +113,14 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 	}
 	defer func() { _ = client.Close() }()
 	defer context.AfterFunc(r.Context(), func() { _ = client.Close() })()
+	// A build runs git with dockerd's proxy, but without its CAs. One host can serve both git and images.
+	isGit := strings.HasPrefix(r.UserAgent(), "git/")
 	switch {
 	case isHosted && p.hosted == nil:
 		refuse(client, http.StatusBadGateway, "the registry proxy's files are bad: run p2pctl setup docker --proxy")
 	case isHosted:
 		p.intercept(r.Context(), client, p.hosted)
-	case p.registries[target] != nil:
+	case p.registries[target] != nil && !isGit:
 		p.intercept(r.Context(), client, p.registries[target])
 	default:
 		p.tunnel(r.Context(), client, target)

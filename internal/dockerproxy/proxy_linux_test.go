@@ -266,6 +266,10 @@ func TestOtherConnectionsGoThroughTheCompanysProxyUnopened(t *testing.T) {
 			t.Errorf("the proxy has opened TLS for %s", host)
 		}
 	}
+	client.ProxyConnectHeader = http.Header{"User-Agent": {"git/2.39.5"}}
+	if isIntercepted(mustServe(t, client, "GET", "https://"+mirrored+path, "", "registry "+path+" token")) {
+		t.Error("the proxy has opened TLS for git")
+	}
 	mustServe(t, client, "GET", "http://"+mirrored+path, "", "company http://"+mirrored+path+" token")
 }
 

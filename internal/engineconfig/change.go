@@ -33,17 +33,19 @@ type Change struct {
 }
 
 var (
-	urlPassword = regexp.MustCompile(`((?:://|_(?:PROXY|proxy)="|-proxy": *")[^:/\s"]*:)[^/\s"]*@`)
-	pemBody     = regexp.MustCompile(`(?m)^[A-Za-z0-9+/]+=*\n`)
+	proxyLogin    = regexp.MustCompile(`(?i)(proxy"? *[=:] *"(?:\w+:\\?/\\?/)?)[^"\n]*@`)
+	authorization = regexp.MustCompile(`(?i)(authorization"? *= *).*`)
+	pemBody       = regexp.MustCompile(`(?m)^[A-Za-z0-9+/]+=*\n`)
 )
 
-// Diff returns the change as a unified diff, without passwords in URLs and without the bytes of a PEM file.
+// Diff returns the change as a unified diff, without logins and without the bytes of a PEM file.
 func (c Change) Diff() string {
 	hide := func(text string) []byte {
 		if strings.HasPrefix(text, "-----BEGIN ") {
 			text = pemBody.ReplaceAllString(text, "")
 		}
-		return []byte(urlPassword.ReplaceAllString(text, "${1}xxxxx@"))
+		text = proxyLogin.ReplaceAllString(text, "${1}xxxxx@")
+		return []byte(authorization.ReplaceAllString(text, "${1}xxxxx"))
 	}
 	return string(diff.Diff(c.Path, hide(c.Before.Text), c.Path, hide(c.After.Text)))
 }
@@ -149,8 +151,9 @@ func replace(dir, name, text string) error {
 		}
 	}
 	mode := fs.FileMode(0o644)
-	if name == recordFile || name == fastStartRecord {
-		mode = 0o600 // the original files may have passwords
+	// The original files in a record may have passwords, and so may the headers that a hosts.toml repeats.
+	if name == recordFile || name == fastStartRecord || strings.Contains(text, "header]") {
+		mode = 0o600
 	}
 	f, err := renameio.NewPendingFile(name, renameio.WithRoot(root), renameio.WithStaticPermissions(mode),
 		renameio.WithExistingPermissions())

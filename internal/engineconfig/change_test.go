@@ -3,6 +3,7 @@ package engineconfig
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -36,6 +37,20 @@ func TestAChangeCannotLeaveItsRoot(t *testing.T) {
 				t.Errorf("write of %v through %s = %v, and the file outside has %q; want an error",
 					after, dir, err, got.Text)
 			}
+		}
+	}
+}
+
+func TestADiffShowsNoSecrets(t *testing.T) {
+	for _, text := range []string{
+		`HTTPS_PROXY="http://bob:secret@p:1"`,
+		`https_proxy="secret@p:1"`,
+		`{"http-proxy": "http:\/\/bob:secret@p:1", "https-proxy":"https://secret:x@p"}`,
+		"[header]\n  Authorization = 'Basic secret'",
+		"-----BEGIN PRIVATE KEY-----\nMIsecret/+=\n-----END PRIVATE KEY-----",
+	} {
+		if diff := (Change{Path: "f", After: Content{text + "\n", true}}).Diff(); strings.Contains(diff, "secret") {
+			t.Errorf("the diff of %q shows the secret:\n%s", text, diff)
 		}
 	}
 }

@@ -173,6 +173,7 @@ type dockerInfo struct {
 	Driver             string
 	DriverStatus       [][2]string
 	HTTPSProxy         string // without its password
+	NoProxy            string
 	LiveRestoreEnabled bool
 	Swarm              struct{ LocalNodeState string }
 	RegistryConfig     struct {

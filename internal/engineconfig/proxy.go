@@ -23,8 +23,9 @@ import (
 )
 
 const (
-	proxyURL  = "http://127.0.0.1:5043" // as in p2pd-proxy.socket
-	proxyUser = "p2pd-proxy"
+	proxyAddress = "127.0.0.1:5043" // as in p2pd-proxy.socket
+	proxyURL     = "http://" + proxyAddress
+	proxyUser    = "p2pd-proxy"
 
 	// proxyDropInPath sorts last, because the last EnvironmentFile wins. The socket starts only while it exists.
 	proxyDropInPath     = "/etc/systemd/system/docker.service.d/zz-pullonce-proxy.conf"
@@ -34,7 +35,7 @@ Wants=p2pd-proxy.socket
 After=p2pd-proxy.socket
 
 [Service]
-EnvironmentFile=` + dockerdEnvPath + "\n"
+EnvironmentFile=-` + dockerdEnvPath + "\n"
 
 	dockerdEnvPath  = dockerproxy.Dir + "/dockerd.env"
 	proxyEnvPath    = dockerproxy.Dir + "/proxy.env"
@@ -63,17 +64,15 @@ type ProxyPlan struct {
 	RestartsDocker bool
 	// Effects has what an operator must know beforehand, one sentence each.
 	Effects []string
+
+	settings proxySettings
 }
 
 // PlanProxy returns the plan that makes the running dockerd pull from the upstreams of m through the registry proxy. e
 // must be Docker. PlanProxy writes nothing.
 func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err error) {
-	if _, err := output(ctx, "systemctl", "is-active", "--quiet", "p2pd-ports.service"); err != nil {
-		return plan, errors.New("the proxy needs the package's p2pd-ports.service, which keeps other users " +
-			"from posing as the node: install the package, and start that service")
-	}
-	if _, err := output(ctx, "systemctl", "is-active", "--quiet", "docker.service"); err != nil {
-		return plan, errors.New("the proxy needs a Docker that runs as docker.service: start that service")
+	if err := checkProxyUnits(ctx); err != nil {
+		return plan, err
 	}
 	info, err := queryDocker(ctx)
 	if err := cmp.Or(err, m.Validate()); err != nil {
@@ -83,9 +82,10 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	if err != nil {
 		return plan, err
 	}
-	if settings.HTTPS == "" && info.HTTPSProxy != "" && info.HTTPSProxy != proxyURL {
-		return plan, errors.New("dockerd has an HTTPS proxy that neither its unit nor daemon.json names: " +
-			"set it in one of them, and remove the flag --https-proxy")
+	isUnknown := (settings.HTTPS == "" && info.HTTPSProxy != "") || (settings.NoProxy == "" && info.NoProxy != "")
+	if isUnknown && info.HTTPSProxy != proxyURL {
+		return plan, errors.New("dockerd has proxy settings that neither its unit's environment nor daemon.json has: " +
+			"move them there, and remove the flags --https-proxy and --no-proxy")
 	}
 
 	config := dockerproxy.Config{
@@ -120,6 +120,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		changes = append(changes, c)
 	}
 
+	plan.settings = settings
 	plan.Changes = slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After })
 	concernsDockerd := func(c Change) bool { return c.Path != proxyConfigPath && c.Path != proxyEnvPath }
 	plan.RestartsDocker = info.HTTPSProxy != proxyURL || slices.ContainsFunc(plan.Changes, concernsDockerd)
@@ -127,6 +128,30 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		plan.Effects = append(info.restartEffects(), "Docker then needs p2pd-proxy.service to reach any registry.")
 	}
 	return plan, nil
+}
+
+// checkProxyUnits returns an error unless Docker runs, and no other user can pose as the node or as the proxy.
+func checkProxyUnits(ctx context.Context) error {
+	if !isActive(ctx, "p2pd-ports.service") {
+		return errors.New("the proxy needs the package's p2pd-ports.service, which keeps other users " +
+			"from posing as the node: install the package, and start that service")
+	}
+	if !isActive(ctx, "docker.service") {
+		return errors.New("the proxy needs a Docker that runs as docker.service: start that service")
+	}
+	if isActive(ctx, "p2pd-proxy.socket") {
+		return nil
+	}
+	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", proxyAddress)
+	if err != nil {
+		return fmt.Errorf("the proxy needs its port: %w", err)
+	}
+	return listener.Close()
+}
+
+func isActive(ctx context.Context, unit string) bool {
+	_, err := output(ctx, "systemctl", "is-active", "--quiet", unit)
+	return err == nil
 }
 
 // takeProxySettings returns the operator's proxy settings for dockerd, and the changes that move them out of
@@ -279,53 +304,12 @@ func (e Engine) ApplyProxy(ctx context.Context, m Mirror, plan ProxyPlan) error 
 	if plan.RestartsDocker {
 		reload = restartDocker
 	}
-	return e.forProxy(reload).apply(ctx, plan.Changes, func(ctx context.Context) error { return e.probeProxy(ctx, m) })
-}
-
-// probeProxy returns nil if a pull of dockerd reaches the node through the proxy. It pulls a hosted name, which needs
-// no internet and has no mirror.
-func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
-	info, err := queryDocker(ctx)
-	if err != nil {
-		return err
-	}
-	if info.HTTPSProxy != proxyURL {
-		return fmt.Errorf("docker info reports the HTTPS proxy %q instead of %s", info.HTTPSProxy, proxyURL)
-	}
-	if err := e.repeatProbe(func() error { return probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
-		cause := strings.ReplaceAll(err.Error(), ErrInactive.Error()+" for "+m.HostedPrefix+"\n", "")
-		return fmt.Errorf("no pull gets through the proxy (%s); see journalctl -u p2pd-proxy", cause)
-	}
-	return nil
-}
-
-// CheckProxy returns nil if dockerd pulls through the proxy, and the proxy's files are up to date.
-func (e Engine) CheckProxy(ctx context.Context, m Mirror) error {
-	if err := e.probeProxy(ctx, m); err != nil {
-		return err
-	}
-	plan, err := e.PlanProxy(ctx, m)
-	if err == nil && len(plan.Changes) > 0 {
-		return fmt.Errorf("%s is out of date", plan.Changes[0].Path)
-	}
-	return err
-}
-
-// proxyRoutes returns dockerRoute for a dockerd that has the proxy. A registry that the proxy only tunnels keeps the
-// route of its mirror.
-func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func(registry string) Route {
-	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // the probe fails too
-	works := e.probeProxy(ctx, m) == nil
-	return func(registry string) Route {
-		if _, isProxied := config.Registries[registry]; isProxied && works {
-			return Route{Registry: registry, Reach: ThroughFarm}
+	return e.forProxy(reload).apply(ctx, plan.Changes, func(ctx context.Context) error {
+		if err := e.probeProxy(ctx, m); err != nil || len(plan.Changes) == 0 {
+			return err
 		}
-		route := dockerRoute(e, info, m, registry)
-		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
-			route.Reason = "the proxy only tunnels it, because " + err.Error()
-		}
-		return route
-	}
+		return checkEgress(ctx, m, plan.settings)
+	})
 }
 
 // makeProxyDir creates the directory for the proxy's key and for the password of the company's proxy. Only root and

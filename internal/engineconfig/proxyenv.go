@@ -107,9 +107,9 @@ func unquote(text string) string {
 	return escaped.ReplaceAllString(text, "$1")
 }
 
-// addLines adds the lines of text that have the form NAME=VALUE.
+// addLines adds the lines of text that have the form NAME=VALUE. A backslash at the end continues a line.
 func (env environment) addLines(text string) {
-	for line := range strings.Lines(text) {
+	for line := range strings.Lines(strings.ReplaceAll(text, "\\\n", "")) {
 		if name, value, ok := strings.Cut(line, "="); ok {
 			env[strings.TrimSpace(name)] = unquote(strings.TrimSpace(value))
 		}

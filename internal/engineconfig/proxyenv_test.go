@@ -10,7 +10,7 @@ import (
 func TestDockersEnvironmentIsReadAsSystemdBuildsIt(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
-		"default": "# HTTP_PROXY=no\nHTTPS_PROXY=\"http://u:a\\$b@file\"\n no_proxy = 'a, b'\n",
+		"default": "# HTTP_PROXY=no\nHTTPS_PROXY=\"http://u:a\\$b@file\"\n no_proxy = 'a, b'\nLONG=a,\\\nb\n",
 		"own":     "HTTPS_PROXY=own\n",
 	} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
@@ -27,7 +27,7 @@ EnvironmentFiles=`+dir+`/own (ignore_errors=no)
 	delete(env, "# HTTP_PROXY")
 	want := environment{
 		"HTTP_PROXY": "http://u:a'b@manager", "HTTPS_PROXY": "http://u:a$b@file",
-		"NO_PROXY": `*.corp, "x"`, "no_proxy": "a, b", "A": "b=c",
+		"NO_PROXY": `*.corp, "x"`, "no_proxy": "a, b", "A": "b=c", "LONG": "a,b",
 	}
 	if err != nil || !maps.Equal(env, want) {
 		t.Errorf("environment = %q, %v; want %q", env, err, want)

@@ -42,6 +42,19 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 			h.run("test ! -e /etc/p2pd-proxy && docker info >/root/info && ! grep Proxy /root/info")
 			h.run("! systemctl is-active p2pd-proxy.socket && rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
+		{"a proxy that cannot reach the registries is undone too", func(*testing.T) {
+			h := f.hosts[0]
+			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\nInaccessiblePaths=/etc/ssl\\n' " +
+				">/etc/systemd/system/p2pd-proxy.service.d/test.conf")
+			h.mustSay("! "+proxyOn+" --wait 15s", "root can reach docker.io", "the files are restored")
+			h.run("rm -r /etc/systemd/system/p2pd-proxy.service.d")
+		}},
+		{"setup gives Docker no port of another user", func(t *testing.T) {
+			taken, err := f.hosts[0].Listen(t.Context(), "tcp", "127.0.0.1:5043")
+			check(t, err)
+			f.hosts[0].mustSay("! "+proxyOn, "the proxy needs its port")
+			check(t, taken.Close())
+		}},
 		{"with live-restore, containers keep running", func(*testing.T) {
 			h := f.hosts[1]
 			h.run(useRunc)
