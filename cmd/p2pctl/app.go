@@ -134,7 +134,7 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 		notAllowed := ok && (refused.Status == http.StatusForbidden || refused.Status == http.StatusUnauthorized)
 		overHTTP := a.client.RequireSocket() != nil
 		if overHTTP && (notAllowed || errors.Is(err, adminclient.ErrNeedsSocket)) {
-			err = fmt.Errorf("%w; use sudo or --socket to reach the socket of p2pd", err)
+			err = fmt.Errorf("%w; use sudo or --socket to reach the socket of p2pd, which must be running", err)
 		}
 		return &exitError{exitFailed, err}
 	}

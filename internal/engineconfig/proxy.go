@@ -279,7 +279,7 @@ func (i dockerInfo) restartEffects() []string {
 	case i.Swarm.LocalNodeState == "active":
 		return []string{restarts, "Its Swarm tasks stop. Drain this node first: docker node update --availability drain"}
 	case i.ContainersRunning == 0:
-		return []string{restarts}
+		return []string{restarts, "It runs no container."}
 	case i.LiveRestoreEnabled:
 		return []string{restarts, "Its containers keep running, because live-restore is on."}
 	}

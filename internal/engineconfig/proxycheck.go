@@ -44,7 +44,7 @@ func (e Engine) CheckProxy(ctx context.Context, m Mirror) error {
 	}
 	plan, err := e.PlanProxy(ctx, m)
 	if err == nil && len(plan.Changes) > 0 {
-		return fmt.Errorf("%s is out of date", plan.Changes[0].Path)
+		return errors.New("the upstreams, their certificates or Docker's proxy settings have changed since its setup")
 	}
 	return err
 }
@@ -62,6 +62,8 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 		route := dockerRoute(e, info, m, registry)
 		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
 			route.Reason = "the proxy only tunnels it, because " + err.Error()
+		} else {
+			route.Reason = "it does not get through the proxy; run p2pctl setup docker --proxy again"
 		}
 		return route
 	}

@@ -86,6 +86,10 @@ func checkRegistries(
 		}
 		results = append(results, Result{engine, level, r.Registry + ": " + r.Summary(), ""})
 	}
+	setup := engine
+	if engine == "docker" && engineconfig.UsesProxy() {
+		setup += " --proxy"
+	}
 	known := slices.Concat(m.Upstreams, m.Builtin, []string{m.HostedPrefix})
 	for _, registry := range inUse {
 		host, _, _ := strings.Cut(registry, ":")
@@ -95,7 +99,7 @@ func checkRegistries(
 		results = append(results, Result{
 			engine, Notice, registry + ": not mirrored, but the engine has images from it",
 			fmt.Sprintf("if you trust it, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s",
-				registry, engine),
+				registry, setup),
 		})
 	}
 	return results

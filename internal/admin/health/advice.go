@@ -37,7 +37,8 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnBypass, "merge that into the configuration of all hosts"},
 	{
 		adminapi.WarnPrivate,
-		"for Docker run `p2pctl setup docker --proxy`, for other engines add the repositories to upstreams.NAME.shared",
+		"for Docker run `p2pctl setup docker --proxy` and log in, " +
+			"for other engines add the repositories to upstreams.NAME.shared",
 	},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host"},
