@@ -350,6 +350,7 @@ func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 				h.logIn("ghcr.io")
 				h.write("/root/compose.yaml", "services: {web: {image: "+u.name+"}}")
 				h.run("cd /root && /disk/docker-compose pull")
+				h.run("p2pctl pulls | grep " + u.repo + " >/root/pulls && ! grep refused /root/pulls")
 			}
 			u.mustHaveCrossed(t, 1)
 		}},
