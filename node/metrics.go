@@ -68,6 +68,8 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 			"Times that the upstream was tried beside a slow peer.")
 		counter(out, "p2pd_transfer_passed_through_blobs_total", s.PassedThrough,
 			"Blobs passed to a client without caching, because they could not be written to disk.")
+		counter(out, "p2pd_transfer_cold_range_bytes_total", s.ColdRangeBytes,
+			"Bytes of ranges passed from the upstream to a client without caching, because no node had the blob.")
 		counter(out, "p2pd_transfer_lost_peers_total", s.Lost, "Times that a node could not be reached.")
 		counter(out, "p2pd_transfer_refused_connections_total", s.RefusedConnections,
 			"Connections to the peer port that were refused because they are not from members.")

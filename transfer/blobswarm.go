@@ -314,16 +314,6 @@ func (s *blobSwarm) manifestSize() int64 {
 	return s.size
 }
 
-// isOpening reports whether the first upstream request for the blob is in flight.
-func (s *blobSwarm) isOpening() bool {
-	s.reading.mu.Lock()
-	defer s.reading.mu.Unlock()
-	return s.reading.cancel != nil && !s.reading.queued && s.current() == nil
-}
-
-// comesFromPeers reports whether the blob comes from a swarm that another node leads.
-func (s *blobSwarm) comesFromPeers() bool { return !s.isSource() && s.route.leader() != "" }
-
 // closeOnce closes c if it is still open. It must not be called concurrently for one channel.
 func closeOnce(c chan struct{}) {
 	if !chans.IsClosed(c) {

@@ -17,8 +17,6 @@ const (
 	// longRequest is the number of pieces in one request while a single connection is used, and shortRequest the number
 	// with several connections. Pieces that are read ahead are buffered in memory.
 	longRequest, shortRequest = 16, 4
-	// wholeBlob is more pieces than any blob has.
-	wholeBlob = 1 << 30
 	// early is how many pieces before the end of a request the next one is sent, to hide its round trip.
 	early = 3
 )
@@ -65,14 +63,12 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 	}
 	to, n := u.firstRequest(from, to, most)
 	if to == from {
-		u.setRequested(0)
 		return nil, nil //nolint:nilnil // there is nothing to read
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	sent := time.Now()
 	body, err := u.open(ctx, from, n)
 	if err != nil {
-		u.setRequested(0)
 		cancel()
 		return nil, err
 	}
@@ -93,21 +89,13 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 	}
 	f.start(&upstreamRequest{from: from, to: min(to, end)}, body)
 	f.requested = min(to, end)
-	u.setRequested(f.requested)
 	return f, nil
-}
-
-// setRequested records that all pieces before requested have been requested from the upstream. Range reads use this to
-// avoid duplicate requests.
-func (u *upstreamReader) setRequested(requested int) {
-	u.state.change(func(s *readState) { s.requested = requested })
 }
 
 // waitingPieces returns how many pieces of one request may wait in memory while feeds blobs are read at once.
 func waitingPieces(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
 
-// firstRequest plans the first upstream request for the pieces [from, to); a to of -1 means to the end. It records the
-// request's extent, so that clients that read a range wait for this request.
+// firstRequest plans the first upstream request for the pieces [from, to); a to of -1 means to the end.
 //
 // The caller must read the pieces [from, end). end is less than to when pieces have arrived meanwhile, and equals from
 // when nothing is left to read. n is the request's length in bytes, or -1 for the rest of the blob. When connections is
@@ -120,36 +108,28 @@ func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int
 	if to < 0 {
 		to = x.list.Count()
 	}
-	for {
-		last := to
-		if to-from >= 2*longRequest && connections > 1 {
-			last = from + longRequest
-		}
-		u.setRequested(last) // before nextRange, so that later range reads wait for this request
-		end = x.gapEnd(from, u.nextRange(x, from, to))
-		if end == to || end == from {
-			if last >= x.list.Count() {
-				return end, -1
-			}
-			off, _ := x.list.Bounds(from)
-			behind, _ := x.list.Bounds(last)
-			return end, behind - off
-		}
-		to = end
+	end = x.gapEnd(from, to)
+	last := end
+	if end-from >= 2*longRequest && connections > 1 {
+		last = from + longRequest
 	}
+	if last >= x.list.Count() {
+		return end, -1
+	}
+	off, _ := x.list.Bounds(from)
+	behind, _ := x.list.Bounds(last)
+	return end, behind - off
 }
 
-// firstBytes returns how many bytes the first upstream request should fetch of a blob that has no piece list yet, and
-// records those pieces as requested. The result covers longRequest pieces, so that other connections can fetch the rest
-// in parallel. It is -1, meaning the whole blob, if the blob is small or connections is below 2.
+// firstBytes returns how many bytes the first upstream request should fetch of a blob that has no piece list yet. The
+// result covers longRequest pieces, so that other connections can fetch the rest in parallel. It is -1, meaning the
+// whole blob, if the blob is small or connections is below 2.
 func (u *upstreamReader) firstBytes(connections int) int64 {
 	size := u.s.manifestSize()
 	first := longRequest * piece.SizeFor(size)
 	if size < 2*first || connections < 2 {
-		u.setRequested(wholeBlob)
 		return -1
 	}
-	u.setRequested(longRequest)
 	return first
 }
 
@@ -272,10 +252,8 @@ func (f *feed) requestMore() {
 			return
 		}
 		to := min(f.to, f.requested+length)
-		f.u.setRequested(to) // before nextRange, so that later range reads wait for this request
-		if end := f.x.gapEnd(f.requested, f.u.nextRange(f.x, f.requested, to)); end < to {
+		if end := f.x.gapEnd(f.requested, to); end < to {
 			f.to, to = end, end
-			f.u.setRequested(to)
 			if to == f.requested {
 				return
 			}
@@ -318,7 +296,6 @@ func (f *feed) close() {
 		}
 	}
 	f.group.Wait()
-	f.u.setRequested(0)
 	f.u.s.manager.feeds.Add(-1)
 }
 

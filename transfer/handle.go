@@ -59,28 +59,6 @@ func (h *Handle) Source() Source {
 	return FromPeer
 }
 
-// Near reports whether the byte at off is here, or will be soon because it lies in one of the first pieces or shortly
-// after a piece that is here. It is false while the blob has no piece list.
-func (h *Handle) Near(off int64) bool {
-	if h.through != nil {
-		return false
-	}
-	if h.swarm.isWhole() {
-		return true
-	}
-	list, data := h.swarm.content.get()
-	if data.partial == nil {
-		return false
-	}
-	i := int(off / list.PieceSize())
-	for back := i; back >= max(0, i-longRequest); back-- {
-		if data.partial.Has(back) {
-			return true
-		}
-	}
-	return i < longRequest
-}
-
 // Size blocks until the blob's size is known and returns it in bytes, or the error of the fetch.
 func (h *Handle) Size(ctx context.Context) (int64, error) {
 	err := h.do(ctx, func(ctx context.Context) (err error) {

@@ -73,11 +73,6 @@ func (s *blobSwarm) openPartial(list *piece.List, from string) error {
 		data.partial.Drop() // pieces of two lists never mix
 	}
 	partial, err := s.manager.store.OpenPartial(list)
-	if errors.Is(err, blobstore.ErrOtherList) {
-		// A range was read meanwhile: the fetch continues with its list.
-		partial, err = s.manager.store.FindPartial(s.digest)
-		from = ""
-	}
 	if err != nil {
 		return fmt.Errorf("open partial blob %s: %w", s.digest, err)
 	}

@@ -11,7 +11,6 @@ import (
 	"sync/atomic"
 
 	"golang.org/x/sync/semaphore"
-	"golang.org/x/sync/singleflight"
 
 	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/chans"
@@ -36,19 +35,17 @@ type Manager struct {
 	credentials tracker.Credentials
 	setImpaired func(bool)
 
-	health        *health
-	blocklist     *blocklist
-	unstorable    *recent.Set[oci.Digest]       // blobs that the disk has recently rejected
-	passing       *semaphore.Weighted           // limits the bytes of pieces that are passed through
-	measured      *lru.Cache[oci.Digest, int64] // sizes that the digest has proven, of blobs whose size was in doubt
-	queue         *readQueue
-	feeds         atomic.Int64 // blobs that are being read from the upstream
-	blocks        singleflight.Group
-	pendingRanges pendingRanges
-	blobLimit     *tracker.FallbackLimit
-	rangeLimit    *tracker.FallbackLimit
-	started       chan struct{} // has a value when a swarm has started
-	running       chan struct{} // closed when Run has begun
+	health     *health
+	blocklist  *blocklist
+	unstorable *recent.Set[oci.Digest]       // blobs that the disk has recently rejected
+	passing    *semaphore.Weighted           // limits the bytes of pieces that are passed through
+	measured   *lru.Cache[oci.Digest, int64] // sizes that the digest has proven, of blobs whose size was in doubt
+	queue      *readQueue
+	feeds      atomic.Int64 // blobs that are being read from the upstream
+	blobLimit  *tracker.FallbackLimit
+	passLimit  *tracker.FallbackLimit
+	started    chan struct{} // has a value when a swarm has started
+	running    chan struct{} // closed when Run has begun
 
 	mu     sync.Mutex
 	ctx    context.Context //nolint:containedctx // of Run: swarms outlive the requests that started them
@@ -71,7 +68,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 		unstorable:  recent.NewSet[oci.Digest](timing.Remember), passing: semaphore.NewWeighted(cfg.Budget),
 		blocklist: newBlocklist(), measured: lru.New[oci.Digest, int64](maxMeasured, timing.Distrust),
 		queue:     newReadQueue(cfg.Budget),
-		blobLimit: tracker.NewFallbackLimit(), rangeLimit: tracker.NewFallbackLimit(),
+		blobLimit: tracker.NewFallbackLimit(), passLimit: tracker.NewFallbackLimit(),
 		running: make(chan struct{}), active: make(map[oci.Digest]*blobSwarm), closing: make(map[oci.Digest]*blobSwarm),
 	}, nil
 }
@@ -150,22 +147,6 @@ func (mgr *Manager) Get(w Want) (*Handle, error) {
 		return nil, err
 	}
 	return &Handle{manager: mgr, want: w, swarm: s}, nil
-}
-
-// Peek is like Get, but never starts a fetch. It returns nil unless the blob is being fetched, or is whole and being
-// served to other nodes. The caller closes the Handle.
-func (mgr *Manager) Peek(w Want) *Handle {
-	s := mgr.find(w.Digest)
-	if s == nil {
-		return nil
-	}
-	if s.isServeOnly() && !s.isWhole() {
-		return nil
-	}
-	if s, err := mgr.swarm(w); err == nil {
-		return &Handle{manager: mgr, want: w, swarm: s}
-	}
-	return nil
 }
 
 // swarm returns the swarm of a blob, and starts it if there is none. It also starts a new one when the upstream has

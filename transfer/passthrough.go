@@ -17,6 +17,9 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
+// BlockSize is how many bytes a node requests at a time outside of a swarm.
+const BlockSize = 1 << 20
+
 // A passThrough gets a blob for one client of a node that cannot store it. It reads the pieces in order from the blob's
 // owner, which fetches the blob for it, or else from the upstream. It holds one piece at a time, and hashes each before
 // the client gets it, so the last one is held back until the digest is verified.
@@ -187,7 +190,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 			}
 			return first.keep(p.openUpstream(ctx, off, n))
 		},
-		Without: avoided, Hosted: hosted, Impaired: true, Limit: e.rangeLimit,
+		Without: avoided, Hosted: hosted, Impaired: true, Limit: e.passLimit,
 	})
 	if err != nil {
 		return chunk{}, err
@@ -244,10 +247,8 @@ func (p *passThrough) close() {
 
 // readInOrder returns n bytes from off for a node that cannot store the blob. This node fetches all of the blob for it.
 func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chunk, error) {
-	if info, err := mgr.store.Stat(w.Digest); err == nil && off < info.Size {
-		if data := mgr.storedBlock(ctx, w.Digest, off, min(n, info.Size-off)); data != nil {
-			return chunk{data: data, size: info.Size}, nil
-		}
+	if c, err := mgr.readStored(ctx, w.Digest, off, n); err == nil {
+		return c, nil
 	}
 	h, err := mgr.Get(w)
 	if err != nil {
@@ -263,4 +264,25 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 	data := bytes.NewBuffer(make([]byte, 0, n))
 	err = h.WriteRange(ctx, data, off, n)
 	return chunk{data: data.Bytes(), size: size}, err
+}
+
+// readStored returns n bytes from off, or fewer at the end, of a whole blob in the store.
+func (mgr *Manager) readStored(ctx context.Context, d oci.Digest, off, n int64) (chunk, error) {
+	if mgr.store.Hangs() {
+		return chunk{}, errDiskHangs
+	}
+	blob, err := mgr.store.Open(d)
+	if err != nil {
+		return chunk{}, err
+	}
+	defer func() { _ = blob.Close() }()
+	r, err := blob.NewReader()
+	if err != nil {
+		return chunk{}, err
+	}
+	defer func() { _ = r.Close() }()
+	n = max(0, min(n, blob.Size()-off))
+	data := bytes.NewBuffer(make([]byte, 0, n))
+	err = r.WriteRange(ctx, data, off, n)
+	return chunk{data: data.Bytes(), size: blob.Size()}, err
 }

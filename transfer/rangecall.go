@@ -33,7 +33,7 @@ func (f *firstChunk) keep(c chunk, err error) error {
 	return err
 }
 
-// requestRange requests n bytes at off from another node. Its errors are those of tracker.Search.Remote, and ErrSwarm.
+// requestRange requests n bytes at off from another node. Its errors are those of tracker.Search.Remote.
 func (mgr *Manager) requestRange(
 	ctx context.Context, m member.Member, w Want, mode transferpb.RangeRequest_Mode, off, n int64,
 ) (chunk, error) {
@@ -58,17 +58,12 @@ func (mgr *Manager) requestRange(
 	mgr.peers.MarkAlive(m.ID)
 
 	got := int64(reply.Data.Len())
-	isBlock := mode == transferpb.RangeRequest_MODE_UNSPECIFIED
 	switch {
 	case head.GetError() != nil:
 		return chunk{}, peers.DecodeError(head.GetError(), m.Label(), w.Digest)
-	case head.GetRedirect() != "":
-		return chunk{}, &tracker.MovedError{Node: head.GetRedirect()}
-	case head.GetStatus() != transferpb.PieceReply_STATUS_OK && isBlock:
-		return chunk{}, ErrSwarm
 	case head.GetStatus() != transferpb.PieceReply_STATUS_OK:
 		return chunk{}, tracker.ErrDeclined
-	case got > n, got < n && isBlock:
+	case got > n:
 		return chunk{}, fmt.Errorf("%w: %s sent %d of %d bytes", tracker.ErrDeclined, m.Label(), got, n)
 	}
 	mgr.origins.add(w.Digest, m.ID, got)
@@ -77,7 +72,7 @@ func (mgr *Manager) requestRange(
 }
 
 // handleRange reads a part of a blob for another node, with that node's token. Read errors are returned in the reply.
-// The status is "absent" for an invalid request, for a redirect, and when this node cannot serve the part in that way.
+// The status is "absent" for an invalid request, and when this node cannot serve the part in that way.
 func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest) (*bulk.Message, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -88,11 +83,8 @@ func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest)
 	if err == nil {
 		err = mgr.peers.Upload.Wait(ctx, int64(len(c.data)))
 	}
-	moved, isMoved := errors.AsType[*tracker.MovedError](err)
 	switch {
-	case isMoved:
-		head.Redirect = moved.Node
-	case errors.Is(err, ErrSwarm), errors.Is(err, errInvalidRange), errors.Is(err, blobstore.ErrNotStored):
+	case errors.Is(err, errInvalidRange), errors.Is(err, blobstore.ErrNotStored):
 	case err != nil:
 		head.Error = peers.EncodeError(err)
 	default:
@@ -118,8 +110,6 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 		return mgr.readInOrder(ctx, w, off, n)
 	case mode == transferpb.RangeRequest_MODE_UPSTREAM && !mgr.isHosted(repo) && mgr.hasEgress():
 		return mgr.readUnstored(ctx, w, off, n)
-	case isBlock(w.Size, off, n):
-		return mgr.readBlock(ctx, w, mgr.tracker.Lost(), off, n)
 	}
 	return chunk{}, errInvalidRange
 }

@@ -140,7 +140,7 @@ type counters struct {
 	upstreamBytes, sentBytes, receivedBytes, crossZone atomic.Int64
 	piecesSent, piecesReceived, scatters, busy         atomic.Int64
 	duplicates, mismatches, takeovers, falseLists      atomic.Int64
-	trials, passedThrough                              atomic.Int64
+	trials, passedThrough, coldRangeBytes              atomic.Int64
 }
 
 // Stats are totals since the start of the node, except for Swarms and Fetching.
@@ -159,6 +159,7 @@ type Stats struct {
 	Fallbacks          int64 // reads of the upstream because no owner was reachable
 	Trials             int64 // reads of the upstream in parallel with a slow swarm
 	PassedThrough      int64 // blobs that were streamed to a client without being stored
+	ColdRangeBytes     int64 // of UpstreamBytes, those of ranges that were passed to a client without being stored
 	FalseLists         int64 // piece lists that did not lead to the digest
 	Lost               int64 // times that a node was found unreachable
 	RefusedConnections int64 // incoming peer connections that were refused
@@ -176,7 +177,7 @@ func (mgr *Manager) Stats() Stats {
 		Mismatches: c.mismatches.Load(),
 		Takeovers:  c.takeovers.Load(), Fallbacks: mgr.tracker.Fallbacks(), FalseLists: c.falseLists.Load(),
 		Trials: c.trials.Load(), PassedThrough: c.passedThrough.Load(), Lost: network.Lost,
-		RefusedConnections: network.Refused,
+		RefusedConnections: network.Refused, ColdRangeBytes: c.coldRangeBytes.Load(),
 	}
 	for _, b := range mgr.swarms() {
 		s.Swarms++

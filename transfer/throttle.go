@@ -66,8 +66,8 @@ func mayRetry(err error) (time.Duration, bool) {
 	return limit.RetryAfter, limit.RetryAfter <= maxRetryAfter
 }
 
-// pauseThrottled blocks until a blob may be requested again after status 429. s is nil for a blob of which only ranges
-// are read.
+// pauseThrottled blocks until a blob may be requested again after status 429. s is nil for bytes that are passed
+// through.
 func pauseThrottled(ctx context.Context, s *blobSwarm, retryAfter time.Duration) error {
 	start := time.Now()
 	for pause := max(retryAfter, retryWanted); ; pause = retryWanted {

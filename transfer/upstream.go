@@ -21,11 +21,9 @@ type readState struct {
 	gaps  chan struct{} // has a value when pieces that other nodes were to send may have to be read
 	speed speedometer
 
-	mu        sync.Mutex
-	cancel    context.CancelCauseFunc // of the upstreamReader; nil when none runs
-	queued    bool                    // it waits for a slot of the queue
-	slot      *queueSlot              // held while the upstream is read; nil otherwise
-	requested int                     // all pieces before this one have been requested
+	mu     sync.Mutex
+	cancel context.CancelCauseFunc // of the upstreamReader; nil when none runs
+	slot   *queueSlot              // held while the upstream is read; nil otherwise
 }
 
 // change lets f modify the state while no other goroutine uses it.
@@ -57,20 +55,16 @@ func (s *readState) stop(why error) bool {
 // blob's piece list if there is none.
 type upstreamReader struct {
 	*resources
-	s      *blobSwarm
-	state  *readState
-	ranges *pendingRanges
-	queue  *readQueue
+	s     *blobSwarm
+	state *readState
+	queue *readQueue
 
 	sizeFromManifest bool        // the piece list has the size of a manifest, because the upstream announces none
 	measured         atomic.Bool // the digest has proven the size of the piece list
 }
 
 func newUpstreamReader(s *blobSwarm) *upstreamReader {
-	return &upstreamReader{
-		resources: s.manager.resources, s: s, state: &s.reading, ranges: &s.manager.pendingRanges,
-		queue: s.manager.queue,
-	}
+	return &upstreamReader{resources: s.manager.resources, s: s, state: &s.reading, queue: s.manager.queue}
 }
 
 // errNobody says that no member has a hosted blob, which has no upstream.
@@ -105,7 +99,7 @@ func (u *upstreamReader) fillGaps(ctx context.Context) error {
 			return fmt.Errorf("pieces from %d on of %s: %w", from, u.s.digest, errNobody)
 		}
 		if ok {
-			if err := u.fill(ctx, from, to); err != nil {
+			if err := u.readPieces(ctx, from, to); err != nil {
 				if list, _ := u.s.content.get(); u.sizeFromManifest && ctx.Err() == nil {
 					_ = u.measure(ctx, u.s.access(), list) // the manifest may be wrong
 				}
@@ -144,31 +138,15 @@ func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange) error {
 	}
 }
 
-// fill gets the first pieces of the gap [from, to); a to of -1 means that the size is not known. It completes a piece
-// whose bytes were read as a range. Otherwise it reads the upstream up to the next such piece.
-func (u *upstreamReader) fill(ctx context.Context, from, to int) error {
-	if to < 0 {
-		return u.readPieces(ctx, from, to)
-	}
-	x := u.s.current()
-	next := u.nextRange(x, from, to)
-	if next == from {
-		return u.useRange(ctx, x, from)
-	}
-	return u.readPieces(ctx, from, next)
-}
-
-// readPieces waits in the queue, and then reads the pieces [from, to) from the upstream in order. It hashes and stores
-// one while the next ones arrive. Errors are final, because the upstream client has already retried.
+// readPieces waits in the queue, and then reads the pieces [from, to) from the upstream in order; a to of -1 means
+// that the size is not known. It hashes and stores one piece while the next ones arrive. Errors are final, because the
+// upstream client has already retried.
 func (u *upstreamReader) readPieces(ctx context.Context, from, to int) error {
 	slot, leave, err := u.enterQueue(ctx)
 	if err != nil {
 		return err
 	}
 	defer leave()
-	if err := u.useRangesList(); err != nil {
-		return err
-	}
 	f, err := u.openFeed(ctx, from, to)
 	if f == nil {
 		return err
@@ -239,11 +217,9 @@ func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave
 	size, upstream := u.s.manifestSize(), u.s.repository().Upstream
 	slot = u.queue.enqueue(upstream, size > 0 && size <= smallBlob, &u.s.wanted)
 	if slot.isWaiting() {
-		u.state.change(func(s *readState) { s.queued = true })
 		stop := u.meters.follow(u.s.meter(), upstream)
 		err = u.queue.await(ctx, slot)
 		stop()
-		u.state.change(func(s *readState) { s.queued = false })
 	}
 	if err != nil {
 		return nil, nil, err
@@ -257,19 +233,6 @@ func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave
 		u.state.change(func(s *readState) { s.slot = nil })
 		u.queue.leave(slot)
 	}, nil
-}
-
-// useRangesList continues the piece list that range reads have started before, so that no byte is read twice.
-func (u *upstreamReader) useRangesList() error {
-	if u.s.current() != nil {
-		return nil
-	}
-	p, err := u.store.FindPartial(u.s.digest)
-	if err != nil {
-		return nil // no ranges were read
-	}
-	defer p.Close()
-	return u.s.useList(p.List(), "")
 }
 
 // open requests n bytes from the upstream, starting at piece from, or the rest of the blob if n is negative. If there

@@ -115,19 +115,6 @@ func StateOf(p *Partial) []byte {
 	return p.state().marshal()
 }
 
-// Extents is the set of byte ranges that a partial blob uses for unverified bytes.
-type Extents struct{ set extents }
-
-func (e *Extents) Add(from, to int64)    { e.set = e.set.add(from, to) }
-func (e *Extents) Remove(from, to int64) { e.set = e.set.remove(from, to) }
-func (e *Extents) End(off int64) int64   { return e.set.end(off) }
-func (e *Extents) Ranges() (all [][2]int64) {
-	for _, x := range e.set {
-		all = append(all, [2]int64{x.from, x.to})
-	}
-	return all
-}
-
 // Stats counts events since the store was opened.
 type Stats struct {
 	Evicted   int64 // blobs

@@ -43,10 +43,7 @@ func FuzzPartialState(f *testing.F) {
 	if err := p.WritePiece(1, blobstoretest.Piece(p.List(), data, 1)); err != nil {
 		f.Fatal(err)
 	}
-	if err := p.WriteUnchecked(3, data[3:100]); err != nil {
-		f.Fatal(err)
-	}
-	magic := []byte("pullonce partial 2\n")
+	magic := []byte("pullonce partial 3\n")
 	f.Add(blobstore.StateOf(p)[len(magic)+4:])
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, body []byte) {
@@ -63,41 +60,4 @@ func FuzzRecord(f *testing.F) {
 func FuzzIndexedBlob(f *testing.F) {
 	f.Add([]byte("0123456789abcdef01234567{\"size\":5}"))
 	f.Fuzz(func(t *testing.T, raw []byte) { checkReencode(t, raw, blobstore.ReencodeIndexedBlob) })
-}
-
-// FuzzExtents compares the set of ranges with an array that has one element for each byte.
-func FuzzExtents(f *testing.F) {
-	f.Add([]byte{1, 5, 3, 9, 20, 30, 9, 20})
-	f.Fuzz(func(t *testing.T, moves []byte) {
-		var set blobstore.Extents
-		var plain [256]bool
-		for ; len(moves) >= 2; moves = moves[2:] {
-			from, to := moves[0], moves[1]
-			add := from%4 != 0 // a quarter of the moves removes bytes
-			if add {
-				set.Add(int64(from), int64(to))
-			} else if from < to {
-				set.Remove(int64(from), int64(to))
-			}
-			for i := int(from); i < int(to); i++ {
-				plain[i] = add
-			}
-		}
-		last := int64(-1)
-		for _, r := range set.Ranges() {
-			if r[0] <= last || r[1] <= r[0] {
-				t.Fatalf("ranges %v are not sorted and apart", set.Ranges())
-			}
-			last = r[1]
-		}
-		for off := range 255 {
-			want := off
-			for want < 255 && plain[want] {
-				want++
-			}
-			if got := set.End(int64(off)); got != int64(want) {
-				t.Fatalf("End(%d) of %v = %d; want %d", off, set.Ranges(), got, want)
-			}
-		}
-	})
 }

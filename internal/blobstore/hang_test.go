@@ -69,14 +69,12 @@ func TestALongOperationOnADiskThatAnswersIsNoHang(t *testing.T) {
 		if s.Hangs() {
 			t.Error("the disk hangs, although probes get through")
 		}
-		hang := s.UntilHang()
 		bad.Freeze()
 		time.Sleep(3 * time.Second)
 		synctest.Wait()
 		if !s.Hangs() {
 			t.Fatal("the disk froze during the operation, and does not hang")
 		}
-		<-hang
 	})
 }
 

@@ -21,8 +21,8 @@ type Partial struct {
 	list  *piece.List
 	file  *os.File
 
-	// writing is read-locked while a piece is written and recorded. Commit, Fail, Drop and WriteUnchecked lock it,
-	// because they must not see a half-written piece. It is held during I/O; readers of the blob never wait for it.
+	// writing is read-locked while a piece is written and recorded. Commit, Fail and Drop lock it, because they
+	// must not see a half-written piece. It is held during I/O; readers of the blob never wait for it.
 	writing iolock.Mutex
 	saving  iolock.Mutex  // held by whoever writes the state file
 	writer  chan struct{} // semaphore held while a piece is written; see writeAt
@@ -242,24 +242,13 @@ func (p *Partial) losePiece(i int, cause error) {
 // Readable blocks until the byte at off can be read, and returns the offset up to which all bytes
 // can be read. The last piece can be read only when all pieces have been verified. The error is
 // that of ctx, or of Fail or Drop.
-func (p *Partial) Readable(ctx context.Context, off int64) (end int64, err error) {
-	return p.waitReadable(ctx, off, false)
-}
-
-// ReadableUnchecked blocks until the byte at off is on disk, and returns the offset up to which all bytes are. They may
-// be unverified, so the client must verify them. The error is that of ctx, Fail or Drop.
-func (p *Partial) ReadableUnchecked(ctx context.Context, off int64) (end int64, err error) {
-	return p.waitReadable(ctx, off, true)
-}
-
-// waitReadable implements Readable and, if unchecked is set, ReadableUnchecked.
-func (p *Partial) waitReadable(ctx context.Context, off int64, unchecked bool) (int64, error) {
+func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 	if off < 0 || off >= max(1, p.list.Size()) { // an empty blob has one empty piece
 		return 0, fmt.Errorf("read partial blob %s: offset %d of %d", p.list.Digest(), off, p.list.Size())
 	}
 	for {
 		grown := p.list.Grown() // before readableNow, so that no new midstate is missed
-		end, verify, changed, err := p.readableNow(off, unchecked)
+		end, verify, changed, err := p.readableNow(off)
 		if err != nil || end >= 0 {
 			return end, err
 		}
@@ -278,7 +267,7 @@ func (p *Partial) waitReadable(ctx context.Context, off int64, unchecked bool) (
 
 // readableNow returns the offset end up to which the bytes from off are readable now, or -1 if none are. In that case
 // the caller must verify piece number verify or, if verify is -1, wait until changed is closed.
-func (p *Partial) readableNow(off int64, unchecked bool) (end int64, verify int, changed <-chan struct{}, err error) {
+func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan struct{}, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.err != nil {
@@ -291,90 +280,13 @@ func (p *Partial) readableNow(off int64, unchecked bool) (end int64, verify int,
 			return end, -1, nil, nil
 		}
 		// Only the last piece gets here. It waits until all others are verified.
-		if unchecked {
-			return p.list.Size(), -1, nil, nil
-		}
 		if next := p.set.nextToVerify(0); next >= 0 {
 			return -1, next, nil, nil
 		}
 	case p.set.canVerify(i):
 		return -1, i, nil, nil
-	case unchecked && p.set.unverified.end(off) > off:
-		return p.set.unverified.end(off), -1, nil, nil
 	}
 	return -1, -1, p.nextChange(), nil
-}
-
-// WriteUnchecked stores bytes at off that the caller has read from the upstream and cannot verify yet, because the
-// midstates before them are not known. They are verified later and need not be fetched again. They never replace a
-// verified piece.
-func (p *Partial) WriteUnchecked(off int64, data []byte) error {
-	end := off + int64(len(data))
-	if off < 0 || end > p.list.Size() {
-		return fmt.Errorf("write unchecked bytes %d to %d of %s, which has %d",
-			off, end, p.list.Digest(), p.list.Size())
-	}
-	p.writing.Lock() // so that no piece becomes verified between the check and the write
-	defer p.writing.Unlock()
-	for at := off; at < end; {
-		i := int(at / p.list.PieceSize())
-		start, n := p.list.Bounds(i)
-		to := min(start+n, end)
-		if err := p.writeUnchecked(i, at, data[at-off:to-off]); err != nil {
-			return err
-		}
-		at = to
-	}
-	return nil
-}
-
-// writeUnchecked is WriteUnchecked for data that lies within piece i.
-func (p *Partial) writeUnchecked(i int, at int64, data []byte) error {
-	p.mu.Lock()
-	skip, err := p.whole || p.set.verified.Has(i) || p.set.resumed.Has(i), p.err
-	p.mu.Unlock()
-	switch {
-	case err != nil:
-		return fmt.Errorf("write unchecked bytes of %s: %w", p.list.Digest(), err)
-	case skip:
-		return nil
-	}
-	if err := p.store.dir.WriteAt(p.file, at, data); err != nil {
-		return p.store.refuse(err)
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.set.unverified = p.set.unverified.add(at, at+int64(len(data)))
-	p.dirty = true
-	p.notify()
-	return nil
-}
-
-// HasBytes reports whether all n bytes from off are on disk, verified or not. It returns false after Fail or Drop: a
-// later Partial may overwrite the file.
-func (p *Partial) HasBytes(off, n int64) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return p.err == nil && p.set.hasBytes(off, n)
-}
-
-// ReadUnchecked reads len(buf) bytes from off, which the caller must verify. It returns false when HasBytes is false
-// for them.
-func (p *Partial) ReadUnchecked(off int64, buf []byte) (bool, error) {
-	if off < 0 || off+int64(len(buf)) > p.list.Size() || !p.HasBytes(off, int64(len(buf))) {
-		return false, nil
-	}
-	if err := p.store.dir.ReadAt(p.file, buf, off); err != nil {
-		return false, fmt.Errorf("read unchecked bytes of %s: %w", p.list.Digest(), err)
-	}
-	return true, nil
-}
-
-// DropUnchecked discards the n unverified bytes at off, after they proved to be wrong.
-func (p *Partial) DropUnchecked(off, n int64) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.set.unverified, p.dirty = p.set.unverified.remove(off, off+n), true
 }
 
 // diskBytes returns the number of bytes in the pieces on disk.

@@ -71,7 +71,7 @@ func (p *Partial) install(o Origin) error {
 	}
 	disk.DropWriteAccess(p.file) // readers keep it open, and p2pengine does not hard-link a file with a writer
 	p.mu.Lock()
-	p.whole, p.detached, p.dirty, p.set.unverified = true, true, false, nil
+	p.whole, p.detached, p.dirty = true, true, false
 	p.notify()
 	p.mu.Unlock()
 	ps.removeOpen(p) // after the blob is listed as whole, so that it can be found at any time
@@ -175,7 +175,7 @@ func (p *Partial) release() {
 	_ = p.file.Close()
 	switch {
 	case !keep:
-	case last.has.Count() == 0 && len(last.unverified) == 0 && len(last.metadata.RepoLinks) == 0:
+	case last.has.Count() == 0 && len(last.metadata.RepoLinks) == 0:
 		p.logNotRemoved(ps.removeFiles(p.list.Digest()))
 	default:
 		ps.addClosed(last, time.Now())

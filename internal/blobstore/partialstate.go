@@ -12,7 +12,7 @@ import (
 )
 
 // partialMagic begins the state file of a partial blob. Another format gets another number.
-const partialMagic = "pullonce partial 2\n"
+const partialMagic = "pullonce partial 3\n"
 
 // maxStateBytes bounds a state file: the piece list of the largest blob, and its repository links.
 const maxStateBytes = 64 << 20
@@ -20,10 +20,9 @@ const maxStateBytes = 64 << 20
 // A partialState is the content of the state file beside the bytes of a partial blob. The pieces in has were on disk,
 // synced, before the file was written.
 type partialState struct {
-	list       *piece.List
-	has        *piece.Bitmap
-	unverified extents
-	metadata   metadata
+	list     *piece.List
+	has      *piece.Bitmap
+	metadata metadata
 }
 
 // marshal returns the content of the state file, with a checksum. parsePartialState decodes it.
@@ -35,11 +34,6 @@ func (st partialState) marshal() []byte {
 	body := disk.AppendPart(nil, list)
 	body = binary.BigEndian.AppendUint32(body, uint32(st.list.Computed()))
 	body = disk.AppendPart(body, st.has.Bytes())
-	body = binary.BigEndian.AppendUint32(body, uint32(len(st.unverified)))
-	for _, x := range st.unverified {
-		body = binary.BigEndian.AppendUint64(body, uint64(x.from))
-		body = binary.BigEndian.AppendUint64(body, uint64(x.to))
-	}
 	body = append(body, st.metadata.marshal()...)
 	return append([]byte(partialMagic), disk.AddChecksum(body)...)
 }
@@ -62,8 +56,7 @@ func parsePartialState(raw []byte) (partialState, error) {
 	}
 	computed := binary.BigEndian.Uint32(raw)
 	rawBits, raw, ok2 := disk.CutPart(raw[4:])
-	unverified, raw, ok3 := cutExtents(raw)
-	if !ok2 || !ok3 {
+	if !ok2 {
 		return partialState{}, errStateShort
 	}
 	list, err := piece.UnmarshalList(rawList)
@@ -79,33 +72,7 @@ func parsePartialState(raw []byte) (partialState, error) {
 	if err != nil {
 		return partialState{}, err
 	}
-	if n := len(unverified); n > 0 && unverified[n-1].to > list.Size() {
-		return partialState{}, fmt.Errorf("state of a partial blob has bytes past its end")
-	}
-	return partialState{list: list, has: has, unverified: unverified, metadata: m}, nil
-}
-
-// cutExtents decodes the list of byte ranges at the start of b, and returns the list and the bytes after it. It returns
-// false when b is too short, or when the ranges are not sorted or touch each other.
-func cutExtents(b []byte) (extents, []byte, bool) {
-	if len(b) < 4 {
-		return nil, nil, false
-	}
-	n := uint64(binary.BigEndian.Uint32(b))
-	b = b[4:]
-	if n > uint64(len(b))/16 {
-		return nil, nil, false
-	}
-	var all extents
-	last := int64(-1)
-	for range n {
-		x := extent{int64(binary.BigEndian.Uint64(b)), int64(binary.BigEndian.Uint64(b[8:]))}
-		if x.from <= last || x.from < 0 || x.to <= x.from {
-			return nil, nil, false
-		}
-		all, last, b = append(all, x), x.to, b[16:]
-	}
-	return all, b, true
+	return partialState{list: list, has: has, metadata: m}, nil
 }
 
 // pieceBytes returns the total size of the given number of pieces. hasLast says whether they include the blob's last
@@ -119,16 +86,13 @@ func pieceBytes(l *piece.List, pieces int, hasLast bool) int64 {
 	return bytes
 }
 
-// state returns the content for the state file: the pieces on disk, the ranges that are not verified, and the metadata.
-// The caller must hold p.mu.
+// state returns the content for the state file: the pieces on disk and the metadata. The caller must hold p.mu.
 func (p *Partial) state() partialState {
 	has := p.set.verified.Clone()
 	for i := p.set.resumed.Next(0); i >= 0; i = p.set.resumed.Next(i + 1) {
 		has.Set(i)
 	}
-	return partialState{
-		list: p.list, has: has, unverified: append(extents(nil), p.set.unverified...), metadata: p.metadata,
-	}
+	return partialState{list: p.list, has: has, metadata: p.metadata}
 }
 
 // save writes the state file, which lists the pieces on disk, if something has changed. It first syncs the data, so
@@ -216,7 +180,7 @@ func (p *Partial) resume() {
 		if err == nil {
 			if info, err := f.Stat(); err == nil && info.Size() == p.list.Size() {
 				p.file = f
-				p.set.resumed, p.set.unverified = st.has, st.unverified
+				p.set.resumed = st.has
 				p.metadata, p.dirty = p.metadata.merged(st.metadata), true
 				return
 			}

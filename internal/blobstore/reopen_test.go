@@ -227,8 +227,7 @@ func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if err := errors.Join(p.WriteUnchecked(7*blobstoretest.PieceSize, data[7*blobstoretest.PieceSize:][:100]),
-		s.AddRepoLink(nginx, l.Digest())); err != nil {
+	if err := s.AddRepoLink(nginx, l.Digest()); err != nil {
 		t.Fatal(err)
 	}
 	p.Close()
@@ -248,9 +247,6 @@ func TestAPartialSurvivesARestartWithItsCheckedPieces(t *testing.T) {
 		p.List().Known() != l.Count() || p.Bitmap().Count() != 4 || !s.HasRepoLink(nginx, l.Digest()) {
 		t.Errorf("after a restart: list %v with %d known, %d pieces; want the same list and 4 pieces, linked",
 			p.List().ID(), p.List().Known(), p.Bitmap().Count())
-	}
-	if !p.HasBytes(7*blobstoretest.PieceSize, 100) {
-		t.Error("unchecked bytes are gone; want them kept")
 	}
 	buf := make([]byte, blobstoretest.PieceSize)
 	if n, err := p.ReadPiece(1, buf); err != nil || !bytes.Equal(buf[:n], blobstoretest.Piece(l, data, 1)) {

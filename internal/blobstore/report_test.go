@@ -39,7 +39,7 @@ func TestOnEvictReportsEveryEvictedBlob(t *testing.T) {
 
 func TestPartialDigestsListsClosedPartialBlobs(t *testing.T) {
 	s := openStore(t, func(*blobstore.Config) {})
-	some, ahead := blobstoretest.Data(1, 3*mebi), blobstoretest.Data(2, 3*mebi)
+	some, empty := blobstoretest.Data(1, 3*mebi), blobstoretest.Data(2, 3*mebi)
 	l := blobstoretest.List(t, some)
 	p, err := s.OpenPartial(l)
 	if err != nil {
@@ -48,11 +48,11 @@ func TestPartialDigestsListsClosedPartialBlobs(t *testing.T) {
 	if err := p.WritePiece(1, blobstoretest.Piece(l, some, 1)); err != nil {
 		t.Fatal(err)
 	}
-	q, err := s.OpenPartial(blobstoretest.List(t, ahead))
+	q, err := s.OpenPartial(blobstoretest.List(t, empty))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := q.WriteUnchecked(mebi, ahead[mebi:2*mebi]); err != nil {
+	if err := s.AddRepoLink(nginx, q.List().Digest()); err != nil { // so that it is kept
 		t.Fatal(err)
 	}
 	if got := s.PartialDigests(); len(got) != 0 {
@@ -61,6 +61,6 @@ func TestPartialDigestsListsClosedPartialBlobs(t *testing.T) {
 	p.Close()
 	q.Close()
 	if got := s.PartialDigests(); len(got) != 1 || got[0] != blobstoretest.Digest(some) {
-		t.Errorf("PartialDigests = %v; want the one that has a checked piece", got)
+		t.Errorf("PartialDigests = %v; want the one that has a piece", got)
 	}
 }

@@ -142,9 +142,6 @@ func (s *Store) Close() error {
 // flight keep waiting. It never blocks.
 func (s *Store) Hangs() bool { return s.dir.Hangs() }
 
-// UntilHang returns a channel that is closed when the disk hangs.
-func (s *Store) UntilHang() <-chan struct{} { return s.dir.UntilHang() }
-
 // WatchDisk lets the store detect a hang in another package's operation on the same disk. The caller must call done
 // when the operation ends.
 func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }

@@ -3,6 +3,7 @@ package mirror
 import (
 	"cmp"
 	"context"
+	"io"
 	"log/slog"
 	"sync"
 	"time"
@@ -43,8 +44,7 @@ type Owners interface {
 type Swarms interface {
 	Get(w transfer.Want) (*transfer.Handle, error)
 	Deleted(d oci.Digest)
-	Peek(w transfer.Want) *transfer.Handle
-	Block(ctx context.Context, w transfer.Want, size, off, n int64) ([]byte, transfer.Source, error)
+	OpenColdRange(ctx context.Context, w transfer.Want, off, n int64) (_ io.ReadCloser, ok bool)
 }
 
 // Parts holds the dependencies of a Mirror. All are needed, except Pins, Imports and Blocks, and Hosted in a farm that

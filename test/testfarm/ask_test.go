@@ -73,33 +73,10 @@ func TestARangeOfAnUncachedBlobIsJustThatRange(t *testing.T) {
 					t.Errorf("GET %s at %s = %d, %q, %d bytes; want %d, %q, %d bytes", c.header, n.ID(), r.Status,
 						r.Header.Get("Content-Range"), r.Size, c.status, content, len(c.want))
 				}
-				if got := f.Hub.Stats().Blobs[named.String()].Bytes; got > size+mib {
-					t.Errorf("%s cost %d bytes of the upstream; want at most the blob once and the range",
-						c.header, got)
+				if got := f.Hub.Stats().Blobs[named.String()].Bytes; got != int64(len(c.want)) {
+					t.Errorf("%s cost %d bytes of the upstream; want only the range", c.header, got)
 				}
 			}
-		}
-	})
-}
-
-func TestARangeBeyondWhatHasArrivedIsGivenFirst(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 2})
-		const size = 24 * mib
-		data := randomBytes(302, size)
-		d := put(t, f, 302, size, "library/ahead")
-		slow(f, d, 3*mib) // 8 s in all
-		owner := f.Owner(d)
-		r := owner.Ask(t.Context(), http.MethodGet, "library/ahead/blobs/"+d.String(), "Range",
-			fmt.Sprintf("bytes=%d-%d", size-5000, size-4001))
-		if r.Status != http.StatusPartialContent || !bytes.Equal(r.Body, data[size-5000:size-4000]) {
-			t.Errorf("GET of a range near the end = %d, %d bytes, %v; want 206 and the range", r.Status, r.Size, r.Err)
-		}
-		if r.Took > 4*time.Second {
-			t.Errorf("GET of a range near the end took %v; want the range before what comes before it", r.Took)
-		}
-		if got := crossed(f, d); got > size/2 {
-			t.Errorf("GET of a range near the end cost %d bytes of %d; want little more than the range", got, size)
 		}
 	})
 }

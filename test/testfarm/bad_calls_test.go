@@ -62,6 +62,7 @@ func FuzzCalls(f *testing.F) {
 				"Scatter":  &transferpb.ScatterRequest{Digest: d.String(), List: id[:], Node: agent.ID()},
 				"Range": &transferpb.RangeRequest{
 					Digest: d.String(), Upstream: oci.DockerHub, Repository: appRepo, Node: agent.ID(),
+					Mode: transferpb.RangeRequest_MODE_IN_ORDER,
 				},
 			}[call]
 			if m == nil || (proto.UnmarshalOptions{Merge: true}).Unmarshal(fields, m) != nil {
@@ -117,7 +118,7 @@ func TestAMemberCannotMakeANodeCallAnUnknownUpstream(t *testing.T) {
 			}
 			reply, _ := target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
 				Digest: d.String(), Upstream: repo.Upstream, Repository: repo.Path, Size: 1000, Length: 1000,
-				Node: agent.ID(),
+				Node: agent.ID(), Mode: transferpb.RangeRequest_MODE_UPSTREAM,
 			})
 			if reply.GetStatus() != transferpb.PieceReply_STATUS_ABSENT {
 				t.Errorf("Range for %v = %v; want absent", repo, reply)
@@ -137,10 +138,14 @@ func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T)
 		target, q := owner.Attacked(agent.Steal()), registration(agent, d)
 		q.Repository = secretRepo
 		register(t.Context(), t, target, q)
-		_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
-			Digest: d.String(), Upstream: oci.DockerHub, Repository: secretRepo, Size: size, Offset: mib, Length: mib,
-			Node: agent.ID(),
-		})
+		for _, mode := range []transferpb.RangeRequest_Mode{
+			transferpb.RangeRequest_MODE_IN_ORDER, transferpb.RangeRequest_MODE_UPSTREAM,
+		} {
+			_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
+				Digest: d.String(), Upstream: oci.DockerHub, Repository: secretRepo, Size: size, Offset: mib,
+				Length: mib, Node: agent.ID(), Mode: mode,
+			})
+		}
 		time.Sleep(time.Minute)
 		if got := crossed(f, d); got > 0 {
 			t.Errorf("upstream sent %d bytes for a member without a token; want none", got)

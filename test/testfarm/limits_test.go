@@ -16,9 +16,8 @@ import (
 func TestLimitsBetweenNodesAreKeptAndNotWasted(t *testing.T) {
 	t.Parallel()
 	const count, size, limit = 4, 4 * mib, mib
-	// The ranges leave out 2 MiB. A limit lets the largest message pass at once, and counts the last ones after they
-	// have arrived.
-	const limited = count*size - 2*mib - 5*mib - 3*mib
+	// A limit lets the largest message pass at once, and counts the last ones after they have arrived.
+	const limited = count*size - 5*mib - 3*mib
 	for name, change := range map[string]func(int, *node.Config){
 		"upload":   func(_ int, c *node.Config) { c.Peers.Upload = limit },
 		"download": func(_ int, c *node.Config) { c.Peers.Download = limit },
@@ -34,7 +33,7 @@ func TestLimitsBetweenNodesAreKeptAndNotWasted(t *testing.T) {
 					if seed%2 == 0 {
 						pulls = append(pulls, func() error { return n.Pull(t.Context(), appRepo, d) })
 					} else {
-						pulls = append(pulls, func() error { return getRange(n, data, mib, size-mib) })
+						pulls = append(pulls, func() error { return getRange(n, data, 1, size-1) })
 					}
 				}
 				start := time.Now()

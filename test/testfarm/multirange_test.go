@@ -14,7 +14,6 @@ import (
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/testfarm"
-	"github.com/pullonce/pullonce/transfer"
 )
 
 var errWrongBytes = errors.New("a complete response has wrong bytes")
@@ -66,23 +65,16 @@ func TestSeveralRangesOfAnUncachedBlobCostTheUpstreamOnlyThese(t *testing.T) {
 			{Off: 30 * mib, N: 100},
 			{Off: 3 * mib, N: 1000},
 			{Off: 3*mib + 2000, N: 1000},
-			{Off: 3*mib + 90_000, N: 10}, // one request
+			{Off: 3*mib + 90_000, N: 10},
 			{Off: size - 10, N: 10},
 			{Off: 30 * mib, N: 2000},
 		}
-		for range 2 {
-			for _, n := range f.Nodes {
-				if err := askParts(t, n, "library/parts", data, wanted...); err != nil {
-					t.Error(err)
-				}
-			}
+		if err := askParts(t, f.Nodes[1], "library/parts", data, wanted...); err != nil {
+			t.Error(err)
 		}
-		blob := f.Hub.Stats().Blobs[d.String()]
-		if blob.Gets != 3 || blob.Bytes > 4*transfer.BlockUnit {
-			t.Errorf("upstream got %d requests and sent %d bytes; want one for each of three places, and few bytes",
-				blob.Gets, blob.Bytes)
+		if got := crossed(f, d); got != 4120 {
+			t.Errorf("upstream sent %d bytes; want the 4120 of the ranges", got)
 		}
-		// What was read for the ranges is no piece: the whole blob still arrives, and is checked.
 		pullAt(t, "library/parts", d, f.Nodes[0])
 		before := crossed(f, d)
 		for _, n := range f.Nodes { // from the disk and from peers
@@ -96,14 +88,14 @@ func TestSeveralRangesOfAnUncachedBlobCostTheUpstreamOnlyThese(t *testing.T) {
 	})
 }
 
-func TestManyRangesOfAnUncachedBlobAreReadAtOnce(t *testing.T) {
+func TestVeryManyRangesInOneRequestComeFromTheSwarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
-		const size = 64 * mib
+		const size = 8 * mib
 		data := randomBytes(7311, size)
 		d := put(t, f, 7311, size, "library/scattered")
 		var wanted []mirror.Span
-		for off := int64(0); off < size; off += mib / 2 {
+		for off := int64(0); off < size; off += size / 128 {
 			wanted = append(wanted, mirror.Span{Off: off + 7, N: 300})
 		}
 		var asks []func() error
@@ -111,9 +103,7 @@ func TestManyRangesOfAnUncachedBlobAreReadAtOnce(t *testing.T) {
 			asks = append(asks, func() error { return askParts(t, n, "library/scattered", data, wanted...) })
 		}
 		atOnce(t, asks...)
-		if got := crossed(f, d); got != int64(len(wanted))*transfer.BlockUnit {
-			t.Errorf("upstream sent %d bytes for %d ranges; want %d, each once",
-				got, len(wanted), len(wanted)*transfer.BlockUnit)
-		}
+		pullAt(t, "library/scattered", d, f.Nodes...)
+		wantOnlyTheSwarm(t, f, d, size)
 	})
 }

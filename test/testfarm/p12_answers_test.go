@@ -13,7 +13,6 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
-	"github.com/pullonce/pullonce/transfer"
 )
 
 // The attacker owns the tag on the ring, and answers every question with its own manifest. In the end it is the only
@@ -115,7 +114,7 @@ func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
 					}
 					_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
 						Node: thief.ID(), Upstream: oci.DockerHub, Repository: repo, Digest: d, Size: layer.Size,
-						Length: transfer.BlockUnit, Token: token,
+						Length: 1000, Token: token, Mode: transferpb.RangeRequest_MODE_UPSTREAM,
 					})
 				}
 			}

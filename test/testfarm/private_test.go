@@ -272,22 +272,19 @@ func TestAPrivateImageGetsALayerThatItSharesWithAPublicOne(t *testing.T) {
 	})
 }
 
-// After its restart, the owner must ask the upstream for the size that the other node names.
-func TestAnOwnerChecksTheSizeOfAPrivateBlobWithTheTokenOfARange(t *testing.T) {
+func TestAColdRangeOfAPrivateBlobIsReadWithTheClientsToken(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := privateFarm(t, 2, false, nil)
 		layer := image(t, f, 4901, secretRepo, "latest", 8<<20).Layers[0]
 		owner := f.Owner(oci.MustDigest(layer.Digest.String()))
 		path, alice := secretRepo+"/blobs/"+layer.Digest.String(), bearer(t, f, "alice", secretRepo)
 		other := f.Others(owner)[0]
-		if r := other.Ask(t.Context(), http.MethodHead, path, alice...); r.Status != http.StatusOK {
-			t.Fatalf("HEAD of the layer as alice = %d; want 200", r.Status)
-		}
-		owner.Restart()
-		f.Settle()
 		if r := other.Ask(t.Context(), http.MethodGet, path,
 			append(alice, "Range", "bytes=2000000-2000100")...); r.Status != http.StatusPartialContent {
 			t.Errorf("a range of the layer as alice = %d %.200s; want 206", r.Status, r.Body)
+		}
+		if got := other.Metric(coldRangeBytes); got != 101 {
+			t.Errorf("%s = %.0f; want 101", coldRangeBytes, got)
 		}
 	})
 }

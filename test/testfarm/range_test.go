@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"testing"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -12,6 +13,8 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
+
+const coldRangeBytes = "p2pd_transfer_cold_range_bytes_total"
 
 // getRange requests n bytes of a blob of appRepo, and returns errWrongBytes when they differ from data.
 func getRange(at *testfarm.Node, data []byte, off, n int64) error {
@@ -51,28 +54,117 @@ func TestRangesThatCoverALayerFetchItOnceAndCacheIt(t *testing.T) {
 					return n.MustStatus().Store.Bytes >= int64(seed+1)*size
 				})
 			}
-			if got := crossed(f, d); got > size*11/10 {
-				t.Errorf("upstream sent %d bytes of a layer of %d", got, size)
+			wantOnlyTheSwarm(t, f, d, size)
+		}
+	})
+}
+
+// wantOnlyTheSwarm checks that the upstream has sent a blob once, and that no node has passed a range through.
+func wantOnlyTheSwarm(t *testing.T, f *testfarm.Farm, d oci.Digest, size int64) {
+	t.Helper()
+	if got := crossed(f, d); got != size {
+		t.Errorf("upstream sent %d bytes; want %d", got, size)
+	}
+	for _, n := range f.Nodes {
+		if got := n.Metric(coldRangeBytes); got != 0 {
+			t.Errorf("%s has passed %.0f bytes through; want none", n.ID(), got)
+		}
+	}
+}
+
+// This is a counted exception to P1.
+func TestARangeOfABlobThatNoNodeHasIsPassedThroughAndCounted(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size, length = 8 * mib, 1000
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		data, d := randomBytes(1, size), put(t, f, 1, size, appRepo)
+		for _, n := range f.Nodes {
+			for range 2 {
+				if err := getRange(n, data, 5*mib, length); err != nil {
+					t.Error(err)
+				}
 			}
+			if got := n.Metric(coldRangeBytes); got != 2*length {
+				t.Errorf("%s = %.0f at %s; want %d", coldRangeBytes, got, n.ID(), 2*length)
+			}
+		}
+		time.Sleep(time.Minute)
+		if got := crossed(f, d); got != 4*length {
+			t.Errorf("upstream sent %d bytes; want %d: each range, and nothing else", got, 4*length)
 		}
 	})
 }
 
 // P1.
-func TestARangeThatIsOnItsWayIsNotReadAgainWithTheWholeBlob(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		const size, at = 8 * mib, 5 * mib
-		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		data, d := randomBytes(1, size), put(t, f, 1, size, appRepo)
-		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Slow, Rate: mib, Count: 1})
-		wait := startPulls(t, func(n *testfarm.Node) error { return getRange(n, data, at, mib) }, f.Nodes...)
-		f.Eventually("the first bytes of the range", func() bool { return crossed(f, d) > 0 })
-		pullAt(t, appRepo, d, f.Nodes...)
-		wait()
-		if got := crossed(f, d); got != size {
-			t.Errorf("upstream sent %d bytes; want %d", got, size)
-		}
-	})
+func TestARangeOfABlobThatAnotherNodeHasComesFromTheSwarm(t *testing.T) {
+	t.Parallel()
+	for name, ownerMissesIt := range map[string]bool{"the owner has it": false, "the owner knows who has it": true} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				const size = 8 * mib
+				f := testfarm.Start(t, testfarm.Options{Servers: 3})
+				data, d := randomBytes(1, size), put(t, f, 1, size, appRepo)
+				owner := f.Owner(d)
+				others := f.Others(owner)
+				if ownerMissesIt {
+					owner.Stop()
+				}
+				pullAt(t, appRepo, d, others[0])
+				if ownerMissesIt {
+					owner.Start()
+				}
+				f.Settle()
+				time.Sleep(5 * time.Minute) // the swarm ends, and the holder announces the blob
+				for _, n := range []*testfarm.Node{others[1], owner} {
+					if err := getRange(n, data, 5*mib, 1000); err != nil {
+						t.Error(err)
+					}
+				}
+				wantOnlyTheSwarm(t, f, d, size)
+			})
+		})
+	}
+}
+
+// P1.
+func TestARangeAtANodeThatMayNotReadTheUpstreamComesFromTheSwarm(t *testing.T) {
+	t.Parallel()
+	for name, change := range map[string]func(*node.Config){
+		"no egress":   func(c *node.Config) { c.Egress = node.EgressNo },
+		"no fallback": func(c *node.Config) { c.Tracker.UpstreamFallback = false },
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				const size = 4 * mib
+				f := testfarm.Start(t, testfarm.Options{Servers: 1})
+				n := f.AddAgent(change)
+				f.Settle()
+				data := bytesOwnedBy(f, f.Nodes[0], 1, size)
+				d := putData(t, f, appRepo, data)
+				if err := getRange(n, data, size-1000, 1000); err != nil {
+					t.Error(err)
+				}
+				wantOnlyTheSwarm(t, f, d, size)
+			})
+		})
+	}
+}
+
+// The ranges are those of a resumed pull, and of a client that downloads a large layer part by part (P1).
+func TestLongRangesComeFromTheSwarm(t *testing.T) {
+	t.Parallel()
+	const size = 40 * mib
+	for name, off := range map[string]int64{"the rest": 24 * mib, "a part": 8 * mib} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 2})
+				data, d := randomBytes(1, size), put(t, f, 1, size, appRepo)
+				startPulls(t, func(n *testfarm.Node) error { return getRange(n, data, off, 16*mib) }, f.Nodes...)()
+				pullAt(t, appRepo, d, f.Nodes...)
+				wantOnlyTheSwarm(t, f, d, size)
+			})
+		})
+	}
 }
 
 // Only a node that is neither the owner nor its successor has the blob (P1).
@@ -166,7 +258,8 @@ func TestARangeOfAnUpstreamWithoutRangesComesInOrder(t *testing.T) {
 	})
 }
 
-func TestARangeThatIsOnItsWayInOrderIsNotReadTwice(t *testing.T) {
+// P1.
+func TestARangeOfABlobThatIsBeingFetchedComesFromTheSwarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		const size = 40 * mib
@@ -186,8 +279,6 @@ func TestARangeThatIsOnItsWayInOrderIsNotReadTwice(t *testing.T) {
 		if err := <-pulled; err != nil {
 			t.Error(err)
 		}
-		if got := crossed(f, d); got != size {
-			t.Errorf("upstream sent %d bytes; want %d", got, size)
-		}
+		wantOnlyTheSwarm(t, f, d, size)
 	})
 }

@@ -11,13 +11,16 @@ import (
 
 func TestARangeCountsAsOneAnswerFromWhereItsBytesCame(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 20 * mib
 		d := put(t, f, 830, size, "library/served")
 		owner := f.Owner(d)
 		other := f.Others(owner)[0]
 		const path, from, to = "library/served/blobs/", "bytes=8388608-", "12582911" // 4 MiB
 		for _, n := range []*testfarm.Node{owner, other} {
+			if n == other {
+				pullAt(t, "library/served", d, f.Others(owner)[1])
+			}
 			if r := n.Ask(t.Context(), http.MethodGet, path+d.String(), "Range",
 				from+to); r.Status != http.StatusPartialContent || r.Size != 4*mib {
 				t.Fatalf("GET of a range at %s = %d, %d bytes, %v", n.ID(), r.Status, r.Size, r.Err)

@@ -99,22 +99,6 @@ func TestANodeThatIsCutOffFromAllMembersPullsFromTheUpstream(t *testing.T) {
 	})
 }
 
-// The owner keeps a range that it has read out of order, but cannot check it yet (P2).
-func TestUncheckedBytesAreNotOffered(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 1})
-		n, d, thief := f.Nodes[0], put(t, f, 1, 8*mib, openRepo), f.Attacker()
-		got := status(t, n, http.MethodGet, openRepo+"/blobs/"+d.String(), "Range", "bytes=4194304-6291455")
-		if got != http.StatusPartialContent {
-			t.Fatalf("GET of a range = %d; want 206", got)
-		}
-		reply := trackerLocate(t, thief, n.Attacked(thief), d)
-		if reply.GetWhole() || slices.ContainsFunc(reply.GetHave(), func(bits byte) bool { return bits != 0 }) {
-			t.Errorf("Locate = whole %t, pieces %08b; want none", reply.GetWhole(), reply.GetHave())
-		}
-	})
-}
-
 // A trackerForger answers every question with a false manifest.
 type trackerForger struct {
 	trackerpb.UnimplementedTrackerServer

@@ -20,8 +20,6 @@ type ClaimRequest struct {
 	Avoid     []string // nodes that have stalled or sent wrong bytes: their responses are ignored
 	Everybody bool     // always query all members: the blob is hosted
 	Final     bool     // no other node could serve: read the upstream whatever others say
-	// Reuse a claim that ended within timing.Remember. Range reads set this, because they are so frequent.
-	Lasting bool
 }
 
 // A Claim is this node's announcement that it will fetch a blob from the upstream, made after checking that no other
@@ -46,7 +44,7 @@ func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c
 func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	c := &Claim{tracker: t, of: q.Digest}
 	if q.Final {
-		t.claims.begin(q.Digest, q.HasPieces, q.Lasting)
+		t.claims.begin(q.Digest, q.HasPieces)
 		t.claims.start(q.Digest, 0, nil, true)
 		return c, nil
 	}
@@ -54,7 +52,7 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	if holder := t.Holder(q.Digest, t.cfg.Self.Zone, skipped); holder != "" {
 		return nil, &MovedError{holder}
 	}
-	reading, began := t.claims.begin(q.Digest, q.HasPieces, q.Lasting)
+	reading, began := t.claims.begin(q.Digest, q.HasPieces)
 	if !reading || q.Everybody {
 		found, err := t.queryRivals(ctx, q)
 		if err != nil {
@@ -138,7 +136,7 @@ type claims struct {
 
 // An ownClaim is this node's claim of one blob.
 type ownClaim struct {
-	users     int  // a whole fetch and ranges may share a claim
+	users     int  // calls of Claim that have not released it
 	reading   bool // the decision has been made: this node reads the upstream
 	hasPieces bool
 	until     time.Time // without users: how long the claim still counts
@@ -173,16 +171,13 @@ func newClaims(self string) *claims {
 }
 
 // begin adds a user to this node's claim of a blob, and creates the claim if necessary. It reports whether this node
-// has already decided to read the upstream, so that the caller need not query other nodes. With lasting, a claim whose
-// last user left less than timing.Remember ago is reused. hasPieces says that this node has pieces of the blob. The
-// caller passes began to start, and must call release.
-func (c *claims) begin(d oci.Digest, hasPieces, lasting bool) (reading bool, began uint64) {
+// has already decided to read the upstream, so that the caller need not query other nodes. hasPieces says that this
+// node has pieces of the blob. The caller passes began to start, and must call release.
+func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	m := c.mine[d]
-	inUse := m != nil && m.users > 0
-	stillCounts := lasting && m.counts()
-	if !inUse && !stillCounts {
+	if m == nil || m.users == 0 {
 		m = &ownClaim{}
 		c.mine[d] = m
 	}

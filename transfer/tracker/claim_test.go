@@ -14,7 +14,7 @@ func TestOfTwoClaimsThatCrossOneIsGranted(t *testing.T) {
 		d := digestOf("rivals")
 		for self, other := range map[string]string{"a": "b", "b": "a"} {
 			c := newClaims(self)
-			_, began := c.begin(d, self == withPieces, false)
+			_, began := c.begin(d, self == withPieces)
 			c.compare(d, other, &rivalClaim{node: other, hasPieces: other == withPieces})
 			if granted := c.start(d, began, nil, false) == ""; granted != (self == want) {
 				t.Errorf("with pieces at %q, the claim of %s is granted: %t; want only that of %s",
@@ -32,12 +32,12 @@ func TestWhichRivalClaimsDoNotCount(t *testing.T) {
 		},
 		"against a final claim": func(c *claims, began uint64) string { return c.start(d, began, nil, true) },
 		"from before this node has asked": func(c *claims, _ uint64) string {
-			_, began := c.begin(d, false, false)
+			_, began := c.begin(d, false)
 			return c.start(d, began, nil, false)
 		},
 	} {
 		c := newClaims("b")
-		_, began := c.begin(d, false, false)
+		_, began := c.begin(d, false)
 		c.compare(d, "a", &rivalClaim{node: "a"})
 		if rival := start(c, began); rival != "" {
 			t.Errorf("start gives way to a claim %s; want it ignored", name)
@@ -48,7 +48,7 @@ func TestWhichRivalClaimsDoNotCount(t *testing.T) {
 // P1.
 func TestAReadThatHasBegunGoesOnUntilItFails(t *testing.T) {
 	c, d := newClaims("b"), digestOf("begun")
-	_, began := c.begin(d, false, false)
+	_, began := c.begin(d, false)
 	c.start(d, began, nil, false)
 	if reading, _, _ := c.compare(d, "a", &rivalClaim{node: "a", hasPieces: true}); !reading {
 		t.Error("a later rival is not told of the read")
@@ -62,7 +62,7 @@ func TestAReadThatHasBegunGoesOnUntilItFails(t *testing.T) {
 func TestAnotherNodesClaimExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, d := newClaims("b"), digestOf("expires")
-		_, began := c.begin(d, false, false)
+		_, began := c.begin(d, false)
 		c.compare(d, "a", &rivalClaim{node: "a"})
 		if rival := c.start(d, began, nil, false); rival != "a" {
 			t.Errorf("start = %q; want a, which goes first", rival)

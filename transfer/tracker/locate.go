@@ -78,6 +78,26 @@ func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string
 	return ""
 }
 
+// IsCold reports whether the blob's owner is sure that no other node than this one has or fetches any part of the blob.
+// It is false in case of doubt: while the owner is lost, or some members have not announced their blobs to it.
+func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
+	id := t.parts.Members.View().Owner(d)
+	if id == "" || id == t.cfg.Self.ID {
+		return t.isSettled() && len(t.whoMayKnow(d, false)) == 0
+	}
+	owner, ok := t.parts.Members.Lookup(id)
+	if !ok || slices.Contains(t.Lost(), id) {
+		return false
+	}
+	h, err := t.locateAt(ctx, owner, d, &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID})
+	if err != nil || !h.settled {
+		return false
+	}
+	atOwner := h.Whole || h.List != nil || h.reading || h.claim != nil
+	elsewhere := len(h.holders) > 0 || len(h.claims) > 0
+	return !atOwner && !elsewhere
+}
+
 // maxQueried limits how many members a node queries about a blob without any sign that they have it.
 const maxQueried = 32
 

@@ -72,7 +72,7 @@ func (s *service) holding(d oci.Digest) Holding {
 			return Holding{}
 		}
 		defer p.Close()
-		list, have = p.List(), p.Bitmap() // bytes that were not checked yet are not in the bitmap
+		list, have = p.List(), p.Bitmap()
 		if have.Count() == 0 {
 			return Holding{}
 		}

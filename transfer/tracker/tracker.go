@@ -191,6 +191,9 @@ func (t *Tracker) Heard(id string, ringHash uint64) {
 	t.parts.Rings.ObserveRingHash(id, ringHash)
 }
 
+// AllowsFallback reports whether this node may read blobs from the upstream that it does not own.
+func (t *Tracker) AllowsFallback() bool { return t.cfg.UpstreamFallback }
+
 // Fallbacks returns how often this node has read the upstream because no owner was reachable.
 func (t *Tracker) Fallbacks() int64 { return t.fallbacks.Load() }
 

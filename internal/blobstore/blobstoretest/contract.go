@@ -36,7 +36,6 @@ func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
 		{"PiecesStayAfterClose", piecesStay},
 		{"PutChecksAndKeeps", put},
 		{"LinksAreKeptPerRepository", repoLinks},
-		{"UncheckedBytes", unchecked},
 	}
 	for _, story := range stories {
 		t.Run(story.name, func(t *testing.T) {

@@ -233,35 +233,3 @@ func repoLinks(t *testing.T, s *blobstore.Store) {
 		t.Errorf("RemoveRepoLink = %v, RepoLinks %v; want the other alone", err, s.RepoLinks(d))
 	}
 }
-
-func unchecked(t *testing.T, s *blobstore.Store) {
-	data := Data(25, 4*PieceSize)
-	p := open(t, s, data)
-	if err := p.WritePiece(2, Piece(p.List(), data, 2)); err != nil {
-		t.Fatal(err)
-	}
-	wrong := bytes.Repeat([]byte{1}, PieceSize)
-	if err := p.WriteUnchecked(2*PieceSize, wrong); err != nil {
-		t.Fatal(err)
-	}
-	buf := make([]byte, PieceSize)
-	if _, err := p.ReadPiece(2, buf); err != nil || !bytes.Equal(buf, Piece(p.List(), data, 2)) {
-		t.Errorf("checked piece after WriteUnchecked over it: %v; want it untouched", err)
-	}
-	if err := p.WriteUnchecked(PieceSize+10, data[PieceSize+10:3*PieceSize]); err != nil {
-		t.Fatal(err)
-	}
-	if p.Has(1) || p.HasBytes(PieceSize, PieceSize) || !p.HasBytes(PieceSize+10, 2*PieceSize-10) {
-		t.Errorf("has 1 %v, ahead whole piece %v, ahead rest %v; want false false true",
-			p.Has(1), p.HasBytes(PieceSize, PieceSize), p.HasBytes(PieceSize+10, 2*PieceSize-10))
-	}
-	got := make([]byte, 100)
-	if ok, err := p.ReadUnchecked(PieceSize+10, got); !ok ||
-		err != nil || !bytes.Equal(got, data[PieceSize+10:PieceSize+110]) {
-		t.Errorf("ReadUnchecked = %v, %v; want the bytes", ok, err)
-	}
-	p.DropUnchecked(PieceSize, PieceSize)
-	if p.HasBytes(PieceSize+10, 1) {
-		t.Error("HasBytes after DropUnchecked = true; want false")
-	}
-}

@@ -66,8 +66,8 @@ func (w *Watchdog) runProbe() {
 	}
 }
 
-// UntilHang returns a channel that is closed when the disk hangs.
-func (w *Watchdog) UntilHang() <-chan struct{} {
+// untilHang returns a channel that is closed when the disk hangs.
+func (w *Watchdog) untilHang() <-chan struct{} {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.hangs
@@ -75,7 +75,7 @@ func (w *Watchdog) UntilHang() <-chan struct{} {
 
 // Hangs reports whether the disk hangs now. It never blocks.
 func (w *Watchdog) Hangs() bool {
-	return chans.IsClosed(w.UntilHang())
+	return chans.IsClosed(w.untilHang())
 }
 
 // Unless returns the result of work, or ErrHangs as soon as the disk hangs. Because system calls cannot be cancelled,
@@ -98,7 +98,7 @@ func (w *Watchdog) Unless(work func() error, undo func()) error {
 	select {
 	case err := <-result:
 		return err
-	case <-w.UntilHang():
+	case <-w.untilHang():
 		close(abandoned)
 		return ErrHangs
 	}
